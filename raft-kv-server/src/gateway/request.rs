@@ -135,7 +135,8 @@ impl Messages {
     }
 
     async fn next_object(&mut self) -> Option<Result<Bytes, Status>> {
-        let mut begun = None;
+        let mut message_deadline = None;
+
         while !self.over {
             if let Some(object) = self.splitter.next_object().transpose() {
                 return Some(object.map_err(rejected));
@@ -143,40 +144,52 @@ impl Messages {
             if let Some(memory) = &self.memory {
                 memory.keep(self.splitter.waiting());
             }
-            let frame = if self.splitter.is_between() {
-                self.body.frame().await
-            } else {
-                let end = *begun.get_or_insert_with(|| Instant::now() + self.within);
-                match timeout_at(end, self.body.frame()).await {
-                    Ok(frame) if Instant::now() < end => frame,
-                    _ => {
-                        self.over = true;
-                        return Some(Err(deadline::deadline_exceeded()));
-                    }
-                }
-            };
-            match frame {
-                Some(Ok(frame)) => {
-                    if let Some(piece) = frame.data_ref() {
-                        self.splitter.push(piece);
-                    }
-                }
-                ended @ (Some(Err(_)) | None) => {
-                    self.over = true;
-                    if let Some(status) =
-                        ended.and_then(Result::err).and_then(|error| status_in(&error))
-                    {
-                        return Some(Err(status));
-                    }
-                    if !self.splitter.is_between() {
-                        return Some(Err(rejected(JsonError::Invalid(
-                            "unexpected EOF".to_owned(),
-                        ))));
-                    }
-                }
+
+            if let Err(status) = self.read_frame(&mut message_deadline).await {
+                self.over = true;
+                return Some(Err(status));
             }
         }
         None
+    }
+
+    /// Passes the next frame of the body to the splitter. Sets `message_deadline` when it first has
+    /// to wait within a message.
+    async fn read_frame(&mut self, message_deadline: &mut Option<Instant>) -> Result<(), Status> {
+        let frame = if self.splitter.is_between() {
+            self.body.frame().await
+        } else {
+            let end = *message_deadline.get_or_insert_with(|| Instant::now() + self.within);
+            match timeout_at(end, self.body.frame()).await {
+                // `timeout_at` returns a frame that is ready even after the deadline.
+                Ok(frame) if Instant::now() < end => frame,
+                _ => return Err(deadline::deadline_exceeded()),
+            }
+        };
+
+        match frame {
+            Some(Ok(frame)) => {
+                if let Some(piece) = frame.data_ref() {
+                    self.splitter.push(piece);
+                }
+                Ok(())
+            }
+            Some(Err(error)) => match status_in(&error) {
+                Some(status) => Err(status),
+                None => self.end_body(),
+            },
+            None => self.end_body(),
+        }
+    }
+
+    /// Notes that the client has stopped sending. That is an error only within a message.
+    fn end_body(&mut self) -> Result<(), Status> {
+        self.over = true;
+        if self.splitter.is_between() {
+            Ok(())
+        } else {
+            Err(rejected(JsonError::Invalid("unexpected EOF".to_owned())))
+        }
     }
 }
 

@@ -44,6 +44,7 @@ const DATA_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 pub async fn start(mut settings: Settings, output: &mut Output) -> Result<(), Failure> {
     output.never_wait();
     variables::log_unknown();
+
     // Reading files can block. Until signals are watched, they end the process.
     let client_tls = check::client_tls(&settings)?;
     // An existing member remembers its address.
@@ -55,56 +56,97 @@ pub async fn start(mut settings: Settings, output: &mut Output) -> Result<(), Fa
     // Fail before anything is written. While the member waits for its cluster, clients should try
     // another one.
     drop(compat::client_sockets(&settings.compat)?);
+
     let mut signals = Signals::new()?;
     ignore_hangups()?;
     let Some(converted) = signals.until_signal(convert(&mut settings, &monitoring)).await else {
         return Ok(());
     };
     converted?;
-    let data_dir = &settings.data_dir;
-    let is_new = !holds_member(data_dir);
+
+    let is_new = !holds_member(&settings.data_dir);
     let unlock_key = unlock_key(&settings, is_new)?;
+    // Standard input can be read only once, so the key is kept for a restart.
     let is_from_input = settings.unlock_key_file.as_deref() == Some(Path::new("-"));
     let key_from_input = unlock_key.clone().filter(|_| is_from_input);
+
     let started = if is_new {
-        if !settings.join.is_empty() {
-            monitoring.set_reason("the member is joining a cluster, or waits for one to join");
-        }
-        signals.until_signal(Node::start(new_member(&settings)?.unlock_key(unlock_key))).await
+        start_new_member(&settings, unlock_key, &monitoring, &mut signals).await?
     } else {
-        check::member_name(&settings)?;
-        compat::force_new_cluster(&settings, unlock_key.clone()).await?;
-        let unlocking = unlocking(data_dir, unlock_key, &monitoring, output)?;
-        let overrides = overrides(&settings)?.unlocking(unlocking);
-        signals.until_signal(Node::open(data_dir, overrides, tuning(&settings))).await
+        open_member(&settings, unlock_key, &monitoring, &mut signals, output).await?
     };
-    let Some(started) = started else { return Ok(()) };
-    let node = started?;
+    let Some(node) = started else { return Ok(()) };
     client_tls.keep_current(&node);
     warn_of_ignored_settings(&node, &settings).await;
+
     let etcd = etcd_api(&node, &settings);
-    if settings.compat.is_on()
-        && is_new
-        && signals.until_signal(wait_for_vote(&node)).await.is_none()
-    {
+    let needs_vote = settings.compat.is_on() && is_new;
+    if needs_vote && signals.until_signal(wait_for_vote(&node)).await.is_none() {
         return stop(None, node).await;
     }
     let listener = open_listener(&node, etcd.clone(), &settings, policy.unwrap_or_default())?;
     monitoring.serve(&node, etcd);
+
     let kind = kind_of(&node).await;
     let is_witness = kind == Some(MemberKind::Witness) || (is_new && settings.witness);
-    let report_ready = |node: &Node| -> Result<(), Failure> {
-        print_addresses(node, is_witness, output)?;
-        if settings.compat.is_on() {
-            // Scripts wait for this line of etcd.
-            tracing::info!("ready to serve client requests");
-        } else if is_new && settings.join.is_empty() && !output.json() {
-            print_join_command(node, output)?;
-        }
-        notify_systemd(NotifyState::Ready);
-        Ok(())
-    };
-    serve(node, listener, key_from_input.as_ref(), signals, report_ready).await
+    let on_ready = |node: &Node| report_ready(node, &settings, is_new, is_witness, output);
+    serve(node, listener, key_from_input.as_ref(), signals, on_ready).await
+}
+
+/// Creates a cluster or joins one. Returns `None` if a signal arrives first.
+async fn start_new_member(
+    settings: &Settings,
+    unlock_key: Option<UnlockKey>,
+    monitoring: &MonitoringListener,
+    signals: &mut Signals,
+) -> Result<Option<Node>, Failure> {
+    if !settings.join.is_empty() {
+        monitoring.set_reason("the member is joining a cluster, or waits for one to join");
+    }
+
+    let config = new_member(settings)?.unlock_key(unlock_key);
+    let started = signals.until_signal(Node::start(config)).await;
+    Ok(started.transpose()?)
+}
+
+/// Opens the member in the data directory. Returns `None` if a signal arrives first.
+async fn open_member(
+    settings: &Settings,
+    unlock_key: Option<UnlockKey>,
+    monitoring: &MonitoringListener,
+    signals: &mut Signals,
+    output: &mut Output,
+) -> Result<Option<Node>, Failure> {
+    check::member_name(settings)?;
+    compat::force_new_cluster(settings, unlock_key.clone()).await?;
+
+    let data_dir = &settings.data_dir;
+    let unlocking = unlocking(data_dir, unlock_key, monitoring, output)?;
+    let overrides = overrides(settings)?.unlocking(unlocking);
+    let opened = signals.until_signal(Node::open(data_dir, overrides, tuning(settings))).await;
+    Ok(opened.transpose()?)
+}
+
+/// Tells the operator, scripts and systemd that the member is ready.
+fn report_ready(
+    node: &Node,
+    settings: &Settings,
+    is_new: bool,
+    is_witness: bool,
+    output: &mut Output,
+) -> Result<(), Failure> {
+    print_addresses(node, is_witness, output)?;
+
+    let has_created_cluster = is_new && settings.join.is_empty();
+    if settings.compat.is_on() {
+        // Scripts wait for this line of etcd.
+        tracing::info!("ready to serve client requests");
+    } else if has_created_cluster && !output.json() {
+        print_join_command(node, output)?;
+    }
+
+    notify_systemd(NotifyState::Ready);
+    Ok(())
 }
 
 /// Converts the data of etcd, if there is any, and adapts the settings to the members that etcd
@@ -387,47 +429,32 @@ async fn kind_of(node: &Node) -> Option<MemberKind> {
     node.client().info().await.ok()?.1.kind
 }
 
-/// Waits until the member stops, or stops it when a signal arrives. Calls `report_ready` when it
-/// has its data.
+/// Waits until the member stops, or stops it when a signal arrives. Calls `on_ready` when it has
+/// its data.
 async fn serve(
     node: Node,
     listener: Option<ClientListener>,
     key_from_input: Option<&UnlockKey>,
     mut signals: Signals,
-    report_ready: impl FnOnce(&Node) -> Result<(), Failure>,
+    on_ready: impl FnOnce(&Node) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    let stopped = {
-        let mut ended = pin!(async {
-            tokio::select! {
-                error = node.stopped() => Some(error),
-                () = signals.next() => None,
-            }
-        });
-        tokio::select! {
-            // A member that has stopped during its start is not ready.
-            biased;
-            stopped = &mut ended => stopped,
-            () = wait_for_data(&node) => {
-                report_ready(&node)?;
-                ended.await
-            }
-        }
-    };
-    if let Some(error) = stopped {
+    if let Some(why) = wait_for_end(&node, &mut signals, on_ready).await? {
         if node.is_damaged() {
-            return Err(self_restart::restart(&error.to_string(), key_from_input));
+            return Err(self_restart::restart(&why, key_from_input));
         }
+
         // If the member was removed through itself, the client still receives the response.
         if let Some(listener) = listener {
             listener.close().await;
         }
         // If the directory can't be emptied, the next process tries it again.
         if node.leave_lost_cluster().await.unwrap_or(true) {
-            return Err(self_restart::restart(&error.to_string(), key_from_input));
+            return Err(self_restart::restart(&why, key_from_input));
         }
         // For this process, every such error means that the member has stopped.
-        return Err(Failure::new(Kind::Stopped, error.to_string()));
+        return Err(Failure::new(Kind::Stopped, why));
     }
+
     notify_systemd(NotifyState::Stopping);
     tracing::info!(
         "stopping: transferring leadership and flushing; a second signal stops immediately"
@@ -437,6 +464,31 @@ async fn serve(
         () = signals.next() => {
             tracing::warn!("stopped immediately; the data is safe, the next start replays the log");
             exit_immediately(EXIT_IMMEDIATELY);
+        }
+    }
+}
+
+/// Returns why the member has stopped itself, or `None` if a signal arrives first. Calls `on_ready`
+/// in the meantime, when the member has its data.
+async fn wait_for_end(
+    node: &Node,
+    signals: &mut Signals,
+    on_ready: impl FnOnce(&Node) -> Result<(), Failure>,
+) -> Result<Option<String>, Failure> {
+    let mut ended = pin!(async {
+        tokio::select! {
+            error = node.stopped() => Some(error.to_string()),
+            () = signals.next() => None,
+        }
+    });
+
+    tokio::select! {
+        // A member that has stopped during its start is not ready.
+        biased;
+        why = &mut ended => Ok(why),
+        () = wait_for_data(node) => {
+            on_ready(node)?;
+            Ok(ended.await)
         }
     }
 }

@@ -174,6 +174,41 @@ struct SessionConnection {
     unacknowledged: Option<SentReport>,
 }
 
+impl SessionConnection {
+    /// When the worker looks for another session, unless the manager has responded by then. `None`
+    /// if the worker expects no response, or is leaving already.
+    fn response_deadline(&self, timeout: Duration) -> Option<Instant> {
+        let asked = self.asked?;
+        if self.leaving.is_some() || mutation::active(mutation::StayWithHungManager) {
+            return None;
+        }
+        Some(asked + timeout)
+    }
+
+    /// Sends a heartbeat, and schedules the next one after `interval`.
+    fn send_heartbeat(&mut self, interval: Duration) -> SessionEvent {
+        self.beat_at = Instant::now() + interval;
+        // The wait counts from the first heartbeat without a response.
+        self.asked.get_or_insert_with(Instant::now);
+
+        let heartbeat = WorkerSays { says: Some(Says::Heartbeat(WorkerHeartbeat {})) };
+        match self.outgoing.try_send(heartbeat) {
+            Ok(()) => SessionEvent::Nothing,
+            Err(_) => SessionEvent::Disconnected,
+        }
+    }
+}
+
+/// Waits for the result of the request for a session. Without a request, it never returns.
+async fn next_opened<T: 'static>(requests: &mut JoinSet<T>) -> T {
+    match requests.join_next().await {
+        Some(Ok(result)) => result,
+        Some(Err(error)) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+        // There is no request, or the runtime shuts down.
+        _ => std::future::pending().await,
+    }
+}
+
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum Leaving {
     /// The manager is late. If it is only overloaded, new sessions would add to the load.
@@ -492,39 +527,26 @@ impl WorkerClient {
     /// Waits for the next event of the session and processes it.
     async fn next_event(&mut self) -> SessionEvent {
         let response_timeout = self.response_timeout();
-        let opening = async {
-            match self.opening.join_next().await {
-                Some(Ok(result)) => result,
-                Some(Err(error)) if error.is_panic() => {
-                    std::panic::resume_unwind(error.into_panic())
-                }
-                // There is no request, or the runtime shuts down.
-                _ => std::future::pending().await,
-            }
-        };
+        let opening = next_opened(&mut self.opening);
         let Some(connection) = &mut self.connection else {
             let result = opening.await;
             return self.opened(result);
         };
+
+        // One report is in flight at a time.
         if connection.unacknowledged.is_none()
             && !send_reports(connection, &self.reporter, &mut self.number)
         {
             return SessionEvent::Disconnected;
         }
-        let asked = connection.asked.filter(|_| {
-            connection.leaving.is_none() && !mutation::active(mutation::StayWithHungManager)
-        });
-        let given_up = asked.map(|asked| asked + response_timeout);
+        let can_report = connection.unacknowledged.is_none();
+        let deadline = connection.response_deadline(response_timeout);
+
         tokio::select! {
             // After a pause of this process, the response may be waiting.
             biased;
             result = opening => self.opened(result),
-            () = sleep_until(connection.beat_at) => {
-                connection.beat_at = Instant::now() + self.beat;
-                connection.asked.get_or_insert_with(Instant::now);
-                let sent = connection.outgoing.try_send(WorkerSays { says: Some(Says::Heartbeat(WorkerHeartbeat {})) });
-                if sent.is_ok() { SessionEvent::Nothing } else { SessionEvent::Disconnected }
-            }
+            () = sleep_until(connection.beat_at) => connection.send_heartbeat(self.beat),
             message = connection.incoming.message() => {
                 connection.asked = None;
                 match message {
@@ -533,8 +555,10 @@ impl WorkerClient {
                     Ok(None) | Err(_) => SessionEvent::Disconnected,
                 }
             }
-            () = self.reporter.0.more.notified(), if connection.unacknowledged.is_none() => SessionEvent::Nothing,
-            () = sleep_until(given_up.unwrap_or(connection.beat_at)), if given_up.is_some() => {
+            // The next call sends the new statuses.
+            () = self.reporter.0.more.notified(), if can_report => SessionEvent::Nothing,
+            // `select!` creates the future even if the branch is disabled, so it needs an instant.
+            () = sleep_until(deadline.unwrap_or(connection.beat_at)), if deadline.is_some() => {
                 self.failed = Some(connection.endpoint.clone());
                 self.pause = self.longest_pause();
                 self.leave(Leaving::UnlessItResponds);

@@ -2,13 +2,13 @@
 //! the cluster.
 
 use bytes::Bytes;
-use raft_kv::Credentials;
 use raft_kv::certificates::{CaStatus, NewRotation, RootDigest, read_custom_root};
+use raft_kv::{Client, Credentials};
 use serde::Serialize;
 
 use super::ca_status::{RotationFollower, UnattendedNodes, status_json, status_text};
 use super::compromise;
-use crate::args::{CaArgs, CaCommand, RotateArgs};
+use crate::args::{CaArgs, CaCommand, ConnectArgs, RotateArgs};
 use crate::connect::connect_for_long;
 use crate::failure::Failure;
 use crate::output::Output;
@@ -16,33 +16,9 @@ use crate::output::Output;
 pub async fn run(args: &CaArgs, output: &mut Output) -> Result<(), Failure> {
     let connect = &args.connect;
     let client = connect_for_long(connect).await?;
+
     match &args.command {
-        CaCommand::Rotate(rotate) => {
-            let RotateArgs { deadline, detach, yes, .. } = **rotate;
-            let key = rotate.ca_key.as_deref();
-            let cross = rotate.cross_cert.as_deref();
-            let new = rotate
-                .ca_cert
-                .as_deref()
-                .map(|cert| read_custom_root(cert, key, cross))
-                .transpose()?;
-            if let Some(purge) = compromise::purge_of(&rotate.compromise)? {
-                return compromise::run(connect, client, rotate, (purge, new), output).await;
-            }
-            let before = client.ca_status().await?;
-            if !yes {
-                let unattended = UnattendedNodes::find(connect, &client, &before).await?;
-                if !unattended.is_empty() {
-                    let plan = CaJson::Plan { phase: "planned", unattended: &unattended };
-                    output.print(|| plan, || unattended.text(false))?;
-                    return Err(Failure::rejected(
-                        "nothing was changed; add --yes to rotate the root",
-                    ));
-                }
-            }
-            client.ca_rotate(NewRotation::default().root(new).deadline(deadline)).await?;
-            RotationFollower::after(connect, client, &before).run(!detach, output).await
-        }
+        CaCommand::Rotate(args) => rotate(connect, client, args, output).await,
         CaCommand::Abort { detach } => {
             client.ca_abort().await?;
             RotationFollower::new(connect, client).run(!detach, output).await
@@ -59,6 +35,36 @@ pub async fn run(args: &CaArgs, output: &mut Output) -> Result<(), Failure> {
             output.print_data(|| roots_json(&status), || pem(&status.roots))
         }
     }
+}
+
+async fn rotate(
+    connect: &ConnectArgs,
+    client: Client,
+    args: &RotateArgs,
+    output: &mut Output,
+) -> Result<(), Failure> {
+    let custom_root = match args.ca_cert.as_deref() {
+        Some(cert) => {
+            Some(read_custom_root(cert, args.ca_key.as_deref(), args.cross_cert.as_deref())?)
+        }
+        None => None,
+    };
+    if let Some(purge) = compromise::purge_of(&args.compromise)? {
+        return compromise::run(connect, client, args, (purge, custom_root), output).await;
+    }
+
+    let before = client.ca_status().await?;
+    if !args.yes {
+        let unattended = UnattendedNodes::find(connect, &client, &before).await?;
+        if !unattended.is_empty() {
+            let plan = CaJson::Plan { phase: "planned", unattended: &unattended };
+            output.print(|| plan, || unattended.text(false))?;
+            return Err(Failure::rejected("nothing was changed; add --yes to rotate the root"));
+        }
+    }
+
+    client.ca_rotate(NewRotation::default().root(custom_root).deadline(args.deadline)).await?;
+    RotationFollower::after(connect, client, &before).run(!args.detach, output).await
 }
 
 #[derive(Serialize)]

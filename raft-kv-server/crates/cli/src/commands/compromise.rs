@@ -8,7 +8,7 @@ use std::time::{Instant, SystemTime};
 use raft_kv::certificates::{
     CustomRoot, NewRotation, Purge, PurgeReport, Replacement, ReportedNode, Secret, UnlockKey,
 };
-use raft_kv::{Client, Role};
+use raft_kv::{Client, Error, Role};
 use serde::Serialize;
 
 use super::ca_status::{DATA_KEY_TIMEOUT, POLL_INTERVAL, RotationFollower, UnattendedNodes};
@@ -54,75 +54,96 @@ pub(super) async fn run(
     output: &mut Output,
 ) -> Result<(), Failure> {
     let since = purge.since;
+    // 0 stands for the default deadline, so a given one is at least a second.
     let seconds = args.deadline.map_or(0, |deadline| deadline.as_secs().max(1));
     let purge = purge.has_custom_root(root.is_some()).deadline_seconds(seconds);
+
     let before = client.ca_status().await?;
     if root.as_ref().is_some_and(|root| before.roots.contains(&root.root)) {
-        let why = "rejected: the cluster knows this root already, so its key counts as stolen; \
-                   give another one. If an earlier run has introduced it, that rotation completes \
-                   by itself: wait with `raft-kv ca status --watch`, and with autolock then run \
-                   `raft-kv autolock rotate-key`";
-        return Err(Failure::rejected(why));
+        return Err(root_is_known());
     }
+
     let plan = client.purge_plan(purge.clone(), root.clone()).await?;
-    let unattended = match args.yes {
-        true => None,
-        false => Some(
-            UnattendedNodes::find(connect, &client, &before).await?.without(|id| plan.removes(id)),
-        ),
-    };
-    let key_output = if plan.autolock && args.yes {
+    if !args.yes {
+        let unattended = UnattendedNodes::find(connect, &client, &before).await?;
+        let remaining = unattended.without(|id| plan.removes(id));
+        print_plan(&plan, since, Some(&remaining), output)?;
+        return Err(Failure::rejected("nothing was changed; add --yes to take the cluster back"));
+    }
+
+    // Fail before the purge if the new unlock key could not be delivered.
+    let key_output = if plan.autolock {
         SecretOutput::open(args.out.as_deref())?
     } else {
         SecretOutput::default()
     };
-    output.print(
-        || ReportJson { phase: "planned", report: &plan, unattended: unattended.as_ref() },
-        || {
-            plan_text(&plan, since)
-                + &unattended.as_ref().map_or(String::new(), |nodes| nodes.text(true))
-        },
-    )?;
-    if !args.yes {
-        return Err(Failure::rejected("nothing was changed; add --yes to take the cluster back"));
-    }
+    print_plan(&plan, since, None, output)?;
 
-    let report = client.purge(purge).await.map_err(|error| {
-        let mut failure = Failure::from(error);
-        if matches!(failure.kind, Kind::NotDone | Kind::Unknown) {
-            failure.message += "; run the command again. If the attacker controls the leader or \
-                                the majority, use `raft-kv recover --stolen`";
-        }
-        failure
-    })?;
+    let report = client.purge(purge).await.map_err(purge_failure)?;
     if root.is_some() {
         wait_for_data_key(&client).await?;
-        client
-            .ca_rotate(NewRotation::default().root(root).deadline(args.deadline).stolen(true))
-            .await?;
+        let rotation = NewRotation::default().root(root).deadline(args.deadline).stolen(true);
+        client.ca_rotate(rotation).await?;
     }
     let rotated = match RotationFollower::after(connect, client, &before).run(true, output).await {
-        // The root is replaced, although nodes are excluded.
+        // After an incomplete rotation, the root is replaced, although nodes are excluded.
         Err(failure) if failure.kind != Kind::Incomplete => return Err(failure),
         rotated => rotated,
     };
     if report.autolock {
         replace_unlock_key(connect, key_output, output).await?;
     }
-    output.print(
-        || ReportJson { phase: "done", report: &report, unattended: None },
-        || {
-            let unlock_key = if report.autolock { ", the unlock key" } else { "" };
-            format!(
-                "\nreplaced: the root, the certificates, the data key, the login key, the object \
-                 key{unlock_key}\n\
-                 {}{}",
-                removed_text(&report, "removed"),
-                advice_text(&report, since)
-            )
-        },
-    )?;
+
+    print_report(&report, since, output)?;
     rotated
+}
+
+fn root_is_known() -> Failure {
+    let why = "rejected: the cluster knows this root already, so its key counts as stolen; give \
+               another one. If an earlier run has introduced it, that rotation completes by \
+               itself: wait with `raft-kv ca status --watch`, and with autolock then run `raft-kv \
+               autolock rotate-key`";
+    Failure::rejected(why)
+}
+
+/// Adds advice to the error of a purge that may succeed later.
+fn purge_failure(error: Error) -> Failure {
+    let mut failure = Failure::from(error);
+    if matches!(failure.kind, Kind::NotDone | Kind::Unknown) {
+        failure.message += "; run the command again. If the attacker controls the leader or the \
+                            majority, use `raft-kv recover --stolen`";
+    }
+    failure
+}
+
+fn print_plan(
+    plan: &PurgeReport,
+    since: Option<SystemTime>,
+    unattended: Option<&UnattendedNodes>,
+    output: &mut Output,
+) -> Result<(), Failure> {
+    output.print(
+        || ReportJson { phase: "planned", report: plan, unattended },
+        || plan_text(plan, since) + &unattended.map_or(String::new(), |nodes| nodes.text(true)),
+    )
+}
+
+fn print_report(
+    report: &PurgeReport,
+    since: Option<SystemTime>,
+    output: &mut Output,
+) -> Result<(), Failure> {
+    let text = || {
+        let unlock_key = if report.autolock { ", the unlock key" } else { "" };
+        format!(
+            "\nreplaced: the root, the certificates, the data key, the login key, the object \
+             key{unlock_key}\n\
+             {}{}",
+            removed_text(report, "removed"),
+            advice_text(report, since)
+        )
+    };
+    output.print(|| ReportJson { phase: "done", report, unattended: None }, text)
 }
 
 /// The key reaches the operator before it reaches the cluster. Otherwise a crash could lock

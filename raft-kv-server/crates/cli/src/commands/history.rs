@@ -11,7 +11,7 @@ use raft_kv::history::{
     UndoPreview, UndoRequest,
 };
 use raft_kv::unix_time::to_seconds;
-use raft_kv::{KeyRange, KeyValue, NodeId, Revision};
+use raft_kv::{Client, KeyRange, KeyValue, NodeId, Revision};
 use serde::Serialize;
 
 use super::moment::given_revision;
@@ -31,6 +31,15 @@ use raft_kv::history::Moment;
 /// Differences are sorted by key in groups of this size, in bytes.
 const SORT_BYTES: usize = 64 << 20;
 
+/// What `history` has printed, and why the list ends there.
+struct ListedChanges {
+    count: u64,
+    /// The list has reached this compacted revision; 0 if it has ended earlier.
+    compacted: Revision,
+    /// The value of `--page` that continues the list.
+    next_page: Option<String>,
+}
+
 pub async fn history(args: &HistoryArgs, output: &mut Output) -> Result<(), Failure> {
     let range = match &args.key {
         Some(key) if !args.prefix => KeyRange::key(args.encoding.parse("KEY", key)?),
@@ -38,73 +47,112 @@ pub async fn history(args: &HistoryArgs, output: &mut Output) -> Result<(), Fail
     };
     let page =
         args.page.as_ref().map(|page| BytesEncoding::HEX.parse("--page", page)).transpose()?;
+
     let client = connect(&args.connect).await?;
     // A time may be earlier than the history that is left.
     let (since, after) = match &args.since {
         Some(Moment::Time { at }) => (Some(*at), None),
         other => (None, given_revision(&client, other.as_ref(), range.clone()).await?),
     };
-    let is_wanted = |change: &KeyChange| after.is_none_or(|after| change.revision > after);
-    let mut request = HistoryRequest::new(range.clone())
-        .revision(given_revision(&client, args.rev.as_ref(), range).await?.unwrap_or(0))
+    let newest = given_revision(&client, args.rev.as_ref(), range.clone()).await?;
+    let request = HistoryRequest::new(range)
+        .revision(newest.unwrap_or(0))
         .since(since)
         .by(args.by.clone().unwrap_or_default())
         .page(page);
-    let mut listed = 0;
-    let mut last = 0;
-    let compacted = loop {
-        request.limit = args.limit.saturating_sub(listed);
+
+    let listed = print_changes(&client, request, after, args.limit, output).await?;
+    output.print(
+        || Summary::History {
+            changes: listed.count,
+            compacted: listed.compacted,
+            next_page: listed.next_page.as_deref(),
+        },
+        String::new,
+    )?;
+    explain_end_of_list(args, &listed, output);
+    Ok(())
+}
+
+/// Prints the changes after the revision `after`, the newest first. A `limit` of 0 means all.
+async fn print_changes(
+    client: &Client,
+    mut request: HistoryRequest,
+    after: Option<Revision>,
+    limit: u64,
+    output: &mut Output,
+) -> Result<ListedChanges, Failure> {
+    let is_wanted = |change: &KeyChange| after.is_none_or(|after| change.revision > after);
+    let mut count = 0;
+    let mut last_revision = 0;
+
+    loop {
+        request.limit = limit.saturating_sub(count);
         let (_, mut page) = client.history(request.clone()).await?;
         if !page.changes.iter().all(is_wanted) {
+            // Later pages have only older changes, so the list is complete.
             page.changes.retain(is_wanted);
             page.next = None;
             page.compacted = 0;
         }
-        let is_text = !output.json();
-        for change in page
-            .changes
-            .iter()
-            .filter(|change| !(is_text && is_hidden(&change.key, &request.range)))
-        {
-            let is_first = std::mem::replace(&mut last, change.revision) != change.revision;
-            let heading = || {
-                if is_first { heading(change.revision, change.by.as_ref()) } else { String::new() }
-            };
-            output.print(|| change_json(change), || heading() + &change_text(change, "  "))?;
-            listed += 1;
+
+        for change in &page.changes {
+            if !output.json() && is_hidden(&change.key, &request.range) {
+                continue;
+            }
+            let begins_revision = change.revision != last_revision;
+            print_change(change, begins_revision, output)?;
+            last_revision = change.revision;
+            count += 1;
         }
+
         request.page = page.next;
-        if request.page.is_none() || (args.limit > 0 && listed >= args.limit) {
-            break page.compacted;
+        let has_reached_limit = limit > 0 && count >= limit;
+        if request.page.is_none() || has_reached_limit {
+            let next_page = request.page.map(|page| to_hex(&page));
+            return Ok(ListedChanges { count, compacted: page.compacted, next_page });
         }
+    }
+}
+
+fn print_change(
+    change: &KeyChange,
+    with_heading: bool,
+    output: &mut Output,
+) -> Result<(), Failure> {
+    let text = || {
+        let heading =
+            if with_heading { heading(change.revision, change.by.as_ref()) } else { String::new() };
+        heading + &change_text(change, "  ")
     };
-    let next = request.page.map(|page| to_hex(&page));
-    output.print(
-        || Summary::History { changes: listed, compacted, next_page: next.as_deref() },
-        String::new,
-    )?;
-    if let Some(next) = next {
+    output.print(|| change_json(change), text)
+}
+
+/// Says how to see more changes, or why there are none.
+fn explain_end_of_list(args: &HistoryArgs, listed: &ListedChanges, output: &Output) {
+    if let Some(next) = &listed.next_page {
         output.advise(&format!("# for older changes, add --page {next}, or --limit 0 for all"));
-        return Ok(());
+        return;
     }
-    if listed == 0 {
-        output.advise(match (&args.by, &args.key) {
-            (Some(_), _) => {
-                "# no changes; --by takes a name such as `deploy`, or a complete node ID"
-            }
-            (None, Some(_)) if !args.prefix => {
-                "# no changes of this key; add --prefix for keys that start with it"
-            }
-            _ => "# no changes",
-        });
+
+    if listed.count == 0 {
+        let advice = if args.by.is_some() {
+            "# no changes; --by takes a name such as `deploy`, or a complete node ID"
+        } else if args.key.is_some() && !args.prefix {
+            "# no changes of this key; add --prefix for keys that start with it"
+        } else {
+            "# no changes"
+        };
+        output.advise(advice);
     }
+
+    let compacted = listed.compacted;
     if compacted > 0 {
         output.advise(&format!(
             "# the history up to revision {compacted} was compacted; `raft-kv diff POINT` still \
              shows the changes since a rollback point"
         ));
     }
-    Ok(())
 }
 
 pub async fn diff(args: &DiffArgs, output: &mut Output) -> Result<(), Failure> {

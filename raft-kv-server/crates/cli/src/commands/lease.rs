@@ -18,52 +18,65 @@ pub async fn run(args: &LeaseArgs, output: &mut Output) -> Result<(), Failure> {
         LeaseCommand::KeepAlive { once: false, .. } => connect_for_long(&args.connect).await?,
         _ => connect(&args.connect).await?,
     };
+
     match args.command {
-        LeaseCommand::Grant { ttl, id } => {
-            let ttl = Duration::from_secs(ttl.max(0).unsigned_abs());
-            let (header, id, ttl) = client.lease_grant_with(id, ttl).await?;
-            output.print(
-                || Summary::LeaseGranted {
-                    id: lease_json(id),
-                    ttl: ttl.as_secs(),
-                    revision: header.revision,
-                },
-                || format!("lease {} granted for {}", lease_text(id), exact(ttl)),
-            )
-        }
-        LeaseCommand::Revoke { id } => {
-            let header = client.lease_revoke(id).await?;
-            output.print(
-                || Summary::LeaseRevoked { id: lease_json(id), revision: header.revision },
-                || format!("lease {} revoked", lease_text(id)),
-            )
-        }
+        LeaseCommand::Grant { ttl, id } => grant(&client, id, ttl, output).await,
+        LeaseCommand::Revoke { id } => revoke(&client, id, output).await,
         LeaseCommand::KeepAlive { id, once } => keep_alive(&client, id, once, output).await,
-        LeaseCommand::Ttl { id, keys } => {
-            let (_, status) = client.lease_time_to_live(id, keys).await?;
-            let status = existing(status, id)?;
-            output.print(|| lease_status_json(&status, keys), || status_text(&status))
-        }
-        LeaseCommand::Ls => {
-            let (header, leases) = client.leases().await?;
-            let one = |&(id, ttl): &(LeaseId, Duration)| Summary::Lease {
-                id: lease_json(id),
-                granted_ttl: ttl.as_secs(),
-            };
-            output.print(
-                || Summary::Leases {
-                    leases: leases.iter().map(one).collect(),
-                    revision: header.revision,
-                },
-                || {
-                    table(
-                        ["ID", "GRANTED"],
-                        leases.iter().map(|(id, ttl)| [lease_text(*id), exact(*ttl)]),
-                    )
-                },
-            )
-        }
+        LeaseCommand::Ttl { id, keys } => show(&client, id, keys, output).await,
+        LeaseCommand::Ls => list(&client, output).await,
     }
+}
+
+async fn grant(
+    client: &Client,
+    id: LeaseId,
+    seconds: i64,
+    output: &mut Output,
+) -> Result<(), Failure> {
+    let requested = Duration::from_secs(seconds.max(0).unsigned_abs());
+    let (header, id, ttl) = client.lease_grant_with(id, requested).await?;
+
+    output.print(
+        || Summary::LeaseGranted {
+            id: lease_json(id),
+            ttl: ttl.as_secs(),
+            revision: header.revision,
+        },
+        || format!("lease {} granted for {}", lease_text(id), exact(ttl)),
+    )
+}
+
+async fn revoke(client: &Client, id: LeaseId, output: &mut Output) -> Result<(), Failure> {
+    let header = client.lease_revoke(id).await?;
+    output.print(
+        || Summary::LeaseRevoked { id: lease_json(id), revision: header.revision },
+        || format!("lease {} revoked", lease_text(id)),
+    )
+}
+
+async fn show(
+    client: &Client,
+    id: LeaseId,
+    with_keys: bool,
+    output: &mut Output,
+) -> Result<(), Failure> {
+    let (_, status) = client.lease_time_to_live(id, with_keys).await?;
+    let status = existing(status, id)?;
+    output.print(|| lease_status_json(&status, with_keys), || status_text(&status))
+}
+
+async fn list(client: &Client, output: &mut Output) -> Result<(), Failure> {
+    let (header, leases) = client.leases().await?;
+
+    let summaries = leases
+        .iter()
+        .map(|&(id, ttl)| Summary::Lease { id: lease_json(id), granted_ttl: ttl.as_secs() });
+    let rows = leases.iter().map(|&(id, ttl)| [lease_text(id), exact(ttl)]);
+    output.print(
+        || Summary::Leases { leases: summaries.collect(), revision: header.revision },
+        || table(["ID", "GRANTED"], rows),
+    )
 }
 
 /// Renews the lease each third of its time to live, until interrupted or once. A renewal that was

@@ -26,56 +26,87 @@ pub async fn run(args: &MemberArgs, output: &mut Output) -> Result<(), Failure> 
         MemberCommand::Ls => connect_without_leader(&args.connect).await?,
         _ => connect(&args.connect).await?,
     };
+
     match &args.command {
-        MemberCommand::Ls => {
-            let ask = async || client.info().await.map(|(_, info)| info);
-            let info = info_after_election(args.connect.timeout, ask).await?;
-            let (members, status) = survey(&args.connect, &client, &info).await?;
-            output.print(|| members_json(&members, &status), || members_text(&members, &status))
-        }
+        MemberCommand::Ls => print_members(&args.connect, &client, output).await,
         MemberCommand::Add { name, addr } => add(&args.connect, &client, name, addr, output).await,
-        MemberCommand::Update { member, addr } => {
-            let (_, members) = client.members().await?;
-            let id = find(&members, member)?;
-            let addr = parse_endpoint(addr)?;
-            let known =
-                members.into_iter().map(|member| member.record).find(|record| record.id == id);
-            let record = known.ok_or(Rejection::MemberNotFound { id })?;
-            let what = format!("now has the address {addr}");
-            let (_, members) = client.member_update(MemberRecord { addr, ..record }).await?;
-            print_change(&client, id, &what, &members, output).await
-        }
-        MemberCommand::Promote { member } => {
-            let id = resolve(&client, member).await?;
-            let (_, members) = client.member_promote(id).await?;
-            print_change(&client, id, "is now a voter", &members, output).await
-        }
+        MemberCommand::Update { member, addr } => update(&client, member, addr, output).await,
+        MemberCommand::Promote { member } => promote(&client, member, output).await,
         MemberCommand::Rm { members, force, if_exists } => {
             for member in members {
-                let id = match resolve(&client, member).await {
-                    Err(failure) if *if_exists && failure.kind == Kind::NotFound => {
-                        output.advise(&failure.message);
-                        continue;
-                    }
-                    found => found?,
-                };
-                let (_, remaining) = client.member_remove(id, *force).await?;
-                let what = "is permanently removed; its data directory can be deleted";
-                print_change(&client, id, what, &remaining, output).await?;
+                remove(&client, member, *force, *if_exists, output).await?;
             }
-            // The member may have removed itself.
-            if client
-                .tokens()
-                .await
-                .is_ok_and(|tokens| tokens.iter().any(|(id, _)| id == CLUSTER_TOKEN_ID))
-            {
-                output.advise(
-                    "The cluster token stays valid, and the machine may have a copy of it. If you \
-                     do not trust the machine, run `raft-kv ca rotate --stolen`.",
-                );
-            }
+            warn_of_cluster_token(&client, output).await;
             Ok(())
         }
+    }
+}
+
+async fn print_members(
+    connection: &ConnectArgs,
+    client: &Client,
+    output: &mut Output,
+) -> Result<(), Failure> {
+    let ask = async || client.info().await.map(|(_, info)| info);
+    let info = info_after_election(connection.timeout, ask).await?;
+
+    let (members, status) = survey(connection, client, &info).await?;
+    output.print(|| members_json(&members, &status), || members_text(&members, &status))
+}
+
+async fn update(
+    client: &Client,
+    member: &str,
+    addr: &str,
+    output: &mut Output,
+) -> Result<(), Failure> {
+    let (_, members) = client.members().await?;
+    let id = find(&members, member)?;
+    let addr = parse_endpoint(addr)?;
+    let known = members.into_iter().find(|member| member.record.id == id);
+    let record = known.ok_or(Rejection::MemberNotFound { id })?.record;
+
+    let what = format!("now has the address {addr}");
+    let (_, members) = client.member_update(MemberRecord { addr, ..record }).await?;
+    print_change(client, id, &what, &members, output).await
+}
+
+async fn promote(client: &Client, member: &str, output: &mut Output) -> Result<(), Failure> {
+    let id = resolve(client, member).await?;
+    let (_, members) = client.member_promote(id).await?;
+    print_change(client, id, "is now a voter", &members, output).await
+}
+
+async fn remove(
+    client: &Client,
+    member: &str,
+    force: bool,
+    if_exists: bool,
+    output: &mut Output,
+) -> Result<(), Failure> {
+    let id = match resolve(client, member).await {
+        Err(failure) if if_exists && failure.kind == Kind::NotFound => {
+            output.advise(&failure.message);
+            return Ok(());
+        }
+        found => found?,
+    };
+
+    let (_, remaining) = client.member_remove(id, force).await?;
+    let what = "is permanently removed; its data directory can be deleted";
+    print_change(client, id, what, &remaining, output).await
+}
+
+/// Says that the machine of a removed member could join again, if there is a cluster token.
+async fn warn_of_cluster_token(client: &Client, output: &mut Output) {
+    // The contacted member may have removed itself, so an error is no failure of the command.
+    let Ok(tokens) = client.tokens().await else { return };
+
+    if tokens.iter().any(|(id, _)| id == CLUSTER_TOKEN_ID) {
+        output.advise(
+            "The cluster token stays valid, and the machine may have a copy of it. If you do not \
+             trust the machine, run `raft-kv ca rotate --stolen`.",
+        );
     }
 }
 

@@ -7,10 +7,11 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use bytes::Bytes;
+use raft_kv::history::Moment;
 use raft_kv::limits::MAX_REQUEST_BYTES;
 use raft_kv::orchestration::{
     Alert, AlertKind, Alerts, Availability, Clock as _, Object, ObjectBy, ObjectKey, Orchestrator,
-    Page, SystemClock, Task, TaskBy, Unreadable, Worker,
+    Page, SystemClock, Task, TaskBy, TaskState, Unreadable, Worker,
 };
 use raft_kv::unix_time::to_millis;
 use raft_kv::{Client, Error, KeyRange, NodeId, Revision};
@@ -23,6 +24,7 @@ use raft_kv_grpc::raftkv::{
     DeleteTaskRequest, EndAlertRequest, SetDesiredRequest, UpdateNodeRequest, UpdateObjectRequest,
 };
 use serde::Serialize;
+use tonic::transport::Channel;
 
 use crate::args::{
     AlertArgs, AlertCommand, ConnectArgs, ContentArgs, StateArgs, StateCommand, TaskArgs,
@@ -41,86 +43,153 @@ type ClusterOrchestrator = Orchestrator<Client, SystemClock>;
 /// The kind of the objects that tasks usually belong to.
 const SERVICE: &str = "service";
 
+/// The connection of one command.
+struct Cluster<'a> {
+    connection: &'a ConnectArgs,
+    client: Client,
+    orchestrator: ClusterOrchestrator,
+}
+
+impl<'a> Cluster<'a> {
+    async fn connect(connection: &'a ConnectArgs) -> Result<Self, Failure> {
+        let client = connect(connection).await?;
+        let orchestrator = Orchestrator::new(client.clone(), SystemClock);
+        Ok(Self { connection, client, orchestrator })
+    }
+
+    /// Connects to the gRPC service that changes objects.
+    async fn state_service(&self) -> Result<StateClient<Channel>, Failure> {
+        Ok(StateClient::new(grpc_channel(self.connection, &self.client).await?))
+    }
+
+    /// Connects to the gRPC service that changes tasks and workers.
+    async fn tasks_service(&self) -> Result<TasksClient<Channel>, Failure> {
+        Ok(TasksClient::new(grpc_channel(self.connection, &self.client).await?))
+    }
+}
+
 pub async fn state(args: &StateArgs, output: &mut Output) -> Result<(), Failure> {
-    let client = connect(&args.connect).await?;
-    let orchestrator = Orchestrator::new(client.clone(), SystemClock);
-    let services =
-        async || Ok::<_, Failure>(StateClient::new(grpc_channel(&args.connect, &client).await?));
-    let update = |object| update_object(&args.connect, &client, object);
+    let cluster = Cluster::connect(&args.connect).await?;
+
     match &args.command {
         StateCommand::Ls { kind, label } => {
-            let by = match label.clone() {
-                Some((name, value)) => ObjectBy::Label(name, value),
-                None => ObjectBy::All,
-            };
-            let objects = orchestrator.objects(kind, by, Page::all()).await?.items;
-            if objects.is_empty() && label.is_none() {
-                output.advise(&format!(
-                    "# no object has the kind {kind:?}; `raft-kv status` lists the kinds"
-                ));
-            }
-            output.print(
-                || json::list("objects", objects.iter().map(object_json)),
-                || objects_text(&objects),
-            )
+            list_objects(&cluster, kind, label.as_ref(), output).await
         }
         StateCommand::Show { kind, name } => {
-            let object = find(&orchestrator, kind, name).await?;
+            let object = find(&cluster.orchestrator, kind, name).await?;
             output.print(|| object_json(&object), || object_text(&object))
         }
         StateCommand::Create { kind, name, content, id } => {
             let id = id.clone().unwrap_or_else(|| format!("{:016x}", SystemClock.random()));
-            let spec = spec_of(content)?.unwrap_or_default();
-            let mut object = Object::new(ObjectKey::new(kind, id), name, spec);
-            object.labels.clone_from(&content.label);
-            let request = CreateObjectRequest {
-                object: Some(messages::object(object)),
-                ..Default::default()
-            };
-            let made = services().await?.create(request).await.map_err(service_error)?.into_inner();
-            print_object(made.object, "created", output)
+            create_object(&cluster, ObjectKey::new(kind, id), name, content, output).await
         }
         StateCommand::Update { kind, name, content, rename, version } => {
-            let mut object = find(&orchestrator, kind, name).await?;
+            let mut object = find(&cluster.orchestrator, kind, name).await?;
             object.version = version.unwrap_or(object.version);
             object.name = rename.clone().unwrap_or(object.name);
-            object.spec = spec_of(content)?.unwrap_or(object.spec);
-            if !content.label.is_empty() {
-                object.labels.clone_from(&content.label);
-            }
-            print_object(update(object).await?, "updated", output)
+            update_content(&cluster, object, content, output).await
         }
         StateCommand::Rollback { kind, name, to } => {
-            let current = find(&orchestrator, kind, name).await?;
-            let key = KeyRange::key(current.key.stored_key());
-            let revision =
-                given_revision(&client, to.as_ref(), key).await?.unwrap_or(current.version - 1);
-            let object = rolled_back(&orchestrator, current, revision).await?;
-            print_object(update(object).await?, "rolled back", output)
+            let current = find(&cluster.orchestrator, kind, name).await?;
+            roll_back_object(&cluster, current, to.as_ref(), output).await
         }
         StateCommand::ResetFence { name } => {
-            client.reset_fence(name).await?;
+            cluster.client.reset_fence(name).await?;
             output.print(
                 || Summary::FenceReset { name, reset: true },
                 || format!("any term can now acquire the fence {name}\n"),
             )
         }
         StateCommand::Rm { kind, name, version } => {
-            let object = find(&orchestrator, kind, name).await?;
-            let version = version.unwrap_or(object.version);
-            let key = Some(messages::reference(object.key.clone()));
-            let request = DeleteObjectRequest { key, version, ..Default::default() };
-            services().await?.delete(request).await.map_err(service_error)?;
-            output.print(
-                || Summary::ObjectRemoved {
-                    kind: &object.key.kind,
-                    id: &object.key.id,
-                    removed: true,
-                },
-                || format!("{} {} removed\n", object.key.kind, object.name),
-            )
+            let object = find(&cluster.orchestrator, kind, name).await?;
+            remove_object(&cluster, &object, version.unwrap_or(object.version), output).await
         }
     }
+}
+
+async fn list_objects(
+    cluster: &Cluster<'_>,
+    kind: &str,
+    label: Option<&(String, String)>,
+    output: &mut Output,
+) -> Result<(), Failure> {
+    let by = match label.cloned() {
+        Some((name, value)) => ObjectBy::Label(name, value),
+        None => ObjectBy::All,
+    };
+    let objects = cluster.orchestrator.objects(kind, by, Page::all()).await?.items;
+
+    if objects.is_empty() && label.is_none() {
+        output.advise(&format!(
+            "# no object has the kind {kind:?}; `raft-kv status` lists the kinds"
+        ));
+    }
+    output
+        .print(|| json::list("objects", objects.iter().map(object_json)), || objects_text(&objects))
+}
+
+async fn create_object(
+    cluster: &Cluster<'_>,
+    key: ObjectKey,
+    name: &str,
+    content: &ContentArgs,
+    output: &mut Output,
+) -> Result<(), Failure> {
+    let spec = spec_of(content)?.unwrap_or_default();
+    let mut object = Object::new(key, name, spec);
+    object.labels.clone_from(&content.label);
+
+    let request =
+        CreateObjectRequest { object: Some(messages::object(object)), ..Default::default() };
+    let response = cluster.state_service().await?.create(request).await.map_err(service_error)?;
+    print_object(response.into_inner().object, "created", output)
+}
+
+/// Writes `object` with the parts of `content` that were given.
+async fn update_content(
+    cluster: &Cluster<'_>,
+    mut object: Object,
+    content: &ContentArgs,
+    output: &mut Output,
+) -> Result<(), Failure> {
+    object.spec = spec_of(content)?.unwrap_or(object.spec);
+    if !content.label.is_empty() {
+        object.labels.clone_from(&content.label);
+    }
+
+    let updated = update_object(cluster.connection, &cluster.client, object).await?;
+    print_object(updated, "updated", output)
+}
+
+/// Restores an object as it was at the moment `to`, or else just before its last change.
+async fn roll_back_object(
+    cluster: &Cluster<'_>,
+    current: Object,
+    to: Option<&Moment>,
+    output: &mut Output,
+) -> Result<(), Failure> {
+    let key = KeyRange::key(current.key.stored_key());
+    let revision = given_revision(&cluster.client, to, key).await?.unwrap_or(current.version - 1);
+    let earlier = rolled_back(&cluster.orchestrator, current, revision).await?;
+
+    let updated = update_object(cluster.connection, &cluster.client, earlier).await?;
+    print_object(updated, "rolled back", output)
+}
+
+async fn remove_object(
+    cluster: &Cluster<'_>,
+    object: &Object,
+    version: Revision,
+    output: &mut Output,
+) -> Result<(), Failure> {
+    let key = Some(messages::reference(object.key.clone()));
+    let request = DeleteObjectRequest { key, version, ..Default::default() };
+    cluster.state_service().await?.delete(request).await.map_err(service_error)?;
+
+    output.print(
+        || Summary::ObjectRemoved { kind: &object.key.kind, id: &object.key.id, removed: true },
+        || format!("{} {} removed\n", object.key.kind, object.name),
+    )
 }
 
 /// Only the member's services can write an object.
@@ -291,66 +360,81 @@ fn object_text(object: &Object) -> String {
 }
 
 pub async fn task(args: &TaskArgs, output: &mut Output) -> Result<(), Failure> {
-    let client = connect(&args.connect).await?;
-    let orchestrator = Orchestrator::new(client.clone(), SystemClock);
-    let services =
-        async || Ok::<_, Failure>(TasksClient::new(grpc_channel(&args.connect, &client).await?));
+    let cluster = Cluster::connect(&args.connect).await?;
+
     match &args.command {
-        TaskCommand::Ls { filter } => {
-            let tasks = orchestrator
-                .tasks(task_filter(&orchestrator, filter).await?, Page::all())
-                .await?
-                .items;
-            let names = Names::read(&orchestrator).await?;
-            output.print(
-                || json::list("tasks", tasks.iter().map(task_json)),
-                || tasks_text(&tasks, &names),
-            )
-        }
-        TaskCommand::Show { id } => {
-            let found = orchestrator.task(id).await?;
-            let task = found.ok_or_else(|| {
-                let why = format!("no task has the ID {id:?}; `raft-kv task ls` lists them");
-                Failure::not_found(why)
-            })?;
-            let names = Names::read(&orchestrator).await?;
-            output.print(|| task_json(&task), || tasks_text(std::slice::from_ref(&task), &names))
-        }
-        TaskCommand::Desired { id, state } => {
-            let request = SetDesiredRequest {
-                id: id.clone(),
-                desired: messages::state(*state),
-                ..Default::default()
-            };
-            let task = services()
-                .await?
-                .set_desired(request)
-                .await
-                .map_err(service_error)?
-                .into_inner()
-                .task;
-            let task = messages::to_task(task)?;
-            output.print(
-                || task_json(&task),
-                || format!("desired state of task {id} set to {}\n", state.as_str()),
-            )
-        }
-        TaskCommand::Assign { id, worker } => {
-            let node = find_worker(&orchestrator, worker).await?.id;
-            let request =
-                AssignTaskRequest { id: id.clone(), node: node.to_string(), ..Default::default() };
-            let task =
-                services().await?.assign(request).await.map_err(service_error)?.into_inner().task;
-            let task = messages::to_task(task)?;
-            output.print(|| task_json(&task), || format!("task {id} assigned to worker {worker}\n"))
-        }
-        TaskCommand::Rm { id } => {
-            let request = DeleteTaskRequest { id: id.clone(), ..Default::default() };
-            services().await?.delete(request).await.map_err(service_error)?;
-            output
-                .print(|| Summary::Removed { id, removed: true }, || format!("task {id} removed\n"))
-        }
+        TaskCommand::Ls { filter } => list_tasks(&cluster.orchestrator, filter, output).await,
+        TaskCommand::Show { id } => show_task(&cluster.orchestrator, id, output).await,
+        TaskCommand::Desired { id, state } => set_desired(&cluster, id, *state, output).await,
+        TaskCommand::Assign { id, worker } => assign_task(&cluster, id, worker, output).await,
+        TaskCommand::Rm { id } => remove_task(&cluster, id, output).await,
     }
+}
+
+async fn list_tasks(
+    orchestrator: &ClusterOrchestrator,
+    filter: &TaskFilterArgs,
+    output: &mut Output,
+) -> Result<(), Failure> {
+    let by = task_filter(orchestrator, filter).await?;
+    let tasks = orchestrator.tasks(by, Page::all()).await?.items;
+
+    let names = Names::read(orchestrator).await?;
+    output.print(|| json::list("tasks", tasks.iter().map(task_json)), || tasks_text(&tasks, &names))
+}
+
+async fn show_task(
+    orchestrator: &ClusterOrchestrator,
+    id: &str,
+    output: &mut Output,
+) -> Result<(), Failure> {
+    let Some(task) = orchestrator.task(id).await? else {
+        let why = format!("no task has the ID {id:?}; `raft-kv task ls` lists them");
+        return Err(Failure::not_found(why));
+    };
+
+    let names = Names::read(orchestrator).await?;
+    output.print(|| task_json(&task), || tasks_text(std::slice::from_ref(&task), &names))
+}
+
+async fn set_desired(
+    cluster: &Cluster<'_>,
+    id: &str,
+    state: TaskState,
+    output: &mut Output,
+) -> Result<(), Failure> {
+    let desired = messages::state(state);
+    let request = SetDesiredRequest { id: id.to_owned(), desired, ..Default::default() };
+    let response =
+        cluster.tasks_service().await?.set_desired(request).await.map_err(service_error)?;
+
+    let task = messages::to_task(response.into_inner().task)?;
+    output.print(
+        || task_json(&task),
+        || format!("desired state of task {id} set to {}\n", state.as_str()),
+    )
+}
+
+async fn assign_task(
+    cluster: &Cluster<'_>,
+    id: &str,
+    worker: &str,
+    output: &mut Output,
+) -> Result<(), Failure> {
+    let node = find_worker(&cluster.orchestrator, worker).await?.id;
+    let request =
+        AssignTaskRequest { id: id.to_owned(), node: node.to_string(), ..Default::default() };
+    let response = cluster.tasks_service().await?.assign(request).await.map_err(service_error)?;
+
+    let task = messages::to_task(response.into_inner().task)?;
+    output.print(|| task_json(&task), || format!("task {id} assigned to worker {worker}\n"))
+}
+
+async fn remove_task(cluster: &Cluster<'_>, id: &str, output: &mut Output) -> Result<(), Failure> {
+    let request = DeleteTaskRequest { id: id.to_owned(), ..Default::default() };
+    cluster.tasks_service().await?.delete(request).await.map_err(service_error)?;
+
+    output.print(|| Summary::Removed { id, removed: true }, || format!("task {id} removed\n"))
 }
 
 async fn task_filter(
@@ -480,44 +564,56 @@ fn tasks_text(tasks: &[Task], names: &Names) -> Text {
 }
 
 pub async fn worker(args: &WorkerArgs, output: &mut Output) -> Result<(), Failure> {
-    let client = connect(&args.connect).await?;
-    let orchestrator = Orchestrator::new(client.clone(), SystemClock);
-    let services =
-        async || Ok::<_, Failure>(TasksClient::new(grpc_channel(&args.connect, &client).await?));
+    let cluster = Cluster::connect(&args.connect).await?;
+
     match &args.command {
         WorkerCommand::Ls => {
-            let nodes = orchestrator.workers(Page::all()).await?.items;
+            let nodes = cluster.orchestrator.workers(Page::all()).await?.items;
             output
                 .print(|| json::list("workers", nodes.iter().map(node_json)), || nodes_text(&nodes))
         }
         WorkerCommand::Show { worker } => {
-            let record = find_worker(&orchestrator, worker).await?;
+            let record = find_worker(&cluster.orchestrator, worker).await?;
             output.print(|| node_json(&record), || nodes_text(std::slice::from_ref(&record)))
         }
         WorkerCommand::Set { worker, availability, label } => {
-            let mut record = find_worker(&orchestrator, worker).await?;
-            record.availability = availability.map_or(record.availability, Availability::from);
-            if !label.is_empty() {
-                record.labels.clone_from(label);
-            }
-            let request = UpdateNodeRequest {
-                node: Some(messages::node(record.clone())),
-                ..Default::default()
-            };
-            services().await?.update_node(request).await.map_err(service_error)?;
-            output.print(|| node_json(&record), || format!("worker {worker} updated\n"))
+            let availability = availability.map(Availability::from);
+            update_worker(&cluster, worker, availability, label, output).await
         }
-        WorkerCommand::Rm { worker } => {
-            let node = find_worker(&orchestrator, worker).await?.id;
-            let request = DeleteNodeRequest { id: node.to_string(), ..Default::default() };
-            services().await?.delete_node(request).await.map_err(service_error)?;
-            let id = &node.to_string();
-            output.print(
-                || Summary::Removed { id, removed: true },
-                || format!("worker {worker} removed\n"),
-            )
-        }
+        WorkerCommand::Rm { worker } => remove_worker(&cluster, worker, output).await,
     }
+}
+
+/// Changes the availability and the labels of a worker, as far as they were given.
+async fn update_worker(
+    cluster: &Cluster<'_>,
+    worker: &str,
+    availability: Option<Availability>,
+    labels: &[(String, String)],
+    output: &mut Output,
+) -> Result<(), Failure> {
+    let mut record = find_worker(&cluster.orchestrator, worker).await?;
+    record.availability = availability.unwrap_or(record.availability);
+    if !labels.is_empty() {
+        record.labels = labels.to_vec();
+    }
+
+    let request =
+        UpdateNodeRequest { node: Some(messages::node(record.clone())), ..Default::default() };
+    cluster.tasks_service().await?.update_node(request).await.map_err(service_error)?;
+    output.print(|| node_json(&record), || format!("worker {worker} updated\n"))
+}
+
+async fn remove_worker(
+    cluster: &Cluster<'_>,
+    worker: &str,
+    output: &mut Output,
+) -> Result<(), Failure> {
+    let id = &find_worker(&cluster.orchestrator, worker).await?.id.to_string();
+    let request = DeleteNodeRequest { id: id.clone(), ..Default::default() };
+    cluster.tasks_service().await?.delete_node(request).await.map_err(service_error)?;
+
+    output.print(|| Summary::Removed { id, removed: true }, || format!("worker {worker} removed\n"))
 }
 
 /// The worker with this ID or name. Workers choose their names, so several can have the same.

@@ -9,9 +9,10 @@ use raft_kv::history::{
     RollbackPoint, RollbackResult, ScheduleStatus, SecretRollback,
 };
 use raft_kv::unix_time::to_seconds;
-use raft_kv::{Client, KeyValue};
+use raft_kv::{Client, KeyRange, KeyValue};
 use serde::Serialize;
 
+use super::moment::given_revision;
 use crate::args::{RollbackArgs, RollbackCommand, RollbackPointCommand, RollbackToArgs};
 use crate::bytes_arg::escape;
 use crate::connect::connect;
@@ -45,76 +46,101 @@ async fn points(
     command: &RollbackPointCommand,
     output: &mut Output,
 ) -> Result<(), Failure> {
-    let now = SystemTime::now();
     match command {
         RollbackPointCommand::Create { name, rev, expires, comment } => {
             let expires = expires.map(time_from_now);
-            let at = super::moment::given_revision(&client, rev.as_ref(), raft_kv::KeyRange::all())
-                .await?;
+            let at = given_revision(&client, rev.as_ref(), KeyRange::all()).await?;
             let new = NewPoint::default().at(at).expires(expires).comment(comment);
-            let (_, point) = client.point_create(name, new).await?;
-            output.print(
-                || point_json(&point),
-                || {
-                    format!(
-                        "created rollback point {} at revision {}\n",
-                        point.name, point.revision
-                    )
-                },
-            )
+            create_point(&client, name, new, output).await
         }
-        RollbackPointCommand::Ls => {
-            let list = client.points().await?.1;
-            output.print(
-                || PointListJson {
-                    points: list.points.iter().map(point_json).collect(),
-                    schedules: list.schedules.iter().map(schedule_json).collect(),
-                },
-                || points_text(&list.points, now) + schedules_text(&list.schedules, now),
-            )
-        }
-        RollbackPointCommand::Show { name } => {
-            let point = find(&client, name).await?;
-            let mut pages = DiffPages::new(&client, name, None, true);
-            while pages.next().await?.is_some() {}
-            let value = PointJson { changed_since: Some(pages.counts), ..point_json(&point) };
-            output.print(|| value, || point_text(&point, &pages.counts, now))
-        }
-        RollbackPointCommand::Rm { name } => {
-            let (_, point) = client.point_remove(name).await?;
-            output.print(
-                || Summary::PointRemoved { name: &point.name, removed: true },
-                || format!("rollback point {} removed\n", point.name),
-            )
-        }
+        RollbackPointCommand::Ls => list_points(&client, output).await,
+        RollbackPointCommand::Show { name } => show_point(&client, name, output).await,
+        RollbackPointCommand::Rm { name } => remove_point(&client, name, output).await,
         RollbackPointCommand::Schedule { name, every, keep } => {
-            let named =
-                NAMED_INTERVALS.iter().find(|(known, _)| known == name).map(|(_, every)| *every);
-            let Some(every) = every.or(named) else {
-                return Err(Failure::usage(format!(
-                    "the schedule {name:?} has no interval; set --every, as in `--every 6h`, or \
-                     name it hourly, daily or weekly"
-                )));
-            };
-            client.point_schedule(PointSchedule { name: name.clone(), every, keep: *keep }).await?;
-            output.print(
-                || Summary::Scheduled { name, every: every.as_secs(), keep: *keep },
-                || {
-                    let every = exact(every);
-                    format!(
-                        "schedule {name} creates a rollback point every {every} and keeps {keep}\n"
-                    )
-                },
-            )
+            schedule(&client, name, *every, *keep, output).await
         }
-        RollbackPointCommand::Unschedule { name } => {
-            client.point_unschedule(name).await?;
-            output.print(
-                || Summary::Unscheduled { name, ended: true },
-                || format!("schedule {name} removed; its rollback points stay\n"),
-            )
-        }
+        RollbackPointCommand::Unschedule { name } => unschedule(&client, name, output).await,
     }
+}
+
+async fn create_point(
+    client: &Client,
+    name: &str,
+    new: NewPoint,
+    output: &mut Output,
+) -> Result<(), Failure> {
+    let (_, point) = client.point_create(name, new).await?;
+    output.print(
+        || point_json(&point),
+        || format!("created rollback point {} at revision {}\n", point.name, point.revision),
+    )
+}
+
+async fn list_points(client: &Client, output: &mut Output) -> Result<(), Failure> {
+    let now = SystemTime::now();
+    let (_, list) = client.points().await?;
+
+    output.print(
+        || PointListJson {
+            points: list.points.iter().map(point_json).collect(),
+            schedules: list.schedules.iter().map(schedule_json).collect(),
+        },
+        || points_text(&list.points, now) + schedules_text(&list.schedules, now),
+    )
+}
+
+async fn show_point(client: &Client, name: &str, output: &mut Output) -> Result<(), Failure> {
+    let now = SystemTime::now();
+    let point = find(client, name).await?;
+
+    // The counts are complete only after the last page.
+    let count_only = true;
+    let mut pages = DiffPages::new(client, name, None, count_only);
+    while pages.next().await?.is_some() {}
+
+    let value = PointJson { changed_since: Some(pages.counts), ..point_json(&point) };
+    output.print(|| value, || point_text(&point, &pages.counts, now))
+}
+
+async fn remove_point(client: &Client, name: &str, output: &mut Output) -> Result<(), Failure> {
+    let (_, point) = client.point_remove(name).await?;
+    output.print(
+        || Summary::PointRemoved { name: &point.name, removed: true },
+        || format!("rollback point {} removed\n", point.name),
+    )
+}
+
+async fn schedule(
+    client: &Client,
+    name: &str,
+    every: Option<Duration>,
+    keep: u32,
+    output: &mut Output,
+) -> Result<(), Failure> {
+    let implied = NAMED_INTERVALS.iter().find(|(known, _)| *known == name).map(|(_, every)| *every);
+    let Some(every) = every.or(implied) else {
+        return Err(Failure::usage(format!(
+            "the schedule {name:?} has no interval; set --every, as in `--every 6h`, or name it \
+             hourly, daily or weekly"
+        )));
+    };
+
+    client.point_schedule(PointSchedule { name: name.to_owned(), every, keep }).await?;
+    output.print(
+        || Summary::Scheduled { name, every: every.as_secs(), keep },
+        || {
+            let every = exact(every);
+            format!("schedule {name} creates a rollback point every {every} and keeps {keep}\n")
+        },
+    )
+}
+
+async fn unschedule(client: &Client, name: &str, output: &mut Output) -> Result<(), Failure> {
+    client.point_unschedule(name).await?;
+    output.print(
+        || Summary::Unscheduled { name, ended: true },
+        || format!("schedule {name} removed; its rollback points stay\n"),
+    )
 }
 
 fn time_from_now(time: Duration) -> SystemTime {

@@ -1,6 +1,7 @@
 //! `token`, `token create` and `enroll`: manages join tokens, and enrolls clients and workers. Only
 //! commands that create a secret print it, alone on standard output, or write it to a file.
 
+use std::path::Path;
 use std::time::SystemTime;
 
 use raft_kv::certificates::{
@@ -11,7 +12,7 @@ use raft_kv::unix_time::to_seconds;
 use raft_kv::{Client, Role};
 use serde::Serialize;
 
-use crate::args::{EnrollArgs, TokenArgs, TokenCommand, TokenRole};
+use crate::args::{ConnectArgs, EnrollArgs, TokenArgs, TokenCommand, TokenRole};
 use crate::commands::cert::{create_directory, environment, files_json, to_issued_for};
 use crate::commands::member::join_endpoints;
 use crate::commands::node::role_text;
@@ -35,47 +36,68 @@ pub async fn run(args: &TokenArgs, output: &mut Output) -> Result<(), Failure> {
             let secret_output = SecretOutput::open(to.out.as_deref())?;
             let role = role_of(*role);
             let issued_for = to_issued_for(issued_for);
+
             let client = connect(connection).await?;
             let (id, text) = client.token_create(role, issued_for, label, expires.0, *uses).await?;
             print_token(&client, &id, role, &text, secret_output, output).await
         }
         TokenCommand::Add { token_file, connection } => {
-            let token = JOIN_TOKEN.read(token_file.as_deref())?.ok_or_else(|| {
-                Failure::usage(
-                    "--token-file is missing; `raft-kv token generate --out FILE` creates a token",
-                )
-            })?;
-            let token = token.parse::<ClusterToken>()?;
-            connect(connection).await?.token_add(&token).await?;
-            output.print(
-                || Summary::Added { id: CLUSTER_TOKEN_ID, added: true },
-                || {
-                    "members can join with the cluster token; an earlier one no longer works"
-                        .to_owned()
-                },
-            )
+            add(connection, token_file.as_deref(), output).await
         }
         TokenCommand::Rotate { token, to, connection } => {
-            let secret_output = SecretOutput::open(to.out.as_deref())?;
-            let client = connect(connection).await?;
-            let role = if token == CLUSTER_TOKEN_ID {
-                Role::Manager
-            } else {
-                role_of_token(&client, token).await?
-            };
-            let (id, text) = client.token_rotate(token).await?;
-            print_token(&client, &id, role, &text, secret_output, output).await
+            rotate(connection, token, to.out.as_deref(), output).await
         }
-        TokenCommand::Revoke { token, connection } => {
-            let client = connect(connection).await?;
-            role_of_token(&client, token).await?;
-            client.token_revoke(token).await?;
-            output.print(
-                || Summary::Revoked { id: token, revoked: true },
-                || format!("token {token} revoked: nodes can no longer join with it"),
-            )
-        }
+        TokenCommand::Revoke { token, connection } => revoke(connection, token, output).await,
     }
+}
+
+async fn add(
+    connection: &ConnectArgs,
+    token_file: Option<&Path>,
+    output: &mut Output,
+) -> Result<(), Failure> {
+    let Some(text) = JOIN_TOKEN.read(token_file)? else {
+        let why = "--token-file is missing; `raft-kv token generate --out FILE` creates a token";
+        return Err(Failure::usage(why));
+    };
+    let token = text.parse::<ClusterToken>()?;
+
+    connect(connection).await?.token_add(&token).await?;
+    output.print(
+        || Summary::Added { id: CLUSTER_TOKEN_ID, added: true },
+        || "members can join with the cluster token; an earlier one no longer works".to_owned(),
+    )
+}
+
+async fn rotate(
+    connection: &ConnectArgs,
+    token: &str,
+    out: Option<&Path>,
+    output: &mut Output,
+) -> Result<(), Failure> {
+    // Fail before the rotation if the new token could not be delivered.
+    let secret_output = SecretOutput::open(out)?;
+
+    let client = connect(connection).await?;
+    let role = if token == CLUSTER_TOKEN_ID {
+        Role::Manager
+    } else {
+        role_of_token(&client, token).await?
+    };
+    let (id, text) = client.token_rotate(token).await?;
+    print_token(&client, &id, role, &text, secret_output, output).await
+}
+
+async fn revoke(connection: &ConnectArgs, token: &str, output: &mut Output) -> Result<(), Failure> {
+    let client = connect(connection).await?;
+    // This fails if no token has the ID.
+    role_of_token(&client, token).await?;
+
+    client.token_revoke(token).await?;
+    output.print(
+        || Summary::Revoked { id: token, revoked: true },
+        || format!("token {token} revoked: nodes can no longer join with it"),
+    )
 }
 
 /// Creates a cluster token and prints it. Its cluster need not exist yet.

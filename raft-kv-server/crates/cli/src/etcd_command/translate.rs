@@ -281,32 +281,45 @@ impl StartCommand<'_> {
 
     /// The own address, and the members that form or have formed the cluster.
     fn add_members(&mut self, machine: Machine) {
-        let text = self.options.get("initial-cluster").cloned().unwrap_or_default();
-        let mut members = BTreeMap::new();
-        for entry in text.split(',').map(str::trim).filter(|entry| !entry.is_empty()) {
-            let parsed = entry.split_once('=').ok_or("expected NAME=URL".to_owned());
-            match parsed.and_then(|(name, url)| Ok((name, url.parse::<PeerUrl>()?.addr))) {
-                // A member can have several URLs. The first one counts.
-                Ok((name, addr)) => {
-                    members.entry(name).or_insert(addr);
-                }
-                Err(why) => self.problems.push(format!("--initial-cluster, {entry}: {why}")),
-            }
-        }
-        let listed = members.remove(name(self.options));
-        if listed.is_none() && !members.is_empty() && !machine.has_member {
+        let mut others = self.initial_cluster();
+        let listed = others.remove(name(self.options));
+        if listed.is_none() && !others.is_empty() && !machine.has_member {
             self.problems.push(format!(
                 "--initial-cluster: add this member, whose --name is {}",
                 name(self.options)
             ));
         }
+
         let advertised = self.urls::<PeerUrl>("initial-advertise-peer-urls", "").into_iter().next();
         let own = self.add_peer_addresses(advertised.map(|url| url.addr).or(listed), machine);
-        if self.add_switch("force-new-cluster") && machine.has_member {
+
+        let is_forced = self.add_switch("force-new-cluster");
+        if is_forced && machine.has_member {
             return;
         }
-        // The members that form a cluster need the same list, so it is sorted.
-        let mut join: BTreeSet<String> = members.into_values().collect();
+        self.add_join(own, others.into_values().collect(), machine);
+    }
+
+    /// The addresses in `--initial-cluster`, by the names of the members.
+    fn initial_cluster(&mut self) -> BTreeMap<String, String> {
+        let text = self.options.get("initial-cluster").cloned().unwrap_or_default();
+        let mut members = BTreeMap::new();
+
+        for entry in text.split(',').map(str::trim).filter(|entry| !entry.is_empty()) {
+            let parsed = entry.split_once('=').ok_or("expected NAME=URL".to_owned());
+            match parsed.and_then(|(name, url)| Ok((name, url.parse::<PeerUrl>()?.addr))) {
+                // A member can have several URLs. The first one counts.
+                Ok((name, addr)) => {
+                    members.entry(name.to_owned()).or_insert(addr);
+                }
+                Err(why) => self.problems.push(format!("--initial-cluster, {entry}: {why}")),
+            }
+        }
+        members
+    }
+
+    /// Sets `--join`. The members that form a cluster need the same list, so it is sorted.
+    fn add_join(&mut self, own: Option<String>, mut join: BTreeSet<String>, machine: Machine) {
         if let Some(addr) = &own {
             join.remove(addr);
         }
@@ -314,25 +327,31 @@ impl StartCommand<'_> {
             "new" | "existing" => Ok(state == "existing"),
             _ => Err("expected new or existing".to_owned()),
         });
-        let exists = exists == Some(true);
-        if join.is_empty() {
-            // The data of etcd has no address yet. It becomes a new cluster.
-            if machine.last_addr.is_some() {
-                return;
+        let cluster_exists = exists == Some(true);
+
+        let has_other_members = !join.is_empty();
+        if has_other_members {
+            if !cluster_exists {
+                join.extend(own);
             }
-            if exists && !machine.has_member {
-                self.problems.push(
-                    "--initial-cluster-state=existing: add the other members to --initial-cluster"
-                        .to_owned(),
-                );
-            } else if let Some(addr) = own.filter(|_| machine.has_token) {
-                // The new cluster knows the token, so that others can join it later.
-                self.set("join", addr);
-            }
+            self.set("join", join.into_iter().collect::<Vec<_>>().join(","));
             return;
         }
-        join.extend(own.filter(|_| !exists));
-        self.set("join", join.into_iter().collect::<Vec<_>>().join(","));
+
+        // The data of etcd has no address yet. It becomes a new cluster.
+        if machine.last_addr.is_some() {
+            return;
+        }
+        if cluster_exists && !machine.has_member {
+            let problem =
+                "--initial-cluster-state=existing: add the other members to --initial-cluster";
+            self.problems.push(problem.to_owned());
+        } else if machine.has_token
+            && let Some(addr) = own
+        {
+            // The new cluster knows the token, so that others can join it later.
+            self.set("join", addr);
+        }
     }
 
     /// As in etcd, the certificates count only with `https://`.

@@ -70,7 +70,7 @@ impl Ca {
         let mut changes = self.member.runtime.trust_changes();
         changes.mark_unchanged();
         // A member that has just joined needs its keys as soon as it has a state.
-        if let Err(Error::NotDone(NotDone::NoState)) = self.member.now() {
+        if let Err(Error::NotDone(NotDone::NoState)) = self.member.current_header() {
             return Ok(NextRound::on_change(changes, BUSY_INTERVAL));
         }
         let sealing = self.member.read(raft_kv_store::read::sealing)?;

@@ -291,7 +291,7 @@ impl LeafSigner<'_> {
 impl Ca {
     /// Adds the current header to a response.
     pub(crate) fn response(&self, response: CaResponse) -> ServiceResult {
-        Ok((self.member.now()?, Response::Trust(response)))
+        Ok((self.member.current_header()?, Response::Trust(response)))
     }
 
     pub(crate) fn leaf_signer(&self) -> LeafSigner<'_> {
@@ -368,6 +368,6 @@ impl Ca {
     pub(crate) async fn propose_trust(&self, change: TrustChange) -> Result<(), Error> {
         let request =
             NodeRequest::Command { command: Command::Trust(change), origin: self.origin.clone() };
-        self.member.apply(request, self.member.runtime.request_timeout()).await.map(drop)
+        self.member.propose(request, self.member.runtime.request_timeout()).await.map(drop)
     }
 }

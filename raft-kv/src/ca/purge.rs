@@ -70,7 +70,8 @@ impl Ca {
         self.secure_quorum(&plan, timeout).await?;
         let command = Command::Trust(TrustChange::Purge(purge.into()));
         let request = NodeRequest::Command { command, origin: self.origin.clone() };
-        let (_, CommandResponse::Purged(mut report)) = self.member.apply(request, timeout).await?
+        let (_, CommandResponse::Purged(mut report)) =
+            self.member.propose(request, timeout).await?
         else {
             unreachable!("a purge returns its report");
         };

@@ -146,7 +146,9 @@ impl MemberRenewer {
         }
 
         // A member without data has never voted or stored an entry, so it can leave without harm.
-        if matches!(member.now(), Err(Error::NotDone(_))) && token.finds_no_cluster().await {
+        if matches!(member.current_header(), Err(Error::NotDone(_)))
+            && token.finds_no_cluster().await
+        {
             member.has_lost_cluster.store(true, Ordering::Release);
             let why = "the cluster that this member had joined no longer exists; restart it, and \
                        it joins the others again";
@@ -225,8 +227,7 @@ impl MemberRenewer {
         let member = &self.ca.member;
         let credentials = member.trust.credentials();
         // Without data, it has no signing key.
-        let is_possible =
-            member.now().is_ok() && !member.is_witness() && !self.renewals.is_pausing();
+        let is_possible = member.has_state() && !member.is_witness() && !self.renewals.is_pausing();
         if is_valid_now(&credentials) || !is_possible {
             return;
         }

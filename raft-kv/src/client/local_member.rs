@@ -355,7 +355,7 @@ impl LocalMember {
     /// # Errors
     /// [`NotDone::NoState`], [`Error::Stopped`].
     pub fn local_header(&self) -> Result<Header, Error> {
-        self.here.service()?.member.now()
+        self.here.service()?.member.current_header()
     }
 
     /// The alarms in this member's state, without contacting other members.

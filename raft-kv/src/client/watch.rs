@@ -188,7 +188,7 @@ impl RemoteWatch {
                     continue;
                 }
                 frame = opened.stream.next() => frame,
-                () = opened.dialer.silence() => Err(Error::Unknown(Unknown::ConnectionLost)),
+                () = opened.connection.silence() => Err(Error::Unknown(Unknown::ConnectionLost)),
             };
             let response = match frame {
                 Ok(Some(frame)) => decode_response(frame),
@@ -206,8 +206,8 @@ impl RemoteWatch {
                 }
                 Ok((_, other)) => return Err(unexpected(&other)),
                 Err(error) if error.is_transient() => {
-                    warn_if_lagging(&error, &opened.dialer);
-                    self.remote.discard(&opened.dialer);
+                    warn_if_lagging(&error, &opened.connection);
+                    self.remote.discard(&opened.connection);
                     self.stream = None;
                 }
                 Err(error) => return Err(error),

@@ -106,8 +106,13 @@ impl MemberContext {
     }
 
     /// The header of a response sent now.
-    pub(crate) fn now(&self) -> Result<Header, Error> {
+    pub(crate) fn current_header(&self) -> Result<Header, Error> {
         Ok(self.header(self.read(raft_kv_store::read::current_revision)?))
+    }
+
+    /// Whether its state can be read. A member that has just joined has none yet.
+    pub(crate) fn has_state(&self) -> bool {
+        self.current_header().is_ok()
     }
 
     /// This member's name and addresses, as the cluster has recorded them. If it was started with a
@@ -144,7 +149,7 @@ impl MemberContext {
     /// Whether this member gets an up-to-date state within the timeout of a request. It is no error
     /// if it does not: it may have no quorum, or receive a large snapshot.
     pub(crate) async fn catches_up(&self) -> bool {
-        self.barrier(self.runtime.request_timeout()).await.is_ok() && self.now().is_ok()
+        self.barrier(self.runtime.request_timeout()).await.is_ok() && self.has_state()
     }
 
     /// Waits until this member's state includes every write that was acknowledged before the call.
@@ -198,9 +203,9 @@ impl MemberContext {
         }
     }
 
-    /// Waits until a command or a membership change is applied. Returns its result, and the header
-    /// with its revision and term.
-    pub(crate) async fn apply(
+    /// Proposes a command or a membership change, and waits until it is applied here. Returns its
+    /// result, and the header with its revision and term.
+    pub(crate) async fn propose(
         &self,
         what: impl Into<NodeRequest>,
         timeout: Duration,
@@ -221,7 +226,7 @@ impl MemberContext {
     ) -> Result<(Header, Vec<Member>), Error> {
         self.barrier(timeout).await?;
         self.read(|view| raft_kv_store::read::admit_change(view, &change))??;
-        let (header, answer) = self.apply(NodeRequest::Conf(change), timeout).await?;
+        let (header, answer) = self.propose(NodeRequest::Conf(change), timeout).await?;
         let CommandResponse::Members(members) = answer else {
             unreachable!("a membership change returns the members");
         };

@@ -247,7 +247,8 @@ impl Service {
         key: Bytes,
         timeout: Duration,
     ) -> ServiceResult {
-        let (header, _) = origin.apply(&self.member, Command::ResetFence { key }, timeout).await?;
+        let (header, _) =
+            origin.propose(&self.member, Command::ResetFence { key }, timeout).await?;
         Ok((header, Response::Done))
     }
 
@@ -263,7 +264,7 @@ impl Service {
             .read(|view| authorize(view, &origin.caller, &AccessRequest::Range(&stored)))??;
 
         let alerts = self.member.alerts_of_leader().await?;
-        Ok((self.member.now()?, Response::Alerts(alerts)))
+        Ok((self.member.current_header()?, Response::Alerts(alerts)))
     }
 
     async fn issue_certificate(
@@ -289,7 +290,7 @@ impl Service {
             CertificateSpec { issued_for, ..CertificateSpec::new(NodeId(random()), role, name) };
         let IssuedCertificate { chain, roots, .. } =
             self.ca_for(origin).issue_request(&wanted, &request).await?;
-        Ok((self.member.now()?, Response::Certificate { chain, roots }))
+        Ok((self.member.current_header()?, Response::Certificate { chain, roots }))
     }
 
     async fn read_txn(
@@ -384,7 +385,7 @@ impl Service {
         let (header, answer) = if raft_kv_store::read::depends_on_keys(&command) {
             Box::pin(self.costly_writes.apply(origin, logged, command, timeout)).await?
         } else {
-            self.member.apply(NodeRequest::Command { command, origin: logged }, timeout).await?
+            self.member.propose(NodeRequest::Command { command, origin: logged }, timeout).await?
         };
         Ok((header, Response::Command(answer)))
     }
@@ -397,7 +398,7 @@ impl Service {
         timeout: Duration,
     ) -> ServiceResult {
         let (header, _) =
-            origin.apply(&self.member, Command::Compact { revision }, timeout).await?;
+            origin.propose(&self.member, Command::Compact { revision }, timeout).await?;
 
         if physical {
             let mut collected = self.member.runtime.collected();

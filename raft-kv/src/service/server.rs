@@ -74,7 +74,7 @@ pub(crate) async fn accept(
             AcceptedConnection::Peer(connection) => {
                 // A new member does not know those that joined after it. One of them can be the
                 // leader, which sends the data only if it gets responses.
-                if service.member.now().is_err() {
+                if !service.member.has_state() {
                     peers.connect_back(&connection);
                 }
                 peers.receive(connection);
@@ -234,7 +234,7 @@ async fn serve_watch(
         let origin = origin(service, &stream)?;
         // Read the header before the watch starts. Continuing after its revision then misses no
         // event.
-        let header = service.member.now()?;
+        let header = service.member.current_header()?;
         let timeout = service.member.runtime.request_timeout();
         Ok((header, service.watch_as(&origin, request, with_authors, timeout).await?))
     };
@@ -269,7 +269,9 @@ async fn serve_watch(
         let is_compacted =
             matches!(&batch, Ok(next) if matches!(next.batch, WatchBatch::Compacted(_)));
         let answered: ServiceResult = match batch {
-            Ok(batch) => service.member.now().map(|header| (header, Response::Watch(batch))),
+            Ok(batch) => {
+                service.member.current_header().map(|header| (header, Response::Watch(batch)))
+            }
             Err(error) => Err(error),
         };
         if is_compacted || answered.is_err() {
@@ -358,7 +360,7 @@ async fn serve_join_request(
             // Only a proof that was accepted gets here.
             *is_peer = !has_token;
             *is_listed = new_member.is_some();
-            Ok((service.member.now()?, response))
+            Ok((service.member.current_header()?, response))
         }
         _ => Err(Rejection::NotAllowed { role: "missing".into() }.into()),
     }

@@ -42,7 +42,7 @@ async fn write(client: &Client, ops: Vec<TxnOp>) {
 }
 
 async fn change(node: &Node, change: PointChange) -> Result<PointChangeResponse, Error> {
-    match node.service().member.apply(Command::Point(change), TIMEOUT).await? {
+    match node.service().member.propose(Command::Point(change), TIMEOUT).await? {
         (_, CommandResponse::Point(reply)) => Ok(reply),
         other => panic!("unexpected result of a change of points: {other:?}"),
     }

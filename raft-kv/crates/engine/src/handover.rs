@@ -64,7 +64,7 @@ impl<L: LogView> Engine<L> {
 
     /// Of the voters with data whose health is `accepted`, the one that has the most of the log.
     fn best_successor(&self, now: Duration, accepted: impl Fn(&Health) -> bool) -> Option<NodeId> {
-        let voters = self.other_leaders().filter(|id| self.applied.conf.voters.contains(id));
+        let voters = self.possible_successors().filter(|id| self.applied.conf.voters.contains(id));
         let healthy =
             voters.filter_map(|id| Some((id, self.health_of(now, id).filter(&accepted)?)));
         healthy

@@ -87,7 +87,7 @@ impl<L: LogView> Engine<L> {
         if self.core.is_apply_queue_full() {
             return 0;
         }
-        let last_allowed = self.flow_control.limit(now, self.other_leaders());
+        let last_allowed = self.flow_control.limit(now, self.possible_successors());
         last_allowed.saturating_sub(self.core.last_index())
     }
 

@@ -502,7 +502,7 @@ impl<L: LogView> Engine<L> {
         now: Duration,
         out: &mut EngineOutput<L::Write>,
     ) -> Result<(), StorageFailure> {
-        let has_successor = self.leads() && self.other_leaders().next().is_some();
+        let has_successor = self.leads() && self.possible_successors().next().is_some();
         if has_successor && self.core.status().transfer_to.is_none() {
             self.transfer_to(now, None, out)?;
         }
@@ -514,7 +514,7 @@ impl<L: LogView> Engine<L> {
         let Some(since) = self.stopping else {
             return;
         };
-        let can_hand_over = self.leads() && self.other_leaders().next().is_some();
+        let can_hand_over = self.leads() && self.possible_successors().next().is_some();
         let has_requests = !self.pending.is_empty() || !self.pending_reads.is_empty();
         if (can_hand_over || has_requests) && now.saturating_sub(since) < SHUTDOWN_TIMEOUT {
             return;

@@ -24,7 +24,7 @@ impl<L: LogView> Engine<L> {
     }
 
     /// The other voters that can lead.
-    pub(crate) fn other_leaders(&self) -> impl Iterator<Item = NodeId> {
+    pub(crate) fn possible_successors(&self) -> impl Iterator<Item = NodeId> {
         self.applied
             .conf
             .voters
@@ -56,11 +56,12 @@ impl<L: LogView> Engine<L> {
     ) {
         let Some(witness) = self.core.witness().filter(|_| self.leads()) else { return };
         let is_urgent = !self.witness_gate.is_empty()
-            && self.witness_gate.is_needed(self.other_leaders().count());
+            && self.witness_gate.is_needed(self.possible_successors().count());
         if !is_tick && !is_urgent {
             return;
         }
-        let others: Vec<_> = self.other_leaders().map(|id| (id, self.core.matched(id))).collect();
+        let others: Vec<_> =
+            self.possible_successors().map(|id| (id, self.core.matched(id))).collect();
         let mut stored = self.core.persisted();
         if self.core.is_leaving() {
             stored = stored.min(others.iter().map(|(_, matched)| *matched).max().unwrap_or(0));

@@ -80,7 +80,7 @@ pub struct OpenStream {
     /// Its content.
     pub first: Response,
     /// The connection, so that it can be closed if the stream fails.
-    pub dialer: Arc<MemberConnection>,
+    pub connection: Arc<MemberConnection>,
 }
 
 /// What follows an attempt to send a request to a member.
@@ -166,7 +166,7 @@ impl RemoteConnection {
     /// Connects to the first of `endpoints` that responds.
     pub async fn connect(endpoints: &[String], credentials: Credentials) -> Result<Self, Error> {
         let remote = Self::new(endpoints, credentials)?;
-        remote.dialer().await?;
+        remote.connection().await?;
         Ok(remote)
     }
 
@@ -201,29 +201,29 @@ impl RemoteConnection {
     }
 
     /// The current connection, or a new one.
-    async fn dialer(&self) -> Result<Arc<MemberConnection>, Error> {
-        if let Some(dialer) = self.open_connection() {
-            return Ok(dialer);
+    async fn connection(&self) -> Result<Arc<MemberConnection>, Error> {
+        if let Some(connection) = self.open_connection() {
+            return Ok(connection);
         }
 
         // Another request may connect while this one waits for the lock.
         let _connecting = self.connecting.lock().await;
-        if let Some(dialer) = self.open_connection() {
-            return Ok(dialer);
+        if let Some(connection) = self.open_connection() {
+            return Ok(connection);
         }
 
         let endpoints = self.endpoints.lock().clone();
         let credentials = self.credentials();
-        let dialer =
+        let connection =
             MemberConnection::connect(&endpoints, &credentials, ConnectionPurpose::Client).await?;
-        self.reorder_endpoints(dialer.endpoint(), false);
-        let dialer = Arc::new(dialer);
+        self.reorder_endpoints(connection.endpoint(), false);
+        let connection = Arc::new(connection);
 
         // If the certificate was replaced in the meantime, use this connection only once.
         if self.credentials.lock().chain == credentials.chain {
-            *self.current.lock() = Some(dialer.clone());
+            *self.current.lock() = Some(connection.clone());
         }
-        Ok(dialer)
+        Ok(connection)
     }
 
     /// The current connection, unless it has ended.
@@ -246,11 +246,11 @@ impl RemoteConnection {
     }
 
     /// Discards a failed connection. The next request tries the other endpoints first.
-    pub fn discard(&self, dialer: &Arc<MemberConnection>) {
+    pub fn discard(&self, connection: &Arc<MemberConnection>) {
         let mut current = self.current.lock();
-        if current.as_ref().is_some_and(|now| Arc::ptr_eq(now, dialer)) {
+        if current.as_ref().is_some_and(|now| Arc::ptr_eq(now, connection)) {
             *current = None;
-            self.reorder_endpoints(dialer.endpoint(), true);
+            self.reorder_endpoints(connection.endpoint(), true);
         }
     }
 
@@ -287,7 +287,7 @@ impl RemoteConnection {
 
         // Connect even if there are no requests: the cluster waits until it has seen the new
         // certificate.
-        let _ = timeout(CONNECT_TIMEOUT, self.dialer()).await;
+        let _ = timeout(CONNECT_TIMEOUT, self.connection()).await;
         self.certificates.send_modify(|count| *count += 1);
         drop(exclusive);
     }
@@ -339,19 +339,20 @@ impl RemoteConnection {
             let timed_out = |_| Error::NotDone(NotDone::Deadline);
             let in_progress =
                 timeout_at(deadline, self.in_progress.read()).await.map_err(timed_out)?;
-            let dialer = match timeout_at(deadline, self.dialer()).await.map_err(timed_out)? {
-                Ok(dialer) => dialer,
-                Err(error) if self.should_retry(&error, &mut first_rejection) => {
-                    drop(in_progress);
-                    self.pause(deadline, error).await?;
-                    continue;
-                }
-                Err(error) => return Err(error),
-            };
-            self.check_server(&dialer, &call)?;
+            let connection =
+                match timeout_at(deadline, self.connection()).await.map_err(timed_out)? {
+                    Ok(connection) => connection,
+                    Err(error) if self.should_retry(&error, &mut first_rejection) => {
+                        drop(in_progress);
+                        self.pause(deadline, error).await?;
+                        continue;
+                    }
+                    Err(error) => return Err(error),
+                };
+            self.check_server(&connection, &call)?;
 
             let attempt_end = deadline.min(Instant::now() + attempt_timeout);
-            let answer = timeout_at(attempt_end, self.ask(&dialer, &request, repeatable)).await;
+            let answer = timeout_at(attempt_end, self.ask(&connection, &request, repeatable)).await;
             drop(in_progress);
 
             let next = match answer {
@@ -368,11 +369,11 @@ impl RemoteConnection {
             match next {
                 AfterAttempt::Return(result) => return result,
                 AfterAttempt::Leave(error) => {
-                    self.discard(&dialer);
+                    self.discard(&connection);
                     return Err(error);
                 }
                 AfterAttempt::Retry(error) => {
-                    self.discard(&dialer);
+                    self.discard(&connection);
                     self.pause(deadline, error).await?;
                 }
             }
@@ -383,16 +384,16 @@ impl RemoteConnection {
     /// another one. If this request can be repeated, it fails then.
     async fn ask(
         &self,
-        dialer: &Arc<MemberConnection>,
+        connection: &Arc<MemberConnection>,
         request: &bytes::Bytes,
         repeatable: bool,
     ) -> Result<bytes::Bytes, Error> {
-        let answer = ask(dialer, request);
+        let answer = ask(connection, request);
         tokio::pin!(answer);
         tokio::select! {
             biased;
             answer = &mut answer => return answer,
-            () = dialer.silence() => self.discard(dialer),
+            () = connection.silence() => self.discard(connection),
         }
         if repeatable { Err(Error::Unknown(Unknown::ConnectionLost)) } else { answer.await }
     }
@@ -425,9 +426,13 @@ impl RemoteConnection {
     }
 
     /// Fails, and gives up the connection, if it leads to a witness that must not get this request.
-    fn check_server(&self, dialer: &Arc<MemberConnection>, call: &Request) -> Result<(), Error> {
-        if dialer.is_witness() && !call.policy().to_witness {
-            self.discard(dialer);
+    fn check_server(
+        &self,
+        connection: &Arc<MemberConnection>,
+        call: &Request,
+    ) -> Result<(), Error> {
+        if connection.is_witness() && !call.policy().to_witness {
+            self.discard(connection);
             return Err(Error::NotDone(NotDone::Witness));
         }
         Ok(())
@@ -450,26 +455,27 @@ impl RemoteConnection {
         let mut first_rejection = None;
 
         loop {
-            let dialer = match timeout_at(deadline, self.dialer()).await.map_err(timed_out)? {
-                Ok(dialer) => dialer,
-                Err(error) if self.should_retry(&error, &mut first_rejection) => {
-                    self.pause(deadline, error).await?;
-                    continue;
-                }
-                Err(error) => return Err(error),
-            };
-            self.check_server(&dialer, call)?;
+            let connection =
+                match timeout_at(deadline, self.connection()).await.map_err(timed_out)? {
+                    Ok(connection) => connection,
+                    Err(error) if self.should_retry(&error, &mut first_rejection) => {
+                        self.pause(deadline, error).await?;
+                        continue;
+                    }
+                    Err(error) => return Err(error),
+                };
+            self.check_server(&connection, call)?;
 
             let first_message = async {
                 tokio::select! {
                     biased;
-                    begun = begin(&dialer, &request) => begun,
-                    () = dialer.silence() => Err(Error::Unknown(Unknown::ConnectionLost)),
+                    begun = begin(&connection, &request) => begun,
+                    () = connection.silence() => Err(Error::Unknown(Unknown::ConnectionLost)),
                 }
             };
             let error = match timeout_at(deadline, first_message).await.map_err(timed_out) {
                 Ok(Ok((stream, header, first))) => {
-                    return Ok(OpenStream { stream, header, first, dialer });
+                    return Ok(OpenStream { stream, header, first, connection });
                 }
                 Ok(Err(error)) | Err(error) => error,
             };
@@ -479,7 +485,7 @@ impl RemoteConnection {
             if has_only_witness || !error.is_transient() {
                 return Err(error);
             }
-            self.discard(&dialer);
+            self.discard(&connection);
             self.pause(deadline, error).await?;
         }
     }
@@ -541,29 +547,32 @@ impl Drop for RemoteConnection {
 /// Sends `request` and waits for its single response. Returns [`Error::NotDone`] if the request was
 /// certainly not sent completely. Returns [`Error::Unknown`] if it was sent and no response
 /// arrived, whatever error the connection ended with.
-async fn ask(dialer: &MemberConnection, request: &bytes::Bytes) -> Result<bytes::Bytes, Error> {
-    let mut stream = send(dialer, request).await?;
+async fn ask(connection: &MemberConnection, request: &bytes::Bytes) -> Result<bytes::Bytes, Error> {
+    let mut stream = send(connection, request).await?;
     stream.finish();
     let answer = stream.next().await;
     answer.ok().flatten().ok_or(Error::Unknown(Unknown::ConnectionLost))
 }
 
 async fn begin(
-    dialer: &MemberConnection,
+    connection: &MemberConnection,
     request: &bytes::Bytes,
 ) -> Result<(ResponseStream, Header, Response), Error> {
-    let mut stream = send(dialer, request).await?;
+    let mut stream = send(connection, request).await?;
     let first =
         stream.next().await.ok().flatten().ok_or(Error::Unknown(Unknown::ConnectionLost))?;
     let (header, reply) = decode_response(first)?;
     Ok((stream, header, reply))
 }
 
-async fn send(dialer: &MemberConnection, request: &bytes::Bytes) -> Result<ResponseStream, Error> {
-    dialer.open_stream(request.clone()).await.map_err(|error| match error {
+async fn send(
+    connection: &MemberConnection,
+    request: &bytes::Bytes,
+) -> Result<ResponseStream, Error> {
+    connection.open_stream(request.clone()).await.map_err(|error| match error {
         // The cluster closed the connection because it no longer trusts the certificate. Nothing
         // was done, and the next connection attempt shows whether a newer certificate is available.
-        Error::Rejected(rejection) if dialer.is_closed() => {
+        Error::Rejected(rejection) if connection.is_closed() => {
             Error::NotDone(NotDone::Unreachable(rejection.to_string()))
         }
         error => error,

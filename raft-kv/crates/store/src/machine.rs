@@ -328,7 +328,7 @@ impl<S: StateStore> StateMachine<S> {
                 break;
             }
 
-            batch.write_log();
+            batch.write_history();
             retention::limit_size(&mut batch, history_before)?;
             (index, term) = position;
             records.extend(record_changes(&mut batch, index, earlier_leases)?);
@@ -474,7 +474,7 @@ pub(crate) struct PreparedBatch {
 
 impl PreparedBatch {
     pub(crate) fn of(mut batch: ApplyBatch, index: Index, term: Term) -> Self {
-        batch.write_log();
+        batch.write_history();
 
         // The index is in the same batch as the changes, so that no entry is applied twice (thesis,
         // §3.8).

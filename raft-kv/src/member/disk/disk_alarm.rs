@@ -65,7 +65,7 @@ impl MemberContext {
     }
 
     async fn change_disk_alarm(&self, request: AlarmRequest) -> Result<(), Error> {
-        self.apply(Command::Alarm(request), self.runtime.request_timeout()).await.map(drop)
+        self.propose(Command::Alarm(request), self.runtime.request_timeout()).await.map(drop)
     }
 
     /// Raises or clears this member's alarm if its state has changed.

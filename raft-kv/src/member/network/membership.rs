@@ -155,7 +155,7 @@ impl MemberContext {
                 client_url = record.client_url,
                 "announcing new addresses"
             );
-            self.apply(Command::MemberUpdate(record), self.runtime.request_timeout()).await?;
+            self.propose(Command::MemberUpdate(record), self.runtime.request_timeout()).await?;
         }
         self.announced.store(true, Ordering::Release);
         Ok(())

@@ -5,6 +5,7 @@ pub(crate) mod compare_data;
 pub(crate) mod find_members;
 pub(crate) mod membership;
 pub(crate) mod other_members;
+pub(crate) mod receive_frames;
 pub(crate) mod receive_snapshot;
 pub(crate) mod transport;
 pub(super) mod witness_checkpoint;

@@ -1,18 +1,16 @@
-//! Frames and snapshots that other members send to this one.
+//! Snapshots that other members send to this one.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
 use raft_kv_consensus::check::{Problem, Severity};
 use raft_kv_consensus::raft::PeerMessage;
-use raft_kv_engine::wire::PeerFrame;
-use raft_kv_net::{BulkConn, BulkError, BulkIncoming, PeerEvent};
+use raft_kv_net::{BulkConn, BulkError, BulkIncoming};
 use raft_kv_rocks::check::check_files;
+use raft_kv_types::Index;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, Rejection};
-use raft_kv_types::log_limit::LogLimit;
-use raft_kv_types::{Index, NodeId, Role};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use crate::limits;
@@ -23,46 +21,6 @@ use crate::runtime::IncomingSnapshot;
 const MAX_SNAPSHOT_BYTES: u64 = 1 << 40;
 /// Files of a snapshot that are verified concurrently.
 const MAX_CONCURRENT_CHECKS: usize = 2;
-
-/// Passes frames of other members to the Raft loop. The reference is weak, because this runs on a
-/// thread that ends only after the member.
-pub(crate) async fn forward_frames(
-    member: Weak<MemberContext>,
-    mut events: mpsc::Receiver<PeerEvent>,
-) {
-    while let Some(event) = events.recv().await {
-        let Some(member) = member.upgrade() else { return };
-        match event {
-            PeerEvent::Frame { from, role, frame } => {
-                let bytes = frame.len();
-                match PeerFrame::from_bytes(frame) {
-                    // A snapshot has a stream of its own, with its files.
-                    Ok(PeerFrame::Raft(message)) if message.is_snapshot() => {
-                        warn_of_invalid_frame(from, "it is a snapshot message without files");
-                    }
-                    // The certificate decides, because a new member has no state that names the
-                    // witness.
-                    Ok(frame) if role == Role::Witness && !frame.may_come_from_witness(from) => {
-                        warn_of_invalid_frame(from, "a witness may not send it");
-                    }
-                    Ok(frame) => member.runtime.frame(from, frame, bytes).await,
-                    Err(error) => warn_of_invalid_frame(from, error.what),
-                }
-            }
-            PeerEvent::Unreachable(id) | PeerEvent::Disconnected(id) => {
-                member.runtime.unreachable(id)
-            }
-            PeerEvent::Connected(id) => tracing::debug!(%id, "connected"),
-        }
-    }
-}
-
-fn warn_of_invalid_frame(from: NodeId, why: &str) {
-    static DROPPED: LogLimit = LogLimit::new();
-    if let Some(omitted) = DROPPED.admit() {
-        tracing::warn!(%from, why, omitted, "dropped an invalid frame");
-    }
-}
 
 /// Receives a snapshot, checks it and installs it.
 pub(crate) async fn receive_snapshot(member: Arc<MemberContext>, connection: BulkConn) {

@@ -324,7 +324,7 @@ impl AccessControl {
         }
 
         self.seal_secrets(&mut change)?;
-        let (header, _) = origin.apply(&self.member, Command::Auth(change), timeout).await?;
+        let (header, _) = origin.propose(&self.member, Command::Auth(change), timeout).await?;
         Ok((header, Response::Done))
     }
 
@@ -332,7 +332,7 @@ impl AccessControl {
     pub(crate) async fn auth_query(&self, query: AuthQuery, timeout: Duration) -> ServiceResult {
         self.member.barrier(timeout).await?;
         let view = self.member.read(|view| raft_kv_store::auth::query(view, &query))??;
-        Ok((self.member.now()?, Response::Auth(view)))
+        Ok((self.member.current_header()?, Response::Auth(view)))
     }
 
     /// Checks a password and returns a token, which all members accept at once.
@@ -374,7 +374,7 @@ impl AccessControl {
             created: now_millis(),
         };
         let token = sign(&self.token_key(&status)?, &claims);
-        Ok((self.member.now()?, Response::Token(token.into())))
+        Ok((self.member.current_header()?, Response::Token(token.into())))
     }
 
     /// Identifies an external caller: by its token if it sent one, otherwise by its certificate.

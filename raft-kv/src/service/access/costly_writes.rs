@@ -92,7 +92,7 @@ impl CostlyWrites {
         // A task of its own, because the write goes on if its client disconnects.
         let applied = StageRecorder::spawn(async move {
             let _turn = turn;
-            member.apply(NodeRequest::Command { command, origin }, left).await
+            member.propose(NodeRequest::Command { command, origin }, left).await
         });
         applied.await.unwrap_or(Err(Error::Unknown(Unknown::ShuttingDown)))
     }

@@ -96,14 +96,14 @@ impl RequestOrigin {
 
     /// Waits until a command of this origin is applied. Returns the header of the response, and the
     /// result.
-    pub(crate) async fn apply(
+    pub(crate) async fn propose(
         &self,
         member: &MemberContext,
         command: Command,
         timeout: Duration,
     ) -> Result<(Header, CommandResponse), Error> {
         member
-            .apply(NodeRequest::Command { command, origin: self.for_log(member.me) }, timeout)
+            .propose(NodeRequest::Command { command, origin: self.for_log(member.me) }, timeout)
             .await
     }
 

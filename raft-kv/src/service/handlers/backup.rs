@@ -143,7 +143,7 @@ pub(crate) async fn serve(
     let mut next = Ok(BackupPart::Begin(info));
     loop {
         let answered: ServiceResult =
-            next.and_then(|part| Ok((service.member.now()?, Response::Backup(part))));
+            next.and_then(|part| Ok((service.member.current_header()?, Response::Backup(part))));
         if answered.is_err() {
             return send_response(&mut stream, answered).await;
         }
@@ -153,7 +153,7 @@ pub(crate) async fn serve(
         next = match blocks.recv().await {
             Some(block) => block.map(BackupPart::Data),
             None => {
-                let done = service.member.now().map(|header| (header, Response::Done));
+                let done = service.member.current_header().map(|header| (header, Response::Done));
                 return send_response(&mut stream, done).await;
             }
         };

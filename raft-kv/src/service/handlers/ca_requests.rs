@@ -73,7 +73,7 @@ impl Service {
     /// The CA rotation in progress as this member knows it, and the number of pending nodes.
     pub(crate) fn local_rotation(&self) -> Result<Option<(CaRotation, usize)>, Error> {
         // A member that has just joined has no state yet.
-        self.member.now()?;
+        self.member.current_header()?;
         let now = now_seconds();
         self.member.read(|view| {
             let Some(rotation) = raft_kv_store::read::trusted(view)?.rotation else {

@@ -395,5 +395,5 @@ async fn admit_member(
     }
 
     let joined = Joined { cluster: member.cluster, node: id, chain, roots, members, keys };
-    Ok((member.now()?, Response::Joined(joined)))
+    Ok((member.current_header()?, Response::Joined(joined)))
 }

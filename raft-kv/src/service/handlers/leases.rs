@@ -20,7 +20,7 @@ pub(crate) async fn keep_alive(
 ) -> ServiceResult {
     // Read the header before the renewal. Otherwise the client could see a successful renewal
     // at a revision in which the lease had already ended.
-    let header = member.now()?;
+    let header = member.current_header()?;
     let status = lease_status(member, NodeRequest::Lease { id, renew: true }, timeout).await?;
     Ok((header, Response::Lease(status)))
 }
@@ -40,7 +40,7 @@ pub(crate) async fn time_to_live(
         });
         status.keys = keys.await?.1;
     }
-    Ok((member.now()?, Response::Lease(status)))
+    Ok((member.current_header()?, Response::Lease(status)))
 }
 
 async fn lease_status(

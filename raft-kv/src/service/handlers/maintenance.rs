@@ -25,13 +25,13 @@ pub(crate) async fn alarm(
             only
         }
         AlarmRequest::Activate(..) | AlarmRequest::Deactivate(..) => {
-            origin.apply(member, Command::Alarm(request), timeout).await?;
+            origin.propose(member, Command::Alarm(request), timeout).await?;
             None
         }
     };
     let mut alarms = member.read(raft_kv_store::read::alarms)?;
     alarms.retain(|(_, kind)| only.is_none_or(|only| only == *kind));
-    Ok((member.now()?, Response::Alarms(alarms)))
+    Ok((member.current_header()?, Response::Alarms(alarms)))
 }
 
 /// Computes this member's checksum of its key space.
@@ -61,7 +61,7 @@ pub(crate) fn member_addresses(
 ) -> ServiceResult {
     let others = member.others.upgrade().ok_or(Error::NotDone(NotDone::ShuttingDown))?;
     others.learn_addresses(origin.node, addresses);
-    Ok((member.now()?, Response::MemberAddresses(others.addresses_for_others())))
+    Ok((member.current_header()?, Response::MemberAddresses(others.addresses_for_others())))
 }
 
 /// Changes a member's name or address. Returns the members.
@@ -75,7 +75,7 @@ pub(crate) async fn member_update(
     check_client_url(&record.client_url)?;
     member.barrier(timeout).await?;
     member.read(|view| raft_kv_store::read::admit_update(view, &record))??;
-    let (header, answer) = origin.apply(member, Command::MemberUpdate(record), timeout).await?;
+    let (header, answer) = origin.propose(member, Command::MemberUpdate(record), timeout).await?;
     let raft_kv_store::CommandResponse::Members(members) = answer else {
         unreachable!("a member update returns the members");
     };

@@ -20,7 +20,7 @@ impl Service {
 
     /// The members as this one knows them. It needs no quorum.
     pub(crate) fn local_members(&self) -> ServiceResult {
-        let header = self.member.now()?;
+        let header = self.member.current_header()?;
         Ok((header, Response::Members(self.member.read(raft_kv_store::read::members)?)))
     }
 
@@ -67,7 +67,7 @@ impl Service {
 
     pub(crate) async fn move_leader(&self, to: Option<NodeId>, timeout: Duration) -> ServiceResult {
         self.member.runtime.request(NodeRequest::Transfer { to }, timeout).await?;
-        Ok((self.member.now()?, Response::Done))
+        Ok((self.member.current_header()?, Response::Done))
     }
 
     /// Has all members log the client that asks for a membership change.

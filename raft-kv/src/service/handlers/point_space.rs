@@ -89,7 +89,7 @@ impl PointSpaceTask {
             "rollback points exceed their limit; removing the oldest one"
         );
         self.member
-            .apply(
+            .propose(
                 Command::Point(PointChange::Remove { name }),
                 self.member.runtime.request_timeout(),
             )

@@ -20,7 +20,7 @@ pub(crate) async fn set_from_options(member: &MemberContext, bytes: u64) -> Roun
     }
     let bytes = Some(bytes).filter(|bytes| *bytes > 0);
     if !member.is_witness() && member.read(raft_kv_store::read::usage)?.quota != bytes {
-        member.apply(Command::Quota { bytes }, member.runtime.request_timeout()).await?;
+        member.propose(Command::Quota { bytes }, member.runtime.request_timeout()).await?;
         tracing::info!(bytes, "the options of this member have set the cluster's quota");
     }
     Ok(NextRound::never())
@@ -64,7 +64,7 @@ pub(crate) async fn quota(
     match call {
         QuotaRequest::Show => member.barrier(timeout).await?,
         QuotaRequest::Set(bytes) => {
-            origin.apply(member, Command::Quota { bytes }, timeout).await?;
+            origin.propose(member, Command::Quota { bytes }, timeout).await?;
         }
     }
     let read = |view: &dyn StateView| {

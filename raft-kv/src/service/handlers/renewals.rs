@@ -166,7 +166,7 @@ impl SentTrust {
     /// Returns the roots if they have changed, or else the managers if they have. The result counts
     /// as sent.
     fn next_update(&mut self, service: &Service) -> Result<Option<(Header, CaResponse)>, Error> {
-        let header = service.member.now()?;
+        let header = service.member.current_header()?;
         let roots = service.ca.trusted_roots()?;
         let managers = if self.shows_managers { managers(&service.member)? } else { Vec::new() };
 

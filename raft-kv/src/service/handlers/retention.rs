@@ -56,7 +56,7 @@ async fn report_options(member: &MemberContext, retention: Retention) -> Result<
     let before = member.read(RetentionRecord::load)?;
     if before.options.get(&name) != Some(&retention) {
         let change = RetentionChange::Options { member: name, retention };
-        member.apply(Command::Retention(change), member.runtime.request_timeout()).await?;
+        member.propose(Command::Retention(change), member.runtime.request_timeout()).await?;
     }
     let now = member.read(RetentionRecord::load)?.retention;
     if now != retention {
@@ -83,7 +83,7 @@ async fn report_disk_share(member: &MemberContext) -> Result<(), Error> {
     let share = Some(share).filter(|share| *share < MAX_AUTO_HISTORY_BYTES);
     if share != stored {
         let change = RetentionChange::DiskShare(share);
-        member.apply(Command::Retention(change), member.runtime.request_timeout()).await?;
+        member.propose(Command::Retention(change), member.runtime.request_timeout()).await?;
     }
     Ok(())
 }
@@ -113,7 +113,8 @@ async fn report_time(
         return Ok(());
     }
     let change = RetentionChange::Enforce { term, elapsed };
-    let applied = member.apply(Command::Retention(change), member.runtime.request_timeout()).await;
+    let applied =
+        member.propose(Command::Retention(change), member.runtime.request_timeout()).await;
     // If the outcome is unknown, the time may have been counted.
     if !matches!(applied, Err(Error::Rejected(_) | Error::NotDone(_))) {
         *last_report = Some((term, Instant::now()));
@@ -131,8 +132,8 @@ pub(crate) async fn retention(
     match new {
         None => member.barrier(timeout).await?,
         Some(new) => {
-            origin.apply(member, Command::Retention(RetentionChange::Set(new)), timeout).await?;
+            origin.propose(member, Command::Retention(RetentionChange::Set(new)), timeout).await?;
         }
     }
-    Ok((member.now()?, Response::HistoryUsage(member.read(history_usage)?)))
+    Ok((member.current_header()?, Response::HistoryUsage(member.read(history_usage)?)))
 }

@@ -25,7 +25,7 @@ pub(crate) async fn run_schedules(member: &MemberContext) -> RoundResult {
         let PointsDue { is_due, blocked } = member.read(|view| points_due(view, now))?;
         if is_due {
             member
-                .apply(
+                .propose(
                     Command::Point(PointChange::ExpirePoints { now }),
                     member.runtime.request_timeout(),
                 )
@@ -49,5 +49,5 @@ pub(crate) async fn points(member: &MemberContext, timeout: Duration) -> Service
         let schedules = raft_kv_store::read::schedules(view)?;
         Ok(PointList { points, schedules })
     })?;
-    Ok((member.now()?, Response::Points(list)))
+    Ok((member.current_header()?, Response::Points(list)))
 }

@@ -42,7 +42,7 @@ pub(crate) async fn seal_secret(
     let key =
         state.object_key().map(|number| object_key(ca, &state, number)).transpose()?.flatten();
     let sealed = key.ok_or(Error::NotDone(NotDone::Busy))?.seal(id, plain);
-    Ok((ca.member.now()?, Response::Secret(Ok(SecretBytes { bytes: sealed.0 }))))
+    Ok((ca.member.current_header()?, Response::Secret(Ok(SecretBytes { bytes: sealed.0 }))))
 }
 
 pub(crate) async fn open_secret(
@@ -60,7 +60,7 @@ pub(crate) async fn open_secret(
         ))) => Err(Unreadable::Forbidden),
         Err(error) => return Err(error),
     };
-    Ok((ca.member.now()?, Response::Secret(plain.map(|bytes| SecretBytes { bytes }))))
+    Ok((ca.member.current_header()?, Response::Secret(plain.map(|bytes| SecretBytes { bytes }))))
 }
 
 async fn decrypted(

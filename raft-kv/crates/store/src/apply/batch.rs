@@ -336,7 +336,7 @@ impl<'a> ApplyBatch<'a> {
     }
 
     /// Combines the changes since the last call into one revision, if there are any.
-    pub fn seal(&mut self) {
+    pub fn finish_revision(&mut self) {
         let history_before = self.used_before.history;
         self.state.used.settle();
         self.used_before = self.state.used;
@@ -346,7 +346,7 @@ impl<'a> ApplyBatch<'a> {
         }
         if self.unlogged.last != self.state.revision {
             // The revision was raised since then.
-            self.write_log();
+            self.write_history();
         }
         match self.unlogged.changes.last_mut() {
             Some(last) => last.ends_revision = true,
@@ -358,13 +358,13 @@ impl<'a> ApplyBatch<'a> {
         self.unlogged.last = self.state.revision;
         self.output.changes.push(RevisionEvents { revision: self.state.revision, events });
         if self.unlogged.changes.len() >= CHANGES_PER_RECORD {
-            self.write_log();
+            self.write_history();
         }
     }
 
     /// Writes the record of the revisions that were completed since the last one. Must be called
     /// after each entry, because all members must write the same records.
-    pub fn write_log(&mut self) {
+    pub fn write_history(&mut self) {
         if !self.unlogged.changes.is_empty() {
             let record = LogRecord::encode(
                 self.unlogged.history_before,
@@ -379,7 +379,7 @@ impl<'a> ApplyBatch<'a> {
     /// Writes the record of the changes since the last call, as one part of the revision that a
     /// rollback makes. Returns the number of events; if there are none, no record is written. With
     /// `of_many`, the events are not kept in memory, and watchers read them from the store.
-    pub fn seal_part(&mut self, part: u32, of_many: bool) -> u64 {
+    pub fn finish_part(&mut self, part: u32, of_many: bool) -> u64 {
         let events = std::mem::take(&mut self.open.events);
         if events.is_empty() {
             return 0;
@@ -398,7 +398,7 @@ impl<'a> ApplyBatch<'a> {
     }
 
     /// Completes the revision whose parts were written.
-    pub fn seal_parts(&mut self) {
+    pub fn finish_parts(&mut self) {
         self.state.revision += 1;
     }
 

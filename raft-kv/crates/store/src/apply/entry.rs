@@ -95,7 +95,7 @@ fn apply_proposal(
     let Proposal { request, origin, command } = proposal;
     if let Command::Undo(_) = command {
         // It reads the record of a revision, which may belong to the same entry.
-        batch.write_log();
+        batch.write_history();
     }
     if let Some(outcome) = result_without_execution(batch, proposal)? {
         return Ok(outcome);
@@ -221,7 +221,7 @@ fn finish_proposal(
 ) -> Result<ProposalResult, StorageFailure> {
     match &result {
         Ok(response) => {
-            batch.seal();
+            batch.finish_revision();
             audit::command(batch, &proposal.command, response)?;
         }
         Err(_) => batch.revert()?,

@@ -90,7 +90,7 @@ impl<S: StateStore> Replay<S> {
                 return Err(unusable(why));
             }
             change.events.iter().try_for_each(|event| replay_event(batch, assumed, event))?;
-            batch.seal();
+            batch.finish_revision();
             Ok(())
         })
     }

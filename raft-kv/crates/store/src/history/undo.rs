@@ -14,7 +14,7 @@ use super::authors::AuthorReader;
 use super::key_history::{
     CHANGES_PER_READ, ChangedKeys, PageBuilder, Revisions, validate_keys, with_value,
 };
-use super::points::{Differing, differing, restore_key};
+use super::points::{VersionPair, differing, restore_key};
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
 use crate::apply::request_budget::too_many_changes;
@@ -33,7 +33,7 @@ const MAX_CHANGES: u64 = (MAX_DELETE_BYTES / DELETE_KEY_BYTES) as u64;
 struct UndoStep {
     key: Bytes,
     /// The version to restore, and the current one.
-    versions: Differing,
+    versions: VersionPair,
     /// The revision of a later change that the request does not allow to be overwritten.
     conflict: Option<Revision>,
 }
@@ -263,7 +263,7 @@ pub fn preview(view: &dyn StateView, request: &UndoRequest) -> Result<UndoPrevie
     let mut changes = PageBuilder::new(0);
     let mut conflicts = PageBuilder::new(0);
     let mut authors = AuthorReader::new(view);
-    for UndoStep { key, versions: Differing { then, now, .. }, conflict } in steps {
+    for UndoStep { key, versions: VersionPair { then, now, .. }, conflict } in steps {
         conflicting_keys += u64::from(conflict.is_some());
         if let Some(revision) = conflict.filter(|_| conflicts.take_step()) {
             let old = with_value(view, &key, version_at(view, &key, Some(request.revision))?)?;

@@ -104,7 +104,7 @@ pub fn close_all(batch: &mut ApplyBatch, revision: Revision) -> Result<(), Stora
         let closed = FenceRecord { is_closed: true, ..held(batch.view(), &key, &version)? };
         batch.put(key, closed.to_bytes(), 0, Some(version))?;
     }
-    batch.seal();
-    batch.write_log();
+    batch.finish_revision();
+    batch.write_history();
     Ok(())
 }

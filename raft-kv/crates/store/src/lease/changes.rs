@@ -57,7 +57,7 @@ pub fn expire(
             rest => left = rest.unwrap_or(0),
         }
         end(batch, id)?;
-        batch.seal();
+        batch.finish_revision();
     }
     Ok(CommandResponse::Done)
 }

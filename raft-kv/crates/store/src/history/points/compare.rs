@@ -12,7 +12,7 @@ use crate::tables::StateView;
 use crate::tables::format::VersionRecord;
 
 /// The version of a key at a point, and a later one.
-pub struct Differing {
+pub struct VersionPair {
     /// The version at the point.
     pub then: Option<VersionRecord>,
     /// The version at the later revision.
@@ -22,7 +22,7 @@ pub struct Differing {
     pub class: StateClass,
 }
 
-impl Differing {
+impl VersionPair {
     /// What a rollback or an undo does with the key.
     pub fn effect(&self, operation: Operation) -> Effect {
         match self.class {
@@ -55,7 +55,7 @@ pub fn rewritten(
     key: &[u8],
     pin: Revision,
     now: Option<Revision>,
-) -> Result<Option<Differing>, StorageFailure> {
+) -> Result<Option<VersionPair>, StorageFailure> {
     let now = version_at(view, key, now)?;
     if now.as_ref().is_some_and(|now| now.mod_revision <= pin) {
         return Ok(None);
@@ -65,7 +65,7 @@ pub fn rewritten(
     let then = superseded_at(view, key, pin)?.map(|(_, past)| past.stored);
     let lease = then.iter().chain(&now).map(|version| version.lease).find(|lease| *lease != 0);
     let class = StateClass::of_key(key, lease.unwrap_or(0));
-    Ok((then.is_some() || now.is_some()).then_some(Differing { then, now, class }))
+    Ok((then.is_some() || now.is_some()).then_some(VersionPair { then, now, class }))
 }
 
 /// Like [`rewritten`], but `None` also if both versions have the same value and lease.
@@ -74,7 +74,7 @@ pub fn differing(
     key: &[u8],
     pin: Revision,
     now: Option<Revision>,
-) -> Result<Option<Differing>, StorageFailure> {
+) -> Result<Option<VersionPair>, StorageFailure> {
     match rewritten(view, key, pin, now)? {
         Some(found) if !found.are_equal(view, key)? => Ok(Some(found)),
         _ => Ok(None),

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{KeyRange, PointChange, Revision};
 
-use super::compare::{Differing, rewritten};
+use super::compare::{VersionPair, rewritten};
 use super::records::{known, pin_exists, rolled_back};
 use super::segments::ChangedSince;
 use crate::apply::error::ApplyError;
@@ -28,7 +28,7 @@ pub fn growth(view: &dyn StateView, change: &PointChange) -> Result<i128, Storag
         let key = key?;
         let found = rewritten(view, &key, pin, None)?
             .filter(|found| found.is_rolled_back() && !secrets.keeps(&key));
-        let Some(Differing { then, now, .. }) = found else { continue };
+        let Some(VersionPair { then, now, .. }) = found else { continue };
         let size = |version: Option<VersionRecord>| {
             version.map_or(0, |it| (key.len() + it.value_len()) as i128)
         };
@@ -50,7 +50,7 @@ pub fn check_client_rollback(
     let count = |view: &dyn StateView| {
         let mut keys = 0;
         for key in ChangedSince::new(view, pin, &range, None)? {
-            let Some(Differing { then, now, .. }) = rewritten(view, &key?, pin, None)? else {
+            let Some(VersionPair { then, now, .. }) = rewritten(view, &key?, pin, None)? else {
                 continue;
             };
             let parts = |version: Option<VersionRecord>| {

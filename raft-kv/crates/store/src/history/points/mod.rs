@@ -21,7 +21,7 @@ mod space;
 mod stolen_secrets;
 
 pub use change::{change, remove_after, remove_all, validate, validate_prefix};
-pub use compare::{Differing, differing};
+pub use compare::{VersionPair, differing};
 pub use growth::{check_client_point, check_client_rollback, growth};
 pub use kept_changes::{KeptChange, keep, kept_changes};
 pub use partial_entry::{has_partial_entry, partial_entry};

@@ -21,7 +21,7 @@ use raft_kv_types::{
     RollbackResult, SecretRollback, undo_point_name,
 };
 
-use super::compare::{Differing, rewritten};
+use super::compare::{VersionPair, rewritten};
 use super::edit::{admit, place, put_undo};
 use super::partial_entry::{PartialEntry, partial_entry};
 use super::records::{known, pin_exists, pins};
@@ -103,7 +103,7 @@ fn rollback_step(
 
     // The events of each step are one part of the new revision.
     let has_several_parts = has_more || progress.parts > 0;
-    let events = batch.seal_part(progress.parts, has_several_parts);
+    let events = batch.finish_part(progress.parts, has_several_parts);
     if events > 0 {
         progress.events += events;
         progress.parts += 1;
@@ -127,7 +127,7 @@ fn rollback_step(
     }
 
     // This makes all parts visible at once.
-    batch.seal_parts();
+    batch.finish_parts();
     let revision = batch.state.revision;
     if batch.output.changes.is_empty() {
         // The events are not in memory. Watchers read them from the store.
@@ -191,7 +191,7 @@ fn next_keys(
     batch: &ApplyBatch,
     pin: Revision,
     changed: ChangedSince,
-) -> Result<(Vec<(Bytes, Differing)>, bool), StorageFailure> {
+) -> Result<(Vec<(Bytes, VersionPair)>, bool), StorageFailure> {
     let mut keys = Vec::new();
     let mut bytes = 0;
     for key in changed {
@@ -210,7 +210,7 @@ fn next_keys(
 pub fn restore_key(
     batch: &mut ApplyBatch,
     key: Bytes,
-    found: Differing,
+    found: VersionPair,
 ) -> Result<usize, ApplyError> {
     let len =
         |version: &Option<VersionRecord>| version.as_ref().map_or(0, VersionRecord::value_len);

@@ -7,7 +7,7 @@ use raft_kv_types::{
     FIRST_OBJECT_KEY, KeyRange, PointChange, SealedSecret, SecretRollback, wire_struct,
 };
 
-use super::compare::{Differing, rewritten};
+use super::compare::{VersionPair, rewritten};
 use super::records::rolled_back;
 use super::segments::ChangedSince;
 use crate::apply::error::ApplyError;
@@ -52,7 +52,7 @@ pub fn check_stolen_secrets(
     let mut names = Vec::new();
     for key in ChangedSince::new(view, pin, &KeyRange::prefix(SECRETS), None)? {
         let key = key?;
-        if let Some(Differing { then, now, .. }) = rewritten(view, &key, pin, None)?
+        if let Some(VersionPair { then, now, .. }) = rewritten(view, &key, pin, None)?
             && name_if_stolen(&key, now)?.is_none()
         {
             names.extend(name_if_stolen(&key, then)?);

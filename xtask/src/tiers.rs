@@ -28,13 +28,7 @@ const LATER_PACKAGES: &[(&str, Tier)] = &[
 ];
 
 /// Tests that take many seconds each.
-const SLOW: &[&str] = &[
-    "cli processes ",
-    "raft-kv raft_kv tests::",
-    "sim managers ",
-    "sim seeds ",
-    "tests::limits::a_delete_is_limited_in_size",
-];
+const SLOW: &[&str] = &["cli processes ", "raft-kv raft_kv tests::", "sim managers ", "sim seeds "];
 
 /// The slow tests that the first tier runs all the same.
 const ALWAYS: &[&str] = &[

@@ -26,8 +26,8 @@ use super::location::{Location, invalid_backup};
 use super::summary::{BackupSummary, backup_error};
 use crate::member::start_error::StartError;
 
-/// Larger revisions are not supported in incremental backups. Only rollbacks of very many keys
-/// create such revisions.
+/// Larger revisions are not supported in incremental backups. Only rollbacks and deletes of very
+/// many keys create such revisions.
 const MAX_REVISION_BYTES: usize = 256 * 1024 * 1024;
 
 /// One item of a file.

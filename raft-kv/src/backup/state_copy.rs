@@ -32,10 +32,10 @@ use crate::member::disk::files::{failed, make_folder, unless_missing};
 const TAR_UNIT: u64 = 512;
 /// Size of the end marker of a tar archive.
 const TAR_END: u64 = 2 * TAR_UNIT;
-/// How long a copy waits for a multi-step rollback to complete.
-const ROLLBACK_WAIT: Duration = Duration::from_secs(60);
-/// Interval between checks whether a multi-step rollback is complete.
-const ROLLBACK_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// How long a copy waits for a partially applied entry to complete.
+const PARTIAL_ENTRY_WAIT: Duration = Duration::from_secs(60);
+/// Interval between checks whether a partially applied entry is complete.
+const PARTIAL_ENTRY_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The folder for copies that are being sent.
 pub(crate) struct StateCopies {
@@ -69,7 +69,7 @@ impl StateCopies {
         keys: bool,
     ) -> Result<StateCopy, Error> {
         of.check_has_keys()?;
-        let until = Instant::now() + ROLLBACK_WAIT;
+        let until = Instant::now() + PARTIAL_ENTRY_WAIT;
         loop {
             let Some(share) = self.shares.try_take(node, 1, false) else {
                 return Err(Error::NotDone(NotDone::limit_reached("backups in progress")));
@@ -94,9 +94,11 @@ impl StateCopies {
                     }
                     return Ok(copy);
                 }
-                // A checkpoint in the middle of a rollback is not usable: a restored cluster would
+                // A checkpoint in the middle of an entry is not usable: a restored cluster would
                 // not complete it.
-                None if Instant::now() < until => tokio::time::sleep(ROLLBACK_CHECK_INTERVAL).await,
+                None if Instant::now() < until => {
+                    tokio::time::sleep(PARTIAL_ENTRY_CHECK_INTERVAL).await
+                }
                 None => return Err(Error::NotDone(NotDone::Busy)),
             }
         }
@@ -128,7 +130,7 @@ pub(crate) struct StateCopy {
     files: Vec<(String, u64)>,
 }
 
-/// Makes the files of a copy; `None` in the middle of a multi-step rollback.
+/// Makes the files of a copy; `None` in the middle of a partially applied entry.
 fn make(
     folder: CopyFolder,
     state: &StateDb,
@@ -138,18 +140,18 @@ fn make(
     state.checkpoint(&folder.path)?;
     let look = |view: &dyn raft_kv_store::StateView| {
         let applied = raft_kv_store::read::applied(view)?;
-        let in_rollback = raft_kv_store::read::is_partially_applied(view)?;
+        let is_partial = raft_kv_store::read::is_partially_applied(view)?;
         Ok((
             applied.index,
             applied.term,
             raft_kv_store::read::current_revision(view)?,
             keyed_content(view)?,
-            in_rollback,
+            is_partial,
         ))
     };
-    let (index, term, revision, needs_key, in_rollback) =
+    let (index, term, revision, needs_key, is_partial) =
         inspect_checkpoint(&folder.path, look).and_then(|looked| looked)?;
-    if in_rollback {
+    if is_partial {
         return Ok(None);
     }
     let files = files(&folder.path).map_err(failed(&folder.path, "reading"))?;

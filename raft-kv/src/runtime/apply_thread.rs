@@ -334,7 +334,8 @@ impl ApplyStage {
         changes: Vec<RevisionEvents>,
     ) -> Result<(), StorageFailure> {
         self.audit.write(std::mem::take(&mut report.audit));
-        self.uncollected_changes += self.counts.add(&changes);
+        let events = changes.iter().flat_map(|change| &change.events);
+        self.uncollected_changes += self.counts.add(events.map(|event| event.kind));
         self.publish(changes, &report.large)?;
         if !report.large.is_empty() {
             raft_kv_types::crash_point!(RollbackPublished);
@@ -358,7 +359,7 @@ impl ApplyStage {
             let before =
                 std::iter::from_fn(|| changes.next_if(|change| change.revision < *revision));
             self.watches.publish(before.collect());
-            self.watches.publish_large(&self.state, *revision)?;
+            self.watches.publish_large(&self.state, *revision, &self.counts)?;
         }
         self.watches.publish(changes.collect());
         Ok(())

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use raft_kv_types::histogram::Histogram;
-use raft_kv_types::{EventKind, Index, RevisionEvents};
+use raft_kv_types::{EventKind, Index};
 
 /// The durations that the threads of a node measure. Clones record into the same histograms.
 #[derive(Clone, Debug, Default)]
@@ -25,9 +25,9 @@ pub struct StageDurations {
 /// What the threads of a node have counted since its start.
 #[derive(Debug, Default)]
 pub struct EventCounts {
-    /// Keys that were written, except by large rollbacks.
+    /// Keys that were written.
     pub puts: AtomicU64,
-    /// Keys that were deleted, with the same exception.
+    /// Keys that were deleted.
     pub deletes: AtomicU64,
     /// Groups of linearizable reads that have failed.
     pub failed_reads: AtomicU64,
@@ -36,11 +36,10 @@ pub struct EventCounts {
 }
 
 impl EventCounts {
-    /// Returns the number of the events.
-    pub(super) fn add(&self, changes: &[RevisionEvents]) -> usize {
-        let events = changes.iter().flat_map(|change| &change.events);
-        let all = events.clone().count();
-        let puts = events.filter(|event| event.kind == EventKind::Put).count();
+    /// Counts events of these kinds, and returns their number.
+    pub(super) fn add(&self, kinds: impl Iterator<Item = EventKind> + Clone) -> usize {
+        let all = kinds.clone().count();
+        let puts = kinds.filter(|kind| *kind == EventKind::Put).count();
         self.puts.fetch_add(puts as u64, Ordering::Relaxed);
         self.deletes.fetch_add((all - puts) as u64, Ordering::Relaxed);
         all

@@ -14,6 +14,7 @@ use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{NodeId, Revision, RevisionEvents, WatchRequest};
 use tokio::sync::Notify;
 
+use super::durations::EventCounts;
 use super::history_searcher::HistorySearcher;
 use crate::limits;
 
@@ -109,6 +110,7 @@ impl WatchRegistry {
         &self,
         state: &StateDb,
         revision: Revision,
+        counts: &EventCounts,
     ) -> Result<(), StorageFailure> {
         self.lock().hub.begin_large();
 
@@ -117,6 +119,7 @@ impl WatchRegistry {
                 state.view(|view| raft_kv_store::read::keys_changed(view, revision, part))?;
             let Some(keys) = keys else { break };
             self.lock().hub.note_large(revision, &keys);
+            counts.add(keys.iter().map(|(kind, _)| *kind));
         }
 
         let mut inner = self.lock();

@@ -13,7 +13,7 @@ use raft_kv_types::{
     RevisionEvents, SnapshotMeta, SpaceStatus,
 };
 
-use crate::limits::ROLLBACK_STEP_KEYS;
+use crate::limits::APPLY_STEP_KEYS;
 
 /// Work for the apply stage, in order.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -115,7 +115,7 @@ impl<S: StateStore> Applier<S> {
         let machine = StateMachine::open(store.clone())?
             .map(|machine| machine.with_clients(me, boot).with_journal(journal.clone()));
         let space_low = machine.is_some() && store.view(raft_kv_store::read::is_space_low)?;
-        Ok(Self { store, machine, space_low, me, boot, step_keys: ROLLBACK_STEP_KEYS, journal })
+        Ok(Self { store, machine, space_low, me, boot, step_keys: APPLY_STEP_KEYS, journal })
     }
 
     /// See [`StateMachine::want_previous`].

@@ -10,7 +10,7 @@
 //! nothing to do with a leader's lease for reads, which raft-kv does not use.
 
 use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use raft_kv_store::{Command, LeaseChange};
@@ -34,6 +34,9 @@ struct LeaseDeadlines {
     expiring: BTreeMap<LeaseId, Duration>,
     /// The same, ordered by time, so that expiries to propose again are found without a search.
     proposed: BTreeSet<(Duration, LeaseId)>,
+    /// The leases of each expiry that is not applied yet, with an index that is not before its
+    /// entry.
+    logged: VecDeque<(Index, Vec<LeaseId>)>,
     /// Leases whose revocation is proposed and not applied yet, with an index that is not before
     /// its entry.
     revoking: BTreeMap<LeaseId, Index>,
@@ -130,6 +133,10 @@ impl LeaseTimers {
                 }
             }
         }
+
+        if let Some(deadlines) = &mut self.deadlines {
+            deadlines.continue_expiries(index, now);
+        }
     }
 
     fn set(&mut self, id: LeaseId, due: Duration) {
@@ -181,6 +188,13 @@ impl LeaseTimers {
     pub fn revoking(&mut self, ids: Vec<LeaseId>, index: Index) {
         if let Some(deadlines) = &mut self.deadlines {
             deadlines.revoking.extend(ids.into_iter().map(|id| (id, index)));
+        }
+    }
+
+    /// Notes that the log up to `index` has an expiry of these leases.
+    pub fn expiry_logged(&mut self, ids: Vec<LeaseId>, index: Index) {
+        if let Some(deadlines) = self.deadlines.as_mut().filter(|_| !ids.is_empty()) {
+            deadlines.logged.push_back((index, ids));
         }
     }
 
@@ -254,6 +268,26 @@ impl LeaseTimers {
 }
 
 impl LeaseDeadlines {
+    /// An entry ends only as many leases as fit into memory. Makes those due again at once that the
+    /// expiries up to the index `applied` have left.
+    fn continue_expiries(&mut self, applied: Index, now: Duration) {
+        while self.logged.front().is_some_and(|(index, _)| *index <= applied) {
+            let (_, ids) = self.logged.pop_front().expect("it was just looked at");
+            // An expiry that has ended no lease was rejected, and would be again.
+            if ids.iter().all(|id| self.expiring.contains_key(id)) {
+                continue;
+            }
+
+            let overdue = now.saturating_sub(EXPIRY_RETRY_INTERVAL);
+            for id in ids {
+                if let Some(proposed) = self.expiring.get_mut(&id) {
+                    self.proposed.remove(&(std::mem::replace(proposed, overdue), id));
+                    self.proposed.insert((overdue, id));
+                }
+            }
+        }
+    }
+
     /// Takes the next expired lease: first those to be proposed again, then new ones.
     fn next_due(&mut self, now: Duration) -> Option<LeaseId> {
         #[cfg(test)]
@@ -375,6 +409,20 @@ mod tests {
         let mut leases = leading(&all);
         let sizes = [(); 4].map(|()| leases.expire(s(105)).len() as LeaseId);
         assert_eq!(sizes, [most, most, 1, 0]);
+    }
+
+    #[test]
+    fn leases_that_an_expiry_has_left_are_due_again_at_once() {
+        let mut leases = leading(&[(1, 5), (2, 5), (3, 5)]);
+        let ids = leases.expire(s(105));
+        leases.expiry_logged(ids, 10);
+        leases.applied(&[LeaseChange::Ended { id: 1 }], 10, s(106));
+        assert_eq!(leases.expire(s(106)), [2, 3]);
+
+        // Unless it has ended none.
+        leases.expiry_logged(vec![2, 3], 11);
+        leases.applied(&[], 11, s(107));
+        assert_eq!(leases.expire(s(107)), NONE);
     }
 
     /// The number of leases examined since the timers were started.

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use raft_kv_consensus::raft::{LogView, RaftInput, RaftStatus};
 use raft_kv_store::{Command, EntryData, Proposal, check_one_witness};
 use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure};
-use raft_kv_types::{ConfChange, ConfProposal, NodeId, RequestId, Txn, TxnOp};
+use raft_kv_types::{ConfChange, ConfProposal, LeaseId, NodeId, RequestId, Txn, TxnOp};
 
 use crate::engine::{Engine, EngineOutput};
 use crate::pending_requests::Attempt;
@@ -42,14 +42,20 @@ impl<L: LogView> Engine<L> {
     ) -> Result<(), StorageFailure> {
         let room = self.room_in_log(now);
         let mut batcher = EntryBatcher { time: self.wall_clock, ..EntryBatcher::default() };
-        self.batch_own_proposals(now, room, &mut batcher);
+        // Expiries wait like writes.
+        let expired =
+            if room > 0 { self.leases.expire(self.lease_clock.now()) } else { Vec::new() };
+        self.batch_own_proposals(now, &expired, &mut batcher);
+        // An expiry has an entry of its own. If it counted, it could take all room from the
+        // clients.
+        let own_entries = batcher.entries.len();
 
         let takes_forwarded = !self.forwarded.is_empty() && room > 0;
         let is_cut_off = self.core.is_cut_off();
         let mut conf_changes = Vec::new();
         let mut revoked_leases = Vec::new();
         loop {
-            let is_full = batcher.entries.len() as u64 >= room;
+            let is_full = (batcher.entries.len() - own_entries) as u64 >= room;
             let next =
                 if is_full { None } else { self.next_proposal(now, batcher.room(), is_cut_off) };
             match next {
@@ -70,6 +76,7 @@ impl<L: LogView> Engine<L> {
             self.step(now, RaftInput::Propose { entries: batcher.entries }, out)?;
             // These leases must not be renewed while their revocation is in the log.
             self.leases.revoking(revoked_leases, self.core.last_index());
+            self.leases.expiry_logged(expired, self.core.last_index());
             if takes_forwarded {
                 self.commit_announcer.forwarded = self.core.last_index();
             }
@@ -92,15 +99,15 @@ impl<L: LogView> Engine<L> {
     }
 
     /// Adds what the leader proposes without a client.
-    fn batch_own_proposals(&mut self, now: Duration, room: u64, batcher: &mut EntryBatcher) {
-        // Expiries wait like writes. In entries of their own, they could take all room from the
-        // clients.
-        if room > 0 {
-            let ids = self.leases.expire(self.lease_clock.now());
-            if !ids.is_empty() {
-                let term = self.leadership.term;
-                batcher.push(self.internal(Command::LeaseExpire { ids, term }), 0);
-            }
+    fn batch_own_proposals(
+        &mut self,
+        now: Duration,
+        expired: &[LeaseId],
+        batcher: &mut EntryBatcher,
+    ) {
+        if !expired.is_empty() {
+            let expiry = Command::LeaseExpire { ids: expired.to_vec(), term: self.leadership.term };
+            batcher.push(self.internal(expiry), 0);
         }
 
         // These can't wait: they must precede the next change of the membership, which needs no

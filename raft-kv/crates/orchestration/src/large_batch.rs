@@ -35,9 +35,7 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
             let _turn = self.commits.pipeline.acquire().await;
             match self.batch(group.to_vec()).await {
                 Ok((revision, _)) => last = revision,
-                Err(Error::Rejected(
-                    Rejection::BatchTooLarge { .. } | Rejection::RequestTooLarge { .. },
-                )) if group.len() > 1 => {
+                Err(Error::Rejected(why)) if group.len() > 1 && is_too_large(&why) => {
                     waiting.lock().extend(group.chunks(group.len().div_ceil(2)).rev());
                 }
                 Err(error) => {
@@ -46,6 +44,16 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
                 }
             }
         }
+    }
+}
+
+/// Whether a smaller group may be accepted.
+fn is_too_large(why: &Rejection) -> bool {
+    match why {
+        Rejection::BatchTooLarge { .. } | Rejection::RequestTooLarge { .. } => true,
+        // The store limits the size of what a transaction deletes and replaces.
+        Rejection::Invalid { field, .. } => field == "range" || field == "transaction",
+        _ => false,
     }
 }
 

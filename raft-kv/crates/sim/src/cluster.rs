@@ -74,7 +74,7 @@ impl Default for ClusterOptions {
             },
             log_retention: LogRetention::default(),
             recent_bytes: 4096,
-            step_keys: crate::limits::ROLLBACK_STEP_KEYS,
+            step_keys: crate::limits::APPLY_STEP_KEYS,
             text: false,
         }
     }

@@ -39,7 +39,7 @@ impl PointParams {
         Self {
             share,
             crash: [0.0, 0.02, 0.1][random.random_range(0..3)],
-            step_keys: [1, 1, 2, 3, crate::limits::ROLLBACK_STEP_KEYS][random.random_range(0..5)],
+            step_keys: [1, 1, 2, 3, crate::limits::APPLY_STEP_KEYS][random.random_range(0..5)],
         }
     }
 }

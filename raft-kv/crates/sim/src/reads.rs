@@ -167,8 +167,12 @@ impl Workload {
         let kvs = &response.kvs;
         let found = cluster.read(host, |view| {
             let leases = read::leases(view)?;
-            let keys: Result<Vec<_>, StorageFailure> =
-                leases.iter().map(|(id, _)| Ok((*id, read::lease_keys(view, *id)?))).collect();
+            let keys: Result<Vec<_>, StorageFailure> = leases
+                .iter()
+                .map(|(id, _)| {
+                    Ok((*id, read::lease_keys(view, *id)?.expect("a lease has few keys")))
+                })
+                .collect();
             Ok((keys?, read::history(view, (revision + 1, 0), revision + 1, usize::MAX)?))
         });
         let Ok((leases, later)) = found else { return Ok(()) };

@@ -18,12 +18,13 @@ pub const MAX_TXN_RANGES: usize = 3 * MAX_TXN_OPS;
 pub const MAX_TXN_READ_KEYS: u64 = 10_000;
 /// Size of the part of a value that counts as one more key that is read, in bytes.
 pub const VALUE_READ_BYTES: usize = 4 * 1024;
-/// Maximum amount that one request may delete, in bytes: keys, values and [`DELETE_KEY_BYTES`] for
-/// each key. A lease never holds more keys than can be deleted when it expires.
-pub const MAX_DELETE_BYTES: usize = 256 * 1024 * 1024;
+/// Maximum amount that a transaction, an undo, or a delete that returns previous values may delete
+/// or replace, in bytes: keys, values and [`DELETE_KEY_BYTES`] for each key. It is all in memory at
+/// once. Other deletes have no limit.
+pub const MAX_DELETE_BYTES: usize = 32 * 1024 * 1024;
 /// Memory that deleting a key needs besides the key and its value, in bytes: records in four tables
 /// and an event.
-pub const DELETE_KEY_BYTES: usize = 512;
+pub const DELETE_KEY_BYTES: usize = 2048;
 /// Amount by which each key that a transaction has deleted reduces what its later ranges may
 /// delete, in bytes. They skip these keys one by one.
 pub const SKIPPED_KEY_BYTES: usize = 32;
@@ -57,9 +58,14 @@ pub const MAX_LEASE_TTL: i64 = 9_000_000_000;
 /// Shortest time to live of a lease, in seconds. Shorter ones are raised to it.
 pub const MIN_LEASE_TTL: i64 = 2;
 /// Maximum size to which a user that is not an administrator can grow a lease, in bytes: keys,
-/// values and [`DELETE_KEY_BYTES`] for each key. All writes wait while the keys of a lease are
+/// values and [`LEASE_KEY_BYTES`] for each key. All writes wait while the keys of a lease are
 /// deleted.
 pub const MAX_CLIENT_LEASE_BYTES: usize = 8 * 1024 * 1024;
+/// Amount that each key adds to the size of its lease besides the key and its value, in bytes.
+pub const LEASE_KEY_BYTES: usize = 512;
+/// Maximum total size of the leases that one log entry expires, in bytes. Its first lease may be
+/// larger; then it does not count.
+pub const MAX_EXPIRY_BYTES: usize = 8 * 1024 * 1024;
 /// Maximum number of leases that one log entry expires.
 pub const MAX_LEASES_PER_EXPIRY: usize = 256;
 
@@ -170,14 +176,15 @@ pub const MAX_POINT_NAME_BYTES: usize = 128;
 pub const MAX_POINT_COMMENT_BYTES: usize = 1024;
 /// Latest creation or expiry time of a rollback point, in milliseconds since 1970: the year 2500.
 pub const MAX_POINT_TIME: i64 = 16_725_225_600_000;
-/// Number of keys that one step of a rollback processes in one write to the store.
+/// Number of keys that one step of a rollback or a large delete processes in one write to the
+/// store.
 ///
 /// All members must use the same steps to write the same records, so changing this value changes
 /// the meaning of the log.
-pub const ROLLBACK_STEP_KEYS: usize = 1024;
-/// Size of the keys and values that one step of a rollback processes, in bytes. A single larger key
+pub const APPLY_STEP_KEYS: usize = 1024;
+/// Size of the keys and values that one such step processes, in bytes. A single larger key
 /// has its own step. Changing this value also changes the meaning of the log.
-pub const ROLLBACK_STEP_BYTES: usize = 4 * 1024 * 1024;
+pub const APPLY_STEP_BYTES: usize = 4 * 1024 * 1024;
 /// Maximum number of keys and folders in one page of the tree of keys.
 pub const MAX_TREE_ENTRIES: usize = 100;
 /// Maximum number of keys that are counted for a folder in the tree of keys.
@@ -210,9 +217,14 @@ const _: () = {
     // Each nested transaction adds two levels, a list and an operation. The outer message adds a
     // few more.
     assert!(2 * MAX_TXN_DEPTH + 7 <= raft_kv_types::codec::MAX_DEPTH as usize);
+    // A lease that is too small for steps can always expire in one batch.
+    assert!(
+        APPLY_STEP_BYTES + MAX_KEY_BYTES + MAX_VALUE_BYTES + APPLY_STEP_KEYS * LEASE_KEY_BYTES
+            <= MAX_EXPIRY_BYTES
+    );
     assert!(MAX_SCHEDULE_KEEP as usize <= MAX_POINTS && MAX_DIFF_PAGE_BYTES < MAX_RANGE_BYTES);
     assert!(
-        ROLLBACK_STEP_BYTES > MAX_KEY_BYTES + 2 * MAX_VALUE_BYTES
+        APPLY_STEP_BYTES > MAX_KEY_BYTES + 2 * MAX_VALUE_BYTES
             && MAX_POINT_NAME_BYTES < MAX_KEY_BYTES
     );
 };

@@ -81,8 +81,8 @@ impl<S: StateStore> StateMachine<S> {
         }))
     }
 
-    /// Sets the number of keys that one step of a rollback processes. All members of a cluster must
-    /// use the same number.
+    /// Sets the number of keys that one step of a rollback or a large delete processes. All members
+    /// of a cluster must use the same number.
     #[must_use]
     pub fn with_steps(mut self, keys: usize) -> Self {
         self.options.step_keys = keys;
@@ -150,8 +150,8 @@ impl<S: StateStore> StateMachine<S> {
     /// Applies entries in order and writes the results to the store.
     ///
     /// Most entries share one batch, which also records the applied index. An entry whose command
-    /// [must be applied alone](crate::Command::must_apply_alone) has its own batches, and only the
-    /// last one records the index. After a crash in between, applying the same entry again
+    /// [must be applied alone](crate::Command::must_apply_alone) may have its own batches, and only
+    /// the last one records the index. After a crash in between, applying the same entry again
     /// continues where it stopped. Nothing may be published before this function returns.
     ///
     /// # Panics
@@ -354,6 +354,7 @@ impl<S: StateStore> StateMachine<S> {
             return Ok(EntryStep::More(batch.into_writes()));
         };
 
+        batch.write_history();
         retention::limit_size(&mut batch, self.state.used.history)?;
         batch.output.outcomes.push(outcome);
         let records = Vec::from_iter(record_changes(&mut batch, multi_batch.index, 0)?);

@@ -3,10 +3,11 @@
 //! All functions depend only on the view and change nothing. The caller decides whether a view is
 //! recent enough.
 
+use bytes::Bytes;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{
     ClusterId, ClusterVersion, ConfChange, DiffPage, DiffRequest, HistoryPage, HistoryRequest,
-    Index, KeyCollector, KeyRange, KeyValue, Member, MemberRecord, NodeId, RangeRequest,
+    Index, KeyCollector, KeyRange, KeyValue, LeaseId, Member, MemberRecord, NodeId, RangeRequest,
     RangeResponse, Revision, RevisionEvents, RotationPhase, SnapshotMeta, StateHash, TreePage,
     TreeRequest, Txn, TxnResponse, UndoPreview, UndoRequest,
 };
@@ -15,6 +16,7 @@ pub use crate::apply::cost_check::{check_cost, depends_on_keys};
 use crate::apply::error::{ApplyError, StateResult, split_rejection};
 pub use crate::apply::idempotency::is_repeated;
 pub use crate::apply::limited_view::read_limited;
+use crate::apply::partial_entry::has_partial_entry;
 pub use crate::apply::space_check::{check_space, dry_run};
 use crate::command::validate::validate_txn;
 pub use crate::history::authors::attributions;
@@ -27,16 +29,14 @@ pub use crate::history::points::{
 };
 pub use crate::history::retention::{history_usage, is_compaction_due, is_time_report_due};
 pub use crate::history::retention_record::RetentionRecord;
-use crate::history::{key_history, points, undo};
+use crate::history::{key_history, undo};
 use crate::kv::count_cache::CachedCount;
 pub use crate::kv::fences::count as fence_count;
 pub use crate::kv::hash::hash;
 pub use crate::kv::range::RangeMeasure;
 use crate::kv::range::check_revision;
 use crate::kv::{count_cache, range, txn};
-pub use crate::lease::{
-    all as leases, granted as lease, grants as lease_grants, keys as lease_keys,
-};
+pub use crate::lease::{all as leases, granted as lease, grants as lease_grants};
 pub use crate::members::changes::removed;
 use crate::members::cluster_version;
 pub use crate::members::epoch::epoch;
@@ -153,7 +153,7 @@ pub fn check_readable(view: &dyn StateView, request: &RangeRequest) -> StateResu
 }
 
 /// Returns the revision to read at. `None` means that the newest versions can be read directly,
-/// because no rollback in progress has written newer ones.
+/// because no partially applied entry has written newer ones.
 fn read_at(
     view: &dyn StateView,
     revision: Revision,
@@ -162,7 +162,7 @@ fn read_at(
     if revision > 0 && revision != current {
         return Ok(Some(revision));
     }
-    Ok(points::has_partial_entry(view)?.then_some(current))
+    Ok(has_partial_entry(view)?.then_some(current))
 }
 
 /// Computes the checksum of this member's keys up to `revision`, or the current revision for 0 or
@@ -218,10 +218,16 @@ pub fn history(
     max_bytes: usize,
 ) -> StateResult<(Vec<RevisionEvents>, Option<u32>)> {
     with_rejection(|| {
-        // Exclude the revision of a rollback in progress.
+        // Exclude the revision of a partially applied entry.
         let to = to_inclusive.min(current_revision(view)?);
         history::history(view, compacted(view)?, (from, part), to, max_bytes)
     })
+}
+
+/// Returns the keys of a lease in ascending order; none for an unknown lease. Rejected if they
+/// exceed the size of a response.
+pub fn lease_keys(view: &dyn StateView, id: LeaseId) -> StateResult<Vec<Bytes>> {
+    split_rejection(crate::lease::keys(view, id))
 }
 
 /// Returns the number of members, without those that are only announced.
@@ -314,7 +320,7 @@ pub fn undo_preview(view: &dyn StateView, request: &UndoRequest) -> StateResult<
 /// Whether an entry is partially applied, because a crash interrupted it. It continues once the
 /// entry is known to be committed again. Reads do not see the partial changes, but [`hash`] does.
 pub fn is_partially_applied(view: &dyn StateView) -> Result<bool, StorageFailure> {
-    Ok(points::partial_entry(view)?.is_some())
+    has_partial_entry(view)
 }
 
 /// Whether the store contains a state. A member that has just joined has none yet.

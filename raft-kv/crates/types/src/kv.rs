@@ -516,8 +516,8 @@ pub enum WatchBatch {
     /// The requested history has been compacted and the watch has ended. Contains the oldest
     /// revision that can still be watched.
     Compacted(Revision),
-    /// Some events of one revision, in order. Used for a rollback that is too large to be held in
-    /// memory.
+    /// Some events of one revision, in order. Used for a rollback or a delete that is too large to
+    /// be held in memory.
     ///
     /// The rest of the revision follows before anything else, in further parts. The last message is
     /// [`Changes`](Self::Changes) that begin with the same revision, or

@@ -73,8 +73,9 @@ impl CostlyWrites {
         let turn = tokio::time::timeout(queue_timeout(), self.turns.turn(node, turns));
         let turn = turn.await.map_err(|_| Error::NotDone(NotDone::Busy))?;
 
-        if command.must_apply_alone() {
-            // More keys may have changed while it waited for its turn.
+        if matches!(command, Command::Point(_)) {
+            // More keys may have changed while it waited for its turn, and the members do not
+            // limit a rollback when they apply it.
             self.member.barrier(left()).await?;
             let checked = self.cost(node, &origin, &command, queue_timeout()).await;
             if is_repeatable && matches!(checked, Err(Error::Rejected(_)) | Ok(None)) {

@@ -35,7 +35,7 @@ pub(crate) async fn time_to_live(
     let mut status = lease_status(member, NodeRequest::Lease { id, renew: false }, timeout).await?;
     if with_keys {
         let keys = origin.read_latest(member, timeout, move |view, caller| {
-            let keys = || raft_kv_store::read::lease_keys(view, id).map(Ok);
+            let keys = || raft_kv_store::read::lease_keys(view, id);
             read_authorized(view, caller, &AccessRequest::LeaseKeys(id), false, keys)
         });
         status.keys = keys.await?.1;

@@ -61,8 +61,8 @@ pub struct ApplyOutput {
     pub members_changed: bool,
     /// Leases that were granted or ended, in order.
     pub leases: Vec<LeaseChange>,
-    /// Revisions of large rollbacks whose events are not held in memory. They are missing in
-    /// `changes` and must be read from the store.
+    /// Revisions of large rollbacks and deletes whose events are not held in memory. They are
+    /// missing in `changes` and must be read from the store.
     pub large: Vec<Revision>,
     /// The revision of users and roles, if it changed.
     pub auth_changed: Option<u64>,
@@ -140,7 +140,7 @@ impl AppliedState {
 /// The settings of a state machine.
 #[derive(Clone, Copy, Debug)]
 pub struct ApplyOptions {
-    /// The number of keys that one step of a rollback processes.
+    /// The number of keys that one step of a rollback or a large delete processes.
     pub step_keys: usize,
     /// The member and the incarnation whose requests get the results of their ranges.
     pub clients: Option<(NodeId, u64)>,
@@ -150,7 +150,7 @@ pub struct ApplyOptions {
 
 impl Default for ApplyOptions {
     fn default() -> Self {
-        Self { step_keys: crate::limits::ROLLBACK_STEP_KEYS, clients: None, wants_previous: true }
+        Self { step_keys: crate::limits::APPLY_STEP_KEYS, clients: None, wants_previous: true }
     }
 }
 
@@ -377,8 +377,9 @@ impl<'a> ApplyBatch<'a> {
     }
 
     /// Writes the record of the changes since the last call, as one part of the revision that a
-    /// rollback makes. Returns the number of events; if there are none, no record is written. With
-    /// `of_many`, the events are not kept in memory, and watchers read them from the store.
+    /// rollback or a large delete makes. Returns the number of events; if there are none, no record
+    /// is written. With `of_many`, the events are not kept in memory, and watchers read them from
+    /// the store.
     pub fn finish_part(&mut self, part: u32, of_many: bool) -> u64 {
         let events = std::mem::take(&mut self.open.events);
         if events.is_empty() {

@@ -8,14 +8,15 @@ use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{Caller, CompareTarget, KeyRange, PointChange, Txn, TxnOp};
 
 use super::error::{ApplyError, StateResult, split_rejection};
+use super::partial_entry::has_partial_entry;
 use super::request_budget::RequestBudget;
 use crate::auth::{self, Authorizer};
-use crate::command::Command;
-use crate::history::points::{check_client_point, check_client_rollback, has_partial_entry};
+use crate::command::{Command, may_take_steps};
+use crate::history::points::{check_client_point, check_client_rollback};
 use crate::history::undo;
 use crate::kv::txn;
 use crate::limits::{
-    DELETE_KEY_BYTES, MAX_DELETE_SKIPPED_KEYS, MAX_TXN_READ_KEYS, MAX_TXN_SKIPPED_KEYS,
+    LEASE_KEY_BYTES, MAX_DELETE_SKIPPED_KEYS, MAX_TXN_READ_KEYS, MAX_TXN_SKIPPED_KEYS,
     SKIPPED_KEYS_PER_READ,
 };
 use crate::tables::format::{load_meta, meta};
@@ -31,7 +32,8 @@ pub fn depends_on_keys(command: &Command) -> bool {
         Command::Delete(request) => !request.range.is_single(),
         Command::LeaseRevoke { .. } | Command::Undo(_) => true,
         Command::Txn(request) => values_read(request) > FEW_VALUES,
-        command => command.must_apply_alone(),
+        Command::Point(_) => command.must_apply_alone(),
+        _ => false,
     }
 }
 
@@ -63,9 +65,9 @@ pub fn check_cost(
     command: &Command,
 ) -> StateResult<Option<u64>> {
     // While an entry is partially applied, the records are newer than the current revision. The
-    // command has to wait for that entry in any case. Commands in several batches are checked even
+    // command has to wait for that entry in any case. Rollbacks and points are checked even
     // then, because the members do not limit them when they apply them.
-    if !command.must_apply_alone() && has_partial_entry(view)? {
+    if !matches!(command, Command::Point(_)) && has_partial_entry(view)? {
         return Ok(Ok(Some(MAX_TXN_READ_KEYS)));
     }
     let is_limited = auth::is_limited(view, caller)?;
@@ -103,7 +105,12 @@ fn measure(
             }
             return Ok(MAX_TXN_READ_KEYS);
         }
-        Command::Delete(request) => kv::search_deletes(view, request, &mut budget, &mut |_, _| {})?,
+        Command::Delete(request) => {
+            if may_take_steps(request) {
+                budget = RequestBudget::for_steps(is_limited);
+            }
+            kv::search_deletes(view, request, &mut budget, &mut |_, _| {})?;
+        }
         Command::Txn(request) => {
             let revisions = (load_meta(view, meta::REVISION)?, load_meta(view, meta::COMPACTED)?);
             txn::measure(view, request, revisions, &mut budget)?;
@@ -113,7 +120,7 @@ fn measure(
             for key in lease::attached(view, *id, b"") {
                 key?;
             }
-            return Ok(lease::held(view, *id)? / DELETE_KEY_BYTES as u64);
+            return Ok(lease::held(view, *id)? / LEASE_KEY_BYTES as u64);
         }
         _ => {}
     }

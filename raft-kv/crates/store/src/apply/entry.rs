@@ -8,8 +8,9 @@ use raft_kv_types::{
 
 use super::batch::{ApplyBatch, CurrentCommand, ReadResults};
 use super::error::{ApplyError, split_rejection};
+use super::partial_entry::{PartialEntry, has_partial_entry, partial_entry};
 use super::request_budget::RequestBudget;
-use super::{audit, idempotency};
+use super::{audit, idempotency, large_delete};
 use crate::command::proposal::{EntryData, Proposal, ProposalResult};
 use crate::command::validate::{validate, validate_repeatable};
 use crate::command::{Command, CommandResponse};
@@ -19,6 +20,8 @@ use crate::kv::txn;
 use crate::members::next_version;
 use crate::members::{self, incarnations, upgrade};
 use crate::quota::alarm;
+use crate::tables::Table;
+use crate::tables::format::meta;
 use crate::{auth, kv, lease, quota, trust};
 
 /// An entry whose only command needs its own batches.
@@ -51,7 +54,7 @@ pub fn apply_entry(
     let EntryData { mut proposals, time } = EntryData::from_bytes(data)
         .unwrap_or_else(|error| panic!("entry {index} does not contain valid proposals: {error}"));
 
-    if proposals.len() == 1 && proposals[0].command.must_apply_alone() {
+    if proposals.len() == 1 && needs_steps(batch, &proposals[0].command)? {
         return Ok(Some(MultiBatchEntry { index, term, time, proposal: proposals.remove(0) }));
     }
 
@@ -62,6 +65,18 @@ pub fn apply_entry(
         batch.output.outcomes.push(outcome);
     }
     Ok(None)
+}
+
+/// Whether a command that is alone in its entry needs its own batches.
+fn needs_steps(batch: &ApplyBatch, command: &Command) -> Result<bool, StorageFailure> {
+    if !command.must_apply_alone() {
+        return Ok(false);
+    }
+
+    // A delete that a crash has interrupted continues, however few keys it has left.
+    Ok(matches!(command, Command::Point(_))
+        || has_partial_entry(batch.view())?
+        || large_delete::is_large(batch, command)?)
 }
 
 /// Records a membership change that Raft has made. `after` is the configuration with it.
@@ -139,36 +154,62 @@ pub fn apply_step(
     batch: &mut ApplyBatch,
     entry: &MultiBatchEntry,
 ) -> Result<Option<ProposalResult>, StorageFailure> {
-    let MultiBatchEntry { index, time, proposal, .. } = entry;
-    let first = points::partial_entry(batch.view())?.is_none();
-    if first && let Some(outcome) = result_without_execution(batch, proposal)? {
+    let &MultiBatchEntry { index, term, time, ref proposal } = entry;
+    let stored = partial_entry(batch.view())?;
+    let is_first = stored.is_none();
+    if is_first && let Some(outcome) = result_without_execution(batch, proposal)? {
         return Ok(Some(outcome));
     }
 
-    batch.entry.index = *index;
-    batch.entry.authors.begin(*time);
+    batch.entry.index = index;
+    batch.entry.term = term;
+    batch.entry.authors.begin(time);
     batch.entry.authors.identify(proposal, |node| trust::node(&batch.overlay, node))?;
     batch.overlay.begin();
 
-    let Proposal { command, .. } = proposal;
-    let Command::Point(change) = command else {
-        unreachable!("no other command needs several batches")
-    };
-    let step = |batch: &mut ApplyBatch| {
-        if first {
-            check_point_change(batch, command)?;
-        }
-        batch.command.may_change_points = true;
-        points::step(batch, change, *index)
-    };
-    let result = match split_rejection(step(batch))? {
-        Ok(None) => return Ok(None),
-        Ok(Some(response)) => Ok(response),
-        Err(rejection) => Err(rejection),
+    // The size of the data is not stored before the last step, so the progress carries it.
+    let mut progress =
+        stored.unwrap_or(PartialEntry { index, used: batch.state.used, ..PartialEntry::default() });
+    assert_eq!(progress.index, index, "another entry is partially applied");
+    batch.state.used = progress.used;
+
+    let result = split_rejection(execute_step(batch, proposal, is_first, &mut progress))?;
+    let Some(result) = result.transpose() else {
+        progress.used = batch.state.used;
+        batch.overlay.put(Table::Meta, meta::PARTIAL_ENTRY, &progress);
+        return Ok(None);
     };
 
-    assert!(first || result.is_ok(), "a partially applied command is never rejected");
+    if !is_first {
+        assert!(result.is_ok(), "a partially applied command is never rejected");
+        batch.overlay.remove(Table::Meta, meta::PARTIAL_ENTRY);
+    }
     finish_proposal(batch, proposal, result).map(Some)
+}
+
+/// Executes one step of a command. Returns the response after the last one.
+fn execute_step(
+    batch: &mut ApplyBatch,
+    Proposal { command, origin, .. }: &Proposal,
+    is_first: bool,
+    progress: &mut PartialEntry,
+) -> Result<Option<CommandResponse>, ApplyError> {
+    if let Command::Point(change) = command {
+        if is_first {
+            check_point_change(batch, command)?;
+        }
+        return points::step(batch, change, progress);
+    }
+
+    if is_first {
+        if origin.idempotency_key.is_some() {
+            validate_repeatable(command)?;
+        }
+        validate(command)?;
+        alarm::check(batch, command)?;
+        large_delete::check(batch, command)?;
+    }
+    large_delete::step(batch, command, progress)
 }
 
 /// Rejects a [`Command::Point`] before it begins if it is invalid, or if there is no space for it.

@@ -62,6 +62,11 @@ impl RequestBudget {
         Self { changes: if is_limited { MAX_CLIENT_CHANGED_KEYS } else { u64::MAX }, ..Self::new() }
     }
 
+    /// The limits of a delete that runs [in steps](super::large_delete), and so may have any size.
+    pub fn for_steps(is_limited: bool) -> Self {
+        Self { deletes: usize::MAX, ..Self::for_write(is_limited) }
+    }
+
     /// The remaining size of what ranges return.
     pub fn ranges(&self) -> usize {
         self.ranges
@@ -115,7 +120,7 @@ impl RequestBudget {
         let why = || {
             format!(
                 "it contains more than {MAX_DELETE_BYTES} bytes, including {DELETE_KEY_BYTES} for \
-                 each key; delete it in parts"
+                 each key; delete it without previous values and outside a transaction, or in parts"
             )
         };
         self.deletes =

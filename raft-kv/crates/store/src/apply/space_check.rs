@@ -6,8 +6,9 @@ use raft_kv_types::error::Rejection;
 use super::batch::{AppliedState, ApplyBatch};
 use super::entry::{apply_command, check_point_change};
 use super::error::{ApplyError, StateResult, split_rejection};
+use super::partial_entry::has_partial_entry;
 use crate::command::Command;
-use crate::history::points::{has_partial_entry, known};
+use crate::history::points::known;
 use crate::quota::alarm::needs_space;
 use crate::tables::StateView;
 

@@ -12,7 +12,7 @@ use raft_kv_types::{Event, EventKind, Index, LeaseId, RevisionEvents};
 use super::records::{Position, RecordChanges, is_archived};
 use super::revocations::LaterRevocation;
 use crate::apply::batch::ApplyBatch;
-use crate::history::points;
+use crate::apply::partial_entry::has_partial_entry;
 use crate::limits::MIN_LEASE_TTL;
 use crate::machine::PreparedBatch;
 use crate::tables::format::{LeaseRecord, decode, from_lease_key, lease_key};
@@ -82,7 +82,7 @@ impl<S: StateStore> Replay<S> {
     pub fn revision(&mut self, change: &RevisionEvents) -> Result<(), StorageFailure> {
         self.write(|batch, assumed| {
             let follows = change.revision == batch.next() && !change.events.is_empty();
-            if !follows || points::has_partial_entry(batch.view())? {
+            if !follows || has_partial_entry(batch.view())? {
                 let why = format!(
                     "revision {} does not follow revision {}",
                     change.revision, batch.state.revision

@@ -243,7 +243,9 @@ impl UserAccess<'_> {
             }
             AccessRequest::Range(range) | AccessRequest::Watch(range) => self.read.cover(range),
             AccessRequest::ReadTxn(request) => self.txn(request)?,
-            AccessRequest::LeaseKeys(id) => self.leased(*id, self.read)?,
+            AccessRequest::LeaseKeys(id) => {
+                self.read.is_everything() || lease::lists_only(self.view, *id, self.read)?
+            }
             AccessRequest::LeaseRenewal(id) => self.leased(*id, self.write)?,
             AccessRequest::Leases => self.all_leases()?,
             AccessRequest::User(name) => *name == self.name,

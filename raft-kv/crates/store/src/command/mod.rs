@@ -198,9 +198,17 @@ impl Command {
         match self {
             Self::Point(PointChange::Rollback { .. }) => true,
             Self::Point(PointChange::Create { at, .. }) => at.is_some(),
+            Self::Delete(request) => may_take_steps(request),
+            Self::LeaseRevoke { .. } | Self::LeaseExpire { .. } => true,
             _ => false,
         }
     }
+}
+
+/// Whether a delete runs in steps if it has many keys. One that returns their previous values has
+/// them all in memory anyway.
+pub(crate) fn may_take_steps(request: &DeleteRequest) -> bool {
+    !request.range.is_single() && !request.prev_kv
 }
 
 /// A value that only the next build can decode.

@@ -13,11 +13,10 @@ use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{EventKind, Revision, wire_struct};
 
-use super::points::{
-    KeptChange, Pins, forget_delete, has_partial_entry, keep, needs_sweep, pinned, pins, sweep,
-};
+use super::points::{KeptChange, Pins, forget_delete, keep, needs_sweep, pinned, pins, sweep};
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
+use crate::apply::partial_entry::has_partial_entry;
 use crate::command::CommandResponse;
 use crate::limits::COMPACT_STEP_KEYS;
 use crate::tables::format::{

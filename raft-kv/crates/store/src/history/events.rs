@@ -1,7 +1,7 @@
 //! The events of past revisions, for watchers that are catching up.
 //!
 //! Events are ordered and complete from the compacted revision on. Revisions are complete, except
-//! that a very large rollback can be read in parts.
+//! that a very large rollback or delete can be read in parts.
 
 use bytes::Bytes;
 use raft_kv_types::error::{Rejection, StorageFailure};
@@ -15,7 +15,7 @@ use crate::tables::format::{
 };
 use crate::tables::{StateView, Table};
 
-/// Returns the keys and kinds of change in one part of a revision that a large rollback made, or
+/// Returns the keys and kinds of change in one part of a revision that was applied in steps, or
 /// `None` after the last part.
 pub fn keys_changed(
     view: &dyn StateView,

@@ -26,8 +26,12 @@ use crate::limits::{
 use crate::mutation;
 use crate::tables::StateView;
 
-/// The most changes of a revision that an undo searches: as many as one request can delete.
-const MAX_CHANGES: u64 = (MAX_DELETE_BYTES / DELETE_KEY_BYTES) as u64;
+/// The most changes of a revision that an undo searches.
+const MAX_CHANGES: u64 = 512 * 1024;
+
+/// The advice for a revision that is too large for an undo. A rollback has no limit.
+const ROLL_BACK_INSTEAD: &str = "name the revision before it with `raft-kv rollback point create \
+                                 NAME --rev REVISION`, and roll its keys back to that point";
 
 /// A key that an undo writes.
 struct UndoStep {
@@ -77,12 +81,14 @@ fn changed_keys(
             return Err(too_many_changes("revision", "undo single keys").into());
         }
         if searched > MAX_CHANGES {
-            let why = format!(
-                "it is a rollback of more than {MAX_CHANGES} keys; undo it with another rollback"
-            );
+            let why = format!("it has changed more than {MAX_CHANGES} keys; {ROLL_BACK_INSTEAD}");
             return Err(Rejection::invalid("revision", why).into());
         }
+
         keys.extend(range.contains(&key).then_some(key));
+        if keys.len() > MAX_DELETE_BYTES / DELETE_KEY_BYTES {
+            return Err(if is_limited { too_many_keys() } else { too_large() }.into());
+        }
     }
     Ok((keys, searched / CHANGES_PER_READ))
 }
@@ -170,19 +176,29 @@ impl UndoBudget {
     fn add_key(&mut self, key_bytes: usize, value_bytes: usize) -> Result<(), ApplyError> {
         self.cost += 1 + (value_bytes / VALUE_READ_BYTES) as u64;
         if self.is_limited && self.cost > MAX_CLIENT_CHANGED_KEYS {
-            return Err(too_many_changes("undo", "undo it in parts, by prefix").into());
+            return Err(too_many_keys().into());
         }
 
         self.bytes += key_bytes + value_bytes + DELETE_KEY_BYTES;
         if self.bytes > MAX_DELETE_BYTES {
-            let why = format!(
-                "its keys and values have more than {MAX_DELETE_BYTES} bytes, including \
-                 {DELETE_KEY_BYTES} for each key; undo it in parts, by prefix"
-            );
-            return Err(Rejection::invalid("revision", why).into());
+            return Err(too_large().into());
         }
         Ok(())
     }
+}
+
+/// The error for a limited caller that exceeds [`MAX_CLIENT_CHANGED_KEYS`].
+fn too_many_keys() -> Rejection {
+    too_many_changes("undo", "undo it in parts, by prefix")
+}
+
+/// The error for an undo that does not fit into one batch.
+fn too_large() -> Rejection {
+    let why = format!(
+        "its keys and values have more than {MAX_DELETE_BYTES} bytes, including \
+         {DELETE_KEY_BYTES} for each key; undo it in parts, by prefix, or {ROLL_BACK_INSTEAD}"
+    );
+    Rejection::invalid("revision", why)
 }
 
 /// The length of a key's value at the revision `at`; 0 if the key did not exist.

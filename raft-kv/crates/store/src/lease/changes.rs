@@ -10,10 +10,10 @@ use raft_kv_types::{LeaseId, Term};
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
 use crate::command::CommandResponse;
-use crate::lease::{LeaseChange, exists, keys};
-use crate::limits::{MAX_DELETE_BYTES, MIN_LEASE_TTL};
+use crate::lease::{LeaseChange, attached_versions, exists};
+use crate::limits::{MAX_EXPIRY_BYTES, MIN_LEASE_TTL};
 use crate::tables::Table;
-use crate::tables::format::{LeaseRecord, damaged, lease_key, load};
+use crate::tables::format::{LeaseRecord, lease_key, load};
 
 /// Grants a lease.
 pub fn grant(batch: &mut ApplyBatch, id: LeaseId, ttl: i64) -> Result<CommandResponse, ApplyError> {
@@ -36,40 +36,45 @@ pub fn revoke(batch: &mut ApplyBatch, id: LeaseId) -> Result<CommandResponse, Ap
     Ok(CommandResponse::Done)
 }
 
-/// Ends the leases that the leader of term `decided` found expired. It ends as many as may be
-/// deleted at once, but at least one; the leader proposes the others again.
+/// Rejects an expiry that the leader of an earlier term `decided`.
+pub fn check_term(batch: &ApplyBatch, decided: Term) -> Result<(), ApplyError> {
+    let applied = batch.entry.term;
+    if decided != applied {
+        return Err(Rejection::StaleLeader { decided, applied }.into());
+    }
+    Ok(())
+}
+
+/// Ends the leases that the leader of term `decided` found expired, as far as their keys fit into
+/// one batch. The leader proposes the others again, and the first one then ends
+/// [in steps](crate::apply::large_delete).
 pub fn expire(
     batch: &mut ApplyBatch,
     ids: &[LeaseId],
     decided: Term,
 ) -> Result<CommandResponse, ApplyError> {
-    let applied = batch.entry.term;
-    if decided != applied {
-        return Err(Rejection::StaleLeader { decided, applied }.into());
-    }
-    let mut left = MAX_DELETE_BYTES as u64;
-    for (at, &id) in ids.iter().enumerate() {
-        let Some(record) = load::<LeaseRecord>(batch.view(), Table::Lease, &lease_key(id))? else {
-            continue;
-        };
-        match left.checked_sub(record.held) {
-            None if at > 0 => break,
-            rest => left = rest.unwrap_or(0),
-        }
+    check_term(batch, decided)?;
+
+    let mut left = MAX_EXPIRY_BYTES as u64;
+    for &id in ids {
+        let record = load::<LeaseRecord>(batch.view(), Table::Lease, &lease_key(id))?;
+        let Some(rest) = record.and_then(|record| left.checked_sub(record.held)) else { continue };
+        left = rest;
+
+        // As in etcd, each lease that has keys ends in a revision of its own.
         end(batch, id)?;
         batch.finish_revision();
     }
     Ok(CommandResponse::Done)
 }
 
-fn end(batch: &mut ApplyBatch, id: LeaseId) -> Result<(), ApplyError> {
-    let keys = keys(batch.view(), id)?;
+/// Removes a lease, and deletes the keys that it still has.
+pub fn end(batch: &mut ApplyBatch, id: LeaseId) -> Result<(), ApplyError> {
+    let keys: Vec<_> = attached_versions(batch.view(), id, b"").collect::<Result<_, _>>()?;
+
     batch.overlay.remove(Table::Lease, lease_key(id));
-    for key in keys {
-        let stored = batch.live(&key)?.ok_or_else(|| {
-            damaged(Table::Attached, "a key that is attached to a lease does not exist")
-        })?;
-        batch.delete(key, stored)?;
+    for (key, version) in keys {
+        batch.delete(key, version)?;
     }
     batch.output.leases.push(LeaseChange::Ended { id });
     Ok(())

@@ -2,14 +2,20 @@
 
 use bytes::Bytes;
 use raft_kv_types::error::{Rejection, StorageFailure};
-use raft_kv_types::{LeaseId, NodeId};
+use raft_kv_types::{KeyRange, KeyValue, LeaseId, NodeId, Revision};
 
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
 use crate::apply::overlay::Overlay;
+use crate::apply::partial_entry::has_partial_entry;
+use crate::apply::request_budget::RequestBudget;
 use crate::auth::KeyRangeSet;
-use crate::limits::{DELETE_KEY_BYTES, MAX_CLIENT_LEASE_BYTES, MAX_DELETE_BYTES};
-use crate::tables::format::{LeaseRecord, attached_key, decode, from_lease_key, lease_key, load};
+use crate::history;
+use crate::kv::versions::{Versions, version_at};
+use crate::limits::{LEASE_KEY_BYTES, MAX_CLIENT_LEASE_BYTES};
+use crate::tables::format::{
+    LeaseRecord, attached_key, damaged, decode, from_lease_key, lease_key, load, load_meta, meta,
+};
 use crate::tables::{StateView, Table};
 
 /// A lease that was granted or ended. The leader updates its timers accordingly.
@@ -47,9 +53,57 @@ pub fn attached<'a>(
         .map(|pair| Ok(pair?.0.slice(8..)))
 }
 
-/// Returns the keys that are attached to the lease, in ascending order.
-pub fn keys(view: &dyn StateView, id: LeaseId) -> Result<Vec<Bytes>, StorageFailure> {
-    attached(view, id, b"").collect()
+/// Like [`attached`], with the current version of each key.
+pub fn attached_versions<'a>(view: &'a dyn StateView, id: LeaseId, from: &[u8]) -> Versions<'a> {
+    Box::new(attached(view, id, from).map(move |key| {
+        let key = key?;
+        let version = load(view, Table::Live, &key)?.ok_or_else(|| {
+            damaged(Table::Attached, "a key that is attached to a lease does not exist")
+        })?;
+        Ok((key, version))
+    }))
+}
+
+/// Passes the keys to `found` that a partially applied delete has taken from the lease. At the
+/// current revision, the lease still has them.
+fn for_each_detached<E: From<StorageFailure>>(
+    view: &dyn StateView,
+    id: LeaseId,
+    mut found: impl FnMut(&[u8]) -> Result<(), E>,
+) -> Result<(), E> {
+    if !has_partial_entry(view)? {
+        return Ok(());
+    }
+
+    let current: Revision = load_meta(view, meta::REVISION)?;
+    for record in history::records(view, (current + 1, 0)) {
+        for change in record?.changes_of(current + 1) {
+            let version = version_at(view, &change.key, Some(current))?;
+            if version.is_some_and(|version| version.lease == id) {
+                found(&change.key)?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns the keys of the lease in ascending order, unless they exceed the size of a response.
+pub fn keys(view: &dyn StateView, id: LeaseId) -> Result<Vec<Bytes>, ApplyError> {
+    let mut budget = RequestBudget::new();
+    let mut keys = Vec::new();
+    let mut add = |key: &[u8]| -> Result<(), ApplyError> {
+        let kv = KeyValue { key: Bytes::copy_from_slice(key), ..KeyValue::default() };
+        budget.take(&kv)?;
+        keys.push(kv.key);
+        Ok(())
+    };
+
+    for_each_detached(view, id, &mut add)?;
+    for key in attached(view, id, b"") {
+        add(&key?)?;
+    }
+    keys.sort();
+    Ok(keys)
 }
 
 /// Whether `ranges` contains all keys that are attached to the lease. Looks at one key for each of
@@ -62,9 +116,24 @@ pub fn is_within(
     ranges.cover_all(|from| attached(view, id, from).next().transpose())
 }
 
+/// Whether `ranges` contains all that [`keys`] returns. During a large delete that is more than
+/// [`is_within`] looks at, and it takes too long for a renewal.
+pub fn lists_only(
+    view: &dyn StateView,
+    id: LeaseId,
+    ranges: &KeyRangeSet,
+) -> Result<bool, StorageFailure> {
+    let mut is_within = is_within(view, id, ranges)?;
+    for_each_detached(view, id, |key| {
+        is_within &= ranges.cover(&KeyRange::key(Bytes::copy_from_slice(key)));
+        Ok::<_, StorageFailure>(())
+    })?;
+    Ok(is_within)
+}
+
 /// The cost of deleting a key whose value has `value` bytes, in bytes.
 fn weight(key: &[u8], value: usize) -> u64 {
-    key.len().saturating_add(value).saturating_add(DELETE_KEY_BYTES) as u64
+    key.len().saturating_add(value).saturating_add(LEASE_KEY_BYTES) as u64
 }
 
 /// Adds a key to the size of its lease. Has no effect if the lease is being ended.
@@ -100,9 +169,9 @@ fn counted(
     Ok(())
 }
 
-/// Rejects a key if its lease would become too large to be ended in one step, because all keys of a
-/// lease are deleted in one revision. `before` is the length of the key's current value if it is
-/// already attached to this lease.
+/// Rejects a key with which a limited caller would make its lease too large, because all writes
+/// wait while a lease ends. `before` is the length of the key's current value if it is already
+/// attached to this lease.
 pub fn check_lease_size(
     batch: &ApplyBatch,
     id: LeaseId,
@@ -110,15 +179,17 @@ pub fn check_lease_size(
     value: usize,
     before: Option<usize>,
 ) -> Result<(), ApplyError> {
-    let Some(record) = load::<LeaseRecord>(batch.view(), Table::Lease, &lease_key(id))? else {
+    if !batch.command.is_limited {
         return Ok(());
-    };
-    let max = if batch.command.is_limited { MAX_CLIENT_LEASE_BYTES } else { MAX_DELETE_BYTES };
-    let others = record.held.saturating_sub(before.map_or(0, |before| weight(key, before)));
-    if others.saturating_add(weight(key, value)) > record.held.max(max as u64) {
+    }
+
+    let held = held(batch.view(), id)?;
+    let others = held.saturating_sub(before.map_or(0, |before| weight(key, before)));
+    if others.saturating_add(weight(key, value)) > held.max(MAX_CLIENT_LEASE_BYTES as u64) {
         let why = format!(
-            "its keys would have more than {max} bytes, including {DELETE_KEY_BYTES} for \
-            each key, and could not be deleted together; attach the key to another lease"
+            "its keys would have more than {MAX_CLIENT_LEASE_BYTES} bytes, including \
+             {LEASE_KEY_BYTES} for each key, and all other writes would wait while they are \
+             deleted; attach the key to another lease"
         );
         return Err(Rejection::invalid("lease", why).into());
     }
@@ -147,7 +218,7 @@ fn records<T>(
         .collect()
 }
 
-/// The size of a lease's keys in bytes, as a delete counts them; 0 for an unknown lease.
+/// The size of a lease's keys in bytes, with [`LEASE_KEY_BYTES`] for each; 0 for an unknown lease.
 pub fn held(view: &dyn StateView, id: LeaseId) -> Result<u64, StorageFailure> {
     Ok(load::<LeaseRecord>(view, Table::Lease, &lease_key(id))?.map_or(0, |record| record.held))
 }

@@ -21,7 +21,8 @@ use super::genesis::RestoreOptions;
 use super::{changes, epoch, incarnations};
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::{ApplyError, StateResult, split_rejection};
-use crate::history::{points, raise_revision};
+use crate::apply::partial_entry::has_partial_entry;
+use crate::history::raise_revision;
 use crate::kv::fences;
 use crate::limits::MAX_RAISED_REVISION;
 use crate::machine::PreparedBatch;
@@ -104,8 +105,9 @@ impl<S: StateStore> StateMachine<S> {
         };
         let prepared = store.view(|view| {
             split_rejection((|| {
-                if points::has_partial_entry(view)? {
-                    let why = "it was created during a rollback; create another one";
+                if has_partial_entry(view)? {
+                    let why =
+                        "it was created during a rollback or a large delete; create another one";
                     return Err(ApplyError::Rejected(Rejection::invalid("copy", why)));
                 }
                 let before = machine.revision();

@@ -268,8 +268,8 @@ fn a_transaction_with_a_retry_id_reads_single_keys_on_every_member() {
 #[test]
 fn a_large_delete_is_written_before_the_next_entry() {
     let mut member = Member::new(false);
-    let delete = Command::Delete(DeleteRequest::new(KeyRange::all()));
-    let entries = member.entries([delete, put("b", ""), put("c", "")]);
+    // With previous values, so that it is one batch.
+    let entries = member.entries([delete(KeyRange::all()), put("b", ""), put("c", "")]);
     let last = entries[2].index;
     let mut work = member.machine.begin(entries);
     assert!(member.machine.advance(&mut work).unwrap());

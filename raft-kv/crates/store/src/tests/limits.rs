@@ -111,9 +111,10 @@ fn replaced_values() {
     let result = bench.ask(touch(keys));
     assert!(matches!(&result, Err(Rejection::Invalid { field, .. }) if field == "transaction"));
     assert_eq!(bench.machine.revision(), before);
+
     // The values of one entry are written before the next one is applied.
-    let (half, index) = (touch(keys / 2), bench.machine.applied().index);
-    let payload = bench.proposals(&[half]);
+    let index = bench.machine.applied().index;
+    let payload = bench.proposals(&vec![touch(keys - 1); 3]);
     let entry = |index| CommittedEntry { index, term: 1, payload: payload.clone() };
     let mut work = bench.machine.begin(vec![entry(index + 1), entry(index + 2)]);
     assert!(bench.machine.advance(&mut work).unwrap());
@@ -194,7 +195,7 @@ fn large_responses_are_rejected() {
     assert_eq!(bench.ask(writes), Ok(CommandResponse::TooLarge));
     assert_eq!(bench.machine.revision(), before + 1);
     // A delete that would return too much changes nothing.
-    assert!(matches!(bench.ask(delete(KeyRange::all())), Err(Rejection::ResponseTooLarge { .. })));
+    assert!(matches!(bench.ask(delete(KeyRange::all())), Err(Rejection::Invalid { .. })));
     assert_eq!(bench.machine.revision(), before + 1);
     let silent = Command::Delete(DeleteRequest::new(KeyRange::all()));
     assert_eq!(
@@ -205,7 +206,7 @@ fn large_responses_are_rejected() {
 
 /// Deleting small keys needs more memory than their size, so the limit counts an overhead for each.
 #[test]
-fn a_delete_is_limited_in_size() {
+fn a_delete_in_one_batch_is_limited_in_size() {
     let bench = &mut Bench::new();
     let most = MAX_DELETE_BYTES / (DELETE_KEY_BYTES + 6);
     let ops = |from: usize, to: usize| {
@@ -223,12 +224,14 @@ fn a_delete_is_limited_in_size() {
         assert!(bench.entries(&entries).outcomes.iter().all(|outcome| outcome.result.is_ok()));
     }
     let revision = bench.machine.revision();
-    let all = || Command::Delete(DeleteRequest::new(KeyRange::all()));
-    let rejected = bench.ask(all()).unwrap_err();
-    assert!(
-        matches!(&rejected, Rejection::Invalid { field, .. } if field == "range"),
-        "{rejected:?}"
-    );
+    let all = || delete(KeyRange::all());
+    for command in [all(), txn(vec![TxnOp::Delete(DeleteRequest::new(KeyRange::all()))])] {
+        let rejected = bench.ask(command).unwrap_err();
+        assert!(
+            matches!(&rejected, Rejection::Invalid { field, .. } if field == "range"),
+            "{rejected:?}"
+        );
+    }
     assert_eq!(bench.machine.revision(), revision);
     bench.ask(delete(KeyRange::key(bytes("000000")))).unwrap();
     let Ok(CommandResponse::Delete(deleted)) = bench.ask(all()) else {
@@ -261,7 +264,7 @@ fn a_lease_tracks_the_size_of_its_keys() {
         let (key, value) = (bytes(key), bytes(value));
         Command::Put(PutRequest { key, value, ignore_lease: true, ..Default::default() })
     };
-    let key = |bytes: usize| DELETE_KEY_BYTES + bytes;
+    let key = |bytes: usize| LEASE_KEY_BYTES + bytes;
     let steps = [
         (on("a", "123", 1), key(4), 0),
         (on("a", "1", 1), key(2), 0),
@@ -282,10 +285,9 @@ fn a_lease_tracks_the_size_of_its_keys() {
     assert_eq!((bench.get("b", 0), held(bench, 1)), (None, key(1)));
 }
 
-/// All keys of a lease are deleted in one revision, so their total size is limited. Several leases
-/// that expire together are ended in several entries.
+/// Of several large leases that expire together, one ends in each entry. Small ones do not wait.
 #[test]
-fn the_keys_of_a_lease_are_limited_in_size() {
+fn an_expiry_is_limited_in_size() {
     let bench = &mut Bench::new();
     for id in 1..=3 {
         bench.ask(Command::LeaseGrant { id, ttl: 9 }).unwrap();
@@ -295,19 +297,13 @@ fn the_keys_of_a_lease_are_limited_in_size() {
         let key = bytes(&format!("{lease}/{at:03}"));
         Command::Put(PutRequest { key, value: value.clone(), lease, ..Default::default() })
     };
-    let most = MAX_DELETE_BYTES / (MAX_VALUE_BYTES + DELETE_KEY_BYTES + 5);
     for lease in [1, 2] {
-        for at in 0..most {
+        for at in 0..=MAX_DELETE_BYTES / MAX_VALUE_BYTES {
             bench.ask(on(lease, at, &value)).unwrap();
         }
     }
     bench.ask(on(3, 0, &Bytes::new())).unwrap();
-    let rejected = bench.ask(on(1, most, &value)).unwrap_err();
-    assert!(
-        matches!(&rejected, Rejection::Invalid { field, .. } if field == "lease"),
-        "{rejected:?}"
-    );
-    bench.ask(on(1, most - 1, &value)).expect("what is there already may change");
+
     let expire = |ids: Vec<LeaseId>| Command::LeaseExpire { ids, term: 1 };
     let ended = |applied: ApplyOutput| -> Vec<LeaseId> {
         let id = |change: LeaseChange| match change {
@@ -316,7 +312,7 @@ fn the_keys_of_a_lease_are_limited_in_size() {
         };
         applied.leases.into_iter().map(id).collect()
     };
-    assert_eq!(ended(bench.run(expire(vec![1, 2, 3]))), [1]);
-    assert_eq!(ended(bench.run(expire(vec![1, 2, 3]))), [2, 3]);
-    assert_eq!(bench.get("2/000", 0), None);
+    assert_eq!(ended(bench.run(expire(vec![1, 2, 3]))), [1, 3]);
+    assert_eq!(ended(bench.run(expire(vec![1, 2, 3]))), [2]);
+    assert_eq!(bench.machine.usage().keys, 0);
 }

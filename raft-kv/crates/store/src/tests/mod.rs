@@ -8,6 +8,7 @@ mod epoch;
 mod etcd_semantics;
 mod import;
 mod key_history;
+mod large_deletes;
 mod limits;
 mod model;
 mod nodes;

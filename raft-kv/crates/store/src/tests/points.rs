@@ -258,7 +258,8 @@ impl PointsTest {
     }
 
     fn delete(&mut self, range: KeyRange) -> Verdict {
-        self.run(delete(range.clone()))?.0.unwrap();
+        // Without previous values, so that it runs in steps.
+        self.run(Command::Delete(DeleteRequest::new(range.clone())))?.0.unwrap();
         let keys = self.naive.now().keys().filter(|key| range.contains(key));
         let wanted = keys.map(|key| (key.clone(), None)).collect();
         self.naive.make(wanted);
@@ -478,7 +479,7 @@ impl PointsTest {
         };
         same("the newest state in a transaction", range.kvs, expected)?;
         for id in [1, 2] {
-            let keys = bench.view(|view| read::lease_keys(view, id)).unwrap();
+            let keys = bench.view(|view| read::lease_keys(view, id)).unwrap().unwrap();
             let of = state.values().filter(|kv| kv.lease == id).map(|kv| kv.key.clone());
             same(&format!("keys of lease {id}"), keys, of.collect())?;
         }

@@ -307,7 +307,7 @@ fn compare_all(bench: &Bench, model: &Model, reads: &[RangeRequest]) -> Verdict 
     let leases: Vec<(LeaseId, i64)> = model.leases.iter().map(|(id, ttl)| (*id, *ttl)).collect();
     same("leases", bench.view(read::leases).unwrap(), leases)?;
     for id in [-1, 0, 1, 2, 3, i64::MAX] {
-        let keys = bench.view(|view| read::lease_keys(view, id)).unwrap();
+        let keys = bench.view(|view| read::lease_keys(view, id)).unwrap().unwrap();
         same(&format!("keys of lease {id}"), keys, model.lease_keys(id))?;
     }
     Ok(())

@@ -175,7 +175,7 @@ fn keys_only_omits_only_the_value() {
         let blank = KeyValue { value: Bytes::new(), ..whole.clone() };
         assert_eq!(bench.range(&request).unwrap().kvs, [blank]);
     }
-    assert_eq!(bench.view(|view| read::lease_keys(view, -7)).unwrap(), [bytes("k")]);
+    assert_eq!(bench.view(|view| read::lease_keys(view, -7)).unwrap().unwrap(), [bytes("k")]);
 }
 
 #[test]

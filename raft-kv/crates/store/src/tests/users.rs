@@ -631,8 +631,8 @@ fn ghsa_xg4h_a_watch_of_one_key_stays_one_key() {
 
 #[test]
 fn compaction_requires_permission_for_all_keys() {
-    let has_partial_entry = (PermissionKind::Read, KeyRange::all());
-    let mut bench = Bench::with_permissions(&[has_partial_entry]);
+    let may_read = (PermissionKind::Read, KeyRange::all());
+    let mut bench = Bench::with_permissions(&[may_read]);
     bench.put("k", "1").unwrap();
     check(bench.ask_as("user", Command::Compact { revision: 2 }), AuthRejection::Denied);
     bench.auth_ok([role_grant("r", PermissionKind::Write, KeyRange::all())]);

@@ -12,7 +12,6 @@ mod compare;
 mod edit;
 mod growth;
 mod kept_changes;
-mod partial_entry;
 mod records;
 mod rollback;
 mod schedule;
@@ -24,7 +23,6 @@ pub use change::{change, remove_after, remove_all, validate, validate_prefix};
 pub use compare::{VersionPair, differing};
 pub use growth::{check_client_point, check_client_rollback, growth};
 pub use kept_changes::{KeptChange, keep, kept_changes};
-pub use partial_entry::{has_partial_entry, partial_entry};
 pub use records::{
     Pins, check_client_limit, known, list, pin_exists, pinned, pins, point, rolled_back, schedules,
 };

@@ -4,78 +4,53 @@
 //! that has changed since a point the value that it had then. So watchers see ordinary events. It
 //! adds a point for the state before it, with which it can be undone for seven days.
 //!
-//! Both commands process keys in a fixed order and a limited number in each step, so memory use is
-//! bounded. Each step also writes its progress. After a crash, the command continues where the last
-//! batch ended and produces the same bytes.
-//!
-//! The versions that a rollback writes belong to the next revision, which becomes current only with
-//! the last step. Until then they must be invisible, so every read of the newest state uses the
-//! current revision instead; see [`has_partial_entry`](super::has_partial_entry). Nothing else may
-//! be applied or collected between the steps.
+//! Both commands run [in steps](crate::apply::partial_entry).
 
 use bytes::Bytes;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::time::from_millis;
 use raft_kv_types::{
-    Index, KeyRange, PointChange, PointChangeResponse, PointOrigin, Revision, RollbackPoint,
+    KeyRange, PointChange, PointChangeResponse, PointOrigin, Revision, RollbackPoint,
     RollbackResult, SecretRollback, undo_point_name,
 };
 
 use super::compare::{VersionPair, rewritten};
 use super::edit::{admit, place, put_undo};
-use super::partial_entry::{PartialEntry, partial_entry};
 use super::records::{known, pin_exists, pins};
 use super::segments::{ChangedSince, changed_key};
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
+use crate::apply::partial_entry::PartialEntry;
 use crate::command::CommandResponse;
-use crate::limits::{ROLLBACK_STEP_BYTES, UNDO_POINT_LIFETIME};
+use crate::limits::{APPLY_STEP_BYTES, UNDO_POINT_LIFETIME};
 use crate::mutation;
 use crate::tables::Table;
-use crate::tables::format::{VersionRecord, log_key, logged_changes, meta};
+use crate::tables::format::{VersionRecord, log_key, logged_changes};
 
-/// Executes one step of the entry `index`. Returns `None` if more steps follow; the progress has
-/// then been written. Only the first step can reject the command, and a rejected command has
-/// changed nothing.
+/// Executes one step. Returns the response after the last one. Only the first step can reject the
+/// command.
 pub fn step(
     batch: &mut ApplyBatch,
     change: &PointChange,
-    index: Index,
+    progress: &mut PartialEntry,
 ) -> Result<Option<CommandResponse>, ApplyError> {
-    let stored = partial_entry(batch.view())?;
-    assert!(
-        stored.as_ref().is_none_or(|it| it.index == index),
-        "another entry is partially applied"
-    );
-    let is_first = stored.is_none();
-    let mut progress =
-        stored.unwrap_or(PartialEntry { index, used: batch.state.used, ..PartialEntry::default() });
+    batch.command.may_change_points = true;
 
-    // The size of the data is not stored before the last step, so the progress carries it.
-    batch.state.used = progress.used;
-    let reply = match change {
+    let response = match change {
         PointChange::Rollback { point, .. } => {
             let point = known(batch.view(), point)?;
-            rollback_step(batch, change, &point, &mut progress)?
-                .map(PointChangeResponse::RolledBack)
+            rollback_step(batch, change, &point, progress)?.map(PointChangeResponse::RolledBack)
         }
         PointChange::Create { at: Some(at), .. } => {
-            if is_first {
+            if progress.place.is_empty() {
                 admit(batch, change)?;
             }
-            let is_done = find_changed(batch, *at, &mut progress)?;
-            if is_done { Some(PointChangeResponse::Created(place(batch, change))) } else { None }
+            let is_done = find_changed(batch, *at, progress)?;
+            is_done.then(|| PointChangeResponse::Created(place(batch, change)))
         }
         _ => unreachable!("other changes fit into one batch"),
     };
-    progress.used = batch.state.used;
-
-    if reply.is_none() {
-        batch.overlay.put(Table::Meta, meta::PARTIAL_ENTRY, &progress);
-    } else if !is_first {
-        batch.overlay.remove(Table::Meta, meta::PARTIAL_ENTRY);
-    }
-    Ok(reply.map(CommandResponse::Point))
+    Ok(response.map(CommandResponse::Point))
 }
 
 /// Executes one step of a rollback. Returns the result after the last one.
@@ -101,13 +76,7 @@ fn rollback_step(
 
     let has_more = restore_next_keys(batch, point.revision, &prefix, *secrets, progress)?;
 
-    // The events of each step are one part of the new revision.
-    let has_several_parts = has_more || progress.parts > 0;
-    let events = batch.finish_part(progress.parts, has_several_parts);
-    if events > 0 {
-        progress.events += events;
-        progress.parts += 1;
-    }
+    progress.add_part(batch, has_more || progress.parts > 0);
     if has_more {
         return Ok(None);
     }
@@ -120,19 +89,11 @@ fn rollback_step(
         kept: progress.kept,
         undo: None,
     };
-    if progress.events == 0 {
+    let Some(revision) = progress.finish(batch) else {
         // No key was restored: there is no new revision, and nothing to undo.
         batch.repin()?;
         return Ok(Some(result));
-    }
-
-    // This makes all parts visible at once.
-    batch.finish_parts();
-    let revision = batch.state.revision;
-    if batch.output.changes.is_empty() {
-        // The events are not in memory. Watchers read them from the store.
-        batch.output.large.push(revision);
-    }
+    };
 
     let undo = RollbackPoint {
         name: undo_point_name(revision),
@@ -164,7 +125,7 @@ fn restore_next_keys(
 
     let mut bytes = 0;
     for (key, versions) in keys {
-        if bytes >= ROLLBACK_STEP_BYTES {
+        if bytes >= APPLY_STEP_BYTES {
             return Ok(true);
         }
         progress.place = key.clone();
@@ -197,7 +158,7 @@ fn next_keys(
     for key in changed {
         let key = key?;
         let Some(found) = rewritten(batch.view(), &key, pin, None)? else { continue };
-        if keys.len() >= batch.options.step_keys || bytes >= ROLLBACK_STEP_BYTES {
+        if keys.len() >= batch.options.step_keys || bytes >= APPLY_STEP_BYTES {
             return Ok((keys, true));
         }
         bytes += key.len();
@@ -248,7 +209,7 @@ fn find_changed(
     let mut next = None;
     for pair in batch.view().scan(Table::Log, &from, None) {
         let (key, value) = pair?;
-        if found.len() >= batch.options.step_keys || bytes >= ROLLBACK_STEP_BYTES {
+        if found.len() >= batch.options.step_keys || bytes >= APPLY_STEP_BYTES {
             next = Some(key);
             break;
         }

@@ -1,0 +1,113 @@
+//! Deletes and ends of leases that run in steps. The model in `points.rs` also crashes within them.
+
+use super::*;
+use crate::auth::KeyRangeSet;
+use crate::limits::{APPLY_STEP_KEYS, MAX_TXN_OPS};
+
+const LEASE: LeaseId = 7;
+const KEYS: usize = 3 * APPLY_STEP_KEYS;
+
+fn key(at: usize) -> Bytes {
+    bytes(&format!("k/{at:05}"))
+}
+
+/// A member with [`KEYS`] keys on [`LEASE`], and one other key.
+fn filled() -> Bench {
+    let mut bench = Bench::new();
+    bench.ask(Command::LeaseGrant { id: LEASE, ttl: 9 }).unwrap();
+    bench.put("other", "stays").unwrap();
+
+    let puts: Vec<_> =
+        (0..KEYS).map(|at| TxnOp::Put(PutRequest::new(key(at), "v").with_lease(LEASE))).collect();
+    for puts in puts.chunks(MAX_TXN_OPS) {
+        bench.ask(txn(puts.to_vec())).unwrap();
+    }
+    bench
+}
+
+fn commands() -> [Command; 3] {
+    [
+        Command::Delete(DeleteRequest::prefix("k/")),
+        Command::LeaseRevoke { id: LEASE },
+        Command::LeaseExpire { ids: vec![LEASE + 1, LEASE], term: 1 },
+    ]
+}
+
+fn entry(bench: &Bench, command: &Command) -> CommittedEntry {
+    let payload = bench.proposals(std::slice::from_ref(command));
+    CommittedEntry { index: bench.machine.applied().index + 1, term: 1, payload }
+}
+
+#[test]
+fn no_batch_has_all_keys_and_readers_see_all_or_none() {
+    for command in commands() {
+        let mut bench = filled();
+        let before = bench.machine.revision();
+        let count = |bench: &Bench| bench.range(&RangeRequest::prefix("k/")).unwrap().count;
+        let all_but_the_first = KeyRangeSet::of([KeyRange::span(key(1), "l")].iter());
+
+        let mut work = bench.machine.begin(vec![entry(&bench, &command)]);
+        let mut partial_states = 0;
+        while bench.machine.advance(&mut work).unwrap() {
+            if !bench.view(read::is_partially_applied).unwrap() {
+                continue;
+            }
+            partial_states += 1;
+            assert_eq!(count(&bench), KEYS as i64);
+
+            let keys = bench.view(|view| read::lease_keys(view, LEASE)).unwrap().unwrap();
+            assert_eq!(keys, Vec::from_iter((0..KEYS).map(key)));
+            let may_list = bench.view(|view| lease::lists_only(view, LEASE, &all_but_the_first));
+            assert!(!may_list.unwrap(), "the first key is still one of the lease");
+        }
+        assert_eq!(partial_states, 2, "{command:?}");
+
+        let output = work.into_output();
+        assert_eq!((output.large, output.changes), (vec![before + 1], Vec::new()));
+        assert_eq!((count(&bench), bench.machine.usage().keys), (0, 1));
+        let history = bench.history(before + 1).unwrap();
+        assert_eq!((history.len(), history[0].events.len()), (1, KEYS));
+    }
+}
+
+#[test]
+fn a_restart_after_any_step_changes_nothing() {
+    for command in commands() {
+        let mut undisturbed = filled();
+        let entry = entry(&undisturbed, &command);
+        let expected = undisturbed.machine.apply(vec![entry.clone()]).unwrap();
+
+        // The first call writes nothing.
+        for calls in 2..=3 {
+            let mut bench = filled();
+            let mut work = bench.machine.begin(vec![entry.clone()]);
+            for _ in 0..calls {
+                bench.machine.advance(&mut work).unwrap();
+            }
+            assert!(bench.view(read::is_partially_applied).unwrap());
+
+            bench.reopen();
+            assert_eq!(bench.machine.apply(vec![entry.clone()]).unwrap(), expected);
+            assert_eq!(bench.hash(), undisturbed.hash());
+        }
+    }
+}
+
+#[test]
+fn a_retry_gets_the_number_of_deleted_keys() {
+    let mut bench = filled();
+    let deleted = DeleteResponse { deleted: KEYS as i64, prevs: Vec::new() };
+    for _ in 0..2 {
+        let response = bench.ask_with_key(1, 1, Command::Delete(DeleteRequest::prefix("k/")));
+        assert_eq!(response, Ok(CommandResponse::Delete(deleted.clone())));
+    }
+}
+
+#[test]
+fn a_deposed_leader_ends_no_large_lease() {
+    let mut bench = filled();
+    bench.term = 2;
+    let result = bench.ask(Command::LeaseExpire { ids: vec![LEASE], term: 1 });
+    assert_eq!(result, Err(Rejection::StaleLeader { decided: 1, applied: 2 }));
+    assert_eq!(bench.machine.usage().keys, KEYS as u64 + 1);
+}

@@ -22,10 +22,10 @@ impl Cluster {
             WatchPoll::Again => return self.serve_watch(key),
             WatchPoll::Batch(batch) => Some(batch),
             WatchPoll::Read(wanted) => {
-                let keys = process.hub.keys(key.id).expect("it was just polled").clone();
+                let request = process.hub.request(key.id).expect("it was just polled").clone();
                 self.counts.watch_reads += 1;
                 let read = |view: &dyn StateView| {
-                    read_history(view, Query { keys, wanted, max_matches: 8 })
+                    read_history(view, Query { request, wanted, max_matches: 8 })
                 };
                 let history = match self.hosts[host].visible_state().view(read) {
                     Ok(history) => history,

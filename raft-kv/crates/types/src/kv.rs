@@ -505,6 +505,17 @@ pub struct WatchRequest {
 }
 wire_struct!(WatchRequest { range, start_revision, no_put, no_delete, prev_kv, progress_notify });
 
+impl WatchRequest {
+    /// Whether a change of this kind to `key` is in the range, and passes the filters.
+    pub fn matches(&self, kind: EventKind, key: &[u8]) -> bool {
+        let is_filtered = match kind {
+            EventKind::Put => self.no_put,
+            EventKind::Delete => self.no_delete,
+        };
+        !is_filtered && self.range.contains(key)
+    }
+}
+
 /// A message to a watcher.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum WatchBatch {

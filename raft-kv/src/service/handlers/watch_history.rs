@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use raft_kv_store::watch::{HistoryChunk, HistoryRange, Matches, Query, ReadyQueue, WatcherId};
 use raft_kv_store::{StateStore, StateView};
 use raft_kv_types::error::{Error, NotDone, StorageFailure};
-use raft_kv_types::{KeyRange, NodeId};
+use raft_kv_types::{NodeId, WatchRequest};
 use tokio::sync::oneshot;
 
 use crate::limits::{MAX_WATCH_MATCHES, WATCH_BATCH_BYTES};
@@ -66,12 +66,12 @@ impl HistoryReader {
         !self.read.is_empty() || (self.reading.is_none() && !self.queue.is_empty())
     }
 
-    /// A watcher of `keys` needs the history `wanted`. It gets one chunk.
+    /// The watcher with this `request` needs the history `wanted`. It gets one chunk.
     pub(crate) fn request(
         &mut self,
         runtime: &NodeRuntime,
         ids: Ids,
-        keys: KeyRange,
+        request: WatchRequest,
         wanted: HistoryRange,
     ) {
         let (id, in_hub) = ids;
@@ -89,7 +89,7 @@ impl HistoryReader {
         let max_matches = (MAX_WATCH_MATCHES / runtime.watches().len()).clamp(1, WATCHER_MATCHES);
         runtime.watches().searcher.search(
             runtime.state(),
-            Query { keys, wanted, max_matches },
+            Query { request, wanted, max_matches },
             &on_found,
         );
         self.watchers.insert(id, Behind { in_hub, wanted, matches: None, _search: on_found });

@@ -341,9 +341,14 @@ impl WatchSet {
                 inner.hub.position(watcher.id).map(|position| (id, watcher.id, position));
             let poll = inner.hub.poll(watcher.id, limits::WATCH_BATCH_BYTES);
             if let WatchPoll::Read(wanted) = poll {
-                let keys = inner.hub.keys(watcher.id).expect("it was just polled").clone();
+                let request = inner.hub.request(watcher.id).expect("it was just polled").clone();
                 drop(inner);
-                self.history.request(&self.service.member.runtime, (id, watcher.id), keys, wanted);
+                self.history.request(
+                    &self.service.member.runtime,
+                    (id, watcher.id),
+                    request,
+                    wanted,
+                );
                 continue;
             }
             self.history.forget(id);

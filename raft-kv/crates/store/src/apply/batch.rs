@@ -23,6 +23,7 @@ use crate::history::points;
 use crate::history::retention_record::RetentionRecord;
 use crate::lease;
 use crate::lease::LeaseChange;
+use crate::limits::RECENT_CHANGES_BYTES;
 use crate::quota::active_alarms::ActiveAlarms;
 use crate::quota::live_usage::LiveUsage;
 use crate::tables::format::{
@@ -55,7 +56,7 @@ pub struct ApplyOutput {
     /// for.
     pub outcomes: Vec<ProposalResult>,
     /// The new revisions in ascending order. Every event contains the previous version of its key,
-    /// unless nobody [wants it](crate::StateMachine::want_previous).
+    /// unless nobody [wants it](crate::StateMachine::want_previous), or the batch has too many.
     pub changes: Vec<RevisionEvents>,
     /// Whether the members or their records changed.
     pub members_changed: bool,
@@ -218,6 +219,8 @@ pub struct ApplyBatch<'a> {
     unlogged: UnloggedRevisions,
     /// The size of the values that this batch has written and replaced. They stay in memory.
     pub value_bytes: usize,
+    /// The size of the previous values that were read for events.
+    previous_bytes: usize,
     pub output: ApplyOutput,
     /// Whether a node was removed in this batch. The batch must then be flushed, so that a crash
     /// cannot undo the removal.
@@ -238,6 +241,7 @@ impl<'a> ApplyBatch<'a> {
             open: OpenRevision::default(),
             unlogged: UnloggedRevisions::default(),
             value_bytes: 0,
+            previous_bytes: 0,
             output: ApplyOutput::default(),
             revoked: false,
         }
@@ -330,9 +334,15 @@ impl<'a> ApplyBatch<'a> {
         let past = SupersededVersion { end, stored: before };
         self.overlay.put(Table::Past, past_key(key, past.stored.mod_revision), &past);
         self.value_bytes += past.stored.value_len();
-        let is_loaded =
-            self.options.wants_previous || matches!(past.stored.value, StoredValue::Inline(_));
-        is_loaded.then(|| past.stored.load(&self.overlay, key.clone())).transpose()
+
+        if let StoredValue::Separate(_) = past.stored.value {
+            // More than the hub keeps would only be dropped. Watchers then read from the history.
+            if !self.options.wants_previous || self.previous_bytes >= RECENT_CHANGES_BYTES {
+                return Ok(None);
+            }
+            self.previous_bytes += past.stored.value_len();
+        }
+        past.stored.load(&self.overlay, key.clone()).map(Some)
     }
 
     /// Combines the changes since the last call into one revision, if there are any.

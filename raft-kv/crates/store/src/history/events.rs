@@ -44,7 +44,7 @@ pub fn history(
     if from < compacted {
         return Err(Rejection::Compacted { requested: from, compacted }.into());
     }
-    let mut batch = EventBatch::new(view, compacted, max_bytes);
+    let mut batch = EventBatch::new(view, compacted, true, max_bytes);
     if to < from || to <= 0 {
         return Ok((batch.changes, None));
     }
@@ -99,6 +99,7 @@ pub fn records(
 pub struct EventBatch<'a> {
     view: &'a dyn StateView,
     compacted: Revision,
+    with_previous: bool,
     bytes: usize,
     max_bytes: usize,
     /// Complete revisions, or the beginning of a single one.
@@ -108,9 +109,15 @@ pub struct EventBatch<'a> {
 }
 
 impl<'a> EventBatch<'a> {
-    /// Events up to the revision `compacted` get no `prev`.
-    pub fn new(view: &'a dyn StateView, compacted: Revision, max_bytes: usize) -> Self {
-        Self { view, compacted, bytes: 0, max_bytes, changes: Vec::new(), rest: None }
+    /// Events get their `prev` only `with_previous`, and only after the revision `compacted`.
+    pub fn new(
+        view: &'a dyn StateView,
+        compacted: Revision,
+        with_previous: bool,
+        max_bytes: usize,
+    ) -> Self {
+        let changes = Vec::new();
+        Self { view, compacted, with_previous, bytes: 0, max_bytes, changes, rest: None }
     }
 
     /// Adds the changes of the next place. Returns false if the batch is complete without them.
@@ -124,13 +131,16 @@ impl<'a> EventBatch<'a> {
             self.rest = Some(part);
             return Ok(false);
         }
+
+        let with_previous = self.with_previous && revision > self.compacted;
         let mut events = Vec::new();
         for change in changes {
-            let event = event(self.view, self.compacted, revision, change)?;
+            let event = event(self.view, revision, change, with_previous)?;
             self.bytes += event.kv.key.len() + event.kv.value.len();
             self.bytes += event.prev.as_ref().map_or(0, |prev| prev.key.len() + prev.value.len());
             events.push(event);
         }
+
         if self.bytes > self.max_bytes
             && self.changes.first().is_some_and(|first| first.revision != revision)
         {
@@ -138,6 +148,7 @@ impl<'a> EventBatch<'a> {
             self.changes.retain(|change| change.revision != revision);
             return Ok(false);
         }
+
         match self.changes.last_mut() {
             Some(change) if continues => change.events.extend(events),
             _ => self.changes.push(RevisionEvents { revision, events }),
@@ -148,19 +159,21 @@ impl<'a> EventBatch<'a> {
 
 fn event(
     view: &dyn StateView,
-    compacted: Revision,
     revision: Revision,
     logged: &ChangeRecord,
+    with_previous: bool,
 ) -> Result<Event, StorageFailure> {
     let ChangeRecord { kind, superseded, .. } = *logged;
+
     // Otherwise it would keep its whole record in memory.
     let key = Bytes::copy_from_slice(&logged.key);
-    let prev = if superseded == 0 || revision <= compacted {
+    let prev = if superseded == 0 || !with_previous {
         None
     } else {
         let past: Option<SupersededVersion> = load(view, Table::Past, &past_key(&key, superseded))?;
         Some(known(past.map(|past| past.stored))?.load(view, key.clone())?)
     };
+
     let kv = match kind {
         EventKind::Put => known(version_made(view, &key, revision)?)?.load(view, key)?,
         EventKind::Delete => {

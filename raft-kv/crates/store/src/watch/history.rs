@@ -1,7 +1,7 @@
 //! History for watchers whose next events are no longer in memory.
 
 use raft_kv_types::error::StorageFailure;
-use raft_kv_types::{KeyRange, Revision, RevisionEvents};
+use raft_kv_types::{Revision, RevisionEvents, WatchRequest};
 
 use super::recent_changes::change_bytes;
 use crate::history::{EventBatch, KeyRecord, Place, records};
@@ -40,11 +40,11 @@ impl HistoryChunk {
     }
 }
 
-/// Where a range of keys has changed in some history: the result of a
+/// Where a watcher has events in some history: the result of a
 /// [search](super::HistorySearch).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Matches {
-    pub(super) keys: KeyRange,
+    pub(super) request: WatchRequest,
     pub(super) searched: HistoryRange,
     pub(super) places: Vec<Place>,
 }
@@ -57,8 +57,8 @@ impl Matches {
     }
 
     /// Reads the events of the keys in `wanted`, which this must [cover](Self::covers): as many as
-    /// fit `max_bytes`, but at least one revision or one part of it. It reads no value of another
-    /// key.
+    /// fit `max_bytes`, but at least one revision or one part of it. It reads no value that the
+    /// watcher does not get.
     pub fn read(
         &self,
         view: &dyn StateView,
@@ -67,7 +67,7 @@ impl Matches {
     ) -> Result<HistoryChunk, StorageFailure> {
         let compacted = read::compacted(view)?;
         let mut range = HistoryRange { to: wanted.to.min(self.searched.to), ..wanted };
-        let mut batch = EventBatch::new(view, compacted, max_bytes);
+        let mut batch = EventBatch::new(view, compacted, self.request.prev_kv, max_bytes);
         let mut record: Option<KeyRecord> = None;
         let first = self.places.partition_point(|place| *place < (wanted.from, wanted.part));
         for &place in self.places[first..].iter().take_while(|(revision, _)| *revision <= wanted.to)
@@ -82,10 +82,11 @@ impl Matches {
             let record = record
                 .as_ref()
                 .ok_or_else(|| damaged(Table::Log, "a readable revision is missing"))?;
-            if !batch.add(
-                place,
-                record.changes_of(revision).filter(|change| self.keys.contains(&change.key)),
-            )? {
+
+            let matching = record
+                .changes_of(revision)
+                .filter(|change| self.request.matches(change.kind, &change.key));
+            if !batch.add(place, matching)? {
                 range.to = if batch.rest.is_some() { revision } else { revision - 1 };
                 break;
             }

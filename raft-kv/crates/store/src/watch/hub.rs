@@ -12,9 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use raft_kv_types::error::Rejection;
-use raft_kv_types::{
-    Event, EventKind, KeyRange, Revision, RevisionEvents, WatchBatch, WatchRequest,
-};
+use raft_kv_types::{Event, EventKind, Revision, RevisionEvents, WatchBatch, WatchRequest};
 
 use super::history::{HistoryChunk, HistoryRange};
 use super::recent_changes::{RecentChanges, change_bytes};
@@ -391,9 +389,9 @@ impl WatchHub {
         picked.map_or_else(Vec::new, |change| change.events)
     }
 
-    /// The keys of a watcher.
-    pub fn keys(&self, id: WatcherId) -> Option<&KeyRange> {
-        Some(&self.watchers.get(&id)?.request.range)
+    /// What a watcher has asked for.
+    pub fn request(&self, id: WatcherId) -> Option<&WatchRequest> {
+        Some(&self.watchers.get(&id)?.request)
     }
 
     /// No progress may be reported to this watcher before this revision exists; 0 for no
@@ -466,11 +464,7 @@ impl Watcher {
     }
 
     fn wants_key(&self, revision: Revision, kind: EventKind, key: &[u8]) -> bool {
-        let filtered = match kind {
-            EventKind::Put => self.request.no_put,
-            EventKind::Delete => self.request.no_delete,
-        };
-        revision >= self.start && !filtered && self.request.range.contains(key)
+        revision >= self.start && self.request.matches(kind, key)
     }
 
     /// Returns the events of a change that match this watcher, if any.

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use raft_kv_types::KeyRange;
+use raft_kv_types::WatchRequest;
 use raft_kv_types::error::StorageFailure;
 
 use super::history::{HistoryRange, Matches};
@@ -22,8 +22,8 @@ const END: Place = (i64::MAX, 0);
 /// What a watcher looks for.
 #[derive(Clone, Debug)]
 pub struct Query {
-    /// Its keys.
-    pub keys: KeyRange,
+    /// Its keys and filters, and whether it gets previous versions.
+    pub request: WatchRequest,
     /// The history that it lacks.
     pub wanted: HistoryRange,
     /// The search ends early with about this many matches. At least 1.
@@ -68,15 +68,18 @@ impl<T> HistorySearch<T> {
         query: Query,
         owner: T,
     ) -> Result<(), StorageFailure> {
-        let Query { keys, wanted, max_matches } = query;
+        let Query { request, wanted, max_matches } = query;
+        let keys = &request.range;
+
         // A delete at the compacted revision leaves no version behind.
         let is_unchanged = keys.is_single()
             && wanted.from > read::compacted(view)?
             && last_change(view, &keys.key, wanted.from - 1, wanted.to)?.is_none();
         let next = if is_unchanged { END } else { (wanted.from, wanted.part) };
+
         self.last_number += 1;
-        self.index.add(&keys, self.last_number);
-        let found = Matches { keys, searched: wanted, places: Vec::new() };
+        self.index.add(keys, self.last_number);
+        let found = Matches { request, searched: wanted, places: Vec::new() };
         self.searches.insert(self.last_number, Search { owner, found, max_matches, next });
         Ok(())
     }
@@ -138,7 +141,9 @@ impl<T> HistorySearch<T> {
                     self.index.holding(&change.key, |number| {
                         work += 1;
                         let search = self.searches.get_mut(&number).expect("it is in the index");
-                        if (start..=place).contains(&search.next) {
+                        if (start..=place).contains(&search.next)
+                            && search.found.request.matches(change.kind, &change.key)
+                        {
                             search.note(place);
                         }
                     });
@@ -157,7 +162,7 @@ impl<T> HistorySearch<T> {
         let numbers: Vec<u64> = ended.map(|(number, _)| *number).collect();
         let remove = |number| {
             let search = self.searches.remove(&number).expect("it was just listed");
-            self.index.remove(&search.found.keys, number);
+            self.index.remove(&search.found.request.range, number);
             (search.owner, search.found)
         };
         numbers.into_iter().map(remove).collect()

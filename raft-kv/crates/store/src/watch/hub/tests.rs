@@ -1,6 +1,6 @@
 //! The guarantees of watches compared with a plain log, and known watch bugs of etcd by name.
 
-use raft_kv_types::KeyValue;
+use raft_kv_types::{KeyRange, KeyValue};
 
 use super::*;
 

@@ -1,14 +1,15 @@
 //! Searches compared with the whole history, and what they cost.
 
 use proptest::prelude::*;
-use raft_kv_types::{DeleteRequest, Revision, RevisionEvents};
+use raft_kv_types::{DeleteRequest, KeyRange, Revision, RevisionEvents};
 
 use super::*;
 use crate::Command;
 use crate::bench::{Bench, put};
 
 fn query(keys: KeyRange, from: Revision, to: Revision) -> Query {
-    Query { keys, wanted: HistoryRange { from, part: 0, to }, max_matches: 3 }
+    let request = WatchRequest { range: keys, prev_kv: true, ..WatchRequest::default() };
+    Query { request, wanted: HistoryRange { from, part: 0, to }, max_matches: 3 }
 }
 
 /// The events for each query, or the compacted revision. One search begins before each step.
@@ -37,8 +38,9 @@ fn is_complete(bench: &Bench, queries: &[Query]) -> bool {
     let expect = |query: &Query| {
         let mut all =
             bench.history(query.wanted.from).map_err(|_| bench.view(read::compacted).unwrap())?;
-        all.iter_mut()
-            .for_each(|change| change.events.retain(|event| query.keys.contains(&event.kv.key)));
+        all.iter_mut().for_each(|change| {
+            change.events.retain(|event| query.request.range.contains(&event.kv.key))
+        });
         all.retain(|change| !change.events.is_empty() && change.revision <= query.wanted.to);
         Ok(all)
     };
@@ -110,4 +112,24 @@ fn many_searches_cost_about_as_much_as_one() {
     let one = records_read(KeyRange::prefix("quiet"), 1);
     assert!(one >= 999 && records_read(KeyRange::prefix("quiet"), 100) < one * 3 / 2);
     assert!(records_read(KeyRange::key("k2"), 1) < 10, "a key that has not changed needs no pass");
+}
+
+/// What a read returns is in memory, although the hub would pass on only what is wanted.
+#[test]
+fn only_what_a_watcher_gets_is_loaded() {
+    let mut bench = Bench::new();
+    bench.put("k", "first").unwrap();
+    bench.put("k", "second").unwrap();
+    bench.ask(Command::Delete(DeleteRequest::key("k"))).unwrap();
+
+    let check = |request: WatchRequest, expect: &[(Revision, bool)]| {
+        let query = Query { request, ..query(KeyRange::all(), 3, 4) };
+        let changes = bench.view(|view| deliver(view, &[query])).remove(0).unwrap();
+        let has_previous = |it: &RevisionEvents| (it.revision, it.events[0].prev.is_some());
+        assert_eq!(Vec::from_iter(changes.iter().map(has_previous)), expect);
+    };
+    let plain = WatchRequest { range: KeyRange::key("k"), ..WatchRequest::default() };
+    check(plain.clone(), &[(3, false), (4, false)]);
+    check(WatchRequest { prev_kv: true, no_delete: true, ..plain.clone() }, &[(3, true)]);
+    check(WatchRequest { prev_kv: true, no_put: true, ..plain }, &[(4, true)]);
 }

@@ -2,7 +2,7 @@
 
 use futures_util::{Stream, StreamExt, stream};
 use raft_kv::kv::{KeyCollector, RangeChunk, RangeStream, SortOrder, SortTarget};
-use raft_kv::limits::{RANGE_CHUNK_BYTES, UNCOUNTED_RESPONSE_BYTES};
+use raft_kv::limits::{MAX_RANGE_BYTES, RANGE_CHUNK_BYTES, UNCOUNTED_RESPONSE_BYTES};
 use raft_kv::{
     Error, Header, KeyValue, LocalMember, RangeResponse, Rejection, TxnOpResponse, Unknown,
 };
@@ -29,12 +29,15 @@ pub struct KvService {
     etcd: EtcdApi,
     /// Whether `large_range.rs` sends the responses that are too large to hold in memory.
     sends_large_ranges: bool,
+    /// How much a request reads before it has reserved memory for its response, in bytes.
+    unreserved_bytes: usize,
 }
 
 impl KvService {
     /// Creates the service of the member that `etcd` belongs to.
     pub fn new(etcd: EtcdApi) -> Self {
-        Self { etcd, sends_large_ranges: false }
+        let unreserved_bytes = etcd.own_client().memory().budget(MAX_RANGE_BYTES);
+        Self { etcd, sends_large_ranges: false, unreserved_bytes }
     }
 
     /// The service behind `large_range.rs`, which sends the responses that are too large
@@ -65,6 +68,22 @@ impl KvService {
         response
     }
 
+    /// Finishes a read that has exceeded what it may read without a reservation: waits for the
+    /// budget of the largest response, and calls `read` with a client that has no such limit.
+    async fn read_reserved<A, F: Future<Output = Result<A, Error>>>(
+        &self,
+        client: LocalMember,
+        size: impl Fn(&A) -> usize,
+        read: impl FnOnce(LocalMember) -> F,
+    ) -> Result<(A, BudgetPermit), Error> {
+        let budget = self.etcd.budget_for(&client);
+        let permit = budget.take(MAX_RANGE_BYTES).await;
+
+        let response = read(client.with_read_limit(MAX_RANGE_BYTES)).await?;
+        let permit = budget.shrink(permit, size(&response));
+        Ok((response, permit))
+    }
+
     /// Reads keys for `sender`, in the form `K`. `bytes` returns their size in the response.
     pub(super) async fn range_for<K: KeyCollector>(
         &self,
@@ -74,7 +93,7 @@ impl KvService {
     ) -> Result<RangeAnswer<K>, Status> {
         let request = convert::range_request(request)?;
         self.etcd.check_learner(request.serializable)?;
-        let client = self.etcd.client_of_sender(sender)?;
+        let client = self.etcd.client_of_sender(sender)?.with_read_limit(self.unreserved_bytes);
 
         // The size is known only after the read. A large response must fit into the budget.
         let read = || client.range_as::<K>(request.clone());
@@ -87,16 +106,22 @@ impl KvService {
             result => result.map(|found| (found, BudgetPermit::default())),
         };
 
-        match result {
-            Ok(((header, response), permit)) => Ok(RangeAnswer::Whole(header, response, permit)),
+        let result = match result {
             // Results that have to be sorted or filtered cannot be sent while they are being read.
             Err(Error::Rejected(Rejection::ResponseTooLarge { .. }))
                 if self.sends_large_ranges && request.comes_in_order() =>
             {
-                Ok(RangeAnswer::TooLarge(Box::new(LargeRange { client, request })))
+                return Ok(RangeAnswer::TooLarge(Box::new(LargeRange { client, request })));
             }
-            Err(error) => Err(status(error)),
-        }
+            Err(error) if needs_reservation(&error) => {
+                let read = |client: LocalMember| async move { client.range_as::<K>(request).await };
+                Box::pin(self.read_reserved(client, size, read)).await
+            }
+            result => result,
+        };
+
+        let ((header, response), permit) = result.map_err(status)?;
+        Ok(RangeAnswer::Whole(header, response, permit))
     }
 
     /// Writes a key for `sender`.
@@ -143,9 +168,15 @@ impl KvService {
         let client = self.etcd.client_of_sender(sender)?;
 
         if request.is_read_only() {
+            let client = client.with_read_limit(self.unreserved_bytes);
             let size = |(_, response): &(_, raft_kv::TxnResponse)| txn_bytes(response);
-            let result =
-                self.etcd.budget_for(&client).fetch(size, || client.txn(request.clone())).await;
+            let budget = self.etcd.budget_for(&client);
+
+            let mut result = budget.fetch(size, || client.txn(request.clone())).await;
+            if result.as_ref().is_err_and(needs_reservation) {
+                let read = |client: LocalMember| async move { client.txn(request).await };
+                result = Box::pin(self.read_reserved(client, size, read)).await;
+            }
             let ((header, response), permit) = result.map_err(status)?;
             return Ok((convert::txn_response(header, response), permit));
         }
@@ -162,6 +193,11 @@ pub(super) enum RangeAnswer<K> {
     Whole(Header, RangeResponse<K>, BudgetPermit),
     /// The response is too large to hold in memory.
     TooLarge(Box<LargeRange>),
+}
+
+/// Whether a read has stopped at a limit that a reservation lifts.
+fn needs_reservation(error: &Error) -> bool {
+    matches!(error, Error::Rejected(Rejection::ResponseTooLarge { max }) if *max < MAX_RANGE_BYTES as u64)
 }
 
 /// The approximate encoded size of key-value pairs.

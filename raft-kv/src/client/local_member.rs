@@ -158,6 +158,16 @@ impl LocalMember {
         client
     }
 
+    /// The same member, whose ranges and read-only transactions stop with
+    /// [`Rejection::ResponseTooLarge`](crate::Rejection::ResponseTooLarge) once they have read
+    /// `bytes`. A server reads this much before it has reserved memory for a response. The limit is
+    /// never higher than [`MAX_RANGE_BYTES`](crate::limits::MAX_RANGE_BYTES).
+    #[must_use]
+    pub fn with_read_limit(mut self, bytes: usize) -> Self {
+        self.client.origin.read_limit = u32::try_from(bytes).ok();
+        self
+    }
+
     /// The node whose certificate the requests were received with.
     pub fn node(&self) -> Option<NodeId> {
         self.client.origin.node

@@ -311,10 +311,10 @@ impl Service {
         self.member.ready_to_read(linearizable, timeout).await?;
 
         let _stage = StageInProgress::begin("read");
-        let caller = origin.caller.clone();
+        let (caller, max_bytes) = (origin.caller.clone(), origin.max_read_bytes());
         let read = move |view: &dyn StateView| {
             read_authorized(view, &caller, &AccessRequest::ReadTxn(&request), linearizable, || {
-                raft_kv_store::read::txn_read_only(view, &request)
+                raft_kv_store::read::txn_read_only(view, &request, max_bytes)
             })
         };
 

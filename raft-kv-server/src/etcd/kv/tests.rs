@@ -253,6 +253,31 @@ async fn transactions_of_kubernetes_succeed() {
     assert_eq!((nothing.succeeded, nothing.header.unwrap().revision), (true, 3));
 }
 
+/// The smallest member reads about 2 MiB without a reservation, but refuses no more than others.
+#[tokio::test]
+async fn a_small_member_reserves_memory_before_a_large_read() {
+    const KEYS: usize = 5;
+    let memory = raft_kv::Memory(raft_kv::limits::MIN_MEMORY_BYTES);
+    let one = TestCluster::start_with(Tuning::default().memory(memory)).await;
+    let kv = KvService::new(one.etcd.clone());
+    for n in 0..KEYS {
+        kv.put(put(&format!("k/{n}"), &"v".repeat(1 << 20))).await.unwrap();
+    }
+
+    // Keys in order are sent while they are read.
+    let streaming = kv.clone().with_large_ranges();
+    let response = streaming.range(Request::new(prefix("k/"))).await.unwrap();
+    assert!(response.extensions().get::<LargeRange>().is_some());
+
+    let sorted = pb::RangeRequest { sort_order: 2, ..prefix("k/") };
+    let response = streaming.range(Request::new(sorted)).await.unwrap();
+    assert_eq!(response.into_inner().kvs.len(), KEYS);
+
+    let success = vec![pb::RequestOp { request: Some(PbOp::RequestRange(prefix("k/"))) }];
+    let response = kv.txn(Request::new(pb::TxnRequest { success, ..Default::default() })).await;
+    assert!(prost::Message::encoded_len(response.unwrap().get_ref()) > KEYS << 20);
+}
+
 async fn streamed(kv: &KvService, request: pb::RangeRequest) -> Vec<pb::RangeResponse> {
     let stream = kv.range_stream(Request::new(request)).await.unwrap().into_inner();
     stream.map(|piece| piece.unwrap().range_response.unwrap()).collect().await

@@ -17,6 +17,7 @@ use crate::apply::error::{ApplyError, StateResult, split_rejection};
 pub use crate::apply::idempotency::is_repeated;
 pub use crate::apply::limited_view::read_limited;
 use crate::apply::partial_entry::has_partial_entry;
+use crate::apply::request_budget::RequestBudget;
 pub use crate::apply::space_check::{check_space, dry_run};
 use crate::command::validate::validate_txn;
 pub use crate::history::authors::attributions;
@@ -65,15 +66,17 @@ pub fn range(
     view: &dyn StateView,
     request: &RangeRequest,
 ) -> StateResult<(Revision, RangeResponse)> {
-    range_counted(view, request, None)
+    range_counted(view, request, None, usize::MAX)
 }
 
 /// Like [`range()`], with the keys in the form `K`, and with a cached count of the keys in the
-/// range. With a count, only the keys in the response are read.
+/// range. With a count, only the keys in the response are read. Rejected as soon as these exceed
+/// `max_bytes`.
 pub fn range_counted<K: KeyCollector>(
     view: &dyn StateView,
     request: &RangeRequest,
     remembered: Option<CachedCount>,
+    max_bytes: usize,
 ) -> StateResult<(Revision, RangeResponse<K>)> {
     with_rejection(|| {
         request.validate()?;
@@ -88,7 +91,8 @@ pub fn range_counted<K: KeyCollector>(
             }
             None => None,
         };
-        Ok((current, range::collect(view, request, at, count)?))
+        let budget = &mut RequestBudget::for_read(max_bytes);
+        Ok((current, range::collect(view, request, at, count, budget)?))
     })
 }
 
@@ -188,8 +192,13 @@ pub fn hash_kv(view: &dyn StateView, revision: Revision) -> StateResult<StateHas
 }
 
 /// Executes a read-only transaction. Also returns the current revision. A transaction that may
-/// write is rejected, because it must go through the log.
-pub fn txn_read_only(view: &dyn StateView, request: &Txn) -> StateResult<(Revision, TxnResponse)> {
+/// write is rejected, because it must go through the log. So is one whose ranges exceed
+/// `max_bytes`.
+pub fn txn_read_only(
+    view: &dyn StateView,
+    request: &Txn,
+    max_bytes: usize,
+) -> StateResult<(Revision, TxnResponse)> {
     with_rejection(|| {
         validate_txn(request)?;
         if !request.is_read_only() {
@@ -199,7 +208,8 @@ pub fn txn_read_only(view: &dyn StateView, request: &Txn) -> StateResult<(Revisi
 
         let current = current_revision(view)?;
         let at = read_at(view, 0, current)?;
-        let response = txn::read_only(view, request, at, (current, compacted(view)?))?;
+        let budget = RequestBudget::for_read(max_bytes);
+        let response = txn::read_only(view, request, at, (current, compacted(view)?), budget)?;
         Ok((current, response))
     })
 }

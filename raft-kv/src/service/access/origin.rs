@@ -35,6 +35,8 @@ pub(crate) struct RequestOrigin {
     pub(crate) annotation: Option<Arc<Annotation>>,
     /// Whether it waits in queues until it is cancelled. Its timeout only limits the work.
     pub(crate) is_patient: bool,
+    /// A lower limit than usual for the response to a range or a read-only transaction, in bytes.
+    pub(crate) read_limit: Option<u32>,
 }
 
 impl RequestOrigin {
@@ -45,6 +47,11 @@ impl RequestOrigin {
         let from = certificate.and_then(ClientCertificate::remote_addr);
         let key = certificate.and_then(ClientCertificate::key);
         Self { caller, node, key, from, common_name, ..Self::default() }
+    }
+
+    /// The size at which a read stops, unless the usual limit is lower.
+    pub(crate) fn max_read_bytes(&self) -> usize {
+        self.read_limit.map_or(usize::MAX, |bytes| bytes as usize)
     }
 
     /// How long a request with this timeout waits for its turn.

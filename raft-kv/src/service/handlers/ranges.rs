@@ -159,9 +159,10 @@ fn read_range<K: KeyCollector>(
     caller: &Caller,
     request: &RangeRequest,
     known: Option<CachedCount>,
+    max_bytes: usize,
 ) -> StateResult<(Revision, RangeResponse<K>)> {
     let access = AccessRequest::Range(&request.range);
-    let read = || raft_kv_store::read::range_counted(view, request, known);
+    let read = || raft_kv_store::read::range_counted(view, request, known, max_bytes);
     read_authorized(view, caller, &access, !request.serializable, read)
 }
 
@@ -188,9 +189,11 @@ impl Service {
         timeout: Duration,
     ) -> Result<(Revision, RangeResponse<K>), Error> {
         let _stage = StageInProgress::begin("read");
+        let max_bytes = origin.max_read_bytes();
         if request.range.is_single() {
-            let found =
-                self.member.read(|view| read_range(view, &origin.caller, &request, None))?;
+            let found = self
+                .member
+                .read(|view| read_range(view, &origin.caller, &request, None, max_bytes))?;
             return Ok(found?);
         }
 
@@ -203,12 +206,15 @@ impl Service {
 
         // A short read is done at once. A long one waits for a thread that may block.
         let runtime = &self.member.runtime;
-        let read = |view: &dyn StateView| read_range(view, &origin.caller, &request, known);
+        let read =
+            |view: &dyn StateView| read_range(view, &origin.caller, &request, known, max_bytes);
         let (revision, response) = match runtime.read_briefly(MAX_BRIEF_READ_KEYS, read)? {
             Some(found) => found?,
             None => {
                 let (request, caller) = (request.clone(), origin.caller.clone());
-                let read = move |view: &dyn StateView| read_range(view, &caller, &request, known);
+                let read = move |view: &dyn StateView| {
+                    read_range(view, &caller, &request, known, max_bytes)
+                };
                 let timeout = origin.queue_timeout(timeout);
                 Box::pin(read_state(runtime, origin.node, timeout, read)).await?
             }

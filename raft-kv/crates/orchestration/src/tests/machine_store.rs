@@ -73,8 +73,11 @@ impl KeyValueStore for MachineStore {
         YieldOnce(false).await;
         if request.is_read_only() {
             self.calls.lock().0 += 1;
-            let (_, found) =
-                self.bench.lock().view(|view| read::txn_read_only(view, &request)).unwrap()?;
+            let (_, found) = self
+                .bench
+                .lock()
+                .view(|view| read::txn_read_only(view, &request, usize::MAX))
+                .unwrap()?;
             return Ok((self.header(), found));
         }
         self.calls.lock().1 += 1;

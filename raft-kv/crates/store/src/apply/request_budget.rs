@@ -25,8 +25,9 @@ pub fn response_size(key: usize, value: usize) -> usize {
 /// The remaining limits of one request, in bytes unless noted otherwise.
 #[derive(Debug)]
 pub struct RequestBudget {
-    /// For keys that ranges return.
+    /// For keys that ranges return, and what that was at first.
     ranges: usize,
+    max_ranges: usize,
     /// For the previous versions of changed keys that the response contains.
     previous: usize,
     /// For deleted keys, and values that puts replace.
@@ -47,6 +48,7 @@ impl RequestBudget {
     pub fn new() -> Self {
         Self {
             ranges: MAX_RANGE_BYTES,
+            max_ranges: MAX_RANGE_BYTES,
             previous: MAX_RANGE_BYTES,
             deletes: MAX_DELETE_BYTES,
             deleted: 0,
@@ -54,6 +56,12 @@ impl RequestBudget {
             changes: u64::MAX,
             keys: Some(MAX_TXN_READ_KEYS),
         }
+    }
+
+    /// The limits of a read that may return `max_bytes`, and never more than [`MAX_RANGE_BYTES`].
+    pub fn for_read(max_bytes: usize) -> Self {
+        let ranges = max_bytes.min(MAX_RANGE_BYTES);
+        Self { ranges, max_ranges: ranges, ..Self::new() }
     }
 
     /// The limits of a new command, whose caller may [be
@@ -75,14 +83,14 @@ impl RequestBudget {
     /// Deducts a key that a range returns.
     pub fn take(&mut self, kv: &KeyValue) -> Result<(), Rejection> {
         let size = response_size(kv.key.len(), kv.value.len());
-        self.ranges = self.ranges.checked_sub(size).ok_or_else(too_large)?;
+        self.ranges = self.ranges.checked_sub(size).ok_or_else(|| self.too_large())?;
         Ok(())
     }
 
     /// Deducts the previous version of a changed key that the response contains.
     pub fn take_previous(&mut self, key: usize, value: usize) -> Result<(), Rejection> {
         self.previous =
-            self.previous.checked_sub(response_size(key, value)).ok_or_else(too_large)?;
+            self.previous.checked_sub(response_size(key, value)).ok_or_else(|| self.too_large())?;
         Ok(())
     }
 
@@ -169,15 +177,15 @@ impl RequestBudget {
     pub fn visited(&self) -> Result<u64, Rejection> {
         match self.keys {
             None => Err(too_many_keys("read the ranges in a request of their own")),
-            Some(_) if self.is_exceeded() => Err(too_large()),
+            Some(_) if self.is_exceeded() => Err(self.too_large()),
             Some(keys) => Ok(MAX_TXN_READ_KEYS - keys + self.deleted + self.deleted_parts),
         }
     }
-}
 
-/// The error for a response that is too large.
-pub fn too_large() -> Rejection {
-    Rejection::ResponseTooLarge { max: MAX_RANGE_BYTES as u64 }
+    /// The error for a response that is too large.
+    pub fn too_large(&self) -> Rejection {
+        Rejection::ResponseTooLarge { max: self.max_ranges as u64 }
+    }
 }
 
 /// The error for a command that exceeds [`MAX_CLIENT_CHANGED_KEYS`]. `advice` says how to do it in

@@ -17,9 +17,8 @@ use raft_kv_types::{
 use super::count_cache::range_after;
 use super::versions::{count, version_at, versions};
 use crate::apply::error::ApplyError;
-use crate::apply::request_budget::{RequestBudget, response_size, too_large};
+use crate::apply::request_budget::{RequestBudget, response_size};
 use crate::history::points::pin_exists;
-use crate::limits::MAX_RANGE_BYTES;
 use crate::tables::format::{BorrowedValue, VersionRecord, borrow_version, separate_value};
 use crate::tables::{StateView, Table};
 
@@ -89,7 +88,7 @@ pub fn range(
     for pair in versions(view, &request.range, at) {
         let (key, stored) = pair?;
         seen += 1;
-        picked.offer(view, &key, stored, budget.ranges())?;
+        picked.offer(view, &key, stored, budget)?;
         if picked.is_complete() {
             if known.is_none() {
                 rest = count(view, &range_after(&request.range, &key), at)?;
@@ -112,15 +111,18 @@ pub fn collect<K: KeyCollector>(
     request: &RangeRequest,
     at: Option<Revision>,
     known: Option<i64>,
+    budget: &mut RequestBudget,
 ) -> Result<RangeResponse<K>, ApplyError> {
     let range = &request.range;
     let mut kvs = K::default();
+
     if request.count_only || !request.comes_in_order() || (at.is_some() && !range.is_single()) {
         let request = RangeRequest { revision: at.unwrap_or(0), ..request.clone() };
-        let found = self::range(view, &request, known, &mut RequestBudget::new())?;
+        let found = self::range(view, &request, known, budget)?;
         found.kvs.into_iter().for_each(|kv| kvs.add_owned(kv));
         return Ok(RangeResponse { kvs, more: found.more, count: found.count });
     }
+
     if range.is_single() {
         let Some(stored) = version_at(view, &range.key, at)? else {
             return Ok(RangeResponse { kvs, more: false, count: 0 });
@@ -133,6 +135,7 @@ pub fn collect<K: KeyCollector>(
         });
         return Ok(RangeResponse { kvs, more: false, count: 1 });
     }
+
     let limit =
         usize::try_from(request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
     let mut found = 0;
@@ -148,13 +151,15 @@ pub fn collect<K: KeyCollector>(
                 &separate[..]
             }
         };
+
         bytes = bytes.saturating_add(response_size(key.len(), value.len()));
-        if bytes > MAX_RANGE_BYTES {
-            return Err(too_large().into());
+        if bytes > budget.ranges() {
+            return Err(budget.too_large().into());
         }
         kvs.add(KeyValueRef { value, ..kv });
         Ok(())
     };
+
     let mut added = Ok(());
     let mut more = false;
     view.visit(Table::Live, &range.key, range.upper().as_deref(), &mut |key, record| {
@@ -167,6 +172,7 @@ pub fn collect<K: KeyCollector>(
         if added.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     })?;
     added?;
+
     let count = match (known, kvs.last_key()) {
         (Some(count), _) => count,
         (None, Some((_, last))) if more => {
@@ -277,7 +283,7 @@ impl<'a> RangeCollector<'a> {
         view: &dyn StateView,
         key: &Bytes,
         stored: VersionRecord,
-        budget: usize,
+        budget: &RequestBudget,
     ) -> Result<(), ApplyError> {
         if !passes(self.request, &stored) {
             return Ok(());
@@ -295,11 +301,11 @@ impl<'a> RangeCollector<'a> {
         self.found.push(one);
         let many = self.limit.saturating_mul(2).max(1024);
         let first = sorts_first(self.request) && self.found.len() > self.limit;
-        if first || self.found.len() >= many || self.bytes > budget {
+        if first || self.found.len() >= many || self.bytes > budget.ranges() {
             self.truncate();
         }
         // Rejected early, so that memory use never exceeds the budget.
-        if self.bytes > budget { Err(too_large().into()) } else { Ok(()) }
+        if self.bytes > budget.ranges() { Err(budget.too_large().into()) } else { Ok(()) }
     }
 
     /// Sorts the collected keys and applies the limit.

@@ -80,10 +80,10 @@ pub fn read_only(
     request: &Txn,
     at: Option<Revision>,
     (current, compacted): (Revision, Revision),
+    mut budget: RequestBudget,
 ) -> Result<TxnResponse, ApplyError> {
     assert!(request.is_read_only(), "a transaction that writes goes through the log");
     let plan = plan(view, request, at)?;
-    let mut budget = RequestBudget::new();
     let mut responses = Vec::with_capacity(plan.steps.len());
     let ranges = || {
         plan.steps.iter().filter_map(|step| match step {

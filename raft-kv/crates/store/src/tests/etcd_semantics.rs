@@ -247,7 +247,8 @@ fn a_revision_below_zero_inside_a_transaction_is_an_old_one() {
             None => Ok(()),
         };
         let reads = txn(vec![], vec![TxnOp::Range(old.clone())], vec![]);
-        let read = bench.view(|view| read::txn_read_only(view, &reads).unwrap().map(drop));
+        let read =
+            bench.view(|view| read::txn_read_only(view, &reads, usize::MAX).unwrap().map(drop));
         assert_eq!(read, expect());
         let writes = txn(vec![], vec![op(put("k", "")), TxnOp::Range(old)], vec![]);
         assert_eq!(bench.ask(Command::Txn(writes)).map(drop), expect());
@@ -602,12 +603,12 @@ fn a_read_only_transaction_needs_no_entry() {
     bench.put("k", "v").unwrap();
     let compares = vec![compare("k", CompareOp::Equal, CompareTarget::Value(bytes("v")))];
     let request = txn(compares, vec![TxnOp::get("k"), TxnOp::get("none")], vec![]);
-    let read = bench.view(|view| read::txn_read_only(view, &request)).unwrap();
+    let read = bench.view(|view| read::txn_read_only(view, &request, usize::MAX)).unwrap();
     let written = answer_txn(bench.ask(Command::Txn(request)));
     assert_eq!(read, Ok((2, written)));
     let writes = txn(vec![], vec![], vec![op(put("k", ""))]);
     assert!(matches!(
-        bench.view(|view| read::txn_read_only(view, &writes)).unwrap(),
+        bench.view(|view| read::txn_read_only(view, &writes, usize::MAX)).unwrap(),
         Err(Rejection::Invalid { .. })
     ));
 }

@@ -473,7 +473,8 @@ impl PointsTest {
             success: vec![TxnOp::Range(all)],
             failure: Vec::new(),
         };
-        let answer = bench.view(|view| read::txn_read_only(view, &txn)).unwrap().unwrap().1;
+        let answer =
+            bench.view(|view| read::txn_read_only(view, &txn, usize::MAX)).unwrap().unwrap().1;
         let Some(TxnOpResponse::Range(range)) = answer.responses.into_iter().next() else {
             return Err(TestCaseError::fail("a transaction sees another state"));
         };

@@ -83,7 +83,7 @@ fn counted(
     request: &RangeRequest,
     remembered: Option<count_cache::CachedCount>,
 ) -> Result<(Revision, RangeResponse), Rejection> {
-    read::range_counted(view, request, remembered).unwrap()
+    read::range_counted(view, request, remembered, usize::MAX).unwrap()
 }
 
 #[test]
@@ -128,7 +128,7 @@ fn only_returned_values_are_read() {
     {
         let request = txn(target);
         let ((_, answer), cost) =
-            cost(&bench, |view| read::txn_read_only(view, &request).unwrap().unwrap());
+            cost(&bench, |view| read::txn_read_only(view, &request, usize::MAX).unwrap().unwrap());
         assert!(answer.succeeded);
         assert!(cost.reads_values_of(expect), "{request:?}: {:?}", cost.of(Table::Values));
     }

@@ -47,9 +47,12 @@ backup:
   # Prefer storage that all machines can reach, on other disks than those of the members.
   storageClassName: null
 
+# A member sizes its caches and budgets for its memory limit.
 resources:
   requests:
     cpu: 250m
+    memory: 1Gi
+  limits:
     memory: 1Gi
 
 # The Service for etcd clients.

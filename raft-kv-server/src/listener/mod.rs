@@ -272,6 +272,7 @@ impl ListenerBuilder {
             connections: connections.clone(),
             worker_connections: FairBudget::new(max_connections / 2, 0),
             requests: RequestBudget::new(request_bytes, request_bytes / 8),
+            streams: RequestBudget::new(request_bytes, request_bytes / 8),
             worker_requests: RequestBudget::new(memory.budget(limits::MAX_WORKER_REQUEST_BYTES), 0),
             windows: FairBudget::new(memory.budget(limits::MAX_UNREAD_BYTES), 0),
             known: KnownSources::default(),
@@ -313,6 +314,8 @@ struct ListenerContext {
     worker_connections: Arc<FairBudget<NodeId>>,
     /// The memory for requests in progress, except those of workers.
     requests: Arc<RequestBudget>,
+    /// For the calls that [stay open](stays_open).
+    streams: Arc<RequestBudget>,
     worker_requests: Arc<RequestBudget>,
     /// The data that clients may send before it is read.
     windows: Arc<FairBudget<NodeId>>,
@@ -663,11 +666,11 @@ impl RequestRouter {
         let rpc = if is_counted { shared.metrics.rpcs.begin(request.uri().path()) } else { None };
         #[cfg(feature = "otlp")]
         let trace = shared.tracer.as_ref().and_then(|tracer| tracer.sample(&request, is_grpc));
-        let memory = RequestMemory::take(self.budget(), self.certificate.identity());
+        let memory = self.take_memory(target, request.uri().path());
         let in_flight = self.in_flight.clone();
 
         // The frequent calls on keys bypass tonic and its layers.
-        if let (RequestTarget::Key(call), Ok(memory)) = (target, &memory) {
+        if let (RequestTarget::Key(call), Ok(Some(memory))) = (target, &memory) {
             let request = memory.count_body(request, rpc.as_ref().map(Rpc::received));
             let keys = shared.keys.clone();
             let certificate = self.certificate.clone();
@@ -694,10 +697,18 @@ impl RequestRouter {
         let at_once = |response| Either::Right(ready(Ok(response)));
         let (response, memory) = match memory {
             Err(status) => (at_once(error_response(&status, is_grpc)), None),
-            Ok(memory) => {
+            Ok(None) => (
+                Either::Left(
+                    shared.pages.clone().oneshot(request.map(|_| axum::body::Body::empty())),
+                ),
+                None,
+            ),
+            Ok(Some(memory)) => {
                 let request = memory.count(request, rpc.as_ref().map(Rpc::received));
                 let response = match self.service(target) {
-                    Some(service) => Either::Left(service.oneshot(request)),
+                    Some(service) => {
+                        Either::Left(service.oneshot(request.map(axum::body::Body::new)))
+                    }
                     None => at_once(rejection(is_grpc)),
                 };
                 (response, Some(memory))
@@ -736,11 +747,28 @@ impl RequestRouter {
         }
     }
 
-    /// Workers have a budget of their own, so that they can't take that of the clients.
-    fn budget(&self) -> &Arc<RequestBudget> {
-        match self.certificate.identity().role {
-            Role::Worker | Role::Witness => &self.shared.worker_requests,
-            Role::Manager | Role::Client => &self.shared.requests,
+    /// Takes the memory for a request; `None` for a probe, which needs none.
+    ///
+    /// Workers and streams have budgets of their own, so that they can't take the room of the
+    /// short calls of clients.
+    fn take_memory(
+        &self,
+        target: RequestTarget,
+        path: &str,
+    ) -> Result<Option<RequestMemory>, Status> {
+        let shared = &*self.shared;
+        let caller = self.certificate.identity();
+        if matches!(caller.role, Role::Worker | Role::Witness) {
+            return RequestMemory::take(&shared.worker_requests, caller).map(Some);
+        }
+
+        match target {
+            RequestTarget::Pages if is_probe(path) => Ok(None),
+            RequestTarget::Grpc | RequestTarget::Pages if stays_open(path) => {
+                let memory = RequestMemory::take(&shared.streams, caller);
+                memory.map(Some).map_err(|_| too_many_streams(caller.node, path))
+            }
+            _ => RequestMemory::take(&shared.requests, caller).map(Some),
         }
     }
 }
@@ -860,6 +888,39 @@ fn request_target(role: Role, is_grpc: bool, path: &str) -> RequestTarget {
         }
         Role::Manager | Role::Client => RequestTarget::Pages,
     }
+}
+
+/// Whether a page reports the health of the member. A member that fails it may be restarted.
+fn is_probe(path: &str) -> bool {
+    matches!(path.split('/').nth(1), Some("health" | "livez" | "readyz"))
+}
+
+/// Whether a call of gRPC or of the JSON gateway lasts for as long as its client likes.
+fn stays_open(path: &str) -> bool {
+    const METHODS: [&str; 8] = [
+        "Watch",
+        "WatchNodes",
+        "LeaseKeepAlive",
+        "KeepAlive",
+        "Observe",
+        "Lock",
+        "Campaign",
+        "ServerReflectionInfo",
+    ];
+    let method = path.rsplit('/').next().unwrap_or_default();
+    METHODS.iter().any(|open| open.eq_ignore_ascii_case(method))
+}
+
+/// Logs that a stream was refused, and returns the error for its caller.
+fn too_many_streams(caller: NodeId, path: &str) -> Status {
+    const WHY: &str = "too many open streams for the memory of this member; close some, put \
+                       several watches on one stream, or raise the setting `memory`";
+    static REFUSED: LogLimit = LogLimit::new();
+
+    if let Some(omitted) = REFUSED.admit() {
+        tracing::warn!(%caller, path, omitted, "{WHY}");
+    }
+    Status::unavailable(WHY)
 }
 
 /// The HTTP server for a connection, with the window for unread data that it gets, and the part of
@@ -1063,6 +1124,22 @@ mod tests {
         assert_eq!(Arc::strong_count(&held), 2, "the client is slow, but it reads");
         tokio::time::sleep(limits::CLIENT_SILENCE_TIMEOUT).await;
         assert_eq!(Arc::strong_count(&held), 1);
+    }
+
+    /// A new streaming call must not take the room of the short ones.
+    #[test]
+    fn every_stream_stays_open_or_ends_by_itself() {
+        const ENDING: [&str; 3] = ["Diff", "RangeStream", "Snapshot"];
+        let files: prost_types::FileDescriptorSet =
+            prost::Message::decode(raft_kv_grpc::DESCRIPTORS).unwrap();
+
+        // Workers have a budget of their own.
+        let services = files.file.iter().flat_map(|file| &file.service);
+        let methods = services.filter(|it| it.name() != "Worker").flat_map(|it| &it.method);
+        for method in methods.filter(|method| method.server_streaming()) {
+            let name = method.name();
+            assert_ne!(stays_open(name), ENDING.contains(&name), "{name}");
+        }
     }
 
     #[tokio::test]

@@ -13,7 +13,7 @@ pub const MAX_CSR_BYTES: usize = 8 * 1024;
 
 /// Maximum size of the requests in progress on each of a node's two ports, in bytes: the part of
 /// their bodies that has arrived, and at least [`OPEN_REQUEST_BYTES`] for each. One caller can use
-/// half of it.
+/// half of it. On the client port, watches and other open streams have as much again.
 pub const MAX_OPEN_REQUEST_BYTES: usize = 512 * 1024 * 1024;
 /// Memory that each request in progress needs besides a large body, in bytes.
 pub const OPEN_REQUEST_BYTES: usize = 8 * 1024;

@@ -16,7 +16,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use proptest::prelude::*;
 use proptest::test_runner::TestRunner;
 use raft_kv::certificates::{LiveTrust, credentials_of};
-use raft_kv::{ClusterId, Config, Credentials, Node, NodeId, Role, Tuning, limits};
+use raft_kv::{ClusterId, Config, Credentials, Memory, Node, NodeId, Role, Tuning, limits};
 use raft_kv_net::pki::{LEAF_VALIDITY, RootKey, Subject, TLS_NAME};
 use raft_kv_server::api::EtcdApi;
 use raft_kv_server::api::response_budget::ResponseBudget;
@@ -74,11 +74,11 @@ struct ListenerFixture {
 }
 
 impl ListenerFixture {
-    async fn new() -> Self {
+    async fn new(tuning: Tuning) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let config = Config::new(folder.path().join("one"), "one", free_address().parse().unwrap())
             .client_addr(SocketAddr::from(([127, 0, 0, 1], 0)))
-            .tuning(Tuning::default().log_segment_bytes(1024 * 1024));
+            .tuning(tuning.log_segment_bytes(1024 * 1024));
         let node = Node::create(config).await.unwrap();
         let authority = TestAuthority::new();
         let trust = LiveTrust::new(authority.node(1, Role::Manager)).unwrap();
@@ -123,10 +123,14 @@ impl ListenerFixture {
 
 /// Runs `test` with its own member, with a timeout.
 fn with_fixture(test: impl AsyncFnOnce(&ListenerFixture)) {
+    with_tuned_fixture(Tuning::default(), test);
+}
+
+fn with_tuned_fixture(tuning: Tuning, test: impl AsyncFnOnce(&ListenerFixture)) {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     runtime.block_on(async {
-        let fixture = ListenerFixture::new().await;
+        let fixture = ListenerFixture::new(tuning).await;
         tokio::time::timeout(LIMIT, test(&fixture)).await.unwrap();
         fixture.end().await;
     });
@@ -316,6 +320,46 @@ fn idle_connections_leave_enough_files_for_the_store() {
     // Idle connections are closed for new clients.
     wait_until("a new client is served", || one.metrics().contains("# EOF"));
     drop(idle);
+}
+
+#[test]
+fn idle_watches_leave_room_for_short_calls_and_probes() {
+    let smallest = Tuning::default().memory(Memory(limits::MIN_MEMORY_BYTES));
+    with_tuned_fixture(smallest, async |fixture| {
+        let post = |path: &str, body: &'static str| {
+            Request::post(format!("https://raft-kv{path}"))
+                .body(Full::new(Bytes::from(body)))
+                .unwrap()
+        };
+        let connect = async || {
+            let io = TokioIo::new(fixture.connect(&fixture.client(), &["h2"]).await);
+            let (send, connection) =
+                hyper::client::conn::http2::handshake(TokioExecutor::new(), io).await.unwrap();
+            tokio::spawn(connection);
+            send
+        };
+
+        let mut watches = Vec::new();
+        let refused = loop {
+            let mut send = connect().await;
+            let watch = || post("/v3/watch", r#"{"create_request":{"key":"YQ=="}}"#);
+            let responses = join_all((0..100).map(|_| send.send_request(watch()))).await;
+
+            let (open, mut refused): (Vec<_>, Vec<_>) =
+                responses.into_iter().map(Result::unwrap).partition(|it| it.status().is_success());
+            watches.extend(open);
+            if let Some(response) = refused.pop() {
+                break response.into_body().collect().await.unwrap().to_bytes();
+            }
+        };
+        let refused = String::from_utf8_lossy(&refused);
+        assert!(refused.contains("raise the setting `memory`"), "{refused}");
+
+        let mut send = connect().await;
+        let get = send.send_request(post("/v3/kv/range", r#"{"key":"aw=="}"#)).await.unwrap();
+        assert_eq!(get.status(), StatusCode::OK);
+        assert_eq!(fixture.get("/livez").await.0, StatusCode::OK);
+    });
 }
 
 #[test]

@@ -3,9 +3,9 @@
 //! order as in etcd.
 //!
 //! That order is in etcd's
-//! [`v3rpc/key.go`](https://github.com/etcd-io/etcd/blob/main/server/etcdserver/api/v3rpc/key.go),
-//! and the texts are in
-//! [`rpctypes/error.go`](https://github.com/etcd-io/etcd/blob/main/api/v3rpc/rpctypes/error.go).
+//! [KV server](https://github.com/etcd-io/etcd/blob/main/server/etcdserver/api/v3rpc/key.go),
+//! and the texts are in its
+//! [list of errors](https://github.com/etcd-io/etcd/blob/main/api/v3rpc/rpctypes/error.go).
 //! Clients compare them. `jepsen/conformance` checks each quirk against a real etcd.
 
 use raft_kv::kv::{CompareOp, CompareTarget, SortOrder, SortTarget};

@@ -271,3 +271,30 @@ fn certificates(text: &str, file: &str) -> Result<Vec<Vec<u8>>, Rejection> {
     }
     Ok(blocks.into_iter().map(pem::Pem::into_contents).collect())
 }
+
+#[cfg(test)]
+mod tests {
+    use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair};
+
+    use super::*;
+
+    /// The name becomes that of a user, so it must be unambiguous.
+    #[test]
+    fn a_certificate_has_a_name_only_with_exactly_one_common_name() {
+        let name_of = |names: &[&str]| {
+            // The same attribute twice, because the builder keeps one value for each.
+            let kinds = [DnType::CommonName, DnType::CustomDnType(vec![2, 5, 4, 3])];
+            let mut params = CertificateParams::default();
+            params.distinguished_name = DistinguishedName::new();
+            for (kind, name) in kinds.into_iter().zip(names) {
+                params.distinguished_name.push(kind, *name);
+            }
+            common_name_of(params.self_signed(&KeyPair::generate().unwrap()).unwrap().der())
+        };
+
+        assert_eq!(name_of(&["alice"]).as_deref(), Some("alice"));
+        assert_eq!(name_of(&[]), None);
+        assert_eq!(name_of(&["alice", "root"]), None);
+        assert_eq!(name_of(&[&"a".repeat(MAX_AUTH_NAME_BYTES + 1)]), None);
+    }
+}

@@ -54,6 +54,16 @@ fn without_a_certificate_only_joining_is_allowed() {
     });
 }
 
+/// Anyone can show a certificate with any role.
+#[test]
+fn a_server_that_was_not_verified_has_no_role() {
+    run(async {
+        let server = serve_echo(bind(TestCa::new(CLUSTER).node(5, Role::Witness), 0));
+        let connection = MemberConnection::unverified(&addr(&server)).await.unwrap();
+        assert!(!connection.is_witness(), "its certificate was believed");
+    });
+}
+
 #[test]
 fn each_role_is_admitted_for_its_purposes() {
     run(async {

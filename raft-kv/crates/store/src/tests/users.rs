@@ -9,8 +9,9 @@ use rand::{Rng, SeedableRng};
 
 use super::costs::CountingView;
 use super::*;
-use crate::auth::{AccessRequest, authorize, still_authorized};
-use crate::limits::MAX_AUTH_NAME_BYTES;
+use crate::apply::error::split_rejection;
+use crate::auth::{AccessRequest, Authorizer, authorize, still_authorized};
+use crate::limits::{MAX_AUTH_NAME_BYTES, MAX_KEY_BYTES};
 
 const HASH: &str = "$2b$04$......................K6LxGZFnNZUnFDHWVFwL3W6KBEdHCZW";
 
@@ -639,6 +640,111 @@ fn compaction_requires_permission_for_all_keys() {
     check(bench.ask_as("user", Command::Compact { revision: 2 }), AuthRejection::Denied);
     bench.auth_ok([role_grant("r", PermissionKind::ReadWrite, KeyRange::all())]);
     assert!(bench.ask_as("user", Command::Compact { revision: 2 }).is_ok());
+}
+
+/// What each caller that is not a user may do, before and after authentication is enabled.
+#[test]
+fn callers_without_a_name() {
+    use AccessRequest::{Admin, Everything, Open, Orchestration};
+    use AuthRejection::{NoUser, NotAdministrator, NotOrchestrator};
+
+    let check = |bench: &Bench, caller: Caller, expect: [Option<AuthRejection>; 4]| {
+        let found = [Open, Everything, Orchestration, Admin].map(|request| {
+            let check = |view: &dyn StateView| {
+                split_rejection(
+                    Authorizer::of(view, &caller).and_then(|it| it.check(view, &request)),
+                )
+            };
+            bench.view(check).unwrap().err()
+        });
+        assert_eq!(found, expect.map(|why| why.map(Rejection::Auth)), "{caller:?}");
+    };
+
+    let disabled = Bench::new();
+    check(
+        &disabled,
+        Caller::Anonymous,
+        [None, None, Some(NotOrchestrator), Some(NotAdministrator)],
+    );
+    check(&disabled, Caller::Orchestrator, [None, None, None, Some(NotAdministrator)]);
+    check(&disabled, Caller::EtcdClient, [None, None, None, None]);
+
+    let enabled = Bench::with_permissions(&[]);
+    for caller in [Caller::Anonymous, Caller::Orchestrator, Caller::EtcdClient] {
+        check(&enabled, caller, [None, Some(NoUser), Some(NoUser), Some(NoUser)]);
+    }
+}
+
+/// The permissions of a user are read once for a batch, but each command has its own revision.
+#[test]
+fn an_outdated_caller_gains_nothing_from_a_current_one_in_the_same_entry() {
+    let mut bench = Bench::with_permissions(&[(PermissionKind::Write, KeyRange::all())]);
+    let outdated = bench.user("user");
+    bench.auth_ok([role_add("other")]);
+
+    let entry = [bench.user("user"), outdated].map(|caller| by_caller(caller, put("k", "v")));
+    let mut outcomes = bench.entries(&[entry.to_vec()]).outcomes;
+    check(outcomes.remove(1).result, AuthRejection::OldRevision);
+    assert!(outcomes[0].result.is_ok());
+}
+
+#[test]
+fn a_certificate_administers_only_for_the_root_user_that_it_was_issued_for() {
+    let bench = Bench::with_permissions(&[]);
+    let administers = |name: &str, later: u64| {
+        let created = bench.view(|view| auth::user(view, name)).unwrap().unwrap().created + later;
+        let issued_for = IssuedFor::User { name: name.into(), created };
+        bench.view(|view| auth::administers(view, &issued_for)).unwrap()
+    };
+    assert!(administers("root", 0));
+    assert!(!administers("user", 0));
+    assert!(!administers("root", 1), "another user of that name");
+}
+
+#[test]
+fn a_caller_does_not_become_a_new_user_of_its_name() {
+    let mut bench = Bench::with_permissions(&[]);
+    bench.auth_ok([AuthChange::UserDelete { name: "user".into() }]);
+    let before = bench.user("user");
+    bench.auth_ok([user_add("user")]);
+    let after = bench.user("user");
+    bench.auth_ok([role_add("other")]);
+
+    let may = |caller| bench.view(|view| still_authorized(view, caller, &AccessRequest::Named));
+    assert_eq!(may(&before).unwrap(), Err(Rejection::Auth(AuthRejection::OldRevision)));
+    assert_eq!(may(&after).unwrap(), Ok(()));
+}
+
+#[test]
+fn only_those_who_may_change_tasks_renew_the_lease_of_a_worker() {
+    let mut bench = Bench::new();
+    bench.ask(Command::LeaseGrant { id: 1, ttl: 9 }).unwrap();
+    bench.ask(put_leased("_rk/s/worker", 1)).unwrap();
+
+    let renew = AccessRequest::LeaseRenewal(1);
+    let may = |caller| bench.view(|view| authorize(view, &caller, &renew)).unwrap();
+    assert_eq!(may(Caller::Anonymous), Err(Rejection::Auth(AuthRejection::ReservedKeys)));
+    assert_eq!(may(Caller::Orchestrator), Ok(()));
+}
+
+#[test]
+fn any_user_grants_leases_but_a_point_needs_all_keys() {
+    let point = || super::points::create("p", None, 1);
+
+    let mut bench = Bench::with_permissions(&[]);
+    assert!(bench.ask_as("user", Command::LeaseGrant { id: 1, ttl: 9 }).is_ok());
+    check(bench.ask_as("user", point()), AuthRejection::Denied);
+
+    bench.auth_ok([role_grant("r", PermissionKind::ReadWrite, KeyRange::all())]);
+    assert!(bench.ask_as("user", point()).is_ok());
+}
+
+#[test]
+fn the_keys_of_a_permission_are_limited_in_length() {
+    let mut bench = Bench::with_permissions(&[]);
+    let mut grant = |len| bench.auth(role_grant("r", PermissionKind::Read, key(&"k".repeat(len))));
+    assert!(grant(MAX_KEY_BYTES).is_ok());
+    assert!(matches!(grant(MAX_KEY_BYTES + 1), Err(Rejection::KeyTooLarge { .. })));
 }
 
 /// All strings of one to `longest` letters. They include every position where two ranges with

@@ -22,6 +22,7 @@ use super::points::{
     ChangedSince, KeptChange, differing, kept_changes, known, pin_exists, validate_prefix,
 };
 use crate::apply::error::ApplyError;
+use crate::apply::partial_entry::has_partial_entry;
 use crate::kv::range::check_revision;
 use crate::kv::versions::{last_change, version_at};
 use crate::tables::format::{load, meta};
@@ -178,8 +179,11 @@ impl Differences<'_> {
     /// are more.
     fn add_since_point(&mut self, after: &mut Bytes) -> Result<bool, StorageFailure> {
         let start = Some(after.clone()).filter(|after| !after.is_empty());
-        let is_kept = self.later == Revisions::load(self.view)?.current
-            || pin_exists(self.view, self.later, &self.request.range)?;
+
+        // A delete in progress has already marked keys as short-lived that still exist.
+        let is_newest =
+            self.later == Revisions::load(self.view)?.current && !has_partial_entry(self.view)?;
+        let is_kept = is_newest || pin_exists(self.view, self.later, &self.request.range)?;
         let changed = if is_kept { ChangedSince::new } else { ChangedSince::with_short_lived };
         for key in changed(self.view, self.earlier, &self.request.range, start.as_deref())? {
             if !self.take_step() {

@@ -16,6 +16,7 @@ fn filled() -> Bench {
     let mut bench = Bench::new();
     bench.ask(Command::LeaseGrant { id: LEASE, ttl: 9 }).unwrap();
     bench.put("other", "stays").unwrap();
+    bench.ask(super::points::create("empty", None, 1)).unwrap();
 
     let puts: Vec<_> =
         (0..KEYS).map(|at| TxnOp::Put(PutRequest::new(key(at), "v").with_lease(LEASE))).collect();
@@ -54,6 +55,10 @@ fn no_batch_has_all_keys_and_readers_see_all_or_none() {
             }
             partial_states += 1;
             assert_eq!(count(&bench), KEYS as i64);
+
+            let since_point = DiffRequest::since_point("empty", None).limit(1);
+            let page = bench.view(|view| read::diff(view, &since_point)).unwrap().unwrap();
+            assert_eq!(page.kept[0].key, key(0));
 
             let keys = bench.view(|view| read::lease_keys(view, LEASE)).unwrap().unwrap();
             assert_eq!(keys, Vec::from_iter((0..KEYS).map(key)));

@@ -11,7 +11,7 @@ use crate::Verdict;
 use crate::history::{Function, History, Kind};
 
 /// How long after its own fault a worker may learn that it has lost its tasks. The cluster may be
-/// down meanwhile.
+/// unavailable during that time.
 const AFTERMATH: Duration = Duration::from_secs(30);
 
 /// The detail of an event. All processes share one clock, which orders the events.

@@ -184,7 +184,7 @@ impl ListenerBuilder {
     }
 
     /// Also serves a gRPC service of your own, to callers whose certificate has one of `roles`.
-    /// Others get `PermissionDenied`. [`caller`] tells a handler who is calling.
+    /// Others get `PermissionDenied`. [`caller`] returns the identity of the caller.
     ///
     /// The limits on connections and memory apply as for the built-in services. Users and their
     /// permissions do not: [`EtcdApi::client_of`] returns a client that has those of the caller.

@@ -49,11 +49,11 @@ pub struct Author {
 wire_struct!(Author { kind, user, name, node, member, reason, on_behalf_of });
 
 impl Author {
-    /// Whether `who` is the name of the user or of the certificate, or the ID of the node.
-    pub fn is(&self, who: &str) -> bool {
-        self.user == who
-            || self.name == who
-            || self.node.is_some_and(|node| node.to_string() == who)
+    /// Whether `identifier` is the name of the user or of the certificate, or the ID of the node.
+    pub fn is(&self, identifier: &str) -> bool {
+        self.user == identifier
+            || self.name == identifier
+            || self.node.is_some_and(|node| node.to_string() == identifier)
     }
 }
 

@@ -169,8 +169,8 @@ fn with_renewal(
 
 /// Rejects a node that was excluded by a CA rotation and has not been readmitted.
 ///
-/// If certificates of the node's root are still accepted, its own one has merely expired, and a
-/// join token is sufficient. Otherwise the key of that root was stolen. An attacker who controls
+/// If the node's root is still trusted, the node's certificate has only expired, and a join token
+/// is sufficient. Otherwise that root's key is compromised. An attacker who controls
 /// the machine may also know a current join token. So an operator must explicitly readmit the node.
 fn check_readmission(
     view: &dyn StateView,

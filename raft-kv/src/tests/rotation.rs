@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use raft_kv_types::{CaRequest, Purge, TrustState};
+use raft_kv_types::{CaRequest, Purge, TrustState, WatchRequest};
 
 use super::load::Load;
 use super::support::{
@@ -12,7 +12,7 @@ use super::support::{
 };
 use crate::certificates::{CaStatus, IssuedFor};
 use crate::config::{Overrides, Readmission};
-use crate::{Client, Credentials, Error, Node, Role};
+use crate::{Client, Credentials, Error, Node, Rejection, Role};
 
 async fn rotate(client: &Client, deadline: u64, stolen: bool) {
     client.trust(CaRequest::Rotate { new: None, deadline, stolen }).await.unwrap();
@@ -76,6 +76,24 @@ async fn a_request_from_before_a_purge_does_not_take_the_place_of_the_custom_roo
     let overtaken = ca.rotate_from(before, None, 3, false).await.unwrap_err();
     assert!(overtaken.to_string().contains("another rotation was started"), "{overtaken}");
     assert!(trusted().rotation_requested);
+    shut_down(nodes).await;
+}
+
+/// An archiver ends on this rejection, but not on a failed handshake.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_connected_client_that_misses_the_replacement_of_a_stolen_root_learns_why() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = cluster(dir.path(), &["a"]).await;
+    let credentials = issued(&nodes[0], "idle", IssuedFor::Anyone).await;
+    let client = Client::connect(&[nodes[0].addr().to_owned()], credentials).await.unwrap();
+    let mut watch = client.watch(WatchRequest::key("k")).await.unwrap();
+
+    rotate(&nodes[0].client(), 1, true).await;
+
+    let errors = [watch.next().await.unwrap_err(), client.get("k").await.unwrap_err()];
+    for error in errors {
+        assert!(matches!(error, Error::Rejected(Rejection::CertificateRejected { .. })), "{error}");
+    }
     shut_down(nodes).await;
 }
 

@@ -505,6 +505,11 @@ impl MemberConnection {
         self.connection.quic.close_reason().is_some()
     }
 
+    /// The rejection with which the member has closed the connection, if it has.
+    pub fn refusal(&self) -> Option<Rejection> {
+        refusal_of(&self.connection.quic)
+    }
+
     /// Sends a request and waits for its single response. There is no deadline. If the call is
     /// cancelled, the outcome is unknown.
     ///
@@ -528,7 +533,7 @@ impl MemberConnection {
             let max = limits::MAX_REQUEST_FRAME_BYTES as u64;
             return Err(Rejection::RequestTooLarge { len, max }.into());
         }
-        let not_sent = |error: &ConnectionError| match refusal_of(&self.connection.quic) {
+        let not_sent = |error: &ConnectionError| match self.refusal() {
             Some(rejection) => Error::Rejected(rejection),
             None => {
                 unreachable(format!("the connection broke before the request was sent ({error})"))

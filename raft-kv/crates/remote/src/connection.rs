@@ -58,6 +58,8 @@ pub struct RemoteConnection {
     /// Counts the changes of the certificate.
     certificates: watch::Sender<u64>,
     current: Mutex<Option<Arc<MemberConnection>>>,
+    /// Why a member has closed the last connection, if it has rejected the current certificate.
+    refusal: Mutex<Option<Rejection>>,
     /// Held while connecting. Requests and watches that fail together need only one new connection.
     connecting: tokio::sync::Mutex<()>,
     /// Held shared by each request in progress and exclusively during a change of the certificate.
@@ -180,6 +182,7 @@ impl RemoteConnection {
             credentials: Mutex::new(credentials),
             certificates: watch::Sender::new(0),
             current: Mutex::new(None),
+            refusal: Mutex::new(None),
             connecting: tokio::sync::Mutex::new(()),
             in_progress: RwLock::new(()),
             sent: Semaphore::new(SENT_UNITS),
@@ -215,7 +218,10 @@ impl RemoteConnection {
         let endpoints = self.endpoints.lock().clone();
         let credentials = self.credentials();
         let connection =
-            MemberConnection::connect(&endpoints, &credentials, ConnectionPurpose::Client).await?;
+            MemberConnection::connect(&endpoints, &credentials, ConnectionPurpose::Client)
+                .await
+                .map_err(|error| self.explain(error))?;
+        *self.refusal.lock() = None;
         self.reorder_endpoints(connection.endpoint(), false);
         let connection = Arc::new(connection);
 
@@ -224,6 +230,18 @@ impl RemoteConnection {
             *self.current.lock() = Some(connection.clone());
         }
         Ok(connection)
+    }
+
+    /// Replaces a failed handshake, which a stranger can cause, with the rejection that a member
+    /// has sent before. After `ca rotate --stolen`, that is the last thing that this client can
+    /// verify: it does not know the new root.
+    fn explain(&self, error: Error) -> Error {
+        match (&error, &*self.refusal.lock()) {
+            (Error::Rejected(Rejection::HandshakeFailed { .. }), Some(refusal)) => {
+                refusal.clone().into()
+            }
+            _ => error,
+        }
     }
 
     /// The current connection, unless it has ended.
@@ -250,6 +268,7 @@ impl RemoteConnection {
         let mut current = self.current.lock();
         if current.as_ref().is_some_and(|now| Arc::ptr_eq(now, connection)) {
             *current = None;
+            *self.refusal.lock() = connection.refusal();
             self.reorder_endpoints(connection.endpoint(), true);
         }
     }
@@ -284,6 +303,7 @@ impl RemoteConnection {
         let exclusive = timeout(DRAIN_TIMEOUT, self.in_progress.write()).await;
         *self.credentials.lock() = credentials;
         *self.current.lock() = None;
+        *self.refusal.lock() = None;
 
         // Connect even if there are no requests: the cluster waits until it has seen the new
         // certificate.

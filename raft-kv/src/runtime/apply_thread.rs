@@ -309,7 +309,10 @@ impl ApplyStage {
         while self.applier.advance(&mut in_progress, || batch_begun.elapsed() < MAX_BATCH_TIME)? {
             match self.applier.report_written(&mut in_progress)? {
                 Some((report, changes)) => self.report(report, changes)?,
-                None => self.report_step(),
+                None => {
+                    self.report_step();
+                    self.flush_between_steps();
+                }
             }
             batch_begun = Instant::now();
         }
@@ -412,6 +415,19 @@ impl ApplyStage {
 
         // Nothing waits for a rewrite, because it may wait for a reader.
         self.flush = (!rewrite).then_some(thread);
+    }
+
+    /// Starts a flush while an entry is applied in steps, if one is due. The Raft thread can't
+    /// request it before the entry ends, and the next step would otherwise have to do it itself.
+    fn flush_between_steps(&mut self) {
+        let is_flushing = self.flush.as_ref().is_some_and(|flush| !flush.is_finished());
+        if is_flushing || !self.state.is_flush_due() {
+            return;
+        }
+
+        // The store keeps a failure, and the next step returns it.
+        let state = self.state.clone();
+        self.flush = Some(spawn("raft-kv flush", move || drop(state.flush())));
     }
 
     /// Removes some versions that a compaction has made obsolete. Returns whether there are more.

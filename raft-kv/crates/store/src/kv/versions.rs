@@ -18,7 +18,7 @@ use crate::tables::format::{
 };
 use crate::tables::{Pairs, StateView, Table};
 
-/// The number of versions of one key that are skipped one by one before a seek is used.
+/// The number of records that are skipped one by one before a seek is used.
 const STEPS_BEFORE_SEEK: u32 = 16;
 
 /// Keys with their versions, in ascending order of the keys.
@@ -243,6 +243,84 @@ impl Iterator for PastVersions<'_> {
                 return Some(found);
             }
         }
+    }
+}
+
+/// Finds the versions of keys that are requested in ascending order. It keeps one scan of each
+/// table open, because the next record of a scan costs a tenth of a lookup.
+pub struct SortedLookup<'a> {
+    live: Cursor<'a>,
+    past: Cursor<'a>,
+}
+
+impl<'a> SortedLookup<'a> {
+    /// Prepares for keys up to `last`. Without that bound, a scan could step over any number of
+    /// deleted keys behind them.
+    pub fn up_to(view: &'a dyn StateView, last: &[u8]) -> Self {
+        Self {
+            live: Cursor::new(view, Table::Live, [last, b"\0"].concat().into()),
+            past: Cursor::new(view, Table::Past, past_key(last, 0)),
+        }
+    }
+
+    /// The current version of `key`.
+    pub fn current(&mut self, key: &[u8]) -> Result<Option<VersionRecord>, StorageFailure> {
+        let record = self.live.seek(key)?.filter(|(found, _)| found == key);
+        record.map(|(_, value)| decode(Table::Live, value.clone())).transpose()
+    }
+
+    /// The version that [`superseded_at`] finds.
+    pub fn superseded_at(
+        &mut self,
+        key: &[u8],
+        at: Revision,
+    ) -> Result<Option<VersionRecord>, StorageFailure> {
+        let from = past_key(key, at);
+        let escaped = &from[..from.len() - size_of::<Revision>()];
+        let record = self.past.seek(&from)?.filter(|(found, _)| found.starts_with(escaped));
+        let Some((_, value)) = record else { return Ok(None) };
+
+        let past: SupersededVersion = decode(Table::Past, value.clone())?;
+        Ok((past.end > at || mutation!(IgnoreVersionEnd)).then_some(past.stored))
+    }
+}
+
+/// A position in a table that only moves forward.
+struct Cursor<'a> {
+    view: &'a dyn StateView,
+    table: Table,
+    end: Bytes,
+    /// `None` before the first seek.
+    scan: Option<Pairs<'a>>,
+    /// The record at the position; `None` at the end.
+    record: Option<(Bytes, Bytes)>,
+}
+
+impl<'a> Cursor<'a> {
+    fn new(view: &'a dyn StateView, table: Table, end: Bytes) -> Self {
+        Self { view, table, end, scan: None, record: None }
+    }
+
+    /// Moves to the first record from `target` on, and returns it.
+    fn seek(&mut self, target: &[u8]) -> Result<Option<&(Bytes, Bytes)>, StorageFailure> {
+        if !self.step_to(target)? {
+            let scan = self.scan.insert(self.view.scan(self.table, target, Some(&self.end)));
+            self.record = scan.next().transpose()?;
+        }
+        Ok(self.record.as_ref())
+    }
+
+    /// Tries to get there with the open scan. Returns whether a few steps were enough.
+    fn step_to(&mut self, target: &[u8]) -> Result<bool, StorageFailure> {
+        let Some(scan) = &mut self.scan else { return Ok(false) };
+
+        for _ in 0..STEPS_BEFORE_SEEK {
+            if self.record.as_ref().is_none_or(|(key, _)| key >= target) {
+                return Ok(true);
+            }
+            self.record = scan.next().transpose()?;
+        }
+        Ok(false)
     }
 }
 

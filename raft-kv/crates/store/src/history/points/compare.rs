@@ -3,10 +3,11 @@
 //! A rollback and the preview of it use the same functions, so each key that the preview lists
 //! becomes exactly one event of the rollback.
 
+use bytes::Bytes;
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{Effect, Operation, Revision, StateClass};
 
-use crate::kv::versions::{superseded_at, version_at};
+use crate::kv::versions::{SortedLookup, superseded_at, version_at};
 use crate::mutation;
 use crate::tables::StateView;
 use crate::tables::format::VersionRecord;
@@ -23,6 +24,13 @@ pub struct VersionPair {
 }
 
 impl VersionPair {
+    /// The pair of two versions of `key`; `None` if neither exists.
+    fn of(key: &[u8], then: Option<VersionRecord>, now: Option<VersionRecord>) -> Option<Self> {
+        let lease = then.iter().chain(&now).map(|version| version.lease).find(|lease| *lease != 0);
+        let class = StateClass::of_key(key, lease.unwrap_or(0));
+        (then.is_some() || now.is_some()).then_some(Self { then, now, class })
+    }
+
     /// What a rollback or an undo does with the key.
     pub fn effect(&self, operation: Operation) -> Effect {
         match self.class {
@@ -63,9 +71,29 @@ pub fn rewritten(
 
     // The version at `now` is newer than the point, so the one at the point was superseded.
     let then = superseded_at(view, key, pin)?.map(|(_, past)| past.stored);
-    let lease = then.iter().chain(&now).map(|version| version.lease).find(|lease| *lease != 0);
-    let class = StateClass::of_key(key, lease.unwrap_or(0));
-    Ok((then.is_some() || now.is_some()).then_some(VersionPair { then, now, class }))
+    Ok(VersionPair::of(key, then, now))
+}
+
+/// Like [`rewritten`] for the current revision, and for many keys in ascending order. Returns those
+/// that were written. Takes a fraction of the time if the keys are close together.
+pub fn all_rewritten(
+    view: &dyn StateView,
+    keys: Vec<Bytes>,
+    pin: Revision,
+) -> Result<Vec<(Bytes, VersionPair)>, StorageFailure> {
+    let Some(last) = keys.last() else { return Ok(Vec::new()) };
+    let mut lookup = SortedLookup::up_to(view, last);
+
+    let mut found = Vec::with_capacity(keys.len());
+    for key in keys {
+        let now = lookup.current(&key)?;
+        if now.as_ref().is_some_and(|now| now.mod_revision <= pin) {
+            continue;
+        }
+        let then = lookup.superseded_at(&key, pin)?;
+        found.extend(VersionPair::of(&key, then, now).map(|versions| (key, versions)));
+    }
+    Ok(found)
 }
 
 /// Like [`rewritten`], but `None` also if both versions have the same value and lease.

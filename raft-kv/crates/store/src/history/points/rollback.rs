@@ -14,7 +14,7 @@ use raft_kv_types::{
     RollbackResult, SecretRollback, undo_point_name,
 };
 
-use super::compare::{VersionPair, rewritten};
+use super::compare::{VersionPair, all_rewritten};
 use super::edit::{admit, place, put_undo};
 use super::records::{known, pin_exists, pins};
 use super::segments::{ChangedSince, changed_key};
@@ -22,10 +22,13 @@ use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
 use crate::apply::partial_entry::PartialEntry;
 use crate::command::CommandResponse;
-use crate::limits::{APPLY_STEP_BYTES, UNDO_POINT_LIFETIME};
+use crate::limits::{APPLY_STEP_BYTES, MAX_KEY_BYTES, UNDO_POINT_LIFETIME};
 use crate::mutation;
 use crate::tables::Table;
 use crate::tables::format::{VersionRecord, log_key, logged_changes};
+
+/// The number of keys whose versions are looked up together. They fit into a step at any length.
+const MAX_LOOKUP_KEYS: usize = APPLY_STEP_BYTES / MAX_KEY_BYTES;
 
 /// Executes one step. Returns the response after the last one. Only the first step can reject the
 /// command.
@@ -123,6 +126,11 @@ fn restore_next_keys(
     let changed = ChangedSince::new(batch.view(), target, &range, last_done)?;
     let (keys, has_more) = next_keys(batch, target, changed)?;
 
+    // Watchers read a rollback in several parts from the store, and load only what they want.
+    if has_more || progress.parts > 0 {
+        batch.options.wants_previous = false;
+    }
+
     let mut bytes = 0;
     for (key, versions) in keys {
         if bytes >= APPLY_STEP_BYTES {
@@ -151,20 +159,27 @@ fn restore_next_keys(
 fn next_keys(
     batch: &ApplyBatch,
     pin: Revision,
-    changed: ChangedSince,
+    mut changed: ChangedSince,
 ) -> Result<(Vec<(Bytes, VersionPair)>, bool), StorageFailure> {
     let mut keys = Vec::new();
     let mut bytes = 0;
-    for key in changed {
-        let key = key?;
-        let Some(found) = rewritten(batch.view(), &key, pin, None)? else { continue };
-        if keys.len() >= batch.options.step_keys || bytes >= APPLY_STEP_BYTES {
-            return Ok((keys, true));
+
+    loop {
+        // One key more than the step takes shows whether another step follows.
+        let wanted = (batch.options.step_keys + 1 - keys.len()).min(MAX_LOOKUP_KEYS);
+        let candidates = changed.by_ref().take(wanted).collect::<Result<Vec<_>, _>>()?;
+        if candidates.is_empty() {
+            return Ok((keys, false));
         }
-        bytes += key.len();
-        keys.push((key, found));
+
+        for (key, versions) in all_rewritten(batch.view(), candidates, pin)? {
+            if keys.len() >= batch.options.step_keys || bytes >= APPLY_STEP_BYTES {
+                return Ok((keys, true));
+            }
+            bytes += key.len();
+            keys.push((key, versions));
+        }
     }
-    Ok((keys, false))
 }
 
 /// Restores a key that has no lease, and returns how many bytes this processed.

@@ -57,6 +57,8 @@ pub const CHECKPOINT_RETENTION: Duration = Duration::from_secs(60);
 
 /// Maximum number of requests that are combined into one log entry.
 pub const MAX_ENTRY_BATCH_REQUESTS: usize = 256;
+/// A log entry gets no more requests once they return or keep this many previous values.
+pub const MAX_ENTRY_LOADED_VALUES: usize = 16;
 /// Maximum number of local requests that wait for a response on one node.
 pub const MAX_WAITING_REQUESTS: usize = 32 * 1024;
 /// Maximum size of the local requests that wait for a response on one node, in bytes. Each counts

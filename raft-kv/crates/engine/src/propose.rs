@@ -9,7 +9,9 @@ use bytes::Bytes;
 use raft_kv_consensus::raft::{LogView, RaftInput, RaftStatus};
 use raft_kv_store::{Command, EntryData, Proposal, check_one_witness};
 use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure};
-use raft_kv_types::{ConfChange, ConfProposal, LeaseId, NodeId, RequestId, Txn, TxnOp};
+use raft_kv_types::{
+    ConfChange, ConfProposal, DeleteRequest, LeaseId, NodeId, PutRequest, RequestId, Txn, TxnOp,
+};
 
 use crate::engine::{Engine, EngineOutput};
 use crate::pending_requests::Attempt;
@@ -310,18 +312,45 @@ struct EntryBatcher {
     time: i64,
     /// The size of the current entry, in bytes.
     used: usize,
-    /// The number of operations in the current entry. Each can replace a large value, and members
-    /// hold those of an entry in memory together.
-    operations: usize,
+    /// The sum of the [`weight`] of its commands.
+    weight: usize,
 }
 
-/// The number of operations in a command.
-fn operations(command: &Command) -> usize {
-    fn in_txn(request: &Txn) -> usize {
-        let of = |op: &TxnOp| if let TxnOp::Txn(nested) = op { in_txn(nested) } else { 1 };
-        request.success.iter().chain(&request.failure).map(of).sum()
+/// How much of an entry a command takes, of [`limits::MAX_ENTRY_BATCH_REQUESTS`]. Each member holds
+/// all that an entry reads in memory at once, and the leader does not know how large that is.
+fn weight(command: &Command) -> usize {
+    const WHOLE_ENTRY: usize = limits::MAX_ENTRY_BATCH_REQUESTS;
+    const LOADED_VALUE: usize = WHOLE_ENTRY / limits::MAX_ENTRY_LOADED_VALUES;
+
+    fn of_put(request: &PutRequest) -> usize {
+        if request.prev_kv || request.ignore_value { LOADED_VALUE } else { 1 }
     }
-    if let Command::Txn(request) = command { in_txn(request).max(1) } else { 1 }
+
+    fn of_delete(request: &DeleteRequest) -> usize {
+        match request {
+            _ if !request.range.is_single() => WHOLE_ENTRY,
+            DeleteRequest { prev_kv: true, .. } => LOADED_VALUE,
+            _ => 1,
+        }
+    }
+
+    fn of_txn(request: &Txn) -> usize {
+        let of_op = |op: &TxnOp| match op {
+            TxnOp::Range(_) => 1,
+            TxnOp::Put(request) => of_put(request),
+            TxnOp::Delete(request) => of_delete(request),
+            TxnOp::Txn(nested) => of_txn(nested),
+        };
+        request.success.iter().chain(&request.failure).map(of_op).sum()
+    }
+
+    match command {
+        Command::Put(request) => of_put(request),
+        Command::Delete(request) => of_delete(request),
+        Command::Txn(request) => of_txn(request).max(1),
+        Command::Undo(_) => WHOLE_ENTRY,
+        _ => 1,
+    }
 }
 
 impl EntryBatcher {
@@ -341,10 +370,10 @@ impl EntryBatcher {
         }
 
         self.used += size;
-        self.operations += operations(&proposal.command);
+        self.weight += weight(&proposal.command);
         self.batch.push(proposal);
 
-        if alone || self.operations >= limits::MAX_ENTRY_BATCH_REQUESTS {
+        if alone || self.weight >= limits::MAX_ENTRY_BATCH_REQUESTS {
             self.close();
         }
     }
@@ -354,13 +383,13 @@ impl EntryBatcher {
         let data = EntryData { proposals: std::mem::take(&mut self.batch), time: self.time };
         self.entries.push(data.to_bytes());
         self.used = 0;
-        self.operations = 0;
+        self.weight = 0;
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use raft_kv_types::{PointChange, PutRequest};
+    use raft_kv_types::{KeyRange, PointChange};
 
     use super::*;
 
@@ -397,5 +426,31 @@ mod tests {
             batcher.push(command.into(), 64);
         }
         assert_eq!((batcher.entries.len(), batcher.batch.len()), (2, 0));
+    }
+
+    /// These requests are short, but each can make every member read megabytes.
+    #[test]
+    fn an_entry_loads_few_values() {
+        let requests_in_entry = |command: Command| {
+            let mut batcher = EntryBatcher::default();
+            let is_full = |_: &usize| {
+                batcher.push(command.clone().into(), 64);
+                !batcher.entries.is_empty()
+            };
+            (1..).find(is_full).unwrap()
+        };
+        let put = PutRequest::new("k", "");
+        let delete = |range| DeleteRequest { prev_kv: true, ..DeleteRequest::new(range) };
+        let few = limits::MAX_ENTRY_LOADED_VALUES;
+
+        for (command, expect) in [
+            (Command::Put(put.clone()), limits::MAX_ENTRY_BATCH_REQUESTS),
+            (Command::Put(PutRequest { prev_kv: true, ..put.clone() }), few),
+            (Command::Put(PutRequest { ignore_value: true, ..put }), few),
+            (Command::Delete(delete(KeyRange::key("k"))), few),
+            (Command::Delete(delete(KeyRange::prefix("k"))), 1),
+        ] {
+            assert_eq!(requests_in_entry(command.clone()), expect, "{command:?}");
+        }
     }
 }

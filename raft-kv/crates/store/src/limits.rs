@@ -212,6 +212,8 @@ pub const MAX_JOURNAL_BYTES: usize = 16 * 1024 * 1024;
 /// Number of records after which a member writes what it has applied to the store, although more
 /// entries wait. Large deletes that follow one another are therefore not in memory together.
 pub const APPLY_BATCH_RECORDS: usize = 20_000;
+/// The same for the size of the values that it has written or replaced, in bytes.
+pub const APPLY_BATCH_BYTES: usize = 8 * 1024 * 1024;
 
 const _: () = {
     // Each nested transaction adds two levels, a list and an operation. The outer message adds a

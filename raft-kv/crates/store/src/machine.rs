@@ -22,7 +22,7 @@ use crate::archive::records::{Position, RecordChanges};
 use crate::history::compact::CompactionProgress;
 use crate::history::{compact, retention};
 use crate::lease::LeaseChange;
-use crate::limits::{APPLY_BATCH_RECORDS, DEFAULT_QUOTA_BYTES, VALUE_READ_BYTES};
+use crate::limits::{APPLY_BATCH_BYTES, APPLY_BATCH_RECORDS, DEFAULT_QUOTA_BYTES};
 use crate::members::cluster_version;
 use crate::quota::live_usage::LiveUsage;
 use crate::tables::format::{lease_key, member_key, meta};
@@ -333,9 +333,8 @@ impl<S: StateStore> StateMachine<S> {
             (index, term) = position;
             records.extend(record_changes(&mut batch, index, earlier_leases)?);
 
-            // A long value counts like several records.
-            let size = batch.overlay.len() + batch.value_bytes / VALUE_READ_BYTES;
-            if size >= APPLY_BATCH_RECORDS {
+            if batch.overlay.len() >= APPLY_BATCH_RECORDS || batch.value_bytes >= APPLY_BATCH_BYTES
+            {
                 break;
             }
         }

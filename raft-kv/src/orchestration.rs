@@ -138,7 +138,8 @@ impl KeyValueStore for Client {
     type Watch = Watch;
 
     async fn range(&self, request: RangeRequest) -> Result<(Header, RangeResponse), Error> {
-        Client::range(self, request).await
+        // Never in parts: the member's own tasks must not collect a range of any size.
+        self.send(call::Range(request)).await
     }
 
     async fn txn(&self, request: Txn) -> Result<(Header, TxnResponse), Error> {

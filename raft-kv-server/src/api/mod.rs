@@ -22,9 +22,9 @@ use raft_kv::limits::{
 use raft_kv::tls::ClientCertificate;
 use raft_kv::{ClusterId, Leadership, LocalMember, NodeId};
 use tokio::sync::watch::Receiver;
-use tonic::{Request, Status};
+use tonic::{Request, Response, Status};
 
-use self::response_budget::ResponseBudget;
+use self::response_budget::{BudgetPermit, ResponseBudget};
 use crate::telemetry::metrics::Metrics;
 #[cfg(feature = "otlp")]
 use crate::telemetry::traces::Tracer;
@@ -35,7 +35,7 @@ const REASON: http::HeaderName = http::HeaderName::from_static("raft-kv-reason")
 const WATCH_PROGRESS_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The result of a gRPC call.
-pub type RpcResult<T> = Result<tonic::Response<T>, Status>;
+pub type RpcResult<T> = Result<Response<T>, Status>;
 
 /// The options of etcd that concern the API of one member.
 #[derive(Clone, Copy, Debug)]
@@ -195,6 +195,30 @@ impl EtcdApi {
     /// The share of the budget that the caller of `client` has.
     pub fn budget_for(&self, client: &LocalMember) -> ResponseBudget {
         self.budget.for_caller(client.node())
+    }
+
+    /// A response that keeps its part of the budget until it is sent.
+    pub(crate) fn with_permit<T>(&self, (message, permit): (T, BudgetPermit)) -> Response<T> {
+        let mut response = Response::new(message);
+        if permit.is_some() {
+            response.extensions_mut().insert(self.budget.tracker(permit));
+        }
+        response
+    }
+
+    /// Waits for `bytes` of the budget of `client`, and only then builds the response with `read`.
+    pub(crate) async fn reserved<T: prost::Message>(
+        &self,
+        client: &LocalMember,
+        bytes: usize,
+        read: impl Future<Output = Result<T, Status>>,
+    ) -> RpcResult<T> {
+        let budget = self.budget_for(client);
+        let permit = budget.take(bytes).await;
+
+        let message = read.await?;
+        let permit = budget.shrink(permit, message.encoded_len());
+        Ok(self.with_permit((message, permit)))
     }
 
     /// Sets the interval of progress notifications to idle watches, within

@@ -319,5 +319,12 @@ pub fn kept_keys(keys: Vec<raft_kv::backups::KeptKey>) -> Vec<raft_kv_grpc::raft
     keys.into_iter().map(message).collect()
 }
 
+/// The approximate encoded size of key-value pairs.
+pub(super) fn kvs_bytes<'a>(kvs: impl IntoIterator<Item = &'a KeyValue>) -> usize {
+    /// The size of a pair without its key and value.
+    const KEY_OVERHEAD: usize = 48;
+    kvs.into_iter().map(|kv| kv.key.len() + kv.value.len() + KEY_OVERHEAD).sum()
+}
+
 #[cfg(test)]
 mod tests;

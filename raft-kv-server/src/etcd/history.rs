@@ -6,6 +6,7 @@ use raft_kv::KeyRange;
 use raft_kv::history::{
     Attribution, AuthorKind, DiffRequest, HistoryRequest, KeyChange, Moment, UndoRequest,
 };
+use raft_kv::limits::RESERVED_PAGE_BYTES;
 use raft_kv::unix_time::{from_millis, to_millis};
 use raft_kv_grpc::raftkv as pb;
 use raft_kv_grpc::raftkv::history_server::History;
@@ -82,13 +83,16 @@ impl History for EtcdApi {
             .by(asked.by)
             .limit(asked.limit)
             .page(page(asked.page));
-        let (header, found) = client.history(request).await.map_err(status)?;
-        Ok(Response::new(pb::ChangesResponse {
-            header: convert::header(header),
-            changes: changes(found.changes),
-            compacted: found.compacted,
-            next_page: found.next.unwrap_or_default(),
-        }))
+        let read = async {
+            let (header, found) = client.history(request).await.map_err(status)?;
+            Ok(pb::ChangesResponse {
+                header: convert::header(header),
+                changes: changes(found.changes),
+                compacted: found.compacted,
+                next_page: found.next.unwrap_or_default(),
+            })
+        };
+        self.reserved(&client, RESERVED_PAGE_BYTES, read).await
     }
 
     async fn diff(
@@ -101,14 +105,17 @@ impl History for EtcdApi {
             .range(keys(asked.key, asked.range_end))
             .limit(asked.limit)
             .page(page(asked.page));
-        let (header, found) = client.diff(request).await.map_err(status)?;
-        Ok(Response::new(pb::HistoryDiffResponse {
-            header: convert::header(header),
-            from: found.from,
-            to: found.to,
-            changes: changes(found.changes),
-            next_page: found.next.unwrap_or_default(),
-        }))
+        let read = async {
+            let (header, found) = client.diff(request).await.map_err(status)?;
+            Ok(pb::HistoryDiffResponse {
+                header: convert::header(header),
+                from: found.from,
+                to: found.to,
+                changes: changes(found.changes),
+                next_page: found.next.unwrap_or_default(),
+            })
+        };
+        self.reserved(&client, RESERVED_PAGE_BYTES, read).await
     }
 
     async fn preview_undo(
@@ -116,17 +123,20 @@ impl History for EtcdApi {
         request: Request<pb::UndoRequest>,
     ) -> RpcResult<pb::PreviewUndoResponse> {
         let client = self.client_of(&request)?;
-        let (header, preview) = client.undo_preview(undo(request)).await.map_err(status)?;
-        Ok(Response::new(pb::PreviewUndoResponse {
-            header: convert::header(header),
-            author: preview.by.map(author),
-            keys: preview.keys,
-            changes: changes(preview.changes),
-            kept_keys: convert::kept_counts(preview.kept_keys),
-            kept: convert::kept_keys(preview.kept),
-            conflicting_keys: preview.conflicting_keys,
-            conflicts: changes(preview.conflicts),
-        }))
+        let read = async {
+            let (header, preview) = client.undo_preview(undo(request)).await.map_err(status)?;
+            Ok(pb::PreviewUndoResponse {
+                header: convert::header(header),
+                author: preview.by.map(author),
+                keys: preview.keys,
+                changes: changes(preview.changes),
+                kept_keys: convert::kept_counts(preview.kept_keys),
+                kept: convert::kept_keys(preview.kept),
+                conflicting_keys: preview.conflicting_keys,
+                conflicts: changes(preview.conflicts),
+            })
+        };
+        self.reserved(&client, RESERVED_PAGE_BYTES, read).await
     }
 
     async fn undo(&self, request: Request<pb::UndoRequest>) -> RpcResult<pb::UndoResponse> {

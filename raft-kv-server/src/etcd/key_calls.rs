@@ -23,7 +23,6 @@ use tower::ServiceExt;
 
 use super::encoded_keys::{self, EncodedKeys};
 use super::kv::{KvService, RangeAnswer};
-use super::large_range::large_response;
 use crate::api::deadline::{TimedBody, deadline_exceeded, timeout};
 use crate::api::request_memory::ResponseBody;
 use crate::api::response_budget::{self, BudgetPermit};
@@ -70,7 +69,7 @@ type FirstParts = Box<(Bytes, Option<Result<Frame<Bytes>, BoxError>>)>;
 impl KeyCalls {
     /// Serves the calls with `etcd`, and leaves unusual requests to `tonic`.
     pub fn new(etcd: EtcdApi, tonic: axum::Router) -> Self {
-        Self { kv: KvService::new(etcd.clone()).with_large_ranges(), etcd, tonic }
+        Self { kv: KvService::new(etcd.clone()), etcd, tonic }
     }
 
     /// Serves a call from a client with this certificate.
@@ -122,8 +121,7 @@ impl KeyCalls {
                         (encoded_keys::finish(header, response), permit)
                     }
                     RangeAnswer::TooLarge(large) => {
-                        let response =
-                            Box::pin(large_response(*large, self.etcd.budget().clone())).await?;
+                        let response = Box::pin(large.into_grpc()).await?;
                         return Ok(response.map(|body| Body::new(body).into()));
                     }
                 }

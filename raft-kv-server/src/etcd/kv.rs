@@ -1,8 +1,8 @@
 //! The KV service: keys, transactions and compaction.
 
-use futures_util::{Stream, StreamExt, stream};
-use raft_kv::kv::{KeyCollector, RangeChunk, RangeStream, SortOrder, SortTarget};
-use raft_kv::limits::{MAX_RANGE_BYTES, RANGE_CHUNK_BYTES, UNCOUNTED_RESPONSE_BYTES};
+use futures_util::{StreamExt, stream};
+use raft_kv::kv::{KeyCollector, RangeChunk, SortOrder, SortTarget};
+use raft_kv::limits::UNCOUNTED_RESPONSE_BYTES;
 use raft_kv::{
     Error, Header, KeyValue, LocalMember, RangeResponse, Rejection, TxnOpResponse, Unknown,
 };
@@ -14,38 +14,23 @@ use raft_kv_grpc::etcdserverpb::{
 };
 use tonic::{Request, Response, Status};
 
-use super::convert;
-use super::large_range::LargeRange;
-use crate::api::response_budget::{BudgetPermit, BudgetedResponses, ResponseBudget};
+use super::convert::{self, kvs_bytes};
+use super::large_range::{LargeRange, chunks};
+use crate::api::response_budget::{BudgetPermit, BudgetedResponses};
 use crate::api::status::status;
 use crate::api::{EtcdApi, RpcResult, Sender};
 
-/// Encoded size of a key-value pair without its key and value, in bytes.
-const KEY_OVERHEAD: usize = 48;
-
-/// The KV service of a member.
+/// The KV service of a member. Serve it with the [routes](crate::listener::routes): its response to
+/// a large range is empty, and they send the keys while they read them.
 #[derive(Clone, Debug)]
 pub struct KvService {
     etcd: EtcdApi,
-    /// Whether `large_range.rs` sends the responses that are too large to hold in memory.
-    sends_large_ranges: bool,
-    /// How much a request reads before it has reserved memory for its response, in bytes.
-    unreserved_bytes: usize,
 }
 
 impl KvService {
     /// Creates the service of the member that `etcd` belongs to.
     pub fn new(etcd: EtcdApi) -> Self {
-        let unreserved_bytes = etcd.own_client().memory().budget(MAX_RANGE_BYTES);
-        Self { etcd, sends_large_ranges: false, unreserved_bytes }
-    }
-
-    /// The service behind `large_range.rs`, which sends the responses that are too large
-    /// here.
-    #[must_use]
-    pub fn with_large_ranges(mut self) -> Self {
-        self.sends_large_ranges = true;
-        self
+        Self { etcd }
     }
 
     /// Reserves budget for the response to a completed write. If none is available, the caller gets
@@ -59,31 +44,6 @@ impl KvService {
         Box::pin(budget.take_soon(bytes)).await.map_err(unknown)
     }
 
-    /// A response that keeps its part of the budget until it is sent.
-    fn with_permit<T>(&self, (message, permit): (T, BudgetPermit)) -> Response<T> {
-        let mut response = Response::new(message);
-        if permit.is_some() {
-            response.extensions_mut().insert(self.etcd.budget().tracker(permit));
-        }
-        response
-    }
-
-    /// Finishes a read that has exceeded what it may read without a reservation: waits for the
-    /// budget of the largest response, and calls `read` with a client that has no such limit.
-    async fn read_reserved<A, F: Future<Output = Result<A, Error>>>(
-        &self,
-        client: LocalMember,
-        size: impl Fn(&A) -> usize,
-        read: impl FnOnce(LocalMember) -> F,
-    ) -> Result<(A, BudgetPermit), Error> {
-        let budget = self.etcd.budget_for(&client);
-        let permit = budget.take(MAX_RANGE_BYTES).await;
-
-        let response = read(client.with_read_limit(MAX_RANGE_BYTES)).await?;
-        let permit = budget.shrink(permit, size(&response));
-        Ok((response, permit))
-    }
-
     /// Reads keys for `sender`, in the form `K`. `bytes` returns their size in the response.
     pub(super) async fn range_for<K: KeyCollector>(
         &self,
@@ -93,7 +53,7 @@ impl KvService {
     ) -> Result<RangeAnswer<K>, Status> {
         let request = convert::range_request(request)?;
         self.etcd.check_learner(request.serializable)?;
-        let client = self.etcd.client_of_sender(sender)?.with_read_limit(self.unreserved_bytes);
+        let client = self.etcd.client_of_sender(sender)?;
 
         // The size is known only after the read. A large response must fit into the budget.
         let read = || client.range_as::<K>(request.clone());
@@ -106,22 +66,17 @@ impl KvService {
             result => result.map(|found| (found, BudgetPermit::default())),
         };
 
-        let result = match result {
+        match result {
+            Ok(((header, response), permit)) => Ok(RangeAnswer::Whole(header, response, permit)),
             // Results that have to be sorted or filtered cannot be sent while they are being read.
             Err(Error::Rejected(Rejection::ResponseTooLarge { .. }))
-                if self.sends_large_ranges && request.comes_in_order() =>
+                if request.comes_in_order() =>
             {
-                return Ok(RangeAnswer::TooLarge(Box::new(LargeRange { client, request })));
+                let budget = self.etcd.budget_for(&client);
+                Ok(RangeAnswer::TooLarge(Box::new(LargeRange { client, request, budget })))
             }
-            Err(error) if needs_reservation(&error) => {
-                let read = |client: LocalMember| async move { client.range_as::<K>(request).await };
-                Box::pin(self.read_reserved(client, size, read)).await
-            }
-            result => result,
-        };
-
-        let ((header, response), permit) = result.map_err(status)?;
-        Ok(RangeAnswer::Whole(header, response, permit))
+            Err(error) => Err(status(error)),
+        }
     }
 
     /// Writes a key for `sender`.
@@ -133,7 +88,10 @@ impl KvService {
         self.etcd.check_learner(false)?;
         self.etcd.check_size(&request)?;
         let request = convert::put_request(request)?;
-        let client = self.etcd.client_of_sender(sender)?;
+        let mut client = self.etcd.client_of_sender(sender)?;
+        if request.prev_kv {
+            client = client.keeping_reservation();
+        }
 
         let (header, response) = client.put_with(request).await.map_err(status)?;
         let permit = self.reserve(&client, kvs_bytes(&response.prev)).await?;
@@ -149,7 +107,7 @@ impl KvService {
         self.etcd.check_learner(false)?;
         self.etcd.check_size(&request)?;
         let request = convert::delete_request(request)?;
-        let client = self.etcd.client_of_sender(sender)?;
+        let client = self.etcd.client_of_sender(sender)?.keeping_reservation();
 
         let (header, response) = client.delete_with(request).await.map_err(status)?;
         let permit = self.reserve(&client, kvs_bytes(&response.prevs)).await?;
@@ -168,19 +126,14 @@ impl KvService {
         let client = self.etcd.client_of_sender(sender)?;
 
         if request.is_read_only() {
-            let client = client.with_read_limit(self.unreserved_bytes);
             let size = |(_, response): &(_, raft_kv::TxnResponse)| txn_bytes(response);
             let budget = self.etcd.budget_for(&client);
-
-            let mut result = budget.fetch(size, || client.txn(request.clone())).await;
-            if result.as_ref().is_err_and(needs_reservation) {
-                let read = |client: LocalMember| async move { client.txn(request).await };
-                result = Box::pin(self.read_reserved(client, size, read)).await;
-            }
-            let ((header, response), permit) = result.map_err(status)?;
+            let found = budget.fetch(size, || client.txn(request.clone())).await;
+            let ((header, response), permit) = found.map_err(status)?;
             return Ok((convert::txn_response(header, response), permit));
         }
 
+        let client = client.keeping_reservation();
         let (header, response) = client.txn(request).await.map_err(status)?;
         let permit = self.reserve(&client, txn_bytes(&response)).await?;
         Ok((convert::txn_response(header, response), permit))
@@ -193,16 +146,6 @@ pub(super) enum RangeAnswer<K> {
     Whole(Header, RangeResponse<K>, BudgetPermit),
     /// The response is too large to hold in memory.
     TooLarge(Box<LargeRange>),
-}
-
-/// Whether a read has stopped at a limit that a reservation lifts.
-fn needs_reservation(error: &Error) -> bool {
-    matches!(error, Error::Rejected(Rejection::ResponseTooLarge { max }) if *max < MAX_RANGE_BYTES as u64)
-}
-
-/// The approximate encoded size of key-value pairs.
-fn kvs_bytes<'a>(kvs: impl IntoIterator<Item = &'a KeyValue>) -> usize {
-    kvs.into_iter().map(|kv| kv.key.len() + kv.value.len() + KEY_OVERHEAD).sum()
 }
 
 fn txn_bytes(response: &raft_kv::TxnResponse) -> usize {
@@ -222,7 +165,7 @@ impl Kv for KvService {
         let size = |kvs: &Vec<KeyValue>| kvs_bytes(kvs);
         match self.range_for(Sender::of(&identity), request, size).await? {
             RangeAnswer::Whole(header, response, permit) => {
-                Ok(self.with_permit((convert::range_response(header, response), permit)))
+                Ok(self.etcd.with_permit((convert::range_response(header, response), permit)))
             }
             RangeAnswer::TooLarge(large) => {
                 // An empty message, whose body `large_range.rs` replaces.
@@ -269,12 +212,13 @@ impl Kv for KvService {
             }
             other => status(other),
         })?;
-        Ok(budget.limit(chunks(range, budget.clone()).boxed()).into_response())
+        let parts = chunks(range, budget.clone()).map(|(chunk, held)| (chunk.map(part), held));
+        Ok(budget.limit(parts.boxed()).into_response())
     }
 
     async fn put(&self, request: Request<PutRequest>) -> RpcResult<PutResponse> {
         let (identity, request) = split(request);
-        self.put_for(Sender::of(&identity), request).await.map(|done| self.with_permit(done))
+        self.put_for(Sender::of(&identity), request).await.map(|done| self.etcd.with_permit(done))
     }
 
     async fn delete_range(
@@ -282,12 +226,14 @@ impl Kv for KvService {
         request: Request<DeleteRangeRequest>,
     ) -> RpcResult<DeleteRangeResponse> {
         let (identity, request) = split(request);
-        self.delete_for(Sender::of(&identity), request).await.map(|done| self.with_permit(done))
+        self.delete_for(Sender::of(&identity), request)
+            .await
+            .map(|done| self.etcd.with_permit(done))
     }
 
     async fn txn(&self, request: Request<TxnRequest>) -> RpcResult<TxnResponse> {
         let (identity, request) = split(request);
-        self.txn_for(Sender::of(&identity), request).await.map(|done| self.with_permit(done))
+        self.txn_for(Sender::of(&identity), request).await.map(|done| self.etcd.with_permit(done))
     }
 
     async fn compact(&self, request: Request<CompactionRequest>) -> RpcResult<CompactionResponse> {
@@ -306,29 +252,7 @@ fn split<T>(request: Request<T>) -> (Request<()>, T) {
     (Request::from_parts(metadata, extensions, ()), message)
 }
 
-/// Streams a range in parts. Only the last part contains information about the whole range. Each
-/// part is read only after budget for it is reserved.
-fn chunks(
-    range: RangeStream,
-    budget: ResponseBudget,
-) -> impl Stream<Item = (Result<RangeStreamResponse, Status>, BudgetPermit)> + Send {
-    stream::unfold(Some(range), move |range| {
-        let budget = budget.clone();
-        async move {
-            let mut range = range?;
-            let permit = budget.take(RANGE_CHUNK_BYTES).await;
-            match range.next().await {
-                Ok(Some(chunk)) => {
-                    let permit = budget.shrink(permit, kvs_bytes(&chunk.response.kvs));
-                    Some(((Ok(part(chunk)), permit), Some(range)))
-                }
-                Ok(None) => None,
-                Err(error) => Some(((Err(status(error)), BudgetPermit::default()), None)),
-            }
-        }
-    })
-}
-
+/// Only the last part contains information about the whole range.
 fn part(chunk: RangeChunk) -> RangeStreamResponse {
     let mut response = convert::range_response(chunk.header, chunk.response);
     if !chunk.last {

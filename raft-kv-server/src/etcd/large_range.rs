@@ -1,6 +1,5 @@
-//! Unary range requests whose response is too large to hold in memory. The response is measured
-//! first and then sent in parts while it is being read, so that a response of any size needs a
-//! limited amount of memory.
+//! Unary range requests whose response is too large to hold in memory. The response is sent in
+//! parts while it is being read, so that a response of any size needs a limited amount of memory.
 //!
 //! A gRPC message starts with its length. The range is therefore read twice at the same revision:
 //! once without values to compute the length, and once to send it. If the second read does not
@@ -17,11 +16,12 @@ use http::{HeaderMap, HeaderValue, Request, Response};
 use http_body::Frame;
 use http_body_util::StreamBody;
 use prost::Message;
-use raft_kv::kv::{RangeMeasure, RangeStream};
+use raft_kv::kv::{RangeChunk, RangeMeasure, RangeStream};
 use raft_kv::limits::RANGE_CHUNK_BYTES;
 use raft_kv::{Header, KeyValue, LocalMember, RangeRequest};
 use raft_kv_grpc::codec::prefix;
 use raft_kv_grpc::etcdserverpb as pb;
+use serde::Serialize;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::server::NamedService;
@@ -31,29 +31,57 @@ use crate::api::response_budget::{self, BudgetPermit, ResponseBudget};
 use crate::api::status;
 
 /// A range whose response is too large to hold in memory. The KV service puts it into the
-/// extensions of its response, and [`LargeRanges`] sends it.
+/// extensions of its response, where [`LargeRanges`] or the JSON gateway finds it.
 #[derive(Clone)]
 pub struct LargeRange {
     /// The client with the caller's permissions.
     pub client: LocalMember,
     /// The request. Its result is already in order.
     pub request: RangeRequest,
+    /// The caller's share of the budget.
+    pub budget: ResponseBudget,
+}
+
+impl LargeRange {
+    /// Measures the range, and starts to send it as one gRPC message.
+    pub(super) async fn into_grpc(self) -> Result<Response<Body>, Status> {
+        let Self { client, request, budget } = self;
+        let (header, measured) =
+            client.range_measure(request.clone(), measure).await.map_err(status::status)?;
+        let whole = head(header, &measured);
+        let len = u32::try_from(whole.len() as u64 + measured.sum).map_err(|_| {
+            Status::resource_exhausted("the response exceeds 4 GiB; request the range in pages")
+        })?;
+
+        let first = Bytes::from([&prefix(len)[..], &whole].concat());
+        let rest =
+            message_parts(open(&client, request, header).await?, measured.sum, budget.clone());
+        let frames = stream::iter([Ok(Frame::data(first))]).chain(rest);
+        let tracker = budget.tracker(BudgetPermit::default());
+        let body = response_budget::body(StreamBody::new(frames.boxed()), Some(tracker));
+
+        let mut response = Response::new(Body::new(body));
+        response.headers_mut().insert("content-type", HeaderValue::from_static("application/grpc"));
+        Ok(response)
+    }
+
+    /// Starts to send the range as one JSON object. After an error, the object stays incomplete.
+    pub(crate) async fn into_json(self) -> Result<axum::body::Body, Status> {
+        let Self { client, request, budget } = self;
+        let range = client.range_stream(request).await.map_err(status::status)?;
+
+        let encode = |(number, (chunk, held)): (usize, (Result<RangeChunk, Status>, _))| {
+            (chunk.map(|chunk| json_part(chunk, number == 0)), held)
+        };
+        let parts = budget.limit(chunks(range, budget.clone()).enumerate().map(encode).boxed());
+        let tracker = parts.tracker();
+        Ok(response_budget::body(axum::body::Body::from_stream(parts), Some(tracker)))
+    }
 }
 
 /// Adds support for large ranges to the KV service.
 #[derive(Clone, Debug)]
-pub struct LargeRanges<S> {
-    inner: S,
-    budget: ResponseBudget,
-}
-
-impl<S> LargeRanges<S> {
-    /// Wraps a KV service that was created with
-    /// [`with_large_ranges`](super::kv::KvService::with_large_ranges).
-    pub fn new(inner: S, budget: ResponseBudget) -> Self {
-        Self { inner, budget }
-    }
-}
+pub struct LargeRanges<S>(pub S);
 
 impl<S: NamedService> NamedService for LargeRanges<S> {
     const NAME: &'static str = S::NAME;
@@ -71,18 +99,17 @@ where
     type Future = ResponseFuture;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        self.inner.poll_ready(context)
+        self.0.poll_ready(context)
     }
 
     fn call(&mut self, request: Request<Body>) -> ResponseFuture {
-        let response = self.inner.call(request);
-        let budget = self.budget.clone();
+        let response = self.0.call(request);
         Box::pin(async move {
             let mut response = response.await?;
             match response.extensions_mut().remove::<LargeRange>() {
-                Some(large) => Ok(Box::pin(large_response(large, budget))
-                    .await
-                    .unwrap_or_else(Status::into_http)),
+                Some(large) => {
+                    Ok(Box::pin(large.into_grpc()).await.unwrap_or_else(Status::into_http))
+                }
                 None => Ok(with_go_error(response)),
             }
         })
@@ -115,35 +142,6 @@ fn measure(kv: &KeyValue, value: u64) -> u64 {
         len += 1 + varint(value) + value;
     }
     1 + varint(len) + len
-}
-
-/// Measures a large range, and starts to send it.
-pub(super) async fn large_response(
-    large: LargeRange,
-    budget: ResponseBudget,
-) -> Result<Response<Body>, Status> {
-    let LargeRange { client, request } = large;
-    let budget = budget.for_caller(client.node());
-    let (header, measured) =
-        client.range_measure(request.clone(), measure).await.map_err(status::status)?;
-    let whole = head(header, &measured);
-    let len = u32::try_from(whole.len() as u64 + measured.sum).map_err(|_| {
-        Status::resource_exhausted("the response exceeds 4 GiB; request the range in pages")
-    })?;
-    let first = Bytes::from([&prefix(len)[..], &whole].concat());
-    let rest = open(&client, request, header).await?;
-    let frames = stream::iter([Ok(Frame::data(first))]).chain(message_parts(
-        rest,
-        measured.sum,
-        budget.clone(),
-    ));
-    let body = response_budget::body(
-        StreamBody::new(frames.boxed()),
-        Some(budget.tracker(BudgetPermit::default())),
-    );
-    let mut response = Response::new(Body::new(body));
-    response.headers_mut().insert("content-type", HeaderValue::from_static("application/grpc"));
-    Ok(response)
 }
 
 /// The encoded response without its keys.
@@ -203,6 +201,51 @@ fn message_parts(
             }
         }
     })
+}
+
+/// Reads a range in parts, each after budget for it is reserved.
+pub(super) fn chunks(
+    range: RangeStream,
+    budget: ResponseBudget,
+) -> impl Stream<Item = (Result<RangeChunk, Status>, BudgetPermit)> + Send {
+    stream::unfold(Some((range, budget)), |state| async move {
+        let (mut range, budget) = state?;
+        let held = budget.take(RANGE_CHUNK_BYTES).await;
+        match range.next().await.transpose()? {
+            Ok(chunk) => {
+                let held = budget.shrink(held, convert::kvs_bytes(&chunk.response.kvs));
+                Some(((Ok(chunk), held), Some((range, budget))))
+            }
+            Err(error) => Some(((Err(status::status(error)), BudgetPermit::default()), None)),
+        }
+    })
+}
+
+/// The piece of the JSON form of a range response that contains the keys of `chunk`.
+fn json_part(RangeChunk { header, response, last }: RangeChunk, is_first: bool) -> Bytes {
+    fn append(text: &mut Vec<u8>, message: &impl Serialize) {
+        serde_json::to_writer(text, message).expect("these messages have no enums");
+    }
+
+    let mut text = Vec::new();
+    if is_first {
+        text.extend(br#"{"header":"#);
+        append(&mut text, &convert::header(header));
+        text.extend(br#","kvs":["#);
+    }
+
+    for (number, kv) in response.kvs.into_iter().enumerate() {
+        if number > 0 || !is_first {
+            text.push(b',');
+        }
+        append(&mut text, &convert::key_value(kv));
+    }
+
+    if last {
+        let more = if response.more { r#","more":true"# } else { "" };
+        text.extend(format!(r#"]{more},"count":"{}"}}"#, response.count).bytes());
+    }
+    text.into()
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt, stream};
+use raft_kv::limits::MAX_RESPONSE_BYTES;
 use raft_kv::{Error, LocalMember, NotDone, Rejection};
 use raft_kv_grpc::etcdserverpb::lease_server::Lease;
 use raft_kv_grpc::etcdserverpb::{
@@ -90,15 +91,18 @@ impl Lease for EtcdApi {
         let client = self.client_of(&request)?;
         self.check_learner(false)?;
         let request = request.into_inner();
-        let (header, lease) =
-            client.lease_time_to_live(request.id, request.keys).await.map_err(status)?;
-        Ok(Response::new(LeaseTimeToLiveResponse {
-            header: convert::header(header),
-            id: request.id,
-            ttl: lease.remaining.map_or(-1, |ttl| ttl.as_secs().cast_signed()),
-            granted_ttl: lease.granted.as_secs().cast_signed(),
-            keys: lease.keys,
-        }))
+        let read = async {
+            let (header, lease) =
+                client.lease_time_to_live(request.id, request.keys).await.map_err(status)?;
+            Ok(LeaseTimeToLiveResponse {
+                header: convert::header(header),
+                id: request.id,
+                ttl: lease.remaining.map_or(-1, |ttl| ttl.as_secs().cast_signed()),
+                granted_ttl: lease.granted.as_secs().cast_signed(),
+                keys: lease.keys,
+            })
+        };
+        self.reserved(&client, if request.keys { MAX_RESPONSE_BYTES } else { 0 }, read).await
     }
 
     async fn lease_leases(

@@ -4,9 +4,12 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::{Stream, StreamExt, stream};
+use prost::Message;
 use raft_kv::history::{
     DiffPage, NewPoint, PointOrigin, PointSchedule, RollbackPoint, ScheduleStatus, SecretRollback,
 };
+use raft_kv::limits::RESERVED_PAGE_BYTES;
 use raft_kv::unix_time::{from_millis, to_millis};
 use raft_kv::{Header, LocalMember};
 use raft_kv_grpc::raftkv::rollback_server::Rollback;
@@ -16,11 +19,10 @@ use raft_kv_grpc::raftkv::{
     RemoveScheduleRequest, RemoveScheduleResponse, RollBackRequest, RollBackResponse, Schedule,
     SetScheduleRequest, SetScheduleResponse,
 };
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::convert;
+use crate::api::response_budget::{BudgetPermit, BudgetedResponses, ResponseBudget};
 use crate::api::status::status;
 use crate::api::{EtcdApi, RpcResult};
 
@@ -72,22 +74,25 @@ fn given(prefix: Bytes) -> Option<Bytes> {
     Some(prefix).filter(|prefix| !prefix.is_empty())
 }
 
-/// Sends the differences in parts. The next part is read after the previous one was taken.
-async fn send_all(
+/// The differences in parts. Each is read when the client asks for it and there is budget.
+fn all_parts(
     client: LocalMember,
-    mut request: raft_kv::history::DiffRequest,
-    parts: mpsc::Sender<Result<DiffResponse, Status>>,
-) {
-    loop {
+    request: raft_kv::history::DiffRequest,
+    budget: ResponseBudget,
+) -> impl Stream<Item = (Result<DiffResponse, Status>, BudgetPermit)> {
+    stream::unfold(Some((client, request, budget)), |state| async move {
+        let (client, mut request, budget) = state?;
+        let held = budget.take(RESERVED_PAGE_BYTES).await;
         let (header, mut page) = match client.diff(request.clone()).await {
             Ok(response) => response,
-            Err(error) => return drop(parts.send(Err(status(error))).await),
+            Err(error) => return Some(((Err(status(error)), BudgetPermit::default()), None)),
         };
+
         request.page = page.next.take();
-        if parts.send(Ok(part(header, page))).await.is_err() || request.page.is_none() {
-            return;
-        }
-    }
+        let part = part(header, page);
+        let held = budget.shrink(held, part.encoded_len());
+        Some(((Ok(part), held), request.page.is_some().then_some((client, request, budget))))
+    })
 }
 
 #[tonic::async_trait]
@@ -151,16 +156,15 @@ impl Rollback for EtcdApi {
         Ok(Response::new(RemoveScheduleResponse { header: convert::header(header) }))
     }
 
-    type DiffStream = ReceiverStream<Result<DiffResponse, Status>>;
+    type DiffStream = BudgetedResponses<DiffResponse>;
 
     async fn diff(&self, request: Request<DiffRequest>) -> RpcResult<Self::DiffStream> {
         let client = self.client_of(&request)?;
         let DiffRequest { point, prefix, count_only } = request.into_inner();
         let request =
             raft_kv::history::DiffRequest::since_point(point, given(prefix)).count_only(count_only);
-        let (parts, taken) = mpsc::channel(1);
-        tokio::spawn(send_all(client, request, parts));
-        Ok(Response::new(ReceiverStream::new(taken)))
+        let budget = self.budget_for(&client);
+        Ok(budget.limit(all_parts(client, request, budget.clone()).boxed()).into_response())
     }
 
     async fn roll_back(&self, request: Request<RollBackRequest>) -> RpcResult<RollBackResponse> {

@@ -11,7 +11,7 @@ use axum::response::Response;
 use axum::routing::{MethodRouter, post};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use futures_util::{Stream, StreamExt, stream};
+use futures_util::{FutureExt, Stream, StreamExt, stream};
 use http::StatusCode;
 use http_body::Frame;
 use http_body_util::StreamBody;
@@ -28,6 +28,7 @@ use super::request::{FromJson, Messages, RequestHead, decode, message, whole_bod
 use crate::api::RpcResult;
 use crate::api::deadline::deadline_exceeded;
 use crate::api::response_budget::{self, Http1Connection, SendTracker};
+use crate::etcd::large_range::LargeRange;
 
 /// What happens to the service's request stream at the end of the request body.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -52,13 +53,18 @@ where
         let response = call(service.clone(), head.with(decode(&body)?));
         Ok(Box::pin(async {
             let mut response = response.await?;
+            if let Some(large) = response.extensions_mut().remove::<LargeRange>() {
+                return large.into_json().boxed().await;
+            }
+
             let tracker = response.extensions_mut().remove::<SendTracker>();
-            Ok((json::encode(response.get_ref()).map_err(unwritable)?, tracker))
+            let json = json::encode(response.get_ref()).map_err(unwritable)?;
+            Ok(response_budget::bytes(json, tracker))
         }))
     }))
 }
 
-type JsonResponse = BoxFuture<'static, Result<(Bytes, Option<SendTracker>), Status>>;
+type JsonResponse = BoxFuture<'static, Result<Body, Status>>;
 type UnaryCall = dyn Fn(RequestHead, Bytes) -> Result<JsonResponse, Status> + Send + Sync;
 
 /// It is not generic, so that it is compiled once, and not for each call of the API.
@@ -73,9 +79,7 @@ fn unary_route(call: Arc<UnaryCall>) -> MethodRouter {
             before(deadline, response).await.unwrap_or_else(|| Err(deadline_exceeded()))
         };
         match result.await {
-            Ok((bytes, tracker)) => {
-                failure::json(StatusCode::OK, response_budget::bytes(bytes, tracker))
-            }
+            Ok(body) => failure::json(StatusCode::OK, body),
             Err(status) => failure::plain(&status),
         }
     })

@@ -49,8 +49,7 @@ pub fn grpc(etcd: EtcdApi) -> Routes {
         };
     }
 
-    let kv = sized!(KvServer, KvService::new(etcd.clone()).with_large_ranges());
-    let kv = LargeRanges::new(kv, etcd.budget().clone());
+    let kv = LargeRanges(sized!(KvServer, KvService::new(etcd.clone())));
     Routes::new(Deadlines::new(health::service(etcd.own_client())))
         .add_service(Deadlines::new(BudgetedService(kv)))
         .add_service(Deadlines::new(WatchService(etcd.clone())))

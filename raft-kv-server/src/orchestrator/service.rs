@@ -2,17 +2,21 @@
 //! the fence of a leader.
 
 use bytes::Bytes;
+use futures_util::{StreamExt, stream};
+use prost::Message;
 use raft_kv::auth::AuthRejection;
-use raft_kv::limits::MAX_KEYS_PER_LIST_STEP;
+use raft_kv::limits::{
+    MAX_KEYS_PER_LIST_STEP, ORCHESTRATION_WATCH_RETRY_PAUSE, RESERVED_PAGE_BYTES,
+};
 use raft_kv::orchestration::{
     Alerts, ChangeStep, ChangeStream, Fence, FollowTarget, Orchestrator, Page, SystemClock,
 };
-use raft_kv::{Client, Error, Rejection, Unknown};
+use raft_kv::{Client, Error, LocalMember, Rejection, Unknown};
 use raft_kv_grpc::orchestration_messages::with_error;
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Status};
 
+use crate::api::departure::Departure;
+use crate::api::response_budget::{BudgetPermit, BudgetedResponses, ResponseBudget};
 use crate::api::{CallerIdentity, EtcdApi, RpcResult};
 
 /// The tasks and the state of an orchestrator, as the caller may read or change them.
@@ -39,7 +43,12 @@ pub fn rejected(rejection: Rejection) -> Status {
 
 /// For reads, with the caller's own permissions.
 pub fn reading<T>(etcd: &EtcdApi, request: &Request<T>) -> Result<ClusterOrchestrator, Status> {
-    Ok(Orchestrator::new(etcd.client_of(request)?.into(), SystemClock))
+    Ok(as_caller(&etcd.client_of(request)?))
+}
+
+/// For reads with the permissions of `client`.
+pub fn as_caller(client: &LocalMember) -> ClusterOrchestrator {
+    Orchestrator::new(client.clone().into(), SystemClock)
 }
 
 /// A request that changes tasks or state.
@@ -124,54 +133,70 @@ pub fn page(after: Bytes, limit: u32) -> Page {
 
 /// Streams the changes of `subject`. The stream ends with the first error, or when the client
 /// should continue at another member.
-pub fn stream<R, T: Send + 'static>(
+pub fn stream<R, T: Message + 'static>(
     etcd: &EtcdApi,
     request: &Request<R>,
     subject: FollowTarget,
     after: i64,
     message: fn(ChangeStep) -> T,
-) -> RpcResult<ReceiverStream<Result<T, Status>>> {
-    let follow = reading(etcd, request)?.follow(subject, after);
-    let (steps, taken) = mpsc::channel(1);
-    tokio::spawn(forward_steps(etcd.clone(), etcd.identify(request), follow, message, steps));
-    Ok(Response::new(ReceiverStream::new(taken)))
+) -> RpcResult<BudgetedResponses<T>> {
+    let client = etcd.client_of(request)?;
+    let budget = etcd.budget_for(&client);
+    let steps = Steps {
+        etcd: etcd.clone(),
+        caller: etcd.identify(request),
+        changes: as_caller(&client).follow(subject, after),
+        budget: budget.clone(),
+        departure: etcd.departure(),
+    };
+
+    let responses = stream::unfold(Some(steps), move |steps| async move {
+        let mut steps = steps?;
+        Some(match steps.next().await {
+            Ok((step, held)) => {
+                let response = message(step);
+                let held = steps.budget.shrink(held, response.encoded_len());
+                ((Ok(response), held), Some(steps))
+            }
+            Err(status) => ((Err(status), BudgetPermit::default()), None),
+        })
+    });
+    Ok(budget.limit(responses.boxed()).into_response())
 }
 
-async fn forward_steps<T>(
+/// The steps of a stream for one caller.
+struct Steps {
     etcd: EtcdApi,
     caller: CallerIdentity,
-    mut follow: ChangeStream<Client, SystemClock>,
-    message: fn(ChangeStep) -> T,
-    steps: mpsc::Sender<Result<T, Status>>,
-) {
-    let mut departure = etcd.departure();
-    loop {
-        let step = tokio::select! {
-            step = follow.next() => step,
-            status = &mut departure => return drop(steps.send(Err(status)).await),
-            () = steps.closed() => return,
-        };
-        let (response, ends) = match step {
-            Ok(step) => (Ok(message(step)), false),
-            // This error is temporary, so the stream continues.
-            Err(Error::NotDone(_)) => {
-                tokio::time::sleep(raft_kv::limits::ORCHESTRATION_WATCH_RETRY_PAUSE).await;
-                continue;
-            }
-            // Some user or role has changed. The stream continues with what the caller may do now.
-            Err(Error::Rejected(Rejection::Auth(AuthRejection::OldRevision))) => {
-                match etcd.client_for(&caller) {
-                    Ok(client) => {
-                        follow.set_orchestrator(Orchestrator::new(client.into(), SystemClock));
-                        continue;
-                    }
-                    Err(status) => (Err(status), true),
+    changes: ChangeStream<Client, SystemClock>,
+    budget: ResponseBudget,
+    departure: Departure,
+}
+
+impl Steps {
+    /// Reads the next step, once there is one and there is budget for it.
+    async fn next(&mut self) -> Result<(ChangeStep, BudgetPermit), Status> {
+        loop {
+            let read = async {
+                self.changes.ready().await?;
+                let held = self.budget.take(RESERVED_PAGE_BYTES).await;
+                Ok((self.changes.next().await?, held))
+            };
+            let step = tokio::select! {
+                step = read => step,
+                status = &mut self.departure => return Err(status),
+            };
+
+            match step {
+                // This error is temporary, so the stream continues.
+                Err(Error::NotDone(_)) => tokio::time::sleep(ORCHESTRATION_WATCH_RETRY_PAUSE).await,
+                // Some user or role has changed. The stream continues with what the caller may do
+                // now.
+                Err(Error::Rejected(Rejection::Auth(AuthRejection::OldRevision))) => {
+                    self.changes.set_orchestrator(as_caller(&self.etcd.client_for(&self.caller)?));
                 }
+                step => return step.map_err(status),
             }
-            Err(error) => (Err(status(error)), true),
-        };
-        if steps.send(response).await.is_err() || ends {
-            return;
         }
     }
 }

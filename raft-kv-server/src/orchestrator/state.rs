@@ -2,6 +2,7 @@
 //! enforces the rules.
 
 use raft_kv::Rejection;
+use raft_kv::limits::RESERVED_PAGE_BYTES;
 use raft_kv::orchestration::{Fence, FollowTarget, Index, ObjectBy, ObjectKey};
 use raft_kv_grpc::orchestration_messages as messages;
 use raft_kv_grpc::raftkv::state_server::State;
@@ -11,10 +12,10 @@ use raft_kv_grpc::raftkv::{
     ListObjectsResponse, ObjectResponse, ObjectsChanged, RemoveIndexRequest,
     SetObjectStatusRequest, StateResponse, UpdateObjectRequest, WatchObjectsRequest,
 };
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response};
 
 use super::service::{self, rejected, status};
+use crate::api::response_budget::BudgetedResponses;
 use crate::api::{EtcdApi, RpcResult};
 
 fn object_response(object: raft_kv::orchestration::Object) -> Response<ObjectResponse> {
@@ -77,7 +78,8 @@ impl State for EtcdApi {
     }
 
     async fn list(&self, request: Request<ListObjectsRequest>) -> RpcResult<ListObjectsResponse> {
-        let orchestrator = service::reading(self, &request)?;
+        let client = self.client_of(&request)?;
+        let orchestrator = service::as_caller(&client);
         let ListObjectsRequest { kind, label, refers_to, index, after, limit } =
             request.into_inner();
         let by = match (label, refers_to, index) {
@@ -92,13 +94,18 @@ impl State for EtcdApi {
                 )));
             }
         };
-        let listed =
-            orchestrator.objects(&kind, by, service::page(after, limit)).await.map_err(status)?;
-        Ok(Response::new(ListObjectsResponse {
-            objects: listed.items.into_iter().map(messages::object).collect(),
-            revision: listed.revision,
-            next: listed.next.unwrap_or_default(),
-        }))
+        let read = async {
+            let listed = orchestrator
+                .objects(&kind, by, service::page(after, limit))
+                .await
+                .map_err(status)?;
+            Ok(ListObjectsResponse {
+                objects: listed.items.into_iter().map(messages::object).collect(),
+                revision: listed.revision,
+                next: listed.next.unwrap_or_default(),
+            })
+        };
+        self.reserved(&client, RESERVED_PAGE_BYTES, read).await
     }
 
     async fn add_index(&self, request: Request<AddIndexRequest>) -> RpcResult<AddIndexResponse> {
@@ -139,7 +146,7 @@ impl State for EtcdApi {
         Ok(Response::new(StateResponse {}))
     }
 
-    type WatchStream = ReceiverStream<Result<ObjectsChanged, Status>>;
+    type WatchStream = BudgetedResponses<ObjectsChanged>;
 
     async fn watch(&self, request: Request<WatchObjectsRequest>) -> RpcResult<Self::WatchStream> {
         let WatchObjectsRequest { kind, after_revision } = request.get_ref().clone();

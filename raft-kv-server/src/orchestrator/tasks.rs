@@ -2,6 +2,7 @@
 //! `raft-kv` enforces the rules.
 
 use raft_kv::Rejection;
+use raft_kv::limits::RESERVED_PAGE_BYTES;
 use raft_kv::orchestration::{Change, Changed, FollowTarget, Task, TaskBy, Worker};
 use raft_kv_grpc::orchestration_messages as messages;
 use raft_kv_grpc::raftkv::list_tasks_request::By;
@@ -13,10 +14,10 @@ use raft_kv_grpc::raftkv::{
     TaskResponse, TasksChanged, TrimTasksRequest, TrimTasksResponse, UpdateNodeRequest,
     WatchNodesRequest, WatchTasksRequest,
 };
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response};
 
 use super::service::{self, rejected, status};
+use crate::api::response_budget::BudgetedResponses;
 use crate::api::{EtcdApi, RpcResult};
 
 fn task_response(task: Task) -> Response<TaskResponse> {
@@ -92,19 +93,23 @@ impl Tasks for EtcdApi {
     }
 
     async fn list(&self, request: Request<ListTasksRequest>) -> RpcResult<ListTasksResponse> {
-        let orchestrator = service::reading(self, &request)?;
+        let client = self.client_of(&request)?;
+        let orchestrator = service::as_caller(&client);
         let ListTasksRequest { by: which, after, limit } = request.into_inner();
         let which = by(which).map_err(rejected)?;
-        let listed =
-            orchestrator.tasks(which, service::page(after, limit)).await.map_err(status)?;
-        Ok(Response::new(ListTasksResponse {
-            tasks: listed.items.into_iter().map(messages::task).collect(),
-            revision: listed.revision,
-            next: listed.next.unwrap_or_default(),
-        }))
+        let read = async {
+            let listed =
+                orchestrator.tasks(which, service::page(after, limit)).await.map_err(status)?;
+            Ok(ListTasksResponse {
+                tasks: listed.items.into_iter().map(messages::task).collect(),
+                revision: listed.revision,
+                next: listed.next.unwrap_or_default(),
+            })
+        };
+        self.reserved(&client, RESERVED_PAGE_BYTES, read).await
     }
 
-    type WatchStream = ReceiverStream<Result<TasksChanged, Status>>;
+    type WatchStream = BudgetedResponses<TasksChanged>;
 
     async fn watch(&self, request: Request<WatchTasksRequest>) -> RpcResult<Self::WatchStream> {
         let after = request.get_ref().after_revision;
@@ -128,17 +133,21 @@ impl Tasks for EtcdApi {
     }
 
     async fn list_nodes(&self, request: Request<ListNodesRequest>) -> RpcResult<ListNodesResponse> {
-        let orchestrator = service::reading(self, &request)?;
+        let client = self.client_of(&request)?;
+        let orchestrator = service::as_caller(&client);
         let ListNodesRequest { after, limit } = request.into_inner();
-        let listed = orchestrator.workers(service::page(after, limit)).await.map_err(status)?;
-        Ok(Response::new(ListNodesResponse {
-            nodes: listed.items.into_iter().map(messages::node).collect(),
-            revision: listed.revision,
-            next: listed.next.unwrap_or_default(),
-        }))
+        let read = async {
+            let listed = orchestrator.workers(service::page(after, limit)).await.map_err(status)?;
+            Ok(ListNodesResponse {
+                nodes: listed.items.into_iter().map(messages::node).collect(),
+                revision: listed.revision,
+                next: listed.next.unwrap_or_default(),
+            })
+        };
+        self.reserved(&client, RESERVED_PAGE_BYTES, read).await
     }
 
-    type WatchNodesStream = ReceiverStream<Result<NodesChanged, Status>>;
+    type WatchNodesStream = BudgetedResponses<NodesChanged>;
 
     async fn watch_nodes(
         &self,

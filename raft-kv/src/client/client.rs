@@ -12,9 +12,7 @@ use raft_kv_net::pki::Credentials;
 use raft_kv_net::read_credentials_in;
 use raft_kv_store::Command;
 use raft_kv_store::auth::refreshed;
-use raft_kv_types::error::Error;
-#[cfg(doc)]
-use raft_kv_types::error::Rejection;
+use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{
     Caller, DeleteRequest, DeleteResponse, Header, IdempotencyKey, KeyValue, PutRequest,
     PutResponse, RangeRequest, RangeResponse, Revision, TreePage, TreeRequest, Txn, TxnResponse,
@@ -86,7 +84,7 @@ pub(crate) enum ClientBackend {
 /// | [`Error::NotDone`] | any call | no member, no leader, overload, or a rate limit | repeat it after a pause |
 /// | [`Error::Stopped`] | any call | the member has failed | exit, or use another member |
 /// | [`Error::Unknown`] | reads | the response was lost or late | repeat it |
-/// | [`Rejection::ResponseTooLarge`] | reads | too much data | read in pages |
+/// | [`Rejection::ResponseTooLarge`] | sorted or filtered reads, transactions | too much data | read in pages |
 /// | [`Error::Unknown`] | writes | the response was lost or late, or the member has stopped | read the state, or use [`txn_once`](Self::txn_once) |
 /// | [`Rejection::QuotaExceeded`], [`Rejection::AlarmActive`] | writes | lack of space, or damage | delete keys, or end the alarm |
 /// | [`Rejection::RequestTooLarge`] | writes | too much data | divide it |
@@ -355,13 +353,22 @@ impl Client {
         Ok(self.watch(WatchRequest::prefix(bytes(prefix))).await?.into_events())
     }
 
-    /// Reads keys. Reads are linearizable unless the request is serializable.
+    /// Reads keys. Reads are linearizable unless the request is serializable. The response is in
+    /// the memory of this process, whatever its size.
     ///
     /// # Errors
-    /// [`Rejection::Compacted`], [`Rejection::FutureRevision`], and those of any
+    /// [`Rejection::Compacted`], [`Rejection::FutureRevision`], [`Rejection::ResponseTooLarge`] for
+    /// a sorted or filtered range above [`limits::MAX_RESPONSE_BYTES`], and those of any
     /// [read](Self#errors). Cancel safe.
     pub async fn range(&self, request: RangeRequest) -> Result<(Header, RangeResponse), Error> {
-        self.send(call::Range(request)).await
+        match self.send(call::Range(request.clone())).await {
+            Err(Error::Rejected(Rejection::ResponseTooLarge { .. }))
+                if request.comes_in_order() =>
+            {
+                Box::pin(async { self.range_stream(request).await?.read_to_end().await }).await
+            }
+            result => result,
+        }
     }
 
     /// Reads a range of any size in parts, all at one revision, in key order. Use

@@ -158,13 +158,12 @@ impl LocalMember {
         client
     }
 
-    /// The same member, whose ranges and read-only transactions stop with
-    /// [`Rejection::ResponseTooLarge`](crate::Rejection::ResponseTooLarge) once they have read
-    /// `bytes`. A server reads this much before it has reserved memory for a response. The limit is
-    /// never higher than [`MAX_RANGE_BYTES`](crate::limits::MAX_RANGE_BYTES).
+    /// The same member, for one write that returns keys. The memory that the member reserves for
+    /// its response stays reserved until the result is dropped, so that a server can first find
+    /// room to send it.
     #[must_use]
-    pub fn with_read_limit(mut self, bytes: usize) -> Self {
-        self.client.origin.read_limit = u32::try_from(bytes).ok();
+    pub fn keeping_reservation(mut self) -> Self {
+        self.client.origin.reservation = Some(Arc::default());
         self
     }
 
@@ -324,7 +323,10 @@ impl LocalMember {
     /// directly from the store.
     ///
     /// # Errors
-    /// Those of [`range`](Client::range).
+    /// Those of [`range`](Client::range). For keys that [come in
+    /// order](RangeRequest::comes_in_order),
+    /// [`Rejection::ResponseTooLarge`](crate::Rejection::ResponseTooLarge) above a size that
+    /// depends on the member's memory: use [`range_stream`](Client::range_stream) then.
     pub async fn range_as<K: KeyCollector>(
         &self,
         request: RangeRequest,

@@ -77,6 +77,19 @@ impl RangeStream {
         Ok(Some(self.cursor.part(kvs, more, Some(sent + behind))))
     }
 
+    /// All parts as one response.
+    pub(super) async fn read_to_end(mut self) -> Result<(Header, RangeResponse), Error> {
+        let mut kvs = Vec::new();
+        loop {
+            let RangeChunk { header, response, last } =
+                self.next().await?.expect("a range ends with its last part");
+            kvs.extend(response.kvs);
+            if last {
+                return Ok((header, RangeResponse { kvs, ..response }));
+            }
+        }
+    }
+
     async fn read(&self, keys: usize) -> Result<(Vec<KeyValue>, bool), Error> {
         let (remote, timeout) = match &self.source {
             RangeSource::Local(local) => return local.read(&self.cursor.rest, keys).await,

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use raft_kv_formats::messages::ServiceResult;
 use raft_kv_net::RequestStream;
 use raft_kv_types::codec::Wire;
@@ -41,8 +42,18 @@ pub(crate) fn caller(service: &Service, stream: &RequestStream) -> Result<Caller
 
 /// Sends the last response of a request and waits until it has arrived.
 pub(crate) async fn send_response(stream: &mut RequestStream, answered: ServiceResult) {
-    let filtered = filter_response(stream.identity, answered);
-    if stream.send(filtered.to_bytes()).await.is_ok() {
+    let frame = encode_response(stream, answered);
+    send_last(stream, frame).await;
+}
+
+/// Encodes what the sender of a request may see of its response.
+pub(crate) fn encode_response(stream: &RequestStream, answered: ServiceResult) -> Bytes {
+    filter_response(stream.identity, answered).to_bytes()
+}
+
+/// Like [`send_response`], for one that is encoded.
+pub(crate) async fn send_last(stream: &mut RequestStream, frame: Bytes) {
+    if stream.send(frame).await.is_ok() {
         stream.finish();
         // Wait until the client has received the response or closed the stream.
         let _ = tokio::time::timeout(LAST_RESPONSE_TIMEOUT, stream.stopped()).await;

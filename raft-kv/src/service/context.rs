@@ -5,6 +5,8 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use raft_kv_formats::info::ScrubStatus;
+use raft_kv_net::FairQueue;
+use raft_kv_types::NodeId;
 use raft_kv_types::error::{Error, Rejection};
 
 use crate::backup::state_copy::StateCopies;
@@ -17,6 +19,7 @@ use crate::service::access::auth::AccessControl;
 use crate::service::access::costly_writes::CostlyWrites;
 use crate::service::access::origin::RequestOrigin;
 use crate::service::access::request_queue::RequestQueue;
+use crate::service::access::response_memory::ResponseMemory;
 
 /// Handles the requests to this member, from this process and over QUIC.
 pub(crate) struct Service {
@@ -29,6 +32,9 @@ pub(crate) struct Service {
     pub(crate) requests: RequestQueue,
     /// The same for lease renewals, which must find room while other requests wait.
     pub(crate) renewals: RequestQueue,
+    pub(crate) responses: Arc<ResponseMemory>,
+    /// The bytes of the large responses that are being sent over QUIC.
+    pub(crate) unsent: FairQueue<Option<NodeId>>,
     pub(crate) access: AccessControl,
     pub(crate) audit: Arc<AuditLog>,
     pub(crate) costly_writes: CostlyWrites,

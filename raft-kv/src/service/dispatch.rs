@@ -18,7 +18,7 @@ use raft_kv_types::{
 
 use super::context::{Service, needs_connection};
 use crate::ca::issue::{CertificateSpec, IssuedCertificate};
-use crate::limits::{MAX_BRIEF_READ_KEYS, ROLLBACK_TIMEOUT};
+use crate::limits::{MAX_BRIEF_READ_KEYS, ROLLBACK_TIMEOUT, SMALL_RESPONSE_BYTES};
 use crate::member::clock::now_millis;
 use crate::member::context::random;
 use crate::member::read_limiter::read_state;
@@ -26,6 +26,7 @@ use crate::runtime::stages::StageInProgress;
 use crate::service::access::auth::read_authorized;
 use crate::service::access::origin::RequestOrigin;
 use crate::service::access::request_queue::RequestQueue;
+use crate::service::handlers::ranges::LargeRange;
 use crate::service::handlers::secret_objects::{open_secret, seal_secret};
 use crate::service::handlers::{
     history, info, leases, maintenance, quota, retention, rollback_points,
@@ -100,8 +101,9 @@ impl Service {
         Ok(())
     }
 
-    /// Serves a [`Request::Range`], with the keys in the form `K`. The caller's permissions are
-    /// checked on the view that serves it, and the audit log has no line for it.
+    /// Serves a [`Request::Range`] for a caller that can stream it, with the keys in the form `K`.
+    /// The caller's permissions are checked on the view that serves it, and the audit log has no
+    /// line for it.
     pub(crate) async fn range_as<K: KeyCollector>(
         &self,
         origin: &RequestOrigin,
@@ -117,9 +119,9 @@ impl Service {
 
         if let Caller::Bearer { .. } = origin.caller {
             let origin = Box::pin(self.access.resolve_origin(origin, timeout)).await?;
-            return Box::pin(self.range(&origin, request, timeout)).await;
+            return Box::pin(self.range(&origin, request, LargeRange::Streamed, timeout)).await;
         }
-        self.range(origin, request, timeout).await
+        self.range(origin, request, LargeRange::Streamed, timeout).await
     }
 
     /// Serves a request that was admitted.
@@ -237,7 +239,7 @@ impl Service {
         request: RangeRequest,
         timeout: Duration,
     ) -> ServiceResult {
-        let (header, response) = self.range(origin, request, timeout).await?;
+        let (header, response) = self.range(origin, request, LargeRange::Whole, timeout).await?;
         Ok((header, Response::Range(response)))
     }
 
@@ -311,19 +313,33 @@ impl Service {
         self.member.ready_to_read(linearizable, timeout).await?;
 
         let _stage = StageInProgress::begin("read");
-        let (caller, max_bytes) = (origin.caller.clone(), origin.max_read_bytes());
-        let read = move |view: &dyn StateView| {
-            read_authorized(view, &caller, &AccessRequest::ReadTxn(&request), linearizable, || {
-                raft_kv_store::read::txn_read_only(view, &request, max_bytes)
-            })
+        let request = Arc::new(request);
+        let read_within = |max_bytes| {
+            let (caller, request) = (origin.caller.clone(), request.clone());
+            let read = move |view: &dyn StateView| {
+                let read = || raft_kv_store::read::txn_read_only(view, &request, max_bytes);
+                read_authorized(
+                    view,
+                    &caller,
+                    &AccessRequest::ReadTxn(&request),
+                    linearizable,
+                    read,
+                )
+            };
+
+            // A short read is done at once. A long one waits for a thread that may block.
+            let runtime = &self.member.runtime;
+            async move {
+                match runtime.read_briefly(MAX_BRIEF_READ_KEYS, &read)? {
+                    Some(found) => Ok(found?),
+                    None => {
+                        read_state(runtime, origin.node, origin.queue_timeout(timeout), read).await
+                    }
+                }
+            }
         };
 
-        // A short read is done at once. A long one waits for a thread that may block.
-        let runtime = &self.member.runtime;
-        let (revision, response) = match runtime.read_briefly(MAX_BRIEF_READ_KEYS, &read)? {
-            Some(found) => found?,
-            None => read_state(runtime, origin.node, origin.queue_timeout(timeout), read).await?,
-        };
+        let (revision, response) = self.responses.read(origin, timeout, read_within).await?;
         Ok((self.member.header(revision), Response::Command(CommandResponse::Txn(response))))
     }
 
@@ -382,8 +398,11 @@ impl Service {
         }
 
         // The cost of some commands depends on the keys that they meet. It is checked first.
-        let (header, answer) = if raft_kv_store::read::depends_on_keys(&command) {
-            Box::pin(self.costly_writes.apply(origin, logged, command, timeout)).await?
+        let loaded = self.costly_writes.loaded_bytes(origin, &command, timeout).await?;
+        let is_costly =
+            loaded > SMALL_RESPONSE_BYTES || raft_kv_store::read::depends_on_keys(&command);
+        let (header, answer) = if is_costly {
+            Box::pin(self.costly_writes.apply(origin, logged, command, loaded, timeout)).await?
         } else {
             self.member.propose(NodeRequest::Command { command, origin: logged }, timeout).await?
         };

@@ -4,7 +4,8 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use raft_kv_formats::messages::policy::ServedBy;
+use bytes::Bytes;
+use raft_kv_formats::messages::policy::{Effect, ServedBy};
 use raft_kv_formats::messages::{Request, Response, ServiceResult};
 use raft_kv_net::pki::{Identity, TlsSessionId};
 use raft_kv_net::{
@@ -15,11 +16,13 @@ use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{AuthRejection, Error, NotDone, Rejection};
 use raft_kv_types::{CaRequest, Caller, NodeId, Role, WatchBatch, WatchRequest};
 
-use super::connection::{caller, origin, send_response, sender};
+use super::connection::{caller, encode_response, origin, send_last, send_response, sender};
 use super::context::Service;
-use crate::limits::{DEFAULT_REQUEST_TIMEOUT, MAX_CONCURRENT_REQUESTS};
+use crate::limits::{
+    DEFAULT_REQUEST_TIMEOUT, MAX_CONCURRENT_REQUESTS, SMALL_RESPONSE_BYTES, WATCH_BATCH_BYTES,
+};
 use crate::member::network::receive_snapshot::receive_snapshot;
-use crate::service::access::origin::RequestOrigin;
+use crate::service::access::origin::{RequestOrigin, Reservation};
 use crate::service::access::worker_access;
 use crate::service::handlers::backup;
 use crate::service::handlers::join::{RequestedMember, join, join_as_peer, rejoin};
@@ -146,7 +149,10 @@ async fn serve_request(
             };
             service.audit.record(&sender(&service, &stream), call, rejoined).await
         }
-        Ok(call) => carry_out(&service, &stream, call).await,
+        Ok(call) => {
+            let (frame, _unsent) = respond(&service, &stream, call).await;
+            return send_last(&mut stream, frame).await;
+        }
         Err(error) => Err(error),
     };
 
@@ -200,9 +206,46 @@ fn check_role(service: &Service, stream: &RequestStream, call: &Request) -> Resu
     checked
 }
 
+/// Returns the encoded response to a request, and the memory that it may use until it is sent.
+async fn respond(
+    service: &Service,
+    stream: &RequestStream,
+    call: Request,
+) -> (Bytes, Option<Turn>) {
+    let node = stream.identity.map(|peer| peer.node);
+    let is_read = call.policy().effect == Effect::Read;
+    let reservation = (!is_read).then(Arc::default);
+    let attempt = |call| carry_out(service, stream, call, reservation.clone());
+
+    let again = is_read.then(|| call.clone());
+    let frame = encode_response(stream, attempt(call).await);
+    let bytes = frame.len();
+    if bytes <= SMALL_RESPONSE_BYTES {
+        return (frame, None);
+    }
+    if let Some(turn) = service.unsent.try_turn(node, bytes) {
+        return (frame, Some(turn));
+    }
+
+    // The response to a write keeps its reservation while it waits. A read holds nothing, and is
+    // done again.
+    let Some(call) = again else { return (frame, Some(service.unsent.turn(node, bytes).await)) };
+    drop(frame);
+    let turn = service.unsent.turn(node, bytes).await;
+    (encode_response(stream, Box::pin(attempt(call)).await), Some(turn))
+}
+
 /// Serves a request with a single response, as for a client in this process.
-async fn carry_out(service: &Service, stream: &RequestStream, call: Request) -> ServiceResult {
-    let origin = origin(service, stream)?;
+async fn carry_out(
+    service: &Service,
+    stream: &RequestStream,
+    call: Request,
+    reservation: Option<Reservation>,
+) -> ServiceResult {
+    let current_origin = || -> Result<_, Error> {
+        Ok(RequestOrigin { reservation: reservation.clone(), ..origin(service, stream)? })
+    };
+    let origin = current_origin()?;
     if let Request::ReadTxn(txn)
     | Request::Command { command: raft_kv_store::Command::Txn(txn), .. } = &call
     {
@@ -214,7 +257,7 @@ async fn carry_out(service: &Service, stream: &RequestStream, call: Request) -> 
     match (service.call_as(&origin, call, timeout).await, repeat) {
         // Users or roles have changed in the meantime. The certificate says which user it is now.
         (Err(Error::Rejected(Rejection::Auth(AuthRejection::OldRevision))), Some(call)) => {
-            Box::pin(service.call_as(&self::origin(service, stream)?, call, timeout)).await
+            Box::pin(service.call_as(&current_origin()?, call, timeout)).await
         }
         (answered, _) => answered,
     }
@@ -251,6 +294,10 @@ async fn serve_watch(
     let stopped = stream.stopped();
     let lagging = service.member.freshness.lagging();
     tokio::pin!(stopped, lagging);
+    let node = stream.identity.map(|peer| peer.node);
+    // The memory for a batch that was put back.
+    let mut reserved = None;
+
     loop {
         // A change of users or roles may have taken the permission, or deleted the user that the
         // certificate was issued for.
@@ -277,7 +324,20 @@ async fn serve_watch(
         if is_compacted || answered.is_err() {
             return send_response(&mut stream, answered).await;
         }
-        if stream.send(answered.to_bytes()).await.is_err() {
+
+        let frame = answered.to_bytes();
+        drop(answered);
+        let mut unsent = reserved.take();
+        if frame.len() > SMALL_RESPONSE_BYTES && unsent.is_none() {
+            let bytes = frame.len();
+            unsent = service.unsent.try_turn(node, bytes);
+            if unsent.is_none() && watch.put_back() {
+                drop(frame);
+                reserved = Some(service.unsent.turn(node, bytes.max(WATCH_BATCH_BYTES)).await);
+                continue;
+            }
+        }
+        if stream.send(frame).await.is_err() {
             return;
         }
     }

@@ -140,7 +140,7 @@ async fn unsupported_and_compacted_streams_fail() {
 async fn a_stream_handles_growing_values() {
     let (_dir, node, clients) = local_and_remote_clients("large").await;
     const LARGE: usize = 900 * 1024;
-    for number in 0..80 {
+    for number in 0..30 {
         clients[0].put(format!("mixed/1/{number:03}"), "x".repeat(LARGE)).await.unwrap();
     }
     for number in 0..200 {
@@ -148,14 +148,18 @@ async fn a_stream_handles_growing_values() {
     }
     for client in &clients {
         let request = RangeRequest::prefix("mixed/");
-        let refused = client.range(request.clone()).await.err();
+        let sorted = RangeRequest { sort_order: SortOrder::Descend, ..request.clone() };
+        let refused = client.range(sorted).await.err();
         assert!(
             matches!(refused, Some(Error::Rejected(Rejection::ResponseTooLarge { .. }))),
             "{refused:?}"
         );
-        let found = keys(collect(client, request, false).await);
+
+        let found = keys(collect(client, request.clone(), false).await);
+        let (_, page) = client.range(request.limit(229)).await.unwrap();
+        assert!(page.more && page.count == 230 && page.kvs == found[..229]);
         let bytes: usize = found.iter().map(|kv| kv.value.len()).sum();
-        assert_eq!((found.len(), bytes), (280, 80 * LARGE + 200));
+        assert_eq!((found.len(), bytes), (230, 30 * LARGE + 200));
         assert!(found.is_sorted_by(|a, b| a.key < b.key));
     }
     node.shutdown().await.unwrap();

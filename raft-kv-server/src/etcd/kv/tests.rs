@@ -265,13 +265,16 @@ async fn a_small_member_reserves_memory_before_a_large_read() {
     }
 
     // Keys in order are sent while they are read.
-    let streaming = kv.clone().with_large_ranges();
-    let response = streaming.range(Request::new(prefix("k/"))).await.unwrap();
-    assert!(response.extensions().get::<LargeRange>().is_some());
+    let page = pb::RangeRequest { limit: KEYS as i64 - 1, sort_order: 1, ..prefix("k/") };
+    let mut response = kv.range(Request::new(page.clone())).await.unwrap();
+    let large = response.extensions_mut().remove::<LargeRange>().unwrap();
+    let json = axum::body::to_bytes(large.into_json().await.unwrap(), usize::MAX).await.unwrap();
 
-    let sorted = pb::RangeRequest { sort_order: 2, ..prefix("k/") };
-    let response = streaming.range(Request::new(sorted)).await.unwrap();
-    assert_eq!(response.into_inner().kvs.len(), KEYS);
+    // With a filter they are not.
+    let filtered = pb::RangeRequest { min_mod_revision: 1, ..page };
+    let whole = kv.range(Request::new(filtered)).await.unwrap().into_inner();
+    assert_eq!((whole.kvs.len(), whole.more), (KEYS - 1, true));
+    assert!(json == raft_kv_grpc::json::encode(&whole).unwrap());
 
     let success = vec![pb::RequestOp { request: Some(PbOp::RequestRange(prefix("k/"))) }];
     let response = kv.txn(Request::new(pb::TxnRequest { success, ..Default::default() })).await;

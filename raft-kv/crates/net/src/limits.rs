@@ -63,7 +63,7 @@ pub const MAX_STREAMS_PER_CONNECTION: u32 = 1024;
 pub const MAX_WORKER_STREAMS: u32 = 16;
 /// Maximum size of a request frame, in bytes: a request of the maximum size with its envelope.
 pub const MAX_REQUEST_FRAME_BYTES: usize = MAX_REQUEST_BYTES + 64 * 1024;
-/// Maximum size of a response frame, in bytes: a range of the maximum size with its envelope.
+/// Maximum size of a response frame, in bytes. The largest are the events of one transaction.
 pub const MAX_RESPONSE_FRAME_BYTES: usize = MAX_RANGE_BYTES + MAX_REQUEST_FRAME_BYTES;
 /// Maximum size of a frame from a worker or from a node that has not joined yet, in bytes.
 pub const MAX_JOIN_FRAME_BYTES: usize = 32 * 1024;

@@ -127,22 +127,31 @@ impl<S: KeyValueStore, C: Clock> ChangeStream<S, C> {
     /// [`Rejection::Compacted`] if the changes are no longer available: start again from 0. Errors
     /// of the store.
     pub async fn next(&mut self) -> Result<ChangeStep, Error> {
-        if let Some(page) = self.listing.clone() {
+        self.ready().await?;
+        let Some(PendingChanges { revision, more, ids }) = self.changed.clone() else {
+            let page = self.listing.clone().expect("without changes, only the list is ready");
             return self.list(page).await;
-        }
-        loop {
-            if let Some(PendingChanges { revision, more, ids }) = self.changed.clone() {
-                let (mut followed, count) = self.read(revision, &ids).await?;
-                let ids: BTreeSet<String> = ids.into_iter().skip(count).collect();
-                followed.more = more || !ids.is_empty();
-                followed.revision = if followed.more { self.complete_to } else { revision };
-                self.changed = (!ids.is_empty()).then_some(PendingChanges { revision, more, ids });
-                self.complete_to = followed.revision;
-                self.revision_incomplete = followed.more;
-                return Ok(followed);
-            }
+        };
+
+        let (mut followed, count) = self.read(revision, &ids).await?;
+        let ids: BTreeSet<String> = ids.into_iter().skip(count).collect();
+        followed.more = more || !ids.is_empty();
+        followed.revision = if followed.more { self.complete_to } else { revision };
+        self.changed = (!ids.is_empty()).then_some(PendingChanges { revision, more, ids });
+        self.complete_to = followed.revision;
+        self.revision_incomplete = followed.more;
+        Ok(followed)
+    }
+
+    /// Waits until [`next`](Self::next) only has to read its step. Cancel safe.
+    ///
+    /// # Errors
+    /// Those of [`next`](Self::next).
+    pub async fn ready(&mut self) -> Result<(), Error> {
+        while self.listing.is_none() && self.changed.is_none() {
             self.wait_for_changes().await?;
         }
+        Ok(())
     }
 
     /// Continues through another orchestrator of the same cluster, for example one with renewed

@@ -142,5 +142,5 @@ const _: () = {
     );
     // What gRPC clients accept by default. No item is larger than a request and a status.
     assert!(MAX_PAGE_BYTES + MAX_REQUEST_BYTES + MAX_OBJECT_STATUS_BYTES < 4 * 1024 * 1024);
-    assert!(MAX_ORCHESTRATION_READ_KEYS * MAX_SPEC_BYTES <= MAX_RANGE_BYTES);
+    assert!(MAX_PAGE_BYTES + MAX_VALUE_BYTES <= MAX_RESPONSE_BYTES);
 };

@@ -167,8 +167,8 @@ pub async fn scan<S: KeyValueStore>(
         let request = RangeRequest::new(range.clone()).at_revision(revision).limit(limit as i64);
         let (header, found) = match store.range(request).await {
             // The values may be too large for one response.
-            Err(Error::Rejected(_)) if limit > MAX_ORCHESTRATION_READ_KEYS => {
-                limit = MAX_ORCHESTRATION_READ_KEYS;
+            Err(Error::Rejected(Rejection::ResponseTooLarge { .. })) if limit > 1 => {
+                limit = limit.div_ceil(8);
                 continue;
             }
             response => response?,

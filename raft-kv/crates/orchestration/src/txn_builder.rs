@@ -260,6 +260,32 @@ fn op_of(key: Bytes, value: Option<Bytes>) -> TxnOp {
 pub async fn read_keys<S: KeyValueStore>(
     store: &S,
     keys: &[Bytes],
+    mut revision: Revision,
+    serializable: bool,
+) -> Result<(Revision, Vec<Option<KeyValue>>), Error> {
+    let mut found = Vec::with_capacity(keys.len());
+    let mut at_once = keys.len();
+
+    loop {
+        let rest = &keys[found.len()..];
+        match read_together(store, &rest[..at_once.min(rest.len())], revision, serializable).await {
+            Err(Error::Rejected(Rejection::ResponseTooLarge { .. })) if at_once > 1 => at_once /= 2,
+            read => {
+                let (at, records) = read?;
+                revision = at;
+                found.extend(records);
+                if found.len() >= keys.len() {
+                    return Ok((revision, found));
+                }
+            }
+        }
+    }
+}
+
+/// Like [`read_keys`], with one request.
+async fn read_together<S: KeyValueStore>(
+    store: &S,
+    keys: &[Bytes],
     revision: Revision,
     serializable: bool,
 ) -> Result<(Revision, Vec<Option<KeyValue>>), Error> {
@@ -274,6 +300,7 @@ pub async fn read_keys<S: KeyValueStore>(
         let at = if revision == 0 { header.revision } else { revision };
         return Ok((at, vec![found.kvs.pop()]));
     }
+
     let success = keys.iter().map(|key| TxnOp::Range(range(key))).collect();
     let (header, answer) = store.txn(Txn { success, ..Default::default() }).await?;
     let found = answer.responses.into_iter().map(|response| match response {

@@ -12,7 +12,7 @@ use raft_kv_types::{
     TreeRequest, Txn, TxnResponse, UndoPreview, UndoRequest,
 };
 
-pub use crate::apply::cost_check::{check_cost, depends_on_keys};
+pub use crate::apply::cost_check::{check_cost, depends_on_keys, loaded_bytes, loaded_keys};
 use crate::apply::error::{ApplyError, StateResult, split_rejection};
 pub use crate::apply::idempotency::is_repeated;
 pub use crate::apply::limited_view::read_limited;
@@ -38,6 +38,7 @@ pub use crate::kv::range::RangeMeasure;
 use crate::kv::range::check_revision;
 use crate::kv::{count_cache, range, txn};
 pub use crate::lease::{all as leases, granted as lease, grants as lease_grants};
+use crate::limits::MAX_RESPONSE_BYTES;
 pub use crate::members::changes::removed;
 use crate::members::cluster_version;
 pub use crate::members::epoch::epoch;
@@ -61,12 +62,13 @@ pub fn erase_to(view: &dyn StateView) -> Result<Index, StorageFailure> {
     Ok(load(view, Table::Meta, meta::ERASE_TO)?.unwrap_or_default())
 }
 
-/// Reads a range of keys. Also returns the current revision of the store.
+/// Reads a range of keys of at most [`MAX_RESPONSE_BYTES`]. Also returns the current revision of
+/// the store.
 pub fn range(
     view: &dyn StateView,
     request: &RangeRequest,
 ) -> StateResult<(Revision, RangeResponse)> {
-    range_counted(view, request, None, usize::MAX)
+    range_counted(view, request, None, MAX_RESPONSE_BYTES)
 }
 
 /// Like [`range()`], with the keys in the form `K`, and with a cached count of the keys in the

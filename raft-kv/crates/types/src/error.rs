@@ -481,7 +481,10 @@ pub enum Rejection {
         kind: AlarmKind,
     },
     /// The response would exceed the maximum size of a response.
-    #[error("the response would have more than {max} bytes; read it in pages, or as a stream")]
+    #[error(
+        "the response would have more than {max} bytes; read the keys in pages, or without sorting \
+         and filters in a request of their own"
+    )]
     ResponseTooLarge {
         /// Largest allowed response, in bytes.
         max: u64,

@@ -291,7 +291,7 @@ impl RangeRequest {
     /// Whether the response has all keys of the range in the order in which they are stored. Only
     /// such a range can be read in parts.
     pub fn comes_in_order(&self) -> bool {
-        self.sort_order == SortOrder::None && self.in_key_order() && !self.has_filters()
+        self.in_key_order() && !self.has_filters()
     }
 }
 

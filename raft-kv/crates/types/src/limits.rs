@@ -19,8 +19,14 @@ pub const MAX_STORE_TXN_OPS: usize = 32 * 1024;
 
 // Ranges and watches
 
-/// Maximum size of the response to a range request, in bytes. Larger ranges must be read in pages.
+/// Size above which the etcd API sends a range while it reads it, in bytes; less with less memory.
 pub const MAX_RANGE_BYTES: usize = 64 * 1024 * 1024;
+/// Maximum size of a response that can't be sent while it is read, in bytes: a sorted or filtered
+/// range, a transaction, previous values, or the keys of a lease. Each key counts with
+/// [`RESPONSE_KEY_BYTES`] more.
+pub const MAX_RESPONSE_BYTES: usize = 16 * 1024 * 1024;
+/// Memory that a key in a response needs besides the key and its value, in bytes.
+pub const RESPONSE_KEY_BYTES: usize = 128;
 /// Default timeout of a request. A member adds twice the amount by which its election timeout
 /// exceeds the default.
 pub const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(7);

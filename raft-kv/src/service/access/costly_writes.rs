@@ -1,5 +1,5 @@
 //! Writes whose cost depends on the stored keys: transactions and deletes with ranges, the end of
-//! leases, and rollbacks.
+//! leases, rollbacks, and all that read large values.
 //!
 //! Every member applies all commands one after another. So the cost of such a write is checked
 //! before it gets into the log, and all those of one member together are limited.
@@ -9,12 +9,15 @@ use std::time::{Duration, Instant};
 
 use raft_kv_engine::request::NodeRequest;
 use raft_kv_net::FairQueue;
-use raft_kv_store::{Command, CommandResponse, Origin, StateView};
+use raft_kv_store::{Command, CommandResponse, Origin, StateView, read};
 use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
-use raft_kv_types::{Header, NodeId};
+use raft_kv_types::{DeleteRequest, Header, NodeId};
 
 use super::origin::RequestOrigin;
-use crate::limits::MAX_TXN_READ_KEYS;
+use super::response_memory::ResponseMemory;
+use crate::limits::{
+    MAX_BRIEF_READ_KEYS, MAX_TXN_READ_KEYS, SMALL_RESPONSE_BYTES, VALUE_READ_BYTES,
+};
 use crate::member::context::MemberContext;
 use crate::member::read_limiter::read_state;
 use crate::runtime::stages::StageRecorder;
@@ -24,15 +27,43 @@ pub(crate) struct CostlyWrites {
     member: Arc<MemberContext>,
     /// One turn for each key that they read or delete.
     turns: FairQueue<Option<NodeId>>,
+    responses: Arc<ResponseMemory>,
 }
 
 impl CostlyWrites {
-    pub(crate) fn new(member: Arc<MemberContext>) -> Self {
+    pub(crate) fn new(member: Arc<MemberContext>, responses: Arc<ResponseMemory>) -> Self {
         let keys = MAX_TXN_READ_KEYS as usize;
-        Self { member, turns: FairQueue::new(keys, keys) }
+        Self { member, turns: FairQueue::new(keys, keys), responses }
+    }
+
+    /// The size of the values of single keys that a command would read now, in bytes.
+    pub(crate) async fn loaded_bytes(
+        &self,
+        sender: &RequestOrigin,
+        command: &Command,
+        timeout: Duration,
+    ) -> Result<usize, Error> {
+        let keys = read::loaded_keys(command);
+        if keys.is_empty() {
+            return Ok(0);
+        }
+
+        let runtime = &self.member.runtime;
+        match runtime.read_briefly(MAX_BRIEF_READ_KEYS, |view| read::loaded_bytes(view, &keys)) {
+            Ok(Some(bytes)) => Ok(bytes),
+            // A member that has just joined proposes writes before it has the keys.
+            Err(Error::NotDone(NotDone::NoState)) => Ok(0),
+            Err(error) => Err(error),
+            Ok(None) => {
+                let read = move |view: &dyn StateView| read::loaded_bytes(view, &keys).map(Ok);
+                let timeout = sender.queue_timeout(timeout);
+                Box::pin(read_state(runtime, sender.node, timeout, read)).await
+            }
+        }
     }
 
     /// Checks the cost of a command, then waits until it is applied. The limits of `sender` apply.
+    /// `loaded_bytes` is the result of [`loaded_bytes`](Self::loaded_bytes).
     ///
     /// # Errors
     /// A rejection if the cost exceeds a limit, [`NotDone::Busy`] if there are too many other
@@ -42,6 +73,7 @@ impl CostlyWrites {
         sender: &RequestOrigin,
         origin: Origin,
         command: Command,
+        loaded_bytes: usize,
         timeout: Duration,
     ) -> Result<(Header, CommandResponse), Error> {
         // Invalid arguments are reported first, as when the command is applied.
@@ -66,6 +98,13 @@ impl CostlyWrites {
             // have. A rejection that is not stored would be wrong for a retry that arrives later.
             Ok(None) if is_repeatable => return Err(Error::NotDone(NotDone::Busy)),
             keys => keys?.ok_or_else(too_many_skipped)?,
+        };
+
+        // This comes first, so that the wait holds up no write with a small response.
+        let response_bytes = loaded_bytes + listed_bytes(&command, keys);
+        let reserved = match response_bytes > SMALL_RESPONSE_BYTES {
+            true => Some(self.responses.reserve(sender, response_bytes, queue_timeout()).await?),
+            false => None,
         };
 
         // A delete that has more keys than there are turns waits until it is the only one.
@@ -93,9 +132,16 @@ impl CostlyWrites {
         // A task of its own, because the write goes on if its client disconnects.
         let applied = StageRecorder::spawn(async move {
             let _turn = turn;
-            member.propose(NodeRequest::Command { command, origin }, left).await
+            let response = member.propose(NodeRequest::Command { command, origin }, left).await;
+            response.map(|response| (response, reserved))
         });
-        applied.await.unwrap_or(Err(Error::Unknown(Unknown::ShuttingDown)))
+        let (response, reserved) =
+            applied.await.unwrap_or(Err(Error::Unknown(Unknown::ShuttingDown)))?;
+
+        if let Some(reservation) = &sender.reservation {
+            *reservation.lock() = reserved;
+        }
+        Ok(response)
     }
 
     /// The number of keys that a command reads or deletes; `None` if it skips too many deleted
@@ -111,10 +157,20 @@ impl CostlyWrites {
         let command = command.clone();
         let read = move |view: &dyn StateView| match origin.idempotency_key {
             // It gets the stored response.
-            Some(key) if raft_kv_store::read::is_repeated(view, key)? => Ok(Ok(Some(1))),
-            _ => raft_kv_store::read::check_cost(view, &origin.caller, &command),
+            Some(key) if read::is_repeated(view, key)? => Ok(Ok(Some(1))),
+            _ => read::check_cost(view, &origin.caller, &command),
         };
         read_state(&self.member.runtime, node, timeout, read).await
+    }
+}
+
+/// The most that the keys of ranges take in the response to a command with this cost, in bytes.
+fn listed_bytes(command: &Command, keys: u64) -> usize {
+    match command {
+        Command::Txn(_) | Command::Delete(DeleteRequest { prev_kv: true, .. }) => {
+            keys as usize * VALUE_READ_BYTES
+        }
+        _ => 0,
     }
 }
 
@@ -158,7 +214,7 @@ mod tests {
         let refused = node
             .service()
             .costly_writes
-            .apply(&RequestOrigin::default(), origin, command, Duration::from_secs(20))
+            .apply(&RequestOrigin::default(), origin, command, 0, Duration::from_secs(20))
             .await;
         assert!(matches!(refused, Err(Error::NotDone(NotDone::Busy))), "{refused:?}");
         client.txn(txn(1)).await.unwrap();
@@ -174,7 +230,7 @@ mod tests {
         let result = node
             .service()
             .costly_writes
-            .apply(&RequestOrigin::default(), Origin::default(), delete, Duration::ZERO)
+            .apply(&RequestOrigin::default(), Origin::default(), delete, 0, Duration::ZERO)
             .await;
         assert!(matches!(result, Err(Error::NotDone(_))), "{result:?}");
         assert!(node.client().get("k").await.unwrap().is_some());

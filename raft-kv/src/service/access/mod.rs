@@ -11,5 +11,6 @@ pub(crate) mod login_limiter;
 pub(crate) mod origin;
 pub(super) mod request_queue;
 pub(crate) mod reserved_keys;
+pub(crate) mod response_memory;
 pub(crate) mod token_uses;
 pub(crate) mod worker_access;

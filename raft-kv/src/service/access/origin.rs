@@ -4,8 +4,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use raft_kv_engine::request::NodeRequest;
-use raft_kv_net::{ClientCertificate, source_of};
+use raft_kv_net::{ClientCertificate, Turn, source_of};
 use raft_kv_store::{Command, CommandResponse, Origin, StateResult, StateView};
 use raft_kv_types::error::{Error, NotDone};
 use raft_kv_types::{Annotation, Caller, Header, KeyDigest, NodeId};
@@ -15,6 +16,9 @@ use crate::limits::{MAX_AUTH_NAME_BYTES, MAX_POINT_NAME_BYTES};
 use crate::member::context::MemberContext;
 use crate::member::read_limiter::read_state;
 use crate::text::shortened;
+
+/// Where a write leaves the memory that was reserved for its response.
+pub(crate) type Reservation = Arc<Mutex<Option<Turn>>>;
 
 /// The origin of a request. The default is this process.
 #[derive(Clone, Default, Debug)]
@@ -35,8 +39,9 @@ pub(crate) struct RequestOrigin {
     pub(crate) annotation: Option<Arc<Annotation>>,
     /// Whether it waits in queues until it is cancelled. Its timeout only limits the work.
     pub(crate) is_patient: bool,
-    /// A lower limit than usual for the response to a range or a read-only transaction, in bytes.
-    pub(crate) read_limit: Option<u32>,
+    /// Keeps the memory that was reserved for the response to a write. Without it, that memory is
+    /// released when the response is returned.
+    pub(crate) reservation: Option<Reservation>,
 }
 
 impl RequestOrigin {
@@ -47,11 +52,6 @@ impl RequestOrigin {
         let from = certificate.and_then(ClientCertificate::remote_addr);
         let key = certificate.and_then(ClientCertificate::key);
         Self { caller, node, key, from, common_name, ..Self::default() }
-    }
-
-    /// The size at which a read stops, unless the usual limit is lower.
-    pub(crate) fn max_read_bytes(&self) -> usize {
-        self.read_limit.map_or(usize::MAX, |bytes| bytes as usize)
     }
 
     /// How long a request with this timeout waits for its turn.

@@ -38,6 +38,15 @@ pub struct RangeChunk {
     pub last: bool,
 }
 
+/// How a caller wants a range that is too large to be read without a reservation.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LargeRange {
+    /// In one response, once there is memory for it.
+    Whole,
+    /// If its keys come in order, it is rejected, and the caller reads it in parts.
+    Streamed,
+}
+
 /// The position in a range that is read in parts.
 pub(crate) struct RangeCursor {
     /// The request for the remaining keys, at the revision of all parts.
@@ -148,7 +157,7 @@ impl LocalRange {
 
         let origin = RequestOrigin { caller: Caller::Internal, ..self.origin.clone() };
         let timeout = self.service.member.runtime.request_timeout();
-        let counted = self.service.counted::<Vec<KeyValue>>(&origin, request, timeout);
+        let counted = self.service.counted::<Vec<KeyValue>>(&origin, &request, 0, timeout);
         Ok(counted.await?.1.count)
     }
 }
@@ -172,28 +181,35 @@ impl Service {
         &self,
         origin: &RequestOrigin,
         request: RangeRequest,
+        large: LargeRange,
         timeout: Duration,
     ) -> Result<(Header, RangeResponse<K>), Error> {
         request.validate()?;
         // For a linearizable read, this waits for the read index.
         self.member.ready_to_read(!request.serializable, timeout).await?;
-        let (revision, response) = self.counted(origin, request, timeout).await?;
+
+        let read_within = |max_bytes| self.counted(origin, &request, max_bytes, timeout);
+        let (revision, response) = if large == LargeRange::Streamed && request.comes_in_order() {
+            read_within(self.responses.unreserved_bytes).await?
+        } else {
+            self.responses.read(origin, timeout, read_within).await?
+        };
         Ok((self.member.header(revision), response))
     }
 
-    /// Reads keys from the local state and uses remembered key counts.
+    /// Reads up to `max_bytes` of keys from the local state, and uses remembered key counts.
     async fn counted<K: KeyCollector>(
         &self,
         origin: &RequestOrigin,
-        request: RangeRequest,
+        request: &RangeRequest,
+        max_bytes: usize,
         timeout: Duration,
     ) -> Result<(Revision, RangeResponse<K>), Error> {
         let _stage = StageInProgress::begin("read");
-        let max_bytes = origin.max_read_bytes();
         if request.range.is_single() {
             let found = self
                 .member
-                .read(|view| read_range(view, &origin.caller, &request, None, max_bytes))?;
+                .read(|view| read_range(view, &origin.caller, request, None, max_bytes))?;
             return Ok(found?);
         }
 
@@ -207,7 +223,7 @@ impl Service {
         // A short read is done at once. A long one waits for a thread that may block.
         let runtime = &self.member.runtime;
         let read =
-            |view: &dyn StateView| read_range(view, &origin.caller, &request, known, max_bytes);
+            |view: &dyn StateView| read_range(view, &origin.caller, request, known, max_bytes);
         let (revision, response) = match runtime.read_briefly(MAX_BRIEF_READ_KEYS, read)? {
             Some(found) => found?,
             None => {
@@ -222,7 +238,7 @@ impl Service {
 
         if needs_count {
             let at = if request.revision > 0 { request.revision } else { revision };
-            self.member.counts.lock().record(&request, at, &response);
+            self.member.counts.lock().record(request, at, &response);
         }
         Ok((revision, response))
     }

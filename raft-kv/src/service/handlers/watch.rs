@@ -101,6 +101,18 @@ impl LocalWatch {
         }
     }
 
+    /// Takes back the events that [`next`](Self::next) has just returned, so that they need no
+    /// memory until it is called again. Returns whether it has: a watch with authors can't.
+    pub(crate) fn put_back(&mut self) -> bool {
+        if self.authors.is_some() {
+            return false;
+        }
+        self.set.put_back();
+        self.set.let_go();
+        self.set.resume(0);
+        true
+    }
+
     async fn next_changes(&mut self) -> Result<WatchBatch, Error> {
         if !self.notify {
             return Ok(self.set.next().await?.1);

@@ -61,6 +61,7 @@ use crate::service::access::audit::AuditLog;
 use crate::service::access::auth::AccessControl;
 use crate::service::access::costly_writes::CostlyWrites;
 use crate::service::access::request_queue::RequestQueue;
+use crate::service::access::response_memory::{ResponseMemory, response_queue};
 use crate::service::context::Service;
 use crate::service::exit_guard::ExitGuard;
 use crate::service::handlers::point_space::PointSpaceTask;
@@ -607,6 +608,7 @@ fn new_service(
         origin: raft_kv_store::Origin::default(),
     });
     let audit = Arc::new(AuditLog::new(member.clone()));
+    let responses = Arc::new(ResponseMemory::new(tuning.memory));
     Ok(Service {
         member: member.clone(),
         ca,
@@ -616,7 +618,9 @@ fn new_service(
         renewals: RequestQueue::new(tuning.memory),
         access: AccessControl::new(member.clone(), audit.clone(), tuning.auth_token_ttl),
         audit,
-        costly_writes: CostlyWrites::new(member.clone()),
+        costly_writes: CostlyWrites::new(member.clone(), responses.clone()),
+        responses,
+        unsent: response_queue(tuning.memory),
         state_copies: StateCopies::new(dir.join("copies"))?,
         scrub_status: Arc::default(),
     })

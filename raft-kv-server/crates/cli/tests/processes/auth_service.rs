@@ -2,6 +2,7 @@
 //! up.
 
 use base64::Engine;
+use futures_util::StreamExt;
 use raft_kv::auth::hash_password;
 use raft_kv::certificates::{IssuedFor, NodeKey};
 use raft_kv::{Config, Node, PutRequest, Role, Tuning};
@@ -213,18 +214,17 @@ async fn a_watch_of_objects_ends_only_when_its_own_user_loses_access() {
         .watch(with_token(&login("alice").await, watch))
         .await
         .unwrap()
-        .into_inner()
         .into_inner();
-    steps.recv().await.unwrap().unwrap();
+    steps.next().await.unwrap().unwrap();
 
     service.user_add(with_token(&root, add("bob"))).await.unwrap();
     create("first").await;
-    assert_eq!(steps.recv().await.unwrap().unwrap().objects.len(), 1);
+    assert_eq!(steps.next().await.unwrap().unwrap().objects.len(), 1);
 
     let revoke = AuthUserRevokeRoleRequest { name: "alice".into(), role: "root".into() };
     service.user_revoke_role(with_token(&root, revoke)).await.unwrap();
     create("second").await;
-    assert_eq!(steps.recv().await.unwrap().unwrap_err().code(), Code::PermissionDenied);
+    assert_eq!(steps.next().await.unwrap().unwrap_err().code(), Code::PermissionDenied);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

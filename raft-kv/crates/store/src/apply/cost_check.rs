@@ -5,7 +5,10 @@
 
 use bytes::Bytes;
 use raft_kv_types::error::StorageFailure;
-use raft_kv_types::{Caller, CompareTarget, KeyRange, PointChange, Txn, TxnOp};
+use raft_kv_types::{
+    Caller, CompareTarget, DeleteRequest, KeyRange, PointChange, PutRequest, RangeRequest,
+    Revision, Txn, TxnOp,
+};
 
 use super::error::{ApplyError, StateResult, split_rejection};
 use super::partial_entry::has_partial_entry;
@@ -15,6 +18,7 @@ use crate::command::{Command, may_take_steps};
 use crate::history::points::{check_client_point, check_client_rollback};
 use crate::history::undo;
 use crate::kv::txn;
+use crate::kv::versions::version_at;
 use crate::limits::{
     LEASE_KEY_BYTES, MAX_DELETE_SKIPPED_KEYS, MAX_TXN_READ_KEYS, MAX_TXN_SKIPPED_KEYS,
     SKIPPED_KEYS_PER_READ,
@@ -50,6 +54,55 @@ fn values_read(request: &Txn) -> usize {
         TxnOp::Txn(nested) => values_read(nested),
     });
     compares.chain(ops).fold(0, usize::saturating_add)
+}
+
+/// A key and the revision to read it at; `None` for the current one.
+type KeyAt = (Bytes, Option<Revision>);
+
+/// The single keys whose values a command may read, to return them or to store them again.
+pub fn loaded_keys(command: &Command) -> Vec<KeyAt> {
+    fn of_put(request: &PutRequest) -> Option<KeyAt> {
+        (request.prev_kv || request.ignore_value).then(|| (request.key.clone(), None))
+    }
+
+    fn of_delete(DeleteRequest { range, prev_kv }: &DeleteRequest) -> Option<KeyAt> {
+        (*prev_kv && range.is_single()).then(|| (range.key.clone(), None))
+    }
+
+    fn of_range(request: &RangeRequest) -> Option<KeyAt> {
+        let has_value = request.range.is_single() && !request.keys_only && !request.count_only;
+        let at = (request.revision > 0).then_some(request.revision);
+        has_value.then(|| (request.range.key.clone(), at))
+    }
+
+    fn add_txn(request: &Txn, keys: &mut Vec<KeyAt>) {
+        for op in request.success.iter().chain(&request.failure) {
+            match op {
+                TxnOp::Range(request) => keys.extend(of_range(request)),
+                TxnOp::Put(request) => keys.extend(of_put(request)),
+                TxnOp::Delete(request) => keys.extend(of_delete(request)),
+                TxnOp::Txn(nested) => add_txn(nested, keys),
+            }
+        }
+    }
+
+    let mut keys = Vec::new();
+    match command {
+        Command::Put(request) => keys.extend(of_put(request)),
+        Command::Delete(request) => keys.extend(of_delete(request)),
+        Command::Txn(request) => add_txn(request, &mut keys),
+        _ => {}
+    }
+    keys
+}
+
+/// The size that the values of [these keys](loaded_keys) have now, in bytes. Reads no value.
+pub fn loaded_bytes(view: &dyn StateView, keys: &[KeyAt]) -> Result<usize, StorageFailure> {
+    let mut bytes = 0;
+    for (key, at) in keys {
+        bytes += version_at(view, key, *at)?.map_or(0, |version| version.value_len());
+    }
+    Ok(bytes)
 }
 
 /// Returns the number of keys that a validated command reads and deletes, or the maximum for one

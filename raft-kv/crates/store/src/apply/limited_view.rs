@@ -24,6 +24,11 @@ pub fn read_limited<R, E>(
     if left.is_some() { result.map(Some) } else { Ok(None) }
 }
 
+/// How many records a record with a value of this length counts as.
+pub fn record_cost(value: usize) -> u64 {
+    1 + (value / VALUE_READ_BYTES) as u64
+}
+
 /// A view whose reads fail after a number of records.
 struct LimitedView<'a> {
     view: &'a dyn StateView,
@@ -33,8 +38,7 @@ struct LimitedView<'a> {
 
 impl LimitedView<'_> {
     fn take(&self, value: usize) -> Result<(), StorageFailure> {
-        let cost = 1 + (value / VALUE_READ_BYTES) as u64;
-        let left = self.left.get().and_then(|left| left.checked_sub(cost));
+        let left = self.left.get().and_then(|left| left.checked_sub(record_cost(value)));
         self.left.set(left);
         left.map(drop).ok_or_else(StorageFailure::read_abandoned)
     }

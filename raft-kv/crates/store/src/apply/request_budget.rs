@@ -3,23 +3,20 @@
 //! Members must agree on whether a command is rejected, but only one of them reads its ranges. So
 //! what ranges return is counted separately, and never rejects a command that has changed keys.
 
+use raft_kv_types::KeyRange;
 use raft_kv_types::error::Rejection;
-use raft_kv_types::{KeyRange, KeyValue};
 
 use super::error::ApplyError;
 use super::limited_view::read_limited;
 use crate::limits::{
-    DELETE_KEY_BYTES, MAX_CLIENT_CHANGED_KEYS, MAX_DELETE_BYTES, MAX_RANGE_BYTES,
-    MAX_TXN_READ_KEYS, SKIPPED_KEY_BYTES, VALUE_READ_BYTES,
+    DELETE_KEY_BYTES, MAX_CLIENT_CHANGED_KEYS, MAX_DELETE_BYTES, MAX_RESPONSE_BYTES,
+    MAX_TXN_READ_KEYS, RESPONSE_KEY_BYTES, SKIPPED_KEY_BYTES, VALUE_READ_BYTES,
 };
 use crate::tables::StateView;
 
-/// The overhead of a key in a response, in bytes, besides the key and its value.
-const KEY_OVERHEAD: usize = 64;
-
 /// The size of a key in a response, in bytes.
 pub fn response_size(key: usize, value: usize) -> usize {
-    key.saturating_add(value).saturating_add(KEY_OVERHEAD)
+    key.saturating_add(value).saturating_add(RESPONSE_KEY_BYTES)
 }
 
 /// The remaining limits of one request, in bytes unless noted otherwise.
@@ -47,9 +44,9 @@ impl RequestBudget {
     /// The limits of a new request.
     pub fn new() -> Self {
         Self {
-            ranges: MAX_RANGE_BYTES,
-            max_ranges: MAX_RANGE_BYTES,
-            previous: MAX_RANGE_BYTES,
+            ranges: MAX_RESPONSE_BYTES,
+            max_ranges: MAX_RESPONSE_BYTES,
+            previous: MAX_RESPONSE_BYTES,
             deletes: MAX_DELETE_BYTES,
             deleted: 0,
             deleted_parts: 0,
@@ -58,10 +55,9 @@ impl RequestBudget {
         }
     }
 
-    /// The limits of a read that may return `max_bytes`, and never more than [`MAX_RANGE_BYTES`].
+    /// The limits of a read that may return `max_bytes`.
     pub fn for_read(max_bytes: usize) -> Self {
-        let ranges = max_bytes.min(MAX_RANGE_BYTES);
-        Self { ranges, max_ranges: ranges, ..Self::new() }
+        Self { ranges: max_bytes, max_ranges: max_bytes, ..Self::new() }
     }
 
     /// The limits of a new command, whose caller may [be
@@ -80,9 +76,9 @@ impl RequestBudget {
         self.ranges
     }
 
-    /// Deducts a key that a range returns.
-    pub fn take(&mut self, kv: &KeyValue) -> Result<(), Rejection> {
-        let size = response_size(kv.key.len(), kv.value.len());
+    /// Deducts a key that a range returns, with the lengths of the key and of its value.
+    pub fn take(&mut self, key: usize, value: usize) -> Result<(), Rejection> {
+        let size = response_size(key, value);
         self.ranges = self.ranges.checked_sub(size).ok_or_else(|| self.too_large())?;
         Ok(())
     }
@@ -168,7 +164,7 @@ impl RequestBudget {
 
     /// Whether the response of a transaction is incomplete or too large.
     pub fn is_exceeded(&self) -> bool {
-        self.keys.is_none() || self.ranges + self.previous < MAX_RANGE_BYTES
+        self.keys.is_none() || self.ranges + self.previous < MAX_RESPONSE_BYTES
     }
 
     /// The number of keys that the request has read and deleted, where every [`VALUE_READ_BYTES`]
@@ -202,7 +198,8 @@ pub fn too_many_changes(field: &'static str, advice: &str) -> Rejection {
 fn too_many_keys(advice: &str) -> Rejection {
     let why = format!(
         "it may change keys, so its conditions and ranges can read at most {MAX_TXN_READ_KEYS} \
-         keys, where every {VALUE_READ_BYTES} bytes of a value count as another key; {advice}"
+         keys, where every {VALUE_READ_BYTES} bytes of a value count as another key, and return \
+         at most {MAX_RESPONSE_BYTES} bytes; {advice}"
     );
     Rejection::invalid("transaction", why)
 }

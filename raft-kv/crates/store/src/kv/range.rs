@@ -17,9 +17,12 @@ use raft_kv_types::{
 use super::count_cache::range_after;
 use super::versions::{count, version_at, versions};
 use crate::apply::error::ApplyError;
+use crate::apply::limited_view::record_cost;
 use crate::apply::request_budget::{RequestBudget, response_size};
 use crate::history::points::pin_exists;
-use crate::tables::format::{BorrowedValue, VersionRecord, borrow_version, separate_value};
+use crate::tables::format::{
+    BorrowedValue, StoredValue, VersionRecord, borrow_version, separate_value,
+};
 use crate::tables::{StateView, Table};
 
 /// A sum over the keys that match a range request.
@@ -77,12 +80,42 @@ pub fn range(
     known: Option<i64>,
     budget: &mut RequestBudget,
 ) -> Result<RangeResponse, ApplyError> {
-    let at = (request.revision > 0).then_some(request.revision);
-    if request.count_only {
-        let count = known.map_or_else(|| count(view, &request.range, at), Ok)?;
-        return Ok(RangeResponse { count, ..RangeResponse::default() });
+    let (picked, count) = pick(view, request, known, budget)?;
+    let (kvs, more) = picked.load(view)?;
+    Ok(RangeResponse { kvs, more, count })
+}
+
+/// Like [`range`], but leaves the values of the response on the disk. Returns how many keys a
+/// [limited view](crate::apply::limited_view) would count for them.
+pub fn cost_of_values(
+    view: &dyn StateView,
+    request: &RangeRequest,
+    budget: &mut RequestBudget,
+) -> Result<u64, ApplyError> {
+    let (picked, _) = pick(view, request, None, budget)?;
+    if request.keys_only || request.sort_target == SortTarget::Value {
+        return Ok(0);
     }
+
+    let versions = picked.found.iter().map(|one| &one.stored);
+    let separate = versions.filter(|stored| matches!(stored.value, StoredValue::Separate(_)));
+    Ok(separate.map(|stored| record_cost(stored.value_len())).sum())
+}
+
+/// Selects the keys of the response, and deducts them from `budget`. Also returns the number of
+/// keys in the range.
+fn pick<'a>(
+    view: &dyn StateView,
+    request: &'a RangeRequest,
+    known: Option<i64>,
+    budget: &mut RequestBudget,
+) -> Result<(RangeCollector<'a>, i64), ApplyError> {
+    let at = (request.revision > 0).then_some(request.revision);
     let mut picked = RangeCollector::new(request);
+    if request.count_only {
+        return Ok((picked, known.map_or_else(|| count(view, &request.range, at), Ok)?));
+    }
+
     let mut seen = 0;
     let mut rest = 0;
     for pair in versions(view, &request.range, at) {
@@ -96,11 +129,12 @@ pub fn range(
             break;
         }
     }
-    let (kvs, more) = picked.finish(view)?;
-    for kv in &kvs {
-        budget.take(kv)?;
+
+    picked.truncate();
+    for Candidate { key, stored, .. } in &picked.found {
+        budget.take(key.len(), if request.keys_only { 0 } else { stored.value_len() })?;
     }
-    Ok(RangeResponse { kvs, more, count: known.unwrap_or(seen + rest) })
+    Ok((picked, known.unwrap_or(seen + rest)))
 }
 
 /// Like [`range`], at the revision `at` or the current one for `None`, and with the keys in the
@@ -326,8 +360,7 @@ impl<'a> RangeCollector<'a> {
     }
 
     /// Returns the response. Values are read only now, so only for keys in the response.
-    fn finish(mut self, view: &dyn StateView) -> Result<(Vec<KeyValue>, bool), StorageFailure> {
-        self.truncate();
+    fn load(self, view: &dyn StateView) -> Result<(Vec<KeyValue>, bool), StorageFailure> {
         let response = |one: Candidate| match self.request {
             RangeRequest { keys_only: true, .. } => Ok(one.stored.without_value(one.key)),
             RangeRequest { sort_target: SortTarget::Value, .. } => {

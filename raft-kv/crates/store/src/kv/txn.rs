@@ -14,7 +14,7 @@ use raft_kv_types::{
     TxnOpResponse, TxnResponse,
 };
 
-use super::range::{check_txn_revision, range};
+use super::range::{check_txn_revision, cost_of_values, range};
 use super::versions::versions;
 use crate::apply::batch::{ApplyBatch, ReadResults};
 use crate::apply::error::ApplyError;
@@ -61,10 +61,7 @@ pub fn measure(
     let plan = budget.conditions(view, |view| plan(view, request, None))?;
     on_path(&plan, &mut |op| match op {
         TxnOp::Range(request) => match check_txn_revision(view, request, current, compacted) {
-            Ok(()) => {
-                read_range(view, request, budget)?;
-                Ok(())
-            }
+            Ok(()) => Ok(measure_range(view, request, budget)?),
             Err(ApplyError::Rejected(_)) => Ok(()),
             Err(failed) => Err(failed),
         },
@@ -217,6 +214,22 @@ fn read_range(
         Ok(None) | Err(ApplyError::Rejected(_)) => Ok(RangeResponse::default()),
         Err(ApplyError::Storage(failed)) => Err(failed),
     }
+}
+
+/// Deducts what [`read_range`] would, without holding the values in memory.
+fn measure_range(
+    view: &dyn StateView,
+    request: &RangeRequest,
+    budget: &mut RequestBudget,
+) -> Result<(), StorageFailure> {
+    let Some(mut keys) = budget.take_keys(&request.range) else { return Ok(()) };
+
+    match read_limited(view, &mut keys, |view| cost_of_values(view, request, budget)) {
+        Ok(Some(cost)) if cost <= keys => budget.give_back(keys - cost),
+        Ok(_) | Err(ApplyError::Rejected(_)) => {}
+        Err(ApplyError::Storage(failed)) => return Err(failed),
+    }
+    Ok(())
 }
 
 fn run(

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use raft_kv_types::error::{Rejection, StorageFailure};
-use raft_kv_types::{KeyRange, KeyValue, LeaseId, NodeId, Revision};
+use raft_kv_types::{KeyRange, LeaseId, NodeId, Revision};
 
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
@@ -92,9 +92,8 @@ pub fn keys(view: &dyn StateView, id: LeaseId) -> Result<Vec<Bytes>, ApplyError>
     let mut budget = RequestBudget::new();
     let mut keys = Vec::new();
     let mut add = |key: &[u8]| -> Result<(), ApplyError> {
-        let kv = KeyValue { key: Bytes::copy_from_slice(key), ..KeyValue::default() };
-        budget.take(&kv)?;
-        keys.push(kv.key);
+        budget.take(key.len(), 0)?;
+        keys.push(Bytes::copy_from_slice(key));
         Ok(())
     };
 

@@ -156,7 +156,7 @@ fn leases_tokens_and_members() {
 #[test]
 fn large_responses_are_rejected() {
     let mut bench = Bench::new();
-    let keys = MAX_RANGE_BYTES / MAX_VALUE_BYTES + 2;
+    let keys = MAX_DELETE_BYTES / MAX_VALUE_BYTES + 2;
     let value = Bytes::from(vec![1; MAX_VALUE_BYTES]);
     for at in 0..keys {
         let key = bytes(&format!("{at:04}"));
@@ -195,7 +195,7 @@ fn large_responses_are_rejected() {
     assert_eq!(bench.ask(writes), Ok(CommandResponse::TooLarge));
     assert_eq!(bench.machine.revision(), before + 1);
     // A delete that would return too much changes nothing.
-    assert!(matches!(bench.ask(delete(KeyRange::all())), Err(Rejection::Invalid { .. })));
+    assert!(matches!(bench.ask(delete(KeyRange::all())), Err(Rejection::ResponseTooLarge { .. })));
     assert_eq!(bench.machine.revision(), before + 1);
     let silent = Command::Delete(DeleteRequest::new(KeyRange::all()));
     assert_eq!(

@@ -94,6 +94,9 @@ pub const MIN_AUTH_TOKEN_TTL: Duration = Duration::from_secs(1);
 /// Maximum number of tokens of one user whose last use a member remembers, besides those of open
 /// streams. The time of the others counts from their login.
 pub const MAX_TOKENS_PER_USER: usize = 10_000;
+/// While authentication is enabled, a stream of watches or lease renewals ends after this time
+/// without a valid login.
+pub const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of concurrent password checks; further ones wait. However many logins one caller
 /// sends, those of another one wait for a single check.
 pub const MAX_PASSWORD_CHECKS: usize = 2;

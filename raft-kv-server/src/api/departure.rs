@@ -7,14 +7,14 @@ use std::future::pending;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::BoxFuture;
-use raft_kv::Leadership;
+use futures_util::future::{BoxFuture, select};
+use raft_kv::{Error, Leadership};
 use tokio::sync::watch::Receiver;
-use tonic::Status;
+use tonic::{Code, Status};
 
-use super::EtcdApi;
 use super::status::status;
 use super::status::text::NO_LEADER;
+use super::{CallerIdentity, EtcdApi};
 
 /// Completes with the status that ends a stream or a wait, or never.
 pub type Departure = BoxFuture<'static, Status>;
@@ -48,10 +48,48 @@ impl EtcdApi {
         }
     }
 
+    /// Completes when the caller has needed a login and had none for `time`. Its stream is of no
+    /// use then, but takes the room of others.
+    ///
+    /// The status is not `Unauthenticated`, at which etcd's Go client would give up: it opens the
+    /// stream again, with its current token.
+    pub(crate) fn without_login(&self, identity: CallerIdentity, time: Duration) -> Departure {
+        let etcd = self.clone();
+        let mut changes = self.client.auth_changes();
+
+        Box::pin(async move {
+            loop {
+                if etcd.lacks_login(&identity) {
+                    tokio::time::sleep(time).await;
+                    if etcd.lacks_login(&identity) {
+                        return Status::unavailable("the stream has no valid login; log in first");
+                    }
+                }
+                if changes.changed().await.is_err() {
+                    // The member has stopped, which the stream reports by itself.
+                    pending::<()>().await;
+                }
+            }
+        })
+    }
+
+    /// A token that this member can't verify yet counts as none.
+    fn lacks_login(&self, identity: &CallerIdentity) -> bool {
+        match self.client_for(identity) {
+            Ok(client) => matches!(client.check_login(), Err(Error::Rejected(_))),
+            Err(status) => status.code() == Code::Unauthenticated,
+        }
+    }
+
     /// Completes when this member has had no leader for `time`.
     pub(crate) fn leaderless(&self, time: Duration) -> impl Future<Output = ()> + Send + use<> {
         leaderless(self.leadership.clone(), time)
     }
+}
+
+/// Completes with the first of two departures.
+pub(crate) fn first_of(one: Departure, other: Departure) -> Departure {
+    Box::pin(async { select(one, other).await.factor_first().0 })
 }
 
 async fn leaderless(mut leadership: Receiver<Leadership>, time: Duration) {

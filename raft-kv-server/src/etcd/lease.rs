@@ -3,8 +3,8 @@
 use std::pin::Pin;
 use std::time::Duration;
 
-use futures_util::{Stream, StreamExt, stream};
-use raft_kv::limits::MAX_RESPONSE_BYTES;
+use futures_util::{FutureExt, Stream, StreamExt, stream};
+use raft_kv::limits::{LOGIN_TIMEOUT, MAX_RESPONSE_BYTES};
 use raft_kv::{Error, LocalMember, NotDone, Rejection};
 use raft_kv_grpc::etcdserverpb::lease_server::Lease;
 use raft_kv_grpc::etcdserverpb::{
@@ -15,6 +15,7 @@ use raft_kv_grpc::etcdserverpb::{
 use tonic::{Request, Response, Status, Streaming};
 
 use super::convert;
+use crate::api::departure::{Departure, first_of};
 use crate::api::status::status;
 use crate::api::{EtcdApi, RpcResult, Sender};
 
@@ -70,18 +71,21 @@ impl Lease for EtcdApi {
         // The stream may last for months, so the caller is identified again for each renewal.
         let etcd = self.clone();
         let identity = self.identify(&request);
+        let mut departure = self.without_login(identity.clone(), LOGIN_TIMEOUT);
         let client = move || etcd.client_for(&identity);
-        if !needs_leader {
-            return Ok(Response::new(
-                renewals(client, self.own_client().timeout(), request.into_inner()).boxed(),
-            ));
+
+        let mut timeout = self.own_client().timeout();
+        if needs_leader {
+            // The leases have little time. The timeout is for a member that hears its leader, but
+            // can't reach it.
+            timeout = 2 * self.election_timeout();
+            let leaderless = self.leaderless(self.election_timeout() / 2);
+            departure =
+                first_of(departure, leaderless.map(|()| Status::unavailable(LEAVE)).boxed());
         }
-        // The leases have little time. The timeout is for a member that hears its leader, but can't
-        // reach it.
-        let renewals = renewals(client, 2 * self.election_timeout(), request.into_inner());
-        Ok(Response::new(
-            until_leaderless(renewals, self.leaderless(self.election_timeout() / 2)).boxed(),
-        ))
+
+        let renewals = renewals(client, timeout, request.into_inner());
+        Ok(Response::new(until_departure(renewals, departure).boxed()))
     }
 
     async fn lease_time_to_live(
@@ -117,16 +121,16 @@ impl Lease for EtcdApi {
     }
 }
 
-/// Ends `responses` with an error when `leaderless` completes.
-fn until_leaderless<T>(
+/// Ends `responses` with the error of `departure`.
+fn until_departure<T>(
     responses: impl Stream<Item = Result<T, Status>>,
-    leaderless: impl Future<Output = ()>,
+    departure: Departure,
 ) -> impl Stream<Item = Result<T, Status>> {
-    stream::unfold(Some((Box::pin(responses), Box::pin(leaderless))), |open| async {
-        let (mut responses, mut leaderless) = open?;
+    stream::unfold(Some((Box::pin(responses), departure)), |open| async {
+        let (mut responses, mut departure) = open?;
         tokio::select! {
-            response = responses.next() => Some((response?, Some((responses, leaderless)))),
-            () = &mut leaderless => Some((Err(Status::unavailable(LEAVE)), None)),
+            response = responses.next() => Some((response?, Some((responses, departure)))),
+            status = &mut departure => Some((Err(status), None)),
         }
     })
 }

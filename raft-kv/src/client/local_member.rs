@@ -216,6 +216,14 @@ impl LocalMember {
         }
     }
 
+    /// Checks whether the caller names a user, if it has to. Does not wait for other members.
+    ///
+    /// # Errors
+    /// [`Rejection::Auth`](raft_kv_types::error::Rejection::Auth) if not.
+    pub fn check_login(&self) -> Result<(), Error> {
+        self.here.service()?.access.check_login(self.acts_for())
+    }
+
     /// Checks whether the caller may watch these keys now, by the users and roles in this member's
     /// state. Does not wait for other members.
     ///

@@ -24,7 +24,7 @@ use http_body::Frame;
 use http_body_util::StreamBody;
 use prost::Message;
 use raft_kv::auth::Caller;
-use raft_kv::limits::MAX_CLIENT_MESSAGE_BYTES;
+use raft_kv::limits::{LOGIN_TIMEOUT, MAX_CLIENT_MESSAGE_BYTES};
 use raft_kv_grpc::codec::{PREFIX_BYTES, SmallCodec};
 use raft_kv_grpc::etcdserverpb::watch_server::{SERVICE_NAME, Watch};
 use raft_kv_grpc::etcdserverpb::{WatchRequest, WatchResponse};
@@ -34,6 +34,7 @@ use tonic::server::NamedService;
 use tonic::{Code, Request, Status, Streaming};
 
 use self::queue::{Framing, ResponseQueue};
+use crate::api::departure::first_of;
 use crate::api::response_budget::{self, BudgetPermit, BudgetedStream, ResponseBudget};
 use crate::api::{CallerIdentity, EtcdApi, RpcResult, Sender, status};
 
@@ -101,6 +102,9 @@ impl EtcdApi {
         let budget = self.budget_for(&client);
         let set = client.watch_set().map_err(status::status)?;
 
+        let without_login = self.without_login(identity.clone(), LOGIN_TIMEOUT);
+        let departure = first_of(self.departure_if(needs_leader), without_login);
+
         let (out, responses) = queue::channel(framing);
         let etcd = self.clone();
         let stream = stream::StreamTask::new(
@@ -109,8 +113,7 @@ impl EtcdApi {
             budget.clone(),
             Box::new(move || etcd.client_for(&identity)),
         );
-        let ends =
-            stream::EndConditions { departure: self.departure_if(needs_leader), auth_changes };
+        let ends = stream::EndConditions { departure, auth_changes };
         tokio::spawn(stream.run(Box::pin(requests), ends, self.watch_progress_interval));
         Ok((responses, budget))
     }

@@ -200,6 +200,11 @@ impl AccessControl {
         self.check_now(caller, &AccessRequest::Watch(range))
     }
 
+    /// Rejects a caller that names no user, although authentication is enabled.
+    pub(crate) fn check_login(&self, caller: &Caller) -> Result<(), Error> {
+        self.check_now(caller, &AccessRequest::Named)
+    }
+
     /// Rejects further parts of a read if the caller may no longer read the keys.
     pub(crate) fn still_may_read(&self, caller: &Caller, range: &KeyRange) -> Result<(), Error> {
         if caller.is_unrestricted() || !self.member.runtime.auth_enabled() {

@@ -7,6 +7,7 @@ use raft_kv::auth::{AuthChange, hash_password};
 use tonic::{Code, Request};
 
 use super::*;
+use crate::api::departure::Departure;
 use crate::api::response_budget::ResponseBudget;
 use crate::etcd::watch::{DecodedResponses, queue, stream};
 
@@ -52,6 +53,28 @@ async fn invalid_tokens_cancel_watchers() {
     assert_eq!(kind(&root.next().await), format!("canceled 0, compacted 0 {BAD_TOKEN}"));
     root.create(watch("k"));
     assert_eq!(kind(&root.next().await), format!("rejected -1: {BAD_TOKEN}"));
+}
+
+#[tokio::test]
+async fn streams_without_a_login_end_once_one_is_required() {
+    let member = TestMember::new().await;
+    let without_login = |identity| member.service.without_login(identity, Duration::ZERO);
+    let stays = async |departure: &mut Departure| {
+        tokio::time::timeout(Duration::from_millis(50), departure).await.is_err()
+    };
+
+    let mut anonymous = without_login(CallerIdentity::default());
+    assert!(stays(&mut anonymous).await);
+    let token = logged_in(&member).await;
+    assert_eq!(anonymous.await.code(), Code::Unavailable);
+    without_login(bearer("rubbish")).await;
+
+    let mut root = without_login(bearer(&token));
+    assert!(stays(&mut root).await);
+    let password = Some(hash_password("q").unwrap().into());
+    let change = AuthChange::UserPassword { name: "root".into(), password };
+    member.kv.auth_change(change).await.unwrap();
+    root.await;
 }
 
 #[tokio::test]

@@ -256,7 +256,7 @@ impl Service {
 
     async fn info(&self) -> ServiceResult {
         let scrub = *self.scrub_status.lock();
-        info::info(&self.member, scrub).await
+        info::info(&self.member, scrub, self.memory).await
     }
 
     /// The alerts that the leader has only in memory. They need the permission of the stored ones.

@@ -29,6 +29,7 @@ use crate::failure::{Failure, Kind};
 use crate::output::Output;
 use crate::output::json::Summary;
 use crate::output::printed_commands::{data_dir_option, join_command, steps_to_add};
+use crate::output::text::size;
 use crate::secret::{JOIN_TOKEN, read_join_token, read_unlock_key};
 use crate::settings::{check, variables};
 use crate::signals::{Signals, ignore_hangups};
@@ -135,6 +136,11 @@ fn report_ready(
     is_witness: bool,
     output: &mut Output,
 ) -> Result<(), Failure> {
+    let source = match settings.memory {
+        Some(_) => "as set",
+        None => "the default for this machine or its cgroup; see --memory",
+    };
+    tracing::info!("using at most {} of memory, {source}", size(node.local().memory().0));
     print_addresses(node, is_witness, output)?;
 
     let has_created_cluster = is_new && settings.join.is_empty();

@@ -81,6 +81,8 @@ pub struct Info {
     /// Its kind; `None` for an ordinary voter.
     #[serde(skip)]
     pub kind: Option<MemberKind>,
+    /// The memory that it may use, in bytes: its setting, or the default on its machine.
+    pub memory: u64,
 }
 wire_report!(Info + Default {
     cluster,
@@ -115,6 +117,7 @@ wire_report!(Info + Default {
     cluster_version,
     supported_version,
     kind,
+    memory,
 });
 
 /// A background task of a member that fails again and again, or makes no progress.

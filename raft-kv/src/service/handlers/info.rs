@@ -10,8 +10,13 @@ use raft_kv_store::read;
 use raft_kv_types::{AlarmKind, Member, NodeId};
 
 use crate::member::context::MemberContext;
+use crate::member::memory::Memory;
 
-pub(crate) async fn info(member: &MemberContext, scrub: ScrubStatus) -> ServiceResult {
+pub(crate) async fn info(
+    member: &MemberContext,
+    scrub: ScrubStatus,
+    memory: Memory,
+) -> ServiceResult {
     let (status, _) = member.runtime.status().await?;
     // First, so that it is never above the revision.
     let compacted = member.read(read::compacted)?;
@@ -56,6 +61,7 @@ pub(crate) async fn info(member: &MemberContext, scrub: ScrubStatus) -> ServiceR
         kind: member.read(read::kinds)?.remove(&member.me),
         followers: followers(&status),
         background_failures: member.tasks.failures(),
+        memory: memory.0,
     };
     Ok((member.header(revision), Response::Info(Box::new(info))))
 }

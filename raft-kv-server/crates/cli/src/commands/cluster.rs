@@ -118,6 +118,7 @@ fn info_rows(info: &Info, role: &str) -> Vec<(&'static str, String)> {
         ("state", format!("{} on disk, {} watchers", size(info.state_bytes), info.watchers)),
         ("live data", usage_text(&info.usage)),
         ("disk", format!("{} free{}", size(info.disk_free), low_disk_text(info))),
+        ("memory", format!("at most {}", size(info.memory))),
         ("root digest", info.root_digest.clone()),
         ("certificate", format!("valid until {}{renewal}", date(info.certificate_expires))),
         ("last scrub", scrubbed),
@@ -236,6 +237,7 @@ mod tests {
             proposals: 6,
             usage: Usage { bytes: 30, keys: 2, quota: Some(100) },
             disk_free: 5000,
+            memory: 256 << 20,
             log_first: 4,
             epoch: 2,
             snapshots: TransferCounts {
@@ -264,6 +266,7 @@ mod tests {
              state        4 KiB on disk, 1 watchers\n\
              live data    30 B in 2 keys, quota 100 B\n\
              disk         4.9 KiB free\n\
+             memory       at most 256 MiB\n\
              root digest  ab\n\
              certificate  valid until 2026-01-01\n\
              last scrub   2026-01-01T00:00:00Z, 9 B, no errors\n"
@@ -273,7 +276,7 @@ mod tests {
             "state_bytes":4096,"log_bytes":2048,"version":"0.1.0","root_digest":"ab","certificate_expires":1767225600,"watchers":1,
              "log_syncs":5,"proposals":6,"live_bytes":30,"live_keys":2,"quota":100,"disk_free":5000,"disk_low":[],
              "certificate_expires_soon":false,"log_first":4,"epoch":2,"background_failures":[],
-             "cluster_version":0,"supported_version":0,
+             "cluster_version":0,"supported_version":0,"memory":268435456,
              "scrub":{"rounds":1,"ended":1767225600,"bytes":9,"problems":0},
              "snapshots":{"made":1,"sent_bytes":9,"received_bytes":0,"reused_bytes":0,"receiving":[],
              "sending":[{"member":"000000000000000b","bytes":8,"done":2,"percent":25,"rate":1}]}}"#;

@@ -14,12 +14,13 @@ use std::time::Duration;
 
 pub use directory::MemberDirectory;
 use raft_kv::Client;
+use raft_kv::limits::MIN_MEMORY_BYTES;
 pub use restored::RestoredCluster;
 use test_kit::{LIMIT, Process, Signal, await_voters, free_addr, string_field};
 
 use crate::clock::Clock;
 use crate::disk::Disk;
-use crate::limits::CgroupLimit;
+use crate::limits::{CgroupLimit, LimitedResource};
 use crate::network::{ETCD_PORT, Network, PORT};
 
 /// The environment variable with a join token.
@@ -27,6 +28,9 @@ const TOKEN: &str = "RAFT_KV_TOKEN";
 
 /// With these options, a silent worker is down within one fault.
 const SHORT_HEARTBEAT: &[&str] = &["--worker-heartbeat", "1s"];
+
+/// With these options, a member has [`MIN_MEMORY_BYTES`].
+const LEAST_MEMORY: &[&str] = &["--memory", "256MiB"];
 
 /// One member of the cluster.
 #[derive(Debug, Default)]
@@ -161,6 +165,15 @@ impl Cluster {
     /// See [`start`](Self::start).
     pub fn start_with_etcd(binary: &Path, dir: &Path, nodes: usize) -> Result<Self, String> {
         Self::start_cluster(binary, dir, nodes, true, &[], DedicatedResources::NONE, None)
+    }
+
+    /// Like [`start_with_etcd`](Self::start_with_etcd), for three members with the least memory.
+    /// Where a control group can be made, the kernel kills a member that needs more.
+    ///
+    /// # Errors
+    /// See [`start`](Self::start).
+    pub fn start_with_least_memory(binary: &Path, dir: &Path) -> Result<Self, String> {
+        Self::start_cluster(binary, dir, 3, true, LEAST_MEMORY, DedicatedResources::NONE, None)
     }
 
     fn start_cluster(
@@ -467,7 +480,12 @@ impl Cluster {
             return Err(format!("{} is already running", member.name));
         }
         command.args(self.options).arg("--json").arg("--data-dir").arg(&member.data_dir);
-        member.process = Some(Process::start_in(&self.dir, &member.name, &command)?);
+        let process = member.process.insert(Process::start_in(&self.dir, &member.name, &command)?);
+
+        if self.options == LEAST_MEMORY {
+            let memory = LimitedResource::Memory(MIN_MEMORY_BYTES);
+            member.limit = CgroupLimit::new(process.id(), memory).ok();
+        }
         Ok(())
     }
 

@@ -18,6 +18,7 @@ pub mod html;
 pub mod kubernetes;
 pub mod limits;
 pub mod link_conditions;
+pub mod memory;
 pub mod nemesis;
 pub mod network;
 pub mod progress;

@@ -12,7 +12,7 @@ use raft_kv_jepsen::fleet_programs::FleetProgram;
 use raft_kv_jepsen::run::{Options, run, until_signal};
 use raft_kv_jepsen::suite::{self, SUITES};
 use raft_kv_jepsen::workload::{self, Workload, lock};
-use raft_kv_jepsen::{export, history, nemesis, network, report};
+use raft_kv_jepsen::{export, history, memory, nemesis, network, report};
 
 /// Violations of one check that are printed.
 const SHOWN: usize = 10;
@@ -105,6 +105,7 @@ fn run_command_line() -> Result<bool, String> {
     }
     if args.list_suites {
         SUITES.iter().for_each(|suite| println!("{suite}"));
+        println!("{:12} {}", memory::NAME, memory::ABOUT);
         return Ok(true);
     }
     if let Some(path) = &args.check {
@@ -115,6 +116,15 @@ fn run_command_line() -> Result<bool, String> {
     let fresh =
         || std::env::temp_dir().join(format!("jepsen-{}-{}", since.as_secs(), std::process::id()));
     let dir = args.dir.clone().unwrap_or_else(fresh);
+    if dir.read_dir().is_ok_and(|mut entries| entries.next().is_some()) {
+        return Err(format!("{} is not empty; choose another --dir", dir.display()));
+    }
+    if args.suite.as_deref() == Some(memory::NAME) {
+        let binary = args.bin.unwrap_or_default();
+        let ended = runtime().block_on(until_signal(memory::run(&binary, &dir)));
+        return Ok(conclude(&ended, &dir, args.dir.is_some()));
+    }
+
     let members = usize::from(args.nodes) + usize::from(args.witness);
     let faults = nemesis::named(&args.nemesis, members, args.other_bin.is_some())
         .map_err(|why| format!("--nemesis: {why}"))?;
@@ -122,9 +132,7 @@ fn run_command_line() -> Result<bool, String> {
     if network || faults.iter().any(|fault| fault.needs.disks) {
         network::enter(network)?;
     }
-    if dir.read_dir().is_ok_and(|mut entries| entries.next().is_some()) {
-        return Err(format!("{} is not empty; choose another --dir", dir.display()));
-    }
+
     let mut workloads = args.workload;
     if args.canary {
         workloads.push(&lock::UNFENCED);
@@ -151,16 +159,27 @@ fn run_command_line() -> Result<bool, String> {
         options.nodes,
         began.elapsed().as_secs_f64()
     );
-    let good = ended.as_deref().inspect_err(|why| println!("  FAILED  {why}")).is_ok_and(show);
-    if good && args.dir.is_none() {
-        let _ = std::fs::remove_dir_all(&dir);
-    } else {
-        if let Err(why) = write_report(&options, &args.nemesis, &ended) {
-            eprintln!("jepsen: the report can't be written: {why}");
-        }
-        println!("  report.html, the history, logs and data are in {}", dir.display());
+    let has_passed = conclude(&ended, &dir, args.dir.is_some());
+    if dir.exists()
+        && let Err(why) = write_report(&options, &args.nemesis, &ended)
+    {
+        eprintln!("jepsen: the report can't be written: {why}");
     }
-    Ok(good)
+    Ok(has_passed)
+}
+
+/// Prints the result of a run, and returns whether it has passed. Then its directory is removed,
+/// unless it is to be kept.
+fn conclude(ended: &Result<Vec<Verdict>, String>, dir: &Path, keeps_dir: bool) -> bool {
+    let verdicts = ended.as_deref().inspect_err(|why| println!("  FAILED  {why}"));
+    let has_passed = verdicts.is_ok_and(show);
+
+    if has_passed && !keeps_dir {
+        let _ = std::fs::remove_dir_all(dir);
+    } else {
+        println!("  the files of the run are in {}", dir.display());
+    }
+    has_passed
 }
 
 /// Writes `report.html` beside the history.

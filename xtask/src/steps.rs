@@ -130,7 +130,9 @@ const ALL: &[Step] = &[
         passed(package::check(run.workspace))
     }),
     Step("every jepsen suite", setup::SUITES, |run| {
-        Ok(Suites::build(run.workspace, run.tier, run.shipped()?)?.run_all())
+        // The suite `memory` needs an optimized binary.
+        let server = run.binary.clone().map_or_else(|| builds::release(run.workspace), Ok)?;
+        Ok(Suites::build(run.workspace, run.tier, server)?.run_all())
     }),
     Step("Porcupine accepts a history, and rejects that of a mutation", &[&GO], |run| {
         run.porcupine(&run.shipped()?, "", "Ok")?;

@@ -210,11 +210,8 @@ async fn a_watch_of_objects_ends_only_when_its_own_user_loses_access() {
             .unwrap();
     };
     let watch = WatchObjectsRequest { kind: "service".into(), after_revision: 0 };
-    let mut steps = etcd
-        .watch(with_token(&login("alice").await, watch))
-        .await
-        .unwrap()
-        .into_inner();
+    let mut steps =
+        etcd.watch(with_token(&login("alice").await, watch)).await.unwrap().into_inner();
     steps.next().await.unwrap().unwrap();
 
     service.user_add(with_token(&root, add("bob"))).await.unwrap();

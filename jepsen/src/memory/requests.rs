@@ -1,0 +1,375 @@
+//! The data of the suite, and each kind of request at its largest. All go to one member, with one
+//! certificate. Each function fails if a request fails, or has a wrong response.
+
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use futures_util::future::try_join_all;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use http_body_util::{BodyExt, Full};
+use raft_kv::history::NewPoint;
+use raft_kv::limits::{
+    DELETE_KEY_BYTES, MAX_DELETE_BYTES, MAX_RESPONSE_BYTES, MAX_TXN_OPS, RESPONSE_KEY_BYTES,
+    ROLLBACK_TIMEOUT,
+};
+use raft_kv::{Client, Error, KeyRange, PutRequest, RangeRequest, Revision, Txn, TxnOp};
+use raft_kv_grpc::etcdserverpb::kv_client::KvClient;
+use raft_kv_grpc::etcdserverpb::range_request::{SortOrder, SortTarget};
+use raft_kv_grpc::etcdserverpb::request_op::Request as Op;
+use raft_kv_grpc::etcdserverpb::watch_client::WatchClient;
+use raft_kv_grpc::etcdserverpb::watch_request::RequestUnion;
+use raft_kv_grpc::{etcdserverpb as pb, mvccpb};
+use rand::RngCore;
+use tokio::time::sleep;
+use tonic::transport::Channel;
+use tonic::{Status, Streaming};
+use tower::ServiceExt;
+
+use crate::cluster::MemberDirectory;
+
+/// The prefix of the keys with small values. The last of them have a lease.
+pub const SMALL: &str = "small/";
+const SMALL_KEYS: usize = 300_000;
+const LEASED_KEYS: usize = 100_000;
+const SMALL_BYTES: usize = 400;
+const LEASE: i64 = 7;
+
+/// The prefix of the keys with large values.
+pub const LARGE: &str = "large/";
+const LARGE_KEYS: usize = 600;
+const LARGE_BYTES: usize = 1 << 20;
+/// The number of them that fit into a response which is built as a whole.
+const LARGE_PER_RESPONSE: usize = MAX_RESPONSE_BYTES / LARGE_BYTES - 1;
+
+/// The number of clients that send a large request at once, each on its own connection.
+const CLIENTS: usize = 12;
+/// The number of keys in a page of large values.
+const PAGE_KEYS: usize = 50;
+/// The number of short requests for large values that are sent at once.
+const BURST: usize = 150;
+/// The number of writes in progress while the keys are created.
+const WRITERS: usize = 8;
+
+const POINT: &str = "before-the-deletes";
+/// How long the result of a large delete, or a member that catches up, may take.
+const PATIENCE: Duration = Duration::from_secs(180);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Sends the requests.
+#[derive(Clone)]
+pub struct Requests {
+    directory: MemberDirectory,
+    member: usize,
+    /// The connection over QUIC.
+    pub client: Client,
+}
+
+impl Requests {
+    pub async fn connect(directory: MemberDirectory, member: usize) -> Result<Self, String> {
+        let client = directory.connect(&[member]).await?.with_timeout(PATIENCE);
+        Ok(Self { directory, member, client })
+    }
+
+    pub async fn put_small_values(&self) -> Result<(), String> {
+        self.client.lease_grant_with(LEASE, ROLLBACK_TIMEOUT).await.map_err(text)?;
+        let value = random_value(SMALL_BYTES);
+        let put = |number| {
+            let lease = if number >= SMALL_KEYS - LEASED_KEYS { LEASE } else { 0 };
+            TxnOp::Put(PutRequest { lease, ..PutRequest::new(key(SMALL, number), value.clone()) })
+        };
+
+        let txns = stream::iter((0..SMALL_KEYS).step_by(MAX_TXN_OPS)).map(|first| {
+            let success = (first..SMALL_KEYS.min(first + MAX_TXN_OPS)).map(put).collect();
+            self.client.txn(Txn { success, ..Txn::default() })
+        });
+        txns.buffer_unordered(WRITERS).try_for_each(async |_| Ok(())).await.map_err(text)
+    }
+
+    pub async fn put_large_values(&self) -> Result<(), String> {
+        let value = random_value(LARGE_BYTES);
+        let client = self.etcd_client().await?;
+
+        let puts = stream::iter(0..LARGE_KEYS).map(async |number| {
+            let (key, value) = (key(LARGE, number), value.clone());
+            client.clone().put(pb::PutRequest { key, value, ..Default::default() }).await
+        });
+        puts.buffer_unordered(WRITERS / 2).try_for_each(async |_| Ok(())).await.map_err(message)
+    }
+
+    /// Reads pages through gRPC, JSON and QUIC at once.
+    pub async fn read_pages(&self) -> Result<(), String> {
+        let page = |number: usize| span(LARGE, number * PAGE_KEYS..(number + 1) * PAGE_KEYS);
+        let read = async |number: usize| match number % 4 {
+            0 => self.json_range(page(number), PAGE_KEYS).await,
+            1 => {
+                let (_, found) =
+                    self.client.range(RangeRequest::new(page(number))).await.map_err(text)?;
+                expect_keys(found.kvs.len(), PAGE_KEYS)
+            }
+            _ => self.etcd_range(range(page(number)), PAGE_KEYS).await,
+        };
+        try_join_all((0..CLIENTS).map(read)).await.map(drop)
+    }
+
+    pub async fn read_whole_lists(&self) -> Result<(), String> {
+        let small = || self.etcd_range(range(KeyRange::prefix(SMALL)), SMALL_KEYS);
+        let large = self.etcd_range(range(KeyRange::prefix(LARGE)), LARGE_KEYS);
+        let json = self.json_range(KeyRange::prefix(SMALL), SMALL_KEYS);
+        tokio::try_join!(small(), small(), large, json).map(drop)
+    }
+
+    /// Requests the largest responses that can't be sent while they are read: with the most bytes,
+    /// and with the most keys.
+    pub async fn read_largest_responses(&self) -> Result<(), String> {
+        let most_keys = MAX_RESPONSE_BYTES / (key(SMALL, 0).len() + RESPONSE_KEY_BYTES);
+        let most_bytes = span(LARGE, 0..LARGE_PER_RESPONSE);
+        let sorted = |keys| pb::RangeRequest {
+            sort_order: SortOrder::Descend.into(),
+            sort_target: SortTarget::Mod.into(),
+            ..range(keys)
+        };
+
+        let read = async |number: usize| match number % 4 {
+            0 => self.etcd_range(sorted(most_bytes.clone()), LARGE_PER_RESPONSE).await,
+            1 => {
+                let request =
+                    pb::RangeRequest { keys_only: true, ..sorted(span(SMALL, 0..most_keys)) };
+                self.etcd_range(request, most_keys).await
+            }
+            2 => self.etcd_txn([Op::RequestRange(range(most_bytes.clone()))]).await,
+            _ => {
+                let success = vec![TxnOp::Range(RangeRequest::new(most_bytes.clone()))];
+                self.client.txn(Txn { success, ..Txn::default() }).await.map(drop).map_err(text)
+            }
+        };
+        try_join_all((0..2 * CLIENTS).map(read)).await.map(drop)
+    }
+
+    pub async fn get_large_values(&self) -> Result<(), String> {
+        let client = self.etcd_client().await?;
+        let get = async |number: usize| {
+            let request = range(KeyRange::key(key(LARGE, number)));
+            let etcd = async { client.clone().range(request).await.map_err(message) };
+            let quic = async { self.client.get(key(LARGE, number)).await.map_err(text) };
+            tokio::try_join!(etcd, quic).map(drop)
+        };
+        try_join_all((0..BURST).map(get)).await.map(drop)
+    }
+
+    /// Sends short puts, each of which makes every member read and write a large value.
+    pub async fn rewrite_large_values(&self) -> Result<(), String> {
+        let client = self.etcd_client().await?;
+        let put = async |number: usize| {
+            let key = key(LARGE, number);
+            let request =
+                pb::PutRequest { key, ignore_value: true, prev_kv: true, ..Default::default() };
+            client.clone().put(request).await.map(drop).map_err(message)
+        };
+        try_join_all((0..BURST).map(put)).await.map(drop)
+    }
+
+    pub async fn write_and_read(&self) -> Result<(), String> {
+        let put = Op::RequestPut(pb::PutRequest { key: "other".into(), ..Default::default() });
+        let read = Op::RequestRange(range(span(LARGE, 0..LARGE_PER_RESPONSE)));
+        let txns = (0..CLIENTS).map(|_| self.etcd_txn([put.clone(), read.clone()]));
+        try_join_all(txns).await.map(drop)
+    }
+
+    /// Deletes the most keys and the most bytes that a transaction may.
+    pub async fn delete_in_one_batch(&self) -> Result<(), String> {
+        let most_keys = MAX_DELETE_BYTES / (key(SMALL, 0).len() + SMALL_BYTES + DELETE_KEY_BYTES);
+        let delete = |number: usize| {
+            let (prefix, keys) = if number.is_multiple_of(2) {
+                (SMALL, most_keys)
+            } else {
+                (LARGE, LARGE_PER_RESPONSE)
+            };
+            let KeyRange { key, end } = span(prefix, number / 2 * keys..(number / 2 + 1) * keys);
+            let request = pb::DeleteRangeRequest { key, range_end: end, prev_kv: true };
+            self.etcd_txn([Op::RequestDeleteRange(request)])
+        };
+        try_join_all((0..CLIENTS / 2).map(delete)).await.map(drop)
+    }
+
+    pub async fn revoke_large_lease(&self) -> Result<(), String> {
+        let left = self.count(SMALL).await? - LEASED_KEYS;
+        unless_unknown(self.client.lease_revoke(LEASE).await)?;
+        self.await_count(SMALL, left).await
+    }
+
+    pub async fn delete_all(&self, prefix: &'static str) -> Result<(), String> {
+        let request = raft_kv::DeleteRequest::new(KeyRange::prefix(prefix));
+        unless_unknown(self.client.delete_with(request).await)?;
+        self.await_count(prefix, 0).await
+    }
+
+    /// Returns the revision of the point.
+    pub async fn create_point(&self) -> Result<Revision, String> {
+        let (_, point) =
+            self.client.point_create(POINT, NewPoint::default()).await.map_err(text)?;
+        Ok(point.revision)
+    }
+
+    pub async fn roll_back(&self, small_keys: usize) -> Result<(), String> {
+        self.client.rollback(POINT, None).await.map_err(text)?;
+        expect_keys(self.count(SMALL).await?, small_keys)
+    }
+
+    /// Watches from `revision` on, until so many `events` have arrived.
+    pub async fn resume_watch(
+        &self,
+        prefix: &'static str,
+        revision: Revision,
+        prev_kv: bool,
+        events: usize,
+    ) -> Result<(), String> {
+        let mut watch = self.etcd_watch(prefix, revision, prev_kv).await?;
+        let mut received = 0;
+        while received < events {
+            let batch = watch.next().await?;
+            received += batch.len();
+            if batch.iter().any(|event| event.prev_kv.is_some() != prev_kv) {
+                return Err("an event lacks its previous value, or has an unwanted one".to_owned());
+            }
+        }
+        expect_keys(received, events)
+    }
+
+    /// Waits until a member has applied all that is committed now.
+    pub async fn await_member(&self, member: usize) -> Result<(), String> {
+        let client = self.directory.connect(&[member]).await?;
+        patiently(async || client.get("beat").await.map(drop).map_err(text)).await
+    }
+
+    pub async fn count(&self, prefix: &'static str) -> Result<usize, String> {
+        let request = RangeRequest::prefix(prefix).count_only();
+        Ok(self.client.range(request).await.map_err(text)?.1.count as usize)
+    }
+
+    async fn await_count(&self, prefix: &'static str, keys: usize) -> Result<(), String> {
+        patiently(async || expect_keys(self.count(prefix).await?, keys)).await
+    }
+
+    async fn channel(&self) -> Result<Channel, String> {
+        self.directory.channel_as(&self.directory.client_files(), self.member).await
+    }
+
+    /// A client of etcd's API on a new connection.
+    pub async fn etcd_client(&self) -> Result<KvClient<Channel>, String> {
+        Ok(KvClient::new(self.channel().await?).max_decoding_message_size(usize::MAX))
+    }
+
+    async fn etcd_range(&self, request: pb::RangeRequest, keys: usize) -> Result<(), String> {
+        let response = self.etcd_client().await?.range(request).await.map_err(message)?;
+        expect_keys(response.get_ref().kvs.len(), keys)
+    }
+
+    async fn etcd_txn(&self, ops: impl IntoIterator<Item = Op>) -> Result<(), String> {
+        let success = ops.into_iter().map(|op| pb::RequestOp { request: Some(op) }).collect();
+        let request = pb::TxnRequest { success, ..Default::default() };
+        self.etcd_client().await?.txn(request).await.map(drop).map_err(message)
+    }
+
+    async fn json_range(&self, KeyRange { key, end }: KeyRange, keys: usize) -> Result<(), String> {
+        let body =
+            serde_json::json!({ "key": STANDARD.encode(key), "range_end": STANDARD.encode(end) });
+        let body = tonic::body::Body::new(Full::new(Bytes::from(body.to_string())));
+        let request = http::Request::post("/v3/kv/range").body(body).map_err(text)?;
+
+        let response = self.channel().await?.oneshot(request).await.map_err(text)?;
+        let json = response.into_body().collect().await.map_err(message)?.to_bytes();
+        if json.ends_with(format!(r#""count":"{keys}"}}"#).as_bytes()) {
+            return Ok(());
+        }
+        Err(format!("the JSON ends with {}", json[json.len().saturating_sub(200)..].escape_ascii()))
+    }
+
+    /// Opens a watch of etcd's API with fragments, on a new connection.
+    pub async fn etcd_watch(
+        &self,
+        prefix: &'static str,
+        start_revision: Revision,
+        prev_kv: bool,
+    ) -> Result<EtcdWatch, String> {
+        let KeyRange { key, end: range_end } = KeyRange::prefix(prefix);
+        let create = pb::WatchCreateRequest {
+            key,
+            range_end,
+            start_revision,
+            prev_kv,
+            fragment: true,
+            ..Default::default()
+        };
+        let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+
+        let mut client =
+            WatchClient::new(self.channel().await?).max_decoding_message_size(usize::MAX);
+        let responses = client.watch(stream::iter([create])).await.map_err(message)?;
+        Ok(EtcdWatch(responses.into_inner()))
+    }
+}
+
+/// The responses of one watch.
+pub struct EtcdWatch(Streaming<pb::WatchResponse>);
+
+impl EtcdWatch {
+    /// The events of the next response.
+    pub async fn next(&mut self) -> Result<Vec<mvccpb::Event>, String> {
+        match self.0.message().await.map_err(message)? {
+            Some(response) if !response.canceled => Ok(response.events),
+            last => Err(format!("its last response was {last:?}")),
+        }
+    }
+}
+
+fn key(prefix: &str, number: usize) -> Bytes {
+    format!("{prefix}{number:06}").into()
+}
+
+fn span(prefix: &str, numbers: Range<usize>) -> KeyRange {
+    KeyRange::span(key(prefix, numbers.start), key(prefix, numbers.end))
+}
+
+fn range(KeyRange { key, end }: KeyRange) -> pb::RangeRequest {
+    pb::RangeRequest { key, range_end: end, ..Default::default() }
+}
+
+fn random_value(bytes: usize) -> Bytes {
+    let mut value = vec![0; bytes];
+    rand::rng().fill_bytes(&mut value);
+    value.into()
+}
+
+fn expect_keys(found: usize, expected: usize) -> Result<(), String> {
+    if found == expected { Ok(()) } else { Err(format!("{found} keys instead of {expected}")) }
+}
+
+/// A large delete can outlast the timeout of its request, and goes on.
+fn unless_unknown<T>(result: Result<T, Error>) -> Result<(), String> {
+    match result {
+        Ok(_) | Err(Error::Unknown(_)) => Ok(()),
+        Err(error) => Err(error.to_string()),
+    }
+}
+
+/// Repeats `check` until it succeeds, or for [`PATIENCE`].
+async fn patiently(check: impl AsyncFn() -> Result<(), String>) -> Result<(), String> {
+    let began = Instant::now();
+    loop {
+        match check().await {
+            Err(_) if began.elapsed() < PATIENCE => sleep(POLL_INTERVAL).await,
+            result => return result,
+        }
+    }
+}
+
+fn text(error: impl ToString) -> String {
+    error.to_string()
+}
+
+fn message(status: Status) -> String {
+    format!("{:?}: {}", status.code(), status.message())
+}

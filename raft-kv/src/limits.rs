@@ -138,8 +138,9 @@ pub const MEMBER_LAG_ENTRIES: u64 = 10_000;
 /// Shortest and longest interval between two heartbeats of a worker.
 pub const WORKER_HEARTBEAT_INTERVALS: (Duration, Duration) =
     (Duration::from_secs(1), Duration::from_secs(300));
-/// Shortest and longest time after which the tasks of an unreachable node are considered lost.
-pub const WORKER_ORPHAN_TIMEOUTS: (Duration, Duration) =
+/// Shortest and longest time after which an unreachable worker is down, and after which the tasks
+/// of a worker that is down are given up.
+pub const WORKER_TIMEOUTS: (Duration, Duration) =
     (Duration::from_secs(1), Duration::from_secs(365 * 24 * 3600));
 
 // Background tasks

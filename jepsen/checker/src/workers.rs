@@ -1,5 +1,5 @@
-//! Checks that a silent worker is reported as down, with an alert: within a bounded time while a
-//! leader serves, and in any case before the run ends.
+//! Checks that a silent worker is reported as unreachable: within a bounded time while a leader
+//! serves, and in any case before the run ends.
 
 use std::collections::BTreeMap;
 
@@ -7,8 +7,8 @@ use crate::Verdict;
 use crate::history::{Event, Function, History};
 use crate::leases::{LeaderPeriods, SECOND};
 
-/// The session ends after 3 s, its lease may be 8 s late, and alerts are raised every 5 s. The rest
-/// is for a heartbeat that was still in a suspended member, and for a busy machine.
+/// The session ends after 3 s, or after 6 s if its member is lost, and a lease may be 8 s late. The
+/// rest is for a heartbeat that was still in a suspended member, and for a busy machine.
 const BOUND: u64 = 25 * SECOND;
 
 /// Runs the check.

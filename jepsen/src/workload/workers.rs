@@ -1,12 +1,12 @@
 //! Workers that fall silent. Each opens a session, closes its connection, and waits
-//! until the cluster reports it as down, with an alert. Then it returns.
+//! until the cluster reports it as unreachable. Then it returns.
 //!
 //! Both operations have the worker as `key`. `silence` is its last heartbeat. In `presence`,
 //! `swapped` is true if the worker was reported.
 
 use std::time::Duration;
 
-use raft_kv::orchestration::{AlertKind, Alerts, Orchestrator, SystemClock, WorkerState};
+use raft_kv::orchestration::{Orchestrator, SystemClock, WorkerState};
 use raft_kv::{Client, Error, Header, NodeId, RangeRequest};
 use tokio::time::sleep;
 
@@ -17,7 +17,7 @@ use crate::history::{Event, Function};
 /// See the module documentation.
 pub static WORKLOAD: Workload = Workload {
     name: "workers",
-    about: "Workers that fall silent, and must be reported as down",
+    about: "Workers that fall silent, and must be reported as unreachable",
     prefix: "_rk/w/",
     runner: Runner::Clients(|client| Box::pin(run(client))),
     minimum: |_| vec![(Function::Silence, 1)],
@@ -55,8 +55,8 @@ async fn is_back(client: &mut RecordingClient, worker: &mut Worker) -> bool {
     let Some(connection) = client.connection().await else { return false };
     worker.heartbeat().await.is_ok()
         && matches!(
-            presence(connection, worker.id).await,
-            Ok((WorkerState::Ready | WorkerState::Unknown, false))
+            state_of(connection, worker.id).await,
+            Ok(WorkerState::Ready | WorkerState::Unknown)
         )
 }
 
@@ -64,7 +64,8 @@ async fn is_reported(client: &mut RecordingClient, id: NodeId) -> bool {
     let operation = async |connection: Client| {
         // Its header shows the checker that a leader serves.
         let (header, _) = connection.range(RangeRequest::key("presence")).await?;
-        Ok((header, presence(connection, id).await? == (WorkerState::Down, true)))
+        let state = state_of(connection, id).await?;
+        Ok((header, matches!(state, WorkerState::Unreachable | WorkerState::Down)))
     };
     let invoke = Event::new(Function::Presence).with_key(id.to_string());
     let end =
@@ -72,14 +73,7 @@ async fn is_reported(client: &mut RecordingClient, id: NodeId) -> bool {
     end.is_some_and(|end| end.swapped == Some(true))
 }
 
-/// The state of a worker, and whether an alert says that it is down.
-async fn presence(connection: Client, id: NodeId) -> Result<(WorkerState, bool), Error> {
-    let record = Orchestrator::new(connection.clone(), SystemClock).worker(id).await?;
-    let (alerts, subject) = (Alerts::new(connection, SystemClock).all().await?, id.to_string());
-    let mut active =
-        alerts.iter().filter(|alert| alert.kind == AlertKind::NodeDown && alert.ended.is_none());
-    Ok((
-        record.map_or(WorkerState::Unknown, |it| it.state),
-        active.any(|alert| alert.subject == subject),
-    ))
+async fn state_of(connection: Client, id: NodeId) -> Result<WorkerState, Error> {
+    let record = Orchestrator::new(connection, SystemClock).worker(id).await?;
+    Ok(record.map_or(WorkerState::Unknown, |it| it.state))
 }

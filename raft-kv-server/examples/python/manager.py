@@ -20,8 +20,9 @@ TIMEOUT = 10
 
 def decide(services, tasks, nodes):
     """Returns the changes that bring the tasks closer to the services."""
-    usable = {node.id for node in nodes if node.state == pb.NODE_READY and node.availability != pb.NODE_DRAIN}
-    load = {node.id: 0 for node in nodes if node.id in usable and node.availability == pb.NODE_ACTIVE}
+    # A node that is only unreachable keeps its tasks, but gets no new ones.
+    usable = {node.id for node in nodes if node.state != pb.NODE_DOWN and node.availability != pb.NODE_DRAIN}
+    load = {node.id: 0 for node in nodes if node.state == pb.NODE_READY and node.availability == pb.NODE_ACTIVE}
     wanted = {}
     for service in services:
         try:

@@ -220,6 +220,7 @@ pub fn tasks<T: Tasks>(tasks: &Arc<T>) -> Vec<Route> {
         ("raftkv/node/list", one_response!(tasks.list_nodes)),
         ("raftkv/node/watch", response_stream!(tasks.watch_nodes)),
         ("raftkv/node/update", one_response!(tasks.update_node)),
+        ("raftkv/node/down", one_response!(tasks.set_node_down)),
         ("raftkv/node/delete", one_response!(tasks.delete_node)),
     ]
 }

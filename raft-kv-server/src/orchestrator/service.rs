@@ -69,8 +69,8 @@ macro_rules! fenced {
 fenced! {
     CreateObjectRequest UpdateObjectRequest DeleteObjectRequest SetObjectStatusRequest ApplyRequest
     CreateTaskRequest AssignTaskRequest SetDesiredRequest SetTaskStatusRequest DeleteTaskRequest
-    TrimTasksRequest UpdateNodeRequest DeleteNodeRequest RaiseAlertRequest EndAlertRequest
-    AddIndexRequest RemoveIndexRequest
+    TrimTasksRequest UpdateNodeRequest SetNodeDownRequest DeleteNodeRequest RaiseAlertRequest
+    EndAlertRequest AddIndexRequest RemoveIndexRequest
 }
 
 /// For changes. Checks the caller's permission, and then writes with the member's own permissions

@@ -10,9 +10,9 @@ use raft_kv_grpc::raftkv::tasks_server::Tasks;
 use raft_kv_grpc::raftkv::{
     AssignTaskRequest, CreateTaskRequest, DeleteNodeRequest, DeleteTaskRequest, GetNodeRequest,
     GetTaskRequest, ListNodesRequest, ListNodesResponse, ListTasksRequest, ListTasksResponse,
-    NodeResponse, NodesChanged, SetDesiredRequest, SetTaskStatusRequest, StateResponse,
-    TaskResponse, TasksChanged, TrimTasksRequest, TrimTasksResponse, UpdateNodeRequest,
-    WatchNodesRequest, WatchTasksRequest,
+    NodeResponse, NodesChanged, SetDesiredRequest, SetNodeDownRequest, SetTaskStatusRequest,
+    StateResponse, TaskResponse, TasksChanged, TrimTasksRequest, TrimTasksResponse,
+    UpdateNodeRequest, WatchNodesRequest, WatchTasksRequest,
 };
 use tonic::{Request, Response};
 
@@ -161,6 +161,12 @@ impl Tasks for EtcdApi {
         let orchestrator = service::changing(self, &request).await?;
         let record = messages::to_node_record(request.into_inner().node).map_err(rejected)?;
         orchestrator.update_worker(record).await.map(node_response).map_err(status)
+    }
+
+    async fn set_node_down(&self, request: Request<SetNodeDownRequest>) -> RpcResult<NodeResponse> {
+        let orchestrator = service::changing(self, &request).await?;
+        let id = messages::to_node(&request.into_inner().id).map_err(rejected)?;
+        orchestrator.declare_worker_down(id).await.map(node_response).map_err(status)
     }
 
     async fn delete_node(&self, request: Request<DeleteNodeRequest>) -> RpcResult<StateResponse> {

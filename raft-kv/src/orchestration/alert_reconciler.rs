@@ -11,7 +11,10 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime};
 
 use futures_util::future::join_all;
-use raft_kv_orchestration::{Alert, AlertKind, Alerts, Fence, Orchestrator, Page, WorkerState};
+use raft_kv_orchestration::session::is_outage;
+use raft_kv_orchestration::{
+    Alert, AlertKind, Alerts, Fence, Orchestrator, Page, Worker, WorkerState,
+};
 
 use super::SystemClock;
 use super::crash_loops::CrashLoops;
@@ -24,11 +27,12 @@ use crate::limits::{
 use crate::member::health::alerts::{ALERTS_TASK, task_alert};
 use crate::monitoring::{BackgroundFailure, Follower, Info};
 use crate::quota::Usage;
-use crate::{Client, Error, LocalMember, NodeId, NotDone};
+use crate::{Error, LocalMember, NodeId, NotDone};
 
 /// The kinds of alerts that are raised here. The orchestrator raises all others.
-const KINDS: [AlertKind; 12] = [
+const KINDS: [AlertKind; 13] = [
     AlertKind::NodeDown,
+    AlertKind::WorkersUnreachable,
     AlertKind::MemberDown,
     AlertKind::MemberLagging,
     AlertKind::CertificateExpires,
@@ -48,7 +52,6 @@ const SILENCE: Duration = Duration::from_millis(500);
 /// new certificate then.
 const CA_NOTICE: Duration = Duration::from_secs(30 * 24 * 3600);
 
-type ClusterOrchestrator = Orchestrator<Client, SystemClock>;
 /// The alerts that should be active: their kind and subject, with the text.
 type ActiveAlerts = BTreeMap<(AlertKind, String), String>;
 
@@ -85,7 +88,7 @@ impl AlertReconciler {
         fence: impl Future<Output = Result<Fence, Error>>,
     ) -> Result<(), Error> {
         let orchestrator = Orchestrator::new(self.leader.client(), SystemClock);
-        let mut active = down_nodes(&orchestrator).await?;
+        let mut active = worker_alerts(&orchestrator.workers(Page::all()).await?.items);
         active
             .extend(first_few(AlertKind::CrashLoop, self.crash_loops.check(&orchestrator).await?));
         active.extend(self.cluster_alerts().await?);
@@ -246,19 +249,22 @@ fn first_few(kind: AlertKind, mut each: Vec<(String, String)>) -> ActiveAlerts {
     each.into_iter().map(|(subject, text)| ((kind, subject), shorten(&text))).collect()
 }
 
-async fn down_nodes(orchestrator: &ClusterOrchestrator) -> Result<ActiveAlerts, Error> {
-    let mut down = Vec::new();
-    let workers = orchestrator.workers(Page::all()).await?.items;
-    for node in workers.into_iter().filter(|node| node.state == WorkerState::Down) {
+fn worker_alerts(workers: &[Worker]) -> ActiveAlerts {
+    let about = |node: &Worker| {
         let text = format!("node {} has stopped sending heartbeats", named(&node.name, node.id));
-        down.push((node.id.to_string(), text));
+        (node.id.to_string(), text)
+    };
+    let down = workers.iter().filter(|node| node.state == WorkerState::Down).map(about).collect();
+    let summary = "nodes are down; `raft-kv worker ls` lists them";
+    let mut active = combine(AlertKind::NodeDown, down, "nodes", summary);
+
+    if is_outage(workers.iter().map(|node| node.state)) {
+        let text = "most workers are unreachable, so the network is suspected and their tasks are \
+                    not replaced; if they are really lost, run `raft-kv worker down \
+                    --all-unreachable`";
+        active.insert((AlertKind::WorkersUnreachable, "workers".into()), text.into());
     }
-    Ok(combine(
-        AlertKind::NodeDown,
-        down,
-        "nodes",
-        "nodes are down; `raft-kv worker ls` lists them",
-    ))
+    active
 }
 
 fn named(name: &str, id: NodeId) -> String {

@@ -18,8 +18,8 @@ use crate::member::health::alerts::ALERTS_TASK;
 use crate::member::health::background_tasks::{BackgroundTasks, NextRound, RoundResult};
 use crate::{Client, Error, LocalMember, RangeRequest, Revision, Term, WatchRequest};
 
-/// Starts the tasks that do the leader's work whenever this member leads: they mark workers without
-/// heartbeats as down, and raise and end the alerts about the cluster.
+/// Starts the tasks that do the leader's work whenever this member leads: they store the states of
+/// workers, and raise and end the alerts about the cluster.
 pub fn start_leader_tasks(
     tasks: &mut BackgroundTasks,
     local: &LocalMember,

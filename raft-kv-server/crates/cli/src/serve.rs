@@ -52,6 +52,7 @@ pub async fn start(mut settings: Settings, output: &mut Output) -> Result<(), Fa
     if !holds_member(&settings.data_dir) || settings.listen.etcd_addr.is_some() {
         check::listeners(&settings).map_err(Failure::usage)?;
     }
+    check::worker_times(&settings).map_err(Failure::usage)?;
     let policy = compat::client_policy(&settings)?;
     let mut monitoring = open_monitoring(&settings, policy.clone())?;
     // Fail before anything is written. While the member waits for its cluster, clients should try
@@ -388,6 +389,7 @@ fn open_listener(
     open_files::raise_limit();
     let workers = SessionSettings::default()
         .heartbeat(settings.worker_heartbeat)
+        .down_after(settings.worker_down_after)
         .orphan_after(settings.worker_orphan_after);
     if node.client_url().is_empty() {
         start_leader_tasks(&etcd, workers).detach();

@@ -214,6 +214,7 @@ pub fn node(node: Worker) -> NodeInfo {
     let state = match node.state {
         WorkerState::Unknown => NodePresence::NodeUnknown,
         WorkerState::Ready => NodePresence::NodeReady,
+        WorkerState::Unreachable => NodePresence::NodeUnreachable,
         WorkerState::Down => NodePresence::NodeDown,
     };
     NodeInfo {
@@ -355,6 +356,7 @@ pub fn to_cause(cause: i32) -> Read<AlertKind> {
         Ok(AlertCause::AlertDataDiffers) => AlertKind::DataDiffers,
         Ok(AlertCause::AlertControllerFailing) => AlertKind::ControllerFailing,
         Ok(AlertCause::AlertCrashLoop) => AlertKind::CrashLoop,
+        Ok(AlertCause::AlertWorkersUnreachable) => AlertKind::WorkersUnreachable,
         Err(_) => return Err(Rejection::invalid("cause", format!("unknown value {cause}"))),
     })
 }
@@ -375,6 +377,7 @@ pub fn cause(kind: AlertKind) -> AlertCause {
         AlertKind::DataDiffers => AlertCause::AlertDataDiffers,
         AlertKind::ControllerFailing => AlertCause::AlertControllerFailing,
         AlertKind::CrashLoop => AlertCause::AlertCrashLoop,
+        AlertKind::WorkersUnreachable => AlertCause::AlertWorkersUnreachable,
     }
 }
 

@@ -31,8 +31,9 @@ type slot struct {
 func decide(services []*pb.StateObject, tasks []*pb.TaskRecord, nodes []*pb.NodeInfo) (changes []*pb.Change) {
 	usable, load, wanted := map[string]bool{}, map[string]int{}, map[slot]string{}
 	for _, node := range nodes {
-		usable[node.Id] = node.State == pb.NodePresence_NODE_READY && node.Availability != pb.NodeAvailability_NODE_DRAIN
-		if usable[node.Id] && node.Availability == pb.NodeAvailability_NODE_ACTIVE {
+		// A node that is only unreachable keeps its tasks, but gets no new ones.
+		usable[node.Id] = node.State != pb.NodePresence_NODE_DOWN && node.Availability != pb.NodeAvailability_NODE_DRAIN
+		if node.State == pb.NodePresence_NODE_READY && node.Availability == pb.NodeAvailability_NODE_ACTIVE {
 			load[node.Id] = 0
 		}
 	}

@@ -26,8 +26,8 @@ pub struct ObjectCounts {
     pub objects: BTreeMap<String, u64>,
     /// Tasks by observed state.
     pub tasks: BTreeMap<TaskState, u64>,
-    /// Nodes that are ready, that are down, and that have never connected.
-    pub nodes: [u64; 3],
+    /// Nodes that are ready, unreachable and down, and those that have never connected.
+    pub nodes: [u64; 4],
 }
 
 impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
@@ -49,8 +49,9 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
             for worker in kvs.iter().flat_map(node_of) {
                 let place = match worker.state {
                     WorkerState::Ready => 0,
-                    WorkerState::Down => 1,
-                    WorkerState::Unknown => 2,
+                    WorkerState::Unreachable => 1,
+                    WorkerState::Down => 2,
+                    WorkerState::Unknown => 3,
                 };
                 counts.nodes[place] += 1;
             }

@@ -203,6 +203,9 @@ pub fn tasks_labelled(label: &(String, String)) -> KeyRange {
 pub fn node(node: NodeId) -> Bytes {
     key(KeyFamily::Worker, &[&node.to_string()])
 }
+pub fn node_with_record(key: &[u8]) -> Option<NodeId> {
+    node_in(key, KeyFamily::Worker, 2)
+}
 pub fn nodes() -> KeyRange {
     KeyFamily::Worker.keys()
 }

@@ -92,13 +92,17 @@ pub const MAX_NODE_TASK_SCAN: usize = 4096;
 
 /// Default interval between the heartbeats of a worker.
 pub const DEFAULT_HEARTBEAT: Duration = Duration::from_secs(5);
-/// Number of missed heartbeats after which a worker is down. One whose member is lost can miss
-/// twice as many.
+/// Number of missed heartbeats after which a worker is unreachable. One whose member is lost can
+/// miss twice as many.
 pub const MISSED_HEARTBEATS: u32 = 3;
-/// From this number of ready workers on, the leader waits one more heartbeat before a worker is
-/// down. If more than half are missing by then, it suspects the network, and marks only one each
-/// second.
-pub const LARGE_FLEET_WORKERS: usize = 100;
+/// Default for the time from unreachable to down, in heartbeat intervals.
+pub const DEFAULT_DOWN_AFTER_HEARTBEATS: u32 = 5;
+/// Shortest time from unreachable to down, in heartbeat intervals. Workers that are cut off
+/// together become unreachable within this time.
+pub const MIN_DOWN_AFTER_HEARTBEATS: u32 = 2;
+/// While at least this many workers, and over half of those that are not down, are unreachable,
+/// none becomes down.
+pub const MIN_OUTAGE_WORKERS: usize = 3;
 /// Random variation of the heartbeat interval, in percent.
 pub const HEARTBEAT_JITTER_PERCENT: u32 = 10;
 /// How long a worker waits for a response of its manager, in percent of the heartbeat interval.

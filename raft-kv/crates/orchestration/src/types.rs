@@ -381,12 +381,16 @@ impl Availability {
 pub enum WorkerState {
     /// The node has never connected.
     Unknown,
-    /// The node has an open session.
+    /// The node sends heartbeats.
     Ready,
-    /// The node's heartbeats have stopped.
+    /// The node's heartbeats have stopped. Give it no new tasks, but leave those that it has: they
+    /// probably still run.
+    Unreachable,
+    /// The node has been unreachable for too long, or an operator has declared it down. Replace its
+    /// tasks.
     Down,
 }
-wire_enum!(WorkerState { 0 => Unknown, 1 => Ready, 2 => Down });
+wire_enum!(WorkerState { 0 => Unknown, 1 => Ready, 2 => Down, 3 => Unreachable });
 
 impl WorkerState {
     /// The lowercase name.
@@ -394,6 +398,7 @@ impl WorkerState {
         match self {
             Self::Unknown => "unknown",
             Self::Ready => "ready",
+            Self::Unreachable => "unreachable",
             Self::Down => "down",
         }
     }

@@ -1,13 +1,11 @@
 //! The records of workers.
 
-use std::time::SystemTime;
-
 use bytes::Bytes;
 use raft_kv_types::NodeId;
 use raft_kv_types::error::{Error, Rejection};
 
 use crate::commit_state::OnUnknown;
-use crate::limits::MAX_NODE_TASK_SCAN;
+use crate::limits::{MAX_NODE_TASK_SCAN, MAX_ORCHESTRATION_READ_KEYS};
 use crate::orchestrator::Orchestrator;
 use crate::page::{ListPage, Page};
 use crate::store::{Clock, KeyValueStore};
@@ -16,6 +14,9 @@ use crate::transaction::Transaction;
 use crate::txn_builder::TxnBuilder;
 use crate::types::{Worker, WorkerState};
 use crate::{layout, page, rules, task_records};
+
+/// Maximum number of workers whose state one transaction changes. It reads two keys of each.
+pub(crate) const MAX_STATE_CHANGES: usize = MAX_ORCHESTRATION_READ_KEYS / 2;
 
 impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     /// Returns a worker's record.
@@ -94,33 +95,63 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     /// # Errors
     /// [`Rejection::ObjectNotFound`], and errors of the store.
     pub async fn set_worker_state(&self, id: NodeId, state: WorkerState) -> Result<Worker, Error> {
-        self.set_worker_states(&[id], state).await?;
+        self.change_worker_states(&[id], None, state).await?;
         self.worker(id).await?.ok_or_else(|| not_there(id).into())
     }
 
-    /// The same for up to
-    /// [`MAX_ORCHESTRATION_READ_KEYS`](crate::limits::MAX_ORCHESTRATION_READ_KEYS) workers. Returns
-    /// those that have a record, and since when they have the state.
-    pub(crate) async fn set_worker_states(
+    /// Declares a worker down without waiting any longer, also during [an
+    /// outage](crate::session::is_outage). Managers then replace its tasks, which may still run.
+    ///
+    /// # Errors
+    /// [`Rejection::Invalid`] if the worker is ready, [`Rejection::ObjectNotFound`], and errors of
+    /// the store.
+    pub async fn declare_worker_down(&self, id: NodeId) -> Result<Worker, Error> {
+        self.change_worker(id, |before| {
+            let before = before.ok_or_else(|| not_there(id))?;
+            match before.state {
+                WorkerState::Ready => {
+                    let why = format!("{id} is ready, not down; to move its tasks, drain it");
+                    Err(Rejection::invalid("worker", why))
+                }
+                WorkerState::Down => Ok(before),
+                WorkerState::Unknown | WorkerState::Unreachable => {
+                    Ok(Worker { state: WorkerState::Down, since: self.now(), ..before })
+                }
+            }
+        })
+        .await
+    }
+
+    /// Gives up to [`MAX_STATE_CHANGES`] workers the state `to`. It skips those without a record. If
+    /// `from` is given, it also skips those in another state, and those that have a session: the
+    /// write may have waited for long.
+    pub(crate) async fn change_worker_states(
         &self,
         ids: &[NodeId],
-        state: WorkerState,
-    ) -> Result<Vec<(NodeId, SystemTime)>, Error> {
+        from: Option<WorkerState>,
+        to: WorkerState,
+    ) -> Result<(), Error> {
         let plan = self.run(OnUnknown::Fail, async |tx| {
-            let keys = ids.iter().copied().map(layout::node).collect();
+            let keys = ids.iter().flat_map(|id| [layout::node(*id), layout::alive(*id)]).collect();
             tx.builder.fetch(keys).await?;
-            let mut found = Vec::new();
+
             for id in ids {
-                let Some(mut worker) = tx.worker(*id).await? else { continue };
-                if worker.state != state {
-                    worker = Worker { state, since: self.now(), ..worker };
-                    tx.builder.put(layout::node(*id), node_bytes(&worker));
+                let Some(worker) = tx.worker(*id).await? else { continue };
+                let is_due = match from {
+                    Some(from) => {
+                        worker.state == from
+                            && tx.builder.get_unchanged(&layout::alive(*id)).await?.is_none()
+                    }
+                    None => worker.state != to,
+                };
+                if is_due {
+                    let changed = Worker { state: to, since: self.now(), ..worker };
+                    tx.builder.put(layout::node(*id), node_bytes(&changed));
                 }
-                found.push((*id, worker.since));
             }
-            Ok(found)
+            Ok(())
         });
-        Ok(plan.await?.1)
+        plan.await.map(drop)
     }
 
     /// Deletes a worker's record.

@@ -54,7 +54,7 @@ const PROTECTED_CHANGES: [(&str, &str, IsWanted); 5] = [
         is_of(event, KeyFamily::Fence)
     }),
     ("rollbacks across the death of a worker", "undos of the death of a worker", |event| {
-        is_of(event, KeyFamily::Worker) && has_state(event, WorkerState::Down)
+        is_of(event, KeyFamily::Worker) && has_state(event, WorkerState::Unreachable)
     }),
     ("rollbacks across the change of an object", "undos of the change of an object", |event| {
         is_of(event, KeyFamily::Object)

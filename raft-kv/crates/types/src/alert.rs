@@ -9,7 +9,7 @@ use crate::{wire_enum, wire_struct};
 pub enum AlertKind {
     /// No node has enough resources for a task. Raised by the orchestrator.
     NoCapacity,
-    /// A worker's heartbeats have stopped.
+    /// A worker is down.
     NodeDown,
     /// A member is far behind the leader.
     MemberLagging,
@@ -33,17 +33,19 @@ pub enum AlertKind {
     ControllerFailing,
     /// The tasks of a slot fail again and again.
     CrashLoop,
+    /// Most workers are unreachable, so that none of them becomes down.
+    WorkersUnreachable,
 }
 wire_enum!(AlertKind {
     0 => NoCapacity, 1 => NodeDown, 2 => MemberLagging, 3 => CertificateExpires, 4 => DiskLow,
     5 => MemberDown, 6 => CaRotationBlocked, 7 => QuotaNearlyReached, 8 => BackgroundTaskFailing,
     9 => PointsNearLimit, 10 => DataDiffers,
-    11 => ControllerFailing, 12 => CrashLoop,
+    11 => ControllerFailing, 12 => CrashLoop, 13 => WorkersUnreachable,
 });
 
 impl AlertKind {
     /// All kinds.
-    pub const ALL: [Self; 13] = [
+    pub const ALL: [Self; 14] = [
         Self::NoCapacity,
         Self::NodeDown,
         Self::MemberLagging,
@@ -57,6 +59,7 @@ impl AlertKind {
         Self::DataDiffers,
         Self::ControllerFailing,
         Self::CrashLoop,
+        Self::WorkersUnreachable,
     ];
 
     /// The name on command lines.
@@ -75,6 +78,7 @@ impl AlertKind {
             Self::DataDiffers => "data-differs",
             Self::ControllerFailing => "controller-failing",
             Self::CrashLoop => "crash-loop",
+            Self::WorkersUnreachable => "workers-unreachable",
         }
     }
 }

@@ -111,8 +111,9 @@ async fn remove_lost_tasks<'a>(
 
 fn is_lost(leader: &Leader, service: &Service, task: &Task) -> bool {
     let worker = task.node.and_then(|id| leader.state().worker(id));
+    // A worker that is only unreachable keeps its tasks: the fault may be the network's.
     let has_worker = worker.is_some_and(|worker| {
-        worker.state == WorkerState::Ready && worker.availability != Availability::Drain
+        worker.state != WorkerState::Down && worker.availability != Availability::Drain
     });
     let is_scaled_away = task.slot > service.replicas;
     // An outdated task that runs is replaced in its turn.

@@ -259,6 +259,7 @@ fn node_value(node: &Worker) -> Value {
     let state = match node.state {
         WorkerState::Unknown => "unknown",
         WorkerState::Ready => "ready",
+        WorkerState::Unreachable => "unreachable",
         WorkerState::Down => "down",
     };
     let availability = match node.availability {

@@ -196,6 +196,16 @@ pub enum WorkerCommand {
         #[arg(long, value_name = "NAME=VALUE", value_parser = parse_label)]
         label: Vec<(String, String)>,
     },
+    /// Declare unreachable workers down, so that their tasks are replaced. Tasks that still run
+    /// there then run twice, until their worker returns
+    Down {
+        /// Names or IDs of the workers
+        #[arg(value_name = "WORKER", required_unless_present = "all_unreachable")]
+        workers: Vec<String>,
+        /// All workers that are unreachable now
+        #[arg(long, conflicts_with = "workers")]
+        all_unreachable: bool,
+    },
     /// Delete the record of a worker that has no active task; its certificate stays valid (see
     /// `node rm`)
     #[command(visible_alias = "remove")]

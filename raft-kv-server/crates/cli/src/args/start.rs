@@ -23,7 +23,7 @@ use raft_kv::config::check_name;
 use raft_kv::history::Retention;
 use raft_kv::limits::{
     ELECTION_TIMEOUT, MAX_ELECTION_TIMEOUT, MIN_AUTH_TOKEN_TTL, MIN_MAX_LAG, MIN_MEMORY_BYTES,
-    MIN_SNAPSHOT_RATE, WORKER_HEARTBEAT_INTERVALS, WORKER_ORPHAN_TIMEOUTS,
+    MIN_SNAPSHOT_RATE, WORKER_HEARTBEAT_INTERVALS, WORKER_TIMEOUTS,
 };
 use tracing_subscriber::EnvFilter;
 
@@ -145,13 +145,17 @@ pub struct Settings {
     /// Interval between two checks of all data on disk
     #[arg(long, value_name = "TIME", value_parser = parse_period, default_value = "24h")]
     pub scrub_interval: Duration,
-    /// Interval between worker heartbeats, from 1s to 5m; a worker is down after three missed
-    /// heartbeats. Must be the same on all members
+    /// Interval between worker heartbeats, from 1s to 5m; a worker is unreachable after three
+    /// missed heartbeats. Must be the same on all members
     #[arg(long, value_name = "TIME", value_parser = parse_heartbeat, default_value = "5s")]
     pub worker_heartbeat: Duration,
+    /// Time after which an unreachable worker is down, so that its tasks are replaced; from two
+    /// heartbeats to 365d. Must be the same on all members [default: five heartbeats]
+    #[arg(long, value_name = "TIME", value_parser = parse_worker_timeout)]
+    pub worker_down_after: Option<Duration>,
     /// Time after which the tasks of a node that is down become orphaned, from 1s to 365d. Must be
     /// the same on all members
-    #[arg(long, value_name = "TIME", value_parser = parse_orphan_after, default_value = "24h")]
+    #[arg(long, value_name = "TIME", value_parser = parse_worker_timeout, default_value = "24h")]
     pub worker_orphan_after: Duration,
     /// Interval of progress notifications to idle watches of etcd clients, at least 100ms
     #[arg(long, value_name = "TIME", value_parser = parse_duration, default_value = "10m")]
@@ -275,8 +279,8 @@ fn parse_heartbeat(text: &str) -> Result<Duration, String> {
     within(text, WORKER_HEARTBEAT_INTERVALS, "1s to 5m")
 }
 
-fn parse_orphan_after(text: &str) -> Result<Duration, String> {
-    within(text, WORKER_ORPHAN_TIMEOUTS, "1s to 365d")
+fn parse_worker_timeout(text: &str) -> Result<Duration, String> {
+    within(text, WORKER_TIMEOUTS, "1s to 365d")
 }
 
 fn parse_election_timeout(text: &str) -> Result<Duration, String> {

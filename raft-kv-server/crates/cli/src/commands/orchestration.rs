@@ -11,7 +11,7 @@ use raft_kv::history::Moment;
 use raft_kv::limits::MAX_REQUEST_BYTES;
 use raft_kv::orchestration::{
     Alert, AlertKind, Alerts, Availability, Clock as _, Object, ObjectBy, ObjectKey, Orchestrator,
-    Page, SystemClock, Task, TaskBy, TaskState, Unreadable, Worker,
+    Page, SystemClock, Task, TaskBy, TaskState, Unreadable, Worker, WorkerState,
 };
 use raft_kv::unix_time::to_millis;
 use raft_kv::{Client, Error, KeyRange, NodeId, Revision};
@@ -21,7 +21,8 @@ use raft_kv_grpc::raftkv::state_client::StateClient;
 use raft_kv_grpc::raftkv::tasks_client::TasksClient;
 use raft_kv_grpc::raftkv::{
     AssignTaskRequest, CreateObjectRequest, DeleteNodeRequest, DeleteObjectRequest,
-    DeleteTaskRequest, EndAlertRequest, SetDesiredRequest, UpdateNodeRequest, UpdateObjectRequest,
+    DeleteTaskRequest, EndAlertRequest, SetDesiredRequest, SetNodeDownRequest, UpdateNodeRequest,
+    UpdateObjectRequest,
 };
 use serde::Serialize;
 use tonic::transport::Channel;
@@ -580,6 +581,13 @@ pub async fn worker(args: &WorkerArgs, output: &mut Output) -> Result<(), Failur
             let availability = availability.map(Availability::from);
             update_worker(&cluster, worker, availability, label, output).await
         }
+        WorkerCommand::Down { workers, all_unreachable } => {
+            let workers = match all_unreachable {
+                true => unreachable_workers(&cluster.orchestrator).await?,
+                false => silent_workers(&cluster.orchestrator, workers).await?,
+            };
+            declare_down(&cluster, workers, output).await
+        }
         WorkerCommand::Rm { worker } => remove_worker(&cluster, worker, output).await,
     }
 }
@@ -602,6 +610,51 @@ async fn update_worker(
         UpdateNodeRequest { node: Some(messages::node(record.clone())), ..Default::default() };
     cluster.tasks_service().await?.update_node(request).await.map_err(service_error)?;
     output.print(|| node_json(&record), || format!("worker {worker} updated\n"))
+}
+
+async fn unreachable_workers(orchestrator: &ClusterOrchestrator) -> Result<Vec<Worker>, Failure> {
+    let mut workers = orchestrator.workers(Page::all()).await?.items;
+    workers.retain(|worker| worker.state == WorkerState::Unreachable);
+    Ok(workers)
+}
+
+/// The workers with these names or IDs. Fails if one is ready, before any of them is changed.
+async fn silent_workers(
+    orchestrator: &ClusterOrchestrator,
+    given: &[String],
+) -> Result<Vec<Worker>, Failure> {
+    let mut workers = Vec::new();
+    for name in given {
+        let worker = find_worker(orchestrator, name).await?;
+        if worker.state == WorkerState::Ready {
+            return Err(Failure::rejected(format!(
+                "worker {name} is ready; to move its tasks, run `raft-kv worker set {name} \
+                 --availability drain`"
+            )));
+        }
+        workers.push(worker);
+    }
+    Ok(workers)
+}
+
+/// Declares the workers down. It stops at one that has returned: the others may be about to.
+async fn declare_down(
+    cluster: &Cluster<'_>,
+    mut workers: Vec<Worker>,
+    output: &mut Output,
+) -> Result<(), Failure> {
+    let mut service = cluster.tasks_service().await?;
+    for worker in &mut workers {
+        let request = SetNodeDownRequest { id: worker.id.to_string(), ..Default::default() };
+        service.set_node_down(request).await.map_err(service_error)?;
+        *worker = cluster.orchestrator.worker(worker.id).await?.unwrap_or_else(|| worker.clone());
+    }
+
+    let text = || match workers.is_empty() {
+        true => "no worker is unreachable\n".to_owned().into(),
+        false => nodes_text(&workers),
+    };
+    output.print(|| json::list("workers", workers.iter().map(node_json)), text)
 }
 
 async fn remove_worker(

@@ -220,7 +220,10 @@ impl Overview {
             counts: self.counts.as_ref().map(|counts| CountsJson {
                 objects: &counts.objects,
                 tasks: counts.tasks.iter().map(|(state, count)| (state.as_str(), *count)).collect(),
-                nodes: ["ready", "down", "unknown"].into_iter().zip(counts.nodes).collect(),
+                nodes: ["ready", "unreachable", "down", "unknown"]
+                    .into_iter()
+                    .zip(counts.nodes)
+                    .collect(),
             }),
         }
     }
@@ -307,8 +310,9 @@ fn count_rows(counts: &ObjectCounts) -> Vec<(&'static str, String)> {
             all.filter(|(_, count)| *count > 0).map(|(what, count)| format!("{count} {what}"));
         known.collect::<Vec<_>>().join(", ")
     }
-    let [ready, down, unknown] = counts.nodes;
-    let nodes = [("ready", ready), ("down", down), ("never seen", unknown)];
+    let [ready, unreachable, down, unknown] = counts.nodes;
+    let nodes =
+        [("ready", ready), ("unreachable", unreachable), ("down", down), ("never seen", unknown)];
     let mut rows = vec![
         ("objects", list(counts.objects.iter().map(|(kind, count)| (kind.as_str(), *count)))),
         ("tasks", list(counts.tasks.iter().map(|(state, count)| (state.as_str(), *count)))),

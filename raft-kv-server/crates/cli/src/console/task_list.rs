@@ -20,8 +20,12 @@ const ORDERS: [&str; 4] = ["service", "worker", "state", "changed"];
 /// The state that all pages show and count. What a worker has reported last is outdated once it is
 /// gone.
 pub fn shown_state(task: &Task, worker: Option<&Worker>) -> &'static str {
-    let is_gone = worker.is_some_and(|worker| worker.state != WorkerState::Ready);
-    if is_gone && !task.status.state.is_final() { "lost" } else { task.status.state.as_str() }
+    match worker.map(|worker| worker.state) {
+        _ if task.status.state.is_final() => task.status.state.as_str(),
+        Some(WorkerState::Down) => "lost",
+        Some(WorkerState::Unreachable | WorkerState::Unknown) => "unreachable",
+        Some(WorkerState::Ready) | None => task.status.state.as_str(),
+    }
 }
 
 /// Why a task is not running; `None` if it runs. `worker` is the record of its node.

@@ -22,7 +22,7 @@ const STATUS_TONES: [(Tone, &str); 3] = [
         "not responding, unhealthy, down, excluded, expired, failed, rejected, orphaned, lost, \
          active",
     ),
-    (Tone::Unsettled, "learner, pending, may rejoin, unknown"),
+    (Tone::Unsettled, "learner, pending, may rejoin, unknown, unreachable"),
     (Tone::Good, "leader, voter, replica, witness, healthy, valid, ready, running, complete"),
 ];
 

@@ -8,6 +8,7 @@ use raft_kv::StartError;
 use raft_kv::certificates::{CustomRoot, MemberToken, is_locked, read_custom_root};
 use raft_kv::cluster::MemberKind;
 use raft_kv::config::{ExternalSigner, check_advertised, stored_config};
+use raft_kv::limits::MIN_DOWN_AFTER_HEARTBEATS;
 use raft_kv_server::listener::client_tls::ClientTlsFiles;
 
 use crate::args::{ListenArgs, Settings, SignerArgs};
@@ -27,6 +28,7 @@ pub fn problems(settings: &Settings) -> Vec<String> {
     if settings.listen.etcd_addr().is_none() && settings.listen.advertise_etcd_addr.is_some() {
         problems.push("advertise-etcd-addr is set, but etcd-addr is off".to_owned());
     }
+    problems.extend(worker_times(settings).err());
     let ListenArgs { advertise_addr, advertise_etcd_addr, .. } = &settings.listen;
     problems.extend(unreachable("advertise-addr", advertise_addr.as_deref()));
     problems.extend(unreachable("advertise-etcd-addr", advertise_etcd_addr.as_deref()));
@@ -78,6 +80,18 @@ pub fn listeners(settings: &Settings) -> Result<(), String> {
         }
         _ => Ok(()),
     }
+}
+
+/// Rejects a time to down that is over before an outage of the network can be recognized.
+pub fn worker_times(settings: &Settings) -> Result<(), String> {
+    let shortest = settings.worker_heartbeat * MIN_DOWN_AFTER_HEARTBEATS;
+    if settings.worker_down_after.is_some_and(|time| time < shortest) {
+        return Err(format!(
+            "worker-down-after must be at least {shortest:?}, which is \
+             {MIN_DOWN_AFTER_HEARTBEATS} times worker-heartbeat"
+        ));
+    }
+    Ok(())
 }
 
 /// Why the members in the settings can't be joined with the token. A file that can't be read is

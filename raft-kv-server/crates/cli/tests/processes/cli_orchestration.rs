@@ -187,12 +187,14 @@ fn leader_raises_an_alert_for_a_silent_node() {
     let folder = tempfile::tempdir().unwrap();
     let member = Member::init_with(
         folder.path(),
-        &["--worker-heartbeat", "1s", "--worker-orphan-after", "1h"],
+        &["--worker-heartbeat", "1s", "--worker-down-after", "1h"],
     );
     for wrong in ["1h", "0s", "x"] {
         let words = ["start", "--data-dir", "x", "--worker-heartbeat", wrong];
         raft_kv(&words).assert_fails(2, &["--worker-heartbeat"]);
     }
+    let too_short = ["start", "--data-dir", "x", "--worker-down-after", "9s"];
+    raft_kv(&too_short).assert_fails(2, &["worker-down-after must be at least 10s"]);
     let open = || -> Vec<String> {
         let output = member.cli(&["alert", "ls"]).json();
         let subjects = output["alerts"]
@@ -214,9 +216,12 @@ fn leader_raises_an_alert_for_a_silent_node() {
         runtime.spawn(async move { while worker.next().await.is_ok() {} })
     };
     let first = session();
-    let ready = || member.cli(&["worker", "ls"]).json()["workers"][0]["state"] == "ready";
-    wait_until("the node is ready", ready);
+    let state = |words: &[&str]| member.cli(words).json()["workers"][0]["state"].clone();
+    wait_until("the node is ready", || state(&["worker", "ls"]) == "ready");
+    member.cli(&["worker", "down", "rack7"]).assert_fails(1, &["--availability drain"]);
     first.abort();
+    wait_until("the node is unreachable", || state(&["worker", "ls"]) == "unreachable");
+    assert_eq!(state(&["worker", "down", "--all-unreachable"]), "down");
     wait_until("an alert is raised for the silent node", || open() == [id.clone()]);
     assert!(member.metrics().contains("raft_kv_alerts{cause=\"node-down\"} 1"));
     let again = session();

@@ -220,6 +220,7 @@ async fn a_late_worker_of_a_hung_follower_keeps_its_session() {
 async fn tasks_of_a_failed_node_are_orphaned() {
     let settings = SessionSettings::default()
         .heartbeat(Duration::from_secs(1))
+        .down_after(Duration::from_secs(2))
         .orphan_after(Duration::from_secs(1))
         .tick(Duration::from_millis(200));
     let first = FirstMember::new(settings).await;

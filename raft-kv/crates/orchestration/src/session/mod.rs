@@ -26,7 +26,7 @@ pub(crate) mod tests;
 
 pub use dispatcher::Dispatcher;
 pub use lost_members::LostMembers;
-pub use node_monitor::{NodeMonitor, monitor_nodes};
+pub use node_monitor::{NodeMonitor, is_outage, monitor_nodes};
 pub use token::TOKEN_BYTES;
 pub use types::{AssignedTask, RequiredObject, SessionSettings, SessionUpdate};
 pub use worker_session::{Session, SessionHandle};

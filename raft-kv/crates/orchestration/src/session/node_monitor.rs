@@ -1,33 +1,57 @@
-//! A control loop of the leader: it records which nodes are connected, and gives up the tasks of
-//! nodes that are down for too long. All writes use the leader's fence.
+//! A control loop of the leader: it stores the state of each worker, and gives up the tasks of
+//! those that are down for too long. All writes use the leader's fence.
 //!
-//! A node is connected while its liveness key exists, which is bound to the lease of its session.
-//! Leases lose no time in an election, so that a change of leader does not mark nodes as down.
+//! A worker is ready while it has the record of a session. Without one it is unreachable at once,
+//! and down after [`SessionSettings::down_after`], unless [the network is suspected](is_outage).
+//! Kubernetes' node lifecycle controller has the same two steps, and also evicts nothing while
+//! most nodes of a small cluster are unhealthy.
+//!
+//! The monitor counts time in its own ticks. So neither a pause of the leader nor a step of its
+//! clock shortens the time that a worker has to return. A new leader starts that time again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use raft_kv_types::error::{Error, Rejection};
-use raft_kv_types::{EventKind, NodeId, RangeRequest, WatchBatch, WatchRequest};
+use raft_kv_types::{Event, EventKind, NodeId, RangeRequest, WatchBatch, WatchRequest};
 
 use super::types::SessionSettings;
-use crate::limits::{LARGE_FLEET_WORKERS, MAX_ORCHESTRATION_READ_KEYS};
+use crate::limits::MIN_OUTAGE_WORKERS;
 use crate::store::{Clock, KeyValueStore, WatchStream};
-use crate::types::{Task, TaskState, TaskStatus, WorkerState};
+use crate::stored::node_of;
+use crate::types::{Task, TaskState, TaskStatus, Worker, WorkerState};
+use crate::workers::MAX_STATE_CHANGES;
 use crate::{Orchestrator, Page, TaskBy, layout};
 
 /// Maximum number of tasks in one read.
 const PAGE: usize = 500;
-/// For how many session timeouts a new monitor gives up no task. The stored time since when a node
-/// is down may be from before an outage or a restore, and its worker could not connect in the
+/// For how many session timeouts a new monitor gives up no task. The stored time since when a
+/// worker is down may be from before an outage or a restore, and it could not connect in the
 /// meantime.
 const RECONNECT_TIMEOUTS: u32 = 2;
 
-/// Sets the state of nodes to [`Ready`](WorkerState::Ready) or [`Down`](WorkerState::Down). Tasks
-/// on a node that is down for longer than [`SessionSettings::orphan_after`] become
-/// [`Orphaned`](TaskState::Orphaned). Their desired state is set to shut down, in case the node
-/// returns. No task is given up before workers have had time to connect.
+/// Whether so many of the workers with these `states` are unreachable that the network is more
+/// likely at fault than they are: at least [`MIN_OUTAGE_WORKERS`], and over half of those that are
+/// not down. No worker becomes down by itself then.
+pub fn is_outage(states: impl IntoIterator<Item = WorkerState>) -> bool {
+    let (mut unreachable, mut others) = (0, 0);
+    for state in states {
+        match state {
+            WorkerState::Unreachable => unreachable += 1,
+            WorkerState::Ready | WorkerState::Unknown => others += 1,
+            WorkerState::Down => {}
+        }
+    }
+    unreachable >= MIN_OUTAGE_WORKERS && unreachable > others
+}
+
+/// Keeps the [`WorkerState`] of all workers current. Tasks on a worker that is down for longer than
+/// [`SessionSettings::orphan_after`] become [`Orphaned`](TaskState::Orphaned). Their desired state
+/// is set to shut down, in case the worker returns. No task is given up before workers have had
+/// time to connect.
 ///
 /// # Errors
 /// Errors of the store, and of the fence if another member leads. Run it again with the next fence.
@@ -46,45 +70,47 @@ pub async fn monitor_nodes<S: KeyValueStore, C: Clock>(
 pub struct NodeMonitor<S: KeyValueStore, C> {
     orchestrator: Orchestrator<S, C>,
     settings: SessionSettings,
-    /// Nodes that are down, with the time since when.
-    down: BTreeMap<NodeId, SystemTime>,
-    /// Nodes whose first session no monitor has seen, with the time since when. It may have ended
-    /// already.
-    unknown: BTreeMap<NodeId, SystemTime>,
-    ready: BTreeSet<NodeId>,
-    /// Nodes that have a session, and are not stored as ready yet.
-    arrived: BTreeSet<NodeId>,
-    /// Nodes that have had no session since this time, and are not stored as down yet.
-    missing: BTreeMap<NodeId, SystemTime>,
-    /// When a node was last marked as down.
-    last_loss: SystemTime,
-    /// How many were marked one by one. They count as missing, or the pace would end by itself.
-    paced: usize,
-    /// Nodes that were down for so long that their tasks were given up.
-    orphaned: BTreeSet<NodeId>,
-    /// When this monitor first knew which nodes are connected. A failed step does not reset it.
-    began: Option<SystemTime>,
-    /// The watch of the liveness keys, if the fields above are up to date with it.
-    alive: Option<S::Watch>,
+    /// The sum of all ticks. A failed step does not reset it.
+    age: Duration,
+    /// The workers as they are stored. The monitor's own writes also arrive through the watch.
+    workers: BTreeMap<NodeId, StoredWorker>,
+    /// The workers that have a session.
+    connected: BTreeSet<NodeId>,
+    /// The workers whose record or session has changed, so that their state may be outdated.
+    changed: BTreeSet<NodeId>,
+    /// Set if the fields above are up to date with it.
+    sources: Option<Sources<S>>,
+}
+
+struct StoredWorker {
+    state: WorkerState,
+    since: SystemTime,
+    /// The monitor's age from which the worker's silence counts. It has no meaning while the worker
+    /// is connected.
+    silent_from: Duration,
+    /// Whether its tasks were given up since it is down.
+    is_orphaned: bool,
+}
+
+/// What the monitor waits for.
+struct Sources<S: KeyValueStore> {
+    sessions: S::Watch,
+    workers: S::Watch,
+    /// It outlives a step, or frequent changes would keep it from ending.
+    tick: BoxFuture<'static, ()>,
 }
 
 impl<S: KeyValueStore, C: Clock> NodeMonitor<S, C> {
     /// A monitor that has read nothing yet.
     pub fn new(orchestrator: Orchestrator<S, C>, settings: SessionSettings) -> Self {
-        let (down, unknown, ready, arrived, missing, orphaned) = Default::default();
         Self {
             orchestrator,
             settings,
-            down,
-            unknown,
-            ready,
-            arrived,
-            missing,
-            last_loss: SystemTime::UNIX_EPOCH,
-            paced: 0,
-            orphaned,
-            began: None,
-            alive: None,
+            age: Duration::ZERO,
+            workers: BTreeMap::new(),
+            connected: BTreeSet::new(),
+            changed: BTreeSet::new(),
+            sources: None,
         }
     }
 
@@ -94,171 +120,211 @@ impl<S: KeyValueStore, C: Clock> NodeMonitor<S, C> {
     /// # Errors
     /// Those of [`monitor_nodes`].
     pub async fn step(&mut self) -> Result<(), Error> {
-        let mut alive = match self.alive.take() {
-            Some(alive) => alive,
-            None => self.look().await?,
+        let mut sources = match self.sources.take() {
+            Some(sources) => sources,
+            None => self.read_all().await?,
         };
-        let tick = self.orchestrator.clock().sleep(self.settings.tick);
-        let changes = tokio::select! {
+        self.store_connections().await?;
+
+        // The tick comes last, so that no worker is down whose new session is waiting here.
+        let batch = tokio::select! {
             biased;
-            batch = alive.next() => match batch? {
-                Some(WatchBatch::Changes(changes)) => changes,
-                Some(WatchBatch::Part(change)) => vec![change],
-                Some(WatchBatch::Progress(_)) => Vec::new(),
-                Some(WatchBatch::Compacted(_)) | None => return Ok(()),
-            },
-            () = tick => Vec::new(),
+            batch = sources.sessions.next() => batch?,
+            batch = sources.workers.next() => batch?,
+            () = &mut sources.tick => {
+                sources.tick = self.next_tick();
+                self.age += self.settings.tick;
+                self.store_timeouts().await?;
+                self.orphan_tasks().await?;
+                self.sources = Some(sources);
+                return Ok(());
+            }
+        };
+        let changes = match batch {
+            Some(WatchBatch::Changes(changes)) => changes,
+            Some(WatchBatch::Part(change)) => vec![change],
+            Some(WatchBatch::Progress(_)) => Vec::new(),
+            Some(WatchBatch::Compacted(_)) | None => return Ok(()),
         };
         for event in changes.into_iter().flat_map(|change| change.events) {
-            let Some(node) = layout::node_with_session(&event.kv.key) else { continue };
-            match event.kind {
-                EventKind::Put => self.node_connected(node),
-                EventKind::Delete => self.node_disconnected(node),
-            }
+            self.take(&event)?;
         }
-        self.store_states().await?;
-        self.orphan_tasks().await?;
-        self.alive = Some(alive);
+        self.sources = Some(sources);
         Ok(())
     }
 
-    /// Reads the stored node states and corrects them according to the existing liveness keys.
-    /// Returns the watch for later changes of these keys.
-    async fn look(&mut self) -> Result<S::Watch, Error> {
-        (self.down, self.unknown, self.ready, self.arrived, self.missing, self.orphaned) =
-            Default::default();
+    /// Reads all workers and sessions, and watches them from there.
+    async fn read_all(&mut self) -> Result<Sources<S>, Error> {
+        let workers = self.orchestrator.workers(Page::all()).await?;
         let request = RangeRequest::new(layout::all_alive()).keys_only();
-        let (header, found) = self.orchestrator.store().range(request).await?;
-        let there: BTreeSet<NodeId> =
-            found.kvs.iter().filter_map(|kv| layout::node_with_session(&kv.key)).collect();
-        for record in self.orchestrator.workers(Page::all()).await?.items {
-            match record.state {
-                WorkerState::Ready => drop(self.ready.insert(record.id)),
-                WorkerState::Down => drop(self.down.insert(record.id, record.since)),
-                WorkerState::Unknown => drop(self.unknown.insert(record.id, record.since)),
+        let (header, sessions) = self.orchestrator.store().range(request).await?;
+
+        self.workers.clear();
+        for worker in &workers.items {
+            self.take_worker(worker);
+        }
+        self.connected =
+            sessions.kvs.iter().filter_map(|kv| layout::node_with_session(&kv.key)).collect();
+        if crate::mutation!(MonitorSkipsEndedSessions) {
+            self.changed.clone_from(&self.connected);
+        }
+
+        let store = self.orchestrator.store();
+        let after = |range, revision| WatchRequest::new(range).from_revision(revision + 1);
+        Ok(Sources {
+            sessions: store.watch(after(layout::all_alive(), header.revision)).await?,
+            workers: store.watch(after(layout::nodes(), workers.revision)).await?,
+            tick: self.next_tick(),
+        })
+    }
+
+    fn next_tick(&self) -> BoxFuture<'static, ()> {
+        let (clock, tick) = (self.orchestrator.clock().clone(), self.settings.tick);
+        async move { clock.sleep(tick).await }.boxed()
+    }
+
+    /// The age at the end of the tick that has begun. A time that counts from there is never over
+    /// early.
+    fn age_rounded_up(&self) -> Duration {
+        self.age + self.settings.tick
+    }
+
+    /// Takes in a change of a session's or a worker's record.
+    fn take(&mut self, Event { kind, kv, .. }: &Event) -> Result<(), Error> {
+        if let Some(id) = layout::node_with_session(&kv.key) {
+            match kind {
+                EventKind::Put => self.connected.insert(id),
+                EventKind::Delete => self.connected.remove(&id),
+            };
+            let now = self.age_rounded_up();
+            self.workers.entry(id).and_modify(|worker| worker.silent_from = now);
+            self.changed.insert(id);
+        } else if let Some(id) = layout::node_with_record(&kv.key) {
+            match kind {
+                EventKind::Put => self.take_worker(&node_of(kv)?),
+                EventKind::Delete => drop(self.workers.remove(&id)),
             }
-        }
-        for node in &there {
-            self.node_connected(*node);
-        }
-        let gone: Vec<NodeId> = self.ready.difference(&there).copied().collect();
-        for node in gone.into_iter().filter(|_| !crate::mutation!(MonitorSkipsEndedSessions)) {
-            self.node_disconnected(node);
-        }
-        self.store_states().await?;
-        let request = WatchRequest::new(layout::all_alive()).from_revision(header.revision + 1);
-        self.orchestrator.store().watch(request).await
-    }
-
-    fn node_connected(&mut self, node: NodeId) {
-        self.orphaned.remove(&node);
-        self.unknown.remove(&node);
-        self.down.remove(&node);
-        self.missing.remove(&node);
-        if !self.ready.contains(&node) {
-            self.arrived.insert(node);
-        }
-    }
-
-    fn node_disconnected(&mut self, node: NodeId) {
-        self.arrived.remove(&node);
-        self.unknown.remove(&node);
-        self.missing.insert(node, self.orchestrator.clock().now());
-    }
-
-    async fn store_states(&mut self) -> Result<(), Error> {
-        for nodes in
-            Vec::from_iter(std::mem::take(&mut self.arrived)).chunks(MAX_ORCHESTRATION_READ_KEYS)
-        {
-            let stored = self.orchestrator.set_worker_states(nodes, WorkerState::Ready).await?;
-            self.ready.extend(stored.into_iter().map(|(node, _)| node));
-        }
-        for nodes in self.take_lost().chunks(MAX_ORCHESTRATION_READ_KEYS) {
-            self.down.extend(self.orchestrator.set_worker_states(nodes, WorkerState::Down).await?);
         }
         Ok(())
     }
 
-    /// The nodes that are to be marked as down now; see [`LARGE_FLEET_WORKERS`].
-    fn take_lost(&mut self) -> Vec<NodeId> {
-        let now = self.orchestrator.clock().now();
-        // An unknown node is missing once its session would have ended.
-        let late = self.unknown.iter().filter(|(_, since)| **since + self.settings.ttl() <= now);
-        for node in Vec::from_iter(late.map(|(node, _)| *node)) {
-            self.node_disconnected(node);
-        }
-        let mut lost = Vec::from_iter(self.missing.keys().copied());
-        let paced = std::mem::take(&mut self.paced);
-        let fleet = self.ready.len() + paced;
-        if !lost.is_empty() && fleet >= LARGE_FLEET_WORKERS {
-            // If the clock was set back, the time counts as over.
-            let is_within =
-                |since, time| now.duration_since(since).is_ok_and(|passed| passed < time);
-            lost.retain(|node| !is_within(self.missing[node], self.settings.heartbeat));
-            if self.missing.len() + paced > fleet / 2 {
-                lost.truncate(usize::from(!is_within(self.last_loss, self.settings.tick)));
-                self.paced = paced + lost.len();
-            }
-        }
-        for node in &lost {
-            self.missing.remove(node);
-            self.ready.remove(node);
-            self.last_loss = now;
-        }
-        lost
+    fn take_worker(&mut self, &Worker { id, state, since, .. }: &Worker) {
+        let known = self.workers.get(&id);
+        let silent_from = known.map_or(self.age_rounded_up(), |worker| worker.silent_from);
+        self.workers.insert(id, StoredWorker { state, since, silent_from, is_orphaned: false });
+        self.changed.insert(id);
     }
 
-    /// Gives up the tasks of nodes that are down for too long.
-    async fn orphan_tasks(&mut self) -> Result<(), Error> {
-        let now = self.orchestrator.clock().now();
-        let began = self.began.map_or(now, |began| began.min(now));
-        self.began = Some(began);
-        if now < began + self.settings.ttl() * RECONNECT_TIMEOUTS {
+    /// Stores the workers that have got a session as ready, and those that have lost it as
+    /// unreachable.
+    async fn store_connections(&mut self) -> Result<(), Error> {
+        let (mut arrived, mut gone) = (Vec::new(), Vec::new());
+        for id in std::mem::take(&mut self.changed) {
+            let Some(worker) = self.workers.get(&id) else { continue };
+            match (self.connected.contains(&id), worker.state == WorkerState::Ready) {
+                (true, false) => arrived.push(id),
+                (false, true) => gone.push(id),
+                _ => {}
+            }
+        }
+
+        self.store(&arrived, None, WorkerState::Ready).await?;
+        self.store(&gone, Some(WorkerState::Ready), WorkerState::Unreachable).await
+    }
+
+    /// Moves the workers that have been silent for too long to their next state.
+    async fn store_timeouts(&mut self) -> Result<(), Error> {
+        // The session of a new worker may have come and gone before any monitor saw it.
+        let unseen = self.silent_for(WorkerState::Unknown, self.settings.ttl());
+        self.store(&unseen, Some(WorkerState::Unknown), WorkerState::Unreachable).await?;
+
+        if is_outage(self.workers.values().map(|worker| worker.state)) {
+            // When the network is back, the last workers to reconnect have their whole time.
+            let now = self.age_rounded_up();
+            self.workers.values_mut().for_each(|worker| worker.silent_from = now);
             return Ok(());
         }
-        let overdue = |since: SystemTime| {
-            now.duration_since(since).unwrap_or_default() >= self.settings.orphan_after
+
+        let lost = self.silent_for(WorkerState::Unreachable, self.settings.time_to_down());
+        self.store(&lost, Some(WorkerState::Unreachable), WorkerState::Down).await
+    }
+
+    /// The workers in `state` that have had no session for `time`.
+    fn silent_for(&self, state: WorkerState, time: Duration) -> Vec<NodeId> {
+        let is_due = |(id, worker): &(&NodeId, &StoredWorker)| {
+            worker.state == state
+                && self.age >= worker.silent_from + time
+                && !self.connected.contains(id)
         };
-        let overdue: Vec<NodeId> = self
-            .down
-            .iter()
-            .filter(|(node, since)| overdue(**since) && !self.orphaned.contains(*node))
-            .map(|(node, _)| *node)
-            .collect();
-        for node in overdue {
-            let mut page = Page::first(PAGE);
-            loop {
-                let listed = self.orchestrator.tasks(TaskBy::Worker(node), page).await?;
-                for task in &listed.items {
-                    self.orphan(task, now).await?;
-                }
-                let Some(next) = listed.next else { break };
-                page = Page { after: Some(next), limit: PAGE };
-            }
-            self.orphaned.insert(node);
-        }
-        Ok(())
+        self.workers.iter().filter(is_due).map(|(id, _)| *id).collect()
     }
 
-    async fn orphan(&mut self, task: &Task, now: SystemTime) -> Result<(), Error> {
-        if task.status.state.is_final() {
+    fn store<'a>(
+        &self,
+        ids: &'a [NodeId],
+        from: Option<WorkerState>,
+        to: WorkerState,
+    ) -> impl Future<Output = Result<(), Error>> + use<'a, S, C> {
+        let orchestrator = self.orchestrator.clone();
+        async move {
+            for ids in ids.chunks(MAX_STATE_CHANGES) {
+                orchestrator.change_worker_states(ids, from, to).await?;
+            }
+            Ok(())
+        }
+    }
+
+    /// Gives up the tasks of workers that are down for too long.
+    async fn orphan_tasks(&mut self) -> Result<(), Error> {
+        if self.age < self.settings.ttl() * RECONNECT_TIMEOUTS {
             return Ok(());
         }
-        if task.desired < TaskState::Shutdown
-            && let Err(error) = self.orchestrator.set_desired(&task.id, TaskState::Shutdown).await
-        {
-            return ignore_missing(error);
+
+        let now = self.orchestrator.clock().now();
+        for (id, worker) in &mut self.workers {
+            let is_overdue = worker.state == WorkerState::Down
+                && now.duration_since(worker.since).unwrap_or_default()
+                    >= self.settings.orphan_after;
+            if is_overdue && !worker.is_orphaned && !self.connected.contains(id) {
+                orphan_tasks_of(&self.orchestrator, *id, now).await?;
+                worker.is_orphaned = true;
+            }
         }
-        let message = "its node was down for too long".into();
-        let status = TaskStatus { message, ..TaskStatus::new(TaskState::Orphaned, now) };
-        match self.orchestrator.set_task_status(&task.id, status).await {
-            Ok(()) => Ok(()),
-            Err(error) => ignore_missing(error),
-        }
+        Ok(())
     }
 }
 
-/// Ignores errors about nodes and tasks that no longer exist. All other errors are returned.
+async fn orphan_tasks_of<S: KeyValueStore, C: Clock>(
+    orchestrator: &Orchestrator<S, C>,
+    worker: NodeId,
+    now: SystemTime,
+) -> Result<(), Error> {
+    let mut page = Page::first(PAGE);
+    loop {
+        let listed = orchestrator.tasks(TaskBy::Worker(worker), page).await?;
+        for task in listed.items.iter().filter(|task| !task.status.state.is_final()) {
+            orphan(orchestrator, task, now).await.or_else(ignore_missing)?;
+        }
+
+        let Some(next) = listed.next else { return Ok(()) };
+        page = Page { after: Some(next), limit: PAGE };
+    }
+}
+
+async fn orphan<S: KeyValueStore, C: Clock>(
+    orchestrator: &Orchestrator<S, C>,
+    task: &Task,
+    now: SystemTime,
+) -> Result<(), Error> {
+    if task.desired < TaskState::Shutdown {
+        orchestrator.set_desired(&task.id, TaskState::Shutdown).await?;
+    }
+    let status =
+        TaskStatus::new(TaskState::Orphaned, now).message("its node was down for too long");
+    orchestrator.set_task_status(&task.id, status).await
+}
+
+/// Ignores errors about tasks that were deleted or have ended in the meantime.
 fn ignore_missing(error: Error) -> Result<(), Error> {
     match error {
         Error::Rejected(Rejection::ObjectNotFound { .. } | Rejection::InvalidTaskChange { .. }) => {

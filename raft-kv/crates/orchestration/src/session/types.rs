@@ -5,7 +5,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft_kv_types::setters;
 
-use crate::limits::{DEFAULT_HEARTBEAT, HEARTBEAT_JITTER_PERCENT, MISSED_HEARTBEATS};
+use crate::limits::{
+    DEFAULT_DOWN_AFTER_HEARTBEATS, DEFAULT_HEARTBEAT, HEARTBEAT_JITTER_PERCENT,
+    MIN_DOWN_AFTER_HEARTBEATS, MISSED_HEARTBEATS,
+};
 use crate::types::{Labels, Object, ObjectKey, Task, TaskState};
 
 /// A task as its node sees it, without information about its creation or revisions.
@@ -119,9 +122,13 @@ pub struct SessionSettings {
     pub max_bytes: usize,
     /// Maximum number of sessions on one member.
     pub max_sessions: usize,
+    /// The time after which an unreachable worker is down. `None` stands for
+    /// [`DEFAULT_DOWN_AFTER_HEARTBEATS`] intervals, and it is at least
+    /// [`MIN_DOWN_AFTER_HEARTBEATS`] of them.
+    pub down_after: Option<Duration>,
     /// Tasks on a node that is down for longer than this are given up.
     pub orphan_after: Duration,
-    /// How often the leader checks for such nodes.
+    /// How often the leader checks these two times.
     pub tick: Duration,
 }
 
@@ -133,6 +140,7 @@ setters!(SessionSettings {
     max_items: usize,
     max_bytes: usize,
     max_sessions: usize,
+    down_after: impl Into<Option<Duration>>,
     orphan_after: Duration,
     tick: Duration,
 });
@@ -147,6 +155,7 @@ impl Default for SessionSettings {
             max_items: 200,
             max_bytes: 512 * 1024,
             max_sessions: 10_000,
+            down_after: None,
             orphan_after: Duration::from_secs(24 * 3600),
             tick: Duration::from_secs(1),
         }
@@ -154,9 +163,15 @@ impl Default for SessionSettings {
 }
 
 impl SessionSettings {
-    /// The time after which a silent worker is down.
+    /// The time after which a silent worker is unreachable.
     pub fn ttl(&self) -> Duration {
         self.heartbeat * MISSED_HEARTBEATS
+    }
+
+    /// The time after which an unreachable worker is down.
+    pub(super) fn time_to_down(&self) -> Duration {
+        let time = self.down_after.unwrap_or(self.heartbeat * DEFAULT_DOWN_AFTER_HEARTBEATS);
+        time.max(self.heartbeat * MIN_DOWN_AFTER_HEARTBEATS)
     }
 
     /// Returns a randomly varied heartbeat interval. `chance` is a random number.

@@ -2,6 +2,7 @@
 //! Also tests the leader's control loop for nodes. Time is paused and advances only when all tasks
 //! wait.
 
+mod outages;
 mod reports;
 pub(crate) mod test_store;
 
@@ -556,6 +557,7 @@ async fn node_states_are_recorded_and_lost_tasks_orphaned() {
     };
     until(WorkerState::Ready).await;
     world.expire_leases();
+    until(WorkerState::Unreachable).await;
     until(WorkerState::Down).await;
     tokio::time::sleep(Duration::from_secs(20)).await;
     assert_eq!(orch.task("a").await.unwrap().unwrap().status.state, TaskState::Assigned);
@@ -565,28 +567,6 @@ async fn node_states_are_recorded_and_lost_tasks_orphaned() {
     session.handle().heartbeat().await.unwrap();
     until(WorkerState::Ready).await;
     duty.abort();
-}
-
-#[tokio::test(start_paused = true)]
-async fn the_loss_of_most_workers_of_a_large_fleet_is_slowed_down() {
-    for (returning, expected) in [(70, 50..=50), (59, 1..=6)] {
-        let (world, orch) = orchestrator();
-        let dispatcher = Dispatcher::new(orch.clone(), SessionSettings::default());
-        let connect = async |workers| {
-            for id in 1..=workers {
-                dispatcher.open(NodeId(id), None).await.unwrap();
-            }
-            tokio::time::sleep(Duration::from_secs(10)).await;
-        };
-        let duty = tokio::spawn(monitor_nodes(orch.clone(), SessionSettings::default()));
-        connect(120).await;
-        world.expire_leases();
-        connect(returning).await;
-        let workers = orch.workers(crate::Page::all()).await.unwrap().items;
-        let down = workers.iter().filter(|worker| worker.state == WorkerState::Down).count();
-        assert!(expected.contains(&down), "{down} are down after {returning} have returned");
-        duty.abort();
-    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -56,7 +56,7 @@ pub struct Options {
 
 impl Options {
     fn has_fleet(&self) -> bool {
-        self.workloads.iter().any(|workload| workload.name == fleet::WORKLOAD.name)
+        self.workloads.iter().any(|workload| workload.name.starts_with(fleet::WORKLOAD.name))
     }
 }
 

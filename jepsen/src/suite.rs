@@ -87,11 +87,11 @@ pub const SUITES: &[Suite] = &[
     },
     Suite {
         name: "fleet",
-        about: "the tasks of fifty workers keep running, whatever happens to their managers",
+        about: "the tasks of fifty workers keep running, whatever happens to their managers or network",
         nodes: "3",
         witness: false,
         nemesis: "kill-leader,kill-all,pause,pause-all,isolate-leader,cut-outbound,disk-slow,replace,rotate-ca",
-        workload: "fleet",
+        workload: "fleet-outages",
     },
     Suite {
         name: "witness",

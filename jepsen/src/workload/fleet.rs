@@ -2,6 +2,9 @@
 //! never changes. Another one is deployed and rolled back again and again. The first host of
 //! workers is paused and killed.
 //!
+//! In [`WITH_OUTAGES`], a few, most and all hosts then fall silent together, and return one by one.
+//! To the managers, a paused host is one that the network has cut off.
+//!
 //! The detail of each event is a [`FleetEvent`]. After the faults, the sessions must be spread over
 //! all managers, and the cluster must write nothing more.
 
@@ -21,7 +24,7 @@ use tokio::time::sleep;
 
 use super::{Fallible, RunState, Runner, Workload, managers};
 use crate::checker::fleet::{FleetChange, FleetEvent, FleetState};
-use crate::fleet_programs::{HEARTBEAT, WORKERS_PER_HOST};
+use crate::fleet_programs::{DOWN_AFTER, HEARTBEAT, WORKERS_PER_HOST};
 use crate::history::{Event, Function};
 
 /// See the module documentation.
@@ -30,13 +33,32 @@ pub static WORKLOAD: Workload = Workload {
     about: "Real workers whose tasks must keep running; the members are managers that link the \
             crate",
     prefix: "_rk/o/service/",
-    runner: Runner::Prepared(|state| Box::pin(prepare(state))),
+    runner: Runner::Prepared(|state| Box::pin(prepare(state, &[]))),
     minimum: |_| Vec::new(),
     final_check: None,
 };
 
-/// Minimum duration of a fault. It outlasts even the extended sessions of a lost member.
-pub const FAULT_DURATION: Duration = HEARTBEAT.saturating_mul(7);
+/// The same, followed by [`OUTAGES`].
+pub static WITH_OUTAGES: Workload = Workload {
+    name: "fleet-outages",
+    about: "The workload `fleet`, after which a few, most and all workers are cut off",
+    prefix: "_rk/o/service/",
+    runner: Runner::Prepared(|state| Box::pin(prepare(state, &OUTAGES))),
+    minimum: |_| Vec::new(),
+    final_check: None,
+};
+
+/// How many hosts are silent, and for how long. None of this may cost a task. A long silence of a
+/// few hosts does, and [`Fleet::disturb_host`] tries that.
+const OUTAGES: [(usize, Duration); 4] =
+    [(2, UNTIL_UNREACHABLE), (HOSTS, UNTIL_UNREACHABLE), (3, UNTIL_DOWN), (HOSTS, UNTIL_DOWN)];
+
+/// The time after which a silent worker is down, and a little more.
+const UNTIL_DOWN: Duration = HEARTBEAT.saturating_mul(8);
+/// The time after which a silent worker is unreachable, and a little more.
+const UNTIL_UNREACHABLE: Duration = HEARTBEAT.saturating_mul(4);
+/// Minimum duration of a fault. Workers that stay with a lost member are down by then.
+pub const FAULT_DURATION: Duration = HEARTBEAT.saturating_mul(12);
 const HOSTS: usize = 5;
 const WORKERS: usize = HOSTS * WORKERS_PER_HOST;
 const REPLICAS: u64 = 6;
@@ -54,7 +76,7 @@ struct Fleet {
     seen: FleetState,
 }
 
-async fn prepare(run: RunState) -> Result<Fallible, String> {
+async fn prepare(run: RunState, outages: &'static [(usize, Duration)]) -> Result<Fallible, String> {
     let client = run.directory.connect(&run.directory.all_from(0)).await?;
     let token = client.join_token(Role::Worker).await.map_err(|error| error.to_string())?;
     let mut fleet = Fleet { run, client, token, hosts: Vec::new(), seen: FleetState::default() };
@@ -68,11 +90,11 @@ async fn prepare(run: RunState) -> Result<Fallible, String> {
     fleet.deploy("stable", "v0", WORKERS as u64, None).await?;
     fleet.deploy("web", "v0", REPLICAS, None).await?;
     fleet.complete().await?;
-    Ok(Box::pin(fleet.work()))
+    Ok(Box::pin(fleet.work(outages)))
 }
 
 impl Fleet {
-    async fn work(mut self) -> Result<(), String> {
+    async fn work(mut self, outages: &[(usize, Duration)]) -> Result<(), String> {
         let mut image = "v0".to_owned();
         for round in 1.. {
             let point = format!("fleet-{round}");
@@ -94,7 +116,49 @@ impl Fleet {
                 break;
             }
         }
-        self.settle().await
+        self.settle().await?;
+
+        for (hosts, time) in outages {
+            self.outage(*hosts, *time).await?;
+            self.settle().await?;
+        }
+        Ok(())
+    }
+
+    /// Silences the first `hosts` for `time`, with an election towards its end, and lets them
+    /// return one by one. No fault is recorded, so that the checker excuses no stopped task.
+    async fn outage(&mut self, hosts: usize, time: Duration) -> Result<(), String> {
+        for host in &mut self.hosts[..hosts] {
+            host.signal(Signal::STOP)?;
+        }
+        sleep(time).await;
+
+        let began = Instant::now();
+        while let Err(error) = self.client.move_leader(None).await {
+            self.wait(began, &format!("the leader does not move: {error}")).await?;
+        }
+        if time >= UNTIL_DOWN {
+            // The new leader has to find the outage by itself.
+            sleep(DOWN_AFTER + HEARTBEAT).await;
+        }
+
+        for host in &mut self.hosts[..hosts] {
+            host.signal(Signal::CONT)?;
+            sleep(HEARTBEAT / 2).await;
+        }
+        self.all_ready().await
+    }
+
+    async fn all_ready(&mut self) -> Result<(), String> {
+        let began = Instant::now();
+        let store = Orchestrator::new(self.client.clone(), SystemClock);
+        loop {
+            let counts = store.counts().await.map(|counts| counts.nodes);
+            if counts.as_ref().is_ok_and(|[ready, ..]| *ready == WORKERS as u64) {
+                return Ok(());
+            }
+            self.wait(began, &format!("not all workers are ready: {counts:?}")).await?;
+        }
     }
 
     fn start_host(&self, host: usize) -> Result<Process, String> {
@@ -114,7 +178,7 @@ impl Fleet {
         )
     }
 
-    /// Kills or pauses the first host for longer than its sessions last.
+    /// Kills or pauses the first host until its workers are down.
     async fn disturb_host(&mut self, kill: bool) -> Result<(), String> {
         let host = 0;
         if kill {
@@ -128,7 +192,7 @@ impl Fleet {
         } else {
             FleetChange::Pause { host }
         });
-        sleep(5 * HEARTBEAT).await;
+        sleep(UNTIL_DOWN).await;
         if kill {
             self.hosts[host] = self.start_host(host)?;
         } else {

@@ -29,7 +29,7 @@ pub use clients::RunningClients;
 pub use definition::{BoxFuture, Fallible, FinalCheck, RunSize, Runner, Workload};
 
 /// Every workload, in the order of `--help`.
-pub static ALL: [&Workload; 19] = [
+pub static ALL: [&Workload; 20] = [
     &register::WORKLOAD,
     &append::WORKLOAD,
     &set::WORKLOAD,
@@ -43,6 +43,7 @@ pub static ALL: [&Workload; 19] = [
     &workers::WORKLOAD,
     &managers::WORKLOAD,
     &fleet::WORKLOAD,
+    &fleet::WITH_OUTAGES,
     &archive::WORKLOAD,
     &probe::WORKLOAD,
     &replicas::WORKLOAD,
@@ -89,7 +90,12 @@ mod tests {
     fn workloads_have_separate_prefixes() {
         for (at, one) in ALL.iter().enumerate() {
             assert!(std::ptr::eq(named(one.name).unwrap(), *one), "{} is one name", one.name);
-            let writes = |other: &&&Workload| !one.prefix.is_empty() && !other.prefix.is_empty();
+            // The outages are a longer form of the fleet, and take its place.
+            let writes = |other: &&&Workload| {
+                !one.prefix.is_empty()
+                    && !other.prefix.is_empty()
+                    && other.name != fleet::WITH_OUTAGES.name
+            };
             for other in ALL.iter().skip(at + 1).filter(writes) {
                 let apart =
                     !one.prefix.starts_with(other.prefix) && !other.prefix.starts_with(one.prefix);

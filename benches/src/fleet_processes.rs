@@ -6,13 +6,13 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use raft_kv::Node;
 use raft_kv::orchestration::session::SessionSettings;
 use raft_kv_server::listener::ClientListener;
-use raft_kv_worker::{Agent, Config, TaskState, TaskStatus};
+use raft_kv_worker::{Agent, Config, TaskState};
 
 use crate::error::Result;
 use crate::wait::retry;
@@ -143,7 +143,7 @@ async fn work(mut agent: Agent, counters: Arc<Counters>) {
         }
         for id in changes.tasks.into_iter().filter(|id| running.insert(id.clone())) {
             counters.started.fetch_add(1, Ordering::Relaxed);
-            agent.reporter().report(id, TaskStatus::new(TaskState::Running, SystemTime::now()));
+            agent.reporter().report(id, TaskState::Running);
         }
     }
 }

@@ -11,7 +11,7 @@ use clap::{Args, Subcommand};
 use raft_kv::Node;
 use raft_kv::orchestration::session::SessionSettings;
 use raft_kv_server::listener::ClientListener;
-use raft_kv_worker::{Agent, Config, TaskState, TaskStatus};
+use raft_kv_worker::{Agent, Config, TaskState};
 use serde_json::json;
 use tokio::task::JoinSet;
 
@@ -136,7 +136,7 @@ async fn work(mut agent: Agent, host: usize, name: String) -> Result<Infallible,
             }
             let state =
                 if running.contains(&id) { TaskState::Running } else { TaskState::Shutdown };
-            agent.reporter().report(id, TaskStatus::new(state, SystemTime::now()));
+            agent.reporter().report(id, state);
         }
     }
 }

@@ -2,10 +2,9 @@
 //! sends nothing by itself, and shows the result of each report.
 
 use std::path::PathBuf;
-use std::time::SystemTime;
 
 use raft_kv::certificates::write_credentials;
-use raft_kv::orchestration::{TaskState, TaskStatus};
+use raft_kv::orchestration::TaskState;
 use raft_kv::{Client, Credentials, Error, NodeId, Role, Unknown};
 use raft_kv_grpc::raftkv::worker_client::WorkerClient;
 use raft_kv_grpc::raftkv::worker_says::Says;
@@ -68,7 +67,7 @@ impl Worker {
 
     /// Reports the state of a task, and returns whether it was accepted.
     pub async fn report(&mut self, id: &str, state: TaskState) -> Result<bool, Error> {
-        let statuses = vec![status(id.to_owned(), TaskStatus::new(state, SystemTime::now()))];
+        let statuses = vec![status(id.to_owned(), state.into())];
         let result = |says| match says {
             manager_says::Says::Acknowledged(done) => {
                 Some(done.reported == [i32::from(WorkerReported::Taken)])

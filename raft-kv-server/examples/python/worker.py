@@ -48,7 +48,7 @@ def run(tasks):
         if state > task.reported:
             # If the report is lost, the next session brings the stored state, and it is repeated.
             task.reported = state
-            statuses.append(pb.WorkerTaskStatus(id=task.id, state=state, at=time.time_ns() // 1_000_000))
+            statuses.append(pb.WorkerTaskStatus(id=task.id, state=state))
     return statuses
 
 

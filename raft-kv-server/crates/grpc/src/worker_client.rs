@@ -138,8 +138,11 @@ impl Reporter {
     /// Reports the status of a task. The report is repeated until it is stored. A later status
     /// replaces it. Its texts are [truncated](TaskStatus::truncate). A state that only managers can
     /// set is logged and not sent: a worker reports those from `Accepted` to `Rejected`.
-    pub fn report(&self, id: impl Into<String>, mut status: TaskStatus) {
-        let id = id.into();
+    ///
+    /// Pass a `TaskState`, or for details `TaskStatus::from(state).error(…)`. The manager sets the
+    /// time.
+    pub fn report(&self, id: impl Into<String>, status: impl Into<TaskStatus>) {
+        let (id, mut status) = (id.into(), status.into());
         if !worker_messages::is_reportable(status.state) || id.len() > MAX_ORCHESTRATION_NAME_BYTES
         {
             return tracing::warn!(
@@ -714,8 +717,7 @@ mod tests {
     #[test]
     fn nothing_is_reported_that_would_end_the_session() {
         let reporter = Reporter::default();
-        let status =
-            |state| TaskStatus::new(state, std::time::UNIX_EPOCH).error("x".repeat(2 << 20));
+        let status = |state| TaskStatus::from(state).error("x".repeat(2 << 20));
         reporter.report("a", status(TaskState::Failed));
         reporter.report("b", status(TaskState::Pending));
         assert_eq!(reporter.waiting(), 1);

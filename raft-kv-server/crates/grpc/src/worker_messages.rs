@@ -4,7 +4,7 @@ use raft_kv_orchestration::session::{AssignedTask, RequiredObject, SessionUpdate
 use raft_kv_orchestration::{ObjectKey, Reported, TaskState, TaskStatus};
 use raft_kv_types::error::{Error, Rejection};
 
-use crate::orchestration_messages::{self as messages, time, to_time};
+use crate::orchestration_messages as messages;
 use crate::raftkv::{
     WorkerEndedWhy, WorkerObject, WorkerRef, WorkerReported, WorkerTask, WorkerTaskStatus,
     WorkerUpdate,
@@ -81,10 +81,9 @@ fn to_object(object: WorkerObject) -> Option<RequiredObject> {
 /// Reads a status from a worker. Returns `None` if the state is unknown or a worker may not report
 /// it.
 pub fn to_status(status: WorkerTaskStatus) -> Option<(String, TaskStatus)> {
-    let WorkerTaskStatus { id, state, message, error, exit_code, at } = status;
+    let WorkerTaskStatus { id, state, message, error, exit_code } = status;
     let state = messages::to_state(state).ok()?;
-    is_reportable(state)
-        .then_some((id, TaskStatus { state, message, error, exit_code, at: to_time(at) }))
+    is_reportable(state).then_some((id, TaskStatus { message, error, exit_code, ..state.into() }))
 }
 
 /// Whether a worker can report this state.
@@ -94,8 +93,8 @@ pub(crate) fn is_reportable(state: TaskState) -> bool {
 
 /// A status as a message.
 pub fn status(id: String, status: TaskStatus) -> WorkerTaskStatus {
-    let TaskStatus { state, message, error, exit_code, at } = status;
-    WorkerTaskStatus { id, state: messages::state(state), message, error, exit_code, at: time(at) }
+    let TaskStatus { state, message, error, exit_code, at: _ } = status;
+    WorkerTaskStatus { id, state: messages::state(state), message, error, exit_code }
 }
 
 /// The result of a reported status.

@@ -3,9 +3,7 @@
 //!
 //! ```no_run
 //! # async fn example(token: String) -> Result<(), raft_kv_worker::Error> {
-//! use std::time::SystemTime;
-//!
-//! use raft_kv_worker::{Agent, Config, TaskState, TaskStatus};
+//! use raft_kv_worker::{Agent, Config, TaskState};
 //!
 //! let config = Config::new("data/worker", "node-1").manager("192.0.2.1:2380", "192.0.2.1:2379");
 //! let mut agent = Agent::start(config.token(token)).await?;
@@ -13,7 +11,7 @@
 //!     for id in agent.next().await?.tasks {
 //!         // Start or stop the task, as its desired state says. Then report what it does.
 //!         let state = agent.tasks()[&id].desired.min(TaskState::Shutdown);
-//!         agent.reporter().report(id, TaskStatus::new(state, SystemTime::now()));
+//!         agent.reporter().report(id, state);
 //!     }
 //! }
 //! # }

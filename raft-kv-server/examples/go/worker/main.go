@@ -73,7 +73,7 @@ func run(tasks map[string]*pb.WorkerTask) (statuses []*pb.WorkerTaskStatus) {
 		if state > task.Reported {
 			// If the report is lost, the next session brings the stored state, and it is repeated.
 			task.Reported = state
-			statuses = append(statuses, &pb.WorkerTaskStatus{Id: id, State: state, At: uint64(time.Now().UnixMilli())})
+			statuses = append(statuses, &pb.WorkerTaskStatus{Id: id, State: state})
 		}
 	}
 	return statuses

@@ -226,9 +226,12 @@ async fn add_reports<S: KeyValueStore>(
         }
 
         answers.push(Reported::Committed);
-        if *known != *status {
+        // A report that is repeated, for example after a reconnect, restarts no delay.
+        let at = if status.state == known.state { known.at } else { status.at };
+        let status = TaskStatus { at, ..status.clone() };
+        if *known != status {
             set_status(txn, task, status.clone()).await?;
-            *known = status.clone();
+            *known = status;
         }
     }
     Ok(answers)

@@ -234,7 +234,8 @@ pub struct TaskStatus {
     pub error: String,
     /// Exit code of the process, if it has ended.
     pub exit_code: Option<u32>,
-    /// Time of the observation, by the reporter's clock.
+    /// When the task reached its state. For the report of a worker, that is when a member received
+    /// it: the clocks of workers are not trusted.
     pub at: SystemTime,
 }
 wire_struct!(TaskStatus { state, message, error, exit_code, at as millis });
@@ -244,6 +245,13 @@ setters!(TaskStatus {
     error: impl Into<String>,
     exit_code: impl Into<Option<u32>>,
 });
+
+/// A status without a time, for a worker to report. The member that receives it adds the time.
+impl From<TaskState> for TaskStatus {
+    fn from(state: TaskState) -> Self {
+        Self::new(state, SystemTime::UNIX_EPOCH)
+    }
+}
 
 impl TaskStatus {
     /// What says most about it: the error, the exit code, the message, or the state.

@@ -1,7 +1,7 @@
 //! The programs of the README do what it says, as real processes.
 
 use std::process::Command;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use raft_kv::orchestration::{Availability, Object, ObjectKey, Orchestrator, SystemClock};
 use raft_kv::{Client, Role};
@@ -10,7 +10,7 @@ use raft_kv_grpc::raftkv::state_client::StateClient;
 use raft_kv_grpc::raftkv::tasks_client::TasksClient;
 use raft_kv_grpc::raftkv::{CreateObjectRequest, UpdateNodeRequest, UpdateObjectRequest};
 use raft_kv_grpc::worker_client::channel;
-use raft_kv_worker::{Agent, Config, TaskState, TaskStatus};
+use raft_kv_worker::{Agent, Config, TaskState};
 use test_kit::{LIMIT, Process, free_addr, run, wait_for};
 
 const PAUSE: Duration = Duration::from_millis(50);
@@ -46,7 +46,7 @@ async fn work_until(agent: &mut Agent, image: &str, count: usize) {
         for id in changes.tasks {
             let is_broken = agent.tasks()[&id].spec == "broken";
             let state = if is_broken { TaskState::Failed } else { TaskState::Running };
-            agent.reporter().report(id, TaskStatus::new(state, SystemTime::now()));
+            agent.reporter().report(id, state);
         }
     }
 }

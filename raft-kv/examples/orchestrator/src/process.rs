@@ -9,7 +9,7 @@ use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 use std::{io, thread};
 
 use raft_kv::orchestration::{TaskState, TaskStatus};
@@ -41,7 +41,6 @@ struct FinalState {
     state: u32,
     error: String,
     exit_code: Option<u32>,
-    at: SystemTime,
 }
 
 /// The processes of one task: a group that also contains their child processes.
@@ -200,17 +199,12 @@ impl Drop for TaskProcesses {
 
 impl FinalState {
     fn new(state: TaskState, error: &str) -> Self {
-        Self {
-            state: state.number(),
-            error: error.to_owned(),
-            exit_code: None,
-            at: SystemTime::now(),
-        }
+        Self { state: state.number(), error: error.to_owned(), exit_code: None }
     }
 
     fn status(self) -> TaskStatus {
         let state = TaskState::of_number(self.state).unwrap_or(TaskState::Failed);
-        TaskStatus::new(state, self.at).error(self.error).exit_code(self.exit_code)
+        TaskStatus::from(state).error(self.error).exit_code(self.exit_code)
     }
 }
 

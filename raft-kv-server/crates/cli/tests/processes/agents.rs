@@ -2,7 +2,7 @@
 
 use std::convert::Infallible;
 use std::task::{Context, Poll};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use raft_kv::certificates::{NewRotation, credentials_of};
 use raft_kv::orchestration::Task;
@@ -10,7 +10,7 @@ use raft_kv::orchestration::session::SessionSettings;
 use raft_kv::{Role, testing};
 use raft_kv_grpc::worker_client::channel;
 use raft_kv_server::listener::{ClientListener, caller};
-use raft_kv_worker::{Agent, Config, Ended, Error, TaskState, TaskStatus};
+use raft_kv_worker::{Agent, Config, Ended, Error, TaskState};
 use tonic::Status;
 use tonic::body::Body;
 use tonic::transport::Channel;
@@ -77,7 +77,7 @@ async fn a_worker_enrolls_follows_a_rotation_and_calls_its_manager() {
                 Err(error) => return error,
             };
             for id in changes.tasks {
-                agent.reporter().report(id, TaskStatus::new(TaskState::Running, SystemTime::now()));
+                agent.reporter().report(id, TaskState::Running);
             }
         }
     });

@@ -291,7 +291,7 @@ impl<S: KeyValueStore, C: Clock> SessionHandle<S, C> {
     /// committed when this returns. Missing tasks and tasks of other nodes get the same result.
     /// Concurrent reports of several sessions on this member share a transaction. The reports of a
     /// worker that has written too much are delayed, so keep serving its heartbeats. Long texts are
-    /// truncated.
+    /// truncated, and each status gets the time of this member.
     ///
     /// # Errors
     /// [`Rejection::SessionReplaced`], [`Rejection::Invalid`] if a [limit](crate::limits) is
@@ -305,11 +305,17 @@ impl<S: KeyValueStore, C: Clock> SessionHandle<S, C> {
             let why = format!("it has more than {MAX_STATUSES_PER_REPORT} statuses");
             return Err(Rejection::invalid("report", why).into());
         }
-        reports.iter_mut().for_each(|(_, status)| status.truncate());
         if reports.is_empty() {
             return Ok(Vec::new());
         }
+
         let DispatcherInner { orchestrator, reports: gathered, writes, .. } = &*self.0.inner;
+        let now = orchestrator.clock().now();
+        for (_, status) in &mut reports {
+            status.truncate();
+            status.at = now;
+        }
+
         let size = |(id, status): &(String, TaskStatus)| {
             STATUS_COST + id.len() + status.message.len() + status.error.len()
         };

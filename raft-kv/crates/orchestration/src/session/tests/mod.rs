@@ -520,6 +520,23 @@ async fn a_node_can_report_only_its_own_tasks() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_status_has_the_time_at_which_a_member_first_heard_of_its_state() {
+    let (world, orch) = orchestrator();
+    give(&orch, "a", NODE, &[]).await;
+    let session = member(&orch).open(NODE, None).await.unwrap();
+    let now = crate::store::Clock::now(orch.clock());
+    let ahead = TaskStatus::new(TaskState::Failed, now + Duration::from_secs(600));
+
+    session.handle().report(vec![("a".into(), ahead.clone())]).await.unwrap();
+    let revision = world.revision();
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    session.handle().report(vec![("a".into(), ahead)]).await.unwrap();
+
+    assert_eq!(orch.task("a").await.unwrap().unwrap().status.at, now);
+    assert_eq!(world.revision(), revision);
+}
+
+#[tokio::test(start_paused = true)]
 async fn opening_a_session_reads_only_the_nodes_own_tasks() {
     let (world, orch) = orchestrator();
     for number in 0..300 {

@@ -153,10 +153,6 @@ impl KeyValueStore for TestStore {
         Ok(())
     }
 
-    async fn lease_revoke(&self, _: LeaseId) -> Result<(), Error> {
-        Ok(())
-    }
-
     /// Without keys, it inverts the bits.
     async fn seal_secret(&self, _: &str, plain: bytes::Bytes) -> Result<bytes::Bytes, Error> {
         Ok(plain.iter().map(|byte| !byte).collect())
@@ -186,6 +182,10 @@ struct StoppedClock;
 impl Clock for StoppedClock {
     fn now(&self) -> SystemTime {
         SystemTime::UNIX_EPOCH
+    }
+
+    fn uptime(&self) -> Duration {
+        Duration::ZERO
     }
 
     async fn sleep(&self, _: Duration) {

@@ -173,10 +173,6 @@ impl KeyValueStore for Client {
         status.remaining.map(drop).ok_or(Rejection::LeaseNotFound { id }.into())
     }
 
-    async fn lease_revoke(&self, id: LeaseId) -> Result<(), Error> {
-        Client::lease_revoke(self, id).await.map(drop)
-    }
-
     async fn seal_secret(&self, id: &str, plain: Bytes) -> Result<Bytes, Error> {
         let (_, sealed) = self
             .send(call::SealSecret { id: id.into(), plain: SecretBytes { bytes: plain } })

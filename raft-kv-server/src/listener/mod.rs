@@ -249,6 +249,9 @@ impl ListenerBuilder {
         let mut tasks = start_leader_tasks(&etcd, workers.clone());
         let worker = WorkerService::new(etcd.clone(), workers);
         tasks.repeat("worker-sessions", worker.clone(), |worker| worker.notify_sessions().boxed());
+        tasks.repeat("worker-heartbeats", worker.clone(), |worker| {
+            worker.track_heartbeats().boxed()
+        });
         let recent = pages::RecentMetrics::default();
         recent.collect(&mut tasks, etcd.clone());
 

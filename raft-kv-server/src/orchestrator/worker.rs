@@ -55,17 +55,15 @@ impl WorkerService {
         Self { etcd, dispatcher: Dispatcher::new(orchestrator, settings) }
     }
 
-    /// Completes when a worker should continue at another member, before its heartbeats are missed.
-    async fn departure(&self) {
-        tokio::select! {
-            _ = self.etcd.departure() => {}
-            () = self.etcd.leaderless(self.dispatcher.settings().heartbeat / 2) => {}
-        }
-    }
-
     /// A round of the background task that wakes sessions when their data changes.
     pub(crate) async fn notify_sessions(&self) -> RoundResult {
         Ok(NextRound::when(self.dispatcher.watch().await?))
+    }
+
+    /// A round of the background task that keeps the workers ready, and notices silent ones.
+    pub(crate) async fn track_heartbeats(&self) -> RoundResult {
+        let dispatcher = self.dispatcher.clone();
+        Ok(NextRound::when(async move { dispatcher.track_heartbeats().await.map(drop) }))
     }
 
     /// The gRPC server of the service.
@@ -111,8 +109,8 @@ async fn serve(
     let again = Err(SessionEnd::Why(WorkerEndedWhy::WorkerEndedAgain));
     let ended = if service.etcd.has_leader() {
         tokio::select! {
-            ended = run_session(&service.dispatcher, node, requests, &messages) => ended,
-            () = service.departure() => again,
+            ended = run_session(&service, node, requests, &messages) => ended,
+            _ = service.etcd.departure() => again,
             // A session that is still being opened must not replace the worker's next one.
             () = messages.closed() => Ok(()),
         }
@@ -166,7 +164,7 @@ impl From<Status> for SessionEnd {
 
 /// Returns `Ok` if the worker has disconnected.
 async fn run_session(
-    dispatcher: &Sessions,
+    WorkerService { etcd, dispatcher }: &WorkerService,
     node: NodeId,
     mut requests: Streaming<WorkerSays>,
     messages: &MessageSender,
@@ -187,16 +185,22 @@ async fn run_session(
     if let Some(WorkerDescription { name, description }) = description {
         Box::pin(voice.describe(name, description)).await?;
     }
-    let beat = dispatcher.settings().next_heartbeat(u64::from(node.0 as u32));
+    let settings = voice.settings();
+    let beat = settings.next_heartbeat(u64::from(node.0 as u32));
     if !send(messages, beat_of(beat)).await {
         return Ok(());
     }
     let (reports, received) = mpsc::channel(1);
-    let requests = answer_requests(&voice, dispatcher.settings(), requests, reports, messages);
+    let requests = answer_requests(&voice, &settings, requests, reports, messages);
     // All are polled all the time. One that stood still could hold a turn for which another waits.
     tokio::select! {
         ended = send_updates(session, messages) => ended,
         ended = try_join(requests, store_reports(&voice, received, messages)) => ended.map(drop),
+        // This member may be cut off, and learn of no changes. An election is over sooner, and so
+        // makes no worker reconnect.
+        () = etcd.leaderless(settings.heartbeat) => {
+            Err(SessionEnd::Why(WorkerEndedWhy::WorkerEndedAgain))
+        }
     }
 }
 
@@ -259,8 +263,8 @@ async fn answer_requests(
     }
 }
 
-/// Renews the session. There is a time limit, because this member may hear its leader, but not
-/// reach it.
+/// Notes a heartbeat. There is a time limit, because this member may have to ask a leader that it
+/// hears, but can't reach.
 async fn renewed(
     voice: &SessionHandle<Client, SystemClock>,
     limit: Duration,

@@ -1,18 +1,16 @@
 //! The background tasks for alerts and worker nodes, which work while this member is the leader. In
 //! a cluster without workers they write nothing, so that only clients create revisions.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::join_all;
-use raft_kv_orchestration::limits::MANAGER_TIMEOUT_PERCENT;
-use raft_kv_orchestration::session::{LostMembers, NodeMonitor, SessionSettings};
+use raft_kv_orchestration::session::{NodeMonitor, SessionSettings};
 use raft_kv_orchestration::{Orchestrator, acquire_store_fence};
 use raft_kv_types::KeyFamily;
 
 use super::SystemClock;
 use super::alert_reconciler::AlertReconciler;
-use crate::cluster::{MemberRole, RaftRole};
+use crate::cluster::RaftRole;
 use crate::limits::ALERT_CHECK_INTERVAL;
 use crate::member::health::alerts::ALERTS_TASK;
 use crate::member::health::background_tasks::{BackgroundTasks, NextRound, RoundResult};
@@ -28,13 +26,6 @@ pub fn start_leader_tasks(
     let alerts = (local.clone(), AlertReconciler::new(local.clone()));
     tasks
         .repeat(ALERTS_TASK, alerts, |(local, reconciler)| check_alerts(local, reconciler).boxed());
-    let extender = SessionExtender {
-        local: local.clone(),
-        timeout: settings.heartbeat * MANAGER_TIMEOUT_PERCENT / 100,
-        began: Instant::now(),
-        lost: LostMembers::new(settings.ttl()),
-    };
-    tasks.repeat("lost-members", extender, |extender| extender.round().boxed());
     let workers = WorkerMonitor { local: local.clone(), settings, monitor: None };
     tasks.repeat("worker-monitor", workers, |workers| workers.round().boxed());
 }
@@ -73,43 +64,6 @@ async fn check_alerts(local: &LocalMember, reconciler: &mut AlertReconciler) -> 
         reconciler.forget();
     }
     next
-}
-
-/// Gives the workers of members that do not respond more time.
-struct SessionExtender {
-    local: LocalMember,
-    /// The time for a response, and between two rounds.
-    timeout: Duration,
-    began: Instant,
-    lost: LostMembers,
-}
-
-impl SessionExtender {
-    async fn round(&mut self) -> RoundResult {
-        as_leader(&self.local.clone(), |_| self.extend()).await
-    }
-
-    async fn extend(&mut self) -> Result<NextRound, Error> {
-        let local = &self.local;
-        let timeout = self.timeout;
-        let any_session = RangeRequest::new(KeyFamily::Session.keys()).limit(1).serializable();
-        let (header, found) = local.range(any_session).await?;
-        self.lost.begin_round(self.began.elapsed());
-        if !found.kvs.is_empty() {
-            let members =
-                local.members().await?.1.into_iter().filter(|it| it.role != MemberRole::Witness);
-            let others: Vec<_> =
-                members.map(|it| it.record.id).filter(|id| *id != header.member).collect();
-            let if_silent = |id| async move {
-                let response = tokio::time::timeout(timeout, local.failures_of(id)).await;
-                (!matches!(response, Ok(Ok(_)))).then_some(id)
-            };
-            let silent: Vec<_> =
-                join_all(others.into_iter().map(if_silent)).await.into_iter().flatten().collect();
-            self.lost.extend_sessions(&local.client(), &silent, self.began.elapsed()).await?;
-        }
-        Ok(NextRound::after(timeout))
-    }
 }
 
 struct WorkerMonitor {

@@ -92,9 +92,16 @@ pub const MAX_NODE_TASK_SCAN: usize = 4096;
 
 /// Default interval between the heartbeats of a worker.
 pub const DEFAULT_HEARTBEAT: Duration = Duration::from_secs(5);
-/// Number of missed heartbeats after which a worker is unreachable. One whose member is lost can
-/// miss twice as many.
+/// Number of missed heartbeats after which a worker is unreachable.
 pub const MISSED_HEARTBEATS: u32 = 3;
+/// Number of heartbeat intervals after which the workers of a lost member are unreachable, unless
+/// they have reached another one.
+pub const MEMBER_LEASE_HEARTBEATS: u32 = 2 * MISSED_HEARTBEATS;
+/// With more workers than this, the heartbeat interval and the time to down double, and again with
+/// twice as many.
+pub const MAX_SMALL_FLEET_WORKERS: u64 = 1000;
+/// Maximum factor by which they grow.
+pub const MAX_HEARTBEAT_SLOWDOWN: u32 = 4;
 /// Default for the time from unreachable to down, in heartbeat intervals.
 pub const DEFAULT_DOWN_AFTER_HEARTBEATS: u32 = 5;
 /// Shortest time from unreachable to down, in heartbeat intervals. Workers that are cut off
@@ -118,9 +125,6 @@ const _: () = {
     assert!(heartbeat + 2 * attempt < session);
     // After an outage, a session has its whole time, in which the worker can try three managers.
     assert!(3 * attempt < session);
-    // The leader finds a lost member, with one pause and one timeout, before a session of that
-    // member ends.
-    assert!(heartbeat + 2 * MANAGER_TIMEOUT_PERCENT < session);
 };
 
 const _: () = {

@@ -47,8 +47,8 @@ pub trait KeyValueStore: Clone + Send + Sync + 'static {
         request: WatchRequest,
     ) -> impl Future<Output = Result<Self::Watch, Error>> + Send;
 
-    /// Grants the lease of a worker's session, also while space is lacking. The store chooses the
-    /// ID.
+    /// Grants the lease of a member's worker sessions, also while space is lacking. The store
+    /// chooses the ID.
     fn session_lease_grant(
         &self,
         ttl: Duration,
@@ -58,9 +58,6 @@ pub trait KeyValueStore: Clone + Send + Sync + 'static {
     /// [`Rejection::LeaseNotFound`](raft_kv_types::error::Rejection::LeaseNotFound) if it has
     /// ended.
     fn lease_keep_alive(&self, id: LeaseId) -> impl Future<Output = Result<(), Error>> + Send;
-
-    /// Revokes a lease and deletes its keys.
-    fn lease_revoke(&self, id: LeaseId) -> impl Future<Output = Result<(), Error>> + Send;
 
     /// Encrypts the spec of the [secret](crate::ObjectKey::is_secret) with this ID.
     fn seal_secret(
@@ -88,6 +85,9 @@ pub trait WatchStream: Send + 'static {
 pub trait Clock: Clone + Send + Sync + 'static {
     /// The current time. It is stored in whole milliseconds.
     fn now(&self) -> SystemTime;
+
+    /// The time since some moment in the past, by a clock that is never set.
+    fn uptime(&self) -> Duration;
 
     /// Waits for `time`.
     fn sleep(&self, time: Duration) -> impl Future<Output = ()> + Send;

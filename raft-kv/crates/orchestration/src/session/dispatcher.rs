@@ -1,5 +1,6 @@
 //! Opens the worker sessions of one member, and notifies them when their tasks or objects change.
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::Arc;
 
@@ -11,6 +12,7 @@ use raft_kv_types::error::{NotDone, Rejection};
 use raft_kv_types::{EventKind, KeyValue, NodeId, RangeRequest, WatchBatch, WatchRequest};
 
 use super::dispatcher_state::{DispatcherInner, SessionRecord};
+use super::presence::Presence;
 use super::registry::{SessionId, SessionRegistry, TaskChange};
 use super::report_queue::ReportQueue;
 use super::types::SessionSettings;
@@ -36,11 +38,13 @@ impl<S, C> Clone for Dispatcher<S, C> {
 }
 
 impl<S: KeyValueStore, C: Clock> Dispatcher<S, C> {
-    /// Creates the dispatcher. `orchestrator` needs no fence. Sessions are notified of changes only
-    /// while [`run`](Self::run) is polled.
+    /// Creates the dispatcher. `orchestrator` needs no fence. Sessions are notified of changes, and
+    /// silent workers are noticed, only while [`run`](Self::run) is polled.
     pub fn new(orchestrator: Orchestrator<S, C>, settings: SessionSettings) -> Self {
         let id = orchestrator.clock().random();
         let registry = SessionRegistry::default();
+        let (store, clock) = (orchestrator.store().clone(), orchestrator.clock().clone());
+        let presence = Presence::new(store, clock, settings.clone());
         let reports = ReportQueue::default();
         let sealer = Mutex::new(None);
         let writes = WriteLimiter::default();
@@ -49,6 +53,7 @@ impl<S: KeyValueStore, C: Clock> Dispatcher<S, C> {
             settings,
             id,
             registry,
+            presence,
             reports,
             writes,
             sealer,
@@ -88,7 +93,10 @@ impl<S: KeyValueStore, C: Clock> Dispatcher<S, C> {
         if inner.orchestrator.worker(node).await?.is_none() {
             inner.orchestrator.describe_worker(node, String::new(), Bytes::new()).await?;
         }
-        session.holds(inner.take_over(node, id).await?);
+        inner.take_over(node, id).await?;
+        // The opening counts as a heartbeat.
+        session.slow_down(inner.presence.heard(node).await?);
+
         let position = resume.and_then(|token| Some((sealer.open(node, &token)?, token)));
         if let Some((position, token)) = position.filter(|(position, _)| position.base > 0) {
             match WorkerView::at(inner.orchestrator.store(), node, position).await {
@@ -100,21 +108,45 @@ impl<S: KeyValueStore, C: Clock> Dispatcher<S, C> {
         Ok(session)
     }
 
-    /// Notifies sessions of changes while it is polled. Errors are logged, and the work is started
-    /// again.
+    /// Runs [`watch`](Self::watch) and [`track_heartbeats`](Self::track_heartbeats) while it is
+    /// polled. Errors are logged, and the work is started again.
     pub async fn run(&self) -> Infallible {
-        loop {
-            if let Err(error) = async { self.watch().await?.await }.await {
-                tracing::warn!(%error, "the sessions of workers are not notified of changes; \
-                                        retrying");
+        let retry = async |what: &str, result: Result<(), Error>| {
+            if let Err(error) = result {
+                tracing::warn!(%error, "{what}; retrying");
             }
             self.0.orchestrator.clock().sleep(self.0.settings.retry_delay).await;
+        };
+        let notify = async {
+            loop {
+                let ended = async { self.watch().await?.await }.await;
+                retry("the sessions of workers are not notified of changes", ended).await;
+            }
+        };
+        let track = async {
+            loop {
+                let Err(error) = self.track_heartbeats().await;
+                retry("the heartbeats of workers are not tracked", Err(error)).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            never = notify => never,
+            never = track => never,
         }
     }
 
-    /// One attempt of [`run`](Self::run): opens the watches, and returns the future that notifies
-    /// sessions until one of them ends. Call it again then. No change is lost, because all sessions
-    /// check their state.
+    /// Renews the lease that keeps this member's workers ready, and ends the sessions of silent
+    /// ones. Call it again after an error.
+    ///
+    /// # Errors
+    /// Errors of the store.
+    pub async fn track_heartbeats(&self) -> Result<Infallible, Error> {
+        self.0.presence.run().await
+    }
+
+    /// Opens the watches, and returns the future that notifies sessions until one of them ends.
+    /// Call it again then. No change is lost, because all sessions check their state.
     ///
     /// # Errors
     /// Errors of the store.
@@ -126,10 +158,12 @@ impl<S: KeyValueStore, C: Clock> Dispatcher<S, C> {
         let objects = store.watch(WatchRequest::new(layout::all_objects())).await?;
         let alive = store.watch(WatchRequest::new(layout::all_alive())).await?;
         self.0.registry.all_changed();
-        // Another member may have taken over a session while no watch was open.
-        for kv in &store.range(RangeRequest::new(layout::all_alive())).await?.1.kvs {
-            self.recorded(kv);
-        }
+
+        // A record may have been replaced or deleted while no watch was open.
+        let (header, records) = store.range(RangeRequest::new(layout::all_alive())).await?;
+        let own = BTreeSet::from_iter(records.kvs.iter().filter_map(|kv| self.record_changed(kv)));
+        self.0.presence.absent_except(&own, header.revision);
+
         Ok(self.clone().follow([alive, objects, tasks]))
     }
 
@@ -160,20 +194,29 @@ impl<S: KeyValueStore, C: Clock> Dispatcher<S, C> {
                     of_tasks.push((node, layout::last_part(key).filter(|_| is_whole).map(change)));
                 } else if let Some(object) = layout::object_key_of(key) {
                     self.0.registry.object_changed(&object);
-                } else if event.kind == EventKind::Put {
-                    self.recorded(&event.kv);
+                } else {
+                    self.record_changed(&event.kv);
                 }
             }
             self.0.registry.tasks_changed(of_tasks);
         }
     }
 
-    /// Reports the session in the record of a connected node to the registry.
-    fn recorded(&self, kv: &KeyValue) {
-        if let (Some(node), Some(record)) =
-            (layout::node_with_session(&kv.key), SessionRecord::of(kv))
-        {
-            self.0.registry.recorded(node, [record.dispatcher, record.number], kv.mod_revision);
+    /// Takes in a session's record, which is empty if it was deleted. Returns the worker if the
+    /// record is this member's.
+    fn record_changed(&self, kv: &KeyValue) -> Option<NodeId> {
+        let DispatcherInner { id, registry, presence, .. } = &*self.0;
+        let node = layout::node_with_session(&kv.key)?;
+        let record = SessionRecord::of(kv);
+
+        if let Some(SessionRecord { dispatcher, number }) = record {
+            registry.recorded(node, [dispatcher, number], kv.mod_revision);
+            if dispatcher == *id {
+                presence.recorded(node, kv.lease, kv.mod_revision);
+                return Some(node);
+            }
         }
+        presence.absent(node, kv.mod_revision);
+        None
     }
 }

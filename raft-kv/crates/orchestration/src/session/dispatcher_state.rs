@@ -5,11 +5,9 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, Rejection};
-use raft_kv_types::{
-    Compare, KeyValue, LeaseId, NodeId, PutRequest, RangeRequest, Txn, TxnOp, TxnOpResponse,
-    wire_struct,
-};
+use raft_kv_types::{Compare, KeyValue, NodeId, RangeRequest, Txn, TxnOp, wire_struct};
 
+use super::presence::Presence;
 use super::registry::{SessionId, SessionRegistry};
 use super::report_queue::ReportQueue;
 use super::token::{SyncPosition, TokenSealer};
@@ -30,6 +28,7 @@ pub(super) struct DispatcherInner<S, C> {
     /// The first number in the IDs of all sessions of this member.
     pub id: u64,
     pub registry: SessionRegistry,
+    pub presence: Presence<S, C>,
     pub reports: ReportQueue,
     pub writes: WriteLimiter,
     pub sealer: Mutex<Option<Arc<TokenSealer>>>,
@@ -43,56 +42,25 @@ pub(super) struct DispatcherInner<S, C> {
 impl<S: KeyValueStore, C: Clock> DispatcherInner<S, C> {
     /// Marks the node as connected through a new session, which ends all others. Writes nothing if
     /// the node's last session was on this member and is still recorded: the registry has ended it.
-    pub async fn take_over(&self, node: NodeId, id: SessionId) -> Result<LeaseId, Error> {
-        let store = self.orchestrator.store();
-        let (_, found) = store.range(RangeRequest::key(layout::alive(node))).await?;
-        if let Some(kv) = found.kvs.first()
-            && SessionRecord::of(kv).is_some_and(|last| last.dispatcher == self.id)
-            && store.lease_keep_alive(kv.lease).await.is_ok()
-        {
-            self.registry.recorded(node, id, kv.mod_revision);
-            return Ok(kv.lease);
-        }
-        if self.writes.admit(node, SESSION_COST, self.orchestrator.clock().now()).is_err() {
-            return Err(Error::NotDone(NotDone::limit_reached("new sessions of this worker")));
-        }
-        let lease = self.mark_connected(node, id, true).await?;
-        Ok(lease.expect("a session that takes over is never rejected"))
-    }
+    pub async fn take_over(&self, node: NodeId, id: SessionId) -> Result<(), Error> {
+        let request = RangeRequest::key(layout::alive(node)).keys_only();
+        let (_, found) = self.orchestrator.store().range(request).await?;
+        let stored = found.kvs.first().map(|kv| kv.mod_revision);
 
-    /// Marks the node as connected with a key that is bound to a new lease. Returns `None` if
-    /// another session of the node has done so, unless `takes_over` is true.
-    pub async fn mark_connected(
-        &self,
-        node: NodeId,
-        id: SessionId,
-        takes_over: bool,
-    ) -> Result<Option<LeaseId>, Error> {
-        let store = self.orchestrator.store();
-        let lease = store.session_lease_grant(self.settings.ttl()).await?;
-        let key = layout::alive(node);
-        let (header, _) = store.range(RangeRequest::key(key.clone()).serializable()).await?;
-        let record =
-            SessionRecord { member: header.member, dispatcher: id[0], number: id[1] }.to_bytes();
-        let put = Txn::new()
-            .then([TxnOp::Put(PutRequest::new(key.clone(), record.clone()).with_lease(lease))]);
-        let request = if takes_over {
-            put
-        } else {
-            let if_missing = put.clone().when([Compare::create_revision(key.clone()).equals(0)]);
-            put.when([Compare::value(key).equals(record)]).otherwise([TxnOp::Txn(if_missing)])
+        let revision = match stored.filter(|revision| self.presence.has(node, *revision)) {
+            Some(revision) => revision,
+            None => {
+                if self.writes.admit(node, SESSION_COST, self.orchestrator.clock().now()).is_err() {
+                    return Err(Error::NotDone(NotDone::limit_reached(
+                        "new sessions of this worker",
+                    )));
+                }
+                let record = SessionRecord { dispatcher: id[0], number: id[1] };
+                self.presence.arrive(node, record.to_bytes()).await?
+            }
         };
-        let (header, answer) = store.txn(request).await?;
-        let nested = answer
-            .responses
-            .iter()
-            .any(|response| matches!(response, TxnOpResponse::Txn(nested) if nested.succeeded));
-        if answer.succeeded || nested {
-            self.registry.recorded(node, id, header.revision);
-            return Ok(Some(lease));
-        }
-        store.lease_revoke(lease).await?;
-        Ok(None)
+        self.registry.recorded(node, id, revision);
+        Ok(())
     }
 
     /// Returns the cluster's key for session tokens. The first member that needs the key creates
@@ -121,13 +89,11 @@ impl<S: KeyValueStore, C: Clock> DispatcherInner<S, C> {
 
 /// The value of the key that marks a node as connected.
 pub(super) struct SessionRecord {
-    /// The member that serves the session.
-    pub member: NodeId,
     /// The two parts of the [`SessionId`].
     pub dispatcher: u64,
     pub number: u64,
 }
-wire_struct!(SessionRecord { member, dispatcher, number });
+wire_struct!(SessionRecord { dispatcher, number });
 
 impl SessionRecord {
     pub fn of(kv: &KeyValue) -> Option<Self> {

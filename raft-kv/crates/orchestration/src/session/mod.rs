@@ -4,15 +4,16 @@
 //! A worker can connect to any member and continue its session on another one. It keeps an
 //! encrypted [token](SessionUpdate::results_in) that identifies its state, and the member reads
 //! that state from history. A session never reveals anything about other nodes, managers or the
-//! size of the cluster, not even through IDs, revisions or counts. Requests for missing tasks and
-//! for tasks of other nodes get the same response.
+//! size of the cluster, not even through IDs, revisions or counts; only its heartbeat interval
+//! shows whether there are thousands of workers. Requests for missing tasks and for tasks of other
+//! nodes get the same response.
 //!
 //! The crate `raft-kv-worker` is the other end of a session.
 
 mod dispatcher;
 mod dispatcher_state;
-mod lost_members;
 mod node_monitor;
+mod presence;
 mod registry;
 mod report_queue;
 mod token;
@@ -25,7 +26,6 @@ mod write_limiter;
 pub(crate) mod tests;
 
 pub use dispatcher::Dispatcher;
-pub use lost_members::LostMembers;
 pub use node_monitor::{NodeMonitor, is_outage, monitor_nodes};
 pub use token::TOKEN_BYTES;
 pub use types::{AssignedTask, RequiredObject, SessionSettings, SessionUpdate};

@@ -234,8 +234,10 @@ impl<S: KeyValueStore, C: Clock> NodeMonitor<S, C> {
 
     /// Moves the workers that have been silent for too long to their next state.
     async fn store_timeouts(&mut self) -> Result<(), Error> {
+        let settings = self.fleet_settings();
+
         // The session of a new worker may have come and gone before any monitor saw it.
-        let unseen = self.silent_for(WorkerState::Unknown, self.settings.ttl());
+        let unseen = self.silent_for(WorkerState::Unknown, settings.ttl());
         self.store(&unseen, Some(WorkerState::Unknown), WorkerState::Unreachable).await?;
 
         if is_outage(self.workers.values().map(|worker| worker.state)) {
@@ -245,8 +247,13 @@ impl<S: KeyValueStore, C: Clock> NodeMonitor<S, C> {
             return Ok(());
         }
 
-        let lost = self.silent_for(WorkerState::Unreachable, self.settings.time_to_down());
+        let lost = self.silent_for(WorkerState::Unreachable, settings.time_to_down());
         self.store(&lost, Some(WorkerState::Unreachable), WorkerState::Down).await
+    }
+
+    /// The settings with the times for a fleet of this size.
+    fn fleet_settings(&self) -> SessionSettings {
+        self.settings.slowed(SessionSettings::slowdown(self.workers.len() as u64))
     }
 
     /// The workers in `state` that have had no session for `time`.
@@ -276,7 +283,7 @@ impl<S: KeyValueStore, C: Clock> NodeMonitor<S, C> {
 
     /// Gives up the tasks of workers that are down for too long.
     async fn orphan_tasks(&mut self) -> Result<(), Error> {
-        if self.age < self.settings.ttl() * RECONNECT_TIMEOUTS {
+        if self.age < self.fleet_settings().ttl() * RECONNECT_TIMEOUTS {
             return Ok(());
         }
 

@@ -7,7 +7,7 @@ use raft_kv_types::setters;
 
 use crate::limits::{
     DEFAULT_DOWN_AFTER_HEARTBEATS, DEFAULT_HEARTBEAT, HEARTBEAT_JITTER_PERCENT,
-    MIN_DOWN_AFTER_HEARTBEATS, MISSED_HEARTBEATS,
+    MAX_HEARTBEAT_SLOWDOWN, MAX_SMALL_FLEET_WORKERS, MIN_DOWN_AFTER_HEARTBEATS, MISSED_HEARTBEATS,
 };
 use crate::types::{Labels, Object, ObjectKey, Task, TaskState};
 
@@ -106,7 +106,8 @@ impl SessionUpdate {
 /// Limits and intervals of worker sessions.
 #[derive(Clone, Debug)]
 pub struct SessionSettings {
-    /// Average interval between a worker's heartbeats.
+    /// Average interval between a worker's heartbeats. With more than [`MAX_SMALL_FLEET_WORKERS`],
+    /// it grows together with `down_after` and `refresh`.
     pub heartbeat: Duration,
     /// Changes within this time are sent in one update. While many workers have changes, it grows
     /// up to two heartbeats.
@@ -166,6 +167,23 @@ impl SessionSettings {
     /// The time after which a silent worker is unreachable.
     pub fn ttl(&self) -> Duration {
         self.heartbeat * MISSED_HEARTBEATS
+    }
+
+    /// The factor of the times in a cluster that has records of so many `workers`. It doubles in
+    /// steps, so that a worker can't count the others by it.
+    pub(super) fn slowdown(workers: u64) -> u32 {
+        let multiple = workers.div_ceil(MAX_SMALL_FLEET_WORKERS).min(MAX_HEARTBEAT_SLOWDOWN.into());
+        (multiple as u32).next_power_of_two()
+    }
+
+    /// These settings with longer times.
+    pub(super) fn slowed(&self, slowdown: u32) -> Self {
+        Self {
+            heartbeat: self.heartbeat * slowdown,
+            down_after: self.down_after.map(|time| time * slowdown),
+            refresh: self.refresh * slowdown,
+            ..self.clone()
+        }
     }
 
     /// The time after which an unreachable worker is down.

@@ -1,23 +1,23 @@
 //! An open worker session: the updates for the worker, and the worker's own requests.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use raft_kv_types::NodeId;
 use raft_kv_types::error::{Error, NotDone, Rejection};
-use raft_kv_types::{LeaseId, NodeId, RangeRequest};
 use tokio::sync::watch;
 
 use super::dispatcher_state::{DispatcherInner, NOTHING};
 use super::registry::{SessionId, SessionSignal};
 use super::token::{SyncPosition, TokenSealer};
-use super::types::SessionUpdate;
+use super::types::{SessionSettings, SessionUpdate};
 use super::worker_state::WorkerView;
 use crate::limits::MAX_STATUSES_PER_REPORT;
 use crate::store::{Clock, KeyValueStore};
 use crate::types::TaskStatus;
-use crate::{Reported, layout, rules};
+use crate::{Reported, rules};
 
 /// What the stored status of a task costs in the
 /// [`WriteLimiter`](super::write_limiter::WriteLimiter) besides its texts.
@@ -59,15 +59,10 @@ struct SessionContext<S: KeyValueStore, C: Clock> {
     node: NodeId,
     id: SessionId,
     signal: watch::Receiver<SessionSignal>,
-    lease: Mutex<SessionLease>,
+    /// Set once the session is open. It does not change, so that a growing fleet rewrites nothing.
+    slowdown: OnceLock<u32>,
     /// The newest name and description, until they are stored.
     description: Mutex<Option<(String, Bytes)>>,
-}
-
-#[derive(Debug)]
-struct SessionLease {
-    lease: LeaseId,
-    renewed: SystemTime,
 }
 
 impl<S: KeyValueStore, C: Clock> Drop for Session<S, C> {
@@ -85,10 +80,9 @@ impl<S: KeyValueStore, C: Clock> Session<S, C> {
         id: SessionId,
         signal: watch::Receiver<SessionSignal>,
     ) -> Self {
-        let lease = Mutex::new(SessionLease { lease: 0, renewed: SystemTime::UNIX_EPOCH });
-        let description = Mutex::default();
+        let (slowdown, description) = Default::default();
         let context =
-            SessionContext { inner, node, id, signal: signal.clone(), lease, description };
+            SessionContext { inner, node, id, signal: signal.clone(), slowdown, description };
         Self {
             handle: SessionHandle(Arc::new(context)),
             sealer,
@@ -104,8 +98,8 @@ impl<S: KeyValueStore, C: Clock> Session<S, C> {
         }
     }
 
-    pub(super) fn holds(&mut self, lease: LeaseId) {
-        *self.handle.0.lease.lock() = SessionLease { lease, renewed: self.clock().now() };
+    pub(super) fn slow_down(&mut self, slowdown: u32) {
+        self.handle.0.slowdown.get_or_init(|| slowdown);
     }
 
     pub(super) fn has(&mut self, position: SyncPosition, token: Bytes, held: WorkerView) {
@@ -224,7 +218,7 @@ impl<S: KeyValueStore, C: Clock> Session<S, C> {
 
     fn until_refresh(&self) -> Duration {
         let since = self.clock().now().duration_since(self.sent).unwrap_or_default();
-        self.handle.0.inner.settings.refresh.saturating_sub(since)
+        self.handle.settings().refresh.saturating_sub(since)
     }
 
     fn clock(&self) -> &C {
@@ -241,50 +235,26 @@ impl<S: KeyValueStore, C: Clock> SessionHandle<S, C> {
         }
     }
 
-    /// Confirms that the node is alive, and returns the delay until its next heartbeat. Heartbeats
-    /// that come too early have no effect.
+    /// The settings of this session. In a large fleet, its times are longer than those of the
+    /// dispatcher.
+    pub fn settings(&self) -> SessionSettings {
+        self.0.inner.settings.slowed(self.0.slowdown.get().copied().unwrap_or(1))
+    }
+
+    /// Confirms that the node is alive, and returns the delay until its next heartbeat. It needs no
+    /// other member, unless this one has been out of touch with them.
     ///
     /// # Errors
     /// [`Rejection::SessionReplaced`] after a newer session of the node was opened,
-    /// [`Rejection::ObjectNotFound`] if the session's key was deleted, and errors of the store.
+    /// [`Rejection::ObjectNotFound`] if the session has timed out or its record was deleted, and
+    /// errors of the store.
     pub async fn heartbeat(&self) -> Result<Duration, Error> {
         self.still_newest()?;
-        let SessionContext { inner, node, id, lease, .. } = &*self.0;
-        let orchestrator = &inner.orchestrator;
-        let settings = &inner.settings;
-        let now = orchestrator.clock().now();
-        let (held, renewed) = {
-            let alive = lease.lock();
-            (alive.lease, alive.renewed)
-        };
-        let beat = settings.next_heartbeat(orchestrator.clock().random());
-        // If the clock was set back, the lease is renewed at once.
-        if now.duration_since(renewed).is_ok_and(|since| since < settings.heartbeat / 3) {
-            return Ok(beat);
-        }
-        let held = match orchestrator.store().lease_keep_alive(held).await {
-            Ok(()) => self.check_recorded().await.map(|()| held)?,
-            Err(Error::Rejected(Rejection::LeaseNotFound { .. })) => {
-                inner.mark_connected(*node, *id, false).await?.ok_or(Rejection::SessionReplaced)?
-            }
-            Err(error) => return Err(error),
-        };
-        *lease.lock() = SessionLease { lease: held, renewed: now };
-        self.store_description().await?;
-        Ok(beat)
-    }
+        let SessionContext { inner, node, .. } = &*self.0;
+        inner.presence.heard(*node).await?;
 
-    /// Fails if a delete of all reserved keys has removed the node's records, but not their lease.
-    /// The worker then opens a new session, and describes itself again.
-    async fn check_recorded(&self) -> Result<(), Error> {
-        let request = RangeRequest::key(layout::alive(self.0.node)).keys_only().serializable();
-        match self.0.inner.orchestrator.store().range(request).await?.1.kvs.is_empty() {
-            true => Err(Rejection::ObjectNotFound {
-                what: "record of this session; it was deleted".into(),
-            }
-            .into()),
-            false => Ok(()),
-        }
+        self.store_description().await?;
+        Ok(self.settings().next_heartbeat(inner.orchestrator.clock().random()))
     }
 
     /// Stores status reports for the node's tasks and returns one result for each. They are
@@ -343,8 +313,8 @@ impl<S: KeyValueStore, C: Clock> SessionHandle<S, C> {
         let SessionContext { inner, node, description, .. } = &*self.0;
         let newest = {
             let waiting = description.lock();
-            let size =
-                waiting.as_ref().map_or(0, |(name, description)| name.len() + description.len());
+            let Some((name, description)) = &*waiting else { return Ok(()) };
+            let size = name.len() + description.len();
             let admitted = inner.writes.admit(*node, size, inner.orchestrator.clock().now());
             if admitted.is_ok() { waiting.clone() } else { None }
         };

@@ -122,10 +122,6 @@ impl KeyValueStore for MachineStore {
         unreachable!("the typed layer uses no leases")
     }
 
-    async fn lease_revoke(&self, _: LeaseId) -> Result<(), Error> {
-        unreachable!("the typed layer uses no leases")
-    }
-
     /// Without keys, it inverts the bits.
     async fn seal_secret(&self, _: &str, plain: bytes::Bytes) -> Result<bytes::Bytes, Error> {
         Ok(plain.iter().map(|byte| !byte).collect())
@@ -155,6 +151,10 @@ pub struct CountingClock(Arc<Mutex<u64>>);
 impl Clock for CountingClock {
     fn now(&self) -> SystemTime {
         SystemTime::UNIX_EPOCH + Duration::from_millis(self.random())
+    }
+
+    fn uptime(&self) -> Duration {
+        Duration::from_millis(self.random())
     }
 
     async fn sleep(&self, _: Duration) {}

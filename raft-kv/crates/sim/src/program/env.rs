@@ -87,6 +87,10 @@ impl Clock for ProgramClock {
         self.mailbox.wall(self.machine)
     }
 
+    fn uptime(&self) -> Duration {
+        self.mailbox.now()
+    }
+
     async fn sleep(&self, time: Duration) {
         let until = self.mailbox.now() + time;
         let mut is_scheduled = false;

@@ -68,6 +68,14 @@ impl MemberStore {
         self.grant(|id| Command::LeaseGrant { id, ttl: lease_seconds(ttl) }).await
     }
 
+    /// Revokes a lease, and deletes its keys.
+    ///
+    /// # Errors
+    /// Those of a client.
+    pub async fn lease_revoke(&self, id: LeaseId) -> Result<(), Error> {
+        self.change(Command::LeaseRevoke { id }).await.map(drop)
+    }
+
     async fn grant(&self, command: impl FnOnce(LeaseId) -> Command) -> Result<LeaseId, Error> {
         let id = self.mailbox.chance(|random| (random.next_u64() >> 1) as LeaseId | 1);
         match self.change(command(id)).await? {
@@ -118,10 +126,6 @@ impl KeyValueStore for MemberStore {
             }
             _ => Ok(()),
         }
-    }
-
-    async fn lease_revoke(&self, id: LeaseId) -> Result<(), Error> {
-        self.change(Command::LeaseRevoke { id }).await.map(drop)
     }
 
     /// Without keys, it inverts the bits.

@@ -181,11 +181,10 @@ async fn serve(
             said = call.recv::<ToManager>() => {
                 let (speaker, sender) = (speaker.clone(), sender.clone());
                 match said {
-                    Ok(ToManager::Beat) => env.spawn(async move {
-                        if let Ok(beat) = speaker.heartbeat().await {
-                            sender.send(ToWorker::Beat(beat));
-                        }
-                    }),
+                    Ok(ToManager::Beat) => match speaker.heartbeat().await {
+                        Ok(beat) => sender.send(ToWorker::Beat(beat)),
+                        Err(_) => return,
+                    },
                     Ok(ToManager::Report(reports)) => env.spawn(async move {
                         sender.send(ToWorker::Reported(speaker.report(reports).await.ok()));
                     }),

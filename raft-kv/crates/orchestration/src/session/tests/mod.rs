@@ -11,16 +11,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use proptest::prelude::*;
+use raft_kv_types::NodeId;
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::time::from_millis;
-use raft_kv_types::{DeleteRequest, NodeId, Txn, TxnOp};
 use test_store::{TestClock, TestStore};
 
 use super::{
     AssignedTask, Dispatcher, RequiredObject, Session, SessionSettings, SessionUpdate,
     monitor_nodes,
 };
-use crate::store::KeyValueStore;
 use crate::types::{Object, ObjectKey, Task, TaskState, TaskStatus, WorkerState};
 use crate::{Orchestrator, Reported};
 
@@ -456,7 +455,7 @@ async fn changes_are_batched_and_idle_sessions_get_new_tokens() {
 
 #[tokio::test(start_paused = true)]
 async fn a_newer_session_on_another_member_takes_over() {
-    let (world, orch) = orchestrator();
+    let (_, orch) = orchestrator();
     let (one, two) = (member(&orch), member(&orch));
     let running = one.clone();
     let task = tokio::spawn(async move { running.run().await });
@@ -469,26 +468,7 @@ async fn a_newer_session_on_another_member_takes_over() {
     assert_eq!(ended.map(drop), Err(Rejection::SessionReplaced.into()));
     assert_eq!(old.handle().report(vec![]).await.map(drop), Err(Rejection::SessionReplaced.into()));
     assert!(new.handle().heartbeat().await.is_ok());
-    // Its lease has expired in the meantime. The next heartbeat grants a new one.
-    world.expire_leases();
-    tokio::time::sleep(Duration::from_secs(5)).await;
-    assert!(new.handle().heartbeat().await.is_ok());
     task.abort();
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_session_whose_records_were_deleted_ends_and_the_next_one_restores_them() {
-    let (world, orch) = orchestrator();
-    let dispatcher = member(&orch);
-    let session = dispatcher.open(NODE, None).await.unwrap();
-    world.txn(Txn::new().then([TxnOp::Delete(DeleteRequest::prefix("_rk/"))])).await.unwrap();
-    tokio::time::sleep(Duration::from_secs(5)).await;
-    let ended = session.handle().heartbeat().await;
-    assert!(matches!(ended, Err(Error::Rejected(Rejection::ObjectNotFound { .. }))), "{ended:?}");
-    let session = dispatcher.open(NODE, None).await.unwrap();
-    tokio::time::sleep(Duration::from_secs(5)).await;
-    session.handle().heartbeat().await.unwrap();
-    assert!(orch.worker(NODE).await.unwrap().is_some());
 }
 
 #[tokio::test(start_paused = true)]
@@ -561,7 +541,7 @@ async fn node_states_are_recorded_and_lost_tasks_orphaned() {
     let (world, orch) = orchestrator();
     give(&orch, "a", NODE, &[]).await;
     let settings = SessionSettings { orphan_after: Duration::from_secs(30), ..Default::default() };
-    let session = Dispatcher::new(orch.clone(), settings.clone()).open(NODE, None).await.unwrap();
+    member(&orch).open(NODE, None).await.unwrap();
     let duty = tokio::spawn(monitor_nodes(orch.clone(), settings));
     let until = async |state| {
         for _ in 0..1000 {
@@ -581,7 +561,7 @@ async fn node_states_are_recorded_and_lost_tasks_orphaned() {
     tokio::time::sleep(Duration::from_secs(20)).await;
     let task = orch.task("a").await.unwrap().unwrap();
     assert_eq!((task.status.state, task.desired), (TaskState::Orphaned, TaskState::Shutdown));
-    session.handle().heartbeat().await.unwrap();
+    member(&orch).open(NODE, None).await.unwrap();
     until(WorkerState::Ready).await;
     duty.abort();
 }

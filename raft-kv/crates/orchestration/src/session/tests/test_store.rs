@@ -301,11 +301,6 @@ impl KeyValueStore for TestStore {
         }
     }
 
-    async fn lease_revoke(&self, id: LeaseId) -> Result<(), Error> {
-        self.end_lease(id);
-        Ok(())
-    }
-
     /// Without keys, it inverts the bits.
     async fn seal_secret(&self, _: &str, plain: bytes::Bytes) -> Result<bytes::Bytes, Error> {
         Ok(plain.iter().map(|byte| !byte).collect())
@@ -408,6 +403,10 @@ impl TestClock {
 impl Clock for TestClock {
     fn now(&self) -> SystemTime {
         SystemTime::UNIX_EPOCH + Duration::from_secs(1_000) + self.start.elapsed()
+    }
+
+    fn uptime(&self) -> Duration {
+        self.start.elapsed()
     }
 
     async fn sleep(&self, time: Duration) {

@@ -187,7 +187,7 @@ async fn run_session(
     }
     let settings = voice.settings();
     let beat = settings.next_heartbeat(u64::from(node.0 as u32));
-    if !send(messages, beat_of(beat)).await {
+    if !send(messages, beat_of(&voice, beat)).await {
         return Ok(());
     }
     let (reports, received) = mpsc::channel(1);
@@ -272,7 +272,7 @@ async fn renewed(
     timeout(limit, voice.heartbeat())
         .await
         .unwrap_or(Err(Error::NotDone(NotDone::Deadline)))
-        .map(beat_of)
+        .map(|beat| beat_of(voice, beat))
 }
 
 /// Responds to the heartbeats that wait behind several delayed reports. The worker would take this
@@ -290,9 +290,10 @@ async fn keep_beating(
     }
 }
 
-fn beat_of(beat: Duration) -> ManagerMessage {
+fn beat_of(voice: &SessionHandle<Client, SystemClock>, beat: Duration) -> ManagerMessage {
     ManagerMessage::Beat(WorkerBeat {
         milliseconds: u32::try_from(beat.as_millis()).unwrap_or(u32::MAX),
+        lost_after: u64::try_from(voice.lost_after().as_millis()).unwrap_or(u64::MAX),
     })
 }
 

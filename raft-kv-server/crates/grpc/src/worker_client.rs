@@ -7,7 +7,7 @@
 //!
 //! An update is only applied to the state for which it was made.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -90,6 +90,9 @@ pub struct WorkerClient {
     sends_at: Instant,
     /// When the first endpoint is tried again, if the session is at another one.
     return_at: Instant,
+    /// When the session is lost, unless a manager responds to a later heartbeat. `None` before the
+    /// first session, and once the loss was reported.
+    lost_at: Option<Instant>,
     number: u64,
 }
 
@@ -104,6 +107,10 @@ pub struct Changes {
     pub removed: Vec<String>,
     /// Keys of new, changed and removed objects.
     pub objects: Vec<ObjectKey>,
+    /// Whether no manager has responded for so long that this worker will soon be down, and its
+    /// tasks replaced. Stop those that must never run twice, and report that; let the others run.
+    /// It is set once for each loss, and nothing else is set with it.
+    pub lost: bool,
 }
 
 /// Why a worker must not open another session.
@@ -171,6 +178,8 @@ struct SessionConnection {
     beat_at: Instant,
     /// When the worker began to wait for a response, unless a message has arrived since.
     asked: Option<Instant>,
+    /// When the requests were sent for which a `beat` is due, the oldest first.
+    unanswered: VecDeque<Instant>,
     /// Set if it only lasts until another session is open. The manager still gets the heartbeats
     /// until then.
     leaving: Option<Leaving>,
@@ -193,12 +202,22 @@ impl SessionConnection {
         self.beat_at = Instant::now() + interval;
         // The wait counts from the first heartbeat without a response.
         self.asked.get_or_insert_with(Instant::now);
+        self.unanswered.push_back(Instant::now());
 
         let heartbeat = WorkerSays { says: Some(Says::Heartbeat(WorkerHeartbeat {})) };
         match self.outgoing.try_send(heartbeat) {
             Ok(()) => SessionEvent::Nothing,
             Err(_) => SessionEvent::Disconnected,
         }
+    }
+}
+
+async fn sleep_until_or_never(deadline: Option<Instant>) {
+    match deadline {
+        // The timer of a deadline that has passed may not have fired yet.
+        Some(deadline) if deadline <= Instant::now() => {}
+        Some(deadline) => sleep_until(deadline).await,
+        None => std::future::pending().await,
     }
 }
 
@@ -278,6 +297,7 @@ impl SessionRequest {
         let (outgoing, receiver) = mpsc::channel(16);
         let open = WorkerSays { says: Some(Says::Open(open.clone())) };
         outgoing.try_send(open).expect("space for the first message");
+        let sent = Instant::now();
         let response = async {
             let mut stub = Stub::new(channel).max_decoding_message_size(MAX_MESSAGE);
             let mut incoming = stub.session(ReceiverStream::new(receiver)).await?.into_inner();
@@ -305,6 +325,7 @@ impl SessionRequest {
             opened,
             beat_at,
             asked: None,
+            unanswered: [sent].into(),
             leaving: None,
             unacknowledged: None,
         };
@@ -351,6 +372,7 @@ impl WorkerClient {
             opening: JoinSet::new(),
             sends_at: Instant::now(),
             return_at: Instant::now(),
+            lost_at: None,
             number: 0,
         })
     }
@@ -410,15 +432,22 @@ impl WorkerClient {
         self.connection.as_ref().is_some_and(|connection| connection.leaving.is_none())
     }
 
-    /// Waits until tasks or objects change. It reconnects as often as necessary. Dropping the
-    /// future loses nothing.
+    /// Waits until tasks or objects change, or the session is [lost](Changes::lost). It reconnects
+    /// as often as necessary. Dropping the future loses nothing.
     ///
     /// # Errors
     /// [`Ended`] if the worker must not try again.
     pub async fn next(&mut self) -> Result<Changes, Ended> {
         loop {
             self.request_session();
-            match self.next_event().await {
+            let lost_at = self.lost_at;
+            let event = tokio::select! {
+                // After a pause of this process, the messages that wait for it are outdated.
+                biased;
+                () = sleep_until_or_never(lost_at) => return Ok(self.lose_session()),
+                event = self.next_event() => event,
+            };
+            match event {
                 SessionEvent::Nothing => {}
                 SessionEvent::Changed => {
                     self.pause = PAUSE;
@@ -445,6 +474,14 @@ impl WorkerClient {
                 }
             }
         }
+    }
+
+    /// Drops all connections, so that the next update is a recent one.
+    fn lose_session(&mut self) -> Changes {
+        self.lost_at = None;
+        self.opening = JoinSet::new();
+        self.disconnect();
+        Changes { lost: true, ..Changes::default() }
     }
 
     /// Requests a session if there is none, or if it is time to return to the first endpoint.
@@ -560,8 +597,7 @@ impl WorkerClient {
             }
             // The next call sends the new statuses.
             () = self.reporter.0.more.notified(), if can_report => SessionEvent::Nothing,
-            // `select!` creates the future even if the branch is disabled, so it needs an instant.
-            () = sleep_until(deadline.unwrap_or(connection.beat_at)), if deadline.is_some() => {
+            () = sleep_until_or_never(deadline) => {
                 self.failed = Some(connection.endpoint.clone());
                 self.pause = self.longest_pause();
                 self.leave(Leaving::UnlessItResponds);
@@ -581,6 +617,9 @@ impl WorkerClient {
                     connection.leaving = None;
                     self.opening = JoinSet::new();
                     self.failed = None;
+                }
+                if let Some(sent) = connection.unanswered.pop_front() {
+                    self.lost_at = sent.checked_add(Duration::from_millis(beat.lost_after));
                 }
                 if connection.opened.elapsed() >= self.beat {
                     self.taken = 0;

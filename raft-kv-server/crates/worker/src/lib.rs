@@ -204,8 +204,9 @@ impl Agent {
         Ok(agent)
     }
 
-    /// Waits until tasks or objects change. Heartbeats and reports are sent only during this call,
-    /// so call it again at once, and run the tasks elsewhere. Cancel safe.
+    /// Waits until tasks or objects change, or the session is [lost](Changes::lost). Heartbeats and
+    /// reports are sent only during this call, so call it again at once, and run the tasks
+    /// elsewhere. Cancel safe.
     ///
     /// # Errors
     /// [`Error::Ended`] if another worker uses the same certificate; [`Error::Cluster`] if this

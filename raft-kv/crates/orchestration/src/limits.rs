@@ -107,6 +107,8 @@ pub const DEFAULT_DOWN_AFTER_HEARTBEATS: u32 = 5;
 /// Shortest time from unreachable to down, in heartbeat intervals. Workers that are cut off
 /// together become unreachable within this time.
 pub const MIN_DOWN_AFTER_HEARTBEATS: u32 = 2;
+/// A worker takes its session for lost this many heartbeat intervals before it can be down.
+pub const LOST_NOTICE_HEARTBEATS: u32 = 2;
 /// While at least this many workers, and over half of those that are not down, are unreachable,
 /// none becomes down.
 pub const MIN_OUTAGE_WORKERS: usize = 3;

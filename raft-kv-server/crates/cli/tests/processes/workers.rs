@@ -11,7 +11,7 @@ use raft_kv::orchestration::session::SessionSettings;
 use raft_kv::orchestration::{
     Object, ObjectKey, Orchestrator, SystemClock, Task, TaskState, TaskStatus, WorkerState,
 };
-use raft_kv::{Client, Config, Credentials, Node, NodeId, Role};
+use raft_kv::{Client, Config, Credentials, Node, NodeId, Role, enroll};
 use raft_kv_grpc::raftkv::manager_says::Says as FromManager;
 use raft_kv_grpc::raftkv::worker_client::WorkerClient as Stub;
 use raft_kv_grpc::raftkv::worker_says::Says;
@@ -248,6 +248,26 @@ async fn tasks_of_a_failed_node_are_orphaned() {
     is(WorkerState::Ready).await;
     drop(worker);
     first.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_worker_learns_once_that_its_session_is_lost_before_it_can_be_down() {
+    let folder = tempfile::tempdir().unwrap();
+    let times = ["--worker-heartbeat", "1s", "--worker-down-after", "3s"];
+    let mut member = Member::init_with(folder.path(), &times);
+    let token = member.token_for("worker");
+    let own = enroll(&token, std::slice::from_ref(&member.addr), "w").await.unwrap();
+    let mut worker = client(&[member.etcd_addr().to_owned()], &own);
+    assert!(with_deadline("the first update", worker.next()).await.unwrap().complete);
+
+    // Responses to heartbeats put the loss off.
+    tokio::time::timeout(Duration::from_secs(5), worker.next()).await.unwrap_err();
+
+    // The earliest time of `down` is 6 s after the last heartbeat, which is at most 1.1 s old.
+    member.running.signal(test_kit::Signal::STOP).unwrap();
+    let changes = tokio::time::timeout(Duration::from_millis(4900), worker.next()).await;
+    assert!(changes.unwrap().unwrap().lost);
+    tokio::time::timeout(Duration::from_secs(1), worker.next()).await.unwrap_err();
 }
 
 /// A worker session with hand-written messages.

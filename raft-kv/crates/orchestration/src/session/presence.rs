@@ -193,6 +193,11 @@ impl<S: KeyValueStore, C: Clock> Presence<S, C> {
         }
     }
 
+    /// The slowdown for the size that the fleet has had lately.
+    pub fn last_slowdown(&self) -> u32 {
+        self.state.lock().slowdown.map_or(1, |(slowdown, _)| slowdown)
+    }
+
     /// The slowdown of a new session. The workers are counted at most once per heartbeat interval.
     async fn slowdown(&self) -> Result<u32, Error> {
         let now = self.clock.uptime();
@@ -286,6 +291,11 @@ impl<S: KeyValueStore, C: Clock> Presence<S, C> {
             for slowdown in slowdowns {
                 self.renew(slowdown).await?;
             }
+            // A fleet can shrink without any new session.
+            if self.last_slowdown() > 1 {
+                self.slowdown().await?;
+            }
+
             self.clock.sleep(self.settings.heartbeat / RENEWALS_PER_HEARTBEAT).await;
         }
     }

@@ -14,7 +14,7 @@ use super::registry::{SessionId, SessionSignal};
 use super::token::{SyncPosition, TokenSealer};
 use super::types::{SessionSettings, SessionUpdate};
 use super::worker_state::WorkerView;
-use crate::limits::MAX_STATUSES_PER_REPORT;
+use crate::limits::{LOST_NOTICE_HEARTBEATS, MAX_STATUSES_PER_REPORT};
 use crate::store::{Clock, KeyValueStore};
 use crate::types::TaskStatus;
 use crate::{Reported, rules};
@@ -239,6 +239,17 @@ impl<S: KeyValueStore, C: Clock> SessionHandle<S, C> {
     /// dispatcher.
     pub fn settings(&self) -> SessionSettings {
         self.0.inner.settings.slowed(self.0.slowdown.get().copied().unwrap_or(1))
+    }
+
+    /// For how long after it has sent a heartbeat that succeeds, or has opened the session, the
+    /// worker can be sure that it does not become down by itself. [`LOST_NOTICE_HEARTBEATS`] are
+    /// left after that, in which it can stop tasks.
+    pub fn lost_after(&self) -> Duration {
+        // The shortest timeout counts, because a session whose opening the worker has given up may
+        // have replaced this one. The time to down follows the size of the fleet.
+        let DispatcherInner { settings, presence, .. } = &*self.0.inner;
+        let time_to_down = settings.slowed(presence.last_slowdown()).time_to_down();
+        settings.ttl() + time_to_down - settings.heartbeat * LOST_NOTICE_HEARTBEATS
     }
 
     /// Confirms that the node is alive, and returns the delay until its next heartbeat. It needs no

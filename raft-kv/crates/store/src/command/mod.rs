@@ -37,8 +37,8 @@ pub enum Command {
         /// The time to live, in seconds.
         ttl: i64,
     },
-    /// Grants the lease of worker sessions, which no lack of space prevents. Like the session's
-    /// key, only a member's own process can ask for it.
+    /// Grants the lease of worker sessions, which no lack of space prevents. Like the keys of
+    /// sessions, only a member's own process can ask for it.
     SessionLeaseGrant {
         /// The ID; not 0.
         id: LeaseId,

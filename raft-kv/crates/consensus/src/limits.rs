@@ -26,6 +26,10 @@ pub const MAX_ENTRY_BYTES: usize = MAX_REQUEST_BYTES + MAX_ENTRY_BATCH_BYTES + 6
 pub const MAX_APPEND_BYTES: u64 = 256 * 1024;
 /// Maximum number of unacknowledged append messages to one follower.
 pub const MAX_INFLIGHT_APPENDS: usize = 64;
+/// A follower that lacks more entries than this is catching up, in bytes.
+pub const MAX_NEAR_FOLLOWER_BYTES: usize = 8 * 1024 * 1024;
+/// Maximum number of unacknowledged append messages to a follower that is catching up.
+pub const MAX_CATCH_UP_APPENDS: usize = 8;
 /// Maximum size of proposed but uncommitted entries, in bytes. Beyond it, clients are asked to
 /// wait.
 pub const MAX_UNCOMMITTED_BYTES: u64 = 64 * 1024 * 1024;
@@ -33,7 +37,7 @@ pub const MAX_UNCOMMITTED_BYTES: u64 = 64 * 1024 * 1024;
 pub const MAX_COMMITTED_BYTES: u64 = 4 * 1024 * 1024;
 /// Maximum size of the committed entries that wait for the state machine in memory, in bytes.
 /// Further ones are read from the log later, and the member rejects requests until then.
-pub const MAX_APPLY_LAG_BYTES: usize = 32 * 1024 * 1024;
+pub const MAX_APPLY_LAG_BYTES: usize = 16 * 1024 * 1024;
 /// Highest accepted term or index. It is far above what a cluster reaches and far below an
 /// overflow.
 pub const MAX_RAFT_NUMBER: u64 = 1 << 60;

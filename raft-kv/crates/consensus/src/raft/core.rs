@@ -27,6 +27,7 @@ use super::adapter::{
 use super::apply_queue::ApplyQueue;
 use super::election_timer::ElectionTimer;
 use super::message::{is_continuous, split};
+use super::send_window::SendWindow;
 use super::validation::{
     LEADER_EXITED, ValidationContext, is_sound, reports_leader_exit, validate,
 };
@@ -69,6 +70,7 @@ pub struct RaftCore<L: LogView> {
     /// The last committed entry or snapshot that was passed on to be applied.
     handed_out: Index,
     apply_queue: ApplyQueue,
+    send_window: SendWindow,
     /// The last entry that the state machine has reported as applied.
     applied_index: Index,
     conf: ConfState,
@@ -125,6 +127,7 @@ impl<L: LogView> RaftCore<L> {
             max_committed_size_per_ready: limits::MAX_COMMITTED_BYTES,
         };
 
+        let send_window = SendWindow::new(log.last_index());
         let adapter = StorageAdapter::new(log, hard, conf.clone());
         let raw = RawNode::new(&config, adapter, &log_forwarding::logger())
             .expect("settings and start were checked");
@@ -141,6 +144,7 @@ impl<L: LogView> RaftCore<L> {
             reads: BTreeSet::new(),
             handed_out: applied,
             apply_queue: ApplyQueue::default(),
+            send_window,
             applied_index: applied,
             conf,
             last_leadership,
@@ -196,6 +200,7 @@ impl<L: LogView> RaftCore<L> {
             out.rejected_reads.extend(std::mem::take(&mut self.reads));
         }
         out.want_snapshot = self.raw.store().take_wanted();
+        self.resize_windows();
 
         let leadership = self.leadership();
         if leadership != self.last_leadership {
@@ -209,6 +214,15 @@ impl<L: LogView> RaftCore<L> {
 
         self.check_failure()?;
         Ok(out)
+    }
+
+    /// As leader: gives each follower the window that fits how far it is behind.
+    fn resize_windows(&mut self) {
+        if self.raw.raft.state == StateRole::Leader {
+            for (_, progress) in self.raw.raft.mut_prs().iter_mut() {
+                progress.ins.set_cap(self.send_window.messages(progress.matched));
+            }
+        }
     }
 
     /// Stops sending a message for each commit. From now on followers learn the commit index from
@@ -895,6 +909,7 @@ impl<L: LogView> RaftCore<L> {
         let number = self.writes;
         out.writes.push(self.raw.mut_store().log.stage(number, changed_hard, entries));
         self.track_write(!entries.is_empty(), has_vote);
+        self.send_window.appended(entries);
     }
 
     fn track_write(&mut self, has_entries: bool, has_vote: bool) {

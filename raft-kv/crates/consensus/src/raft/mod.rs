@@ -15,6 +15,7 @@ pub mod log_view;
 #[cfg(any(test, feature = "test-hooks"))]
 pub mod memory_log;
 mod message;
+mod send_window;
 #[cfg(test)]
 mod tests;
 mod types;

@@ -8,7 +8,7 @@ use raft_kv_types::{ConfChange, ConfProposal, ConfState, MemberRecord, NodeId, S
 
 use super::cluster::RaftCluster;
 use super::{LogImage, MemLog, voters};
-use crate::limits::{ELECTION_TICKS, MAX_APPEND_BYTES, MAX_FRAME_BYTES};
+use crate::limits::{ELECTION_TICKS, MAX_APPEND_BYTES, MAX_CATCH_UP_APPENDS, MAX_FRAME_BYTES};
 use crate::raft::memory_log::WriteDone;
 use crate::raft::message::split;
 use crate::raft::validation::is_sound;
@@ -297,4 +297,33 @@ fn impossible_membership_changes_are_rejected() {
     }
     let _: u64 = WriteDone(3).number();
     assert_eq!(cluster.core(ONE).log().last_index(), 2);
+}
+
+#[test]
+fn a_follower_that_catches_up_gets_few_large_entries_at_a_time() {
+    let (leader, behind) = (NodeId(1), NodeId(3));
+    let mut cluster = RaftCluster::new(1, &voters(&[1, 2, 3]));
+    cluster.step(leader, RaftInput::Campaign);
+    cluster.settle(&|_| false);
+    let large = "x".repeat(1 << 20);
+    for _ in 0..40 {
+        cluster.propose(leader, &large);
+        cluster.settle(&|envelope| envelope.to == behind);
+    }
+
+    let most = std::cell::Cell::new(0);
+    while cluster.core(behind).last_index() < cluster.core(leader).last_index() {
+        // The entries that arrive between two acknowledgments.
+        let unacknowledged = std::cell::Cell::new(0);
+        cluster.ticks(1, &|envelope| {
+            if envelope.from == behind {
+                unacknowledged.set(0);
+            } else if envelope.to == behind {
+                unacknowledged.set(unacknowledged.get() + envelope.message.entry_count());
+                most.set(most.get().max(unacknowledged.get()));
+            }
+            false
+        });
+    }
+    assert!((2..=MAX_CATCH_UP_APPENDS).contains(&most.get()), "{most:?}");
 }

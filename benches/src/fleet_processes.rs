@@ -116,8 +116,7 @@ async fn host(name: &str, workers: u64, token: &str, addresses: &[String]) -> Re
     let start = async |number| -> Result {
         let config =
             Config::new(format!("{name}/{number}"), format!("{name}-{number}")).token(token);
-        let config =
-            addresses.chunks(2).fold(config, |config, pair| config.manager(&pair[0], &pair[1]));
+        let config = addresses.iter().fold(config, Config::manager);
         let agent =
             retry(Duration::from_secs(30), async || Ok(Agent::start(config.clone()).await?))
                 .await?;

@@ -58,8 +58,7 @@ pub struct ManagerArgs {
 #[derive(Args, Debug)]
 pub struct HostArgs {
     host: usize,
-    member_addr: String,
-    client_addr: String,
+    manager: String,
     token: String,
 }
 
@@ -95,13 +94,11 @@ async fn manager(args: ManagerArgs) -> Result<Infallible, BoxError> {
     Err(node.stopped().await.into())
 }
 
-async fn host(
-    HostArgs { host, member_addr, client_addr, token }: HostArgs,
-) -> Result<Infallible, BoxError> {
+async fn host(HostArgs { host, manager, token }: HostArgs) -> Result<Infallible, BoxError> {
     let mut workers = JoinSet::new();
     for number in 0..WORKERS_PER_HOST {
         let name = format!("w{host}-{number}");
-        let config = Config::new(&name, &name).manager(&member_addr, &client_addr).token(&token);
+        let config = Config::new(&name, &name).manager(&manager).token(&token);
         workers.spawn(work(Agent::start(config).await?, host, name));
     }
     workers.join_next().await.expect("a host has workers")?

@@ -232,7 +232,7 @@ pub mod unix_time {
 
 /// Certificates and their files, for programs that make TLS connections of their own.
 pub mod tls {
-    pub use raft_kv_net::pki::{TLS_NAME, certificate_validity, is_renewal_due};
+    pub use raft_kv_net::pki::{ENROLLMENT_NAME, TLS_NAME, certificate_validity, is_renewal_due};
     pub use raft_kv_net::{
         CERT_FILES, ClientCertificate, ClientPolicy, EtcdClientTls, ExternalRights, HandshakeError,
         HttpsPeer, REPLACED, TlsVersion, UNKNOWN_ROOT, connect_first, write_private,
@@ -241,16 +241,18 @@ pub mod tls {
 
 /// Parts for a program that serves its own API on a [`LocalMember`]: fair shares of memory and
 /// connections, limits for handshakes and log lines, the stages of a request for traces, sockets in
-/// the data directory, and background tasks whose failures are reported.
+/// the data directory, the certificates of other nodes, and background tasks whose failures are reported.
 pub mod serving {
     pub use raft_kv_net::{
         BudgetShare, FairBudget, FairQueue, KnownSources, Turn, log_panic, run_handshake, source_of,
     };
     pub use raft_kv_types::log_limit::LogLimit;
+    pub use raft_kv_types::{CaResponse, EnrollRequest, ManagerAddress, ReadmitRequest};
 
     pub use crate::client::AdminAction;
     pub use crate::member::disk::local_socket;
     pub use crate::member::health::background_tasks::{BackgroundTasks, NextRound, RoundResult};
     pub use crate::member::health::task_health::TaskError;
     pub use crate::runtime::stages::{Stage, StageRecorder};
+    pub use crate::service::handlers::renewals::{ClusterTrust, RenewalLimits, TrustWatch};
 }

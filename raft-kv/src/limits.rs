@@ -163,6 +163,13 @@ pub const LOG_FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 // Requests in progress
 
+/// Maximum size of a request for a certificate on the client port, in bytes.
+pub const MAX_CERTIFICATE_REQUEST_BYTES: usize = 16 * 1024;
+/// Maximum number of connections for enrollment on the client port; fewer with little memory. The
+/// oldest one makes way for a new one.
+pub const MAX_ENROLLMENT_CONNECTIONS: usize = 512;
+/// For how long a connection for enrollment on the client port can wait with its request.
+pub const ENROLLMENT_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of the requests in progress of all workers, in bytes. Workers do not use the budget
 /// of other clients.
 pub const MAX_WORKER_REQUEST_BYTES: usize = 128 * 1024 * 1024;

@@ -187,8 +187,8 @@ impl<'a> Fleet<'a> {
         let store = self.store(0).await?;
         let token = store.store().join_token(Role::Worker).await?;
         let workers = self.tasks / TASKS_PER_WORKER;
-        let words =
-            [vec![(workers / HOSTS as u64).to_string(), token], self.addresses.concat()].concat();
+        let mut words = vec![(workers / HOSTS as u64).to_string(), token];
+        words.extend(self.addresses.iter().map(|[_, client_addr]| client_addr.clone()));
         self.hosts =
             try_join_all((0..HOSTS).map(|number| self.spawn("host", number, words.clone())))
                 .await?;

@@ -164,13 +164,7 @@ impl Fleet {
     fn start_host(&self, host: usize) -> Result<Process, String> {
         let directory = &self.run.directory;
         let mut command = Command::new(std::env::current_exe().map_err(|error| error.to_string())?);
-        command.args([
-            "host",
-            &host.to_string(),
-            &directory.endpoints(&[0])[0],
-            directory.grpc_addr(0),
-            &self.token,
-        ]);
+        command.args(["host", &host.to_string(), directory.grpc_addr(0), &self.token]);
         Process::start_in(
             directory.dir(),
             &format!("host{host}"),

@@ -11,18 +11,27 @@ const FILES: [&str; 9] =
     ["mvcc", "authpb", "header", "kv", "watch", "lease", "cluster", "maintenance", "auth"];
 
 /// Messages with passwords and tokens. `lib.rs` implements `Debug` for them.
-const SECRETS: [&str; 4] = [
-    "AuthenticateRequest",
-    "AuthenticateResponse",
-    "AuthUserAddRequest",
-    "AuthUserChangePasswordRequest",
+const SECRETS: [&str; 5] = [
+    ".etcdserverpb.AuthenticateRequest",
+    ".etcdserverpb.AuthenticateResponse",
+    ".etcdserverpb.AuthUserAddRequest",
+    ".etcdserverpb.AuthUserChangePasswordRequest",
+    ".raftkv.EnrollNodeRequest",
 ];
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");
     let files = FILES
         .iter()
-        .chain(&["lock", "election", "orchestration", "rollback", "history", "worker"])
+        .chain(&[
+            "lock",
+            "election",
+            "orchestration",
+            "rollback",
+            "history",
+            "worker",
+            "certificates",
+        ])
         .map(|name| format!("{name}.proto"));
     let descriptors = protox::compile(files, ["proto"])?;
     let encoded = descriptors.encode_to_vec();
@@ -31,7 +40,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     tonic_prost_build::configure()
         .codec_path("crate::codec::SmallCodec")
         .bytes(".")
-        .skip_debug(SECRETS.map(|name| format!(".etcdserverpb.{name}")))
+        .skip_debug(SECRETS)
         .compile_fds(descriptors)?;
     // etcd's gateway ignores unknown fields. In our own services, a misspelled fence would go
     // unnoticed.

@@ -1,7 +1,8 @@
 //! The client listener. Each connection can carry gRPC, JSON and HTTP pages.
 //!
-//! By default, clients need TLS 1.3 and a certificate before any HTTP is read. When thousands of
-//! them connect at once, their handshakes are served in order of arrival, and one that has started
+//! By default, clients need TLS 1.3 and a certificate before any HTTP is read; only
+//! `enrollment` needs none. When thousands of them
+//! connect at once, their handshakes are served in order of arrival, and one that has started
 //! is completed. The number of connections is limited, for each address and in total, so that the
 //! store always has enough file descriptors. When a client's certificate is no longer trusted, its
 //! open connections are closed too. Permissions on keys are checked elsewhere.
@@ -9,6 +10,7 @@
 mod client_limits;
 pub mod client_tls;
 mod connection_task;
+mod enrollment;
 mod header_timer;
 pub mod monitoring;
 pub mod open_files;
@@ -21,8 +23,8 @@ use std::future::ready;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -35,16 +37,21 @@ use hyper_util::server::conn::auto;
 use parking_lot::Mutex;
 use raft_kv::certificates::{Identity, LiveTrust};
 use raft_kv::orchestration::session::SessionSettings;
-use raft_kv::serving::{BackgroundTasks, BudgetShare, FairBudget, KnownSources, LogLimit};
+use raft_kv::serving::{
+    BackgroundTasks, BudgetShare, FairBudget, KnownSources, LogLimit, RenewalLimits,
+};
 use raft_kv::tls::{
-    ClientCertificate, ClientPolicy, HandshakeError, HttpsPeer, REPLACED, UNKNOWN_ROOT,
+    ClientCertificate, ClientPolicy, ENROLLMENT_NAME, HandshakeError, HttpsPeer, REPLACED,
+    UNKNOWN_ROOT,
 };
 use raft_kv::{Leadership, Node, NodeId, Role, limits};
 use raft_kv_grpc::write_coalescing::{CoalescingStream, InFlight};
 use rustix::net::sockopt;
 use tokio::net::TcpStream;
 use tokio::sync::{Notify, watch};
-use tokio_rustls::TlsAcceptor;
+use tokio_rustls::LazyConfigAcceptor;
+use tokio_rustls::rustls::ServerConfig;
+use tokio_rustls::rustls::server::Acceptor;
 use tokio_rustls::server::TlsStream;
 use tonic::Status;
 use tonic::body::Body;
@@ -52,7 +59,7 @@ use tonic::server::NamedService;
 use tonic::service::Routes;
 use tower::ServiceExt;
 
-use self::client_limits::{ConnectionSlot, ConnectionSlots, HandshakeQueue, TOO_MANY};
+use self::client_limits::{ConnectionSlot, ConnectionSlots, ConnectionStage, HandshakeQueue, TOO_MANY};
 use self::connection_task::{ConnectionTask, RequestStarter};
 use self::header_timer::HeaderTimer;
 pub use self::own_services::caller;
@@ -64,6 +71,7 @@ use crate::api::deadline::Deadlines;
 use crate::api::request_memory::{RequestBudget, RequestMemory, ResponseBody, until_sent};
 use crate::api::response_budget::Http1Connection;
 use crate::etcd::key_calls::{KeyCall, KeyCalls};
+use crate::orchestrator::certificates::CertificateService;
 use crate::orchestrator::worker::{WorkerService, permission_denied};
 use crate::telemetry::metrics::{Metrics, Rpc};
 #[cfg(feature = "otlp")]
@@ -256,11 +264,16 @@ impl ListenerBuilder {
         recent.collect(&mut tasks, etcd.clone());
 
         let grpc = routes::grpc(etcd.clone()).prepare().into_axum_router();
+        let certificates = Deadlines::new(CertificateService::server(etcd.clone()));
         let memory = etcd.own_client().memory();
         let request_bytes = memory.budget(limits::MAX_OPEN_REQUEST_BYTES);
+        let worker_bytes = memory.budget(limits::MAX_WORKER_REQUEST_BYTES);
         let shared = Arc::new(ListenerContext {
             workers: Routes::new(Deadlines::new(worker.server())).prepare().into_axum_router(),
-            acceptor: TlsAcceptor::from(trust.https_config(&[b"h2", b"http/1.1"], &policy)),
+            certificates: Routes::new(certificates).prepare().into_axum_router(),
+            tls: trust.https_config(&[b"h2", b"http/1.1"], &policy),
+            enrollment_tls: trust.enrollment_config(&policy),
+            etcd: etcd.clone(),
             policy,
             max_streams: etcd.options().max_streams,
             trust,
@@ -276,10 +289,12 @@ impl ListenerBuilder {
             worker_connections: FairBudget::new(max_connections / 2, 0),
             requests: RequestBudget::new(request_bytes, request_bytes / 8),
             streams: RequestBudget::new(request_bytes, request_bytes / 8),
-            worker_requests: RequestBudget::new(memory.budget(limits::MAX_WORKER_REQUEST_BYTES), 0),
+            worker_requests: RequestBudget::new(worker_bytes, 0),
+            worker_certificates: RequestBudget::new(worker_bytes + worker_bytes / 4, 0),
             windows: FairBudget::new(memory.budget(limits::MAX_UNREAD_BYTES), 0),
             known: KnownSources::default(),
             handshakes: HandshakeQueue::new(max_connections),
+            enrollments: ConnectionStage::new(enrollment::max_connections(max_connections, memory)),
             exhausted: Notify::new(),
             notified: Mutex::new(None),
         });
@@ -299,13 +314,17 @@ impl Drop for ClientListener {
 
 struct ListenerContext {
     trust: LiveTrust,
-    acceptor: TlsAcceptor,
+    tls: Arc<ServerConfig>,
+    /// For the clients that ask for [`ENROLLMENT_NAME`].
+    enrollment_tls: Arc<ServerConfig>,
+    etcd: EtcdApi,
     policy: ClientPolicy,
     max_streams: u32,
     /// Serves the frequent calls, and `grpc` all others.
     keys: Arc<KeyCalls>,
     grpc: axum::Router,
     workers: axum::Router,
+    certificates: axum::Router,
     own: Arc<OwnServices>,
     pages: axum::Router,
     metrics: Arc<Metrics>,
@@ -320,10 +339,14 @@ struct ListenerContext {
     /// For the calls that [stay open](stays_open).
     streams: Arc<RequestBudget>,
     worker_requests: Arc<RequestBudget>,
+    /// For one watch of each worker that has room for a session, and for renewals.
+    worker_certificates: Arc<RequestBudget>,
     /// The data that clients may send before it is read.
     windows: Arc<FairBudget<NodeId>>,
     known: KnownSources,
     handshakes: HandshakeQueue,
+    /// Anyone can open such a connection, so they displace only each other.
+    enrollments: ConnectionStage,
     /// Notifies connections that a client was refused because there are too many.
     exhausted: Notify,
     /// When they were last notified.
@@ -501,11 +524,19 @@ struct NewConnection {
     slot: ConnectionSlot,
 }
 
+/// What becomes of a connection after its handshake.
+#[allow(clippy::large_enum_variant, reason = "it is taken apart at once")]
+enum Admitted {
+    Client(Client),
+    /// It has no certificate, and can only ask for one.
+    Enrollment(TlsStream<Stream>, ConnectionSlot),
+}
+
 /// Identifies the client, with a TLS handshake if its socket requires one or it begins one.
 async fn admit_client(
     shared: &ListenerContext,
     connection: NewConnection,
-) -> Result<Client, HandshakeError> {
+) -> Result<Admitted, HandshakeError> {
     let NewConnection { stream, protocols, from, is_known, slot } = connection;
     if let Stream::Left(tcp) = &stream {
         set_options(tcp).map_err(|error| HandshakeError::from_io_error(&error))?;
@@ -514,6 +545,9 @@ async fn admit_client(
     // Our own clients verify the member also on a port that etcd clients use without TLS.
     let stream = if protocols.tls || socket::begins_with_tls(&stream).await {
         let stream = handshake(shared, stream, from.ip(), is_known).await?;
+        if is_for_enrollment(stream.get_ref().1.server_name()) {
+            return Ok(Admitted::Enrollment(stream, slot));
+        }
         peer = shared.trust.https_peer(stream.get_ref().1, &shared.policy)?;
         MaybeTls::Left(stream)
     } else {
@@ -533,7 +567,11 @@ async fn admit_client(
     if peer.is_some() {
         shared.known.insert(from.ip());
     }
-    Ok(Client { stream, protocols, peer, certificate, _slots })
+    Ok(Admitted::Client(Client { stream, protocols, peer, certificate, _slots }))
+}
+
+fn is_for_enrollment(server_name: Option<&str>) -> bool {
+    server_name == Some(ENROLLMENT_NAME)
 }
 
 /// Starts a task for the connection if its client is admitted.
@@ -543,8 +581,16 @@ async fn start_connection(shared: Arc<ListenerContext>, connection: NewConnectio
     let changed = shared.trust.changed();
     let from = connection.from;
     match admit_client(&shared, connection).await {
-        Ok(client) => {
+        Ok(Admitted::Client(client)) => {
             tokio::spawn(serve(shared, client, changed));
+        }
+        Ok(Admitted::Enrollment(stream, _slot)) => {
+            let mut stage = shared.stage.clone();
+            let served = Box::pin(enrollment::serve(shared.etcd.clone(), stream, from));
+            tokio::select! {
+                _ = shared.enrollments.run(served) => {}
+                _ = stage.wait_for(|stage| !matches!(stage, ListenerState::Open)) => {}
+            }
         }
         Err(fault) => {
             shared.metrics.handshake_rejected(fault.reason);
@@ -583,7 +629,16 @@ async fn handshake(
         }
     };
     begun?.map_err(failed)?;
-    shared.handshakes.run(from, is_known, shared.acceptor.accept(stream)).await?.map_err(failed)
+
+    let accept = async {
+        let begun = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
+        let config = match is_for_enrollment(begun.client_hello().server_name()) {
+            true => shared.enrollment_tls.clone(),
+            false => shared.tls.clone(),
+        };
+        begun.into_stream(config).await
+    };
+    shared.handshakes.run(from, is_known, accept).await?.map_err(failed)
 }
 
 /// Serves one connection until it ends. `changed` was subscribed before the handshake.
@@ -620,6 +675,7 @@ async fn serve(shared: Arc<ListenerContext>, client: Client, changed: watch::Rec
         in_flight,
         http1,
         used,
+        renewals: OnceLock::new(),
     };
     let current = Connection::new();
     let service =
@@ -652,6 +708,7 @@ struct RequestRouter {
     http1: Arc<Http1Connection>,
     /// Whether the client has sent a request.
     used: Arc<AtomicBool>,
+    renewals: OnceLock<Arc<RenewalLimits>>,
 }
 
 impl RequestRouter {
@@ -695,6 +752,9 @@ impl RequestRouter {
         request.extensions_mut().insert(self.certificate.clone());
         if request.version() < Version::HTTP_2 {
             request.extensions_mut().insert(self.http1.clone());
+        }
+        if target == RequestTarget::Certificates {
+            request.extensions_mut().insert(self.renewals.get_or_init(Arc::default).clone());
         }
 
         let at_once = |response| Either::Right(ready(Ok(response)));
@@ -744,6 +804,7 @@ impl RequestRouter {
         match target {
             RequestTarget::Key(_) | RequestTarget::Grpc => Some(self.shared.grpc.clone()),
             RequestTarget::Workers => Some(self.shared.workers.clone()),
+            RequestTarget::Certificates => Some(self.shared.certificates.clone()),
             RequestTarget::Own(service) => Some(self.shared.own.router(service)),
             RequestTarget::Pages => Some(self.shared.pages.clone()),
             RequestTarget::Rejected => None,
@@ -762,12 +823,18 @@ impl RequestRouter {
         let shared = &*self.shared;
         let caller = self.certificate.identity();
         if matches!(caller.role, Role::Worker | Role::Witness) {
-            return RequestMemory::take(&shared.worker_requests, caller).map(Some);
+            let budget = match target {
+                RequestTarget::Certificates => &shared.worker_certificates,
+                _ => &shared.worker_requests,
+            };
+            return RequestMemory::take(budget, caller).map(Some);
         }
 
         match target {
             RequestTarget::Pages if is_probe(path) => Ok(None),
-            RequestTarget::Grpc | RequestTarget::Pages if stays_open(path) => {
+            RequestTarget::Grpc | RequestTarget::Certificates | RequestTarget::Pages
+                if stays_open(path) =>
+            {
                 let memory = RequestMemory::take(&shared.streams, caller);
                 memory.map(Some).map_err(|_| too_many_streams(caller.node, path))
             }
@@ -872,17 +939,24 @@ enum RequestTarget {
     Key(KeyCall),
     Grpc,
     Workers,
+    Certificates,
     /// The service of the linking program with this number.
     Own(usize),
     Pages,
     Rejected,
 }
 
-/// Workers can only open sessions, and only workers can. All other requests of a worker are
-/// rejected in the same way, whether the path exists or not. So are all requests of the witness.
+/// Workers can only open sessions and keep their certificate current, and only workers have
+/// sessions. All other requests of a worker are rejected in the same way,
+/// whether the path exists or not. So are all requests of the witness.
 fn request_target(role: Role, is_grpc: bool, path: &str) -> RequestTarget {
     let for_workers = path.starts_with("/raftkv.Worker/");
+    let for_certificates =
+        is_grpc && matches!(path, "/raftkv.Certificates/Renew" | "/raftkv.Certificates/Watch");
     match role {
+        Role::Worker | Role::Manager | Role::Client if for_certificates => {
+            RequestTarget::Certificates
+        }
         Role::Worker if is_grpc && path == "/raftkv.Worker/Session" => RequestTarget::Workers,
         Role::Worker | Role::Witness => RequestTarget::Rejected,
         Role::Manager | Role::Client if for_workers => RequestTarget::Rejected,

@@ -3,6 +3,7 @@
 //! change.
 
 pub mod alerts;
+pub mod certificates;
 mod service;
 pub mod state;
 pub mod tasks;

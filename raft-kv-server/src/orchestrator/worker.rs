@@ -110,7 +110,7 @@ async fn serve(
     let ended = if service.etcd.has_leader() {
         tokio::select! {
             ended = run_session(&service, node, requests, &messages) => ended,
-            _ = service.etcd.departure() => again,
+            _ = service.etcd.own_client().lagging() => again,
             // A session that is still being opened must not replace the worker's next one.
             () = messages.closed() => Ok(()),
         }

@@ -7,9 +7,9 @@
 use raft_kv_net::pki;
 use raft_kv_net::pki::Sha256Digest;
 use raft_kv_types::error::{Error, Rejection};
-use raft_kv_types::{CaResponse, CertifiedNode, KeyDigest, TrustChange};
+use raft_kv_types::{CertifiedNode, KeyDigest, TrustChange};
 
-use super::issue::{Ca, CertificateSpec, IssuedCertificate, roots_of};
+use super::issue::{Ca, CertificateSpec, IssuedCertificate};
 use crate::limits::MAX_NODE_ERROR_BYTES;
 
 fn bad<T>(why: &str) -> Result<T, Error> {
@@ -47,13 +47,5 @@ impl Ca {
             // Errors are ignored, because the next failure is recorded as well.
             let _ = self.propose_trust(TrustChange::Failed { id: record.id, error: text }).await;
         }
-    }
-
-    /// The trusted roots and the issuing one, as sent to followers.
-    pub(crate) fn trusted_roots(&self) -> Result<CaResponse, Error> {
-        let trusted = self.member.read(raft_kv_store::read::trusted)?;
-        let roots = roots_of(&trusted);
-        let issuing = trusted.issuing_root().digest;
-        Ok(CaResponse::Certificate { chain: Vec::new(), roots, issuing })
     }
 }

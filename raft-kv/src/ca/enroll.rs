@@ -9,7 +9,7 @@ use std::time::SystemTime;
 use raft_kv_formats::node_config::check_name;
 use raft_kv_net::pki;
 use raft_kv_net::pki::{Identity, Sha256Digest, TlsSessionId};
-use raft_kv_types::error::{Error, Rejection};
+use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::{
     CLUSTER_TOKEN_ID, CaResponse, CertifiedNode, EnrollRequest, IssuedFor, KeyDigest, NodeId,
     ReadmitRequest, Role, TrustChange,
@@ -122,13 +122,21 @@ impl Ca {
         if record.role != Role::Worker || !record.uses_key(&shown) {
             return bad("this node needs a token to return");
         }
+
+        let is_trusted = self.member.read(raft_kv_store::read::trusted)?.accepts(record.issuer);
         // The response to an earlier request may have been lost.
-        let is_repeated = record.key != shown
-            && record.key == KeyDigest::of(&pki::request_public_key(&request.request)?)
-            && self.member.read(raft_kv_store::read::trusted)?.accepts(record.issuer);
+        let is_repeated = is_trusted
+            && record.key != shown
+            && record.key == KeyDigest::of(&pki::request_public_key(&request.request)?);
         if !is_repeated && record.readmit <= Some(SystemTime::now()) {
+            // A worker also asks if it was turned away for a passing reason, which it is not told.
+            if is_trusted && record.key == shown {
+                let why = "this worker needs no readmission; its certificate is trusted";
+                return Err(Error::NotDone(NotDone::Unreachable(why.into())));
+            }
             return Err(Rejection::WorkerExcluded.into());
         }
+
         Ok(self
             .issue_request(&CertificateSpec::next_of(&record, shown), &request.request)
             .await?

@@ -63,7 +63,7 @@ pub enum AdminAction {
 #[derive(Clone)]
 pub struct LocalMember {
     client: Client,
-    here: Opaque<WeakService>,
+    pub(super) here: Opaque<WeakService>,
 }
 
 impl Deref for LocalMember {

@@ -1,7 +1,7 @@
 //! Serves connections of other members, clients and joining nodes over QUIC. Each connection and
 //! each request has its own task, so none can block the Raft loop.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -27,7 +27,7 @@ use crate::service::access::worker_access;
 use crate::service::handlers::backup;
 use crate::service::handlers::join::{RequestedMember, join, join_as_peer, rejoin};
 use crate::service::handlers::peers::prove_to_peer;
-use crate::service::handlers::renewals::{ConnectionLimits, follow, renew};
+use crate::service::handlers::renewals::{RenewalLimits, follow, renew};
 use crate::service::start::gate::wait_for_voters;
 
 /// The requests that are served at the same time. A request has a turn while it is received, so
@@ -96,17 +96,17 @@ pub(crate) async fn accept(
 }
 
 async fn serve_client(service: Arc<Service>, connection: ClientConn, turns: Arc<RequestTurns>) {
-    let connection_limits = Arc::new(ConnectionLimits::new());
+    let renewal_limits = Arc::new(RenewalLimits::default());
     while let Some(stream) = connection.next_stream().await {
         let turn = turns.next(stream.identity).await;
-        tokio::spawn(serve_request(service.clone(), stream, connection_limits.clone(), turn));
+        tokio::spawn(serve_request(service.clone(), stream, renewal_limits.clone(), turn));
     }
 }
 
 async fn serve_request(
     service: Arc<Service>,
     mut stream: RequestStream,
-    connection_limits: Arc<ConnectionLimits>,
+    renewal_limits: Arc<RenewalLimits>,
     served: RequestTurn,
 ) {
     let Some(call) = receive_request(&service, &mut stream).await else { return };
@@ -124,10 +124,10 @@ async fn serve_request(
         }
         Ok(Request::Trust(CaRequest::Watch { endpoints })) => {
             drop(served);
-            return follow(&service, stream, &connection_limits, endpoints).await;
+            return follow(&service, stream, &renewal_limits, endpoints).await;
         }
         Ok(ref call @ Request::Trust(CaRequest::Renew { ref request })) => {
-            let renewed = renew(&service.ca, &stream, &connection_limits, request);
+            let renewed = renew(&service.ca, stream.certificate.as_ref(), &renewal_limits, request);
             service.audit.record(&sender(&service, &stream), call, renewed).await
         }
         Ok(Request::Backup { key_created }) => {
@@ -346,11 +346,7 @@ async fn serve_watch(
 async fn serve_joiner(service: Arc<Service>, connection: JoinConn) {
     let from = connection.remote_addr().ip();
     let session = connection.session_id();
-    let origin = RequestOrigin {
-        caller: Caller::Anonymous,
-        from: Some(connection.remote_addr()),
-        ..RequestOrigin::default()
-    };
+    let origin = stranger(connection.remote_addr());
     let mut joiner = Joiner::default();
 
     while let Some(mut stream) = connection.next_stream().await {
@@ -371,6 +367,23 @@ async fn serve_joiner(service: Arc<Service>, connection: JoinConn) {
         };
         send_response(&mut stream, answered).await;
     }
+}
+
+/// Serves a request that a node without a certificate has sent to the client port.
+pub(crate) async fn serve_enrollment(
+    service: &Arc<Service>,
+    from: SocketAddr,
+    call: Request,
+) -> ServiceResult {
+    // No proof is valid for this session, so whatever needs one is refused.
+    let session = TlsSessionId(rand::random());
+    let mut joiner = Joiner::default();
+    let served = serve_join_request(service, from.ip(), &session, &mut joiner, call.clone());
+    service.audit.record(&stranger(from), &call, served).await
+}
+
+fn stranger(from: SocketAddr) -> RequestOrigin {
+    RequestOrigin { caller: Caller::Anonymous, from: Some(from), ..RequestOrigin::default() }
 }
 
 /// What a node has said or proven on its connection.

@@ -244,11 +244,9 @@ impl Workers {
     fn start(&mut self, cluster: &Cluster, number: usize, token_file: &str) -> Result<(), String> {
         let name = format!("w{}", number + 1);
         let members = cluster.members();
-        let authority: Vec<&str> = members.iter().map(|member| member.addr.as_str()).collect();
         let entries = members.iter().map(|member| member.etcd_url.trim_start_matches("https://"));
         let mut command = Command::new(self.program.as_ref().ok_or("there is no orchestrator")?);
         command.arg("worker").arg("--data-dir").arg(self.dir.join(&name));
-        command.arg("--authority").arg(authority.join(","));
         command.arg("--entry").arg(entries.collect::<Vec<_>>().join(","));
         if !token_file.is_empty() {
             command.args(["--token-file", token_file]);

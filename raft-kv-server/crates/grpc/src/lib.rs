@@ -27,6 +27,18 @@ pub mod worker_client;
 pub mod worker_messages;
 pub mod write_coalescing;
 
+/// Shows one harmless field of a message, but not its passwords and tokens.
+macro_rules! hide_secrets {
+    ($($message:ident: $shown:ident),*) => {$(
+        impl std::fmt::Debug for $message {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                let mut shown = f.debug_struct(stringify!($message));
+                shown.field(stringify!($shown), &self.$shown).finish_non_exhaustive()
+            }
+        }
+    )*};
+}
+
 /// Keys and events.
 #[allow(missing_docs, clippy::all)]
 pub mod mvccpb {
@@ -47,17 +59,6 @@ pub mod etcdserverpb {
     tonic::include_proto!("etcdserverpb");
     include!(concat!(env!("OUT_DIR"), "/etcdserverpb.serde.rs"));
 
-    /// Shows one harmless field of a message, but not its passwords and tokens.
-    macro_rules! hide_secrets {
-        ($($message:ident: $shown:ident),*) => {$(
-            impl std::fmt::Debug for $message {
-                fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-                    let mut shown = f.debug_struct(stringify!($message));
-                    shown.field(stringify!($shown), &self.$shown).finish_non_exhaustive()
-                }
-            }
-        )*};
-    }
     hide_secrets!(
         AuthenticateRequest: name,
         AuthenticateResponse: header,
@@ -80,11 +81,14 @@ pub mod v3electionpb {
     include!(concat!(env!("OUT_DIR"), "/v3electionpb.serde.rs"));
 }
 
-/// raft-kv's own services: rollback points, history, state, tasks, alerts and worker sessions.
+/// raft-kv's own services: rollback points, history, state, tasks, alerts, worker sessions and
+/// certificates.
 #[allow(missing_docs, clippy::all)]
 pub mod raftkv {
     tonic::include_proto!("raftkv");
     include!(concat!(env!("OUT_DIR"), "/raftkv.serde.rs"));
+
+    hide_secrets!(EnrollNodeRequest: name);
 }
 
 /// The encoded descriptors of all services, for gRPC reflection.

@@ -16,17 +16,18 @@ use bytes::Bytes;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use raft_kv_net::pki::{Credentials, TLS_NAME};
-use raft_kv_net::{connect_first, manager_tls_config};
+use raft_kv_net::{connect_first, manager_tls_config, tls_failure};
 use raft_kv_orchestration::limits::{
     DEFAULT_HEARTBEAT, MANAGER_TIMEOUT_PERCENT, MAX_DESCRIPTION_BYTES,
     MAX_ORCHESTRATION_NAME_BYTES, MAX_RECONNECT_PAUSE_PERCENT, MAX_STATUSES_PER_REPORT,
 };
 use raft_kv_orchestration::session::{AssignedTask, RequiredObject, SessionUpdate};
 use raft_kv_orchestration::{ObjectKey, TaskStatus, mutation};
+use raft_kv_types::error::Rejection;
 use rand::seq::SliceRandom;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_rustls::TlsConnector;
@@ -58,6 +59,9 @@ const RETURN_INTERVALS: std::ops::Range<f64> = 5.0..15.0;
 /// single one can be taken by an earlier request of this worker, which a slow manager has carried
 /// out late.
 const MAX_TAKEN_SESSIONS: u32 = 5;
+/// The certificate is suspected after this many refusals. A manager that stops or is full causes
+/// some, too.
+const MIN_REFUSALS: u32 = 3;
 /// Maximum size of a received message, in bytes.
 const MAX_MESSAGE: usize = 64 * 1024 * 1024;
 
@@ -76,6 +80,8 @@ pub struct WorkerClient {
     slowness: u32,
     /// The number of sessions in a row that were taken within one heartbeat interval.
     taken: u32,
+    /// The number of attempts since the last session that were refused.
+    refusals: u32,
     description: WorkerDescription,
     token: Bytes,
     tasks: BTreeMap<String, AssignedTask>,
@@ -83,6 +89,7 @@ pub struct WorkerClient {
     changes: Changes,
     reporter: Reporter,
     connection: Option<SessionConnection>,
+    link: watch::Sender<Link>,
     /// The request for a session that is in progress, if any. It outlives a cancelled call of
     /// `next`.
     opening: JoinSet<Result<(SessionConnection, ManagerMessage), OpenFailure>>,
@@ -94,6 +101,17 @@ pub struct WorkerClient {
     /// first session, and once the loss was reported.
     lost_at: Option<Instant>,
     number: u64,
+}
+
+/// A worker's connection to its manager.
+#[derive(Clone, Debug)]
+pub enum Link {
+    /// There is none.
+    Missing,
+    /// There is none, and attempts fail in a way that the certificate may cause.
+    Refused,
+    /// That of the session. Other calls can share it.
+    Open(Channel),
 }
 
 /// The changes that [`next`](WorkerClient::next) returns.
@@ -171,6 +189,7 @@ impl Reporter {
 
 #[derive(Debug)]
 struct SessionConnection {
+    channel: Channel,
     outgoing: mpsc::Sender<WorkerSays>,
     incoming: Streaming<ManagerSays>,
     endpoint: String,
@@ -268,7 +287,17 @@ struct OpenFailure {
     /// The endpoint that has accepted the connection, if any.
     endpoint: Option<String>,
     why: String,
-    is_late: bool,
+    cause: FailureCause,
+}
+
+#[derive(Clone, Copy, PartialEq, Debug)]
+enum FailureCause {
+    Unreachable,
+    /// The handshake has failed, or the manager has closed the connection after it. That is all
+    /// that TLS 1.3 shows of a rejected certificate.
+    Refused,
+    /// The manager has accepted the connection, but has not responded in time.
+    Late,
 }
 
 impl SessionRequest {
@@ -276,30 +305,25 @@ impl SessionRequest {
     /// message.
     async fn send(self) -> Result<(SessionConnection, ManagerMessage), OpenFailure> {
         let Self { tls, endpoints, open, response_timeout, next_delay } = &self;
+        let time = CONNECT_TIMEOUT.max(*next_delay * 4);
         let connect_to = |index: usize| async move {
-            let endpoint = endpoints[index].clone();
-            match timeout(
-                CONNECT_TIMEOUT.max(*next_delay * 4),
-                connect(endpoint.clone(), tls.clone()),
-            )
-            .await
-            {
-                Ok(Ok(channel)) => Ok((endpoint, channel)),
-                Ok(Err(error)) => Err(format!("{endpoint}: {error}")),
-                Err(_) => Err(format!("{endpoint}: no response")),
-            }
+            let endpoint = &endpoints[index];
+            Ok((endpoint.clone(), connect(endpoint, tls.clone(), TLS_NAME, time).await?))
         };
         // Only one of the connections gets a session: a second one would end the first.
-        let (endpoint, channel) =
-            connect_first(endpoints.len(), *next_delay, connect_to).await.map_err(|errors| {
-                OpenFailure { endpoint: None, why: errors.join("; "), is_late: false }
-            })?;
+        let connected = connect_first(endpoints.len(), *next_delay, connect_to).await;
+        let (endpoint, channel) = connected.map_err(|errors: Vec<ConnectError>| {
+            let is_refused = errors.iter().any(|error| error.rejection.is_some());
+            let cause = if is_refused { FailureCause::Refused } else { FailureCause::Unreachable };
+            OpenFailure { endpoint: None, why: ConnectError::describe(&errors), cause }
+        })?;
+
         let (outgoing, receiver) = mpsc::channel(16);
         let open = WorkerSays { says: Some(Says::Open(open.clone())) };
         outgoing.try_send(open).expect("space for the first message");
         let sent = Instant::now();
         let response = async {
-            let mut stub = Stub::new(channel).max_decoding_message_size(MAX_MESSAGE);
+            let mut stub = Stub::new(channel.clone()).max_decoding_message_size(MAX_MESSAGE);
             let mut incoming = stub.session(ReceiverStream::new(receiver)).await?.into_inner();
             let first = incoming.message().await?.and_then(|message| message.says);
             Ok::<_, Status>((
@@ -307,18 +331,23 @@ impl SessionRequest {
                 first.ok_or_else(|| Status::unavailable("the stream has ended"))?,
             ))
         };
-        let failure = |why: &str, is_late| OpenFailure {
+        let failure = |why: &str, cause| OpenFailure {
             endpoint: Some(endpoint.clone()),
             why: why.into(),
-            is_late,
+            cause,
         };
         let (incoming, first) = timeout(*response_timeout, response)
             .await
-            .map_err(|_| failure("no response", true))?
-            .map_err(|status| failure(status.message(), false))?;
+            .map_err(|_| failure("no response", FailureCause::Late))?
+            .map_err(|status| match std::error::Error::source(&status) {
+                Some(_) => failure(status.message(), FailureCause::Refused),
+                // The manager has sent it, and so has accepted the certificate.
+                None => failure(status.message(), FailureCause::Unreachable),
+            })?;
         let opened = Instant::now();
         let beat_at = opened + DEFAULT_HEARTBEAT;
         let connection = SessionConnection {
+            channel,
             outgoing,
             incoming,
             endpoint,
@@ -362,6 +391,7 @@ impl WorkerClient {
             beat: DEFAULT_HEARTBEAT,
             slowness: 1,
             taken: 0,
+            refusals: 0,
             description: WorkerDescription { name: name.into(), description },
             token: Bytes::new(),
             tasks: BTreeMap::new(),
@@ -369,6 +399,7 @@ impl WorkerClient {
             changes: Changes::default(),
             reporter: Reporter::default(),
             connection: None,
+            link: watch::Sender::new(Link::Missing),
             opening: JoinSet::new(),
             sends_at: Instant::now(),
             return_at: Instant::now(),
@@ -397,9 +428,9 @@ impl WorkerClient {
         self.connection.as_ref().map(|connection| connection.endpoint.as_str())
     }
 
-    /// The last interval between heartbeats that a manager has asked for.
-    pub fn heartbeat(&self) -> Duration {
-        self.beat
+    /// Follows the connection. It also changes with each further attempt while it is refused.
+    pub fn link(&self) -> watch::Receiver<Link> {
+        self.link.subscribe()
     }
 
     /// Replaces the endpoints. They are preferred in this order. An empty list is ignored.
@@ -528,10 +559,10 @@ impl WorkerClient {
     }
 
     fn disconnect(&mut self) {
-        let Some(report) = self.connection.take().and_then(|connection| connection.unacknowledged)
-        else {
-            return;
-        };
+        let Some(connection) = self.connection.take() else { return };
+        self.link.send_replace(Link::Missing);
+
+        let Some(report) = connection.unacknowledged else { return };
         let mut waiting = self.reporter.0.statuses.lock();
         for (id, status) in report.statuses {
             waiting.entry(id).or_insert(status);
@@ -548,15 +579,22 @@ impl WorkerClient {
             Ok((_, ManagerMessage::Ended(_))) | Err(_) if self.has_lasting_session() => {}
             Ok((connection, first)) => {
                 self.disconnect();
+                self.link.send_replace(Link::Open(connection.channel.clone()));
                 self.connection = Some(connection);
+                self.refusals = 0;
                 self.failed = None;
                 event = self.take(first);
             }
-            Err(OpenFailure { endpoint, why, is_late }) => {
+            Err(OpenFailure { endpoint, why, cause }) => {
                 tracing::debug!(endpoint, why, "failed to open a session");
                 self.failed = endpoint;
-                if is_late {
-                    self.slowness = (self.slowness * 2).min(MAX_SLOWNESS);
+                match cause {
+                    FailureCause::Late => self.slowness = (self.slowness * 2).min(MAX_SLOWNESS),
+                    FailureCause::Refused => self.refusals = self.refusals.saturating_add(1),
+                    FailureCause::Unreachable => {}
+                }
+                if self.refusals >= MIN_REFUSALS && self.connection.is_none() {
+                    self.link.send_replace(Link::Refused);
                 }
             }
         }
@@ -721,29 +759,67 @@ fn send_reports(connection: &mut SessionConnection, reporter: &Reporter, number:
     connection.outgoing.try_send(WorkerSays { says: Some(Says::Report(report)) }).is_ok()
 }
 
-/// Opens a gRPC channel to the client listener of a manager with `credentials`.
+/// Opens a gRPC channel to the client listener of a manager with `credentials`. It connects again
+/// by itself, with the same certificate.
 ///
 /// # Errors
 /// A message that says why the connection failed.
 pub async fn channel(endpoint: &str, credentials: &Credentials) -> Result<Channel, String> {
     let tls = manager_tls_config(credentials).map_err(|error| error.to_string())?;
-    connect(endpoint.to_owned(), tls).await.map_err(|error| error.to_string())
+    connect(endpoint, tls, TLS_NAME, Duration::MAX).await.map_err(|error| error.why)
 }
 
-async fn connect(
-    endpoint: String,
+/// Why there is no connection to an endpoint.
+#[derive(Debug)]
+pub struct ConnectError {
+    /// The endpoint and the reason, for people.
+    pub why: String,
+    /// Set if the TLS handshake has failed. Anyone at the endpoint can cause that.
+    pub rejection: Option<Rejection>,
+}
+
+impl ConnectError {
+    /// The reasons of several endpoints in one line.
+    pub fn describe(errors: &[Self]) -> String {
+        Vec::from_iter(errors.iter().map(|error| error.why.as_str())).join("; ")
+    }
+
+    fn new(endpoint: &str, error: &(dyn std::error::Error + 'static)) -> Self {
+        let causes = || std::iter::successors(Some(error), |error| error.source());
+        let rejection = causes().find_map(|cause| tls_failure(cause.downcast_ref()?));
+        let why = match &rejection {
+            Some(rejection) => rejection.to_string(),
+            None => causes().last().unwrap_or(error).to_string(),
+        };
+        Self { why: format!("{endpoint}: {why}"), rejection }
+    }
+}
+
+/// Connects to `endpoint` (`HOST:PORT`) within `time`, and asks for the TLS server `name`.
+///
+/// # Errors
+/// [`ConnectError`].
+pub async fn connect(
+    endpoint: &str,
     tls: Arc<ClientConfig>,
-) -> Result<Channel, tonic::transport::Error> {
+    name: &'static str,
+    time: Duration,
+) -> Result<Channel, ConnectError> {
+    let target = endpoint.to_owned();
     let connector = tower::service_fn(move |_: http::Uri| {
-        let endpoint = endpoint.clone();
-        let tls = tls.clone();
+        let (target, tls) = (target.clone(), tls.clone());
         async move {
-            let stream = connect_tcp(&endpoint).await?;
-            let name = ServerName::try_from(TLS_NAME).map_err(io::Error::other)?;
+            let stream = connect_tcp(&target).await?;
+            let name = ServerName::try_from(name).map_err(io::Error::other)?;
             TlsConnector::from(tls).connect(name, stream).await.map(TokioIo::new)
         }
     });
-    Endpoint::from_static("http://raft-kv").connect_with_connector(connector).await
+
+    let origin = Endpoint::from_static("http://raft-kv");
+    match timeout(time, origin.connect_with_connector(connector)).await {
+        Ok(connected) => connected.map_err(|error| ConnectError::new(endpoint, &error)),
+        Err(_) => Err(ConnectError { why: format!("{endpoint}: no response"), rejection: None }),
+    }
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@
 //! # async fn example(token: String) -> Result<(), raft_kv_worker::Error> {
 //! use raft_kv_worker::{Agent, Config, TaskState};
 //!
-//! let config = Config::new("data/worker", "node-1").manager("192.0.2.1:2380", "192.0.2.1:2379");
+//! let config = Config::new("data/worker", "node-1").manager("192.0.2.1:2379");
 //! let mut agent = Agent::start(config.token(token)).await?;
 //! loop {
 //!     for id in agent.next().await?.tasks {
@@ -19,38 +19,38 @@
 //!
 //! The managers must run a `ClientListener` of the crate `raft-kv-server`.
 
+mod enrollment;
+mod renewer;
+
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 pub use raft_kv_grpc::worker_client::{Changes, Ended, Reporter};
 use raft_kv_grpc::worker_client::{WorkerClient, channel};
-use raft_kv_net::pki::Credentials;
-use raft_kv_net::{read_credentials_in, write_credentials};
-use raft_kv_orchestration::limits::DEFAULT_HEARTBEAT;
+use raft_kv_net::pki::{Credentials, MemberToken};
+use raft_kv_net::{log_panic, read_credentials_in, write_credentials};
 pub use raft_kv_orchestration::session::{AssignedTask, RequiredObject};
 pub use raft_kv_orchestration::{ObjectKey, TaskState, TaskStatus};
-use raft_kv_remote::connection::RemoteConnection;
-use raft_kv_remote::enroll::enroll;
-use raft_kv_remote::renewal_status::{RENEWAL_ADVICE, RenewalStatus};
-use raft_kv_remote::{managers, renewal};
+use raft_kv_remote::connection::host_port;
+use raft_kv_remote::renewal::renewal_time;
+use raft_kv_remote::renewal_status::RENEWAL_ADVICE;
 pub use raft_kv_types::NodeId;
 pub use raft_kv_types::error::Error as ClusterError;
 use raft_kv_types::error::Rejection;
-use rand::seq::SliceRandom;
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 use tonic::transport::Channel;
+
+use crate::enrollment::enroll;
+use crate::renewer::{Renewer, Standing};
 
 /// Pause before the managers are contacted again during a start. It doubles up to
 /// [`MAX_RETRY_PAUSE`], and is shortened at random.
 const FIRST_RETRY_PAUSE: Duration = Duration::from_millis(200);
 const MAX_RETRY_PAUSE: Duration = Duration::from_secs(10);
-/// A longer heartbeat also spreads the connections for renewals, up to this factor.
-const MAX_PAUSE_FACTOR: u32 = 6;
 /// After this many failed attempts in a row, a rejected certificate is no longer taken for a
 /// passing fault.
 const MAX_REJECTIONS: u32 = 3;
@@ -61,8 +61,7 @@ const MAX_REJECTIONS: u32 = 3;
 pub struct Config {
     dir: PathBuf,
     name: String,
-    member_addrs: Vec<String>,
-    client_addrs: Vec<String>,
+    managers: Vec<String>,
     token: Option<String>,
     description: Bytes,
 }
@@ -73,23 +72,17 @@ impl Config {
         Self {
             dir: dir.into(),
             name: name.into(),
-            member_addrs: Vec::new(),
-            client_addrs: Vec::new(),
+            managers: Vec::new(),
             token: None,
             description: Bytes::new(),
         }
     }
 
-    /// Adds a manager. Both addresses are `HOST:PORT`: `member_addr` is its UDP port for members,
-    /// usually 2380, and `client_addr` its TCP port for clients, usually 2379. The worker learns of
-    /// the other managers and of later ones, unless it reaches them through a relay.
-    pub fn manager(
-        mut self,
-        member_addr: impl Into<String>,
-        client_addr: impl Into<String>,
-    ) -> Self {
-        self.member_addrs.push(member_addr.into());
-        self.client_addrs.push(client_addr.into());
+    /// Adds the address of a manager for clients: `HOST:PORT`, usually with the port 2379. It can be
+    /// that of a TCP load balancer. A worker that reaches a manager directly learns of the others,
+    /// and of later ones.
+    pub fn manager(mut self, addr: impl Into<String>) -> Self {
+        self.managers.push(addr.into());
         self
     }
 
@@ -114,10 +107,15 @@ impl Config {
         };
         let token =
             self.token.as_ref().filter(|token| !token.trim().is_empty()).ok_or_else(missing)?;
+        let MemberToken::Join(token) = token.parse()? else {
+            let why = "it is a cluster token; use one of `raft-kv token create worker`";
+            return Err(Rejection::invalid("token", why).into());
+        };
+
         // Fail before a use of the token is spent.
         std::fs::create_dir_all(&self.dir).map_err(|error| self.unwritable(error))?;
         let credentials =
-            until_a_manager_responds(|| enroll(token, &self.member_addrs, &self.name)).await?;
+            until_a_manager_responds(|| enroll(&token, &self.managers, &self.name)).await?;
         check_role(&credentials)?;
         write_credentials(&self.dir, &credentials).map_err(|error| self.unwritable(error))?;
         Ok(credentials)
@@ -160,11 +158,11 @@ impl From<Rejection> for Error {
 pub struct Agent {
     id: NodeId,
     session: WorkerClient,
-    /// It renews the certificate in time, and follows rotations of the root.
-    connection: Arc<RemoteConnection>,
     /// What the session uses.
     credentials: Credentials,
-    renewals: watch::Receiver<RenewalStatus>,
+    /// The task that renews the certificate in time, and follows rotations of the root.
+    _renewer: JoinSet<()>,
+    standing: watch::Receiver<Standing>,
     /// The client addresses in the settings.
     given: Vec<String>,
     /// Whether the program was told that this worker is locked out.
@@ -179,58 +177,70 @@ impl Agent {
     /// [`Error::Cluster`] if there is no manager in `config`, if the token or the certificate is
     /// invalid, or if the directory can't be used.
     pub async fn start(mut config: Config) -> Result<Self, Error> {
-        if config.member_addrs.is_empty() {
-            return Err(Rejection::invalid(
-                "managers",
-                "there is none; add them with `Config::manager`",
-            )
-            .into());
+        if config.managers.is_empty() {
+            let why = "there is none; add one with `Config::manager`";
+            return Err(Rejection::invalid("managers", why).into());
         }
-        config.member_addrs.shuffle(&mut rand::rng());
+        for addr in &mut config.managers {
+            *addr = host_port(addr)?;
+        }
+
         let credentials = config.credentials().await?;
         let id = check_role(&credentials)?;
         credentials.check_date(SystemTime::now(), RENEWAL_ADVICE)?;
-        let endpoints = managers::with_learned(&config.member_addrs, &config.dir);
-        let connection = Arc::new(RemoteConnection::new(&endpoints, credentials.clone())?);
-        renewal::start(&connection, config.dir)?;
-        let renewals = connection.renewals().expect("the renewal was started");
-        let given = config.client_addrs;
-        let session =
-            WorkerClient::new(given.clone(), &credentials, config.name, config.description)
-                .map_err(Error::Connection)?;
-        let mut agent =
-            Self { id, session, connection, credentials, renewals, given, is_locked_out: false };
+
+        let Config { dir, name, managers: given, description, .. } = config;
+        let session = WorkerClient::new(given.clone(), &credentials, name, description)
+            .map_err(Error::Connection)?;
+        let (sender, standing) = watch::channel(Standing::stored(&dir, credentials.clone()));
+        let renewer = Renewer {
+            dir,
+            given: given.clone(),
+            link: session.link(),
+            standing: sender,
+            due: renewal_time(&credentials)?,
+        };
+        let mut task = JoinSet::new();
+        task.spawn(log_panic("certificate-renewal", renewer.run()));
+
+        let mut agent = Self {
+            id,
+            session,
+            credentials,
+            _renewer: task,
+            standing,
+            given,
+            is_locked_out: false,
+        };
         agent.order_managers();
         Ok(agent)
     }
 
-    /// Waits until tasks or objects change, or the session is [lost](Changes::lost). Heartbeats and
-    /// reports are sent only during this call, so call it again at once, and run the tasks
-    /// elsewhere. Cancel safe.
+    /// Waits until tasks or objects change, or the session is [lost](Changes::lost). The worker
+    /// connects, and sends heartbeats and reports, only during this call. So call it again at once,
+    /// and run the tasks elsewhere. Cancel safe.
     ///
     /// # Errors
     /// [`Error::Ended`] if another worker uses the same certificate; [`Error::Cluster`] if this
     /// worker was removed, or its certificate has expired; [`Error::LockedOut`], once each time
     /// that it happens.
     pub async fn next(&mut self) -> Result<Changes, Error> {
-        let factor = self.session.heartbeat().div_duration_f32(DEFAULT_HEARTBEAT).round() as u32;
-        self.connection.pause_factor.store(factor.clamp(1, MAX_PAUSE_FACTOR), Ordering::Relaxed);
         loop {
             tokio::select! {
                 changes = self.session.next() => return Ok(changes?),
-                Ok(()) = self.renewals.changed() => self.follow_renewal()?,
+                Ok(()) = self.standing.changed() => self.follow_renewal()?,
             }
         }
     }
 
     fn follow_renewal(&mut self) -> Result<(), Error> {
         self.order_managers();
-        let current = self.connection.credentials();
+        let Standing { credentials: current, failed, .. } = self.standing.borrow().clone();
         if current != self.credentials {
             self.session.renew(&current).map_err(Error::Connection)?;
             self.credentials = current;
         }
-        let Some((error, times)) = self.renewals.borrow().failed.clone() else {
+        let Some((error, times)) = failed else {
             self.is_locked_out = false;
             return Ok(());
         };
@@ -262,8 +272,7 @@ impl Agent {
     /// Puts the learned managers first. The order is that of rendezvous hashing: each worker has
     /// its own, and a new manager moves only those that prefer it.
     fn order_managers(&mut self) {
-        let learned =
-            Vec::from_iter(self.renewals.borrow().managers.iter().map(|it| it.client_addr.clone()));
+        let learned = self.standing.borrow().managers.clone();
         let mut all = [&learned[..], &self.given].concat();
         let hasher = BuildHasherDefault::<DefaultHasher>::default();
         all.sort_by_key(|addr| (!learned.contains(addr), hasher.hash_one((self.id, addr))));
@@ -306,7 +315,7 @@ impl Agent {
         client_addr: &str,
     ) -> impl Future<Output = Result<Channel, Error>> + use<> {
         let client_addr = client_addr.to_owned();
-        let credentials = self.connection.credentials();
+        let credentials = self.standing.borrow().credentials.clone();
         async move { channel(&client_addr, &credentials).await.map_err(Error::Connection) }
     }
 }

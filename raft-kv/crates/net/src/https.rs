@@ -15,7 +15,7 @@ use raft_kv_types::error::Rejection;
 use raft_kv_types::{KeyDigest, NodeId, Role};
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::ClientCertVerified;
-use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::server::{ClientHello, NoClientAuth, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls::{CertificateError, OtherError};
 
@@ -148,11 +148,19 @@ impl LiveTrust {
         let verify: VerifyClient = if is_mandatory { verify_client } else { verify_if_node };
         let verifier = ClientVerifier { live: self.clone(), is_mandatory, verify };
         Arc::new(listener_config(
-            verifier,
+            Arc::new(verifier),
             HttpsServerTls(self.clone()),
             alpn,
             policy.cipher_suites.clone(),
         ))
+    }
+
+    /// Returns the TLS configuration for clients that ask for
+    /// [`ENROLLMENT_NAME`](crate::pki::ENROLLMENT_NAME). It asks for no certificate, so serve nothing
+    /// but enrollment with it. The server's chain ends with the roots, one of which a token pins.
+    pub fn enrollment_config(&self, policy: &ClientPolicy) -> Arc<rustls::ServerConfig> {
+        let (resolver, suites) = (EnrollmentServerTls(self.clone()), policy.cipher_suites.clone());
+        Arc::new(listener_config(Arc::new(NoClientAuth), resolver, &[b"h2"], suites))
     }
 
     /// What stands for the certificate of a client that has none. Clients at one address share
@@ -348,5 +356,14 @@ impl ResolvesServerCert for HttpsServerTls {
             Some(key) if name != Some(TLS_NAME) => Some(key.clone()),
             _ => Some(self.0.current().key_for_host(name, self.0.hides_addresses())),
         }
+    }
+}
+
+#[derive(Debug)]
+struct EnrollmentServerTls(LiveTrust);
+
+impl ResolvesServerCert for EnrollmentServerTls {
+    fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        Some(self.0.key_for_joiners())
     }
 }

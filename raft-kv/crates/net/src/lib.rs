@@ -82,8 +82,9 @@ pub use peers::{FramePriority, PeerEvent, PeerNet};
 pub use process_probe::process_has_exited;
 pub use request::{ClientConn, JoinConn, RequestStream};
 pub use task_panics::log_panic;
-pub use tls::VerifiedPeer;
-pub use tls::manager_tls_config;
+pub use tls::{
+    VerifiedPeer, enrollment_tls_config, manager_tls_config, readmission_tls_config, tls_failure,
+};
 pub use transfer_progress::{SnapshotTransfer, SnapshotTransfers, TransferRateLimit};
 
 pub use crate::pki::ConnectionPurpose;

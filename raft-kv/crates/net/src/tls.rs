@@ -30,7 +30,7 @@ use crate::client_certificate::ClientCertificate;
 use crate::client_policy::ClientPolicy;
 use crate::live_trust::LiveTrust;
 use crate::pki::{
-    ConnectionPurpose, Credentials, Identity, RootDigest, admit, check_server_identity,
+    ConnectionPurpose, Credentials, Identity, JoinToken, RootDigest, admit, check_server_identity,
     has_alternative_name, key_digest_of, pinned_root, predecessor_dns_name,
 };
 
@@ -129,7 +129,7 @@ impl VerifiedPeer {
 /// TLS configuration of a listener. It is built only once, because both parts read [`LiveTrust`]
 /// in each handshake.
 pub(crate) fn listener_config(
-    verifier: ClientVerifier,
+    verifier: Arc<dyn ClientCertVerifier>,
     resolver: impl ResolvesServerCert + 'static,
     protocols: &[&[u8]],
     cipher_suites: Vec<SupportedCipherSuite>,
@@ -139,7 +139,7 @@ pub(crate) fn listener_config(
     let mut config = rustls::ServerConfig::builder_with_provider(Arc::new(provider))
         .with_protocol_versions(&versions)
         .expect("each version has a suite")
-        .with_client_cert_verifier(Arc::new(verifier))
+        .with_client_cert_verifier(verifier)
         .with_cert_resolver(Arc::new(resolver));
 
     config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
@@ -160,7 +160,7 @@ pub(crate) fn server_config(live: LiveTrust) -> quinn::ServerConfig {
     };
     let protocols = ConnectionPurpose::ALL.map(ConnectionPurpose::alpn);
     let suites = ClientPolicy::default().cipher_suites;
-    let config = listener_config(verifier, QuicServerTls(live), &protocols, suites);
+    let config = listener_config(Arc::new(verifier), QuicServerTls(live), &protocols, suites);
     let crypto = QuicServerConfig::try_from(config).expect("TLS 1.3 has the suite that QUIC needs");
     quinn::ServerConfig::with_crypto(Arc::new(crypto))
 }
@@ -373,6 +373,39 @@ pub fn manager_tls_config(
 ) -> Result<Arc<rustls::ClientConfig>, Rejection> {
     let verifier = DialVerifier::new(ExpectedServer::member(credentials, false)?);
     dial_config(b"h2", Some(credentials), verifier).map(Arc::new)
+}
+
+/// TLS configuration for HTTP/2 to a manager of the cluster whose root `token` pins. The handshake
+/// fails with any other server. Ask for the name [`ENROLLMENT_NAME`](crate::pki::ENROLLMENT_NAME).
+pub fn enrollment_tls_config(token: &JoinToken) -> Arc<rustls::ClientConfig> {
+    let verifier = DialVerifier::new(ExpectedServer::Pinned(token.root));
+    Arc::new(dial_config(b"h2", None, verifier).expect("only credentials can be unusable"))
+}
+
+/// The same for a manager that the roots of `credentials` lead to. It presents no certificate.
+///
+/// # Errors
+/// [`Rejection::CertificateRejected`] if the credentials can't be used.
+pub fn readmission_tls_config(
+    credentials: &Credentials,
+) -> Result<Arc<rustls::ClientConfig>, Rejection> {
+    let verifier = DialVerifier::new(ExpectedServer::member(credentials, false)?);
+    dial_config(b"h2", None, verifier).map(Arc::new)
+}
+
+/// Why a handshake with one of these configurations has failed. `None` if the cause was not TLS, but
+/// for example the network.
+pub fn tls_failure(error: &std::io::Error) -> Option<Rejection> {
+    let why = match error.get_ref()?.downcast_ref()? {
+        rustls::Error::InvalidCertificate(CertificateError::Other(OtherError(cause))) => {
+            match cause.downcast_ref() {
+                Some(Rejection::CertificateRejected { why }) => why.clone(),
+                _ => cause.to_string(),
+            }
+        }
+        other => other.to_string(),
+    };
+    Some(Rejection::HandshakeFailed { why })
 }
 
 fn dial_config(

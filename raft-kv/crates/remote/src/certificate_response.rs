@@ -1,5 +1,6 @@
 //! Turns a member's response with a certificate into credentials.
 
+use bytes::Bytes;
 use raft_kv_net::pki::{Credentials, NodeKey};
 use raft_kv_types::CaResponse;
 use raft_kv_types::error::{Error, Rejection, Unknown};
@@ -9,7 +10,16 @@ pub fn credentials_from(reply: CaResponse, key: &NodeKey) -> Result<Credentials,
     let CaResponse::Certificate { chain, roots, .. } = reply else {
         return Err(Error::Unknown(Unknown::UnreadableResponse));
     };
-    let credentials = Credentials::new(key, &chain, &roots);
+    checked_credentials(key, &chain, &roots)
+}
+
+/// The credentials for `key` with a `chain` and `roots` in DER form, if they fit together.
+pub fn checked_credentials(
+    key: &NodeKey,
+    chain: &[Bytes],
+    roots: &[Bytes],
+) -> Result<Credentials, Error> {
+    let credentials = Credentials::new(key, chain, roots);
     credentials.check()?;
     Ok(credentials)
 }
@@ -23,7 +33,11 @@ pub fn next_credentials_from(
     key: &NodeKey,
     old: &Credentials,
 ) -> Result<Credentials, Error> {
-    let new = credentials_from(reply, key)?;
+    successor_of(old, credentials_from(reply, key)?)
+}
+
+/// Returns `new` if it belongs to the same node as `old`.
+pub fn successor_of(old: &Credentials, new: Credentials) -> Result<Credentials, Error> {
     if new.identity()?.node != old.identity()?.node {
         let why = "the cluster returned a certificate of another node";
         return Err(Rejection::CertificateRejected { why: why.into() }.into());

@@ -2,7 +2,6 @@
 //! certainly not done, or if repeating it is harmless.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -69,8 +68,6 @@ pub struct RemoteConnection {
     sent: Semaphore,
     /// The task that keeps the certificate current, if there is one, and its status.
     renewer: Mutex<Option<(AbortHandle, watch::Receiver<RenewalStatus>)>>,
-    /// The factor of that task's pauses before it connects again. A large fleet needs longer ones.
-    pub pause_factor: AtomicU32,
 }
 
 /// An open response stream.
@@ -154,7 +151,7 @@ impl Retries {
 }
 
 /// Converts `https://host:port` or `host:port` to `host:port`.
-fn host_port(endpoint: &str) -> Result<String, Rejection> {
+pub fn host_port(endpoint: &str) -> Result<String, Rejection> {
     let plain = endpoint.strip_prefix("https://").unwrap_or(endpoint).trim_end_matches('/');
     let has_port = plain.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
     if plain.contains("://") || !has_port {
@@ -178,7 +175,6 @@ impl RemoteConnection {
             endpoints.iter().map(|endpoint| host_port(endpoint)).collect::<Result<Vec<_>, _>>()?;
         Ok(Self {
             endpoints: Mutex::new(endpoints),
-            pause_factor: AtomicU32::new(1),
             credentials: Mutex::new(credentials),
             certificates: watch::Sender::new(0),
             current: Mutex::new(None),

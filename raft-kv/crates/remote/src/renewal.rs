@@ -7,7 +7,6 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
@@ -128,7 +127,11 @@ pub fn due(from: SystemTime, until: SystemTime) -> SystemTime {
     from + life.mul_f64(rand::rng().random_range(0.5..0.8))
 }
 
-fn renewal_time(credentials: &Credentials) -> Result<SystemTime, Rejection> {
+/// When to renew the certificate of `credentials`; see [`due`].
+///
+/// # Errors
+/// [`Rejection::CertificateRejected`] if it can't be read.
+pub fn renewal_time(credentials: &Credentials) -> Result<SystemTime, Rejection> {
     let (from, until) =
         certificate_validity(credentials.chain.first().map(Vec::as_slice).unwrap_or_default())?;
     Ok(due(from, until))
@@ -154,14 +157,24 @@ async fn request_certificate(
     store(dir, old, credentials, key).await
 }
 
-async fn stored_next_key(dir: &Path, old: &Credentials) -> Result<NodeKey, Error> {
+/// The key for the certificate after `old`. It is in `dir` before it is returned, so a request whose
+/// response was lost can be repeated with it.
+///
+/// # Errors
+/// [`Error::Stopped`] if it can't be written.
+pub async fn stored_next_key(dir: &Path, old: &Credentials) -> Result<NodeKey, Error> {
     let dir = dir.to_path_buf();
     let old = old.clone();
     on_disk(move || next_key(&dir, &old)).await
 }
 
-/// Writes the new `credentials` for `key` to the files.
-async fn store(
+/// Writes the new `credentials` for `key` to the files. Returns what these hold then, which another
+/// process may have written.
+///
+/// # Errors
+/// [`Rejection::CertificateRejected`] if the root is missing; [`Error::Stopped`] if files can't be
+/// written.
+pub async fn store(
     dir: &Path,
     old: &Credentials,
     credentials: Credentials,
@@ -183,7 +196,10 @@ async fn store(
 }
 
 /// Runs work that waits for the disk or for the lock of the files on another thread.
-async fn on_disk<T: Send + 'static>(
+///
+/// # Errors
+/// [`Error::Stopped`] with the failure.
+pub async fn on_disk<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, StorageFailure> + Send + 'static,
 ) -> Result<T, Error> {
     let done = tokio::task::spawn_blocking(work)
@@ -253,15 +269,9 @@ impl ClientRenewer {
             status.failed = Some((error, times + 1));
         });
 
-        self.sleep_up_to(self.pause).await;
+        tokio::time::sleep(random_part_of(self.pause)).await;
         self.pause = (self.pause * 2).min(MAX_PAUSE);
         self.remote.strong_count() > 0
-    }
-
-    async fn sleep_up_to(&self, time: Duration) {
-        let factor =
-            self.remote.upgrade().map_or(0, |remote| remote.pause_factor.load(Ordering::Relaxed));
-        tokio::time::sleep(random_part_of(time * factor)).await;
     }
 
     /// Returns when the certificate was replaced or the connection broke.
@@ -317,8 +327,7 @@ impl ClientRenewer {
                     } else {
                         Duration::ZERO
                     };
-                    tokio::time::sleep(FIRST_PAUSE).await;
-                    self.sleep_up_to(spread).await;
+                    tokio::time::sleep(FIRST_PAUSE + random_part_of(spread)).await;
                     return Ok(());
                 }
             }

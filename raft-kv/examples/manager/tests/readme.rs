@@ -82,8 +82,7 @@ async fn the_manager_runs_a_service_and_rolls_back_after_it_was_killed() {
     let spec = |image: &str| format!(r#"{{"image": "{image}", "replicas": 2}}"#);
 
     let (mut manager, (client, grpc)) = start().await;
-    let config =
-        Config::new(dir.path().join("worker"), "worker").manager(&member_addr, &client_addr);
+    let config = Config::new(dir.path().join("worker"), "worker").manager(&client_addr);
     let mut agent =
         Agent::start(config.token(client.join_token(Role::Worker).await.unwrap())).await.unwrap();
     let orchestrator = Orchestrator::new(client, SystemClock);

@@ -18,10 +18,7 @@ pub struct WorkerArgs {
     /// File with the join token, as printed by `token worker`; a new worker needs it
     #[arg(long, value_name = "FILE")]
     token_file: Option<PathBuf>,
-    /// Addresses of managers for joining and certificate renewal (their --listen)
-    #[arg(long, required = true, value_delimiter = ',')]
-    authority: Vec<String>,
-    /// Addresses of managers for the session (their --etcd), in the same order
+    /// Addresses of managers (their --etcd); the worker learns of the others
     #[arg(long, required = true, value_delimiter = ',')]
     entry: Vec<String>,
 }
@@ -40,12 +37,7 @@ async fn run_session(args: WorkerArgs, data_dir: &Path) -> Result<(), BoxError> 
     // The description tells users where the logs are.
     let mut config =
         Config::new(data_dir.join("certificate"), &name).description(tasks.display().to_string());
-    if args.authority.len() != args.entry.len() {
-        return Err("--authority and --entry must list the same managers".into());
-    }
-    for (authority, entry) in args.authority.into_iter().zip(args.entry) {
-        config = config.manager(authority, entry);
-    }
+    config = args.entry.into_iter().fold(config, Config::manager);
     if let Some(file) = args.token_file {
         config = config.token(fs::read_to_string(file)?);
     }

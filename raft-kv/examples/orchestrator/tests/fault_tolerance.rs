@@ -67,7 +67,6 @@ impl TestCluster {
             ];
             let mut words: Vec<String> = words.map(str::to_owned).into();
             words.extend(["--token-file".into(), token.clone()]);
-            words.extend(["--authority".into(), cluster.authority.join(",")]);
             words.extend(["--entry".into(), cluster.entries.join(",")]);
             cluster.workers.push((words, None));
             cluster.start_worker(number);

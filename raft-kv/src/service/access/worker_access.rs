@@ -1,4 +1,4 @@
-//! Requests that workers may send over QUIC. A worker gets its own certificate and record. Behind a
+//! Requests that workers may send to a member. A worker gets its own certificate and record. Behind a
 //! relay, it gets nothing that identifies a manager.
 //!
 //! Every response to a worker passes through [`filter_response`]. A new response is denied until
@@ -12,7 +12,7 @@ use raft_kv_net::pki::Identity;
 use raft_kv_remote::managers::{MAX_NAMED_ENDPOINTS, with_resolved};
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{
-    CaResponse, CaStatus, Header, ManagerAddress, Member, MemberRole, NodeId, Role,
+    CaResponse, CaStatus, Header, ManagerAddress, Member, MemberRecord, MemberRole, NodeId, Role,
 };
 
 use crate::ca::issue::Ca;
@@ -78,15 +78,20 @@ pub(crate) async fn is_direct(member: &MemberContext, mut endpoints: Vec<String>
         return false;
     }
     let Ok(own) = member.record() else { return false };
-    endpoints.contains(&own.addr)
-        || with_resolved(vec![own.addr]).await.iter().any(|it| endpoints.contains(it))
+    let own = Vec::from_iter(client_addr(&own).into_iter().chain([own.addr]));
+    let is_named = |addrs: &[String]| addrs.iter().any(|addr| endpoints.contains(addr));
+    is_named(&own) || is_named(&with_resolved(own).await)
+}
+
+/// The address at which a member serves workers, if it does.
+fn client_addr(record: &MemberRecord) -> Option<String> {
+    Some(record.client_url.strip_prefix("https://")?.trim_end_matches('/').to_owned())
 }
 
 /// The voters that serve workers.
 pub(crate) fn managers(member: &MemberContext) -> Result<Vec<ManagerAddress>, Error> {
     let address = |Member { record, role, .. }| {
-        let client_addr =
-            record.client_url.strip_prefix("https://")?.trim_end_matches('/').to_owned();
+        let client_addr = client_addr(&record)?;
         (role == MemberRole::Voter)
             .then_some(ManagerAddress { member_addr: record.addr, client_addr })
     };
@@ -112,7 +117,7 @@ pub(crate) async fn own_status(ca: &Ca, stream: &RequestStream) -> ServiceResult
 mod tests {
     use raft_kv_types::codec::Wire;
     use raft_kv_types::error::NotDone;
-    use raft_kv_types::{CertifiedNode, ClusterId, MemberRecord, RootDigest};
+    use raft_kv_types::{CertifiedNode, ClusterId, RootDigest};
 
     use super::*;
 

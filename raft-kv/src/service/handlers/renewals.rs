@@ -1,18 +1,23 @@
-//! Certificate renewals of clients and workers over QUIC, and the stream that tells them when they
-//! have to renew.
+//! Certificate renewals of clients and workers, and the watch that tells them when they have to
+//! renew. QUIC and gRPC share both.
 
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use raft_kv_formats::messages::{Response, ServiceResult};
-use raft_kv_net::{RequestStream, pki};
-use raft_kv_types::codec::Wire;
+use bytes::Bytes;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use raft_kv_formats::messages::ServiceResult;
+use raft_kv_net::{ClientCertificate, RequestStream, pki};
 use raft_kv_types::error::{Error, NotDone, Rejection};
-use raft_kv_types::{CaResponse, Header, ManagerAddress, NodeId, Role};
-use tokio::sync::{Semaphore, watch};
+use raft_kv_types::{CaResponse, ManagerAddress, NodeId, Role, RootDigest};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
-use crate::ca::issue::Ca;
+use crate::ca::issue::{Ca, roots_of};
+use crate::client::Opaque;
 use crate::limits::MAX_CA_WATCHES_PER_CONNECTION;
-use crate::service::access::worker_access::{filter_response, is_direct, managers};
+use crate::service::access::worker_access::{is_direct, managers};
+use crate::service::connection::{encode_response, send_response};
 use crate::service::context::Service;
 
 /// Changes within this period are reported together. Most changes are of nodes, which concern no
@@ -22,36 +27,39 @@ const BATCH_PERIOD: Duration = Duration::from_millis(20);
 /// part of it, so that a fleet does not renew at once.
 const BATCH_PERIOD_PER_STREAM: Duration = Duration::from_millis(20);
 
-/// Limits the concurrent requests of one connection.
+/// Limits the concurrent renewals and watches of one connection. Make one for each.
 #[derive(Debug)]
-pub(crate) struct ConnectionLimits {
-    follows: Semaphore,
+pub struct RenewalLimits {
+    watches: Arc<Semaphore>,
     renewals: Semaphore,
 }
 
-impl ConnectionLimits {
-    pub(crate) fn new() -> Self {
-        Self { follows: Semaphore::new(MAX_CA_WATCHES_PER_CONNECTION), renewals: Semaphore::new(1) }
+impl Default for RenewalLimits {
+    fn default() -> Self {
+        let watches = Arc::new(Semaphore::new(MAX_CA_WATCHES_PER_CONNECTION));
+        Self { watches, renewals: Semaphore::new(1) }
     }
+}
+
+/// The error for a caller without a certificate of the cluster.
+pub(crate) fn no_certificate() -> Rejection {
+    Rejection::NotAllowed { role: "missing".into() }
 }
 
 fn rejected(why: &str) -> ServiceResult {
     Err(Rejection::CertificateRejected { why: why.into() }.into())
 }
 
-/// Issues a new certificate for the node that `stream` belongs to.
+/// Issues a new certificate for the node that has presented `certificate`.
 pub(crate) async fn renew(
     ca: &Ca,
-    stream: &RequestStream,
-    connection_limits: &ConnectionLimits,
+    certificate: Option<&ClientCertificate>,
+    limits: &RenewalLimits,
     request: &[u8],
 ) -> ServiceResult {
-    let Ok(_permit) = connection_limits.renewals.try_acquire() else {
-        return Err(Error::NotDone(NotDone::Busy));
-    };
-    let (Some(identity), Some(shown)) = (stream.identity, stream.key()) else {
-        return Err(Rejection::NotAllowed { role: "missing".into() }.into());
-    };
+    let _permit = limits.renewals.try_acquire().map_err(|_| Error::NotDone(NotDone::Busy))?;
+    let certificate = certificate.ok_or_else(no_certificate)?;
+    let (identity, shown) = (certificate.identity(), certificate.key().ok_or_else(no_certificate)?);
     pki::request_public_key(request)?;
     ca.member.barrier(ca.member.runtime.request_timeout()).await?;
     let (member, record) = ca.member.node_records(identity.node)?;
@@ -72,137 +80,169 @@ pub(crate) async fn renew(
     }
 }
 
-/// Lists a node as renewing its certificate by itself, until this value is dropped.
-struct RenewingNode<'a> {
-    service: &'a Service,
-    node: NodeId,
+/// What a node has to know to stay in its cluster.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct ClusterTrust {
+    /// All trusted roots, in DER form.
+    pub roots: Vec<Bytes>,
+    /// The root that issues certificates now. A node with a certificate of another root must renew
+    /// it.
+    pub issuing: RootDigest,
+    /// The voters that serve clients. Empty if the node may not learn their addresses.
+    pub managers: Vec<ManagerAddress>,
 }
 
-impl<'a> RenewingNode<'a> {
-    fn new(service: &'a Service, node: NodeId) -> Self {
-        service.member.renewing.lock().push(node);
-        Self { service, node }
+/// Follows the [`ClusterTrust`] for one node. While it exists, the node counts as renewing its
+/// certificate by itself, so that a rotation after a key compromise waits for it.
+pub struct TrustWatch {
+    service: Opaque<Weak<Service>>,
+    node: NodeId,
+    /// Whether the node may learn where the managers are.
+    shows_managers: bool,
+    last: Option<ClusterTrust>,
+    changes: watch::Receiver<u64>,
+    /// Completes when the member lags or has ended.
+    departure: BoxFuture<'static, ()>,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl TrustWatch {
+    /// Begins a watch for `node`, which says that it connects to `endpoints`.
+    pub(crate) async fn open(
+        service: &Arc<Service>,
+        node: NodeId,
+        limits: &RenewalLimits,
+        endpoints: Vec<String>,
+    ) -> Result<Self, Error> {
+        let member = &service.member;
+        let permit = limits.watches.clone().try_acquire_owned();
+        let permit = permit.map_err(|_| Error::NotDone(NotDone::Busy))?;
+
+        let (freshness, mut ended) = (member.freshness.clone(), member.runtime.ended());
+        let departure = async move {
+            tokio::select! {
+                _ = freshness.lagging() => {}
+                _ = ended.wait_for(Option::is_some) => {}
+            }
+        };
+        member.renewing.lock().push(node);
+        let mut watch = Self {
+            service: Opaque::new(Arc::downgrade(service)),
+            node,
+            shows_managers: false,
+            last: None,
+            changes: member.runtime.trust_changes(),
+            departure: departure.boxed(),
+            _permit: permit,
+        };
+
+        // Start with an up-to-date state, so that the client does not return to outdated roots.
+        member.barrier(member.runtime.request_timeout()).await?;
+        watch.shows_managers = is_direct(member, endpoints).await;
+        Ok(watch)
+    }
+
+    /// Returns the current state at first, and then waits until it has changed. `None` if the member
+    /// lags or has ended: the node should go to another one. Don't call it again then.
+    ///
+    /// # Errors
+    /// [`Error::Stopped`] if the member's state can't be read.
+    pub async fn next(&mut self) -> Result<Option<ClusterTrust>, Error> {
+        loop {
+            // This comes before the state is read, so that no later change is missed.
+            self.changes.mark_unchanged();
+            let Some((trust, delay)) = self.read()? else { return Ok(None) };
+            if self.last.as_ref() != Some(&trust) {
+                self.last = Some(trust.clone());
+                return Ok(Some(trust));
+            }
+
+            let changed = async {
+                self.changes.changed().await.ok()?;
+                tokio::time::sleep(delay).await;
+                Some(())
+            };
+            tokio::select! {
+                () = &mut self.departure => return Ok(None),
+                changed = changed => if changed.is_none() { return Ok(None) },
+            }
+        }
+    }
+
+    /// The current state, and for how long further changes are awaited after the next one.
+    fn read(&self) -> Result<Option<(ClusterTrust, Duration)>, Error> {
+        let Some(service) = self.service.upgrade() else { return Ok(None) };
+        let member = &service.member;
+        let trusted = member.read(raft_kv_store::read::trusted)?;
+        let trust = ClusterTrust {
+            roots: roots_of(&trusted),
+            issuing: trusted.issuing_root().digest,
+            managers: if self.shows_managers { managers(member)? } else { Vec::new() },
+        };
+
+        let spread = BATCH_PERIOD_PER_STREAM * member.renewing.lock().len() as u32;
+        Ok(Some((trust, BATCH_PERIOD + spread.mul_f64(rand::random()))))
     }
 }
 
-impl Drop for RenewingNode<'_> {
+impl Drop for TrustWatch {
     fn drop(&mut self) {
-        let mut renewing = self.service.member.renewing.lock();
+        let Some(service) = self.service.upgrade() else { return };
+        let mut renewing = service.member.renewing.lock();
         if let Some(at) = renewing.iter().position(|node| *node == self.node) {
             renewing.swap_remove(at);
         }
     }
 }
 
-/// Sends the trusted roots and the managers now and after each change, until the client
-/// disconnects, or the member lags or ends.
+impl std::fmt::Debug for TrustWatch {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("TrustWatch").field("node", &self.node).finish_non_exhaustive()
+    }
+}
+
+/// Serves a [`TrustWatch`] over QUIC, until the client disconnects, or the member lags or ends.
 pub(crate) async fn follow(
-    service: &Service,
+    service: &Arc<Service>,
     mut stream: RequestStream,
-    connection_limits: &ConnectionLimits,
+    limits: &RenewalLimits,
     endpoints: Vec<String>,
 ) {
-    let member = &service.member;
-    let permit = connection_limits.follows.try_acquire();
-    let _renewing = stream.identity.map(|identity| RenewingNode::new(service, identity.node));
-    let mut changes = member.runtime.trust_changes();
-    let mut ended = member.runtime.ended();
-
-    let begun = match &permit {
-        // Start with an up-to-date state, so that the client does not return to outdated roots.
-        Ok(_) => member.barrier(member.runtime.request_timeout()).await,
-        Err(_) => Err(Error::NotDone(NotDone::Busy)),
+    let stopped = stream.stopped();
+    let sent = tokio::select! {
+        () = stopped => return,
+        sent = send_trust(service, &mut stream, limits, endpoints) => sent,
     };
-    if let Err(error) = begun {
-        return end_with_error(service, &mut stream, error).await;
+    match sent {
+        // The next stream begins with a barrier, which sends the client to another member.
+        Ok(()) => stream.finish(),
+        Err(error) => send_response(&mut stream, Err(error)).await,
     }
+}
 
-    let shows_managers = is_direct(member, endpoints).await;
-    let mut sent = SentTrust { shows_managers, roots: None, managers: Vec::new() };
-    let stopped = stream.stopped();
-    let lagging = member.freshness.lagging();
-    tokio::pin!(stopped, lagging);
+/// Sends the roots and the managers, each in a message of its own when it has changed.
+async fn send_trust(
+    service: &Arc<Service>,
+    stream: &mut RequestStream,
+    limits: &RenewalLimits,
+    endpoints: Vec<String>,
+) -> Result<(), Error> {
+    let node = stream.identity.ok_or_else(no_certificate)?.node;
+    let mut watch = TrustWatch::open(service, node, limits, endpoints).await?;
+    let mut sent = [CaResponse::Done, CaResponse::Managers(Vec::new())];
 
-    loop {
-        // This comes before the state is read, so that no later change is missed.
-        changes.mark_unchanged();
-        let update = match sent.next_update(service) {
-            Ok(update) => update,
-            Err(error) => return end_with_error(service, &mut stream, error).await,
-        };
-
-        if let Some((header, update)) = update {
-            let response = filter_response(stream.identity, Ok((header, Response::Trust(update))));
-            if stream.send(response.to_bytes()).await.is_err() {
-                return;
+    while let Some(ClusterTrust { roots, issuing, managers }) = watch.next().await? {
+        let roots = CaResponse::Certificate { chain: Vec::new(), roots, issuing };
+        for (last, part) in sent.iter_mut().zip([roots, CaResponse::Managers(managers)]) {
+            if std::mem::replace(last, part.clone()) == part {
+                continue;
             }
-            // If the roots were sent, the managers may have changed, too.
-            continue;
-        }
-
-        tokio::select! {
-            () = &mut stopped => return,
-            // The next stream begins with a barrier, which sends the client to another member.
-            _ = &mut lagging => return stream.finish(),
-            _ = ended.wait_for(Option::is_some) => return stream.finish(),
-            changed = wait_for_changes(service, &mut changes) => {
-                if changed.is_err() {
-                    return stream.finish();
-                }
+            let frame = encode_response(stream, service.ca.response(part));
+            if stream.send(frame).await.is_err() {
+                return Ok(());
             }
         }
     }
-}
-
-/// What the client of one stream has been told.
-struct SentTrust {
-    /// Whether the client may learn where the managers are.
-    shows_managers: bool,
-    roots: Option<CaResponse>,
-    managers: Vec<ManagerAddress>,
-}
-
-impl SentTrust {
-    /// Returns the roots if they have changed, or else the managers if they have. The result counts
-    /// as sent.
-    fn next_update(&mut self, service: &Service) -> Result<Option<(Header, CaResponse)>, Error> {
-        let header = service.member.current_header()?;
-        let roots = service.ca.trusted_roots()?;
-        let managers = if self.shows_managers { managers(&service.member)? } else { Vec::new() };
-
-        if self.roots.as_ref() != Some(&roots) {
-            self.roots = Some(roots.clone());
-            return Ok(Some((header, roots)));
-        }
-        if managers != self.managers {
-            self.managers.clone_from(&managers);
-            return Ok(Some((header, CaResponse::Managers(managers))));
-        }
-        Ok(None)
-    }
-}
-
-/// Waits for a change, and then for others that are reported with it.
-async fn wait_for_changes(
-    service: &Service,
-    changes: &mut watch::Receiver<u64>,
-) -> Result<(), watch::error::RecvError> {
-    changes.changed().await?;
-
-    let streams = service.member.renewing.lock().len() as u32;
-    let spread = BATCH_PERIOD_PER_STREAM * streams;
-    tokio::time::sleep(BATCH_PERIOD + spread.mul_f64(rand::random())).await;
     Ok(())
-}
-
-/// Sends `error` as the last response, and gives the client time to receive it.
-async fn end_with_error(service: &Service, stream: &mut RequestStream, error: Error) {
-    let stopped = stream.stopped();
-    let response = filter_response(stream.identity, Err(error));
-    if stream.send(response.to_bytes()).await.is_err() {
-        return;
-    }
-
-    stream.finish();
-    let _ = tokio::time::timeout(service.member.runtime.request_timeout(), stopped).await;
 }

@@ -1,16 +1,21 @@
 //! Workers of the crate `raft-kv-worker`, and a gRPC service of a manager's own.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use raft_kv::certificates::{NewRotation, credentials_of};
 use raft_kv::orchestration::Task;
 use raft_kv::orchestration::session::SessionSettings;
+use raft_kv::tls::{ENROLLMENT_NAME, TLS_NAME};
 use raft_kv::{Role, testing};
-use raft_kv_grpc::worker_client::channel;
+use raft_kv_grpc::worker_client::{channel, connect};
+use raft_kv_net::enrollment_tls_config;
 use raft_kv_server::listener::{ClientListener, caller};
 use raft_kv_worker::{Agent, Config, Ended, Error, TaskState};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::transport::Channel;
@@ -56,7 +61,7 @@ async fn a_worker_enrolls_follows_a_rotation_and_calls_its_manager() {
     let listener = ClientListener::builder(node).grpc(WhoAmI, &[Role::Worker]).open().unwrap();
     let addr = listener.addr().to_string();
     let dir = tempfile::tempdir().unwrap();
-    let config = Config::new(dir.path().join("new/worker"), "one").manager(node.addr(), &addr);
+    let config = Config::new(dir.path().join("new/worker"), "one").manager(&addr);
     let wrong = config.clone().token(client.join_token(Role::Client).await.unwrap());
     assert!(Agent::start(wrong).await.unwrap_err().to_string().contains("for the role client"));
     let token = client.join_token(Role::Worker).await.unwrap();
@@ -117,7 +122,7 @@ pub async fn work_until(what: &str, agent: &mut Agent, holds: impl Fn(&Agent) ->
 async fn a_worker_outlives_the_manager_that_it_was_given() {
     let first = FirstMember::new(SessionSettings::default()).await;
     let dir = tempfile::tempdir().unwrap();
-    let config = Config::new(dir.path(), "one").manager(first.node.addr(), first.entry());
+    let config = Config::new(dir.path(), "one").manager(first.entry());
     let token = first.node.client().join_token(Role::Worker).await.unwrap();
     let mut agent = Agent::start(config.clone().token(token)).await.unwrap();
     work_until("a session", &mut agent, |agent| agent.manager().is_some()).await;
@@ -144,13 +149,83 @@ async fn a_worker_outlives_the_manager_that_it_was_given() {
     assert!(matches!(with_deadline("one of them ends", fight).await, Error::Ended(Ended::Taken)));
 }
 
+/// Passes TCP connections on to `target`. Returns its address, and the number of open connections.
+async fn load_balancer(
+    target: String,
+    tasks: &mut JoinSet<()>,
+) -> (String, impl Fn() -> usize + use<>) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let addr = listener.local_addr().unwrap().to_string();
+    let counter = Arc::new(());
+    let open = Arc::downgrade(&counter);
+    tasks.spawn(async move {
+        while let Ok((mut front, _)) = listener.accept().await {
+            let (mut back, counted) = (TcpStream::connect(&target).await.unwrap(), counter.clone());
+            tokio::spawn(async move {
+                let _ = tokio::io::copy_bidirectional(&mut front, &mut back).await;
+                drop(counted);
+            });
+        }
+    });
+    (addr, move || open.strong_count() - 1)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_worker_behind_a_load_balancer_needs_one_connection_and_learns_no_address() {
+    let first = FirstMember::new(SessionSettings::default()).await;
+    let (client, mut tasks) = (first.node.client(), JoinSet::new());
+    let (addr, connections) = load_balancer(first.entry(), &mut tasks).await;
+    let dir = tempfile::tempdir().unwrap();
+    let token = client.join_token(Role::Worker).await.unwrap();
+    let config = Config::new(dir.path(), "one").manager(addr).token(token);
+    let mut agent = Agent::start(config).await.unwrap();
+    work_until("a session", &mut agent, |agent| agent.manager().is_some()).await;
+
+    let certificate = || std::fs::read(dir.path().join("cert.pem")).unwrap();
+    let old = certificate();
+    client.ca_rotate(NewRotation::default()).await.unwrap();
+    work_until("a new certificate", &mut agent, |_| certificate() != old).await;
+    work_until("one connection", &mut agent, |it| it.manager().is_some() && connections() == 1)
+        .await;
+
+    assert!(!dir.path().join("managers").exists());
+    first.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_name_for_enrollment_serves_nothing_else_and_only_the_tokens_cluster() {
+    let (ours, other) = (testing::cluster(1).await.unwrap(), testing::cluster(1).await.unwrap());
+    let listener = ClientListener::builder(ours.node(0)).grpc(WhoAmI, &[Role::Worker]).open();
+    let listener = listener.unwrap();
+    let addr = listener.addr().to_string();
+
+    let dir = tempfile::tempdir().unwrap();
+    let foreign = other.node(0).client().join_token(Role::Worker).await.unwrap();
+    let config = Config::new(dir.path(), "one").manager(&addr).token(foreign);
+    let error = Agent::start(config).await.unwrap_err().to_string();
+    assert!(error.contains("nothing was sent to it"), "{error}");
+
+    let token = ours.node(0).client().join_token(Role::Worker).await.unwrap();
+    let tls = enrollment_tls_config(&token.parse().unwrap());
+    let stranger = connect(&addr, tls.clone(), ENROLLMENT_NAME, Duration::MAX).await.unwrap();
+    for path in ["/etcdserverpb.KV/Range", "/raftkv.Certificates/Watch", "/example.WhoAmI/Get"] {
+        assert_eq!(call(stranger.clone(), path).await.code(), tonic::Code::Unimplemented, "{path}");
+    }
+
+    // With any other name, a certificate is still required.
+    let unnamed = connect(&addr, tls, TLS_NAME, Duration::MAX).await;
+    if let Ok(channel) = unnamed {
+        let request = http::Request::post("/raftkv.Enrollment/Enroll").body(Body::empty());
+        channel.oneshot(request.unwrap()).await.unwrap_err();
+    }
+}
+
 /// A worker whose runtime runs only when the test lets it.
 #[test]
 fn after_a_compromise_a_slow_worker_is_awaited_and_a_late_one_is_readmitted() {
     let (dir, member) = one_member();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let config =
-        Config::new(dir.path().join("worker"), "one").manager(&member.addr, member.etcd_addr());
+    let config = Config::new(dir.path().join("worker"), "one").manager(member.etcd_addr());
     let mut agent =
         runtime.block_on(Agent::start(config.token(member.token_for("worker")))).unwrap();
     let connect = |agent: &mut Agent| {

@@ -84,8 +84,7 @@ fn take_back(setting: &[Feature]) {
     renewing.next_json().unwrap();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let mut agent = has(Worker).then(|| {
-        let config =
-            Config::new(folder.join("worker"), "worker").manager(&one.addr, one.etcd_addr());
+        let config = Config::new(folder.join("worker"), "worker").manager(one.etcd_addr());
         runtime.block_on(Agent::start(config.token(one.token_for("worker")))).unwrap()
     });
     one.cli_with_input(&["state", "create", "secret", "db", "--spec", "-"], b"old")

@@ -266,11 +266,13 @@ async fn all_methods_and_paths_are_rejected_uniformly() {
     let before = fixture.stored_by_others().await;
     let mut grpc = grpc_methods();
     assert!(grpc.remove(WORKER_SESSION) && grpc.len() > 50);
+    grpc.retain(|path| !path.starts_with("/raftkv.Certificates/"));
     let more = [
         "/grpc.health.v1.Health/Check",
         "/grpc.health.v1.Health/Watch",
         "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
         "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
+        "/raftkv.Certificates/Nothing",
         "/raftkv.Worker/Nothing",
         "/raftkv.Worker/Session/",
         "/raftkv.Worker/session",

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use prost::Message;
 use prost_types::FileDescriptorSet;
 
-/// The path of the only method that workers may call.
+/// The path of the method that only workers may call.
 pub const WORKER_SESSION: &str = "/raftkv.Worker/Session";
 
 /// The paths of all methods in the generated descriptors.

@@ -44,7 +44,8 @@ pub(crate) use token_proof::proven;
 pub use token_proof::{Prover, TlsSessionId, TokenClaim};
 pub(crate) use verify::tls_name_of;
 pub use verify::{
-    ConnectionPurpose, TLS_NAME, admit, check_server_identity, pinned_root, predecessor_dns_name,
+    ConnectionPurpose, ENROLLMENT_NAME, TLS_NAME, admit, check_server_identity, pinned_root,
+    predecessor_dns_name,
 };
 
 /// Certificates are valid from this long before they are issued, because clocks differ.

@@ -12,6 +12,9 @@ use super::{Identity, RootDigest};
 /// The DNS name that clients expect of a manager. Nodes are identified by their IDs, never by host
 /// names.
 pub const TLS_NAME: &str = "raft-kv";
+/// The server name with which a node without a trusted certificate connects to the client port. It
+/// is in no certificate: the node verifies the server for [`TLS_NAME`].
+pub const ENROLLMENT_NAME: &str = "enroll.raft-kv";
 
 /// The DNS name in the certificates of a role. Only members can use theirs as a server, and the
 /// witness has a name of its own, so that a TLS client in any language can tell a manager by

@@ -1,0 +1,248 @@
+//! The task that keeps a worker's certificate, its roots and its list of managers current. It shares
+//! the connection of the session, and asks for readmission while there is none because the worker is
+//! refused.
+//!
+//! Everything is written to disk before it is used, so a restart never goes back to an older
+//! certificate.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use raft_kv_grpc::raftkv::certificates_client::CertificatesClient;
+use raft_kv_grpc::raftkv::{ClusterTrust, RenewCertificateRequest, WatchTrustRequest};
+use raft_kv_grpc::worker_client::Link;
+use raft_kv_net::pki::{Credentials, NodeKey};
+use raft_kv_net::{direct_root_of, read_credentials_in, update_credentials, write_private};
+use raft_kv_remote::certificate_response::successor_of;
+use raft_kv_remote::managers::with_resolved;
+use raft_kv_remote::renewal::{on_disk, renewal_time, store, stored_next_key};
+use raft_kv_types::error::{Error, Unknown};
+use tokio::sync::watch;
+use tokio::time::sleep;
+use tonic::transport::Channel;
+
+use crate::enrollment::{error_of, issued_for, readmit};
+
+/// The file beside the certificate with the address of one manager on each line.
+const MANAGERS_FILE: &str = "managers";
+/// First pause after a failure. It doubles up to [`MAX_PAUSE`], and is shortened at random.
+const FIRST_PAUSE: Duration = Duration::from_millis(200);
+const MAX_PAUSE: Duration = Duration::from_secs(30);
+/// The longest wait before the date is checked again, because the system clock can jump.
+const DATE_CHECK_INTERVAL: Duration = Duration::from_secs(300);
+/// Minimum time between two renewals, in case a new certificate is due already.
+const MIN_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// What the task has found.
+#[derive(Clone, Debug)]
+pub struct Standing {
+    /// What the files hold.
+    pub credentials: Credentials,
+    /// The client addresses that the worker has learned.
+    pub managers: Vec<String>,
+    /// The last error and the number of failures in a row; `None` after a success.
+    pub failed: Option<(Error, u32)>,
+}
+
+impl Standing {
+    /// That of a worker which has just read `credentials` from `dir`.
+    pub fn stored(dir: &Path, credentials: Credentials) -> Self {
+        let path = dir.join(MANAGERS_FILE);
+        // The given managers may still work.
+        let text = std::fs::read_to_string(&path).unwrap_or_else(|error| {
+            if error.kind() != std::io::ErrorKind::NotFound {
+                tracing::warn!(%error, path = %path.display(), "the list of managers can't be read");
+            }
+            String::new()
+        });
+
+        // `raft-kv cert renew` writes the address for members before the one for clients.
+        let managers = text.lines().filter_map(|line| line.split_whitespace().next_back());
+        Self { credentials, managers: managers.map(str::to_owned).collect(), failed: None }
+    }
+}
+
+/// See the module documentation.
+pub struct Renewer {
+    pub dir: PathBuf,
+    /// The managers in the worker's settings.
+    pub given: Vec<String>,
+    pub link: watch::Receiver<Link>,
+    pub standing: watch::Sender<Standing>,
+    /// When the certificate is renewed, unless a rotation comes first.
+    pub due: SystemTime,
+}
+
+impl Renewer {
+    /// Runs until the worker is dropped.
+    pub async fn run(mut self) {
+        loop {
+            let link = self.link.borrow_and_update().clone();
+            let is_open = matches!(link, Link::Open(_));
+            let result = match link {
+                Link::Open(channel) => self.follow(channel).await,
+                Link::Refused => self.rejoin().await,
+                Link::Missing => Ok(()),
+            };
+
+            if let Err(error) = result {
+                self.pause_after(error).await;
+                if is_open {
+                    continue;
+                }
+            }
+            if self.link.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Reports a failure, and waits for the longer the more there were. A new session ends the wait.
+    async fn pause_after(&mut self, error: Error) {
+        let failures = self.standing.borrow().failed.as_ref().map_or(0, |(_, times)| *times);
+        // A single failure is usually a manager that has gone, which the session handles.
+        if failures > 0 {
+            tracing::warn!(%error, "failed to keep the certificate up to date; retrying");
+        }
+        self.standing.send_modify(|standing| standing.failed = Some((error, failures + 1)));
+
+        let pause = FIRST_PAUSE.saturating_mul(2_u32.saturating_pow(failures)).min(MAX_PAUSE);
+        let mut link = self.link.clone();
+        let connected = async {
+            while link.changed().await.is_ok() && !matches!(*link.borrow(), Link::Open(_)) {}
+        };
+        tokio::select! {
+            () = sleep(pause.mul_f64(rand::random_range(0.5..1.0))) => {}
+            () = connected => {}
+        }
+    }
+
+    fn credentials(&self) -> Credentials {
+        self.standing.borrow().credentials.clone()
+    }
+
+    fn endpoints(&self) -> Vec<String> {
+        [&self.standing.borrow().managers[..], &self.given].concat()
+    }
+
+    /// Acts on what the manager announces, and on the date. Returns when the link has changed, or
+    /// is about to because the certificate has.
+    async fn follow(&mut self, channel: Channel) -> Result<(), Error> {
+        let mut manager = CertificatesClient::new(channel);
+        // This must not depend on the watch, which a full manager can refuse.
+        if SystemTime::now() >= self.due {
+            return self.renew(&mut manager).await;
+        }
+
+        // A clone, so that `run` sees the change, too.
+        let mut link = self.link.clone();
+
+        let request = WatchTrustRequest { endpoints: with_resolved(self.endpoints()).await };
+        let mut changes = tokio::select! {
+            opened = manager.watch(request) => opened.map_err(error_of)?.into_inner(),
+            _ = link.changed() => return Ok(()),
+        };
+
+        loop {
+            let until_due = self.due.duration_since(SystemTime::now()).unwrap_or_default();
+            let has_old_root = tokio::select! {
+                message = changes.message() => {
+                    let trust = message.map_err(error_of)?;
+                    self.learn(trust.ok_or(Error::Unknown(Unknown::ConnectionLost))?).await?
+                }
+                () = sleep(until_due.min(DATE_CHECK_INTERVAL)) => false,
+                _ = link.changed() => return Ok(()),
+            };
+
+            if has_old_root || SystemTime::now() >= self.due {
+                return self.renew(&mut manager).await;
+            }
+            self.standing.send_if_modified(|standing| standing.failed.take().is_some());
+        }
+    }
+
+    /// Stores and uses the managers and the roots. Returns whether another root issues the
+    /// certificates than the one of this worker.
+    async fn learn(&mut self, trust: ClusterTrust) -> Result<bool, Error> {
+        let ClusterTrust { roots, issuing, managers } = trust;
+        if !managers.is_empty() && managers != self.standing.borrow().managers {
+            let (path, text) = (self.dir.join(MANAGERS_FILE), managers.join("\n") + "\n");
+            on_disk(move || write_private(&path, text.as_bytes())).await?;
+            self.standing.send_modify(|standing| standing.managers = managers);
+        }
+
+        let old = self.credentials();
+        if direct_root_of(&old)?.is_none_or(|root| root.0[..] != issuing) {
+            // The new certificate comes with the roots.
+            return Ok(true);
+        }
+
+        let roots = Vec::from_iter(roots.iter().map(|root| root.to_vec()));
+        if !roots.is_empty() && roots != old.roots {
+            let (dir, new) = (self.dir.clone(), Credentials { roots, ..old.clone() });
+            let stored = on_disk(move || update_credentials(&dir, &old, new)).await?;
+            self.switch_to(stored)?;
+        }
+        Ok(false)
+    }
+
+    async fn renew(&mut self, manager: &mut CertificatesClient<Channel>) -> Result<(), Error> {
+        if self.load_replaced_files()? {
+            return Ok(());
+        }
+
+        let key = stored_next_key(&self.dir, &self.credentials()).await?;
+        let request = RenewCertificateRequest { request: key.request().into() };
+        let new = issued_for(&key, manager.renew(request)).await?;
+        self.replace(new, key).await?;
+        tracing::info!("renewed this worker's certificate");
+        Ok(())
+    }
+
+    /// Gets a new certificate if an operator has readmitted this worker, and otherwise the reason
+    /// why it is refused.
+    async fn rejoin(&mut self) -> Result<(), Error> {
+        if self.load_replaced_files()? {
+            return Ok(());
+        }
+
+        let old = self.credentials();
+        let key = stored_next_key(&self.dir, &old).await?;
+        let new = readmit(&old, &key, &self.endpoints()).await?;
+        self.replace(new, key).await?;
+        tracing::info!("this worker was readmitted");
+        Ok(())
+    }
+
+    /// Stores and uses a certificate that was issued for `key`.
+    async fn replace(&mut self, new: Credentials, key: NodeKey) -> Result<(), Error> {
+        let old = self.credentials();
+        let new = successor_of(&old, new)?;
+        new.check_date(SystemTime::now(), "check the clocks of this worker and its manager")?;
+
+        let stored = store(&self.dir, &old, new, key).await?;
+        self.switch_to(stored)
+    }
+
+    /// Uses the certificate in the files if an operator has put another one of this worker there.
+    /// Returns whether that was so.
+    fn load_replaced_files(&mut self) -> Result<bool, Error> {
+        let old = self.credentials();
+        let stored = read_credentials_in(&self.dir).ok().filter(|new| new.chain != old.chain);
+        match stored.and_then(|new| successor_of(&old, new).ok()) {
+            Some(new) => self.switch_to(new).map(|()| true),
+            None => Ok(false),
+        }
+    }
+
+    fn switch_to(&mut self, new: Credentials) -> Result<(), Error> {
+        if new.chain != self.standing.borrow().credentials.chain {
+            self.due = renewal_time(&new)?.max(SystemTime::now() + MIN_RENEWAL_INTERVAL);
+        }
+        self.standing.send_modify(|standing| {
+            standing.credentials = new;
+            standing.failed = None;
+        });
+        Ok(())
+    }
+}

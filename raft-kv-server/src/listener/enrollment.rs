@@ -1,0 +1,48 @@
+//! The connections of nodes without a trusted certificate. They ask for a server name of their own,
+//! and are served here, apart from all others: nothing but the Enrollment service can be reached.
+//!
+//! Anyone can open one. So it keeps the place of a handshake, has one small request at a time,
+//! does not last, and makes way for newer ones.
+
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::time::Duration;
+
+use hyper::server::conn::http2;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use raft_kv::{Memory, limits};
+use tokio::time::timeout;
+use tokio_rustls::server::TlsStream;
+use tower::ServiceExt;
+
+use super::socket::Stream;
+use crate::api::EtcdApi;
+use crate::orchestrator::certificates::EnrollmentService;
+
+/// How long the last request can take. An external signer may need most of it.
+const RESPONSE_TIMEOUT: Duration = limits::SIGNER_TIMEOUT.saturating_add(Duration::from_secs(10));
+
+/// How many of these connections a listener has at most, of its `connections`.
+pub(super) fn max_connections(connections: usize, memory: Memory) -> usize {
+    let most = limits::MAX_ENROLLMENT_CONNECTIONS;
+    memory.budget(most).max(most / 8).min(connections / 8).max(1)
+}
+
+/// Serves a connection until it ends, or its time is up.
+pub(super) async fn serve(etcd: EtcdApi, stream: TlsStream<Stream>, from: SocketAddr) {
+    let server = EnrollmentService::server(etcd, from);
+    let service = hyper::service::service_fn(move |request| server.clone().oneshot(request));
+    let connection = http2::Builder::new(TokioExecutor::new())
+        .max_concurrent_streams(1)
+        .max_header_list_size(limits::MAX_CLIENT_HEADER_BYTES)
+        .initial_stream_window_size(limits::UNVERIFIED_WINDOW_BYTES)
+        .initial_connection_window_size(limits::UNVERIFIED_WINDOW_BYTES)
+        .serve_connection(TokioIo::new(stream), service);
+
+    // Its errors are those of a stranger, and not worth a line of the log.
+    let mut connection = pin!(connection);
+    if timeout(limits::ENROLLMENT_REQUEST_TIMEOUT, connection.as_mut()).await.is_err() {
+        connection.as_mut().graceful_shutdown();
+        let _ = timeout(RESPONSE_TIMEOUT, connection).await;
+    }
+}

@@ -1,0 +1,109 @@
+//! The Enrollment and Certificates services, with which a worker or a manager in any language gets
+//! its certificate and keeps it current. The crate `raft-kv` checks and limits each request.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use futures_util::stream::{self, BoxStream, StreamExt};
+use raft_kv::limits::MAX_CERTIFICATE_REQUEST_BYTES;
+use raft_kv::serving::{CaResponse, EnrollRequest, ReadmitRequest, RenewalLimits, TrustWatch};
+use raft_kv::tls::ClientCertificate;
+use raft_kv::{Error, Unknown};
+use raft_kv_grpc::raftkv::certificates_server::{Certificates, CertificatesServer};
+use raft_kv_grpc::raftkv::enrollment_server::{Enrollment, EnrollmentServer};
+use raft_kv_grpc::raftkv::{
+    ClusterTrust, EnrollNodeRequest, IssuedCertificate, ReadmitNodeRequest,
+    RenewCertificateRequest, WatchTrustRequest,
+};
+use tonic::{Request, Response, Status};
+
+use super::service::status;
+use super::worker::permission_denied;
+use crate::api::{EtcdApi, RpcResult};
+
+/// The Enrollment service for one connection, which comes `from` there.
+pub struct EnrollmentService {
+    etcd: EtcdApi,
+    from: SocketAddr,
+}
+
+impl EnrollmentService {
+    /// The gRPC server for a connection.
+    pub fn server(etcd: EtcdApi, from: SocketAddr) -> EnrollmentServer<Self> {
+        EnrollmentServer::new(Self { etcd, from })
+            .max_decoding_message_size(MAX_CERTIFICATE_REQUEST_BYTES)
+    }
+}
+
+#[tonic::async_trait]
+impl Enrollment for EnrollmentService {
+    async fn enroll(&self, request: Request<EnrollNodeRequest>) -> RpcResult<IssuedCertificate> {
+        let EnrollNodeRequest { secret, request, name } = request.into_inner();
+        let request = EnrollRequest { secret: secret.into(), request, name, unlock_proof: None };
+        issued(self.etcd.own_client().enroll_node(self.from, request).await)
+    }
+
+    async fn readmit(&self, request: Request<ReadmitNodeRequest>) -> RpcResult<IssuedCertificate> {
+        let ReadmitNodeRequest { request, old, proof } = request.into_inner();
+        let request = ReadmitRequest { secret: String::new().into(), request, old, proof };
+        issued(self.etcd.own_client().readmit_node(self.from, request).await)
+    }
+}
+
+/// The Certificates service. Each request needs the [`RenewalLimits`] of its connection as an
+/// extension.
+pub struct CertificateService(EtcdApi);
+
+impl CertificateService {
+    /// The gRPC server of the service.
+    pub fn server(etcd: EtcdApi) -> CertificatesServer<Self> {
+        CertificatesServer::new(Self(etcd)).max_decoding_message_size(MAX_CERTIFICATE_REQUEST_BYTES)
+    }
+}
+
+#[tonic::async_trait]
+impl Certificates for CertificateService {
+    async fn renew(
+        &self,
+        request: Request<RenewCertificateRequest>,
+    ) -> RpcResult<IssuedCertificate> {
+        let (certificate, limits) = connection_of(&request)?;
+        let signing_request = request.into_inner().request;
+        issued(self.0.own_client().renew_node(certificate, limits, signing_request).await)
+    }
+
+    type WatchStream = BoxStream<'static, Result<ClusterTrust, Status>>;
+
+    async fn watch(&self, request: Request<WatchTrustRequest>) -> RpcResult<Self::WatchStream> {
+        let (certificate, limits) = connection_of(&request)?;
+        let endpoints = request.into_inner().endpoints;
+        let watch = self.0.own_client().watch_trust(&certificate, &limits, endpoints).await;
+
+        let changes = stream::try_unfold(watch.map_err(status)?, next_trust);
+        Ok(Response::new(changes.boxed()))
+    }
+}
+
+fn connection_of<T>(
+    request: &Request<T>,
+) -> Result<(ClientCertificate, Arc<RenewalLimits>), Status> {
+    let extensions = request.extensions();
+    extensions.get().cloned().zip(extensions.get().cloned()).ok_or_else(permission_denied)
+}
+
+async fn next_trust(mut watch: TrustWatch) -> Result<Option<(ClusterTrust, TrustWatch)>, Status> {
+    let Some(trust) = watch.next().await.map_err(status)? else { return Ok(None) };
+    let message = ClusterTrust {
+        roots: trust.roots,
+        issuing: trust.issuing.0.to_vec().into(),
+        managers: trust.managers.into_iter().map(|manager| manager.client_addr).collect(),
+    };
+    Ok(Some((message, watch)))
+}
+
+fn issued(response: Result<CaResponse, Error>) -> RpcResult<IssuedCertificate> {
+    let CaResponse::Certificate { chain, roots, .. } = response.map_err(status)? else {
+        return Err(status(Error::Unknown(Unknown::UnreadableResponse)));
+    };
+    Ok(Response::new(IssuedCertificate { chain, roots }))
+}

@@ -1,0 +1,120 @@
+//! The certificates of workers and clients, for a server that serves them on a port of its own. The
+//! checks, the limits and the audit log are those of the members' port.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use raft_kv_formats::messages::{Request, ServiceResult};
+use raft_kv_net::ClientCertificate;
+use raft_kv_remote::outgoing::content_of;
+#[cfg(doc)]
+use raft_kv_types::error::Rejection;
+use raft_kv_types::error::{Error, NotDone, Unknown};
+use raft_kv_types::{CaRequest, CaResponse, Caller, EnrollRequest, ReadmitRequest};
+
+use super::local_member::LocalMember;
+use crate::service::access::origin::RequestOrigin;
+use crate::service::access::worker_access::{filter_response, is_worker};
+use crate::service::context::Service;
+use crate::service::handlers::renewals::{RenewalLimits, TrustWatch, no_certificate, renew};
+use crate::service::server::serve_enrollment;
+
+/// Each of these returns a [`CaResponse::Certificate`].
+type Issuing = BoxFuture<'static, Result<CaResponse, Error>>;
+
+/// Runs a request in a task of its own, as the members' port does. A caller that gives up can then
+/// neither skip the checks after a write, nor get around the limit on concurrent ones.
+fn to_its_end(request: impl Future<Output = ServiceResult> + Send + 'static) -> Issuing {
+    let task = tokio::spawn(request);
+    async {
+        let response = task.await.map_err(|_| Error::Unknown(Unknown::ShuttingDown))?;
+        Ok(content_of(response)?.1)
+    }
+    .boxed()
+}
+
+impl LocalMember {
+    /// Issues the first certificate of a node that has connected `from` there.
+    ///
+    /// # Errors
+    /// Those of [`enroll`](crate::enroll).
+    pub fn enroll_node(&self, from: SocketAddr, request: EnrollRequest) -> Issuing {
+        self.serve_stranger(from, Request::Enroll(request))
+    }
+
+    /// Issues a certificate for a node whose own is no longer trusted.
+    ///
+    /// # Errors
+    /// [`Rejection::WorkerExcluded`] until an operator has readmitted the worker,
+    /// [`Rejection::NodeRemoved`], [`Rejection::CertificateRejected`], and [`Error::NotDone`] if the
+    /// worker needs no readmission.
+    pub fn readmit_node(&self, from: SocketAddr, request: ReadmitRequest) -> Issuing {
+        self.serve_stranger(from, Request::Readmit(request))
+    }
+
+    fn serve_stranger(&self, from: SocketAddr, call: Request) -> Issuing {
+        let member = self.clone();
+        to_its_end(async move {
+            let service = member.signing_service()?;
+            service.member.replayed().await?;
+            serve_enrollment(&service, from, call).await
+        })
+    }
+
+    /// The member, unless it is a witness, which has no part in certificates.
+    fn signing_service(&self) -> Result<Arc<Service>, Error> {
+        let service = self.here.service()?;
+        if service.member.is_witness() { Err(Error::NotDone(NotDone::Witness)) } else { Ok(service) }
+    }
+
+    /// Issues the next certificate of the node that has presented `certificate`. `request` is a
+    /// certificate signing request in DER form.
+    ///
+    /// # Errors
+    /// [`Rejection::NotAllowed`] for a certificate that the cluster has not issued,
+    /// [`Rejection::CertificateRejected`] if the node has a newer one, [`NotDone::Busy`], and those
+    /// of any write.
+    pub fn renew_node(
+        &self,
+        certificate: ClientCertificate,
+        limits: Arc<RenewalLimits>,
+        request: Bytes,
+    ) -> Issuing {
+        let (member, identity) = (self.clone(), certificate.identity());
+        let renewal = async move {
+            let service = member.signing_service()?;
+            let certificate = Some(&certificate);
+            let caller = service.access.caller(None, certificate).ok();
+            let caller = caller.filter(|_| !is_worker(Some(identity))).unwrap_or(Caller::Anonymous);
+
+            let call = Request::Trust(CaRequest::Renew { request: request.clone() });
+            let renewed = renew(&service.ca, certificate, &limits, &request);
+            service.audit.record(&RequestOrigin::new(caller, certificate), &call, renewed).await
+        };
+        to_its_end(renewal.map(move |renewed| filter_response(Some(identity), renewed)))
+    }
+
+    /// Follows the roots and the managers for the node that has presented `certificate`. It learns
+    /// of the managers only if one of its `endpoints` is an address of this member.
+    ///
+    /// # Errors
+    /// [`Rejection::NotAllowed`] for a certificate that the cluster has not issued,
+    /// [`NotDone::Busy`], and those of a linearizable read.
+    pub fn watch_trust<'a>(
+        &'a self,
+        certificate: &'a ClientCertificate,
+        limits: &'a RenewalLimits,
+        endpoints: Vec<String>,
+    ) -> BoxFuture<'a, Result<TrustWatch, Error>> {
+        async move {
+            certificate.key().ok_or_else(no_certificate)?;
+            let (service, node) = (self.signing_service()?, certificate.identity().node);
+            TrustWatch::open(&service, node, limits, endpoints).await
+        }
+        .map(|opened| opened.map_err(Error::for_worker))
+        .boxed()
+    }
+}

@@ -316,7 +316,7 @@ impl<'a> RangeCollector<'a> {
         &mut self,
         view: &dyn StateView,
         key: &Bytes,
-        stored: VersionRecord,
+        mut stored: VersionRecord,
         budget: &RequestBudget,
     ) -> Result<(), ApplyError> {
         if !passes(self.request, &stored) {
@@ -330,6 +330,11 @@ impl<'a> RangeCollector<'a> {
             SortTarget::Value => stored.value(view, key)?,
             _ => Bytes::new(),
         };
+        if self.request.keys_only {
+            // A value in the record would stay in memory, although it does not count.
+            stored.value = StoredValue::Separate(stored.value_len() as u64);
+        }
+
         let one = Candidate { key: key.clone(), stored, value };
         self.bytes = self.bytes.saturating_add(self.size(&one));
         self.found.push(one);

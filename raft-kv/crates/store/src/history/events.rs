@@ -136,7 +136,8 @@ impl<'a> EventBatch<'a> {
         let mut events = Vec::new();
         for change in changes {
             let event = event(self.view, revision, change, with_previous)?;
-            self.bytes += event.kv.key.len() + event.kv.value.len();
+            // The event itself is larger than a short key, and a delete has nothing else.
+            self.bytes += size_of::<Event>() + event.kv.key.len() + event.kv.value.len();
             self.bytes += event.prev.as_ref().map_or(0, |prev| prev.key.len() + prev.value.len());
             events.push(event);
         }

@@ -342,7 +342,7 @@ fn a_former_leader_changes_nothing() {
 #[test]
 fn mutations_are_detected() {
     for (bug, from, within) in
-        [(mutation::SessionSkipsChange, 0, 20), (mutation::StatusGoesBack, 6, 20)]
+        [(mutation::SessionSkipsChange, 0, 20), (mutation::StatusGoesBack, 0, 20)]
     {
         let seen = |seed| mutation::with(Some(bug), || check(seed)).err().map(|why| (seed, why));
         let (seed, why) = (from..from + within)

@@ -14,6 +14,9 @@ use raft_kv_types::NodeId;
 use super::Record;
 use super::orchestrator::{ToManager, ToWorker};
 
+/// A state that is sometimes reported after later ones, as by a request that was delayed.
+const LATE_STATE: TaskState = TaskState::Accepted;
+
 /// Records for the checks of the test. The worker itself loses its state when it ends.
 #[derive(Default)]
 pub struct WorkerRecords {
@@ -198,6 +201,9 @@ impl Worker {
         let answer = answers.and_then(|answers| answers.first().copied()).ok_or(Disconnected)?;
         let (id, state) = self.outbox.pop_front().expect("a report was in progress");
         self.waits = false;
+        if state == LATE_STATE {
+            return Ok(());
+        }
         if answer == Reported::Committed {
             self.records.lock().unwrap().taken.insert(id.clone(), state);
         } else {
@@ -225,5 +231,8 @@ impl Worker {
         records.running.insert(id.to_owned());
         drop(records);
         self.say(id, TaskState::Running);
+        if self.chance(4) == 0 {
+            self.outbox.push_back((id.to_owned(), LATE_STATE));
+        }
     }
 }

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use raft_kv::Node;
-use raft_kv::orchestration::session::SessionSettings;
 use raft_kv_server::listener::ClientListener;
 use raft_kv_worker::{Agent, Config, TaskState};
 
@@ -27,7 +26,6 @@ pub enum FleetProcess {
     #[command(hide = true)]
     Manager {
         name: String,
-        heartbeat: u64,
         member_addr: SocketAddr,
         client_addr: SocketAddr,
         token_and_member: Vec<String>,
@@ -72,13 +70,13 @@ impl FleetProcess {
     pub async fn run(self) -> Result {
         let _log = raft_kv::logging::init();
         match self {
-            Self::Manager { name, heartbeat, member_addr, client_addr, token_and_member } => {
+            Self::Manager { name, member_addr, client_addr, token_and_member } => {
                 let mut config =
                     raft_kv::Config::new(&name, &name, member_addr).client_addr(client_addr);
                 if let [token, member] = &token_and_member[..] {
                     config = config.join(token.clone(), [member.clone()]);
                 }
-                manager(Node::start(config).await?, Duration::from_secs(heartbeat)).await
+                manager(Node::start(config).await?).await
             }
             Self::Host { name, workers, token, addresses } => {
                 host(&name, workers, &token, &addresses).await
@@ -87,10 +85,8 @@ impl FleetProcess {
     }
 }
 
-async fn manager(node: Node, heartbeat: Duration) -> Result {
-    let _listener = ClientListener::builder(&node)
-        .workers(SessionSettings::default().heartbeat(heartbeat))
-        .open()?;
+async fn manager(node: Node) -> Result {
+    let _listener = ClientListener::open(&node)?;
     raft_kv_manager_example::schedule(&node);
     let current = || {
         let calls = node

@@ -10,6 +10,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use plotters::prelude::*;
 use raft_kv::certificates::credentials_of;
 use raft_kv::limits::DEFAULT_HEARTBEAT;
+use raft_kv::orchestration::session::SessionSettings;
 use raft_kv::orchestration::{
     Object, ObjectKey, Orchestrator, Page, SystemClock, TaskBy, WorkerState,
 };
@@ -33,7 +34,6 @@ use crate::stats::round;
 use crate::wait::retry;
 
 const TASKS_PER_WORKER: u64 = 100;
-const HEARTBEATS_PER_SECOND: u64 = 500;
 const REPLICAS: u64 = 1000;
 const SPEC_BYTES: usize = 200;
 /// The number of processes with workers. The last one is killed.
@@ -41,7 +41,7 @@ const HOSTS: usize = 10;
 const LIMIT: Duration = Duration::from_secs(1800);
 const IDLE_TIME: Duration = Duration::from_secs(10);
 /// By then, a worker that has found no other manager is down.
-const FAILOVER_HEARTBEATS: u64 = 9;
+const FAILOVER_HEARTBEATS: u32 = 12;
 
 /// Measures a fleet: placing its tasks, idling, dead workers, and a dead leader
 #[derive(clap::Args)]
@@ -49,9 +49,6 @@ pub struct Args {
     /// Number of tasks in each run. A service has 1,000, and a worker 100
     #[arg(long, value_delimiter = ',', default_values_t = [10_000, 100_000, 1_000_000], value_parser = clap::value_parser!(u64).range(1000..))]
     tasks: Vec<u64>,
-    /// Seconds between the heartbeats of a worker [default: one for each 500 workers, at least 5]
-    #[arg(long, value_parser = clap::value_parser!(u64).range(1..=300))]
-    heartbeat: Option<u64>,
     /// File for a plot of the started tasks over time, in SVG
     #[arg(long)]
     plot: Option<PathBuf>,
@@ -67,13 +64,8 @@ pub async fn run(args: Args) -> Result {
     for services in args.tasks.iter().map(|tasks| tasks / REPLICAS) {
         let folder = args.cluster.data.folder("fleet")?;
         let tasks = services * REPLICAS;
-        let usual =
-            (tasks / TASKS_PER_WORKER / HEARTBEATS_PER_SECOND).max(DEFAULT_HEARTBEAT.as_secs());
-        let heartbeat = args.heartbeat.unwrap_or(usual);
-        let mut fleet = Fleet::start(folder.path(), tasks, heartbeat).await?;
-        print_json(
-            &json!({ "tasks": tasks, "heartbeat": heartbeat, "puts_per_second": fleet.plain_puts().await? }),
-        )?;
+        let mut fleet = Fleet::start(folder.path(), tasks).await?;
+        print_json(&json!({ "tasks": tasks, "puts_per_second": fleet.plain_puts().await? }))?;
         print_json(&fleet.enroll().await?)?;
         let (placed, curve) = fleet.place(services).await?;
         print_json(&placed)?;
@@ -93,7 +85,6 @@ struct Fleet<'a> {
     dir: &'a Path,
     tasks: u64,
     /// In seconds.
-    heartbeat: u64,
     managers: Vec<Process>,
     /// The member address and the client address of each manager.
     addresses: Vec<[String; 2]>,
@@ -101,19 +92,13 @@ struct Fleet<'a> {
 }
 
 impl<'a> Fleet<'a> {
-    async fn start(dir: &'a Path, tasks: u64, heartbeat: u64) -> Result<Self> {
-        let mut fleet = Self {
-            dir,
-            tasks,
-            heartbeat,
-            managers: Vec::new(),
-            addresses: Vec::new(),
-            hosts: Vec::new(),
-        };
+    async fn start(dir: &'a Path, tasks: u64) -> Result<Self> {
+        let mut fleet =
+            Self { dir, tasks, managers: Vec::new(), addresses: Vec::new(), hosts: Vec::new() };
         let mut join = Vec::new();
         for number in 0..3 {
             let addresses = [free_addr()?, free_addr()?].map(|addr| addr.to_string());
-            let words = [&[heartbeat.to_string()], &addresses[..], &join].concat();
+            let words = [&addresses[..], &join].concat();
             fleet.managers.push(fleet.spawn("manager", number, words).await?);
             fleet.addresses.push(addresses);
             let token = fleet.store(0).await?.store().join_token(Role::Manager).await?;
@@ -323,7 +308,8 @@ impl<'a> Fleet<'a> {
         };
         retry(LIMIT, placed).await?;
         let seconds = seconds_since(began);
-        sleep(Duration::from_secs(FAILOVER_HEARTBEATS * self.heartbeat)).await;
+        let slowdown = SessionSettings::slowdown(self.tasks / TASKS_PER_WORKER);
+        sleep(DEFAULT_HEARTBEAT * slowdown * FAILOVER_HEARTBEATS).await;
         Ok(json!({
             "seconds_from_dead_leader_to_placement": seconds,
             "tasks_stopped": self.task_counts()?.1,

@@ -59,7 +59,9 @@ use tonic::server::NamedService;
 use tonic::service::Routes;
 use tower::ServiceExt;
 
-use self::client_limits::{ConnectionSlot, ConnectionSlots, ConnectionStage, HandshakeQueue, TOO_MANY};
+use self::client_limits::{
+    ConnectionSlot, ConnectionSlots, ConnectionStage, HandshakeQueue, TOO_MANY,
+};
 use self::connection_task::{ConnectionTask, RequestStarter};
 use self::header_timer::HeaderTimer;
 pub use self::own_services::caller;

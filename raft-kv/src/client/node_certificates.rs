@@ -67,7 +67,11 @@ impl LocalMember {
     /// The member, unless it is a witness, which has no part in certificates.
     fn signing_service(&self) -> Result<Arc<Service>, Error> {
         let service = self.here.service()?;
-        if service.member.is_witness() { Err(Error::NotDone(NotDone::Witness)) } else { Ok(service) }
+        if service.member.is_witness() {
+            Err(Error::NotDone(NotDone::Witness))
+        } else {
+            Ok(service)
+        }
     }
 
     /// Issues the next certificate of the node that has presented `certificate`. `request` is a

@@ -171,7 +171,7 @@ impl SessionSettings {
 
     /// The factor of the times in a cluster that has records of so many `workers`. It doubles in
     /// steps, so that a worker can't count the others by it.
-    pub(super) fn slowdown(workers: u64) -> u32 {
+    pub fn slowdown(workers: u64) -> u32 {
         let multiple = workers.div_ceil(MAX_SMALL_FLEET_WORKERS).min(MAX_HEARTBEAT_SLOWDOWN.into());
         (multiple as u32).next_power_of_two()
     }

@@ -19,7 +19,6 @@ use crate::checker::fleet::{FleetChange, FleetEvent, RunningTask};
 
 /// Short, but enough for fifty workers of an unoptimized build to reconnect on two cores.
 pub(crate) const HEARTBEAT: Duration = Duration::from_secs(2);
-pub(crate) const DOWN_AFTER: Duration = HEARTBEAT.saturating_mul(3);
 pub(crate) const WORKERS_PER_HOST: usize = 10;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -87,7 +86,7 @@ async fn manager(args: ManagerArgs) -> Result<Infallible, BoxError> {
         None => Node::open(&args.data_dir, Default::default(), Default::default()).await?,
     };
     let _listener = ClientListener::builder(&node)
-        .workers(SessionSettings::default().heartbeat(HEARTBEAT).down_after(DOWN_AFTER))
+        .workers(SessionSettings::default().heartbeat(HEARTBEAT))
         .open()?;
     raft_kv_manager_example::schedule(&node);
     println!("{}", json!({ "event": "serving", "id": node.id().to_string() }));

@@ -24,7 +24,7 @@ use tokio::time::sleep;
 
 use super::{Fallible, RunState, Runner, Workload, managers};
 use crate::checker::fleet::{FleetChange, FleetEvent, FleetState};
-use crate::fleet_programs::{DOWN_AFTER, HEARTBEAT, WORKERS_PER_HOST};
+use crate::fleet_programs::{HEARTBEAT, WORKERS_PER_HOST};
 use crate::history::{Event, Function};
 
 /// See the module documentation.
@@ -54,11 +54,11 @@ const OUTAGES: [(usize, Duration); 4] =
     [(2, UNTIL_UNREACHABLE), (HOSTS, UNTIL_UNREACHABLE), (3, UNTIL_DOWN), (HOSTS, UNTIL_DOWN)];
 
 /// The time after which a silent worker is down, and a little more.
-const UNTIL_DOWN: Duration = HEARTBEAT.saturating_mul(8);
+const UNTIL_DOWN: Duration = HEARTBEAT.saturating_mul(10);
 /// The time after which a silent worker is unreachable, and a little more.
 const UNTIL_UNREACHABLE: Duration = HEARTBEAT.saturating_mul(4);
 /// Minimum duration of a fault. Workers that stay with a lost member are down by then.
-pub const FAULT_DURATION: Duration = HEARTBEAT.saturating_mul(12);
+pub const FAULT_DURATION: Duration = HEARTBEAT.saturating_mul(14);
 const HOSTS: usize = 5;
 const WORKERS: usize = HOSTS * WORKERS_PER_HOST;
 const REPLICAS: u64 = 6;
@@ -139,7 +139,7 @@ impl Fleet {
         }
         if time >= UNTIL_DOWN {
             // The new leader has to find the outage by itself.
-            sleep(DOWN_AFTER + HEARTBEAT).await;
+            sleep(UNTIL_DOWN - UNTIL_UNREACHABLE).await;
         }
 
         for host in &mut self.hosts[..hosts] {

@@ -13,9 +13,9 @@ use crate::files;
 
 /// A member that has not stopped after this time is killed.
 pub const STOP_TIMEOUT: Duration = Duration::from_secs(10);
-/// The tasks of a silent worker are replaced after three heartbeats and the time to down. That is
-/// short enough for a tour and long enough for a busy machine.
-const WORKER_TIMES: [&str; 4] = ["--heartbeat", "1500", "--down-after", "3000"];
+/// Heartbeat interval of workers. A worker counts as down after eight missed heartbeats. The value
+/// is short enough for a tour and long enough for a busy machine.
+const HEARTBEAT_MS: &str = "1000";
 
 /// The cluster and its processes. Dropping it ends them.
 pub struct Cluster {
@@ -257,7 +257,7 @@ impl Cluster {
         let mut command = Command::new(self.managers.as_ref().unwrap_or(&self.binary));
         match &self.managers {
             None => command.args(["start", "--json"]),
-            Some(_) => command.arg("manager").args(WORKER_TIMES),
+            Some(_) => command.args(["manager", "--heartbeat", HEARTBEAT_MS]),
         };
         command
     }

@@ -102,11 +102,9 @@ pub const MEMBER_LEASE_HEARTBEATS: u32 = 2 * MISSED_HEARTBEATS;
 pub const MAX_SMALL_FLEET_WORKERS: u64 = 1000;
 /// Maximum factor by which they grow.
 pub const MAX_HEARTBEAT_SLOWDOWN: u32 = 4;
-/// Default for the time from unreachable to down, in heartbeat intervals.
-pub const DEFAULT_DOWN_AFTER_HEARTBEATS: u32 = 5;
-/// Shortest time from unreachable to down, in heartbeat intervals. Workers that are cut off
-/// together become unreachable within this time.
-pub const MIN_DOWN_AFTER_HEARTBEATS: u32 = 2;
+/// Default and shortest time from unreachable to down, in heartbeat intervals. Workers that are cut
+/// off together become unreachable within this time, also those of a member that is lost with them.
+pub const MIN_DOWN_AFTER_HEARTBEATS: u32 = 5;
 /// A worker takes its session for lost this many heartbeat intervals before it can be down.
 pub const LOST_NOTICE_HEARTBEATS: u32 = 2;
 /// While at least this many workers, and over half of those that are not down, are unreachable,
@@ -127,6 +125,9 @@ const _: () = {
     assert!(heartbeat + 2 * attempt < session);
     // After an outage, a session has its whole time, in which the worker can try three managers.
     assert!(3 * attempt < session);
+    // An outage is recognized before the first of its workers is down.
+    let first_down = session - heartbeat + 100 * MIN_DOWN_AFTER_HEARTBEATS;
+    assert!(100 * MEMBER_LEASE_HEARTBEATS < first_down);
 };
 
 const _: () = {

@@ -72,7 +72,6 @@ impl Managers {
 fn settings() -> SessionSettings {
     SessionSettings::default()
         .heartbeat(Duration::from_secs(1))
-        .down_after(Duration::from_secs(2))
         .orphan_after(Duration::from_secs(2))
 }
 

@@ -28,14 +28,10 @@ pub struct ManagerArgs {
     /// TCP address for workers and etcd clients
     #[arg(long, alias = "etcd-addr", default_value = "127.0.0.1:2379")]
     etcd: SocketAddr,
-    /// Interval of the workers' heartbeats in milliseconds; a worker is unreachable after three
-    /// missed heartbeats
+    /// Interval of the workers' heartbeats in milliseconds; a worker is down after eight missed
+    /// heartbeats
     #[arg(long, default_value_t = 5000)]
     heartbeat: u64,
-    /// Milliseconds after which an unreachable worker is down, and its tasks are replaced [default:
-    /// five heartbeats]
-    #[arg(long)]
-    down_after: Option<u64>,
     /// Address of a manager whose cluster this new one joins
     #[arg(long, value_name = "ADDR", requires = "token_file")]
     join: Option<String>,
@@ -46,9 +42,7 @@ pub struct ManagerArgs {
 
 /// Runs a manager until SIGTERM or SIGINT.
 pub async fn run(args: ManagerArgs, data_dir: PathBuf) -> Result<(), BoxError> {
-    let workers = SessionSettings::default()
-        .heartbeat(Duration::from_millis(args.heartbeat))
-        .down_after(args.down_after.map(Duration::from_millis));
+    let workers = SessionSettings::default().heartbeat(Duration::from_millis(args.heartbeat));
     let stop = shutdown_signal()?;
     let name = args.name.unwrap_or_else(|| name_of(&data_dir));
     let mut config = Config::new(&data_dir, name, args.listen).client_addr(args.etcd);

@@ -12,8 +12,8 @@ use test_kit::{Process, free_addr, run};
 
 /// The time limit for every single step. It is long because a busy machine is slow.
 const TIMEOUT: Duration = Duration::from_secs(90);
-/// A silent worker is down after 9 s, which is long enough for a busy machine.
-const WORKER_TIMES: [&str; 4] = ["--heartbeat", "1500", "--down-after", "4000"];
+/// A worker is down after eight missed heartbeats. The interval is long enough for a busy machine.
+const HEARTBEAT_MS: &str = "1200";
 
 struct TestCluster {
     dir: tempfile::TempDir,
@@ -42,8 +42,7 @@ impl TestCluster {
         for number in 0..3 {
             let (listen, etcd) =
                 (free_addr().unwrap().to_string(), free_addr().unwrap().to_string());
-            let mut words = vec!["manager".to_owned()];
-            words.extend(WORKER_TIMES.map(str::to_owned));
+            let mut words = vec!["manager".to_owned(), "--heartbeat".into(), HEARTBEAT_MS.into()];
             words.extend([
                 "--data-dir".into(),
                 cluster.path(&format!("m{number}")).display().to_string(),

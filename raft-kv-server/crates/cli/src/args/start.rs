@@ -149,7 +149,7 @@ pub struct Settings {
     /// missed heartbeats. Must be the same on all members
     #[arg(long, value_name = "TIME", value_parser = parse_heartbeat, default_value = "5s")]
     pub worker_heartbeat: Duration,
-    /// Time after which an unreachable worker is down, so that its tasks are replaced; from two
+    /// Time after which an unreachable worker is down, so that its tasks are replaced; from five
     /// heartbeats to 365d. Must be the same on all members [default: five heartbeats]
     #[arg(long, value_name = "TIME", value_parser = parse_worker_timeout)]
     pub worker_down_after: Option<Duration>,

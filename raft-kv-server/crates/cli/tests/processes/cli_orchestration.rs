@@ -194,7 +194,7 @@ fn leader_raises_an_alert_for_a_silent_node() {
         raft_kv(&words).assert_fails(2, &["--worker-heartbeat"]);
     }
     let too_short = ["start", "--data-dir", "x", "--worker-down-after", "9s"];
-    raft_kv(&too_short).assert_fails(2, &["worker-down-after must be at least 10s"]);
+    raft_kv(&too_short).assert_fails(2, &["worker-down-after must be at least 25s"]);
     let open = || -> Vec<String> {
         let output = member.cli(&["alert", "ls"]).json();
         let subjects = output["alerts"]

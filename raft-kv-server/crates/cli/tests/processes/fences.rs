@@ -49,7 +49,7 @@ fn assert_aborted(result: Result<(), Status>, part: &str) {
 #[test]
 fn the_fences_of_managers_and_of_the_store_are_independent() {
     let folder = tempfile::tempdir().unwrap();
-    let start = ["start", "--worker-heartbeat", "1s", "--worker-down-after", "2s"];
+    let start = ["start", "--worker-heartbeat", "1s"];
     let member = Member::init_with(folder.path(), &start[1..]);
     let manager = Manager::new(&member, folder.path());
     manager.acquire(&member, "", 500).unwrap();

@@ -220,7 +220,6 @@ async fn a_late_worker_of_a_hung_follower_keeps_its_session() {
 async fn tasks_of_a_failed_node_are_orphaned() {
     let settings = SessionSettings::default()
         .heartbeat(Duration::from_secs(1))
-        .down_after(Duration::from_secs(2))
         .orphan_after(Duration::from_secs(1))
         .tick(Duration::from_millis(200));
     let first = FirstMember::new(settings).await;
@@ -253,19 +252,18 @@ async fn tasks_of_a_failed_node_are_orphaned() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_worker_learns_once_that_its_session_is_lost_before_it_can_be_down() {
     let folder = tempfile::tempdir().unwrap();
-    let times = ["--worker-heartbeat", "1s", "--worker-down-after", "3s"];
-    let mut member = Member::init_with(folder.path(), &times);
+    let mut member = Member::init_with(folder.path(), &["--worker-heartbeat", "1s"]);
     let token = member.token_for("worker");
     let own = enroll(&token, std::slice::from_ref(&member.addr), "w").await.unwrap();
     let mut worker = client(&[member.etcd_addr().to_owned()], &own);
     assert!(with_deadline("the first update", worker.next()).await.unwrap().complete);
 
     // Responses to heartbeats put the loss off.
-    tokio::time::timeout(Duration::from_secs(5), worker.next()).await.unwrap_err();
+    tokio::time::timeout(Duration::from_secs(7), worker.next()).await.unwrap_err();
 
-    // The earliest time of `down` is 6 s after the last heartbeat, which is at most 1.1 s old.
+    // The earliest time of `down` is 8 s after the last heartbeat, which is at most 1.1 s old.
     member.running.signal(test_kit::Signal::STOP).unwrap();
-    let changes = tokio::time::timeout(Duration::from_millis(4900), worker.next()).await;
+    let changes = tokio::time::timeout(Duration::from_millis(6900), worker.next()).await;
     assert!(changes.unwrap().unwrap().lost);
     tokio::time::timeout(Duration::from_secs(1), worker.next()).await.unwrap_err();
 }

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use raft_kv_types::setters;
 
 use crate::limits::{
-    DEFAULT_DOWN_AFTER_HEARTBEATS, DEFAULT_HEARTBEAT, HEARTBEAT_JITTER_PERCENT,
-    MAX_HEARTBEAT_SLOWDOWN, MAX_SMALL_FLEET_WORKERS, MIN_DOWN_AFTER_HEARTBEATS, MISSED_HEARTBEATS,
+    DEFAULT_HEARTBEAT, HEARTBEAT_JITTER_PERCENT, MAX_HEARTBEAT_SLOWDOWN, MAX_SMALL_FLEET_WORKERS,
+    MIN_DOWN_AFTER_HEARTBEATS, MISSED_HEARTBEATS,
 };
 use crate::types::{Labels, Object, ObjectKey, Task, TaskState};
 
@@ -123,9 +123,8 @@ pub struct SessionSettings {
     pub max_bytes: usize,
     /// Maximum number of sessions on one member.
     pub max_sessions: usize,
-    /// The time after which an unreachable worker is down. `None` stands for
-    /// [`DEFAULT_DOWN_AFTER_HEARTBEATS`] intervals, and it is at least
-    /// [`MIN_DOWN_AFTER_HEARTBEATS`] of them.
+    /// The time after which an unreachable worker is down. It is at least
+    /// [`MIN_DOWN_AFTER_HEARTBEATS`] intervals, which `None` stands for.
     pub down_after: Option<Duration>,
     /// Tasks on a node that is down for longer than this are given up.
     pub orphan_after: Duration,
@@ -188,8 +187,7 @@ impl SessionSettings {
 
     /// The time after which an unreachable worker is down.
     pub(super) fn time_to_down(&self) -> Duration {
-        let time = self.down_after.unwrap_or(self.heartbeat * DEFAULT_DOWN_AFTER_HEARTBEATS);
-        time.max(self.heartbeat * MIN_DOWN_AFTER_HEARTBEATS)
+        self.down_after.unwrap_or_default().max(self.heartbeat * MIN_DOWN_AFTER_HEARTBEATS)
     }
 
     /// Returns a randomly varied heartbeat interval. `chance` is a random number.

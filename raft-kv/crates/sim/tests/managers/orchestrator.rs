@@ -46,7 +46,6 @@ pub fn settings() -> SessionSettings {
     SessionSettings::default()
         .heartbeat(Duration::from_secs(1))
         .refresh(Duration::from_secs(5))
-        .down_after(Duration::from_secs(2))
         .orphan_after(Duration::from_secs(6))
 }
 

@@ -75,6 +75,12 @@ impl AlertReconciler {
         self.leader.change_unstored_alerts(Vec::clear);
     }
 
+    /// Whether an alert that is raised here is stored as active.
+    pub async fn has_stored_alerts(&self) -> Result<bool, Error> {
+        let stored = Alerts::new(self.leader.client(), SystemClock).all().await?;
+        Ok(stored.iter().any(|alert| alert.ended.is_none() && KINDS.contains(&alert.kind)))
+    }
+
     /// Updates the alerts in memory. After an error, the last ones remain.
     pub async fn keep_in_memory(&mut self) -> Result<(), Error> {
         let active = self.cluster_alerts().await?;

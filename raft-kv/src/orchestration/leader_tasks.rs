@@ -53,9 +53,11 @@ async fn check_alerts(local: &LocalMember, reconciler: &mut AlertReconciler) -> 
     let checking = &mut *reconciler;
     leadership.mark_unchanged();
     let check = |term| async move {
-        match without_workers_at(local).await? {
-            Some(_) => checking.keep_in_memory().await?,
-            None => checking.store(acquire_store_fence::<Client>(local, term)).await?,
+        // The alerts of the last worker must end after it was removed.
+        if without_workers_at(local).await?.is_none() || checking.has_stored_alerts().await? {
+            checking.store(acquire_store_fence::<Client>(local, term)).await?;
+        } else {
+            checking.keep_in_memory().await?;
         }
         Ok(NextRound::on_change(leadership, ALERT_CHECK_INTERVAL))
     };

@@ -228,6 +228,13 @@ fn leader_raises_an_alert_for_a_silent_node() {
     wait_until("the alert has ended", || open().is_empty());
     assert!(member.metrics().contains("raft_kv_alerts{cause=\"node-down\"} 0"));
     again.abort();
+
+    // The same when the last worker is removed.
+    wait_until("the node is unreachable", || state(&["worker", "ls"]) == "unreachable");
+    assert_eq!(state(&["worker", "down", "rack7"]), "down");
+    wait_until("the alert is raised again", || open() == [id.clone()]);
+    member.cli(&["worker", "rm", "rack7"]).assert_success();
+    wait_until("the alert has ended", || open().is_empty());
 }
 
 #[test]

@@ -82,6 +82,8 @@ pub struct WorkerClient {
     taken: u32,
     /// The number of attempts since the last session that were refused.
     refusals: u32,
+    /// Whether a failed attempt since the last session was logged.
+    has_warned: bool,
     description: WorkerDescription,
     token: Bytes,
     tasks: BTreeMap<String, AssignedTask>,
@@ -392,6 +394,7 @@ impl WorkerClient {
             slowness: 1,
             taken: 0,
             refusals: 0,
+            has_warned: false,
             description: WorkerDescription { name: name.into(), description },
             token: Bytes::new(),
             tasks: BTreeMap::new(),
@@ -582,11 +585,16 @@ impl WorkerClient {
                 self.link.send_replace(Link::Open(connection.channel.clone()));
                 self.connection = Some(connection);
                 self.refusals = 0;
+                self.has_warned = false;
                 self.failed = None;
                 event = self.take(first);
             }
             Err(OpenFailure { endpoint, why, cause }) => {
-                tracing::debug!(endpoint, why, "failed to open a session");
+                if self.connection.is_none() && !std::mem::replace(&mut self.has_warned, true) {
+                    tracing::warn!(endpoint, why, "failed to open a session; retrying");
+                } else {
+                    tracing::debug!(endpoint, why, "failed to open a session");
+                }
                 self.failed = endpoint;
                 match cause {
                     FailureCause::Late => self.slowness = (self.slowness * 2).min(MAX_SLOWNESS),

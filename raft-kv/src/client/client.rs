@@ -20,12 +20,12 @@ use raft_kv_types::{
 };
 
 use super::events::Events;
-use super::opaque::Opaque;
 use super::range_stream::RangeStream;
 use super::watch::Watch;
 use super::weak_service::WeakService;
 use crate::limits;
 use crate::service::access::origin::RequestOrigin;
+use crate::service::opaque::Opaque;
 use raft_kv_remote::connection::{RemoteConnection, follow_members};
 use raft_kv_remote::outgoing::content_of;
 use raft_kv_remote::renewal;

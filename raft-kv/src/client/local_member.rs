@@ -21,7 +21,6 @@ use raft_kv_types::{
 use tokio::sync::watch;
 
 use super::client::{Client, ClientBackend};
-use super::opaque::Opaque;
 use super::weak_service::WeakService;
 use crate::member::health::background_tasks::BackgroundTasks;
 use crate::member::health::metrics::MemberMetrics;
@@ -31,6 +30,7 @@ use crate::service::access::token_uses::TokenInUse;
 use crate::service::handlers::snapshot::Snapshot;
 use crate::service::handlers::watch_set::WatchSet;
 use crate::service::node::Node;
+use crate::service::opaque::Opaque;
 
 /// What an administrator is about to do: see [`LocalMember::may_perform`].
 #[derive(Clone, Debug)]

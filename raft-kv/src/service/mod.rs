@@ -7,5 +7,6 @@ pub(crate) mod dispatch;
 mod exit_guard;
 pub(crate) mod handlers;
 pub(crate) mod node;
+pub(crate) mod opaque;
 pub(crate) mod server;
 pub(crate) mod start;

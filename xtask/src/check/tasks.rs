@@ -11,7 +11,7 @@ const PRODUCT: &[&str] =
 const ALLOWED: &[(&str, usize)] = &[
     // These report the failure of what they start, or abort the process.
     ("raft-kv/src/member/health/background_tasks.rs", 1),
-    ("raft-kv/src/runtime/apply_thread.rs", 1),
+    ("raft-kv/src/runtime/apply_thread.rs", 2),
     ("raft-kv/src/runtime/mod.rs", 3),
     ("raft-kv/src/runtime/peer_runtime.rs", 1),
     ("raft-kv/src/runtime/snapshots.rs", 1),
@@ -26,17 +26,16 @@ const ALLOWED: &[(&str, usize)] = &[
     // Tasks that end with their connection, request or transfer.
     ("raft-kv/crates/net/src/peers.rs", 1),
     ("raft-kv/src/client/election.rs", 2),
+    ("raft-kv/src/client/node_certificates.rs", 1),
     ("raft-kv/src/member/network/transport.rs", 3),
     ("raft-kv/src/service/start/forming_listener.rs", 1),
     ("raft-kv/src/service/server.rs", 4),
     ("raft-kv/src/service/handlers/watch_history.rs", 1),
     ("raft-kv-server/crates/cli/src/console/mod.rs", 1),
     ("raft-kv-server/src/etcd/election.rs", 1),
-    ("raft-kv-server/src/etcd/rollback.rs", 1),
     ("raft-kv-server/src/etcd/watch/mod.rs", 1),
     ("raft-kv-server/src/listener/connection_task.rs", 2),
     ("raft-kv-server/src/listener/mod.rs", 2),
-    ("raft-kv-server/src/orchestrator/service.rs", 1),
     ("raft-kv-server/src/orchestrator/worker.rs", 1),
     // The caller waits for the result.
     ("raft-kv/src/backup/archive/folder.rs", 1),

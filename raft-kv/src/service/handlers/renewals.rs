@@ -14,11 +14,11 @@ use raft_kv_types::{CaResponse, ManagerAddress, NodeId, Role, RootDigest};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use crate::ca::issue::{Ca, roots_of};
-use crate::client::Opaque;
 use crate::limits::MAX_CA_WATCHES_PER_CONNECTION;
 use crate::service::access::worker_access::{is_direct, managers};
 use crate::service::connection::{encode_response, send_response};
 use crate::service::context::Service;
+use crate::service::opaque::Opaque;
 
 /// Changes within this period are reported together. Most changes are of nodes, which concern no
 /// client.

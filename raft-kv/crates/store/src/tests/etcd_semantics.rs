@@ -591,7 +591,8 @@ fn history_comes_in_whole_revisions() {
         bench.view(|view| read::history(view, (from, 0), to, bytes)).unwrap().unwrap().0
     };
     assert_eq!(page(3, 99, 0).len(), 1, "at least one");
-    assert_eq!(page(3, 99, 60).iter().map(|change| change.revision).collect::<Vec<_>>(), [3, 4]);
+    let two_revisions = page(3, 99, 60 + 4 * size_of::<raft_kv_types::Event>());
+    assert_eq!(Vec::from_iter(two_revisions.iter().map(|change| change.revision)), [3, 4]);
     assert!(page(0, 99, usize::MAX).iter().all(|change| change.events.len() == 2));
     assert_eq!(page(5, 7, usize::MAX).len(), 3);
     assert_eq!((page(12, 99, 9), page(7, 5, 9)), (vec![], vec![]));

@@ -55,7 +55,11 @@ pub async fn deploy(
     }
     let new = NewPoint::default().comment("before a deployment of the example orchestrator");
     for old in points(store).await?.iter().rev().skip(KEPT_POINTS - 1) {
-        store.store().point_remove(&old.name).await?;
+        match store.store().point_remove(&old.name).await {
+            // Another deployment has removed it first.
+            Ok(_) | Err(Error::Rejected(Rejection::ObjectNotFound { .. })) => {}
+            Err(error) => return Err(error),
+        }
     }
     store.store().point_create(&point, new.expires(store.clock().now() + POINT_LIFETIME)).await?;
     replace(store, project, &wanted, None).await?;
@@ -168,6 +172,10 @@ mod tests {
         for command in 0..KEPT_POINTS {
             deploy(&store, "shop", services(1, command)).await.unwrap();
         }
+        let (shop, blog) = (services(1, KEPT_POINTS), services(1, 0));
+        tokio::try_join!(deploy(&store, "shop", shop), deploy(&store, "blog", blog)).unwrap();
+        deploy(&store, "blog", BTreeMap::new()).await.unwrap();
+
         for command in 0..2 {
             deploy(&store, "shop", services(500, command)).await.unwrap();
         }

@@ -6,8 +6,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-/// The spec to store for `new`, in the place of `stored`. That is `stored` itself if it means the
-/// same.
+/// The spec to store for `new`, in the place of `stored`. That is `stored` itself only if the JSON
+/// is equal: indexes see the stored fields, and not the defaults and former names of a type.
 ///
 /// # Errors
 /// Why a field would be lost.
@@ -17,7 +17,7 @@ pub(crate) fn encode<K: Serialize + DeserializeOwned>(
 ) -> Result<Bytes, String> {
     let plain = serde_json::to_vec(new).map_err(|error| error.to_string())?;
     let (Ok(old), Ok(new)) =
-        (serde_json::from_slice::<Value>(stored), serde_json::from_slice(&plain))
+        (serde_json::from_slice::<Value>(stored), serde_json::from_slice::<Value>(&plain))
     else {
         return Ok(plain.into());
     };
@@ -25,11 +25,11 @@ pub(crate) fn encode<K: Serialize + DeserializeOwned>(
         serde_json::from_slice::<Value>(&serde_json::to_vec(&K::deserialize(json).ok()?).ok()?).ok()
     };
     let known = as_known(&old);
-    if known.as_ref() == Some(&new) {
-        return Ok(stored.clone());
-    }
     let mut merged = new.clone();
     let keeps_all = merge(&old, known.as_ref().unwrap_or(&new), &mut merged);
+    if keeps_all && merged == old {
+        return Ok(stored.clone());
+    }
     if keeps_all && merged == new {
         return Ok(plain.into());
     }
@@ -153,6 +153,25 @@ mod tests {
         );
         check(r#"{"former":1}"#, r#"{"n":2}"#, Some(r#"{"n":2}"#));
         check("no JSON", r#"{"n":2}"#, Some(r#"{"n":2}"#));
+    }
+
+    #[test]
+    fn only_equal_json_is_not_written() {
+        #[derive(Serialize, serde::Deserialize)]
+        struct New {
+            #[serde(alias = "former")]
+            n: u8,
+            #[serde(default)]
+            team: String,
+        }
+        let save = |stored: &'static str| {
+            encode(&serde_json::from_str::<New>(stored).unwrap(), &stored.into()).unwrap()
+        };
+
+        assert_eq!(save(r#"{"n":1}"#), r#"{"n":1,"team":""}"#);
+        assert_eq!(save(r#"{"former":1,"team":"a"}"#), r#"{"n":1,"team":"a"}"#);
+        let equal = r#"{ "x": 7, "team": "a", "n": 1 }"#;
+        assert_eq!(save(equal), equal);
     }
 
     #[test]

@@ -15,7 +15,7 @@ pub enum KeyClass {
     Observed,
     /// Any key with a lease.
     Leased,
-    /// Fences, cursors and the session key.
+    /// Fences, the definitions of indexes and the session key.
     Control,
 }
 
@@ -26,7 +26,7 @@ impl KeyClass {
             _ if lease != 0 => Self::Leased,
             None => Self::Data,
             Some("o" | "oi") => Self::Desired,
-            Some("f" | "k" | "q") => Self::Control,
+            Some("d" | "f" | "k") => Self::Control,
             Some(_) => Self::Observed,
         }
     }

@@ -107,7 +107,7 @@ impl Client {
     }
 
     /// Restores data and objects, or those that begin with `prefix`, to their values at a point.
-    /// Keys with a lease, tasks, workers, alerts, cursors and fences stay as they are, and are
+    /// Keys with a lease, tasks, workers, alerts, index definitions and fences stay as they are, and are
     /// counted in the result.
     ///
     /// This creates one new revision whose events are exactly the

@@ -30,7 +30,7 @@ use crate::quota::Usage;
 use crate::{Error, LocalMember, NodeId, NotDone};
 
 /// The kinds of alerts that are raised here. The orchestrator raises all others.
-const KINDS: [AlertKind; 13] = [
+const KINDS: [AlertKind; 14] = [
     AlertKind::NodeDown,
     AlertKind::WorkersUnreachable,
     AlertKind::MemberDown,
@@ -44,6 +44,7 @@ const KINDS: [AlertKind; 13] = [
     AlertKind::DataDiffers,
     AlertKind::ControllerFailing,
     AlertKind::CrashLoop,
+    AlertKind::IndexConflict,
 ];
 /// A follower counts as not responding only if it was inactive at the beginning and at the end of
 /// this time: the leader resets this information regularly.
@@ -134,6 +135,7 @@ impl AlertReconciler {
         self.ask_for_failures(&up).await;
         active.extend(self.task_alerts(&info, &members));
         active.extend(self.controller_alerts()?);
+        active.extend(self.index_alerts().await?);
         active.extend(self.data_alerts(&members));
 
         let status = self.leader.ca_status().await?;
@@ -152,6 +154,18 @@ impl AlertReconciler {
         let controllers = self.leader.controllers()?;
         let failing = controllers.into_iter().flat_map(|controller| controller.failing);
         Ok(first_few(AlertKind::ControllerFailing, failing.collect()))
+    }
+
+    /// Also builds the indexes that a rollback has left without entries.
+    async fn index_alerts(&self) -> Result<ActiveAlerts, Error> {
+        let orchestrator = Orchestrator::new(self.leader.client(), SystemClock);
+        let describe = |(kind, conflicts): (String, Vec<String>)| {
+            let conflicts = conflicts.join("; ");
+            let text = format!("objects of the kind {kind} violate its indexes: {conflicts}");
+            (kind, text)
+        };
+        let each = orchestrator.check_indexes().await?.into_iter().map(describe);
+        Ok(first_few(AlertKind::IndexConflict, each.collect()))
     }
 
     /// The alerts for members whose data differs, and for rollback points that keep too much.

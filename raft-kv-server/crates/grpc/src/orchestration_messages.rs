@@ -357,6 +357,7 @@ pub fn to_cause(cause: i32) -> Read<AlertKind> {
         Ok(AlertCause::AlertControllerFailing) => AlertKind::ControllerFailing,
         Ok(AlertCause::AlertCrashLoop) => AlertKind::CrashLoop,
         Ok(AlertCause::AlertWorkersUnreachable) => AlertKind::WorkersUnreachable,
+        Ok(AlertCause::AlertIndexConflict) => AlertKind::IndexConflict,
         Err(_) => return Err(Rejection::invalid("cause", format!("unknown value {cause}"))),
     })
 }
@@ -378,6 +379,7 @@ pub fn cause(kind: AlertKind) -> AlertCause {
         AlertKind::ControllerFailing => AlertCause::AlertControllerFailing,
         AlertKind::CrashLoop => AlertCause::AlertCrashLoop,
         AlertKind::WorkersUnreachable => AlertCause::AlertWorkersUnreachable,
+        AlertKind::IndexConflict => AlertCause::AlertIndexConflict,
     }
 }
 

@@ -1,5 +1,8 @@
 //! Indexes of objects. The store has their definitions, and each writer derives the entries from
-//! the spec. A rollback restores definitions and entries together with the objects.
+//! the spec.
+//!
+//! A rollback restores the entries together with the objects, but not the definitions. So each kind
+//! also records which indexes its entries were built for, and [`KindIndexes`] compares the two.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -11,6 +14,8 @@ use raft_kv_types::{KeyValue, readable, wire_enum, wire_struct};
 use serde_json::Value;
 
 use crate::limits::{MAX_INDEX_ENTRIES, MAX_ORCHESTRATION_NAME_BYTES};
+use crate::store::KeyValueStore;
+use crate::txn_builder::TxnBuilder;
 use crate::types::{Object, ObjectKey};
 use crate::{layout, rules};
 
@@ -57,14 +62,14 @@ impl Index {
         Self { name: name.into(), path: path.into(), is_unique, refers_to: refers_to.into() }
     }
 
-    pub(crate) fn stored(&self, state: IndexState) -> StoredIndex {
+    pub(crate) fn stored(&self) -> StoredIndex {
         let Self { name, path, is_unique, refers_to } = self.clone();
         StoredIndex {
             name: name.into(),
             path: path.into(),
             is_unique,
             refers_to: refers_to.into(),
-            state,
+            state: IndexState::Ready,
             done_up_to: Bytes::new(),
         }
     }
@@ -91,11 +96,67 @@ pub(crate) struct StoredIndex {
 }
 wire_struct!(StoredIndex { name, path, is_unique, refers_to, state, done_up_to });
 
+/// The indexes of a kind.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct KindIndexes {
+    /// Those that it should have, each in the state `Ready`.
+    pub defined: Vec<StoredIndex>,
+    /// Those that have entries.
+    pub built: Vec<StoredIndex>,
+}
+
+impl KindIndexes {
+    pub fn keys(kind: &str) -> [Bytes; 2] {
+        [layout::defined_indexes(kind), layout::built_indexes(kind)]
+    }
+
+    /// Reads them. `built` is written whenever `defined` is, so one condition covers both.
+    pub async fn read<S: KeyValueStore>(
+        txn: &mut TxnBuilder<'_, S>,
+        kind: &str,
+    ) -> Result<Self, Error> {
+        let [defined, built] = Self::keys(kind);
+        txn.fetch(vec![defined.clone(), built.clone()]).await?;
+        Self::decode([txn.get(&defined).await?, txn.get_unchanged(&built).await?])
+    }
+
+    /// Decodes the values of [`keys`](Self::keys).
+    pub fn decode([defined, built]: [Option<KeyValue>; 2]) -> Result<Self, Error> {
+        Ok(Self { defined: StoredIndex::all_in(defined)?, built: StoredIndex::all_in(built)? })
+    }
+
+    /// Whether the entries are those of the definitions.
+    pub fn are_ready(&self) -> bool {
+        self.built.len() == self.defined.len()
+            && self.built.iter().all(|index| self.defined.contains(index))
+    }
+
+    /// Begins to remove what is no longer defined, and to build what is missing.
+    pub fn follow_definitions(&mut self) {
+        for index in &mut self.built {
+            if !self.defined.iter().any(|defined| defined.is_defined_like(index)) {
+                index.set_state(IndexState::Removing);
+            }
+        }
+
+        for index in &self.defined {
+            // The entries of an older index with its name are removed first.
+            if self.built.iter().all(|built| built.name != index.name) {
+                self.built.push(StoredIndex { state: IndexState::Building, ..index.clone() });
+            }
+        }
+    }
+}
+
 impl StoredIndex {
-    /// Decodes the indexes of a kind.
-    pub fn all_in(kv: Option<KeyValue>) -> Result<Vec<Self>, Error> {
+    fn all_in(kv: Option<KeyValue>) -> Result<Vec<Self>, Error> {
         let Some(KeyValue { key, value, .. }) = kv else { return Ok(Vec::new()) };
         Vec::from_bytes(value).map_err(|_| Rejection::Malformed { what: readable(&key) }.into())
+    }
+
+    pub fn is_defined_like(&self, other: &Self) -> bool {
+        (&self.name, &self.path, self.is_unique, &self.refers_to)
+            == (&other.name, &other.path, other.is_unique, &other.refers_to)
     }
 
     pub fn set_state(&mut self, state: IndexState) {

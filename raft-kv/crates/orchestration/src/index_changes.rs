@@ -1,16 +1,17 @@
 //! Adds and removes indexes, in transactions of a few objects. Each write of an object first
-//! completes any pending index change of its kind.
+//! completes any pending index change of its kind, also one that a rollback has made necessary.
 //!
 //! **Property:** an index that is ready has exactly the entries that a scan of the objects gives.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use raft_kv_types::RangeRequest;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, Rejection};
 
 use crate::commit_state::OnUnknown;
-use crate::index::{Index, IndexState, StoredIndex, check_entries, parsed};
+use crate::index::{Index, IndexState, KindIndexes, StoredIndex, check_entries, parsed};
 use crate::limits::{MAX_INDEXES, MAX_ORCHESTRATION_ATTEMPTS};
 use crate::store::{Clock, KeyValueStore};
 use crate::stored::object_of;
@@ -20,6 +21,14 @@ use crate::{ObjectBy, Orchestrator, Page, layout, object_records, page};
 /// One transaction ends with this many objects, or with the one that reaches this many entries.
 const STEP_OBJECTS: usize = 64;
 const STEP_KEYS: usize = 128;
+
+/// What to do if a step is rejected, for example because of the quota.
+#[derive(Clone, Copy, PartialEq)]
+enum OnRejection {
+    /// Remove the indexes that are not ready, so that objects can be deleted.
+    GiveUp,
+    Fail,
+}
 
 impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     /// Adds those of the indexes that a kind lacks, for its existing objects, too. The
@@ -33,13 +42,68 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     /// cancelled, the next write completes it.
     pub async fn add_indexes(&self, kind: &str, indexes: &[Index]) -> Result<Vec<String>, Error> {
         self.ensure_indexes(kind, indexes).await?;
-        let indexes = Vec::from_iter(indexes.iter().map(|index| index.stored(IndexState::Ready)));
+        self.conflicts(kind, &Vec::from_iter(indexes.iter().map(Index::stored))).await
+    }
+
+    /// Builds the indexes whose entries a rollback has removed, and returns the conflicts of each
+    /// kind that has any. The leader does this by itself. It reads a few keys, unless an index was
+    /// built since the last call or there are conflicts.
+    ///
+    /// # Errors
+    /// Errors of the store.
+    pub async fn check_indexes(&self) -> Result<BTreeMap<String, Vec<String>>, Error> {
+        let ranges = [
+            layout::all_defined_indexes(),
+            layout::all_built_indexes(),
+            layout::all_unchecked_indexes(),
+        ];
+        let mut stored = BTreeMap::new();
+        for range in ranges {
+            let (_, found) = self.store.range(RangeRequest::new(range)).await?;
+            stored.extend(found.kvs.into_iter().map(|kv| (kv.key.clone(), kv)));
+        }
+
+        let mut all = BTreeMap::new();
+        for kind in BTreeSet::from_iter(stored.keys().filter_map(|key| layout::last_part(key))) {
+            let indexes =
+                KindIndexes::decode(KindIndexes::keys(&kind).map(|key| stored.get(&key).cloned()))?;
+            if indexes.are_ready() && !stored.contains_key(&layout::unchecked_indexes(&kind)) {
+                continue;
+            }
+
+            let conflicts = self.check_kind(&kind).await?;
+            if !conflicts.is_empty() {
+                all.insert(kind, conflicts);
+            }
+        }
+        Ok(all)
+    }
+
+    /// Completes the indexes of a kind, and returns their conflicts.
+    async fn check_kind(&self, kind: &str) -> Result<Vec<String>, Error> {
+        match self.change_indexes(kind, OnRejection::Fail, |_| Ok(())).await {
+            Err(Error::Rejected(why)) => return Ok(vec![format!("they can't be built: {why}")]),
+            built => built?,
+        }
+
+        let mut txn = TxnBuilder::new(&self.store);
+        let indexes = KindIndexes::read(&mut txn, kind).await?;
+        let conflicts = self.conflicts(kind, &indexes.defined).await?;
+        if conflicts.is_empty() {
+            // If the indexes have changed in the meantime, this fails and they are checked again.
+            txn.remove(layout::unchecked_indexes(kind));
+            self.commit(txn, OnUnknown::Fail).await?;
+        }
+        Ok(conflicts)
+    }
+
+    async fn conflicts(&self, kind: &str, indexes: &[StoredIndex]) -> Result<Vec<String>, Error> {
         let objects = self.objects(kind, ObjectBy::All, Page::all()).await?.items;
         let too_large = objects
             .iter()
-            .filter_map(|object| check_entries(&indexes, object, &parsed(&object.spec)).err());
+            .filter_map(|object| check_entries(indexes, object, &parsed(&object.spec)).err());
         let mut conflicts = Vec::from_iter(too_large.map(|why| why.to_string()));
-        for index in &indexes {
+        for index in indexes {
             let mut holders = BTreeMap::<String, Vec<&str>>::new();
             for object in &objects {
                 for value in index.values(&parsed(&object.spec)) {
@@ -65,76 +129,76 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     /// # Errors
     /// Errors of the store. If it is cancelled, the next write completes it.
     pub async fn remove_index(&self, kind: &str, name: &str) -> Result<(), Error> {
-        let remove = |all: &mut Vec<StoredIndex>| {
-            all.iter_mut()
-                .filter(|index| index.name == name)
-                .for_each(|index| index.set_state(IndexState::Removing));
+        let remove = |defined: &mut Vec<StoredIndex>| {
+            defined.retain(|index| index.name != name);
             Ok(())
         };
-        self.change_indexes(kind, remove).await.map(drop)
+        self.change_indexes(kind, OnRejection::GiveUp, remove).await
     }
 
-    /// Returns whether anything was to do.
-    pub(crate) async fn ensure_indexes(&self, kind: &str, wanted: &[Index]) -> Result<bool, Error> {
-        let add = |all: &mut Vec<StoredIndex>| {
-            for new in wanted.iter().map(|index| index.stored(IndexState::Building)) {
+    /// Defines those of the `wanted` indexes that a kind lacks, and completes all.
+    pub(crate) async fn ensure_indexes(&self, kind: &str, wanted: &[Index]) -> Result<(), Error> {
+        let add = |defined: &mut Vec<StoredIndex>| {
+            for new in wanted.iter().map(Index::stored) {
                 new.check(kind)?;
-                let why = match all.iter().find(|old| old.name == new.name) {
-                    None if all.len() < MAX_INDEXES => {
-                        all.push(new);
-                        continue;
-                    }
-                    None => format!("a kind can have {MAX_INDEXES}; remove one"),
-                    Some(old)
-                        if (&old.path, old.is_unique, &old.refers_to)
-                            == (&new.path, new.is_unique, &new.refers_to) =>
-                    {
-                        continue;
-                    }
+                let why = match defined.iter().find(|old| old.name == new.name) {
+                    Some(old) if *old == new => continue,
                     Some(_) => {
                         "it exists with another definition; give the new one another name".into()
                     }
+                    None if defined.len() < MAX_INDEXES => {
+                        defined.push(new);
+                        continue;
+                    }
+                    None => format!("a kind can have {MAX_INDEXES}; remove one"),
                 };
                 return Err(Rejection::invalid(format!("index {} of {kind}", new.name), why));
             }
             Ok(())
         };
-        self.change_indexes(kind, add).await
+        self.change_indexes(kind, OnRejection::GiveUp, add).await
     }
 
-    /// Works until `edit` changes nothing more, and all indexes are ready.
+    /// Works until `edit` changes the definitions no more, and all indexes are ready.
     async fn change_indexes(
         &self,
         kind: &str,
+        on_rejection: OnRejection,
         edit: impl Fn(&mut Vec<StoredIndex>) -> Result<(), Rejection>,
-    ) -> Result<bool, Error> {
-        let key = layout::indexes(kind);
-        let mut has_worked = false;
+    ) -> Result<(), Error> {
         let mut edits = 0;
-        // Why a step was rejected, such as the quota. What is being built is then removed, so that
-        // objects can be deleted.
         let mut rejection: Option<Rejection> = None;
+
         while edits < MAX_ORCHESTRATION_ATTEMPTS {
             let mut txn = TxnBuilder::new(&self.store);
-            let stored = StoredIndex::all_in(txn.get_unchanged(&key).await?)?;
-            let mut all = stored.clone();
-            edit(&mut all)?;
+            let stored = KindIndexes::read(&mut txn, kind).await?;
+            let mut indexes = stored.clone();
+            edit(&mut indexes.defined)?;
             if let Some(why) = &rejection {
-                if all.len() > stored.len() {
+                if stored.are_ready() && indexes != stored {
                     return Err(why.clone().into());
                 }
-                let building = all.iter_mut().filter(|index| index.state == IndexState::Building);
-                building.for_each(|index| index.set_state(IndexState::Removing));
+                indexes.defined.retain(|index| stored.built.contains(index));
             }
-            match all.iter().position(|index| index.state != IndexState::Ready) {
-                None => return Ok(has_worked),
-                Some(at) if all == stored => plan_step(&mut txn, kind, &mut all, at).await?,
-                Some(_) => edits += 1,
+            indexes.follow_definitions();
+
+            if indexes == stored {
+                let is_pending = |index: &StoredIndex| index.state != IndexState::Ready;
+                let Some(at) = indexes.built.iter().position(is_pending) else { return Ok(()) };
+                plan_step(&mut txn, kind, &mut indexes.built, at).await?;
+            } else {
+                edits += 1;
+                txn.put(layout::defined_indexes(kind), indexes.defined.to_bytes());
             }
-            txn.put(key.clone(), all.to_bytes());
+            txn.put(layout::built_indexes(kind), indexes.built.to_bytes());
+
             match self.commit(txn, OnUnknown::Resolve).await {
-                Ok(_) => has_worked = true,
-                Err(Error::Rejected(why)) if rejection.is_none() => rejection = Some(why),
+                Ok(_) => {}
+                Err(Error::Rejected(why))
+                    if on_rejection == OnRejection::GiveUp && rejection.is_none() =>
+                {
+                    rejection = Some(why)
+                }
                 Err(error) => return Err(error),
             }
         }
@@ -179,7 +243,13 @@ async fn plan_step<S: KeyValueStore>(
     match index.state {
         _ if keys.len() >= STEP_OBJECTS => {}
         IndexState::Removing => drop(all.remove(at)),
-        _ => index.set_state(IndexState::Ready),
+        IndexState::Building | IndexState::Ready => {
+            // New objects can't have conflicts.
+            if !index.done_up_to.is_empty() {
+                txn.put(layout::unchecked_indexes(kind), Bytes::new());
+            }
+            index.set_state(IndexState::Ready);
+        }
     }
     Ok(())
 }

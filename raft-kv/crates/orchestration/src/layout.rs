@@ -122,9 +122,26 @@ pub fn object_label(of: &ObjectKey, label: &(String, String)) -> Bytes {
 pub fn objects_labelled(kind: &str, label: &(String, String)) -> KeyRange {
     KeyRange::prefix(labelled(KeyFamily::ObjectIndex, &["l", kind], label))
 }
-/// The definitions of the indexes of a kind.
-pub fn indexes(kind: &str) -> Bytes {
+/// The indexes that a kind should have. A rollback leaves them alone.
+pub fn defined_indexes(kind: &str) -> Bytes {
+    key(KeyFamily::IndexDefinition, &[kind])
+}
+pub fn all_defined_indexes() -> KeyRange {
+    KeyFamily::IndexDefinition.keys()
+}
+/// The indexes that its entries belong to. A rollback restores them with these.
+pub fn built_indexes(kind: &str) -> Bytes {
     key(KeyFamily::ObjectIndex, &["d", kind])
+}
+pub fn all_built_indexes() -> KeyRange {
+    below(KeyFamily::ObjectIndex, &["d"])
+}
+/// Exists from the building of an index until its kind is found to have no conflicts.
+pub fn unchecked_indexes(kind: &str) -> Bytes {
+    key(KeyFamily::ObjectIndex, &["c", kind])
+}
+pub fn all_unchecked_indexes() -> KeyRange {
+    below(KeyFamily::ObjectIndex, &["c"])
 }
 pub fn index_entry(of: &ObjectKey, index: &str, value: &str) -> Bytes {
     key(KeyFamily::ObjectIndex, &["i", &of.kind, index, value, &of.id])

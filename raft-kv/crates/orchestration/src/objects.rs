@@ -7,7 +7,7 @@ use raft_kv_types::error::Rejection;
 use raft_kv_types::{KeyRange, RangeRequest, Revision, SealedSecret};
 
 use crate::commit_state::OnUnknown;
-use crate::index::StoredIndex;
+use crate::index::KindIndexes;
 use crate::object_records::opened;
 use crate::orchestrator::{Change, Orchestrator};
 use crate::page::{ListPage, Page};
@@ -128,9 +128,10 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         let ListPage { items: found, revision, next } =
             page::items(&self.store, by.clone().range(kind), page, keys_of).await?;
         if let ObjectBy::Index(..) = by {
-            let (_, mut indexes) =
-                read_keys(&self.store, &[layout::indexes(kind)], revision, false).await?;
-            by.check(kind, &StoredIndex::all_in(indexes.remove(0))?)?;
+            let (_, found) =
+                read_keys(&self.store, &KindIndexes::keys(kind), revision, false).await?;
+            let found = found.try_into().expect("one result for each key");
+            by.check(kind, &KindIndexes::decode(found)?)?;
         }
         let mut items = Vec::with_capacity(found.len());
         for pair in &found {

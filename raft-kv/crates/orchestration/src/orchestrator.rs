@@ -10,6 +10,7 @@ use raft_kv_types::{NodeId, Revision};
 use crate::alerts::Alerts;
 use crate::commit_state::{CommitState, OnUnknown};
 use crate::fence::Fence;
+use crate::index::KindIndexes;
 use crate::layout;
 use crate::store::{Clock, KeyValueStore};
 use crate::txn_builder::CHANGED;
@@ -175,14 +176,15 @@ pub(crate) fn needed(change: &Change) -> Vec<bytes::Bytes> {
     match change {
         Change::Create(object) | Change::Update(object) => {
             let mut keys: Vec<_> = object.refs.iter().map(layout::object).collect();
-            keys.push(layout::indexes(&object.key.kind));
+            keys.extend(KindIndexes::keys(&object.key.kind));
             keys.push(layout::object(&object.key));
             keys.push(layout::object_status(&object.key));
             keys.push(layout::object_name(&object.key.kind, &object.name));
             keys
         }
         Change::Delete(key, _) => {
-            vec![layout::object(key), layout::object_status(key), layout::indexes(&key.kind)]
+            [[layout::object(key), layout::object_status(key)], KindIndexes::keys(&key.kind)]
+                .concat()
         }
         Change::CreateTask(task, _) if task.id.is_empty() => Vec::new(),
         Change::CreateTask(task, _) => vec![layout::task(&task.id)],

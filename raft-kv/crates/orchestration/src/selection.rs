@@ -3,7 +3,7 @@
 use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::{KeyRange, NodeId};
 
-use crate::index::{IndexState, StoredIndex};
+use crate::index::KindIndexes;
 use crate::layout;
 use crate::types::{ObjectKey, TaskState};
 
@@ -28,12 +28,14 @@ impl ObjectBy {
 
     /// Rejects an index that is not among the ready ones of the kind, because it would find too
     /// little.
-    pub(crate) fn check(&self, kind: &str, indexes: &[StoredIndex]) -> Result<(), Error> {
+    pub(crate) fn check(&self, kind: &str, indexes: &KindIndexes) -> Result<(), Error> {
         let Self::Index(name, _) = self else { return Ok(()) };
-        match indexes.iter().find(|index| index.name == *name).map(|index| index.state) {
-            Some(IndexState::Ready) => Ok(()),
-            Some(IndexState::Building) => Err(Error::NotDone(NotDone::Busy)),
-            _ => Err(Rejection::ObjectNotFound { what: format!("index {name} of {kind}") }.into()),
+        match indexes.defined.iter().find(|index| index.name == *name) {
+            Some(index) if indexes.built.contains(index) => Ok(()),
+            Some(_) => Err(Error::NotDone(NotDone::Busy)),
+            None => {
+                Err(Rejection::ObjectNotFound { what: format!("index {name} of {kind}") }.into())
+            }
         }
     }
 

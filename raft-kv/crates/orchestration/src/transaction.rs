@@ -8,7 +8,7 @@ use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::{KeyRange, KeyValue, NodeId, is_user_key};
 
 use crate::commit_state::OnUnknown;
-use crate::index::{Index, IndexState, StoredIndex};
+use crate::index::{Index, KindIndexes};
 use crate::limits::MAX_KEYS_PER_LIST_STEP;
 use crate::orchestrator::{Change, Changed, Orchestrator, needed};
 use crate::store::{Clock, KeyValueStore};
@@ -276,7 +276,7 @@ impl<'a, S: KeyValueStore, C: Clock> Transaction<'a, S, C> {
         let indexes = &match &change {
             Change::Create(Object { key, .. })
             | Change::Update(Object { key, .. })
-            | Change::Delete(key, _) => self.indexes(&key.kind, &[]).await?,
+            | Change::Delete(key, _) => self.indexes(&key.kind, &[]).await?.built,
             _ => Vec::new(),
         };
         let txn = &mut self.builder;
@@ -309,11 +309,11 @@ impl<'a, S: KeyValueStore, C: Clock> Transaction<'a, S, C> {
         &mut self,
         kind: &str,
         wanted: &'static [Index],
-    ) -> Result<Vec<StoredIndex>, Error> {
-        let all = StoredIndex::all_in(self.builder.get_unchanged(&layout::indexes(kind)).await?)?;
-        let has_wanted = wanted.iter().all(|index| all.contains(&index.stored(IndexState::Ready)));
-        if has_wanted && all.iter().all(|index| index.state == IndexState::Ready) {
-            return Ok(all);
+    ) -> Result<KindIndexes, Error> {
+        let indexes = KindIndexes::read(&mut self.builder, kind).await?;
+        let has_wanted = wanted.iter().all(|index| indexes.defined.contains(&index.stored()));
+        if has_wanted && indexes.are_ready() {
+            return Ok(indexes);
         }
         self.missing_indexes = Some((kind.into(), wanted));
         Err(Error::NotDone(NotDone::Busy))

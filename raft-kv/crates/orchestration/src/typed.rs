@@ -9,7 +9,6 @@ use raft_kv_types::error::{Error, NotDone, Rejection};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::index::IndexState;
 use crate::store::{Clock, KeyValueStore};
 use crate::task_records::draw_id;
 use crate::types::{Object, ObjectKey};
@@ -211,10 +210,8 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
             Error::Rejected(Rejection::ObjectNotFound { .. }) | Error::NotDone(NotDone::Busy),
         ) = found
             && let ObjectBy::Index(name, value) = by
-            && let Some(index) = K::INDEXES
-                .iter()
-                .map(|index| index.stored(IndexState::Ready))
-                .find(|index| index.name == name)
+            && let Some(index) =
+                K::INDEXES.iter().map(Index::stored).find(|index| index.name == name)
         {
             let mut all = self.objects(K::NAME, ObjectBy::All, page).await?.items;
             all.retain(|object| index.values(&crate::index::parsed(&object.spec)).contains(&value));

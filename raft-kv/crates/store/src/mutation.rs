@@ -13,7 +13,7 @@ raft_kv_types::mutations! {
     RollBackLeasedKeys,
     /// A rollback or an undo changes tasks, workers and alerts.
     RollBackObservedState,
-    /// A rollback or an undo changes fences and cursors.
+    /// A rollback or an undo changes fences.
     RollBackControlState,
     /// Fences stay valid after a restore or a recovery.
     RestoreKeepsFences,

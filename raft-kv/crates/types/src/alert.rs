@@ -35,17 +35,20 @@ pub enum AlertKind {
     CrashLoop,
     /// Most workers are unreachable, so that none of them becomes down.
     WorkersUnreachable,
+    /// Objects violate an index that is newer than they are.
+    IndexConflict,
 }
 wire_enum!(AlertKind {
     0 => NoCapacity, 1 => NodeDown, 2 => MemberLagging, 3 => CertificateExpires, 4 => DiskLow,
     5 => MemberDown, 6 => CaRotationBlocked, 7 => QuotaNearlyReached, 8 => BackgroundTaskFailing,
     9 => PointsNearLimit, 10 => DataDiffers,
     11 => ControllerFailing, 12 => CrashLoop, 13 => WorkersUnreachable,
+    14 => IndexConflict,
 });
 
 impl AlertKind {
     /// All kinds.
-    pub const ALL: [Self; 14] = [
+    pub const ALL: [Self; 15] = [
         Self::NoCapacity,
         Self::NodeDown,
         Self::MemberLagging,
@@ -60,6 +63,7 @@ impl AlertKind {
         Self::ControllerFailing,
         Self::CrashLoop,
         Self::WorkersUnreachable,
+        Self::IndexConflict,
     ];
 
     /// The name on command lines.
@@ -79,6 +83,7 @@ impl AlertKind {
             Self::ControllerFailing => "controller-failing",
             Self::CrashLoop => "crash-loop",
             Self::WorkersUnreachable => "workers-unreachable",
+            Self::IndexConflict => "index-conflict",
         }
     }
 }

@@ -49,13 +49,14 @@ listed! {
     StateClass {
         /// Keys without a lease, outside `_rk/`.
         UserData = "data",
-        /// What people want: the objects of an orchestrator, with their indexes.
+        /// What people want: the objects of an orchestrator, with the entries of their indexes.
         Desired = "desired",
         /// What has happened: tasks, the status of tasks and objects, workers, and alerts.
         Observed = "observed",
         /// Leases and their keys, such as locks, elections and the sessions of workers.
         Leased = "leased",
-        /// Fences, the key for session tokens, and the responses kept for retries.
+        /// Fences, the definitions of indexes, the key for session tokens, and the responses kept
+        /// for retries.
         Control = "control",
         /// Roots, nodes, revocations, join tokens, data keys, users, passwords and roles.
         Security = "security",
@@ -91,7 +92,7 @@ listed! {
         DeleteRange = "delete of a range",
         /// What rollback points still need is kept.
         Compaction = "compaction",
-        /// Lack of space never stops control keys, alerts, workers, their sessions, or changes of
+        /// Lack of space never stops fences, alerts, workers, their sessions, or changes of
         /// existing tasks.
         Quota = "quota",
         /// It shows changes of keys. Other changes make no revision.
@@ -196,6 +197,8 @@ listed! {
         Object = "o",
         /// Objects by name, label and reference.
         ObjectIndex = "oi",
+        /// The definitions of indexes.
+        IndexDefinition = "d",
         /// The status of objects.
         ObjectStatus = "x",
         /// Tasks.
@@ -256,7 +259,7 @@ impl KeyFamily {
             | Self::Worker
             | Self::Alert => StateClass::Observed,
             Self::Session => StateClass::Leased,
-            Self::Fence | Self::SessionKey => StateClass::Control,
+            Self::Fence | Self::IndexDefinition | Self::SessionKey => StateClass::Control,
         }
     }
 
@@ -272,6 +275,7 @@ impl KeyFamily {
             // They are written when a task is created, and only then. So new tasks need space.
             Self::TaskBySlot | Self::TaskByLabel => false,
             Self::Object | Self::ObjectIndex | Self::ObjectStatus => false,
+            Self::IndexDefinition => false,
         }
     }
 }
@@ -344,7 +348,7 @@ impl std::fmt::Display for KeptCounts {
         let parts = [
             (self.leased, "with a lease"),
             (self.observed, "of tasks, workers or alerts"),
-            (self.control, "of fences or cursors"),
+            (self.control, "of fences or index definitions"),
         ];
         let parts = parts.into_iter().filter(|(keys, _)| *keys > 0);
         let parts = parts

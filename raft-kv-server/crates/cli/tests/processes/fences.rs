@@ -89,7 +89,9 @@ fn a_fence_never_falls_and_is_invalid_after_a_restore() {
     member.cli(&["rollback", "point", "create", "p"]).assert_success();
     manager.acquire(&member, "", 6).unwrap();
     assert_eq!(member.cli(&["rollback", "to", "p"]).json()["kept"]["control"], 1);
-    member.cli(&["undo", &member.revision().to_string()]).assert_fails(1, &["fences or cursors"]);
+    member
+        .cli(&["undo", &member.revision().to_string()])
+        .assert_fails(1, &["fences or index definitions"]);
     member.cli(&["del", "_rk/", "--prefix"]).assert_success();
     assert_aborted(manager.write(&member, "", 5), "term 6");
 

@@ -30,15 +30,13 @@ use tokio::task::JoinHandle;
 use watchdog::{Activity, Watchdog};
 
 use crate::leadership::catch_panic;
-use crate::limits::DEFAULT_STALL_TIMEOUT;
+use crate::limits::{DEFAULT_STALL_TIMEOUT, MAX_RECONCILE_PAUSE};
 use crate::store::{Clock, KeyValueStore};
 use crate::{
     Cache, CachedState, ChangedItem, Fence, Index, Kind, Object, ObjectKey, Orchestrator,
     run_while_leader,
 };
 
-/// Interval between checks of the indexes, which a rollback can remove.
-const INDEX_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Pause after the cache of a follower has failed.
 const FOLLOW_RETRY_PAUSE: Duration = Duration::from_secs(1);
 
@@ -259,7 +257,7 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
             let reporter = Reporter(self.status.clone());
             let Err(error) = tokio::select! {
                 biased;
-                never = self.keep_indexes(context.fence.clone(), &reporter) => match never {},
+                never = self.add_indexes(context.fence.clone(), &reporter) => match never {},
                 ended = self.lead(context.fence, &mut cache, &reporter, &reconcile) => ended,
             };
             tracing::warn!(controller = self.name, %error, "a controller has lost its fence or its cache, and is restarted");
@@ -303,31 +301,15 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
         }
     }
 
-    /// Adds the indexes of the kinds, and reports their conflicts for as long as there are any.
-    async fn keep_indexes(&self, fence: Fence, reporter: &Reporter) -> Infallible {
+    /// Adds the indexes of the kinds, and reports those that can't be added.
+    async fn add_indexes(&self, fence: Fence, reporter: &Reporter) -> Infallible {
         let orchestrator = self.orchestrator.fenced(fence);
-        let mut kinds = self.kinds.clone();
-        kinds.retain(|_, indexes| !indexes.is_empty());
-        let mut unchecked = BTreeSet::from_iter(kinds.keys().copied());
-        while !kinds.is_empty() {
-            for (kind, indexes) in &kinds {
-                if !unchecked.remove(kind)
-                    && orchestrator.ensure_indexes(kind, indexes).await == Ok(false)
-                {
-                    continue;
-                }
-                let problem = match orchestrator.add_indexes(kind, indexes).await {
-                    Ok(conflicts) if conflicts.is_empty() => None,
-                    Ok(conflicts) => Some(conflicts.join("; ")),
-                    Err(error) => Some(error.to_string()),
-                };
-                unchecked.extend(problem.is_some().then_some(*kind));
-                reporter.set_problem(
-                    kind,
-                    problem.map(|why| format!("to index the kind {kind}: {why}")),
-                );
+        for (kind, indexes) in self.kinds.iter().filter(|(_, indexes)| !indexes.is_empty()) {
+            while let Err(error) = orchestrator.ensure_indexes(kind, indexes).await {
+                reporter.set_problem(kind, Some(format!("to index the kind {kind}: {error}")));
+                self.orchestrator.clock().sleep(MAX_RECONCILE_PAUSE).await;
             }
-            self.orchestrator.clock().sleep(INDEX_CHECK_INTERVAL).await;
+            reporter.set_problem(kind, None);
         }
         std::future::pending().await
     }

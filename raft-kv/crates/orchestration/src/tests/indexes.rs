@@ -68,6 +68,12 @@ async fn make(orch: &Orch, call: Call) -> Result<(), Error> {
     }
 }
 
+fn create_point(orch: &Orch) {
+    let (name, author, comment) = ("p".into(), String::new(), String::new());
+    let point = PointChange::Create { name, at: None, expires: None, author, comment, now: 1 };
+    orch.store().ask(Command::Point(point));
+}
+
 fn index_equals_scan(orch: &Orch) -> bool {
     let all = run(orch.list::<Service>(ObjectBy::All)).unwrap();
     PORTS.into_iter().all(|port| {
@@ -90,8 +96,7 @@ proptest! {
             let calls = calls.map(|call| Box::pin(make(&orch, call)) as Pin<Box<dyn Future<Output = _>>>);
             interleave(calls.into(), &turns, || {
                 if steps == point_at {
-                    let (name, author, comment) = ("p".into(), String::new(), String::new());
-                    world.ask(Command::Point(PointChange::Create { name, at: None, expires: None, author, comment, now: 1 }));
+                    create_point(&orch);
                 }
                 steps += 1;
                 prop_assert!(!checked.insert(world.revision()) || index_equals_scan(&orch));
@@ -128,4 +133,33 @@ fn a_reference_in_a_spec_protects_its_object() {
     assert_eq!(run(orch.delete(&port.key, port.version)), Err(in_use.into()));
     run(orch.remove_index("service", "uses")).unwrap();
     run(orch.delete(&port.key, port.version)).unwrap();
+}
+
+#[test]
+fn a_rollback_keeps_a_later_index_and_its_conflicts_are_found() {
+    let (_, orch) = orchestrator();
+    (0..2).for_each(|name| run(make(&orch, Call::Write(name, vec![3]))).unwrap());
+    create_point(&orch);
+    run(make(&orch, Call::Write(1, vec![2]))).unwrap();
+    run(orch.add_indexes("service", Service::INDEXES)).unwrap();
+    assert!(run(orch.check_indexes()).unwrap().is_empty());
+
+    run(make(&orch, Call::Rollback)).unwrap();
+    let refused = run(make(&orch, Call::Write(2, vec![3])));
+    assert!(matches!(refused, Err(Error::Rejected(Rejection::InUse { .. }))), "{refused:?}");
+    assert_eq!(run(orch.check_indexes()).unwrap()["service"], ["port 3 is used by 0 and 1"]);
+
+    run(make(&orch, Call::Delete(1))).unwrap();
+    assert!(run(orch.check_indexes()).unwrap().is_empty());
+}
+
+#[test]
+fn a_rollback_brings_back_no_removed_index() {
+    let (_, orch) = orchestrator();
+    run(make(&orch, Call::Save(0, vec![3]))).unwrap();
+    create_point(&orch);
+    run(make(&orch, Call::RemoveIndex)).unwrap();
+
+    run(make(&orch, Call::Rollback)).unwrap();
+    run(make(&orch, Call::Write(1, vec![3]))).unwrap();
 }

@@ -193,7 +193,7 @@ pub fn class<'a>(
         _ if versions.into_iter().flatten().any(|kv| kv.lease != 0) => StateClass::Leased,
         None => StateClass::UserData,
         Some([b'o', ..]) => StateClass::Desired,
-        Some([b'f' | b'k' | b'q', ..]) => StateClass::Control,
+        Some([b'd' | b'f' | b'k', ..]) => StateClass::Control,
         Some(_) => StateClass::Observed,
     }
 }

@@ -1,7 +1,7 @@
 //! The rules for the keys of fences. They hold for every writer, also in a member's own process.
 //!
 //! A fence only rises, until it is [`reset`]. That of the store's own loops never exceeds Raft's
-//! term, so the leader can always acquire it. No quota applies to fences and cursors, so their
+//! term, so the leader can always acquire it. No quota applies to fences, so their
 //! number is limited.
 //!
 //! A fence is a fencing token, like the sequencers of Chubby (Burrows, OSDI 2006, §2.4).

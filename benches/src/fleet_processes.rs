@@ -129,14 +129,10 @@ async fn host(name: &str, workers: u64, token: &str, addresses: &[String]) -> Re
 }
 
 async fn work(mut agent: Agent, counters: Arc<Counters>) {
-    let mut running = std::collections::HashSet::new();
     loop {
         let changes = agent.next().await.expect("no worker is removed");
-        if changes.complete || !changes.removed.is_empty() {
-            let stopped = running.extract_if(|id| !agent.tasks().contains_key(id)).count();
-            counters.stopped.fetch_add(stopped as u64, Ordering::Relaxed);
-        }
-        for id in changes.tasks.into_iter().filter(|id| running.insert(id.clone())) {
+        counters.stopped.fetch_add(changes.stop.len() as u64, Ordering::Relaxed);
+        for id in changes.start {
             counters.started.fetch_add(1, Ordering::Relaxed);
             agent.reporter().report(id, TaskState::Running);
         }

@@ -1,7 +1,6 @@
 //! The managers and workers of the workload `fleet`. They are this program, started again with a
 //! subcommand.
 
-use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -11,7 +10,7 @@ use clap::{Args, Subcommand};
 use raft_kv::Node;
 use raft_kv::orchestration::session::SessionSettings;
 use raft_kv_server::listener::ClientListener;
-use raft_kv_worker::{Agent, Config, TaskState};
+use raft_kv_worker::{Agent, AssignedTask, Config, TaskState};
 use serde_json::json;
 use tokio::task::JoinSet;
 
@@ -106,7 +105,7 @@ async fn host(HostArgs { host, manager, token }: HostArgs) -> Result<Infallible,
 /// Runs tasks that do nothing.
 async fn work(mut agent: Agent, host: usize, name: String) -> Result<Infallible, BoxError> {
     let print = |change| println!("{}", json!(FleetEvent { at: SystemTime::now(), change }));
-    let (mut running, mut manager) = (BTreeSet::<String>::new(), None);
+    let mut manager = None;
     loop {
         let changes = tokio::time::timeout(HEARTBEAT / 2, agent.next()).await;
         if manager.as_deref() != agent.manager() {
@@ -114,25 +113,17 @@ async fn work(mut agent: Agent, host: usize, name: String) -> Result<Infallible,
             print(FleetChange::Session { worker: name.clone(), manager: manager.clone() });
         }
         let Some(changes) = changes.ok().transpose()? else { continue };
-        let wanted =
-            |id: &str| agent.tasks().get(id).filter(|task| task.desired == TaskState::Running);
-        for id in running.clone().into_iter().filter(|id| wanted(id).is_none()) {
-            running.remove(&id);
-            print(FleetChange::Stop { id });
+        // The tasks of the previous process have ended with it.
+        for id in changes.stop.into_iter().chain(changes.inherited) {
+            print(FleetChange::Stop { id: id.clone() });
+            agent.reporter().report(id, TaskState::Shutdown);
         }
-        for id in changes.tasks {
-            // A task that was reported before has ended with the previous process.
-            if let Some(task) = wanted(&id).filter(|task| task.reported < TaskState::Running)
-                && running.insert(id.clone())
-            {
-                let image = String::from_utf8_lossy(&task.spec).into();
-                let task =
-                    RunningTask { host, service: task.service.clone(), slot: task.slot, image };
-                print(FleetChange::Start { id: id.clone(), task });
-            }
-            let state =
-                if running.contains(&id) { TaskState::Running } else { TaskState::Shutdown };
-            agent.reporter().report(id, state);
+        for id in changes.start {
+            let AssignedTask { service, slot, spec, .. } = agent.tasks()[&id].clone();
+            let image = String::from_utf8_lossy(&spec).into();
+            let task = RunningTask { host, service, slot, image };
+            print(FleetChange::Start { id: id.clone(), task });
+            agent.reporter().report(id, TaskState::Running);
         }
     }
 }

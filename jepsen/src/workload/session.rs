@@ -114,7 +114,9 @@ impl Worker {
             WorkerClient::new(self.directory.channel_as(&self.files, self.member).await.ok()?);
         let (outgoing, receiver) = unbounded_channel();
         let description = WorkerDescription { name: self.id.to_string(), ..Default::default() };
-        let open = WorkerOpen { description: Some(description), ..Default::default() };
+        // It starts no tasks, so it has none to name after a recovery.
+        let claims = Some(Default::default());
+        let open = WorkerOpen { description: Some(description), claims, ..Default::default() };
         outgoing.send(WorkerSays { says: Some(Says::Open(open)) }).ok()?;
         let incoming =
             stub.session(UnboundedReceiverStream::new(receiver)).await.ok()?.into_inner();

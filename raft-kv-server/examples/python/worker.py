@@ -1,5 +1,6 @@
 """A worker that runs the spec of each task as a command. Usage: worker.py CERT_DIR NAME HOST:2379..."""
 
+import hashlib
 import logging
 import pathlib
 import queue
@@ -17,6 +18,8 @@ from connection import connect
 
 # The process of each task that this worker has started; None if it could not be started.
 processes = {}
+# The same tasks, as this worker names them to a cluster that was restored from a backup.
+claims = {}
 
 
 def run(tasks):
@@ -26,11 +29,13 @@ def run(tasks):
             process.kill()
             process.wait()
         if id not in tasks:
-            del processes[id]
+            del processes[id], claims[id]
     statuses = []
     for task in tasks.values():
         # A task runs at most once, so one that ran before this worker's start is not started again.
         if task.id not in processes and task.reported < states.TASK_STARTING and task.desired == states.TASK_RUNNING:
+            digest = hashlib.sha256(task.spec).hexdigest()
+            claims[task.id] = pb.WorkerClaim(id=task.id, service=task.service, slot=task.slot, spec_digest=digest)
             try:
                 processes[task.id] = subprocess.Popen(shlex.split(task.spec.decode()))
                 processes[task.id].began = time.monotonic()
@@ -45,6 +50,8 @@ def run(tasks):
             state = states.TASK_RUNNING if time.monotonic() > process.began + 1 else states.TASK_STARTING
         else:
             state = states.TASK_COMPLETE if process and process.returncode == 0 else states.TASK_FAILED
+        if task.id in claims:
+            claims[task.id].state = state
         if state > task.reported:
             # If the report is lost, the next session brings the stored state, and it is repeated.
             task.reported = state
@@ -56,7 +63,8 @@ def work(channel, name):
     """Runs one session. It asks for the complete state, so it needs no token of an earlier one."""
     interval = 0
     outgoing, incoming = queue.SimpleQueue(), queue.SimpleQueue()
-    outgoing.put(pb.WorkerSays(open=pb.WorkerOpen(description=pb.WorkerDescription(name=name))))
+    description, started = pb.WorkerDescription(name=name), pb.WorkerClaims(tasks=claims.values())
+    outgoing.put(pb.WorkerSays(open=pb.WorkerOpen(description=description, claims=started)))
 
     def receive():
         try:

@@ -176,7 +176,14 @@ async fn run_session(
         Ok(_) => return Err(mistake()),
         Err(_) => return Err(SessionEnd::Why(WorkerEndedWhy::WorkerEndedSilent)),
     };
-    let WorkerOpen { resume, description } = open;
+    let WorkerOpen { resume, description, claims } = open;
+    if Box::pin(dispatcher.awaits_claims(node)).await? {
+        let claims = claims.ok_or(SessionEnd::Why(WorkerEndedWhy::WorkerEndedRestored))?;
+        let claims = worker_messages::to_claims(claims).ok_or_else(mistake)?;
+        let WorkerDescription { name, description } = description.clone().unwrap_or_default();
+        Box::pin(dispatcher.accept_claims(node, name, description, claims)).await?;
+    }
+
     // An invalid token is treated like no token.
     let resume = Some(resume).filter(|token| token.len() == TOKEN_BYTES);
     // Rare operations are boxed, so that idle sessions need no memory for them.

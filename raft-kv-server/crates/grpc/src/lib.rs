@@ -23,6 +23,7 @@ pub mod codec;
 pub mod endpoints;
 pub mod json;
 pub mod orchestration_messages;
+mod started_tasks;
 pub mod worker_client;
 pub mod worker_messages;
 pub mod write_coalescing;

@@ -269,7 +269,10 @@ pub fn to_change(change: raftkv::Change) -> Read<Change> {
         change::Change::CreateTask(create) => create.fence,
         change::Change::Assign(assign) => assign.fence,
         change::Change::SetDesired(set) => set.fence,
-        change::Change::Create(_) | change::Change::Update(_) | change::Change::DeleteTask(_) => 0,
+        change::Change::Create(_)
+        | change::Change::Update(_)
+        | change::Change::DeleteTask(_)
+        | change::Change::Adopt(_) => 0,
     };
     if fence != 0 {
         return Err(Rejection::invalid(
@@ -294,6 +297,7 @@ pub fn to_change(change: raftkv::Change) -> Read<Change> {
             Change::SetDesired { desired: to_state(set.desired)?, id: set.id }
         }
         change::Change::DeleteTask(id) => Change::DeleteTask(id),
+        change::Change::Adopt(task) => Change::Adopt(to_task(Some(task))?),
     })
 }
 

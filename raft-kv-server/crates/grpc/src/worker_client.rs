@@ -18,11 +18,11 @@ use parking_lot::Mutex;
 use raft_kv_net::pki::{Credentials, TLS_NAME};
 use raft_kv_net::{connect_first, manager_tls_config, tls_failure};
 use raft_kv_orchestration::limits::{
-    DEFAULT_HEARTBEAT, MANAGER_TIMEOUT_PERCENT, MAX_DESCRIPTION_BYTES,
+    DEFAULT_HEARTBEAT, MANAGER_TIMEOUT_PERCENT, MAX_CLAIMS, MAX_DESCRIPTION_BYTES,
     MAX_ORCHESTRATION_NAME_BYTES, MAX_RECONNECT_PAUSE_PERCENT, MAX_STATUSES_PER_REPORT,
 };
 use raft_kv_orchestration::session::{AssignedTask, RequiredObject, SessionUpdate};
-use raft_kv_orchestration::{ObjectKey, TaskStatus, mutation};
+use raft_kv_orchestration::{Claim, ObjectKey, TaskState, TaskStatus, mutation};
 use raft_kv_types::error::Rejection;
 use rand::seq::SliceRandom;
 use rustls::ClientConfig;
@@ -43,6 +43,8 @@ use crate::raftkv::{
     ManagerSays, WorkerDescription, WorkerEndedWhy, WorkerHeartbeat, WorkerOpen, WorkerReport,
     WorkerSays,
 };
+pub use crate::started_tasks::Changes;
+use crate::started_tasks::StartedTasks;
 use crate::worker_messages;
 
 /// Shortest timeout for a connection. Other endpoints are tried in the meantime.
@@ -84,6 +86,8 @@ pub struct WorkerClient {
     refusals: u32,
     /// Whether a failed attempt since the last session was logged.
     has_warned: bool,
+    /// Whether a restored cluster has asked for the started tasks.
+    must_claim: bool,
     description: WorkerDescription,
     token: Bytes,
     tasks: BTreeMap<String, AssignedTask>,
@@ -116,23 +120,6 @@ pub enum Link {
     Open(Channel),
 }
 
-/// The changes that [`next`](WorkerClient::next) returns.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Changes {
-    /// Whether everything was sent again, so that the previous state is obsolete.
-    pub complete: bool,
-    /// IDs of new and changed tasks.
-    pub tasks: Vec<String>,
-    /// IDs of tasks that no longer belong to this node.
-    pub removed: Vec<String>,
-    /// Keys of new, changed and removed objects.
-    pub objects: Vec<ObjectKey>,
-    /// Whether no manager has responded for so long that this worker will soon be down, and its
-    /// tasks replaced. Stop those that must never run twice, and report that; let the others run.
-    /// It is set once for each loss, and nothing else is set with it.
-    pub lost: bool,
-}
-
 /// Why a worker must not open another session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -159,6 +146,8 @@ struct PendingReports {
     /// The newest status of each task that no manager has acknowledged.
     statuses: Mutex<BTreeMap<String, TaskStatus>>,
     more: Notify,
+    /// They outlast the reports, for a cluster that has lost these in a restore.
+    started: Mutex<StartedTasks>,
 }
 
 impl Reporter {
@@ -179,6 +168,7 @@ impl Reporter {
             );
         }
         status.truncate();
+        self.0.started.lock().reported(&id, status.state);
         self.0.statuses.lock().insert(id, status);
         self.0.more.notify_one();
     }
@@ -395,6 +385,7 @@ impl WorkerClient {
             taken: 0,
             refusals: 0,
             has_warned: false,
+            must_claim: false,
             description: WorkerDescription { name: name.into(), description },
             token: Bytes::new(),
             tasks: BTreeMap::new(),
@@ -414,6 +405,18 @@ impl WorkerClient {
     /// The tasks of this node by ID.
     pub fn tasks(&self) -> &BTreeMap<String, AssignedTask> {
         &self.tasks
+    }
+
+    /// The tasks that this worker has started, and that were not removed since. Store them before
+    /// you [start](Changes::start) any.
+    pub fn started(&self) -> Vec<Claim> {
+        self.reporter.0.started.lock().claims()
+    }
+
+    /// Takes the tasks that an earlier process has [started](Self::started). Call it before
+    /// [`next`](Self::next).
+    pub fn inherit(&mut self, started: Vec<Claim>) {
+        *self.reporter.0.started.lock() = StartedTasks::inherit(started);
     }
 
     /// The objects that the tasks refer to.
@@ -485,7 +488,7 @@ impl WorkerClient {
                 SessionEvent::Nothing => {}
                 SessionEvent::Changed => {
                     self.pause = PAUSE;
-                    return Ok(std::mem::take(&mut self.changes));
+                    return Ok(self.take_changes());
                 }
                 SessionEvent::Disconnected => {
                     if self.has_lasting_session() {
@@ -508,6 +511,15 @@ impl WorkerClient {
                 }
             }
         }
+    }
+
+    fn take_changes(&mut self) -> Changes {
+        let mut changes = std::mem::take(&mut self.changes);
+        let unwanted = self.reporter.0.started.lock().decide(&mut changes, &self.tasks);
+        for id in unwanted {
+            self.reporter.report(id, TaskState::Shutdown);
+        }
+        changes
     }
 
     /// Drops all connections, so that the next update is a recent one.
@@ -537,8 +549,12 @@ impl WorkerClient {
             endpoints.rotate_left(failed.map_or(0, |index| index + 1));
             self.pause = (self.pause * 2).min(self.longest_pause());
         }
-        let open =
-            WorkerOpen { resume: self.token.clone(), description: Some(self.description.clone()) };
+        let claims = || worker_messages::claims(self.started().into_iter().take(MAX_CLAIMS));
+        let open = WorkerOpen {
+            resume: self.token.clone(),
+            description: Some(self.description.clone()),
+            claims: self.must_claim.then(claims),
+        };
         let request = SessionRequest {
             tls: self.tls.clone(),
             endpoints,
@@ -667,6 +683,7 @@ impl WorkerClient {
                 if let Some(sent) = connection.unanswered.pop_front() {
                     self.lost_at = sent.checked_add(Duration::from_millis(beat.lost_after));
                 }
+                self.must_claim = false;
                 if connection.opened.elapsed() >= self.beat {
                     self.taken = 0;
                 }
@@ -697,6 +714,14 @@ impl WorkerClient {
                     }
                 }
                 WorkerEndedWhy::WorkerEndedMistake => SessionEvent::Ended(Ended::Mistake),
+                WorkerEndedWhy::WorkerEndedRestored => {
+                    tracing::info!("the cluster was restored; naming this worker's tasks");
+                    self.must_claim = true;
+                    // Scheduling waits for this worker.
+                    self.disconnect();
+                    self.pause = PAUSE;
+                    SessionEvent::Nothing
+                }
                 WorkerEndedWhy::WorkerEndedAgain | WorkerEndedWhy::WorkerEndedSilent => {
                     SessionEvent::Disconnected
                 }

@@ -1,13 +1,13 @@
 //! Converts between the messages of `worker.proto` and the types of the crate `raft-kv`.
 
 use raft_kv_orchestration::session::{AssignedTask, RequiredObject, SessionUpdate};
-use raft_kv_orchestration::{ObjectKey, Reported, TaskState, TaskStatus};
+use raft_kv_orchestration::{Claim, ObjectKey, Reported, TaskState, TaskStatus};
 use raft_kv_types::error::{Error, Rejection};
 
 use crate::orchestration_messages as messages;
 use crate::raftkv::{
-    WorkerEndedWhy, WorkerObject, WorkerRef, WorkerReported, WorkerTask, WorkerTaskStatus,
-    WorkerUpdate,
+    WorkerClaim, WorkerClaims, WorkerEndedWhy, WorkerObject, WorkerRef, WorkerReported, WorkerTask,
+    WorkerTaskStatus, WorkerUpdate,
 };
 
 /// An update as a message.
@@ -95,6 +95,26 @@ pub(crate) fn is_reportable(state: TaskState) -> bool {
 pub fn status(id: String, status: TaskStatus) -> WorkerTaskStatus {
     let TaskStatus { state, message, error, exit_code, at: _ } = status;
     WorkerTaskStatus { id, state: messages::state(state), message, error, exit_code }
+}
+
+/// Claims as a message.
+pub fn claims(claims: impl IntoIterator<Item = Claim>) -> WorkerClaims {
+    let message = |Claim { id, service, slot, spec_digest, state }| WorkerClaim {
+        id,
+        service,
+        slot,
+        spec_digest,
+        state: messages::state(state),
+    };
+    WorkerClaims { tasks: claims.into_iter().map(message).collect() }
+}
+
+/// Reads claims. Returns `None` if one has an unknown state.
+pub fn to_claims(claims: WorkerClaims) -> Option<Vec<Claim>> {
+    let read = |WorkerClaim { id, service, slot, spec_digest, state }| {
+        Some(Claim { id, service, slot, spec_digest, state: messages::to_state(state).ok()? })
+    };
+    claims.tasks.into_iter().map(read).collect()
 }
 
 /// The result of a reported status.

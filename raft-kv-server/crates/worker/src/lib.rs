@@ -8,10 +8,13 @@
 //! let config = Config::new("data/worker", "node-1").manager("192.0.2.1:2379");
 //! let mut agent = Agent::start(config.token(token)).await?;
 //! loop {
-//!     for id in agent.next().await?.tasks {
-//!         // Start or stop the task, as its desired state says. Then report what it does.
-//!         let state = agent.tasks()[&id].desired.min(TaskState::Shutdown);
-//!         agent.reporter().report(id, state);
+//!     let changes = agent.next().await?;
+//!     for id in changes.stop.into_iter().chain(changes.inherited) {
+//!         agent.reporter().report(id, TaskState::Shutdown);
+//!     }
+//!     for id in changes.start {
+//!         println!("run {}", agent.tasks()[&id].spec.escape_ascii());
+//!         agent.reporter().report(id, TaskState::Running);
 //!     }
 //! }
 //! # }
@@ -20,6 +23,7 @@
 //! The managers must run a `ClientListener` of the crate `raft-kv-server`.
 
 mod enrollment;
+mod journal;
 mod renewer;
 
 use std::collections::BTreeMap;
@@ -39,9 +43,9 @@ use raft_kv_remote::renewal::renewal_time;
 use raft_kv_remote::renewal_status::RENEWAL_ADVICE;
 pub use raft_kv_types::NodeId;
 pub use raft_kv_types::error::Error as ClusterError;
-use raft_kv_types::error::Rejection;
+use raft_kv_types::error::{Rejection, StorageFailure};
 use tokio::sync::watch;
-use tokio::task::JoinSet;
+use tokio::task::{JoinHandle, JoinSet};
 use tonic::transport::Channel;
 
 use crate::enrollment::enroll;
@@ -67,7 +71,8 @@ pub struct Config {
 }
 
 impl Config {
-    /// A worker that keeps its certificate in `dir`, which is created if necessary.
+    /// A worker that keeps its certificate and the list of its started tasks in `dir`, which is
+    /// created if necessary.
     pub fn new(dir: impl Into<PathBuf>, name: impl Into<String>) -> Self {
         Self {
             dir: dir.into(),
@@ -157,7 +162,10 @@ impl From<Rejection> for Error {
 /// A running worker.
 pub struct Agent {
     id: NodeId,
+    dir: PathBuf,
     session: WorkerClient,
+    /// Changes that wait until their new tasks are in the journal. They outlive a cancelled call.
+    recording: Option<(Changes, JoinHandle<Result<(), StorageFailure>>)>,
     /// What the session uses.
     credentials: Credentials,
     /// The task that renews the certificate in time, and follows rotations of the root.
@@ -190,11 +198,13 @@ impl Agent {
         credentials.check_date(SystemTime::now(), RENEWAL_ADVICE)?;
 
         let Config { dir, name, managers: given, description, .. } = config;
-        let session = WorkerClient::new(given.clone(), &credentials, name, description)
+        let mut session = WorkerClient::new(given.clone(), &credentials, name, description)
             .map_err(Error::Connection)?;
+        session.inherit(journal::read(&dir)?);
+
         let (sender, standing) = watch::channel(Standing::stored(&dir, credentials.clone()));
         let renewer = Renewer {
-            dir,
+            dir: dir.clone(),
             given: given.clone(),
             link: session.link(),
             standing: sender,
@@ -205,7 +215,9 @@ impl Agent {
 
         let mut agent = Self {
             id,
+            dir,
             session,
+            recording: None,
             credentials,
             _renewer: task,
             standing,
@@ -226,11 +238,45 @@ impl Agent {
     /// that it happens.
     pub async fn next(&mut self) -> Result<Changes, Error> {
         loop {
-            tokio::select! {
-                changes = self.session.next() => return Ok(changes?),
-                Ok(()) = self.standing.changed() => self.follow_renewal()?,
+            if let Some(changes) = self.recorded().await {
+                return Ok(changes);
+            }
+
+            let changes = tokio::select! {
+                changes = self.session.next() => changes?,
+                Ok(()) = self.standing.changed() => {
+                    self.follow_renewal()?;
+                    continue;
+                }
+            };
+            if changes.start.is_empty() {
+                return Ok(changes);
+            }
+
+            let (dir, started) = (self.dir.clone(), self.session.started());
+            let write = tokio::task::spawn_blocking(move || journal::write(&dir, started));
+            self.recording = Some((changes, write));
+        }
+    }
+
+    /// Waits until the journal has the new tasks, if any. If it can't be written, they are rejected,
+    /// and the running ones go on.
+    async fn recorded(&mut self) -> Option<Changes> {
+        let (_, write) = self.recording.as_mut()?;
+        let written = match write.await {
+            Ok(written) => written.map_err(|error| error.to_string()),
+            Err(error) => Err(error.to_string()),
+        };
+
+        let (mut changes, _) = self.recording.take()?;
+        if let Err(why) = written {
+            tracing::error!(why, "new tasks are rejected, because they can't be recorded");
+            let status = TaskStatus::from(TaskState::Rejected).error(why);
+            for id in changes.start.drain(..) {
+                self.reporter().report(id, status.clone());
             }
         }
+        Some(changes)
     }
 
     fn follow_renewal(&mut self) -> Result<(), Error> {

@@ -107,7 +107,7 @@ func work(certDir, name, endpoint string) error {
 		}
 	}()
 	// Recv reports the errors of Send.
-	session.Send(&pb.WorkerSays{Says: &pb.WorkerSays_Open{Open: &pb.WorkerOpen{Description: &pb.WorkerDescription{Name: name}}}})
+	session.Send(&pb.WorkerSays{Says: &pb.WorkerSays_Open{Open: &pb.WorkerOpen{Description: &pb.WorkerDescription{Name: name}, Claims: &pb.WorkerClaims{}}}})
 	tasks, isComplete, check := map[string]*pb.WorkerTask{}, false, time.Tick(100*time.Millisecond)
 	var beat <-chan time.Time
 	var beatAt time.Time

@@ -1,7 +1,8 @@
 //! Fencing tokens for leaders. A leader acquires its fence at the start of its term and compares it
 //! in each transaction, so that writes of a former leader are rejected however late they arrive.
 //!
-//! Only an administrator can reset a fence. A restore or a recovery closes all of them.
+//! Only an administrator can reset a fence. A restore or a recovery closes all of them, in its own
+//! revision. So a closed fence is also how this crate learns of a restore.
 
 use bytes::Bytes;
 use raft_kv_types::codec::Wire;
@@ -10,7 +11,7 @@ use raft_kv_types::{Compare, FenceRecord, RangeRequest, Revision, Txn, TxnOp, Tx
 
 use crate::limits::MAX_ORCHESTRATION_ATTEMPTS;
 use crate::store::KeyValueStore;
-use crate::{layout, rules};
+use crate::{layout, rules, stored};
 
 /// A leader's fencing token. It is valid until a later leader acquires the fence with the same
 /// name, or until the cluster is restored or recovered. Fences with different names are
@@ -31,7 +32,8 @@ impl Fence {
     /// [`Rejection::Fenced`] if a later term has acquired the fence; [`Rejection::FenceClosed`] if
     /// this term or a later one had it before a restore or a recovery; [`Rejection::Invalid`] for
     /// the term 0, one that exceeds the revision by more than a billion, or a name that is empty or
-    /// too long; [`Rejection::TooManyFences`]; errors of the store.
+    /// too long; [`Rejection::TooManyFences`]; [`NotDone::Unreachable`] after a restore, until each
+    /// worker has named its tasks or its session has timed out; errors of the store.
     pub async fn acquire<S: KeyValueStore>(
         store: &S,
         name: &str,
@@ -104,13 +106,44 @@ async fn raise<S: KeyValueStore>(store: &S, key: Bytes, term: u64) -> Result<Fen
             return Err(outdated(term, record));
         }
         let unchanged = Compare::mod_revision(key.clone()).equals(revision);
-        let put = TxnOp::put(key.clone(), own.to_bytes());
-        let (header, answer) = store.txn(Txn::new().when([unchanged]).then([put])).await?;
+        let mut puts = vec![TxnOp::put(key.clone(), own.to_bytes())];
+        if record.is_closed && key == layout::store_fence() {
+            puts.push(TxnOp::put(layout::last_restore(), revision.to_bytes()));
+        } else if record.is_closed {
+            check_workers_are_back(store, revision).await?;
+        }
+
+        let (header, answer) = store.txn(Txn::new().when([unchanged]).then(puts)).await?;
         if answer.succeeded {
             return Ok(Fence { term, key, revision: header.revision });
         }
     }
     Err(Error::NotDone(NotDone::Busy))
+}
+
+/// Fails while a worker has only its session from before a restore. A manager would otherwise fill
+/// slots whose tasks run, but were not named yet.
+async fn check_workers_are_back<S: KeyValueStore>(
+    store: &S,
+    restore: Revision,
+) -> Result<(), Error> {
+    let sessions = RangeRequest::new(layout::all_alive()).keys_only().limit(1);
+    let (_, old) = store.range(RangeRequest { max_mod_revision: restore - 1, ..sessions }).await?;
+    if old.kvs.is_empty() {
+        return Ok(());
+    }
+    let why = "the cluster was restored, and waits until its workers have named their tasks";
+    Err(Error::NotDone(NotDone::Unreachable(why.into())))
+}
+
+/// The revision of the last restore or recovery of a cluster with workers; 0 if there was none.
+pub(crate) async fn last_restore<S: KeyValueStore>(store: &S) -> Result<Revision, Error> {
+    let (record, revision) = held(store, &layout::store_fence()).await?;
+    if record.is_closed {
+        return Ok(revision);
+    }
+    let (_, found) = store.range(RangeRequest::key(layout::last_restore())).await?;
+    found.kvs.first().map_or(Ok(0), stored::read)
 }
 
 /// Why a fence of `term` is invalid. Only a restore or a recovery can lose a term.

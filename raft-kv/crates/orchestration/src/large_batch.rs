@@ -66,7 +66,7 @@ fn divide(mut changes: &[Change]) -> Vec<&[Change]> {
             conditions += match change {
                 Change::CreateTask(task, None) if task.id.is_empty() => 0,
                 Change::CreateTask(..) | Change::SetDesired { .. } | Change::DeleteTask(_) => 1,
-                Change::Assign { .. } => 2,
+                Change::Assign { .. } | Change::Adopt(_) => 2,
                 Change::Create(_) | Change::Update(_) | Change::Delete(..) => 3,
             };
             conditions < MAX_BATCH_COMPARES

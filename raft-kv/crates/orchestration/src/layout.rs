@@ -255,3 +255,11 @@ pub fn fence(name: &str) -> Bytes {
 pub fn store_fence() -> Bytes {
     key(KeyFamily::Fence, &[])
 }
+/// Holds the revision of the last restore, once the fence of the store no longer shows it.
+pub fn last_restore() -> Bytes {
+    key(KeyFamily::Restore, &[])
+}
+/// Written when the claims of a node were accepted.
+pub fn claims_accepted(node: NodeId) -> Bytes {
+    key(KeyFamily::Restore, &[&node.to_string()])
+}

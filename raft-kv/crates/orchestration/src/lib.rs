@@ -13,6 +13,7 @@
 //! | `change_stream`, `page`, `selection` | watches and listings |
 //! | `cache`, `cached_*` | a copy of the state in memory |
 //! | `controller`, `leadership`, `fence` | control loops that run on the leader only |
+//! | `claims` | the tasks that workers name after a restore, and their adoption |
 //! | [`session`] | the connection of a worker: its tasks, and its reports |
 //! | `store` | the traits [`KeyValueStore`] and [`Clock`] |
 //! | `limits`, `mutation` | this crate's limits and deliberate bugs |
@@ -35,6 +36,7 @@ mod cache;
 mod cached_state;
 mod cached_tasks;
 mod change_stream;
+mod claims;
 mod commit;
 mod commit_state;
 mod controller;
@@ -72,6 +74,7 @@ pub use alerts::Alerts;
 pub use cache::Cache;
 pub use cached_state::{CachedState, ChangedItem};
 pub use change_stream::{ChangeStep, ChangeStream, FollowTarget};
+pub use claims::Claim;
 pub use controller::{Controller, ControllerStatus, Leader, Next};
 pub use counts::ObjectCounts;
 pub use describe::{describe, is_index_key};
@@ -93,5 +96,6 @@ pub use tasks::Reported;
 pub use transaction::Transaction;
 pub use typed::{Kind, Listing, Typed};
 pub use types::{
-    Availability, Labels, Object, ObjectKey, Task, TaskState, TaskStatus, Worker, WorkerState,
+    Availability, CLAIM_LABEL, Labels, Object, ObjectKey, Task, TaskState, TaskStatus, Worker,
+    WorkerState, spec_digest,
 };

@@ -29,6 +29,8 @@ pub const MAX_OBJECT_STATUS_BYTES: usize = 128 * 1024;
 pub const MAX_STATUS_TEXT_BYTES: usize = 4 * 1024;
 /// Maximum number of statuses in one report of a worker.
 pub const MAX_STATUSES_PER_REPORT: usize = 100;
+/// Maximum number of tasks that a worker names after a restore.
+pub const MAX_CLAIMS: usize = 1000;
 /// Maximum size of a message from a worker, in bytes.
 pub const MAX_WORKER_MESSAGE_BYTES: usize = 1024 * 1024;
 /// Maximum size of a node's description, in bytes.
@@ -149,6 +151,10 @@ const _: () = {
     );
     assert!(
         MAX_STATUSES_PER_REPORT * 2 * (MAX_STATUS_TEXT_BYTES + MAX_ORCHESTRATION_NAME_BYTES)
+            < MAX_WORKER_MESSAGE_BYTES
+    );
+    assert!(
+        MAX_CLAIMS * 3 * MAX_ORCHESTRATION_NAME_BYTES + MAX_DESCRIPTION_BYTES
             < MAX_WORKER_MESSAGE_BYTES
     );
     // What gRPC clients accept by default. No item is larger than a request and a status.

@@ -58,6 +58,9 @@ pub enum Change {
     },
     /// See [`Orchestrator::delete_task`].
     DeleteTask(String),
+    /// Gives the [claimed](Task::is_claimed) task with this one's ID this one's spec, labels and
+    /// references. The spec must be the one that was claimed.
+    Adopt(Task),
 }
 
 /// The result of a change in a batch.
@@ -147,7 +150,7 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     pub(crate) fn prepare(&self, change: &mut Change) -> Result<(), Error> {
         match change {
             Change::Create(object) | Change::Update(object) => crate::rules::object(object)?,
-            Change::CreateTask(task, _) => crate::rules::new_task(task)?,
+            Change::CreateTask(task, _) | Change::Adopt(task) => crate::rules::new_task(task)?,
             Change::Delete(..)
             | Change::Assign { .. }
             | Change::SetDesired { .. }
@@ -188,7 +191,10 @@ pub(crate) fn needed(change: &Change) -> Vec<bytes::Bytes> {
         }
         Change::CreateTask(task, _) if task.id.is_empty() => Vec::new(),
         Change::CreateTask(task, _) => vec![layout::task(&task.id)],
-        Change::Assign { id, .. } | Change::SetDesired { id, .. } | Change::DeleteTask(id) => {
+        Change::Assign { id, .. }
+        | Change::SetDesired { id, .. }
+        | Change::DeleteTask(id)
+        | Change::Adopt(Task { id, .. }) => {
             vec![layout::task(id), layout::task_status(id)]
         }
     }

@@ -176,6 +176,24 @@ pub async fn set_desired<S: KeyValueStore>(
     Ok(task)
 }
 
+pub async fn adopt<S: KeyValueStore>(
+    txn: &mut TxnBuilder<'_, S>,
+    Task { id, spec, labels, refs, .. }: Task,
+    now: SystemTime,
+) -> Result<Task, Error> {
+    let before = needed(txn, &id).await?;
+    if !before.claims_spec(&spec) {
+        return Err(rules::task_rule(&id, "its worker has not claimed it with this spec").into());
+    }
+
+    txn.require_unchanged(&layout::task(&id)).await?;
+    // A report that ends the task must not be undone in the index.
+    txn.require_unchanged(&layout::task_status(&id)).await?;
+    let task = Task { spec, labels, refs, updated: now, version: CHANGED, ..before.clone() };
+    write(txn, &task, Some(&before));
+    Ok(task)
+}
+
 pub async fn delete<S: KeyValueStore>(txn: &mut TxnBuilder<'_, S>, id: &str) -> Result<(), Error> {
     let before = needed(txn, id).await?;
     txn.require_unchanged(&layout::task(id)).await?;

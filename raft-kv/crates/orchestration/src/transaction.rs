@@ -301,6 +301,7 @@ impl<'a, S: KeyValueStore, C: Clock> Transaction<'a, S, C> {
                 task_records::set_desired(txn, &id, desired, now).await.map(Changed::Task)
             }
             Change::DeleteTask(id) => task_records::delete(txn, &id).await.map(|()| Changed::Gone),
+            Change::Adopt(wanted) => task_records::adopt(txn, wanted, now).await.map(Changed::Task),
         }
     }
 

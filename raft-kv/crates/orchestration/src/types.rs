@@ -3,7 +3,9 @@
 
 use std::time::SystemTime;
 
+use aws_lc_rs::digest::{SHA256, digest};
 use bytes::Bytes;
+use data_encoding::HEXLOWER;
 use raft_kv_types::{NodeId, Revision, Unreadable, setters, wire_enum, wire_struct};
 use serde::Serialize;
 
@@ -133,7 +135,7 @@ pub enum TaskState {
     Rejected,
     /// To be removed; only a desired state.
     Remove,
-    /// Given up because its node was down for too long.
+    /// Given up because its node was down for too long, or did not have it after a restore.
     Orphaned,
 }
 wire_enum!(TaskState {
@@ -282,6 +284,15 @@ impl TaskStatus {
     }
 }
 
+/// The label of a [claimed](Task::is_claimed) task. Its value is the [`spec_digest`] of what the
+/// worker runs.
+pub const CLAIM_LABEL: &str = "raft-kv.claim";
+
+/// The SHA-256 digest of a task's spec, in lowercase hexadecimal digits.
+pub fn spec_digest(spec: &[u8]) -> String {
+    HEXLOWER.encode(digest(&SHA256, spec).as_ref())
+}
+
 /// A unit of work on one node. It is created once and runs at most once.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Task {
@@ -326,6 +337,21 @@ impl Task {
     /// Whether it has a final state, or was stopped before it had a worker that could report one.
     pub fn has_ended(&self) -> bool {
         self.status.state.is_final() || (self.node.is_none() && self.desired >= TaskState::Shutdown)
+    }
+
+    /// Whether a restored cluster knows it only from its worker. It has no spec and no references
+    /// until a manager [adopts](crate::CachedState::resolve_claims) it.
+    pub fn is_claimed(&self) -> bool {
+        self.claimed_digest().is_some()
+    }
+
+    /// Whether it is claimed, and its worker says that it has this spec.
+    pub fn claims_spec(&self, spec: &[u8]) -> bool {
+        self.claimed_digest().is_some_and(|claimed| claimed == spec_digest(spec))
+    }
+
+    fn claimed_digest(&self) -> Option<&str> {
+        self.labels.iter().find(|(name, _)| name == CLAIM_LABEL).map(|(_, value)| value.as_str())
     }
 
     /// Whether its worker gets the objects that it refers to. As in SwarmKit, that ends when the

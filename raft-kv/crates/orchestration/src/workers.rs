@@ -203,6 +203,7 @@ async fn delete<S: KeyValueStore>(txn: &mut TxnBuilder<'_, S>, id: NodeId) -> Re
         return Err(Rejection::InUse { what: what(id), by }.into());
     }
     txn.remove(key);
+    txn.remove(layout::claims_accepted(id));
     Ok(())
 }
 

@@ -217,6 +217,8 @@ listed! {
         Worker = "w",
         /// The workers that have a session.
         Session = "a",
+        /// When the cluster was last restored, and the workers that have named their tasks since.
+        Restore = "r",
         /// Alerts.
         Alert = "e",
         /// Fences. The one without a name belongs to the store's own loops.
@@ -257,6 +259,7 @@ impl KeyFamily {
             | Self::TaskByDesired
             | Self::TaskByLabel
             | Self::Worker
+            | Self::Restore
             | Self::Alert => StateClass::Observed,
             Self::Session => StateClass::Leased,
             Self::Fence | Self::IndexDefinition | Self::SessionKey => StateClass::Control,
@@ -270,7 +273,7 @@ impl KeyFamily {
     pub fn is_essential(self) -> bool {
         match self {
             Self::Fence | Self::SessionKey => true,
-            Self::Worker | Self::Session | Self::Alert => true,
+            Self::Worker | Self::Session | Self::Restore | Self::Alert => true,
             Self::Task | Self::TaskStatus | Self::TaskByNode | Self::TaskByDesired => true,
             // They are written when a task is created, and only then. So new tasks need space.
             Self::TaskBySlot | Self::TaskByLabel => false,

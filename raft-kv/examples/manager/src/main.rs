@@ -31,10 +31,13 @@ const CONCURRENCY: usize = 8;
 async fn reconcile(leader: Leader, id: String) -> Result<Next, Error> {
     let tasks = leader.state().tasks_of(&id);
     let Some(service) = leader.state().get::<Service>(&id)? else {
-        delete_tasks(&leader, &tasks).await?;
+        delete_unclaimed_tasks(&leader, tasks).await?;
         return Ok(Next::Idle);
     };
 
+    if adopt_claimed_tasks(&leader, &service, &tasks).await? {
+        return Ok(Next::Idle);
+    }
     record_good_release(&leader, &service, &tasks).await?;
     if roll_back_failed_release(&leader, &service, &tasks).await? {
         return Ok(Next::Idle);
@@ -44,6 +47,30 @@ async fn reconcile(leader: Leader, id: String) -> Result<Next, Error> {
     replace_one_outdated_task(&leader, &service.spec, &tasks).await?;
     fill_empty_slots(&leader, &service, &tasks).await?;
     Ok(next_call(&service.spec, &tasks))
+}
+
+/// Deletes the tasks of a service that does not exist. A claimed one that runs stays: its service
+/// may be newer than the backup from which the cluster was restored.
+async fn delete_unclaimed_tasks(leader: &Leader, mut tasks: Vec<&Task>) -> Result<(), Error> {
+    tasks.retain(|task| !task.is_claimed() || task.has_ended());
+    delete_tasks(leader, &tasks).await
+}
+
+/// After a restore, keeps the tasks that workers have named and that match the service. Returns
+/// whether anything has changed.
+async fn adopt_claimed_tasks(
+    leader: &Leader,
+    service: &Typed<Service>,
+    tasks: &[&Task],
+) -> Result<bool, Error> {
+    let changes = leader.state().resolve_claims(tasks, |slot, worker| {
+        let fits = slot <= service.spec.replicas && worker.availability == Availability::Active;
+        fits.then(|| Task::new(&service.id, slot, service.spec.image.clone()))
+    });
+
+    let has_changes = !changes.is_empty();
+    leader.apply_all(changes).await?;
+    Ok(has_changes)
 }
 
 /// Keeps the last image that ran in all slots as the status of the service.

@@ -14,7 +14,7 @@ use serde_json::json;
 
 use crate::compose::{FailureAction, Service};
 use crate::program::{BoxError, name_of, shutdown_signal};
-use crate::schedule::ClusterState;
+use crate::schedule::{ClusterState, wanted_task};
 use crate::{control, state};
 
 #[derive(clap::Args, Debug)]
@@ -79,6 +79,15 @@ pub async fn run(args: ManagerArgs, data_dir: PathBuf) -> Result<(), BoxError> {
 async fn reconcile(leader: Leader, id: String) -> Result<Next, Error> {
     let service = leader.state().get::<Service>(&id)?;
     let spec = service.as_ref().map(|service| service.spec.clone());
+
+    // After a restore, the tasks that workers have named come first.
+    let claims = leader.state().resolve_claims(&leader.state().tasks_of(&id), |slot, worker| {
+        wanted_task(&id, spec.as_ref()?, slot, worker)
+    });
+    if !claims.is_empty() {
+        return leader.apply_all(claims).await.map(|_| Next::Idle);
+    }
+
     let mut known = ClusterState::of(leader.state(), &id, spec);
     let mut decision = known.decide(leader.clock().now());
     if let Some(failed) = decision.roll_back.as_ref().and_then(|id| known.services.get_mut(id))

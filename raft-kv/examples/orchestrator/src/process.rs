@@ -1,10 +1,8 @@
-//! The processes of a worker's tasks. Each task is started at most once, and stopped on request.
-//! Its start and its exit status are written to disk before they are reported.
-//!
-//! A task whose file exists must never be started.
+//! The processes of a worker's tasks. The exit status of each is written to disk before it is
+//! reported.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File, OpenOptions};
+use std::collections::BTreeMap;
+use std::fs::{self, File};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -53,8 +51,8 @@ struct ProcessGroup {
 
 /// The processes of one worker.
 pub struct TaskProcesses {
-    /// An absolute path. The directory contains one file for each task that was started and not yet
-    /// forgotten, and its logs.
+    /// An absolute path. The directory contains the logs and the final state of each task that was
+    /// started and not yet forgotten.
     dir: PathBuf,
     /// Dropping a sender stops the process.
     running: BTreeMap<String, Sender<()>>,
@@ -72,18 +70,6 @@ impl TaskProcesses {
         Ok(Self { dir, running: BTreeMap::new(), reports })
     }
 
-    /// Applies the desired state of a task. May be called repeatedly.
-    pub fn set_desired(&mut self, id: &str, slot: u64, spec: &[u8], desired: TaskState) {
-        if desired > TaskState::Running {
-            self.end(id);
-        } else if !self.running.contains_key(id) {
-            match self.final_state(id) {
-                Some(end) => self.report(id, end),
-                None => self.start(id, slot, spec),
-            }
-        }
-    }
-
     /// Forgets a task that no longer belongs to this worker.
     pub fn forget(&mut self, id: &str) {
         self.running.remove(id);
@@ -92,32 +78,22 @@ impl TaskProcesses {
         }
     }
 
-    /// The IDs of all tasks that this worker knows.
-    pub fn known_ids(&self) -> io::Result<BTreeSet<String>> {
-        let id =
-            |path: PathBuf| path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
-        fs::read_dir(&self.dir)?.map(|entry| Ok(id(entry?.path()))).collect()
-    }
-
-    fn end(&mut self, id: &str) {
+    /// Stops a task. If an earlier worker has started it, reports how it has ended.
+    pub fn stop(&mut self, id: &str) {
         if self.running.remove(id).is_none() {
-            // The task is not running here. Reports its final state, or `Shutdown` if it was never
-            // started.
-            self.report(
-                id,
-                self.final_state(id).unwrap_or_else(|| FinalState::new(TaskState::Shutdown, "")),
-            );
+            self.report(id, self.final_state(id));
         }
     }
 
     /// The final state of a task that was started. Without a recorded end, its worker was killed.
-    fn final_state(&self, id: &str) -> Option<FinalState> {
-        let text = fs::read(self.file(id)).ok()?;
-        let lost = |_| FinalState::new(TaskState::Failed, "the worker exited");
-        Some(serde_json::from_slice(&text).unwrap_or_else(lost))
+    fn final_state(&self, id: &str) -> FinalState {
+        let stored =
+            fs::read(self.file(id)).ok().and_then(|text| serde_json::from_slice(&text).ok());
+        stored.unwrap_or_else(|| FinalState::new(TaskState::Failed, "the worker exited"))
     }
 
-    fn start(&mut self, id: &str, slot: u64, spec: &[u8]) {
+    /// Starts a task, and reports its states from then on.
+    pub fn start(&mut self, id: &str, slot: u64, spec: &[u8]) {
         match self.spawn(id, slot, spec) {
             Ok(group) => {
                 let (stop, stopped) = channel();
@@ -141,10 +117,6 @@ impl TaskProcesses {
 
     fn spawn(&self, id: &str, slot: u64, spec: &[u8]) -> io::Result<ProcessGroup> {
         let run: Run = serde_json::from_slice(spec).map_err(io::Error::other)?;
-        // The file is created first. If the worker is killed in between, the task is never started,
-        // rather than twice.
-        OpenOptions::new().write(true).create_new(true).open(self.file(id))?.sync_all()?;
-        File::open(&self.dir)?.sync_all()?;
         let log = self.file(id).with_extension("log");
         File::create(&log)?;
         let (output, input) = io::pipe()?;

@@ -86,6 +86,8 @@ impl ClusterState {
                 _ if task.status.state.is_final() || task.node.is_none() => {
                     decision.changes.push(Change::DeleteTask(task.id.clone()));
                 }
+                // Its service may be newer than the backup from which the cluster was restored.
+                None if task.is_claimed() => {}
                 _ => decision.end(task, TaskState::Remove),
             }
         }
@@ -113,16 +115,7 @@ impl ClusterState {
         for node in tasks.clone().filter_map(|task| task.node) {
             *same.entry(node).or_default() += 1;
         }
-        let fits = |node: &&Worker| {
-            node.state == WorkerState::Ready
-                && node.availability == Availability::Active
-                && service
-                    .deploy
-                    .placement
-                    .constraints
-                    .iter()
-                    .all(|it| matches_constraint(it, node))
-        };
+        let fits = |node: &&Worker| node.state == WorkerState::Ready && may_run_on(service, node);
         let weight = |Worker { id, .. }: &Worker| {
             (*same.get(id).unwrap_or(&0), *self.loads.get(id).unwrap_or(&0), *id)
         };
@@ -224,6 +217,8 @@ impl<'a> Slot<'a> {
         let tries_left =
             restart.max_attempts.is_none_or(|most| self.failed().count() as u64 <= most);
         match (last.status.state, restart.condition) {
+            // It has ended between a backup and its restore, and may have done its work.
+            (TaskState::Orphaned, Condition::None) if last.desired == TaskState::Running => false,
             // A task that was stopped by a manager, or lost with its node, has not failed.
             (TaskState::Shutdown | TaskState::Orphaned, _) => true,
             (_, Condition::None) | (TaskState::Complete, Condition::OnFailure) => false,
@@ -298,6 +293,18 @@ fn update_service(
             }
         }
     }
+}
+
+/// The task that the service `id` would have in a slot on this node, if any.
+pub fn wanted_task(id: &str, service: &Service, slot: u64, node: &Worker) -> Option<Task> {
+    let fits = (1..=service.deploy.replicas).contains(&slot) && may_run_on(service, node);
+    fits.then(|| Task::new(id, slot, task_spec(service)))
+}
+
+fn may_run_on(service: &Service, node: &Worker) -> bool {
+    let constraints = &service.deploy.placement.constraints;
+    node.availability == Availability::Active
+        && constraints.iter().all(|constraint| matches_constraint(constraint, node))
 }
 
 fn matches_constraint(constraint: &Constraint, node: &Worker) -> bool {

@@ -53,7 +53,7 @@ async fn run_session(args: WorkerArgs, data_dir: &Path) -> Result<(), BoxError> 
         tokio::select! {
             changes = agent.next() => match changes {
                 Err(error @ Error::LockedOut(_)) => tracing::error!(%error, "waiting for a readmission"),
-                changes => apply_changes(&mut processes, &agent, changes?)?,
+                changes => apply_changes(&mut processes, &agent, &changes?),
             },
             // The report is repeated on new connections until a manager has stored it.
             Some((id, status)) = pending_reports.recv() => reporter.report(id, status),
@@ -62,22 +62,16 @@ async fn run_session(args: WorkerArgs, data_dir: &Path) -> Result<(), BoxError> 
 }
 
 /// Carries out the managers' orders.
-fn apply_changes(
-    processes: &mut TaskProcesses,
-    agent: &Agent,
-    changes: Changes,
-) -> Result<(), BoxError> {
-    let mut gone = changes.removed;
-    if changes.complete {
-        gone.extend(
-            processes.known_ids()?.into_iter().filter(|id| !agent.tasks().contains_key(id)),
-        );
+fn apply_changes(processes: &mut TaskProcesses, agent: &Agent, changes: &Changes) {
+    // No process outlives its worker, so an inherited task has ended.
+    for id in changes.stop.iter().chain(&changes.inherited) {
+        processes.stop(id);
     }
-    gone.iter().for_each(|id| processes.forget(id));
-    for task in changes.tasks.iter().filter_map(|id| agent.tasks().get(id)) {
-        if !task.reported.is_final() {
-            processes.set_desired(&task.id, task.slot, &task.spec, task.desired);
-        }
+    for id in &changes.removed {
+        processes.forget(id);
     }
-    Ok(())
+    for id in &changes.start {
+        let task = &agent.tasks()[id];
+        processes.start(id, task.slot, &task.spec);
+    }
 }

@@ -385,7 +385,8 @@ fn encode_message(says: Says) -> Vec<u8> {
 /// Complete sessions on the worker's own method, each with a different protocol violation or forged
 /// value.
 fn session_cases(fixture: &HostileWorkerFixture) -> Vec<(&'static str, Vec<u8>)> {
-    let open = |resume: Bytes| encode_message(Says::Open(WorkerOpen { resume, description: None }));
+    let open =
+        |resume: Bytes| encode_message(Says::Open(WorkerOpen { resume, ..Default::default() }));
     let description = |name: &str, bytes: usize| WorkerDescription {
         name: name.into(),
         description: vec![1; bytes].into(),
@@ -402,7 +403,7 @@ fn session_cases(fixture: &HostileWorkerFixture) -> Vec<(&'static str, Vec<u8>)>
     let mut forged = fixture.token.to_vec();
     forged[20] ^= 1;
     let as_other =
-        WorkerOpen { resume: Bytes::new(), description: Some(description("victim-of-it", 5)) };
+        WorkerOpen { description: Some(description("victim-of-it", 5)), ..Default::default() };
     let ids = ["theirs", "nobodys", "", "%2F", "../t/theirs", "theirs/", "t\0h", "_rk/t/theirs"];
     let states = [0, 64, 192, 800, 832, 1, -1];
     let mut all = vec![

@@ -288,7 +288,7 @@ impl RawSession {
 
     async fn opened(entry: &str, own: &Credentials, resume: Bytes) -> (Self, WorkerUpdate) {
         let mut raw = Self::new(entry, own).await;
-        raw.send(Says::Open(WorkerOpen { resume, description: None })).await;
+        raw.send(Says::Open(WorkerOpen { resume, ..Default::default() })).await;
         loop {
             if let FromManager::Update(update) = raw.receive().await.expect("an update") {
                 return (raw, update);
@@ -407,8 +407,11 @@ async fn check_protocol_violations(entry: &str, own: &Credentials) {
     raw.assert_ended(WorkerEndedWhy::WorkerEndedMistake).await;
     // Exceeds the maximum message size.
     let raw = RawSession::new(entry, own).await;
-    raw.send(Says::Open(WorkerOpen { resume: vec![0; 2 * 1024 * 1024].into(), description: None }))
-        .await;
+    raw.send(Says::Open(WorkerOpen {
+        resume: vec![0; 2 * 1024 * 1024].into(),
+        ..Default::default()
+    }))
+    .await;
     raw.assert_ended(WorkerEndedWhy::WorkerEndedMistake).await;
     // More heartbeats than requested are processed one after another.
     let (mut raw, _) = RawSession::opened(entry, own, Bytes::new()).await;

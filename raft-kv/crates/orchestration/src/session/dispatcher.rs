@@ -2,16 +2,16 @@
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use raft_kv_types::error::Error;
 #[cfg(doc)]
-use raft_kv_types::error::{NotDone, Rejection};
+use raft_kv_types::error::Rejection;
+use raft_kv_types::error::{Error, NotDone};
 use raft_kv_types::{EventKind, KeyValue, NodeId, RangeRequest, WatchBatch, WatchRequest};
 
-use super::dispatcher_state::{DispatcherInner, SessionRecord};
+use super::dispatcher_state::{DispatcherInner, SESSION_COST, SessionRecord};
 use super::presence::Presence;
 use super::registry::{SessionId, SessionRegistry, TaskChange};
 use super::report_queue::ReportQueue;
@@ -20,12 +20,14 @@ use super::worker_session::Session;
 use super::worker_state::WorkerView;
 use super::write_limiter::WriteLimiter;
 use crate::store::{Clock, KeyValueStore, WatchStream};
-use crate::{Orchestrator, layout};
+use crate::{Claim, Orchestrator, WorkerState, layout};
 
 /// Maximum number of sessions that are being opened at once.
 const MAX_OPENINGS: usize = 32;
 /// Maximum number of sessions that collect and read their changes at once.
 const MAX_UPDATES: usize = 16;
+/// What the records of a claimed task cost in the [`WriteLimiter`].
+const CLAIM_COST: usize = 256;
 
 /// The worker sessions of one member. Clones share them.
 #[derive(Debug)]
@@ -57,6 +59,7 @@ impl<S: KeyValueStore, C: Clock> Dispatcher<S, C> {
             reports,
             writes,
             sealer,
+            last_restore: OnceLock::new(),
             updates: tokio::sync::Semaphore::new(MAX_UPDATES),
             openings: tokio::sync::Semaphore::new(MAX_OPENINGS),
         }))
@@ -70,6 +73,48 @@ impl<S: KeyValueStore, C: Clock> Dispatcher<S, C> {
     /// Number of open sessions on this member.
     pub fn sessions(&self) -> usize {
         self.0.registry.len()
+    }
+
+    /// Whether the cluster was restored, and `node` has not named its tasks since. Open no session
+    /// for it then before you have passed them to [`accept_claims`](Self::accept_claims).
+    ///
+    /// # Errors
+    /// Errors of the store.
+    pub async fn awaits_claims(&self, node: NodeId) -> Result<bool, Error> {
+        let restore = self.0.last_restore().await?;
+        Ok(restore > 0 && !self.0.orchestrator.has_claimed(node, restore).await?)
+    }
+
+    /// Makes the records of a restored cluster follow the tasks that `node` has. Does nothing
+    /// unless its claims are [awaited](Self::awaits_claims). The name and the description are those
+    /// of the worker's record.
+    ///
+    /// # Errors
+    /// [`Rejection::Invalid`] for a malformed claim or too many, [`NotDone::LimitReached`] if the
+    /// node has written too much, and errors of the store. The call can be repeated.
+    pub async fn accept_claims(
+        &self,
+        node: NodeId,
+        name: String,
+        description: Bytes,
+        claims: Vec<Claim>,
+    ) -> Result<(), Error> {
+        let DispatcherInner { orchestrator, openings, writes, .. } = &*self.0;
+        let _turn = openings.acquire().await;
+        if !self.awaits_claims(node).await? {
+            return Ok(());
+        }
+        let cost = SESSION_COST + description.len() + claims.len() * CLAIM_COST;
+        if writes.admit(node, cost, orchestrator.clock().now()).is_err() {
+            return Err(Error::NotDone(NotDone::limit_reached("claims of this worker")));
+        }
+
+        // Managers end the tasks of a worker that has no record, or is down.
+        let worker = orchestrator.describe_worker(node, name, description).await?;
+        if worker.state == WorkerState::Down {
+            orchestrator.set_worker_state(node, WorkerState::Unreachable).await?;
+        }
+        orchestrator.accept_claims(node, self.0.last_restore().await?, claims).await
     }
 
     /// Opens a session for `node`, whose identity the caller has verified. `resume` is the worker's

@@ -1,11 +1,11 @@
 //! What the worker sessions of one member share, and the keys that mark nodes as connected.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, Rejection};
-use raft_kv_types::{Compare, KeyValue, NodeId, RangeRequest, Txn, TxnOp, wire_struct};
+use raft_kv_types::{Compare, KeyValue, NodeId, RangeRequest, Revision, Txn, TxnOp, wire_struct};
 
 use super::presence::Presence;
 use super::registry::{SessionId, SessionRegistry};
@@ -14,11 +14,11 @@ use super::token::{SyncPosition, TokenSealer};
 use super::types::SessionSettings;
 use super::write_limiter::WriteLimiter;
 use crate::store::{Clock, KeyValueStore};
-use crate::{Orchestrator, layout};
+use crate::{Orchestrator, fence, layout};
 
 /// What the record of a new session costs in the [`WriteLimiter`]. This is much more than its size,
 /// because each one is a revision that all members receive.
-const SESSION_COST: usize = 64 * 1024;
+pub(super) const SESSION_COST: usize = 64 * 1024;
 
 /// What the sessions of one member share.
 #[derive(Debug)]
@@ -32,6 +32,8 @@ pub(super) struct DispatcherInner<S, C> {
     pub reports: ReportQueue,
     pub writes: WriteLimiter,
     pub sealer: Mutex<Option<Arc<TokenSealer>>>,
+    /// The revision of the last restore, once it was read. No running cluster gets another one.
+    pub last_restore: OnceLock<Revision>,
     /// A busy member sends fewer and larger updates, so heartbeats never wait behind thousands of
     /// them.
     pub updates: tokio::sync::Semaphore,
@@ -61,6 +63,14 @@ impl<S: KeyValueStore, C: Clock> DispatcherInner<S, C> {
         };
         self.registry.recorded(node, id, revision);
         Ok(())
+    }
+
+    pub async fn last_restore(&self) -> Result<Revision, Error> {
+        if let Some(revision) = self.last_restore.get() {
+            return Ok(*revision);
+        }
+        let revision = fence::last_restore(self.orchestrator.store()).await?;
+        Ok(*self.last_restore.get_or_init(|| revision))
     }
 
     /// Returns the cluster's key for session tokens. The first member that needs the key creates

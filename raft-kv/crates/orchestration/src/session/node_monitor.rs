@@ -209,7 +209,8 @@ impl<S: KeyValueStore, C: Clock> NodeMonitor<S, C> {
     }
 
     fn take_worker(&mut self, &Worker { id, state, since, .. }: &Worker) {
-        let known = self.workers.get(&id);
+        // A worker that is no longer down has been heard of.
+        let known = self.workers.get(&id).filter(|known| known.state != WorkerState::Down);
         let silent_from = known.map_or(self.age_rounded_up(), |worker| worker.silent_from);
         self.workers.insert(id, StoredWorker { state, since, silent_from, is_orphaned: false });
         self.changed.insert(id);

@@ -1,6 +1,7 @@
 //! The typed layer on the real state machine. Random interleaved calls are compared with a simple
 //! model, and individual tests check specific guarantees.
 
+mod claims;
 mod guarantees;
 mod indexes;
 mod invariants;

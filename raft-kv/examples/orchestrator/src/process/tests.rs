@@ -26,19 +26,16 @@ fn final_states_are_reported() {
         ("b", "exit 7", TaskState::Failed, Some(7)),
         ("c", "kill -9 $$", TaskState::Failed, None),
     ] {
-        processes.set_desired(id, 1, &spec(line), TaskState::Running);
+        processes.start(id, 1, &spec(line));
         assert_eq!(next(&mut reports), (id.into(), TaskState::Running, None));
         assert_eq!(next(&mut reports), (id.into(), state, code));
     }
-    processes.set_desired("d", 1, b"no spec", TaskState::Running);
+    processes.start("d", 1, b"no spec");
     assert_eq!(next(&mut reports).1, TaskState::Rejected);
-    processes.set_desired("e", 1, &spec("sleep 1000 & wait"), TaskState::Running);
+    processes.start("e", 1, &spec("sleep 1000 & wait"));
     assert_eq!(next(&mut reports).1, TaskState::Running);
-    processes.set_desired("e", 1, b"", TaskState::Shutdown);
+    processes.stop("e");
     assert_eq!(next(&mut reports), ("e".into(), TaskState::Shutdown, None));
-    // A task that was never started is not started now.
-    processes.set_desired("f", 1, b"", TaskState::Remove);
-    assert_eq!(next(&mut reports).1, TaskState::Shutdown);
 }
 
 #[test]
@@ -59,17 +56,15 @@ fn all_processes_of_a_task_end_if_their_worker_is_killed() {
 }
 
 #[test]
-fn tasks_are_started_once_and_end_with_their_worker() {
+fn tasks_end_with_their_worker() {
     let dir = tempfile::tempdir().unwrap();
     let (sender, mut reports) = unbounded_channel();
     let starts = dir.path().join("starts");
     let line = format!("echo $TASK_ID $TASK_SLOT >> {}; sleep 1000", starts.display());
     let tasks = dir.path().join("tasks");
     let mut processes = TaskProcesses::open(&tasks, sender.clone()).unwrap();
-    for _ in 0..2 {
-        processes.set_desired("a", 3, &spec(&line), TaskState::Running);
-    }
-    processes.set_desired("b", 1, &spec("exit 4"), TaskState::Running);
+    processes.start("a", 3, &spec(&line));
+    processes.start("b", 1, &spec("exit 4"));
     while next(&mut reports) != ("b".into(), TaskState::Failed, Some(4)) {}
     while fs::read_to_string(&starts).unwrap_or_default().is_empty() {
         thread::sleep(POLL_INTERVAL);
@@ -83,11 +78,11 @@ fn tasks_are_started_once_and_end_with_their_worker() {
         "remaining processes are killed before any task is started"
     );
     for (id, code) in [("a", None), ("b", Some(4))] {
-        again.set_desired(id, 1, &spec(&line), TaskState::Running);
+        again.stop(id);
         while next(&mut reports) != (id.into(), TaskState::Failed, code) {}
     }
     assert_eq!(fs::read_to_string(&starts).unwrap(), "a 3\n");
-    assert_eq!(again.known_ids().unwrap(), BTreeSet::from(["a", "b"].map(str::to_owned)));
     again.forget("a");
-    assert_eq!(again.known_ids().unwrap(), BTreeSet::from(["b".to_owned()]));
+    again.forget("b");
+    assert_eq!(fs::read_dir(&tasks).unwrap().count(), 0);
 }

@@ -1,0 +1,229 @@
+//! What workers run outranks the records of a restored cluster. Each worker names its tasks once
+//! after a restore, and the records follow:
+//!
+//! | the task is | its record |
+//! |---|---|
+//! | named and stored | gets the worker's state |
+//! | only named | is created as [claimed](Task::is_claimed), until a manager adopts or ends it |
+//! | only stored | becomes [orphaned](TaskState::Orphaned), so that it is not started again |
+//!
+//! A claim is a hint. It must never give a worker a spec or an object by itself.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use raft_kv_types::error::{Error, Rejection};
+use raft_kv_types::{NodeId, Revision};
+
+use crate::commit_state::OnUnknown;
+use crate::limits::{MAX_CLAIMS, MAX_ORCHESTRATION_READ_KEYS};
+use crate::store::{Clock, KeyValueStore};
+use crate::types::{CLAIM_LABEL, Task, TaskState, TaskStatus, Worker, WorkerState, spec_digest};
+use crate::{
+    CachedState, Change, Orchestrator, Page, TaskBy, Transaction, layout, rules, task_records,
+};
+
+/// The number of tasks in one transaction. Each needs up to three conditions.
+const TASKS_PER_TXN: usize = MAX_ORCHESTRATION_READ_KEYS / 3;
+/// The length of a [`spec_digest`].
+const DIGEST_LEN: usize = 64;
+
+/// A task that a worker has started.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Claim {
+    /// The task's ID.
+    pub id: String,
+    /// The ID of its service.
+    pub service: String,
+    /// Its slot.
+    pub slot: u64,
+    /// The [`spec_digest`] of its spec.
+    pub spec_digest: String,
+    /// The last state that the worker has reported; [`Assigned`](TaskState::Assigned) for none.
+    pub state: TaskState,
+}
+
+impl Claim {
+    fn check(&self) -> Result<(), Rejection> {
+        rules::check_name("task ID", &self.id)?;
+        rules::check_name("service", &self.service)?;
+        if self.spec_digest.len() != DIGEST_LEN {
+            return Err(Rejection::invalid("claim", "its digest is none of SHA-256"));
+        }
+        if !(TaskState::Assigned..TaskState::Remove).contains(&self.state) {
+            return Err(Rejection::invalid("claim", "a node can't report its state"));
+        }
+        Ok(())
+    }
+
+    fn describes(&self, task: &Task) -> bool {
+        (&self.service, self.slot) == (&task.service, task.slot)
+            && self.spec_digest == spec_digest(&task.spec)
+    }
+}
+
+impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
+    /// Whether `node` has named its tasks since the revision `restore`.
+    pub(crate) async fn has_claimed(&self, node: NodeId, restore: Revision) -> Result<bool, Error> {
+        Transaction::new(self).has_claimed(node, restore).await
+    }
+
+    /// Makes the records follow the `claims` of a node. It can be repeated after an error.
+    pub(crate) async fn accept_claims(
+        &self,
+        node: NodeId,
+        restore: Revision,
+        claims: Vec<Claim>,
+    ) -> Result<(), Error> {
+        if claims.len() > MAX_CLAIMS {
+            let why = format!("there are more than {MAX_CLAIMS}");
+            return Err(Rejection::invalid("claims", why).into());
+        }
+        claims.iter().try_for_each(Claim::check)?;
+
+        let stored = self.tasks(TaskBy::Worker(node), Page::all()).await?.items;
+        let states = BTreeMap::from_iter(stored.iter().map(|task| (&task.id, task.status.state)));
+        let named = BTreeSet::from_iter(claims.iter().map(|claim| &claim.id));
+        let (known, mut unknown): (Vec<_>, Vec<_>) =
+            claims.iter().partition(|claim| states.contains_key(&claim.id));
+
+        let newer = known.into_iter().filter(|claim| claim.state > states[&claim.id]);
+        let report = |claim: &Claim| (claim.id.clone(), TaskStatus::new(claim.state, self.now()));
+        self.report(node, newer.map(report).collect()).await?;
+
+        // Those of an attempt that was interrupted count, too.
+        let earlier = stored.iter().filter(|task| task.is_claimed()).count();
+        unknown.truncate(MAX_CLAIMS.saturating_sub(earlier));
+        for claims in unknown.chunks(TASKS_PER_TXN) {
+            self.run(OnUnknown::Fail, async |tx| tx.store_claims(node, restore, claims).await)
+                .await?;
+        }
+
+        let is_gone = |task: &&Task| {
+            task.version < restore && !task.status.state.is_final() && !named.contains(&task.id)
+        };
+        let gone = Vec::from_iter(stored.iter().filter(is_gone).map(|task| task.id.clone()));
+        for ids in gone.chunks(TASKS_PER_TXN) {
+            self.run(OnUnknown::Fail, async |tx| tx.orphan_all(ids).await).await?;
+        }
+
+        let finish = self.run(OnUnknown::Fail, async |tx| {
+            tx.builder.put(layout::claims_accepted(node), Bytes::new());
+            Ok(())
+        });
+        finish.await.map(drop)
+    }
+}
+
+impl<S: KeyValueStore, C: Clock> Transaction<'_, S, C> {
+    async fn has_claimed(&mut self, node: NodeId, restore: Revision) -> Result<bool, Error> {
+        let accepted = self.builder.get_unchanged(&layout::claims_accepted(node)).await?;
+        Ok(accepted.is_some_and(|kv| kv.mod_revision > restore))
+    }
+
+    async fn store_claims(
+        &mut self,
+        node: NodeId,
+        restore: Revision,
+        claims: &[&Claim],
+    ) -> Result<(), Error> {
+        self.builder.fetch(claims.iter().map(|claim| layout::task(&claim.id)).collect()).await?;
+
+        for claim in claims {
+            if let Some(stored) = task_records::read(&mut self.builder, &claim.id).await? {
+                // The task had no worker at the backup, or this one has since enrolled again.
+                let is_confirmed = match stored.node {
+                    Some(other) => self.has_claimed(other, restore).await?,
+                    None => false,
+                };
+                if is_confirmed || stored.version >= restore || !claim.describes(&stored) {
+                    continue;
+                }
+                task_records::delete(&mut self.builder, &claim.id).await?;
+            }
+
+            let now = self.orchestrator.now();
+            let task = Task::new(&claim.service, claim.slot, Bytes::new())
+                .id(&claim.id)
+                .node(node)
+                .labels(vec![(CLAIM_LABEL.into(), claim.spec_digest.clone())])
+                .status(TaskStatus::new(claim.state, now));
+            task_records::create(&mut self.builder, task, None, now).await?;
+        }
+        Ok(())
+    }
+
+    async fn orphan_all(&mut self, ids: &[String]) -> Result<(), Error> {
+        let keys = ids.iter().flat_map(|id| [layout::task(id), layout::task_status(id)]);
+        self.builder.fetch(keys.collect()).await?;
+
+        let status = TaskStatus::new(TaskState::Orphaned, self.orchestrator.now())
+            .message("it has ended since the backup, with an unknown outcome");
+        for id in ids {
+            if self.task(id).await?.is_some_and(|task| !task.status.state.is_final()) {
+                self.set_task_status(id, status.clone()).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl CachedState {
+    /// The changes that settle the [claimed](Task::is_claimed) ones among the `tasks` of a service,
+    /// as [`tasks_of`](Self::tasks_of) returns them. Make these before you decide anything else.
+    /// There are none, except after a restore.
+    ///
+    /// `wanted` returns the task that you would create in a slot, or `None` if you would not place
+    /// it on this worker. Ignore the worker's state: it has only just returned.
+    ///
+    /// - If a ready worker has confirmed the stored task of a slot, the slot's claims are deleted.
+    /// - Otherwise one claim stays, and the older records of the slot are deleted.
+    /// - That claim is adopted if it has the wanted spec. If not, it stays without a spec. Replace
+    ///   it like any task of another release.
+    pub fn resolve_claims(
+        &self,
+        tasks: &[&Task],
+        wanted: impl Fn(u64, &Worker) -> Option<Task>,
+    ) -> Vec<Change> {
+        let slots = tasks.chunk_by(|one, next| one.slot == next.slot);
+        let claimed = slots.filter(|slot| slot.iter().any(|task| is_open_claim(task)));
+        claimed.flat_map(|slot| self.resolve_slot(slot, &wanted)).collect()
+    }
+
+    fn resolve_slot(
+        &self,
+        slot: &[&Task],
+        wanted: &impl Fn(u64, &Worker) -> Option<Task>,
+    ) -> Vec<Change> {
+        let worker_of = |task: &Task| self.worker(task.node?);
+        let adoption = |claim: &Task| {
+            let task = wanted(claim.slot, worker_of(claim)?)?;
+            claim.claims_spec(&task.spec).then(|| Change::Adopt(task.id(&claim.id)))
+        };
+        let delete = |task: &Task| Change::DeleteTask(task.id.clone());
+
+        let claims = Vec::from_iter(slot.iter().copied().filter(|task| is_open_claim(task)));
+        let rank = |claim: &&Task| (!claim.has_ended(), adoption(claim).is_some());
+        let Some(best) = claims.iter().copied().max_by_key(rank) else { return Vec::new() };
+
+        // A later record is the manager's own replacement.
+        let is_older = |task: &&Task| !task.is_claimed() && task.version < best.version;
+        let is_confirmed = |task: &Task| {
+            !task.has_ended()
+                && task.desired <= TaskState::Running
+                && worker_of(task).is_some_and(|worker| worker.state == WorkerState::Ready)
+        };
+        let older = Vec::from_iter(slot.iter().copied().filter(is_older));
+        if older.iter().copied().any(is_confirmed) {
+            return claims.into_iter().map(delete).collect();
+        }
+
+        let rivals = claims.iter().copied().filter(|claim| claim.id != best.id);
+        older.into_iter().chain(rivals).map(delete).chain(adoption(best)).collect()
+    }
+}
+
+/// Whether a task is claimed, and no manager has ended it.
+fn is_open_claim(task: &Task) -> bool {
+    task.is_claimed() && task.desired <= TaskState::Running
+}

@@ -1,0 +1,131 @@
+//! What becomes of the records of a restored cluster when workers name their tasks.
+
+use raft_kv_types::{NodeId, Revision};
+
+use super::machine_store::run;
+use super::{Orch, key, orchestrator, status, task};
+use crate::TaskState::{Complete, Running};
+use crate::limits::MAX_CLAIMS;
+use crate::{Change, Claim, Page, Task, TaskBy, TaskState, WorkerState, spec_digest};
+
+/// A cluster whose backup had the workers 1 to 3, and in slot `n` the task `old<n>` on worker 1.
+struct Restored {
+    orch: Orch,
+    revision: Revision,
+}
+
+impl Restored {
+    fn with_slots(slots: u64) -> Self {
+        let (world, orch) = orchestrator();
+        for node in (1..=3).map(NodeId) {
+            run(orch.describe_worker(node, "w".into(), "".into())).unwrap();
+            run(orch.set_worker_state(node, WorkerState::Ready)).unwrap();
+        }
+        for slot in 1..=slots {
+            let id = format!("old{slot}");
+            run(orch.create_task(task(&id, "web", slot, Some(1)))).unwrap();
+            run(orch.report(NodeId(1), vec![(id, status(Running))])).unwrap();
+        }
+
+        run(orch.describe_worker(NodeId(9), "a revision for the restore".into(), "".into()))
+            .unwrap();
+        Self { revision: world.revision(), orch }
+    }
+
+    /// Each claim has an ID, a slot, a spec and a state.
+    fn claim(&self, node: u64, claims: &[(&str, u64, &str, TaskState)]) {
+        let claims = claims.iter().map(|(id, slot, spec, state)| Claim {
+            id: (*id).into(),
+            service: "web".into(),
+            slot: *slot,
+            spec_digest: spec_digest(spec.as_bytes()),
+            state: *state,
+        });
+        run(self.orch.accept_claims(NodeId(node), self.revision, claims.collect())).unwrap();
+    }
+
+    /// Acts as a manager that runs the spec `run` with a secret, but not on worker 3.
+    fn resolve(&self) {
+        let cache = run(self.orch.cache()).unwrap();
+        let changes =
+            cache.state().resolve_claims(&cache.state().tasks_of("web"), |slot, worker| {
+                let task = Task::new("web", slot, "run").refs(vec![key("secret", "s")]);
+                (worker.id != NodeId(3)).then_some(task)
+            });
+        run(self.orch.batch(changes)).unwrap();
+    }
+
+    fn tasks(&self) -> Vec<String> {
+        let describe = |task: Task| {
+            let claimed = if task.is_claimed() { " claimed" } else { "" };
+            let secret = if task.refs.is_empty() { "" } else { " with secret" };
+            let node = task.node.unwrap().0;
+            format!("{} on {node} {}{claimed}{secret}", task.id, task.status.state.as_str())
+        };
+        let all = run(self.orch.tasks(TaskBy::Service("web".into()), Page::all())).unwrap();
+        all.items.into_iter().map(describe).collect()
+    }
+}
+
+#[test]
+fn records_follow_what_their_worker_has() {
+    let cluster = Restored::with_slots(3);
+    run(cluster.orch.create_task(task("later", "web", 5, Some(1)))).unwrap();
+    assert!(!run(cluster.orch.has_claimed(NodeId(1), cluster.revision)).unwrap());
+
+    let named =
+        [("old1", 1, "run", Running), ("old2", 2, "run", Complete), ("new", 4, "", Running)];
+    cluster.claim(1, &named);
+    let expected = [
+        "old1 on 1 running",
+        "old2 on 1 complete",
+        "old3 on 1 orphaned",
+        "new on 1 running claimed",
+        "later on 1 assigned",
+    ];
+    assert_eq!(cluster.tasks(), expected);
+    assert!(run(cluster.orch.has_claimed(NodeId(1), cluster.revision)).unwrap());
+}
+
+#[test]
+fn only_a_matching_claim_on_a_fitting_worker_is_adopted_and_no_confirmed_task_gives_way() {
+    let cluster = Restored::with_slots(4);
+    cluster.claim(1, &[("old4", 4, "run", Running)]);
+    cluster.claim(2, &[("same", 1, "run", Running), ("other", 2, "run:2", Running)]);
+    cluster.claim(3, &[("unfit", 3, "run", Running), ("rival", 4, "run", Running)]);
+
+    let expected = [
+        "same on 2 running with secret",
+        "other on 2 running claimed",
+        "unfit on 3 running claimed",
+        "old4 on 1 running",
+    ];
+    for _ in 0..2 {
+        cluster.resolve();
+        assert_eq!(cluster.tasks(), expected);
+    }
+
+    let wrong_spec = Change::Adopt(Task::new("web", 2, "run").id("other"));
+    run(cluster.orch.batch(vec![wrong_spec])).unwrap_err();
+}
+
+#[test]
+fn a_worker_that_has_enrolled_again_gets_back_only_unconfirmed_tasks_that_it_knows() {
+    let cluster = Restored::with_slots(2);
+    cluster.claim(2, &[("old1", 1, "run", Running), ("old2", 2, "a guess", Running)]);
+    assert_eq!(cluster.tasks(), ["old1 on 2 running claimed", "old2 on 1 running"]);
+
+    cluster.claim(1, &[("old1", 1, "run", Running), ("old2", 2, "run", Running)]);
+    cluster.claim(3, &[("old2", 2, "run", Running)]);
+    assert_eq!(cluster.tasks(), ["old1 on 2 running claimed", "old2 on 1 running"]);
+}
+
+#[test]
+fn repeated_attempts_store_no_more_claims_than_one() {
+    let cluster = Restored::with_slots(0);
+    let ids = Vec::from_iter((0..MAX_CLAIMS + 10).map(|number| number.to_string()));
+    for ids in ids.chunks(MAX_CLAIMS / 2 + 5) {
+        cluster.claim(2, &Vec::from_iter(ids.iter().map(|id| (id.as_str(), 1, "", Running))));
+    }
+    assert_eq!(cluster.tasks().len(), MAX_CLAIMS);
+}

@@ -199,7 +199,7 @@ groups:
           runbook: docs/src/operate/repair.md#members-are-compared
 
       - alert: RaftKvServiceFailing
-        expr: max by (job, namespace, cause) (raft_kv_alerts{cause=~"controller-failing|crash-loop"}) > 0
+        expr: max by (job, namespace, cause) (raft_kv_alerts{cause=~"controller-failing|crash-loop|index-conflict"}) > 0
         for: 5m
         labels:
           severity: warning
@@ -208,6 +208,16 @@ groups:
           description: >-
             `raft-kv alert ls` names the service of the cluster {{ $labels.job }}, and its last error.
           runbook: docs/src/orchestrate/services.md#alerts
+
+      - alert: RaftKvBackupOutdated
+        expr: max by (job, namespace) (raft_kv_alerts{cause="backup-outdated"}) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: The root was replaced after the last backup.
+          description: >-
+            No node would trust the cluster {{ $labels.job }} after a restore. Create a new backup.
+          runbook: docs/src/operate/ca-rotation.md#rotate-the-root
 
       - alert: RaftKvPointsNearLimit
         expr: max by (job, namespace) (raft_kv_alerts{cause="points-near-limit"}) > 0

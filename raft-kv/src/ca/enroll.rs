@@ -164,9 +164,7 @@ impl Ca {
             return Err(Rejection::NodeRemoved.into());
         }
         let Some(record) = record else {
-            return bad(
-                "the cluster does not know this node; enroll it again with `raft-kv enroll`",
-            );
+            return bad("the cluster does not know this node; enroll it again with a new token");
         };
         // The response to an earlier request may have been lost.
         if !record.uses_key(&proven) && record.key != next {

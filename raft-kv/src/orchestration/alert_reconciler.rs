@@ -30,7 +30,7 @@ use crate::quota::Usage;
 use crate::{Error, LocalMember, NodeId, NotDone};
 
 /// The kinds of alerts that are raised here. The orchestrator raises all others.
-const KINDS: [AlertKind; 14] = [
+const KINDS: [AlertKind; 15] = [
     AlertKind::NodeDown,
     AlertKind::WorkersUnreachable,
     AlertKind::MemberDown,
@@ -45,6 +45,7 @@ const KINDS: [AlertKind; 14] = [
     AlertKind::ControllerFailing,
     AlertKind::CrashLoop,
     AlertKind::IndexConflict,
+    AlertKind::BackupOutdated,
 ];
 /// A follower counts as not responding only if it was inactive at the beginning and at the end of
 /// this time: the leader resets this information regularly.
@@ -141,6 +142,11 @@ impl AlertReconciler {
         let status = self.leader.ca_status().await?;
         active.extend(expiring_certificates(&status));
         active.extend(expiring_ca(&status));
+        if status.is_backup_outdated() {
+            let text = "the root was replaced after the last backup, so no node would trust a \
+                        cluster that is restored from it; run `raft-kv backup create` with a key";
+            active.insert((AlertKind::BackupOutdated, "cluster".to_owned()), text.into());
+        }
         if status.is_blocked() {
             let pending = status.pending.len();
             let text =

@@ -362,6 +362,7 @@ pub fn to_cause(cause: i32) -> Read<AlertKind> {
         Ok(AlertCause::AlertCrashLoop) => AlertKind::CrashLoop,
         Ok(AlertCause::AlertWorkersUnreachable) => AlertKind::WorkersUnreachable,
         Ok(AlertCause::AlertIndexConflict) => AlertKind::IndexConflict,
+        Ok(AlertCause::AlertBackupOutdated) => AlertKind::BackupOutdated,
         Err(_) => return Err(Rejection::invalid("cause", format!("unknown value {cause}"))),
     })
 }
@@ -384,6 +385,7 @@ pub fn cause(kind: AlertKind) -> AlertCause {
         AlertKind::CrashLoop => AlertCause::AlertCrashLoop,
         AlertKind::WorkersUnreachable => AlertCause::AlertWorkersUnreachable,
         AlertKind::IndexConflict => AlertCause::AlertIndexConflict,
+        AlertKind::BackupOutdated => AlertCause::AlertBackupOutdated,
     }
 }
 

@@ -8,11 +8,14 @@ use raft_kv_grpc::orchestration_messages::to_error;
 use raft_kv_grpc::raftkv::enrollment_client::EnrollmentClient;
 use raft_kv_grpc::raftkv::{EnrollNodeRequest, IssuedCertificate, ReadmitNodeRequest};
 use raft_kv_grpc::worker_client::{ConnectError, connect};
-use raft_kv_net::pki::{Credentials, ENROLLMENT_NAME, JoinToken, NodeKey, sign_possession_proof};
+use raft_kv_net::pki::{
+    Credentials, ENROLLMENT_NAME, JoinToken, MemberToken, NodeKey, sign_possession_proof,
+};
 use raft_kv_net::{connect_first, enrollment_tls_config, readmission_tls_config};
 use raft_kv_remote::certificate_response::checked_credentials;
 use raft_kv_remote::outgoing::JOIN_TIMEOUT;
-use raft_kv_types::error::{Error, NotDone, Unknown};
+use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
+use raft_kv_types::{NodeId, Role};
 use rand::seq::SliceRandom;
 use rustls::ClientConfig;
 use tonic::transport::Channel;
@@ -22,6 +25,30 @@ use tonic::{Response, Status};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 /// If an endpoint has not responded after this time, the next one is tried, too.
 const NEXT_ENDPOINT_DELAY: Duration = Duration::from_secs(1);
+
+/// Reads a join token.
+pub fn join_token(text: &str) -> Result<JoinToken, Rejection> {
+    match text.parse()? {
+        MemberToken::Join(token) => Ok(token),
+        MemberToken::Cluster(_) => {
+            let why = "it is a cluster token; use one of `raft-kv token create worker`";
+            Err(Rejection::invalid("token", why))
+        }
+    }
+}
+
+/// Returns the ID in the certificate of a worker. With any other, each session would be rejected.
+pub fn check_role(credentials: &Credentials) -> Result<NodeId, Rejection> {
+    let identity = credentials.identity()?;
+    if identity.role != Role::Worker {
+        let why = format!(
+            "it is for the role {}; enroll with a token for the role worker",
+            identity.role
+        );
+        return Err(Rejection::invalid("certificate", why));
+    }
+    Ok(identity.node)
+}
 
 /// Requests the first certificate, from a manager whose root `token` pins.
 pub async fn enroll(

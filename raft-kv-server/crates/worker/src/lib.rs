@@ -34,7 +34,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 pub use raft_kv_grpc::worker_client::{Changes, Ended, Reporter};
 use raft_kv_grpc::worker_client::{WorkerClient, channel};
-use raft_kv_net::pki::{Credentials, MemberToken};
+use raft_kv_net::pki::Credentials;
 use raft_kv_net::{log_panic, read_credentials_in, write_credentials};
 pub use raft_kv_orchestration::session::{AssignedTask, RequiredObject};
 pub use raft_kv_orchestration::{ObjectKey, TaskState, TaskStatus};
@@ -48,7 +48,7 @@ use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 use tonic::transport::Channel;
 
-use crate::enrollment::enroll;
+use crate::enrollment::{check_role, enroll, join_token};
 use crate::renewer::{Renewer, Standing};
 
 /// Pause before the managers are contacted again during a start. It doubles up to
@@ -112,10 +112,7 @@ impl Config {
         };
         let token =
             self.token.as_ref().filter(|token| !token.trim().is_empty()).ok_or_else(missing)?;
-        let MemberToken::Join(token) = token.parse()? else {
-            let why = "it is a cluster token; use one of `raft-kv token create worker`";
-            return Err(Rejection::invalid("token", why).into());
-        };
+        let token = join_token(token)?;
 
         // Fail before a use of the token is spent.
         std::fs::create_dir_all(&self.dir).map_err(|error| self.unwritable(error))?;
@@ -144,8 +141,10 @@ pub enum Error {
     #[error(transparent)]
     Ended(#[from] Ended),
     /// A verified manager rejects the certificate. Usually this worker has missed the
-    /// rotation after a key compromise. Unlike after other errors, it goes on by itself once an
-    /// operator has readmitted it: call [`Agent::next`] again.
+    /// rotation after a key compromise, or is newer than the backup from which the managers were
+    /// restored. Unlike after other errors, it goes on once an operator has readmitted it, or has
+    /// written a join token into the file `reenroll-token` in its directory. So let the tasks run,
+    /// and call [`Agent::next`] again.
     #[error("this worker is locked out: {0}")]
     LockedOut(ClusterError),
     /// A TLS connection can't be set up.
@@ -198,13 +197,14 @@ impl Agent {
         credentials.check_date(SystemTime::now(), RENEWAL_ADVICE)?;
 
         let Config { dir, name, managers: given, description, .. } = config;
-        let mut session = WorkerClient::new(given.clone(), &credentials, name, description)
+        let mut session = WorkerClient::new(given.clone(), &credentials, &name, description)
             .map_err(Error::Connection)?;
         session.inherit(journal::read(&dir)?);
 
         let (sender, standing) = watch::channel(Standing::stored(&dir, credentials.clone()));
         let renewer = Renewer {
             dir: dir.clone(),
+            name,
             given: given.clone(),
             link: session.link(),
             standing: sender,
@@ -284,6 +284,7 @@ impl Agent {
         let Standing { credentials: current, failed, .. } = self.standing.borrow().clone();
         if current != self.credentials {
             self.session.renew(&current).map_err(Error::Connection)?;
+            self.id = check_role(&current)?;
             self.credentials = current;
         }
         let Some((error, times)) = failed else {
@@ -326,7 +327,7 @@ impl Agent {
         self.session.set_endpoints(all);
     }
 
-    /// The ID by which managers assign tasks to this worker.
+    /// The ID by which managers assign tasks to this worker. It changes if the worker enrolls again.
     pub fn id(&self) -> NodeId {
         self.id
     }
@@ -370,19 +371,6 @@ impl std::fmt::Debug for Agent {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Agent").field("id", &self.id).finish_non_exhaustive()
     }
-}
-
-/// Returns the ID in the certificate of a worker. With any other, each session would be rejected.
-fn check_role(credentials: &Credentials) -> Result<NodeId, Rejection> {
-    let identity = credentials.identity()?;
-    if identity.role != raft_kv_types::Role::Worker {
-        let why = format!(
-            "it is for the role {}; enroll with a token for the role worker",
-            identity.role
-        );
-        return Err(Rejection::invalid("certificate", why));
-    }
-    Ok(identity.node)
 }
 
 async fn until_a_manager_responds<T, F>(request: impl Fn() -> F) -> Result<T, ClusterError>

@@ -12,19 +12,23 @@ use raft_kv_grpc::raftkv::certificates_client::CertificatesClient;
 use raft_kv_grpc::raftkv::{ClusterTrust, RenewCertificateRequest, WatchTrustRequest};
 use raft_kv_grpc::worker_client::Link;
 use raft_kv_net::pki::{Credentials, NodeKey};
-use raft_kv_net::{direct_root_of, read_credentials_in, update_credentials, write_private};
+use raft_kv_net::{
+    direct_root_of, read_credentials_in, replace_credentials, update_credentials, write_private,
+};
 use raft_kv_remote::certificate_response::successor_of;
 use raft_kv_remote::managers::with_resolved;
 use raft_kv_remote::renewal::{on_disk, renewal_time, store, stored_next_key};
-use raft_kv_types::error::{Error, Unknown};
+use raft_kv_types::error::{Error, Rejection, Unknown};
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tonic::transport::Channel;
 
-use crate::enrollment::{error_of, issued_for, readmit};
+use crate::enrollment::{check_role, enroll, error_of, issued_for, join_token, readmit};
 
 /// The file beside the certificate with the address of one manager on each line.
 const MANAGERS_FILE: &str = "managers";
+/// The file into which an operator writes a join token, to let a refused worker enroll again.
+const TOKEN_FILE: &str = "reenroll-token";
 /// First pause after a failure. It doubles up to [`MAX_PAUSE`], and is shortened at random.
 const FIRST_PAUSE: Duration = Duration::from_millis(200);
 const MAX_PAUSE: Duration = Duration::from_secs(30);
@@ -65,6 +69,8 @@ impl Standing {
 /// See the module documentation.
 pub struct Renewer {
     pub dir: PathBuf,
+    /// The name with which the worker enrolls.
+    pub name: String,
     /// The managers in the worker's settings.
     pub given: Vec<String>,
     pub link: watch::Receiver<Link>,
@@ -101,7 +107,16 @@ impl Renewer {
     async fn pause_after(&mut self, error: Error) {
         let failures = self.standing.borrow().failed.as_ref().map_or(0, |(_, times)| *times);
         // A single failure is usually a manager that has gone, which the session handles.
-        if failures > 0 {
+        let is_refused = matches!(*self.link.borrow(), Link::Refused);
+        if failures > 0 && is_refused && matches!(error, Error::Rejected(_)) {
+            let file = self.dir.join(TOKEN_FILE);
+            tracing::warn!(
+                %error,
+                "this worker has no session. If the managers were restored from a backup that is \
+                 older than this worker or its root, write a new join token into {}",
+                file.display()
+            );
+        } else if failures > 0 {
             tracing::warn!(%error, "failed to keep the certificate up to date; retrying");
         }
         self.standing.send_modify(|standing| standing.failed = Some((error, failures + 1)));
@@ -205,6 +220,9 @@ impl Renewer {
         if self.load_replaced_files()? {
             return Ok(());
         }
+        if self.dir.join(TOKEN_FILE).exists() {
+            return self.enroll_again().await;
+        }
 
         let old = self.credentials();
         let key = stored_next_key(&self.dir, &old).await?;
@@ -212,6 +230,24 @@ impl Renewer {
         self.replace(new, key).await?;
         tracing::info!("this worker was readmitted");
         Ok(())
+    }
+
+    /// Becomes a new node of the cluster whose root the operator's token pins. Nothing else may make
+    /// a worker trust a root that it has retired.
+    async fn enroll_again(&mut self) -> Result<(), Error> {
+        let file = self.dir.join(TOKEN_FILE);
+        let unusable = |error| Rejection::invalid("token", format!("{}: {error}", file.display()));
+        let token = join_token(&std::fs::read_to_string(&file).map_err(unusable)?)?;
+
+        let new = enroll(&token, &self.endpoints(), &self.name).await?;
+        check_role(&new)?;
+        let (dir, stored) = (self.dir.clone(), new.clone());
+        on_disk(move || replace_credentials(&dir, &stored)).await?;
+        self.switch_to(new)?;
+        tracing::info!("this worker has enrolled again");
+
+        // It must not undo a later removal or exclusion.
+        Ok(std::fs::remove_file(&file).map_err(unusable)?)
     }
 
     /// Stores and uses a certificate that was issued for `key`.

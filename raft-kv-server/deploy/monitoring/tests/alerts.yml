@@ -111,6 +111,18 @@ tests:
           - labels: ALERTS{alertname="RaftKvServiceFailing", alertstate="firing", job="x", cause="crash-loop", severity="warning"}
             value: 1
 
+  - name: the last backup has another root
+    interval: 5m
+    input_series:
+      - {series: 'raft_kv_alerts{job="x", instance="a", cause="backup-outdated"}', values: 0 1}
+    promql_expr_test:
+      - {expr: ALERTS, eval_time: 0m}
+      - expr: ALERTS
+        eval_time: 5m
+        exp_samples:
+          - labels: ALERTS{alertname="RaftKvBackupOutdated", alertstate="firing", job="x", severity="warning"}
+            value: 1
+
   - name: a member differs, and rollback points are near their limit
     interval: 5m
     input_series:

@@ -8,8 +8,8 @@ use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{
     ClusterId, ClusterVersion, ConfChange, DiffPage, DiffRequest, HistoryPage, HistoryRequest,
     Index, KeyCollector, KeyRange, KeyValue, LeaseId, Member, MemberRecord, NodeId, RangeRequest,
-    RangeResponse, Revision, RevisionEvents, RotationPhase, SnapshotMeta, StateHash, TreePage,
-    TreeRequest, Txn, TxnResponse, UndoPreview, UndoRequest,
+    RangeResponse, Revision, RevisionEvents, RootDigest, RotationPhase, SnapshotMeta, StateHash,
+    TreePage, TreeRequest, Txn, TxnResponse, UndoPreview, UndoRequest,
 };
 
 pub use crate::apply::cost_check::{check_cost, depends_on_keys, loaded_bytes, loaded_keys};
@@ -55,6 +55,11 @@ pub use crate::trust::{
     rotation_action, seal_step, sealing, standing, token, tokens, trusted,
 };
 use crate::{history, members, trust};
+
+/// Returns the root that was active in the last backup with a key, if there was one.
+pub fn backup_root(view: &dyn StateView) -> Result<Option<RootDigest>, StorageFailure> {
+    load(view, Table::Meta, meta::BACKUP_ROOT)
+}
 
 /// Returns the last entry that may contain secrets sealed with a retired data key; 0 if there was
 /// none. Members erase their logs up to it.

@@ -37,6 +37,8 @@ pub enum AlertKind {
     WorkersUnreachable,
     /// Objects violate an index that is newer than they are.
     IndexConflict,
+    /// The root was replaced after the last backup.
+    BackupOutdated,
 }
 wire_enum!(AlertKind {
     0 => NoCapacity, 1 => NodeDown, 2 => MemberLagging, 3 => CertificateExpires, 4 => DiskLow,
@@ -44,11 +46,12 @@ wire_enum!(AlertKind {
     9 => PointsNearLimit, 10 => DataDiffers,
     11 => ControllerFailing, 12 => CrashLoop, 13 => WorkersUnreachable,
     14 => IndexConflict,
+    15 => BackupOutdated,
 });
 
 impl AlertKind {
     /// All kinds.
-    pub const ALL: [Self; 15] = [
+    pub const ALL: [Self; 16] = [
         Self::NoCapacity,
         Self::NodeDown,
         Self::MemberLagging,
@@ -64,6 +67,7 @@ impl AlertKind {
         Self::CrashLoop,
         Self::WorkersUnreachable,
         Self::IndexConflict,
+        Self::BackupOutdated,
     ];
 
     /// The name on command lines.
@@ -84,6 +88,7 @@ impl AlertKind {
             Self::CrashLoop => "crash-loop",
             Self::WorkersUnreachable => "workers-unreachable",
             Self::IndexConflict => "index-conflict",
+            Self::BackupOutdated => "backup-outdated",
         }
     }
 }

@@ -907,6 +907,8 @@ pub struct CaStatus {
     /// Clients and workers that are connected to the responding member and renew their certificates
     /// by themselves.
     pub renewing: Vec<NodeId>,
+    /// The root that was active in the last backup with a key, if there was one.
+    pub backup_root: Option<RootDigest>,
     /// The time at the leader when it answered.
     pub now: SystemTime,
 }
@@ -922,6 +924,7 @@ wire_report!(CaStatus + Default {
     nodes,
     pending,
     renewing,
+    backup_root,
     now as seconds
 });
 
@@ -930,6 +933,13 @@ wire_report!(CaStatus + Default {
 const BLOCKED_AFTER: Duration = Duration::from_secs(5);
 
 impl CaStatus {
+    /// Whether backups were made, but none since the root was replaced. Nodes that have followed
+    /// the rotation don't trust a cluster that is restored from those.
+    pub fn is_backup_outdated(&self) -> bool {
+        self.rotation.is_none()
+            && self.backup_root.is_some_and(|root| !self.digests.contains(&root))
+    }
+
     /// Whether the rotation in progress can't complete, because too few members are ready.
     pub fn is_blocked(&self) -> bool {
         let is_late = |rotation: &CaRotation| {

@@ -7,6 +7,9 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
+use raft_kv::Client;
+use raft_kv::backups::{BackupKey, RestorePlan, restore_backup};
+use raft_kv::certificates::{NewRotation, credentials_of};
 use serde_json::Value;
 use test_kit::{Process, free_addr, run};
 
@@ -34,12 +37,12 @@ fn orchestrator(words: &[String]) -> Command {
 }
 
 impl TestCluster {
-    /// Starts three managers and two workers.
-    fn new() -> Self {
+    /// Starts `size` managers and two workers.
+    fn new(size: usize) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let (managers, workers) = (vec![], vec![]);
         let mut cluster = Self { dir, managers, workers, authority: vec![], entries: vec![] };
-        for number in 0..3 {
+        for number in 0..size {
             let (listen, etcd) =
                 (free_addr().unwrap().to_string(), free_addr().unwrap().to_string());
             let mut words = vec!["manager".to_owned(), "--heartbeat".into(), HEARTBEAT_MS.into()];
@@ -57,25 +60,73 @@ impl TestCluster {
             cluster.entries.push(etcd);
             cluster.start_manager(number);
         }
-        let token = cluster.token_file("worker");
-        for number in 0..2 {
-            let words = [
-                "worker",
-                "--data-dir",
-                &cluster.path(&format!("w{number}")).display().to_string(),
-            ];
-            let mut words: Vec<String> = words.map(str::to_owned).into();
-            words.extend(["--token-file".into(), token.clone()]);
-            words.extend(["--entry".into(), cluster.entries.join(",")]);
-            cluster.workers.push((words, None));
-            cluster.start_worker(number);
-        }
         // Otherwise a single worker might receive all tasks.
-        wait_for("both workers are ready", || {
-            let nodes = cluster.run(0, &["nodes"]).ok()?;
-            (nodes.iter().filter(|node| node["state"] == "ready").count() == 2).then_some(())
-        });
+        cluster.add_workers(2);
         cluster
+    }
+
+    /// Starts further workers, and waits until all are ready.
+    fn add_workers(&mut self, count: usize) {
+        let token = self.token_file("worker");
+        for number in self.workers.len()..self.workers.len() + count {
+            let dir = self.path(&format!("w{number}")).display().to_string();
+            let entries = self.entries.join(",");
+            let words = ["worker", "--data-dir", &dir, "--token-file", &token, "--entry", &entries];
+            self.workers.push((words.map(str::to_owned).into(), None));
+            self.start_worker(number);
+        }
+
+        wait_for("all workers are ready", || {
+            let nodes = self.run(0, &["nodes"]).ok()?;
+            let ready = nodes.iter().filter(|node| node["state"] == "ready").count();
+            (ready == self.workers.len()).then_some(())
+        });
+    }
+
+    /// A client with the certificate of the first manager.
+    async fn client(&self) -> Client {
+        let (credentials, addr) = credentials_of(&self.path("m0")).unwrap();
+        Client::connect(&[addr], credentials).await.unwrap()
+    }
+
+    /// Replaces the only manager by one that is restored from the file `backup`.
+    async fn restore(&mut self, key: BackupKey) {
+        self.managers[0].1 = None;
+        fs::remove_dir_all(self.path("m0")).unwrap();
+
+        let config =
+            raft_kv::Config::new(self.path("m0"), "m0", self.authority[0].parse().unwrap());
+        let plan = RestorePlan::default().key(Some(key));
+        restore_backup(config, self.path("backup").as_path(), &plan).await.unwrap();
+        self.start_manager(0);
+    }
+
+    /// Gives a worker a new token, as the backup guide says.
+    fn enroll_again(&self, worker: usize) {
+        let file = self.path(&format!("w{worker}/certificate/reenroll-token"));
+        fs::rename(self.token_file("worker"), &file).unwrap();
+        wait_for("the worker has used its token", || (!file.exists()).then_some(()));
+    }
+
+    /// The IDs of all tasks that were started, in this order.
+    fn starts(&self) -> Vec<String> {
+        let text = fs::read_to_string(self.path("starts")).unwrap_or_default();
+        text.lines().map(str::to_owned).collect()
+    }
+
+    /// Deploys the service `main_web`, whose tasks write their IDs into the file `starts`.
+    fn deploy_web(&self, release: u32, replicas: usize) {
+        let starts = self.path("starts");
+        let command =
+            format!("sh -c 'echo $$TASK_ID >> {}; exec sleep 100{release}'", starts.display());
+        let deploy = format!("{{replicas: {replicas}, update_config: {{monitor: 0s}}}}");
+        self.deploy(
+            0,
+            "main.yaml",
+            &format!(
+                "name: main\nservices:\n  web:\n    command: {command}\n    deploy: {deploy}\n"
+            ),
+        );
     }
 
     /// Creates a join token for nodes of this role. Returns the file that contains it.
@@ -154,7 +205,7 @@ impl TestCluster {
 
 #[test]
 fn tasks_survive_killed_managers_and_workers() {
-    let mut cluster = TestCluster::new();
+    let mut cluster = TestCluster::new(3);
     let starts = cluster.path("starts");
     let other = "
 name: other
@@ -241,4 +292,89 @@ services:
 
     cluster.run(1, &["rm", "main"]).unwrap();
     wait_for("all tasks are removed", || cluster.run(2, &["ps"]).ok()?.is_empty().then_some(()));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_keeps_newer_tasks_and_runs_no_job_again() {
+    let mut cluster = TestCluster::new(1);
+    let (starts, done) = (cluster.path("starts"), cluster.path("done"));
+    let job = format!(
+        "
+name: job
+services:
+  bill:
+    command: sh -c 'echo $$TASK_ID >> {}; until [ -e {} ]; do sleep 0.1; done'
+    deploy: {{restart_policy: {{condition: none}}}}
+",
+        starts.display(),
+        done.display()
+    );
+    cluster.deploy(0, "job.yaml", &job);
+    cluster.deploy_web(1, 3);
+    let old = cluster.running(0, 3);
+    wait_for("the job and the service run", || (cluster.starts().len() == 4).then_some(()));
+    let key = BackupKey::generate();
+    cluster
+        .client()
+        .await
+        .backup(cluster.path("backup").as_path(), Some(&key), false)
+        .await
+        .unwrap();
+
+    // The job ends, and every task is replaced by one with the same spec, one on a new worker.
+    fs::write(done, "").unwrap();
+    cluster.run(0, &["rm", "job"]).unwrap();
+    cluster.deploy_web(1, 0);
+    wait_for("all tasks are gone", || cluster.run(0, &["ps"]).ok()?.is_empty().then_some(()));
+    cluster.add_workers(1);
+    cluster.deploy_web(1, 3);
+    let new = cluster.running(0, 3);
+    assert!(new.keys().all(|id| !old.contains_key(id)) && new.values().any(|node| node == "w2"));
+    wait_for("the new tasks run", || (cluster.starts().len() == 7).then_some(()));
+
+    // The slot of the worker that is locked out gets another task, and only that one.
+    cluster.restore(key).await;
+    let kept = Vec::from_iter(new.iter().filter(|(_, node)| *node != "w2").map(|(id, _)| id));
+    let restored = wait_for("the newer tasks are adopted", || {
+        let now = cluster.running(0, 3);
+        now.keys().all(|id| !old.contains_key(id)).then_some(now)
+    });
+    assert!(kept.iter().all(|id| restored.contains_key(*id)), "{new:?} became {restored:?}");
+
+    cluster.enroll_again(2);
+    cluster.add_workers(0);
+    assert_eq!(cluster.running(0, 3), restored);
+    assert_eq!(cluster.starts().len(), 8);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn workers_that_a_backup_with_an_older_root_locks_out_return_with_their_tasks() {
+    let mut cluster = TestCluster::new(1);
+    cluster.deploy_web(1, 2);
+    let before = cluster.running(0, 2);
+    let (client, key) = (cluster.client().await, BackupKey::generate());
+    client.backup(cluster.path("backup").as_path(), Some(&key), false).await.unwrap();
+
+    client.ca_rotate(NewRotation::default()).await.unwrap();
+    let roots =
+        |worker| fs::read_to_string(cluster.path(&format!("w{worker}/certificate/cacert.pem")));
+    let has_one_root = |worker| roots(worker).is_ok_and(|pem| pem.matches("BEGIN").count() == 1);
+    let is_over = async {
+        while !client.ca_status().await.is_ok_and(|status| status.is_backup_outdated())
+            || !(0..2).all(has_one_root)
+        {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    };
+    tokio::time::timeout(TIMEOUT, is_over).await.expect("the backup is outdated");
+    // The manager has a new certificate.
+    let client = cluster.client().await;
+    client.backup(cluster.path("newer").as_path(), Some(&key), false).await.unwrap();
+    assert!(!client.ca_status().await.unwrap().is_backup_outdated());
+
+    cluster.restore(key).await;
+    (0..2).for_each(|worker| cluster.enroll_again(worker));
+    cluster.deploy_web(1, 3);
+    let after = cluster.running(0, 3);
+    assert!(before.keys().all(|id| after.contains_key(id)), "{before:?} became {after:?}");
 }

@@ -11,8 +11,9 @@ use raft_kv_formats::messages::{
     ArchivedRecords, BackupInfo, BackupPart, Request, Response, ServiceResult,
 };
 use raft_kv_net::RequestStream;
-use raft_kv_store::StateView;
 use raft_kv_store::archive::{Page, PageRequest};
+use raft_kv_store::{Command, StateView};
+use raft_kv_types::RootDigest;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, Rejection};
 use tokio::sync::mpsc;
@@ -20,6 +21,7 @@ use tokio::sync::mpsc;
 use crate::backup::secrets::keyed_content;
 use crate::backup::state_copy::{StateCopy, all_keys};
 use crate::member::clock::now_millis;
+use crate::member::context::MemberContext;
 use crate::member::read_limiter::read_large;
 use crate::service::access::origin::RequestOrigin;
 use crate::service::connection::{origin, send_response};
@@ -53,17 +55,28 @@ impl Service {
             self.access.admit(&origin, &request, timeout).await?;
             audit.authorized();
             self.member.barrier(timeout).await?;
+            let root = self.active_root()?;
             let copy =
                 self.state_copies.copy(&self.member, origin.node, key_created.is_some()).await?;
             self.check_backup_key(key_created)?;
             let info = copy.info.clone();
             let (blocks, sent) = mpsc::channel(AHEAD);
-            tokio::task::spawn_blocking(move || send(&copy, &blocks));
+            let member = self.member.clone();
+            let runtime = tokio::runtime::Handle::current();
+            tokio::task::spawn_blocking(move || {
+                if send(&copy, &blocks) && key_created.is_some() {
+                    runtime.block_on(record_backup(&member, root));
+                }
+            });
             Ok((info, sent))
         };
         let started = started.await;
         audit.end(&started);
         started
+    }
+
+    fn active_root(&self) -> Result<RootDigest, Error> {
+        Ok(self.member.read(raft_kv_store::read::trusted)?.active_root().digest)
     }
 
     /// Rejects a backup key that an attacker may have. Call it after reading the data keys, which
@@ -86,6 +99,7 @@ impl Service {
         timeout: Duration,
     ) -> ServiceResult {
         self.member.barrier(timeout).await?;
+        let root = self.active_root()?;
         let journal = self.member.runtime.journal().clone();
         let before = self.member.keyring.handed();
         let read = move |view: &dyn StateView| {
@@ -99,6 +113,10 @@ impl Service {
         // A member that was away gets a new key only after it has applied the rotation.
         if keys.as_ref().is_some_and(|keys| keys.keys.iter().all(|key| key.id != sealing.active)) {
             return Err(Error::NotDone(NotDone::Busy));
+        }
+        // An archive follows a rotation without a new full backup.
+        if keys.is_some() {
+            record_backup(&self.member, root).await;
         }
         Ok((
             self.member.header(page.position.revision),
@@ -115,15 +133,32 @@ impl Service {
 /// The description of a backup and its blocks.
 pub(crate) type StartedBackup = (BackupInfo, BlockReceiver);
 
-fn send(copy: &StateCopy, blocks: &mpsc::Sender<Result<Bytes, Error>>) {
+/// Records which root the last backup has, unless that is known. A failure does not fail the backup:
+/// the alert `backup-outdated` then stays.
+async fn record_backup(member: &MemberContext, root: RootDigest) {
+    let record = async {
+        if member.read(raft_kv_store::read::backup_root)? != Some(root) {
+            let timeout = member.runtime.request_timeout();
+            member.propose(Command::RecordBackup { root }, timeout).await?;
+        }
+        Ok::<_, Error>(())
+    };
+    if let Err(error) = record.await {
+        tracing::warn!(%error, "failed to record that a backup was made");
+    }
+}
+
+/// Returns whether all blocks were sent.
+fn send(copy: &StateCopy, blocks: &mpsc::Sender<Result<Bytes, Error>>) -> bool {
     let gone = || std::io::Error::new(std::io::ErrorKind::BrokenPipe, "the reader has gone");
     let emit = |block| blocks.blocking_send(Ok(block)).map_err(|_| gone());
     let mut out = BlockWriter { block: BytesMut::with_capacity(BLOCK), size: BLOCK, emit };
-    if let Err(error) = copy.write(&mut out).and_then(|()| out.flush()) {
-        let why = format!("failed to read the backup: {error}; request another one");
-        // If the reader was dropped, this fails and is ignored.
-        let _ = blocks.blocking_send(Err(Error::NotDone(NotDone::Unreachable(why))));
-    }
+    let Err(error) = copy.write(&mut out).and_then(|()| out.flush()) else { return true };
+
+    let why = format!("failed to read the backup: {error}; request another one");
+    // If the reader was dropped, this fails and is ignored.
+    let _ = blocks.blocking_send(Err(Error::NotDone(NotDone::Unreachable(why))));
+    false
 }
 
 /// Handles a request for a backup.

@@ -99,6 +99,7 @@ impl Service {
             nodes,
             pending,
             renewing,
+            backup_root: self.member.read(raft_kv_store::read::backup_root)?,
             ..status_without_nodes(trusted, from_seconds(now))?
         })
     }
@@ -111,6 +112,7 @@ pub(crate) fn status_without_nodes(
 ) -> Result<CaStatus, Error> {
     Ok(CaStatus {
         trust_revision: trusted.trust_revision,
+        backup_root: None,
         roots: roots_of(&trusted),
         digests: trusted.roots.iter().map(|root| root.digest).collect(),
         replaced: trusted.replaced.iter().map(|root| root.digest).collect(),

@@ -64,7 +64,16 @@ async fn rotate(
     }
 
     client.ca_rotate(NewRotation::default().root(custom_root).deadline(args.deadline)).await?;
-    RotationFollower::after(connect, client, &before).run(!args.detach, output).await
+    RotationFollower::after(connect, client, &before).run(!args.detach, output).await?;
+
+    if before.backup_root.is_some() {
+        let when = if args.detach { "when the rotation has settled" } else { "now" };
+        output.advise(&format!(
+            "create a new backup {when}: nodes with the new root don't trust a cluster that is \
+             restored from an older one"
+        ));
+    }
+    Ok(())
 }
 
 #[derive(Serialize)]

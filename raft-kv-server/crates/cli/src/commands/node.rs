@@ -36,7 +36,7 @@ pub async fn run(args: &NodeArgs, output: &mut Output) -> Result<(), Failure> {
             )
         }
         NodeCommand::Readmit { node: Some(node), .. } => {
-            readmit(&client, nodes.find(node)?, output).await
+            readmit(&client, &nodes.status, nodes.find(node)?, output).await
         }
         NodeCommand::Readmit { node: None, .. } => {
             let is_late = |node: &&NodeView| {
@@ -49,19 +49,30 @@ pub async fn run(args: &NodeArgs, output: &mut Output) -> Result<(), Failure> {
                 ));
             }
             for node in late {
-                readmit(&client, node, output).await?;
+                readmit(&client, &nodes.status, node, output).await?;
             }
             Ok(())
         }
     }
 }
 
-async fn readmit(client: &Client, node: &NodeView, output: &mut Output) -> Result<(), Failure> {
+async fn readmit(
+    client: &Client,
+    status: &CaStatus,
+    node: &NodeView,
+    output: &mut Output,
+) -> Result<(), Failure> {
     client.node_readmit(node.id()).await?;
     let id = node.id();
     let name = node.name();
     let what = match node.role() {
-        Role::Worker => "rejoins by itself, if it runs within one day".into(),
+        Role::Worker if status.is_excluded(&node.record) => {
+            "rejoins by itself, if it runs within one day".into()
+        }
+        Role::Worker => "may rejoin within one day, but was not excluded. If this cluster was \
+                         restored from a backup that is older than the worker's root, write a new \
+                         join token into the file `reenroll-token` beside its certificate"
+            .into(),
         role => {
             format!("can rejoin within one day, with its data and a join token for the role {role}")
         }

@@ -336,6 +336,10 @@ fn execute(batch: &mut ApplyBatch, command: &Command) -> Result<CommandResponse,
         Command::Auth(change) => auth::change(batch, change),
         Command::Alarm(request) => alarm::change(batch, request),
         Command::Quota { bytes } => Ok(quota::set(batch, *bytes)),
+        Command::RecordBackup { root } => {
+            batch.overlay.put(Table::Meta, meta::BACKUP_ROOT, root);
+            Ok(CommandResponse::Done)
+        }
         Command::Retention(change) => retention::change(batch, change),
         Command::Undo(request) => undo::undo(batch, request),
     }

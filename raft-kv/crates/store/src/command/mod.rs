@@ -12,7 +12,7 @@ use std::time::Duration;
 use raft_kv_types::{
     AlarmRequest, AuthChange, ClusterVersion, DeleteRequest, DeleteResponse, Incarnation, LeaseId,
     Member, MemberRecord, NodeId, PointChange, PointChangeResponse, PutRequest, PutResponse,
-    Retention, Revision, Term, TrustChange, Txn, TxnResponse, UndoRequest, wire_enum,
+    Retention, Revision, RootDigest, Term, TrustChange, Txn, TxnResponse, UndoRequest, wire_enum,
 };
 
 /// A command that changes the state machine. It has the same result on every member. The tags are
@@ -82,6 +82,11 @@ pub enum Command {
         /// Its key.
         key: bytes::Bytes,
     },
+    /// Records that a backup with the cluster's keys was made.
+    RecordBackup {
+        /// The root that was active in it.
+        root: RootDigest,
+    },
     /// Records the current incarnation of a member. Proposed by the leader; see `incarnations`.
     RecordIncarnation {
         /// The member.
@@ -116,7 +121,7 @@ wire_enum!(Command {
     21 => RecordIncarnation { id, incarnation }, 22 => RaiseClusterVersion { to, counted },
     23 => Undo(request), 24 => Retention(change),
     28 => SessionLeaseGrant { id, ttl },
-    29 => ResetFence { key },
+    29 => ResetFence { key }, 30 => RecordBackup { root },
     #[cfg(any(test, feature = "test-hooks"))]
     255 => FutureCommand { mark },
 });

@@ -56,7 +56,7 @@ impl Command {
             Self::Retention(RetentionChange::Enforce { .. } | RetentionChange::DiskShare(_)) => {
                 CommandRules { needs_intact_state: true, ..SETTINGS }
             }
-            Self::Retention(_) | Self::Quota { .. } => SETTINGS,
+            Self::Retention(_) | Self::Quota { .. } | Self::RecordBackup { .. } => SETTINGS,
             Self::MemberUpdate(_)
             | Self::Trust(_)
             | Self::Auth(_)

@@ -53,6 +53,7 @@ impl Command {
                 | Self::Quota { .. }
                 | Self::Retention(_)
                 | Self::Noop
+                | Self::RecordBackup { .. }
                 | Self::RecordIncarnation { .. } => 0,
                 Self::ResetFence { key } => key.len(),
             }

@@ -57,6 +57,7 @@ pub fn validate(command: &Command) -> Result<(), Rejection> {
         Command::FutureCommand { .. } => Ok(()),
         // Unknown leases and revisions are detected when the command is executed.
         Command::Compact { .. }
+        | Command::RecordBackup { .. }
         | Command::LeaseRevoke { .. }
         | Command::LeaseExpire { .. }
         | Command::Alarm(_)

@@ -150,6 +150,8 @@ fn replace_cluster(batch: &mut ApplyBatch, plan: &RestoreOptions) -> Result<(), 
         ID"
     );
     batch.overlay.put(Table::Meta, bytes::Bytes::from_static(meta::CLUSTER), &plan.cluster);
+    // A backup does not contain its own record.
+    batch.overlay.remove(Table::Meta, meta::BACKUP_ROOT);
     epoch::advance(batch)?;
     let members: BTreeSet<NodeId> =
         read::members(batch.view())?.iter().map(|it| it.record.id).collect();

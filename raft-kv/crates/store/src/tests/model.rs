@@ -162,6 +162,7 @@ impl Model {
             Command::MemberUpdate(_)
             | Command::Trust(_)
             | Command::ResetFence { .. }
+            | Command::RecordBackup { .. }
             | Command::Quota { .. } => unreachable!("not drawn"),
         }
     }

@@ -127,6 +127,8 @@ pub const DISK_SHARES: u64 = 8;
 /// Maximum number of nodes with the same condition that get an alert each. If there are more, they
 /// share one alert.
 pub const MAX_SEPARATE_NODE_ALERTS: usize = 32;
+/// With more tasks than this, `raft-kv status` and the console show the leader's last count.
+pub const MAX_TASKS_COUNTED_ON_REQUEST: u64 = 10_000;
 /// How often the leader checks for conditions that need an alert.
 pub const ALERT_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Number of failed tasks of one slot within [`CRASH_LOOP_WINDOW`] that make a crash loop.

@@ -64,21 +64,24 @@
 
 mod alert_reconciler;
 mod crash_loops;
+mod fleet_status;
 mod leader_tasks;
 mod system_clock;
 
 use std::time::Duration;
 
 use bytes::Bytes;
+pub use fleet_status::{FleetStatus, KnownController};
 pub use leader_tasks::start_leader_tasks;
 use raft_kv_formats::messages::call;
 pub use raft_kv_orchestration::{
     Alert, AlertKind, Alerts, Availability, CLAIM_LABEL, Cache, CachedState, Change, ChangeStep,
     ChangeStream, Changed, ChangedItem, Claim, Clock, Controller, ControllerStatus, Fence,
     FollowTarget, Index, KeyValueStore, Kind, Labels, LeaderContext, ListPage, Listing, Next,
-    Object, ObjectBy, ObjectCounts, ObjectKey, Orchestrator, Page, Reported, Task, TaskBy,
-    TaskState, TaskStatus, Transaction, Typed, Unreadable, WatchStream, Worker, WorkerState,
-    describe, is_index_key, run_while_leader, session, spec_digest,
+    Object, ObjectBy, ObjectCounts, ObjectKey, Orchestrator, Page, Replicas, Reported,
+    SlotFailures, Task, TaskBy, TaskState, TaskStatus, Transaction, Typed, Unreadable, WatchStream,
+    Worker, WorkerState, describe, is_index_key, object_name, run_while_leader, session,
+    spec_digest,
 };
 use raft_kv_store::Command;
 use raft_kv_types::error::{Error, Rejection};

@@ -177,7 +177,7 @@ impl<'a> Fleet<'a> {
         self.hosts =
             try_join_all((0..HOSTS).map(|number| self.spawn("host", number, words.clone())))
                 .await?;
-        poll(async || Ok(store.counts().await?.nodes[0] == workers)).await?;
+        poll(async || Ok(store.counts().await?.workers_in(WorkerState::Ready) == workers)).await?;
         Ok(
             json!({ "workers": workers, "seconds_to_enroll": seconds_since(began), "manager_mb": self.peak_megabytes() }),
         )

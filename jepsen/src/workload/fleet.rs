@@ -13,7 +13,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use raft_kv::history::NewPoint;
 use raft_kv::orchestration::{
-    Object, ObjectKey, Orchestrator, Page, SystemClock, TaskBy, TaskState,
+    Object, ObjectKey, Orchestrator, Page, SystemClock, TaskBy, TaskState, WorkerState,
 };
 use raft_kv::{Client, Error, RangeRequest, Rejection, Role};
 use raft_kv_grpc::orchestration_messages as messages;
@@ -153,8 +153,8 @@ impl Fleet {
         let began = Instant::now();
         let store = Orchestrator::new(self.client.clone(), SystemClock);
         loop {
-            let counts = store.counts().await.map(|counts| counts.nodes);
-            if counts.as_ref().is_ok_and(|[ready, ..]| *ready == WORKERS as u64) {
+            let counts = store.counts().await.map(|counts| counts.workers);
+            if counts == Ok([(WorkerState::Ready, WORKERS as u64)].into()) {
                 return Ok(());
             }
             self.wait(began, &format!("not all workers are ready: {counts:?}")).await?;

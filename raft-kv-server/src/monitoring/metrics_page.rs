@@ -13,7 +13,9 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 use raft_kv::certificates::RotationPhase;
 use raft_kv::monitoring::{Info, TransferCounts};
-use raft_kv::orchestration::{AlertKind, Alerts, SystemClock};
+use raft_kv::orchestration::{
+    AlertKind, Alerts, ObjectCounts, SystemClock, TaskState, WorkerState,
+};
 use raft_kv::unix_time::to_seconds;
 use rustix::process::{Resource, getrlimit};
 
@@ -58,6 +60,9 @@ pub(super) async fn render(etcd: &EtcdApi) -> String {
         }
         alerts(&mut registry, &open);
     }
+    if let Some(counts) = etcd.own_client().last_counts() {
+        fleet(&mut registry, &counts);
+    }
     process(&mut registry, etcd.has_leader());
     etcd.metrics().render() + &encode(&registry)
 }
@@ -80,6 +85,23 @@ fn alerts(registry: &mut Registry, open: &BTreeMap<AlertKind, u64>) {
         open.iter().map(|(kind, count)| ([("cause", kind.as_str())], ConstGauge::new(*count)));
     let help = "Active alerts by cause; `raft-kv alert ls` lists them";
     registry.register("raft_kv_alerts", help, Labeled(counts.collect()));
+}
+
+/// Tasks and workers by state.
+fn fleet(registry: &mut Registry, counts: &ObjectCounts) {
+    let by_state = |state: &'static str, count: u64| ([("state", state)], ConstGauge::new(count));
+
+    let tasks = TaskState::ALL
+        .map(|state| by_state(state.as_str(), counts.tasks.get(&state).copied().unwrap_or(0)));
+    let help = "Tasks by observed state; only on the leader";
+    registry.register("raft_kv_tasks", help, Labeled(tasks.into()));
+
+    let help = "Slots of services that lack a running task; only on the leader";
+    gauge(registry, "raft_kv_tasks_missing", help, counts.missing_tasks());
+
+    let workers = WorkerState::ALL.map(|state| by_state(state.as_str(), counts.workers_in(state)));
+    let help = "Workers by state; only on the leader";
+    registry.register("raft_kv_workers", help, Labeled(workers.into()));
 }
 
 /// Failed attempts to join with a token.

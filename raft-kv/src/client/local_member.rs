@@ -478,6 +478,17 @@ impl LocalMember {
         self.here.service().map(|service| service.member.alerts_in_memory()).unwrap_or_default()
     }
 
+    /// The objects, tasks and workers that this member has counted last, if it leads.
+    pub fn last_counts(&self) -> Option<raft_kv_orchestration::ObjectCounts> {
+        self.here.service().ok()?.member.fleet_counts.lock().clone()
+    }
+
+    pub(crate) fn set_counts(&self, counts: Option<raft_kv_orchestration::ObjectCounts>) {
+        if let Ok(service) = self.here.service() {
+            *service.member.fleet_counts.lock() = counts;
+        }
+    }
+
     /// Changes the alerts that [`unstored_alerts`](Client::unstored_alerts) returns, unless the
     /// member has ended.
     pub(crate) fn change_unstored_alerts(&self, change: impl FnOnce(&mut Vec<Alert>)) {

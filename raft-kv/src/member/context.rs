@@ -83,6 +83,8 @@ pub(crate) struct MemberContext {
     /// If this member leads: the alerts of a cluster that stores none, or those that could not be
     /// stored.
     pub(crate) unstored_alerts: Mutex<Vec<Alert>>,
+    /// If this member leads: the objects, tasks and workers that it has counted last.
+    pub(crate) fleet_counts: Mutex<Option<raft_kv_orchestration::ObjectCounts>>,
     /// For each connected client that renews its certificate by itself, its node.
     pub(crate) renewing: Mutex<Vec<NodeId>>,
 }

@@ -1,7 +1,7 @@
 //! The background tasks for alerts and worker nodes, which work while this member is the leader. In
 //! a cluster without workers they write nothing, so that only clients create revisions.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
 use raft_kv_orchestration::session::{NodeMonitor, SessionSettings};
@@ -16,8 +16,11 @@ use crate::member::health::alerts::ALERTS_TASK;
 use crate::member::health::background_tasks::{BackgroundTasks, NextRound, RoundResult};
 use crate::{Client, Error, LocalMember, RangeRequest, Revision, Term, WatchRequest};
 
+/// After it has counted the tasks, the leader pauses for this many times as long.
+const COUNT_PAUSE_FACTOR: u32 = 20;
+
 /// Starts the tasks that do the leader's work whenever this member leads: they store the states of
-/// workers, and raise and end the alerts about the cluster.
+/// workers, raise and end the alerts about the cluster, and count the tasks.
 pub fn start_leader_tasks(
     tasks: &mut BackgroundTasks,
     local: &LocalMember,
@@ -28,6 +31,7 @@ pub fn start_leader_tasks(
         .repeat(ALERTS_TASK, alerts, |(local, reconciler)| check_alerts(local, reconciler).boxed());
     let workers = WorkerMonitor { local: local.clone(), settings, monitor: None };
     tasks.repeat("worker-monitor", workers, |workers| workers.round().boxed());
+    tasks.repeat("task-counts", local.clone(), |local| count_tasks(local).boxed());
 }
 
 /// Runs the round that `work` returns for this member's term, if it leads, and cancels it when that
@@ -64,6 +68,31 @@ async fn check_alerts(local: &LocalMember, reconciler: &mut AlertReconciler) -> 
     let next = as_leader(local, check).await;
     if local.leadership().borrow().role != RaftRole::Leader {
         reconciler.forget();
+    }
+    next
+}
+
+async fn count_tasks(local: &LocalMember) -> RoundResult {
+    let mut leadership = local.leadership();
+    leadership.mark_unchanged();
+    let count = |_| async move {
+        let began = Instant::now();
+        let (header, _) =
+            local.range(RangeRequest::new(KeyFamily::Worker.keys()).keys_only().limit(1)).await?;
+        if local.last_counts().is_none_or(|last| last.revision != header.revision) {
+            let orchestrator = Orchestrator::new(local.client(), SystemClock);
+            let counts = orchestrator.counts().await?;
+            orchestrator.forget_failures(&counts).await?;
+            local.set_counts(Some(counts));
+        }
+
+        let pause = ALERT_CHECK_INTERVAL.max(began.elapsed() * COUNT_PAUSE_FACTOR);
+        Ok(NextRound::on_change(leadership, pause))
+    };
+
+    let next = as_leader(local, count).await;
+    if local.leadership().borrow().role != RaftRole::Leader {
+        local.set_counts(None);
     }
     next
 }

@@ -203,6 +203,7 @@ impl Service {
             // Maintenance
             Info => self.info().await,
             UnstoredAlerts => self.unstored_alerts(origin).await,
+            AskLeader => self.leader_report(origin).await,
             Alarm(request) => maintenance::alarm(member, origin, request, timeout).await,
             HashKv(revision) => maintenance::hash_kv(member, origin, revision, timeout).await,
             Quota(request) => quota::quota(member, origin, request, timeout).await,
@@ -267,6 +268,15 @@ impl Service {
 
         let alerts = self.member.alerts_of_leader().await?;
         Ok((self.member.current_header()?, Response::Alerts(alerts)))
+    }
+
+    async fn leader_report(&self, origin: &RequestOrigin) -> ServiceResult {
+        let reserved = raft_kv_types::KeyRange::prefix(crate::limits::ORCHESTRATION_PREFIX);
+        self.member
+            .read(|view| authorize(view, &origin.caller, &AccessRequest::Range(&reserved)))??;
+
+        let report = self.member.report_of_leader().await?;
+        Ok((self.member.current_header()?, Response::LeaderReport(report)))
     }
 
     async fn issue_certificate(

@@ -209,7 +209,7 @@ def show_tasks(page):
     shows(page, "before-back")
     look(page, "points")
     click(page, "Preview the rollback")
-    shows(page, "_rk/o/service/")
+    shows(page, "service web")
     visit(page, "Tasks and state")
     click(page, "web")
     cli("state", "create", "service", "later")
@@ -220,7 +220,7 @@ def show_tasks(page):
     shows(page, "tier=front")
     cli("state", "show", "service", "later")
     visit(page, "History")
-    shows(page, "_rk/o/service/")
+    shows(page, "service web")
     expect(page.get_by_role("main")).not_to_contain_text("_rk/t/")
 
 

@@ -2,6 +2,7 @@
 
 use std::time::SystemTime;
 
+use raft_kv_orchestration::ObjectCounts;
 use raft_kv_types::time::serialize_seconds;
 use raft_kv_types::{
     ClusterId, ClusterVersion, Index, MemberKind, NodeId, Revision, Term, TransferCounts, Usage,
@@ -132,6 +133,18 @@ pub struct BackgroundFailure {
     pub since: SystemTime,
 }
 wire_report!(BackgroundFailure + Default { task, why, since as seconds });
+
+/// What only the leader knows of the orchestrator.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct LeaderReport {
+    /// The leader's name.
+    pub name: String,
+    /// The names of the controllers in its process.
+    pub controllers: Vec<String>,
+    /// What it has counted last, if anything.
+    pub counts: Option<ObjectCounts>,
+}
+wire_report!(LeaderReport { name, controllers, counts });
 
 /// The progress of a member, as the leader knows it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

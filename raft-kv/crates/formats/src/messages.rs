@@ -82,6 +82,7 @@ mod tests {
             Response::FoundCluster { proof: Bytes::from_static(b"p") },
             Response::NoCluster { proof: "proof".into(), same_endpoints: true },
             Response::Converting { proof: Bytes::new(), directory: Box::default() },
+            Response::LeaderReport(Default::default()),
             Response::Alerts(vec![Alert::new(
                 AlertKind::DiskLow,
                 "s",
@@ -123,10 +124,9 @@ mod tests {
         };
         let mut requests = requests();
         let unused = [12, 24, 33, 34, 41, 43, 44, 45];
-        assert_eq!(
-            tags(0, &requests),
-            Vec::from_iter((1..=51).filter(|tag| !unused.contains(tag)))
-        );
+        let mut all = tags(0, &requests);
+        all.sort_unstable();
+        assert_eq!(all, Vec::from_iter((1..=52).filter(|tag| !unused.contains(tag))));
         requests.retain(|request| matches!(request, Request::Trust(_)));
         assert_eq!(tags(1, &requests), Vec::from_iter((1..=9).chain(12..=16).chain(30..=36)));
     }

@@ -83,6 +83,12 @@ pub fn describe(kv: &KeyValue) -> Option<String> {
     Some(fields.to_string())
 }
 
+/// The kind and the name of the object that is stored in `kv`, as in `service web`.
+pub fn object_name(kv: &KeyValue) -> Option<String> {
+    let object = object_of(kv, None).ok()?;
+    Some(format!("{} {}", object.key.kind, object.name))
+}
+
 /// Whether a key is an entry of an index. It only repeats a part of an object or a task.
 pub fn is_index_key(key: &[u8]) -> bool {
     use KeyFamily::{ObjectIndex, TaskByDesired, TaskByLabel, TaskByNode, TaskBySlot};

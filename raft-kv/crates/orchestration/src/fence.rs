@@ -7,7 +7,9 @@
 use bytes::Bytes;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, Rejection};
-use raft_kv_types::{Compare, FenceRecord, RangeRequest, Revision, Txn, TxnOp, TxnResponse};
+use raft_kv_types::{
+    Compare, FenceRecord, KeyFamily, RangeRequest, Revision, Txn, TxnOp, TxnResponse,
+};
 
 use crate::limits::MAX_ORCHESTRATION_ATTEMPTS;
 use crate::store::KeyValueStore;
@@ -81,6 +83,20 @@ impl Fence {
 /// As [`Fence::acquire`].
 pub async fn acquire_store_fence<S: KeyValueStore>(store: &S, term: u64) -> Result<Fence, Error> {
     raise(store, layout::store_fence(), term).await
+}
+
+/// The names of all fences of managers, each with the highest term that has acquired it.
+///
+/// # Errors
+/// Errors of the store.
+pub async fn fence_terms<S: KeyValueStore>(store: &S) -> Result<Vec<(String, u64)>, Error> {
+    let (_, found) = store.range(RangeRequest::new(KeyFamily::Fence.keys())).await?;
+    let mut all = Vec::new();
+    for kv in found.kvs {
+        let FenceRecord { term, .. } = stored::read(&kv)?;
+        all.extend(layout::last_part(&kv.key).map(|name| (name, term)));
+    }
+    Ok(all)
 }
 
 fn key_of(name: &str, term: u64) -> Result<Bytes, Rejection> {

@@ -19,6 +19,9 @@ use crate::txn_builder::TxnBuilder;
 use crate::types::{Object, ObjectKey};
 use crate::{layout, rules};
 
+/// The name of [`Index::replicas`].
+pub(crate) const REPLICAS_INDEX: &str = "replicas";
+
 /// Finds the objects of a kind by a field of their specs, which must be JSON.
 ///
 /// The path is a JSON pointer (RFC 6901) in which an array stands for each of its items:
@@ -36,6 +39,12 @@ impl Index {
     /// An index for [`ObjectBy::index`](crate::ObjectBy::index).
     pub const fn new(name: &'static str, path: &'static str) -> Self {
         Self::reference(name, path, "")
+    }
+
+    /// The field is the number of tasks that the object should have. With it, the console, `raft-kv
+    /// status` and the metrics show what is missing. The index has the name `replicas`.
+    pub const fn replicas(path: &'static str) -> Self {
+        Self::new(REPLICAS_INDEX, path)
     }
 
     /// An object is also rejected as [`InUse`](Rejection::InUse) if another one has one of its

@@ -149,6 +149,14 @@ pub fn index_entry(of: &ObjectKey, index: &str, value: &str) -> Bytes {
 pub fn index_entries(kind: &str, index: &str, value: &str) -> KeyRange {
     below(KeyFamily::ObjectIndex, &["i", kind, index, value])
 }
+pub fn all_index_entries(kind: &str, index: &str) -> KeyRange {
+    below(KeyFamily::ObjectIndex, &["i", kind, index])
+}
+/// The value and the object's ID in a key of [`index_entry`].
+pub fn indexed_value(key: &[u8]) -> Option<(String, String)> {
+    let [_, _, _, _, value, id] = parts(key)?.try_into().ok()?;
+    Some((value, id))
+}
 /// The object that has the reference in a key of [`object_ref`].
 pub fn referrer(key: &[u8]) -> Option<ObjectKey> {
     let parts = parts(key)?;
@@ -215,6 +223,21 @@ pub fn task_by_label(label: &(String, String), id: &str) -> Bytes {
 }
 pub fn tasks_labelled(label: &(String, String)) -> KeyRange {
     KeyRange::prefix(labelled(KeyFamily::TaskByLabel, &[], label))
+}
+
+pub fn slot_failures(service: &str, slot: u64) -> Bytes {
+    key(KeyFamily::SlotFailures, &[service, &format!("{slot:016x}")])
+}
+pub fn service_failures(service: &str) -> KeyRange {
+    below(KeyFamily::SlotFailures, &[service])
+}
+pub fn all_failures() -> KeyRange {
+    KeyFamily::SlotFailures.keys()
+}
+/// The service and the slot in a key of [`slot_failures`].
+pub fn failed_slot(key: &[u8]) -> Option<(String, u64)> {
+    let [_, service, slot] = parts(key)?.try_into().ok()?;
+    Some((service, u64::from_str_radix(&slot, 16).ok()?))
 }
 
 pub fn node(node: NodeId) -> Bytes {

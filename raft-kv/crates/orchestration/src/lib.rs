@@ -9,7 +9,7 @@
 //! | `txn_builder`, `*_records` | a transaction in preparation, and the records and indexes in it |
 //! | `transaction`, `commit`, `commit_state` | transactions as closures; their retries |
 //! | `typed`, `unknown_fields`, `index`, `index_changes` | objects as Rust types, and their indexes |
-//! | `orchestrator`, `large_batch`, `objects`, `tasks`, `workers`, `alerts`, `counts` | the calls of a manager |
+//! | `orchestrator`, `large_batch`, `objects`, `tasks`, `workers`, `alerts`, `counts`, `failures` | the calls of a manager |
 //! | `change_stream`, `page`, `selection` | watches and listings |
 //! | `cache`, `cached_*` | a copy of the state in memory |
 //! | `controller`, `leadership`, `fence` | control loops that run on the leader only |
@@ -42,6 +42,7 @@ mod commit_state;
 mod controller;
 mod counts;
 mod describe;
+mod failures;
 mod fence;
 mod index;
 mod index_changes;
@@ -76,9 +77,9 @@ pub use cached_state::{CachedState, ChangedItem};
 pub use change_stream::{ChangeStep, ChangeStream, FollowTarget};
 pub use claims::Claim;
 pub use controller::{Controller, ControllerStatus, Leader, Next};
-pub use counts::ObjectCounts;
-pub use describe::{describe, is_index_key};
-pub use fence::{Fence, acquire_store_fence};
+pub use counts::{ObjectCounts, Replicas};
+pub use describe::{describe, is_index_key, object_name};
+pub use fence::{Fence, acquire_store_fence, fence_terms};
 pub use index::Index;
 pub use layout::fence as fence_key;
 pub use leadership::{LeaderContext, run_while_leader};
@@ -96,6 +97,6 @@ pub use tasks::Reported;
 pub use transaction::Transaction;
 pub use typed::{Kind, Listing, Typed};
 pub use types::{
-    Availability, CLAIM_LABEL, Labels, Object, ObjectKey, Task, TaskState, TaskStatus, Worker,
-    WorkerState, spec_digest,
+    Availability, CLAIM_LABEL, Labels, Object, ObjectKey, SlotFailures, Task, TaskState,
+    TaskStatus, Worker, WorkerState, spec_digest,
 };

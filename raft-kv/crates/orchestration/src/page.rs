@@ -158,28 +158,55 @@ pub async fn read_within<S: KeyValueStore, const N: usize>(
 /// at the current one if it is 0, and returns that revision.
 pub async fn scan<S: KeyValueStore>(
     store: &S,
-    mut range: KeyRange,
-    mut revision: Revision,
+    range: KeyRange,
+    revision: Revision,
     mut take: impl FnMut(Revision, Vec<KeyValue>),
 ) -> Result<Revision, Error> {
-    let mut limit = MAX_KEYS_PER_LIST_STEP;
-    loop {
-        let request = RangeRequest::new(range.clone()).at_revision(revision).limit(limit as i64);
-        let (header, found) = match store.range(request).await {
-            // The values may be too large for one response.
-            Err(Error::Rejected(Rejection::ResponseTooLarge { .. })) if limit > 1 => {
-                limit = limit.div_ceil(8);
-                continue;
+    let mut scan = Scan::new(range, revision);
+    while let Some(kvs) = scan.next(store).await? {
+        take(scan.revision, kvs);
+    }
+    Ok(scan.revision)
+}
+
+/// Like [`scan`], for a caller that waits between the steps.
+pub struct Scan {
+    /// `None` after the last step.
+    rest: Option<KeyRange>,
+    revision: Revision,
+    limit: usize,
+}
+
+impl Scan {
+    pub fn new(range: KeyRange, revision: Revision) -> Self {
+        Self { rest: Some(range), revision, limit: MAX_KEYS_PER_LIST_STEP }
+    }
+
+    /// The next keys with their values. The first step can have none.
+    pub async fn next(
+        &mut self,
+        store: &impl KeyValueStore,
+    ) -> Result<Option<Vec<KeyValue>>, Error> {
+        let Some(range) = self.rest.take() else { return Ok(None) };
+        let (header, found) = loop {
+            let request = RangeRequest::new(range.clone())
+                .at_revision(self.revision)
+                .limit(self.limit as i64);
+            match store.range(request).await {
+                // The values may be too large for one response.
+                Err(Error::Rejected(Rejection::ResponseTooLarge { .. })) if self.limit > 1 => {
+                    self.limit = self.limit.div_ceil(8);
+                }
+                response => break response?,
             }
-            response => response?,
         };
-        if revision == 0 {
-            revision = header.revision;
+
+        if self.revision == 0 {
+            self.revision = header.revision;
         }
-        let next = found.kvs.last().filter(|_| found.more).map(|last| behind(&last.key));
-        take(revision, found.kvs);
-        let Some(next) = next else { return Ok(revision) };
-        range.key = next;
+        let last = found.kvs.last().filter(|_| found.more);
+        self.rest = last.map(|last| KeyRange { key: behind(&last.key), ..range });
+        Ok(Some(found.kvs))
     }
 }
 

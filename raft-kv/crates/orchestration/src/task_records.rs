@@ -11,8 +11,8 @@ use crate::limits::{MAX_SLOT_SCAN, MAX_TRIMMED_PER_TXN, TASK_ID_LEN};
 use crate::store::{Clock, KeyValueStore};
 use crate::stored::{task_bytes, task_of};
 use crate::txn_builder::{CHANGED, TxnBuilder};
-use crate::types::{ObjectKey, Task, TaskState, TaskStatus};
-use crate::{layout, rules};
+use crate::types::{ObjectKey, SlotFailures, Task, TaskState, TaskStatus};
+use crate::{layout, rules, stored};
 
 /// Generates an unpredictable ID of [`TASK_ID_LEN`] lowercase letters and digits.
 pub fn draw_id<C: Clock>(clock: &C) -> String {
@@ -202,6 +202,16 @@ pub async fn delete<S: KeyValueStore>(txn: &mut TxnBuilder<'_, S>, id: &str) -> 
     }
     txn.remove(layout::task(id));
     txn.remove(layout::task_status(id));
+
+    if before.has_failed() {
+        // The count is for people. A race for it is not worth a condition.
+        let key = layout::slot_failures(&before.service, before.slot);
+        let earlier: SlotFailures =
+            txn.get(&key).await?.as_ref().map(stored::read).transpose()?.unwrap_or_default();
+        let failures =
+            SlotFailures { count: earlier.count + 1, last_error: before.status.summary() };
+        txn.put(key, failures.to_bytes());
+    }
     Ok(())
 }
 

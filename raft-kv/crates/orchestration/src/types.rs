@@ -339,6 +339,11 @@ impl Task {
         self.status.state.is_final() || (self.node.is_none() && self.desired >= TaskState::Shutdown)
     }
 
+    /// Whether it has ended with an error, or was rejected by its worker.
+    pub fn has_failed(&self) -> bool {
+        matches!(self.status.state, TaskState::Failed | TaskState::Rejected)
+    }
+
     /// Whether a restored cluster knows it only from its worker. It has no spec and no references
     /// until a manager [adopts](crate::CachedState::resolve_claims) it.
     pub fn is_claimed(&self) -> bool {
@@ -387,6 +392,16 @@ impl Task {
     }
 }
 
+/// The failed tasks of a slot that were deleted.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct SlotFailures {
+    /// Their number.
+    pub count: u64,
+    /// The [summary](TaskStatus::summary) of the one that was deleted last.
+    pub last_error: String,
+}
+wire_struct!(SlotFailures { count, last_error });
+
 /// Whether a node can run tasks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Availability {
@@ -411,7 +426,7 @@ impl Availability {
 }
 
 /// Whether a node is connected.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum WorkerState {
     /// The node has never connected.
     Unknown,
@@ -427,6 +442,9 @@ pub enum WorkerState {
 wire_enum!(WorkerState { 0 => Unknown, 1 => Ready, 2 => Down, 3 => Unreachable });
 
 impl WorkerState {
+    /// All states.
+    pub const ALL: [Self; 4] = [Self::Ready, Self::Unreachable, Self::Down, Self::Unknown];
+
     /// The lowercase name.
     pub fn as_str(self) -> &'static str {
         match self {

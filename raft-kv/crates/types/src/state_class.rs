@@ -213,6 +213,8 @@ listed! {
         TaskByDesired = "td",
         /// Tasks by label.
         TaskByLabel = "tl",
+        /// For each slot, the failures of its deleted tasks.
+        SlotFailures = "n",
         /// The records of workers.
         Worker = "w",
         /// The workers that have a session.
@@ -258,6 +260,7 @@ impl KeyFamily {
             | Self::TaskBySlot
             | Self::TaskByDesired
             | Self::TaskByLabel
+            | Self::SlotFailures
             | Self::Worker
             | Self::Restore
             | Self::Alert => StateClass::Observed,
@@ -275,6 +278,8 @@ impl KeyFamily {
             Self::Fence | Self::SessionKey => true,
             Self::Worker | Self::Session | Self::Restore | Self::Alert => true,
             Self::Task | Self::TaskStatus | Self::TaskByNode | Self::TaskByDesired => true,
+            // It takes the place of a task that is deleted.
+            Self::SlotFailures => true,
             // They are written when a task is created, and only then. So new tasks need space.
             Self::TaskBySlot | Self::TaskByLabel => false,
             Self::Object | Self::ObjectIndex | Self::ObjectStatus => false,

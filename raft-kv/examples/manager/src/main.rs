@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use raft_kv::orchestration::{
-    Availability, Change, Clock, Kind, Leader, Next, Task, TaskState, Typed, WorkerState,
+    Availability, Change, Clock, Index, Kind, Leader, Next, Task, TaskState, Typed, WorkerState,
 };
 use raft_kv::{Config, Error, Node};
 use raft_kv_server::listener::ClientListener;
@@ -18,6 +18,7 @@ struct Service {
 
 impl Kind for Service {
     const NAME: &str = "service";
+    const INDEXES: &[Index] = &[Index::replicas("/replicas")];
 }
 
 /// How long a task that has ended keeps its slot, so that a crash loop is slow.
@@ -93,9 +94,7 @@ async fn roll_back_failed_release(
 ) -> Result<bool, Error> {
     let Service { image, replicas } = &service.spec;
     let is_new_release = !service.status.is_empty() && service.status != image;
-    let has_failed = |task: &&Task| {
-        task.spec == image && matches!(task.status.state, TaskState::Failed | TaskState::Rejected)
-    };
+    let has_failed = |task: &&Task| task.spec == image && task.has_failed();
     if !is_new_release || !tasks.iter().any(has_failed) || runs_everywhere(&service.spec, tasks) {
         return Ok(false);
     }

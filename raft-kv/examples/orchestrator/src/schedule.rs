@@ -190,9 +190,7 @@ impl<'a> Slot<'a> {
     }
 
     fn failed(&self) -> impl Iterator<Item = &&'a Task> {
-        let failed =
-            |task: &&&Task| matches!(task.status.state, TaskState::Failed | TaskState::Rejected);
-        self.ended.iter().filter(failed)
+        self.ended.iter().filter(|task| task.has_failed())
     }
 
     /// Whether the slot was updated and a task with the new spec failed within the monitoring time.

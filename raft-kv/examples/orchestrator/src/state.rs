@@ -23,7 +23,8 @@ pub type Store = Orchestrator<Client, SystemClock>;
 
 impl Kind for Service {
     const NAME: &str = "service";
-    const INDEXES: &[Index] = &[Index::new("project", "/project")];
+    const INDEXES: &[Index] =
+        &[Index::new("project", "/project"), Index::replicas("/deploy/replicas")];
 }
 
 /// Replaces the services of a project, after it has created a rollback point. Returns the name of

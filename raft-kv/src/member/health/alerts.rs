@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use raft_kv_formats::info::BackgroundFailure;
+use raft_kv_formats::info::{BackgroundFailure, LeaderReport};
 use raft_kv_formats::messages::{Call, call};
 use raft_kv_types::error::{Error, NotDone};
 use raft_kv_types::{Alert, AlertKind, NodeId};
@@ -44,6 +44,19 @@ impl MemberContext {
                      them ({error}); try again, or connect to the leader"
                 )))
             }),
+        }
+    }
+
+    /// What only the leader knows of the orchestrator.
+    pub(crate) async fn report_of_leader(&self) -> Result<LeaderReport, Error> {
+        match self.runtime.current_leadership().leader {
+            None => Err(Error::NotDone(NotDone::NoLeader)),
+            Some(leader) if leader == self.me => Ok(LeaderReport {
+                name: self.name.clone(),
+                controllers: self.controller_statuses().into_iter().map(|it| it.name).collect(),
+                counts: self.fleet_counts.lock().clone(),
+            }),
+            Some(leader) => self.ask_member(leader, call::AskLeader, TIMEOUT).await,
         }
     }
 

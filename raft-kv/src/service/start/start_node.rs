@@ -445,6 +445,7 @@ impl Node {
             disk: Arc::new(DiskMonitor::new(dir.path(), &tuning)),
             transfers: transport.transfers(),
             unstored_alerts: Mutex::default(),
+            fleet_counts: Mutex::default(),
             renewing: Mutex::default(),
             points_near_limit: Mutex::default(),
             differing_members: Mutex::default(),

@@ -557,7 +557,8 @@ fn tasks_text(tasks: &[Task], names: &Names) -> Text {
             task.slot.to_string(),
             task.node.map_or("-".into(), |node| names.worker(node)),
             task.desired.as_str().to_owned(),
-            task.status.state.as_str().to_owned(),
+            task.status.state.as_str().to_owned()
+                + if task.is_claimed() { " (claimed)" } else { "" },
             task.status.error.clone(),
         ]
     };

@@ -12,7 +12,10 @@ use raft_kv::certificates::{CaStatus, CertifiedNode};
 use raft_kv::cluster::{ClusterVersion, Member};
 use raft_kv::history::HistoryUsage;
 use raft_kv::monitoring::{BackgroundFailure, Follower, Info};
-use raft_kv::orchestration::{Alert, AlertKind, ObjectCounts, Orchestrator, SystemClock};
+use raft_kv::orchestration::{
+    Alert, AlertKind, FleetStatus, KnownController, ObjectCounts, ObjectKey, Orchestrator,
+    Replicas, SystemClock, WorkerState,
+};
 use raft_kv::unix_time::to_seconds;
 use raft_kv::{Client, Error, NodeId, Role};
 use serde::Serialize;
@@ -23,11 +26,14 @@ use crate::commands::orchestration::all_alerts;
 use crate::connect::ask_members;
 use crate::failure::Failure;
 use crate::output::retention::{HistoryUsageJson, history_json, history_text};
-use crate::output::text::{Text, date, fields, table, timestamp};
+use crate::output::text::{Text, count, date, fields, table, timestamp};
 use crate::output::{MembersStatus, Output, STALE_LIST, role_word};
 
 /// Timeout of each part.
 const PART_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The most services that are named because they lack tasks.
+const SHOWN_SERVICES: usize = 5;
 
 /// Information about the whole cluster; a part that is not available is `None` or empty.
 pub struct Overview {
@@ -37,7 +43,7 @@ pub struct Overview {
     trust: Option<CaStatus>,
     history: Option<HistoryUsage>,
     points: Option<usize>,
-    counts: Option<ObjectCounts>,
+    fleet: Option<Fleet>,
     alerts: Option<usize>,
     /// The texts of the active alerts about objects.
     failing_objects: Vec<String>,
@@ -87,6 +93,75 @@ struct CountsJson<'a> {
     objects: &'a BTreeMap<String, u64>,
     tasks: BTreeMap<&'a str, u64>,
     nodes: BTreeMap<&'a str, u64>,
+    missing_tasks: u64,
+    claimed_tasks: u64,
+    controllers: &'a [KnownController],
+}
+
+impl<'a> CountsJson<'a> {
+    fn of(FleetStatus { counts, controllers, .. }: &'a FleetStatus) -> Self {
+        Self {
+            objects: &counts.objects,
+            tasks: counts.tasks.iter().map(|(state, count)| (state.as_str(), *count)).collect(),
+            nodes: WorkerState::ALL.map(|state| (state.as_str(), counts.workers_in(state))).into(),
+            missing_tasks: counts.missing_tasks(),
+            claimed_tasks: counts.claimed,
+            controllers,
+        }
+    }
+}
+
+/// The orchestrator, and the names of the services that lack the most tasks.
+struct Fleet {
+    status: FleetStatus,
+    incomplete: Vec<(String, Replicas)>,
+}
+
+impl Fleet {
+    async fn load(client: &Client) -> Result<Self, Error> {
+        let status = client.fleet_status().await?;
+        let mut services = Vec::from_iter(&status.counts.services);
+        services.retain(|(_, replicas)| replicas.missing() > 0);
+        services.sort_by_key(|(_, replicas)| std::cmp::Reverse(replicas.missing()));
+
+        let orchestrator = Orchestrator::new(client.clone(), SystemClock);
+        let mut incomplete = Vec::new();
+        for (id, replicas) in services.into_iter().take(SHOWN_SERVICES) {
+            let object = orchestrator.object(&ObjectKey::new("service", id)).await?;
+            incomplete.push((object.map_or_else(|| id.clone(), |object| object.name), *replicas));
+        }
+        Ok(Self { status, incomplete })
+    }
+
+    fn rows(&self) -> Vec<(&'static str, String)> {
+        let FleetStatus { counts, controllers, .. } = &self.status;
+        let mut rows = count_rows(counts);
+
+        if counts.missing_tasks() > 0 {
+            let describe = |(name, Replicas { running, wanted }): &(String, Replicas)| {
+                format!("{name} runs {running} of {wanted}")
+            };
+            let services = Vec::from_iter(self.incomplete.iter().map(describe)).join(", ");
+            rows.push((
+                "missing",
+                format!("{}; {services}", count(counts.missing_tasks(), "task")),
+            ));
+        }
+        if counts.claimed > 0 {
+            let tasks = count(counts.claimed, "task");
+            let list = "`raft-kv task ls` marks them";
+            rows.push(("claimed", format!("{tasks} from after a backup, not adopted; {list}")));
+        }
+
+        for KnownController { name, runs_on, .. } in controllers {
+            let place = runs_on.as_ref().map_or("is NOT RUNNING".into(), |it| format!("on {it}"));
+            rows.push(("controller", format!("{name} {place}")));
+        }
+        if controllers.is_empty() && counts.missing_tasks() > 0 {
+            rows.push(("controller", "NONE has run yet".into()));
+        }
+        rows
+    }
 }
 
 struct NoResponse;
@@ -116,19 +191,18 @@ impl Overview {
 
     /// Requests all parts at the same time. Without a leader, only some of them are possible.
     pub async fn load(args: &ConnectArgs, client: &Client, info: &Info) -> Self {
-        let orchestrator = Orchestrator::new(client.clone(), SystemClock);
         let has_leader = info.leader.is_some();
         let load_members = async {
             let (members, stale) = member::list(client, info.leader).await?;
             let infos = ask_members(args, info, &members).await?;
             Ok::<_, Failure>((members, stale, infos))
         };
-        let (members, trust, history, points, counts, alerts) = tokio::join!(
+        let (members, trust, history, points, fleet, alerts) = tokio::join!(
             load_members,
             optional(has_leader, client.ca_status()),
             optional(has_leader, client.retention()),
             optional(has_leader, client.points()),
-            optional(has_leader, orchestrator.counts()),
+            optional(has_leader, Fleet::load(client)),
             optional(has_leader, all_alerts(client)),
         );
         let parts = [
@@ -136,7 +210,7 @@ impl Overview {
             trust.is_err().then_some(("rotation", "ca status")),
             history.is_err().then_some(("history", "quota history")),
             points.is_err().then_some(("points", "rollback point ls")),
-            counts.is_err().then_some(("tasks", "task ls")),
+            fleet.is_err().then_some(("tasks", "task ls")),
             alerts.is_err().then_some(("alerts", "alert ls")),
         ];
         let (members, stale, infos) = members.unwrap_or_default();
@@ -148,7 +222,10 @@ impl Overview {
             |info: &Info| (info.member, (info.name.clone(), info.background_failures.clone()));
         let is_about_object = |alert: &&Alert| {
             alert.ended.is_none()
-                && matches!(alert.kind, AlertKind::ControllerFailing | AlertKind::CrashLoop)
+                && matches!(
+                    alert.kind,
+                    AlertKind::ControllerFailing | AlertKind::CrashLoop | AlertKind::IndexConflict
+                )
         };
         Self {
             failing_objects: alerts
@@ -163,7 +240,7 @@ impl Overview {
             trust: trust.unwrap_or_default(),
             history: history.unwrap_or_default().map(|(_, usage)| usage),
             points: points.unwrap_or_default().map(|(_, list)| list.points.len()),
-            counts: counts.unwrap_or_default(),
+            fleet: fleet.unwrap_or_default(),
             unknown: parts.into_iter().flatten().collect(),
             alerts: alerts.map(|all| all.iter().filter(|alert| alert.ended.is_none()).count()),
             members,
@@ -217,14 +294,7 @@ impl Overview {
             points: self.points,
             alerts: self.alerts,
             unknown: self.unknown.iter().map(|(name, _)| *name).collect(),
-            counts: self.counts.as_ref().map(|counts| CountsJson {
-                objects: &counts.objects,
-                tasks: counts.tasks.iter().map(|(state, count)| (state.as_str(), *count)).collect(),
-                nodes: ["ready", "unreachable", "down", "unknown"]
-                    .into_iter()
-                    .zip(counts.nodes)
-                    .collect(),
-            }),
+            counts: self.fleet.as_ref().map(|fleet| CountsJson::of(&fleet.status)),
         }
     }
 
@@ -258,7 +328,7 @@ impl Overview {
                 )
             }));
         }
-        rows.extend(self.counts.iter().flat_map(count_rows));
+        rows.extend(self.fleet.iter().flat_map(Fleet::rows));
         rows
     }
 
@@ -310,9 +380,10 @@ fn count_rows(counts: &ObjectCounts) -> Vec<(&'static str, String)> {
             all.filter(|(_, count)| *count > 0).map(|(what, count)| format!("{count} {what}"));
         known.collect::<Vec<_>>().join(", ")
     }
-    let [ready, unreachable, down, unknown] = counts.nodes;
-    let nodes =
-        [("ready", ready), ("unreachable", unreachable), ("down", down), ("never seen", unknown)];
+    let nodes = WorkerState::ALL.map(|state| {
+        let word = if state == WorkerState::Unknown { "never seen" } else { state.as_str() };
+        (word, counts.workers_in(state))
+    });
     let mut rows = vec![
         ("objects", list(counts.objects.iter().map(|(kind, count)| (kind.as_str(), *count)))),
         ("tasks", list(counts.tasks.iter().map(|(state, count)| (state.as_str(), *count)))),

@@ -3,7 +3,7 @@
 use maud::{Markup, html};
 use raft_kv::Revision;
 use raft_kv::history::{Attribution, KeyChange};
-use raft_kv::orchestration::is_index_key;
+use raft_kv::orchestration::{is_index_key, object_name};
 
 use super::html::{key_link, link, text, time};
 use crate::bytes_arg::escape;
@@ -30,10 +30,17 @@ pub fn revision_link(revision: Revision, by: Option<&Attribution>, key: &[u8]) -
     html! { a href=(address) { "Revision " (revision) } ", " (author(by)) }
 }
 
-/// What happened to the key, and its name.
+/// What happened to the key, and its name. For an object, that is its kind and its own name.
 pub fn summary(change: &KeyChange) -> Markup {
     let kind = ChangeKind::of(change).name();
-    html! { span class={ "status " (kind) } { (kind) } " " (key_link(&change.key)) }
+    let object = change.new.as_ref().or(change.old.as_ref()).and_then(object_name);
+    let name = match object {
+        Some(name) => {
+            html! { a href=(link("key", &[("key", &escape(&change.key))])) { (text(name)) } }
+        }
+        None => key_link(&change.key),
+    };
+    html! { span class={ "status " (kind) } { (kind) } " " (name) }
 }
 
 /// The differences of the first changes. `all` is the number of changes, including those not in the

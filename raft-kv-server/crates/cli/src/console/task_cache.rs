@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use raft_kv::history::{Attribution, HistoryRequest};
-use raft_kv::limits::ORCHESTRATION_PREFIX;
+use raft_kv::limits::{MAX_TASKS_COUNTED_ON_REQUEST, ORCHESTRATION_PREFIX};
 use raft_kv::orchestration::{
-    Alert, AlertKind, Object, ObjectBy, Orchestrator, Page, SystemClock, Task, TaskBy, Worker,
+    Alert, AlertKind, FleetStatus, Object, ObjectBy, Orchestrator, Page, Replicas, SlotFailures,
+    SystemClock, Task, TaskBy, Worker,
 };
 use raft_kv::{Client, KeyRange, NodeId};
 use tokio::sync::Mutex;
@@ -17,8 +18,6 @@ use crate::failure::Failure;
 
 /// How long the tasks are shown before they are read again.
 const MAX_AGE: Duration = Duration::from_secs(4);
-/// With more tasks than this, the overview shows none.
-const MAX_TASKS: u64 = 10_000;
 /// The number of changed objects that are shown.
 const DEPLOYMENTS: usize = 10;
 
@@ -27,11 +26,14 @@ const DEPLOYMENTS: usize = 10;
 #[derive(Default)]
 pub struct TaskCache(Mutex<Option<(Instant, Arc<Orchestration>)>>);
 
+#[derive(Default)]
 pub struct Orchestration {
+    pub fleet: FleetStatus,
     /// All tasks, unless there are too many.
     pub tasks: Vec<Task>,
-    /// Their number in that case.
-    pub unread_tasks: Option<u64>,
+    pub has_all_tasks: bool,
+    /// The failed tasks that were deleted, by service and slot.
+    pub failures: BTreeMap<(String, u64), SlotFailures>,
     pub workers: BTreeMap<NodeId, Worker>,
     /// The objects that tasks can belong to, by ID.
     pub objects: BTreeMap<String, Object>,
@@ -44,6 +46,10 @@ pub struct Orchestration {
 impl Orchestration {
     pub fn worker_of(&self, task: &Task) -> Option<&Worker> {
         self.workers.get(&task.node?)
+    }
+
+    pub fn replicas_of(&self, service: &str) -> Option<Replicas> {
+        self.fleet.counts.services.get(service).copied()
     }
 
     /// The cause of an active alert of a service.
@@ -64,18 +70,19 @@ impl TaskCache {
             return Ok(state.clone());
         }
         let orchestrator = Orchestrator::new(client.clone(), SystemClock);
-        let (task_count, workers, counts) = tokio::try_join!(
-            orchestrator.task_count(),
+        let (fleet, workers, failures) = tokio::try_join!(
+            client.fleet_status(),
             orchestrator.workers(Page::all()),
-            orchestrator.object_counts(),
+            orchestrator.deleted_failures(),
         )?;
-        let unread_tasks = (task_count > MAX_TASKS).then_some(task_count);
-        let tasks = match unread_tasks {
-            Some(_) => Vec::new(),
-            None => orchestrator.tasks(TaskBy::All, Page::all()).await?.items,
+        let has_all_tasks =
+            fleet.counts.tasks.values().sum::<u64>() <= MAX_TASKS_COUNTED_ON_REQUEST;
+        let tasks = match has_all_tasks {
+            true => orchestrator.tasks(TaskBy::All, Page::all()).await?.items,
+            false => Vec::new(),
         };
         let mut objects = Vec::new();
-        for kind in counts.objects.keys() {
+        for kind in fleet.counts.objects.keys() {
             objects.extend(orchestrator.objects(kind, ObjectBy::All, Page::all()).await?.items);
         }
         objects.sort_by_key(|object| -object.version);
@@ -93,8 +100,16 @@ impl TaskCache {
         let objects = objects.into_iter().map(|object| (object.key.id.clone(), object)).collect();
         let mut alerts = all_alerts(client).await?;
         alerts.retain(|alert| alert.ended.is_none());
-        let state =
-            Arc::new(Orchestration { tasks, unread_tasks, workers, objects, alerts, deployments });
+        let state = Arc::new(Orchestration {
+            fleet,
+            tasks,
+            has_all_tasks,
+            failures,
+            workers,
+            objects,
+            alerts,
+            deployments,
+        });
         *cached = Some((Instant::now(), state.clone()));
         Ok(state)
     }

@@ -55,40 +55,25 @@ pub fn why_not_running(task: &Task, worker: Option<&Worker>) -> Option<String> {
     Some(details.map_or(cause.clone(), |details| format!("{cause}: {details}")))
 }
 
-/// How many tasks run, and how many slots should have one. A slot can have several tasks that have
-/// ended.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Replicas {
-    pub running: usize,
-    pub slots: usize,
+/// The number of these tasks that run.
+pub fn running<'a>(state: &Orchestration, tasks: impl IntoIterator<Item = &'a Task>) -> usize {
+    tasks.into_iter().filter(|task| shown_state(task, state.worker_of(task)) == "running").count()
 }
 
-impl Replicas {
-    pub fn of<'a>(state: &Orchestration, tasks: impl IntoIterator<Item = &'a Task>) -> Self {
-        let mut running = 0;
-        let mut slots = BTreeSet::new();
-        for task in tasks {
-            running += usize::from(shown_state(task, state.worker_of(task)) == "running");
-            if task.desired == TaskState::Running && task.status.state != TaskState::Complete {
-                slots.insert((&task.service, task.slot));
+/// How many tasks of a service run. Without tasks and without a wanted number, that is neither good
+/// nor bad.
+pub fn replicas(state: &Orchestration, service: &str) -> Markup {
+    let (replicas, problem) = (state.replicas_of(service), state.problem_of(service));
+    let is_bad = problem.is_some() || replicas.is_some_and(|replicas| replicas.missing() > 0);
+    let is_good = !is_bad && replicas.is_some();
+    html! {
+        span.status.good[is_good].bad[is_bad] {
+            @match replicas {
+                Some(replicas) => { (replicas.running) " of " (replicas.wanted) }
+                None => "no tasks",
             }
+            @if let Some(kind) = problem { ", " (kind.as_str()) }
         }
-        Self { running, slots: slots.len() }
-    }
-
-    pub fn is_complete(self) -> bool {
-        self.running >= self.slots
-    }
-
-    pub fn show(self, problem: Option<AlertKind>) -> Markup {
-        let is_good = self.is_complete() && problem.is_none();
-        html! { span.status.good[is_good].bad[!is_good] { (self) @if let Some(kind) = problem { ", " (kind.as_str()) } } }
-    }
-}
-
-impl std::fmt::Display for Replicas {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{} of {}", self.running, self.slots)
     }
 }
 
@@ -129,7 +114,7 @@ fn take_replaced<'a>(tasks: &mut Vec<&'a Task>) -> BTreeMap<(&'a str, u64), Vec<
     tasks.retain(|&task| {
         let slot = (task.service.as_str(), task.slot);
         let is_replaced = !shown.insert(slot) && task.has_ended();
-        if is_replaced && matches!(task.status.state, TaskState::Failed | TaskState::Rejected) {
+        if is_replaced && task.has_failed() {
             failed.entry(slot).or_default().push(task);
         }
         !is_replaced
@@ -148,9 +133,14 @@ pub fn task_table(
     let state_of = |task: &Task| shown_state(task, state.worker_of(task));
     let failed = take_replaced(&mut tasks);
     let restarts = |task: &Task| {
-        failed
-            .get(&(task.service.as_str(), task.slot))
-            .map(|all| (all.len(), all[0].status.summary()))
+        let stored = failed.get(&(task.service.as_str(), task.slot)).map_or(&[][..], Vec::as_slice);
+        let deleted = state.failures.get(&(task.service.clone(), task.slot));
+        let count = stored.len() as u64 + deleted.map_or(0, |deleted| deleted.count);
+        let last_error = match stored.first() {
+            Some(newest) => newest.status.summary(),
+            None => deleted?.last_error.clone(),
+        };
+        Some((count, last_error))
     };
     let wanted = fields.text("state");
     let order = fields.text("sort");
@@ -188,7 +178,7 @@ pub fn task_table(
             html! { a.key href=(link("task", &[("id", &task.id)])) { (text(&task.id)) } },
             html! { (service_link(state, &task.service)) " #" (task.slot) },
             worker_link(state.worker_of(task)),
-            status(state_of(task)),
+            html! { (status(state_of(task))) @if task.is_claimed() { " " span.dim { "claimed" } } },
             html! { span.status[is_looping].bad[is_looping] { (count) } },
             time(task.status.at.max(task.updated)),
             text(why_not_running(task, state.worker_of(task)).unwrap_or(last_error)),
@@ -245,15 +235,12 @@ mod tests {
                 task(2, 2, TaskState::Running),
             ],
             workers: [worker(1, WorkerState::Ready), worker(2, WorkerState::Down)].into(),
-            unread_tasks: None,
-            objects: Default::default(),
-            alerts: Vec::new(),
-            deployments: Vec::new(),
+            ..Default::default()
         };
         let shown: Vec<_> =
             state.tasks.iter().map(|task| shown_state(task, state.worker_of(task))).collect();
         assert_eq!(shown, ["failed", "running", "lost"]);
-        assert_eq!(Replicas::of(&state, &state.tasks), Replicas { running: 1, slots: 2 });
+        assert_eq!(running(&state, &state.tasks), 1);
         let mut rows = Vec::from_iter(state.tasks.iter().rev());
         assert_eq!(take_replaced(&mut rows), [(("web", 1), vec![&state.tasks[0]])].into());
         assert_eq!(rows.len(), 2);

@@ -1,6 +1,6 @@
 //! The page *Tasks and state*, and those of one service, task or worker.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use axum::response::Response;
 use maud::{Markup, html};
@@ -8,7 +8,7 @@ use raft_kv::KeyRange;
 use raft_kv::history::{Attribution, HistoryRequest};
 use raft_kv::limits::ORCHESTRATION_PREFIX;
 use raft_kv::orchestration::{
-    Object, Orchestrator, Page, SystemClock, Task, TaskBy, Worker, WorkerState,
+    KnownController, Object, Orchestrator, Page, SystemClock, Task, TaskBy, Worker, WorkerState,
 };
 
 use super::changes::{parts, revision_link};
@@ -16,7 +16,7 @@ use super::context::{Console, Fields, Shared};
 use super::html::{TASKS, facts, input, link, status, text, time};
 use super::task_cache::Orchestration;
 use super::task_list::{
-    Replicas, alerts, first_rows, service_link, shown_state, task_table, why_not_running,
+    alerts, first_rows, replicas, running, service_link, shown_state, task_table, why_not_running,
     worker_link,
 };
 use crate::failure::Failure;
@@ -35,23 +35,22 @@ pub async fn overview(console: Shared, fields: Fields) -> Response {
 fn overview_content(state: &Orchestration, fields: &Fields) -> Markup {
     let search = fields.text("search").to_lowercase();
     let matches = |name: &str| name.to_lowercase().contains(&search);
-    let mut of_service = BTreeMap::<&str, Vec<&Task>>::new();
     let mut of_worker = BTreeMap::<_, usize>::new();
-    for service in state.objects.values().filter(|object| object.key.kind == "service") {
-        of_service.entry(&service.key.id).or_default();
-    }
     for task in &state.tasks {
-        of_service.entry(&task.service).or_default().push(task);
-        *of_worker.entry(task.node).or_default() += Replicas::of(state, [task]).running;
+        *of_worker.entry(task.node).or_default() += running(state, [task]);
     }
-    let service_count = of_service.len();
-    of_service.retain(|id, _| matches(state.service_name(id)));
+
+    let counts = &state.fleet.counts;
+    let objects = state.objects.values().filter(|object| object.key.kind == "service");
+    let ids =
+        BTreeSet::from_iter(objects.map(|object| &object.key.id).chain(counts.services.keys()));
+    let mut services = Vec::from_iter(ids.iter().filter(|id| matches(state.service_name(id))));
     // What needs attention comes first in each table.
-    let mut services: Vec<_> =
-        of_service.into_iter().map(|(id, tasks)| (id, Replicas::of(state, tasks))).collect();
-    services.sort_by_key(|(id, replicas)| {
-        (replicas.is_complete() && state.problem_of(id).is_none(), state.service_name(id))
+    services.sort_by_key(|id| {
+        let is_complete = state.replicas_of(id).is_some_and(|replicas| replicas.missing() == 0);
+        (is_complete && state.problem_of(id).is_none(), state.service_name(id))
     });
+
     let mut workers: Vec<_> =
         state.workers.values().filter(|worker| matches(&worker.name)).collect();
     workers.sort_by_key(|worker| (worker.state == WorkerState::Ready, &worker.name));
@@ -60,14 +59,14 @@ fn overview_content(state: &Orchestration, fields: &Fields) -> Markup {
             || matches(state.service_name(&task.service))
             || state.worker_of(task).is_some_and(|worker| matches(&worker.name))
     };
-    let service_row = |(id, replicas): &(&str, Replicas)| {
+    let service_row = |id: &&&String| {
         let changed =
-            state.objects.get(*id).map_or_else(|| text("deleted"), |object| time(object.updated));
-        let running = match (state.unread_tasks, state.problem_of(id)) {
-            (None, problem) => replicas.show(problem),
-            (Some(_), problem) => text(problem.map_or("-", |kind| kind.as_str())),
-        };
-        [service_link(state, id), running, changed]
+            state.objects.get(**id).map_or_else(|| text("deleted"), |object| time(object.updated));
+        [service_link(state, id), replicas(state, id), changed]
+    };
+    let controller_row = |KnownController { name, runs_on, .. }: &KnownController| {
+        let not_running = || html! { span.status.bad { "not running" } };
+        [text(name), runs_on.as_ref().map_or_else(not_running, text)]
     };
     let worker_row = |worker: &&Worker| {
         let running = of_worker.get(&Some(worker.id)).copied().unwrap_or_default();
@@ -75,7 +74,7 @@ fn overview_content(state: &Orchestration, fields: &Fields) -> Markup {
             worker_link(Some(worker)),
             status(worker.state.as_str()),
             text(worker.availability.as_str()),
-            if state.unread_tasks.is_some() { text("-") } else { text(running) },
+            if state.has_all_tasks { text(running) } else { text("-") },
         ]
     };
     let deployment_row = |(object, by): &(Object, Option<Attribution>)| {
@@ -86,18 +85,17 @@ fn overview_content(state: &Orchestration, fields: &Fields) -> Markup {
         };
         [text(&object.key.kind), text(&object.name), change]
     };
-    let tasks = match state.unread_tasks {
-        Some(count) => ("Tasks", count.to_string()),
-        None => ("Tasks running", Replicas::of(state, &state.tasks).to_string()),
-    };
+    let running: u64 = counts.services.values().map(|replicas| replicas.running).sum();
+    let wanted =
+        counts.services.values().map(|replicas| replicas.wanted).fold(0, u64::saturating_add);
     let ready = state.workers.values().filter(|worker| worker.state == WorkerState::Ready).count();
     html! {
         h1 { "Tasks and state" }
         #summary data-live="5" {
             (alerts(state, |_| true))
             (facts([
-                tasks,
-                ("Services", service_count.to_string()),
+                ("Tasks running", format!("{running} of {wanted}")),
+                ("Services", ids.len().to_string()),
                 ("Workers ready", format!("{ready} of {}", state.workers.len())),
             ]))
         }
@@ -105,11 +103,13 @@ fn overview_content(state: &Orchestration, fields: &Fields) -> Markup {
         #tasks data-live="5" {
             h2 { "Services" }
             (first_rows(["Name", "Tasks running", "Changed"], &services, service_row, "No services."))
+            h2 { "Controllers" }
+            (first_rows(["Name", "Runs on"], &state.fleet.controllers, controller_row, "No controller has run yet."))
             h2 { "Workers" }
             (first_rows(["Name", "Status", "Availability", "Tasks running"], &workers, worker_row, "No workers."))
             h2 { "Tasks" }
-            @if state.unread_tasks.is_some() {
-                p.dim { "There are too many to count or list here. Open a service or a worker." }
+            @if !state.has_all_tasks {
+                p.dim { "There are too many to list here. Open a service or a worker." }
             } @else {
                 (task_table(state, state.tasks.iter().filter(is_found).collect(), "tasks", fields))
             }
@@ -151,10 +151,10 @@ async fn service_content(console: &Console, fields: &Fields) -> Result<Markup, F
         h1 { "Service " (text(state.service_name(id))) }
         #service data-live="5" {
             (alerts(&state, |subject| subject == id))
-            (facts([
-                ("Tasks running", Replicas::of(&state, tasks.iter().copied()).to_string()),
-                ("Version", object.map_or("deleted".into(), |object| object.version.to_string())),
-            ]))
+            dl.facts {
+                div { dt { "Tasks running" } dd { (replicas(&state, id)) } }
+                div { dt { "Version" } dd { (object.map_or("deleted".into(), |object| object.version.to_string())) } }
+            }
             p.dim { "ID " span.key { (text(id)) } }
             h2 { "Tasks" }
             (task_table(&state, tasks, "service", fields))
@@ -229,7 +229,7 @@ async fn worker_content(console: &Console, fields: &Fields) -> Result<Markup, Fa
                 div { dt { "Status" } dd { (status(worker.state.as_str())) } }
                 div { dt { "Since" } dd { (time(worker.since)) } }
                 div { dt { "Availability" } dd { (worker.availability.as_str()) } }
-                div { dt { "Tasks running" } dd { (Replicas::of(state, tasks.iter().copied()).running) } }
+                div { dt { "Tasks running" } dd { (running(state, tasks.iter().copied())) } }
             }
             p.dim { "ID " span.key { (worker.id) } }
             h2 { "Tasks" }

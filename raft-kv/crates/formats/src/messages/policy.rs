@@ -221,6 +221,7 @@ mod tests {
         ("HistoryLimits(Some", Allowed::Admins),
         ("MemberAddresses", Allowed::Members),
         ("UnstoredAlerts", Allowed::Users),
+        ("AskLeader", Allowed::Users),
         // Their handlers check the permission.
         ("SealSecret", Allowed::All),
         ("OpenSecret", Allowed::All),

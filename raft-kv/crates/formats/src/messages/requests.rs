@@ -195,6 +195,8 @@ requests! {
     /// The alerts that the leader keeps in memory. The handler checks the range of the stored
     /// alerts.
     38 => UnstoredAlerts -> Vec<Alert> = read(Named, Current).on_witness();
+    /// What only the leader knows of the orchestrator. The handler checks the reserved keys.
+    52 => AskLeader -> crate::info::LeaderReport = read(Named, Current).on_witness();
     /// A page of the changes of keys. The handler checks their range.
     39 => History(request: HistoryRequest) -> HistoryPage = read(Open, Served);
     /// Lists keys as a tree. The handler checks their prefix.

@@ -89,6 +89,7 @@ responses! {
     /// The responding member has no cluster either, but the same token.
     25 => NoCluster { proof: Bytes, same_endpoints: bool },
     26 => Alerts(alerts: Vec<Alert>),
+    41 => LeaderReport(report: crate::info::LeaderReport),
     27 => History(page: HistoryPage),
     28 => Tree(page: TreePage),
     32 => UndoPreview(preview: Box<UndoPreview>),

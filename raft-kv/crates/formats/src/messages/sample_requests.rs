@@ -145,6 +145,7 @@ pub fn sample_requests(other: NodeId, secret: &str) -> Vec<Request> {
             }),
         },
         Request::UnstoredAlerts,
+        Request::AskLeader,
         Request::History(HistoryRequest::new(KeyRange::key("k"))),
         Request::Tree(TreeRequest::default()),
         Request::Diff(DiffRequest::new(Moment::Revision(1), Moment::Now)),

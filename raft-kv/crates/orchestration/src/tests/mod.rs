@@ -2,6 +2,7 @@
 //! model, and individual tests check specific guarantees.
 
 mod claims;
+mod counts;
 mod guarantees;
 mod indexes;
 mod invariants;

@@ -1,0 +1,75 @@
+//! What an operator wants to know of an orchestrator: what runs, what is missing, and who schedules.
+
+use raft_kv_formats::messages::call;
+use raft_kv_orchestration::{ObjectCounts, Orchestrator, fence_terms};
+
+use super::SystemClock;
+use crate::limits::MAX_TASKS_COUNTED_ON_REQUEST;
+use crate::{Client, Error, RangeRequest};
+
+/// The result of [`Client::fleet_status`].
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
+pub struct FleetStatus {
+    /// The objects, tasks and workers. With more than [`MAX_TASKS_COUNTED_ON_REQUEST`] tasks, they
+    /// are those that the leader has counted last, which can be minutes ago.
+    pub counts: ObjectCounts,
+    /// The controllers, ordered by name: one for each fence.
+    pub controllers: Vec<KnownController>,
+}
+
+/// A controller that runs, or has run before.
+#[derive(Clone, PartialEq, Eq, Debug, serde::Serialize)]
+#[non_exhaustive]
+pub struct KnownController {
+    /// Its name, which is that of its fence.
+    pub name: String,
+    /// The leading member, if the controller is in its process. Otherwise the value of the winner of
+    /// the election with this name, if that has acquired the fence. `None` if neither is so.
+    pub runs_on: Option<String>,
+}
+
+impl Client {
+    /// Counts the objects, tasks and workers, and finds the controllers. Requires the permission to
+    /// read all keys below `_rk/`.
+    ///
+    /// # Errors
+    /// Those of any [read](Self#errors). Cancel safe.
+    pub async fn fleet_status(&self) -> Result<FleetStatus, Error> {
+        let (_, leader) = self.send(call::AskLeader).await?;
+        let is_large = |counts: &ObjectCounts| {
+            counts.tasks.values().sum::<u64>() > MAX_TASKS_COUNTED_ON_REQUEST
+        };
+        let counts = match leader.counts.filter(is_large) {
+            Some(counts) => counts,
+            None => Orchestrator::new(self.clone(), SystemClock).counts().await?,
+        };
+
+        let mut controllers = Vec::new();
+        for (name, term) in fence_terms(self).await? {
+            let runs_on = match leader.controllers.contains(&name) {
+                true => Some(format!("member {}", leader.name)),
+                false => self.winner(&name, term).await?,
+            };
+            controllers.push(KnownController { name, runs_on });
+        }
+        Ok(FleetStatus { counts, controllers })
+    }
+
+    /// The candidate of an election whose key was created at the revision `term`.
+    async fn winner(&self, election: &str, term: u64) -> Result<Option<String>, Error> {
+        let revision = term.cast_signed();
+        let request = RangeRequest {
+            min_create_revision: revision,
+            max_create_revision: revision,
+            ..RangeRequest::prefix(format!("{election}/")).limit(1)
+        };
+        let found = match self.range(request).await {
+            Err(Error::Rejected(_)) => return Ok(Some("a manager that you may not see".into())),
+            found => found?.1.kvs.pop(),
+        };
+
+        let name = |kv: crate::KeyValue| if kv.value.is_empty() { kv.key } else { kv.value };
+        Ok(found.map(|kv| raft_kv_types::readable(&name(kv))))
+    }
+}

@@ -14,14 +14,13 @@ use raft_kv_types::error::StorageFailure;
 use super::{damage, replace_directory};
 use crate::member::disk::data_dir::{
     DAMAGE_FILE, DAMAGED_FOLDER, DataDir, ETCD_GUARD_FILE, FIRST_MINUTE_FILE, MEMBERS_FILE,
-    RECOVERED_FOLDER, SECOND_CLUSTER_FILE, is_unfinished,
+    RECOVERED_FOLDER, SECOND_CLUSTER_FILE, UNLOCK_SOCKET, is_unfinished,
 };
 use crate::member::disk::keyring_file::KEYRING_FILE;
 use crate::member::disk::keystore::Keystore;
 use crate::member::disk::local_socket::MONITORING_SOCKET;
 use crate::member::disk::metadata_copies;
 use crate::member::disk::metadata_copies::COPIES_FILE;
-use crate::member::disk::unlock;
 use crate::member::start_error::StartError;
 
 /// Expected names in a data directory.
@@ -38,7 +37,7 @@ const KNOWN_NAMES: [&str; 13] = [
     KEYRING_FILE,
     COPIES_FILE,
     MONITORING_SOCKET,
-    unlock::SOCKET,
+    UNLOCK_SOCKET,
 ];
 /// The message about an incomplete recovery.
 const INTERRUPTED_RECOVERY: &str = "a recovery was interrupted, and the member can't start until \

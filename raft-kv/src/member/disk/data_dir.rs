@@ -17,6 +17,7 @@ use raft_kv_types::{HardState, NodeId, SnapshotMeta};
 use super::files::{failed, make_folder, unless_missing};
 use super::keyring_file::KEYRING_FILE;
 use super::keystore::Keystore;
+use super::local_socket::MONITORING_SOCKET;
 use super::metadata_copies;
 use super::metadata_copies::COPIES_FILE;
 use crate::member::config::{Tuning, log_options};
@@ -34,6 +35,10 @@ const HAS_DATA: &[u8] = b"the files of a new member, which is incomplete\n";
 pub(crate) const ETCD_GUARD_FILE: &str = "member";
 pub(crate) const ETCD_GUARD: &[u8] =
     b"This directory belongs to raft-kv. This file keeps etcd from starting on it.\n";
+/// The folder of etcd after its conversion.
+pub(crate) const KEPT_ETCD_FOLDER: &str = "member.etcd";
+/// The socket on which a locked member waits for its key.
+pub(crate) const UNLOCK_SOCKET: &str = "unlock";
 /// Locked by the running process.
 pub(crate) const LOCK_FILE: &str = "lock";
 /// Tells the next start about damage that was found while the member ran.
@@ -68,6 +73,21 @@ const MEMBER_FILES: [&str; 14] = [
     "incoming",
     "copies",
     "cert",
+];
+
+/// What else a member keeps in its directory, at least for a while.
+const OTHER_FILES: [&str; 11] = [
+    LOCK_FILE,
+    CREATING_FILE,
+    RESTORING_FILE,
+    ETCD_GUARD_FILE,
+    DAMAGED_FOLDER,
+    FIRST_MINUTE_FILE,
+    SECOND_CLUSTER_FILE,
+    MEMBERS_FILE,
+    KEPT_ETCD_FOLDER,
+    MONITORING_SOCKET,
+    UNLOCK_SOCKET,
 ];
 
 /// Whether a recovery in `dir` was decided but not completed. Nothing else may use the directory
@@ -236,6 +256,13 @@ impl DataDir {
                  directory"
             )));
         }
+        if self.join(ETCD_GUARD_FILE).is_dir() {
+            return Err(self.wrong(format!(
+                "it contains the data of etcd in `{ETCD_GUARD_FILE}`; convert it with `raft-kv \
+                 etcd`, or choose an empty directory"
+            )));
+        }
+
         self.make_private()?;
         Ok(write_private(&self.join(CREATING_FILE), b"")?)
     }
@@ -246,31 +273,34 @@ impl DataDir {
         Ok(write_private(&self.join(CREATING_FILE), HAS_DATA)?)
     }
 
-    /// Removes the permissions of other users from the directory of a new member. Rejects it if
-    /// they may need it for its other files.
+    /// Removes the permissions of other users from the directory itself, if it is this member's
+    /// alone. A volume often belongs to root, and other users may need a directory for its other
+    /// files. The member's own files are private in any case.
     fn make_private(&self) -> Result<(), StartError> {
-        let failed = |error| {
-            self.wrong(format!("its mode can't be set to 0700: {error}; {PERMISSION_ADVICE}"))
-        };
-        let mode = fs::metadata(&self.path).map_err(failed)?.permissions().mode();
+        let mode = fs::metadata(&self.path).map_err(failed(&self.path, "reading its mode"))?;
+        let mode = mode.permissions().mode();
         if mode & 0o077 == 0 {
             return Ok(());
         }
-        // A volume can have hidden files.
-        let is_foreign = |path: &PathBuf| {
-            let name = path.file_name().unwrap_or_default().to_string_lossy();
-            !name.starts_with('.') && ![LOCK_FILE, CREATING_FILE, "lost+found"].contains(&&*name)
+
+        let is_of_volume = |name: &str| name.starts_with('.') || name == "lost+found";
+        let is_foreign = |path: &PathBuf| !is_own(path) && !is_of_volume(&name_of(path));
+        let why = match self.entries(&self.path)?.into_iter().find(is_foreign) {
+            Some(path) => format!("it also contains {}", path.display()),
+            None => match fs::set_permissions(&self.path, fs::Permissions::from_mode(0o700)) {
+                Ok(()) => return Ok(()),
+                Err(error) => format!("its mode can't be changed: {error}"),
+            },
         };
-        if let Some(path) = self.entries(&self.path)?.into_iter().find(is_foreign) {
-            return Err(self.wrong(format!(
-                "other users have access to it, and it contains {}; choose an empty directory",
-                path.display()
-            )));
-        }
-        fs::set_permissions(&self.path, fs::Permissions::from_mode(0o700)).map_err(failed)
+        tracing::warn!(
+            path = self.path.display().to_string(),
+            mode = format!("{:04o}", mode & 0o7777),
+            "other users have access to the data directory, though not to this member's files; {why}"
+        );
+        Ok(())
     }
 
-    /// Rejects a directory with permissions for users other than its owner.
+    /// Rejects a member whose files have permissions for users other than their owner.
     pub(crate) fn check_modes(&self) -> Result<(), StartError> {
         match self.open_to_others()?.first() {
             Some((path, mode)) => Err(self.too_open(path, *mode)),
@@ -279,12 +309,20 @@ impl DataDir {
     }
 
     /// Removes the permissions of other users. Kubernetes adds some each time it mounts a volume
-    /// with `fsGroup`. Rejects the directory if this user may not change them.
+    /// with `fsGroup`. Rejects the directory if this user may not change those of a member's file.
     pub(crate) fn repair_modes(&self) -> Result<(), StartError> {
         let open = self.open_to_others()?;
         for (path, mode) in &open {
             let private = fs::Permissions::from_mode(mode & !0o077);
-            fs::set_permissions(path, private).map_err(|_| self.too_open(path, *mode))?;
+            match fs::set_permissions(path, private) {
+                // etcd may have run as another user.
+                Err(error) if name_of(path) == KEPT_ETCD_FOLDER => tracing::warn!(
+                    %error,
+                    "other users can read the old data of etcd in {}",
+                    path.display()
+                ),
+                changed => changed.map_err(|_| self.too_open(path, *mode))?,
+            }
         }
         if let Some((path, _)) = open.first() {
             tracing::warn!(
@@ -293,14 +331,14 @@ impl DataDir {
                 "other users had access to this member's files; removed their permissions"
             );
         }
-        Ok(())
+        self.make_private()
     }
 
-    /// The files and folders with permissions for other users, and their modes. Files written by
-    /// RocksDB are not among them, because they are in folders with mode 0700.
+    /// The member's files and folders with permissions for other users, and their modes. Files
+    /// written by RocksDB are not among them, because they are in folders with mode 0700.
     fn open_to_others(&self) -> Result<Vec<(PathBuf, u32)>, StartError> {
-        let mut paths = vec![self.path.clone()];
-        for entry in self.entries(&self.path)? {
+        let mut paths = Vec::new();
+        for entry in self.entries(&self.path)?.into_iter().filter(|entry| is_own(entry)) {
             if ["cert", "log"].iter().any(|name| entry == self.join(name)) && entry.is_dir() {
                 paths.extend(self.entries(&entry)?);
             }
@@ -365,6 +403,16 @@ impl DataDir {
         }
         self.remove_marks()
     }
+}
+
+fn name_of(path: &Path) -> String {
+    path.file_name().unwrap_or_default().to_string_lossy().into_owned()
+}
+
+/// Whether an entry of a data directory is one that a member writes.
+fn is_own(entry: &Path) -> bool {
+    let name = name_of(entry);
+    MEMBER_FILES.contains(&name.as_str()) || OTHER_FILES.contains(&name.as_str())
 }
 
 /// Writes the file `node` in `dir`, and its copy.
@@ -455,11 +503,19 @@ mod tests {
         fs::write(path.join(CREATING_FILE), "notes").unwrap();
         reject("it contains a file `creating`");
         fs::remove_file(path.join(CREATING_FILE)).unwrap();
+        fs::create_dir(path.join(ETCD_GUARD_FILE)).unwrap();
+        reject("it contains the data of etcd");
+        fs::remove_dir(path.join(ETCD_GUARD_FILE)).unwrap();
+
         fs::write(path.join("notes"), "").unwrap();
-        reject("other users have access to it, and it contains");
-        assert_eq!(mode(), 0o755);
-        set_mode(0o700);
-        DataDir::open(&path, true).unwrap().ensure_vacant().unwrap();
+        fs::set_permissions(path.join("notes"), fs::Permissions::from_mode(0o644)).unwrap();
+        let dir = DataDir::open(&path, true).unwrap();
+        dir.ensure_vacant().unwrap();
+        dir.repair_modes().unwrap();
+        let notes = fs::metadata(path.join("notes")).unwrap().permissions().mode() & 0o777;
+        assert_eq!((mode(), notes), (0o755, 0o644), "other users may need them");
+        drop(dir);
+
         fs::remove_file(path.join("notes")).unwrap();
         set_mode(0o755);
         DataDir::open(&path, true).unwrap().ensure_vacant().unwrap();

@@ -10,13 +10,12 @@ use raft_kv_net::pki::UnlockKey;
 use raft_kv_types::error::Rejection;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
+use super::data_dir::UNLOCK_SOCKET;
 use super::keystore::Keystore;
 use super::local_socket;
 use crate::member::config::UnlockMode;
 use crate::member::start_error::StartError;
 
-/// The socket's name in the data directory.
-pub(crate) const SOCKET: &str = "unlock";
 /// Maximum length of a message on the socket.
 const MAX_TEXT: u64 = 256;
 /// Timeout of a connection to the socket.
@@ -27,7 +26,7 @@ const SHOW: &str = "show";
 const RUNNING: &str = "running";
 
 fn failed(dir: &Path, error: &std::io::Error) -> StartError {
-    let why = format!("its socket `{SOCKET}` can't be used: {error}");
+    let why = format!("its socket `{UNLOCK_SOCKET}` can't be used: {error}");
     StartError::data_dir(dir, why)
 }
 
@@ -42,14 +41,14 @@ pub(crate) async fn open_keystore(
         UnlockMode::Wait if !Keystore::is_locked(dir)? => Keystore::open(dir, None),
         UnlockMode::Wait => {
             let waited = wait(dir).await;
-            let _ = std::fs::remove_file(dir.join(SOCKET));
+            let _ = std::fs::remove_file(dir.join(UNLOCK_SOCKET));
             waited
         }
     }
 }
 
 async fn wait(dir: &Path) -> Result<Keystore, StartError> {
-    let listener = local_socket::listen(dir, SOCKET).map_err(|error| failed(dir, &error))?;
+    let listener = local_socket::listen(dir, UNLOCK_SOCKET).map_err(|error| failed(dir, &error))?;
     tracing::warn!(
         "this member is locked and waits for the unlock key; run `raft-kv autolock unlock \
          --data-dir {}`",
@@ -100,7 +99,7 @@ pub async fn unlock(data_dir: &Path, key: &UnlockKey) -> Result<(), StartError> 
 
 /// Sends a request to the socket. The response is empty if there is none in time.
 async fn ask(data_dir: &Path, request: &str) -> std::io::Result<String> {
-    let mut stream = local_socket::connect(data_dir, SOCKET).await?;
+    let mut stream = local_socket::connect(data_dir, UNLOCK_SOCKET).await?;
     let mut answer = String::new();
     let asked = async {
         stream.write_all(request.as_bytes()).await?;
@@ -116,7 +115,7 @@ pub(crate) async fn serve_key(
     dir: &Path,
     current: impl Fn() -> Option<UnlockKey>,
 ) -> std::io::Result<()> {
-    let listener = local_socket::listen(dir, SOCKET)?;
+    let listener = local_socket::listen(dir, UNLOCK_SOCKET)?;
     loop {
         let (mut stream, _) = listener.accept().await?;
         let answered = async {

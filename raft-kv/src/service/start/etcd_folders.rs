@@ -7,19 +7,20 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use raft_kv_net::write_private;
 
-use crate::member::disk::data_dir::{ETCD_GUARD, ETCD_GUARD_FILE, MEMBERS_FILE, holds_member};
-use crate::member::disk::files::remove_folder;
+use crate::member::disk::data_dir::{
+    ETCD_GUARD, ETCD_GUARD_FILE, KEPT_ETCD_FOLDER, MEMBERS_FILE, holds_member,
+};
+use crate::member::disk::files::{failed, remove_folder};
 use crate::member::start_error::StartError;
 
 /// The folder with all data of etcd.
 pub(crate) const ETCD: &str = "member";
 /// Its name after the decision.
-pub(crate) const KEPT: &str = "member.etcd";
+pub(crate) const KEPT: &str = KEPT_ETCD_FOLDER;
 /// The database in it.
 pub(crate) const DATABASE: &str = "snap/db";
 const BUILDING: &str = "converting";
@@ -34,14 +35,14 @@ pub fn holds_etcd(data_dir: &Path) -> bool {
 /// replace the list in the member's settings, which etcd needs only at its first start.
 ///
 /// # Errors
-/// [`StartError::DataDir`] if they can't be read.
+/// [`StartError::Storage`] if they can't be read.
 pub fn members_of_converted(data_dir: &Path) -> Result<Option<Vec<String>>, StartError> {
     let file = data_dir.join(MEMBERS_FILE);
     if !file.exists() {
         return Ok(None);
     }
     let members = Vec::from_iter(
-        fs::read_to_string(file).map_err(failed(data_dir))?.lines().map(String::from),
+        fs::read_to_string(&file).map_err(failed(&file, "reading it"))?.lines().map(String::from),
     );
     Ok((members.len() > 1).then_some(members))
 }
@@ -56,7 +57,7 @@ pub(crate) struct EtcdFolders {
 impl EtcdFolders {
     pub(crate) fn lock(path: &Path) -> Result<Self, StartError> {
         let rejected = |why: &str| Err(StartError::data_dir(path, why));
-        let directory = File::open(path).map_err(failed(path))?;
+        let directory = File::open(path).map_err(failed(path, "opening it"))?;
         if directory.try_lock().is_err() {
             return rejected("it can't be locked; stop the other process that converts it");
         }
@@ -99,16 +100,17 @@ impl EtcdFolders {
     /// other data.
     pub(crate) fn new_files(&self) -> Result<Vec<fs::DirEntry>, StartError> {
         let files = fs::read_dir(self.building()).and_then(Iterator::collect::<io::Result<Vec<_>>>);
-        let files = files.map_err(failed(&self.path))?;
+        let files = files.map_err(failed(&self.building(), "listing it"))?;
         for name in files.iter().map(fs::DirEntry::file_name).filter(|name| name != ETCD_GUARD_FILE)
         {
             if fs::metadata(self.path.join(&name))
                 .is_ok_and(|other| other.is_dir() || other.len() > 0)
             {
-                return Err(failed(&self.path)(io::Error::other(format!(
-                    "`{}` is in the way",
+                let why = format!(
+                    "the data of etcd can't be converted, because `{}` is in the way; move it away",
                     name.display()
-                ))));
+                );
+                return Err(StartError::data_dir(&self.path, why));
             }
         }
         Ok(files)
@@ -122,20 +124,25 @@ impl EtcdFolders {
 
     /// Does what is left of that. It can be repeated.
     pub(crate) fn complete(&self) -> Result<(), StartError> {
-        let failed = &failed(&self.path);
-        self.directory.set_permissions(fs::Permissions::from_mode(0o700)).map_err(failed)?;
-        self.directory.sync_all().map_err(failed)?;
-        fs::rename(self.original(), self.path.join(KEPT)).map_err(failed)?;
+        let sync = || self.directory.sync_all().map_err(failed(&self.path, "syncing it"));
+        let rename = |from: &Path, to: &Path| {
+            fs::rename(from, to).map_err(failed(from, &format!("renaming it to {}", to.display())))
+        };
+
+        sync()?;
+        rename(&self.original(), &self.path.join(KEPT))?;
         write_private(&self.path.join(ETCD_GUARD_FILE), ETCD_GUARD)?;
-        if self.building().exists() {
+
+        let building = self.building();
+        if building.exists() {
             for file in self.new_files()? {
-                fs::rename(file.path(), self.path.join(file.file_name())).map_err(failed)?;
+                rename(&file.path(), &self.path.join(file.file_name()))?;
             }
-            self.directory.sync_all().map_err(failed)?;
-            fs::remove_dir(self.building()).map_err(failed)?;
+            sync()?;
+            fs::remove_dir(&building).map_err(failed(&building, "removing it"))?;
         }
         tracing::info!("the data of etcd is kept in {}", self.original().display());
-        self.directory.sync_all().map_err(failed)
+        Ok(sync()?)
     }
 }
 
@@ -145,14 +152,5 @@ impl Drop for EtcdFolders {
             // The next attempt removes it, too.
             let _ = remove_folder(&self.building());
         }
-    }
-}
-
-fn failed(data_dir: &Path) -> impl Fn(io::Error) -> StartError {
-    move |error| {
-        StartError::data_dir(
-            data_dir,
-            format!("converting the data of etcd failed: {error}; correct that, and start again"),
-        )
     }
 }

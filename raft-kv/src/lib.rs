@@ -243,6 +243,7 @@ pub mod tls {
 /// connections, limits for handshakes and log lines, the stages of a request for traces, sockets in
 /// the data directory, the certificates of other nodes, and background tasks whose failures are reported.
 pub mod serving {
+    pub use raft_kv_net::bind_tcp;
     pub use raft_kv_net::{
         BudgetShare, FairBudget, FairQueue, KnownSources, Turn, log_panic, run_handshake, source_of,
     };

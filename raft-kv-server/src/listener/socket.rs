@@ -1,6 +1,6 @@
 //! The sockets of the listeners: TCP or Unix, with or without TLS, as etcd's URLs describe them.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
@@ -9,8 +9,7 @@ use std::time::Duration;
 use std::{fmt, fs, io};
 
 use raft_kv::limits::MAX_UNACCEPTED_CLIENTS;
-use rustix::net::sockopt;
-use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener, UnixStream};
+use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio_util::either::Either;
 
 /// Stands for both ends of a Unix socket in limits and in the log.
@@ -88,25 +87,13 @@ impl ListenUrl {
     /// The system's error if the address can't be used.
     pub fn bind(&self) -> io::Result<Socket> {
         let listener = match &self.addr {
-            ListenAddr::Tcp(addr) if addr.ip().is_unspecified() => bind_all(addr.port())?,
-            ListenAddr::Tcp(addr) => std::net::TcpListener::bind(addr)?,
+            ListenAddr::Tcp(addr) => raft_kv::serving::bind_tcp(*addr)?,
             ListenAddr::Unix(path) => {
                 return Socket::new(Either::Right(bind_unix(path)?), self.is_tls);
             }
         };
         Socket::tcp(listener, self.is_tls)
     }
-}
-
-fn bind_all(port: u16) -> io::Result<std::net::TcpListener> {
-    let Ok(socket) = TcpSocket::new_v6() else {
-        // The system has no IPv6.
-        return std::net::TcpListener::bind((Ipv4Addr::UNSPECIFIED, port));
-    };
-    sockopt::set_ipv6_v6only(&socket, false)?;
-    socket.set_reuseaddr(true)?;
-    socket.bind((Ipv6Addr::UNSPECIFIED, port).into())?;
-    socket.listen(0)?.into_std()
 }
 
 /// Replaces the socket of a process that has ended, but no other file.

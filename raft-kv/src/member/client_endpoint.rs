@@ -3,6 +3,7 @@
 use std::net::{SocketAddr, TcpListener};
 
 use raft_kv_formats::node_config::{NodeConfig, check_client_url};
+use raft_kv_net::bind_tcp;
 use raft_kv_types::error::Rejection;
 
 use super::config::{Config, Overrides};
@@ -51,9 +52,10 @@ impl ClientEndpoint {
             }
             return Ok(Self { listener: None, addresses: None, url: None });
         };
-        let (listener, bound) = TcpListener::bind(listen)
-            .and_then(|listener| listener.local_addr().map(|bound| (listener, bound)))
+        let (listener, port) = bind_tcp(listen)
+            .and_then(|listener| listener.local_addr().map(|bound| (listener, bound.port())))
             .map_err(|error| client_listen_error(listen, &error))?;
+        let bound = SocketAddr::new(listen.ip(), port);
         let addresses = Some((bound, advertised_client(bound, advertise, addr)?));
         Ok(Self { listener: Some(listener), addresses, url: None })
     }
@@ -89,9 +91,8 @@ impl ClientEndpoint {
     /// Binds the socket again.
     pub(crate) fn reopen(&mut self) -> Result<(), StartError> {
         if let Some((listen, _)) = self.addresses {
-            self.listener = Some(
-                TcpListener::bind(listen).map_err(|error| client_listen_error(listen, &error))?,
-            );
+            self.listener =
+                Some(bind_tcp(listen).map_err(|error| client_listen_error(listen, &error))?);
         }
         Ok(())
     }

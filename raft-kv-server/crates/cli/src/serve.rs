@@ -2,7 +2,6 @@
 //! first signal stops it cleanly, a second one immediately. Standard output contains a single line,
 //! printed when the member is ready. Everything else goes to standard error.
 
-use std::net::TcpListener;
 use std::path::Path;
 use std::pin::pin;
 use std::time::Duration;
@@ -345,7 +344,7 @@ fn open_monitoring(
 ) -> Result<MonitoringListener, Failure> {
     let mut sockets = compat::bind("listen-metrics-urls", &settings.compat.metrics_urls)?;
     if let Some(addr) = settings.monitoring.metrics_addr {
-        let socket = TcpListener::bind(addr)
+        let socket = raft_kv::serving::bind_tcp(addr)
             .and_then(|bound| Socket::tcp(bound, settings.monitoring.metrics_tls));
         sockets.push(socket.map_err(|error| {
             Failure::rejected(format!(

@@ -18,6 +18,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinHandle;
 
+use crate::bind::bind_udp;
 use crate::bulk::BulkConn;
 use crate::connections::{
     CLOSE_BUSY, CLOSE_DONE, ConnectionInfo, ConnectionRegistry, ConnectionShares, ConnectionSlots,
@@ -94,7 +95,7 @@ impl WeakEndpoint {
 /// # Errors
 /// Those of [`Endpoint::bind`].
 pub fn check_listen_addr(listen: SocketAddr) -> Result<(), Rejection> {
-    std::net::UdpSocket::bind(listen).map(drop).map_err(|error| listen_rejection(listen, &error))
+    bind_udp(listen).map(drop).map_err(|error| listen_rejection(listen, &error))
 }
 
 fn listen_rejection(listen: SocketAddr, error: &std::io::Error) -> Rejection {
@@ -145,7 +146,7 @@ impl Endpoint {
         let open = |socket| {
             quinn::Endpoint::new(stateless_reset_config(&live), Some(server), socket, quinn_runtime)
         };
-        let socket = std::net::UdpSocket::bind(listen).and_then(|socket| {
+        let socket = bind_udp(listen).and_then(|socket| {
             rustix::net::sockopt::set_socket_recv_buffer_size(
                 &socket,
                 limits::SOCKET_BUFFER_BYTES,

@@ -8,7 +8,7 @@
 //! | `live_trust`, `credential_files` | a node's credentials and trusted roots, in memory and as files |
 //! | `tls`, `chain_verifier`, `client_certificate` | the verification of peers |
 //! | `https`, `etcd_client_tls`, `public_https` | TLS over TCP |
-//! | `endpoint`, `connections`, `handshakes`, `frame` | the socket, its connections, and frames on streams |
+//! | `bind`, `endpoint`, `connections`, `handshakes`, `frame` | the socket, its connections, and frames on streams |
 //! | `dial`, `connect_first`, `request` | outgoing connections and incoming requests |
 //! | `peers`, `outbox`, `peer_addresses`, `peer_traffic`, `process_probe` | frames between members |
 //! | `bulk`, `transfer_progress` | the transfer of snapshots |
@@ -27,6 +27,7 @@
 //! Raft, the state machine, and the meaning of frames. Callbacks of [`LiveTrust`] say which nodes
 //! are known.
 
+mod bind;
 mod bulk;
 mod chain_verifier;
 mod client_certificate;
@@ -58,6 +59,7 @@ mod task_panics;
 mod tls;
 mod transfer_progress;
 
+pub use bind::bind_tcp;
 pub use bulk::{BulkConn, BulkError, BulkIncoming, FileOperation, TransferDecoder};
 pub use chain_verifier::{check_chain, direct_root_of};
 pub use client_certificate::ClientCertificate;

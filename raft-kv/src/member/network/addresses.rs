@@ -15,10 +15,15 @@ pub(crate) fn advertised(listen: SocketAddr, advertise: Option<&str>) -> Result<
     if !listen.ip().is_unspecified() {
         return Ok(listen.to_string());
     }
-    let found: Vec<String> = machine_addresses(listen).iter().map(ToString::to_string).collect();
-    if let [only] = &machine_addresses(listen)[..] {
-        return Ok(SocketAddr::new(*only, listen.port()).to_string());
+    let mut addresses = machine_addresses();
+    if listen.is_ipv4() && addresses.iter().any(IpAddr::is_ipv4) {
+        addresses.retain(IpAddr::is_ipv4);
     }
+    if let [only] = addresses[..] {
+        return Ok(SocketAddr::new(only, listen.port()).to_string());
+    }
+
+    let found: Vec<String> = addresses.iter().map(ToString::to_string).collect();
     let why = if found.is_empty() {
         "this machine has no address that others can connect to".to_owned()
     } else {
@@ -65,18 +70,14 @@ pub fn check_advertised(addr: &str) -> Result<String, Rejection> {
     Ok(addr.to_owned())
 }
 
-/// The addresses of this machine that other machines can reach, of the same family as the listen
-/// address.
-fn machine_addresses(listen: SocketAddr) -> Vec<IpAddr> {
+/// The addresses of this machine that other machines can reach.
+fn machine_addresses() -> Vec<IpAddr> {
     let Ok(interfaces) = if_addrs::get_if_addrs() else {
         return Vec::new();
     };
     let outward = |ip: &IpAddr| match ip {
         IpAddr::V4(ip) => !ip.is_loopback() && !ip.is_link_local(),
-        // An unspecified IPv6 address may serve both families. Link-local addresses can't be used.
-        IpAddr::V6(ip) => {
-            listen.is_ipv6() && !ip.is_loopback() && (ip.segments()[0] & 0xffc0) != 0xfe80
-        }
+        IpAddr::V6(ip) => !ip.is_loopback() && !ip.is_unicast_link_local(),
     };
     interfaces.iter().map(if_addrs::Interface::ip).filter(outward).collect()
 }
@@ -90,7 +91,7 @@ pub(crate) async fn own_endpoint(
     listen: SocketAddr,
     endpoints: &[String],
 ) -> Result<Option<String>, Error> {
-    let machine = machine_addresses(listen);
+    let machine = machine_addresses();
     let mut unresolved = Ok(None);
     for endpoint in endpoints {
         match resolve(endpoint).await {

@@ -2,7 +2,7 @@
 //! and the environment.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -513,9 +513,7 @@ fn peer_listen_addr(
     let (([addr], _) | ([], [addr, ..])) = (&outward[..], &addrs[..]) else {
         return Err("a member listens for others on one address; list only the one that they use");
     };
-    // In etcd, 0.0.0.0 includes IPv6.
-    let needs_ipv6 = addr.ip().is_unspecified() && advertised.is_some_and(|addr| addr.is_ipv6());
-    Ok(if needs_ipv6 { SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), addr.port()) } else { *addr })
+    Ok(*addr)
 }
 
 #[cfg(test)]

@@ -349,10 +349,7 @@ fn real_configurations_listen_where_etcd_does() {
     assert_eq!(files.len(), 9);
     for file in files {
         let mut expect = listening(etcd, &file, certificates.path());
-        // A member has one socket for the others, in the IP version of its advertised address.
-        if file.ends_with("patroni.env") {
-            expect = expect.iter().map(|socket| socket.replace("*:2380", "0.0.0.0:2380")).collect();
-        }
+        // A member has one socket for the others.
         if expect.contains(&"10.0.0.1:2380".to_owned()) {
             expect.retain(|socket| socket != "127.0.0.1:2380");
         }

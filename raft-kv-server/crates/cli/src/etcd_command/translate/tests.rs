@@ -244,7 +244,7 @@ fn members_listen_for_each_other_on_one_listed_address() {
             "http://10.0.0.2:1",
             "10.0.0.2:1 --advertise-addr=10.0.0.2:1",
         ),
-        ("http://0.0.0.0:1", "http://[fd00::1]:1", "[::]:1 --advertise-addr=[fd00::1]:1"),
+        ("http://0.0.0.0:1", "http://[fd00::1]:1", "0.0.0.0:1 --advertise-addr=[fd00::1]:1"),
         ("http://0.0.0.0:1", "http://0.0.0.0:1", "0.0.0.0:1 --advertise-addr=127.0.0.1:1"),
         ("http://localhost:0", "", "127.0.0.1:7 --advertise-addr=127.0.0.1:7"),
     ] {

@@ -1,0 +1,72 @@
+//! Opens the sockets on which a member listens. As in Go, and so in etcd, an unspecified address
+//! serves IPv4 and IPv6.
+
+use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
+use std::os::fd::OwnedFd;
+
+use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, listen, socket_with, sockopt};
+
+/// The system lowers it to its own limit.
+const BACKLOG: i32 = i32::MAX;
+
+/// Listens for TCP connections.
+///
+/// # Errors
+/// That of the system, if the address can't be used.
+pub fn bind_tcp(addr: SocketAddr) -> io::Result<TcpListener> {
+    if !addr.ip().is_unspecified() {
+        return TcpListener::bind(addr);
+    }
+    let Some(socket) = for_both_families(SocketType::STREAM) else {
+        return TcpListener::bind((Ipv4Addr::UNSPECIFIED, addr.port()));
+    };
+
+    sockopt::set_socket_reuseaddr(&socket, true)?;
+    bind(&socket, &SocketAddr::from((Ipv6Addr::UNSPECIFIED, addr.port())))?;
+    listen(&socket, BACKLOG)?;
+    Ok(socket.into())
+}
+
+pub(crate) fn bind_udp(addr: SocketAddr) -> io::Result<UdpSocket> {
+    if !addr.ip().is_unspecified() {
+        return UdpSocket::bind(addr);
+    }
+    let Some(socket) = for_both_families(SocketType::DGRAM) else {
+        return UdpSocket::bind((Ipv4Addr::UNSPECIFIED, addr.port()));
+    };
+
+    bind(&socket, &SocketAddr::from((Ipv6Addr::UNSPECIFIED, addr.port())))?;
+    Ok(socket.into())
+}
+
+/// `None` if the system has no IPv6.
+fn for_both_families(kind: SocketType) -> Option<OwnedFd> {
+    let socket = socket_with(AddressFamily::INET6, kind, SocketFlags::CLOEXEC, None).ok()?;
+    sockopt::set_ipv6_v6only(&socket, false).ok()?;
+    Some(socket)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{IpAddr, TcpStream};
+
+    use super::*;
+
+    #[test]
+    fn either_unspecified_address_serves_each_family_of_this_machine() {
+        let loopback = [IpAddr::from(Ipv4Addr::LOCALHOST), Ipv6Addr::LOCALHOST.into()];
+        for any in ["0.0.0.0:0", "[::]:0"].map(|addr| addr.parse().unwrap()) {
+            let (tcp, udp) = (bind_tcp(any).unwrap(), bind_udp(any).unwrap());
+            for client in loopback.into_iter().filter_map(|ip| UdpSocket::bind((ip, 0)).ok()) {
+                let ip = client.local_addr().unwrap().ip();
+                TcpStream::connect((ip, tcp.local_addr().unwrap().port())).unwrap();
+
+                client.connect((ip, udp.local_addr().unwrap().port())).unwrap();
+                client.send(b"x").unwrap();
+                udp.set_read_timeout(Some(std::time::Duration::from_secs(10))).unwrap();
+                udp.recv(&mut [0]).unwrap();
+            }
+        }
+    }
+}

@@ -239,10 +239,10 @@ pub(crate) struct RequestedMember {
 /// Removes a member with the name and the address of a new one. Its data was lost, or it is a
 /// learner that never started because its join was interrupted.
 ///
-/// Changes nothing if the old member still responds. The new one then can't have its name.
-async fn remove_replaced(service: &Service, old: &MemberRecord) -> Result<(), Error> {
+/// Returns `false` and changes nothing if the old member still responds.
+async fn remove_replaced(service: &Service, old: &MemberRecord) -> Result<bool, Error> {
     if service.member.responds(old).await {
-        return Ok(());
+        return Ok(false);
     }
 
     tracing::info!(id = %old.id, name = old.name, "a new member replaces one that does not respond");
@@ -255,7 +255,7 @@ async fn remove_replaced(service: &Service, old: &MemberRecord) -> Result<(), Er
                 format!("the old member with this name and address can't be replaced now: {why}");
             Err(Error::NotDone(NotDone::Unreachable(why)))
         }
-        removed => removed.map(drop),
+        removed => removed.map(|_| true),
     }
 }
 
@@ -347,17 +347,31 @@ async fn admit_member(
     let hosts = hosts_of(&addr, &client_url);
     let change = ConfChange::add(MemberRecord { id, name: name.clone(), addr, client_url }, kind);
 
+    // The name and the address were those of the member that is removed for this one. If they are
+    // taken again, the request of another peer has announced the place, which a new attempt finds.
+    let is_replacement = replaces.is_some();
+    let retry_if_announced = |error| match error {
+        Error::Rejected(Rejection::MemberConflict { .. }) if is_replacement => {
+            Error::NotDone(NotDone::ChangeInProgress)
+        }
+        error => error,
+    };
+
     if let Admission::Rejoin(old) = admission
         && members.iter().any(|known| known.record.id == old.id)
     {
         member.change_membership(ConfChange::Remove(old.id), timeout).await?;
     } else if let Some(lost) = replaces {
         member.read(|view| raft_kv_store::read::admit_replacement(view, &change, lost.id))??;
-        remove_replaced(service, &lost).await?;
+        if !remove_replaced(service, &lost).await? {
+            // The old member has responded, so this is a lasting conflict.
+            member.read(|view| raft_kv_store::read::admit_change(view, &change))??;
+        }
     }
     // Wait until this member has applied the removal, so that the name and address are free.
     member.barrier(timeout).await?;
-    member.read(|view| raft_kv_store::read::admit_change(view, &change))??;
+    let admitted = member.read(|view| raft_kv_store::read::admit_change(view, &change))?;
+    admitted.map_err(|why| retry_if_announced(why.into()))?;
 
     // Record the certificate before the member is added: other members may connect to it at once
     // and must trust it.
@@ -374,7 +388,7 @@ async fn admit_member(
     let added = if admission.is_older_than_purge(stolen) {
         Err(purged())
     } else {
-        add_in_turn(service, change).await
+        add_in_turn(service, change).await.map_err(retry_if_announced)
     };
     if added.is_err() {
         // Nobody has received the certificate. If the node was added after all, this request is

@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::io::Cursor;
 use std::sync::LazyLock;
 
-use raft_kv_formats::etcd::{EtcdReader, EtcdRecord, EtcdWriter, read_wal};
+use raft_kv_formats::etcd::{EtcdReader, EtcdRecord, EtcdWriter, has_v2_keys, read_wal};
 use raft_kv_store::{Import, ImportOptions, StateStore, read};
 use raft_kv_types::{KeyRange, KeyValue, Permission, PermissionKind, Revision};
 
@@ -53,7 +53,8 @@ static DATABASE: LazyLock<Vec<u8>> = LazyLock::new(|| {
 /// The fuzz target. A database is longer than most inputs, so the input is also used as changes of
 /// a valid one.
 pub fn etcd_files(bytes: &[u8]) {
-    let _ = read_wal(bytes, 0);
+    let _ = read_wal(bytes, &mut Default::default());
+    let _ = has_v2_keys(bytes.to_vec().into());
     check(bytes);
     let mut file = DATABASE.clone();
     for change in bytes.chunks_exact(4) {

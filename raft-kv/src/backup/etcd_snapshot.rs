@@ -4,10 +4,10 @@
 use std::convert::Infallible;
 use std::fs::{self, File, TryLockError};
 use std::io::BufReader;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use raft_kv_formats::backup::BackupError;
-use raft_kv_formats::etcd::{EtcdReader, EtcdRecord, WalEnd, is_database, read_wal};
+use raft_kv_formats::etcd::{EtcdReader, EtcdRecord, WalEnd, has_v2_keys, is_database, read_wal};
 use raft_kv_formats::etcd_directory::EtcdDirectory;
 use raft_kv_net::pki::BackupKey;
 use raft_kv_types::Revision;
@@ -89,7 +89,7 @@ impl EtcdSnapshot {
     /// same log.
     pub(crate) fn describe(
         &mut self,
-        end: WalEnd,
+        end: &WalEnd,
         members: Vec<String>,
         is_shared: bool,
     ) -> Result<EtcdDirectory, StartError> {
@@ -102,7 +102,8 @@ impl EtcdSnapshot {
             last_write: end.last_write,
             revision: self.summary.revision,
             digest: self.reader.digest(cluster.is_none()).map_err(failed)?,
-            is_ready: false,
+            is_restored: is_shared && !end.has_run,
+            ..EtcdDirectory::default()
         })
     }
 
@@ -142,6 +143,10 @@ pub(crate) struct EtcdMember {
     pub(crate) id: u64,
     #[serde(rename = "peerURLs")]
     urls: Vec<String>,
+    /// Empty until it has started.
+    #[serde(default)]
+    name: String,
+    /// etcd 3.5.1 to 3.5.19 leaves it set after a promotion (etcd issue 19557).
     #[serde(rename = "isLearner", default)]
     pub(crate) is_learner: bool,
 }
@@ -153,33 +158,83 @@ impl EtcdMember {
     }
 }
 
-/// Reads the members of a database, and nothing else.
-pub(crate) fn members_of(database: &Path) -> Result<Vec<EtcdMember>, StartError> {
+/// Reads the members of a database whose log has this `end`. A learner that has never started has
+/// neither data nor a vote, and is left out.
+pub(crate) fn members_of(database: &Path, end: &WalEnd) -> Result<Vec<EtcdMember>, StartError> {
     let location = Location::from(database);
-    let file = File::open(database).map_err(failed(database, "opening it"))?;
-    let records = EtcdReader::open(file).and_then(|mut reader| reader.members());
-    let records = records.map_err(|error| backup_error(error, &location))?;
-    let members =
-        records.iter().map(|record| serde_json::from_slice(record)).collect::<Result<_, _>>();
-    members.map_err(|error| {
+    // The restore of etcd 3.4 writes the members only into the log.
+    let records = if end.has_run {
+        let file = File::open(database).map_err(failed(database, "opening it"))?;
+        let records = EtcdReader::open(file).and_then(|mut reader| reader.members());
+        records.map_err(|error| backup_error(error, &location))?
+    } else {
+        end.first_members.clone()
+    };
+
+    let members = records.iter().map(|record| serde_json::from_slice(record));
+    let mut members: Vec<EtcdMember> = members.collect::<Result<_, _>>().map_err(|error| {
         invalid_backup(&location, format!("a record of a member is invalid: {error}"))
-    })
+    })?;
+    members.retain(|member| !member.is_learner || !member.name.is_empty());
+    Ok(members)
 }
 
-/// Reads the newest file of a write-ahead log. Its name is `SEQUENCE-FIRST_INDEX.wal`.
-pub(crate) fn log_end(wal: &Path) -> Result<WalEnd, String> {
-    let first_index =
-        |name: &str| u64::from_str_radix(name.strip_suffix(".wal")?.split_once('-')?.1, 16).ok();
-    let mut newest = None;
-    for entry in fs::read_dir(wal).map_err(|error| error.to_string())? {
-        let name =
-            entry.map_err(|error| error.to_string())?.file_name().to_string_lossy().into_owned();
-        newest = newest.max(first_index(&name).map(|first| (name, first)));
+/// The files `NUMBER-INDEX.EXTENSION` of a folder of etcd, the oldest first, with their indexes.
+fn numbered_files(folder: &Path, extension: &str) -> Result<Vec<(PathBuf, u64)>, String> {
+    let index_of = |path: &Path| {
+        let stem = path.file_name()?.to_str()?.strip_suffix(extension)?;
+        u64::from_str_radix(stem.split_once('-')?.1, 16).ok()
+    };
+    let unreadable = |error| format!("{} can't be listed: {error}", folder.display());
+
+    let mut files = Vec::new();
+    for entry in fs::read_dir(folder).map_err(unreadable)? {
+        let path = entry.map_err(unreadable)?.path();
+        files.extend(index_of(&path).map(|index| (path, index)));
     }
-    let (name, first) = newest.ok_or("it has no files")?;
-    let file = File::open(wal.join(&name)).map_err(|error| format!("{name}: {error}"))?;
-    read_wal(BufReader::new(file), first).map_err(|error| match error {
-        BackupError::Io(why) => format!("{name}: {why}"),
-        _ => format!("{name} has a damaged or incomplete record"),
-    })
+    files.sort();
+    Ok(files)
+}
+
+/// Reads the write-ahead log in etcd's folder `member`. While etcd runs, its end is not exact, and
+/// an incomplete record is no error.
+pub(crate) fn log_end(member: &Path, is_running: bool) -> Result<WalEnd, String> {
+    let files = numbered_files(&member.join("wal"), ".wal")?;
+    let (newest, _) = files.last().ok_or("it has no files")?;
+
+    let mut end = None;
+    for (path, first_index) in &files {
+        let file = File::open(path).map_err(|error| format!("{}: {error}", path.display()))?;
+        let read = read_wal(BufReader::new(file), end.get_or_insert(WalEnd::before(*first_index)));
+        match read {
+            Ok(()) => {}
+            // etcd may no longer need this file. The next one says where it begins.
+            Err(_) if path != newest => end = None,
+            Err(BackupError::Io(why)) if !is_running => {
+                return Err(format!("{}: {why}", path.display()));
+            }
+            Err(_) if !is_running => {
+                return Err(format!("{} has a damaged or incomplete record", path.display()));
+            }
+            Err(_) => {}
+        }
+    }
+    Ok(end.unwrap_or_default())
+}
+
+/// A warning if etcd's folder `member` has keys of the v2 API, or may have.
+pub(crate) fn v2_warning(member: &Path, end: &WalEnd) -> Option<String> {
+    let stored = numbered_files(&member.join("snap"), ".snap").ok().and_then(|mut files| {
+        let Some((path, index)) = files.pop() else { return Some((false, 0)) };
+        Some((has_v2_keys(fs::read(path).ok()?.into())?, index))
+    });
+    let finding = match stored {
+        None => "may have keys of the v2 API: its last `.snap` file can't be read",
+        Some((true, _)) => "has keys of the v2 API",
+        Some((false, index)) if end.last_v2_write > index => "has had keys of the v2 API",
+        Some(_) => return None,
+    };
+    Some(format!(
+        "etcd {finding}. raft-kv neither converts nor serves those; move their clients to the v3 API"
+    ))
 }

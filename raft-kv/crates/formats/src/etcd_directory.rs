@@ -2,7 +2,7 @@
 //!
 //! **Property:** its database has every write that etcd has acknowledged. Such a write is in the
 //! logs of a majority. So it is enough that the logs with later writes, together with those that
-//! are lost, are fewer than a majority.
+//! are lost, are fewer than a majority. A member that may be a learner counts only against that.
 
 use bytes::Bytes;
 use raft_kv_types::{Revision, wire_struct};
@@ -23,10 +23,34 @@ pub struct EtcdDirectory {
     pub revision: Revision,
     /// Its digest, which is exact if there is no `cluster`.
     pub digest: Bytes,
-    /// The chosen member has converted its data; another one has put its data aside.
-    pub is_ready: bool,
+    /// Whether it was restored for several members, and etcd has never run on it.
+    pub is_restored: bool,
+    /// Whether its database says that its member has no vote. That can be outdated.
+    pub is_learner: bool,
+    /// Whether its member has converted it.
+    pub is_converted: bool,
+    /// Whether its member has put it aside.
+    pub is_put_aside: bool,
 }
-wire_struct!(EtcdDirectory { members, cluster, applied, last_write, revision, digest, is_ready });
+wire_struct!(EtcdDirectory {
+    members,
+    cluster,
+    applied,
+    last_write,
+    revision,
+    digest,
+    is_restored,
+    is_learner,
+    is_converted,
+    is_put_aside
+});
+
+/// Whether these directories are a majority, and were all restored. None of the others can have a
+/// write that etcd has acknowledged since, so a conversion needs no others.
+pub fn is_restored_majority(found: &[(&str, &EtcdDirectory)]) -> bool {
+    let is_enough = |directory: &EtcdDirectory| 2 * found.len() > directory.members.len();
+    found.iter().all(|(_, directory)| directory.is_restored && is_enough(directory))
+}
 
 /// Returns the address of the member whose data is converted. `found` has the directories of all
 /// members that have one, in the order of their addresses.
@@ -34,7 +58,9 @@ wire_struct!(EtcdDirectory { members, cluster, applied, last_write, revision, di
 /// # Errors
 /// Why none is certain to be complete.
 pub fn choose_directory<'a>(found: &[(&'a str, &EtcdDirectory)]) -> Result<&'a str, String> {
-    let newest = found.iter().rev().max_by_key(|(_, directory)| directory.applied);
+    // A restored member that comes late does not take over a conversion.
+    let rank = |directory: &EtcdDirectory| (directory.applied, directory.is_converted);
+    let newest = found.iter().rev().max_by_key(|(_, directory)| rank(directory));
     let &(chosen, newest) = newest.ok_or("no member has data")?;
     for (addr, other) in found {
         if other.members != newest.members {
@@ -59,9 +85,9 @@ pub fn choose_directory<'a>(found: &[(&'a str, &EtcdDirectory)]) -> Result<&'a s
     }
     let is_complete = match newest.cluster {
         Some(_) => {
-            let covered =
-                found.iter().filter(|(_, other)| other.last_write <= newest.applied).count();
-            2 * covered >= newest.members.len()
+            let covered = found.iter().filter(|(_, other)| other.last_write <= newest.applied);
+            let (learners, voters): (Vec<&_>, Vec<&_>) = covered.partition(|(_, it)| it.is_learner);
+            2 * voters.len() + learners.len() >= newest.members.len()
         }
         None => found.iter().all(|(_, other)| other.last_write <= other.applied),
     };
@@ -99,7 +125,7 @@ mod tests {
     }
 
     fn restored(digest: &'static str) -> EtcdDirectory {
-        EtcdDirectory { cluster: None, digest: digest.into(), ..stopped(3, 3) }
+        EtcdDirectory { cluster: None, is_restored: true, digest: digest.into(), ..stopped(3, 3) }
     }
 
     #[track_caller]
@@ -117,6 +143,24 @@ mod tests {
         check(&[stopped(5, 7), stopped(7, 7)], Ok("b"));
         check(&[stopped(5, 8), stopped(7, 7)], Err("empty"));
         check(&[stopped(7, 7)], Err("empty"));
+    }
+
+    #[test]
+    fn a_learner_does_not_outvote_a_write() {
+        let learner = |applied| EtcdDirectory { is_learner: true, ..stopped(applied, applied) };
+        check(&[stopped(7, 7), learner(7), learner(7)], Ok("a"));
+        check(&[stopped(7, 8), learner(7), learner(7)], Err("not stopped cleanly"));
+        check(&[stopped(7, 8), stopped(7, 7), learner(7)], Ok("a"));
+    }
+
+    #[test]
+    fn only_restored_directories_need_no_more_than_a_majority() {
+        let is_enough = |directories: &[EtcdDirectory]| {
+            is_restored_majority(&Vec::from_iter(MEMBERS.into_iter().zip(directories)))
+        };
+        assert!(is_enough(&[restored("x"), restored("x")]));
+        assert!(!is_enough(&[restored("x")]) && !is_enough(&[stopped(7, 7), stopped(7, 7)]));
+        check(&[restored("x"), EtcdDirectory { is_converted: true, ..restored("x") }], Ok("b"));
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Turns the data directories of a stopped or restored etcd into one cluster.
 //!
 //! 1. Each member asks all others about their directories, and all of them
-//!    [choose](choose_directory) the same one.
+//!    [choose](choose_directory) the same one. If these were restored, a majority is enough.
 //! 2. Its member converts it, beside the original. Until here, a failure leaves everything to etcd.
 //! 3. The others put their originals aside, so that etcd can't continue with them.
 //! 4. The chosen member does the same, and starts. The others join it.
@@ -11,10 +11,10 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use raft_kv_formats::etcd_directory::{EtcdDirectory, choose_directory};
+use raft_kv_formats::etcd_directory::{EtcdDirectory, choose_directory, is_restored_majority};
 use raft_kv_net::PeerProver;
 use raft_kv_net::pki::{ClusterToken, Prover};
 use raft_kv_remote::find_cluster::{FoundServer, find_cluster};
@@ -25,7 +25,7 @@ use super::forming_listener::{Formation, FormingListener};
 use super::from_etcd::continue_from_etcd;
 use super::gate::voters_of_new_cluster;
 use super::wait_log::WaitLog;
-use crate::backup::etcd_snapshot::{EtcdMember, EtcdSnapshot, log_end, members_of};
+use crate::backup::etcd_snapshot::{EtcdMember, EtcdSnapshot, log_end, members_of, v2_warning};
 use crate::backup::location::blocking;
 use crate::member::client_endpoint::ClientEndpoint;
 use crate::member::config::{Config, validate_config};
@@ -34,10 +34,12 @@ use crate::member::start_error::StartError;
 
 /// How long a member still responds after it has refused, so that the others can say why, too.
 const LINGER: Duration = Duration::from_secs(10);
+/// How long a majority of restored members waits for the others, which then need no empty directory.
+const WAIT_FOR_RESTORED: Duration = Duration::from_secs(10);
 
 /// Converts a directory that [holds etcd's data](crate::backups::holds_etcd), together with the
-/// other members. It waits for all of them, without a time limit. With `is_alone`, they are
-/// ignored, as with etcd's `--force-new-cluster`.
+/// other members. It waits for all of them without a time limit, or for a majority if their
+/// directories were restored. With `is_alone`, they are ignored, as with etcd's `--force-new-cluster`.
 ///
 /// Afterwards the directory [holds a member](crate::config::holds_member), or must only join.
 /// Either needs the list of [`members_of_converted`](crate::backups::members_of_converted). If the
@@ -94,10 +96,17 @@ fn listed(config: &Config) -> &[String] {
     }
 }
 
-/// Sets [`EtcdDirectory::is_ready`] in the responses to the other members.
-fn set_ready(formation: &Formation, is_ready: bool) {
+/// Sets [`EtcdDirectory::is_converted`] in the responses to the other members.
+fn set_converted(formation: &Formation, is_converted: bool) {
     if let Some(own) = formation.converting.lock().as_mut() {
-        own.is_ready = is_ready;
+        own.is_converted = is_converted;
+    }
+}
+
+/// Sets [`EtcdDirectory::is_put_aside`] there.
+fn set_put_aside(formation: &Formation) {
+    if let Some(own) = formation.converting.lock().as_mut() {
+        own.is_put_aside = true;
     }
 }
 
@@ -122,15 +131,19 @@ impl Conversion {
     fn read(&self, is_alone: bool) -> Result<(EtcdSnapshot, EtcdDirectory), StartError> {
         let original = self.folders.original();
         let mut database = EtcdSnapshot::open(&original.join(DATABASE), None)?;
-        let end = log_end(&original.join("wal")).map_err(|why| {
+        let end = log_end(&original, false).map_err(|why| {
             self.refusal(&format!(
                 "its log can't be read: {why}; after a crash, start etcd once, and stop it with \
                  SIGTERM"
             ))
         })?;
-        let known = members_of(&original.join(DATABASE))?;
-        let Some(known_as) =
-            known.iter().find(|member| member.id == end.member).and_then(EtcdMember::addr)
+        if let Some(warning) = v2_warning(&original, &end) {
+            tracing::warn!("{warning}. They stay in `{KEPT}`");
+        }
+
+        let known = members_of(&original.join(DATABASE), &end)?;
+        let own = known.iter().find(|member| member.id == end.member);
+        let Some((known_as, is_learner)) = own.and_then(|own| Some((own.addr()?, own.is_learner)))
         else {
             return Err(self.refusal(
                 "its database does not list its member, which was removed or not stopped cleanly; \
@@ -141,8 +154,6 @@ impl Conversion {
         let mut members = BTreeSet::from([self.addr.clone()]);
         if !is_shared {
             members.extend(listed(&self.config).iter().filter(|_| !is_alone).cloned());
-        } else if known.iter().any(|member| member.is_learner) {
-            return Err(self.refusal("its cluster has a learner; promote or remove it in etcd"));
         } else if known_as != self.addr {
             return Err(self.refusal(&format!(
                 "the others know this member at {known_as}, but it advertises {}",
@@ -151,8 +162,8 @@ impl Conversion {
         } else {
             members.extend(known.iter().filter_map(EtcdMember::addr));
         }
-        let own = database.describe(end, members.into_iter().collect(), is_shared)?;
-        Ok((database, EtcdDirectory { is_ready: self.folders.is_decided(), ..own }))
+        let own = database.describe(&end, members.into_iter().collect(), is_shared)?;
+        Ok((database, EtcdDirectory { is_learner, is_put_aside: self.folders.is_decided(), ..own }))
     }
 
     fn prover(&self, own: &EtcdDirectory) -> Result<Box<dyn Prover>, StartError> {
@@ -177,6 +188,7 @@ impl Conversion {
     ) -> Result<(), StartError> {
         let mut unconverted = Some(database);
         let mut log = WaitLog::new();
+        let began = Instant::now();
 
         loop {
             let Round { directories, running, missing } = self.ask_all(formation).await;
@@ -188,27 +200,32 @@ impl Conversion {
                 listener.call(addr).await;
                 return Err(self.other_cluster(addr));
             }
-            if !missing.is_empty() {
+
+            let all =
+                Vec::from_iter(directories.iter().map(|(addr, directory)| (*addr, directory)));
+            let is_restored = is_restored_majority(&all);
+            let has_waited = began.elapsed() >= WAIT_FOR_RESTORED
+                || all.iter().any(|(_, directory)| directory.is_converted);
+            let is_enough = missing.is_empty() || (is_restored && has_waited);
+            if !is_enough {
                 log.write(|| self.describe_wait(&missing));
                 tokio::time::sleep(PAUSE).await;
                 continue;
             }
 
-            let all =
-                Vec::from_iter(directories.iter().map(|(addr, directory)| (*addr, directory)));
             let chosen = choose_directory(&all).map_err(|why| self.refusal(&why))?;
 
             if chosen != self.addr {
                 // This member was the chosen one in an earlier round.
                 if unconverted.is_none() {
-                    set_ready(formation, false);
+                    set_converted(formation, false);
                     return Err(self.choice_changed(chosen));
                 }
 
-                let is_converted = all.iter().all(|(addr, it)| *addr != chosen || it.is_ready);
+                let is_converted = all.iter().all(|(addr, it)| *addr != chosen || it.is_converted);
                 if is_converted && !self.folders.is_decided() {
                     self.folders.decide(&formation.endpoints)?;
-                    set_ready(formation, true);
+                    set_put_aside(formation);
                 }
                 log.write(|| format!("{chosen}, which converts the data of etcd"));
                 tokio::time::sleep(PAUSE).await;
@@ -221,24 +238,28 @@ impl Conversion {
                 ));
             }
             if let Some(database) = unconverted.take() {
-                self.convert(database, formation.endpoints.len()).await?;
-                set_ready(formation, true);
+                let members = formation.endpoints.len();
+                let voters =
+                    if is_restored { members / 2 + 1 } else { voters_of_new_cluster(members) };
+                self.convert(database, voters).await?;
+                set_converted(formation, true);
                 continue;
             }
-            if all.iter().all(|(_, directory)| directory.is_ready) {
+            if all.iter().all(|(addr, directory)| *addr == chosen || directory.is_put_aside) {
                 return self.folders.decide(&formation.endpoints);
             }
             tokio::time::sleep(PAUSE).await;
         }
     }
 
-    /// Builds the first member of a cluster of `members`, beside the data of etcd.
-    async fn convert(&self, database: EtcdSnapshot, members: usize) -> Result<(), StartError> {
+    /// Builds the first member, beside the data of etcd. It accepts changes with so many `voters`.
+    async fn convert(&self, database: EtcdSnapshot, voters: usize) -> Result<(), StartError> {
         let config = Config { data_dir: self.folders.building(), ..self.config.clone() };
-        continue_from_etcd(&config, database, voters_of_new_cluster(members)).await?;
+        let converted = continue_from_etcd(&config, database, voters).await?;
 
         // If a new file would replace other data, fail before any member puts its data aside.
         self.folders.new_files()?;
+        tracing::info!("converted the data of etcd: {converted}");
         Ok(())
     }
 

@@ -44,6 +44,14 @@ pub struct ClusterFromEtcd {
     pub keys: u64,
 }
 
+/// As in "revision 7; keys: 3, leases: 1, users: 0".
+impl std::fmt::Display for ClusterFromEtcd {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Self { revision, keys, backup: EtcdSummary { leases, users, .. }, .. } = self;
+        write!(f, "revision {revision}; keys: {keys}, leases: {leases}, users: {users}")
+    }
+}
+
 /// Like [`restore_backup`](crate::backups::restore_backup), for a snapshot of etcd. Keys keep their
 /// revisions, and users their passwords. The current revision is raised, because etcd may have had
 /// later ones.
@@ -80,12 +88,12 @@ pub(crate) async fn continue_from_etcd(
     config: &Config,
     database: EtcdSnapshot,
     voters: usize,
-) -> Result<(), StartError> {
+) -> Result<ClusterFromEtcd, StartError> {
     let token =
         config.join.as_ref().map(|join| join.token.0.parse::<ClusterToken>()).transpose()?;
     let revision = database.summary().revision;
     let source = Source { snapshot: database, revision, is_restore: false, keeps_passwords: true };
-    create(config, source, token.as_ref(), voters).await.map(drop)
+    create(config, source, token.as_ref(), voters).await
 }
 
 /// The data of etcd, and what becomes of it.

@@ -202,14 +202,8 @@ fn directory_of_one_stopped_etcd_is_converted() {
     refuse(&["not stopped cleanly", "etcdctl snapshot save"]);
 
     let etcd = Etcd::start(&dir, &["--strict-reconfig-check=false"]);
-    let added = etcd
-        .client
-        .text(&format!("member add other --learner --peer-urls=http://{}", free_address()));
-    etcd.process.stop().unwrap();
-    refuse(&["has a learner", "etcdutl snapshot restore"]);
-
-    let etcd = Etcd::start(&dir, &[]);
-    etcd.client.text(&format!("member remove {}", added.split_whitespace().nth(1).unwrap()));
+    // A learner that has never started is not awaited.
+    etcd.client.text(&format!("member add other --learner --peer-urls=http://{}", free_address()));
     etcd.client.text("put _rk/t/1 v");
     etcd.process.stop().unwrap();
     refuse(&["_rk/t/1", "reserved"]);
@@ -235,6 +229,29 @@ fn directory_of_one_stopped_etcd_is_converted() {
     fs::create_dir(dir.join("converting")).unwrap();
     fs::rename(dir.join("state"), dir.join("converting/state")).unwrap();
     assert_eq!(start().unwrap().value("/app/a"), "3");
+}
+
+/// `../etcd/directories/create.sh` has made them, each with that release of etcd.
+#[test]
+fn directories_of_all_releases_are_converted_whether_they_ran_or_were_restored() {
+    let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/etcd/directories");
+    for release in ["3.4", "3.5", "3.6", "3.7"] {
+        let folder = tempfile::tempdir().unwrap();
+        let mut tar = std::process::Command::new("tar");
+        tar.arg("-xf").arg(fixtures.join(format!("{release}.tar.gz"))).current_dir(&folder);
+        run(tar, &[]).assert_success();
+
+        for name in ["ran", "restored"] {
+            let dir = folder.path().join(name);
+            let member = Member::start_command(new_member("default", &[]), &dir).unwrap();
+            assert_eq!(member.value("colour"), "green", "{release} {name}");
+
+            let log = member.running.stop().unwrap().stderr;
+            assert!(log.contains("keys: 2, leases: 1, users: 1"), "{log}");
+            let has_v2_keys = name == "ran" && release <= "3.5";
+            assert_eq!(log.contains("keys of the v2 API"), has_v2_keys, "{release} {name}: {log}");
+        }
+    }
 }
 
 /// As with kubeadm, each member lists only itself and those before it.

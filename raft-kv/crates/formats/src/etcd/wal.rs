@@ -1,4 +1,5 @@
-//! Finds the end of a file of etcd's write-ahead log. Its entries are never applied here.
+//! Reads the files of etcd's write-ahead log, and those with its v2 store. Their entries are never
+//! applied here.
 //!
 //! A record follows its length in 8 bytes, and is padded to a multiple of 8. Zeros follow the last
 //! one.
@@ -19,18 +20,57 @@ const CHECKSUM: i64 = 4;
 const LENGTH_MASK: u64 = u64::MAX >> 8;
 const MAX_RECORD_BYTES: u64 = 256 * 1024 * 1024;
 
-/// What a file of the log says about its member.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+/// The type of an entry that changes the members.
+const CONF_CHANGE: i32 = 1;
+/// The folder of the v2 store with the keys of users. The others belong to etcd.
+const V2_KEYS: &str = "1";
+
+/// What the log says about its member.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct WalEnd {
     /// The ID of the member that wrote it.
     pub member: u64,
     /// The ID of its cluster.
     pub cluster: u64,
-    /// No entry after this index changes anything.
+    /// No entry after this index changes keys, leases, users or members.
     pub last_write: u64,
-    /// Whether etcd has run with it. `etcdutl snapshot restore` writes only changes of members, in
-    /// term 1.
+    /// Whether etcd has run with it. A restore writes only the first members, in term 1.
     pub has_run: bool,
+    /// The records of those members, in JSON.
+    pub first_members: Vec<Bytes>,
+    /// The last entry that writes a key through the v2 API; 0 for none.
+    pub last_v2_write: u64,
+}
+
+impl WalEnd {
+    /// What is known of a log whose entries before `first_index` are not.
+    pub fn before(first_index: u64) -> Self {
+        Self {
+            last_write: first_index.saturating_sub(1),
+            has_run: first_index > 0,
+            ..Self::default()
+        }
+    }
+
+    fn append(&mut self, Entry { kind, term, index, data }: Entry) {
+        self.has_run |= term > 1;
+        let is_write = if kind == CONF_CHANGE && term == 1 {
+            self.first_members.extend(ConfChange::decode(data).map(|change| change.member));
+            false
+        } else if kind == CONF_CHANGE {
+            true
+        } else if let Some(request) = V2Request::of(&data) {
+            self.last_v2_write = if request.writes_key() { index } else { self.last_v2_write };
+            false
+        } else {
+            // That of a new leader is empty.
+            !data.is_empty() && !Request::decode(data).is_ok_and(|it| it.is_harmless())
+        };
+
+        // An entry replaces all that follow it.
+        self.last_write =
+            if is_write { index } else { self.last_write.min(index.saturating_sub(1)) };
+    }
 }
 
 #[derive(Message)]
@@ -54,6 +94,8 @@ struct Metadata {
 
 #[derive(Message)]
 struct Entry {
+    #[prost(int32, tag = "1")]
+    kind: i32,
     #[prost(uint64, tag = "2")]
     term: u64,
     #[prost(uint64, tag = "3")]
@@ -62,16 +104,99 @@ struct Entry {
     data: Bytes,
 }
 
-/// Reads one file of the log, whose entries begin at `first_index`.
+#[derive(Message)]
+struct ConfChange {
+    #[prost(bytes = "bytes", tag = "4")]
+    member: Bytes,
+}
+
+/// Those kinds of etcd's `InternalRaftRequest` that a conversion can do without. etcd 3.4 does not
+/// record in its database that it has applied them.
+#[derive(PartialEq, Message)]
+struct Request {
+    #[prost(bytes = "bytes", optional, tag = "2")]
+    v2: Option<Bytes>,
+    #[prost(bytes = "bytes", optional, tag = "3")]
+    range: Option<Bytes>,
+    #[prost(bytes = "bytes", optional, tag = "7")]
+    compaction: Option<Bytes>,
+    #[prost(bytes = "bytes", optional, tag = "10")]
+    alarm: Option<Bytes>,
+    #[prost(bytes = "bytes", optional, tag = "11")]
+    lease_checkpoint: Option<Bytes>,
+    #[prost(bytes = "bytes", optional, tag = "1012")]
+    authenticate: Option<Bytes>,
+    #[prost(bytes = "bytes", optional, tag = "1102")]
+    user_get: Option<Bytes>,
+    #[prost(bytes = "bytes", optional, tag = "1106")]
+    user_list: Option<Bytes>,
+    #[prost(bytes = "bytes", optional, tag = "1107")]
+    role_list: Option<Bytes>,
+    #[prost(bytes = "bytes", optional, tag = "1202")]
+    role_get: Option<Bytes>,
+}
+
+impl Request {
+    fn is_harmless(&self) -> bool {
+        *self != Self::default()
+    }
+}
+
+/// A request of the v2 API. etcd up to 3.5 also uses it for itself, for example in a health check.
+#[derive(Message)]
+struct V2Request {
+    #[prost(string, tag = "2")]
+    method: String,
+    #[prost(string, tag = "3")]
+    path: String,
+}
+
+impl V2Request {
+    const WRITES: [&str; 2] = ["PUT", "POST"];
+    const OTHERS: [&str; 5] = ["DELETE", "QGET", "GET", "HEAD", "SYNC"];
+
+    /// It is the whole entry, or wrapped in a [`Request`].
+    fn of(data: &Bytes) -> Option<Self> {
+        let decode = |data: Bytes| {
+            let request = Self::decode(data).ok()?;
+            let mut methods = Self::WRITES.into_iter().chain(Self::OTHERS);
+            methods.any(|method| method == request.method).then_some(request)
+        };
+        decode(data.clone()).or_else(|| decode(Request::decode(data.clone()).ok()?.v2?))
+    }
+
+    fn writes_key(&self) -> bool {
+        Self::WRITES.contains(&self.method.as_str()) && self.path.split('/').nth(1) == Some(V2_KEYS)
+    }
+}
+
+/// A file `TERM-INDEX.snap`.
+#[derive(Message)]
+struct SnapshotFile {
+    #[prost(message, optional, tag = "2")]
+    snapshot: Option<Snapshot>,
+}
+
+#[derive(Message)]
+struct Snapshot {
+    /// The v2 store, in JSON.
+    #[prost(bytes = "bytes", tag = "1")]
+    store: Bytes,
+}
+
+/// Whether the content of a file `TERM-INDEX.snap` has keys of the v2 API; `None` if it is damaged.
+pub fn has_v2_keys(file: Bytes) -> Option<bool> {
+    let store = SnapshotFile::decode(file).ok()?.snapshot?.store;
+    let store: serde_json::Value = serde_json::from_slice(&store).ok()?;
+    let keys = store["Root"]["Children"][V2_KEYS]["Children"].as_object();
+    Some(keys.is_some_and(|keys| !keys.is_empty()))
+}
+
+/// Reads the next file of the log into `end`.
 ///
 /// # Errors
-/// It can't be read, or a record is damaged or incomplete.
-pub fn read_wal(mut file: impl BufRead, first_index: u64) -> Result<WalEnd, BackupError> {
-    let mut end = WalEnd {
-        last_write: first_index.saturating_sub(1),
-        has_run: first_index > 0,
-        ..WalEnd::default()
-    };
+/// It can't be read, or a record is damaged or incomplete. `end` has the records before that.
+pub fn read_wal(mut file: impl BufRead, end: &mut WalEnd) -> Result<(), BackupError> {
     let mut checksum = 0;
     let mut offset = 0;
     while !file.fill_buf().map_err(read_failed(offset))?.is_empty() {
@@ -101,22 +226,12 @@ pub fn read_wal(mut file: impl BufRead, first_index: u64) -> Result<WalEnd, Back
             METADATA => {
                 let Metadata { member, cluster } =
                     Message::decode(record.data).map_err(|_| invalid())?;
-                end = WalEnd { member, cluster, ..end };
+                (end.member, end.cluster) = (member, cluster);
             }
-            ENTRY => {
-                let Entry { term, index, data } =
-                    Message::decode(record.data).map_err(|_| invalid())?;
-                end.has_run |= term > 1;
-                // An entry replaces all that follow it. That of a new leader is empty.
-                end.last_write = if data.is_empty() {
-                    end.last_write.min(index.saturating_sub(1))
-                } else {
-                    index
-                };
-            }
+            ENTRY => end.append(Message::decode(record.data).map_err(|_| invalid())?),
             _ => {}
         }
         offset += (length.len() + bytes.len()) as u64;
     }
-    Ok(end)
+    Ok(())
 }

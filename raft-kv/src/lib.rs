@@ -117,6 +117,7 @@ pub mod backups {
     pub use crate::backup::summary::BackupSummary;
     pub use crate::backup::verify::verify_backup;
     pub use crate::service::handlers::snapshot::{Snapshot, SnapshotBlock};
+    pub use crate::service::start::check_conversion::{ConversionCheck, check_etcd_conversion};
     pub use crate::service::start::convert::convert_etcd_directory;
     pub use crate::service::start::etcd_folders::{holds_etcd, members_of_converted};
     pub use crate::service::start::from_etcd::{ClusterFromEtcd, restore_etcd_snapshot};

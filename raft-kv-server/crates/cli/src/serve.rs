@@ -201,7 +201,7 @@ fn notify_systemd(state: NotifyState<'_>) {
 }
 
 /// The configuration of a new member.
-fn new_member(settings: &Settings) -> Result<Config, Failure> {
+pub fn new_member(settings: &Settings) -> Result<Config, Failure> {
     let config = config(&settings.data_dir, &settings.listen, &settings.signer)?
         .custom_root(check::custom_root(settings)?)
         .client_url(settings.compat.advertise_client_url.clone())

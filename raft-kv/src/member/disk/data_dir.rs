@@ -248,8 +248,7 @@ impl DataDir {
                 "it contains a file `{CREATING_FILE}`; choose an empty directory"
             )));
         }
-        let mut names = MEMBER_FILES.into_iter().chain([DAMAGED_FOLDER]);
-        if let Some(name) = names.find(|name| self.join(name).exists()) {
+        if let Some(name) = name_in_the_way(&self.path) {
             return Err(self.wrong(format!(
                 "it contains `{name}`, but its files `node` and `spare` are missing or damaged; if \
                  it held a member, restore one of them from a copy; otherwise, choose an empty \
@@ -403,6 +402,11 @@ impl DataDir {
         }
         self.remove_marks()
     }
+}
+
+/// An entry of `dir` that a new member would take for its own.
+pub(crate) fn name_in_the_way(dir: &Path) -> Option<&'static str> {
+    MEMBER_FILES.into_iter().chain([DAMAGED_FOLDER]).find(|name| dir.join(name).exists())
 }
 
 fn name_of(path: &Path) -> String {

@@ -1,6 +1,7 @@
 //! How a member starts: it creates, joins, converts or opens a cluster. `start_node.rs` has the
 //! order.
 
+pub(crate) mod check_conversion;
 pub(crate) mod convert;
 pub(crate) mod create_member;
 pub(crate) mod etcd_folders;

@@ -3,6 +3,7 @@
 //! API rejects the same values.
 
 use std::ffi::OsString;
+use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
 use raft_kv::history::Moment;
@@ -172,6 +173,10 @@ pub enum Command {
 #[derive(Args, Debug)]
 #[command(after_help = etcd_options::help())]
 pub struct EtcdArgs {
+    /// Start nothing, but check beside a running etcd whether this member can take its place. The
+    /// file is that of `etcdctl snapshot save`. It must be the first option
+    #[arg(long, value_name = "SNAPSHOT")]
+    pub check: Option<PathBuf>,
     /// Options of etcd, such as `--data-dir DIR`
     #[arg(value_name = "OPTION", trailing_var_arg = true, allow_hyphen_values = true)]
     pub options: Vec<OsString>,

@@ -2,6 +2,7 @@
 //! or a service. The options are translated to those of `raft-kv start`, with which the process
 //! then replaces itself.
 
+mod check;
 mod translate;
 
 use std::ffi::{OsStr, OsString};
@@ -19,6 +20,9 @@ use crate::failure::{Failure, Kind};
 use crate::output::printed_commands::shell_word;
 use crate::run::{log_to_stderr, report_member_failure, report_usage_error};
 use crate::secret::{JOIN_TOKEN, reject_in};
+
+/// The only option that etcd does not have.
+const CHECK: &str = "--check";
 
 /// The options of etcd, if this process was started as `etcd` or as `raft-kv etcd`.
 pub fn options_in(words: impl IntoIterator<Item = OsString>) -> Option<Vec<OsString>> {
@@ -44,7 +48,19 @@ pub fn main(words: &[OsString]) -> ExitCode {
         println!("etcd Version: {ETCD_VERSION}\nraft-kv Version: {}", env!("CARGO_PKG_VERSION"));
         return ExitCode::SUCCESS;
     }
-    ExitCode::from(report_member_failure(&run(&words), false))
+
+    let result = match &words[..] {
+        [first, snapshot, options @ ..] if first == CHECK && !snapshot.starts_with('-') => {
+            let _log = log_to_stderr(None, "warn", false);
+            start_words(options).and_then(|words| check::run(&words, Path::new(snapshot)))
+        }
+        _ if words.iter().any(|word| word.split('=').next() == Some(CHECK)) => Err(Failure::usage(
+            "--check and its file must come first: raft-kv etcd --check SNAPSHOT OPTIONS",
+        )),
+        _ => Err(run(&words)),
+    };
+    result
+        .map_or_else(|it| ExitCode::from(report_member_failure(&it, false)), |()| ExitCode::SUCCESS)
 }
 
 /// Replaces this process by the member. Returns only if that fails.

@@ -97,6 +97,11 @@ pub fn load(file: Option<&Path>) -> Result<LoadedSettings, Failure> {
     load_from(&words, file, &|name| std::env::var_os(name))
 }
 
+/// The settings for this command line, and the environment of this process.
+pub fn load_for(words: &[OsString]) -> Result<LoadedSettings, Failure> {
+    load_from(words, None, &|name| std::env::var_os(name))
+}
+
 fn load_from(
     words: &[OsString],
     file: Option<&Path>,

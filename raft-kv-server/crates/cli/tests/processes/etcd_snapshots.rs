@@ -231,6 +231,38 @@ fn directory_of_one_stopped_etcd_is_converted() {
     assert_eq!(start().unwrap().value("/app/a"), "3");
 }
 
+#[test]
+#[ignore = "needs etcd"]
+fn a_check_beside_etcd_names_all_problems_and_changes_nothing() {
+    let folder = tempfile::tempdir().unwrap();
+    let (dir, snapshot) = (folder.path().join("data"), folder.path().join("etcd.db"));
+    let etcd = Etcd::start(&dir, &[]);
+    let check = |options: &[&str]| {
+        etcd.client.text(&format!("snapshot save {}", path_str(&snapshot)));
+        let peer = format!("--listen-peer-urls=http://{}", free_address());
+        let words = ["etcd", "--check", path_str(&snapshot), "--data-dir", path_str(&dir), &peer];
+        let output = raft_kv(&[&words, options].concat());
+        assert_eq!(fs::read_dir(&folder).unwrap().count(), 2, "the trial conversion is removed");
+        output
+    };
+
+    etcd.client.text("put colour green");
+    let printed = check(&[]).success().unwrap();
+    assert!(printed.contains("revision 2; keys: 1, leases: 0, users: 0"), "{printed}");
+    assert_eq!(fs::read_dir(&dir).unwrap().count(), 1);
+
+    etcd.client.text("put _rk/t/1 v");
+    fs::create_dir(dir.join("log")).unwrap();
+    check(&[
+        "--cert-file=missing.pem",
+        "--key-file=missing.pem",
+        "--listen-client-urls=https://127.0.0.1:1",
+        "--advertise-client-urls=https://127.0.0.1:1",
+    ])
+    .assert_fails(1, &["missing.pem", "`log` is in the way", "_rk/t/1"]);
+    etcd.client.text("put etcd still-runs");
+}
+
 /// `../etcd/directories/create.sh` has made them, each with that release of etcd.
 #[test]
 fn directories_of_all_releases_are_converted_whether_they_ran_or_were_restored() {

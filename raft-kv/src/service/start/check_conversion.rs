@@ -1,0 +1,138 @@
+//! Finds what would keep a conversion from succeeding, while etcd still runs. It must change nothing
+//! in etcd's directory, and lock nothing there.
+
+use std::fs::{self, File};
+use std::path::Path;
+
+use raft_kv_net::{PeerProver, check_listen_addr};
+use rustix::fs::{Access, access, statvfs};
+
+use super::etcd_folders::{DATABASE, ETCD, KEPT};
+use super::from_etcd::{ClusterFromEtcd, continue_from_etcd};
+use crate::backup::etcd_snapshot::{EtcdMember, EtcdSnapshot, log_end, members_of, v2_warning};
+use crate::backup::location::blocking;
+use crate::member::config::{Config, validate_config};
+use crate::member::disk::data_dir::name_in_the_way;
+use crate::member::disk::files::{failed, remove_folder};
+use crate::member::start_error::StartError;
+
+/// The free space that a member needs besides the converted data, in bytes.
+const SPARE_BYTES: u64 = 256 * 1024 * 1024;
+
+/// The result of [`check_etcd_conversion`].
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct ConversionCheck {
+    /// What the snapshot would become, unless it has a problem.
+    pub converted: Option<ClusterFromEtcd>,
+    /// What would end the conversion, each with its cure.
+    pub problems: Vec<String>,
+    /// What would be different after it.
+    pub warnings: Vec<String>,
+}
+
+/// Checks whether [`convert_etcd_directory`](crate::backups::convert_etcd_directory) would succeed
+/// with `config`, and with the data of a recent `snapshot`. That is converted in the new folder
+/// `scratch`, which is removed again unless the future is dropped.
+pub async fn check_etcd_conversion(
+    config: Config,
+    snapshot: &Path,
+    scratch: &Path,
+) -> ConversionCheck {
+    let mut check = ConversionCheck::default();
+    let addr = check.note(validate_config(&config));
+    check.note(check_listen_addr(config.listen_addr));
+    if let Some(peers) = &config.peers {
+        check.note(PeerProver::read(peers.certificates.as_ref()));
+    }
+
+    check.note(check_directory(&config.data_dir));
+    if let Some(addr) = addr {
+        let members = check.check_members(&config.data_dir.join(ETCD), snapshot, &addr);
+        check.note(members);
+    }
+
+    let converted = convert_copy(config, snapshot, scratch).await;
+    check.converted = check.note(converted);
+    check
+}
+
+impl ConversionCheck {
+    fn note<T>(&mut self, result: Result<T, impl ToString>) -> Option<T> {
+        result.map_err(|problem| self.problems.push(problem.to_string())).ok()
+    }
+
+    /// Checks that the other members would find this one, which advertises `addr`.
+    fn check_members(&mut self, member: &Path, snapshot: &Path, addr: &str) -> Result<(), String> {
+        let end =
+            log_end(member, true).map_err(|why| format!("etcd's log can't be read: {why}"))?;
+        self.warnings.extend(v2_warning(member, &end));
+
+        let known = members_of(snapshot, &end).map_err(|error| error.to_string())?;
+        let own = known.iter().find(|member| member.id == end.member);
+        let Some(known_as) = own.and_then(EtcdMember::addr) else {
+            return Err("the snapshot does not list this member; save one of its cluster".into());
+        };
+        if known.len() == 1 {
+            return Ok(());
+        }
+
+        let others = known.iter().filter_map(EtcdMember::addr).filter(|other| *other != known_as);
+        self.warnings.push(format!(
+            "all members must take part, and reach each other with UDP. Run this check also at {}",
+            Vec::from_iter(others).join(", ")
+        ));
+        if known.iter().any(|member| member.is_learner) {
+            self.warnings.push("any learner becomes a voter".into());
+        }
+        if known_as != addr {
+            return Err(format!(
+                "the others know this member at {known_as}, but it advertises {addr}; correct \
+                 --initial-advertise-peer-urls"
+            ));
+        }
+        Ok(())
+    }
+}
+
+/// Checks the permissions, the names of files, and the free space.
+fn check_directory(dir: &Path) -> Result<(), StartError> {
+    let rejected = |why: String| Err(StartError::data_dir(dir, why));
+    let database = dir.join(ETCD).join(DATABASE);
+    let size = File::open(&database).and_then(|file| file.metadata());
+    let size = size.map_err(failed(&database, "opening the database of etcd"))?.len();
+
+    if let Err(error) = access(dir, Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK) {
+        return rejected(format!("this user can't write to it: {error}; run as the user of etcd"));
+    }
+    if let Some(name) = name_in_the_way(dir).or(dir.join(KEPT).exists().then_some(KEPT)) {
+        return rejected(format!("`{name}` is in the way; move it away"));
+    }
+
+    let disk = statvfs(dir).map_err(|error| failed(dir, "reading its free space")(error.into()))?;
+    let (free, needed) = (disk.f_bavail.saturating_mul(disk.f_frsize), size + SPARE_BYTES);
+    if free < needed {
+        let [free, needed] = [free, needed].map(|bytes| bytes >> 20);
+        return rejected(format!(
+            "its disk has {free} MiB free, and a second copy of the data may need {needed} MiB; free \
+             some, or run `etcdctl defrag`"
+        ));
+    }
+    Ok(())
+}
+
+async fn convert_copy(
+    config: Config,
+    snapshot: &Path,
+    scratch: &Path,
+) -> Result<ClusterFromEtcd, StartError> {
+    let path = snapshot.to_owned();
+    let snapshot = blocking(move || EtcdSnapshot::open(&path, None)).await?;
+
+    // It fails if the folder exists, so nothing else is ever removed.
+    fs::create_dir(scratch).map_err(failed(scratch, "making a folder for a trial conversion"))?;
+    let config = Config { data_dir: scratch.into(), ..config };
+    let converted = continue_from_etcd(&config, snapshot, 1).await;
+    remove_folder(scratch)?;
+    converted
+}

@@ -115,6 +115,12 @@ pub const PACKAGERS: Need = Need {
     found: || is_installed("dpkg-deb") && is_installed("rpmbuild"),
     packages: &["dpkg", "rpm"],
 };
+pub const CONTAINERD: Need = Need {
+    what: "containerd and runc",
+    why: "they run the container image",
+    found: || is_installed("containerd") && is_installed("runc"),
+    packages: &["containerd", "runc"],
+};
 pub const VALGRIND: Need = Need {
     what: "valgrind",
     why: "it counts the instructions of the hot paths",

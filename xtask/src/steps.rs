@@ -9,8 +9,8 @@ use crate::arguments::Arguments;
 use crate::builds::{self, Integrations, TestBuild};
 use crate::fuzz::{self, Fuzzer};
 use crate::setup::{
-    self, BROWSER, DISK_TOOLS, GO, JSONNET, MINIO, NETWORK_TOOLS, NODE, Need, OPENSSL, PACKAGERS,
-    PROTOC, PYTHON, ROOT, STRACE, VALGRIND,
+    self, BROWSER, CONTAINERD, DISK_TOOLS, GO, JSONNET, MINIO, NETWORK_TOOLS, NODE, Need, OPENSSL,
+    PACKAGERS, PROTOC, PYTHON, ROOT, STRACE, VALGRIND,
 };
 use crate::suites::Suites;
 use crate::summary::{TestSummary, counted};
@@ -126,9 +126,11 @@ const ALL: &[Step] = &[
     Step("pods of the Helm chart", &[&ROOT, &GO, &NETWORK_TOOLS], |run| {
         run.against_shipped("chart", &["pods"])
     }),
-    Step("packages are built, installed and run", &[&ROOT, &PACKAGERS], |run| {
-        passed(package::check(run.workspace))
-    }),
+    Step(
+        "packages are built, installed and run",
+        &[&ROOT, &PACKAGERS, &CONTAINERD, &NETWORK_TOOLS],
+        |run| passed(package::check(run.workspace)),
+    ),
     Step("every jepsen suite", setup::SUITES, |run| {
         // The suite `memory` needs an optimized binary.
         let server = run.binary.clone().map_or_else(|| builds::release(run.workspace), Ok)?;

@@ -32,7 +32,7 @@ has_primary() {
 
 # save_and_restore PROGRAM
 save_and_restore() {
-    follow 1 'snapshot save' "s/^etcdctl/$ctl/"
+    follow 1 'snapshot status' "s/^etcdctl/$ctl/"
     on 1 "$ctl del greeting"
     stop_all
     for n in 1 2 3; do
@@ -63,6 +63,15 @@ END
 start_all etcd
 on 1 "$ctl put greeting hello; $ctl user add root:secret; $ctl auth enable"
 has_primary first
+
+options="--name infra1 --listen-peer-urls http://10.0.0.1:2380 --initial-advertise-peer-urls http://10.0.0.1:2380"
+prints 'can take the place' follow 1 'etcd --check' "s/^etcdctl/$ctl/; s|OTHER_OPTIONS|$options --initial-cluster $cluster|"
+stop_all
+start_all 'raft-kv etcd'
+stop_all
+for n in 1 2 3; do follow $n 'mv member.etcd'; done
+start_all etcd
+has_primary undone
 
 stop_all
 start_all 'raft-kv etcd'

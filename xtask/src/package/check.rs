@@ -1,5 +1,5 @@
 //! Tests the packages: installs the `.deb` and the `.rpm` in copies of this system, and runs their
-//! member and that of the container image as systemd and container engines would.
+//! member as systemd would, and the container image with containerd.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -7,8 +7,7 @@ use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 use std::process::Command;
 
-use serde_json::Value;
-use test_kit::{LIMIT, Process, Signal, free_addr, send_signal, wait_for};
+use test_kit::{LIMIT, Process, free_addr, wait_for};
 
 use super::{CHECKSUMS, build};
 use crate::builds;
@@ -177,63 +176,16 @@ fn is_reported(notify: &UnixDatagram, state: &str) -> bool {
     String::from_utf8_lossy(&message[..length]).lines().any(|line| line == state)
 }
 
-/// Runs a container of the image: as its user, as process 1, and with nothing but its own files.
+/// Runs containers of the image.
 fn check_image(image: &Path, scratch: &Path) -> Result<(), String> {
-    let (layout, root) = (scratch.join("layout"), scratch.join("root"));
-    create(&layout)?;
-    create(&root)?;
-    unpack(image, &layout)?;
-    let described = read_json(&layout.join("manifest.json"))?;
-    let path = |part: &Value| layout.join(part.as_str().unwrap_or_default());
-    unpack(&path(&described[0]["Layers"][0]), &root)?;
-    // Container engines mount this directory.
-    create(&root.join("proc"))?;
-
-    let image = read_json(&path(&described[0]["Config"]))?;
-    let config = &image["config"];
-    let user = format!("--userspec={}", config["User"].as_str().unwrap_or_default());
-    let (addr, etcd_addr) = (free_addr()?.to_string(), free_addr()?.to_string());
-    let mut variables = vec![("RAFT_KV_LISTEN_ADDR", &*addr), ("RAFT_KV_ETCD_ADDR", &*etcd_addr)];
-    // The programs outside the image are found with the other value of PATH.
-    let described =
-        strings(&config["Env"]).into_iter().filter_map(|variable| variable.split_once('='));
-    variables.extend(described.filter(|(name, _)| *name != "PATH"));
-    let start = |program: &str, before: &[&str], arguments: &[&str]| {
-        let mut command = Command::new(program);
-        command
-            .args(before)
-            .arg(&user)
-            .arg(&root)
-            .args(strings(&config["Entrypoint"]))
-            .args(arguments);
-        command.envs(variables.iter().copied());
-        command
-    };
-
-    let mount = format!("--mount-proc={}", root.join("proc").display());
-    // If this process is killed, the kernel ends everything in the outer one of the two namespaces.
-    let before =
-        ["--pid", "--fork", "--kill-child", "unshare", "--pid", "--fork", &*mount, "chroot"];
-    let arguments = [strings(&config["Cmd"]), vec!["--json"]].concat();
-    let mut member = Process::start(&start("unshare", &before, &arguments))?;
-    member.serving()?;
-    succeed(&start("chroot", &[], &["put", "greeting", "hello"]))?;
-    let found = succeed(&start("chroot", &[], &["get", "greeting"]))?;
-    if !found.contains("hello") {
-        return Err(format!("the member returned {found:?}"));
-    }
-    succeed(Command::new("chroot").arg(&root).args(["/usr/bin/etcd", "--version"]))?;
-    send_signal(innermost(member.id()), Signal::TERM)?;
-    member.finish()?.success()?;
+    let folder = scratch.join("containers");
+    create(&folder)?;
+    let mut script = Command::new("unshare");
+    script.args(["--net", "--pid", "--fork", "--kill-child", "--mount-proc"]);
+    script.args(["bash", "-c", include_str!("containers.sh"), "containers.sh"]);
+    let containers = Process::start(script.arg(image).arg(folder))?;
+    containers.finish_within(10 * LIMIT)?.success()?;
     Ok(())
-}
-
-/// The process for which `unshare` waits. It does not pass on signals.
-fn innermost(process: u32) -> u32 {
-    let children =
-        fs::read_to_string(format!("/proc/{process}/task/{process}/children")).unwrap_or_default();
-    let child = children.split_whitespace().next().and_then(|child| child.parse().ok());
-    child.map_or(process, innermost)
 }
 
 fn succeed(command: &Command) -> Result<String, String> {
@@ -243,12 +195,4 @@ fn succeed(command: &Command) -> Result<String, String> {
 fn unpack(archive: &Path, directory: &Path) -> Result<(), String> {
     let mut tar = Command::new("tar");
     run(tar.arg("--extract").arg("--file").arg(archive).arg("--directory").arg(directory)).map(drop)
-}
-
-fn read_json(path: &Path) -> Result<Value, String> {
-    serde_json::from_str(&files::read(path)?).map_err(files::at(path))
-}
-
-fn strings(list: &Value) -> Vec<&str> {
-    list.as_array().into_iter().flatten().filter_map(Value::as_str).collect()
 }

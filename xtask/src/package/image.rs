@@ -1,6 +1,8 @@
 //! The container image: the binary and glibc, without a shell or other programs. It is written as
 //! an OCI layout in a tar file, which also contains what `docker load` needs, so no container
 //! engine is needed.
+//!
+//! It has two tags with the same files. The second one starts as etcd's image does.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -17,6 +19,44 @@ use crate::workspace::run;
 const DATA: &str = "var/lib/raft-kv";
 /// The user and the group of the member. Kubernetes can check that a number is not root.
 const USER: &str = "65532";
+
+/// The program of etcd's image, and its working directory.
+const ETCD_PROGRAM: &str = "usr/local/bin/etcd";
+const ETCD_DATA: &str = "var/lib/etcd";
+
+/// How the containers of a tag start.
+#[derive(Clone, Copy)]
+enum Flavor {
+    RaftKv,
+    Etcd,
+}
+
+impl Flavor {
+    fn tag(self, release: &Release) -> String {
+        match self {
+            Self::RaftKv => release.version.to_string(),
+            Self::Etcd => format!("{}-etcd", release.version),
+        }
+    }
+
+    fn settings(self) -> Value {
+        match self {
+            Self::RaftKv => json!({
+                "User": format!("{USER}:{USER}"),
+                "Entrypoint": ["/usr/bin/raft-kv"],
+                "Cmd": ["start"],
+                "Env": ["PATH=/usr/bin", format!("RAFT_KV_DATA_DIR=/{DATA}")],
+                "Volumes": { (format!("/{DATA}")): {} },
+            }),
+            Self::Etcd => json!({
+                "User": "0",
+                "Cmd": [format!("/{ETCD_PROGRAM}")],
+                "Env": ["PATH=/usr/local/bin:/usr/bin"],
+                "WorkingDir": format!("/{ETCD_DATA}"),
+            }),
+        }
+    }
+}
 
 /// Files that glibc reads: the names of users, and how to find hosts.
 const SETTINGS: &[(&str, &str)] = &[
@@ -51,9 +91,9 @@ pub fn image(
 fn fill(root: &Path, contents: &Path) -> Result<(), String> {
     let binary = contents.join("raft-kv");
     copy(&binary, &root.join("usr/bin/raft-kv"))?;
-    // Manifests for etcd start a program with this name.
-    symlink("raft-kv", root.join("usr/bin/etcd"))
-        .map_err(|error| format!("usr/bin/etcd: {error}"))?;
+    create(&root.join("usr/local/bin"))?;
+    symlink("../../bin/raft-kv", root.join(ETCD_PROGRAM))
+        .map_err(|error| format!("{ETCD_PROGRAM}: {error}"))?;
     for license in ["LICENSE", "THIRD-PARTY-LICENSES"] {
         copy(&contents.join(license), &root.join("usr/share/doc/raft-kv").join(license))?;
     }
@@ -72,7 +112,9 @@ fn fill(root: &Path, contents: &Path) -> Result<(), String> {
     for (path, text) in SETTINGS {
         write(&root.join(path), text)?;
     }
-    create(&root.join(DATA))?;
+    for folder in [DATA, ETCD_DATA, "var/etcd"] {
+        create(&root.join(folder))?;
+    }
     publish(root)
 }
 
@@ -99,59 +141,61 @@ fn write_layout(release: &Release, layer: &Path, layout: &Path) -> Result<(), St
     let unpacked = digest(layer)?;
     run(Command::new("gzip").arg("--no-name").arg(format!("-{}", release.level)).arg(layer))?;
     let layer = add(&layer.with_extension("tar.gz"), "layer.v1.tar+gzip", &blobs)?;
-    let config = add_document("config.v1+json", &config(release, &unpacked)?)?;
-    let manifest = json!({
-        "schemaVersion": 2,
-        "mediaType": media_type("manifest.v1+json"),
-        "config": config,
-        "layers": [layer],
-    });
-    let mut manifest = add_document("manifest.v1+json", &manifest)?;
-    // With this name, no engine takes the image for one that it could download.
-    let name = format!("localhost/raft-kv:{}", release.version);
-    manifest["platform"] = json!({ "os": "linux", "architecture": release.arch });
-    manifest["annotations"] = json!({
-        "io.containerd.image.name": name,
-        "org.opencontainers.image.ref.name": release.version,
-    });
-    let index = json!({
-        "schemaVersion": 2,
-        "mediaType": media_type("index.v1+json"),
-        "manifests": [manifest],
-    });
     let path = |part: &Value| {
         format!("blobs/{}", part["digest"].as_str().unwrap_or_default().replace(':', "/"))
     };
-    let for_docker =
-        json!([{ "Config": path(&config), "RepoTags": [name], "Layers": [path(&layer)] }]);
+
+    let (mut manifests, mut for_docker) = (Vec::new(), Vec::new());
+    for flavor in [Flavor::RaftKv, Flavor::Etcd] {
+        let config = add_document("config.v1+json", &config(release, flavor, &unpacked)?)?;
+        let manifest = json!({
+            "schemaVersion": 2,
+            "mediaType": media_type("manifest.v1+json"),
+            "config": config,
+            "layers": [layer],
+        });
+        let mut manifest = add_document("manifest.v1+json", &manifest)?;
+
+        // With this name, no engine takes the image for one that it could download.
+        let tag = flavor.tag(release);
+        let name = format!("localhost/raft-kv:{tag}");
+        manifest["platform"] = json!({ "os": "linux", "architecture": release.arch });
+        manifest["annotations"] =
+            json!({ "io.containerd.image.name": name, "org.opencontainers.image.ref.name": tag });
+        manifests.push(manifest);
+        for_docker
+            .push(json!({ "Config": path(&config), "RepoTags": [name], "Layers": [path(&layer)] }));
+    }
+
+    let index = json!({
+        "schemaVersion": 2,
+        "mediaType": media_type("index.v1+json"),
+        "manifests": manifests,
+    });
     write(&layout.join("oci-layout"), &json!({ "imageLayoutVersion": "1.0.0" }).to_string())?;
     write(&layout.join("index.json"), &index.to_string())?;
-    write(&layout.join("manifest.json"), &for_docker.to_string())
+    write(&layout.join("manifest.json"), &json!(for_docker).to_string())
 }
 
 /// How containers of the image run.
-fn config(release: &Release, unpacked: &str) -> Result<Value, String> {
+fn config(release: &Release, flavor: Flavor, unpacked: &str) -> Result<Value, String> {
     let time = format!("--date=@{}", release.time);
     let created = run(Command::new("date").args(["--utc", &time, "+%Y-%m-%dT%H:%M:%SZ"]))?;
+
+    let mut settings = flavor.settings();
+    settings["ExposedPorts"] = json!({ "2379/tcp": {}, "2380/udp": {}, "2381/tcp": {} });
+    settings["Labels"] = json!({
+        "org.opencontainers.image.title": "raft-kv",
+        "org.opencontainers.image.description": "Replicated key-value store, compatible with etcd",
+        "org.opencontainers.image.version": release.version,
+        "org.opencontainers.image.revision": release.commit,
+        "org.opencontainers.image.licenses": "Apache-2.0",
+    });
     Ok(json!({
         "created": created,
         "os": "linux",
         "architecture": release.arch,
-        "config": {
-            "User": format!("{USER}:{USER}"),
-            "Entrypoint": ["/usr/bin/raft-kv"],
-            "Cmd": ["start"],
-            "Env": ["PATH=/usr/bin", format!("RAFT_KV_DATA_DIR=/{DATA}")],
-            "ExposedPorts": { "2379/tcp": {}, "2380/udp": {}, "2381/tcp": {} },
-            "Volumes": { (format!("/{DATA}")): {} },
-            "Labels": {
-                "org.opencontainers.image.title": "raft-kv",
-                "org.opencontainers.image.description": "Replicated key-value store, compatible with etcd",
-                "org.opencontainers.image.version": release.version,
-                "org.opencontainers.image.revision": release.commit,
-                "org.opencontainers.image.licenses": "Apache-2.0",
-            },
-        },
+        "config": settings,
         "rootfs": { "type": "layers", "diff_ids": [format!("sha256:{unpacked}")] },
         "history": [{ "created": created, "created_by": "cargo xtask package" }],
     }))

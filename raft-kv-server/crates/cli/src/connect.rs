@@ -339,7 +339,18 @@ fn plan(args: &ConnectArgs) -> Result<ConnectionPlan, Failure> {
     let is_used = std::fs::read_dir(DEFAULT_DATA_DIR).map(|mut entries| entries.next().is_some());
     let has_member = is_used.unwrap_or_else(|error| error.kind() != io::ErrorKind::NotFound);
     let default = has_member.then(|| PathBuf::from(DEFAULT_DATA_DIR));
-    plan_from(args, |name| std::env::var_os(name), default)
+    plan_from(args, |name| std::env::var_os(name), default.or_else(dir_in_place_of_etcd))
+}
+
+/// The data directory of a member that has taken the place of etcd in this container. `raft-kv
+/// etcd` names it in the command line of process 1, unless another program has started it.
+fn dir_in_place_of_etcd() -> Option<PathBuf> {
+    let command = std::fs::read_to_string("/proc/1/cmdline").unwrap_or_default();
+    let options = command.strip_prefix("raft-kv\0start\0").unwrap_or_default();
+    let named = options.split('\0').find_map(|word| word.strip_prefix("--data-dir="));
+
+    let dir = named.map(PathBuf::from).or(std::env::var_os("ETCD_DATA_DIR").map(PathBuf::from))?;
+    raft_kv::config::holds_member(&dir).then_some(dir)
 }
 
 /// What the options and the environment specify. Options take precedence over the environment, a

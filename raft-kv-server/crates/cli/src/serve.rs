@@ -101,6 +101,7 @@ async fn start_new_member(
     monitoring: &MonitoringListener,
     signals: &mut Signals,
 ) -> Result<Option<Node>, Failure> {
+    check::new_cluster(settings).map_err(Failure::usage)?;
     if !settings.join.is_empty() {
         monitoring.set_reason("the member is joining a cluster, or waits for one to join");
     }

@@ -42,6 +42,9 @@ pub fn problems(settings: &Settings) -> Vec<String> {
         return problems;
     }
     problems.extend(kind(settings).err());
+    if !raft_kv::backups::holds_etcd(&settings.data_dir) {
+        problems.extend(new_cluster(settings).err());
+    }
     problems.extend(unreadable("token-file", settings.token_file.as_deref()));
     let has_token = settings.token_file.is_some() || JOIN_TOKEN.is_in_environment();
     match (has_token, settings.join.is_empty()) {
@@ -52,6 +55,31 @@ pub fn problems(settings: &Settings) -> Vec<String> {
     }
     problems.extend(custom_root(settings).err().map(|failure| format!("ca-cert: {failure}")));
     problems
+}
+
+/// The variables with which a container of etcd names its data or its cluster.
+const ETCD_VARIABLES: [&str; 6] = [
+    "ETCD_DATA_DIR",
+    "ETCD_CONFIG_FILE",
+    "ETCD_NAME",
+    "ETCD_INITIAL_CLUSTER",
+    "ETCD_LISTEN_CLIENT_URLS",
+    "ETCD_ADVERTISE_CLIENT_URLS",
+];
+
+/// Rejects a new cluster in the environment of etcd. Its clients would find an empty store.
+pub fn new_cluster(settings: &Settings) -> Result<(), String> {
+    let is_set = |name: &&str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
+    let set = Vec::from_iter(ETCD_VARIABLES.into_iter().filter(is_set));
+    if set.is_empty() || settings.compat.is_on() || !settings.join.is_empty() {
+        return Ok(());
+    }
+    Err(format!(
+        "`raft-kv start` would create an empty cluster, but the environment has the settings of etcd \
+         ({}). To take its place, run `raft-kv etcd`, or the image whose tag ends with `-etcd`. For \
+         a new cluster, unset them",
+        set.join(", ")
+    ))
 }
 
 /// Whether a new member joins as a read replica or a witness.

@@ -80,7 +80,7 @@ impl AlertReconciler {
     /// Whether an alert that is raised here is stored as active.
     pub async fn has_stored_alerts(&self) -> Result<bool, Error> {
         let stored = Alerts::new(self.leader.client(), SystemClock).all().await?;
-        Ok(stored.iter().any(|alert| alert.ended.is_none() && KINDS.contains(&alert.kind)))
+        Ok(stored.iter().any(|alert| alert.ended.is_none() && is_raised_here(alert)))
     }
 
     /// Updates the alerts in memory. After an error, the last ones remain.
@@ -102,7 +102,7 @@ impl AlertReconciler {
         active.extend(self.cluster_alerts().await?);
         let alerts = Alerts::new(self.leader.client(), SystemClock);
         let stored =
-            async { alerts.clone().fenced(fence.await?).settle(&KINDS, &active).await }.await;
+            async { alerts.clone().fenced(fence.await?).settle(is_raised_here, &active).await }.await;
         if stored.is_ok() {
             active.clear();
         } else {
@@ -159,6 +159,8 @@ impl AlertReconciler {
     fn controller_alerts(&self) -> Result<ActiveAlerts, Error> {
         let controllers = self.leader.controllers()?;
         let failing = controllers.into_iter().flat_map(|controller| controller.failing);
+        // A slash marks the alerts of controllers in other processes.
+        let failing = failing.map(|(id, text)| (id.replace('/', "%2F"), text));
         Ok(first_few(AlertKind::ControllerFailing, failing.collect()))
     }
 
@@ -263,6 +265,12 @@ fn combine(kind: AlertKind, each: Vec<(String, String)>, all: &str, see: &str) -
         return ActiveAlerts::from([((kind, all.to_owned()), format!("{} {see}", each.len()))]);
     }
     each.into_iter().map(|(subject, text)| ((kind, subject), text)).collect()
+}
+
+/// A controller in another process raises and ends its own alerts, with the subject `NAME/ID`.
+fn is_raised_here(alert: &Alert) -> bool {
+    let is_foreign = alert.kind == AlertKind::ControllerFailing && alert.subject.contains('/');
+    KINDS.contains(&alert.kind) && !is_foreign
 }
 
 /// Alerts for the first subjects, whose texts come from other programs, and one for all others.

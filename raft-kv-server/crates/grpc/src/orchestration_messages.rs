@@ -26,9 +26,21 @@ type Read<T> = Result<T, Rejection>;
 const ERROR: &str = "raft-kv-error-bin";
 
 /// Adds `error` to its status. The gRPC code alone does not say whether a change may have been
-/// made.
+/// made. Clients in other languages get the outcome and the name of the error as text.
 pub fn with_error(mut status: Status, error: &Error) -> Status {
-    status.metadata_mut().insert_bin(ERROR, MetadataValue::from_bytes(&error.to_bytes()));
+    let (outcome, details) = match error {
+        Error::Rejected(Rejection::Auth(why)) => ("rejected", format!("{why:?}")),
+        Error::Rejected(why) => ("rejected", format!("{why:?}")),
+        Error::NotDone(why) => ("not-done", format!("{why:?}")),
+        Error::Unknown(why) => ("unknown", format!("{why:?}")),
+        _ => ("unknown", "Stopped".to_owned()),
+    };
+    let name = String::from_iter(details.chars().take_while(char::is_ascii_alphanumeric));
+
+    let metadata = status.metadata_mut();
+    metadata.insert_bin(ERROR, MetadataValue::from_bytes(&error.to_bytes()));
+    metadata.insert("raft-kv-outcome", MetadataValue::from_static(outcome));
+    metadata.insert("raft-kv-reason", name.parse().expect("letters and digits are valid metadata"));
     status
 }
 

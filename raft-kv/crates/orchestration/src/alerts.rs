@@ -96,19 +96,19 @@ impl<S: KeyValueStore, C: Clock> Alerts<S, C> {
         .await
     }
 
-    /// Makes the active alerts of these kinds equal to `wanted`, which maps kinds and subjects to
-    /// texts. New alerts are raised and missing ones are resolved. Alerts that stay active are not
-    /// raised again, except for a controller's new error.
+    /// Makes the active alerts that are the caller's own equal to `wanted`, which maps kinds and
+    /// subjects to texts. New alerts are raised and missing ones are resolved. Alerts that stay
+    /// active are not raised again, except for a controller's new error.
     ///
     /// # Errors
     /// As [`raise`](Self::raise).
     pub async fn settle(
         &self,
-        kinds: &[AlertKind],
+        is_own: impl Fn(&Alert) -> bool,
         wanted: &BTreeMap<(AlertKind, String), String>,
     ) -> Result<(), Error> {
         let mut open = self.all().await?;
-        open.retain(|alert| alert.ended.is_none() && kinds.contains(&alert.kind));
+        open.retain(|alert| alert.ended.is_none() && is_own(alert));
         for ((kind, subject), text) in wanted {
             let is_current =
                 |alert: &Alert| *kind != AlertKind::ControllerFailing || alert.text == *text;
@@ -246,7 +246,7 @@ mod tests {
         for step in steps {
             let wanted =
                 step.iter().map(|it| ((AlertKind::NodeDown, (*it).to_owned()), String::new()));
-            alerts.settle(&[AlertKind::NodeDown], &wanted.collect()).await.unwrap();
+            alerts.settle(|alert| alert.kind == AlertKind::NodeDown, &wanted.collect()).await.unwrap();
         }
         let mut all = alerts.all().await.unwrap();
         all.retain(|alert| alert.ended.is_none() && alert.kind == AlertKind::NodeDown);

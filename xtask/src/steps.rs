@@ -119,9 +119,8 @@ const ALL: &[Step] = &[
         run.clients(&["go"])
     }),
     Step("Kubernetes' storage layer", &[&GO], |run| run.clients(&["kubernetes"])),
-    Step("managers and workers in Python and Go", &[&PYTHON, &GO, &PROTOC], |run| {
-        run.clients(&["python-managers", "go-managers"])
-    }),
+    Step("the Go module", &[&GO, &PROTOC], |run| run.clients(&["go-module"])),
+    Step("the examples in Go and Python", &[&PYTHON, &GO], |run| run.clients(&["examples"])),
     Step("manifests of the Helm chart", &[&GO], |run| run.against_shipped("chart", &["manifests"])),
     Step("pods of the Helm chart", &[&ROOT, &GO, &NETWORK_TOOLS], |run| {
         run.against_shipped("chart", &["pods"])

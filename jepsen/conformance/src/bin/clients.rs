@@ -22,8 +22,8 @@ const ALL: [&str; 14] = [
     "bugs",
     "go",
     "kubernetes",
-    "python-managers",
-    "go-managers",
+    "go-module",
+    "examples",
     "etcd-tests",
 ];
 
@@ -41,7 +41,7 @@ struct Arguments {
     #[arg(long)]
     replica: bool,
     /// The clients to run: etcdctl, rust, python, node, patroni, prometheus, console,
-    /// object-storage, bugs, go, kubernetes, python-managers, go-managers, etcd-tests [default:
+    /// object-storage, bugs, go, kubernetes, go-module, examples, etcd-tests [default:
     /// all].
     names: Vec<String>,
 }
@@ -74,8 +74,8 @@ async fn main() -> ExitCode {
             "bugs" => bugs::run(&setting).await,
             "go" => go::rollback(&setting).and_then(|passed| Ok(passed + go::rotation(&setting)?)),
             "kubernetes" => go::kubernetes(&setting),
-            "python-managers" => managers::python(&setting),
-            "go-managers" => managers::go(&setting),
+            "go-module" => managers::go_module(&setting),
+            "examples" => managers::examples(&setting),
             "etcd-tests" => etcd_tests::run(&setting),
             other => Err(format!("unknown client {other:?}")),
         };

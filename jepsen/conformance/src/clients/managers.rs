@@ -1,138 +1,118 @@
-//! The managers and workers of `raft-kv-server/examples`, in Python and in Go. They must keep a
-//! service running while the leading manager, a worker and a member are killed, and the CA is
-//! replaced.
+//! The Go module, and the examples in Go and Python.
 
-use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 use serde_json::Value;
-use test_kit::{Process, build_go, go_toolchain, string_field};
+use test_kit::{Process, build_go, go_toolchain, run_go, string_field};
 
 use super::scripts::{run_command, venv_for};
 use super::{ClientTestConfig, scripts_dir};
 use crate::server::RaftKv;
 
-/// The first words of the commands that start a manager and a worker, and their environment.
-struct Programs {
-    manager: Vec<OsString>,
-    worker: Vec<OsString>,
-    python_path: PathBuf,
-}
+/// The time for the tests of the Go module, with their build.
+const GO_TEST_LIMIT: Duration = Duration::from_secs(30 * 60);
 
 fn wait_for<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> Result<T, String> {
     test_kit::wait_for(what, test_kit::LIMIT, || Ok(look()))
 }
 
-fn repository() -> PathBuf {
-    scripts_dir().join("../../..")
+fn server_dir(path: &str) -> PathBuf {
+    scripts_dir().join("../../../raft-kv-server").join(path)
 }
 
-/// Runs the examples in Python.
+/// Checks that the generated code is current, and runs the module's own tests on real members.
 ///
 /// # Errors
-/// The packages can't be installed, or the service does not run as it should.
-pub fn python(setting: &ClientTestConfig) -> Result<usize, String> {
-    let examples = repository().join("raft-kv-server/examples/python");
-    let dir = setting.tools.join("python-managers");
+/// A check or a test has failed.
+pub fn go_module(setting: &ClientTestConfig) -> Result<usize, String> {
+    let Some(binary) = &setting.binary else { return Ok(0) };
+    let (module, go) = (server_dir("go"), go_toolchain()?);
+    let toolchain = go.parent().map(Path::to_owned).unwrap_or_default();
+    let path = format!("{}:{}", toolchain.display(), std::env::var("PATH").unwrap_or_default());
+
+    let generated = tempfile::tempdir().map_err(|error| error.to_string())?;
+    run_command(Command::new(module.join("generate.sh")).arg(generated.path()).env("PATH", path))?;
+    let packages = [generated.path(), &module].map(|dir| dir.join("raftkvpb"));
+    run_command(Command::new("diff").args(["--recursive", "--brief"]).args(packages))
+        .map_err(|why| format!("run raft-kv-server/go/generate.sh: {why}"))?;
+
+    run_go(&module, &["mod", "tidy", "-diff"])?;
+    run_go(&module, &["vet", "./..."])?;
+    let unformatted = run_go(&module, &["fmt", "./..."])?;
+    if !unformatted.is_empty() {
+        return Err(format!("`go fmt` has changed {unformatted}"));
+    }
+
+    let binary = std::path::absolute(binary).map_err(|error| error.to_string())?;
+    let mut test = Command::new(go);
+    test.args(["test", "-race", "-count=1", "-p=1", "./..."]).env("RAFT_KV_BIN", binary);
+    let output = Process::start(test.current_dir(&module))?.finish_within(GO_TEST_LIMIT)?;
+    output.success()?;
+    Ok(1)
+}
+
+/// Returns the command that runs a program of the examples in Python, whose stubs it generates.
+fn python(setting: &ClientTestConfig) -> Result<impl Fn(&str) -> Command, String> {
+    let examples = server_dir("examples/python");
+    let dir = setting.tools.join("python-worker");
     let python = venv_for(&dir, &examples.join("requirements.txt"))?;
+
     let mut generate = Command::new(&python);
-    generate.args([
-        "-m",
-        "grpc_tools.protoc",
-        "--python_out=.",
-        "--grpc_python_out=.",
-        "--proto_path",
-    ]);
-    generate.arg(repository().join("raft-kv-server/crates/grpc/proto")).current_dir(&dir);
-    run_command(
-        generate
-            .args(["orchestration", "worker", "election", "lease", "header", "mvcc"].map(proto)),
-    )?;
-    let program = |name: &str| vec![python.clone().into(), "-B".into(), examples.join(name).into()];
-    run(
-        setting,
-        &Programs {
-            manager: program("manager.py"),
-            worker: program("worker.py"),
-            python_path: dir,
-        },
-    )
+    generate.args(["-m", "grpc_tools.protoc", "--python_out=.", "--grpc_python_out=."]);
+    generate.arg("--proto_path").arg(server_dir("crates/grpc/proto")).current_dir(&dir);
+    run_command(generate.args(["orchestration.proto", "worker.proto"]))?;
+
+    Ok(move |program: &str| {
+        let mut command = Command::new(&python);
+        command.arg("-B").arg(examples.join(program)).env("PYTHONPATH", &dir);
+        command
+    })
 }
 
-fn proto(name: &str) -> String {
-    format!("{name}.proto")
-}
-
-/// Runs the examples in Go.
+/// Runs the examples as the guide does. They must keep a service running while the leading manager,
+/// the worker in Go and a member are killed, and the CA is replaced.
 ///
 /// # Errors
 /// The programs can't be built, or the service does not run as it should.
-pub fn go(setting: &ClientTestConfig) -> Result<usize, String> {
-    let examples = repository().join("raft-kv-server/examples/go");
-    let toolchain = go_toolchain()?.parent().map(Path::to_owned).unwrap_or_default();
-    let path = format!("{}:{}", toolchain.display(), std::env::var("PATH").unwrap_or_default());
-    run_command(Command::new(examples.join("generate.sh")).env("PATH", path))?;
-    let program = |name: &str| {
-        let program = setting.tools.join("go").join(name);
-        build_go(&examples, &format!("./{name}"), &program).map(|()| vec![program.into()])
-    };
-    run(
-        setting,
-        &Programs {
-            manager: program("manager")?,
-            worker: program("worker")?,
-            python_path: PathBuf::new(),
-        },
-    )
-}
-
-fn run(setting: &ClientTestConfig, programs: &Programs) -> Result<usize, String> {
+pub fn examples(setting: &ClientTestConfig) -> Result<usize, String> {
     let Some(binary) = &setting.binary else { return Ok(0) };
+    let python = python(setting)?;
+    for name in ["manager", "worker"] {
+        let program = setting.tools.join("go").join(name);
+        build_go(&server_dir("go"), &format!("./examples/{name}"), &program)?;
+    }
+
     let mut server = RaftKv::start(binary, super::MEMBERS)?;
     let dir = tempfile::tempdir().map_err(|error| error.to_string())?;
     let path = |name: &str| dir.path().join(name).to_string_lossy().into_owned();
-    // The last member is never killed.
+    // The last member is never killed, and the first one is the only one that the programs are given.
     let cli = |server: &RaftKv, words: &[&str]| server.cluster.run_json(super::MEMBERS - 1, words);
-    let mut renewers = Vec::new();
-    let mut start = |words: &[OsString], name: &str, role: &[&str]| {
-        let token = path(&format!("{name}.token"));
-        cli(&server, &[&["token", "create", "--out", &token], role].concat())?;
-        let endpoints = server.endpoints();
-        let mut enroll = Command::new(binary);
-        run_command(enroll.args([
-            "enroll",
-            "--name",
-            name,
-            "--token-file",
-            &token,
-            "--endpoints",
-            &endpoints,
-            "--out",
-            &path(name),
-        ]))?;
-        let mut renew = Command::new(binary);
-        renewers.push(Process::start(renew.args([
-            "cert",
-            "renew",
-            "--watch",
-            "--endpoints",
-            &endpoints,
-            "--cert-dir",
-            &path(name),
-        ]))?);
-        let mut command = Command::new(&words[0]);
-        command.args(&words[1..]).arg(path(name)).env("PYTHONPATH", &programs.python_path);
-        Process::start(
-            command.args(role.contains(&"worker").then_some(name)).args(&server.address.addrs),
-        )
+    let given = server.address.addrs[0].clone();
+
+    let start_go = |program: &str, name: &str, role: &[&str]| {
+        let token = cli(&server, &[&["token", "create"], role].concat())?;
+        let mut command = Command::new(setting.tools.join("go").join(program));
+        command.args([name, &given]).env("RAFT_KV_TOKEN", string_field(&token, "token")?);
+        Process::start(command.current_dir(&dir))
     };
-    let mut leader = start(&programs.manager, "manager-1", &["client", "--orchestrator"])?;
-    leader.next_message("leading in term")?;
-    let mut standby = start(&programs.manager, "manager-2", &["client", "--orchestrator"])?;
-    let mut first = start(&programs.worker, "worker-1", &["worker"])?;
-    let _second = start(&programs.worker, "worker-2", &["worker"])?;
+    let mut leader = start_go("manager", "manager-1", &["client", "--orchestrator"])?;
+    leader.next_message("INFO leading")?;
+    let mut standby = start_go("manager", "manager-2", &["client", "--orchestrator"])?;
+    let mut first = start_go("worker", "worker-1", &["worker"])?;
+
+    let (token, endpoints, certs) = (path("token"), server.endpoints(), path("worker-2"));
+    cli(&server, &["token", "create", "worker", "--out", &token])?;
+    let mut enroll = Command::new(binary);
+    enroll.args(["enroll", "--name", "worker-2", "--token-file", &token, "--out", &certs]);
+    run_command(enroll.args(["--endpoints", &endpoints]))?;
+    let mut renew = Command::new(binary);
+    renew.args(["cert", "renew", "--watch", "--endpoints", &endpoints, "--cert-dir", &certs]);
+    let _renewer = Process::start(&renew)?;
+    let _second = Process::start(python("worker.py").args([&certs, "worker-2", &given]))?;
+
     let list = |server: &RaftKv, words: &[&str], field: &str| {
         cli(server, words).ok()?[field].as_array().cloned()
     };
@@ -149,11 +129,11 @@ fn run(setting: &ClientTestConfig, programs: &Programs) -> Result<usize, String>
     // The tasks end with the test, because they wait for its directory to go.
     let command = format!("sh -c 'while [ -d {} ]; do sleep 1; done'", dir.path().display());
     let deploy =
-        |server: &RaftKv, verb: &str, command: &str, replicas: usize| -> Result<(), String> {
+        |server: &RaftKv, command: &str, replicas: usize| -> Result<(), String> {
             let spec = serde_json::json!({ "command": command, "replicas": replicas }).to_string();
             fs::write(path("spec"), spec).map_err(|error| error.to_string())?;
             wait_for("the service is stored", || {
-                cli(server, &["state", verb, "service", "web", "--spec", &path("spec")]).ok()
+                cli(server, &["state", "update", "service", "web", "--spec", &path("spec")]).ok()
             })
             .map(drop)
         };
@@ -167,30 +147,35 @@ fn run(setting: &ClientTestConfig, programs: &Programs) -> Result<usize, String>
                     .filter(|all| all.len() == replicas && all.iter().all(runs))
             })
         };
-    deploy(&server, "create", &command, 3)?;
+    let manager = path("data/manager-1");
+    run_command(python("create_service.py").args([&manager, &given, "web", &command, "3"]))?;
     let before = running(&server, 3, None)?;
 
     leader.kill();
-    standby.next_message("leading in term")?;
+    standby.next_message("INFO leading")?;
     if running(&server, 3, None)? != before {
         return Err("the tasks have changed with the manager".into());
     }
     first.kill();
     running(&server, 3, Some(&second))?;
 
+    for killed in ["manager-1", "worker-1"] {
+        cli(&server, &["node", "rm", killed])?;
+    }
+
     // Both must connect again, with their new certificates.
     cli(&server, &["ca", "rotate", "--stolen", "--yes"])?;
     server.cluster.kill(0)?;
-    deploy(&server, "update", &command, 4)?;
+    deploy(&server, &command, 4)?;
     let before = running(&server, 4, Some(&second))?;
 
     // A deployment that fails costs one replica.
-    deploy(&server, "update", "false", 4)?;
+    deploy(&server, "false", 4)?;
     let kept = |tasks: &[Value]| tasks.iter().filter(|task| before.contains(task)).count();
     wait_for("a task is replaced", || {
         list(&server, &["task", "ls"], "tasks").filter(|all| kept(all) < 4)
     })?;
-    deploy(&server, "update", &command, 4)?;
+    deploy(&server, &command, 4)?;
     if kept(&running(&server, 4, Some(&second))?) != 3 {
         return Err("the deployment has stopped more than one replica".into());
     }

@@ -1,0 +1,373 @@
+package raftkv
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"time"
+
+	"google.golang.org/grpc"
+
+	pb "raft-kv.example/raftkv/raftkvpb"
+)
+
+const (
+	defaultHeartbeat     = 5 * time.Second
+	maxStatusesPerReport = 100
+	maxClaims            = 1000
+	// maxTakenSessions is how many sessions in a row are taken at once if another worker has the same
+	// certificate. A single one can be taken by an earlier request, which a slow member has carried
+	// out late.
+	maxTakenSessions = 5
+	// maxSlowness limits the factor of the time to respond. If one member after the other is late,
+	// the cause may be the network or the load.
+	maxSlowness = 8
+)
+
+// Why a session has ended.
+var (
+	errLate     = errors.New("the member has not responded in time")
+	errTaken    = errors.New("a newer session was opened")
+	errRestored = errors.New("the cluster was restored; naming this worker's tasks")
+	errReturn   = errors.New("the preferred member serves again")
+	errMistake  = errors.New("the members reject a message of this worker; check that the " +
+		"versions are compatible")
+)
+
+// sessions is what one session of a worker passes on to the next. The protocol is described in
+// docs/src/orchestrate/workers.md.
+type sessions struct {
+	agent *Agent
+	// token is that of the last update that was applied.
+	token     []byte
+	interval  time.Duration
+	slowness  time.Duration
+	taken     int
+	mustClaim bool
+}
+
+// longestPause lets a worker try three members before it is unreachable.
+func (s *sessions) longestPause() time.Duration { return s.interval * 2 / 5 }
+
+// responseTimeout is random, so that not all workers leave an overloaded member at once.
+func (s *sessions) responseTimeout() time.Duration {
+	return s.interval*s.slowness/2 + randomUpTo(s.longestPause())
+}
+
+// keepSession opens one session after the other, until the agent is closed.
+func (a *Agent) keepSession() {
+	all := &sessions{agent: a, interval: defaultHeartbeat, slowness: 1}
+	pauses, hasWarned := newPauses(defaultHeartbeat), false
+
+	for {
+		last := &session{sessions: all}
+		err := last.run()
+		if last.hasUpdated {
+			pauses.Reset()
+			hasWarned = false
+		}
+
+		pause := min(pauses.NextBackOff(), randomUpTo(all.longestPause()))
+		switch {
+		case a.node.ctx.Err() != nil:
+			a.end(errors.New("the agent is closed"))
+			return
+		case errors.Is(err, errMistake):
+			a.end(err)
+			return
+		case errors.Is(err, errTaken):
+			if all.taken++; all.taken >= maxTakenSessions {
+				a.end(ErrSessionTaken)
+				return
+			}
+		case errors.Is(err, errRestored):
+			a.node.log.Info(err.Error())
+			all.mustClaim, pause = true, 0 // scheduling waits for this worker
+		case errors.Is(err, errReturn):
+			a.node.reconnect(true)
+			pause = 0
+		case last.member != nil:
+			if errors.Is(err, errLate) && !last.isOpen {
+				all.slowness = min(2*all.slowness, maxSlowness)
+			}
+			if !hasWarned {
+				a.node.log.Warn("the session has ended; reconnecting", "member", last.member, "error", err)
+				hasWarned = true
+			}
+			a.node.leave(last.member)
+		}
+		sleep(a.node.ctx, pause)
+	}
+}
+
+func (a *Agent) end(why error) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	a.ended = why
+	a.changed.send()
+}
+
+// session is one stream to one member.
+type session struct {
+	*sessions
+	ctx    context.Context
+	end    context.CancelCauseFunc
+	stream grpc.BidiStreamingClient[pb.WorkerSays, pb.ManagerSays]
+	member *member
+
+	opened             time.Time
+	isOpen, hasUpdated bool
+	// asked is when the request was sent that the next beat answers.
+	asked     time.Time
+	heartbeat <-chan time.Time
+	// nextHeartbeat is when that timer fires.
+	nextHeartbeat time.Time
+	// watchdog ends the session if the member is late. That also ends a Send that is blocked.
+	watchdog *time.Timer
+	// report is the one that awaits its acknowledgement.
+	report  *pb.WorkerReport
+	reports uint64
+	// parts are those of an update that is not complete.
+	parts []*pb.WorkerUpdate
+}
+
+// run waits for a connection, and returns why the session on it has ended.
+func (s *session) run() error {
+	s.ctx, s.end = context.WithCancelCause(s.agent.node.ctx)
+	defer s.end(nil)
+
+	stream, err := pb.NewWorkerClient(s.agent.node.conn).Session(s.ctx)
+	if err != nil {
+		return err
+	}
+	s.stream, s.member, s.opened = stream, memberOf(stream), time.Now()
+	s.watchdog = time.AfterFunc(s.responseTimeout(), func() { s.end(errLate) })
+	defer s.watchdog.Stop()
+	defer s.close()
+
+	messages := make(chan *pb.ManagerSays)
+	go s.receive(messages)
+	go s.awaitPreferred(s.interval)
+	s.open()
+
+	for {
+		select {
+		case message := <-messages:
+			if err := s.take(message); err != nil {
+				return err
+			}
+		case <-s.heartbeat:
+			s.ask(&pb.WorkerSays{Says: &pb.WorkerSays_Heartbeat{Heartbeat: &pb.WorkerHeartbeat{}}})
+		case <-s.agent.reported:
+		case <-s.ctx.Done():
+			return context.Cause(s.ctx)
+		}
+		s.sendReport()
+	}
+}
+
+func (s *session) receive(messages chan<- *pb.ManagerSays) {
+	for {
+		message, err := s.stream.Recv()
+		if err != nil {
+			s.end(err)
+			return
+		}
+		select {
+		case messages <- message:
+		case <-s.ctx.Done():
+			return
+		}
+	}
+}
+
+// awaitPreferred ends a session at another member once the preferred one accepts connections. So
+// the sessions of a fleet stay spread.
+func (s *session) awaitPreferred(interval time.Duration) {
+	n := s.agent.node
+	for sleep(s.ctx, 5*interval+randomUpTo(10*interval)) {
+		preferred := n.endpoints()[:1]
+		if preferred[0] == s.member.endpoint {
+			continue
+		}
+		if trial, failed := dialFirst(s.ctx, preferred, n.identity().TLS(), 0); failed == nil {
+			trial.Close()
+			s.end(errReturn)
+		}
+	}
+}
+
+func (s *session) open() {
+	open := &pb.WorkerOpen{
+		Resume:      s.token,
+		Description: &pb.WorkerDescription{Name: s.agent.node.name, Description: s.agent.description},
+	}
+	if s.mustClaim {
+		claims := s.agent.claims()
+		open.Claims = &pb.WorkerClaims{Tasks: claims[:min(len(claims), maxClaims)]}
+	}
+
+	s.agent.mu.Lock()
+	s.agent.endSession = s.end
+	s.agent.mu.Unlock()
+	s.ask(&pb.WorkerSays{Says: &pb.WorkerSays_Open{Open: open}})
+}
+
+func (s *session) close() {
+	s.agent.mu.Lock()
+	defer s.agent.mu.Unlock()
+	s.agent.member = ""
+}
+
+// ask sends a request that a beat answers.
+func (s *session) ask(request *pb.WorkerSays) {
+	s.asked = time.Now()
+	s.watchdog.Reset(s.responseTimeout())
+	s.send(request)
+}
+
+func (s *session) send(message *pb.WorkerSays) {
+	// With io.EOF, Recv has the reason.
+	if err := s.stream.Send(message); err != nil && err != io.EOF {
+		s.end(err)
+	}
+}
+
+// sendReport sends the waiting statuses. One report is in flight at a time.
+func (s *session) sendReport() {
+	if !s.isOpen || s.report != nil {
+		return
+	}
+
+	var statuses []*pb.WorkerTaskStatus
+	s.agent.mu.Lock()
+	for _, status := range s.agent.unacknowledged {
+		if statuses = append(statuses, status); len(statuses) == maxStatusesPerReport {
+			break
+		}
+	}
+	s.agent.mu.Unlock()
+
+	if len(statuses) > 0 {
+		s.reports++
+		s.report = &pb.WorkerReport{Number: s.reports, Statuses: statuses}
+		s.send(&pb.WorkerSays{Says: &pb.WorkerSays_Report{Report: s.report}})
+	}
+}
+
+// take processes a message. An error ends the session.
+func (s *session) take(message *pb.ManagerSays) (err error) {
+	s.agent.mu.Lock()
+	defer s.agent.mu.Unlock()
+	if s.agent.noteLoss(); errors.Is(context.Cause(s.ctx), errLate) {
+		return errLate
+	}
+
+	switch says := message.Says.(type) {
+	case *pb.ManagerSays_Beat:
+		s.takeBeat(says.Beat)
+	case *pb.ManagerSays_Update:
+		err = s.takeUpdate(says.Update)
+	case *pb.ManagerSays_Acknowledged:
+		s.takeAcknowledgement(says.Acknowledged.Number)
+	case *pb.ManagerSays_Ended:
+		err = whyEnded(says.Ended.Why)
+	}
+
+	s.watchdog.Reset(max(time.Until(s.nextHeartbeat), 0) + s.responseTimeout())
+	return err
+}
+
+func (s *session) takeBeat(beat *pb.WorkerBeat) {
+	if time.Since(s.opened) >= s.interval {
+		s.taken = 0
+	}
+	s.isOpen, s.mustClaim = true, false
+	s.interval = time.Duration(max(beat.Milliseconds, 1)) * time.Millisecond
+	s.heartbeat, s.nextHeartbeat = time.After(s.interval), time.Now().Add(s.interval)
+
+	s.agent.member = s.member.endpoint
+	s.agent.lostAt = s.asked.Add(time.Duration(beat.LostAfter) * time.Millisecond)
+	s.agent.changed.send()
+
+	n := s.agent.node
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.spread = min(s.longestPause(), connectTimeout/2)
+}
+
+// takeUpdate applies an update once all its parts are there.
+func (s *session) takeUpdate(last *pb.WorkerUpdate) error {
+	expected := s.token
+	if len(s.parts) > 0 {
+		expected = s.parts[len(s.parts)-1].ResultsIn
+	}
+	if len(last.AppliesTo) > 0 && !bytes.Equal(last.AppliesTo, expected) {
+		return errors.New("an update is missing")
+	}
+	if s.parts = append(s.parts, last); last.More {
+		return nil
+	}
+
+	for _, part := range s.parts {
+		s.agent.apply(part)
+	}
+	s.parts, s.token, s.slowness, s.hasUpdated = nil, last.ResultsIn, 1, true
+	s.agent.isCurrent = true
+	s.agent.changed.send()
+	return nil
+}
+
+// apply is called with the lock.
+func (a *Agent) apply(update *pb.WorkerUpdate) {
+	isComplete := len(update.AppliesTo) == 0
+	if isComplete {
+		clear(a.tasks)
+		clear(a.objects)
+	}
+
+	for _, id := range update.Removed {
+		delete(a.tasks, id)
+	}
+	for _, ref := range update.RemovedObjects {
+		delete(a.objects, ObjectKey{ref.Kind, ref.Id})
+	}
+	for _, task := range update.Tasks {
+		a.tasks[task.Id] = task
+	}
+	for _, object := range update.Objects {
+		a.objects[ObjectKey{object.Ref.GetKind(), object.Ref.GetId()}] = object
+	}
+
+	items := len(update.Removed) + len(update.RemovedObjects) + len(update.Tasks) + len(update.Objects)
+	a.hasNews = a.hasNews || isComplete || items > 0
+}
+
+// takeAcknowledgement forgets the statuses of a report. Whether one was stored, outdated or not for
+// this node, it must not be repeated.
+func (s *session) takeAcknowledgement(number uint64) {
+	if s.report.GetNumber() != number {
+		return
+	}
+	for _, status := range s.report.GetStatuses() {
+		if s.agent.unacknowledged[status.Id] == status {
+			delete(s.agent.unacknowledged, status.Id)
+		}
+	}
+	s.report = nil
+}
+
+func whyEnded(why pb.WorkerEndedWhy) error {
+	switch why {
+	case pb.WorkerEndedWhy_WORKER_ENDED_TAKEN:
+		return errTaken
+	case pb.WorkerEndedWhy_WORKER_ENDED_MISTAKE:
+		return errMistake
+	case pb.WorkerEndedWhy_WORKER_ENDED_RESTORED:
+		return errRestored
+	default:
+		return fmt.Errorf("the member has ended it with %v", why)
+	}
+}

@@ -29,6 +29,20 @@ const TOKEN: &str = "RAFT_KV_TOKEN";
 /// With these options, a silent worker is down within one fault.
 const SHORT_HEARTBEAT: &[&str] = &["--worker-heartbeat", "1s"];
 
+/// With these options, a member has the heartbeat of the fleet's own managers.
+const FLEET_HEARTBEAT: &[&str] = &["--worker-heartbeat", "2s"];
+
+/// The program that the members run.
+#[derive(Clone, Debug)]
+pub enum MemberProgram {
+    /// `raft-kv`. Workers send a heartbeat every second.
+    Server,
+    /// `raft-kv`, for a fleet whose managers are its clients.
+    FleetServer,
+    /// This manager, which links the crate.
+    Manager(PathBuf),
+}
+
 /// With these options, a member has [`MIN_MEMORY_BYTES`].
 const LEAST_MEMORY: &[&str] = &["--memory", "256MiB"];
 
@@ -142,8 +156,7 @@ impl Cluster {
     }
 
     /// Like [`start_with_etcd`](Self::start_with_etcd), with the dedicated resources that the
-    /// planned faults need. Workers send a heartbeat every second. With a `manager`, the members
-    /// run that program.
+    /// planned faults need.
     ///
     /// # Errors
     /// See [`start`](Self::start). Also fails if the machine lacks a resource.
@@ -152,9 +165,13 @@ impl Cluster {
         dir: &Path,
         nodes: usize,
         resources: DedicatedResources,
-        manager: Option<PathBuf>,
+        program: MemberProgram,
     ) -> Result<Self, String> {
-        let options = if manager.is_some() { &[] } else { SHORT_HEARTBEAT };
+        let (options, manager) = match program {
+            MemberProgram::Server => (SHORT_HEARTBEAT, None),
+            MemberProgram::FleetServer => (FLEET_HEARTBEAT, None),
+            MemberProgram::Manager(path) => (&[][..], Some(path)),
+        };
         Self::start_cluster(binary, dir, nodes, true, options, resources, manager)
     }
 

@@ -1,9 +1,9 @@
 //! The managers and workers of the workload `fleet`. They are this program, started again with a
-//! subcommand.
+//! subcommand, or those of the Go module.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use clap::{Args, Subcommand};
@@ -21,6 +21,29 @@ pub(crate) const HEARTBEAT: Duration = Duration::from_secs(2);
 pub(crate) const WORKERS_PER_HOST: usize = 10;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
+/// The example manager of the Go module, and its twin of [`FleetProgram::Host`].
+#[derive(Debug)]
+pub struct GoPrograms {
+    pub(crate) manager: PathBuf,
+    pub(crate) host: PathBuf,
+}
+
+impl GoPrograms {
+    /// Builds them into the build cache, unless they are current.
+    ///
+    /// # Errors
+    /// Go is not installed, or the build fails.
+    pub fn build() -> Result<Self, String> {
+        let module = Path::new(env!("CARGO_MANIFEST_DIR")).join("../raft-kv-server/go");
+        let dir = test_kit::cache_dir()?.join("go-fleet");
+        let programs = Self { manager: dir.join("manager"), host: dir.join("host") };
+
+        test_kit::build_go(&module, "./examples/manager", &programs.manager)?;
+        test_kit::build_go(&module, "./internal/fleethost", &programs.host)?;
+        Ok(programs)
+    }
+}
 
 /// See the module documentation.
 #[derive(Subcommand, Debug)]

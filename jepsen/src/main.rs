@@ -8,7 +8,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use clap::Parser;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use raft_kv_jepsen::checker::{self, Verdict};
-use raft_kv_jepsen::fleet_programs::FleetProgram;
+use raft_kv_jepsen::fleet_programs::{FleetProgram, GoPrograms};
 use raft_kv_jepsen::run::{Options, run, until_signal};
 use raft_kv_jepsen::suite::{self, SUITES};
 use raft_kv_jepsen::workload::{self, Workload, lock};
@@ -128,6 +128,10 @@ fn run_command_line() -> Result<bool, String> {
     let members = usize::from(args.nodes) + usize::from(args.witness);
     let faults = nemesis::named(&args.nemesis, members, args.other_bin.is_some())
         .map_err(|why| format!("--nemesis: {why}"))?;
+    if args.workload.iter().any(|workload| workload.name == workload::fleet::IN_GO.name) {
+        // No module can be downloaded inside the network namespace.
+        GoPrograms::build()?;
+    }
     let network = faults.iter().any(|fault| fault.needs.network);
     if network || faults.iter().any(|fault| fault.needs.disks) {
         network::enter(network)?;

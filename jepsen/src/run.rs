@@ -9,7 +9,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{sleep, timeout};
 
 use crate::checker::{self, Verdict};
-use crate::cluster::{Cluster, DedicatedResources, MemberDirectory};
+use crate::cluster::{Cluster, DedicatedResources, MemberDirectory, MemberProgram};
 use crate::history::Recorder;
 use crate::nemesis::{Fault, FaultContext, Impact, Schedule, ScheduledFault};
 use crate::workload::{RunSize, RunState, RunningClients, Workload, fleet, probe};
@@ -58,6 +58,16 @@ impl Options {
     fn has_fleet(&self) -> bool {
         self.workloads.iter().any(|workload| workload.name.starts_with(fleet::WORKLOAD.name))
     }
+
+    fn member_program(&self) -> Result<MemberProgram, String> {
+        if self.workloads.iter().any(|workload| workload.name == fleet::IN_GO.name) {
+            return Ok(MemberProgram::FleetServer);
+        }
+        if !self.has_fleet() {
+            return Ok(MemberProgram::Server);
+        }
+        std::env::current_exe().map(MemberProgram::Manager).map_err(|error| error.to_string())
+    }
 }
 
 /// Runs the test and returns the verdicts.
@@ -72,13 +82,9 @@ pub async fn run(options: &Options) -> Result<Vec<Verdict>, String> {
         other_build: options.other_binary.is_some(),
         clocks: options.faults.iter().any(|fault| fault.needs.clocks),
     };
-    let manager = options
-        .has_fleet()
-        .then(std::env::current_exe)
-        .transpose()
-        .map_err(|error| error.to_string())?;
+    let program = options.member_program()?;
     let mut cluster =
-        Cluster::start_in(&options.binary, &nodes, options.nodes, resources, manager)?;
+        Cluster::start_in(&options.binary, &nodes, options.nodes, resources, program)?;
     if options.witness {
         cluster.join_with(&["--witness"])?;
         cluster.await_voters()?;

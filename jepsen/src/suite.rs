@@ -94,6 +94,14 @@ pub const SUITES: &[Suite] = &[
         workload: "fleet-outages",
     },
     Suite {
+        name: "fleet-go",
+        about: "the same with managers in Go, and workers in Go and Rust",
+        nodes: "3",
+        witness: false,
+        nemesis: "kill-leader,kill-all,pause,pause-all,isolate-leader,cut-outbound,disk-slow,replace,rotate-ca",
+        workload: "fleet-go",
+    },
+    Suite {
         name: "witness",
         about: "two members and a witness crash, lose power, or can't reach each other",
         nodes: "2",

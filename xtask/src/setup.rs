@@ -21,7 +21,7 @@ pub struct Need {
 /// What every build with RocksDB needs.
 pub const BUILD: &[&Need] = &[&COMPILER, &LIBCLANG];
 /// What the jepsen suites need.
-pub const SUITES: &[&Need] = &[&ROOT, &DISK_TOOLS, &NETWORK_TOOLS, &STRACE];
+pub const SUITES: &[&Need] = &[&ROOT, &GO, &DISK_TOOLS, &NETWORK_TOOLS, &STRACE];
 /// What the guides of the documentation need.
 pub const GUIDES: &[&Need] = &[&ROOT, &GO, &NETWORK_TOOLS, &CURL];
 

@@ -5,12 +5,16 @@
 //! In [`WITH_OUTAGES`], a few, most and all hosts then fall silent together, and return one by one.
 //! To the managers, a paused host is one that the network has cut off.
 //!
+//! In [`IN_GO`], the members are plain servers. Two managers in Go are their clients, and are killed
+//! in turn. Every other host has workers in Go.
+//!
 //! The detail of each event is a [`FleetEvent`]. After the faults, the sessions must be spread over
 //! all managers, and the cluster must write nothing more.
 
 use std::process::Command;
 use std::time::{Duration, Instant, SystemTime};
 
+use raft_kv::certificates::IssuedFor;
 use raft_kv::history::NewPoint;
 use raft_kv::orchestration::{
     Object, ObjectKey, Orchestrator, Page, SystemClock, TaskBy, TaskState, WorkerState,
@@ -24,7 +28,7 @@ use tokio::time::sleep;
 
 use super::{Fallible, RunState, Runner, Workload, managers};
 use crate::checker::fleet::{FleetChange, FleetEvent, FleetState};
-use crate::fleet_programs::{HEARTBEAT, WORKERS_PER_HOST};
+use crate::fleet_programs::{GoPrograms, HEARTBEAT, WORKERS_PER_HOST};
 use crate::history::{Event, Function};
 
 /// See the module documentation.
@@ -33,7 +37,7 @@ pub static WORKLOAD: Workload = Workload {
     about: "Real workers whose tasks must keep running; the members are managers that link the \
             crate",
     prefix: "_rk/o/service/",
-    runner: Runner::Prepared(|state| Box::pin(prepare(state, &[]))),
+    runner: Runner::Prepared(|state| Box::pin(prepare(state, &[], None))),
     minimum: |_| Vec::new(),
     final_check: None,
 };
@@ -43,7 +47,19 @@ pub static WITH_OUTAGES: Workload = Workload {
     name: "fleet-outages",
     about: "The workload `fleet`, after which a few, most and all workers are cut off",
     prefix: "_rk/o/service/",
-    runner: Runner::Prepared(|state| Box::pin(prepare(state, &OUTAGES))),
+    runner: Runner::Prepared(|state| Box::pin(prepare(state, &OUTAGES, None))),
+    minimum: |_| Vec::new(),
+    final_check: None,
+};
+
+/// The same as [`WITH_OUTAGES`], with the Go module.
+pub static IN_GO: Workload = Workload {
+    name: "fleet-go",
+    about: "The workload `fleet-outages` with managers in Go, and workers in Go and Rust",
+    prefix: "_rk/o/service/",
+    runner: Runner::Prepared(|state| {
+        Box::pin(async { prepare(state, &OUTAGES, Some(GoPrograms::build()?)).await })
+    }),
     minimum: |_| Vec::new(),
     final_check: None,
 };
@@ -74,12 +90,25 @@ struct Fleet {
     token: String,
     hosts: Vec<Process>,
     seen: FleetState,
+    go: Option<GoPrograms>,
+    /// Only those in Go: the others are the members.
+    managers: Vec<Process>,
 }
 
-async fn prepare(run: RunState, outages: &'static [(usize, Duration)]) -> Result<Fallible, String> {
+async fn prepare(
+    run: RunState,
+    outages: &'static [(usize, Duration)],
+    go: Option<GoPrograms>,
+) -> Result<Fallible, String> {
     let client = run.directory.connect(&run.directory.all_from(0)).await?;
     let token = client.join_token(Role::Worker).await.map_err(|error| error.to_string())?;
-    let mut fleet = Fleet { run, client, token, hosts: Vec::new(), seen: FleetState::default() };
+    let (hosts, managers, seen) = Default::default();
+    let mut fleet = Fleet { run, client, token, hosts, seen, go, managers };
+
+    if fleet.go.is_some() {
+        let token = fleet.manager_token().await?;
+        fleet.managers = vec![fleet.start_manager(0, &token)?, fleet.start_manager(1, &token)?];
+    }
     for host in 0..HOSTS {
         fleet.hosts.push(fleet.start_host(host)?);
         let began = Instant::now();
@@ -96,12 +125,17 @@ async fn prepare(run: RunState, outages: &'static [(usize, Duration)]) -> Result
 impl Fleet {
     async fn work(mut self, outages: &[(usize, Duration)]) -> Result<(), String> {
         let mut image = "v0".to_owned();
-        for round in 1.. {
+        for round in 1_usize.. {
             let point = format!("fleet-{round}");
             let has_point = round % 2 == 1
                 && self.client.point_create(&point, NewPoint::default()).await.is_ok();
             let previous = std::mem::replace(&mut image, format!("v{round}"));
             self.deploy("web", &image, REPLICAS, None).await?;
+            if !self.managers.is_empty() {
+                // It has its certificate, and needs no token.
+                self.managers[round % 2].kill();
+                self.managers[round % 2] = self.start_manager(round % 2, "")?;
+            }
             if round % 3 == 1 {
                 self.disturb_host(round % 2 == 0).await?;
             }
@@ -161,10 +195,30 @@ impl Fleet {
         }
     }
 
+    async fn manager_token(&self) -> Result<String, String> {
+        let token = self.client.token_create(Role::Client, IssuedFor::Orchestrator, "", None, None);
+        Ok(token.await.map_err(|error| error.to_string())?.1)
+    }
+
+    fn start_manager(&self, number: usize, token: &str) -> Result<Process, String> {
+        let (directory, name) = (&self.run.directory, format!("manager{number}"));
+        let mut command = Command::new(&self.go.as_ref().ok_or("the fleet is not in Go")?.manager);
+        command.args([&name, directory.grpc_addr(number)]).env("RAFT_KV_TOKEN", token);
+        Process::start_in(directory.dir(), &name, command.current_dir(directory.dir()))
+    }
+
     fn start_host(&self, host: usize) -> Result<Process, String> {
         let directory = &self.run.directory;
-        let mut command = Command::new(std::env::current_exe().map_err(|error| error.to_string())?);
-        command.args(["host", &host.to_string(), directory.grpc_addr(0), &self.token]);
+        let mut command;
+        if let Some(go) = self.go.as_ref().filter(|_| host.is_multiple_of(2)) {
+            command = Command::new(&go.host);
+            command.args([host, WORKERS_PER_HOST].map(|number| number.to_string()));
+        } else {
+            command = Command::new(std::env::current_exe().map_err(|error| error.to_string())?);
+            command.args(["host", &host.to_string()]);
+        }
+
+        command.args([directory.grpc_addr(0), &self.token]);
         Process::start_in(
             directory.dir(),
             &format!("host{host}"),
@@ -209,7 +263,8 @@ impl Fleet {
             image: image.into(),
             replicas,
         });
-        let spec = serde_json::json!({ "image": image, "replicas": replicas }).to_string();
+        let field = if self.go.is_some() { "command" } else { "image" };
+        let spec = serde_json::json!({ field: image, "replicas": replicas }).to_string();
         let wanted = Object::new(ObjectKey::new("service", name), name, spec);
         let began = Instant::now();
         while let Err(why) = self.write(wanted.clone(), point).await {
@@ -313,7 +368,7 @@ impl Fleet {
     async fn wait(&mut self, began: Instant, why: &str) -> Result<(), String> {
         sleep(POLL_INTERVAL).await;
         self.read_hosts()?;
-        self.hosts.iter_mut().try_for_each(Process::check_running)?;
+        self.hosts.iter_mut().chain(&mut self.managers).try_for_each(Process::check_running)?;
         if began.elapsed() < LIMIT { Ok(()) } else { Err(format!("after {LIMIT:?}, {why}")) }
     }
 

@@ -29,7 +29,7 @@ pub use clients::RunningClients;
 pub use definition::{BoxFuture, Fallible, FinalCheck, RunSize, Runner, Workload};
 
 /// Every workload, in the order of `--help`.
-pub static ALL: [&Workload; 20] = [
+pub static ALL: [&Workload; 21] = [
     &register::WORKLOAD,
     &append::WORKLOAD,
     &set::WORKLOAD,
@@ -44,6 +44,7 @@ pub static ALL: [&Workload; 20] = [
     &managers::WORKLOAD,
     &fleet::WORKLOAD,
     &fleet::WITH_OUTAGES,
+    &fleet::IN_GO,
     &archive::WORKLOAD,
     &probe::WORKLOAD,
     &replicas::WORKLOAD,
@@ -90,11 +91,11 @@ mod tests {
     fn workloads_have_separate_prefixes() {
         for (at, one) in ALL.iter().enumerate() {
             assert!(std::ptr::eq(named(one.name).unwrap(), *one), "{} is one name", one.name);
-            // The outages are a longer form of the fleet, and take its place.
+            // The other forms of the fleet take its place.
             let writes = |other: &&&Workload| {
                 !one.prefix.is_empty()
                     && !other.prefix.is_empty()
-                    && other.name != fleet::WITH_OUTAGES.name
+                    && ![fleet::WITH_OUTAGES.name, fleet::IN_GO.name].contains(&other.name)
             };
             for other in ALL.iter().skip(at + 1).filter(writes) {
                 let apart =

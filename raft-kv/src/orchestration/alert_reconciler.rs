@@ -102,7 +102,8 @@ impl AlertReconciler {
         active.extend(self.cluster_alerts().await?);
         let alerts = Alerts::new(self.leader.client(), SystemClock);
         let stored =
-            async { alerts.clone().fenced(fence.await?).settle(is_raised_here, &active).await }.await;
+            async { alerts.clone().fenced(fence.await?).settle(is_raised_here, &active).await }
+                .await;
         if stored.is_ok() {
             active.clear();
         } else {

@@ -128,15 +128,14 @@ pub fn examples(setting: &ClientTestConfig) -> Result<usize, String> {
 
     // The tasks end with the test, because they wait for its directory to go.
     let command = format!("sh -c 'while [ -d {} ]; do sleep 1; done'", dir.path().display());
-    let deploy =
-        |server: &RaftKv, command: &str, replicas: usize| -> Result<(), String> {
-            let spec = serde_json::json!({ "command": command, "replicas": replicas }).to_string();
-            fs::write(path("spec"), spec).map_err(|error| error.to_string())?;
-            wait_for("the service is stored", || {
-                cli(server, &["state", "update", "service", "web", "--spec", &path("spec")]).ok()
-            })
-            .map(drop)
-        };
+    let deploy = |server: &RaftKv, command: &str, replicas: usize| -> Result<(), String> {
+        let spec = serde_json::json!({ "command": command, "replicas": replicas }).to_string();
+        fs::write(path("spec"), spec).map_err(|error| error.to_string())?;
+        wait_for("the service is stored", || {
+            cli(server, &["state", "update", "service", "web", "--spec", &path("spec")]).ok()
+        })
+        .map(drop)
+    };
     let running =
         |server: &RaftKv, replicas: usize, only_on: Option<&str>| -> Result<Vec<Value>, String> {
             wait_for(&format!("{replicas} tasks run, on {only_on:?}"), || {

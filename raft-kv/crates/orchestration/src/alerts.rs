@@ -246,7 +246,10 @@ mod tests {
         for step in steps {
             let wanted =
                 step.iter().map(|it| ((AlertKind::NodeDown, (*it).to_owned()), String::new()));
-            alerts.settle(|alert| alert.kind == AlertKind::NodeDown, &wanted.collect()).await.unwrap();
+            alerts
+                .settle(|alert| alert.kind == AlertKind::NodeDown, &wanted.collect())
+                .await
+                .unwrap();
         }
         let mut all = alerts.all().await.unwrap();
         all.retain(|alert| alert.ended.is_none() && alert.kind == AlertKind::NodeDown);

@@ -483,7 +483,7 @@ fn extract_state(
     let (summary, keys) = read_all(file, key, extract)?;
     let state = StateDb::open(root, state_options(tuning))?;
     // The backup may contain corruption from the disk of the member that made it.
-    let damaged = check_files(&state.sst_files()?.1, &mut |_| true).unwrap_or_default();
+    let damaged = check_files(&state.data_files()?.1, &mut |_| true).unwrap_or_default();
     let all = state.view(|view| -> Result<(), StorageFailure> {
         if let Some(problem) = damaged.iter().find(|problem| problem.severity >= Severity::Unseen) {
             return Err(problem.clone().into());

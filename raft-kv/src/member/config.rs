@@ -329,6 +329,7 @@ pub(crate) fn state_options(tuning: &Tuning) -> StateOptions {
     let usual = StateOptions::default();
     StateOptions {
         block_cache_bytes: tuning.memory.block_cache(usual.block_cache_bytes),
+        value_cache_bytes: tuning.memory.value_cache(),
         write_buffer_bytes: tuning.memory.write_buffer(usual.write_buffer_bytes),
         ..usual
     }

@@ -9,7 +9,8 @@ use crate::limits::{DEFAULT_MEMORY_BYTES, MIN_MEMORY_BYTES};
 /// what the program that links it allocates, such as the cache of a controller.
 ///
 /// The [limits](crate::limits) for requests and responses hold from [`DEFAULT_MEMORY_BYTES`] on,
-/// and shrink below that. Half of any more memory goes to the block cache.
+/// and shrink below that. A quarter of what exceeds the minimum is for a cache of large values. Half
+/// of what exceeds the default goes to the block cache.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Memory(pub u64);
 
@@ -30,6 +31,10 @@ impl Memory {
     /// A flush makes two copies of it, so it has its `full` size only from 2 GiB on.
     pub(crate) fn write_buffer(self, full: usize) -> usize {
         Self(self.0 / 2).buffer(full)
+    }
+
+    pub(crate) fn value_cache(self) -> usize {
+        (self.0.saturating_sub(MIN_MEMORY_BYTES) / 4) as usize
     }
 
     pub(crate) fn block_cache(self, usual: usize) -> usize {

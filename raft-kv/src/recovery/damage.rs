@@ -171,7 +171,7 @@ pub(crate) async fn find_damage(member: &MemberContext) -> Option<StorageFailure
         return Some(failure);
     }
 
-    let (_, files) = member.runtime.state().sst_files().ok()?;
+    let (_, files) = member.runtime.state().data_files().ok()?;
     let end = Instant::now() + SEARCH_TIMEOUT;
     let look = move || check_files(&files, &mut |_| Instant::now() < end).ok();
     let found = tokio::task::spawn_blocking(look).await.ok().flatten()?;

@@ -11,6 +11,7 @@ use futures_util::FutureExt;
 use parking_lot::Mutex;
 use raft_kv_consensus::check::Problem;
 use raft_kv_formats::info::ScrubStatus;
+use raft_kv_rocks::check::is_data_file;
 use raft_kv_rocks::scrub::{ScrubControl, ScrubRound};
 use raft_kv_types::error::StorageFailure;
 
@@ -81,7 +82,7 @@ async fn round(
     dir: &Path,
     tuning: &Tuning,
 ) -> Result<Option<StorageFailure>, StorageFailure> {
-    let (state, files) = member.runtime.state().sst_files()?;
+    let (state, files) = member.runtime.state().data_files()?;
     let log = dir.join("log");
     // Raise the rate if a large disk would not be read within the interval, with a margin of a
     // quarter.
@@ -95,12 +96,11 @@ async fn round(
     let found = tokio::task::spawn_blocking(move || round.run(&running)).await;
     let Some(mut found) = found.expect("the scrub does not panic") else { return Ok(None) };
     drop(stop);
-    // Ignore problems in SST files that were deleted during the round.
-    let (_, files) = member.runtime.state().sst_files()?;
-    let is_sst = |path: &Path| path.extension().is_some_and(|extension| extension == "sst");
+    // Ignore problems in data files that were deleted during the round.
+    let (_, files) = member.runtime.state().data_files()?;
     found.retain(|problem| {
         let path = Path::new(&problem.file);
-        !is_sst(path) || files.iter().any(|file| file == path)
+        !is_data_file(path) || files.iter().any(|file| file == path)
     });
     let mut status = status.lock();
     status.rounds += 1;

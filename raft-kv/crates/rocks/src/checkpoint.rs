@@ -66,7 +66,7 @@ impl StateDb {
             Ok(Database::new(db, folder, generation))
         });
         let new = installed.map_err(|failure| shared.fail(failure))?;
-        let new = StateVersion::new(SharedSnapshot::new(Arc::new(new)));
+        let new = StateVersion::new(SharedSnapshot::new(Arc::new(new)), &shared.setup.options);
         *shared.current.lock() = Arc::new(new);
         old.replaced.store(true, Ordering::Release);
         Ok(())

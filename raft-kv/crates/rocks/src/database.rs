@@ -12,7 +12,9 @@ use rocksdb::{
     DBCompressionType, Error as RocksError, ErrorKind, LogLevel, Options,
 };
 
+use crate::check::is_data_file;
 use crate::limits::MAX_DATABASE_FILES;
+use crate::value_files::value_files;
 
 /// Options that have no function in the crate:
 /// - The age, in seconds, at which a file on the last level is rewritten without data that only old
@@ -62,6 +64,8 @@ pub(crate) fn write_delay(table: Table, files: u64) -> Duration {
 pub struct StateOptions {
     /// Size of the cache for uncompressed blocks in bytes, including indexes and filters.
     pub block_cache_bytes: usize,
+    /// Size of the cache for large values, in bytes; 0 for none.
+    pub value_cache_bytes: usize,
     /// Memory for writes that are not flushed yet, in bytes. A flush should begin at half of it.
     /// This also limits how much of the Raft log is replayed after a crash.
     pub write_buffer_bytes: usize,
@@ -87,6 +91,7 @@ impl Default for StateOptions {
     fn default() -> Self {
         Self {
             block_cache_bytes: 64 << 20,
+            value_cache_bytes: 0,
             write_buffer_bytes: 96 << 20,
             background_jobs: 2,
             level_bytes: 256 << 20,
@@ -176,16 +181,16 @@ impl DatabaseSetup {
             blocks.set_whole_key_filtering(true);
             blocks.set_optimize_filters_for_memory(true);
         }
-        if table == Table::Values {
-            // Neighbors are rarely read together.
-            blocks.set_block_size(2048);
-        }
         let mut options = Options::default();
         options.set_block_based_table_factory(&blocks);
         if table == Table::Values {
+            options.set_enable_blob_files(true);
+            options.set_blob_file_size(self.options.level_bytes / 4);
+            options.set_blob_compaction_readahead_size(1 << 20);
             // A file moves to the next level unchanged only if both have the same compression.
             options.set_compression_type(DBCompressionType::None);
-            // Otherwise removed values would stay until more are written.
+            // A value counts as garbage only once its removal is compacted. Without this, that
+            // would wait until more are written.
             options.add_compact_on_deletion_collector_factory(0, 0, 0.9);
         } else {
             // Level 0 and the level after it are rewritten soon, so speed matters there.
@@ -241,30 +246,32 @@ fn reject_unknown_tables(options: &Options, folder: &Path) -> Result<(), Storage
     }
 }
 
-/// The SST files of the database in `folder`, and their lengths. Opens it read-only.
-pub(crate) fn live_sst_files(folder: &Path) -> Result<BTreeMap<String, u64>, StorageFailure> {
+/// The SST files and blob files of the database in `folder`, and their lengths. Opens it read-only.
+pub(crate) fn live_data_files(folder: &Path) -> Result<BTreeMap<String, u64>, StorageFailure> {
     let options = StateOptions { block_cache_bytes: 1 << 20, ..StateOptions::default() };
     let db = DatabaseSetup::new(options).open_to_read(folder)?;
-    sst_files_of(&db, folder)
+    data_files_of(&db, folder)
 }
 
 /// The same for an open database.
-pub(crate) fn sst_files_of(
+pub(crate) fn data_files_of(
     db: &DB,
     folder: &Path,
 ) -> Result<BTreeMap<String, u64>, StorageFailure> {
     let files = db.live_files().map_err(|error| failed(folder, "listing its files", &error))?;
     let name = |name: &str| name.trim_start_matches('/').to_owned();
-    Ok(files.iter().map(|file| (name(&file.name), file.size as u64)).collect())
+    let tables = files.iter().map(|file| (name(&file.name), file.size as u64));
+    let values = value_files(db, folder)?.into_iter().map(|file| (file.name, file.bytes));
+    Ok(tables.chain(values).collect())
 }
 
 /// The file and the offset named in an error message of RocksDB.
 pub(crate) fn location_in(why: &str) -> Option<(String, Option<u64>)> {
-    let path =
-        why.split_whitespace().find(|word| word.starts_with('/') && word.contains(".sst"))?;
+    let mut words = why.split_whitespace().map(|word| word.trim_end_matches([',', ';', ':']));
+    let path = words.find(|word| word.starts_with('/') && is_data_file(word.as_ref()))?;
     let offset = why.split_once(" offset ").and_then(|(_, rest)| rest.split_whitespace().next());
     Some((
-        path.trim_end_matches([',', ';', ':']).to_owned(),
+        path.to_owned(),
         offset.and_then(|offset| offset.parse().ok()),
     ))
 }

@@ -4,7 +4,8 @@
 //! |---|---|
 //! | [`state`] | the store: writes, flushes and views |
 //! | `state_version`, `shared_snapshot` | what a view reads: recent writes in memory, and RocksDB below them |
-//! | `database`, `generations` | RocksDB's settings and errors, and the directories of the state |
+//! | `value_files`, `value_cache` | large values: the collection of their garbage, and their cache |
+//! | `database`, `data_files`, `generations` | RocksDB's settings, errors and files, and the directories of the state |
 //! | [`checkpoint`] | complete copies of the state, and how one replaces it |
 //! | [`check`], [`scrub`] | the search for damaged files, offline and while a member runs |
 //! | [`limits`] | this crate's limits |
@@ -20,6 +21,7 @@
 
 pub mod check;
 pub mod checkpoint;
+mod data_files;
 mod database;
 mod generations;
 pub mod limits;
@@ -27,3 +29,5 @@ pub mod scrub;
 mod shared_snapshot;
 pub mod state;
 mod state_version;
+mod value_cache;
+mod value_files;

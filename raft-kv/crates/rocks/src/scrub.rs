@@ -24,7 +24,7 @@ const CHECKS: usize = 3;
 pub struct ScrubRound {
     /// The directory of the current database.
     pub state: PathBuf,
-    /// The SST files of that database.
+    /// The data files of that database.
     pub files: Vec<PathBuf>,
     /// The directory of the Raft log.
     pub log: PathBuf,

@@ -32,7 +32,7 @@ use rocksdb::{
 use tokio::sync::Notify;
 
 pub use crate::database::StateOptions;
-use crate::database::{DatabaseSetup, failed, sst_files_of, write_delay};
+use crate::database::{DatabaseSetup, failed, data_files_of, write_delay};
 use crate::generations::{
     Database, generation_folder, generations, install, io_failed, make_private_dir,
 };
@@ -44,6 +44,8 @@ const MAX_BRIEFLY_SKIPPED: u64 = 1000;
 
 /// RocksDB's property for the sequence number of the oldest snapshot that a reader holds.
 const OLDEST_SNAPSHOT: &CStr = c"rocksdb.oldest-snapshot-sequence";
+/// Its property for the size of a table's blob files.
+const TOTAL_BLOB_FILE_SIZE: &CStr = c"rocksdb.total-blob-file-size";
 
 /// The store of one member. Clones refer to the same store; only one of them writes.
 #[derive(Clone)]
@@ -97,7 +99,7 @@ impl StateDb {
         };
         let folder = generation_folder(dir, generation);
         let db = setup.open(&folder, false)?;
-        reject_truncated_files(&db, &folder)?;
+        reject_incomplete_files(&db, &folder)?;
 
         // Only now, with the lock held, is it certain that no other process uses the directory.
         for older in generations.into_iter().filter(|other| *other != generation) {
@@ -109,7 +111,7 @@ impl StateDb {
         let shared = StateShared {
             dir: dir.into(),
             setup,
-            current: Mutex::new(Arc::new(StateVersion::new(stored))),
+            current: Mutex::new(Arc::new(StateVersion::new(stored, &options))),
             flushing: Mutex::new(()),
             is_behind: AtomicBool::new(false),
             failure: OnceLock::new(),
@@ -145,10 +147,10 @@ impl StateDb {
         self.shared.fail(failure);
     }
 
-    /// The directory of the current database, and its SST files.
-    pub fn sst_files(&self) -> Result<(PathBuf, Vec<PathBuf>), StorageFailure> {
+    /// The directory of the current database, and its SST files and blob files.
+    pub fn data_files(&self) -> Result<(PathBuf, Vec<PathBuf>), StorageFailure> {
         let database = self.shared.database();
-        let files = sst_files_of(database.db(), &database.folder)?;
+        let files = data_files_of(database.db(), &database.folder)?;
         let files = files.keys().map(|name| database.folder.join(name)).collect();
         Ok((database.folder.clone(), files))
     }
@@ -177,18 +179,19 @@ impl StateDb {
     /// The size of the files on disk, in bytes.
     pub fn disk_bytes(&self) -> u64 {
         let database = self.shared.database();
-        let of = |table| {
-            let size = properties::TOTAL_SST_FILES_SIZE;
-            database.db().property_int_value_cf(family(database.db(), table), size).ok().flatten()
+        let db = database.db();
+        let size = |table, property: &CStr| {
+            db.property_int_value_cf(family(db, table), property).ok().flatten().unwrap_or(0)
         };
-        Table::ALL.into_iter().filter_map(of).sum()
+        let tables = Table::ALL.map(|table| size(table, properties::TOTAL_SST_FILES_SIZE.as_c_str()));
+        tables.iter().sum::<u64>() + size(Table::Values, TOTAL_BLOB_FILE_SIZE)
     }
 }
 
 impl StateDb {
     /// Rewrites all of `table`, so that no file contains what was overwritten or removed before
     /// this call. Waits for the readers that may still need it. Only for small tables, because the
-    /// duration depends on the size.
+    /// duration depends on the size. It leaves the [blob files](Self::collect_values) as they are.
     pub fn rewrite(&self, table: Table) -> Result<(), StorageFailure> {
         let database = self.shared.flush()?;
 
@@ -207,7 +210,8 @@ impl StateDb {
     }
 
     /// Flushes, and returns the steps that release the space of all removed records. RocksDB does
-    /// that by itself only while more is written.
+    /// that by itself only while more is written. Large values then still have to be
+    /// [collected](Self::collect_values).
     pub fn reclaim_steps(&self) -> Result<Vec<ReclaimStep>, StorageFailure> {
         let database = self.shared.flush()?;
         let files = database.db().live_files();
@@ -310,6 +314,8 @@ impl StateStore for StateDb {
         self.shared.check_known()?;
 
         let batch = with_own_memory(batch);
+        let values = self.shared.current.lock().values.clone();
+        values.write(&batch);
         let (before, unflushed) = self.shared.change(|version| {
             let before = version.unflushed_bytes();
             version.write(batch);
@@ -536,9 +542,11 @@ impl StateView for StateDbView<'_> {
             return Err(failure.clone());
         }
         let Some(version) = self.version else { return self.read(table, key) };
+        let read = || self.read(table, key);
         match version.written(table, key) {
             Some(value) => Ok(value.clone()),
-            None => version.stored.get(table, key, || self.read(table, key)),
+            None if table == Table::Values => version.values.get(key, read),
+            None => version.stored.get(table, key, read),
         }
     }
 
@@ -608,14 +616,19 @@ pub(crate) fn family(db: &DB, table: Table) -> &ColumnFamily {
     db.cf_handle(table.name()).expect("every table is opened with the database")
 }
 
-/// Checks the ends of all SST files. RocksDB checks a file only when it first reads it.
-fn reject_truncated_files(db: &DB, folder: &Path) -> Result<(), StorageFailure> {
-    let files: Vec<PathBuf> =
-        sst_files_of(db, folder)?.keys().map(|name| folder.join(name)).collect();
-    match crate::check::check_ends(&files).into_iter().next() {
-        None => Ok(()),
-        Some(problem) => Err(problem.into()),
+/// Checks that all data files are there, and their ends. RocksDB checks a file only when it first
+/// reads it.
+fn reject_incomplete_files(db: &DB, folder: &Path) -> Result<(), StorageFailure> {
+    let names = data_files_of(db, folder)?.into_keys();
+    let (files, missing): (Vec<_>, Vec<_>) =
+        names.map(|name| folder.join(name)).partition(|file| file.exists());
+
+    // A compaction may have removed one since.
+    let needed = Vec::from_iter(data_files_of(db, folder)?.keys().map(|name| folder.join(name)));
+    if let Some(file) = missing.iter().find(|file| needed.contains(file)) {
+        return Err(StorageFailure::damaged(file.display().to_string(), "it is missing"));
     }
+    crate::check::check_ends(&files).into_iter().next().map_or(Ok(()), |problem| Err(problem.into()))
 }
 
 /// Creates the first, empty generation. It gets its name when it is complete. So a generation with

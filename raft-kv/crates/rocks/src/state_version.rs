@@ -11,7 +11,9 @@ use bytes::Bytes;
 use raft_kv_store::CowMap;
 use raft_kv_store::tables::{StateBatch, Table};
 
+use crate::database::StateOptions;
 use crate::shared_snapshot::SharedSnapshot;
+use crate::value_cache::ValueCache;
 
 /// The memory that a record needs besides its key and value, in bytes: two references, their shared
 /// counter, its part of a node of the map, and the overhead of two allocations.
@@ -37,6 +39,8 @@ impl RecentWrites {
 pub(crate) struct StateVersion {
     /// What RocksDB has.
     pub(crate) stored: Arc<SharedSnapshot>,
+    /// It is the same for all versions of a database.
+    pub(crate) values: Arc<ValueCache>,
     /// Writes that RocksDB is receiving.
     flushing: Option<Arc<RecentWrites>>,
     /// The last writes of [`Table::Live`] that RocksDB received. A lookup is cheaper here, and most
@@ -48,9 +52,10 @@ pub(crate) struct StateVersion {
 
 impl StateVersion {
     /// The content of a database, without newer writes.
-    pub(crate) fn new(stored: SharedSnapshot) -> Self {
+    pub(crate) fn new(stored: SharedSnapshot, options: &StateOptions) -> Self {
         Self {
             stored: Arc::new(stored),
+            values: Arc::new(ValueCache::new(options.value_cache_bytes)),
             flushing: None,
             flushed: Arc::default(),
             recent: RecentWrites::default(),

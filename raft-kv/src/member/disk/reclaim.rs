@@ -1,5 +1,5 @@
-//! Releases the space of removed records while the disk is short of it. Once writes are rejected,
-//! nothing else would.
+//! Releases the space of removed large values when that pays, and that of all removed records while
+//! the disk is short of it. Once writes are rejected, nothing else would.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -11,11 +11,17 @@ use raft_kv_types::Revision;
 use raft_kv_types::error::{Error, StorageFailure};
 
 use crate::member::context::MemberContext;
+use crate::member::disk::disk_monitor::DiskStatus;
 use crate::member::health::background_tasks::{NextRound, RoundResult};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Less than this is not worth the work.
 const MIN_GAIN: u64 = 8 << 20;
+/// Large values are collected once this many percent of their files are garbage. Each byte is then
+/// written about twice.
+const GARBAGE_PERCENT: u64 = 40;
+/// The same while the disk is short.
+const SHORT_DISK_GARBAGE_PERCENT: u64 = 5;
 /// The size of a key's records besides the key and the value.
 const KEY_OVERHEAD: u64 = 64;
 
@@ -41,15 +47,27 @@ impl ReclaimTask {
     }
 
     pub(crate) async fn round(&mut self) -> RoundResult {
-        let disk = self
-            .member
-            .disk
-            .last()
-            .filter(|disk| disk.is_short() && self.member.check_has_keys().is_ok());
-        let Some(disk) = disk else {
-            *self = Self::new(self.member.clone());
-            return Ok(NextRound::after(CHECK_INTERVAL));
-        };
+        let disk = self.member.disk.last().filter(|_| self.member.check_has_keys().is_ok());
+        let Some(disk) = disk else { return Ok(NextRound::after(CHECK_INTERVAL)) };
+
+        self.collect_values(disk).await?;
+        if disk.is_short() {
+            return self.compact_all(disk).await;
+        }
+        *self = Self::new(self.member.clone());
+        Ok(NextRound::after(CHECK_INTERVAL))
+    }
+
+    async fn collect_values(&self, disk: DiskStatus) -> Result<bool, Error> {
+        let state = self.member.runtime.state();
+        let percent = if disk.is_short() { SHORT_DISK_GARBAGE_PERCENT } else { GARBAGE_PERCENT };
+        // A write that fails would stop the member, and the log grows in the meantime.
+        let room = disk.free.saturating_sub(state.unflushed_bytes() + MIN_GAIN) / 2;
+        blocking(state, move |state| state.collect_values(percent, room)).await
+    }
+
+    /// Does one step of a compaction of all tables, if one is needed and has room.
+    async fn compact_all(&mut self, disk: DiskStatus) -> RoundResult {
         let state = self.member.runtime.state().clone();
         let (usage, history, points, is_collected) = self.member.read(|view| {
             Ok((

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use raft_kv_consensus::check::{Problem, Severity};
 use raft_kv_consensus::raft::PeerMessage;
 use raft_kv_net::{BulkConn, BulkError, BulkIncoming};
-use raft_kv_rocks::check::check_files;
+use raft_kv_rocks::check::{check_files, is_data_file};
 use raft_kv_types::Index;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, Rejection};
@@ -158,9 +158,9 @@ impl SstChecks {
     }
 }
 
-/// The damage in a received file, if it is an SST file.
+/// The damage in a received file, if it is a data file.
 fn damage_in(file: &Path) -> Option<Problem> {
-    if file.extension().is_none_or(|it| it != "sst") {
+    if !is_data_file(file) {
         return None;
     }
     let found = check_files(&[file.to_owned()], &mut |_| true).unwrap_or_default();

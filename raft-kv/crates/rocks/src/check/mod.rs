@@ -4,13 +4,15 @@
 //! It reads and never writes. An undamaged file is never reported as damaged, because a member acts
 //! on the result.
 
+mod blob;
+mod files;
 mod manifest;
 mod paced_reader;
 mod sst;
 mod state;
 
+pub use files::{check_ends, check_files, is_data_file};
 pub use raft_kv_consensus::log::verify as check_log;
-pub use sst::{check_ends, check_files};
 pub(crate) use state::check_manifest;
 pub use state::{StateSummary, check_state, locate};
 

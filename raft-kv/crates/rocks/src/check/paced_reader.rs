@@ -47,3 +47,8 @@ impl<'a, 'b> PacedReader<'a, 'b> {
 pub(super) fn masked(crc: u32) -> u32 {
     crc.rotate_right(15).wrapping_add(0xa282_ead8)
 }
+
+/// The little-endian number of 32 bits at `at`.
+pub(super) fn word(bytes: &[u8], at: usize) -> u32 {
+    u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"))
+}

@@ -7,11 +7,11 @@
 //! may have been longer. In this format (6), checksums depend on the position in the file, and the
 //! footer has one too. So every byte is covered, and a misplaced block is detected.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use raft_kv_consensus::check::{CheckAborted, Problem, ReadThrottle};
+use raft_kv_consensus::check::{CheckAborted, Problem};
 
-use super::paced_reader::{PacedReader, masked};
+use super::paced_reader::{PacedReader, masked, word};
 
 /// Bytes after a block: kind of compression and checksum.
 const TRAILER: u64 = 5;
@@ -30,9 +30,8 @@ const ZSTANDARD: u8 = 7;
 
 /// Checks the file at `path`. Returns at most one problem, because nothing can be said about the
 /// data after a damaged block.
-pub fn check(path: &Path, mut pace: ReadThrottle<'_>) -> Result<Option<Problem>, CheckAborted> {
-    let mut bytes = PacedReader::open(path, &mut pace)?;
-    let (blocks, base) = match end(path, &mut bytes)? {
+pub(super) fn check(path: &Path, bytes: &mut PacedReader<'_, '_>) -> Result<Option<Problem>, CheckAborted> {
+    let (blocks, base) = match end(path, bytes)? {
         Ok(found) => found,
         Err(problem) => return Ok(Some(problem)),
     };
@@ -40,14 +39,14 @@ pub fn check(path: &Path, mut pace: ReadThrottle<'_>) -> Result<Option<Problem>,
     let mut before = None;
     let mut start = 0;
     while start < blocks {
-        match end_of(&mut bytes, start, start, blocks, base)? {
+        match end_of(bytes, start, start, blocks, base)? {
             Some(end) => {
                 before = Some(start);
                 start = end;
             }
             None => {
                 let longer = match before {
-                    Some(begin) => end_of(&mut bytes, begin, start, blocks, base)?,
+                    Some(begin) => end_of(bytes, begin, start, blocks, base)?,
                     None => None,
                 };
                 let Some(end) = longer else {
@@ -64,49 +63,8 @@ pub fn check(path: &Path, mut pace: ReadThrottle<'_>) -> Result<Option<Problem>,
     Ok(None)
 }
 
-/// Returns the problems of several files. A file that was removed in the meantime was not needed
-/// any more.
-pub fn check_files(
-    files: &[PathBuf],
-    mut pace: ReadThrottle<'_>,
-) -> Result<Vec<Problem>, CheckAborted> {
-    let mut problems = Vec::new();
-    for file in files {
-        match check(file, &mut pace) {
-            Ok(problem) => problems.extend(problem),
-            Err(CheckAborted::Stopped) => return Err(CheckAborted::Stopped),
-            Err(CheckAborted::Failed(error)) if error.kind() == std::io::ErrorKind::NotFound => {}
-            Err(CheckAborted::Failed(error)) => problems.push(Problem::unreadable(file, &error)),
-        }
-    }
-    Ok(problems)
-}
-
-/// Checks only the ends of several files, which shows truncated files and reads very little. A file
-/// that was removed in the meantime was not needed any more.
-pub fn check_ends(files: &[PathBuf]) -> Vec<Problem> {
-    let mut problems = Vec::new();
-    for file in files {
-        match check_end(file) {
-            Ok(problem) => problems.extend(problem),
-            Err(CheckAborted::Failed(error)) if error.kind() != std::io::ErrorKind::NotFound => {
-                problems.push(Problem::unreadable(file, &error));
-            }
-            Err(_) => {}
-        }
-    }
-    problems
-}
-
-/// Checks only the end of the file. This costs very little and detects truncated files.
-fn check_end(path: &Path) -> Result<Option<Problem>, CheckAborted> {
-    let mut pace: ReadThrottle<'_> = &mut |_| true;
-    let mut bytes = PacedReader::open(path, &mut pace)?;
-    Ok(end(path, &mut bytes)?.err())
-}
-
 /// Returns the end of the blocks, and the number that all checksums of the file include.
-fn end(
+pub(super) fn end(
     path: &Path,
     bytes: &mut PacedReader<'_, '_>,
 ) -> Result<Result<(u64, u32), Problem>, CheckAborted> {
@@ -121,10 +79,6 @@ fn end(
     Ok(base
         .map(|base| (blocks, base))
         .map_err(|description| Problem::damage(path, blocks, description)))
-}
-
-fn word(bytes: &[u8], at: usize) -> u32 {
-    u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"))
 }
 
 /// The number added to checksums at `offset`.

@@ -1,4 +1,4 @@
-//! Checks the directory of the state: which SST files must be there, and whether they are intact.
+//! Checks the directory of the state: which data files must be there, and whether they are intact.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -9,8 +9,9 @@ use raft_kv_store::StateView;
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{ClusterId, Member, Revision, SnapshotMeta};
 
-use super::{check_ends, check_files, manifest};
+use super::{check_ends, check_files, is_data_file, manifest};
 use crate::checkpoint::inspect_checkpoint;
+use crate::data_files::live_data_files;
 use crate::database;
 
 /// A summary of an undamaged state.
@@ -44,7 +45,7 @@ pub fn check_state(
     let sound = manifest.is_none();
     problems.extend(manifest);
     // What RocksDB reads from a damaged manifest can't be relied on.
-    let live = if sound { Some(database::live_sst_files(&folder)) } else { None };
+    let live = if sound { Some(live_data_files(&folder)) } else { None };
     let (live, failed) = match live {
         Some(Ok(live)) => (Some(live), None),
         Some(Err(failed)) => (None, Some(failed)),
@@ -52,7 +53,7 @@ pub fn check_state(
     };
     let files = match live {
         Some(live) => check_presence(&folder, live, &mut problems)?,
-        None => sst_files_in(&folder)?,
+        None => data_files_in(&folder)?,
     };
     problems.extend(check_files(&files, &mut pace)?);
     let damaged =
@@ -80,11 +81,11 @@ pub fn locate(dir: &Path) -> Vec<Problem> {
     if let Ok(problem) = check_manifest(&folder, &mut |_| true) {
         problems.extend(problem);
     }
-    problems.extend(check_ends(&sst_files_in(&folder).unwrap_or_default()));
+    problems.extend(check_ends(&data_files_in(&folder).unwrap_or_default()));
     problems
 }
 
-/// Returns the first problem in the files that list the SST files in `folder`.
+/// Returns the first problem in the files that list the data files in `folder`.
 pub(crate) fn check_manifest(
     folder: &Path,
     mut pace: ReadThrottle<'_>,
@@ -142,11 +143,11 @@ fn newest(dir: &Path, problems: &mut Vec<Problem>) -> Result<Option<PathBuf>, Ch
     Ok(newest.map(|(_, path)| path))
 }
 
-fn sst_files_in(folder: &Path) -> Result<Vec<PathBuf>, CheckAborted> {
+fn data_files_in(folder: &Path) -> Result<Vec<PathBuf>, CheckAborted> {
     let mut files = Vec::new();
     for entry in fs::read_dir(folder)? {
         let path = entry?.path();
-        if path.extension().is_some_and(|extension| extension == "sst") {
+        if is_data_file(&path) {
             files.push(path);
         }
     }
@@ -154,7 +155,7 @@ fn sst_files_in(folder: &Path) -> Result<Vec<PathBuf>, CheckAborted> {
     Ok(files)
 }
 
-/// Returns the SST files that must be there and are. Reports files that are missing, have another
+/// Returns the data files that must be there and are. Reports files that are missing, have another
 /// length, or are left over.
 fn check_presence(
     folder: &Path,
@@ -162,7 +163,7 @@ fn check_presence(
     problems: &mut Vec<Problem>,
 ) -> Result<Vec<PathBuf>, CheckAborted> {
     let mut files = Vec::new();
-    for path in sst_files_in(folder)? {
+    for path in data_files_in(folder)? {
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         let Some(length) = live.remove(name) else {
             problems.push(Problem::note(&path, "left over; the next start removes it"));

@@ -14,6 +14,7 @@ use tempfile::TempDir;
 use super::*;
 use crate::generations::generation_folder;
 use crate::state::tests::new_state;
+use crate::state::{StateDb, StateOptions};
 
 fn all(_: u64) -> bool {
     true
@@ -26,7 +27,7 @@ fn state(values: usize) -> TempDir {
     for table in [Table::Live, Table::Values, Table::Past] {
         let mut writes = Vec::new();
         for number in 0..values {
-            let mut value = vec![b'x'; number % 700];
+            let mut value = vec![b'x'; 1 + number % 700];
             if number % 2 == 0 {
                 chance.fill_bytes(&mut value);
             }
@@ -49,6 +50,10 @@ fn files(folder: &Path, with: &str) -> Vec<PathBuf> {
     found.sort();
     assert!(!found.is_empty(), "no {with} in {}", folder.display());
     found
+}
+
+fn data_files(dir: &TempDir) -> Vec<PathBuf> {
+    [".sst", ".blob"].map(|ending| files(&folder(dir), ending)).concat()
 }
 
 /// Changes the byte at `at` of `path` while `run` runs.
@@ -74,7 +79,7 @@ fn problems(dir: &Path) -> Vec<Problem> {
 fn undamaged_tables_of_every_size_have_no_problems() {
     for values in [1, 10, 3000] {
         let dir = state(values);
-        let tables = files(&folder(&dir), ".sst");
+        let tables = data_files(&dir);
         assert_eq!(check_files(&tables, &mut all).unwrap(), []);
         let severity = |problem: &Problem| problem.severity;
         assert!(
@@ -86,9 +91,9 @@ fn undamaged_tables_of_every_size_have_no_problems() {
 #[test]
 fn damage_to_every_byte_of_a_table_is_found() {
     let dir = state(12);
-    for table in files(&folder(&dir), ".sst") {
+    for table in data_files(&dir) {
         let len = fs::metadata(&table).unwrap().len() as usize;
-        assert!(len > 1000, "several kinds of blocks");
+        assert!(len > 500, "several blocks or values");
         for at in 0..len {
             let found = flipped(&table, at, (at % 8) as u8, || {
                 check_files(std::slice::from_ref(&table), &mut all).unwrap()
@@ -182,6 +187,24 @@ fn missing_truncated_and_left_over_files_are_reported() {
     fs::remove_dir_all(folder(&dir)).unwrap();
     fs::remove_dir_all(dir.path().join("db-00000000")).unwrap();
     check(Severity::Damage, "holds no state");
+}
+
+#[test]
+fn a_missing_or_truncated_blob_file_is_reported_and_prevents_the_start() {
+    let dir = state(10);
+    let blob = files(&folder(&dir), ".blob").remove(0);
+    let check = || {
+        let is_named = |problem: &Problem| Path::new(&problem.file) == blob;
+        assert!(problems(dir.path()).iter().any(is_named), "{:?}", problems(dir.path()));
+
+        let failure = StateDb::open(dir.path(), StateOptions::default()).err().unwrap();
+        assert!(failure.is_damage && failure.file.ends_with(".blob"), "{failure}");
+    };
+
+    fs::write(&blob, &fs::read(&blob).unwrap()[..100]).unwrap();
+    check();
+    fs::remove_file(&blob).unwrap();
+    check();
 }
 
 #[test]

@@ -279,7 +279,7 @@ fn files(folder: &Path, like: &str) -> Vec<PathBuf> {
 }
 
 fn tables(state: &StateDb) -> Vec<PathBuf> {
-    let (folder, tables) = state.sst_files().unwrap();
+    let (folder, tables) = state.data_files().unwrap();
     tables.into_iter().map(|table| folder.join(table)).collect()
 }
 

@@ -442,6 +442,12 @@ pub fn value_key(key: &[u8], revision: Revision) -> Bytes {
     [&revision.to_be_bytes(), key].concat().into()
 }
 
+/// The revision and the key in a [`value_key`]; `None` if it is too short for one.
+pub fn split_value_key(record: &[u8]) -> Option<(Revision, &[u8])> {
+    let (revision, key) = record.split_first_chunk()?;
+    Some((Revision::from_be_bytes(*revision), key))
+}
+
 /// The key in [`Table::Past`] for the version of `key` created at `revision`.
 /// Newer versions come first, so one seek to (key, R) finds the newest version created at or before
 /// R.

@@ -8,6 +8,8 @@
 pub mod conformance;
 pub(crate) mod cow_map;
 pub(crate) mod format;
+
+pub use format::{split_value_key, value_key};
 #[cfg(any(test, feature = "test-hooks"))]
 pub(crate) mod memory;
 pub(crate) mod sorted_keys;

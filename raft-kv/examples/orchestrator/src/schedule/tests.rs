@@ -238,7 +238,8 @@ fn finished_tasks_follow_the_restart_policy() {
         ("{condition: on-failure}", Complete, 0, 0),
         ("{condition: on-failure}", Rejected, 0, 1),
         ("{condition: none}", Failed, 0, 0),
-        ("{condition: none}", Orphaned, 1, 1),
+        // It has ended since a backup, with an unknown outcome.
+        ("{condition: none}", Orphaned, 0, 0),
     ] {
         let mut simulation = Simulation::new();
         simulation.deploy(&format!("{{a: {{command: x, deploy: {{restart_policy: {policy}}}}}}}"));

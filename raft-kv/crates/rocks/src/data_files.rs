@@ -1,0 +1,63 @@
+//! Lists the SST files and the blob files that a database needs.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use raft_kv_store::tables::Table;
+use raft_kv_types::error::StorageFailure;
+use rocksdb::{DB, properties};
+
+use crate::database::{DatabaseSetup, StateOptions, failed, family};
+
+/// The bytes of a blob file besides its records: the header and the footer.
+const BLOB_FRAME_BYTES: u64 = 30 + 32;
+
+/// The SST files and blob files of the database in `folder`, and their lengths. Opens it read-only.
+pub(crate) fn live_data_files(folder: &Path) -> Result<BTreeMap<String, u64>, StorageFailure> {
+    let options = StateOptions { block_cache_bytes: 1 << 20, ..StateOptions::default() };
+    let db = DatabaseSetup::new(options).open_to_read(folder)?;
+    data_files_of(&db, folder)
+}
+
+/// The same for an open database.
+pub(crate) fn data_files_of(
+    db: &DB,
+    folder: &Path,
+) -> Result<BTreeMap<String, u64>, StorageFailure> {
+    let files = db.live_files().map_err(|error| failed(folder, "listing its files", &error))?;
+    let name = |name: &str| name.trim_start_matches('/').to_owned();
+    let tables = files.iter().map(|file| (name(&file.name), file.size as u64));
+    let values = value_files(db, folder)?.into_iter().map(|file| (file.name, file.bytes));
+    Ok(tables.chain(values).collect())
+}
+
+/// A blob file that the database needs.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct ValueFile {
+    pub(crate) name: String,
+    /// Its length.
+    pub(crate) bytes: u64,
+    /// The part of it whose removal a compaction has seen.
+    pub(crate) garbage: u64,
+}
+
+/// The blob files of a database, the oldest first. The crate `rocksdb` has no function for this, so
+/// they are taken from RocksDB's description of the table.
+pub(crate) fn value_files(db: &DB, folder: &Path) -> Result<Vec<ValueFile>, StorageFailure> {
+    let description = db.property_value_cf(family(db, Table::Values), properties::SSTABLES);
+    let description = description.map_err(|error| failed(folder, "listing its files", &error))?;
+
+    let parse = |line: &str| {
+        let field = |name| -> u64 {
+            let value = line.split(' ').skip_while(|word| *word != name).nth(1);
+            value.and_then(|value| value.parse().ok()).expect("the tests pin RocksDB's format")
+        };
+        ValueFile {
+            name: format!("{:06}.blob", field("blob_file_number:")),
+            bytes: field("total_blob_bytes:") + BLOB_FRAME_BYTES,
+            garbage: field("garbage_blob_bytes:"),
+        }
+    };
+    let lines = description.iter().flat_map(|text| text.lines());
+    Ok(lines.filter(|line| line.starts_with("blob_file_number:")).map(parse).collect())
+}

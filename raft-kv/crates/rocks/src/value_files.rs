@@ -1,0 +1,182 @@
+//! RocksDB's blob files, which hold the large values. [`Table::Values`] only has their keys, so its
+//! compactions rewrite no value.
+//!
+//! A removed value stays in its file as garbage. RocksDB's own collection would move the oldest
+//! values at every compaction, whether that frees anything or not. So it is on only for a pass that
+//! pays.
+
+use std::path::Path;
+
+use raft_kv_store::tables::Table;
+use raft_kv_types::error::StorageFailure;
+use rocksdb::{BottommostLevelCompaction, CompactOptions, DB, properties};
+
+use crate::check::BLOB_FRAME_BYTES;
+use crate::database::failed;
+use crate::state::{StateDb, family};
+
+/// Less garbage than this is not worth a pass, in bytes.
+const MIN_GARBAGE: u64 = 4 << 20;
+/// Each flush makes a file. Above this number, they are merged if they are small on average.
+const MAX_SMALL_FILES: usize = 256;
+const SMALL_FILE_BYTES: u64 = 4 << 20;
+/// A pass also rewrites all keys. It may move this many times as much in values.
+const VALUES_PER_KEY_BYTE: u64 = 4;
+
+/// A blob file that the database needs.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct ValueFile {
+    pub(crate) name: String,
+    /// Its length.
+    pub(crate) bytes: u64,
+    /// The part of it whose removal a compaction has seen.
+    garbage: u64,
+}
+
+/// The blob files of a database, the oldest first. The crate `rocksdb` has no function for this, so
+/// they are taken from RocksDB's description of the table.
+pub(crate) fn value_files(db: &DB, folder: &Path) -> Result<Vec<ValueFile>, StorageFailure> {
+    let description = db.property_value_cf(family(db, Table::Values), properties::SSTABLES);
+    let description = description.map_err(|error| failed(folder, "listing its files", &error))?;
+
+    let parse = |line: &str| {
+        let field = |name| -> u64 {
+            let value = line.split(' ').skip_while(|word| *word != name).nth(1);
+            value.and_then(|value| value.parse().ok()).expect("the tests pin RocksDB's format")
+        };
+        ValueFile {
+            name: format!("{:06}.blob", field("blob_file_number:")),
+            bytes: field("total_blob_bytes:") + BLOB_FRAME_BYTES,
+            garbage: field("garbage_blob_bytes:"),
+        }
+    };
+    let lines = description.iter().flat_map(|text| text.lines());
+    Ok(lines.filter(|line| line.starts_with("blob_file_number:")).map(parse).collect())
+}
+
+/// How many of the oldest `files` a pass should empty, if it may write `room` bytes. It can't leave
+/// out older ones.
+fn files_to_empty(files: &[ValueFile], garbage_percent: u64, room: u64) -> usize {
+    let total: u64 = files.iter().map(|file| file.bytes).sum();
+    let garbage: u64 = files.iter().map(|file| file.garbage).sum();
+
+    let are_small = files.len() > MAX_SMALL_FILES && total < files.len() as u64 * SMALL_FILE_BYTES;
+    let has_garbage = garbage >= MIN_GARBAGE && garbage * 100 > total * garbage_percent;
+    if !are_small && !has_garbage {
+        return 0;
+    }
+
+    // Newer files have the least garbage, and will get more.
+    let (mut moved, mut freed) = (0, 0);
+    let is_included = |file: &&ValueFile| {
+        let is_enough = !are_small && freed >= garbage / 2;
+        moved += file.bytes - file.garbage;
+        freed += file.garbage;
+        !is_enough && moved <= room
+    };
+    files.iter().take_while(is_included).count()
+}
+
+impl StateDb {
+    /// Moves the remaining values of the oldest blob files into new ones, if over `garbage_percent`
+    /// of all are garbage, or if there are many small ones. Writes at most `room` bytes. Returns
+    /// whether it has done so; then another pass may pay, too.
+    pub fn collect_values(&self, garbage_percent: u64, room: u64) -> Result<bool, StorageFailure> {
+        let database = self.shared.database();
+        let (db, folder) = (database.db(), &database.folder);
+        let table = family(db, Table::Values);
+
+        let keys = db.property_int_value_cf(table, properties::TOTAL_SST_FILES_SIZE);
+        let keys = keys.map_err(|error| failed(folder, "measuring", &error))?.unwrap_or(0);
+        let usual = self.shared.setup.options.level_bytes.max(VALUES_PER_KEY_BYTE * keys);
+        let room = usual.min(room.saturating_sub(keys));
+        if files_to_empty(&value_files(db, folder)?, garbage_percent, room) == 0 {
+            return Ok(false);
+        }
+
+        // With keys on several levels, the pass would move some values once for each.
+        let all = None::<&[u8]>;
+        db.compact_range_cf(table, all, all);
+        let files = value_files(db, folder)?;
+        let count = files_to_empty(&files, garbage_percent, room);
+
+        if count > 0 {
+            // RocksDB rounds down.
+            let share = ((count as f64 + 0.5) / files.len() as f64).min(1.0).to_string();
+            let set_collection = |is_on: &str| {
+                let options = [
+                    ("enable_blob_garbage_collection", is_on),
+                    ("blob_garbage_collection_age_cutoff", &share),
+                ];
+                db.set_options_cf(table, &options)
+            };
+
+            let mut options = CompactOptions::default();
+            options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
+            let collected =
+                set_collection("true").map(|()| db.compact_range_cf_opt(table, all, all, &options));
+            let ended = set_collection("false");
+            collected.and(ended).map_err(|error| failed(folder, "collecting values", &error))?;
+        }
+        self.shared.check(&database).map(|()| true)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use raft_kv_store::tables::value_key;
+    use raft_kv_store::tables::{StateBatch, StateStore};
+
+    use super::*;
+    use crate::state::tests::new_state;
+
+    const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn a_pass_empties_the_oldest_files_while_that_pays() {
+        let check = |files: &[(u64, u64)], room: u64, expected: usize| {
+            let file = |(bytes, garbage): &(u64, u64)| ValueFile {
+                name: String::new(),
+                bytes: bytes * MIB,
+                garbage: garbage * MIB,
+            };
+            let files = Vec::from_iter(files.iter().map(file));
+            assert_eq!(files_to_empty(&files, 40, room * MIB), expected, "{files:?}");
+        };
+        check(&[(10, 7), (10, 0)], 100, 0);
+        check(&[(10, 9), (10, 5), (10, 0)], 100, 1);
+        check(&[(10, 0), (10, 9), (10, 9)], 100, 2);
+        check(&[(10, 0), (10, 9), (10, 9)], 10, 1);
+        check(&[(10, 0), (10, 9), (10, 9)], 9, 0);
+        check(&[(1, 0); 300], 100, 100);
+        check(&[(5, 0); 300], 100, 0);
+    }
+
+    #[test]
+    fn values_are_rewritten_only_when_most_are_removed() {
+        let (_dir, state) = new_state();
+        let value = Bytes::from(vec![7; 100_000]);
+        let write = |revisions: &mut dyn Iterator<Item = i64>, value: Option<&Bytes>| {
+            let write = |revision| (Table::Values, value_key(b"key", revision), value.cloned());
+            state.write(StateBatch { writes: revisions.map(write).collect() }).unwrap();
+            state.rewrite(Table::Values).unwrap();
+
+            let database = state.shared.database();
+            value_files(database.db(), &database.folder).unwrap()
+        };
+
+        let written = write(&mut (0..100), Some(&value));
+        let after_two = write(&mut [0, 99].into_iter(), None);
+        assert_eq!((&after_two[0].name, after_two.len()), (&written[0].name, 1));
+        assert!(!state.collect_values(40, u64::MAX).unwrap());
+
+        write(&mut (1..90), None);
+        assert!(!state.collect_values(40, 100_000).unwrap(), "there is no room");
+        assert!(state.collect_values(40, u64::MAX).unwrap());
+        assert!((900_000..1_000_000).contains(&state.disk_bytes()), "{}", state.disk_bytes());
+
+        let left = state.view(|view| Result::<Vec<_>, _>::from_iter(view.scan(Table::Values, b"", None)));
+        assert!(left.unwrap().into_iter().map(|(_, found)| found).eq(vec![value; 9]));
+    }
+}

@@ -13,9 +13,7 @@ use raft_kv_rocks::state::StateDb;
 use raft_kv_store::{StateBatch, StateStore, StateView, Table, auth, read};
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, StorageFailure};
-use raft_kv_types::{
-    EventKind, KeyFamily, KeyRange, KeyValue, RangeRequest, Revision, is_user_key, wire_struct,
-};
+use raft_kv_types::{EventKind, KeyFamily, KeyValue, Revision, is_user_key, wire_struct};
 use serde::Serialize;
 
 use super::archive::read::{SelectedFiles, select_files};
@@ -29,11 +27,12 @@ use crate::member::disk::files::{make_folder, remove_folder};
 use crate::member::memory::Memory;
 use crate::member::start_error::StartError;
 
-/// The number of keys that are read at once, and their size in bytes.
-const PAGE_KEYS: usize = 1000;
+/// The number of keys that are sorted at once.
+const BATCH_KEYS: usize = 1000;
+/// The size of the events that are read at once, in bytes.
 const PAGE_BYTES: usize = 4 * 1024 * 1024;
-/// Values up to this size in bytes are sorted with their keys, which saves a lookup.
-const MAX_SORTED_VALUE: usize = 256;
+/// The table of the second database. Any one without blob files will do.
+const SORTED: Table = Table::Log;
 
 /// The result of an export.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
@@ -126,7 +125,7 @@ pub(crate) fn outlives_cluster(key: &[u8]) -> bool {
 struct SortedKey {
     kv: KeyValue,
     /// The size of its value in bytes, if that is left out.
-    omitted: u64,
+    omitted: Option<u64>,
 }
 wire_struct!(SortedKey { kv, omitted });
 
@@ -156,38 +155,26 @@ impl<'a> Export<'a> {
             scratch,
             state_options(&Tuning::default().memory(Memory(crate::limits::MIN_MEMORY_BYTES))),
         )?;
-        let mut request = RangeRequest::new(KeyRange::all());
-        let mut last = Bytes::new();
+
+        let mut keys = read::keys_with_small_values(view)?.peekable();
         while is_wanted() {
-            let (_, mut page, more) = read::page(view, &request, PAGE_KEYS, PAGE_BYTES)??;
-            // A page begins with the last key of the previous one, because the key after it may be
-            // too long.
-            page.retain(|kv| kv.key != last);
             let mut batch = StateBatch::default();
-            for mut kv in page {
-                last = kv.key.clone();
+            for found in keys.by_ref().take(BATCH_KEYS) {
+                let (kv, omitted) = found?;
                 if !includes(&kv.key) {
                     summary.omitted_keys += 1;
                     continue;
                 }
                 summary.keys += 1;
                 let position = [&kv.mod_revision.to_be_bytes(), &kv.key[..]].concat();
-                let omitted = if kv.value.len() > MAX_SORTED_VALUE {
-                    kv.value.split_off(0).len() as u64
-                } else {
-                    0
-                };
-                batch.writes.push((
-                    Table::Values,
-                    position.into(),
-                    Some(SortedKey { kv, omitted }.to_bytes()),
-                ));
+                let record = SortedKey { kv, omitted }.to_bytes();
+                batch.writes.push((SORTED, position.into(), Some(record)));
             }
+
             sorted.write(batch)?;
-            if !more {
+            if keys.peek().is_none() {
                 return Ok(Self { view, includes, sorted, users_and_roles, summary });
             }
-            request.range.key = last.clone();
         }
         Err(Error::NotDone(NotDone::Deadline).into())
     }
@@ -201,7 +188,7 @@ impl<'a> Export<'a> {
         let mut writer = EtcdWriter::new(out).map_err(write_failed)?;
         let add = &mut |record| writer.add(record).map_err(write_failed);
         self.sorted.view(|sorted| {
-            for pair in sorted.scan(Table::Values, b"", None) {
+            for pair in sorted.scan(SORTED, b"", None) {
                 add(EtcdRecord::Put(self.complete(pair?.1, needs_values)?))?;
             }
             Ok::<_, StartError>(())
@@ -216,17 +203,16 @@ impl<'a> Export<'a> {
 
     /// Gives a sorted key its value, or as many zeros.
     fn complete(&self, sorted: Bytes, needs_value: bool) -> Result<KeyValue, StartError> {
-        let damaged = || StorageFailure::damaged("sorted keys", "one is not in the state");
-        let SortedKey { kv, omitted } = SortedKey::from_bytes(sorted).map_err(|_| damaged())?;
-        Ok(match omitted {
-            0 => kv,
-            _ if needs_value => {
-                let (_, mut found) =
-                    read::range(self.view, &RangeRequest::new(KeyRange::key(kv.key)))??;
-                found.kvs.pop().ok_or_else(damaged)?
+        let damaged = |_| StorageFailure::damaged("sorted keys", "one can't be decoded");
+        let SortedKey { kv, omitted } = SortedKey::from_bytes(sorted).map_err(damaged)?;
+        let value = match omitted {
+            None => return Ok(kv),
+            Some(bytes) if needs_value => {
+                read::separate_value(self.view, &kv.key, kv.mod_revision, bytes)?
             }
-            _ => KeyValue { value: vec![0; omitted as usize].into(), ..kv },
-        })
+            Some(bytes) => vec![0; bytes as usize].into(),
+        };
+        Ok(KeyValue { value, ..kv })
     }
 }
 

@@ -1,20 +1,18 @@
 //! The configuration of RocksDB, and the translation of its errors. It does not decide about the
 //! order of writes.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
 use raft_kv_store::tables::Table;
 use raft_kv_types::error::StorageFailure;
 use rocksdb::{
-    BlockBasedIndexType, BlockBasedOptions, Cache, ChecksumType, ColumnFamilyDescriptor, DB,
-    DBCompressionType, Error as RocksError, ErrorKind, LogLevel, Options,
+    BlockBasedIndexType, BlockBasedOptions, Cache, ChecksumType, ColumnFamily,
+    ColumnFamilyDescriptor, DB, DBCompressionType, Error as RocksError, ErrorKind, LogLevel,
+    Options,
 };
 
-use crate::check::is_data_file;
 use crate::limits::MAX_DATABASE_FILES;
-use crate::value_files::value_files;
 
 /// Options that have no function in the crate:
 /// - The age, in seconds, at which a file on the last level is rewritten without data that only old
@@ -246,34 +244,18 @@ fn reject_unknown_tables(options: &Options, folder: &Path) -> Result<(), Storage
     }
 }
 
-/// The SST files and blob files of the database in `folder`, and their lengths. Opens it read-only.
-pub(crate) fn live_data_files(folder: &Path) -> Result<BTreeMap<String, u64>, StorageFailure> {
-    let options = StateOptions { block_cache_bytes: 1 << 20, ..StateOptions::default() };
-    let db = DatabaseSetup::new(options).open_to_read(folder)?;
-    data_files_of(&db, folder)
-}
-
-/// The same for an open database.
-pub(crate) fn data_files_of(
-    db: &DB,
-    folder: &Path,
-) -> Result<BTreeMap<String, u64>, StorageFailure> {
-    let files = db.live_files().map_err(|error| failed(folder, "listing its files", &error))?;
-    let name = |name: &str| name.trim_start_matches('/').to_owned();
-    let tables = files.iter().map(|file| (name(&file.name), file.size as u64));
-    let values = value_files(db, folder)?.into_iter().map(|file| (file.name, file.bytes));
-    Ok(tables.chain(values).collect())
+pub(crate) fn family(db: &DB, table: Table) -> &ColumnFamily {
+    db.cf_handle(table.name()).expect("every table is opened with the database")
 }
 
 /// The file and the offset named in an error message of RocksDB.
 pub(crate) fn location_in(why: &str) -> Option<(String, Option<u64>)> {
     let mut words = why.split_whitespace().map(|word| word.trim_end_matches([',', ';', ':']));
-    let path = words.find(|word| word.starts_with('/') && is_data_file(word.as_ref()))?;
+    let path = words.find(|word| {
+        word.starts_with('/') && (word.ends_with(".sst") || word.ends_with(".blob"))
+    })?;
     let offset = why.split_once(" offset ").and_then(|(_, rest)| rest.split_whitespace().next());
-    Some((
-        path.to_owned(),
-        offset.and_then(|offset| offset.parse().ok()),
-    ))
+    Some((path.to_owned(), offset.and_then(|offset| offset.parse().ok())))
 }
 
 /// Translates an error from opening a database.

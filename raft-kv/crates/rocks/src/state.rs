@@ -31,8 +31,9 @@ use rocksdb::{
 };
 use tokio::sync::Notify;
 
+use crate::data_files::data_files_of;
 pub use crate::database::StateOptions;
-use crate::database::{DatabaseSetup, failed, data_files_of, write_delay};
+use crate::database::{DatabaseSetup, failed, family, write_delay};
 use crate::generations::{
     Database, generation_folder, generations, install, io_failed, make_private_dir,
 };
@@ -183,7 +184,8 @@ impl StateDb {
         let size = |table, property: &CStr| {
             db.property_int_value_cf(family(db, table), property).ok().flatten().unwrap_or(0)
         };
-        let tables = Table::ALL.map(|table| size(table, properties::TOTAL_SST_FILES_SIZE.as_c_str()));
+        let tables =
+            Table::ALL.map(|table| size(table, properties::TOTAL_SST_FILES_SIZE.as_c_str()));
         tables.iter().sum::<u64>() + size(Table::Values, TOTAL_BLOB_FILE_SIZE)
     }
 }
@@ -612,10 +614,6 @@ impl StateView for StateDbView<'_> {
     }
 }
 
-pub(crate) fn family(db: &DB, table: Table) -> &ColumnFamily {
-    db.cf_handle(table.name()).expect("every table is opened with the database")
-}
-
 /// Checks that all data files are there, and their ends. RocksDB checks a file only when it first
 /// reads it.
 fn reject_incomplete_files(db: &DB, folder: &Path) -> Result<(), StorageFailure> {
@@ -628,7 +626,10 @@ fn reject_incomplete_files(db: &DB, folder: &Path) -> Result<(), StorageFailure>
     if let Some(file) = missing.iter().find(|file| needed.contains(file)) {
         return Err(StorageFailure::damaged(file.display().to_string(), "it is missing"));
     }
-    crate::check::check_ends(&files).into_iter().next().map_or(Ok(()), |problem| Err(problem.into()))
+    crate::check::check_ends(&files)
+        .into_iter()
+        .next()
+        .map_or(Ok(()), |problem| Err(problem.into()))
 }
 
 /// Creates the first, empty generation. It gets its name when it is complete. So a generation with

@@ -5,15 +5,13 @@
 //! values at every compaction, whether that frees anything or not. So it is on only for a pass that
 //! pays.
 
-use std::path::Path;
-
 use raft_kv_store::tables::Table;
 use raft_kv_types::error::StorageFailure;
-use rocksdb::{BottommostLevelCompaction, CompactOptions, DB, properties};
+use rocksdb::{BottommostLevelCompaction, CompactOptions, properties};
 
-use crate::check::BLOB_FRAME_BYTES;
-use crate::database::failed;
-use crate::state::{StateDb, family};
+use crate::data_files::{ValueFile, value_files};
+use crate::database::{failed, family};
+use crate::state::StateDb;
 
 /// Less garbage than this is not worth a pass, in bytes.
 const MIN_GARBAGE: u64 = 4 << 20;
@@ -22,37 +20,6 @@ const MAX_SMALL_FILES: usize = 256;
 const SMALL_FILE_BYTES: u64 = 4 << 20;
 /// A pass also rewrites all keys. It may move this many times as much in values.
 const VALUES_PER_KEY_BYTE: u64 = 4;
-
-/// A blob file that the database needs.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct ValueFile {
-    pub(crate) name: String,
-    /// Its length.
-    pub(crate) bytes: u64,
-    /// The part of it whose removal a compaction has seen.
-    garbage: u64,
-}
-
-/// The blob files of a database, the oldest first. The crate `rocksdb` has no function for this, so
-/// they are taken from RocksDB's description of the table.
-pub(crate) fn value_files(db: &DB, folder: &Path) -> Result<Vec<ValueFile>, StorageFailure> {
-    let description = db.property_value_cf(family(db, Table::Values), properties::SSTABLES);
-    let description = description.map_err(|error| failed(folder, "listing its files", &error))?;
-
-    let parse = |line: &str| {
-        let field = |name| -> u64 {
-            let value = line.split(' ').skip_while(|word| *word != name).nth(1);
-            value.and_then(|value| value.parse().ok()).expect("the tests pin RocksDB's format")
-        };
-        ValueFile {
-            name: format!("{:06}.blob", field("blob_file_number:")),
-            bytes: field("total_blob_bytes:") + BLOB_FRAME_BYTES,
-            garbage: field("garbage_blob_bytes:"),
-        }
-    };
-    let lines = description.iter().flat_map(|text| text.lines());
-    Ok(lines.filter(|line| line.starts_with("blob_file_number:")).map(parse).collect())
-}
 
 /// How many of the oldest `files` a pass should empty, if it may write `room` bytes. It can't leave
 /// out older ones.
@@ -176,7 +143,8 @@ mod tests {
         assert!(state.collect_values(40, u64::MAX).unwrap());
         assert!((900_000..1_000_000).contains(&state.disk_bytes()), "{}", state.disk_bytes());
 
-        let left = state.view(|view| Result::<Vec<_>, _>::from_iter(view.scan(Table::Values, b"", None)));
+        let left =
+            state.view(|view| Result::<Vec<_>, _>::from_iter(view.scan(Table::Values, b"", None)));
         assert!(left.unwrap().into_iter().map(|(_, found)| found).eq(vec![value; 9]));
     }
 }

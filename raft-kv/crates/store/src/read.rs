@@ -36,6 +36,7 @@ pub use crate::kv::fences::count as fence_count;
 pub use crate::kv::hash::hash;
 pub use crate::kv::range::RangeMeasure;
 use crate::kv::range::check_revision;
+use crate::kv::versions::versions;
 use crate::kv::{count_cache, range, txn};
 pub use crate::lease::{all as leases, granted as lease, grants as lease_grants};
 use crate::limits::MAX_RESPONSE_BYTES;
@@ -48,6 +49,8 @@ pub use crate::members::kinds::kinds;
 pub use crate::quota::active_alarms::{alarms, check_read, is_space_low};
 pub use crate::quota::alarm::needs_space;
 pub use crate::quota::live_usage::{recount, usage};
+use crate::tables::format::StoredValue;
+pub use crate::tables::format::separate_value;
 use crate::tables::format::{load, load_meta, meta};
 use crate::tables::{StateView, Table};
 pub use crate::trust::{
@@ -134,6 +137,21 @@ pub fn page(
         let (kvs, more) = range::page(view, request, at, keys, bytes)?;
         Ok((current, kvs, more))
     })
+}
+
+/// All current keys in order. A value that is stored separately is not read: such a key comes with
+/// the size for [`separate_value`], and all others with `None`.
+pub fn keys_with_small_values(
+    view: &dyn StateView,
+) -> Result<impl Iterator<Item = Result<(KeyValue, Option<u64>), StorageFailure>>, StorageFailure> {
+    let at = read_at(view, 0, current_revision(view)?)?;
+    Ok(versions(view, &KeyRange::all(), at).map(move |pair| {
+        let (key, stored) = pair?;
+        Ok(match stored.value {
+            StoredValue::Separate(bytes) => (stored.without_value(key), Some(bytes)),
+            StoredValue::Inline(_) => (stored.load(view, key)?, None),
+        })
+    }))
 }
 
 /// Sums the result of `weigh` over all keys in the response to `request`, without reading values;

@@ -30,7 +30,10 @@ const ZSTANDARD: u8 = 7;
 
 /// Checks the file at `path`. Returns at most one problem, because nothing can be said about the
 /// data after a damaged block.
-pub(super) fn check(path: &Path, bytes: &mut PacedReader<'_, '_>) -> Result<Option<Problem>, CheckAborted> {
+pub(super) fn check(
+    path: &Path,
+    bytes: &mut PacedReader<'_, '_>,
+) -> Result<Option<Problem>, CheckAborted> {
     let (blocks, base) = match end(path, bytes)? {
         Ok(found) => found,
         Err(problem) => return Ok(Some(problem)),

@@ -27,6 +27,8 @@ pub const WITNESS_WAIT: Duration = Duration::from_millis(300);
 /// The Raft log keeps at most as many bytes as the quota for members that are off, or this many if
 /// the quota is smaller.
 pub const MIN_KEPT_LOG_BYTES: u64 = 8 * 1024 * 1024;
+/// The Raft log keeps at most this many bytes of flushed entries, unless a follower lacks more.
+pub const USUAL_KEPT_LOG_BYTES: u64 = 64 * 1024 * 1024;
 /// How often a member checks its free disk space.
 pub const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a member checks its free disk space when it is close to the reserve.

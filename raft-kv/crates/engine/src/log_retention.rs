@@ -14,7 +14,7 @@ use raft_kv_types::{Index, SnapshotMeta};
 
 use crate::engine::{Engine, EngineOutput};
 use crate::flush_schedule::{Flush, LogRetention};
-use crate::limits::MIN_KEPT_LOG_BYTES;
+use crate::limits::{MIN_KEPT_LOG_BYTES, USUAL_KEPT_LOG_BYTES};
 
 /// The log keeps entries for a follower that was heard from within this time.
 const ACTIVE_FOLLOWER_WINDOW: Duration = Duration::from_secs(10);
@@ -100,17 +100,19 @@ impl<L: LogView> Engine<L> {
         let keeps_little = self.must_erase() || self.health.is_disk_low;
         let keep = if keeps_little { 0 } else { keep_for_followers };
         let beyond = |bytes| self.core.log().first_within(bytes).saturating_sub(1).min(flushed);
-        // A member that has missed more than the quota is served as well by a snapshot. Followers
-        // that respond get more: they may be catching up from a snapshot, and would need the next
-        // one.
+        // A member that has missed more than the quota is served as well by a snapshot.
         let quota = self.flushes.quota.unwrap_or(u64::MAX).max(MIN_KEPT_LOG_BYTES);
-        let mut unneeded = flushed.saturating_sub(keep).max(beyond(quota));
+        let for_absent = flushed.saturating_sub(keep).max(beyond(quota));
+
+        // Each start reads the whole log, so it is long only while a member is behind.
+        let mut unneeded = for_absent.max(beyond(USUAL_KEPT_LOG_BYTES));
         for (id, progress) in self.core.status().progress {
-            if progress.recent_active
-                || self.responders.heard_within(now, id, ACTIVE_FOLLOWER_WINDOW)
-            {
-                unneeded = unneeded.min(progress.matched);
-            }
+            // Followers that respond get more: they may be catching up from a snapshot, and would
+            // need the next one.
+            let responds = progress.recent_active
+                || self.responders.heard_within(now, id, ACTIVE_FOLLOWER_WINDOW);
+            let oldest = if responds { 0 } else { for_absent };
+            unneeded = unneeded.min(progress.matched.max(oldest));
         }
         if let Some(checkpoint) = self.snapshots.needed_after(now, keeps_little) {
             unneeded = unneeded.min(checkpoint);

@@ -898,6 +898,25 @@ fn the_log_is_kept_only_for_responding_followers_and_within_limits() {
     assert!((8..=10).contains(&kept(&cluster).1), "eight entries fit: {:?}", kept(&cluster));
 }
 
+#[test]
+fn the_log_is_long_only_while_a_member_is_behind() {
+    let (mut cluster, leader, absent) = three_voters();
+    cluster.members.get_mut(&leader).unwrap().engine.flushes.retention.flush_bytes = 1;
+    let kept_after_writes = |cluster: &mut TestCluster| {
+        for _ in 0..80 {
+            cluster.request(leader, vec![put("k", 1 << 20)]);
+            cluster.tick();
+        }
+        let log = cluster.members[&leader].engine.core.log();
+        log.last_index() - log.first_index()
+    };
+
+    assert!((60..70).contains(&kept_after_writes(&mut cluster)));
+    cluster.members.remove(&absent);
+    (0..300).for_each(|_| cluster.tick());
+    assert!(kept_after_writes(&mut cluster) >= 79);
+}
+
 /// The runtime of an idle member delays ticks, to wake up less often.
 #[test]
 fn ticks_that_can_be_delayed_cause_nothing() {

@@ -25,7 +25,8 @@ const FAST_GROWTH_BYTES: usize = 1024 * 1024;
 pub struct EncodedKeys {
     buffer: BytesMut,
     keys: usize,
-    /// Where the last key is.
+    /// Where the first and the last key are.
+    first: Range<usize>,
     last: Range<usize>,
 }
 
@@ -33,7 +34,7 @@ impl Default for EncodedKeys {
     fn default() -> Self {
         let mut buffer = BytesMut::with_capacity(FIRST_BYTES);
         buffer.put_bytes(0, HEAD_BYTES);
-        Self { buffer, keys: 0, last: 0..0 }
+        Self { buffer, keys: 0, first: 0..0, last: 0..0 }
     }
 }
 
@@ -76,12 +77,19 @@ impl KeyCollector for EncodedKeys {
         encode_varint(len as u64, out);
         put_bytes(1, kv.key, out);
         self.last = out.len() - kv.key.len()..out.len();
+        if self.keys == 0 {
+            self.first = self.last.clone();
+        }
         put_number(2, kv.create_revision, out);
         put_number(3, kv.mod_revision, out);
         put_number(4, kv.version, out);
         put_bytes(5, kv.value, out);
         put_number(6, kv.lease, out);
         self.keys += 1;
+    }
+
+    fn first_key(&self) -> Option<&[u8]> {
+        (self.keys > 0).then(|| &self.buffer[self.first.clone()])
     }
 
     fn last_key(&self) -> Option<(usize, &[u8])> {
@@ -150,6 +158,7 @@ mod tests {
             let header = Header { cluster: ClusterId(cluster), member: NodeId(member), revision, term };
             let mut encoded = EncodedKeys::default();
             kvs.iter().for_each(|kv| encoded.add(kv.into()));
+            prop_assert_eq!(encoded.first_key(), kvs.first_key());
             prop_assert_eq!(encoded.last_key(), kvs.last().map(|kv| (kvs.len(), &kv.key[..])));
             let message = finish(header, RangeResponse { kvs: encoded, more, count });
             let expect = convert::range_response(header, RangeResponse { kvs, more, count }).encode_to_vec();

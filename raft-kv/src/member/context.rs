@@ -20,6 +20,7 @@ use raft_kv_types::{
 use rand::RngCore;
 use tokio::sync::watch;
 
+use crate::member::direct_gets::DirectGets;
 use crate::member::disk::disk_monitor::DiskMonitor;
 use crate::member::disk::keystore::Keystore;
 use crate::member::health::background_tasks::TaskRegistry;
@@ -61,6 +62,7 @@ pub(crate) struct MemberContext {
     pub(crate) rejoining: Mutex<BTreeMap<NodeId, usize>>,
     /// Key counts of recently answered range requests.
     pub(crate) counts: Mutex<CountCache>,
+    pub(crate) direct_gets: DirectGets,
     /// Data encryption keys of the cluster's secrets.
     pub(crate) keyring: Keyring,
     /// The keys and credentials on this member's disk.

@@ -95,14 +95,26 @@ pub fn range_counted<K: KeyCollector>(
 
         // The count is that of an earlier revision, and is brought up to this one.
         let revision = at.unwrap_or(current);
-        let count = match remembered {
+        let known = match remembered {
             Some(known) => {
                 count_cache::update_count(view, &request.range, known, revision, bounds)?
             }
             None => None,
         };
+
         let budget = &mut RequestBudget::for_read(max_bytes);
-        Ok((current, range::collect(view, request, at, count, budget)?))
+        let response = match known {
+            Some(CachedCount { count: 0, .. }) => {
+                RangeResponse { kvs: K::default(), more: false, count: 0 }
+            }
+            Some(CachedCount { count, head: Some(head), .. }) => {
+                let range = KeyRange::span(head, request.range.end.clone());
+                let from_head = RangeRequest { range, ..request.clone() };
+                range::collect(view, &from_head, at, Some(count), budget)?
+            }
+            _ => range::collect(view, request, at, known.map(|known| known.count), budget)?,
+        };
+        Ok((current, response))
     })
 }
 

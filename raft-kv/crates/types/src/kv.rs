@@ -61,6 +61,9 @@ pub trait KeyCollector: Default + Send + 'static {
         self.add(KeyValueRef::from(&kv));
     }
 
+    /// The first key.
+    fn first_key(&self) -> Option<&[u8]>;
+
     /// The number of keys, and the last one.
     fn last_key(&self) -> Option<(usize, &[u8])>;
 }
@@ -75,6 +78,10 @@ impl KeyCollector for Vec<KeyValue> {
 
     fn add_owned(&mut self, kv: KeyValue) {
         self.push(kv);
+    }
+
+    fn first_key(&self) -> Option<&[u8]> {
+        Some(&self.first()?.key)
     }
 
     fn last_key(&self) -> Option<(usize, &[u8])> {

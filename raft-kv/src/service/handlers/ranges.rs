@@ -162,17 +162,28 @@ impl LocalRange {
     }
 }
 
-/// Checks the caller's permissions and reads keys, both on the same view.
+/// Checks the caller's permissions and reads keys, both on the same view. Also returns the number
+/// of removed records that it has stepped over, if the request needs a count.
 fn read_range<K: KeyCollector>(
     view: &dyn StateView,
     caller: &Caller,
     request: &RangeRequest,
     known: Option<CachedCount>,
     max_bytes: usize,
-) -> StateResult<(Revision, RangeResponse<K>)> {
+) -> StateResult<(Revision, RangeResponse<K>, u64)> {
     let access = AccessRequest::Range(&request.range);
     let read = || raft_kv_store::read::range_counted(view, request, known, max_bytes);
-    read_authorized(view, caller, &access, !request.serializable, read)
+
+    let before = needs_count(request).then(|| view.skipped());
+    let found = read_authorized(view, caller, &access, !request.serializable, read)?;
+    let skipped = before.map_or(0, |before| view.skipped().saturating_sub(before));
+    Ok(found.map(|(revision, response)| (revision, response, skipped)))
+}
+
+/// Each page reports the number of all remaining keys, as in etcd. Counting them for each page would
+/// make a list quadratic. Without a limit, the keys are counted while they are read.
+fn needs_count(request: &RangeRequest) -> bool {
+    !request.range.is_single() && (request.limit > 0 || request.count_only)
 }
 
 impl Service {
@@ -206,39 +217,34 @@ impl Service {
         timeout: Duration,
     ) -> Result<(Revision, RangeResponse<K>), Error> {
         let _stage = StageInProgress::begin("read");
-        if request.range.is_single() {
-            let found = self
-                .member
-                .read(|view| read_range(view, &origin.caller, request, None, max_bytes))?;
-            return Ok(found?);
-        }
-
-        // Each page reports the number of all remaining keys, as in etcd. Counting them for each
-        // page would make a list quadratic. Without a limit, the keys are counted while they are
-        // read.
-        let needs_count = request.limit > 0 || request.count_only;
         let lookup = || self.member.counts.lock().lookup(&request.range, request.revision);
-        let known = needs_count.then(lookup).flatten();
+        let known = needs_count(request).then(lookup).flatten();
 
         // A short read is done at once. A long one waits for a thread that may block.
         let runtime = &self.member.runtime;
-        let read =
-            |view: &dyn StateView| read_range(view, &origin.caller, request, known, max_bytes);
-        let (revision, response) = match runtime.read_briefly(MAX_BRIEF_READ_KEYS, read)? {
+        let read = |view: &dyn StateView| {
+            read_range(view, &origin.caller, request, known.clone(), max_bytes)
+        };
+        let get = || self.member.direct_gets.try_run(|| self.member.read(read));
+        let at_once = match request.range.is_single().then(get).flatten() {
+            Some(found) => Some(found?),
+            None => runtime.read_briefly(MAX_BRIEF_READ_KEYS, read)?,
+        };
+        let (revision, response, skipped) = match at_once {
             Some(found) => found?,
             None => {
                 let (request, caller) = (request.clone(), origin.caller.clone());
                 let read = move |view: &dyn StateView| {
-                    read_range(view, &caller, &request, known, max_bytes)
+                    read_range(view, &caller, &request, known.clone(), max_bytes)
                 };
                 let timeout = origin.queue_timeout(timeout);
                 Box::pin(read_state(runtime, origin.node, timeout, read)).await?
             }
         };
 
-        if needs_count {
+        if needs_count(request) {
             let at = if request.revision > 0 { request.revision } else { revision };
-            self.member.counts.lock().record(request, at, &response);
+            self.member.counts.lock().record(request, at, &response, skipped);
         }
         Ok((revision, response))
     }

@@ -31,6 +31,7 @@ use crate::limits;
 use crate::member::client_endpoint::ClientEndpoint;
 use crate::member::config::{Config, Overrides, Peers, Readmission, Tuning, UnlockMode};
 use crate::member::context::MemberContext;
+use crate::member::direct_gets::DirectGets;
 use crate::member::disk::data_dir::{DataDir, holds_member, read_config_from};
 use crate::member::disk::disk_alarm::DiskAlarm;
 use crate::member::disk::disk_monitor::DiskMonitor;
@@ -439,6 +440,7 @@ impl Node {
             trust,
             rejoining: Mutex::default(),
             counts: Mutex::default(),
+            direct_gets: DirectGets::new(),
             freshness: Arc::new(Freshness::new(tuning.max_lag, tuning.election_timeout)),
             keyring: keystore.keyring(),
             keystore: Arc::new(keystore),

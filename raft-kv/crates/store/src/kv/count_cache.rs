@@ -1,9 +1,13 @@
 //! A cache for the number of keys in a range, so that paged reads do not scan the whole range for
 //! every page. A cached count is updated to another revision by the changes in between.
 //!
+//! For a queue, it also has the first key, so that reads do not step over all that were removed
+//! before it.
+//!
 //! A cached count always equals the result of a scan, or is not used. [`CountCache`] is not part of
 //! the replicated state, so it must not influence how an entry is applied.
 
+use bytes::Bytes;
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{EventKind, KeyCollector, KeyRange, RangeRequest, RangeResponse, Revision};
 
@@ -11,16 +15,18 @@ use crate::limits::{MAX_CACHED_COUNTS, MAX_CACHED_RANGE_BYTES, MAX_COUNT_STEPS};
 use crate::tables::format::{log_key, logged_changes};
 use crate::tables::{StateView, Table};
 
-/// Smaller counts are not cached, because scanning is as fast.
+/// A range with fewer keys, and fewer removed ones, is not cached, because scanning is as fast.
 const WORTH: i64 = 64;
 
 /// The number of keys in a range at a revision.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CachedCount {
     /// The revision.
     pub revision: Revision,
     /// The number of keys in the range.
     pub count: i64,
+    /// Set for a queue. If the range has any key, none comes before this one.
+    pub head: Option<Bytes>,
 }
 
 /// The number of revisions for which the count of one range is cached.
@@ -68,27 +74,36 @@ impl CountCache {
         let known = self.entries.iter().enumerate().filter(|(_, known)| known.range == *range);
         let (at, _) = known.min_by_key(|(_, known)| known.one.revision.abs_diff(wanted))?;
         let entry = self.entries.remove(at);
-        let found = entry.one;
+        let found = entry.one.clone();
         self.entries.push(entry);
         Some(found)
     }
 
     /// Caches the number of keys in the range of a response at revision `at`, and the number of
-    /// keys that are left for the next page.
+    /// keys that are left for the next page. `skipped` is the number of removed records that the
+    /// read has stepped over.
     pub fn record<K: KeyCollector>(
         &mut self,
         request: &RangeRequest,
         at: Revision,
         response: &RangeResponse<K>,
+        skipped: u64,
     ) {
-        if request.range.is_single() {
+        let range = &request.range;
+        if range.is_single() {
             return;
         }
+
+        let has_head = |known: &CacheEntry| known.one.head.is_some() && known.range == *range;
+        let is_queue = skipped > WORTH as u64 || self.entries.iter().any(has_head);
+        let first = response.kvs.first_key().filter(|_| request.comes_in_order());
+        let head = is_queue.then(|| Bytes::copy_from_slice(first.unwrap_or(&range.key)));
         self.remember(
-            request.range.clone(),
-            CachedCount { revision: at, count: response.count },
+            range.clone(),
+            CachedCount { revision: at, count: response.count, head },
             false,
         );
+
         if !response.more || request.has_filters() || !request.in_key_order() {
             return;
         }
@@ -96,15 +111,15 @@ impl CountCache {
             let count = response.count - keys as i64;
             self.remember(
                 range_after(&request.range, last),
-                CachedCount { revision: at, count },
+                CachedCount { revision: at, count, head: None },
                 true,
             );
         }
     }
 
     fn remember(&mut self, range: KeyRange, one: CachedCount, page: bool) {
-        if one.count < self.min_count || range.key.len() + range.end.len() > MAX_CACHED_RANGE_BYTES
-        {
+        let bytes = range.key.len() + range.end.len() + one.head.as_ref().map_or(0, Bytes::len);
+        if (one.count < self.min_count && one.head.is_none()) || bytes > MAX_CACHED_RANGE_BYTES {
             return;
         }
         let page = page || self.entries.iter().any(|known| known.page && known.range == range);
@@ -140,17 +155,19 @@ pub fn update_count(
     known: CachedCount,
     to: Revision,
     (current, compacted): (Revision, Revision),
-) -> Result<Option<i64>, StorageFailure> {
+) -> Result<Option<CachedCount>, StorageFailure> {
     if known.revision == to {
-        return Ok(Some(known.count));
+        return Ok(Some(known));
     }
     let low = known.revision.min(to);
     let high = known.revision.max(to);
-    let mut left = MAX_COUNT_STEPS.min(known.count.max(WORTH));
+    let scan = if known.head.is_some() { i64::MAX } else { known.count.max(WORTH) };
+    let mut left = MAX_COUNT_STEPS.min(scan);
     if high > current || low + 1 < compacted || high - low > left {
         return Ok(None);
     }
     let mut added = 0;
+    let mut lowest = known.head.clone().filter(|_| known.count > 0);
     for pair in view.scan(Table::Log, &log_key(low + 1, 0), None) {
         let (key, value) = pair?;
         let logged = logged_changes(&key, value)?;
@@ -166,11 +183,19 @@ pub fn update_count(
                 continue;
             }
             match change.kind {
-                EventKind::Put if change.superseded == 0 => added += 1,
+                EventKind::Put if change.superseded == 0 => {
+                    added += 1;
+                    lowest = lowest.into_iter().chain([change.key]).min();
+                }
                 EventKind::Put => {}
                 EventKind::Delete => added -= 1,
             }
         }
     }
-    Ok(Some(if to > known.revision { known.count + added } else { known.count - added }))
+
+    Ok(Some(if to > known.revision {
+        CachedCount { revision: to, count: known.count + added, head: known.head.and(lowest) }
+    } else {
+        CachedCount { revision: to, count: known.count - added, head: None }
+    }))
 }

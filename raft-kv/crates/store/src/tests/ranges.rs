@@ -187,7 +187,7 @@ fn a_later_page_reads_only_its_own_keys() {
     while left > 0 {
         let remembered = counts.lookup(&request.range, request.revision);
         let ((revision, page), cost) =
-            cost(&bench, |view| counted(view, &request, remembered).unwrap());
+            cost(&bench, |view| counted(view, &request, remembered.clone()).unwrap());
         assert_eq!((page.kvs.len(), page.count), (10, left));
         // No count is cached for the first page.
         assert!(
@@ -196,7 +196,7 @@ fn a_later_page_reads_only_its_own_keys() {
             cost.of(Table::Live)
         );
         assert!(cost.reads_values_of(10), "{:?}", cost.of(Table::Values));
-        counts.record(&request, revision, &page);
+        counts.record(&request, revision, &page, 0);
         request.revision = revision;
         request.range = count_cache::range_after(&request.range, &page.kvs[9].key);
         left -= 10;
@@ -303,12 +303,13 @@ fn check_counts(asks: &[CacheStep]) -> Result<(), TestCaseError> {
                 let mut request = request.clone();
                 for _ in 0..*pages {
                     let remembered = counts.lookup(&request.range, request.revision);
-                    let with = bench.view(|view| counted(view, &request, remembered));
+                    let with = bench.view(|view| counted(view, &request, remembered.clone()));
                     let without = bench.view(|view| read::range(view, &request).unwrap());
                     prop_assert_eq!(&with, &without, "{:?} with {:?}", &request, remembered);
                     let Ok((revision, response)) = with else { break };
                     let at = if request.revision > 0 { request.revision } else { revision };
-                    counts.record(&request, at, &response);
+                    // Some ranges count as queues.
+                    counts.record(&request, at, &response, at.unsigned_abs() % 2 * 1000);
                     let Some(last) = response.kvs.last() else { break };
                     if request.range.is_single() {
                         break;
@@ -341,32 +342,32 @@ fn the_count_cache_is_bounded() {
     let answer: RangeResponse = RangeResponse { count: 1000, ..Default::default() };
     let most = crate::limits::MAX_CACHED_COUNTS / 2;
     for number in 0..most {
-        counts.record(&of(number), 5, &answer);
+        counts.record(&of(number), 5, &answer, 0);
     }
     // It was used recently, so entries that were not are evicted first.
     assert!(counts.lookup(&of(0).range, 5).is_some());
-    counts.record(&of(most), 5, &answer);
+    counts.record(&of(most), 5, &answer, 0);
     assert!(counts.lookup(&of(0).range, 9).is_some());
     assert_eq!(counts.lookup(&of(1).range, 5), None);
     // Entries for later pages evict only each other, not those of whole ranges.
     for number in 0..1000 {
         let kvs = vec![KeyValue { key: bytes(&key_of(number)), ..Default::default() }];
-        counts.record(&all(), 5, &RangeResponse { kvs, more: true, count: 1000 });
+        counts.record(&all(), 5, &RangeResponse { kvs, more: true, count: 1000 }, 0);
     }
     assert!(counts.lookup(&of(0).range, 5).is_some());
     let page = |number: usize| count_cache::range_after(&all().range, key_of(number).as_bytes());
     assert_eq!(counts.lookup(&page(1), 5), None);
     assert_eq!(counts.lookup(&page(999), 5).map(|known| known.count), Some(999));
     for revision in 6..20 {
-        counts.record(&of(0), revision, &answer);
+        counts.record(&of(0), revision, &answer, 0);
     }
     assert_eq!(counts.lookup(&of(0).range, 1).map(|known| known.revision), Some(16));
     assert!(counts.lookup(&of(most).range, 5).is_some());
     let long = RangeRequest::prefix(vec![b'k'; 10_000]);
-    counts.record(&long, 5, &answer);
-    counts.record(&RangeRequest::key("k"), 5, &answer);
+    counts.record(&long, 5, &answer, 0);
+    counts.record(&RangeRequest::key("k"), 5, &answer, 0);
     let few: RangeResponse = RangeResponse { count: 3, ..Default::default() };
-    counts.record(&of(most + 1), 5, &few);
+    counts.record(&of(most + 1), 5, &few, 0);
     for range in [long.range, KeyRange::key("k"), of(most + 1).range] {
         assert_eq!(counts.lookup(&range, 5), None);
     }

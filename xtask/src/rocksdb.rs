@@ -218,6 +218,9 @@ impl Sources {
         // fast.
         if cfg!(target_arch = "x86_64") {
             compiler.args(["-msse4.2", "-mpclmul"]);
+        } else if cfg!(target_arch = "aarch64") {
+            // Here, RocksDB asks the processor before it uses them.
+            compiler.arg("-march=armv8-a+crc+crypto");
         }
         for directory in [".", "rocksdb/include", "rocksdb"] {
             compiler.arg("-I").arg(self.rocksdb.join(directory));

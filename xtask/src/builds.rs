@@ -245,7 +245,7 @@ pub fn optimizing(workspace: &Workspace, package: &str, program: &str) -> Result
     prepare(workspace, Optimize::Fully)?;
     let mut command = workspace.cargo();
     command.envs(workspace.rocksdb_variables(Optimize::Fully));
-    command.args(["build", "--release", "-p", package, "--bin", program]);
+    command.args(["build", "--locked", "--release", "-p", package, "--bin", program]);
     Ok(command)
 }
 

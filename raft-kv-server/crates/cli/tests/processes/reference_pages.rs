@@ -146,6 +146,12 @@ secrets, and announce a member, which gets all secrets | `etcdctl auth enable` |
 `--trusted-ca-file`, and allows TLS 1.2 | `https://`, `--trusted-ca-file`, `--tls-min-version` |
 | Any process can join in the place of an announced member, and any at a listed address can pose as the cluster \
 towards a new member | `--peer-trusted-ca-file` with `--peer-cert-allowed-cn`, or `RAFT_KV_TOKEN` |
+| A peer that was admitted without a CA or a token is a member: it has the root key, and can issue itself any \
+certificate. Neither `member remove` nor a later peer CA evicts it | \
+[`ca rotate --stolen`](../operate/key-compromise.md), with `--since` before it joined |
+| The password hashes are also in etcd's folder `member.etcd`, which a conversion keeps, and in each file of \
+`etcdctl snapshot save`. Neither is encrypted | delete that folder once you no longer need the way back; guard the \
+snapshots |
 | `ca rotate --stolen` does not revoke certificates of your CA. It only makes new members need a token | replace \
 that CA, too |
 ";

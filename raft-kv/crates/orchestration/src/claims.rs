@@ -57,8 +57,9 @@ impl Claim {
     }
 
     fn describes(&self, task: &Task) -> bool {
-        (&self.service, self.slot) == (&task.service, task.slot)
-            && self.spec_digest == spec_digest(&task.spec)
+        // It may still have been claimed, from an earlier restore, when the backup was made.
+        let digest = task.claimed_digest().map_or_else(|| spec_digest(&task.spec), str::to_owned);
+        (&self.service, self.slot, &self.spec_digest) == (&task.service, task.slot, &digest)
     }
 }
 

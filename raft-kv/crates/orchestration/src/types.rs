@@ -355,7 +355,7 @@ impl Task {
         self.claimed_digest().is_some_and(|claimed| claimed == spec_digest(spec))
     }
 
-    fn claimed_digest(&self) -> Option<&str> {
+    pub(crate) fn claimed_digest(&self) -> Option<&str> {
         self.labels.iter().find(|(name, _)| name == CLAIM_LABEL).map(|(_, value)| value.as_str())
     }
 

@@ -121,6 +121,16 @@ fn a_worker_that_has_enrolled_again_gets_back_only_unconfirmed_tasks_that_it_kno
 }
 
 #[test]
+fn a_task_that_was_still_claimed_at_the_backup_follows_its_worker_too() {
+    let mut cluster = Restored::with_slots(0);
+    cluster.claim(1, &[("new", 1, "run", Running)]);
+
+    cluster.revision += 1000;
+    cluster.claim(2, &[("new", 1, "run", Running)]);
+    assert_eq!(cluster.tasks(), ["new on 2 running claimed"]);
+}
+
+#[test]
 fn repeated_attempts_store_no_more_claims_than_one() {
     let cluster = Restored::with_slots(0);
     let ids = Vec::from_iter((0..MAX_CLAIMS + 10).map(|number| number.to_string()));

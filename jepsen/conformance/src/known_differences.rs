@@ -7,7 +7,7 @@ mod responses;
 mod streams;
 
 pub use comparison::{Alarms, Comparison, EMPTY_RANGE};
-use comparison::{DOUBLE_CANCEL, PERMISSION_REVOKED, PREVIOUS_VALUE};
+use comparison::{DOUBLE_CANCEL, NO_LOGIN, PERMISSION_REVOKED, PREVIOUS_VALUE};
 
 /// Known difference: requests that crash etcd.
 pub const ETCD_CRASH: &str = "etcd-crash";
@@ -132,6 +132,13 @@ pub const KNOWN_DIFFERENCES: &[KnownDifference] = &[
                      changes; on etcd it continues",
         reason: "events require read permission for their key",
         matches: |case| streams::matches(case, PERMISSION_REVOKED),
+    },
+    KnownDifference {
+        name: NO_LOGIN,
+        difference: "while authentication is on, raft-kv ends a stream of watches or renewals as \
+                     `Unavailable` after 10 s without a valid login; etcd keeps it open",
+        reason: "the stream is of no use, but takes the room of others",
+        matches: |case| streams::matches(case, NO_LOGIN),
     },
     KnownDifference {
         name: "no-password",

@@ -346,19 +346,18 @@ impl ServerPair {
     fn stream_difference(&self, one: &StreamPair) -> Option<(Option<&'static str>, String)> {
         let (left, right) = &one.pair;
         let ((etcd, etcd_end), (ours, our_end)) = (left.lines(), right.lines());
-        // How a stream ended must always agree. A revision split over two responses is never a
-        // known difference.
-        let bare = difference(&etcd_end, &our_end);
-        if let Some(shown) = bare.or_else(|| right.split().filter(|_| left.split().is_none())) {
+        // A revision split over two responses is never a known difference.
+        if let Some(shown) = right.split().filter(|_| left.split().is_none()) {
             return Some((None, shown));
         }
-        let shown = watch_difference(&etcd, &ours)?;
+        let shown = difference(&etcd_end, &our_end).or_else(|| watch_difference(&etcd, &ours))?;
         let case = Comparison {
             user: one.user.as_deref(),
             revision: one.known.revision.max(1),
             compacted: one.known.compacted,
             requests: &one.requests,
             lines: Some((&etcd, &ours)),
+            ends: (etcd_end, our_end),
             ..self.case()
         };
         Some((find_known_difference(&case), shown))

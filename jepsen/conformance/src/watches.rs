@@ -48,12 +48,15 @@ pub enum WatchItem {
 /// The received items of every watch, by watch ID.
 pub type WatchItems = BTreeMap<i64, Vec<WatchItem>>;
 
+/// The code and the text of the status with which a stream has ended, if it has.
+pub type StreamEnd = Option<(i32, String)>;
+
 #[derive(Debug, Default)]
 struct StreamLog {
     lines: WatchItems,
     responses: usize,
     acknowledged: usize,
-    ended: Option<(i32, String)>,
+    ended: StreamEnd,
     /// Describes a revision whose events were split over two responses that were not marked as
     /// fragments.
     split: Option<String>,
@@ -145,7 +148,7 @@ impl WatchStream {
     }
 
     /// What the stream has received so far, and the status with which it ended.
-    pub fn lines(&self) -> (WatchItems, Option<(i32, String)>) {
+    pub fn lines(&self) -> (WatchItems, StreamEnd) {
         let log = self.log.lock();
         (log.lines.clone(), log.ended.clone())
     }

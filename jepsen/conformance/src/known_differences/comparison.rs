@@ -3,11 +3,12 @@
 use raft_kv_grpc::etcdserverpb::WatchRequest;
 
 use crate::request::{ApiRequest, ApiResponse};
-use crate::watches::WatchItems;
+use crate::watches::{StreamEnd, WatchItems};
 
 /// Known difference: ranges that contain no key.
 pub const EMPTY_RANGE: &str = "empty-range";
 pub(super) const PERMISSION_REVOKED: &str = "watch-permission-revoked";
+pub(super) const NO_LOGIN: &str = "stream-without-login";
 pub(super) const PREVIOUS_VALUE: &str = "previous-at-compaction";
 pub(super) const DOUBLE_CANCEL: &str = "cancel-after-compaction";
 
@@ -41,6 +42,8 @@ pub struct Comparison<'a> {
     pub answers: Option<(&'a ApiResponse, &'a ApiResponse)>,
     /// The received items of a stream: etcd's and those of the server under test.
     pub lines: Option<(&'a WatchItems, &'a WatchItems)>,
+    /// How a stream has ended: etcd's and that of the server under test.
+    pub ends: (StreamEnd, StreamEnd),
 }
 
 impl Comparison<'_> {

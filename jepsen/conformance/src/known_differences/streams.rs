@@ -5,9 +5,10 @@ use std::collections::BTreeSet;
 use raft_kv_grpc::etcdserverpb::WatchCreateRequest;
 use raft_kv_grpc::etcdserverpb::watch_request::RequestUnion;
 use raft_kv_grpc::mvccpb::Event;
+use tonic::Code;
 
 use super::comparison::{
-    Comparison, DOUBLE_CANCEL, EMPTY_RANGE, PERMISSION_REVOKED, PREVIOUS_VALUE,
+    Comparison, DOUBLE_CANCEL, EMPTY_RANGE, NO_LOGIN, PERMISSION_REVOKED, PREVIOUS_VALUE,
 };
 use crate::txn_checks::is_empty;
 use crate::watches::{WatchItem, WatchItems};
@@ -20,6 +21,7 @@ const TOKEN_ERRORS: &[&str] = &[
     "rpc error: code = InvalidArgument desc = etcdserver: user name is empty",
 ];
 const EMPTY: &str = "mvcc: watcher range is empty";
+const LOG_IN_FIRST: &str = "the stream has no valid login; log in first";
 
 /// The watch ID of rejected watches.
 const REJECTED_ID: i64 = -1;
@@ -35,6 +37,9 @@ fn differences(case: &Comparison<'_>) -> Option<BTreeSet<&'static str>> {
     let of = |lines: &WatchItems, id: &i64| lines.get(id).cloned().unwrap_or_default();
     let ids: BTreeSet<i64> = etcd.keys().chain(ours.keys()).copied().collect();
     let mut names = BTreeSet::new();
+    if case.ends.0 != case.ends.1 {
+        names.insert(ends_without_login(case, ours).then_some(NO_LOGIN)?);
+    }
     for id in ids {
         let (left, right) = (of(etcd, &id), of(ours, &id));
         if left == right {
@@ -48,6 +53,13 @@ fn differences(case: &Comparison<'_>) -> Option<BTreeSet<&'static str>> {
         });
     }
     Some(names)
+}
+
+/// Whether only our stream has ended, for a missing login, and had no watch left.
+fn ends_without_login(case: &Comparison<'_>, ours: &WatchItems) -> bool {
+    let expected = (None, Some((Code::Unavailable as i32, LOG_IN_FIRST.to_owned())));
+    let is_over = |items: &Vec<WatchItem>| matches!(items.last(), Some(WatchItem::Canceled { .. }));
+    case.may_be_denied() && case.ends == expected && ours.values().all(is_over)
 }
 
 /// Compares rejected watches one by one. Only the reason for an empty range may differ.

@@ -5,7 +5,7 @@ use raft_kv_grpc::etcdserverpb::{WatchCancelRequest, WatchCreateRequest, WatchRe
 use raft_kv_grpc::mvccpb::{Event, KeyValue};
 
 use super::{Comparison, Example, find_known_difference};
-use crate::watches::{WatchItem, WatchItems};
+use crate::watches::{StreamEnd, WatchItem, WatchItems};
 
 const COMPACTED: i64 = 10;
 const REVISION: i64 = 20;
@@ -21,6 +21,7 @@ struct StreamLogs {
     requests: Vec<WatchRequest>,
     etcd: WatchItems,
     ours: WatchItems,
+    ends: (StreamEnd, StreamEnd),
 }
 
 impl StreamLogs {
@@ -31,6 +32,7 @@ impl StreamLogs {
             requests: vec![create("a", "", 3)],
             etcd: of(etcd),
             ours: of(ours),
+            ends: (None, None),
         }
     }
 }
@@ -44,6 +46,7 @@ impl Example for StreamLogs {
             compacted: COMPACTED,
             requests: &self.requests,
             lines: Some((&self.etcd, &self.ours)),
+            ends: self.ends.clone(),
             ..Comparison::default()
         })
     }
@@ -109,6 +112,23 @@ fn watch_ends_without_permission() {
     let mut token = real;
     lines(&mut token.ours, 0)[3] = ended(TOKEN);
     assert_eq!(token.name(), Some("watch-permission-revoked"));
+}
+
+#[test]
+fn stream_ends_without_login() {
+    let unavailable = |text: &str| Some((14, text.to_owned()));
+    let mut real = StreamLogs::new(0, vec![created(), put(21)], vec![created(), ended(TOKEN)]);
+    lines(&mut real.ours, 5).push(ended(TOKEN));
+    real.ends.1 = unavailable("the stream has no valid login; log in first");
+    real.assert_known("stream-without-login");
+
+    // A watch was still running, or had received a wrong event.
+    real.assert_unknown_if(|logs| drop(lines(&mut logs.ours, 5).pop()));
+    real.assert_unknown_if(|logs| lines(&mut logs.ours, 0).insert(1, put(29)));
+    // The stream has ended for another reason, or on etcd.
+    real.assert_unknown_if(|logs| logs.ends.1 = unavailable("etcdserver: no leader"));
+    real.assert_unknown_if(|logs| logs.ends.0 = unavailable("etcdserver: no leader"));
+    real.assert_unknown_if(|logs| logs.ends = (logs.ends.1.take(), None));
 }
 
 #[test]

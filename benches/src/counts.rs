@@ -94,7 +94,8 @@ fn collected(name: &str, run: usize) -> Result<u64, String> {
     let program = std::env::current_exe().map_err(|error| error.to_string())?;
     let mut command = Command::new("valgrind");
     // jemalloc would release memory at intervals, and so more often on a busy machine.
-    command.env("MALLOC_CONF", "experimental_tcache_gc:false,dirty_decay_ms:-1");
+    let never = "experimental_tcache_gc:false,dirty_decay_ms:-1,background_thread:false";
+    command.env("MALLOC_CONF", never);
     command.args(["--tool=callgrind", "--callgrind-out-file=/dev/null"]).arg(program);
     let ended = command.args(["counts", "--path", name, "--run", &run.to_string()]).output();
     let ended = ended.map_err(|error| format!("valgrind: {error}"))?;

@@ -24,6 +24,19 @@ pub fn value_of(bytes: usize) -> Bytes {
     value.into()
 }
 
+/// A value of this size that compresses like JSON: the same fields, with random identifiers.
+pub fn json_of(bytes: usize) -> Bytes {
+    let mut value = String::with_capacity(2 * bytes);
+    while value.len() < bytes {
+        let (id, port) = rand::random::<(u64, u16)>();
+        value += &format!(
+            r#"{{"name":"task-{id:x}","image":"example/web:1.27","port":{port},"restart":"always"}},"#
+        );
+    }
+    value.truncate(bytes);
+    value.into()
+}
+
 /// The key with this number.
 pub fn key(number: u64) -> String {
     format!("key/{number:012}")

@@ -30,7 +30,7 @@ use crate::{data, host};
 /// Duration of the baseline measurements of the disk and of TLS.
 const ALONE: Duration = Duration::from_secs(2);
 /// Parts that `--only` accepts besides the workloads in [`WORKLOADS`].
-const PARTS: [&str; 9] = [
+const PARTS: [&str; 10] = [
     "baseline",
     "client",
     "million",
@@ -38,6 +38,7 @@ const PARTS: [&str; 9] = [
     "idle",
     DATA_SETS[0].1,
     DATA_SETS[1].1,
+    DATA_SETS[2].1,
     "queue",
     "expiry",
 ];

@@ -10,15 +10,18 @@ use super::clusters::Server;
 use super::keys::{LoadMode, fill_with, ready, revision};
 use super::metric::{Metrics, note};
 use super::workload::{DataSet, RANGE_CLIENTS, Workload, cell};
+use crate::data::{json_of, value_of};
 use crate::error::Result;
 use crate::host::disk_written_bytes;
 use crate::stats::quantile;
 
 /// The sets of data, each with its name for `--only` and its name in tables.
-pub const DATA_SETS: [(DataSet, &str, &str); 2] = [
-    (DataSet { keys: 1_000_000, value_bytes: 256 }, "many-values", "1,000,000 × 256 B"),
-    (DataSet { keys: 200_000, value_bytes: 3000 }, "large-values", "200,000 × 3 kB"),
+pub const DATA_SETS: [(DataSet, &str, &str); 3] = [
+    (DataSet { keys: 1_000_000, ..DataSet::SMALL }, "many-values", "1,000,000 × 256 B"),
+    (LARGE, "large-values", "200,000 × 3 kB"),
+    (DataSet { value: json_of, ..LARGE }, "json-values", "200,000 × 3 kB of JSON"),
 ];
+const LARGE: DataSet = DataSet { keys: 200_000, value_bytes: 3000, value: value_of };
 const CLIENTS: u64 = 256;
 /// A round of writes takes so many times as long as one of reads.
 const WRITE_FACTOR: u32 = 4;

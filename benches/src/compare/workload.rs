@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::future::try_join_all;
 use raft_kv_grpc::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use raft_kv_grpc::etcdserverpb::lease_client::LeaseClient;
@@ -46,17 +47,20 @@ pub struct DataSet {
     pub keys: u64,
     /// The size of each value.
     pub value_bytes: usize,
+    /// Makes a value of that size.
+    pub value: fn(usize) -> Bytes,
 }
 
 impl DataSet {
     /// One that fits into every cache.
-    pub const SMALL: Self = Self { keys: KEYS, value_bytes: data::VALUE_BYTES };
+    pub const SMALL: Self =
+        Self { keys: KEYS, value_bytes: data::VALUE_BYTES, value: data::value_of };
 
     /// A put of the key with this number.
     pub fn put(self, number: u64) -> PutRequest {
         PutRequest {
             key: key(number),
-            value: data::value_of(self.value_bytes),
+            value: (self.value)(self.value_bytes),
             ..PutRequest::default()
         }
     }

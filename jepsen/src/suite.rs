@@ -24,6 +24,10 @@ pub struct Suite {
 /// Minimum duration of the faults of a suite, in seconds.
 const SECONDS: &str = "50";
 
+/// The faults of the suites with a fleet.
+const FLEET_FAULTS: &str =
+    "kill-leader,kill-all,pause,pause-all,isolate-leader,cut-outbound,disk-slow,replace,rotate-ca";
+
 /// The suites that run before a release. Each takes one or two minutes.
 pub const SUITES: &[Suite] = &[
     Suite {
@@ -90,7 +94,7 @@ pub const SUITES: &[Suite] = &[
         about: "the tasks of fifty workers keep running, whatever happens to their managers or network",
         nodes: "3",
         witness: false,
-        nemesis: "kill-leader,kill-all,pause,pause-all,isolate-leader,cut-outbound,disk-slow,replace,rotate-ca",
+        nemesis: FLEET_FAULTS,
         workload: "fleet-outages",
     },
     Suite {
@@ -98,7 +102,7 @@ pub const SUITES: &[Suite] = &[
         about: "the same with managers in Go, and workers in Go and Rust",
         nodes: "3",
         witness: false,
-        nemesis: "kill-leader,kill-all,pause,pause-all,isolate-leader,cut-outbound,disk-slow,replace,rotate-ca",
+        nemesis: FLEET_FAULTS,
         workload: "fleet-go",
     },
     Suite {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -91,12 +92,7 @@ func rejected(format string, args ...any) error {
 // hasReason reports whether a member has given one of these reasons for err.
 func hasReason(err error, names ...string) bool {
 	var failed *Error
-	for _, name := range names {
-		if errors.As(err, &failed) && failed.Reason == name {
-			return true
-		}
-	}
-	return false
+	return errors.As(err, &failed) && slices.Contains(names, failed.Reason)
 }
 
 // classify turns the error of a call into an [Error].

@@ -46,22 +46,18 @@ pub static WORKLOAD: Workload = Workload {
 pub static WITH_OUTAGES: Workload = Workload {
     name: "fleet-outages",
     about: "The workload `fleet`, after which a few, most and all workers are cut off",
-    prefix: "_rk/o/service/",
     runner: Runner::Prepared(|state| Box::pin(prepare(state, &OUTAGES, None))),
-    minimum: |_| Vec::new(),
-    final_check: None,
+    ..WORKLOAD
 };
 
 /// The same as [`WITH_OUTAGES`], with the Go module.
 pub static IN_GO: Workload = Workload {
     name: "fleet-go",
     about: "The workload `fleet-outages` with managers in Go, and workers in Go and Rust",
-    prefix: "_rk/o/service/",
     runner: Runner::Prepared(|state| {
         Box::pin(async { prepare(state, &OUTAGES, Some(GoPrograms::build()?)).await })
     }),
-    minimum: |_| Vec::new(),
-    final_check: None,
+    ..WORKLOAD
 };
 
 /// How many hosts are silent, and for how long. None of this may cost a task. A long silence of a

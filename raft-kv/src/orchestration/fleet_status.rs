@@ -1,4 +1,4 @@
-//! What an operator wants to know of an orchestrator: what runs, what is missing, and who schedules.
+//! The status of a fleet: what runs, what is missing, and who schedules.
 
 use raft_kv_formats::messages::call;
 use raft_kv_orchestration::{ObjectCounts, Orchestrator, fence_terms};

@@ -7,10 +7,8 @@ use raft_kv_store::tables::Table;
 use raft_kv_types::error::StorageFailure;
 use rocksdb::{DB, properties};
 
+use crate::check::BLOB_FRAME_BYTES;
 use crate::database::{DatabaseSetup, StateOptions, failed, family};
-
-/// The bytes of a blob file besides its records: the header and the footer.
-const BLOB_FRAME_BYTES: u64 = 30 + 32;
 
 /// The SST files and blob files of the database in `folder`, and their lengths. Opens it read-only.
 pub(crate) fn live_data_files(folder: &Path) -> Result<BTreeMap<String, u64>, StorageFailure> {

@@ -12,6 +12,7 @@ use rocksdb::{
     Options,
 };
 
+use crate::check::is_data_file;
 use crate::limits::MAX_DATABASE_FILES;
 
 /// Options that have no function in the crate:
@@ -251,9 +252,7 @@ pub(crate) fn family(db: &DB, table: Table) -> &ColumnFamily {
 /// The file and the offset named in an error message of RocksDB.
 pub(crate) fn location_in(why: &str) -> Option<(String, Option<u64>)> {
     let mut words = why.split_whitespace().map(|word| word.trim_end_matches([',', ';', ':']));
-    let path = words.find(|word| {
-        word.starts_with('/') && (word.ends_with(".sst") || word.ends_with(".blob"))
-    })?;
+    let path = words.find(|word| word.starts_with('/') && is_data_file(word.as_ref()))?;
     let offset = why.split_once(" offset ").and_then(|(_, rest)| rest.split_whitespace().next());
     Some((path.to_owned(), offset.and_then(|offset| offset.parse().ok())))
 }

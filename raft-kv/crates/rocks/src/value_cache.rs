@@ -7,8 +7,7 @@
 use bytes::Bytes;
 use quick_cache::Weighter;
 use quick_cache::sync::Cache;
-use raft_kv_store::tables::split_value_key;
-use raft_kv_store::tables::{StateBatch, Table};
+use raft_kv_store::tables::{StateBatch, Table, split_value_key};
 use raft_kv_types::Revision;
 use raft_kv_types::error::StorageFailure;
 

@@ -92,8 +92,7 @@ impl StateDb {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use raft_kv_store::tables::value_key;
-    use raft_kv_store::tables::{StateBatch, StateStore};
+    use raft_kv_store::tables::{StateBatch, StateStore, value_key};
 
     use super::*;
     use crate::state::tests::new_state;

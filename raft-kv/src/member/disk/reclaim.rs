@@ -58,12 +58,12 @@ impl ReclaimTask {
         Ok(NextRound::after(CHECK_INTERVAL))
     }
 
-    async fn collect_values(&self, disk: DiskStatus) -> Result<bool, Error> {
+    async fn collect_values(&self, disk: DiskStatus) -> Result<(), Error> {
         let state = self.member.runtime.state();
         let percent = if disk.is_short() { SHORT_DISK_GARBAGE_PERCENT } else { GARBAGE_PERCENT };
         // A write that fails would stop the member, and the log grows in the meantime.
         let room = disk.free.saturating_sub(state.unflushed_bytes() + MIN_GAIN) / 2;
-        blocking(state, move |state| state.collect_values(percent, room)).await
+        blocking(state, move |state| state.collect_values(percent, room).map(drop)).await
     }
 
     /// Does one step of a compaction of all tables, if one is needed and has room.

@@ -13,6 +13,8 @@ use super::paced_reader::{PacedReader, masked, word};
 const HEADER: u64 = 30;
 const RECORD_HEADER: u64 = 32;
 const FOOTER: u64 = 32;
+/// The bytes of a blob file besides its records.
+pub(crate) const BLOB_FRAME_BYTES: u64 = HEADER + FOOTER;
 /// The start of the header and of the footer.
 const MAGIC: u32 = 0x0024_8f37;
 const VERSION: u32 = 1;

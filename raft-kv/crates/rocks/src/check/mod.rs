@@ -11,6 +11,7 @@ mod paced_reader;
 mod sst;
 mod state;
 
+pub(crate) use blob::BLOB_FRAME_BYTES;
 pub use files::{check_ends, check_files, is_data_file};
 pub use raft_kv_consensus::log::verify as check_log;
 pub(crate) use state::check_manifest;

@@ -13,14 +13,13 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::SystemTime;
 
-use raft_kv_consensus::check::Severity;
 use raft_kv_consensus::log;
 use raft_kv_formats::backup::BackupError;
 use raft_kv_net::pki::{
     BackupKey, ClusterToken, Credentials, DataKeyCipher, Keyring, NodeKey, RootKey, UnlockKey,
 };
 use raft_kv_net::write_private;
-use raft_kv_rocks::check::check_files;
+use raft_kv_rocks::check::verify_files;
 use raft_kv_rocks::state::StateDb;
 use raft_kv_store::archive::{LaterRevocation, Records};
 use raft_kv_store::{RestoreOptions, RestoreResult, StateMachine, StateStore, check_raise};
@@ -482,12 +481,10 @@ fn extract_state(
     let extract = |name: &str, _: u64, content: &mut dyn Read| write(&folder.join(name), content);
     let (summary, keys) = read_all(file, key, extract)?;
     let state = StateDb::open(root, state_options(tuning))?;
-    // The backup may contain corruption from the disk of the member that made it.
-    let damaged = check_files(&state.data_files()?.1, &mut |_| true).unwrap_or_default();
+    let (_, files) = state.data_files()?;
     let all = state.view(|view| -> Result<(), StorageFailure> {
-        if let Some(problem) = damaged.iter().find(|problem| problem.severity >= Severity::Unseen) {
-            return Err(problem.clone().into());
-        }
+        // The member has checked each file before it read it again for the backup.
+        verify_files(&files)?;
         let applied = raft_kv_store::read::applied(view)?;
         let revision = raft_kv_store::read::current_revision(view)?;
         let info = &summary.info;

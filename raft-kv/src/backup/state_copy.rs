@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use raft_kv_formats::messages::BackupInfo;
 use raft_kv_net::{BudgetShare, FairBudget};
+use raft_kv_rocks::check::{is_data_file, verify_files};
 use raft_kv_rocks::checkpoint::inspect_checkpoint;
 use raft_kv_rocks::state::StateDb;
 use raft_kv_types::codec::Wire;
@@ -124,6 +125,8 @@ pub(crate) struct StateCopy {
     /// Its description.
     pub(crate) info: BackupInfo,
     folder: CopyFolder,
+    /// The state that has the same data files.
+    state: StateDb,
     /// The data keys, if requested.
     keys: Option<Zeroizing<Vec<u8>>>,
     /// Its files and their lengths, by name.
@@ -177,7 +180,7 @@ fn make(
         keys: false,
         follows: bytes::Bytes::new(),
     };
-    Ok(Some(StateCopy { info, folder, keys: None, files }))
+    Ok(Some(StateCopy { info, folder, state: state.clone(), keys: None, files }))
 }
 
 /// The size of a file in a tar archive.
@@ -220,7 +223,21 @@ impl StateCopy {
         self.keys = Some(keys);
     }
 
-    /// Writes its content, with exactly the announced number of bytes.
+    /// Checks a data file. A backup with damage could not be restored, and may replace one that can.
+    /// The file is also the member's own, so its damage stops the member.
+    fn verify(&self, name: &str) -> Result<(), StorageFailure> {
+        let Err(failure) = verify_files(&[self.folder.path.join(name)]) else { return Ok(()) };
+
+        let file = self.state.data_files()?.0.join(name).display().to_string();
+        let failure = StorageFailure { file, ..failure };
+        if failure.is_damage {
+            self.state.mark_failed(failure.clone());
+        }
+        Err(failure)
+    }
+
+    /// Writes its content, with exactly the announced number of bytes. Fails at the first damaged
+    /// file.
     pub(crate) fn write(&self, out: &mut dyn Write) -> io::Result<()> {
         let mut tar = tar::Builder::new(out);
         let mut add = |name: &str, len: u64, content: &mut dyn io::Read| {
@@ -233,8 +250,13 @@ impl StateCopy {
             add(KEYS, keys.len() as u64, &mut keys.as_slice())?;
         }
         for (name, len) in &self.files {
+            let path = self.folder.path.join(name);
+            if is_data_file(&path) {
+                self.verify(name).map_err(io::Error::other)?;
+            }
+
             // Write only the announced length, in case a file has grown.
-            let mut content = io::Read::take(File::open(self.folder.path.join(name))?, *len);
+            let mut content = io::Read::take(File::open(path)?, *len);
             add(&format!("{STATE}{name}"), *len, &mut content)?;
         }
         tar.finish()

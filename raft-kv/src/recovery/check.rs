@@ -22,9 +22,11 @@ use crate::member::disk::local_socket::MONITORING_SOCKET;
 use crate::member::disk::metadata_copies;
 use crate::member::disk::metadata_copies::COPIES_FILE;
 use crate::member::start_error::StartError;
+use crate::runtime::AUDITED_FILE;
 
 /// Expected names in a data directory.
-const KNOWN_NAMES: [&str; 13] = [
+const KNOWN_NAMES: [&str; 14] = [
+    AUDITED_FILE,
     MEMBERS_FILE,
     FIRST_MINUTE_FILE,
     SECOND_CLUSTER_FILE,

@@ -20,6 +20,7 @@ use raft_kv_consensus::log::{LogInspection, RaftLog};
 use raft_kv_formats::node_config::NodeConfig;
 use raft_kv_net::pki::Credentials;
 use raft_kv_net::write_private;
+use raft_kv_rocks::check::verify_state;
 use raft_kv_rocks::checkpoint;
 use raft_kv_rocks::state::StateDb;
 use raft_kv_store::{NewEpoch, StateMachine, StateStore, StateView, read};
@@ -57,6 +58,7 @@ pub fn survey_recovery(
     if let Some(unfinished) = replace_directory::unfinished(&dir)? {
         return Ok(RecoverStatus::Unfinished(unfinished));
     }
+    reject_damaged_state(&dir)?;
     let seen = checkpoint::inspect(&dir.join("state"), read_summary)?;
     let found = StoppedMember::look(&dir, seen, options)?;
     if found.alone {
@@ -116,6 +118,7 @@ async fn recover_in_steps(
         replace_directory::finish(&dir, &unfinished, step)?;
         return Ok(RecoverStatus::Done(unfinished));
     }
+    reject_damaged_state(&dir)?;
     let path = dir.join("state");
     let state = match path.exists() {
         true => Some(StateDb::open(&path, state_options(&options.tuning))?),
@@ -131,6 +134,14 @@ async fn recover_in_steps(
     step("decided")?;
     replace_directory::finish(&dir, &recovery, step)?;
     Ok(RecoverStatus::Done(recovery))
+}
+
+/// After a recovery, no other member could repair the damage.
+fn reject_damaged_state(dir: &DataDir) -> Result<(), StorageFailure> {
+    verify_state(&dir.join("state")).map_err(|failure| {
+        let next = "nothing was changed; recover with another member, or restore a backup";
+        if failure.is_damage { StorageFailure { next: next.into(), ..failure } } else { failure }
+    })
 }
 
 /// What a recovery needs to know about a state.

@@ -11,7 +11,6 @@ use super::support::{
     cluster, config, eventually, open, shut_down, tuning, until, value, wait_for_leader,
     wait_for_voters,
 };
-use crate::backups::{RestorePlan, restore_backup};
 use crate::certificates::credentials_of;
 use crate::config::Overrides;
 use crate::repair::{Severity, check_data_dir};
@@ -307,7 +306,7 @@ async fn damage_in_a_running_member_is_detected_and_never_served() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_backup_with_damaged_data_is_not_restored() {
+async fn a_backup_of_damaged_data_fails_and_stops_the_member() {
     let folder = tempfile::tempdir().unwrap();
     let dir = folder.path().join("a");
     let node = Node::create(config(folder.path(), "a")).await.unwrap();
@@ -315,21 +314,24 @@ async fn a_backup_with_damaged_data_is_not_restored() {
     node.shutdown().await.unwrap();
     let node = open(&dir).await;
     wait_for_leader(&node).await;
-    let (sound, rotten) = (folder.path().join("sound"), folder.path().join("rotten"));
-    node.client().backup(&sound, None, false).await.unwrap();
-    // The second block contains values. A backup copies the files without reading the values.
-    flip(&named(&dir, ".sst"), 5000, 4);
-    node.client().backup(&rotten, None, false).await.unwrap();
-    let place = config(folder.path(), "new");
-    let refused = restore_backup(place.clone(), &rotten, &RestorePlan::default())
-        .await
-        .unwrap_err()
-        .to_string();
-    assert!(refused.contains("damaged") && refused.contains("another backup"), "{refused}");
-    let left: Vec<_> =
-        fs::read_dir(&place.data_dir).unwrap().map(|it| it.unwrap().file_name()).collect();
-    assert_eq!(left, ["lock"]);
-    restore_backup(place, &sound, &RestorePlan::default()).await.unwrap();
+
+    // The second block contains values, which nothing else reads.
+    let (table, backup) = (named(&dir, ".sst"), folder.path().join("backup"));
+    flip(&table, 5000, 4);
+    node.client().backup(&backup, None, false).await.unwrap_err();
+    assert!(!backup.exists());
+    let why = node.stopped().await.to_string();
+    assert!(node.is_damaged() && why.contains(table.to_str().unwrap()), "{why}");
+    assert!(node.shutdown().await.is_err());
+
+    // The only member follows the advice, with a copy of the file.
+    flip(&table, 5000, 4);
+    let refused = Node::open(&dir, Overrides::default(), tuning()).await.err().unwrap();
+    assert!(refused.to_string().contains("delete the file `damage`"), "{refused}");
+    fs::remove_file(dir.join("damage")).unwrap();
+    let node = open(&dir).await;
+    wait_for_leader(&node).await;
+    node.client().backup(&backup, None, false).await.unwrap();
 }
 
 /// Clients use the certificate in the member's data directory while the member recovers. The

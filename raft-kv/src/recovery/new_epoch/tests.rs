@@ -11,7 +11,7 @@ use super::*;
 use crate::member::config::{Config, Overrides};
 use crate::member::disk::data_dir::is_unfinished;
 use crate::service::node::Node;
-use crate::tests::support::{cluster, config, eventually, open, put, tuning, value};
+use crate::tests::support::{cluster, config, end, eventually, open, put, tuning, value};
 
 fn options() -> RecoverOptions {
     RecoverOptions { tuning: tuning(), ..RecoverOptions::default() }
@@ -133,6 +133,28 @@ async fn running_and_single_members_are_not_recovered() {
     assert_eq!((alone.epoch, alone.others.len(), alone.uncertain()), (1, 0, 0));
     let nothing = recover_from_quorum_loss(folder.path(), &options()).await.unwrap_err();
     assert!(nothing.to_string().contains("holds no member"), "{nothing}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_with_a_damaged_value_is_not_recovered() {
+    let folder = tempfile::tempdir().unwrap();
+    let nodes = cluster(folder.path(), &["a", "b"]).await;
+    nodes[0].client().put("large", "v".repeat(5000)).await.unwrap();
+    end(nodes).await;
+
+    let dir = folder.path().join("a");
+    let list = |folder: &Path| fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
+    let mut files = list(&dir.join("state")).flat_map(|database| list(&database));
+    let values = files.find(|file| file.extension().is_some_and(|kind| kind == "blob")).unwrap();
+    let mut bytes = fs::read(&values).unwrap();
+    bytes[2500] ^= 1;
+    fs::write(&values, bytes).unwrap();
+
+    let survey = survey_recovery(&dir, &options());
+    for refused in [survey, recover_from_quorum_loss(&dir, &options()).await] {
+        let refused = refused.unwrap_err().to_string();
+        assert!(refused.contains(".blob") && refused.contains("another member"), "{refused}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -2,7 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use raft_kv_consensus::check::{CheckAborted, Problem, ReadThrottle};
+use raft_kv_consensus::check::{CheckAborted, Problem, ReadThrottle, Severity};
+use raft_kv_types::error::StorageFailure;
 
 use super::paced_reader::PacedReader;
 use super::{blob, sst};
@@ -26,6 +27,16 @@ pub fn check_files(
         true => blob::check(path, bytes),
         false => sst::check(path, bytes),
     })
+}
+
+/// Reads several files at full speed.
+///
+/// # Errors
+/// The first of them that is damaged or unreadable.
+pub fn verify_files(files: &[PathBuf]) -> Result<(), StorageFailure> {
+    let problems = check_files(files, &mut |_| true).expect("nothing stops it");
+    let serious = problems.into_iter().find(|problem| problem.severity >= Severity::Unseen);
+    serious.map_or(Ok(()), |problem| Err(problem.into()))
 }
 
 /// Checks only the ends of several files, which shows truncated files and reads very little.

@@ -9,7 +9,7 @@ use raft_kv_store::StateView;
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{ClusterId, Member, Revision, SnapshotMeta};
 
-use super::{check_ends, check_files, is_data_file, manifest};
+use super::{check_ends, check_files, is_data_file, manifest, verify_files};
 use crate::checkpoint::inspect_checkpoint;
 use crate::data_files::live_data_files;
 use crate::database;
@@ -72,6 +72,17 @@ pub fn check_state(
             Ok((problems, None))
         }
     }
+}
+
+/// Reads the data files of the state in `dir`, if there is one. No process may have it open.
+///
+/// # Errors
+/// The first file that is damaged or unreadable.
+pub fn verify_state(dir: &Path) -> Result<(), StorageFailure> {
+    // A directory that can't be listed can't be opened either.
+    let Ok(Some(folder)) = newest(dir, &mut Vec::new()) else { return Ok(()) };
+    let names = live_data_files(&folder)?.into_keys();
+    verify_files(&Vec::from_iter(names.map(|name| folder.join(name))))
 }
 
 /// Locates damage in a state that can't be opened, as far as possible without reading all of it.

@@ -20,8 +20,8 @@ pub const MAX_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 
 // Ranges and watches
 
-/// Maximum number of watchers on one node. One caller can have half of them. Every
-/// [`WATCHER_KEY_BYTES`] of a watcher's range count as another watcher.
+/// Maximum number of watchers on a node with the default memory. One caller can have half of them.
+/// Every [`WATCHER_KEY_BYTES`] of a watcher's range count as another watcher.
 pub const MAX_WATCHERS: usize = 200_000;
 /// Size of the part of a watcher's key and range end that counts as one more watcher, in bytes.
 pub const WATCHER_KEY_BYTES: usize = 1024;
@@ -316,7 +316,6 @@ const _: () = {
     assert!(MAX_REQUEST_BYTES + WAITING_REQUEST_BYTES <= MAX_WAITING_BYTES / 8);
     assert!(MAX_JSON_REQUEST_BYTES <= MAX_OPEN_REQUEST_BYTES / 8);
     assert!(MAX_CLIENT_MESSAGE_BYTES <= MAX_WORKER_REQUEST_BYTES / 8);
-    assert!(2 * MAX_KEY_BYTES / WATCHER_KEY_BYTES < MAX_WATCHERS / 8);
     assert!(MAX_WAITING_REQUESTS * WAITING_REQUEST_BYTES <= MAX_WAITING_BYTES);
     assert!(
         SMALL_RESPONSE_BYTES < WATCH_BATCH_BYTES

@@ -107,7 +107,8 @@ impl Run {
         self.step("pages of 50 MiB", requests.read_pages()).await?;
         self.step("lists without a limit", requests.read_whole_lists()).await?;
         self.step("sorted lists and transactions", requests.read_largest_responses()).await?;
-        self.step("gets of large values", requests.get_large_values()).await
+        self.step("gets of large values", requests.get_large_values()).await?;
+        self.step("the most watches", requests.watch_until_refused()).await
     }
 
     async fn write(&mut self, requests: &Requests) -> Result<(), String> {

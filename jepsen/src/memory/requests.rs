@@ -12,8 +12,8 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use http_body_util::{BodyExt, Full};
 use raft_kv::history::NewPoint;
 use raft_kv::limits::{
-    DELETE_KEY_BYTES, MAX_DELETE_BYTES, MAX_RESPONSE_BYTES, MAX_TXN_OPS, RESPONSE_KEY_BYTES,
-    ROLLBACK_TIMEOUT,
+    DELETE_KEY_BYTES, MAX_DELETE_BYTES, MAX_RESPONSE_BYTES, MAX_TXN_OPS, MAX_WATCHERS,
+    RESPONSE_KEY_BYTES, ROLLBACK_TIMEOUT, WATCHER_KEY_BYTES,
 };
 use raft_kv::{Client, Error, KeyRange, PutRequest, RangeRequest, Revision, Txn, TxnOp};
 use raft_kv_grpc::etcdserverpb::kv_client::KvClient;
@@ -157,6 +157,25 @@ impl Requests {
             tokio::try_join!(etcd, quic).map(drop)
         };
         try_join_all((0..BURST).map(get)).await.map(drop)
+    }
+
+    /// Creates watches with long keys on one stream, until one is refused.
+    pub async fn watch_until_refused(&self) -> Result<(), String> {
+        let create = |number| {
+            let key = format!("{number:0width$}", width = WATCHER_KEY_BYTES - 1).into();
+            watch_request(pb::WatchCreateRequest { key, ..Default::default() })
+        };
+        let mut client = WatchClient::new(self.channel().await?);
+        let creates = stream::iter((0..MAX_WATCHERS).map(create));
+        let mut responses = client.watch(creates).await.map_err(message)?.into_inner();
+
+        loop {
+            match responses.message().await.map_err(message)? {
+                Some(response) if !response.canceled => {}
+                Some(refused) if refused.cancel_reason.contains("`memory`") => return Ok(()),
+                last => return Err(format!("the last response was {last:?}")),
+            }
+        }
     }
 
     /// Sends short puts, each of which makes every member read and write a large value.
@@ -303,11 +322,11 @@ impl Requests {
             fragment: true,
             ..Default::default()
         };
-        let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
 
         let mut client =
             WatchClient::new(self.channel().await?).max_decoding_message_size(usize::MAX);
-        let responses = client.watch(stream::iter([create])).await.map_err(message)?;
+        let responses =
+            client.watch(stream::iter([watch_request(create)])).await.map_err(message)?;
         Ok(EtcdWatch(responses.into_inner()))
     }
 }
@@ -335,6 +354,10 @@ fn span(prefix: &str, numbers: Range<usize>) -> KeyRange {
 
 fn range(KeyRange { key, end }: KeyRange) -> pb::RangeRequest {
     pb::RangeRequest { key, range_end: end, ..Default::default() }
+}
+
+fn watch_request(create: pb::WatchCreateRequest) -> pb::WatchRequest {
+    pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
 }
 
 fn random_value(bytes: usize) -> Bytes {

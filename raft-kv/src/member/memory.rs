@@ -3,12 +3,13 @@
 use std::fs;
 use std::path::Path;
 
-use crate::limits::{DEFAULT_MEMORY_BYTES, MIN_MEMORY_BYTES};
+use crate::limits::{DEFAULT_MEMORY_BYTES, MAX_WATCH_MATCHES, MAX_WATCHERS, MIN_MEMORY_BYTES};
+use crate::runtime::WatchCapacity;
 
 /// The memory that a member may use, in bytes; at least [`MIN_MEMORY_BYTES`]. It does not include
 /// what the program that links it allocates, such as the cache of a controller.
 ///
-/// The [limits](crate::limits) for requests and responses hold from [`DEFAULT_MEMORY_BYTES`] on,
+/// The [limits](crate::limits) for requests, responses and watchers hold from [`DEFAULT_MEMORY_BYTES`] on,
 /// and shrink below that. A quarter of what exceeds the minimum is for a cache of large values. Half
 /// of what exceeds the default goes to the block cache.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -31,6 +32,13 @@ impl Memory {
     /// A flush makes two copies of it, so it has its `full` size only from 2 GiB on.
     pub(crate) fn write_buffer(self, full: usize) -> usize {
         Self(self.0 / 2).buffer(full)
+    }
+
+    pub(crate) fn watch_capacity(self) -> WatchCapacity {
+        WatchCapacity {
+            watchers: self.budget(MAX_WATCHERS),
+            matches: self.budget(MAX_WATCH_MATCHES),
+        }
     }
 
     pub(crate) fn value_cache(self) -> usize {
@@ -106,5 +114,6 @@ mod tests {
         assert!(least.budget(MAX_OPEN_REQUEST_BYTES) >= 4 * MAX_JSON_REQUEST_BYTES);
         assert!(least.budget(MAX_WORKER_REQUEST_BYTES) >= 2 * MAX_CLIENT_MESSAGE_BYTES);
         assert!(least.buffer(MAX_WAITING_BYTES) >= 8 * MAX_REQUEST_BYTES);
+        assert!(least.watch_capacity().watchers >= 8 * 2 * MAX_KEY_BYTES / WATCHER_KEY_BYTES);
     }
 }

@@ -54,6 +54,7 @@ use threads::{AbortOnPanic, RaftThreadMessage, RaftThreadSender, spawn};
 use tokio::sync::mpsc::unbounded_channel;
 use tokio::sync::{oneshot, watch};
 use waiting_reads::WaitingReads;
+pub(crate) use watch_registry::WatchCapacity;
 pub(crate) use watch_registry::WatchNotifier;
 pub use watch_registry::WatchRegistry;
 
@@ -73,6 +74,8 @@ pub struct RuntimeParts {
     pub folder: PathBuf,
     /// When the state is flushed and how much of the log is kept.
     pub log_retention: LogRetention,
+    /// The limits for watchers.
+    pub watches: WatchCapacity,
 }
 
 /// The running loop of a node: its threads, and access to its state.
@@ -136,7 +139,7 @@ impl NodeRuntime {
         transport: Arc<dyn PeerTransport>,
         peers: PeerRuntime,
     ) -> Result<Self, StorageFailure> {
-        let RuntimeParts { identity, log, writer, state, folder, log_retention } = parts;
+        let RuntimeParts { identity, log, writer, state, folder, log_retention, watches } = parts;
         let incoming = Arc::new(IncomingSnapshot::new(&folder)?);
         let checkpoints = snapshots::CheckpointStore::new(&folder)?;
         let applier = Applier::open(state.clone(), identity.me, identity.boot)?;
@@ -147,7 +150,7 @@ impl NodeRuntime {
         }
 
         // What the threads publish for the rest of the member.
-        let watches = Arc::new(WatchRegistry::new(start.revision));
+        let watches = Arc::new(WatchRegistry::new(start.revision, watches));
         let first_auth = start.auth.unwrap_or_default();
         let (auth_sender, auth) = watch::channel(first_auth.revision);
         let auth_enabled = Arc::new(AtomicBool::new(first_auth.enabled));

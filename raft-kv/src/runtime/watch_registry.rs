@@ -69,24 +69,36 @@ impl RegistryState {
     }
 }
 
+/// What the memory of a node allows its watchers.
+#[derive(Clone, Copy, Debug)]
+pub struct WatchCapacity {
+    /// Their number.
+    pub watchers: usize,
+    /// The matches that all their searches of the history hold together.
+    pub matches: usize,
+}
+
 /// All watchers of a node.
 pub struct WatchRegistry {
     inner: Mutex<RegistryState>,
     /// The watchers that each node has; `None` for those of this process.
     pub(crate) shares: Arc<FairBudget<Option<NodeId>>>,
     pub(crate) searcher: Arc<HistorySearcher>,
+    /// See [`WatchCapacity::matches`].
+    pub(crate) max_matches: usize,
     /// Limits concurrent reads of history.
     pub(crate) reads: FairQueue<Option<NodeId>>,
 }
 
 impl WatchRegistry {
-    pub(super) fn new(head: Revision) -> Self {
+    pub(super) fn new(head: Revision, capacity: WatchCapacity) -> Self {
         let hub =
             WatchHub::new(WatchHubOptions { recent_bytes: limits::RECENT_CHANGES_BYTES }, head);
         Self {
             inner: Mutex::new(RegistryState { hub, notifiers: HashMap::new() }),
-            shares: FairBudget::new(limits::MAX_WATCHERS, limits::MAX_WATCHERS / 8),
+            shares: FairBudget::new(capacity.watchers, capacity.watchers / 8),
             searcher: Arc::default(),
+            max_matches: capacity.matches,
             reads: FairQueue::new(limits::MAX_WATCH_READS, limits::MAX_WATCH_READS),
         }
     }
@@ -149,7 +161,8 @@ mod tests {
 
     #[test]
     fn a_consumer_that_does_not_look_is_told_once() {
-        let (registry, notifier) = (WatchRegistry::new(1), Arc::new(WatchNotifier::default()));
+        let registry = WatchRegistry::new(1, WatchCapacity { watchers: 100, matches: 100 });
+        let notifier = Arc::new(WatchNotifier::default());
         for (id, key) in [(7, "a"), (8, "b")] {
             let request = WatchRequest::key(key);
             registry.lock().add(request, &notifier, id).unwrap();

@@ -123,7 +123,7 @@ pub enum NotDone {
         "this client has used up its share of the {what}; end some of them, or try again later"
     )]
     LimitReached {
-        /// What is limited, for example `watches of this member`.
+        /// What is limited, for example `backups in progress`.
         what: String,
     },
     /// Too many join attempts with an invalid token. The token of this request was not checked.

@@ -16,7 +16,7 @@ use raft_kv_types::error::{Error, NotDone, StorageFailure};
 use raft_kv_types::{NodeId, WatchRequest};
 use tokio::sync::oneshot;
 
-use crate::limits::{MAX_WATCH_MATCHES, WATCH_BATCH_BYTES};
+use crate::limits::WATCH_BATCH_BYTES;
 use crate::runtime::{NodeRuntime, OnFound};
 
 /// The most watchers that one read serves.
@@ -86,12 +86,9 @@ impl HistoryReader {
             found.results.lock().push((ids, result));
             found.waker.wake();
         });
-        let max_matches = (MAX_WATCH_MATCHES / runtime.watches().len()).clamp(1, WATCHER_MATCHES);
-        runtime.watches().searcher.search(
-            runtime.state(),
-            Query { request, wanted, max_matches },
-            &on_found,
-        );
+        let watches = runtime.watches();
+        let max_matches = (watches.max_matches / watches.len()).clamp(1, WATCHER_MATCHES);
+        watches.searcher.search(runtime.state(), Query { request, wanted, max_matches }, &on_found);
         self.watchers.insert(id, Behind { in_hub, wanted, matches: None, _search: on_found });
     }
 

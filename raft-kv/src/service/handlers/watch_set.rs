@@ -113,7 +113,8 @@ impl WatchSet {
         let amount = 1 + (key.len() + end.len()) / limits::WATCHER_KEY_BYTES;
         let shares = &member.runtime.watches().shares;
         let Some(share) = shares.try_take(self.node, amount, self.node.is_none()) else {
-            return Err(Error::NotDone(NotDone::limit_reached("watches of this member")));
+            let what = "watches that fit into the setting `memory` of this member";
+            return Err(Error::NotDone(NotDone::limit_reached(what)));
         };
         // A compacted revision is rejected even if the ring still holds it.
         let compacted = if request.start_revision > 0 { self.compacted()? } else { 0 };

@@ -301,7 +301,8 @@ fn open_disk(
         election_timeout: tuning.election_timeout,
     };
     let folder = dir.path().to_path_buf();
-    Ok(RuntimeParts { identity, log, writer, state, folder, log_retention })
+    let watches = tuning.memory.watch_capacity();
+    Ok(RuntimeParts { identity, log, writer, state, folder, log_retention, watches })
 }
 
 /// Has the cluster replace this member by a new one, and begins again with an empty directory.

@@ -16,6 +16,7 @@ import (
 // worker. Ignore the worker's state: it has only just returned.
 //
 //   - If a ready worker has confirmed the stored task of a slot, the slot's claims are deleted.
+//     So they are if that task is complete, and no claim has the wanted spec.
 //   - Otherwise one claim stays, and the older records of the slot are deleted.
 //   - That claim is adopted if it has the wanted spec. If not, it stays without a spec. Replace it
 //     like any task of another release.
@@ -74,8 +75,11 @@ func (l *Leader) resolveSlot(slot []*Task, adoption func(*Task) *Change) (change
 		return !HasEnded(task) && task.Desired <= Running &&
 			l.Worker(task.Node).GetState() == pb.NodePresence_NODE_READY
 	}
-	if slices.ContainsFunc(older, isConfirmed) {
-		older, best = nil, nil
+	// Without its record, the job would run again.
+	isDone := len(older) > 0 && older[len(older)-1].GetStatus().GetState() == Complete
+	adopted := adoption(best)
+	if slices.ContainsFunc(older, isConfirmed) || (isDone && adopted == nil) {
+		older, best, adopted = nil, nil, nil
 	}
 
 	for _, task := range slices.Concat(older, claims) {
@@ -83,8 +87,8 @@ func (l *Leader) resolveSlot(slot []*Task, adoption func(*Task) *Change) (change
 			changes = append(changes, DeleteTask(task))
 		}
 	}
-	if best != nil && adoption(best) != nil {
-		changes = append(changes, adoption(best))
+	if adopted != nil {
+		changes = append(changes, adopted)
 	}
 	return changes
 }

@@ -1,7 +1,7 @@
 //! The background tasks for alerts and worker nodes, which work while this member is the leader. In
 //! a cluster without workers they write nothing, so that only clients create revisions.
 
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use futures_util::FutureExt;
 use raft_kv_orchestration::session::{NodeMonitor, SessionSettings};
@@ -59,7 +59,7 @@ async fn check_alerts(local: &LocalMember, reconciler: &mut AlertReconciler) -> 
     let check = |term| async move {
         // The alerts of the last worker must end after it was removed.
         if without_workers_at(local).await?.is_none() || checking.has_stored_alerts().await? {
-            checking.store(acquire_store_fence::<Client>(local, term)).await?;
+            checking.store(acquire_store_fence::<Client>(local, term, SystemTime::now())).await?;
         } else {
             checking.keep_in_memory().await?;
         }
@@ -118,7 +118,8 @@ impl WorkerMonitor {
                     if let Some(revision) = without_workers_at(local).await? {
                         return wait_for_worker(local, revision).await;
                     }
-                    let fence = acquire_store_fence::<Client>(local, term).await?;
+                    let fence =
+                        acquire_store_fence::<Client>(local, term, SystemTime::now()).await?;
                     let orchestrator = Orchestrator::new(local.client(), SystemClock).fenced(fence);
                     NodeMonitor::new(orchestrator, settings.clone())
                 }

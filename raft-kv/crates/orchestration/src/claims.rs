@@ -7,7 +7,8 @@
 //! | only named | is created as [claimed](Task::is_claimed), until a manager adopts or ends it |
 //! | only stored | becomes [orphaned](TaskState::Orphaned), so that it is not started again |
 //!
-//! A claim is a hint. It must never give a worker a spec or an object by itself.
+//! A claim is a hint. It must never give a worker a spec or an object by itself. Nothing can
+//! prove it either, so tasks that are only named count for [`CLAIM_PERIOD`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +17,8 @@ use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{NodeId, Revision};
 
 use crate::commit_state::OnUnknown;
-use crate::limits::{MAX_CLAIMS, MAX_ORCHESTRATION_READ_KEYS};
+use crate::fence::restore_record;
+use crate::limits::{CLAIM_PERIOD, MAX_CLAIMS, MAX_ORCHESTRATION_READ_KEYS};
 use crate::store::{Clock, KeyValueStore};
 use crate::types::{CLAIM_LABEL, Task, TaskState, TaskStatus, Worker, WorkerState, spec_digest};
 use crate::{
@@ -69,6 +71,11 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         Transaction::new(self).has_claimed(node, restore).await
     }
 
+    async fn is_claim_period_over(&self, restore: Revision) -> Result<bool, Error> {
+        let record = restore_record(self.store()).await?.filter(|last| last.revision == restore);
+        Ok(record.is_some_and(|record| self.now() > record.noticed + CLAIM_PERIOD))
+    }
+
     /// Makes the records follow the `claims` of a node. It can be repeated after an error.
     pub(crate) async fn accept_claims(
         &self,
@@ -94,7 +101,8 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
 
         // Those of an attempt that was interrupted count, too.
         let earlier = stored.iter().filter(|task| task.is_claimed()).count();
-        unknown.truncate(MAX_CLAIMS.saturating_sub(earlier));
+        let is_late = self.is_claim_period_over(restore).await?;
+        unknown.truncate(if is_late { 0 } else { MAX_CLAIMS.saturating_sub(earlier) });
         for claims in unknown.chunks(TASKS_PER_TXN) {
             self.run(OnUnknown::Fail, async |tx| tx.store_claims(node, restore, claims).await)
                 .await?;
@@ -178,6 +186,7 @@ impl CachedState {
     /// it on this worker. Ignore the worker's state: it has only just returned.
     ///
     /// - If a ready worker has confirmed the stored task of a slot, the slot's claims are deleted.
+    ///   So they are if that task is complete, and no claim has the wanted spec.
     /// - Otherwise one claim stays, and the older records of the slot are deleted.
     /// - That claim is adopted if it has the wanted spec. If not, it stays without a spec. Replace
     ///   it like any task of another release.
@@ -215,12 +224,16 @@ impl CachedState {
                 && worker_of(task).is_some_and(|worker| worker.state == WorkerState::Ready)
         };
         let older = Vec::from_iter(slot.iter().copied().filter(is_older));
-        if older.iter().copied().any(is_confirmed) {
+        // Without its record, the job would run again.
+        let last = older.iter().max_by_key(|task| task.created);
+        let is_done = last.is_some_and(|task| task.status.state == TaskState::Complete);
+        let adopted = adoption(best);
+        if older.iter().copied().any(is_confirmed) || (is_done && adopted.is_none()) {
             return claims.into_iter().map(delete).collect();
         }
 
         let rivals = claims.iter().copied().filter(|claim| claim.id != best.id);
-        older.into_iter().chain(rivals).map(delete).chain(adoption(best)).collect()
+        older.into_iter().chain(rivals).map(delete).chain(adopted).collect()
     }
 }
 

@@ -4,11 +4,13 @@
 //! Only an administrator can reset a fence. A restore or a recovery closes all of them, in its own
 //! revision. So a closed fence is also how this crate learns of a restore.
 
+use std::time::SystemTime;
+
 use bytes::Bytes;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::{
-    Compare, FenceRecord, KeyFamily, RangeRequest, Revision, Txn, TxnOp, TxnResponse,
+    Compare, FenceRecord, KeyFamily, RangeRequest, Revision, Txn, TxnOp, TxnResponse, wire_struct,
 };
 
 use crate::limits::MAX_ORCHESTRATION_ATTEMPTS;
@@ -41,7 +43,7 @@ impl Fence {
         name: &str,
         term: u64,
     ) -> Result<Self, Error> {
-        raise(store, key_of(name, term)?, term).await
+        raise(store, key_of(name, term)?, term, Holder::Manager).await
     }
 
     /// Returns the fence `name` if `term` has acquired it and still holds it. Changes nothing.
@@ -77,12 +79,16 @@ impl Fence {
 }
 
 /// Acquires the fence of the store's own loops for a term of Raft. It has no name, so no manager
-/// shares it.
+/// shares it. After a restore, `now` is recorded as its time.
 ///
 /// # Errors
 /// As [`Fence::acquire`].
-pub async fn acquire_store_fence<S: KeyValueStore>(store: &S, term: u64) -> Result<Fence, Error> {
-    raise(store, layout::store_fence(), term).await
+pub async fn acquire_store_fence<S: KeyValueStore>(
+    store: &S,
+    term: u64,
+    now: SystemTime,
+) -> Result<Fence, Error> {
+    raise(store, layout::store_fence(), term, Holder::Store { now }).await
 }
 
 /// The names of all fences of managers, each with the highest term that has acquired it.
@@ -110,8 +116,28 @@ fn key_of(name: &str, term: u64) -> Result<Bytes, Rejection> {
     Ok(layout::fence(name))
 }
 
+/// Who acquires a fence.
+#[derive(Clone, Copy)]
+enum Holder {
+    Manager,
+    Store { now: SystemTime },
+}
+
+/// The last restore or recovery of a cluster with workers.
+pub(crate) struct RestoreRecord {
+    pub(crate) revision: Revision,
+    /// When the first leader has noticed it.
+    pub(crate) noticed: SystemTime,
+}
+wire_struct!(RestoreRecord { revision, noticed as millis });
+
 /// Raises the fence to `term`.
-async fn raise<S: KeyValueStore>(store: &S, key: Bytes, term: u64) -> Result<Fence, Error> {
+async fn raise<S: KeyValueStore>(
+    store: &S,
+    key: Bytes,
+    term: u64,
+    holder: Holder,
+) -> Result<Fence, Error> {
     let own = FenceRecord { term, is_closed: false };
     for _ in 0..MAX_ORCHESTRATION_ATTEMPTS {
         let (record, revision) = held(store, &key).await?;
@@ -123,10 +149,13 @@ async fn raise<S: KeyValueStore>(store: &S, key: Bytes, term: u64) -> Result<Fen
         }
         let unchanged = Compare::mod_revision(key.clone()).equals(revision);
         let mut puts = vec![TxnOp::put(key.clone(), own.to_bytes())];
-        if record.is_closed && key == layout::store_fence() {
-            puts.push(TxnOp::put(layout::last_restore(), revision.to_bytes()));
-        } else if record.is_closed {
-            check_workers_are_back(store, revision).await?;
+        match holder {
+            _ if !record.is_closed => {}
+            Holder::Manager => check_workers_are_back(store, revision).await?,
+            Holder::Store { now } => {
+                let restore = RestoreRecord { revision, noticed: now };
+                puts.push(TxnOp::put(layout::last_restore(), restore.to_bytes()));
+            }
         }
 
         let (header, answer) = store.txn(Txn::new().when([unchanged]).then(puts)).await?;
@@ -158,8 +187,15 @@ pub(crate) async fn last_restore<S: KeyValueStore>(store: &S) -> Result<Revision
     if record.is_closed {
         return Ok(revision);
     }
+    Ok(restore_record(store).await?.map_or(0, |restore| restore.revision))
+}
+
+/// The last restore that a leader has noticed.
+pub(crate) async fn restore_record<S: KeyValueStore>(
+    store: &S,
+) -> Result<Option<RestoreRecord>, Error> {
     let (_, found) = store.range(RangeRequest::key(layout::last_restore())).await?;
-    found.kvs.first().map_or(Ok(0), stored::read)
+    found.kvs.first().map(stored::read).transpose()
 }
 
 /// Why a fence of `term` is invalid. Only a restore or a recovery can lose a term.

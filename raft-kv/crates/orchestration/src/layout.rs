@@ -278,7 +278,7 @@ pub fn fence(name: &str) -> Bytes {
 pub fn store_fence() -> Bytes {
     key(KeyFamily::Fence, &[])
 }
-/// Holds the revision of the last restore, once the fence of the store no longer shows it.
+/// Holds the revision and the time of the last restore, once the fence of the store no longer shows it.
 pub fn last_restore() -> Bytes {
     key(KeyFamily::Restore, &[])
 }

@@ -31,6 +31,8 @@ pub const MAX_STATUS_TEXT_BYTES: usize = 4 * 1024;
 pub const MAX_STATUSES_PER_REPORT: usize = 100;
 /// Maximum number of tasks that a worker names after a restore.
 pub const MAX_CLAIMS: usize = 1000;
+/// How long after a restore a worker can name tasks that are not stored for it.
+pub const CLAIM_PERIOD: Duration = Duration::from_secs(24 * 3600);
 /// Maximum size of a message from a worker, in bytes.
 pub const MAX_WORKER_MESSAGE_BYTES: usize = 1024 * 1024;
 /// Maximum size of a node's description, in bytes.

@@ -122,7 +122,8 @@ impl Manager {
     /// Reports dead workers, as the leader of `term` does in production. It ends after a while, as
     /// if a request had failed.
     async fn monitor(&self, term: Term) -> Result<(), Error> {
-        let fence = acquire_store_fence(self.orchestrator.store(), term).await?;
+        let now = self.orchestrator.clock().now();
+        let fence = acquire_store_fence(self.orchestrator.store(), term, now).await?;
         tokio::select! {
             biased;
             failed = monitor_nodes(self.orchestrator.fenced(fence), settings()) => failed.map(drop),

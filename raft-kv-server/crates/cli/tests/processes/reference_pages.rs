@@ -114,7 +114,10 @@ fn threat_model() {
          [`raft-kv ca rotate --stolen`](../operate/key-compromise.md) replaces all secrets that it \
          can. No old secret reveals a new one.\n\n\
          {}\n## What an attacker can do with a node\n\n\
-         {}\n## Counters that a caller can raise\n\n\
+         {}\nFor a day after a restore or a recovery, each worker can also invent \
+         [claims](../orchestrate/tasks.md#after-a-restore), once. They can block slots, and get it \
+         tasks that the scheduler could have placed on it.\n\n\
+         ## Counters that a caller can raise\n\n\
          None of them can block others for good.\n\n\
          {}",
         table(["secret", "an attacker can", "held by", "stored in"], secrets),

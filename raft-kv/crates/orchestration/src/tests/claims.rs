@@ -1,12 +1,15 @@
 //! What becomes of the records of a restored cluster when workers name their tasks.
 
-use raft_kv_types::{NodeId, Revision};
+use raft_kv_types::codec::Wire;
+use raft_kv_types::{NodeId, Revision, Txn, TxnOp};
 
 use super::machine_store::run;
 use super::{Orch, key, orchestrator, status, task};
 use crate::TaskState::{Complete, Running};
-use crate::limits::MAX_CLAIMS;
-use crate::{Change, Claim, Page, Task, TaskBy, TaskState, WorkerState, spec_digest};
+use crate::fence::RestoreRecord;
+use crate::limits::{CLAIM_PERIOD, MAX_CLAIMS};
+use crate::store::KeyValueStore;
+use crate::{Change, Claim, Page, Task, TaskBy, TaskState, WorkerState, layout, spec_digest};
 
 /// A cluster whose backup had the workers 1 to 3, and in slot `n` the task `old<n>` on worker 1.
 struct Restored {
@@ -107,6 +110,29 @@ fn only_a_matching_claim_on_a_fitting_worker_is_adopted_and_no_confirmed_task_gi
 
     let wrong_spec = Change::Adopt(Task::new("web", 2, "run").id("other"));
     run(cluster.orch.batch(vec![wrong_spec])).unwrap_err();
+}
+
+#[test]
+fn a_complete_task_gives_way_only_to_a_claim_that_is_adopted() {
+    let cluster = Restored::with_slots(2);
+    cluster.claim(1, &[("old1", 1, "run", Complete), ("old2", 2, "run", Complete)]);
+    cluster.claim(2, &[("other", 1, "run:2", Complete), ("same", 2, "run", Running)]);
+
+    cluster.resolve();
+    assert_eq!(cluster.tasks(), ["old1 on 1 complete", "same on 2 running with secret"]);
+}
+
+#[test]
+fn long_after_a_restore_a_worker_can_only_report_its_own_tasks() {
+    let cluster = Restored::with_slots(2);
+    let noticed = cluster.orch.now() - CLAIM_PERIOD;
+    let record = RestoreRecord { revision: cluster.revision, noticed };
+    let put = TxnOp::put(layout::last_restore(), record.to_bytes());
+    run(cluster.orch.store().txn(Txn::new().then([put]))).unwrap();
+
+    cluster.claim(2, &[("old2", 2, "run", Running), ("new", 3, "run", Running)]);
+    cluster.claim(1, &[("old1", 1, "run", Complete), ("old2", 2, "run", Running)]);
+    assert_eq!(cluster.tasks(), ["old1 on 1 complete", "old2 on 1 running"]);
 }
 
 #[test]

@@ -100,7 +100,7 @@ fn former_leaders_are_rejected() {
     assert_eq!(world.revision(), before);
     // Another election has a fence of its own, and so has the store.
     run(Fence::acquire(&world, "other", 500)).unwrap();
-    run(crate::acquire_store_fence(&world, 1)).unwrap();
+    run(crate::acquire_store_fence(&world, 1, orch.now())).unwrap();
     run(orch.fenced(new).create(object("b", "b"))).unwrap();
 }
 

@@ -8,6 +8,7 @@ use raft_kv::backups::{ConversionCheck, check_etcd_conversion};
 
 use crate::failure::{Failure, Kind};
 use crate::settings::{self, check};
+use crate::signals::Signals;
 use crate::{compat, serve};
 
 /// Runs the check for a member that would be started with these options of `raft-kv start`.
@@ -29,8 +30,15 @@ pub fn run(options: &[String], snapshot: &Path) -> Result<(), Failure> {
         Failure::new(Kind::Stopped, format!("failed to start threads: {error}"))
     })?;
     let config = serve::new_member(&settings)?;
-    let ConversionCheck { converted, problems: found, warnings, .. } =
-        runtime.block_on(check_etcd_conversion(config, snapshot, &scratch));
+    let checked = runtime.block_on(async {
+        let check = check_etcd_conversion(config, snapshot, &scratch);
+        Ok::<_, Failure>(Signals::new()?.until_signal(check).await)
+    });
+    let Some(ConversionCheck { converted, problems: found, warnings, .. }) = checked? else {
+        // This waits for the threads that still write to the folder.
+        drop(runtime);
+        return Err(interrupted(&scratch));
+    };
 
     warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     problems.extend(found);
@@ -44,4 +52,13 @@ pub fn run(options: &[String], snapshot: &Path) -> Result<(), Failure> {
             problems.join("\n  ")
         ))),
     }
+}
+
+/// Removes the copy of the data that an interrupted check may have left.
+fn interrupted(scratch: &Path) -> Failure {
+    let left = match std::fs::remove_dir_all(scratch) {
+        Err(error) if scratch.exists() => format!("remove {}: {error}", scratch.display()),
+        _ => "nothing was changed".to_owned(),
+    };
+    Failure::new(Kind::NotDone, format!("the check was interrupted; {left}"))
 }

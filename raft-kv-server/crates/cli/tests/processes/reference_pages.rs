@@ -145,6 +145,8 @@ Options mean what they mean in etcd, which is weaker than `raft-kv start`. Traff
 | Without authentication, every client is an administrator of the etcd API. It can change tasks and users, read \
 secrets, and announce a member, which gets all secrets | `etcdctl auth enable` |
 | With `--client-cert-auth`, your CA can issue a certificate for root | guard its key |
+| Clients without a certificate are told apart by their address. One that can't log in can still use up the streams \
+of its address, and many addresses those of all | `--client-cert-auth`, or a firewall |
 | `http://` and `unix://` need no certificate, and carry passwords in the clear. `https://` needs none without \
 `--trusted-ca-file`, and allows TLS 1.2 | `https://`, `--trusted-ca-file`, `--tls-min-version` |
 | Any process can join in the place of an announced member, and any at a listed address can pose as the cluster \

@@ -7,7 +7,8 @@
 //! most nodes of a small cluster are unhealthy.
 //!
 //! The monitor counts time in its own ticks. So neither a pause of the leader nor a step of its
-//! clock shortens the time that a worker has to return. A new leader starts that time again.
+//! clock shortens the time that a worker has to return. A new leader starts that time again,
+//! as if the workers had only just fallen silent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -245,6 +246,12 @@ impl<S: KeyValueStore, C: Clock> NodeMonitor<S, C> {
             // When the network is back, the last workers to reconnect have their whole time.
             let now = self.age_rounded_up();
             self.workers.values_mut().for_each(|worker| worker.silent_from = now);
+            return Ok(());
+        }
+
+        // An election also renews the lease of a lost member. Until that ends, its workers count as
+        // ready, and would hide an outage.
+        if self.age < settings.ttl() + settings.time_to_down() {
             return Ok(());
         }
 

@@ -112,6 +112,19 @@ async fn an_outage_outlasts_elections_and_the_time_starts_again_at_its_end() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_new_leader_waits_for_the_lease_of_a_lost_member() {
+    let mut fleet = Fleet::of(6).await;
+    fleet.cut_off(0..3).await;
+    fleet.elect();
+
+    // The others count as ready for as long as that lease lasts.
+    wait(14).await;
+    fleet.cut_off(3..6).await;
+    wait(60).await;
+    assert_eq!(fleet.states().await, [0, 6, 0]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_operator_can_declare_a_worker_down_unless_it_is_ready() {
     let mut fleet = Fleet::of(9).await;
     fleet.cut_off(0..8).await;

@@ -119,6 +119,13 @@ func StartAgent(ctx context.Context, config Config, description []byte) (*Agent,
 		objects:        map[ObjectKey]*pb.WorkerObject{},
 		started:        started,
 		unacknowledged: map[string]*pb.WorkerTaskStatus{},
+		endSession:     func(error) {},
+	}
+	// The earlier process may have been cut off for some time already.
+	for _, task := range started {
+		if task.mayRun() {
+			a.lostAt = time.Now().Add(defaultHeartbeat)
+		}
 	}
 	n.tasks.Go(a.keepSession)
 	return a, nil

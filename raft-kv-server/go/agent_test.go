@@ -82,6 +82,13 @@ func TestARestartedWorkerStartsNoTaskAgain(t *testing.T) {
 	until(t, agent, starts)
 	agent.Close()
 
+	// The task may have outlived it, and no member responds.
+	c.members[0].signal(syscall.SIGSTOP)
+	agent = must(raftkv.StartAgent(within(t), config, nil))(t)
+	until(t, agent, func(changes raftkv.Changes) bool { return changes.Lost })
+	agent.Close()
+	c.members[0].signal(syscall.SIGCONT)
+
 	_, changes := c.startAgent(config)
 	if len(changes.Start) > 0 || !slices.Equal(changes.Inherited, []string{id}) {
 		t.Errorf("after the restart: %+v", changes)

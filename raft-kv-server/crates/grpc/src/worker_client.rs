@@ -93,6 +93,10 @@ pub struct WorkerClient {
     tasks: BTreeMap<String, AssignedTask>,
     objects: BTreeMap<ObjectKey, RequiredObject>,
     changes: Changes,
+    /// Whether they end with a whole update, and the session was not lost since.
+    has_news: bool,
+    /// Whether the session was lost, and the caller does not know yet.
+    is_lost: bool,
     reporter: Reporter,
     connection: Option<SessionConnection>,
     link: watch::Sender<Link>,
@@ -103,8 +107,8 @@ pub struct WorkerClient {
     sends_at: Instant,
     /// When the first endpoint is tried again, if the session is at another one.
     return_at: Instant,
-    /// When the session is lost, unless a manager responds to a later heartbeat. `None` before the
-    /// first session, and once the loss was reported.
+    /// When the session is lost, unless a manager responds to a later heartbeat. `None` if there
+    /// is none to lose.
     lost_at: Option<Instant>,
     number: u64,
 }
@@ -391,6 +395,8 @@ impl WorkerClient {
             tasks: BTreeMap::new(),
             objects: BTreeMap::new(),
             changes: Changes::default(),
+            has_news: false,
+            is_lost: false,
             reporter: Reporter::default(),
             connection: None,
             link: watch::Sender::new(Link::Missing),
@@ -414,8 +420,11 @@ impl WorkerClient {
     }
 
     /// Takes the tasks that an earlier process has [started](Self::started). Call it before
-    /// [`next`](Self::next).
+    /// [`next`](Self::next). If any may still run, the session of that process is
+    /// [lost](Changes::lost) unless a manager responds within [`DEFAULT_HEARTBEAT`].
     pub fn inherit(&mut self, started: Vec<Claim>) {
+        let may_run = started.iter().any(|task| !task.state.is_final());
+        self.lost_at = may_run.then(|| Instant::now() + DEFAULT_HEARTBEAT);
         *self.reporter.0.started.lock() = StartedTasks::inherit(started);
     }
 
@@ -476,41 +485,57 @@ impl WorkerClient {
     /// [`Ended`] if the worker must not try again.
     pub async fn next(&mut self) -> Result<Changes, Ended> {
         loop {
-            self.request_session();
-            let lost_at = self.lost_at;
-            let event = tokio::select! {
-                // After a pause of this process, the messages that wait for it are outdated.
-                biased;
-                () = sleep_until_or_never(lost_at) => return Ok(self.lose_session()),
-                event = self.next_event() => event,
-            };
-            match event {
-                SessionEvent::Nothing => {}
-                SessionEvent::Changed => {
-                    self.pause = PAUSE;
-                    return Ok(self.take_changes());
-                }
-                SessionEvent::Disconnected => {
-                    if self.has_lasting_session() {
-                        self.failed = self.endpoint().map(str::to_owned);
-                        // If the manager has died, all its workers are at this point.
-                        if self
-                            .connection
-                            .as_ref()
-                            .is_some_and(|it| it.opened.elapsed() > self.beat)
-                        {
-                            self.pause = self.longest_pause();
-                        }
-                        self.leave(Leaving::ForGood);
-                    }
-                    self.disconnect();
-                }
-                SessionEvent::Ended(ended) => {
-                    self.disconnect();
-                    return Err(ended);
-                }
+            if std::mem::take(&mut self.is_lost) {
+                return Ok(Changes { lost: true, ..Changes::default() });
+            }
+            if std::mem::take(&mut self.has_news) {
+                return Ok(self.take_changes());
+            }
+            self.step().await?;
+        }
+    }
+
+    /// Keeps the session going while the caller is busy with earlier changes. The next call of
+    /// [`next`](Self::next) returns what has happened. Dropping the future loses nothing.
+    pub async fn keep_alive(&mut self) -> Ended {
+        loop {
+            if let Err(ended) = self.step().await {
+                return ended;
             }
         }
+    }
+
+    /// Waits for one event, and processes it.
+    async fn step(&mut self) -> Result<(), Ended> {
+        self.request_session();
+        let lost_at = self.lost_at;
+        let event = tokio::select! {
+            // After a pause of this process, the messages that wait for it are outdated.
+            biased;
+            () = sleep_until_or_never(lost_at) => self.lose_session(),
+            event = self.next_event() => event,
+        };
+
+        match event {
+            SessionEvent::Nothing => {}
+            SessionEvent::Changed => self.has_news = true,
+            SessionEvent::Disconnected => {
+                if self.has_lasting_session() {
+                    self.failed = self.endpoint().map(str::to_owned);
+                    // If the manager has died, all its workers are at this point.
+                    if self.connection.as_ref().is_some_and(|it| it.opened.elapsed() > self.beat) {
+                        self.pause = self.longest_pause();
+                    }
+                    self.leave(Leaving::ForGood);
+                }
+                self.disconnect();
+            }
+            SessionEvent::Ended(ended) => {
+                self.disconnect();
+                return Err(ended);
+            }
+        }
+        Ok(())
     }
 
     fn take_changes(&mut self) -> Changes {
@@ -523,11 +548,11 @@ impl WorkerClient {
     }
 
     /// Drops all connections, so that the next update is a recent one.
-    fn lose_session(&mut self) -> Changes {
-        self.lost_at = None;
+    fn lose_session(&mut self) -> SessionEvent {
+        (self.lost_at, self.is_lost, self.has_news) = (None, true, false);
         self.opening = JoinSet::new();
         self.disconnect();
-        Changes { lost: true, ..Changes::default() }
+        SessionEvent::Nothing
     }
 
     /// Requests a session if there is none, or if it is time to return to the first endpoint.
@@ -761,6 +786,7 @@ impl WorkerClient {
             self.tasks.insert(task.id.clone(), task);
         }
         if update.more {
+            self.has_news = false;
             return SessionEvent::Nothing;
         }
         self.pause = PAUSE;

@@ -27,6 +27,7 @@ mod journal;
 mod renewer;
 
 use std::collections::BTreeMap;
+use std::fs::{File, TryLockError};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
@@ -102,6 +103,24 @@ impl Config {
         Self { description: description.into(), ..self }
     }
 
+    /// Creates the directory, and keeps a second process from taking the session of a healthy one.
+    fn lock(&self) -> Result<File, Rejection> {
+        std::fs::create_dir_all(&self.dir).map_err(|error| self.unwritable(error))?;
+        let file = File::create(self.dir.join("lock")).map_err(|error| self.unwritable(error))?;
+
+        match file.try_lock() {
+            Ok(()) => Ok(file),
+            Err(TryLockError::Error(error)) => Err(self.unwritable(error)),
+            Err(TryLockError::WouldBlock) => {
+                let why = format!(
+                    "another process uses {}; stop it, or give this one a directory of its own",
+                    self.dir.display()
+                );
+                Err(Rejection::invalid("directory", why))
+            }
+        }
+    }
+
     /// Reads the certificate, or enrolls.
     async fn credentials(&self) -> Result<Credentials, Error> {
         if self.dir.join("key.pem").exists() {
@@ -114,8 +133,6 @@ impl Config {
             self.token.as_ref().filter(|token| !token.trim().is_empty()).ok_or_else(missing)?;
         let token = join_token(token)?;
 
-        // Fail before a use of the token is spent.
-        std::fs::create_dir_all(&self.dir).map_err(|error| self.unwritable(error))?;
         let credentials =
             until_a_manager_responds(|| enroll(&token, &self.managers, &self.name)).await?;
         check_role(&credentials)?;
@@ -162,6 +179,7 @@ impl From<Rejection> for Error {
 pub struct Agent {
     id: NodeId,
     dir: PathBuf,
+    _lock: File,
     session: WorkerClient,
     /// Changes that wait until their new tasks are in the journal. They outlive a cancelled call.
     recording: Option<(Changes, JoinHandle<Result<(), StorageFailure>>)>,
@@ -182,7 +200,7 @@ impl Agent {
     ///
     /// # Errors
     /// [`Error::Cluster`] if there is no manager in `config`, if the token or the certificate is
-    /// invalid, or if the directory can't be used.
+    /// invalid, or if the directory can't be used or another worker uses it.
     pub async fn start(mut config: Config) -> Result<Self, Error> {
         if config.managers.is_empty() {
             let why = "there is none; add one with `Config::manager`";
@@ -192,6 +210,7 @@ impl Agent {
             *addr = host_port(addr)?;
         }
 
+        let lock = config.lock()?;
         let credentials = config.credentials().await?;
         let id = check_role(&credentials)?;
         credentials.check_date(SystemTime::now(), RENEWAL_ADVICE)?;
@@ -216,6 +235,7 @@ impl Agent {
         let mut agent = Self {
             id,
             dir,
+            _lock: lock,
             session,
             recording: None,
             credentials,
@@ -238,7 +258,7 @@ impl Agent {
     /// that it happens.
     pub async fn next(&mut self) -> Result<Changes, Error> {
         loop {
-            if let Some(changes) = self.recorded().await {
+            if let Some(changes) = self.recorded().await? {
                 return Ok(changes);
             }
 
@@ -261,14 +281,22 @@ impl Agent {
 
     /// Waits until the journal has the new tasks, if any. If it can't be written, they are rejected,
     /// and the running ones go on.
-    async fn recorded(&mut self) -> Option<Changes> {
-        let (_, write) = self.recording.as_mut()?;
-        let written = match write.await {
-            Ok(written) => written.map_err(|error| error.to_string()),
-            Err(error) => Err(error.to_string()),
+    async fn recorded(&mut self) -> Result<Option<Changes>, Ended> {
+        let Some((changes, write)) = &mut self.recording else { return Ok(None) };
+        let written = tokio::select! {
+            biased;
+            written = write => written.map_err(|error| error.to_string()),
+            // A slow disk must not make this worker down.
+            ended = self.session.keep_alive() => return Err(ended),
         };
+        let written = written.and_then(|written| written.map_err(|error| error.to_string()));
 
-        let (mut changes, _) = self.recording.take()?;
+        let mut changes = std::mem::take(changes);
+        self.recording = None;
+        for ids in [&mut changes.start, &mut changes.inherited, &mut changes.tasks] {
+            ids.retain(|id| self.tasks().contains_key(id));
+        }
+
         if let Err(why) = written {
             tracing::error!(why, "new tasks are rejected, because they can't be recorded");
             let status = TaskStatus::from(TaskState::Rejected).error(why);
@@ -276,7 +304,7 @@ impl Agent {
                 self.reporter().report(id, status.clone());
             }
         }
-        Some(changes)
+        Ok(Some(changes))
     }
 
     fn follow_renewal(&mut self) -> Result<(), Error> {

@@ -41,9 +41,11 @@ async fn run_session(args: WorkerArgs, data_dir: &Path) -> Result<(), BoxError> 
     if let Some(file) = args.token_file {
         config = config.token(fs::read_to_string(file)?);
     }
+
+    // This comes first, because it fails if another worker uses the directory.
+    let mut agent = Agent::start(config).await?;
     let (reports, mut pending_reports) = unbounded_channel();
     let mut processes = TaskProcesses::open(&tasks, reports)?;
-    let mut agent = Agent::start(config).await?;
     let reporter = agent.reporter();
     raft_kv::logging::print(format!(
         "{}\n",

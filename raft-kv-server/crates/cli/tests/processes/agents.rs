@@ -6,8 +6,8 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use raft_kv::certificates::{NewRotation, credentials_of};
-use raft_kv::orchestration::Task;
 use raft_kv::orchestration::session::SessionSettings;
+use raft_kv::orchestration::{Orchestrator, SystemClock, Task};
 use raft_kv::tls::{ENROLLMENT_NAME, TLS_NAME};
 use raft_kv::{Role, testing};
 use raft_kv_grpc::worker_client::{channel, connect};
@@ -15,6 +15,7 @@ use raft_kv_net::enrollment_tls_config;
 use raft_kv_server::listener::{ClientListener, caller};
 use raft_kv_worker::{Agent, Config, Ended, Error, TaskState};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinSet;
 use tonic::Status;
 use tonic::body::Body;
@@ -122,7 +123,8 @@ pub async fn work_until(what: &str, agent: &mut Agent, holds: impl Fn(&Agent) ->
 async fn a_worker_outlives_the_manager_that_it_was_given() {
     let first = FirstMember::new(SessionSettings::default()).await;
     let dir = tempfile::tempdir().unwrap();
-    let config = Config::new(dir.path(), "one").manager(first.entry());
+    let entry = first.entry();
+    let config = Config::new(dir.path(), "one").manager(&entry);
     let token = first.node.client().join_token(Role::Worker).await.unwrap();
     let mut agent = Agent::start(config.clone().token(token)).await.unwrap();
     work_until("a session", &mut agent, |agent| agent.manager().is_some()).await;
@@ -138,8 +140,13 @@ async fn a_worker_outlives_the_manager_that_it_was_given() {
     };
     work_until("a session with the new manager", &mut agent, has_moved).await;
 
-    // A second worker with the same files finds it, too. One of the two must give up.
-    let mut twin = Agent::start(config).await.unwrap();
+    let refused = Agent::start(config).await.unwrap_err().to_string();
+    assert!(refused.contains("another process uses"), "{refused}");
+
+    // A second worker with a copy of the files finds it, too. One of the two must give up.
+    let copy = tempfile::tempdir().unwrap();
+    test_kit::copy(dir.path(), copy.path());
+    let mut twin = Agent::start(Config::new(copy.path(), "one").manager(entry)).await.unwrap();
     let fight = async {
         tokio::select! {
             error = failure(&mut agent) => error,
@@ -147,6 +154,38 @@ async fn a_worker_outlives_the_manager_that_it_was_given() {
         }
     };
     assert!(matches!(with_deadline("one of them ends", fight).await, Error::Ended(Ended::Taken)));
+}
+
+#[test]
+fn a_slow_journal_stops_no_heartbeat_and_a_restart_hides_no_loss() {
+    let manager = Runtime::new().unwrap();
+    let first = manager.block_on(FirstMember::new(SessionSettings::default()));
+    let (client, dir) = (first.node.client(), tempfile::tempdir().unwrap());
+    let token = manager.block_on(client.join_token(Role::Worker)).unwrap();
+    let config = Config::new(dir.path(), "one").manager(first.entry()).token(token);
+
+    let worker = Builder::new_multi_thread().max_blocking_threads(1).enable_all().build().unwrap();
+    let mut agent = worker.block_on(Agent::start(config.clone())).unwrap();
+    worker.block_on(work_until("a session", &mut agent, |agent| agent.manager().is_some()));
+
+    // The write of the first task waits for this thread. Only a live session gets the second one.
+    let (release, blocked) = std::sync::mpsc::channel::<()>();
+    worker.spawn_blocking(move || blocked.recv());
+    let orchestrator = Orchestrator::new(client, SystemClock);
+    for tasks in [1, 2] {
+        let task = Task::new("web", tasks as u64, "").node(agent.id());
+        manager.block_on(orchestrator.create_task(task)).unwrap();
+        worker.block_on(work_until("a task", &mut agent, |it| it.tasks().len() == tasks));
+    }
+    drop(release);
+    for _ in 0..2 {
+        assert_eq!(worker.block_on(with_deadline("a start", agent.next())).unwrap().start.len(), 1);
+    }
+
+    drop((agent, orchestrator));
+    manager.block_on(first.end());
+    let mut agent = worker.block_on(Agent::start(config)).unwrap();
+    assert!(worker.block_on(with_deadline("the loss", agent.next())).unwrap().lost);
 }
 
 /// Passes TCP connections on to `target`. Returns its address, and the number of open connections.

@@ -3,8 +3,7 @@
 //!
 //! A gRPC message starts with its length. The range is therefore read twice at the same revision:
 //! once without values to compute the length, and once to send it. If the second read does not
-//! match the first, because the revision was compacted in between, the stream ends with an error
-//! and never with a wrong message.
+//! match the first, because the revision was compacted in between, the call fails with that error.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -173,34 +172,54 @@ fn message_parts(
     left: u64,
     budget: ResponseBudget,
 ) -> impl Stream<Item = Result<Frame<Bytes>, Status>> + Send {
-    stream::unfold(Some((range, left, budget, BudgetPermit::default())), |state| async move {
+    let start = Some((range, left, budget, BudgetPermit::default()));
+    let parts = stream::unfold(start, |state| async move {
         let (mut range, left, budget, sent) = state?;
         drop(sent);
         let held = budget.take(RANGE_CHUNK_BYTES).await;
-        let chunk = match range.next().await {
-            Ok(chunk) => chunk,
-            Err(error) => return Some((Err(status::status(error)), None)),
-        };
-        let Some(chunk) = chunk else {
-            if left != 0 {
-                return Some((
-                    Err(Status::internal("the range changed while it was being sent")),
-                    None,
-                ));
+
+        let changed = || Status::internal("the range changed while it was being sent");
+        let status = match range.next().await {
+            Ok(Some(chunk)) => {
+                let kvs = chunk.response.kvs.into_iter().map(convert::key_value).collect();
+                let part = pb::RangeResponse { kvs, ..Default::default() }.encode_to_vec();
+                if let Some(left) = left.checked_sub(part.len() as u64) {
+                    return Some((
+                        vec![Frame::data(part.into())],
+                        Some((range, left, budget, held)),
+                    ));
+                }
+                changed()
             }
-            let mut trailers = HeaderMap::new();
-            trailers.insert("grpc-status", HeaderValue::from_static("0"));
-            return Some((Ok(Frame::trailers(trailers)), None));
+            Ok(None) if left == 0 => Status::ok(""),
+            Ok(None) => changed(),
+            Err(error) => status::status(error),
         };
-        let kvs = chunk.response.kvs.into_iter().map(convert::key_value).collect();
-        let bytes = Bytes::from(pb::RangeResponse { kvs, ..Default::default() }.encode_to_vec());
-        match left.checked_sub(bytes.len() as u64) {
-            Some(left) => Some((Ok(Frame::data(bytes)), Some((range, left, budget, held)))),
-            None => {
-                Some((Err(Status::internal("the range changed while it was being sent")), None))
-            }
-        }
-    })
+        Some((end_message(left, &status), None))
+    });
+    parts.flat_map(stream::iter).map(Ok)
+}
+
+/// The last `left` bytes of a message, and the trailers with `status`. Clients report a status only
+/// after a message that is complete and valid. So the gap becomes a field that they don't know.
+fn end_message(left: u64, status: &Status) -> Vec<Frame<Bytes>> {
+    /// Field 15 with a length, and that length in five bytes of seven bits. Each key takes more.
+    const FIELD_HEAD_BYTES: u64 = 6;
+
+    let mut frames = Vec::new();
+    if let Some(zeros) = left.checked_sub(FIELD_HEAD_BYTES) {
+        let length = (0..5).map(|at| (zeros >> (7 * at)) as u8 & 0x7f | u8::from(at < 4) << 7);
+        frames.push(Frame::data(Bytes::from_iter([15 << 3 | 2].into_iter().chain(length))));
+
+        let (zeros, part) = (zeros as usize, Bytes::from(vec![0; RANGE_CHUNK_BYTES]));
+        let parts = (0..zeros).step_by(part.len());
+        frames.extend(parts.map(|at| Frame::data(part.slice(..part.len().min(zeros - at)))));
+    }
+
+    let mut trailers = HeaderMap::new();
+    status.add_header(&mut trailers).expect("its text is percent-encoded");
+    frames.push(Frame::trailers(trailers));
+    frames
 }
 
 /// Reads a range in parts, each after budget for it is reserved.

@@ -6,11 +6,11 @@ use prost::Message;
 use raft_kv::{Config, Node};
 use raft_kv_grpc::etcdserverpb::kv_client::KvClient;
 use raft_kv_grpc::etcdserverpb::range_request::{SortOrder, SortTarget};
-use raft_kv_grpc::etcdserverpb::{DeleteRangeRequest, RangeRequest};
+use raft_kv_grpc::etcdserverpb::{DeleteRangeRequest, RangeRequest, RangeResponse};
 use raft_kv_server::api::EtcdApi;
 use raft_kv_server::listener::routes;
 use test_kit::free_addr;
-use tonic::Code;
+use tonic::{Code, Status};
 use tower::ServiceExt;
 
 use crate::protos::framed;
@@ -92,20 +92,24 @@ async fn compaction_ends_a_response_in_progress() {
         .unwrap();
     let mut body = router(&node).oneshot(request).await.unwrap().into_body();
     let first = body.frame().await.unwrap().unwrap().into_data().unwrap();
-    assert!(u32::from_be_bytes(first[1..5].try_into().unwrap()) as usize > KEYS * VALUE_BYTES);
+    let length = u32::from_be_bytes(first[1..5].try_into().unwrap()) as usize;
+    assert!(length > KEYS * VALUE_BYTES);
+
     let mut client = KvClient::new(router(&node));
     let delete =
         DeleteRangeRequest { key: "large/".into(), range_end: "large0".into(), prev_kv: false };
     let revision = client.delete_range(delete).await.unwrap().into_inner().header.unwrap().revision;
     node.client().compact(revision, true).await.unwrap();
-    let mut sent = 0;
-    let ended = loop {
-        match body.frame().await {
-            Some(Ok(frame)) => sent += frame.into_data().expect("no successful trailers").len(),
-            other => break other,
-        }
-    };
-    assert!(matches!(ended, Some(Err(_))), "expected an error at the end, received {ended:?}");
-    assert!(sent < KEYS * VALUE_BYTES);
+
+    // Go's client reports the status only if it could decode the message.
+    let rest = body.collect().await.unwrap();
+    let status = Status::from_header_map(rest.trailers().unwrap()).unwrap();
+    assert!(
+        status.code() == Code::OutOfRange && status.message().ends_with("compacted"),
+        "{status}"
+    );
+    let message = [&first[5..], &rest.to_bytes()].concat();
+    assert_eq!(message.len(), length);
+    assert!(RangeResponse::decode(&message[..]).unwrap().kvs.len() < KEYS);
     node.shutdown().await.unwrap();
 }

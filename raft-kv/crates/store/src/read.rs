@@ -76,16 +76,16 @@ pub fn range(
     view: &dyn StateView,
     request: &RangeRequest,
 ) -> StateResult<(Revision, RangeResponse)> {
-    range_counted(view, request, None, MAX_RESPONSE_BYTES)
+    range_counted(view, request, &mut None, MAX_RESPONSE_BYTES)
 }
 
 /// Like [`range()`], with the keys in the form `K`, and with a cached count of the keys in the
 /// range. With a count, only the keys in the response are read. Rejected as soon as these exceed
-/// `max_bytes`.
+/// `max_bytes`. The count is updated to the revision of the response, or dropped.
 pub fn range_counted<K: KeyCollector>(
     view: &dyn StateView,
     request: &RangeRequest,
-    remembered: Option<CachedCount>,
+    remembered: &mut Option<CachedCount>,
     max_bytes: usize,
 ) -> StateResult<(Revision, RangeResponse<K>)> {
     with_rejection(|| {
@@ -95,15 +95,12 @@ pub fn range_counted<K: KeyCollector>(
 
         // The count is that of an earlier revision, and is brought up to this one.
         let revision = at.unwrap_or(current);
-        let known = match remembered {
-            Some(known) => {
-                count_cache::update_count(view, &request.range, known, revision, bounds)?
-            }
-            None => None,
-        };
+        if let Some(known) = remembered.take() {
+            *remembered = count_cache::update_count(view, &request.range, known, revision, bounds)?;
+        }
 
         let budget = &mut RequestBudget::for_read(max_bytes);
-        let response = match known {
+        let response = match remembered.clone() {
             Some(CachedCount { count: 0, .. }) => {
                 RangeResponse { kvs: K::default(), more: false, count: 0 }
             }
@@ -112,7 +109,7 @@ pub fn range_counted<K: KeyCollector>(
                 let from_head = RangeRequest { range, ..request.clone() };
                 range::collect(view, &from_head, at, Some(count), budget)?
             }
-            _ => range::collect(view, request, at, known.map(|known| known.count), budget)?,
+            known => range::collect(view, request, at, known.map(|known| known.count), budget)?,
         };
         Ok((current, response))
     })

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raft_kv_store::auth::AccessRequest;
-use raft_kv_store::count_cache::{CachedCount, range_after};
+use raft_kv_store::count_cache::{CachedCount, ScanNotes, range_after};
 use raft_kv_store::read::RangeMeasure;
 use raft_kv_store::{StateResult, StateView};
 use raft_kv_types::error::{Error, Rejection};
@@ -162,22 +162,23 @@ impl LocalRange {
     }
 }
 
-/// Checks the caller's permissions and reads keys, both on the same view. Also returns the number
-/// of removed records that it has stepped over, if the request needs a count.
+/// Checks the caller's permissions and reads keys, both on the same view. Also returns notes for
+/// the cache of counts, if the request needs a count.
 fn read_range<K: KeyCollector>(
     view: &dyn StateView,
     caller: &Caller,
     request: &RangeRequest,
-    known: Option<CachedCount>,
+    mut known: Option<CachedCount>,
     max_bytes: usize,
-) -> StateResult<(Revision, RangeResponse<K>, u64)> {
+) -> StateResult<(Revision, RangeResponse<K>, ScanNotes)> {
     let access = AccessRequest::Range(&request.range);
-    let read = || raft_kv_store::read::range_counted(view, request, known, max_bytes);
+    let read = || raft_kv_store::read::range_counted(view, request, &mut known, max_bytes);
 
     let before = needs_count(request).then(|| view.skipped());
     let found = read_authorized(view, caller, &access, !request.serializable, read)?;
     let skipped = before.map_or(0, |before| view.skipped().saturating_sub(before));
-    Ok(found.map(|(revision, response)| (revision, response, skipped)))
+    Ok(found
+        .map(|(revision, response)| (revision, response, ScanNotes { skipped, updated: known })))
 }
 
 /// Each page reports the number of all remaining keys, as in etcd. Counting them for each page would
@@ -230,7 +231,7 @@ impl Service {
             Some(found) => Some(found?),
             None => runtime.read_briefly(MAX_BRIEF_READ_KEYS, read)?,
         };
-        let (revision, response, skipped) = match at_once {
+        let (revision, response, notes) = match at_once {
             Some(found) => found?,
             None => {
                 let (request, caller) = (request.clone(), origin.caller.clone());
@@ -244,7 +245,7 @@ impl Service {
 
         if needs_count(request) {
             let at = if request.revision > 0 { request.revision } else { revision };
-            self.member.counts.lock().record(request, at, &response, skipped);
+            self.member.counts.lock().record(request, at, &response, notes);
         }
         Ok((revision, response))
     }

@@ -29,6 +29,15 @@ pub struct CachedCount {
     pub head: Option<Bytes>,
 }
 
+/// What a read has learned besides its response.
+#[derive(Clone, Debug, Default)]
+pub struct ScanNotes {
+    /// The number of removed records that it has stepped over.
+    pub skipped: u64,
+    /// The cached count that it has used, at the revision of the response.
+    pub updated: Option<CachedCount>,
+}
+
 /// The number of revisions for which the count of one range is cached.
 const REVISIONS: usize = 4;
 
@@ -80,14 +89,13 @@ impl CountCache {
     }
 
     /// Caches the number of keys in the range of a response at revision `at`, and the number of
-    /// keys that are left for the next page. `skipped` is the number of removed records that the
-    /// read has stepped over.
+    /// keys that are left for the next page.
     pub fn record<K: KeyCollector>(
         &mut self,
         request: &RangeRequest,
         at: Revision,
         response: &RangeResponse<K>,
-        skipped: u64,
+        ScanNotes { skipped, updated }: ScanNotes,
     ) {
         let range = &request.range;
         if range.is_single() {
@@ -97,7 +105,9 @@ impl CountCache {
         let has_head = |known: &CacheEntry| known.one.head.is_some() && known.range == *range;
         let is_queue = skipped > WORTH as u64 || self.entries.iter().any(has_head);
         let first = response.kvs.first_key().filter(|_| request.comes_in_order());
-        let head = is_queue.then(|| Bytes::copy_from_slice(first.unwrap_or(&range.key)));
+        // A read that only counts has no first key.
+        let head = first.or(updated.as_ref().and_then(|known| known.head.as_deref()));
+        let head = is_queue.then(|| Bytes::copy_from_slice(head.unwrap_or(&range.key)));
         self.remember(
             range.clone(),
             CachedCount { revision: at, count: response.count, head },

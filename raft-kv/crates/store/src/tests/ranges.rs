@@ -8,6 +8,7 @@ use proptest::prelude::*;
 use proptest::test_runner::TestCaseError;
 
 use super::*;
+use crate::count_cache::ScanNotes;
 use crate::history::compact;
 use crate::kv::count_cache;
 use crate::kv::count_cache::CountCache;
@@ -81,9 +82,9 @@ fn cost<R>(bench: &Bench, read: impl FnOnce(&dyn StateView) -> R) -> (R, ReadCou
 fn counted(
     view: &dyn StateView,
     request: &RangeRequest,
-    remembered: Option<count_cache::CachedCount>,
+    mut remembered: Option<count_cache::CachedCount>,
 ) -> Result<(Revision, RangeResponse), Rejection> {
-    read::range_counted(view, request, remembered, usize::MAX).unwrap()
+    read::range_counted(view, request, &mut remembered, usize::MAX).unwrap()
 }
 
 #[test]
@@ -196,7 +197,7 @@ fn a_later_page_reads_only_its_own_keys() {
             cost.of(Table::Live)
         );
         assert!(cost.reads_values_of(10), "{:?}", cost.of(Table::Values));
-        counts.record(&request, revision, &page, 0);
+        counts.record(&request, revision, &page, ScanNotes::default());
         request.revision = revision;
         request.range = count_cache::range_after(&request.range, &page.kvs[9].key);
         left -= 10;
@@ -303,13 +304,17 @@ fn check_counts(asks: &[CacheStep]) -> Result<(), TestCaseError> {
                 let mut request = request.clone();
                 for _ in 0..*pages {
                     let remembered = counts.lookup(&request.range, request.revision);
-                    let with = bench.view(|view| counted(view, &request, remembered.clone()));
+                    let mut updated = remembered.clone();
+                    let with = bench.view(|view| {
+                        read::range_counted(view, &request, &mut updated, usize::MAX).unwrap()
+                    });
                     let without = bench.view(|view| read::range(view, &request).unwrap());
                     prop_assert_eq!(&with, &without, "{:?} with {:?}", &request, remembered);
                     let Ok((revision, response)) = with else { break };
                     let at = if request.revision > 0 { request.revision } else { revision };
                     // Some ranges count as queues.
-                    counts.record(&request, at, &response, at.unsigned_abs() % 2 * 1000);
+                    let skipped = at.unsigned_abs() % 2 * 1000;
+                    counts.record(&request, at, &response, ScanNotes { skipped, updated });
                     let Some(last) = response.kvs.last() else { break };
                     if request.range.is_single() {
                         break;
@@ -331,6 +336,22 @@ fn run_counts(cases: u32, max_shrink_iters: u32) -> Result<(), String> {
 }
 
 #[test]
+fn counting_a_queue_keeps_its_head() {
+    let mut counts = count_cache::CountCache::default();
+    let request = RangeRequest::prefix("queue/").count_only();
+    let known = count_cache::CachedCount { revision: 5, count: 3, head: Some("queue/7".into()) };
+    let response: RangeResponse = RangeResponse { kvs: Vec::new(), more: false, count: 3 };
+
+    counts.record(
+        &request,
+        5,
+        &response,
+        ScanNotes { skipped: 1000, updated: Some(known.clone()) },
+    );
+    assert_eq!(counts.lookup(&request.range, 0), Some(known));
+}
+
+#[test]
 fn cached_counts_equal_those_of_a_scan() {
     run_counts(random::CASES, 2000).unwrap();
 }
@@ -342,32 +363,37 @@ fn the_count_cache_is_bounded() {
     let answer: RangeResponse = RangeResponse { count: 1000, ..Default::default() };
     let most = crate::limits::MAX_CACHED_COUNTS / 2;
     for number in 0..most {
-        counts.record(&of(number), 5, &answer, 0);
+        counts.record(&of(number), 5, &answer, ScanNotes::default());
     }
     // It was used recently, so entries that were not are evicted first.
     assert!(counts.lookup(&of(0).range, 5).is_some());
-    counts.record(&of(most), 5, &answer, 0);
+    counts.record(&of(most), 5, &answer, ScanNotes::default());
     assert!(counts.lookup(&of(0).range, 9).is_some());
     assert_eq!(counts.lookup(&of(1).range, 5), None);
     // Entries for later pages evict only each other, not those of whole ranges.
     for number in 0..1000 {
         let kvs = vec![KeyValue { key: bytes(&key_of(number)), ..Default::default() }];
-        counts.record(&all(), 5, &RangeResponse { kvs, more: true, count: 1000 }, 0);
+        counts.record(
+            &all(),
+            5,
+            &RangeResponse { kvs, more: true, count: 1000 },
+            ScanNotes::default(),
+        );
     }
     assert!(counts.lookup(&of(0).range, 5).is_some());
     let page = |number: usize| count_cache::range_after(&all().range, key_of(number).as_bytes());
     assert_eq!(counts.lookup(&page(1), 5), None);
     assert_eq!(counts.lookup(&page(999), 5).map(|known| known.count), Some(999));
     for revision in 6..20 {
-        counts.record(&of(0), revision, &answer, 0);
+        counts.record(&of(0), revision, &answer, ScanNotes::default());
     }
     assert_eq!(counts.lookup(&of(0).range, 1).map(|known| known.revision), Some(16));
     assert!(counts.lookup(&of(most).range, 5).is_some());
     let long = RangeRequest::prefix(vec![b'k'; 10_000]);
-    counts.record(&long, 5, &answer, 0);
-    counts.record(&RangeRequest::key("k"), 5, &answer, 0);
+    counts.record(&long, 5, &answer, ScanNotes::default());
+    counts.record(&RangeRequest::key("k"), 5, &answer, ScanNotes::default());
     let few: RangeResponse = RangeResponse { count: 3, ..Default::default() };
-    counts.record(&of(most + 1), 5, &few, 0);
+    counts.record(&of(most + 1), 5, &few, ScanNotes::default());
     for range in [long.range, KeyRange::key("k"), of(most + 1).range] {
         assert_eq!(counts.lookup(&range, 5), None);
     }

@@ -36,10 +36,12 @@ pub fn parse_words(words: &[String]) -> Result<EtcdOptions, String> {
         let (name, value) = match option.split_once('=') {
             Some((name, value)) => (name, value.to_owned()),
             // An option without a value turns something on.
-            None => match words.next_if(|next| !next.starts_with('-')) {
-                Some(value) => (option, value.clone()),
-                None => (option, "true".to_owned()),
-            },
+            None => {
+                match words.next_if(|next| !next.starts_with('-') || next.parse::<i64>().is_ok()) {
+                    Some(value) => (option, value.clone()),
+                    None => (option, "true".to_owned()),
+                }
+            }
         };
         let name = name.strip_prefix("experimental-").unwrap_or(name);
         if name != "config-file" && treatment_of(name).is_none() {
@@ -105,6 +107,8 @@ fn text_of(value: &Value) -> String {
         Value::Null => String::new(),
         Value::String(text) => text.clone(),
         Value::Array(items) => items.iter().map(text_of).collect::<Vec<_>>().join(","),
+        // Such as 8e9.
+        Value::Number(number) if number.is_f64() => number.as_f64().unwrap_or_default().to_string(),
         other => other.to_string(),
     }
 }
@@ -461,8 +465,9 @@ impl StartCommand<'_> {
     }
 }
 
+/// As in Go and YAML 1.1, underscores can group the digits.
 fn parse_number<T: FromStr>(text: &str) -> Result<T, String> {
-    text.parse().map_err(|_| "expected a whole number".to_owned())
+    text.replace('_', "").parse().map_err(|_| "expected a whole number".to_owned())
 }
 
 /// As in Go. A file can also have the words of YAML 1.1.

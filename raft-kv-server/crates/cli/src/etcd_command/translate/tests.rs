@@ -217,6 +217,16 @@ fn options_have_the_syntax_of_go() {
 }
 
 #[test]
+fn numbers_have_the_forms_that_etcd_accepts() {
+    let quota = |options: EtcdOptions| parse_number::<i64>(&options["quota-backend-bytes"]);
+    assert_eq!(quota(words("--quota-backend-bytes -1")), Ok(-1));
+    for number in ["8e9", "8_000_000_000"] {
+        let options = parse_file(&format!("quota-backend-bytes: {number}")).unwrap();
+        assert_eq!(quota(options), Ok(8_000_000_000));
+    }
+}
+
+#[test]
 fn all_problems_are_named() {
     let many = "--client-cert-auth=maybe --listen-client-urls=https://h:1,http://[::1]:1,https://[::1]:1 \
                 --listen-peer-urls=http://10.0.0.1:1,http://10.0.0.2:1 --wal-dir=w --initial-cluster-state=existing";

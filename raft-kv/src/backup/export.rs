@@ -7,9 +7,10 @@ use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use raft_kv_formats::etcd::{EtcdRecord, EtcdWriter, Layout};
 use raft_kv_net::pki::{BackupKey, Keyring};
-use raft_kv_rocks::state::StateDb;
+use raft_kv_rocks::state::{StateDb, StateOptions};
 use raft_kv_store::{StateBatch, StateStore, StateView, Table, auth, read};
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, StorageFailure};
@@ -22,13 +23,20 @@ use super::location::{Location, blocking, invalid_backup};
 use super::partial_file::PartialFile;
 use super::restore::{Rebuilt, RestorePlan, rebuild};
 use crate::ca::data_keys::password_of;
-use crate::member::config::{Tuning, state_options};
+use crate::member::config::Tuning;
 use crate::member::disk::files::{make_folder, remove_folder};
-use crate::member::memory::Memory;
 use crate::member::start_error::StartError;
 
-/// The number of keys that are sorted at once.
-const BATCH_KEYS: usize = 1000;
+/// The size of the keys and values that are sorted at once, in bytes.
+const BATCH_BYTES: usize = 256 * 1024;
+/// The second database. It is written once and then read in order, so it needs little memory.
+const SORTED_OPTIONS: StateOptions = StateOptions {
+    block_cache_bytes: 2 << 20,
+    value_cache_bytes: 0,
+    write_buffer_bytes: 12 << 20,
+    background_jobs: 2,
+    level_bytes: 256 << 20,
+};
 /// The size of the events that are read at once, in bytes.
 const PAGE_BYTES: usize = 4 * 1024 * 1024;
 /// The table of the second database. Any one without blob files will do.
@@ -151,16 +159,20 @@ impl<'a> Export<'a> {
         let mut summary =
             ExportSummary { revision: read::current_revision(view)?, ..ExportSummary::default() };
         let users_and_roles = users_and_roles(view, keyring, &mut summary.lost_passwords)?;
-        let sorted = StateDb::open(
-            scratch,
-            state_options(&Tuning::default().memory(Memory(crate::limits::MIN_MEMORY_BYTES))),
-        )?;
+
+        // Sorting takes most of the memory of an export. It never waits for a client.
+        static SORTING: Mutex<()> = Mutex::new(());
+        let _turn = SORTING.lock();
+        let sorted = StateDb::open(scratch, SORTED_OPTIONS)?;
 
         let mut keys = read::keys_with_small_values(view)?.peekable();
         while is_wanted() {
-            let mut batch = StateBatch::default();
-            for found in keys.by_ref().take(BATCH_KEYS) {
+            let (mut batch, mut bytes) = (StateBatch::default(), 0);
+            while bytes < BATCH_BYTES
+                && let Some(found) = keys.next()
+            {
                 let (kv, omitted) = found?;
+                bytes += size_of::<SortedKey>() + kv.key.len() + kv.value.len();
                 if !includes(&kv.key) {
                     summary.omitted_keys += 1;
                     continue;
@@ -173,6 +185,7 @@ impl<'a> Export<'a> {
 
             sorted.write(batch)?;
             if keys.peek().is_none() {
+                sorted.flush()?;
                 return Ok(Self { view, includes, sorted, users_and_roles, summary });
             }
         }

@@ -80,7 +80,7 @@ pub fn inspect_checkpoint<R>(
     read: impl FnOnce(&dyn StateView) -> R,
 ) -> Result<R, StorageFailure> {
     fs::metadata(folder).map_err(|error| io_failed(folder, "opening", &error))?;
-    let options = StateOptions { block_cache_bytes: 32 << 20, ..StateOptions::default() };
+    let options = StateOptions { block_cache_bytes: 8 << 20, ..StateOptions::default() };
     let db = DatabaseSetup::new(options).open_to_read(folder)?;
     let report = |error| failed(folder, "reading", &error);
     let snapshot = db.snapshot();

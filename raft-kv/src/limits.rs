@@ -186,8 +186,9 @@ pub const MAX_STATE_COPIES: usize = 4;
 
 // The etcd API
 
-/// Maximum number of client connections to one node's etcd API. It is lower if the process may not
-/// open enough files. One address can use half of them, and so can all workers together.
+/// Maximum number of client connections to one node's etcd API. It is lower with less than 1 GiB of
+/// memory, or if the process may not open enough files. One address can use half of them, and so can
+/// all workers together.
 pub const MAX_CLIENT_CONNECTIONS: usize = 16 * 1024;
 /// Number of files that client connections leave to the store and the rest of the node.
 pub const RESERVED_FILES: usize = 2048;

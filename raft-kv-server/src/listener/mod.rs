@@ -253,7 +253,10 @@ impl ListenerBuilder {
         let json_api =
             if etcd.options().has_gateway { routes::json(&etcd) } else { axum::Router::new() };
         let (stage, _) = watch::channel(ListenerState::Open);
-        let max_connections = open_files::max_client_connections(open_files::raise_limit());
+        let memory = etcd.own_client().memory();
+        // An idle connection takes up to 50 KiB.
+        let max_connections = open_files::max_client_connections(open_files::raise_limit())
+            .min(memory.buffer(limits::MAX_CLIENT_CONNECTIONS));
         let connections = ConnectionSlots::new(max_connections);
 
         let mut tasks = start_leader_tasks(&etcd, workers.clone());
@@ -267,7 +270,6 @@ impl ListenerBuilder {
 
         let grpc = routes::grpc(etcd.clone()).prepare().into_axum_router();
         let certificates = Deadlines::new(CertificateService::server(etcd.clone()));
-        let memory = etcd.own_client().memory();
         let request_bytes = memory.budget(limits::MAX_OPEN_REQUEST_BYTES);
         let worker_bytes = memory.budget(limits::MAX_WORKER_REQUEST_BYTES);
         let shared = Arc::new(ListenerContext {

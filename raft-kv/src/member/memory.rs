@@ -24,8 +24,8 @@ impl Memory {
         (full as u64 * spare / (DEFAULT_MEMORY_BYTES - fixed)) as usize
     }
 
-    /// The size of a cache or a queue that has `full` bytes from 1 GiB on.
-    pub(crate) fn buffer(self, full: usize) -> usize {
+    /// The size of a cache, a queue or a pool that has its `full` size from 1 GiB on.
+    pub fn buffer(self, full: usize) -> usize {
         ((full as u64 * self.0.min(1 << 30)) >> 30) as usize
     }
 

@@ -59,7 +59,10 @@ fn differences(case: &Comparison<'_>) -> Option<BTreeSet<&'static str>> {
 fn ends_without_login(case: &Comparison<'_>, ours: &WatchItems) -> bool {
     let expected = (None, Some((Code::Unavailable as i32, LOG_IN_FIRST.to_owned())));
     let is_over = |items: &Vec<WatchItem>| matches!(items.last(), Some(WatchItem::Canceled { .. }));
-    case.may_be_denied() && case.ends == expected && ours.values().all(is_over)
+
+    // The IDs below 0 also have the progress of the whole stream.
+    let has_no_watch = ours.range(0..).all(|(_, items)| is_over(items));
+    case.may_be_denied() && case.ends == expected && has_no_watch
 }
 
 /// Compares rejected watches one by one. Only the reason for an empty range may differ.

@@ -23,6 +23,7 @@ use raft_kv_grpc::etcdserverpb::watch_client::WatchClient;
 use raft_kv_grpc::etcdserverpb::watch_request::RequestUnion;
 use raft_kv_grpc::{etcdserverpb as pb, mvccpb};
 use rand::RngCore;
+use tokio::sync::mpsc;
 use tokio::time::sleep;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
@@ -165,17 +166,21 @@ impl Requests {
             let key = format!("{number:0width$}", width = WATCHER_KEY_BYTES - 1).into();
             watch_request(pb::WatchCreateRequest { key, ..Default::default() })
         };
+        // One at a time: a stream with requests that are not sent yet would outlive this call.
+        let (creates, mut sent) = mpsc::unbounded_channel();
+        let sent = stream::poll_fn(move |context| sent.poll_recv(context));
         let mut client = WatchClient::new(self.channel().await?);
-        let creates = stream::iter((0..MAX_WATCHERS).map(create));
-        let mut responses = client.watch(creates).await.map_err(message)?.into_inner();
+        let mut responses = client.watch(sent).await.map_err(message)?.into_inner();
 
-        loop {
+        for number in 0..MAX_WATCHERS {
+            creates.send(create(number)).map_err(text)?;
             match responses.message().await.map_err(message)? {
                 Some(response) if !response.canceled => {}
                 Some(refused) if refused.cancel_reason.contains("`memory`") => return Ok(()),
                 last => return Err(format!("the last response was {last:?}")),
             }
         }
+        Err("no watch was refused".to_owned())
     }
 
     /// Sends short puts, each of which makes every member read and write a large value.

@@ -16,7 +16,7 @@ import (
 // worker. Ignore the worker's state: it has only just returned.
 //
 //   - If a ready worker has confirmed the stored task of a slot, the slot's claims are deleted.
-//     So they are if that task is complete, and no claim has the wanted spec.
+//     The same holds if that task is complete, and no claim has the wanted spec.
 //   - Otherwise one claim stays, and the older records of the slot are deleted.
 //   - That claim is adopted if it has the wanted spec. If not, it stays without a spec. Replace it
 //     like any task of another release.

@@ -483,7 +483,7 @@ fn extract_state(
     let state = StateDb::open(root, state_options(tuning))?;
     let (_, files) = state.data_files()?;
     let all = state.view(|view| -> Result<(), StorageFailure> {
-        // The member has checked each file before it read it again for the backup.
+        // A file can have been damaged between the member's check and its copy.
         verify_files(&files)?;
         let applied = raft_kv_store::read::applied(view)?;
         let revision = raft_kv_store::read::current_revision(view)?;

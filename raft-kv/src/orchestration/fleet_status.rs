@@ -1,4 +1,4 @@
-//! The status of a fleet: what runs, what is missing, and who schedules.
+//! The status of a fleet: the counts of its objects, tasks and workers, and its controllers.
 
 use raft_kv_formats::messages::call;
 use raft_kv_orchestration::{ObjectCounts, Orchestrator, fence_terms};

@@ -116,7 +116,7 @@ fn key_of(name: &str, term: u64) -> Result<Bytes, Rejection> {
     Ok(layout::fence(name))
 }
 
-/// Who acquires a fence.
+/// The holder of a fence: a manager, or the loops of the store.
 #[derive(Clone, Copy)]
 enum Holder {
     Manager,

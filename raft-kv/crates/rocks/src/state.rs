@@ -31,6 +31,7 @@ use rocksdb::{
 };
 use tokio::sync::Notify;
 
+use crate::check::{check_ends, missing};
 use crate::data_files::data_files_of;
 pub use crate::database::StateOptions;
 use crate::database::{DatabaseSetup, failed, family, write_delay};
@@ -617,19 +618,18 @@ impl StateView for StateDbView<'_> {
 /// Checks that all data files are there, and their ends. RocksDB checks a file only when it first
 /// reads it.
 fn reject_incomplete_files(db: &DB, folder: &Path) -> Result<(), StorageFailure> {
-    let names = data_files_of(db, folder)?.into_keys();
-    let (files, missing): (Vec<_>, Vec<_>) =
-        names.map(|name| folder.join(name)).partition(|file| file.exists());
+    let needed = || -> Result<Vec<PathBuf>, StorageFailure> {
+        Ok(data_files_of(db, folder)?.keys().map(|name| folder.join(name)).collect())
+    };
+    let files = needed()?;
 
-    // A compaction may have removed one since.
-    let needed = Vec::from_iter(data_files_of(db, folder)?.keys().map(|name| folder.join(name)));
-    if let Some(file) = missing.iter().find(|file| needed.contains(file)) {
-        return Err(StorageFailure::damaged(file.display().to_string(), "it is missing"));
+    for absent in files.iter().filter(|file| !file.exists()) {
+        // A compaction may have removed it since.
+        if needed()?.contains(absent) {
+            return Err(missing(absent).into());
+        }
     }
-    crate::check::check_ends(&files)
-        .into_iter()
-        .next()
-        .map_or(Ok(()), |problem| Err(problem.into()))
+    check_ends(&files).into_iter().next().map_or(Ok(()), |problem| Err(problem.into()))
 }
 
 /// Creates the first, empty generation. It gets its name when it is complete. So a generation with

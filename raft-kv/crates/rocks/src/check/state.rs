@@ -77,12 +77,17 @@ pub fn check_state(
 /// Reads the data files of the state in `dir`, if there is one. No process may have it open.
 ///
 /// # Errors
-/// The first file that is damaged or unreadable.
+/// The first file that is missing, damaged or unreadable.
 pub fn verify_state(dir: &Path) -> Result<(), StorageFailure> {
     // A directory that can't be listed can't be opened either.
     let Ok(Some(folder)) = newest(dir, &mut Vec::new()) else { return Ok(()) };
     let names = live_data_files(&folder)?.into_keys();
-    verify_files(&Vec::from_iter(names.map(|name| folder.join(name))))
+    let files = Vec::from_iter(names.map(|name| folder.join(name)));
+
+    match files.iter().find(|file| !file.exists()) {
+        Some(file) => Err(missing(file).into()),
+        None => verify_files(&files),
+    }
 }
 
 /// Locates damage in a state that can't be opened, as far as possible without reading all of it.
@@ -188,7 +193,11 @@ fn check_presence(
             files.push(path);
         }
     }
-    problems
-        .extend(live.keys().map(|name| Problem::damage(&folder.join(name), None, "it is missing")));
+    problems.extend(live.keys().map(|name| missing(&folder.join(name))));
     Ok(files)
+}
+
+/// The problem with a data file that the database needs, and that is not there.
+pub(crate) fn missing(file: &Path) -> Problem {
+    Problem::damage(file, None, "it is missing")
 }

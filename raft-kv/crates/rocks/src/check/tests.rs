@@ -196,6 +196,7 @@ fn a_missing_or_truncated_blob_file_is_reported_and_prevents_the_start() {
     let check = || {
         let is_named = |problem: &Problem| Path::new(&problem.file) == blob;
         assert!(problems(dir.path()).iter().any(is_named), "{:?}", problems(dir.path()));
+        assert_eq!(Path::new(&verify_state(dir.path()).unwrap_err().file), blob);
 
         let failure = StateDb::open(dir.path(), StateOptions::default()).err().unwrap();
         assert!(failure.is_damage && failure.file.ends_with(".blob"), "{failure}");

@@ -3,11 +3,13 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::io::{Read, Write};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use raft_kv_formats::backup::{BackupReader, BackupWriter};
 
 use super::support::{cluster, config, connect, end, eventually, issued, open, put, tuning, value};
 use crate::backups::{BackupKey, RestorePlan, RestoreTo, restore_backup, verify_backup};
@@ -283,6 +285,30 @@ async fn damaged_backups_are_rejected_and_existing_data_is_kept() {
     let refused =
         restore_backup(config(dir.path(), "other"), &file, &raise).await.unwrap_err().to_string();
     assert!(refused.contains("revision increase"), "{refused}");
+}
+
+/// A file can be damaged between the member's check and its copy. The checksums of the backup are
+/// then right.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_with_a_damaged_data_file_is_not_restored() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = cluster(dir.path(), &["a"]).await;
+    let (file, value) = (dir.path().join("backup"), "x".repeat(2000));
+    nodes[0].client().put("key", value.clone()).await.unwrap();
+    nodes[0].client().backup(&file, None, false).await.unwrap();
+
+    let mut reader = BackupReader::new(fs::File::open(&file).unwrap(), None).unwrap();
+    let mut content = Vec::new();
+    reader.read_to_end(&mut content).unwrap();
+    let at = content.windows(value.len()).position(|bytes| bytes == value.as_bytes()).unwrap();
+    content[at] ^= 1;
+    let mut writer = BackupWriter::new(Vec::new(), reader.info(), None).unwrap();
+    writer.write_all(&content).unwrap();
+    fs::write(&file, writer.finish().unwrap().0).unwrap();
+
+    let refused = restore_backup(config(dir.path(), "new"), &file, &plan(None)).await.unwrap_err();
+    assert!(refused.to_string().contains(".blob"), "{refused}");
+    end(nodes).await;
 }
 
 /// Users and passwords are restored only if the secrets can be decrypted. A locked cluster stays

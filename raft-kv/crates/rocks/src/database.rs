@@ -23,9 +23,11 @@ use crate::limits::MAX_DATABASE_FILES;
 ///   prefix of no bytes.
 /// - A fast compression, which a block keeps only if it saves a third. Each read that misses the
 ///   cache pays for it.
+/// - The index counts toward the size of a file.
 const MORE_OPTIONS: &str = "bottommost_file_compaction_delay=86400;\
      memtable_insert_with_hint_prefix_extractor=rocksdb.FixedPrefix.0;\
-     compression_opts={level=-1;max_compressed_bytes_per_kb=683}";
+     compression_opts={level=-1;max_compressed_bytes_per_kb=683};\
+     target_file_size_is_upper_bound=true";
 
 /// A table may have this many more files on level 0 than begin a compaction, before writes slow
 /// down.
@@ -83,6 +85,12 @@ impl StateOptions {
         let level_bytes = self.level_bytes.min((bytes / 4).max(8 << 20));
         let write_buffer_bytes = self.write_buffer_bytes.min(level_bytes as usize / 2);
         Self { level_bytes, write_buffer_bytes, ..self }
+    }
+
+    /// The size of the files that a compaction writes. It builds the index of each in memory, and
+    /// that can be most of the file.
+    fn file_bytes(self) -> u64 {
+        (self.level_bytes / 4).min(self.write_buffer_bytes as u64 / 3 * 2)
     }
 }
 
@@ -158,15 +166,15 @@ impl DatabaseSetup {
         let mut blocks = BlockBasedOptions::default();
         blocks.set_block_cache(&self.cache);
         // Indexes and filters count toward the cache, so memory does not grow with the number of
-        // keys.
+        // keys. None is pinned there: the index of long keys that begin alike is as large as they are.
         blocks.set_cache_index_and_filter_blocks(true);
-        blocks.set_pin_l0_filter_and_index_blocks_in_cache(true);
+        blocks.set_pin_top_level_index_and_filter(false);
+        blocks.set_index_block_restart_interval(16);
         // Partitioned, because a file with a million keys has a filter of more than a megabyte.
         // That fits no shard of the cache, and would be read again for every lookup.
         blocks.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
         blocks.set_partition_filters(true);
         blocks.set_metadata_block_size(16 * 1024);
-        blocks.set_pin_top_level_index_and_filter(true);
         // This format has checksums that depend on the position of a block, and one for the footer.
         // With CRC-32C the checksum of every prefix of a block can be computed, so `check` can
         // locate damage in every byte of a file.
@@ -213,7 +221,7 @@ impl DatabaseSetup {
         } else {
             level_bytes
         });
-        options.set_target_file_size_base(level_bytes / 4);
+        options.set_target_file_size_base(self.options.file_bytes());
         if table == Table::Values {
             // A small file of removals can overlap the whole table.
             options.set_max_compaction_bytes(2 * level_bytes);

@@ -17,6 +17,11 @@ fn is_blob(path: &Path) -> bool {
     path.extension().is_some_and(|extension| extension == "blob")
 }
 
+/// The problem with a data file that the database needs, and that is not there.
+pub(crate) fn missing(file: &Path) -> Problem {
+    Problem::damage(file, None, "it is missing")
+}
+
 /// Returns the problems of several files, at most one of each. A file that was removed in the
 /// meantime was not needed any more.
 pub fn check_files(

@@ -9,7 +9,7 @@ use raft_kv_store::StateView;
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{ClusterId, Member, Revision, SnapshotMeta};
 
-use super::{check_ends, check_files, is_data_file, manifest, verify_files};
+use super::{check_ends, check_files, is_data_file, manifest, missing, verify_files};
 use crate::checkpoint::inspect_checkpoint;
 use crate::data_files::live_data_files;
 use crate::database;
@@ -195,9 +195,4 @@ fn check_presence(
     }
     problems.extend(live.keys().map(|name| missing(&folder.join(name))));
     Ok(files)
-}
-
-/// The problem with a data file that the database needs, and that is not there.
-pub(crate) fn missing(file: &Path) -> Problem {
-    Problem::damage(file, None, "it is missing")
 }

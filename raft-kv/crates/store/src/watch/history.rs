@@ -6,7 +6,7 @@ use raft_kv_types::{Revision, RevisionEvents, WatchRequest};
 use super::recent_changes::change_bytes;
 use crate::history::{EventBatch, KeyRecord, Place, records};
 use crate::read;
-use crate::tables::format::damaged;
+use crate::tables::format::{ChangeRecord, damaged};
 use crate::tables::{StateView, Table};
 
 /// A range of history.
@@ -47,6 +47,9 @@ pub struct Matches {
     pub(super) request: WatchRequest,
     pub(super) searched: HistoryRange,
     pub(super) places: Vec<Place>,
+    /// For some of these places, the only change that matches. A watcher of few keys would otherwise
+    /// decode a record of about a hundred changes for each event.
+    pub(super) sole_changes: Vec<(Place, ChangeRecord)>,
 }
 
 impl Matches {
@@ -76,21 +79,30 @@ impl Matches {
             if revision < compacted {
                 return Ok(HistoryChunk { range, changes: Err(compacted), rest: None });
             }
-            if record.as_ref().is_none_or(|record| record.end < place) {
-                record = records(view, place).next().transpose()?;
-            }
-            let record = record
-                .as_ref()
-                .ok_or_else(|| damaged(Table::Log, "a readable revision is missing"))?;
 
-            let matching = record
-                .changes_of(revision)
-                .filter(|change| self.request.matches(change.kind, &change.key));
-            if !batch.add(place, matching)? {
+            let is_added = if let Some(change) = self.sole_change(place) {
+                batch.add(place, std::iter::once(change))?
+            } else {
+                if record.as_ref().is_none_or(|record| record.end < place) {
+                    record = records(view, place).next().transpose()?;
+                }
+                let record = record
+                    .as_ref()
+                    .ok_or_else(|| damaged(Table::Log, "a readable revision is missing"))?;
+                let is_match =
+                    |change: &&ChangeRecord| self.request.matches(change.kind, &change.key);
+                batch.add(place, record.changes_of(revision).filter(is_match))?
+            };
+            if !is_added {
                 range.to = if batch.rest.is_some() { revision } else { revision - 1 };
                 break;
             }
         }
         Ok(HistoryChunk { range, changes: Ok(batch.changes), rest: batch.rest })
+    }
+
+    fn sole_change(&self, place: Place) -> Option<&ChangeRecord> {
+        let at = self.sole_changes.binary_search_by_key(&place, |(place, _)| *place).ok()?;
+        Some(&self.sole_changes[at].1)
     }
 }

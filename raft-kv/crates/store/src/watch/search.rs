@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use raft_kv_types::WatchRequest;
 use raft_kv_types::error::StorageFailure;
 
@@ -15,6 +16,7 @@ use crate::history::{Place, records};
 use crate::kv::versions::last_change;
 use crate::read;
 use crate::tables::StateView;
+use crate::tables::format::ChangeRecord;
 
 /// The place after all history.
 const END: Place = (i64::MAX, 0);
@@ -45,6 +47,8 @@ struct Search<T> {
     owner: T,
     found: Matches,
     max_matches: usize,
+    /// The bytes that are left for sole changes. They may take as much memory as the places.
+    room: usize,
     /// It has seen all before this place.
     next: Place,
 }
@@ -79,8 +83,10 @@ impl<T> HistorySearch<T> {
 
         self.last_number += 1;
         self.index.add(keys, self.last_number);
-        let found = Matches { request, searched: wanted, places: Vec::new() };
-        self.searches.insert(self.last_number, Search { owner, found, max_matches, next });
+        let found =
+            Matches { request, searched: wanted, places: Vec::new(), sole_changes: Vec::new() };
+        let room = max_matches.saturating_mul(size_of::<Place>());
+        self.searches.insert(self.last_number, Search { owner, found, max_matches, room, next });
         Ok(())
     }
 
@@ -144,7 +150,7 @@ impl<T> HistorySearch<T> {
                         if (start..=place).contains(&search.next)
                             && search.found.request.matches(change.kind, &change.key)
                         {
-                            search.note(place);
+                            search.note(place, change);
                         }
                     });
                 }
@@ -174,16 +180,26 @@ impl<T> Search<T> {
         self.next.0 > self.found.searched.to
     }
 
-    fn note(&mut self, place: Place) {
-        let Matches { places, searched, .. } = &mut self.found;
+    fn note(&mut self, place: Place, change: &ChangeRecord) {
+        let Matches { places, sole_changes, searched, .. } = &mut self.found;
         let (revision, _) = place;
         match places.last() {
             _ if revision > searched.to => {}
-            Some(last) if *last == place => {}
+            Some(last) if *last == place => drop(sole_changes.pop_if(|(last, _)| *last == place)),
             Some((last, _)) if *last < revision && places.len() >= self.max_matches => {
                 searched.to = revision - 1
             }
-            _ => places.push(place),
+            _ => {
+                places.push(place);
+
+                let bytes = size_of::<(Place, ChangeRecord)>() + change.key.len();
+                if let Some(left) = self.room.checked_sub(bytes) {
+                    self.room = left;
+                    // Otherwise it would keep its whole record in memory.
+                    let key = Bytes::copy_from_slice(&change.key);
+                    sole_changes.push((place, ChangeRecord { key, ..*change }));
+                }
+            }
         }
     }
 }

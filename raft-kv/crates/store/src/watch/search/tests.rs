@@ -68,6 +68,7 @@ proptest! {
         entries in prop::collection::vec(prop::collection::vec(write(), 1..4), 1..20),
         compacted in 0..10i64,
         watchers in prop::collection::vec((keys(), 1..20i64, 0..40i64), 1..12),
+        max_matches in prop_oneof![1..4usize, 4..40usize],
     ) {
         let mut bench = Bench::new();
         bench.entries(&entries);
@@ -75,6 +76,7 @@ proptest! {
         bench.collect_all();
         let head = bench.machine.revision();
         let queries = watchers.into_iter().map(|(keys, from, len)| query(keys, from.min(head), head.min(from + len)));
+        let queries = queries.map(|query| Query { max_matches, ..query });
         prop_assert!(is_complete(&bench, &Vec::from_iter(queries)));
     }
 }

@@ -1,55 +1,59 @@
 //! Decides whether a get of one key may read a file on the thread that serves clients.
 //!
 //! From the kernel's cache, that takes less time than a change of threads. From a disk, it would
-//! hold up all other clients. Only the duration tells which it was.
+//! hold up all other clients. Only the duration tells which it was. So slow gets have a budget: a
+//! leaky bucket, kept as the time at which it is empty again.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 /// A get that takes longer has waited for the disk, or for the processor.
 const SLOW: Duration = Duration::from_micros(200);
-/// On a busy machine, one in some hundred gets waits for the processor. So it takes two slow ones
-/// among this many, or one that is very slow.
-const RECENT_GETS: u64 = 16;
+/// Such gets may take a third of the time. On a busy machine, less would be used up by those that
+/// wait for the processor.
+const SLOW_COST: u32 = 3;
+/// Other clients notice a get that takes longer. Such gets may take a hundredth of the time.
 const VERY_SLOW: Duration = Duration::from_millis(20);
-/// Gets then take the path of ranges for this many times as long as the last one took.
-const PAUSE_FACTOR: u32 = 100;
-const MAX_PAUSE: Duration = Duration::from_secs(60);
+const VERY_SLOW_COST: u32 = 100;
+/// While the bucket holds more than this, gets take the path of ranges.
+const CAPACITY: Duration = Duration::from_millis(60);
+const MAX_COST: Duration = Duration::from_secs(60);
 
 /// See the module documentation.
 pub(crate) struct DirectGets {
     start: Instant,
-    /// The end of the pause, in microseconds since `start`.
-    paused_until: AtomicU64,
-    /// The number of gets since the last slow one.
-    since_slow: AtomicU64,
+    /// When the bucket is empty, in microseconds since `start`.
+    empty_at: AtomicU64,
 }
 
 impl DirectGets {
     pub(crate) fn new() -> Self {
-        Self {
-            start: Instant::now(),
-            paused_until: AtomicU64::new(0),
-            since_slow: AtomicU64::new(RECENT_GETS),
-        }
+        Self { start: Instant::now(), empty_at: AtomicU64::new(0) }
     }
 
-    /// Runs `get`, unless recent ones were slow.
+    /// Runs `get`, unless slow ones have used up the budget.
     pub(crate) fn try_run<R>(&self, get: impl FnOnce() -> R) -> Option<R> {
         let began = self.start.elapsed();
-        if (began.as_micros() as u64) < self.paused_until.load(Ordering::Relaxed) {
+        if !self.has_room(began) {
             return None;
         }
 
         let result = get();
-        let took = self.start.elapsed() - began;
-        if took < SLOW {
-            self.since_slow.fetch_add(1, Ordering::Relaxed);
-        } else if self.since_slow.swap(0, Ordering::Relaxed) < RECENT_GETS || took > VERY_SLOW {
-            let until = (began + MAX_PAUSE.min(took * PAUSE_FACTOR)).as_micros() as u64;
-            self.paused_until.fetch_max(until, Ordering::Relaxed);
-        }
+        self.charge(began, self.start.elapsed() - began);
         Some(result)
+    }
+
+    fn has_room(&self, now: Duration) -> bool {
+        Duration::from_micros(self.empty_at.load(Ordering::Relaxed)) <= now + CAPACITY
+    }
+
+    fn charge(&self, began: Duration, took: Duration) {
+        if took < SLOW {
+            return;
+        }
+        let cost = took * if took < VERY_SLOW { SLOW_COST } else { VERY_SLOW_COST };
+        self.empty_at.fetch_max(began.as_micros() as u64, Ordering::Relaxed);
+        self.empty_at.fetch_add(cost.min(MAX_COST).as_micros() as u64, Ordering::Relaxed);
     }
 }
 
@@ -58,9 +62,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slow_get_is_the_last_one_for_a_while() {
-        let gets = DirectGets::new();
-        assert!(gets.try_run(|| std::thread::sleep(Duration::from_millis(300))).is_some());
-        assert!(gets.try_run(|| ()).is_none());
+    fn the_slower_the_gets_the_less_of_the_time_they_take() {
+        let check = |micros: u64, expected_percent: u128| {
+            let (gets, took) = (DirectGets::new(), Duration::from_micros(micros));
+            let (mut now, mut spent) = (Duration::ZERO, Duration::ZERO);
+            while now < Duration::from_secs(100) {
+                if gets.has_room(now) {
+                    gets.charge(now, took);
+                    spent += took;
+                }
+                now += took;
+            }
+            assert_eq!(100 * spent.as_micros() / now.as_micros(), expected_percent, "{took:?}");
+        };
+        check(100, 100);
+        check(1000, 33);
+        check(100_000, 1);
     }
 }

@@ -115,7 +115,9 @@ pub(crate) struct DatabaseSetup {
 
 impl DatabaseSetup {
     pub(crate) fn new(options: StateOptions) -> Self {
-        Self { options, cache: Cache::new_lru_cache(options.block_cache_bytes) }
+        // Unlike the LRU cache, it takes no lock for a lookup, and its shards are large enough for
+        // any index. The 0 lets it find the size of its entries.
+        Self { options, cache: Cache::new_hyper_clock_cache(options.block_cache_bytes, 0) }
     }
 
     /// Opens the database in `folder`. Creates one only if `create` is set.
@@ -166,12 +168,14 @@ impl DatabaseSetup {
         let mut blocks = BlockBasedOptions::default();
         blocks.set_block_cache(&self.cache);
         // Indexes and filters count toward the cache, so memory does not grow with the number of
-        // keys. None is pinned there: the index of long keys that begin alike is as large as they are.
+        // keys. None is pinned there: the index of long keys that begin alike is as large as
+        // they are.
         blocks.set_cache_index_and_filter_blocks(true);
         blocks.set_pin_top_level_index_and_filter(false);
+        // Most entries of an index then store only their difference from the previous one.
         blocks.set_index_block_restart_interval(16);
         // Partitioned, because a file with a million keys has a filter of more than a megabyte.
-        // That fits no shard of the cache, and would be read again for every lookup.
+        // A lookup that misses the cache would have to read all of it.
         blocks.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
         blocks.set_partition_filters(true);
         blocks.set_metadata_block_size(16 * 1024);

@@ -44,10 +44,23 @@ impl Compare {
     }
 }
 
-fn key_range(range: &KeyRange) -> Result<(), Rejection> {
-    key(&range.key)?;
+/// Rejects a range without a first key, or with too long bounds.
+pub fn key_range(range: &KeyRange) -> Result<(), Rejection> {
+    if range.key.is_empty() {
+        return Err(Rejection::EmptyKey);
+    }
     // As in etcd, an end that is not greater than the key selects nothing and is not an error.
-    key_len(&range.end)
+    range_len(range)
+}
+
+/// Rejects a range whose key or bounds are too long. A bound may have one byte more than a key:
+/// the page after a key begins at that key with a zero appended.
+pub fn range_len(range: &KeyRange) -> Result<(), Rejection> {
+    if range.is_single() {
+        return key_len(&range.key);
+    }
+    let len = range.key.len().max(range.end.len());
+    at_most(len, MAX_KEY_BYTES + 1)
 }
 
 fn key(key: &[u8]) -> Result<(), Rejection> {
@@ -59,8 +72,12 @@ fn key(key: &[u8]) -> Result<(), Rejection> {
 
 /// Rejects a key or a prefix that is too long.
 pub fn key_len(key: &[u8]) -> Result<(), Rejection> {
-    if key.len() > MAX_KEY_BYTES {
-        return Err(Rejection::KeyTooLarge { len: key.len() as u64, max: MAX_KEY_BYTES as u64 });
+    at_most(key.len(), MAX_KEY_BYTES)
+}
+
+fn at_most(len: usize, max: usize) -> Result<(), Rejection> {
+    if len > max {
+        return Err(Rejection::KeyTooLarge { len: len as u64, max: max as u64 });
     }
     Ok(())
 }

@@ -5,6 +5,7 @@
 //! change without effect does not increase the revision of users and roles.
 
 use raft_kv_types::error::{AuthRejection, Rejection};
+use raft_kv_types::validate::range_len;
 use raft_kv_types::{AuthChange, KeyRange, PasswordHash, Permission, PurgeReport, SealedSecret};
 
 use super::records::{
@@ -15,8 +16,8 @@ use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
 use crate::command::CommandResponse;
 use crate::limits::{
-    MAX_AUTH_NAME_BYTES, MAX_KEY_BYTES, MAX_ROLE_PERMISSIONS, MAX_ROLES, MAX_SECRET_BYTES,
-    MAX_USER_ROLES, MAX_USERS,
+    MAX_AUTH_NAME_BYTES, MAX_ROLE_PERMISSIONS, MAX_ROLES, MAX_SECRET_BYTES, MAX_USER_ROLES,
+    MAX_USERS,
 };
 use crate::tables::Table;
 use crate::trust::check_key;
@@ -50,7 +51,7 @@ pub fn validate(change: &AuthChange) -> Result<(), Rejection> {
             &[role]
         }
         AuthChange::RoleRevoke { role, range } => {
-            check_len(range)?;
+            range_len(range)?;
             &[role]
         }
     };
@@ -99,17 +100,9 @@ fn stored(
     }
 }
 
-fn check_len(range: &KeyRange) -> Result<(), Rejection> {
-    let len = range.key.len().max(range.end.len());
-    if len > MAX_KEY_BYTES {
-        return Err(Rejection::KeyTooLarge { len: len as u64, max: MAX_KEY_BYTES as u64 });
-    }
-    Ok(())
-}
-
 /// A permission must cover at least one key.
 fn check_range(range: &KeyRange) -> Result<(), Rejection> {
-    check_len(range)?;
+    range_len(range)?;
     let open = range.is_single() || range.end.as_ref() == b"\0";
     if range.key.is_empty() || !(open || range.key < range.end) {
         return Err(Rejection::Auth(AuthRejection::InvalidAuthManagement));

@@ -10,13 +10,14 @@ use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::time::to_millis;
 use raft_kv_types::{
-    DiffCounts, DiffPage, DiffRequest, KeptKey, KeyChange, KeyRange, Moment, Revision, wire_struct,
+    DiffCounts, DiffPage, DiffRequest, KeptKey, KeyChange, KeyRange, Moment, Revision, validate,
+    wire_struct,
 };
 
 use super::authors::AuthorReader;
 use super::key_history::{
     ChangedKeys, PageBuilder, Position, Revisions, decode_page, invalid_page, is_after,
-    revision_at, validate_keys, with_value,
+    revision_at, with_value,
 };
 use super::points::{
     ChangedSince, KeptChange, differing, kept_changes, known, pin_exists, validate_prefix,
@@ -101,7 +102,7 @@ fn compared_keys(view: &dyn StateView, request: &DiffRequest) -> Result<KeyRange
 
 /// Returns one page of differences.
 pub fn diff(view: &dyn StateView, request: &DiffRequest) -> Result<DiffPage, ApplyError> {
-    validate_keys(&request.range)?;
+    validate::key_range(&request.range)?;
     if request.for_rollback {
         validate_prefix(&request.range.key)?;
     }

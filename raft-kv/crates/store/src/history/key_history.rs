@@ -10,14 +10,13 @@ use bytes::Bytes;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{
-    Attribution, HistoryPage, HistoryRequest, KeptKey, KeyChange, KeyFamily, KeyRange, KeyValue,
-    Revision, wire_struct,
+    Attribution, HistoryPage, HistoryRequest, KeptKey, KeyChange, KeyFamily, KeyValue, Revision,
+    validate, wire_struct,
 };
 
 use super::authors::{AuthorReader, record_of};
 use super::points::kept_changes;
 use crate::apply::error::ApplyError;
-use crate::command::field_limits::key_len;
 use crate::kv::versions::{last_change, version_at, version_made};
 use crate::limits::{MAX_DIFF_PAGE_BYTES, MAX_DIFF_STEPS, VALUE_READ_BYTES};
 use crate::tables::format::{LogRecord, VersionRecord, load_meta, log_key, meta};
@@ -181,14 +180,6 @@ pub fn with_value(
     version.map(|version| version.load(view, key.clone())).transpose()
 }
 
-/// Rejects a range that has no valid keys.
-pub fn validate_keys(range: &KeyRange) -> Result<(), Rejection> {
-    if range.key.is_empty() {
-        return Err(Rejection::EmptyKey);
-    }
-    key_len(&range.key).and_then(|()| key_len(&range.end))
-}
-
 pub fn decode_page<T: Wire>(page: &Bytes) -> Result<T, Rejection> {
     T::from_bytes(page.clone()).map_err(|_| invalid_page())
 }
@@ -202,7 +193,7 @@ pub fn invalid_page() -> Rejection {
 
 /// Returns one page of changes.
 pub fn changes(view: &dyn StateView, request: &HistoryRequest) -> Result<HistoryPage, ApplyError> {
-    validate_keys(&request.range)?;
+    validate::key_range(&request.range)?;
     let Revisions { compacted, current } = Revisions::load(view)?;
     let start = match (&request.page, request.revision) {
         (Some(page), _) => decode_page(page)?,

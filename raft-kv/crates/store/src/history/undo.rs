@@ -7,13 +7,11 @@ use bytes::Bytes;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{
     DESIRED_PREFIX, Effect, KeptCounts, KeptKey, KeyChange, Operation, Revision, UndoPreview,
-    UndoRequest, readable,
+    UndoRequest, readable, validate,
 };
 
 use super::authors::AuthorReader;
-use super::key_history::{
-    CHANGES_PER_READ, ChangedKeys, PageBuilder, Revisions, validate_keys, with_value,
-};
+use super::key_history::{CHANGES_PER_READ, ChangedKeys, PageBuilder, Revisions, with_value};
 use super::points::{VersionPair, differing, restore_key};
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
@@ -57,7 +55,7 @@ pub fn validate(request: &UndoRequest) -> Result<(), Rejection> {
     if request.revision <= 1 {
         return Err(Rejection::invalid("revision", "the first revision with changes is 2"));
     }
-    validate_keys(&request.range)
+    validate::key_range(&request.range)
 }
 
 /// The keys in the request's range that its revision changed, and the cost of finding them.

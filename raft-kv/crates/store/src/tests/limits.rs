@@ -39,8 +39,10 @@ fn keys_values_and_requests() {
         matches!(why, Rejection::ValueTooLarge { .. })
     });
     rejected(bench, Command::Put(put_sized(0, 1)), |why| *why == Rejection::EmptyKey);
-    let end = KeyRange::span(bytes("a"), vec![b'z'; MAX_KEY_BYTES + 1]);
-    rejected(bench, delete(end), |why| matches!(why, Rejection::KeyTooLarge { .. }));
+    // The page after the longest key can be requested.
+    let after = |len| delete(KeyRange::span(vec![b'a'; len], vec![b'z'; len]));
+    accepted(bench, after(MAX_KEY_BYTES + 1));
+    rejected(bench, after(MAX_KEY_BYTES + 2), |why| matches!(why, Rejection::KeyTooLarge { .. }));
     let two =
         vec![TxnOp::Put(put_sized(1, MAX_VALUE_BYTES)), TxnOp::Put(put_sized(2, MAX_VALUE_BYTES))];
     rejected(bench, txn(two), |why| matches!(why, Rejection::RequestTooLarge { .. }));

@@ -394,13 +394,10 @@ fn valid_range(range: &KeyRange) -> Result<(), Rejection> {
     if range.key.is_empty() {
         return Err(Rejection::EmptyKey);
     }
-    for key in [&range.key, &range.end] {
-        if key.len() > MAX_KEY_BYTES {
-            return Err(Rejection::KeyTooLarge {
-                len: key.len() as u64,
-                max: MAX_KEY_BYTES as u64,
-            });
-        }
+    let max = MAX_KEY_BYTES + usize::from(!range.is_single());
+    let len = range.key.len().max(range.end.len());
+    if len > max {
+        return Err(Rejection::KeyTooLarge { len: len as u64, max: max as u64 });
     }
     Ok(())
 }

@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use raft_kv_types::error::Rejection;
+use raft_kv_types::validate::range_len;
 use raft_kv_types::{Event, EventKind, Revision, RevisionEvents, WatchBatch, WatchRequest};
 
 use super::history::{HistoryChunk, HistoryRange};
@@ -273,14 +274,7 @@ impl WatchHub {
 
     fn vet(request: &WatchRequest) -> Result<(), Rejection> {
         let range = &request.range;
-        for bytes in [&range.key, &range.end] {
-            if bytes.len() > limits::MAX_KEY_BYTES {
-                return Err(Rejection::KeyTooLarge {
-                    len: bytes.len() as u64,
-                    max: limits::MAX_KEY_BYTES as u64,
-                });
-            }
-        }
+        range_len(range)?;
         if range.upper().is_some_and(|end| end <= range.key) {
             return Err(Rejection::EmptyRange);
         }

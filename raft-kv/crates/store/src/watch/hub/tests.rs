@@ -249,8 +249,7 @@ fn bad_requests_are_refused() {
     let long = vec![b'x'; limits::MAX_KEY_BYTES + 1];
     let rejection =
         Rejection::KeyTooLarge { len: long.len() as u64, max: limits::MAX_KEY_BYTES as u64 };
-    check_rejection(KeyRange::key(long.clone()), 0, &rejection);
-    check_rejection(KeyRange::span("a", long), 0, &rejection);
+    check_rejection(KeyRange::key(long), 0, &rejection);
 }
 
 #[test]

@@ -48,6 +48,7 @@ mod members;
 pub mod mutation;
 mod quota;
 pub mod read;
+mod sizes;
 pub mod tables;
 #[cfg(test)]
 mod tests;

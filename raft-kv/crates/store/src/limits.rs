@@ -19,12 +19,15 @@ pub const MAX_TXN_READ_KEYS: u64 = 10_000;
 /// Size of the part of a value that counts as one more key that is read, in bytes.
 pub const VALUE_READ_BYTES: usize = 4 * 1024;
 /// Maximum amount that a transaction, an undo, or a delete that returns previous values may delete
-/// or replace, in bytes: keys, values and [`DELETE_KEY_BYTES`] for each key. It is all in memory at
-/// once. Other deletes have no limit.
+/// or replace, in bytes: keys, values and [`DELETE_KEY_BYTES`] for each key, or [`KEY_WEIGHT`] times
+/// a long key. It is all in memory at once. Other deletes have no limit.
 pub const MAX_DELETE_BYTES: usize = 32 * 1024 * 1024;
 /// Memory that deleting a key needs besides the key and its value, in bytes: records in four tables
 /// and an event.
 pub const DELETE_KEY_BYTES: usize = 2048;
+/// Number of times that the bytes of a key count toward the size of a batch. A key is in records of
+/// several tables and in their indexes, and a value is stored once.
+pub const KEY_WEIGHT: usize = 8;
 /// Amount by which each key that a transaction has deleted reduces what its later ranges may
 /// delete, in bytes. They skip these keys one by one.
 pub const SKIPPED_KEY_BYTES: usize = 32;
@@ -212,7 +215,7 @@ pub const MAX_JOURNAL_BYTES: usize = 16 * 1024 * 1024;
 /// Number of records after which a member writes what it has applied to the store, although more
 /// entries wait. Large deletes that follow one another are therefore not in memory together.
 pub const APPLY_BATCH_RECORDS: usize = 20_000;
-/// The same for the size of the values that it has written or replaced, in bytes.
+/// The same for the size of the keys and values that it has written or replaced, in bytes.
 pub const APPLY_BATCH_BYTES: usize = 8 * 1024 * 1024;
 
 const _: () = {
@@ -226,7 +229,7 @@ const _: () = {
     );
     assert!(MAX_SCHEDULE_KEEP as usize <= MAX_POINTS && MAX_DIFF_PAGE_BYTES < MAX_RESPONSE_BYTES);
     assert!(
-        APPLY_STEP_BYTES > MAX_KEY_BYTES + 2 * MAX_VALUE_BYTES
+        APPLY_STEP_BYTES > KEY_WEIGHT * MAX_KEY_BYTES + 2 * MAX_VALUE_BYTES
             && MAX_POINT_NAME_BYTES < MAX_KEY_BYTES
     );
 };

@@ -333,8 +333,7 @@ impl<S: StateStore> StateMachine<S> {
             (index, term) = position;
             records.extend(record_changes(&mut batch, index, earlier_leases)?);
 
-            if batch.overlay.len() >= APPLY_BATCH_RECORDS || batch.value_bytes >= APPLY_BATCH_BYTES
-            {
+            if batch.overlay.len() >= APPLY_BATCH_RECORDS || batch.bytes >= APPLY_BATCH_BYTES {
                 break;
             }
         }

@@ -26,6 +26,7 @@ use crate::lease::LeaseChange;
 use crate::limits::RECENT_CHANGES_BYTES;
 use crate::quota::active_alarms::ActiveAlarms;
 use crate::quota::live_usage::LiveUsage;
+use crate::sizes::change_size;
 use crate::tables::format::{
     ChangeRecord, LogRecord, StoredValue, SupersededVersion, VersionRecord, attached_key, load,
     load_meta, log_key, meta, past_key, value_key,
@@ -217,8 +218,8 @@ pub struct ApplyBatch<'a> {
     pub cache: BatchCache,
     open: OpenRevision,
     unlogged: UnloggedRevisions,
-    /// The size of the values that this batch has written and replaced. They stay in memory.
-    pub value_bytes: usize,
+    /// The size of the keys and values that this batch has written and replaced. They stay in memory.
+    pub bytes: usize,
     /// The size of the previous values that were read for events.
     previous_bytes: usize,
     pub output: ApplyOutput,
@@ -240,7 +241,7 @@ impl<'a> ApplyBatch<'a> {
             cache: BatchCache::default(),
             open: OpenRevision::default(),
             unlogged: UnloggedRevisions::default(),
-            value_bytes: 0,
+            bytes: 0,
             previous_bytes: 0,
             output: ApplyOutput::default(),
             revoked: false,
@@ -274,7 +275,7 @@ impl<'a> ApplyBatch<'a> {
             value: StoredValue::place(&value),
         };
         self.note_changed(EventKind::Put, &key, before.as_ref());
-        self.value_bytes += value.len();
+        self.bytes += change_size(key.len(), value.len());
         let lease_before = before.as_ref().map_or(0, |before| before.lease);
         let replaced = before.as_ref().map(VersionRecord::value_len);
         let len_before = replaced.unwrap_or(0);
@@ -333,7 +334,7 @@ impl<'a> ApplyBatch<'a> {
         assert!(before.mod_revision < end, "a key changes at most once in a revision");
         let past = SupersededVersion { end, stored: before };
         self.overlay.put(Table::Past, past_key(key, past.stored.mod_revision), &past);
-        self.value_bytes += past.stored.value_len();
+        self.bytes += change_size(key.len(), past.stored.value_len());
 
         if let StoredValue::Separate(_) = past.stored.value {
             // More than the hub keeps would only be dropped. Watchers then read from the history.

@@ -14,6 +14,7 @@ use super::request_budget::RequestBudget;
 use crate::command::{Command, CommandResponse, may_take_steps};
 use crate::kv::versions::{Versions, is_deleted, versions};
 use crate::limits::APPLY_STEP_BYTES;
+use crate::sizes::change_size;
 use crate::tables::StateView;
 use crate::tables::format::VersionRecord;
 use crate::{kv, lease};
@@ -84,7 +85,7 @@ impl StepKeys {
             }
 
             // The values are not read here, but a watcher may get those of a step at once.
-            bytes += key.len() + version.value_len();
+            bytes += change_size(key.len(), version.value_len());
             keys.push((key, version));
         }
         Ok(Self { keys, next: None })

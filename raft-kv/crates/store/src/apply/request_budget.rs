@@ -12,6 +12,7 @@ use crate::limits::{
     DELETE_KEY_BYTES, MAX_CLIENT_CHANGED_KEYS, MAX_DELETE_BYTES, MAX_RESPONSE_BYTES,
     MAX_TXN_READ_KEYS, RESPONSE_KEY_BYTES, SKIPPED_KEY_BYTES, VALUE_READ_BYTES,
 };
+use crate::sizes::delete_size;
 use crate::tables::StateView;
 
 /// The size of a key in a response, in bytes.
@@ -101,7 +102,7 @@ impl RequestBudget {
         self.deleted += 1;
         self.deleted_parts += (value / VALUE_READ_BYTES) as u64;
         self.take_changes(1, value)?;
-        self.take_deleted(key.saturating_add(value).saturating_add(DELETE_KEY_BYTES))
+        self.take_deleted(delete_size(key, value))
     }
 
     /// Deducts a value that a put replaces. Every member reads it for watchers.
@@ -124,7 +125,8 @@ impl RequestBudget {
         let why = || {
             format!(
                 "it contains more than {MAX_DELETE_BYTES} bytes, including {DELETE_KEY_BYTES} for \
-                 each key; delete it without previous values and outside a transaction, or in parts"
+                 each key, and more for a long one; delete it without previous values and outside a \
+                 transaction, or in parts"
             )
         };
         self.deletes =

@@ -18,7 +18,7 @@ use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
 use crate::apply::partial_entry::has_partial_entry;
 use crate::command::CommandResponse;
-use crate::limits::COMPACT_STEP_KEYS;
+use crate::sizes::ends_compaction_step;
 use crate::tables::format::{
     ChangeRecord, LogRecord, damaged, load_meta, log_key, meta, past_key, split_log, value_key,
 };
@@ -100,10 +100,11 @@ fn collect_revisions(
     let start: CompactionProgress = load_meta(view, meta::COLLECTED)?;
     let mut progress = start.clone();
     let mut batch = StateBatch { writes: Vec::new() };
+    let mut key_bytes = 0;
     let mut more = false;
 
     for pair in view.scan(Table::Log, &log_key(start.revision, start.part), None) {
-        if is_full(&batch) {
+        if ends_compaction_step(batch.writes.len(), key_bytes) {
             more = true;
             break;
         }
@@ -124,10 +125,11 @@ fn collect_revisions(
             return Err(damaged(Table::Meta, why));
         };
         for (changed, change) in remaining {
-            if is_full(&batch) {
+            if ends_compaction_step(batch.writes.len(), key_bytes) {
                 break;
             }
             collect_change(view, pins, &record, *changed, change, &mut batch)?;
+            key_bytes += change.key.len();
             done += 1;
         }
 
@@ -156,10 +158,6 @@ fn collect_revisions(
         Some(progress.to_bytes()),
     ));
     Ok(Some((batch, more)))
-}
-
-fn is_full(batch: &StateBatch) -> bool {
-    batch.writes.len() >= COMPACT_STEP_KEYS
 }
 
 /// Removes the version that a change in `record` has superseded, and keeps what rollback points

@@ -22,6 +22,7 @@ use crate::limits::{
     DELETE_KEY_BYTES, MAX_CLIENT_CHANGED_KEYS, MAX_DELETE_BYTES, VALUE_READ_BYTES,
 };
 use crate::mutation;
+use crate::sizes::delete_size;
 use crate::tables::StateView;
 
 /// The most changes of a revision that an undo searches.
@@ -73,6 +74,8 @@ fn changed_keys(
     let mut all = ChangedKeys::new(view, revision - 1, revision);
     let mut keys = Vec::new();
     let mut searched = 0;
+    // The keys alone may exceed it.
+    let mut budget = UndoBudget { is_limited, cost: 0, bytes: 0 };
     while let Some((_, key)) = all.next_key()? {
         searched += 1;
         if is_limited && searched > MAX_CLIENT_CHANGED_KEYS * CHANGES_PER_READ {
@@ -83,9 +86,9 @@ fn changed_keys(
             return Err(Rejection::invalid("revision", why).into());
         }
 
-        keys.extend(range.contains(&key).then_some(key));
-        if keys.len() > MAX_DELETE_BYTES / DELETE_KEY_BYTES {
-            return Err(if is_limited { too_many_keys() } else { too_large() }.into());
+        if range.contains(&key) {
+            budget.add_key(key.len(), 0)?;
+            keys.push(key);
         }
     }
     Ok((keys, searched / CHANGES_PER_READ))
@@ -177,7 +180,7 @@ impl UndoBudget {
             return Err(too_many_keys().into());
         }
 
-        self.bytes += key_bytes + value_bytes + DELETE_KEY_BYTES;
+        self.bytes += delete_size(key_bytes, value_bytes);
         if self.bytes > MAX_DELETE_BYTES {
             return Err(too_large().into());
         }
@@ -194,7 +197,8 @@ fn too_many_keys() -> Rejection {
 fn too_large() -> Rejection {
     let why = format!(
         "its keys and values have more than {MAX_DELETE_BYTES} bytes, including \
-         {DELETE_KEY_BYTES} for each key; undo it in parts, by prefix, or {ROLL_BACK_INSTEAD}"
+         {DELETE_KEY_BYTES} for each key, and more for a long one; undo it in parts, by prefix, or \
+         {ROLL_BACK_INSTEAD}"
     );
     Rejection::invalid("revision", why)
 }

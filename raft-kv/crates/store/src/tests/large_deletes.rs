@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::auth::KeyRangeSet;
-use crate::limits::{APPLY_STEP_KEYS, MAX_TXN_OPS};
+use crate::limits::{APPLY_STEP_BYTES, APPLY_STEP_KEYS, KEY_WEIGHT, MAX_KEY_BYTES, MAX_TXN_OPS};
 
 const LEASE: LeaseId = 7;
 const KEYS: usize = 3 * APPLY_STEP_KEYS;
@@ -96,6 +96,27 @@ fn a_restart_after_any_step_changes_nothing() {
             assert_eq!(bench.hash(), undisturbed.hash());
         }
     }
+}
+
+/// These keys would fit into two steps, and into a transaction, if each counted only once.
+#[test]
+fn long_keys_count_several_times() {
+    let per_step = APPLY_STEP_BYTES / (KEY_WEIGHT * MAX_KEY_BYTES);
+    let mut bench = Bench::new();
+    for at in 0..9 * per_step {
+        bench.put(&format!("{at:03}{}", "k".repeat(MAX_KEY_BYTES - 3)), "").unwrap();
+    }
+    let all = DeleteRequest::new(KeyRange::all());
+
+    let rejected = bench.ask(txn(vec![TxnOp::Delete(all.clone())])).unwrap_err();
+    assert!(rejected.to_string().contains("more for a long one"), "{rejected}");
+
+    let mut work = bench.machine.begin(vec![entry(&bench, &Command::Delete(all))]);
+    let mut partial_states = 0;
+    while bench.machine.advance(&mut work).unwrap() {
+        partial_states += usize::from(bench.view(read::is_partially_applied).unwrap());
+    }
+    assert_eq!(partial_states, 8);
 }
 
 #[test]

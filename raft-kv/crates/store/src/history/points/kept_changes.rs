@@ -11,7 +11,7 @@ use raft_kv_types::{Attribution, Revision, wire_struct};
 
 use super::records::{Pins, period};
 use crate::kv::versions::superseded_at;
-use crate::limits::COMPACT_STEP_KEYS;
+use crate::sizes::ends_compaction_step;
 use crate::tables::format::{decode, past_key, split_past, unescape};
 use crate::tables::{StateView, Table};
 
@@ -108,13 +108,15 @@ pub(super) fn remove_step(
 ) -> Result<Option<Writes>, StorageFailure> {
     let Some(from) = view.get(Table::Changed, REMOVAL)? else { return Ok(None) };
     let mut writes = Vec::new();
+    let mut key_bytes = 0;
     let mut next = None;
     for (count, pair) in view.scan(Table::Changed, &from, Some(&[TAG + 1])).enumerate() {
         let (record, _) = pair?;
-        if count >= COMPACT_STEP_KEYS {
+        if ends_compaction_step(count, key_bytes) {
             next = Some(record);
             break;
         }
+        key_bytes += record.len();
         if pins.newest_of(&unescape(&split_past(&record.slice(1..))?.0)?).is_none() {
             writes.push((Table::Changed, record, None));
         }

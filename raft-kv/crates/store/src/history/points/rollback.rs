@@ -24,6 +24,7 @@ use crate::apply::partial_entry::PartialEntry;
 use crate::command::CommandResponse;
 use crate::limits::{APPLY_STEP_BYTES, MAX_KEY_BYTES, UNDO_POINT_LIFETIME};
 use crate::mutation;
+use crate::sizes::change_size;
 use crate::tables::Table;
 use crate::tables::format::{VersionRecord, log_key, logged_changes};
 
@@ -176,7 +177,7 @@ fn next_keys(
             if keys.len() >= batch.options.step_keys || bytes >= APPLY_STEP_BYTES {
                 return Ok((keys, true));
             }
-            bytes += key.len();
+            bytes += change_size(key.len(), 0);
             keys.push((key, versions));
         }
     }
@@ -190,7 +191,7 @@ pub fn restore_key(
 ) -> Result<usize, ApplyError> {
     let len =
         |version: &Option<VersionRecord>| version.as_ref().map_or(0, VersionRecord::value_len);
-    let bytes = key.len() + len(&found.then) + len(&found.now);
+    let bytes = change_size(key.len(), len(&found.then) + len(&found.now));
 
     match (found.then, found.now) {
         (Some(then), now) => {
@@ -233,7 +234,7 @@ fn find_changed(
             break;
         }
         for (_, change) in logged.iter().filter(|(revision, _)| changed.contains(revision)) {
-            bytes += change.key.len();
+            bytes += change_size(change.key.len(), 0);
             found.push(changed_key(at, &change.key));
         }
     }

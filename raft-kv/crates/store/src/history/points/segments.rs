@@ -28,7 +28,7 @@ use super::kept_changes::{self, Writes};
 use super::records::{Pins, period, pinned};
 use crate::apply::overlay::Overlay;
 use crate::kv::versions::{last_change, superseded_at};
-use crate::limits::COMPACT_STEP_KEYS;
+use crate::sizes::ends_compaction_step;
 use crate::tables::format::{
     StoredValue, VersionRecord, damaged, decode, from_ordered, load, ordered, value_key,
 };
@@ -234,14 +234,16 @@ pub fn sweep(
     let records = spans.flat_map(|(from, to)| view.scan(Table::Changed, from, Some(to)));
 
     let mut writes = Vec::new();
+    let mut key_bytes = 0;
     for (count, pair) in records.enumerate() {
-        if writes.len().max(count) >= COMPACT_STEP_KEYS {
+        if ends_compaction_step(writes.len().max(count), key_bytes) {
             writes.push((Table::Changed, mark, Some(swept.to_bytes())));
             return Ok(Some((StateBatch { writes }, true)));
         }
 
         let (record, _) = pair?;
         let key = &record[HEAD_BYTES..];
+        key_bytes += key.len();
         let own = points.of(key);
         // A point for a prefix may remain at the same revision, and keep the key.
         if !own.contains(&segment) {

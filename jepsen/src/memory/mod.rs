@@ -19,7 +19,7 @@ use tokio::task::block_in_place;
 use tokio::time::{sleep, timeout};
 
 use self::mirror::{Mirror, Protocol};
-use self::requests::{LARGE, Requests, SMALL};
+use self::requests::{LARGE, LONG, Requests, SMALL};
 use self::small_writes::SmallWrites;
 use crate::checker::Verdict;
 use crate::cluster::Cluster;
@@ -98,6 +98,7 @@ impl Run {
 
         self.step("put small values", requests.put_small_values()).await?;
         self.step("put large values", requests.put_large_values()).await?;
+        self.step("put long keys that begin alike", requests.put_long_keys()).await?;
 
         block_in_place(|| self.cluster.restart(&[BEHIND]))?;
         self.step("a member catches up", requests.await_member(BEHIND)).await
@@ -138,7 +139,8 @@ impl Run {
         self.step("watchers resume before it", resumed).await?;
 
         self.pausing_step("a delete of large values", requests.delete_all(LARGE)).await?;
-        self.pausing_step("a rollback of both", requests.roll_back(deleted)).await?;
+        self.pausing_step("a delete of long keys", requests.delete_all(LONG)).await?;
+        self.pausing_step("a rollback of all three", requests.roll_back(deleted)).await?;
         for member in [KILLED, BEHIND] {
             self.pausing_step("the others catch up", requests.await_member(member)).await?;
         }

@@ -12,8 +12,8 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use http_body_util::{BodyExt, Full};
 use raft_kv::history::NewPoint;
 use raft_kv::limits::{
-    DELETE_KEY_BYTES, MAX_DELETE_BYTES, MAX_RESPONSE_BYTES, MAX_TXN_OPS, MAX_WATCHERS,
-    RESPONSE_KEY_BYTES, ROLLBACK_TIMEOUT, WATCHER_KEY_BYTES,
+    DELETE_KEY_BYTES, MAX_DELETE_BYTES, MAX_KEY_BYTES, MAX_RESPONSE_BYTES, MAX_TXN_OPS,
+    MAX_WATCHERS, RESPONSE_KEY_BYTES, ROLLBACK_TIMEOUT, WATCHER_KEY_BYTES,
 };
 use raft_kv::{Client, Error, KeyRange, PutRequest, RangeRequest, Revision, Txn, TxnOp};
 use raft_kv_grpc::etcdserverpb::kv_client::KvClient;
@@ -44,6 +44,12 @@ const LARGE_KEYS: usize = 600;
 const LARGE_BYTES: usize = 1 << 20;
 /// The number of them that fit into a response which is built as a whole.
 const LARGE_PER_RESPONSE: usize = MAX_RESPONSE_BYTES / LARGE_BYTES - 1;
+
+/// The prefix of the longest keys. A few at a time differ only at their end, so that RocksDB's index
+/// needs them whole, and can't store one as its difference from the last.
+pub const LONG: &str = "long/";
+const LONG_KEYS: usize = 6000;
+const ALIKE_KEYS: usize = 3;
 
 /// The number of clients that send a large request at once, each on its own connection.
 const CLIENTS: usize = 12;
@@ -100,6 +106,17 @@ impl Requests {
         puts.buffer_unordered(WRITERS / 2).try_for_each(async |_| Ok(())).await.map_err(message)
     }
 
+    pub async fn put_long_keys(&self) -> Result<(), String> {
+        let put = |number: usize| {
+            let mut key = key(LONG, number % (LONG_KEYS / ALIKE_KEYS)).to_vec();
+            key.resize(MAX_KEY_BYTES - size_of::<usize>(), b'k');
+            key.extend(number.to_be_bytes());
+            self.client.put(key, "")
+        };
+        let puts = stream::iter(0..LONG_KEYS).map(put);
+        puts.buffer_unordered(WRITERS).try_for_each(async |_| Ok(())).await.map_err(text)
+    }
+
     /// Reads pages through gRPC, JSON and QUIC at once.
     pub async fn read_pages(&self) -> Result<(), String> {
         let page = |number: usize| span(LARGE, number * PAGE_KEYS..(number + 1) * PAGE_KEYS);
@@ -119,7 +136,8 @@ impl Requests {
         let small = || self.etcd_range(range(KeyRange::prefix(SMALL)), SMALL_KEYS);
         let large = self.etcd_range(range(KeyRange::prefix(LARGE)), LARGE_KEYS);
         let json = self.json_range(KeyRange::prefix(SMALL), SMALL_KEYS);
-        tokio::try_join!(small(), small(), large, json).map(drop)
+        let long = self.etcd_range(range(KeyRange::prefix(LONG)), LONG_KEYS);
+        tokio::try_join!(small(), small(), large, json, long).map(drop)
     }
 
     /// Requests the largest responses that can't be sent while they are read: with the most bytes,

@@ -36,6 +36,7 @@ const SORTED_OPTIONS: StateOptions = StateOptions {
     write_buffer_bytes: 12 << 20,
     background_jobs: 2,
     level_bytes: 256 << 20,
+    file_bytes: 4 << 20,
 };
 /// The size of the events that are read at once, in bytes.
 const PAGE_BYTES: usize = 4 * 1024 * 1024;

@@ -331,6 +331,7 @@ pub(crate) fn state_options(tuning: &Tuning) -> StateOptions {
         block_cache_bytes: tuning.memory.block_cache(usual.block_cache_bytes),
         value_cache_bytes: tuning.memory.value_cache(),
         write_buffer_bytes: tuning.memory.write_buffer(usual.write_buffer_bytes),
+        file_bytes: tuning.memory.file(usual.file_bytes),
         ..usual
     }
 }

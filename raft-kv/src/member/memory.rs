@@ -34,6 +34,13 @@ impl Memory {
         Self(self.0 / 2).buffer(full)
     }
 
+    /// The size of the state's files, whose indexes are built in memory.
+    pub(crate) fn file(self, full: u64) -> u64 {
+        // Smaller ones would be too many to keep open.
+        const MIN_BYTES: u64 = 4 << 20;
+        (self.budget(full as usize) as u64).max(MIN_BYTES)
+    }
+
     pub(crate) fn watch_capacity(self) -> WatchCapacity {
         WatchCapacity {
             watchers: self.budget(MAX_WATCHERS),

@@ -75,6 +75,9 @@ pub struct StateOptions {
     /// The size of a table's first level after level 0, in bytes. A compaction usually needs less
     /// than three times as much free space.
     pub level_bytes: u64,
+    /// The size of the files that a compaction writes, in bytes. It builds the index of each in
+    /// memory. With long keys that begin alike, that takes several times this size.
+    pub file_bytes: u64,
 }
 
 impl StateOptions {
@@ -84,13 +87,8 @@ impl StateOptions {
     pub fn with_room(self, bytes: u64) -> Self {
         let level_bytes = self.level_bytes.min((bytes / 4).max(8 << 20));
         let write_buffer_bytes = self.write_buffer_bytes.min(level_bytes as usize / 2);
-        Self { level_bytes, write_buffer_bytes, ..self }
-    }
-
-    /// The size of the files that a compaction writes. It builds the index of each in memory, and
-    /// that can be most of the file.
-    fn file_bytes(self) -> u64 {
-        (self.level_bytes / 4).min(self.write_buffer_bytes as u64 / 3 * 2)
+        let file_bytes = self.file_bytes.min(level_bytes / 4);
+        Self { level_bytes, write_buffer_bytes, file_bytes, ..self }
     }
 }
 
@@ -102,6 +100,7 @@ impl Default for StateOptions {
             write_buffer_bytes: 96 << 20,
             background_jobs: 2,
             level_bytes: 256 << 20,
+            file_bytes: 64 << 20,
         }
     }
 }
@@ -225,7 +224,7 @@ impl DatabaseSetup {
         } else {
             level_bytes
         });
-        options.set_target_file_size_base(self.options.file_bytes());
+        options.set_target_file_size_base(self.options.file_bytes);
         if table == Table::Values {
             // A small file of removals can overlap the whole table.
             options.set_max_compaction_bytes(2 * level_bytes);

@@ -563,9 +563,9 @@ async fn members_join_a_restored_cluster_with_the_cluster_token() {
     shut_down([a, b, c]).await;
 }
 
-/// Restores a backup on all three members, as etcd's guide says. Returns whether that ends with one
-/// cluster.
-async fn restores_on_every_member_give_one_cluster() -> bool {
+/// Restores a backup on all three members, as etcd's guide says, and follows the advice in the errors.
+#[tokio::test]
+async fn a_restore_on_every_member_makes_no_second_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let old = started(&config(dir.path(), "old")).await;
     eventually("a write succeeds", async || old.client().put("k", "v").await.ok()).await;
@@ -580,25 +580,24 @@ async fn restores_on_every_member_give_one_cluster() -> bool {
     for config in &configs {
         restore_backup(config.clone(), &file, &plan).await.unwrap();
     }
-    let follow_advice = async |config: &Config| match Node::start(config.clone()).await {
-        Ok(node) => node,
-        Err(error) => {
-            assert!(
-                error.to_string().contains("move the data directory of this member"),
-                "{error}"
-            );
-            retried(async || fs::remove_dir_all(&config.data_dir)).await;
-            started(config).await
-        }
+
+    let is_refused = async |config: &Config| {
+        let error = Node::start(config.clone()).await.unwrap_err();
+        assert!(error.to_string().contains("move the data directory of this member"), "{error}");
     };
-    let nodes = futures_util::future::join_all(configs.iter().map(follow_advice)).await;
-    let is_one = nodes.iter().all(|node| node.cluster() == nodes[0].cluster());
+    let start_empty = async |config: &Config| {
+        retried(async || fs::remove_dir_all(&config.data_dir)).await;
+        started(config).await
+    };
+    // A member that is emptied before the other has stopped might join that one.
+    let follow_advice = async {
+        tokio::join!(is_refused(&configs[1]), is_refused(&configs[2]));
+        tokio::join!(start_empty(&configs[1]), start_empty(&configs[2]))
+    };
+    let (a, (b, c)) = tokio::join!(Node::start(configs[0].clone()), follow_advice);
+
+    let nodes = [a.unwrap(), b, c];
+    assert!(nodes.iter().all(|node| node.cluster() == nodes[0].cluster()));
     assert_eq!(value(&nodes[0].client(), "k").await.as_deref(), Some("v"));
     end(nodes).await;
-    is_one
-}
-
-#[test]
-fn a_restore_on_every_member_makes_no_second_cluster() {
-    assert!(super::support::block_on(restores_on_every_member_give_one_cluster()));
 }

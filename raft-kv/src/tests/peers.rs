@@ -82,9 +82,16 @@ async fn a_member_that_lost_its_disk_serves_no_second_cluster() {
     let empty =
         with_peers(Config::new(dir.path().join("empty"), "a", lost.addr().parse().unwrap()), &[]);
     end([lost]).await;
-    let second = retried(async || Node::start(empty.clone()).await).await;
-    tokio::time::timeout(Duration::from_secs(60), second.stopped()).await.expect("it stops");
-    drop(second);
+
+    // The others may call it before its start has ended.
+    let start = async || match Node::start(empty.clone()).await {
+        Err(error) if error.to_string().contains("second cluster") => Ok(None),
+        started => started.map(Some),
+    };
+    if let Some(second) = retried(start).await {
+        tokio::time::timeout(Duration::from_secs(60), second.stopped()).await.expect("it stops");
+    }
+
     let is_refused = async || {
         Node::start(empty.clone()).await.unwrap_err().to_string().contains("second cluster")
     };

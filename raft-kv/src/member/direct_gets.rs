@@ -62,6 +62,13 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_slow_get_is_the_last_one_for_a_while() {
+        let gets = DirectGets::new();
+        assert!(gets.try_run(|| std::thread::sleep(Duration::from_millis(300))).is_some());
+        assert!(gets.try_run(|| ()).is_none());
+    }
+
+    #[test]
     fn the_slower_the_gets_the_less_of_the_time_they_take() {
         let check = |micros: u64, expected_percent: u128| {
             let (gets, took) = (DirectGets::new(), Duration::from_micros(micros));

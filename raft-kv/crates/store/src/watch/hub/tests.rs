@@ -250,6 +250,10 @@ fn bad_requests_are_refused() {
     let rejection =
         Rejection::KeyTooLarge { len: long.len() as u64, max: limits::MAX_KEY_BYTES as u64 };
     check_rejection(KeyRange::key(long), 0, &rejection);
+
+    let max = limits::MAX_KEY_BYTES + 1;
+    let rejection = Rejection::KeyTooLarge { len: max as u64 + 1, max: max as u64 };
+    check_rejection(KeyRange::span("a", vec![b'x'; max + 1]), 0, &rejection);
 }
 
 #[test]

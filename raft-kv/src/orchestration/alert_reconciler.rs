@@ -12,9 +12,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use futures_util::future::join_all;
 use raft_kv_orchestration::session::is_outage;
-use raft_kv_orchestration::{
-    Alert, AlertKind, Alerts, Fence, Orchestrator, Page, Worker, WorkerState,
-};
+use raft_kv_orchestration::{Alert, AlertKind, Alerts, Fence, Orchestrator, Worker, WorkerState};
 
 use super::SystemClock;
 use super::crash_loops::CrashLoops;
@@ -96,7 +94,7 @@ impl AlertReconciler {
         fence: impl Future<Output = Result<Fence, Error>>,
     ) -> Result<(), Error> {
         let orchestrator = Orchestrator::new(self.leader.client(), SystemClock);
-        let mut active = worker_alerts(&orchestrator.workers(Page::all()).await?.items);
+        let mut active = worker_alerts(&orchestrator.worker_states().await?.items);
         active
             .extend(first_few(AlertKind::CrashLoop, self.crash_loops.check(&orchestrator).await?));
         active.extend(self.cluster_alerts().await?);

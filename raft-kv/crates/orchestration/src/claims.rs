@@ -89,7 +89,7 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         }
         claims.iter().try_for_each(Claim::check)?;
 
-        let stored = self.tasks(TaskBy::Worker(node), Page::all()).await?.items;
+        let stored = self.tasks_without_specs(node).await?;
         let states = BTreeMap::from_iter(stored.iter().map(|task| (&task.id, task.status.state)));
         let named = BTreeSet::from_iter(claims.iter().map(|claim| &claim.id));
         let (known, mut unknown): (Vec<_>, Vec<_>) =
@@ -121,6 +121,20 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
             Ok(())
         });
         finish.await.map(drop)
+    }
+
+    /// The tasks of a worker. Their specs may not fit into memory together.
+    async fn tasks_without_specs(&self, node: NodeId) -> Result<Vec<Task>, Error> {
+        let mut all = Vec::new();
+        let mut page = Page::first(MAX_CLAIMS);
+        loop {
+            let found = self.tasks(TaskBy::Worker(node), page.clone()).await?;
+            all.extend(found.items.into_iter().map(|task| Task { spec: Bytes::new(), ..task }));
+            page.after = found.next;
+            if page.after.is_none() {
+                return Ok(all);
+            }
+        }
     }
 }
 

@@ -11,16 +11,19 @@ use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, Rejection};
 
 use crate::commit_state::OnUnknown;
-use crate::index::{Index, IndexState, KindIndexes, StoredIndex, check_entries, parsed};
-use crate::limits::{MAX_INDEXES, MAX_ORCHESTRATION_ATTEMPTS};
+use crate::index::{Index, IndexState, KindIndexes, StoredIndex, parsed};
+use crate::limits::{MAX_INDEXES, MAX_ORCHESTRATION_ATTEMPTS, MAX_PAGE_BYTES};
 use crate::store::{Clock, KeyValueStore};
 use crate::stored::object_of;
 use crate::txn_builder::TxnBuilder;
-use crate::{ObjectBy, Orchestrator, Page, layout, object_records, page};
+use crate::{Orchestrator, layout, object_records, page};
 
-/// One transaction ends with this many objects, or with the one that reaches this many entries.
+/// One transaction ends with this many objects, or with the one that reaches this many entries or
+/// [`MAX_PAGE_BYTES`].
 const STEP_OBJECTS: usize = 64;
 const STEP_KEYS: usize = 128;
+/// The number of objects that are read together.
+const READ_AT_ONCE: usize = 8;
 
 /// What to do if a step is rejected, for example because of the quota.
 #[derive(Clone, Copy, PartialEq)]
@@ -35,7 +38,8 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     /// [indexes of a type](crate::Kind::INDEXES) need no such call.
     ///
     /// Returns a sentence for each conflict with older objects: a unique value that several have, a
-    /// reference to nothing, or an exceeded limit.
+    /// reference to nothing, or an exceeded limit. There are at most
+    /// [`MAX_LISTED_CONFLICTS`](crate::limits::MAX_LISTED_CONFLICTS).
     ///
     /// # Errors
     /// [`Rejection::Invalid`] if another index has one of the names; errors of the store. If it is
@@ -93,33 +97,6 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
             // If the indexes have changed in the meantime, this fails and they are checked again.
             txn.remove(layout::unchecked_indexes(kind));
             self.commit(txn, OnUnknown::Fail).await?;
-        }
-        Ok(conflicts)
-    }
-
-    async fn conflicts(&self, kind: &str, indexes: &[StoredIndex]) -> Result<Vec<String>, Error> {
-        let objects = self.objects(kind, ObjectBy::All, Page::all()).await?.items;
-        let too_large = objects
-            .iter()
-            .filter_map(|object| check_entries(indexes, object, &parsed(&object.spec)).err());
-        let mut conflicts = Vec::from_iter(too_large.map(|why| why.to_string()));
-        for index in indexes {
-            let mut holders = BTreeMap::<String, Vec<&str>>::new();
-            for object in &objects {
-                for value in index.values(&parsed(&object.spec)) {
-                    holders.entry(value).or_default().push(&object.name);
-                }
-            }
-            for (value, names) in holders {
-                let usage = format!("{} {value} is used by {}", index.name, names.join(" and "));
-                if index.is_unique && names.len() > 1 {
-                    conflicts.push(usage);
-                } else if let Some(target) = index.target(&value)
-                    && self.object(&target).await?.is_none()
-                {
-                    conflicts.push(format!("{usage}, but does not exist"));
-                }
-            }
         }
         Ok(conflicts)
     }
@@ -220,15 +197,20 @@ async fn plan_step<S: KeyValueStore>(
     let mut rest = layout::objects(kind);
     rest.key = rest.key.max(page::behind(&index.done_up_to));
     let (keys, _) = txn.list_unchanged(rest, STEP_OBJECTS).await?;
-    txn.fetch(keys.clone()).await?;
-    let mut entries = 0;
-    for key in &keys {
-        if entries >= STEP_KEYS {
+
+    let (mut entries, mut bytes) = (0, 0);
+    for (number, key) in keys.iter().enumerate() {
+        if entries >= STEP_KEYS || bytes >= MAX_PAGE_BYTES {
             return Ok(());
         }
+        if number.is_multiple_of(READ_AT_ONCE) {
+            txn.fetch(keys[number..].iter().take(READ_AT_ONCE).cloned().collect()).await?;
+        }
+
         index.done_up_to = key.clone();
         let Some(kv) = txn.get_unchanged(key).await? else { continue };
         let object = object_of(&kv, None)?;
+        bytes += kv.value.len();
         // A reference can have several sources.
         let needed = object_records::index_keys(&remaining, &object);
         for entry in index.keys(&object.key, &parsed(&object.spec)) {

@@ -8,7 +8,7 @@
 //! | `rules` | which changes are valid, as pure functions |
 //! | `txn_builder`, `*_records` | a transaction in preparation, and the records and indexes in it |
 //! | `transaction`, `commit`, `commit_state` | transactions as closures; their retries |
-//! | `typed`, `unknown_fields`, `index`, `index_changes` | objects as Rust types, and their indexes |
+//! | `typed`, `unknown_fields`, `index`, `index_changes`, `index_conflicts` | objects as Rust types, and their indexes |
 //! | `orchestrator`, `large_batch`, `objects`, `tasks`, `workers`, `alerts`, `counts`, `failures` | the calls of a manager |
 //! | `change_stream`, `page`, `selection` | watches and listings |
 //! | `cache`, `cached_*` | a copy of the state in memory |
@@ -46,6 +46,7 @@ mod failures;
 mod fence;
 mod index;
 mod index_changes;
+mod index_conflicts;
 mod large_batch;
 mod layout;
 mod leadership;

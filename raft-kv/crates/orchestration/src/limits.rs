@@ -20,6 +20,8 @@ pub const MAX_REFS: usize = 64;
 pub const MAX_INDEXES: usize = 16;
 /// Maximum number of values that an object has in all indexes together.
 pub const MAX_INDEX_ENTRIES: usize = 64;
+/// Maximum number of conflicts with the indexes of a kind that are listed.
+pub const MAX_LISTED_CONFLICTS: usize = 100;
 /// Maximum size of the spec of an object or task, in bytes.
 pub const MAX_SPEC_BYTES: usize = 512 * 1024;
 /// Maximum size of an object's status, in bytes.

@@ -12,7 +12,7 @@ use crate::store::{Clock, KeyValueStore};
 use crate::stored::{node_bytes, node_of};
 use crate::transaction::Transaction;
 use crate::txn_builder::TxnBuilder;
-use crate::types::{Worker, WorkerState};
+use crate::types::{Labels, Worker, WorkerState};
 use crate::{layout, page, rules, task_records};
 
 /// Maximum number of workers whose state one transaction changes. It reads two keys of each.
@@ -33,22 +33,32 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     /// As for [`objects`](Self::objects).
     pub async fn workers(&self, page: Page) -> Result<ListPage<Worker>, Error> {
         if page == Page::all() {
-            let mut all = Vec::new();
-            let revision = page::scan(&self.store, layout::nodes(), 0, |_, kvs| {
-                all.extend(kvs.iter().map(node_of))
-            })
-            .await?;
-            return Ok(ListPage {
-                items: all.into_iter().collect::<Result<_, _>>()?,
-                revision,
-                next: None,
-            });
+            return self.all_workers(|worker| worker).await;
         }
         let found =
             page::items(&self.store, layout::nodes(), page, |key| Some([key.clone()])).await?;
         let items =
             found.items.iter().flatten().flatten().map(node_of).collect::<Result<_, _>>()?;
         Ok(ListPage { items, revision: found.revision, next: found.next })
+    }
+
+    /// Returns all workers without their labels and descriptions, which may not fit into memory
+    /// together.
+    ///
+    /// # Errors
+    /// Errors of the store.
+    pub async fn worker_states(&self) -> Result<ListPage<Worker>, Error> {
+        let brief = |worker| Worker { labels: Labels::new(), description: Bytes::new(), ..worker };
+        self.all_workers(brief).await
+    }
+
+    async fn all_workers(&self, keep: fn(Worker) -> Worker) -> Result<ListPage<Worker>, Error> {
+        let mut all = Vec::new();
+        let revision = page::scan(&self.store, layout::nodes(), 0, |_, kvs| {
+            all.extend(kvs.iter().map(|kv| node_of(kv).map(keep)))
+        })
+        .await?;
+        Ok(ListPage { items: all.into_iter().collect::<Result<_, _>>()?, revision, next: None })
     }
 
     /// Changes a worker's labels and availability. `version` of the record must be the stored one.

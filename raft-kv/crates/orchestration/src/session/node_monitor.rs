@@ -156,7 +156,7 @@ impl<S: KeyValueStore, C: Clock> NodeMonitor<S, C> {
 
     /// Reads all workers and sessions, and watches them from there.
     async fn read_all(&mut self) -> Result<Sources<S>, Error> {
-        let workers = self.orchestrator.workers(Page::all()).await?;
+        let workers = self.orchestrator.worker_states().await?;
         let request = RangeRequest::new(layout::all_alive()).keys_only();
         let (header, sessions) = self.orchestrator.store().range(request).await?;
 

@@ -163,3 +163,16 @@ fn a_rollback_brings_back_no_removed_index() {
     run(make(&orch, Call::Rollback)).unwrap();
     run(make(&orch, Call::Write(1, vec![3]))).unwrap();
 }
+
+#[test]
+fn only_the_first_conflicts_are_listed() {
+    let (_, orch) = orchestrator();
+    for name in 0..10 {
+        let ports = if name < 5 { 100..160 } else { 160..220 };
+        run(make(&orch, Call::Write(name, ports.collect()))).unwrap();
+    }
+
+    let conflicts = run(orch.add_indexes("service", Service::INDEXES)).unwrap();
+    assert_eq!(conflicts.len(), crate::limits::MAX_LISTED_CONFLICTS);
+    assert_eq!(conflicts[0], "port 100 is used by 0 and 1 and 2 and 3 and others");
+}

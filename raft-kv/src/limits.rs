@@ -227,11 +227,18 @@ pub const MAX_CLIENT_MESSAGE_BYTES: usize = MAX_REQUEST_BYTES + 512 * 1024;
 pub const MAX_JSON_REQUEST_BYTES: usize = MAX_REQUEST_BYTES / 3 * 4 + 512 * 1024;
 /// Maximum number of values in one JSON request. It limits how much memory a small request can use.
 pub const MAX_JSON_VALUES: usize = 64 * 1024;
+/// Maximum number of items in all lists of one gRPC request, such as operations, changes and labels.
+pub const MAX_REQUEST_ITEMS: usize = 32 * 1024;
+/// Memory that each of them needs besides its content, in bytes.
+pub const REQUEST_ITEM_BYTES: usize = 512;
 /// Maximum size of the large responses and watch events that are being sent on each of a node's two
 /// ports, in bytes. One caller can use half of it, and one connection of the etcd API a quarter.
 pub const MAX_PENDING_RESPONSE_BYTES: usize = 512 * 1024 * 1024;
 /// Capacity that a page of tasks, objects or history takes before it is read, in bytes.
 pub const RESERVED_PAGE_BYTES: usize = 2 * 1024 * 1024;
+/// The same for a change of tasks or objects, and for an update for a worker, in bytes. Workers have
+/// a capacity of their own.
+pub const RESERVED_CHANGE_BYTES: usize = 1024 * 1024;
 /// Responses up to this size never wait for larger ones, in bytes. They have a budget of their own,
 /// a quarter as large.
 pub const SMALL_RESPONSE_BYTES: usize = 64 * 1024;

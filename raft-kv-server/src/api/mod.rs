@@ -5,8 +5,10 @@ pub(crate) mod connection;
 pub mod deadline;
 pub mod departure;
 pub mod guarded_body;
+mod list_items;
 pub mod request_memory;
 pub mod response_budget;
+pub mod response_stream;
 pub mod status;
 pub mod unread_response;
 
@@ -20,7 +22,7 @@ use raft_kv::limits::{
     MAX_CLIENT_STREAMS, MAX_PENDING_RESPONSE_BYTES, MAX_TXN_OPS, WATCH_PROGRESS_INTERVALS,
 };
 use raft_kv::tls::ClientCertificate;
-use raft_kv::{ClusterId, Leadership, LocalMember, NodeId};
+use raft_kv::{ClusterId, Error, Leadership, LocalMember, NodeId};
 use tokio::sync::watch::Receiver;
 use tonic::{Request, Response, Status};
 
@@ -199,11 +201,7 @@ impl EtcdApi {
 
     /// A response that keeps its part of the budget until it is sent.
     pub(crate) fn with_permit<T>(&self, (message, permit): (T, BudgetPermit)) -> Response<T> {
-        let mut response = Response::new(message);
-        if permit.is_some() {
-            response.extensions_mut().insert(self.budget.tracker(permit));
-        }
-        response
+        self.budget.respond(message, permit)
     }
 
     /// Waits for `bytes` of the budget of `client`, and only then builds the response with `read`.
@@ -213,12 +211,18 @@ impl EtcdApi {
         bytes: usize,
         read: impl Future<Output = Result<T, Status>>,
     ) -> RpcResult<T> {
-        let budget = self.budget_for(client);
-        let permit = budget.take(bytes).await;
+        let reserved = self.budget_for(client).reserve(bytes).await;
+        Ok(reserved.respond(read.await?))
+    }
 
-        let message = read.await?;
-        let permit = budget.shrink(permit, message.encoded_len());
-        Ok(self.with_permit((message, permit)))
+    /// Builds a response with `read`. If the budget of `client` has no room for it, it is dropped,
+    /// and built again once there is.
+    pub(crate) async fn fetched<T: prost::Message, F: Future<Output = Result<T, Error>>>(
+        &self,
+        client: &LocalMember,
+        read: impl Fn() -> F,
+    ) -> Result<Response<T>, Error> {
+        Ok(self.with_permit(self.budget_for(client).fetch(T::encoded_len, read).await?))
     }
 
     /// Sets the interval of progress notifications to idle watches, within

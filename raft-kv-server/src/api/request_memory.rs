@@ -1,6 +1,7 @@
-//! The memory of requests in progress. A request counts with a fixed amount, and with the part of
-//! its body that has arrived, until its response is sent. Each caller has a share of the budget, so
-//! that requests which one client does not finish leave enough memory for the others.
+//! The memory of requests in progress. A request counts with a fixed amount, with large headers,
+//! with the part of its body that has arrived and with the items of its lists, until its response is
+//! sent. Each caller has a share of the budget, so that requests which one client does not finish
+//! leave enough memory for the others.
 //!
 //! When half of a share is used, the caller's connections take turns, so that some bodies get
 //! complete. The others are not read, which slows their senders down. Within a connection that is
@@ -19,15 +20,20 @@ use http_body::{Frame, SizeHint};
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use raft_kv::certificates::Identity;
-use raft_kv::limits::{OPEN_REQUEST_BYTES, REQUEST_READ_TIMEOUT, SMALL_REQUEST_BYTES};
+use raft_kv::limits::{
+    MAX_REQUEST_ITEMS, OPEN_REQUEST_BYTES, REQUEST_ITEM_BYTES, REQUEST_READ_TIMEOUT,
+    SMALL_REQUEST_BYTES,
+};
 use raft_kv::serving::{BudgetShare, FairBudget, FairQueue};
 use raft_kv::{NodeId, Role};
+use raft_kv_grpc::json::count_values;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, Sleep, sleep};
 use tonic::Status;
 
 use crate::api::connection::{BodyTurn, Connection};
 use crate::api::guarded_body::{Guard, GuardedBody, NextFrame};
+use crate::api::list_items::ItemCounter;
 use crate::api::status::text;
 use crate::api::unread_response;
 use crate::telemetry::metrics::Rpc;
@@ -36,6 +42,10 @@ const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 
 /// How often a body that waits looks for room.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
+/// The memory that a header needs besides its name and its value, in bytes.
+const HEADER_BYTES: usize = 128;
+/// The part of [`OPEN_REQUEST_BYTES`] that is for headers.
+const USUAL_HEADERS_BYTES: usize = 3 * 1024;
 
 /// The memory for the requests of all callers.
 #[derive(Debug)]
@@ -46,6 +56,9 @@ pub struct RequestBudget {
     complete: Arc<FairBudget<NodeId>>,
     /// One turn for each caller.
     turns: FairQueue<NodeId>,
+    /// The most that the items of one message count with. With it, the largest one still fits into
+    /// a share.
+    max_item_bytes: usize,
 }
 
 impl RequestBudget {
@@ -55,6 +68,7 @@ impl RequestBudget {
             memory: FairBudget::new(bytes, reserved),
             complete: FairBudget::new(usize::MAX, 0),
             turns: FairQueue::new(Semaphore::MAX_PERMITS, 1),
+            max_item_bytes: bytes / 5,
         })
     }
 
@@ -74,6 +88,8 @@ struct HeldMemory {
     budget: Arc<RequestBudget>,
     caller: NodeId,
     share: BudgetShare<NodeId>,
+    /// What its headers need more than usual.
+    headers: usize,
     /// The size of the part of the body that is in memory.
     body: usize,
     /// Whether the body is a stream of messages. It never waits, because it would keep its turn.
@@ -109,11 +125,30 @@ impl RequestMemory {
             budget: budget.clone(),
             caller: caller.node,
             share,
+            headers: 0,
             body: 0,
             is_stream: false,
             turn: None,
             _complete: None,
         }))))
+    }
+
+    /// Also takes the memory for its headers.
+    ///
+    /// # Errors
+    /// As [`take`](Self::take).
+    pub fn with_headers(self, headers: &HeaderMap) -> Result<Self, Status> {
+        let sizes = headers.iter().map(|(name, value)| name.as_str().len() + value.len());
+        let bytes = sizes.sum::<usize>() + headers.len() * HEADER_BYTES;
+
+        if let Some(excess) = bytes.checked_sub(USUAL_HEADERS_BYTES) {
+            let mut held = self.0.lock();
+            held.headers = excess;
+            if !held.share.resize(OPEN_REQUEST_BYTES + excess) {
+                return Err(exhausted());
+            }
+        }
+        Ok(self)
     }
 
     /// The same request, whose body is counted as it arrives. `received` also gets its bytes.
@@ -133,14 +168,19 @@ impl RequestMemory {
         request: Request<B>,
         received: Option<Counter>,
     ) -> Request<CountedBody<B>> {
-        request.map(|inner| {
-            GuardedBody(inner, BodyCounter { memory: self.clone(), received, paused: None })
-        })
+        let lists = Lists::of(request.uri().path());
+        let counter = BodyCounter { memory: self.clone(), received, lists, paused: None };
+        request.map(|inner| GuardedBody(inner, counter))
+    }
+
+    /// What so many items of lists count with, in bytes.
+    fn item_bytes(&self, items: usize) -> usize {
+        items.saturating_mul(REQUEST_ITEM_BYTES).min(self.0.lock().budget.max_item_bytes)
     }
 
     fn arrived(&self, bytes: usize) -> Room {
         let held = &mut *self.0.lock();
-        let needed = OPEN_REQUEST_BYTES.max(held.body + bytes);
+        let needed = held.headers + OPEN_REQUEST_BYTES.max(held.body + bytes);
         // A whole share is as much as is free. Half of it is a third of what is free then.
         if !held.share.resize_within(needed, |free| if held.is_stream { free } else { free / 3 }) {
             if held.is_stream {
@@ -181,7 +221,7 @@ impl RequestMemory {
         let mut held = self.0.lock();
         held.is_stream = true;
         held.body = held.body.min(bytes);
-        let needed = held.body.max(OPEN_REQUEST_BYTES);
+        let needed = held.headers + held.body.max(OPEN_REQUEST_BYTES);
         held.share.resize(needed);
     }
 }
@@ -194,27 +234,66 @@ pub type CountedBody<B> = GuardedBody<B, BodyCounter>;
 pub struct BodyCounter {
     memory: RequestMemory,
     received: Option<Counter>,
+    lists: Lists,
     paused: Option<Box<PausedFrame>>,
+}
+
+/// How the items in the lists of a body are counted.
+#[derive(Debug)]
+enum Lists {
+    None,
+    Grpc(Box<ItemCounter>),
+    /// With the number of values so far. An item takes two at least.
+    Json(usize),
+}
+
+impl Lists {
+    fn of(path: &str) -> Self {
+        if path.starts_with("/v3/") || path.starts_with("/v3beta/") {
+            return Self::Json(0);
+        }
+        ItemCounter::for_call(path).map_or(Self::None, |counter| Self::Grpc(Box::new(counter)))
+    }
 }
 
 /// A part of a body that waits for memory.
 #[derive(Debug)]
 struct PausedFrame {
     frame: Frame<Bytes>,
+    /// The memory that it needs.
+    bytes: usize,
     /// Since when it waits in the turn of its connection.
     since: Option<Instant>,
     retry: Pin<Box<Sleep>>,
 }
 
 impl BodyCounter {
-    /// Returns a frame, or keeps it until there is memory for it.
+    /// The memory that the next part of the body needs once it is decoded, in bytes.
+    fn size_of(&mut self, data: &[u8]) -> Result<usize, Status> {
+        let item_bytes = match &mut self.lists {
+            Lists::None => 0,
+            Lists::Grpc(counter) => match counter.advance(data) {
+                items @ ..=MAX_REQUEST_ITEMS => self.memory.item_bytes(items),
+                _ => return Err(Status::invalid_argument(text::TOO_LARGE)),
+            },
+            Lists::Json(values) => {
+                let before = self.memory.item_bytes(*values / 2);
+                *values += count_values(data);
+                self.memory.item_bytes(*values / 2) - before
+            }
+        };
+        Ok(data.len() + item_bytes)
+    }
+
+    /// Returns a frame, or keeps it until there are `bytes` of memory for it.
     fn admit(
         &mut self,
         context: &mut Context,
         frame: Frame<Bytes>,
+        bytes: usize,
         since: Option<Instant>,
     ) -> NextFrame {
-        let since = match self.memory.arrived(frame.data_ref().map_or(0, Bytes::len)) {
+        let since = match self.memory.arrived(bytes) {
             Room::Taken => return Poll::Ready(Some(Ok(frame))),
             Room::NoTurn => None,
             Room::Soon if since.is_none_or(|since| since.elapsed() < REQUEST_READ_TIMEOUT) => {
@@ -226,8 +305,12 @@ impl BodyCounter {
             }
         };
         *Connection::current().paused_at.lock() = Some(Instant::now());
-        self.paused =
-            Some(Box::new(PausedFrame { frame, since, retry: Box::pin(sleep(RETRY_INTERVAL)) }));
+        self.paused = Some(Box::new(PausedFrame {
+            frame,
+            bytes,
+            since,
+            retry: Box::pin(sleep(RETRY_INTERVAL)),
+        }));
         // The next poll starts the timer.
         context.waker().wake_by_ref();
         Poll::Pending
@@ -244,14 +327,16 @@ impl Guard for BodyCounter {
             ready!(paused.retry.as_mut().poll(context));
         }
         if let Some(paused) = self.paused.take() {
-            return self.admit(context, paused.frame, paused.since);
+            return self.admit(context, paused.frame, paused.bytes, paused.since);
         }
         match ready!(read(context)) {
             Some(Ok(frame)) if frame.is_data() => {
+                let data = frame.data_ref().expect("it is data");
                 if let Some(received) = &self.received {
-                    received.inc_by(frame.data_ref().map_or(0, Bytes::len) as u64);
+                    received.inc_by(data.len() as u64);
                 }
-                self.admit(context, frame, None)
+                let bytes = self.size_of(data).inspect_err(|_| self.memory.ended())?;
+                self.admit(context, frame, bytes, None)
             }
             end => {
                 self.memory.ended();
@@ -366,6 +451,9 @@ mod tests {
     use futures_util::{FutureExt, StreamExt, stream};
     use http_body_util::{BodyExt, Full};
     use raft_kv::ClusterId;
+    use raft_kv::limits::MAX_JSON_REQUEST_BYTES;
+    use raft_kv_grpc::codec;
+    use raft_kv_grpc::etcdserverpb::TxnRequest;
     use tonic::Code;
 
     use super::*;
@@ -386,6 +474,42 @@ mod tests {
         let memory = RequestMemory::take(budget, caller(node))?;
         let request = memory.count(Request::new(Full::new(vec![0; bytes].into())), None);
         Ok((memory, request.into_body()))
+    }
+
+    /// The memory that a request with this body has taken once it has arrived.
+    async fn memory_of(path: &str, body: Vec<u8>) -> Result<usize, Code> {
+        let budget = RequestBudget::new(16 * MIB, 2 * MIB);
+        let memory = RequestMemory::take(&budget, caller(1)).unwrap();
+        let request = Request::post(path).body(Full::new(Bytes::from(body))).unwrap();
+
+        let read = memory.count(request, None).into_body().collect().await;
+        read.map(|_| budget.used()).map_err(|error| Status::from_error(error).code())
+    }
+
+    #[tokio::test]
+    async fn empty_items_count_with_their_decoded_size() {
+        let grpc = |items| {
+            let txn = TxnRequest { success: vec![Default::default(); items], ..Default::default() };
+            memory_of("/etcdserverpb.KV/Txn", codec::encode(&txn).into())
+        };
+        assert_eq!(grpc(3).await, Ok(OPEN_REQUEST_BYTES));
+        assert!(grpc(1000).await.unwrap() > 1000 * REQUEST_ITEM_BYTES);
+        assert!(grpc(MAX_REQUEST_ITEMS).await.is_ok());
+        assert_eq!(grpc(MAX_REQUEST_ITEMS + 1).await, Err(Code::InvalidArgument));
+
+        let json = |items| memory_of("/v3/kv/txn", b"{},".repeat(items));
+        assert!(json(1000).await.unwrap() > 1000 * REQUEST_ITEM_BYTES);
+        assert!(json(MAX_JSON_REQUEST_BYTES / 3).await.is_ok());
+    }
+
+    #[test]
+    fn large_headers_count_for_as_long_as_their_stream() {
+        let budget = RequestBudget::new(MIB, 0);
+        let headers = HeaderMap::from_iter([(GRPC_STATUS, "x".repeat(60_000).parse().unwrap())]);
+        let open = || RequestMemory::take(&budget, caller(1))?.with_headers(&headers);
+
+        let streams = std::iter::from_fn(|| open().ok()).inspect(|stream| stream.keep(0));
+        assert_eq!(Vec::from_iter(streams).len(), 8);
     }
 
     /// Each connection sends so many bodies of 1 MiB at once, in parts. They are answered one after

@@ -17,9 +17,8 @@ use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures_util::Stream;
 use futures_util::future::{MapOk, TryFutureExt};
-use futures_util::stream::BoxStream;
+use futures_util::{Stream, StreamExt};
 use http::{Request, Response};
 use http_body::{Frame, SizeHint};
 use http_body_util::Full;
@@ -36,6 +35,7 @@ use tonic::body::Body;
 use tonic::server::NamedService;
 
 use super::connection::Connection;
+use super::response_stream::{EncodedBody, ResponseStream};
 use super::status::status;
 
 /// The unit of the budget, in bytes.
@@ -267,6 +267,20 @@ impl ResponseBudget {
         }
     }
 
+    /// Like [`take`](Self::take), for one response that is not built yet.
+    pub async fn reserve(self, bytes: usize) -> Reservation {
+        Reservation { permit: self.take(bytes).await, budget: self }
+    }
+
+    /// A response that keeps its part of the budget until it is sent.
+    pub fn respond<T>(&self, message: T, permit: BudgetPermit) -> tonic::Response<T> {
+        let mut response = tonic::Response::new(message);
+        if permit.is_some() {
+            response.extensions_mut().insert(self.tracker(permit));
+        }
+        response
+    }
+
     /// Aborts the responses that have not been read for too long.
     fn end_stalled(&self) {
         let mut sends = self.shared.sends.lock();
@@ -303,6 +317,19 @@ impl ResponseBudget {
     /// from this value or its clones.
     pub fn limit<S>(&self, responses: S) -> BudgetedStream<S> {
         BudgetedStream { inner: responses, sent: self.parts(Vec::new()) }
+    }
+
+    /// Like [`limit`](Self::limit), but returns the response of a gRPC call.
+    pub fn respond_with<T: prost::Message + 'static>(
+        &self,
+        responses: impl Stream<Item = (Result<T, tonic::Status>, BudgetPermit)> + Send + 'static,
+    ) -> tonic::Response<ResponseStream<T>> {
+        let responses = self.limit(responses.boxed());
+        let tracker = responses.tracker();
+
+        let mut response = ResponseStream::response(responses.boxed());
+        response.extensions_mut().insert(tracker);
+        response
     }
 
     /// Sends a repeatable request with `send_request`, and reserves budget for the number of bytes
@@ -390,6 +417,21 @@ impl ResponseBudget {
     }
 }
 
+/// The budget for a response that is being built.
+#[derive(Debug)]
+pub struct Reservation {
+    budget: ResponseBudget,
+    permit: BudgetPermit,
+}
+
+impl Reservation {
+    /// The response, which keeps as much of the budget as it needs.
+    pub fn respond<T: prost::Message>(self, message: T) -> tonic::Response<T> {
+        let permit = self.budget.shrink(self.permit, message.encoded_len());
+        self.budget.respond(message, permit)
+    }
+}
+
 impl BudgetPermit {
     /// Whether it holds any budget.
     pub fn is_some(&self) -> bool {
@@ -423,10 +465,6 @@ pub struct BudgetedStream<S> {
     inner: S,
     sent: SendTracker,
 }
-
-/// The responses of a call, each with its budget.
-pub type BudgetedResponses<T> =
-    BudgetedStream<BoxStream<'static, (Result<T, tonic::Status>, BudgetPermit)>>;
 
 impl<S> BudgetedStream<S> {
     /// The underlying stream.
@@ -607,6 +645,9 @@ where
 }
 
 fn with_budget(mut response: Response<Body>) -> Response<Body> {
+    if let Some(encoded) = response.extensions_mut().remove::<EncodedBody>() {
+        *response.body_mut() = Body::new(encoded.into_body());
+    }
     match response.extensions_mut().remove::<SendTracker>() {
         Some(tracker) => response
             .map(|inner| Body::new(BudgetedBody::new(axum::body::Body::new(inner), tracker))),

@@ -9,8 +9,9 @@ use raft_kv::auth::{
     AuthChange, AuthQuery, AuthQueryResponse, AuthRejection, PasswordHash, Permission,
     PermissionKind as Kind, hash_password,
 };
+use raft_kv::limits::RESERVED_PAGE_BYTES;
 use raft_kv::serving::AdminAction;
-use raft_kv::{Header, KeyRange, LocalMember, Rejection};
+use raft_kv::{Error, Header, KeyRange, LocalMember, Rejection};
 use raft_kv_grpc::authpb;
 use raft_kv_grpc::etcdserverpb::auth_server::Auth;
 use raft_kv_grpc::etcdserverpb::*;
@@ -23,6 +24,8 @@ use crate::api::{CallerIdentity, EtcdApi, RpcResult};
 
 /// Maximum number of passwords that are hashed at the same time; further ones wait.
 const MAX_HASHES: usize = 2;
+/// Maximum number of attempts for a change that other changes of users and roles overtake.
+const MAX_CHANGE_ATTEMPTS: usize = 100;
 
 /// The Auth service of a member.
 #[derive(Clone, Debug)]
@@ -42,8 +45,16 @@ impl AuthService {
         request: &Request<T>,
         change: AuthChange,
     ) -> Result<Option<ResponseHeader>, Status> {
-        let client = self.etcd.client_of(request)?;
-        Ok(header(client.auth_change(change).await.map_err(status)?))
+        let mut attempts = 0;
+        loop {
+            attempts += 1;
+            match self.etcd.client_of(request)?.auth_change(change.clone()).await {
+                // Another change came first, so the caller must be identified again.
+                Err(Error::Rejected(Rejection::Auth(AuthRejection::OldRevision)))
+                    if attempts < MAX_CHANGE_ATTEMPTS => {}
+                result => return result.map(header).map_err(status),
+            }
+        }
     }
 
     /// Rejects a change that the caller may not make, before its password is hashed: hashing is
@@ -170,16 +181,19 @@ impl Auth for AuthService {
         request: Request<AuthUserGetRequest>,
     ) -> RpcResult<AuthUserGetResponse> {
         let client = self.etcd.client_of(&request)?;
+        let reserved = self.etcd.budget_for(&client).reserve(RESERVED_PAGE_BYTES).await;
         let (header, view) = run_query(client, AuthQuery::User(request.into_inner().name)).await?;
-        Ok(Response::new(AuthUserGetResponse { header, roles: names(view)? }))
+        Ok(reserved.respond(AuthUserGetResponse { header, roles: names(view)? }))
     }
 
     async fn user_list(
         &self,
         request: Request<AuthUserListRequest>,
     ) -> RpcResult<AuthUserListResponse> {
-        let (header, view) = run_query(self.etcd.client_of(&request)?, AuthQuery::Users).await?;
-        Ok(Response::new(AuthUserListResponse { header, users: names(view)? }))
+        let client = self.etcd.client_of(&request)?;
+        let reserved = self.etcd.budget_for(&client).reserve(RESERVED_PAGE_BYTES).await;
+        let (header, view) = run_query(client, AuthQuery::Users).await?;
+        Ok(reserved.respond(AuthUserListResponse { header, users: names(view)? }))
     }
 
     async fn user_delete(
@@ -237,10 +251,11 @@ impl Auth for AuthService {
         request: Request<AuthRoleGetRequest>,
     ) -> RpcResult<AuthRoleGetResponse> {
         let client = self.etcd.client_of(&request)?;
+        let reserved = self.etcd.budget_for(&client).reserve(RESERVED_PAGE_BYTES).await;
         match run_query(client, AuthQuery::Role(request.into_inner().role)).await? {
             (header, AuthQueryResponse::Permissions(held)) => {
                 let perm = held.into_iter().map(shown).collect();
-                Ok(Response::new(AuthRoleGetResponse { header, perm }))
+                Ok(reserved.respond(AuthRoleGetResponse { header, perm }))
             }
             (_, other) => Err(Status::internal(format!("expected permissions, got {other:?}"))),
         }
@@ -250,8 +265,10 @@ impl Auth for AuthService {
         &self,
         request: Request<AuthRoleListRequest>,
     ) -> RpcResult<AuthRoleListResponse> {
-        let (header, view) = run_query(self.etcd.client_of(&request)?, AuthQuery::Roles).await?;
-        Ok(Response::new(AuthRoleListResponse { header, roles: names(view)? }))
+        let client = self.etcd.client_of(&request)?;
+        let reserved = self.etcd.budget_for(&client).reserve(RESERVED_PAGE_BYTES).await;
+        let (header, view) = run_query(client, AuthQuery::Roles).await?;
+        Ok(reserved.respond(AuthRoleListResponse { header, roles: names(view)? }))
     }
 
     async fn role_delete(

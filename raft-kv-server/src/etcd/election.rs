@@ -1,6 +1,7 @@
 //! The Election service.
 
-use futures_util::FutureExt;
+use std::sync::atomic::{AtomicI64, Ordering};
+
 use raft_kv::locks::{CandidateKey, Election};
 use raft_kv::{Header, KeyValue};
 use raft_kv_grpc::v3electionpb::{
@@ -13,6 +14,8 @@ use tonic::{Request, Response, Status};
 
 use super::concurrency::{AuthorizedWait, failed};
 use super::convert;
+use crate::api::response_budget::{BudgetPermit, ResponseBudget};
+use crate::api::response_stream::ResponseStream;
 use crate::api::{EtcdApi, RpcResult};
 
 fn not_leader() -> Status {
@@ -26,7 +29,7 @@ fn candidate_key(leader: Option<LeaderKey>) -> Result<CandidateKey, Status> {
 
 #[tonic::async_trait]
 impl election_server::Election for EtcdApi {
-    type ObserveStream = ReceiverStream<Result<LeaderResponse, Status>>;
+    type ObserveStream = ResponseStream<LeaderResponse>;
 
     async fn campaign(&self, request: Request<CampaignRequest>) -> RpcResult<CampaignResponse> {
         let wait = AuthorizedWait::of(self, &request);
@@ -58,29 +61,35 @@ impl election_server::Election for EtcdApi {
 
     async fn leader(&self, request: Request<LeaderRequest>) -> RpcResult<LeaderResponse> {
         let client = self.client_of(&request)?;
+        let budget = self.budget_for(&client);
         let election = Election::new(client, &request.into_inner().name);
-        match election.leader().await.map_err(failed)? {
-            (header, Some(kv)) => Ok(Response::new(leader_response(header, kv))),
-            (_, None) => Err(Status::unknown("election: no leader")),
+        match budget.fetch(leader_bytes, || election.leader()).await.map_err(failed)? {
+            ((header, Some(kv)), permit) => Ok(budget.respond(leader_response(header, kv), permit)),
+            ((_, None), _) => Err(Status::unknown("election: no leader")),
         }
     }
 
     async fn observe(&self, request: Request<LeaderRequest>) -> RpcResult<Self::ObserveStream> {
         let wait = AuthorizedWait::of(self, &request);
         let client = self.client_of(&request)?;
+        let budget = self.budget_for(&client);
         let election = Election::new(client, &request.into_inner().name);
         let (out, responses) = mpsc::channel(2);
+        let response = budget.respond_with(ReceiverStream::new(responses));
+
+        let observer = Observer { election, budget, out, reported: AtomicI64::new(0) };
         tokio::spawn(async move {
-            let report = |header, kv| out.send(Ok(leader_response(header, kv))).map(drop);
+            let Observer { election, out, .. } = &observer;
+            let report = |header, kv| observer.report(header, kv);
             let departure = wait.departure();
             let Err(status) = tokio::select! {
                 status = departure => Err(status),
                 failed = wait.run(election.keys(), None, election.observe(report)) => failed,
                 () = out.closed() => return,
             };
-            let _ = out.send(Err(status)).await;
+            let _ = out.send((Err(status), BudgetPermit::default())).await;
         });
-        Ok(Response::new(ReceiverStream::new(responses)))
+        Ok(response)
     }
 
     async fn resign(&self, request: Request<ResignRequest>) -> RpcResult<ResignResponse> {
@@ -89,6 +98,40 @@ impl election_server::Election for EtcdApi {
             candidate_key(request.into_inner().leader)?.resign(&client).await.map_err(failed)?;
         Ok(Response::new(ResignResponse { header: convert::header(header) }))
     }
+}
+
+/// Sends the leaders of an election to one caller.
+struct Observer {
+    election: Election,
+    budget: ResponseBudget,
+    out: mpsc::Sender<(Result<LeaderResponse, Status>, BudgetPermit)>,
+    /// The revision of the last response.
+    reported: AtomicI64,
+}
+
+impl Observer {
+    /// If it has to wait for budget, it reports the leader after that, and skips the values in
+    /// between.
+    async fn report(&self, header: Header, kv: KeyValue) {
+        if header.revision <= self.reported.load(Ordering::Relaxed) {
+            return;
+        }
+
+        let held = self.budget.hold((header, Some(kv)), leader_bytes, || self.election.leader());
+        let response = match Box::pin(held).await {
+            Ok(((header, leader), permit)) => {
+                self.reported.store(header.revision, Ordering::Relaxed);
+                let Some(kv) = leader else { return };
+                (Ok(leader_response(header, kv)), permit)
+            }
+            Err(error) => (Err(failed(error)), BudgetPermit::default()),
+        };
+        let _ = self.out.send(response).await;
+    }
+}
+
+fn leader_bytes((_, leader): &(Header, Option<KeyValue>)) -> usize {
+    convert::kvs_bytes(leader)
 }
 
 fn leader_response(header: Header, kv: KeyValue) -> LeaderResponse {

@@ -16,7 +16,8 @@ use tonic::{Request, Response, Status};
 
 use super::convert::{self, kvs_bytes};
 use super::large_range::{LargeRange, chunks};
-use crate::api::response_budget::{BudgetPermit, BudgetedResponses};
+use crate::api::response_budget::BudgetPermit;
+use crate::api::response_stream::ResponseStream;
 use crate::api::status::status;
 use crate::api::{EtcdApi, RpcResult, Sender};
 
@@ -176,7 +177,7 @@ impl Kv for KvService {
         }
     }
 
-    type RangeStreamStream = BudgetedResponses<RangeStreamResponse>;
+    type RangeStreamStream = ResponseStream<RangeStreamResponse>;
 
     async fn range_stream(
         &self,
@@ -200,8 +201,8 @@ impl Kv for KvService {
                 let whole = RangeStreamResponse {
                     range_response: Some(convert::range_response(header, response)),
                 };
-                let parts = stream::iter([(Ok(whole), permit)]).boxed();
-                return Ok(budget.limit(parts).into_response());
+                let parts = stream::iter([(Ok(whole), permit)]);
+                return Ok(budget.respond_with(parts));
             }
             _ => {}
         }
@@ -213,7 +214,7 @@ impl Kv for KvService {
             other => status(other),
         })?;
         let parts = chunks(range, budget.clone()).map(|(chunk, held)| (chunk.map(part), held));
-        Ok(budget.limit(parts.boxed()).into_response())
+        Ok(budget.respond_with(parts))
     }
 
     async fn put(&self, request: Request<PutRequest>) -> RpcResult<PutResponse> {

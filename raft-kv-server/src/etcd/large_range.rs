@@ -11,7 +11,7 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt, stream};
-use http::{HeaderMap, HeaderValue, Request, Response};
+use http::{HeaderValue, Request, Response};
 use http_body::Frame;
 use http_body_util::StreamBody;
 use prost::Message;
@@ -27,6 +27,7 @@ use tonic::server::NamedService;
 
 use super::convert;
 use crate::api::response_budget::{self, BudgetPermit, ResponseBudget};
+use crate::api::response_stream::trailers;
 use crate::api::status;
 
 /// A range whose response is too large to hold in memory. The KV service puts it into the
@@ -216,9 +217,7 @@ fn end_message(left: u64, status: &Status) -> Vec<Frame<Bytes>> {
         frames.extend(parts.map(|at| Frame::data(part.slice(..part.len().min(zeros - at)))));
     }
 
-    let mut trailers = HeaderMap::new();
-    status.add_header(&mut trailers).expect("its text is percent-encoded");
-    frames.push(Frame::trailers(trailers));
+    frames.push(trailers(status));
     frames
 }
 

@@ -115,9 +115,12 @@ impl Lease for EtcdApi {
     ) -> RpcResult<LeaseLeasesResponse> {
         let client = self.client_of(&request)?;
         self.check_learner(false)?;
-        let (header, leases) = client.leases().await.map_err(status)?;
-        let leases = leases.into_iter().map(|(id, _)| LeaseStatus { id }).collect();
-        Ok(Response::new(LeaseLeasesResponse { header: convert::header(header), leases }))
+        let read = || async {
+            let (header, leases) = client.leases().await?;
+            let leases = leases.into_iter().map(|(id, _)| LeaseStatus { id }).collect();
+            Ok(LeaseLeasesResponse { header: convert::header(header), leases })
+        };
+        self.fetched(&client, read).await.map_err(status)
     }
 }
 

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::{Stream, StreamExt, stream};
+use futures_util::{Stream, stream};
 use prost::Message;
 use raft_kv::history::{
     DiffPage, NewPoint, PointOrigin, PointSchedule, RollbackPoint, ScheduleStatus, SecretRollback,
@@ -22,7 +22,8 @@ use raft_kv_grpc::raftkv::{
 use tonic::{Request, Response, Status};
 
 use super::convert;
-use crate::api::response_budget::{BudgetPermit, BudgetedResponses, ResponseBudget};
+use crate::api::response_budget::{BudgetPermit, ResponseBudget};
+use crate::api::response_stream::ResponseStream;
 use crate::api::status::status;
 use crate::api::{EtcdApi, RpcResult};
 
@@ -117,10 +118,14 @@ impl Rollback for EtcdApi {
         &self,
         request: Request<ListPointsRequest>,
     ) -> RpcResult<ListPointsResponse> {
-        let (header, list) = self.client_of(&request)?.points().await.map_err(status)?;
-        let points = list.points.into_iter().map(point).collect();
-        let schedules = list.schedules.into_iter().map(schedule).collect();
-        Ok(Response::new(ListPointsResponse { header: convert::header(header), points, schedules }))
+        let client = self.client_of(&request)?;
+        let read = || async {
+            let (header, list) = client.points().await?;
+            let points = list.points.into_iter().map(point).collect();
+            let schedules = list.schedules.into_iter().map(schedule).collect();
+            Ok(ListPointsResponse { header: convert::header(header), points, schedules })
+        };
+        self.fetched(&client, read).await.map_err(status)
     }
 
     async fn remove_point(
@@ -156,7 +161,7 @@ impl Rollback for EtcdApi {
         Ok(Response::new(RemoveScheduleResponse { header: convert::header(header) }))
     }
 
-    type DiffStream = BudgetedResponses<DiffResponse>;
+    type DiffStream = ResponseStream<DiffResponse>;
 
     async fn diff(&self, request: Request<DiffRequest>) -> RpcResult<Self::DiffStream> {
         let client = self.client_of(&request)?;
@@ -164,7 +169,7 @@ impl Rollback for EtcdApi {
         let request =
             raft_kv::history::DiffRequest::since_point(point, given(prefix)).count_only(count_only);
         let budget = self.budget_for(&client);
-        Ok(budget.limit(all_parts(client, request, budget.clone()).boxed()).into_response())
+        Ok(budget.respond_with(all_parts(client, request, budget.clone())))
     }
 
     async fn roll_back(&self, request: Request<RollBackRequest>) -> RpcResult<RollBackResponse> {

@@ -730,7 +730,7 @@ impl RequestRouter {
         let rpc = if is_counted { shared.metrics.rpcs.begin(request.uri().path()) } else { None };
         #[cfg(feature = "otlp")]
         let trace = shared.tracer.as_ref().and_then(|tracer| tracer.sample(&request, is_grpc));
-        let memory = self.take_memory(target, request.uri().path());
+        let memory = self.take_memory(target, &request);
         let in_flight = self.in_flight.clone();
 
         // The frequent calls on keys bypass tonic and its layers.
@@ -822,16 +822,19 @@ impl RequestRouter {
     fn take_memory(
         &self,
         target: RequestTarget,
-        path: &str,
+        request: &Request<Incoming>,
     ) -> Result<Option<RequestMemory>, Status> {
         let shared = &*self.shared;
         let caller = self.certificate.identity();
+        let path = request.uri().path();
+        let take = |budget| RequestMemory::take(budget, caller)?.with_headers(request.headers());
+
         if matches!(caller.role, Role::Worker | Role::Witness) {
             let budget = match target {
                 RequestTarget::Certificates => &shared.worker_certificates,
                 _ => &shared.worker_requests,
             };
-            return RequestMemory::take(budget, caller).map(Some);
+            return take(budget).map(Some);
         }
 
         match target {
@@ -839,10 +842,9 @@ impl RequestRouter {
             RequestTarget::Grpc | RequestTarget::Certificates | RequestTarget::Pages
                 if stays_open(path) =>
             {
-                let memory = RequestMemory::take(&shared.streams, caller);
-                memory.map(Some).map_err(|_| too_many_streams(caller.node, path))
+                take(&shared.streams).map(Some).map_err(|_| too_many_streams(caller.node, path))
             }
-            _ => RequestMemory::take(&shared.requests, caller).map(Some),
+            _ => take(&shared.requests).map(Some),
         }
     }
 }

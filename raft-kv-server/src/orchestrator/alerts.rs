@@ -32,12 +32,14 @@ impl Alerts for EtcdApi {
     async fn list(&self, request: Request<ListAlertsRequest>) -> RpcResult<ListAlertsResponse> {
         let client = self.client_of(&request)?;
         let all = request.into_inner().all;
-        let mut alerts = raft_kv::orchestration::Alerts::new(client.client(), SystemClock)
-            .all()
-            .await
-            .map_err(status)?;
-        alerts.extend(client.unstored_alerts().await.map_err(status)?);
-        let listed = alerts.into_iter().filter(|alert| all || alert.ended.is_none());
-        Ok(Response::new(ListAlertsResponse { alerts: listed.map(messages::alert).collect() }))
+        let stored = raft_kv::orchestration::Alerts::new(client.client(), SystemClock);
+
+        let read = || async {
+            let mut alerts = stored.all().await?;
+            alerts.extend(client.unstored_alerts().await?);
+            let listed = alerts.into_iter().filter(|alert| all || alert.ended.is_none());
+            Ok(ListAlertsResponse { alerts: listed.map(messages::alert).collect() })
+        };
+        self.fetched(&client, read).await.map_err(status)
     }
 }

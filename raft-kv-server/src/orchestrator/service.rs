@@ -2,11 +2,12 @@
 //! the fence of a leader.
 
 use bytes::Bytes;
-use futures_util::{StreamExt, stream};
+use futures_util::stream;
 use prost::Message;
 use raft_kv::auth::AuthRejection;
 use raft_kv::limits::{
-    MAX_KEYS_PER_LIST_STEP, ORCHESTRATION_WATCH_RETRY_PAUSE, RESERVED_PAGE_BYTES,
+    MAX_KEYS_PER_LIST_STEP, ORCHESTRATION_WATCH_RETRY_PAUSE, RESERVED_CHANGE_BYTES,
+    RESERVED_PAGE_BYTES,
 };
 use raft_kv::orchestration::{
     Alerts, ChangeStep, ChangeStream, Fence, FollowTarget, Orchestrator, Page, SystemClock,
@@ -16,8 +17,9 @@ use raft_kv_grpc::orchestration_messages::with_error;
 use tonic::{Request, Status};
 
 use crate::api::departure::Departure;
-use crate::api::response_budget::{BudgetPermit, BudgetedResponses, ResponseBudget};
-use crate::api::{CallerIdentity, EtcdApi, RpcResult};
+use crate::api::response_budget::{BudgetPermit, Reservation, ResponseBudget};
+use crate::api::response_stream::ResponseStream;
+use crate::api::{CallerIdentity, EtcdApi, RpcResult, Sender};
 
 /// The tasks and the state of an orchestrator, as the caller may read or change them.
 pub type ClusterOrchestrator = Orchestrator<Client, SystemClock>;
@@ -39,11 +41,6 @@ pub fn status(error: Error) -> Status {
 /// Like [`status`], for a rejection.
 pub fn rejected(rejection: Rejection) -> Status {
     status(rejection.into())
-}
-
-/// For reads, with the caller's own permissions.
-pub fn reading<T>(etcd: &EtcdApi, request: &Request<T>) -> Result<ClusterOrchestrator, Status> {
-    Ok(as_caller(&etcd.client_of(request)?))
 }
 
 /// For reads with the permissions of `client`.
@@ -75,16 +72,20 @@ fenced! {
 
 /// For changes. Checks the caller's permission, and then writes with the member's own permissions
 /// and the request's fence. Nobody can write these keys directly.
+///
+/// A short request can read and return a large spec, so this also waits for memory.
 pub async fn changing<T: Fenced>(
     etcd: &EtcdApi,
     request: &Request<T>,
-) -> Result<ClusterOrchestrator, Status> {
+) -> Result<(ClusterOrchestrator, Reservation), Status> {
     let own = allowed(etcd, request).await?;
-    let orchestrator = Orchestrator::new(own.clone(), SystemClock);
-    match fence_of(&own, request.get_ref().fence()).await.map_err(status)? {
-        Some(fence) => Ok(orchestrator.fenced(fence)),
-        None => Ok(orchestrator),
+    let mut orchestrator = Orchestrator::new(own.clone(), SystemClock);
+    if let Some(fence) = fence_of(&own, request.get_ref().fence()).await.map_err(status)? {
+        orchestrator = orchestrator.fenced(fence);
     }
+
+    let caller = Sender::of(request).certificate.map(|it| it.identity().node);
+    Ok((orchestrator, etcd.budget().for_caller(caller).reserve(RESERVED_CHANGE_BYTES).await))
 }
 
 /// The stored alerts, for changes.
@@ -139,7 +140,7 @@ pub fn stream<R, T: Message + 'static>(
     subject: FollowTarget,
     after: i64,
     message: fn(ChangeStep) -> T,
-) -> RpcResult<BudgetedResponses<T>> {
+) -> RpcResult<ResponseStream<T>> {
     let client = etcd.client_of(request)?;
     let budget = etcd.budget_for(&client);
     let steps = Steps {
@@ -161,7 +162,7 @@ pub fn stream<R, T: Message + 'static>(
             Err(status) => ((Err(status), BudgetPermit::default()), None),
         })
     });
-    Ok(budget.limit(responses.boxed()).into_response())
+    Ok(budget.respond_with(responses))
 }
 
 /// The steps of a stream for one caller.

@@ -15,66 +15,65 @@ use raft_kv_grpc::raftkv::{
 use tonic::{Request, Response};
 
 use super::service::{self, rejected, status};
-use crate::api::response_budget::BudgetedResponses;
+use crate::api::response_stream::ResponseStream;
 use crate::api::{EtcdApi, RpcResult};
 
-fn object_response(object: raft_kv::orchestration::Object) -> Response<ObjectResponse> {
-    Response::new(ObjectResponse { object: Some(messages::object(object)) })
+fn object_response(object: raft_kv::orchestration::Object) -> ObjectResponse {
+    ObjectResponse { object: Some(messages::object(object)) }
 }
 
 #[tonic::async_trait]
 impl State for EtcdApi {
     async fn create(&self, request: Request<CreateObjectRequest>) -> RpcResult<ObjectResponse> {
-        let orchestrator = service::changing(self, &request).await?;
+        let (orchestrator, reserved) = service::changing(self, &request).await?;
         let object = messages::to_object(request.into_inner().object).map_err(rejected)?;
-        orchestrator.create(object).await.map(object_response).map_err(status)
+        let object = orchestrator.create(object).await.map_err(status)?;
+        Ok(reserved.respond(object_response(object)))
     }
 
     async fn update(&self, request: Request<UpdateObjectRequest>) -> RpcResult<ObjectResponse> {
-        let orchestrator = service::changing(self, &request).await?;
+        let (orchestrator, reserved) = service::changing(self, &request).await?;
         let object = messages::to_object(request.into_inner().object).map_err(rejected)?;
-        orchestrator.update(object).await.map(object_response).map_err(status)
+        let object = orchestrator.update(object).await.map_err(status)?;
+        Ok(reserved.respond(object_response(object)))
     }
 
     async fn delete(&self, request: Request<DeleteObjectRequest>) -> RpcResult<StateResponse> {
-        let orchestrator = service::changing(self, &request).await?;
+        let (orchestrator, reserved) = service::changing(self, &request).await?;
         let DeleteObjectRequest { key, version, .. } = request.into_inner();
         let key = messages::to_reference(messages::needed(key, "object's key").map_err(rejected)?);
         orchestrator.delete(&key, version).await.map_err(status)?;
-        Ok(Response::new(StateResponse {}))
+        Ok(reserved.respond(StateResponse {}))
     }
 
     async fn set_status(
         &self,
         request: Request<SetObjectStatusRequest>,
     ) -> RpcResult<StateResponse> {
-        let orchestrator = service::changing(self, &request).await?;
+        let (orchestrator, reserved) = service::changing(self, &request).await?;
         let SetObjectStatusRequest { key, status: new_status, .. } = request.into_inner();
         let key = messages::to_reference(messages::needed(key, "object's key").map_err(rejected)?);
         orchestrator.set_status(&key, new_status).await.map_err(status)?;
-        Ok(Response::new(StateResponse {}))
+        Ok(reserved.respond(StateResponse {}))
     }
 
     async fn get(&self, request: Request<GetObjectRequest>) -> RpcResult<ObjectResponse> {
-        let orchestrator = service::reading(self, &request)?;
+        let client = self.client_of(&request)?;
+        let orchestrator = service::as_caller(&client);
         let GetObjectRequest { kind, id, name } = request.into_inner();
-        let found = match (id.is_empty(), name.is_empty()) {
-            (false, true) => {
-                orchestrator.object(&ObjectKey { kind: kind.clone(), id: id.clone() }).await
-            }
-            (true, false) => orchestrator.object_named(&kind, &name).await,
-            _ => {
-                return Err(rejected(Rejection::invalid(
-                    "object",
-                    "specify either an ID or a name",
-                )));
-            }
+        if id.is_empty() == name.is_empty() {
+            return Err(rejected(Rejection::invalid("object", "specify either an ID or a name")));
+        }
+
+        let read = || async {
+            let found = match name.is_empty() {
+                true => orchestrator.object(&ObjectKey::new(&kind, &id)).await?,
+                false => orchestrator.object_named(&kind, &name).await?,
+            };
+            let missing = || Rejection::ObjectNotFound { what: format!("{kind} {id}{name}") };
+            Ok(object_response(found.ok_or_else(missing)?))
         };
-        let what = format!("{kind} {id}{name}");
-        found
-            .map_err(status)?
-            .map(object_response)
-            .ok_or_else(|| rejected(Rejection::ObjectNotFound { what }))
+        self.fetched(&client, read).await.map_err(status)
     }
 
     async fn list(&self, request: Request<ListObjectsRequest>) -> RpcResult<ListObjectsResponse> {
@@ -109,22 +108,22 @@ impl State for EtcdApi {
     }
 
     async fn add_index(&self, request: Request<AddIndexRequest>) -> RpcResult<AddIndexResponse> {
-        let orchestrator = service::changing(self, &request).await?;
+        let (orchestrator, reserved) = service::changing(self, &request).await?;
         let AddIndexRequest { kind, name, path, unique, refers_to, .. } = request.into_inner();
         let index = Index::from_parts(name, path, unique, refers_to);
         let conflicts = orchestrator.add_indexes(&kind, &[index]).await.map_err(status)?;
-        Ok(Response::new(AddIndexResponse { conflicts }))
+        Ok(reserved.respond(AddIndexResponse { conflicts }))
     }
 
     async fn remove_index(&self, request: Request<RemoveIndexRequest>) -> RpcResult<StateResponse> {
-        let orchestrator = service::changing(self, &request).await?;
+        let (orchestrator, reserved) = service::changing(self, &request).await?;
         let RemoveIndexRequest { kind, name, .. } = request.into_inner();
         orchestrator.remove_index(&kind, &name).await.map_err(status)?;
-        Ok(Response::new(StateResponse {}))
+        Ok(reserved.respond(StateResponse {}))
     }
 
     async fn apply(&self, request: Request<ApplyRequest>) -> RpcResult<ApplyResponse> {
-        let orchestrator = service::changing(self, &request).await?;
+        let (orchestrator, reserved) = service::changing(self, &request).await?;
         let ApplyRequest { changes, independent, .. } = request.into_inner();
         let changes = changes.into_iter().map(messages::to_change);
         let changes = changes.collect::<Result<Vec<_>, _>>().map_err(rejected)?;
@@ -133,7 +132,7 @@ impl State for EtcdApi {
             false => orchestrator.batch(changes).await.map_err(status)?,
         };
         let changed = changed.into_iter().map(messages::changed).collect();
-        Ok(Response::new(ApplyResponse { revision, changed }))
+        Ok(reserved.respond(ApplyResponse { revision, changed }))
     }
 
     async fn acquire_fence(
@@ -146,7 +145,7 @@ impl State for EtcdApi {
         Ok(Response::new(StateResponse {}))
     }
 
-    type WatchStream = BudgetedResponses<ObjectsChanged>;
+    type WatchStream = ResponseStream<ObjectsChanged>;
 
     async fn watch(&self, request: Request<WatchObjectsRequest>) -> RpcResult<Self::WatchStream> {
         let WatchObjectsRequest { kind, after_revision } = request.get_ref().clone();

@@ -14,18 +14,18 @@ use raft_kv_grpc::raftkv::{
     StateResponse, TaskResponse, TasksChanged, TrimTasksRequest, TrimTasksResponse,
     UpdateNodeRequest, WatchNodesRequest, WatchTasksRequest,
 };
-use tonic::{Request, Response};
+use tonic::Request;
 
 use super::service::{self, rejected, status};
-use crate::api::response_budget::BudgetedResponses;
+use crate::api::response_stream::ResponseStream;
 use crate::api::{EtcdApi, RpcResult};
 
-fn task_response(task: Task) -> Response<TaskResponse> {
-    Response::new(TaskResponse { task: Some(messages::task(task)) })
+fn task_response(task: Task) -> TaskResponse {
+    TaskResponse { task: Some(messages::task(task)) }
 }
 
-fn node_response(node: Worker) -> Response<NodeResponse> {
-    Response::new(NodeResponse { node: Some(messages::node(node)) })
+fn node_response(node: Worker) -> NodeResponse {
+    NodeResponse { node: Some(messages::node(node)) }
 }
 
 fn by(by: Option<By>) -> Result<TaskBy, Rejection> {
@@ -45,51 +45,55 @@ fn by(by: Option<By>) -> Result<TaskBy, Rejection> {
 #[tonic::async_trait]
 impl Tasks for EtcdApi {
     async fn create(&self, request: Request<CreateTaskRequest>) -> RpcResult<TaskResponse> {
-        let orchestrator = service::changing(self, &request).await?;
+        let (orchestrator, reserved) = service::changing(self, &request).await?;
         let CreateTaskRequest { task, history, .. } = request.into_inner();
         let task = messages::to_task(task).map_err(rejected)?;
         let change = Change::CreateTask(task, history.map(|keep| keep as usize));
         match orchestrator.batch(vec![change]).await.map_err(status)?.1.pop() {
-            Some(Changed::Task(task)) => Ok(task_response(task)),
+            Some(Changed::Task(task)) => Ok(reserved.respond(task_response(task))),
             other => unreachable!("a new task resulted in {other:?}"),
         }
     }
 
     async fn assign(&self, request: Request<AssignTaskRequest>) -> RpcResult<TaskResponse> {
-        let orchestrator = service::changing(self, &request).await?;
+        let (orchestrator, reserved) = service::changing(self, &request).await?;
         let AssignTaskRequest { id, node, .. } = request.into_inner();
         let node = messages::to_node(&node).map_err(rejected)?;
-        orchestrator.assign(&id, node).await.map(task_response).map_err(status)
+        let task = orchestrator.assign(&id, node).await.map_err(status)?;
+        Ok(reserved.respond(task_response(task)))
     }
 
     async fn set_desired(&self, request: Request<SetDesiredRequest>) -> RpcResult<TaskResponse> {
-        let orchestrator = service::changing(self, &request).await?;
+        let (orchestrator, reserved) = service::changing(self, &request).await?;
         let SetDesiredRequest { id, desired, .. } = request.into_inner();
         let desired = messages::to_state(desired).map_err(rejected)?;
-        orchestrator.set_desired(&id, desired).await.map(task_response).map_err(status)
+        let task = orchestrator.set_desired(&id, desired).await.map_err(status)?;
+        Ok(reserved.respond(task_response(task)))
     }
 
     async fn set_status(&self, request: Request<SetTaskStatusRequest>) -> RpcResult<StateResponse> {
-        let orchestrator = service::changing(self, &request).await?;
+        let (orchestrator, reserved) = service::changing(self, &request).await?;
         let SetTaskStatusRequest { id, status: new_status, .. } = request.into_inner();
         let new_status = messages::to_status(new_status).map_err(rejected)?;
         orchestrator.set_task_status(&id, new_status).await.map_err(status)?;
-        Ok(Response::new(StateResponse {}))
+        Ok(reserved.respond(StateResponse {}))
     }
 
     async fn delete(&self, request: Request<DeleteTaskRequest>) -> RpcResult<StateResponse> {
-        let orchestrator = service::changing(self, &request).await?;
+        let (orchestrator, reserved) = service::changing(self, &request).await?;
         orchestrator.delete_task(&request.into_inner().id).await.map_err(status)?;
-        Ok(Response::new(StateResponse {}))
+        Ok(reserved.respond(StateResponse {}))
     }
 
     async fn get(&self, request: Request<GetTaskRequest>) -> RpcResult<TaskResponse> {
-        let orchestrator = service::reading(self, &request)?;
+        let client = self.client_of(&request)?;
+        let orchestrator = service::as_caller(&client);
         let id = request.into_inner().id;
-        let found = orchestrator.task(&id).await.map_err(status)?;
-        found
-            .map(task_response)
-            .ok_or_else(|| rejected(Rejection::ObjectNotFound { what: format!("task {id}") }))
+
+        let missing = || Rejection::ObjectNotFound { what: format!("task {id}") };
+        let read =
+            || async { Ok(task_response(orchestrator.task(&id).await?.ok_or_else(missing)?)) };
+        self.fetched(&client, read).await.map_err(status)
     }
 
     async fn list(&self, request: Request<ListTasksRequest>) -> RpcResult<ListTasksResponse> {
@@ -109,7 +113,7 @@ impl Tasks for EtcdApi {
         self.reserved(&client, RESERVED_PAGE_BYTES, read).await
     }
 
-    type WatchStream = BudgetedResponses<TasksChanged>;
+    type WatchStream = ResponseStream<TasksChanged>;
 
     async fn watch(&self, request: Request<WatchTasksRequest>) -> RpcResult<Self::WatchStream> {
         let after = request.get_ref().after_revision;
@@ -117,19 +121,21 @@ impl Tasks for EtcdApi {
     }
 
     async fn trim(&self, request: Request<TrimTasksRequest>) -> RpcResult<TrimTasksResponse> {
-        let orchestrator = service::changing(self, &request).await?;
+        let (orchestrator, reserved) = service::changing(self, &request).await?;
         let TrimTasksRequest { service, slot, keep, .. } = request.into_inner();
         let removed = orchestrator.trim(&service, slot, keep as usize).await.map_err(status)?;
-        Ok(Response::new(TrimTasksResponse { removed: removed as u64 }))
+        Ok(reserved.respond(TrimTasksResponse { removed: removed as u64 }))
     }
 
     async fn get_node(&self, request: Request<GetNodeRequest>) -> RpcResult<NodeResponse> {
-        let orchestrator = service::reading(self, &request)?;
+        let client = self.client_of(&request)?;
+        let orchestrator = service::as_caller(&client);
         let id = messages::to_node(&request.into_inner().id).map_err(rejected)?;
-        let found = orchestrator.worker(id).await.map_err(status)?;
-        found
-            .map(node_response)
-            .ok_or_else(|| rejected(Rejection::ObjectNotFound { what: format!("node {id}") }))
+
+        let missing = || Rejection::ObjectNotFound { what: format!("node {id}") };
+        let read =
+            || async { Ok(node_response(orchestrator.worker(id).await?.ok_or_else(missing)?)) };
+        self.fetched(&client, read).await.map_err(status)
     }
 
     async fn list_nodes(&self, request: Request<ListNodesRequest>) -> RpcResult<ListNodesResponse> {
@@ -147,7 +153,7 @@ impl Tasks for EtcdApi {
         self.reserved(&client, RESERVED_PAGE_BYTES, read).await
     }
 
-    type WatchNodesStream = BudgetedResponses<NodesChanged>;
+    type WatchNodesStream = ResponseStream<NodesChanged>;
 
     async fn watch_nodes(
         &self,
@@ -158,21 +164,23 @@ impl Tasks for EtcdApi {
     }
 
     async fn update_node(&self, request: Request<UpdateNodeRequest>) -> RpcResult<NodeResponse> {
-        let orchestrator = service::changing(self, &request).await?;
+        let (orchestrator, reserved) = service::changing(self, &request).await?;
         let record = messages::to_node_record(request.into_inner().node).map_err(rejected)?;
-        orchestrator.update_worker(record).await.map(node_response).map_err(status)
+        let node = orchestrator.update_worker(record).await.map_err(status)?;
+        Ok(reserved.respond(node_response(node)))
     }
 
     async fn set_node_down(&self, request: Request<SetNodeDownRequest>) -> RpcResult<NodeResponse> {
-        let orchestrator = service::changing(self, &request).await?;
+        let (orchestrator, reserved) = service::changing(self, &request).await?;
         let id = messages::to_node(&request.into_inner().id).map_err(rejected)?;
-        orchestrator.declare_worker_down(id).await.map(node_response).map_err(status)
+        let node = orchestrator.declare_worker_down(id).await.map_err(status)?;
+        Ok(reserved.respond(node_response(node)))
     }
 
     async fn delete_node(&self, request: Request<DeleteNodeRequest>) -> RpcResult<StateResponse> {
-        let orchestrator = service::changing(self, &request).await?;
+        let (orchestrator, reserved) = service::changing(self, &request).await?;
         let id = messages::to_node(&request.into_inner().id).map_err(rejected)?;
         orchestrator.delete_worker(id).await.map_err(status)?;
-        Ok(Response::new(StateResponse {}))
+        Ok(reserved.respond(StateResponse {}))
     }
 }

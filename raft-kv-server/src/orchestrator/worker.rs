@@ -4,8 +4,12 @@
 use std::time::Duration;
 
 use futures_util::future::try_join;
+use prost::Message;
 use raft_kv::certificates::Identity;
-use raft_kv::limits::MAX_WORKER_MESSAGE_BYTES;
+use raft_kv::limits::{
+    MAX_PENDING_RESPONSE_BYTES, MAX_STATUSES_PER_REPORT, MAX_WORKER_MESSAGE_BYTES,
+    RESERVED_CHANGE_BYTES,
+};
 use raft_kv::orchestration::session::{
     self, Dispatcher, SessionHandle, SessionSettings, TOKEN_BYTES,
 };
@@ -24,8 +28,10 @@ use raft_kv_grpc::worker_messages;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Request, Response, Status, Streaming};
+use tonic::{Code, Request, Status, Streaming};
 
+use crate::api::response_budget::{BudgetPermit, BudgetedService, ResponseBudget};
+use crate::api::response_stream::ResponseStream;
 use crate::api::{EtcdApi, RpcResult};
 
 /// Maximum number of messages per second in a session; further ones are delayed.
@@ -39,20 +45,25 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 type Sessions = Dispatcher<Client, SystemClock>;
-type MessageSender = mpsc::Sender<Result<ManagerSays, Status>>;
+type MessageSender = mpsc::Sender<(Result<ManagerSays, Status>, BudgetPermit)>;
 
 /// The Worker service of a member.
 #[derive(Clone, Debug)]
 pub struct WorkerService {
     etcd: EtcdApi,
     dispatcher: Sessions,
+    /// For the updates that are being sent. Slow workers must not hold up other clients.
+    budget: ResponseBudget,
 }
 
 impl WorkerService {
     /// The service of the member that `etcd` belongs to.
     pub fn new(etcd: EtcdApi, settings: SessionSettings) -> Self {
         let orchestrator = Orchestrator::new(etcd.own_client().client(), SystemClock);
-        Self { etcd, dispatcher: Dispatcher::new(orchestrator, settings) }
+        let bytes = etcd.own_client().memory().budget(MAX_PENDING_RESPONSE_BYTES);
+        // A worker may have two sessions for a moment.
+        let budget = ResponseBudget::shared(bytes, 2 * RESERVED_CHANGE_BYTES);
+        Self { etcd, dispatcher: Dispatcher::new(orchestrator, settings), budget }
     }
 
     /// A round of the background task that wakes sessions when their data changes.
@@ -67,10 +78,8 @@ impl WorkerService {
     }
 
     /// The gRPC server of the service.
-    pub fn server(self) -> WorkerServer<Self> {
-        WorkerServer::new(self)
-            .max_decoding_message_size(MAX_WORKER_MESSAGE_BYTES)
-            .max_encoding_message_size(usize::MAX)
+    pub fn server(self) -> BudgetedService<WorkerServer<Self>> {
+        BudgetedService(WorkerServer::new(self).max_decoding_message_size(MAX_WORKER_MESSAGE_BYTES))
     }
 }
 
@@ -82,7 +91,7 @@ pub fn permission_denied() -> Status {
 
 #[tonic::async_trait]
 impl Worker for WorkerService {
-    type SessionStream = ReceiverStream<Result<ManagerSays, Status>>;
+    type SessionStream = ResponseStream<ManagerSays>;
 
     async fn session(
         &self,
@@ -94,8 +103,10 @@ impl Worker for WorkerService {
             return Err(permission_denied());
         };
         let (messages, stream) = mpsc::channel(QUEUED_MESSAGES);
-        tokio::spawn(serve(self.clone(), node, request.into_inner(), messages));
-        Ok(Response::new(ReceiverStream::new(stream)))
+        let service = Self { budget: self.budget.for_caller(Some(node)), ..self.clone() };
+        let response = service.budget.respond_with(ReceiverStream::new(stream));
+        tokio::spawn(serve(service, node, request.into_inner(), messages));
+        Ok(response)
     }
 }
 
@@ -127,7 +138,7 @@ async fn serve(
     };
     let ended = ManagerMessage::Ended(WorkerEnded { why: why.into() });
     // Do not wait for a worker that does not read.
-    let _ = messages.try_send(Ok(ManagerSays { says: Some(ended) }));
+    let _ = messages.try_send((Ok(ManagerSays { says: Some(ended) }), BudgetPermit::default()));
 }
 
 /// Logs why a session could not be opened or continued, because the worker is not told the error.
@@ -164,7 +175,7 @@ impl From<Status> for SessionEnd {
 
 /// Returns `Ok` if the worker has disconnected.
 async fn run_session(
-    WorkerService { etcd, dispatcher }: &WorkerService,
+    WorkerService { etcd, dispatcher, budget }: &WorkerService,
     node: NodeId,
     mut requests: Streaming<WorkerSays>,
     messages: &MessageSender,
@@ -182,6 +193,9 @@ async fn run_session(
         let claims = worker_messages::to_claims(claims).ok_or_else(mistake)?;
         let WorkerDescription { name, description } = description.clone().unwrap_or_default();
         Box::pin(dispatcher.accept_claims(node, name, description, claims)).await?;
+    } else {
+        // They would stay in memory for the whole session.
+        drop(claims);
     }
 
     // An invalid token is treated like no token.
@@ -201,7 +215,7 @@ async fn run_session(
     let requests = answer_requests(&voice, &settings, requests, reports, messages);
     // All are polled all the time. One that stood still could hold a turn for which another waits.
     tokio::select! {
-        ended = send_updates(session, messages) => ended,
+        ended = send_updates(session, budget, messages) => ended,
         ended = try_join(requests, store_reports(&voice, received, messages)) => ended.map(drop),
         // This member may be cut off, and learn of no changes. An election is over sooner, and so
         // makes no worker reconnect.
@@ -213,12 +227,18 @@ async fn run_session(
 
 async fn send_updates(
     mut session: session::Session<Client, SystemClock>,
+    budget: &ResponseBudget,
     messages: &MessageSender,
 ) -> Result<(), SessionEnd> {
-    while send(messages, ManagerMessage::Update(worker_messages::update(session.next().await?)))
-        .await
-    {}
-    Ok(())
+    loop {
+        let (update, held) = session.next_with(|| budget.take(RESERVED_CHANGE_BYTES)).await?;
+        let update = worker_messages::update(update);
+        let held = budget.shrink(held, update.encoded_len());
+
+        if !send_with(messages, ManagerMessage::Update(update), held).await {
+            return Ok(());
+        }
+    }
 }
 
 /// Heartbeats do not wait behind a report, so a backlog of reports adds no load and costs no
@@ -251,6 +271,10 @@ async fn answer_requests(
         pace.keep().await;
         let response = match says {
             Some(Says::Heartbeat(_)) => Box::pin(renewed(voice, settings.heartbeat)).await?,
+            // It must not wait in memory for its rejection.
+            Some(Says::Report(report)) if report.statuses.len() > MAX_STATUSES_PER_REPORT => {
+                return Err(SessionEnd::Why(WorkerEndedWhy::WorkerEndedMistake));
+            }
             Some(Says::Report(report)) => tokio::select! {
                 biased;
                 _ = reports.send(report) => continue,
@@ -318,8 +342,13 @@ async fn reported(
 
 /// Sends a message. Returns false if the worker has disconnected or does not read.
 async fn send(messages: &MessageSender, says: ManagerMessage) -> bool {
-    let sent = timeout(READ_TIMEOUT, messages.send(Ok(ManagerSays { says: Some(says) }))).await;
-    sent.is_ok_and(|sent| sent.is_ok())
+    send_with(messages, says, BudgetPermit::default()).await
+}
+
+/// Like [`send`], for a message that holds budget.
+async fn send_with(messages: &MessageSender, says: ManagerMessage, held: BudgetPermit) -> bool {
+    let message = Ok(ManagerSays { says: Some(says) });
+    timeout(READ_TIMEOUT, messages.send((message, held))).await.is_ok_and(|sent| sent.is_ok())
 }
 
 /// Limits the message rate of a worker.

@@ -32,8 +32,7 @@ pub enum JsonError {
 /// # Errors
 /// [`JsonError`] if the input is invalid or too large.
 pub fn decode<T: DeserializeOwned + Default>(bytes: &[u8], bounds: Bounds) -> Result<T, JsonError> {
-    let values = bytes.iter().filter(|byte| matches!(byte, b'{' | b'[' | b',')).count();
-    if bytes.len() > bounds.bytes || values > bounds.values {
+    if bytes.len() > bounds.bytes || count_values(bytes) > bounds.values {
         return Err(JsonError::TooLarge);
     }
     if let Ok(message) = first::<T>(bytes) {
@@ -51,6 +50,11 @@ pub fn decode<T: DeserializeOwned + Default>(bytes: &[u8], bounds: Bounds) -> Re
             text.replace(unclear, "expected a whole number within the range of this field"),
         )
     })
+}
+
+/// An upper bound for the number of values that begin in a part of a request.
+pub fn count_values(bytes: &[u8]) -> usize {
+    bytes.iter().filter(|byte| matches!(byte, b'{' | b'[' | b',')).count()
 }
 
 fn first<T: DeserializeOwned>(bytes: &[u8]) -> Result<Option<T>, serde_json::Error> {

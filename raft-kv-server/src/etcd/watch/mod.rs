@@ -19,7 +19,7 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
-use http::{HeaderMap, HeaderValue, header};
+use http::{HeaderValue, header};
 use http_body::Frame;
 use http_body_util::StreamBody;
 use prost::Message;
@@ -36,6 +36,7 @@ use tonic::{Code, Request, Status, Streaming};
 use self::queue::{Framing, ResponseQueue};
 use crate::api::departure::first_of;
 use crate::api::response_budget::{self, BudgetPermit, BudgetedStream, ResponseBudget};
+use crate::api::response_stream::trailers;
 use crate::api::{CallerIdentity, EtcdApi, RpcResult, Sender, status};
 
 /// The responses of one stream.
@@ -174,14 +175,7 @@ impl WatchService {
 
 /// A watch stream ends only with an error, which gRPC puts into the trailers.
 fn frame(piece: Result<Bytes, Status>) -> Result<Frame<Bytes>, Status> {
-    match piece {
-        Ok(data) => Ok(Frame::data(data)),
-        Err(status) => {
-            let mut trailers = HeaderMap::new();
-            status.add_header(&mut trailers)?;
-            Ok(Frame::trailers(trailers))
-        }
-    }
+    Ok(piece.map_or_else(|status| trailers(&status), Frame::data))
 }
 
 impl NamedService for WatchService {

@@ -4,6 +4,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use parking_lot::Mutex;
 use raft_kv_types::NodeId;
 use raft_kv_types::error::{Error, NotDone, Rejection};
@@ -121,6 +122,18 @@ impl<S: KeyValueStore, C: Clock> Session<S, C> {
     /// [`Rejection::SessionReplaced`] after a newer session of the node was opened, and
     /// [`Error::Stopped`].
     pub async fn next(&mut self) -> Result<SessionUpdate, Error> {
+        Ok(self.next_with(|| async {}).await?.0)
+    }
+
+    /// Like [`next`](Self::next), but waits for `reserve` before it reads an update, and returns
+    /// both. A server limits the memory of all its sessions that way.
+    ///
+    /// # Errors
+    /// As [`next`](Self::next).
+    pub async fn next_with<F: Future>(
+        &mut self,
+        reserve: impl Fn() -> F,
+    ) -> Result<(SessionUpdate, F::Output), Error> {
         let inner = self.handle.0.inner.clone();
         let settings = &inner.settings;
         loop {
@@ -150,12 +163,22 @@ impl<S: KeyValueStore, C: Clock> Session<S, C> {
                     continue;
                 }
             }
+
+            // Both are boxed, so that a waiting session needs no memory for them.
+            let mut reserving = Box::pin(reserve());
+            let reserved = match reserving.as_mut().now_or_never() {
+                Some(reserved) => reserved,
+                None => {
+                    // This worker may be slow, and must not keep the others from their turns.
+                    turn = None;
+                    reserving.await
+                }
+            };
             let changes = self.signal.borrow_and_update().changes;
-            // Boxed, so that a waiting session does not reserve memory for it.
             let stepped = Box::pin(self.step(changes)).await;
             drop(turn);
             match stepped {
-                Ok(Some(update)) => return Ok(update),
+                Ok(Some(update)) => return Ok((update, reserved)),
                 Ok(None) => {}
                 Err(Error::Stopped(why)) => return Err(Error::Stopped(why)),
                 Err(_) => self.clock().sleep(settings.retry_delay).await,

@@ -54,7 +54,8 @@ func (n *node) loadOrEnroll(ctx context.Context, token string) error {
 
 	for pauses := newPauses(10 * time.Second); ; {
 		n.id, err = n.enroll(ctx, token)
-		if !errors.Is(err, ErrNotDone) {
+		// A certificate that was issued and got lost does no harm.
+		if !errors.Is(err, ErrNotDone) && !errors.Is(err, ErrUnknownOutcome) {
 			return err
 		}
 		n.log.Warn("can't enroll yet; retrying", "error", err)

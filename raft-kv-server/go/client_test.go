@@ -61,6 +61,7 @@ func TestErrorsSayWhatHasBecomeOfARequest(t *testing.T) {
 	expectError(t, services.Create(ctx, client, web), raftkv.ErrRejected, raftkv.ErrExists)
 	_, err := services.Get(ctx, client, "db")
 	expectError(t, err, raftkv.ErrRejected, raftkv.ErrNotFound)
+	expectError(t, services.Create(ctx, client, &raftkv.Object[service]{Name: "\xff"}), raftkv.ErrRejected)
 
 	outdated := *web
 	web.Spec.Image = "v2"

@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
 )
 
 // What has become of a request that failed.
@@ -134,6 +135,12 @@ func (c classified) Invoke(
 	var member peer.Peer
 	options = append([]grpc.CallOption{grpc.Trailer(&trailer), grpc.Peer(&member)}, options...)
 	if err := c.conn.Invoke(ctx, method, request, response, options...); err != nil {
+		// gRPC finds this only after it has opened a stream, and reports it like a broken one.
+		if message, ok := request.(proto.Message); ok && status.Code(err) == codes.Internal {
+			if _, invalid := proto.Marshal(message); invalid != nil {
+				return rejected("the request can't be encoded: %w", invalid)
+			}
+		}
 		return classify(ctx, err, trailer, member.Addr != nil)
 	}
 	return nil

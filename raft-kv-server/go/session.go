@@ -40,8 +40,10 @@ var (
 // docs/src/orchestrate/workers.md.
 type sessions struct {
 	agent *Agent
-	// token is that of the last update that was applied.
-	token     []byte
+	// token is that of the last update that has arrived.
+	token []byte
+	// parts are those of an update that is not complete. On a slow link, it can take several sessions.
+	parts     []*pb.WorkerUpdate
 	interval  time.Duration
 	slowness  time.Duration
 	taken     int
@@ -89,7 +91,8 @@ func (a *Agent) keepSession() {
 			a.node.reconnect(true)
 			pause = 0
 		case last.member != nil:
-			if errors.Is(err, errLate) && !last.isOpen {
+			// On a slow link, the response is behind a large update, at any member.
+			if errors.Is(err, errLate) && !last.hasUpdated {
 				all.slowness = min(2*all.slowness, maxSlowness)
 			}
 			if !hasWarned {
@@ -119,8 +122,8 @@ type session struct {
 
 	opened             time.Time
 	isOpen, hasUpdated bool
-	// asked is when the request was sent that the next beat answers.
-	asked     time.Time
+	// asked has the times of the requests that no beat has answered, the oldest first.
+	asked     []time.Time
 	heartbeat <-chan time.Time
 	// nextHeartbeat is when that timer fires.
 	nextHeartbeat time.Time
@@ -129,8 +132,6 @@ type session struct {
 	// report is the one that awaits its acknowledgement.
 	report  *pb.WorkerReport
 	reports uint64
-	// parts are those of an update that is not complete.
-	parts []*pb.WorkerUpdate
 }
 
 // run waits for a connection, and returns why the session on it has ended.
@@ -159,6 +160,8 @@ func (s *session) run() error {
 				return err
 			}
 		case <-s.heartbeat:
+			// The member must go on hearing this worker while its beats are late.
+			s.scheduleHeartbeat()
 			s.ask(&pb.WorkerSays{Says: &pb.WorkerSays_Heartbeat{Heartbeat: &pb.WorkerHeartbeat{}}})
 		case <-s.agent.reported:
 		case <-s.ctx.Done():
@@ -223,9 +226,15 @@ func (s *session) close() {
 
 // ask sends a request that a beat answers.
 func (s *session) ask(request *pb.WorkerSays) {
-	s.asked = time.Now()
-	s.watchdog.Reset(s.responseTimeout())
+	if len(s.asked) == 0 {
+		s.watchdog.Reset(s.responseTimeout())
+	}
+	s.asked = append(s.asked, time.Now())
 	s.send(request)
+}
+
+func (s *session) scheduleHeartbeat() {
+	s.heartbeat, s.nextHeartbeat = time.After(s.interval), time.Now().Add(s.interval)
 }
 
 func (s *session) send(message *pb.WorkerSays) {
@@ -286,10 +295,15 @@ func (s *session) takeBeat(beat *pb.WorkerBeat) {
 	}
 	s.isOpen, s.mustClaim = true, false
 	s.interval = time.Duration(max(beat.Milliseconds, 1)) * time.Millisecond
-	s.heartbeat, s.nextHeartbeat = time.After(s.interval), time.Now().Add(s.interval)
+	if s.heartbeat == nil || time.Until(s.nextHeartbeat) > s.interval {
+		s.scheduleHeartbeat()
+	}
 
 	s.agent.member = s.member.endpoint
-	s.agent.lostAt = s.asked.Add(time.Duration(beat.LostAfter) * time.Millisecond)
+	if len(s.asked) > 0 {
+		s.agent.lostAt = s.asked[0].Add(time.Duration(beat.LostAfter) * time.Millisecond)
+		s.asked = s.asked[1:]
+	}
 	s.agent.changed.send()
 
 	n := s.agent.node
@@ -300,13 +314,12 @@ func (s *session) takeBeat(beat *pb.WorkerBeat) {
 
 // takeUpdate applies an update once all its parts are there.
 func (s *session) takeUpdate(last *pb.WorkerUpdate) error {
-	expected := s.token
-	if len(s.parts) > 0 {
-		expected = s.parts[len(s.parts)-1].ResultsIn
-	}
-	if len(last.AppliesTo) > 0 && !bytes.Equal(last.AppliesTo, expected) {
+	if len(last.AppliesTo) == 0 {
+		s.parts = nil
+	} else if !bytes.Equal(last.AppliesTo, s.token) {
 		return errors.New("an update is missing")
 	}
+	s.token = last.ResultsIn
 	if s.parts = append(s.parts, last); last.More {
 		return nil
 	}
@@ -314,7 +327,7 @@ func (s *session) takeUpdate(last *pb.WorkerUpdate) error {
 	for _, part := range s.parts {
 		s.agent.apply(part)
 	}
-	s.parts, s.token, s.slowness, s.hasUpdated = nil, last.ResultsIn, 1, true
+	s.parts, s.slowness, s.hasUpdated = nil, 1, true
 	s.agent.isCurrent = true
 	s.agent.changed.send()
 	return nil

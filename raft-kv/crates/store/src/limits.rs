@@ -61,8 +61,8 @@ pub const MAX_LEASE_TTL: i64 = 9_000_000_000;
 /// Shortest time to live of a lease, in seconds. Shorter ones are raised to it.
 pub const MIN_LEASE_TTL: i64 = 2;
 /// Maximum size to which a user that is not an administrator can grow a lease, in bytes: keys,
-/// values and [`LEASE_KEY_BYTES`] for each key. All writes wait while the keys of a lease are
-/// deleted.
+/// values and [`LEASE_KEY_BYTES`] for each key, or [`KEY_WEIGHT`] times a long key. All writes wait
+/// while the keys of a lease are deleted.
 pub const MAX_CLIENT_LEASE_BYTES: usize = 8 * 1024 * 1024;
 /// Amount that each key adds to the size of its lease besides the key and its value, in bytes.
 pub const LEASE_KEY_BYTES: usize = 512;
@@ -134,6 +134,9 @@ pub const MAX_ROLES: u64 = 10_000;
 pub const MAX_USER_ROLES: usize = 256;
 /// Maximum number of permissions of one role.
 pub const MAX_ROLE_PERMISSIONS: usize = 1024;
+/// Maximum size of the keys in the permissions of one role, in bytes. Each request of its users reads
+/// them.
+pub const MAX_ROLE_BYTES: usize = 256 * 1024;
 
 // Quota and disk space
 
@@ -224,7 +227,10 @@ const _: () = {
     assert!(2 * MAX_TXN_DEPTH + 7 <= raft_kv_types::codec::MAX_DEPTH as usize);
     // A lease that is too small for steps can always expire in one batch.
     assert!(
-        APPLY_STEP_BYTES + MAX_KEY_BYTES + MAX_VALUE_BYTES + APPLY_STEP_KEYS * LEASE_KEY_BYTES
+        APPLY_STEP_BYTES
+            + KEY_WEIGHT * MAX_KEY_BYTES
+            + MAX_VALUE_BYTES
+            + APPLY_STEP_KEYS * LEASE_KEY_BYTES
             <= MAX_EXPIRY_BYTES
     );
     assert!(MAX_SCHEDULE_KEEP as usize <= MAX_POINTS && MAX_DIFF_PAGE_BYTES < MAX_RESPONSE_BYTES);

@@ -10,15 +10,10 @@ use super::error::ApplyError;
 use super::limited_view::read_limited;
 use crate::limits::{
     DELETE_KEY_BYTES, MAX_CLIENT_CHANGED_KEYS, MAX_DELETE_BYTES, MAX_RESPONSE_BYTES,
-    MAX_TXN_READ_KEYS, RESPONSE_KEY_BYTES, SKIPPED_KEY_BYTES, VALUE_READ_BYTES,
+    MAX_TXN_READ_KEYS, SKIPPED_KEY_BYTES, VALUE_READ_BYTES,
 };
-use crate::sizes::delete_size;
+use crate::sizes::{delete_size, response_size};
 use crate::tables::StateView;
-
-/// The size of a key in a response, in bytes.
-pub fn response_size(key: usize, value: usize) -> usize {
-    key.saturating_add(value).saturating_add(RESPONSE_KEY_BYTES)
-}
 
 /// The remaining limits of one request, in bytes unless noted otherwise.
 #[derive(Debug)]

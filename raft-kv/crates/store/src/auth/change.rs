@@ -16,8 +16,8 @@ use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
 use crate::command::CommandResponse;
 use crate::limits::{
-    MAX_AUTH_NAME_BYTES, MAX_ROLE_PERMISSIONS, MAX_ROLES, MAX_SECRET_BYTES, MAX_USER_ROLES,
-    MAX_USERS,
+    MAX_AUTH_NAME_BYTES, MAX_ROLE_BYTES, MAX_ROLE_PERMISSIONS, MAX_ROLES, MAX_SECRET_BYTES,
+    MAX_USER_ROLES, MAX_USERS,
 };
 use crate::tables::Table;
 use crate::trust::check_key;
@@ -325,6 +325,13 @@ fn role_grant(batch: &mut ApplyBatch, name: &str, permission: &Permission) -> Ch
         }
         Err(at) => record.permissions.insert(at, permission.clone()),
     }
+
+    let size = |held: &Permission| held.range.key.len() + held.range.end.len();
+    if record.permissions.iter().map(size).sum::<usize>() > MAX_ROLE_BYTES {
+        let why = format!("their keys would have more than {MAX_ROLE_BYTES} bytes; grant prefixes");
+        return Err(Rejection::invalid("the role's permissions", why).into());
+    }
+
     record.changed_at = now(batch);
     batch.overlay.put(Table::Trust, role_key(name), &record);
     Ok(true)

@@ -59,23 +59,34 @@ pub fn validate(request: &UndoRequest) -> Result<(), Rejection> {
     validate::key_range(&request.range)
 }
 
-/// The keys in the request's range that its revision changed, and the cost of finding them.
+/// The keys in the request's range that its revision changed, and the cost of finding and reading
+/// them. Checks the limits, without reading a value.
 fn changed_keys(
     view: &dyn StateView,
+    current: Revision,
     request: &UndoRequest,
     is_limited: bool,
 ) -> Result<(Vec<Bytes>, u64), ApplyError> {
     let revision = request.revision;
     let range = &request.range;
-    if range.is_single() {
-        let changed = last_change(view, &range.key, revision - 1, revision)?;
-        return Ok((changed.map(|_| range.key.clone()).into_iter().collect(), 0));
-    }
-    let mut all = ChangedKeys::new(view, revision - 1, revision);
     let mut keys = Vec::new();
-    let mut searched = 0;
-    // The keys alone may exceed it.
     let mut budget = UndoBudget { is_limited, cost: 0, bytes: 0 };
+    let mut add = |key: Bytes| -> Result<(), ApplyError> {
+        let value_bytes = value_len(view, &key, revision - 1)? + value_len(view, &key, current)?;
+        budget.add_key(key.len(), value_bytes)?;
+        keys.push(key);
+        Ok(())
+    };
+
+    if range.is_single() {
+        if last_change(view, &range.key, revision - 1, revision)?.is_some() {
+            add(range.key.clone())?;
+        }
+        return Ok((keys, budget.cost));
+    }
+
+    let mut all = ChangedKeys::new(view, revision - 1, revision);
+    let mut searched = 0;
     while let Some((_, key)) = all.next_key()? {
         searched += 1;
         if is_limited && searched > MAX_CLIENT_CHANGED_KEYS * CHANGES_PER_READ {
@@ -87,11 +98,10 @@ fn changed_keys(
         }
 
         if range.contains(&key) {
-            budget.add_key(key.len(), 0)?;
-            keys.push(key);
+            add(key)?;
         }
     }
-    Ok((keys, searched / CHANGES_PER_READ))
+    Ok((keys, budget.cost + searched / CHANGES_PER_READ))
 }
 
 fn plan(
@@ -103,7 +113,7 @@ fn plan(
     let revision = request.revision;
     check_revision(revision, compacted, current)?;
 
-    let (keys, search_cost) = changed_keys(view, request, is_limited)?;
+    let (keys, cost) = changed_keys(view, current, request, is_limited)?;
     if keys.is_empty() {
         let what = format!(
             "change of these keys in revision {revision}; `raft-kv history` lists their changes"
@@ -114,12 +124,7 @@ fn plan(
     let mut steps = Vec::new();
     let mut kept = Vec::new();
     let mut kept_keys = KeptCounts::default();
-    let mut budget = UndoBudget { is_limited, cost: 0, bytes: 0 };
     for key in keys {
-        // The limits are checked before the values are read.
-        let value_bytes = value_len(view, &key, revision - 1)? + value_len(view, &key, current)?;
-        budget.add_key(key.len(), value_bytes)?;
-
         let Some(versions) = differing(view, &key, revision - 1, Some(current))? else { continue };
         match versions.effect(Operation::Undo) {
             Effect::Reverted => {
@@ -141,7 +146,7 @@ fn plan(
         );
         return Err(Rejection::invalid("revision", why).into());
     }
-    Ok(UndoPlan { steps, kept, kept_keys, cost: budget.cost + search_cost })
+    Ok(UndoPlan { steps, kept, kept_keys, cost })
 }
 
 /// Rejects a revision that does not exist yet, or whose preceding state can't be read any more.

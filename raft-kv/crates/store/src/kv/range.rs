@@ -18,8 +18,9 @@ use super::count_cache::range_after;
 use super::versions::{count, version_at, versions};
 use crate::apply::error::ApplyError;
 use crate::apply::limited_view::record_cost;
-use crate::apply::request_budget::{RequestBudget, response_size};
+use crate::apply::request_budget::RequestBudget;
 use crate::history::points::pin_exists;
+use crate::sizes::response_size;
 use crate::tables::format::{
     BorrowedValue, StoredValue, VersionRecord, borrow_version, separate_value,
 };

@@ -13,6 +13,7 @@ use crate::auth::KeyRangeSet;
 use crate::history;
 use crate::kv::versions::{Versions, version_at};
 use crate::limits::{LEASE_KEY_BYTES, MAX_CLIENT_LEASE_BYTES};
+use crate::sizes::leased_size;
 use crate::tables::format::{
     LeaseRecord, attached_key, damaged, decode, from_lease_key, lease_key, load, load_meta, meta,
 };
@@ -130,11 +131,6 @@ pub fn lists_only(
     Ok(is_within)
 }
 
-/// The cost of deleting a key whose value has `value` bytes, in bytes.
-fn weight(key: &[u8], value: usize) -> u64 {
-    key.len().saturating_add(value).saturating_add(LEASE_KEY_BYTES) as u64
-}
-
 /// Adds a key to the size of its lease. Has no effect if the lease is being ended.
 pub fn hold(
     state: &mut Overlay,
@@ -142,7 +138,7 @@ pub fn hold(
     key: &[u8],
     value: usize,
 ) -> Result<(), StorageFailure> {
-    counted(state, id, |held| held.saturating_add(weight(key, value)))
+    counted(state, id, |held| held.saturating_add(leased_size(key.len(), value)))
 }
 
 /// Subtracts a key that is detached or deleted from the size of its lease.
@@ -152,7 +148,7 @@ pub fn release(
     key: &[u8],
     value: usize,
 ) -> Result<(), StorageFailure> {
-    counted(state, id, |held| held.saturating_sub(weight(key, value)))
+    counted(state, id, |held| held.saturating_sub(leased_size(key.len(), value)))
 }
 
 fn counted(
@@ -183,12 +179,14 @@ pub fn check_lease_size(
     }
 
     let held = held(batch.view(), id)?;
-    let others = held.saturating_sub(before.map_or(0, |before| weight(key, before)));
-    if others.saturating_add(weight(key, value)) > held.max(MAX_CLIENT_LEASE_BYTES as u64) {
+    let others = held.saturating_sub(before.map_or(0, |before| leased_size(key.len(), before)));
+    if others.saturating_add(leased_size(key.len(), value))
+        > held.max(MAX_CLIENT_LEASE_BYTES as u64)
+    {
         let why = format!(
             "its keys would have more than {MAX_CLIENT_LEASE_BYTES} bytes, including \
-             {LEASE_KEY_BYTES} for each key, and all other writes would wait while they are \
-             deleted; attach the key to another lease"
+             {LEASE_KEY_BYTES} for each key and more for a long one, and all other writes would \
+             wait while they are deleted; attach the key to another lease"
         );
         return Err(Rejection::invalid("lease", why).into());
     }
@@ -217,7 +215,7 @@ fn records<T>(
         .collect()
 }
 
-/// The size of a lease's keys in bytes, with [`LEASE_KEY_BYTES`] for each; 0 for an unknown lease.
+/// The sum of the [sizes](leased_size) of a lease's keys, in bytes; 0 for an unknown lease.
 pub fn held(view: &dyn StateView, id: LeaseId) -> Result<u64, StorageFailure> {
     Ok(load::<LeaseRecord>(view, Table::Lease, &lease_key(id))?.map_or(0, |record| record.held))
 }

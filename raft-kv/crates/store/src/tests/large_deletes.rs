@@ -2,7 +2,9 @@
 
 use super::*;
 use crate::auth::KeyRangeSet;
-use crate::limits::{APPLY_STEP_BYTES, APPLY_STEP_KEYS, KEY_WEIGHT, MAX_KEY_BYTES, MAX_TXN_OPS};
+use crate::limits::{
+    APPLY_STEP_BYTES, APPLY_STEP_KEYS, KEY_WEIGHT, MAX_EXPIRY_BYTES, MAX_KEY_BYTES, MAX_TXN_OPS,
+};
 
 const LEASE: LeaseId = 7;
 const KEYS: usize = 3 * APPLY_STEP_KEYS;
@@ -117,6 +119,21 @@ fn long_keys_count_several_times() {
         partial_states += usize::from(bench.view(read::is_partially_applied).unwrap());
     }
     assert_eq!(partial_states, 8);
+}
+
+#[test]
+fn few_leases_with_long_keys_expire_together() {
+    let per_entry = MAX_EXPIRY_BYTES / (KEY_WEIGHT * MAX_KEY_BYTES);
+    let ids = Vec::from_iter(1..=per_entry as LeaseId + 1);
+    let mut bench = Bench::new();
+    for &id in &ids {
+        let key = format!("{id:03}{}", "k".repeat(MAX_KEY_BYTES - 3));
+        bench.ask(Command::LeaseGrant { id, ttl: 9 }).unwrap();
+        bench.ask(Command::Put(PutRequest::new(key, "").with_lease(id))).unwrap();
+    }
+
+    bench.ask(Command::LeaseExpire { ids, term: bench.term }).unwrap();
+    assert_eq!(bench.machine.usage().keys, 1);
 }
 
 #[test]

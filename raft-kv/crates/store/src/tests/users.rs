@@ -11,7 +11,7 @@ use super::costs::CountingView;
 use super::*;
 use crate::apply::error::split_rejection;
 use crate::auth::{AccessRequest, Authorizer, authorize, still_authorized};
-use crate::limits::{MAX_AUTH_NAME_BYTES, MAX_KEY_BYTES};
+use crate::limits::{MAX_AUTH_NAME_BYTES, MAX_KEY_BYTES, MAX_ROLE_BYTES};
 
 const HASH: &str = "$2b$04$......................K6LxGZFnNZUnFDHWVFwL3W6KBEdHCZW";
 
@@ -981,4 +981,17 @@ fn a_request_is_accepted_exactly_if_every_key_is_allowed() {
     for seed in 0..SEEDS {
         run(seed);
     }
+}
+
+#[test]
+fn a_role_has_few_long_keys() {
+    let grant = |number: usize| {
+        role_grant("r", PermissionKind::Read, KeyRange::key(vec![number as u8; MAX_KEY_BYTES]))
+    };
+    let mut bench = Bench::new();
+    bench.auth_ok([role_add("r")]);
+    bench.auth_ok((1..=MAX_ROLE_BYTES / MAX_KEY_BYTES).map(grant));
+
+    let rejected = bench.auth(grant(0)).unwrap_err();
+    assert!(rejected.to_string().contains("grant prefixes"), "{rejected}");
 }

@@ -8,7 +8,9 @@ use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{Effect, Operation, Revision, StateClass};
 
 use crate::kv::versions::{SortedLookup, superseded_at, version_at};
+use crate::limits::APPLY_STEP_BYTES;
 use crate::mutation;
+use crate::sizes::change_size;
 use crate::tables::StateView;
 use crate::tables::format::VersionRecord;
 
@@ -74,14 +76,30 @@ pub fn rewritten(
     Ok(VersionPair::of(key, then, now))
 }
 
-/// Like [`rewritten`] for the current revision, and for many keys in ascending order. Returns those
-/// that were written. Takes a fraction of the time if the keys are close together.
-pub fn all_rewritten(
+/// Like [`rewritten`] for the current revision, and for the next of the `changed` keys, which are in
+/// ascending order. Takes a fraction of the time if the keys are close together.
+///
+/// Takes as many as a step of `step_keys` does, and one more, which shows whether another step
+/// follows. Returns those that were written, or `None` if no key was left.
+pub fn next_rewritten(
     view: &dyn StateView,
-    keys: Vec<Bytes>,
+    changed: &mut impl Iterator<Item = Result<Bytes, StorageFailure>>,
+    step_keys: usize,
     pin: Revision,
-) -> Result<Vec<(Bytes, VersionPair)>, StorageFailure> {
-    let Some(last) = keys.last() else { return Ok(Vec::new()) };
+) -> Result<Option<Vec<(Bytes, VersionPair)>>, StorageFailure> {
+    let mut keys = Vec::new();
+    let mut bytes = 0;
+    for key in changed {
+        let key = key?;
+        let is_full = keys.len() >= step_keys || bytes >= APPLY_STEP_BYTES;
+        bytes += change_size(key.len(), 0);
+        keys.push(key);
+        if is_full {
+            break;
+        }
+    }
+
+    let Some(last) = keys.last() else { return Ok(None) };
     let mut lookup = SortedLookup::up_to(view, last);
 
     let mut found = Vec::with_capacity(keys.len());
@@ -93,7 +111,7 @@ pub fn all_rewritten(
         let then = lookup.superseded_at(&key, pin)?;
         found.extend(VersionPair::of(&key, then, now).map(|versions| (key, versions)));
     }
-    Ok(found)
+    Ok(Some(found))
 }
 
 /// Like [`rewritten`], but `None` also if both versions have the same value and lease.

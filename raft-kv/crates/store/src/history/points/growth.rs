@@ -4,35 +4,39 @@ use bytes::Bytes;
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{KeyRange, PointChange, Revision};
 
-use super::compare::{VersionPair, rewritten};
+use super::compare::{VersionPair, next_rewritten, rewritten};
 use super::records::{known, pin_exists, rolled_back};
 use super::segments::ChangedSince;
 use crate::apply::error::ApplyError;
 use crate::apply::limited_view::read_limited;
 use crate::apply::request_budget::too_many_changes;
 use crate::history::key_history::{ChangedKeys, Revisions};
-use crate::limits::{MAX_CLIENT_CHANGED_KEYS, SKIPPED_KEYS_PER_READ, VALUE_READ_BYTES};
+use crate::limits::{
+    APPLY_STEP_KEYS, MAX_CLIENT_CHANGED_KEYS, SKIPPED_KEYS_PER_READ, VALUE_READ_BYTES,
+};
 use crate::tables::StateView;
 use crate::tables::format::VersionRecord;
 
 /// Returns the increase of the live keys and values in bytes; negative if they would shrink. 0 if
 /// `change` is not a rollback or its point does not exist.
 ///
-/// Reads only records, not values, and holds one key at a time. The cost is proportional to the
-/// changes since the point.
+/// Reads only records, not values, and holds the keys of one step at a time. The cost is
+/// proportional to the changes since the point.
 pub fn growth(view: &dyn StateView, change: &PointChange) -> Result<i128, StorageFailure> {
     let PointChange::Rollback { point: name, prefix, secrets, .. } = change else { return Ok(0) };
     let Some((pin, range)) = rolled_back(view, name, prefix.as_ref())? else { return Ok(0) };
+    let mut changed = ChangedSince::new(view, pin, &range, None)?;
+
     let mut grown = 0;
-    for key in ChangedSince::new(view, pin, &range, None)? {
-        let key = key?;
-        let found = rewritten(view, &key, pin, None)?
-            .filter(|found| found.is_rolled_back() && !secrets.keeps(&key));
-        let Some(VersionPair { then, now, .. }) = found else { continue };
-        let size = |version: Option<VersionRecord>| {
-            version.map_or(0, |it| (key.len() + it.value_len()) as i128)
-        };
-        grown += size(then) - size(now);
+    while let Some(found) = next_rewritten(view, &mut changed, APPLY_STEP_KEYS, pin)? {
+        for (key, versions) in found {
+            let size = |version: Option<VersionRecord>| {
+                version.map_or(0, |it| (key.len() + it.value_len()) as i128)
+            };
+            if versions.is_rolled_back() && !secrets.keeps(&key) {
+                grown += size(versions.then) - size(versions.now);
+            }
+        }
     }
     Ok(grown)
 }

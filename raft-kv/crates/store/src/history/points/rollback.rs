@@ -14,7 +14,7 @@ use raft_kv_types::{
     RollbackResult, SecretRollback, undo_point_name,
 };
 
-use super::compare::{VersionPair, all_rewritten};
+use super::compare::{VersionPair, next_rewritten};
 use super::edit::{admit, place, put_undo};
 use super::records::{known, pin_exists, pins};
 use super::segments::{ChangedSince, changed_key};
@@ -22,14 +22,11 @@ use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
 use crate::apply::partial_entry::PartialEntry;
 use crate::command::CommandResponse;
-use crate::limits::{APPLY_STEP_BYTES, MAX_KEY_BYTES, UNDO_POINT_LIFETIME};
+use crate::limits::{APPLY_STEP_BYTES, UNDO_POINT_LIFETIME};
 use crate::mutation;
 use crate::sizes::change_size;
 use crate::tables::Table;
 use crate::tables::format::{VersionRecord, log_key, logged_changes};
-
-/// The number of keys whose versions are looked up together. They fit into a step at any length.
-const MAX_LOOKUP_KEYS: usize = APPLY_STEP_BYTES / MAX_KEY_BYTES;
 
 /// Executes one step. Returns the response after the last one. Only the first step can reject the
 /// command.
@@ -165,22 +162,17 @@ fn next_keys(
     let mut keys = Vec::new();
     let mut bytes = 0;
 
-    loop {
-        // One key more than the step takes shows whether another step follows.
-        let wanted = (batch.options.step_keys + 1 - keys.len()).min(MAX_LOOKUP_KEYS);
-        let candidates = changed.by_ref().take(wanted).collect::<Result<Vec<_>, _>>()?;
-        if candidates.is_empty() {
-            return Ok((keys, false));
-        }
-
-        for (key, versions) in all_rewritten(batch.view(), candidates, pin)? {
-            if keys.len() >= batch.options.step_keys || bytes >= APPLY_STEP_BYTES {
+    let step_keys = batch.options.step_keys;
+    while let Some(found) = next_rewritten(batch.view(), &mut changed, step_keys, pin)? {
+        for (key, versions) in found {
+            if keys.len() >= step_keys || bytes >= APPLY_STEP_BYTES {
                 return Ok((keys, true));
             }
             bytes += change_size(key.len(), 0);
             keys.push((key, versions));
         }
     }
+    Ok((keys, false))
 }
 
 /// Restores a key that has no lease, and returns how many bytes this processed.

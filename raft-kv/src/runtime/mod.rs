@@ -76,6 +76,8 @@ pub struct RuntimeParts {
     pub log_retention: LogRetention,
     /// The limits for watchers.
     pub watches: WatchCapacity,
+    /// The limit for leases.
+    pub max_leases: usize,
 }
 
 /// The running loop of a node: its threads, and access to its state.
@@ -139,7 +141,16 @@ impl NodeRuntime {
         transport: Arc<dyn PeerTransport>,
         peers: PeerRuntime,
     ) -> Result<Self, StorageFailure> {
-        let RuntimeParts { identity, log, writer, state, folder, log_retention, watches } = parts;
+        let RuntimeParts {
+            identity,
+            log,
+            writer,
+            state,
+            folder,
+            log_retention,
+            watches,
+            max_leases,
+        } = parts;
         let incoming = Arc::new(IncomingSnapshot::new(&folder)?);
         let checkpoints = snapshots::CheckpointStore::new(&folder)?;
         let applier = Applier::open(state.clone(), identity.me, identity.boot)?;
@@ -159,7 +170,9 @@ impl NodeRuntime {
         let own_kind = Arc::new(OwnKind::new(identity.me));
         own_kind.update(&start);
 
-        let engine = Engine::new(&identity, log, start)?.with_log_retention(log_retention);
+        let engine = Engine::new(&identity, log, start)?
+            .with_log_retention(log_retention)
+            .with_max_leases(max_leases);
         let (to_raft, raft_inbox) = unbounded_channel();
         let (to_log, log_inbox) = channel();
         let (to_apply, apply_inbox) = channel();

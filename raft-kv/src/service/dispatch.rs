@@ -174,9 +174,9 @@ impl Service {
             // Leases
             LeaseKeepAlive(id) => leases::keep_alive(member, id, timeout).await,
             LeaseTimeToLive { id, keys } => {
-                leases::time_to_live(member, origin, id, keys, timeout).await
+                leases::time_to_live(member, &self.responses, origin, id, keys, timeout).await
             }
-            Leases => leases::list(member, origin, timeout).await,
+            Leases => leases::list(member, &self.responses, origin, timeout).await,
 
             // History and rollback points
             History(request) => history::history(member, origin, request, timeout).await,

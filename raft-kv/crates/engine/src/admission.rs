@@ -61,7 +61,7 @@ impl<L: LogView> Engine<L> {
             // A cluster version that is applied here precedes in the log everything proposed from
             // now on.
             check_command(command, self.supported_versions.cluster)?;
-            self.leases.admit(origin.node, command)?;
+            self.leases.admit(origin.node, command, self.max_leases)?;
         }
 
         // A member with this many waiting reads is overloaded, and takes no request of any kind.

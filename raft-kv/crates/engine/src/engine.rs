@@ -189,6 +189,7 @@ pub struct Engine<L: LogView> {
     pub(crate) lease_calls: LeaseCalls,
     pub(crate) transfers: Vec<PendingTransfer>,
     pub(crate) leases: LeaseTimers,
+    pub(crate) max_leases: usize,
     pub(crate) lease_clock: LeaseClock,
     pub(crate) lease_handover: LeaseHandover,
     pub(crate) members: Vec<Member>,
@@ -266,6 +267,7 @@ impl<L: LogView> Engine<L> {
             lease_calls: LeaseCalls::default(),
             transfers: Vec::new(),
             leases,
+            max_leases: crate::limits::MAX_LEASES,
             lease_clock: LeaseClock::default(),
             lease_handover: LeaseHandover::default(),
             members: start.members.unwrap_or_default(),
@@ -290,6 +292,13 @@ impl<L: LogView> Engine<L> {
             commit_announcer: CommitAnnouncer::default(),
             wall_clock: 0,
         })
+    }
+
+    /// Lowers the number of leases up to which this member's clients get new ones.
+    #[must_use]
+    pub fn with_max_leases(mut self, max_leases: usize) -> Self {
+        self.max_leases = max_leases;
+        self
     }
 
     /// Replaces the rules for flushing the state and keeping the log.

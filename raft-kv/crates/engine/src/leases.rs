@@ -23,6 +23,8 @@ use crate::{limits, mutation};
 const EXPIRY_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of expiries that are proposed and not applied yet. Writes wait behind them.
 const MAX_EXPIRING: usize = 4 * limits::MAX_LEASES_PER_EXPIRY;
+/// What a client with too many leases has used up.
+const LIMITED_LEASES: &str = "leases that the setting `memory` allows";
 
 #[derive(Debug, Default)]
 struct LeaseDeadlines {
@@ -92,16 +94,20 @@ impl LeaseTimers {
         }
     }
 
-    /// Rejects a command that grants a lease to a client that has its share of
-    /// [`limits::MAX_LEASES`]: as many as are still free. Those that are being granted are not
-    /// counted, so the client can have a few more.
-    pub fn admit(&self, node: Option<NodeId>, command: &Command) -> Result<(), Error> {
+    /// Rejects a command that grants a lease to a client that has its share of `max`: as many as
+    /// are still free. Those that are being granted are not counted, so the client can have a few
+    /// more.
+    pub fn admit(&self, node: Option<NodeId>, command: &Command, max: usize) -> Result<(), Error> {
         if node.is_none() || !matches!(command, Command::LeaseGrant { .. }) {
             return Ok(());
         }
         let held = self.by_node.get(&node).copied().unwrap_or_default();
-        let free = limits::MAX_LEASES.saturating_sub(self.granted.len());
-        if held < free { Ok(()) } else { Err(Error::NotDone(NotDone::limit_reached("leases"))) }
+        let free = max.saturating_sub(self.granted.len());
+        if held < free {
+            Ok(())
+        } else {
+            Err(Error::NotDone(NotDone::limit_reached(LIMITED_LEASES)))
+        }
     }
 
     /// Takes in which leases were granted or ended by the entries up to `index`.
@@ -489,21 +495,21 @@ mod tests {
     #[test]
     fn a_client_leaves_leases_to_others() {
         let grant = Command::LeaseGrant { id: 1, ttl: 5 };
-        let half = limits::MAX_LEASES as LeaseId / 2;
+        let (max, half) = (100, 50);
         let of_one = |id| LeaseChange::Granted { id, ttl: 5, node: Some(NodeId(1)) };
         let mut leases = LeaseTimers::default();
         leases.reset(&(1..half).map(of_one).collect::<Vec<_>>(), 1, s(0));
-        assert_eq!(leases.admit(Some(NodeId(1)), &grant), Ok(()));
+        assert_eq!(leases.admit(Some(NodeId(1)), &grant, max), Ok(()));
         leases.applied(&[of_one(half)], 1, s(0));
         assert_eq!(
-            leases.admit(Some(NodeId(1)), &grant),
-            Err(Error::NotDone(NotDone::limit_reached("leases")))
+            leases.admit(Some(NodeId(1)), &grant, max),
+            Err(Error::NotDone(NotDone::limit_reached(LIMITED_LEASES)))
         );
-        assert_eq!(leases.admit(Some(NodeId(2)), &grant), Ok(()));
-        assert_eq!(leases.admit(None, &grant), Ok(()), "of a member itself");
+        assert_eq!(leases.admit(Some(NodeId(2)), &grant, max), Ok(()));
+        assert_eq!(leases.admit(None, &grant, max), Ok(()), "of a member itself");
         let ended: Vec<_> = (1..=half).map(|id| LeaseChange::Ended { id }).collect();
         leases.applied(&ended[..1], 1, s(0));
-        assert_eq!(leases.admit(Some(NodeId(1)), &grant), Ok(()));
+        assert_eq!(leases.admit(Some(NodeId(1)), &grant, max), Ok(()));
         leases.applied(&ended, 1, s(0));
         assert!(leases.by_node.is_empty());
     }

@@ -7,8 +7,8 @@ pub use raft_kv_store::limits::*;
 
 // Leases
 
-/// Maximum number of leases. One client can have half of them. Only the members themselves can have
-/// more, for example for the sessions of workers.
+/// Maximum number of leases. It is lower with less than 1 GiB of memory. One client can have half of
+/// them. Only the members themselves can have more, for example for the sessions of workers.
 pub const MAX_LEASES: usize = 500_000;
 
 // Ranges and watches

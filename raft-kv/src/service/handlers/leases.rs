@@ -9,9 +9,11 @@ use raft_kv_store::auth::AccessRequest;
 use raft_kv_types::error::Error;
 use raft_kv_types::{LeaseId, LeaseStatus};
 
+use crate::limits::MAX_RESPONSE_BYTES;
 use crate::member::context::MemberContext;
 use crate::service::access::auth::read_authorized;
 use crate::service::access::origin::RequestOrigin;
+use crate::service::access::response_memory::ResponseMemory;
 
 pub(crate) async fn keep_alive(
     member: &MemberContext,
@@ -27,6 +29,7 @@ pub(crate) async fn keep_alive(
 
 pub(crate) async fn time_to_live(
     member: &MemberContext,
+    responses: &ResponseMemory,
     origin: &RequestOrigin,
     id: LeaseId,
     with_keys: bool,
@@ -34,6 +37,7 @@ pub(crate) async fn time_to_live(
 ) -> ServiceResult {
     let mut status = lease_status(member, NodeRequest::Lease { id, renew: false }, timeout).await?;
     if with_keys {
+        let _reserved = responses.reserve(origin, MAX_RESPONSE_BYTES, timeout).await?;
         let keys = origin.read_latest(member, timeout, move |view, caller| {
             let keys = || raft_kv_store::read::lease_keys(view, id);
             read_authorized(view, caller, &AccessRequest::LeaseKeys(id), false, keys)
@@ -58,9 +62,11 @@ async fn lease_status(
 /// members order the leases by their time to live.
 pub(crate) async fn list(
     member: &MemberContext,
+    responses: &ResponseMemory,
     origin: &RequestOrigin,
     timeout: Duration,
 ) -> ServiceResult {
+    let _reserved = responses.reserve(origin, MAX_RESPONSE_BYTES, timeout).await?;
     let leases = origin.read_latest(member, timeout, |view, caller| {
         read_authorized(view, caller, &AccessRequest::Leases, false, || {
             raft_kv_store::read::leases(view).map(Ok)

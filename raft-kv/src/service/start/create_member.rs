@@ -302,7 +302,8 @@ fn open_disk(
     };
     let folder = dir.path().to_path_buf();
     let watches = tuning.memory.watch_capacity();
-    Ok(RuntimeParts { identity, log, writer, state, folder, log_retention, watches })
+    let max_leases = tuning.memory.buffer(crate::limits::MAX_LEASES);
+    Ok(RuntimeParts { identity, log, writer, state, folder, log_retention, watches, max_leases })
 }
 
 /// Has the cluster replace this member by a new one, and begins again with an empty directory.

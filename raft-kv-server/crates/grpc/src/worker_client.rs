@@ -198,6 +198,8 @@ struct SessionConnection {
     /// Set if it only lasts until another session is open. The manager still gets the heartbeats
     /// until then.
     leaving: Option<Leaving>,
+    /// Whether a whole update has arrived.
+    has_updated: bool,
     unacknowledged: Option<SentReport>,
 }
 
@@ -352,6 +354,7 @@ impl SessionRequest {
             asked: None,
             unanswered: [sent].into(),
             leaving: None,
+            has_updated: false,
             unacknowledged: None,
         };
         Ok((connection, first))
@@ -685,6 +688,10 @@ impl WorkerClient {
             // The next call sends the new statuses.
             () = self.reporter.0.more.notified(), if can_report => SessionEvent::Nothing,
             () = sleep_until_or_never(deadline) => {
+                if !connection.has_updated {
+                    // On a slow link, the response is behind a large update, at any manager.
+                    self.slowness = (self.slowness * 2).min(MAX_SLOWNESS);
+                }
                 self.failed = Some(connection.endpoint.clone());
                 self.pause = self.longest_pause();
                 self.leave(Leaving::UnlessItResponds);
@@ -752,7 +759,10 @@ impl WorkerClient {
                 }
             },
             ManagerMessage::Update(update) => match worker_messages::to_update(update) {
-                Some(update) => self.apply(update),
+                Some(update) => {
+                    connection.has_updated |= !update.more;
+                    self.apply(update)
+                }
                 None => SessionEvent::Ended(Ended::Mistake),
             },
         }

@@ -408,7 +408,8 @@ where
     let mut pause = FIRST_RETRY_PAUSE;
     loop {
         match request().await {
-            Err(error @ ClusterError::NotDone(_)) => {
+            // Nothing has the key of a certificate that was issued and got lost.
+            Err(error @ (ClusterError::NotDone(_) | ClusterError::Unknown(_))) => {
                 tracing::warn!(%error, "no manager responds; retrying")
             }
             other => return other,

@@ -191,7 +191,9 @@ fn restored_text(made: &RestoredCluster, plan: &RestorePlan, data_dir: &Path) ->
             .map(|what| format!("warning: later revocation undone: {what}")),
     );
     lines.extend(closed_fences(made.closed_fences));
-    lines.extend(made.locked.then(|| "the member needs the cluster's unlock key".into()));
+    lines.extend(
+        made.locked.then(|| "the member needs the unlock key that the cluster had then".into()),
+    );
     lines.push(how_to_start(plan, data_dir));
     lines.join("\n")
 }

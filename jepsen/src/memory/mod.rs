@@ -6,6 +6,7 @@
 //! suites it records no history, which would be larger than the data.
 
 mod mirror;
+mod objects;
 mod requests;
 mod small_writes;
 
@@ -59,6 +60,7 @@ pub async fn run(binary: &Path, dir: &Path) -> Result<Vec<Verdict>, String> {
 
     run.fill(&requests).await?;
     run.read(&requests).await?;
+    run.orchestrate(&requests).await?;
     run.write(&requests).await?;
     let before_deletes = try_join_all(mirrors.iter().map(|it| it.compare(&requests))).await?;
     run.delete(&requests).await?;
@@ -110,6 +112,15 @@ impl Run {
         self.step("sorted lists and transactions", requests.read_largest_responses()).await?;
         self.step("gets of large values", requests.get_large_values()).await?;
         self.step("the most watches", requests.watch_until_refused()).await
+    }
+
+    async fn orchestrate(&mut self, requests: &Requests) -> Result<(), String> {
+        self.step("create large objects", requests.create_objects()).await?;
+        self.step("an index of them", requests.index_objects()).await?;
+        self.step("gets and lists of them", requests.read_objects()).await?;
+        self.step("watches of a large object", requests.watch_objects()).await?;
+        self.step("workers that need it", requests.connect_workers()).await?;
+        self.step("lists of empty changes", requests.apply_empty_changes()).await
     }
 
     async fn write(&mut self, requests: &Requests) -> Result<(), String> {

@@ -52,13 +52,13 @@ const LONG_KEYS: usize = 6000;
 const ALIKE_KEYS: usize = 3;
 
 /// The number of clients that send a large request at once, each on its own connection.
-const CLIENTS: usize = 12;
+pub const CLIENTS: usize = 12;
 /// The number of keys in a page of large values.
 const PAGE_KEYS: usize = 50;
 /// The number of short requests for large values that are sent at once.
 const BURST: usize = 150;
 /// The number of writes in progress while the keys are created.
-const WRITERS: usize = 8;
+pub const WRITERS: usize = 8;
 
 const POINT: &str = "before-the-deletes";
 /// How long the result of a large delete, or a member that catches up, may take.
@@ -68,8 +68,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Sends the requests.
 #[derive(Clone)]
 pub struct Requests {
-    directory: MemberDirectory,
-    member: usize,
+    pub directory: MemberDirectory,
+    pub member: usize,
     /// The connection over QUIC.
     pub client: Client,
 }
@@ -295,7 +295,7 @@ impl Requests {
         patiently(async || expect_keys(self.count(prefix).await?, keys)).await
     }
 
-    async fn channel(&self) -> Result<Channel, String> {
+    pub async fn channel(&self) -> Result<Channel, String> {
         self.directory.channel_as(&self.directory.client_files(), self.member).await
     }
 
@@ -412,10 +412,10 @@ async fn patiently(check: impl AsyncFn() -> Result<(), String>) -> Result<(), St
     }
 }
 
-fn text(error: impl ToString) -> String {
+pub fn text(error: impl ToString) -> String {
     error.to_string()
 }
 
-fn message(status: Status) -> String {
+pub fn message(status: Status) -> String {
     format!("{:?}: {}", status.code(), status.message())
 }

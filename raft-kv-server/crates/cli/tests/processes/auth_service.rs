@@ -3,6 +3,7 @@
 
 use base64::Engine;
 use futures_util::StreamExt;
+use futures_util::future::try_join_all;
 use raft_kv::auth::hash_password;
 use raft_kv::certificates::{IssuedFor, NodeKey};
 use raft_kv::{Config, Node, PutRequest, Role, Tuning};
@@ -137,6 +138,14 @@ async fn users_roles_and_logins() {
     let list =
         service.role_list(with_token(&root, AuthRoleListRequest {})).await.unwrap().into_inner();
     assert_eq!(list.roles, ["r", "root"]);
+
+    // Each of these outdates the permission checks of the others.
+    let add_and_delete = async |name: &str| {
+        service.role_add(with_token(&root, AuthRoleAddRequest { name: name.into() })).await?;
+        service.role_delete(with_token(&root, AuthRoleDeleteRequest { role: name.into() })).await
+    };
+    try_join_all(["a", "b", "c", "d"].map(&add_and_delete)).await.unwrap();
+
     assert!(service.user_list(with_token(&alice, AuthUserListRequest {})).await.is_err());
     let get = |name: &str| AuthUserGetRequest { name: name.into() };
     assert_eq!(

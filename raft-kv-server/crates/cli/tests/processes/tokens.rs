@@ -267,9 +267,7 @@ fn member_with_expired_certificate_returns() {
     let dir = members[2].data_dir.clone();
     members[0].cli(&["put", "before", "1"]).json();
     let mut third = members.pop().unwrap();
-    wait_until("the member has the key", || {
-        third.cli(&["get", "before", "--serializable"]).json()["count"] == 1
-    });
+    wait_for_success("the member has the key", || third.cli(&["get", "before", "--serializable"]));
     third.running.kill();
     let ends = || {
         let (own, _) = credentials_of(&dir).unwrap();

@@ -19,7 +19,7 @@ use tonic::{Request, Status};
 use crate::api::departure::Departure;
 use crate::api::response_budget::{BudgetPermit, Reservation, ResponseBudget};
 use crate::api::response_stream::ResponseStream;
-use crate::api::{CallerIdentity, EtcdApi, RpcResult, Sender};
+use crate::api::{CallerIdentity, EtcdApi, RpcResult};
 
 /// The tasks and the state of an orchestrator, as the caller may read or change them.
 pub type ClusterOrchestrator = Orchestrator<Client, SystemClock>;
@@ -78,14 +78,15 @@ pub async fn changing<T: Fenced>(
     etcd: &EtcdApi,
     request: &Request<T>,
 ) -> Result<(ClusterOrchestrator, Reservation), Status> {
+    // Before the check, because the caller may lose its permission while it waits.
+    let reserved = etcd.budget_for(&etcd.client_of(request)?).reserve(RESERVED_CHANGE_BYTES).await;
+
     let own = allowed(etcd, request).await?;
     let mut orchestrator = Orchestrator::new(own.clone(), SystemClock);
     if let Some(fence) = fence_of(&own, request.get_ref().fence()).await.map_err(status)? {
         orchestrator = orchestrator.fenced(fence);
     }
-
-    let caller = Sender::of(request).certificate.map(|it| it.identity().node);
-    Ok((orchestrator, etcd.budget().for_caller(caller).reserve(RESERVED_CHANGE_BYTES).await))
+    Ok((orchestrator, reserved))
 }
 
 /// The stored alerts, for changes.

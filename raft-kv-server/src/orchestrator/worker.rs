@@ -273,7 +273,8 @@ async fn answer_requests(
             Some(Says::Heartbeat(_)) => Box::pin(renewed(voice, settings.heartbeat)).await?,
             // It must not wait in memory for its rejection.
             Some(Says::Report(report)) if report.statuses.len() > MAX_STATUSES_PER_REPORT => {
-                return Err(SessionEnd::Why(WorkerEndedWhy::WorkerEndedMistake));
+                let why = format!("it has more than {MAX_STATUSES_PER_REPORT} statuses");
+                return Err(SessionEnd::Failed(Rejection::invalid("report", why).into()));
             }
             Some(Says::Report(report)) => tokio::select! {
                 biased;

@@ -8,6 +8,7 @@
 //!
 //! To avoid deadlocks, a response never waits for more budget while it holds some.
 
+use std::borrow::Cow;
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -31,12 +32,13 @@ use raft_kv::serving::{FairBudget, FairQueue, Turn};
 use raft_kv::{Error, NodeId, NotDone};
 use raft_kv_grpc::write_coalescing::LastWrite;
 use tokio::sync::{Notify, Semaphore};
+use tonic::Status;
 use tonic::body::Body;
 use tonic::server::NamedService;
 
 use super::connection::Connection;
 use super::response_stream::{EncodedBody, ResponseStream};
-use super::status::status;
+use super::status::{shortened, status};
 
 /// The unit of the budget, in bytes.
 const UNIT: usize = 1024;
@@ -645,6 +647,11 @@ where
 }
 
 fn with_budget(mut response: Response<Body>) -> Response<Body> {
+    if let Some(error) = response.extensions().get::<Status>()
+        && let Cow::Owned(text) = shortened(error.message())
+    {
+        return Status::with_metadata(error.code(), text, error.metadata().clone()).into_http();
+    }
     if let Some(encoded) = response.extensions_mut().remove::<EncodedBody>() {
         *response.body_mut() = Body::new(encoded.into_body());
     }

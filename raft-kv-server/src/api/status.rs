@@ -5,8 +5,11 @@
 //! contain the address of a member. A test lists every error, so a new one can't get its code by
 //! accident.
 
+use std::borrow::Cow;
+
 use raft_kv::auth::AuthRejection;
 use raft_kv::cluster::MemberField;
+use raft_kv::limits::UNCOUNTED_RESPONSE_BYTES;
 use raft_kv::quota::AlarmKind;
 use raft_kv::{Error, NotDone, Rejection, Unknown};
 use tonic::{Code, Status};
@@ -52,6 +55,19 @@ pub fn status(error: Error) -> Status {
         // The details of a disk failure are only logged.
         _ => Status::unavailable("etcdserver: server stopped"),
     }
+}
+
+/// The beginning and the end of a long error text. It may quote a whole request, and errors are
+/// sent without a budget.
+pub fn shortened(text: &str) -> Cow<'_, str> {
+    const KEPT_BYTES: usize = UNCOUNTED_RESPONSE_BYTES / 4;
+    if text.len() <= 2 * KEPT_BYTES {
+        return text.into();
+    }
+
+    let beginning = String::from_utf8_lossy(&text.as_bytes()[..KEPT_BYTES]);
+    let end = String::from_utf8_lossy(&text.as_bytes()[text.len() - KEPT_BYTES..]);
+    format!("{beginning}...{end}").into()
 }
 
 /// The status that an etcd client expects for `rejection`.

@@ -7,6 +7,8 @@ use http::{StatusCode, header};
 use serde::Serialize;
 use tonic::{Code, Status};
 
+use crate::api::status::shortened;
+
 /// The body of an error response. Since version 3.6 etcd sends only `code` and `message`. Patroni
 /// and other clients also read `error`.
 #[derive(Serialize)]
@@ -55,7 +57,7 @@ pub fn http_status(code: Code) -> StatusCode {
 
 /// The response for a rejected request.
 pub fn plain(status: &Status) -> Response {
-    let error = status.message();
+    let error = &shortened(status.message());
     let code = status.code() as i32;
     let body =
         serde_json::to_vec(&Plain { error, message: error, code }).expect("texts and a number");
@@ -69,7 +71,7 @@ pub fn in_stream(status: &Status) -> Vec<u8> {
         code: status.code() as i32,
         grpc_code: status.code() as i32,
         http_code: http.as_u16(),
-        message: status.message(),
+        message: &shortened(status.message()),
         http_status: http.canonical_reason().unwrap_or_default(),
     };
     serde_json::to_vec(&InStream { error }).expect("texts and numbers")

@@ -24,6 +24,8 @@ type Read<T> = Result<T, Rejection>;
 
 /// The metadata of a status that contains the [`Error`] behind it.
 const ERROR: &str = "raft-kv-error-bin";
+/// A longer error quotes its request, and is left out there. Many clients accept 8 KiB of metadata.
+const MAX_ERROR_BYTES: usize = 2048;
 
 /// Adds `error` to its status. The gRPC code alone does not say whether a change may have been
 /// made. Clients in other languages get the outcome and the name of the error as text.
@@ -38,7 +40,10 @@ pub fn with_error(mut status: Status, error: &Error) -> Status {
     let name = String::from_iter(details.chars().take_while(char::is_ascii_alphanumeric));
 
     let metadata = status.metadata_mut();
-    metadata.insert_bin(ERROR, MetadataValue::from_bytes(&error.to_bytes()));
+    let encoded = error.to_bytes();
+    if encoded.len() <= MAX_ERROR_BYTES {
+        metadata.insert_bin(ERROR, MetadataValue::from_bytes(&encoded));
+    }
     metadata.insert("raft-kv-outcome", MetadataValue::from_static(outcome));
     metadata.insert("raft-kv-reason", name.parse().expect("letters and digits are valid metadata"));
     status

@@ -207,6 +207,7 @@ async fn invalid_json_is_rejected() {
         r#"{"sort_order":true}"#,
         "{\"key\":\"\u{0}\"}",
         r#"{"key":null,"limit":"x"}"#,
+        &format!(r#"{{"sort_order":"{}"}}"#, "é".repeat(4000)),
     ];
     for body in bodies {
         let fakes = FakeServices::responding(FakeResponse::Answer(json!({})));
@@ -214,7 +215,7 @@ async fn invalid_json_is_rejected() {
         let json = answer.json();
         assert_eq!((answer.status, &json["code"]), (400, &json!(3)), "{body}: {json}");
         assert_eq!(json["error"], json["message"]);
-        assert!(json["error"].as_str().is_some_and(|text| !text.is_empty()));
+        assert!(json["error"].as_str().is_some_and(|text| (1..4096).contains(&text.len())));
         assert_eq!(fakes.requests(), [], "{body}");
     }
     let too_large = rejection(3, "etcdserver: request is too large");

@@ -17,6 +17,7 @@ use raft_kv::tls::{CERT_FILES, certificate_validity, is_renewal_due};
 use raft_kv::{Client, Credentials, Error, NodeId, NotDone};
 use raft_kv_grpc::endpoints::manager_channel;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tonic::service::interceptor::{InterceptedService, Interceptor};
 use tonic::transport::Channel;
 
 use crate::args::{ConnectArgs, DATA_DIR_VARIABLE, DEFAULT_DATA_DIR, parse_endpoints};
@@ -191,10 +192,27 @@ fn warn_before_expiry(credentials: &Credentials) {
     }
 }
 
-/// A gRPC channel to the members of the cluster, with the same certificate.
-pub async fn grpc_channel(args: &ConnectArgs, client: &Client) -> Result<Channel, Failure> {
-    let members = client.members().await?.1;
-    channel_to(args, members.iter().map(|member| member.record.client_url.as_str()))
+/// A gRPC channel whose calls have a timeout.
+pub type TimedChannel = InterceptedService<Channel, CallTimeout>;
+
+/// The timeout of each call.
+pub struct CallTimeout(Duration);
+
+impl Interceptor for CallTimeout {
+    fn call(&mut self, mut request: tonic::Request<()>) -> tonic::Result<tonic::Request<()>> {
+        request.set_timeout(self.0);
+        Ok(request)
+    }
+}
+
+/// A gRPC channel to the members of the cluster, with the certificate and the timeout of `client`.
+pub async fn grpc_channel(args: &ConnectArgs, client: &Client) -> Result<TimedChannel, Failure> {
+    let (header, mut members) = client.members().await?;
+    // The member that has just responded has a leader. Another one may be cut off.
+    members.sort_by_key(|member| member.record.id != header.member);
+
+    let channel = channel_to(args, members.iter().map(|member| member.record.client_url.as_str()))?;
+    Ok(InterceptedService::new(channel, CallTimeout(client.timeout().min(MAX_TIMEOUT))))
 }
 
 /// An HTTP/2 channel to one of these URLs of members. Empty ones are ignored.

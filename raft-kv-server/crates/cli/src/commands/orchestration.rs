@@ -2,6 +2,7 @@
 //! permissions. Changes go through the gRPC services of a member, which enforce the rules.
 
 use std::collections::BTreeMap;
+use std::error::Error as _;
 use std::io::Read as _;
 use std::path::Path;
 use std::time::SystemTime;
@@ -25,7 +26,6 @@ use raft_kv_grpc::raftkv::{
     UpdateObjectRequest,
 };
 use serde::Serialize;
-use tonic::transport::Channel;
 
 use crate::args::{
     AlertArgs, AlertCommand, ConnectArgs, ContentArgs, StateArgs, StateCommand, TaskArgs,
@@ -33,7 +33,7 @@ use crate::args::{
 };
 use crate::bytes_arg::escape;
 use crate::commands::moment::given_revision;
-use crate::connect::{connect, grpc_channel};
+use crate::connect::{TimedChannel, connect, grpc_channel};
 use crate::failure::{Failure, Kind};
 use crate::output::Output;
 use crate::output::json::{self, BytesField, Summary};
@@ -59,12 +59,12 @@ impl<'a> Cluster<'a> {
     }
 
     /// Connects to the gRPC service that changes objects.
-    async fn state_service(&self) -> Result<StateClient<Channel>, Failure> {
+    async fn state_service(&self) -> Result<StateClient<TimedChannel>, Failure> {
         Ok(StateClient::new(grpc_channel(self.connection, &self.client).await?))
     }
 
     /// Connects to the gRPC service that changes tasks and workers.
-    async fn tasks_service(&self) -> Result<TasksClient<Channel>, Failure> {
+    async fn tasks_service(&self) -> Result<TasksClient<TimedChannel>, Failure> {
         Ok(TasksClient::new(grpc_channel(self.connection, &self.client).await?))
     }
 }
@@ -242,13 +242,19 @@ fn service_error(status: tonic::Status) -> Failure {
         return error.into();
     }
     // The connection or a limit of the listener has ended the call.
-    let kind = match status.code() {
-        Code::Unavailable | Code::ResourceExhausted => Kind::NotDone,
-        Code::Unknown | Code::DeadlineExceeded | Code::Cancelled | Code::Internal => Kind::Unknown,
-        _ => Kind::Rejected,
+    let mut causes = std::iter::successors(status.source(), |cause| (*cause).source());
+    let (kind, word) = match status.code() {
+        _ if causes.any(|cause| cause.is::<tonic::ConnectError>()) => (Kind::NotDone, "not done"),
+        Code::ResourceExhausted if status.source().is_none() => (Kind::NotDone, "not done"),
+        Code::Unavailable
+        | Code::ResourceExhausted
+        | Code::Unknown
+        | Code::DeadlineExceeded
+        | Code::Cancelled
+        | Code::Internal => (Kind::Unknown, "outcome unknown"),
+        _ => (Kind::Rejected, "rejected"),
     };
-    let word = if kind == Kind::Rejected { "rejected: " } else { "" };
-    Failure::new(kind, format!("{word}{}", status.message()))
+    Failure::new(kind, format!("{word}: {}", status.message()))
 }
 
 async fn find(
@@ -844,6 +850,13 @@ mod tests {
     use raft_kv_server::orchestrator::status;
 
     use super::*;
+
+    #[test]
+    fn a_broken_connection_leaves_the_outcome_unknown() {
+        let refused = tonic::Status::from_error(Box::new(tonic::ConnectError("refused".into())));
+        assert_eq!(service_error(refused).kind, Kind::NotDone);
+        assert_eq!(service_error(tonic::Status::unavailable("http2 error")).kind, Kind::Unknown);
+    }
 
     #[test]
     fn service_errors_have_the_exit_codes_of_other_requests() {

@@ -1,5 +1,6 @@
-//! Adds and removes indexes, in transactions of a few objects. Each write of an object first
-//! completes any pending index change of its kind, also one that a rollback has made necessary.
+//! Adds and removes indexes, in transactions of a few objects. Each creation or update of an object
+//! first completes any pending index change of its kind, also one that a rollback has made
+//! necessary.
 //!
 //! **Property:** an index that is ready has exactly the entries that a scan of the objects gives.
 
@@ -24,14 +25,6 @@ const STEP_OBJECTS: usize = 64;
 const STEP_KEYS: usize = 128;
 /// The number of objects that are read together.
 const READ_AT_ONCE: usize = 8;
-
-/// What to do if a step is rejected, for example because of the quota.
-#[derive(Clone, Copy, PartialEq)]
-enum OnRejection {
-    /// Remove the indexes that are not ready, so that objects can be deleted.
-    GiveUp,
-    Fail,
-}
 
 impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     /// Adds those of the indexes that a kind lacks, for its existing objects, too. The
@@ -85,7 +78,7 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
 
     /// Completes the indexes of a kind, and returns their conflicts.
     async fn check_kind(&self, kind: &str) -> Result<Vec<String>, Error> {
-        match self.change_indexes(kind, OnRejection::Fail, |_| Ok(())).await {
+        match self.change_indexes(kind, |_| Ok(())).await {
             Err(Error::Rejected(why)) => return Ok(vec![format!("they can't be built: {why}")]),
             built => built?,
         }
@@ -110,7 +103,7 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
             defined.retain(|index| index.name != name);
             Ok(())
         };
-        self.change_indexes(kind, OnRejection::GiveUp, remove).await
+        self.change_indexes(kind, remove).await
     }
 
     /// Defines those of the `wanted` indexes that a kind lacks, and completes all.
@@ -133,29 +126,31 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
             }
             Ok(())
         };
-        self.change_indexes(kind, OnRejection::GiveUp, add).await
+        self.change_indexes(kind, add).await
     }
 
-    /// Works until `edit` changes the definitions no more, and all indexes are ready.
+    /// Works until `edit` changes the definitions no more, and all indexes are ready. If a step is
+    /// rejected, for example because of the quota, it gives up the indexes that `edit` has added.
     async fn change_indexes(
         &self,
         kind: &str,
-        on_rejection: OnRejection,
         edit: impl Fn(&mut Vec<StoredIndex>) -> Result<(), Rejection>,
     ) -> Result<(), Error> {
         let mut edits = 0;
         let mut rejection: Option<Rejection> = None;
+        let mut added = Vec::new();
 
         while edits < MAX_ORCHESTRATION_ATTEMPTS {
             let mut txn = TxnBuilder::new(&self.store);
             let stored = KindIndexes::read(&mut txn, kind).await?;
             let mut indexes = stored.clone();
             edit(&mut indexes.defined)?;
+            added.extend(indexes.defined.iter().filter(|it| !stored.defined.contains(it)).cloned());
             if let Some(why) = &rejection {
                 if stored.are_ready() && indexes != stored {
                     return Err(why.clone().into());
                 }
-                indexes.defined.retain(|index| stored.built.contains(index));
+                indexes.defined.retain(|it| stored.built.contains(it) || !added.contains(it));
             }
             indexes.follow_definitions();
 
@@ -171,11 +166,7 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
 
             match self.commit(txn, OnUnknown::Resolve).await {
                 Ok(_) => {}
-                Err(Error::Rejected(why))
-                    if on_rejection == OnRejection::GiveUp && rejection.is_none() =>
-                {
-                    rejection = Some(why)
-                }
+                Err(Error::Rejected(why)) if rejection.is_none() => rejection = Some(why),
                 Err(error) => return Err(error),
             }
         }

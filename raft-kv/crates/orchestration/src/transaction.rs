@@ -274,9 +274,11 @@ impl<'a, S: KeyValueStore, C: Clock> Transaction<'a, S, C> {
         }
         self.builder.fetch(needed(&change)).await?;
         let indexes = &match &change {
-            Change::Create(Object { key, .. })
-            | Change::Update(Object { key, .. })
-            | Change::Delete(key, _) => self.indexes(&key.kind, &[]).await?.built,
+            Change::Create(Object { key, .. }) | Change::Update(Object { key, .. }) => {
+                self.indexes(&key.kind, &[]).await?.built
+            }
+            // It does not wait for an index, for which it may have to free the space.
+            Change::Delete(key, _) => KindIndexes::read(&mut self.builder, &key.kind).await?.built,
             _ => Vec::new(),
         };
         let txn = &mut self.builder;

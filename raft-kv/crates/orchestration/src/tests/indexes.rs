@@ -154,6 +154,23 @@ fn a_rollback_keeps_a_later_index_and_its_conflicts_are_found() {
 }
 
 #[test]
+fn an_index_stays_while_there_is_no_space_to_build_it_again() {
+    let (world, orch) = orchestrator();
+    (0..2).for_each(|name| run(make(&orch, Call::Write(name, vec![name.into()]))).unwrap());
+    create_point(&orch);
+    run(orch.add_indexes("service", Service::INDEXES)).unwrap();
+    run(make(&orch, Call::Rollback)).unwrap();
+
+    world.ask(Command::Quota { bytes: Some(1) });
+    run(make(&orch, Call::Write(2, vec![2]))).unwrap_err();
+    run(make(&orch, Call::Delete(1))).unwrap();
+
+    world.ask(Command::Quota { bytes: None });
+    let refused = run(make(&orch, Call::Write(2, vec![0])));
+    assert!(matches!(refused, Err(Error::Rejected(Rejection::InUse { .. }))), "{refused:?}");
+}
+
+#[test]
 fn a_rollback_brings_back_no_removed_index() {
     let (_, orch) = orchestrator();
     run(make(&orch, Call::Save(0, vec![3]))).unwrap();

@@ -27,6 +27,8 @@ use crate::{
 
 /// The number of tasks in one transaction. Each needs up to three conditions.
 const TASKS_PER_TXN: usize = MAX_ORCHESTRATION_READ_KEYS / 3;
+/// The value of [`layout::claims_accepted`] while only some of a worker's claims are stored.
+const IN_PROGRESS: &str = "in progress";
 /// The length of a [`spec_digest`].
 const DIGEST_LEN: usize = 64;
 
@@ -141,7 +143,7 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
 impl<S: KeyValueStore, C: Clock> Transaction<'_, S, C> {
     async fn has_claimed(&mut self, node: NodeId, restore: Revision) -> Result<bool, Error> {
         let accepted = self.builder.get_unchanged(&layout::claims_accepted(node)).await?;
-        Ok(accepted.is_some_and(|kv| kv.mod_revision > restore))
+        Ok(accepted.is_some_and(|kv| kv.mod_revision > restore && kv.value != IN_PROGRESS))
     }
 
     async fn store_claims(
@@ -173,6 +175,9 @@ impl<S: KeyValueStore, C: Clock> Transaction<'_, S, C> {
                 .status(TaskStatus::new(claim.state, now));
             task_records::create(&mut self.builder, task, None, now).await?;
         }
+
+        // With this key, the store accepts the transaction even if it lacks space.
+        self.builder.put(layout::claims_accepted(node), IN_PROGRESS.into());
         Ok(())
     }
 

@@ -1,5 +1,6 @@
 //! What becomes of the records of a restored cluster when workers name their tasks.
 
+use raft_kv_store::Command;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::{NodeId, Revision, Txn, TxnOp};
 
@@ -164,4 +165,13 @@ fn repeated_attempts_store_no_more_claims_than_one() {
         cluster.claim(2, &Vec::from_iter(ids.iter().map(|id| (id.as_str(), 1, "", Running))));
     }
     assert_eq!(cluster.tasks().len(), MAX_CLAIMS);
+}
+
+#[test]
+fn a_full_cluster_accepts_claims() {
+    let cluster = Restored::with_slots(0);
+    cluster.orch.store().ask(Command::Quota { bytes: Some(1) });
+
+    cluster.claim(1, &[("new", 1, "run", Running)]);
+    assert_eq!(cluster.tasks(), ["new on 1 running claimed"]);
 }

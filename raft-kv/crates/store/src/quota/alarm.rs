@@ -95,9 +95,17 @@ pub fn check_growth(batch: &ApplyBatch) -> Result<(), ApplyError> {
 pub fn needs_space(command: &Command) -> bool {
     match command {
         Command::Put(request) => is_ordinary(request),
-        Command::Txn(request) => puts(request),
+        Command::Txn(request) => puts(request) && !records_claims(request),
         _ => command.rules().may_need_space,
     }
+}
+
+/// Whether the transaction stores the tasks that a worker names after a restore. They run already,
+/// their number is limited, and the worker gets no session until they are stored.
+fn records_claims(request: &Txn) -> bool {
+    request.success.iter().any(
+        |op| matches!(op, TxnOp::Put(put) if KeyFamily::of(&put.key) == Some(KeyFamily::Restore)),
+    )
 }
 
 fn is_ordinary(request: &PutRequest) -> bool {

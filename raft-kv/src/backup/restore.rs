@@ -194,11 +194,7 @@ pub async fn restore_backup(
     dir.ensure_vacant()?;
     let begun = format!("restoring {}\n", files.full);
     write_private(&dir.join(RESTORING_FILE), begun.as_bytes())?;
-    let made = make(&dir, &config, files, plan).await;
-    if made.is_err() {
-        dir.clear()?;
-    }
-    made
+    make(&dir, &config, files, plan).await.map_err(|error| dir.abandon_restore(error))
 }
 
 /// Identity and certificate authority of the old cluster, from the backup.
@@ -576,6 +572,19 @@ mod tests {
     use std::fs;
 
     use super::*;
+
+    #[test]
+    fn no_empty_cluster_follows_a_restore_on_a_full_disk() {
+        let folder = tempfile::tempdir().unwrap();
+        let dir = DataDir::open(folder.path(), true).unwrap();
+        fs::write(dir.join(RESTORING_FILE), "begun").unwrap();
+
+        let full = std::io::ErrorKind::StorageFull.into();
+        dir.abandon_restore(
+            raft_kv_types::error::StorageFailure::io("state", "writing", &full).into(),
+        );
+        assert!(crate::member::disk::data_dir::holds_member(folder.path()));
+    }
 
     #[test]
     fn interrupted_restore_leaves_no_member() {

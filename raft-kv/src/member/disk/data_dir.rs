@@ -372,6 +372,20 @@ impl DataDir {
         self.remove_marks()
     }
 
+    /// Removes what a restore has written before it failed with `error`, and returns the error to
+    /// report. After a failure of the disk the mark stays, as after a crash: a member that is started
+    /// next must not create an empty cluster.
+    pub(crate) fn abandon_restore(&self, mut error: StartError) -> StartError {
+        let removed = match &mut error {
+            StartError::Storage(failure) if !failure.is_damage => {
+                failure.next = "check the disk and its free space, then run this again".into();
+                MEMBER_FILES.iter().try_for_each(|name| self.remove(name))
+            }
+            _ => self.clear(),
+        };
+        removed.err().unwrap_or(error)
+    }
+
     /// Marks a new member or a restore as completed.
     fn remove_marks(&self) -> Result<(), StartError> {
         [CREATING_FILE, RESTORING_FILE].iter().try_for_each(|name| self.remove(name))

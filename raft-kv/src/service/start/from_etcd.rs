@@ -132,11 +132,7 @@ async fn create(
         begun.complete(&config.tuning, &dir, &made)?;
         Ok(ClusterFromEtcd { backup, cluster: made.cluster, node: made.node, revision, keys })
     };
-    let made = write.await;
-    if made.is_err() {
-        dir.clear()?;
-    }
-    made
+    write.await.map_err(|error| dir.abandon_restore(error))
 }
 
 /// Fills the state, and returns the number of keys.

@@ -3,7 +3,9 @@
 use std::fs;
 use std::path::Path;
 
-use crate::limits::{DEFAULT_MEMORY_BYTES, MAX_WATCH_MATCHES, MAX_WATCHERS, MIN_MEMORY_BYTES};
+use crate::limits::{
+    DEFAULT_MEMORY_BYTES, MAX_WATCH_MATCHES, MAX_WATCHERS, MIN_MEMORY_BYTES, RECENT_CHANGES_BYTES,
+};
 use crate::runtime::WatchCapacity;
 
 /// The memory that a member may use, in bytes; at least [`MIN_MEMORY_BYTES`]. It does not include
@@ -45,6 +47,7 @@ impl Memory {
         WatchCapacity {
             watchers: self.budget(MAX_WATCHERS),
             matches: self.budget(MAX_WATCH_MATCHES),
+            recent_bytes: self.buffer(RECENT_CHANGES_BYTES),
         }
     }
 
@@ -53,7 +56,7 @@ impl Memory {
     }
 
     pub(crate) fn block_cache(self, usual: usize) -> usize {
-        self.buffer(2 * usual).min(usual)
+        self.buffer(usual * 3 / 2).min(usual)
             + (self.0.saturating_sub(DEFAULT_MEMORY_BYTES) / 2) as usize
     }
 }

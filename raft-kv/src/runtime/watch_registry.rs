@@ -76,6 +76,8 @@ pub struct WatchCapacity {
     pub watchers: usize,
     /// The matches that all their searches of the history hold together.
     pub matches: usize,
+    /// The size of the recent events that they share, in bytes.
+    pub recent_bytes: usize,
 }
 
 /// All watchers of a node.
@@ -92,8 +94,7 @@ pub struct WatchRegistry {
 
 impl WatchRegistry {
     pub(super) fn new(head: Revision, capacity: WatchCapacity) -> Self {
-        let hub =
-            WatchHub::new(WatchHubOptions { recent_bytes: limits::RECENT_CHANGES_BYTES }, head);
+        let hub = WatchHub::new(WatchHubOptions { recent_bytes: capacity.recent_bytes }, head);
         Self {
             inner: Mutex::new(RegistryState { hub, notifiers: HashMap::new() }),
             shares: FairBudget::new(capacity.watchers, capacity.watchers / 8),
@@ -161,7 +162,8 @@ mod tests {
 
     #[test]
     fn a_consumer_that_does_not_look_is_told_once() {
-        let registry = WatchRegistry::new(1, WatchCapacity { watchers: 100, matches: 100 });
+        let capacity = WatchCapacity { watchers: 100, matches: 100, recent_bytes: 1 << 20 };
+        let registry = WatchRegistry::new(1, capacity);
         let notifier = Arc::new(WatchNotifier::default());
         for (id, key) in [(7, "a"), (8, "b")] {
             let request = WatchRequest::key(key);

@@ -13,7 +13,7 @@ use rocksdb::{
 };
 
 use crate::check::is_data_file;
-use crate::limits::MAX_DATABASE_FILES;
+use crate::limits::{MAX_DATABASE_FILES, MAX_KEY_BYTES};
 
 /// Options that have no function in the crate:
 /// - The age, in seconds, at which a file on the last level is rewritten without data that only old
@@ -47,6 +47,17 @@ fn compaction_trigger(table: Table) -> i32 {
         // With scattered writes, each merge rewrites the whole next level.
         Table::Live => 8,
         _ => 4,
+    }
+}
+
+/// The size of the parts of a file's index and filter. A lookup reads one of them. A compaction
+/// holds the last key of each, for all files on level 0: with the longest keys and small parts, that
+/// is nearly every key.
+fn partition_bytes(table: Table) -> usize {
+    match table {
+        // These are mostly read in order.
+        Table::Past | Table::Log | Table::Attached | Table::Changed => 2 * MAX_KEY_BYTES,
+        _ => 16 * 1024,
     }
 }
 
@@ -177,7 +188,7 @@ impl DatabaseSetup {
         // A lookup that misses the cache would have to read all of it.
         blocks.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
         blocks.set_partition_filters(true);
-        blocks.set_metadata_block_size(16 * 1024);
+        blocks.set_metadata_block_size(partition_bytes(table));
         // This format has checksums that depend on the position of a block, and one for the footer.
         // With CRC-32C the checksum of every prefix of a block can be computed, so `check` can
         // locate damage in every byte of a file.

@@ -74,7 +74,8 @@ pub const MAX_LEASES_PER_EXPIRY: usize = 256;
 
 // Ranges and watches
 
-/// Size of the recent events that are cached in memory for watchers, in bytes.
+/// Size of the recent events that are cached in memory for watchers, in bytes. It is smaller with
+/// less than 1 GiB of memory.
 pub const RECENT_CHANGES_BYTES: usize = 16 * 1024 * 1024;
 /// Maximum number of recent changes that one poll of a watcher examines. The hub is locked during
 /// the poll.
@@ -137,6 +138,11 @@ pub const MAX_ROLE_PERMISSIONS: usize = 1024;
 /// Maximum size of the keys in the permissions of one role, in bytes. Each request of its users reads
 /// them.
 pub const MAX_ROLE_BYTES: usize = 256 * 1024;
+/// Maximum size of the permissions in all roles of one user, in bytes: their keys, and
+/// [`PERMISSION_BYTES`] for each.
+pub const MAX_USER_PERMISSION_BYTES: usize = 1024 * 1024;
+/// Size of a permission without its keys, in bytes.
+pub const PERMISSION_BYTES: usize = 64;
 
 // Quota and disk space
 

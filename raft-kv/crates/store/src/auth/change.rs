@@ -4,6 +4,8 @@
 //! While authentication is enabled, the user `root` keeps its role, so nobody is locked out. A
 //! change without effect does not increase the revision of users and roles.
 
+use std::collections::BTreeMap;
+
 use raft_kv_types::error::{AuthRejection, Rejection};
 use raft_kv_types::validate::range_len;
 use raft_kv_types::{AuthChange, KeyRange, PasswordHash, Permission, PurgeReport, SealedSecret};
@@ -17,7 +19,7 @@ use crate::apply::error::ApplyError;
 use crate::command::CommandResponse;
 use crate::limits::{
     MAX_AUTH_NAME_BYTES, MAX_ROLE_BYTES, MAX_ROLE_PERMISSIONS, MAX_ROLES, MAX_SECRET_BYTES,
-    MAX_USER_ROLES, MAX_USERS,
+    MAX_USER_PERMISSION_BYTES, MAX_USER_ROLES, MAX_USERS, PERMISSION_BYTES,
 };
 use crate::tables::Table;
 use crate::trust::check_key;
@@ -254,6 +256,8 @@ fn user_grant(batch: &mut ApplyBatch, name: &str, granted: &str) -> ChangeResult
         return Err(full("the user's roles", MAX_USER_ROLES as u64));
     }
     record.roles.insert(at, granted.to_owned());
+    RoleSizes::default().check_user(batch, name, &record.roles)?;
+
     record.changed_at = now(batch);
     batch.overlay.put(Table::Trust, user_key(name), &record);
     Ok(true)
@@ -326,15 +330,56 @@ fn role_grant(batch: &mut ApplyBatch, name: &str, permission: &Permission) -> Ch
         Err(at) => record.permissions.insert(at, permission.clone()),
     }
 
-    let size = |held: &Permission| held.range.key.len() + held.range.end.len();
-    if record.permissions.iter().map(size).sum::<usize>() > MAX_ROLE_BYTES {
+    if record.key_bytes() > MAX_ROLE_BYTES {
         let why = format!("their keys would have more than {MAX_ROLE_BYTES} bytes; grant prefixes");
         return Err(Rejection::invalid("the role's permissions", why).into());
+    }
+    let mut sizes = RoleSizes(BTreeMap::from([(name.to_owned(), RoleSizes::of(&record))]));
+    for (user, UserRecord { roles, .. }) in users(batch.view())? {
+        if roles.iter().any(|role| role == name) {
+            sizes.check_user(batch, &user, &roles)?;
+        }
     }
 
     record.changed_at = now(batch);
     batch.overlay.put(Table::Trust, role_key(name), &record);
     Ok(true)
+}
+
+/// The sizes of the roles that were read so far, by name.
+#[derive(Default)]
+struct RoleSizes(BTreeMap<String, usize>);
+
+impl RoleSizes {
+    fn of(role: &RoleRecord) -> usize {
+        role.key_bytes() + role.permissions.len() * PERMISSION_BYTES
+    }
+
+    /// Rejects roles that are too large together. Each request of their user loads them all.
+    fn check_user(
+        &mut self,
+        batch: &ApplyBatch,
+        user: &str,
+        roles: &[String],
+    ) -> Result<(), ApplyError> {
+        let mut bytes = 0;
+        for name in roles {
+            if !self.0.contains_key(name) {
+                let record = role(batch.view(), name)?.unwrap_or_default();
+                self.0.insert(name.clone(), Self::of(&record));
+            }
+            bytes += self.0[name];
+        }
+        if bytes <= MAX_USER_PERMISSION_BYTES {
+            return Ok(());
+        }
+
+        let why = format!(
+            "those of the user {user} would have more than {MAX_USER_PERMISSION_BYTES} bytes; grant \
+             prefixes"
+        );
+        Err(Rejection::invalid("permissions", why).into())
+    }
 }
 
 fn role_revoke(batch: &mut ApplyBatch, name: &str, range: &KeyRange) -> ChangeResult {

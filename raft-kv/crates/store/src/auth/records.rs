@@ -101,6 +101,13 @@ pub struct RoleRecord {
 }
 wire_struct!(RoleRecord { permissions, changed_at });
 
+impl RoleRecord {
+    /// The size of the keys in its permissions, in bytes.
+    pub(crate) fn key_bytes(&self) -> usize {
+        self.permissions.iter().map(|held| held.range.key.len() + held.range.end.len()).sum()
+    }
+}
+
 /// The key of the state of authentication.
 pub fn status_key() -> Bytes {
     Bytes::from_static(STATUS)

@@ -11,7 +11,9 @@ use super::costs::CountingView;
 use super::*;
 use crate::apply::error::split_rejection;
 use crate::auth::{AccessRequest, Authorizer, authorize, still_authorized};
-use crate::limits::{MAX_AUTH_NAME_BYTES, MAX_KEY_BYTES, MAX_ROLE_BYTES};
+use crate::limits::{
+    MAX_AUTH_NAME_BYTES, MAX_KEY_BYTES, MAX_ROLE_BYTES, MAX_USER_PERMISSION_BYTES,
+};
 
 const HASH: &str = "$2b$04$......................K6LxGZFnNZUnFDHWVFwL3W6KBEdHCZW";
 
@@ -994,4 +996,22 @@ fn a_role_has_few_long_keys() {
 
     let rejected = bench.auth(grant(0)).unwrap_err();
     assert!(rejected.to_string().contains("grant prefixes"), "{rejected}");
+}
+
+#[test]
+fn the_roles_of_a_user_are_limited_together() {
+    let long_key =
+        |role: &str| role_grant(role, PermissionKind::Read, KeyRange::key(vec![1; MAX_KEY_BYTES]));
+    let to_user = |role: &str| AuthChange::UserGrant { name: "u".into(), role: role.into() };
+    let mut bench = Bench::new();
+    bench.auth_ok([user_add("u"), role_add("held"), to_user("held")]);
+    bench.auth_ok([role_add("other"), long_key("other")]);
+    for role in (1..MAX_USER_PERMISSION_BYTES / MAX_KEY_BYTES).map(|number| number.to_string()) {
+        bench.auth_ok([role_add(&role), long_key(&role), to_user(&role)]);
+    }
+
+    for change in [to_user("other"), long_key("held")] {
+        let rejected = bench.auth(change).unwrap_err();
+        assert!(rejected.to_string().contains("of the user u"), "{rejected}");
+    }
 }

@@ -13,7 +13,9 @@ use crate::history::{NewPoint, UndoRequest};
 use crate::kv::IdempotencyKey;
 use crate::orchestration::KeyValueStore;
 use crate::quota::{AlarmKind, AlarmRequest, Usage};
-use crate::{Client, Config, DeleteRequest, Error, Node, PutRequest, Rejection, Txn, TxnOp};
+use crate::{
+    Client, Config, DeleteRequest, Error, KeyRange, Node, PutRequest, Rejection, Txn, TxnOp,
+};
 
 async fn usage(client: &Client) -> Usage {
     client.quota().await.unwrap().1
@@ -98,6 +100,31 @@ async fn concurrent_writes_never_exceed_the_quota() {
 /// A configuration with the simulated free disk space `free`.
 fn with_free_space(config: Config, free: &Arc<AtomicU64>) -> Config {
     config.tuning(tuning().free_space(free_space(free)).disk_reserve_bytes(8 << 20))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_delete_or_rollback_that_could_fill_the_disk_is_rejected() {
+    let dir = tempfile::tempdir().unwrap();
+    let free = Arc::new(AtomicU64::new(1 << 40));
+    let nodes = cluster_of([with_free_space(config(dir.path(), "a"), &free)]).await;
+    let client = nodes[0].client();
+    client.point_create("empty", NewPoint::default()).await.unwrap();
+    for prefix in ["k/a", "k/b"] {
+        let puts = (0..100).map(|n| TxnOp::put(format!("{prefix}{n:010000}"), ""));
+        client.txn(Txn::new().then(puts)).await.unwrap();
+    }
+
+    free.store(1 << 20, Ordering::Relaxed);
+    let delete = |prefix| {
+        client.delete_with(DeleteRequest { range: KeyRange::prefix(prefix), prev_kv: false })
+    };
+    for error in
+        [delete("k/").await.unwrap_err(), client.rollback("empty", None).await.unwrap_err()]
+    {
+        assert!(error.to_string().contains("in at least 2 parts"), "{error}");
+    }
+    assert_eq!(delete("k/a").await.unwrap().1.deleted, 100);
+    shut_down(nodes).await;
 }
 
 async fn short(client: &Client, expect: usize) {

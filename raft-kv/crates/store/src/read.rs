@@ -18,7 +18,7 @@ pub use crate::apply::idempotency::is_repeated;
 pub use crate::apply::limited_view::read_limited;
 use crate::apply::partial_entry::has_partial_entry;
 use crate::apply::request_budget::RequestBudget;
-pub use crate::apply::space_check::{check_space, dry_run};
+pub use crate::apply::space_check::{check_disk, check_space, dry_run};
 use crate::command::validate::validate_txn;
 pub use crate::history::authors::attributions;
 pub use crate::history::compact::is_collected;

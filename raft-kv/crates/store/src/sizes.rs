@@ -5,6 +5,7 @@ use crate::limits::{
     APPLY_STEP_BYTES, COMPACT_STEP_KEYS, DELETE_KEY_BYTES, KEY_WEIGHT, LEASE_KEY_BYTES,
     RESPONSE_KEY_BYTES,
 };
+use crate::tables::format::MAX_INLINE_BYTES;
 
 /// What the change of a key adds to a step or a batch, in bytes, from the lengths of the key and of
 /// its values.
@@ -20,6 +21,14 @@ pub fn delete_size(key: usize, values: usize) -> usize {
 /// What it adds to the size of its lease, which limits how many leases end in one batch.
 pub fn leased_size(key: usize, value: usize) -> u64 {
     change_size(key, value).max(value.saturating_add(key + LEASE_KEY_BYTES)) as u64
+}
+
+/// What the change of a key adds to the disk before its files are merged and compressed. The key is
+/// in up to three records, and a small value is copied to the history.
+pub fn disk_size(key: usize, value: usize) -> u64 {
+    const RECORD_BYTES: usize = 16;
+    let copied = if value <= MAX_INLINE_BYTES { value } else { 0 };
+    (3 * (key + RECORD_BYTES) + copied) as u64
 }
 
 /// What it adds to a response.

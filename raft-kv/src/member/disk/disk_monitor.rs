@@ -90,6 +90,11 @@ impl DiskMonitor {
         *self.last.lock()
     }
 
+    /// The free space now, in bytes, which may block. A file system that does not tell sets no limit.
+    pub(crate) fn free(&self) -> u64 {
+        self.measure().map_or(u64::MAX, |status| status.free)
+    }
+
     /// Checks whether `bytes` more fit without using the reserve that the log needs. Reads the file
     /// system, so it may block.
     pub(crate) fn check_space(&self, bytes: u64) -> Result<(), Rejection> {

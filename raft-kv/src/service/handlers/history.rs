@@ -77,8 +77,12 @@ pub(crate) async fn rollback_check(
     raft_kv_store::validate(&rollback)?;
     // Only the check may take long, not the wait for a leader.
     member.barrier(timeout).await?;
+    let disk = member.disk.clone();
     let checked = origin.read_latest(member, timeout.max(ROLLBACK_TIMEOUT), move |view, caller| {
-        let check = || dry_run(view, caller, &rollback);
+        let check = || match dry_run(view, caller, &rollback)? {
+            Ok(()) => read::check_disk(view, &rollback, disk.free()),
+            rejected => Ok(rejected),
+        };
         read_authorized(view, caller, &AccessRequest::Command(&rollback), true, check)
     });
     checked.await.map(|(header, ())| (header, Response::Done))

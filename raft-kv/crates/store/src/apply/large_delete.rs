@@ -14,7 +14,7 @@ use super::request_budget::RequestBudget;
 use crate::command::{Command, CommandResponse, may_take_steps};
 use crate::kv::versions::{Versions, is_deleted, versions};
 use crate::limits::APPLY_STEP_BYTES;
-use crate::sizes::change_size;
+use crate::sizes::{change_size, disk_size};
 use crate::tables::StateView;
 use crate::tables::format::VersionRecord;
 use crate::{kv, lease};
@@ -96,6 +96,13 @@ impl StepKeys {
 pub fn is_large(batch: &ApplyBatch, command: &Command) -> Result<bool, StorageFailure> {
     let Some(target) = Target::of(batch.view(), command)? else { return Ok(false) };
     Ok(StepKeys::read(batch, target, &Bytes::new())?.next.is_some())
+}
+
+/// What a command that may run in steps writes to the disk, in bytes; 0 for other commands.
+pub fn disk_growth(view: &dyn StateView, command: &Command) -> Result<u64, StorageFailure> {
+    let Some(target) = Target::of(view, command)? else { return Ok(0) };
+    let size = |(key, version): (Bytes, VersionRecord)| disk_size(key.len(), version.value_len());
+    target.keys(view, &Bytes::new()).map(|pair| pair.map(size)).sum()
 }
 
 /// Rejects a valid command that [is large](is_large), before its first step.

@@ -6,11 +6,16 @@ use raft_kv_types::error::Rejection;
 use super::batch::{AppliedState, ApplyBatch};
 use super::entry::{apply_command, check_point_change};
 use super::error::{ApplyError, StateResult, split_rejection};
+use super::large_delete;
 use super::partial_entry::has_partial_entry;
 use crate::command::Command;
-use crate::history::points::known;
+use crate::history::points::{self, known};
+use crate::limits::{APPLY_STEP_BYTES, KEY_WEIGHT};
 use crate::quota::alarm::needs_space;
+use crate::quota::live_usage::LiveUsage;
+use crate::sizes::disk_size;
 use crate::tables::StateView;
+use crate::tables::format::{load_meta, meta};
 
 /// Checks in advance whether a command will be rejected for lack of space. All other errors are
 /// left to the actual execution. This costs as much as executing the command.
@@ -28,6 +33,37 @@ pub fn check_space(view: &dyn StateView, command: &Command) -> StateResult<()> {
         Err(ApplyError::Storage(failed)) => Err(failed),
         Ok(()) | Err(ApplyError::Rejected(_)) => Ok(Ok(())),
     }
+}
+
+/// Rejects a large delete, revocation of a lease or rollback that would write more than half of the
+/// `free` bytes of a disk. It frees nothing until the history is compacted. If it filled the disks,
+/// all members would stop, and again at each start.
+pub fn check_disk(view: &dyn StateView, command: &Command, free: u64) -> StateResult<()> {
+    // The reserve of a disk is for changes as small as one step.
+    let room = (free / 2).max(APPLY_STEP_BYTES as u64);
+    let used: LiveUsage = load_meta(view, meta::USED)?;
+    let all_live = disk_size(used.bytes as usize, 0) + used.keys * disk_size(0, 0);
+
+    // Usually there is room to change every key, so none has to be read.
+    let needed = match command {
+        Command::Point(change) if all_live + used.peak * KEY_WEIGHT as u64 > room => {
+            points::disk_growth(view, change)? as u64
+        }
+        _ if all_live > room => large_delete::disk_growth(view, command)?,
+        _ => 0,
+    };
+    if needed <= room {
+        return Ok(Ok(()));
+    }
+
+    let why = format!(
+        "its changes would take {} MiB until the history is compacted, and the member's disk has \
+         room for {} MiB; free some space, or change these keys in at least {} parts",
+        needed >> 20,
+        room >> 20,
+        needed.div_ceil(room),
+    );
+    Ok(Err(Rejection::invalid("request", why)))
 }
 
 /// Returns the rejection that an undo or a rollback of an authorized caller would get when it is

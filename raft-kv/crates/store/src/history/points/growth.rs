@@ -14,6 +14,7 @@ use crate::history::key_history::{ChangedKeys, Revisions};
 use crate::limits::{
     APPLY_STEP_KEYS, MAX_CLIENT_CHANGED_KEYS, SKIPPED_KEYS_PER_READ, VALUE_READ_BYTES,
 };
+use crate::sizes::disk_size;
 use crate::tables::StateView;
 use crate::tables::format::VersionRecord;
 
@@ -23,22 +24,41 @@ use crate::tables::format::VersionRecord;
 /// Reads only records, not values, and holds the keys of one step at a time. The cost is
 /// proportional to the changes since the point.
 pub fn growth(view: &dyn StateView, change: &PointChange) -> Result<i128, StorageFailure> {
+    sum_over_changes(view, change, |key, VersionPair { then, now, .. }| {
+        let size = |version: Option<VersionRecord>| {
+            version.map_or(0, |it| (key.len() + it.value_len()) as i128)
+        };
+        size(then) - size(now)
+    })
+}
+
+/// Like [`growth`], for what a rollback writes to the disk.
+pub fn disk_growth(view: &dyn StateView, change: &PointChange) -> Result<i128, StorageFailure> {
+    sum_over_changes(view, change, |key, VersionPair { then, now, .. }| {
+        let len = |version: Option<VersionRecord>| version.map_or(0, |it| it.value_len());
+        i128::from(disk_size(key.len(), len(now))) + len(then) as i128
+    })
+}
+
+/// Adds up the `size` of each key that a rollback would change.
+fn sum_over_changes(
+    view: &dyn StateView,
+    change: &PointChange,
+    size: impl Fn(&[u8], VersionPair) -> i128,
+) -> Result<i128, StorageFailure> {
     let PointChange::Rollback { point: name, prefix, secrets, .. } = change else { return Ok(0) };
     let Some((pin, range)) = rolled_back(view, name, prefix.as_ref())? else { return Ok(0) };
     let mut changed = ChangedSince::new(view, pin, &range, None)?;
 
-    let mut grown = 0;
+    let mut sum = 0;
     while let Some(found) = next_rewritten(view, &mut changed, APPLY_STEP_KEYS, pin)? {
         for (key, versions) in found {
-            let size = |version: Option<VersionRecord>| {
-                version.map_or(0, |it| (key.len() + it.value_len()) as i128)
-            };
             if versions.is_rolled_back() && !secrets.keeps(&key) {
-                grown += size(versions.then) - size(versions.now);
+                sum += size(&key, versions);
             }
         }
     }
-    Ok(grown)
+    Ok(sum)
 }
 
 /// Rejects a rollback that is too large for a client that is not an administrator, because all

@@ -208,7 +208,8 @@ func (k Kind[S]) Delete(ctx context.Context, store Store, object *Object[S]) err
 }
 
 // SetStatus replaces the status of an object, whatever its version. It has at most 128 KiB. The
-// cache of another controller shows it only with the next change of the object.
+// cache of another controller shows it only with the next change of the object, and not if that
+// controller has set the status itself in its term. So give each status a single writer.
 func (k Kind[S]) SetStatus(ctx context.Context, store Store, id string, status []byte) error {
 	return store.setStatus(ctx, &pb.SetObjectStatusRequest{Key: k.Ref(id), Status: slices.Clone(status)})
 }

@@ -251,7 +251,9 @@ async fn restore_and_use(file: &Path, plan: RestorePlan, then: &Moment) {
     let is_exact = restored.records_time.is_none();
 
     let lasting = |keys: &BTreeMap<Bytes, KeyValue>| {
-        Vec::from_iter(keys.values().filter(|kv| is_exact || kv.lease == 0).cloned())
+        // The restore adds the store's own fence.
+        let restored = keys.values().filter(|kv| kv.key != "_rk/f");
+        Vec::from_iter(restored.filter(|kv| is_exact || kv.lease == 0).cloned())
     };
     assert_eq!(lasting(&all(&client).await), lasting(&then.keys), "{context}");
     for kv in lasting(&then.keys).iter().filter(|kv| kv.lease != 0) {

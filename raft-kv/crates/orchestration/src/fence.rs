@@ -123,7 +123,7 @@ enum Holder {
     Store { now: SystemTime },
 }
 
-/// The last restore or recovery of a cluster with workers.
+/// The last restore or recovery.
 pub(crate) struct RestoreRecord {
     pub(crate) revision: Revision,
     /// When the first leader has noticed it.
@@ -181,7 +181,7 @@ async fn check_workers_are_back<S: KeyValueStore>(
     Err(Error::NotDone(NotDone::Unreachable(why.into())))
 }
 
-/// The revision of the last restore or recovery of a cluster with workers; 0 if there was none.
+/// The revision of the last restore or recovery; 0 if there was none.
 pub(crate) async fn last_restore<S: KeyValueStore>(store: &S) -> Result<Revision, Error> {
     let (record, revision) = held(store, &layout::store_fence()).await?;
     if record.is_closed {

@@ -14,7 +14,7 @@ use raft_kv_types::{FenceRecord, KeyFamily, KeyRange, PutRequest, Revision};
 use super::versions::{self, versions};
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
-use crate::limits::{MAX_FENCE_LEAD, MAX_FENCES};
+use crate::limits::{MAX_FENCE_LEAD, MAX_FENCES, ORCHESTRATION_PREFIX};
 use crate::mutation;
 use crate::tables::format::{VersionRecord, decode};
 use crate::tables::{StateView, Table};
@@ -91,15 +91,22 @@ pub fn count(view: &dyn StateView) -> Result<u64, StorageFailure> {
 }
 
 /// Closes all fences in `revision`, which no earlier cluster has used and which becomes the current
-/// one. Changes nothing if there are no fences.
+/// one. That of the store's own loops is created for this, because workers that are newer than a
+/// backup must learn of the restore, too. Changes nothing if there are no keys of an orchestrator.
 pub fn close_all(batch: &mut ApplyBatch, revision: Revision) -> Result<(), StorageFailure> {
-    let all = KeyRange::prefix(STORE_FENCE);
-    let mut fences = versions(batch.view(), &all, None).collect::<Result<Vec<_>, _>>()?;
-    fences.retain(|(key, _)| is_fence(key) && !mutation!(RestoreKeepsFences));
-    if fences.is_empty() {
+    let reserved = versions(batch.view(), &KeyRange::prefix(ORCHESTRATION_PREFIX), None).next();
+    if reserved.transpose()?.is_none() || mutation!(RestoreKeepsFences) {
         return Ok(());
     }
+    let all = KeyRange::prefix(STORE_FENCE);
+    let mut fences = versions(batch.view(), &all, None).collect::<Result<Vec<_>, _>>()?;
+    fences.retain(|(key, _)| is_fence(key));
+
     batch.state.revision = revision - 1;
+    if fences.iter().all(|(key, _)| key != STORE_FENCE) {
+        let closed = FenceRecord { term: 0, is_closed: true };
+        batch.put(STORE_FENCE.into(), closed.to_bytes(), 0, None)?;
+    }
     for (key, version) in fences {
         let closed = FenceRecord { is_closed: true, ..held(batch.view(), &key, &version)? };
         batch.put(key, closed.to_bytes(), 0, Some(version))?;

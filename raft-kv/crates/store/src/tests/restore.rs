@@ -252,3 +252,16 @@ fn the_limits_on_the_history_stay() {
     let usage = restored(bench, &plan(false)).0.view(read::history_usage).unwrap();
     assert_eq!((usage.retention, usage.bytes), (retention, 0));
 }
+
+/// Workers that are newer than the backup are asked for their tasks only if this fence is closed.
+#[test]
+fn an_orchestrator_without_workers_gets_a_closed_fence() {
+    for (key, has_fence) in [("_rk/o/service/web", true), ("plain", false)] {
+        let mut bench = Bench::new();
+        bench.put(key, "").unwrap();
+
+        let (bench, _) = restored(bench, &plan(false));
+        let fence = bench.view(|view| view.get(crate::Table::Live, b"_rk/f")).unwrap();
+        assert_eq!(fence.is_some(), has_fence, "{key}");
+    }
+}

@@ -179,7 +179,9 @@ impl<'a> Export<'a> {
                     continue;
                 }
                 summary.keys += 1;
-                let position = [&kv.mod_revision.to_be_bytes(), &kv.key[..]].concat();
+                // The keys are read in order, so their number can stand for them. Long ones would
+                // fill the memory with the indexes of this database.
+                let position = [kv.mod_revision.to_be_bytes(), summary.keys.to_be_bytes()].concat();
                 let record = SortedKey { kv, omitted }.to_bytes();
                 batch.writes.push((SORTED, position.into(), Some(record)));
             }

@@ -43,7 +43,9 @@ fn print(
     secret_output: SecretOutput,
     output: &mut Output,
 ) -> Result<(), Failure> {
-    let is_in_file = key_of(&status).map_or(Ok(false), |key| secret_output.write(key))?;
+    let written = key_of(&status).map_or(Ok(false), |key| secret_output.write(key));
+    let advice = "Get the key with `raft-kv autolock show-key` before any member stops.";
+    let is_in_file = written.inspect_err(|_| output.advise(advice))?;
     if is_in_file {
         status.key = None;
     }

@@ -248,6 +248,8 @@ pub const UNCOUNTED_RESPONSE_BYTES: usize = 4 * 1024;
 /// How long a large response that cannot be requested again waits for capacity before it is
 /// dropped, if such responses already wait for a quarter of it.
 pub const RESPONSE_CAPACITY_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long such a response waits if its memory was reserved before the write.
+pub const RESERVED_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// While others wait for capacity, a response is aborted if its client has not read any of it for
 /// this long.
 pub const RESPONSE_STALL_TIMEOUT: Duration = Duration::from_secs(5);

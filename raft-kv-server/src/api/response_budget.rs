@@ -24,10 +24,7 @@ use http::{Request, Response};
 use http_body::{Frame, SizeHint};
 use http_body_util::Full;
 use parking_lot::{Mutex, MutexGuard};
-use raft_kv::limits::{
-    RESPONSE_CAPACITY_TIMEOUT, RESPONSE_STALL_TIMEOUT, SMALL_RESPONSE_BYTES,
-    UNCOUNTED_RESPONSE_BYTES,
-};
+use raft_kv::limits::{RESPONSE_STALL_TIMEOUT, SMALL_RESPONSE_BYTES, UNCOUNTED_RESPONSE_BYTES};
 use raft_kv::serving::{FairBudget, FairQueue, Turn};
 use raft_kv::{Error, NodeId, NotDone};
 use raft_kv_grpc::write_coalescing::LastWrite;
@@ -387,13 +384,12 @@ impl ResponseBudget {
     /// Reserves budget for a response that cannot be requested again.
     ///
     /// # Errors
-    /// [`NotDone::Busy`] if too many such responses wait, and there is none within
-    /// [`RESPONSE_CAPACITY_TIMEOUT`].
-    pub async fn take_soon(&self, bytes: usize) -> Result<BudgetPermit, Error> {
+    /// [`NotDone::Busy`] if too many such responses wait, and there is none within `timeout`.
+    pub async fn take_soon(&self, bytes: usize, timeout: Duration) -> Result<BudgetPermit, Error> {
         if let Some(_waiting) = self.shared.waiting.try_take(self.caller, bytes, false) {
             return Ok(self.take(bytes).await);
         }
-        let taken = tokio::time::timeout(RESPONSE_CAPACITY_TIMEOUT, self.take(bytes)).await;
+        let taken = tokio::time::timeout(timeout, self.take(bytes)).await;
         taken.map_err(|_| Error::NotDone(NotDone::Busy))
     }
 

@@ -2,7 +2,9 @@
 
 use futures_util::{StreamExt, stream};
 use raft_kv::kv::{KeyCollector, RangeChunk, SortOrder, SortTarget};
-use raft_kv::limits::UNCOUNTED_RESPONSE_BYTES;
+use raft_kv::limits::{
+    RESERVED_RESPONSE_TIMEOUT, RESPONSE_CAPACITY_TIMEOUT, UNCOUNTED_RESPONSE_BYTES,
+};
 use raft_kv::{
     Error, Header, KeyValue, LocalMember, RangeResponse, Rejection, TxnOpResponse, Unknown,
 };
@@ -40,9 +42,14 @@ impl KvService {
         if bytes <= UNCOUNTED_RESPONSE_BYTES {
             return Ok(BudgetPermit::default());
         }
+
+        let timeout = match client.has_reservation() {
+            true => RESERVED_RESPONSE_TIMEOUT,
+            false => RESPONSE_CAPACITY_TIMEOUT,
+        };
         let budget = self.etcd.budget_for(client);
         let unknown = |_| status(Error::Unknown(Unknown::Deadline));
-        Box::pin(budget.take_soon(bytes)).await.map_err(unknown)
+        Box::pin(budget.take_soon(bytes, timeout)).await.map_err(unknown)
     }
 
     /// Reads keys for `sender`, in the form `K`. `bytes` returns their size in the response.

@@ -167,6 +167,11 @@ impl LocalMember {
         self
     }
 
+    /// Whether it [keeps](Self::keeping_reservation) memory for the response to its write.
+    pub fn has_reservation(&self) -> bool {
+        self.client.origin.reservation.as_ref().is_some_and(|kept| kept.lock().is_some())
+    }
+
     /// The node whose certificate the requests were received with.
     pub fn node(&self) -> Option<NodeId> {
         self.client.origin.node

@@ -55,7 +55,8 @@ async fn response_is_dropped_while_it_waits_for_budget() {
         Ok(vec![0; 600 * KIB])
     };
     let (_, first) = budget.fetch(Vec::len, send_request).await.unwrap();
-    assert_eq!(budget.take_soon(MIB).await.unwrap_err(), Error::NotDone(NotDone::Busy));
+    let late = budget.take_soon(MIB, Duration::from_secs(1)).await;
+    assert_eq!(late.unwrap_err(), Error::NotDone(NotDone::Busy));
     let waits = budget.fetch(Vec::len, send_request);
     let (second, ()) = tokio::join!(waits, async {
         tokio::time::sleep(Duration::from_secs(60)).await;

@@ -580,8 +580,9 @@ mod tests {
         fs::write(dir.join(RESTORING_FILE), "begun").unwrap();
 
         let full = std::io::ErrorKind::StorageFull.into();
+        let file = dir.join("state").display().to_string();
         dir.abandon_restore(
-            raft_kv_types::error::StorageFailure::io("state", "writing", &full).into(),
+            raft_kv_types::error::StorageFailure::io(file, "writing", &full).into(),
         );
         assert!(crate::member::disk::data_dir::holds_member(folder.path()));
     }

@@ -377,7 +377,10 @@ impl DataDir {
     /// next must not create an empty cluster.
     pub(crate) fn abandon_restore(&self, mut error: StartError) -> StartError {
         let removed = match &mut error {
-            StartError::Storage(failure) if !failure.is_damage => {
+            // A failure of the backup's files has its own advice.
+            StartError::Storage(failure)
+                if !failure.is_damage && Path::new(&failure.file).starts_with(&self.path) =>
+            {
                 failure.next = "check the disk and its free space, then run this again".into();
                 MEMBER_FILES.iter().try_for_each(|name| self.remove(name))
             }

@@ -13,7 +13,7 @@ pub fn check(workspace: &Workspace) -> Result<TestSummary, String> {
     let run = |words: &[&str]| counted(CARGO_DENY.command(workspace).args(words));
     let mut summary = run(&["check", "licenses", "bans", "sources"])?;
     if run(&["fetch", "db"])? == TestSummary::PASSED {
-        summary.add(run(&["check", "--disable-fetch", "advisories"])?);
+        summary.add(run(&["check", "advisories"])?);
     } else {
         println!("advisories were NOT checked: their database can't be downloaded");
         summary.add(TestSummary::SKIPPED);

@@ -103,7 +103,16 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
             defined.retain(|index| index.name != name);
             Ok(())
         };
-        self.change_indexes(kind, remove).await
+        let result = self.change_indexes(kind, remove).await;
+
+        // A step after the removal may have been rejected. The next write makes up for it.
+        if matches!(result, Err(Error::Rejected(_))) {
+            let stored = KindIndexes::read(&mut TxnBuilder::new(&self.store), kind).await?;
+            if stored.defined.iter().all(|index| index.name != name) {
+                return Ok(());
+            }
+        }
+        result
     }
 
     /// Defines those of the `wanted` indexes that a kind lacks, and completes all.

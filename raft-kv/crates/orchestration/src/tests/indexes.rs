@@ -171,6 +171,25 @@ fn an_index_stays_while_there_is_no_space_to_build_it_again() {
 }
 
 #[test]
+fn a_removal_near_the_quota_is_rejected_only_if_the_index_stays() {
+    for quota in (1..1000).step_by(50) {
+        let (world, orch) = orchestrator();
+        run(make(&orch, Call::Write(0, PORTS.collect()))).unwrap();
+        create_point(&orch);
+        run(orch.add_indexes("service", Service::INDEXES)).unwrap();
+        run(orch.add_indexes("service", &[Index::new("other", "/ports")])).unwrap();
+        run(make(&orch, Call::Rollback)).unwrap();
+
+        world.ask(Command::Quota { bytes: Some(quota) });
+        let removal = run(make(&orch, Call::RemoveIndex));
+
+        world.ask(Command::Quota { bytes: None });
+        let duplicate = run(make(&orch, Call::Write(1, vec![0])));
+        assert_eq!(removal.is_ok(), duplicate.is_ok(), "{quota}: {removal:?}");
+    }
+}
+
+#[test]
 fn a_rollback_brings_back_no_removed_index() {
     let (_, orch) = orchestrator();
     run(make(&orch, Call::Save(0, vec![3]))).unwrap();

@@ -280,7 +280,8 @@ impl KeyFamily {
             Self::Task | Self::TaskStatus | Self::TaskByNode | Self::TaskByDesired => true,
             // It takes the place of a task that is deleted.
             Self::SlotFailures => true,
-            // They are written when a task is created, and only then. So new tasks need space.
+            // They are written when a task is created, and only then. So new tasks need space,
+            // except those that a worker claims after a restore.
             Self::TaskBySlot | Self::TaskByLabel => false,
             Self::Object | Self::ObjectIndex | Self::ObjectStatus => false,
             Self::IndexDefinition => false,

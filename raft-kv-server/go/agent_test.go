@@ -6,7 +6,6 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
-	"syscall"
 	"testing"
 
 	"raft-kv.example/raftkv"
@@ -83,11 +82,11 @@ func TestARestartedWorkerStartsNoTaskAgain(t *testing.T) {
 	agent.Close()
 
 	// The task may have outlived it, and no member responds.
-	c.members[0].signal(syscall.SIGSTOP)
+	c.members[0].pause(t)
 	agent = must(raftkv.StartAgent(within(t), config, nil))(t)
 	until(t, agent, func(changes raftkv.Changes) bool { return changes.Lost })
 	agent.Close()
-	c.members[0].signal(syscall.SIGCONT)
+	c.members[0].resume(t)
 
 	_, changes := c.startAgent(config)
 	if len(changes.Start) > 0 || !slices.Equal(changes.Inherited, []string{id}) {
@@ -100,9 +99,9 @@ func TestALostSessionIsReportedAndResumed(t *testing.T) {
 	client := c.connect("manager")
 	agent, _ := c.startAgent(c.config("worker", "worker"))
 
-	c.members[0].signal(syscall.SIGSTOP)
+	c.members[0].pause(t)
 	until(t, agent, func(changes raftkv.Changes) bool { return changes.Lost })
-	c.members[0].signal(syscall.SIGCONT)
+	c.members[0].resume(t)
 
 	eventually(t, "it has a session", func() bool { return agent.Member() != "" })
 	createTask(t, client, raftkv.NewTask("job", 1, agent.ID(), nil))

@@ -6,7 +6,6 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
-	"syscall"
 	"testing"
 	"time"
 
@@ -68,7 +67,7 @@ func TestErrorsSayWhatHasBecomeOfARequest(t *testing.T) {
 	check(t, services.Update(ctx, client, web))
 	expectError(t, services.Delete(ctx, client, &outdated), raftkv.ErrRejected, raftkv.ErrConflict)
 
-	c.members[0].signal(syscall.SIGSTOP)
+	c.members[0].pause(t)
 	expectError(t, services.Delete(ctx, client, web), raftkv.ErrUnknownOutcome)
 
 	brief, cancel := context.WithTimeout(ctx, time.Second)

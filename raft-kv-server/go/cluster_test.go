@@ -82,7 +82,13 @@ func (m *member) kill() {
 	m.process.Wait()
 }
 
-func (m *member) signal(signal syscall.Signal) { m.process.Process.Signal(signal) }
+// pause returns when all threads have stopped. Until then, the member may still answer.
+func (m *member) pause(t *testing.T) {
+	check(t, m.process.Process.Signal(syscall.SIGSTOP))
+	must(syscall.Wait4(m.process.Process.Pid, nil, syscall.WUNTRACED, nil))(t)
+}
+
+func (m *member) resume(t *testing.T) { check(t, m.process.Process.Signal(syscall.SIGCONT)) }
 
 func (c *cluster) memberAt(clientAddr string) *member {
 	return c.members[slices.IndexFunc(c.members, func(m *member) bool { return m.clientAddr == clientAddr })]

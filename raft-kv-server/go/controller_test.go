@@ -10,7 +10,6 @@ import (
 	"strings"
 	"sync"
 	"sync/atomic"
-	"syscall"
 	"testing"
 	"time"
 
@@ -162,7 +161,7 @@ func TestAHungFollowerDoesNotEvenEndTheTerm(t *testing.T) {
 	hung := c.memberAt(client.Member())
 	other := c.members[(slices.Index(c.members, hung)+1)%3]
 	c.cli("move-leader", other.name)
-	hung.signal(syscall.SIGSTOP)
+	hung.pause(t)
 
 	eventually(t, "the client has left", func() bool { return client.Member() != hung.clientAddr })
 	createService(t, client, "after", service{Replicas: 1})

@@ -73,7 +73,7 @@ pub fn shortened(text: &str) -> Cow<'_, str> {
 /// The status that an etcd client expects for `rejection`.
 pub fn rejected(rejection: Rejection) -> Status {
     use Code::*;
-    let with_own_text = |code| Status::new(code, rejection.to_string());
+    let with_own_text = |code| Status::new(code, shortened(&rejection.to_string()));
     let (code, text) = match &rejection {
         Rejection::EmptyKey => (InvalidArgument, text::EMPTY_KEY),
         Rejection::KeyTooLarge { .. }

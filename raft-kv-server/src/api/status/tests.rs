@@ -351,3 +351,10 @@ fn table_contains_every_error() {
         .chain([vec![4]]);
     assert_eq!(tags, all.collect());
 }
+
+/// The error of a stream follows its messages, and is not shortened when the response begins.
+#[test]
+fn a_rejection_does_not_quote_a_long_request() {
+    let status = rejected(Rejection::invalid("kind", "x".repeat(1 << 20)));
+    assert!(status.message().len() < UNCOUNTED_RESPONSE_BYTES);
+}

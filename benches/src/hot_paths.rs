@@ -47,7 +47,7 @@ pub const ALL: &[HotPath] = &[
     HotPath { name: "apply an entry of 16 known keys", rounds: 100, run: apply_known },
     HotPath { name: "the same, scattered, read and flushed", rounds: 1000, run: apply_scattered },
     HotPath { name: "a put to 100 watchers", rounds: 200, run: watch },
-    HotPath { name: "read a key", rounds: 1000, run: get },
+    HotPath { name: "read a key", rounds: 20_000, run: get },
     HotPath { name: "read 100 keys", rounds: 100, run: range },
 ];
 

@@ -24,6 +24,7 @@ const ALLOWED: &[(&str, usize)] = &[
     ("raft-kv-server/src/listener/monitoring.rs", 2),
     ("raft-kv/crates/remote/src/fake_server.rs", 1),
     // Tasks that end with their connection, request or transfer.
+    ("raft-kv/crates/net/src/dial.rs", 1),
     ("raft-kv/crates/net/src/peers.rs", 1),
     ("raft-kv/src/client/election.rs", 2),
     ("raft-kv/src/client/node_certificates.rs", 1),

@@ -21,8 +21,12 @@ use raft_kv_types::{KeyDigest, NodeId, Role};
 use tokio::time::Instant;
 
 use crate::connect_first::connect_first;
-use crate::connections::{CLOSE_BUSY, ConnectionRegistry, RegisteredConnection, register};
-use crate::endpoint::{ADMITTED, Endpoint, PEER_CONNECTION_ID_BYTES, outgoing_transport};
+use crate::connections::{
+    CLOSE_BUSY, CLOSE_DONE, ConnectionRegistry, RegisteredConnection, register,
+};
+use crate::endpoint::{
+    ADMITTED, Endpoint, PEER_CONNECTION_ID_BYTES, idle_timeout, outgoing_transport,
+};
 use crate::frame::{FrameError, FrameReader, write_frames};
 use crate::limits;
 use crate::live_trust::LiveTrust;
@@ -36,6 +40,8 @@ pub(crate) const NEXT_ADDRESS_DELAY: Duration = Duration::from_secs(1);
 const CRYPTO_ERROR: u64 = 0x100;
 /// How often [`MemberConnection::silence`] checks the connection.
 const SILENCE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// How often [`close_after_pause`] reads the clock.
+const PAUSE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The error for an address that stays silent. UDP gives no reason.
 pub(crate) fn no_response() -> Error {
@@ -150,7 +156,8 @@ impl DialAttempt<'_> {
         addr: SocketAddr,
     ) -> Result<Arc<RegisteredConnection>, Error> {
         let mut config = client_config(self.purpose, self.credentials, self.verifier.clone())?;
-        config.transport_config(Arc::new(outgoing_transport(is_worker(self.credentials))));
+        let is_worker = is_worker(self.credentials);
+        config.transport_config(Arc::new(outgoing_transport(is_worker)));
         if self.purpose == ConnectionPurpose::Peer {
             let id = || quinn::ConnectionId::new(&rand::random::<[u8; PEER_CONNECTION_ID_BYTES]>());
             config.initial_dst_cid_provider(Arc::new(id));
@@ -176,10 +183,26 @@ impl DialAttempt<'_> {
                 .transpose()?;
             let leaf =
                 self.credentials.and_then(|own| own.chain.first()).cloned().unwrap_or_default();
+            tokio::spawn(close_after_pause(connection.clone(), idle_timeout(is_worker)));
             Ok(register(self.registry, connection, peer, self.purpose, None, leaf))
         };
         let deadline = tokio::time::timeout(limits::HANDSHAKE_TIMEOUT, all);
         deadline.await.unwrap_or_else(|_| Err(no_response()))
+    }
+}
+
+/// Closes a connection if this process has stood still until the other end has given it up.
+///
+/// QUIC does not notice that. It finds an acknowledgement in the socket, takes the pause for a round
+/// trip, and raises its idle timeout to about three times the pause (RFC 9000, section 10.1).
+async fn close_after_pause(connection: quinn::Connection, idle_timeout: Duration) {
+    let mut last_check = Instant::now();
+    while tokio::time::timeout(PAUSE_CHECK_INTERVAL, connection.closed()).await.is_err() {
+        let now = Instant::now();
+        if now - last_check >= idle_timeout {
+            return connection.close(CLOSE_DONE.into(), b"the process was paused");
+        }
+        last_check = now;
     }
 }
 

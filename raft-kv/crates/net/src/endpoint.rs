@@ -369,11 +369,15 @@ fn incoming_transport() -> TransportConfig {
     transport
 }
 
+/// The time without a packet after which both ends give up a connection.
+pub(crate) fn idle_timeout(is_worker: bool) -> Duration {
+    if is_worker { limits::WORKER_IDLE_TIMEOUT } else { limits::IDLE_TIMEOUT }
+}
+
 /// Transport settings for outgoing connections: the listener may open one stream, on which it
 /// confirms the admission.
 pub(crate) fn outgoing_transport(is_worker: bool) -> TransportConfig {
-    let mut transport =
-        transport(if is_worker { limits::WORKER_IDLE_TIMEOUT } else { limits::IDLE_TIMEOUT });
+    let mut transport = transport(idle_timeout(is_worker));
     transport
         .max_concurrent_uni_streams(VarInt::from_u32(1))
         .receive_window(VarInt::from_u32(limits::VERIFIED_WINDOW_BYTES))

@@ -214,6 +214,32 @@ fn a_killed_peer_is_detected_when_it_restarts() {
 }
 
 #[test]
+fn a_member_that_was_paused_gives_up_its_connections() {
+    let ours = TestCa::new(CLUSTER);
+    let running =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let two = running.block_on(async { member(ours.manager(2), 16) });
+
+    let paused = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    paused.block_on(async {
+        let mut one = member(ours.manager(1), 1024);
+        one.net.set_peers(vec![(NodeId(2), addr(&two.endpoint))]);
+        one.until(PeerEvent::Connected(NodeId(2))).await;
+
+        // The acknowledgement arrives during the pause, and nothing after it.
+        running.spawn(async { std::thread::sleep(limits::KEEP_ALIVE) });
+        tokio::time::sleep(limits::KEEP_ALIVE / 4).await;
+        one.net.send(NodeId(2), append("last"));
+        tokio::time::sleep(limits::KEEP_ALIVE / 4).await;
+        std::thread::sleep(limits::IDLE_TIMEOUT);
+        running.shutdown_timeout(Duration::ZERO);
+
+        let lost = one.until(PeerEvent::Disconnected(NodeId(2)));
+        tokio::time::timeout(limits::IDLE_TIMEOUT * 2, lost).await.expect("it is still connected");
+    });
+}
+
+#[test]
 fn frames_over_the_limit_are_dropped_and_reported() {
     run(async {
         // The channel has room for one event, and nobody reads it.

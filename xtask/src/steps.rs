@@ -142,6 +142,8 @@ const ALL: &[Step] = &[
     Step("a fleet detects its mutation", &[], |run| {
         let mut command = run.program("jepsen")?;
         command.arg("--bin").arg(run.shipped()?).args(["--workload=fleet", "--nemesis=pause"]);
+        // With fewer members, so many workers would fall silent that it counts as an outage.
+        command.arg("--nodes=4");
         let output = command.env("RAFT_KV_MUTATION", stringify!(StayWithHungManager)).output();
         let verdicts = String::from_utf8_lossy(&output.map_err(|error| error.to_string())?.stdout)
             .into_owned();

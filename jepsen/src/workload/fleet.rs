@@ -214,7 +214,8 @@ impl Fleet {
             command.args(["host", &host.to_string()]);
         }
 
-        command.args([directory.grpc_addr(0), &self.token]);
+        // Workers spread slowly, and the first fault must already find some at every manager.
+        command.args([directory.grpc_addr(host % directory.len()), &self.token]);
         Process::start_in(
             directory.dir(),
             &format!("host{host}"),

@@ -208,10 +208,7 @@ impl SessionConnection {
     /// if the worker expects no response, or is leaving already.
     fn response_deadline(&self, timeout: Duration) -> Option<Instant> {
         let asked = self.asked?;
-        if self.leaving.is_some() || mutation::active(mutation::StayWithHungManager) {
-            return None;
-        }
-        Some(asked + timeout)
+        self.leaving.is_none().then(|| asked + timeout)
     }
 
     /// Sends a heartbeat, and schedules the next one after `interval`.
@@ -691,6 +688,9 @@ impl WorkerClient {
                 if !connection.has_updated {
                     // On a slow link, the response is behind a large update, at any manager.
                     self.slowness = (self.slowness * 2).min(MAX_SLOWNESS);
+                }
+                if mutation::active(mutation::StayWithHungManager) {
+                    self.endpoints = vec![connection.endpoint.clone()];
                 }
                 self.failed = Some(connection.endpoint.clone());
                 self.pause = self.longest_pause();

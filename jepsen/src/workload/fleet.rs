@@ -42,7 +42,7 @@ pub static WORKLOAD: Workload = Workload {
     final_check: None,
 };
 
-/// The same, followed by [`OUTAGES`].
+/// The same, followed by outages of the hosts.
 pub static WITH_OUTAGES: Workload = Workload {
     name: "fleet-outages",
     about: "The workload `fleet`, after which a few, most and all workers are cut off",

@@ -186,8 +186,12 @@ impl DialAttempt<'_> {
             tokio::spawn(close_after_pause(connection.clone(), idle_timeout(is_worker)));
             Ok(register(self.registry, connection, peer, self.purpose, None, leaf))
         };
-        let deadline = tokio::time::timeout(limits::HANDSHAKE_TIMEOUT, all);
-        deadline.await.unwrap_or_else(|_| Err(no_response()))
+        tokio::select! {
+            // After a pause of this process, both may be ready. The connection is then dead.
+            biased;
+            () = tokio::time::sleep(limits::HANDSHAKE_TIMEOUT) => Err(no_response()),
+            connected = all => connected,
+        }
     }
 }
 

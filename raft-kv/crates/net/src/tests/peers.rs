@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::Poll;
 
 use raft_kv_types::NodeStanding;
 use tokio::sync::mpsc;
@@ -189,13 +190,16 @@ fn a_restarted_peer_is_reconnected() {
     });
 }
 
+/// A runtime with a thread of its own. It can stop without closing its connections.
+fn other_process() -> tokio::runtime::Runtime {
+    tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap()
+}
+
 #[test]
 fn a_killed_peer_is_detected_when_it_restarts() {
     let ours = TestCa::new(CLUSTER);
     let credentials = ours.node(2, Role::Manager);
-    // The member to kill has its own runtime, which stops without closing connections.
-    let victim =
-        tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let victim = other_process();
     let two = victim.block_on(async { member(bind(credentials.clone(), 0), 16) });
     run(async {
         let mut one = member(ours.manager(1), 1024);
@@ -216,8 +220,7 @@ fn a_killed_peer_is_detected_when_it_restarts() {
 #[test]
 fn a_member_that_was_paused_gives_up_its_connections() {
     let ours = TestCa::new(CLUSTER);
-    let running =
-        tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let running = other_process();
     let two = running.block_on(async { member(ours.manager(2), 16) });
 
     let paused = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -236,6 +239,22 @@ fn a_member_that_was_paused_gives_up_its_connections() {
 
         let lost = one.until(PeerEvent::Disconnected(NodeId(2)));
         tokio::time::timeout(limits::IDLE_TIMEOUT * 2, lost).await.expect("it is still connected");
+    });
+}
+
+#[test]
+fn a_handshake_that_was_paused_is_given_up() {
+    let ours = TestCa::new(CLUSTER);
+    run(async {
+        let (one, two) = (ours.manager(1), serve_echo(ours.manager(2)));
+        let address = addr(&two);
+        let mut connecting = std::pin::pin!(one.connect_to(&address, None));
+        let began = std::future::poll_fn(|context| Poll::Ready(connecting.as_mut().poll(context)));
+        assert!(began.await.is_pending());
+
+        // After the pause, QUIC has completed it before this task runs again.
+        tokio::time::sleep(limits::HANDSHAKE_TIMEOUT + Duration::from_millis(10)).await;
+        assert_eq!(connecting.await.unwrap_err(), crate::dial::no_response());
     });
 }
 

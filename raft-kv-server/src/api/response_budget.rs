@@ -8,7 +8,6 @@
 //!
 //! To avoid deadlocks, a response never waits for more budget while it holds some.
 
-use std::borrow::Cow;
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -35,7 +34,7 @@ use tonic::server::NamedService;
 
 use super::connection::Connection;
 use super::response_stream::{EncodedBody, ResponseStream};
-use super::status::{shortened, status};
+use super::status::{status, with_shortened_text};
 
 /// The unit of the budget, in bytes.
 const UNIT: usize = 1024;
@@ -643,10 +642,8 @@ where
 }
 
 fn with_budget(mut response: Response<Body>) -> Response<Body> {
-    if let Some(error) = response.extensions().get::<Status>()
-        && let Cow::Owned(text) = shortened(error.message())
-    {
-        return Status::with_metadata(error.code(), text, error.metadata().clone()).into_http();
+    if let Some(error) = response.extensions().get::<Status>().and_then(with_shortened_text) {
+        return error.into_http();
     }
     if let Some(encoded) = response.extensions_mut().remove::<EncodedBody>() {
         *response.body_mut() = Body::new(encoded.into_body());

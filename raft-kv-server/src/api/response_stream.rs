@@ -20,6 +20,8 @@ use prost::Message;
 use raft_kv_grpc::codec;
 use tonic::{Response, Status};
 
+use super::status::with_shortened_text;
+
 /// A stream of responses. Either it or its [`EncodedBody`] is read.
 pub struct ResponseStream<T>(Arc<Mutex<BoxStream<'static, Result<T, Status>>>>);
 
@@ -74,6 +76,9 @@ impl EncodedBody {
 
 /// The last frame of a gRPC response.
 pub fn trailers(status: &Status) -> Frame<Bytes> {
+    let shortened = with_shortened_text(status);
+    let status = shortened.as_ref().unwrap_or(status);
+
     let mut trailers = HeaderMap::new();
     status.add_header(&mut trailers).expect("its text is percent-encoded");
     Frame::trailers(trailers)

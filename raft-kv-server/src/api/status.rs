@@ -70,10 +70,16 @@ pub fn shortened(text: &str) -> Cow<'_, str> {
     format!("{beginning}...{end}").into()
 }
 
+/// What is sent in place of `status`, if its text has to be [`shortened`].
+pub fn with_shortened_text(status: &Status) -> Option<Status> {
+    let Cow::Owned(text) = shortened(status.message()) else { return None };
+    Some(Status::with_metadata(status.code(), text, status.metadata().clone()))
+}
+
 /// The status that an etcd client expects for `rejection`.
 pub fn rejected(rejection: Rejection) -> Status {
     use Code::*;
-    let with_own_text = |code| Status::new(code, shortened(&rejection.to_string()));
+    let with_own_text = |code| Status::new(code, rejection.to_string());
     let (code, text) = match &rejection {
         Rejection::EmptyKey => (InvalidArgument, text::EMPTY_KEY),
         Rejection::KeyTooLarge { .. }

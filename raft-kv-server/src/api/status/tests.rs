@@ -352,9 +352,12 @@ fn table_contains_every_error() {
     assert_eq!(tags, all.collect());
 }
 
-/// The error of a stream follows its messages, and is not shortened when the response begins.
 #[test]
-fn a_rejection_does_not_quote_a_long_request() {
+fn the_end_of_a_stream_does_not_quote_a_long_request() {
     let status = rejected(Rejection::invalid("kind", "x".repeat(1 << 20)));
-    assert!(status.message().len() < UNCOUNTED_RESPONSE_BYTES);
+    let sent = crate::api::response_stream::trailers(&status).into_trailers().unwrap();
+
+    let received = Status::from_header_map(&sent).unwrap();
+    assert_eq!(received.code(), status.code());
+    assert!(received.message().len() < UNCOUNTED_RESPONSE_BYTES);
 }

@@ -126,9 +126,7 @@ impl CostlyWrites {
             checked?.ok_or_else(too_many_skipped)?;
         }
 
-        let may_take_steps =
-            matches!(command, Command::Delete(_) | Command::LeaseRevoke { .. } | Command::Point(_));
-        if may_take_steps && keys > FEW_KEYS {
+        if command.must_apply_alone() && keys > FEW_KEYS {
             match self.check_disk(node, command.clone(), queue_timeout()).await {
                 Err(Error::Rejected(_)) if is_repeatable => {
                     return Err(Error::NotDone(NotDone::Busy));

@@ -19,7 +19,7 @@ use std::time::Duration;
 use std::{env, thread};
 
 use rustix::fs::{MemfdFlags, memfd_create};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use serde_json::Value;
 
 use crate::output::CommandOutput;
@@ -143,6 +143,20 @@ impl Process {
     pub fn signal(&mut self, signal: Signal) -> Result<(), String> {
         self.check_running()?;
         send_signal(self.id(), signal)
+    }
+
+    /// Sends SIGSTOP, and waits until all its threads have stopped. They go on for a while after the
+    /// signal alone.
+    ///
+    /// # Errors
+    /// The process has exited.
+    pub fn pause(&mut self) -> Result<(), String> {
+        self.signal(Signal::STOP)?;
+
+        let states = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+        waitid(WaitId::Pid(Pid::from_child(&self.child)), states)
+            .map_err(|error| format!("{}: {error}", self.name))?;
+        self.check_running()
     }
 
     /// Kills it, if it has not exited, and waits for its end.

@@ -63,7 +63,7 @@ fn a_panic_kills_children_even_if_they_are_paused() {
     let mut child = Process::start(&sh("echo {}; while :; do :; done")).unwrap();
     let pid = json!(child.id());
     child.next_json().unwrap();
-    child.signal(Signal::STOP).unwrap();
+    child.pause().unwrap();
     assert!(is_running(&pid));
     let unwound = std::panic::catch_unwind(std::panic::AssertUnwindSafe(move || {
         let _child = child;

@@ -27,7 +27,7 @@ fn check_old_copy(copy_while_running: bool) {
         (third.data_dir.clone(), third.id.clone(), folder.path().join("image"));
     let third = if copy_while_running {
         // The member is paused, so that the copy is consistent like a disk snapshot.
-        third.running.signal(Signal::STOP).unwrap();
+        third.running.pause().unwrap();
         copy(&data_dir, &image);
         third.running.signal(Signal::CONT).unwrap();
         third

@@ -207,7 +207,7 @@ async fn a_late_worker_of_a_hung_follower_keeps_its_session() {
         keys.iter().find(|kv| kv.lease != 0).map(|kv| kv.create_revision)
     };
     let before = session().await.unwrap();
-    two.running.signal(test_kit::Signal::STOP).unwrap();
+    two.running.pause().unwrap();
     first.assign_task("after", node, Vec::new()).await;
     tokio::time::sleep(SessionSettings::default().ttl()).await;
     process_until("the next task", &mut worker, |worker| worker.tasks().len() == 2).await;
@@ -262,7 +262,7 @@ async fn a_worker_learns_once_that_its_session_is_lost_before_it_can_be_down() {
     tokio::time::timeout(Duration::from_secs(7), worker.next()).await.unwrap_err();
 
     // The earliest time of `down` is 8 s after the last heartbeat, which is at most 1.1 s old.
-    member.running.signal(test_kit::Signal::STOP).unwrap();
+    member.running.pause().unwrap();
     let changes = tokio::time::timeout(Duration::from_millis(6900), worker.next()).await;
     assert!(changes.unwrap().unwrap().lost);
     tokio::time::timeout(Duration::from_secs(1), worker.next()).await.unwrap_err();

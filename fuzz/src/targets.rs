@@ -135,12 +135,7 @@ pub fn peer_frame(bytes: &[u8]) {
     // when it is decoded.
     let _: Option<PeerFrame> = decode_unique(&frame.to_bytes());
     let _ = frame.urgent();
-    let message = match frame {
-        PeerFrame::Raft(message) => Some(message),
-        PeerFrame::Positions(append) => append.expand(),
-        _ => None,
-    };
-    if let Some(message) = message {
+    if let PeerFrame::Raft(message) = frame {
         let _ =
             (message.from(), message.to(), message.term(), message.kind(), message.entry_count());
         let _ = (message.is_heartbeat(), message.is_snapshot(), message.snapshot_meta());
@@ -257,11 +252,6 @@ pub fn seeds() -> Vec<(&'static str, Vec<u8>)> {
     seeds.extend(
         own.into_iter().flat_map(|(name, all)| all.into_iter().map(move |bytes| (name, bytes))),
     );
-    // An append for the witness, with its last index.
-    let mut positions = raft_message(1, std::slice::from_ref(&entry), None);
-    positions[0] = 18;
-    positions.extend(12u64.to_le_bytes());
-    seeds.push(("peer_frame", positions));
     seeds.extend(etcd_files::seeds().into_iter().map(|bytes| ("etcd_files", bytes)));
     seeds
 }

@@ -260,7 +260,7 @@ impl Cluster {
         self.add(&["--join", &seed], token)
     }
 
-    /// Adds a member with these options of `raft-kv start`, such as `--witness`, and returns its
+    /// Adds a member with these options of `raft-kv start`, such as `--replica`, and returns its
     /// index when it serves. It is not in the directory, so no workload uses it.
     ///
     /// # Errors

@@ -47,9 +47,6 @@ struct Args {
     /// Number of members
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=9))]
     nodes: u8,
-    /// Add a witness to the members. Not for faults that damage disks or replace members
-    #[arg(long)]
-    witness: bool,
     /// Faults, separated by commas; `all` (except the disk damage faults bit-flip and old-image) or
     /// `none`
     #[arg(long, default_value = "all")]
@@ -125,7 +122,7 @@ fn run_command_line() -> Result<bool, String> {
         return Ok(conclude(&ended, &dir, args.dir.is_some()));
     }
 
-    let members = usize::from(args.nodes) + usize::from(args.witness);
+    let members = usize::from(args.nodes);
     let faults = nemesis::named(&args.nemesis, members, args.other_bin.is_some())
         .map_err(|why| format!("--nemesis: {why}"))?;
     if args.workload.iter().any(|workload| workload.name == workload::fleet::IN_GO.name) {
@@ -146,7 +143,6 @@ fn run_command_line() -> Result<bool, String> {
         other_binary: args.other_bin,
         dir: dir.clone(),
         nodes: usize::from(args.nodes),
-        witness: args.witness,
         duration: Duration::from_secs(args.seconds),
         faults,
         workloads: workload::complete(workloads),
@@ -196,7 +192,7 @@ fn write_report(
     let title = report::ReportTitle {
         command: format!(
             "jepsen --bin {} --seed {} --nodes {} --seconds {} --nemesis {nemesis} --workload {} \
-             --clients {} --think {}{}{}",
+             --clients {} --think {}{}",
             options.binary.display(),
             options.seed,
             options.nodes,
@@ -205,7 +201,6 @@ fn write_report(
             options.clients,
             options.think.as_millis(),
             if options.canary { " --canary" } else { "" },
-            if options.witness { " --witness" } else { "" }
         ),
         failed: ended.as_ref().err().cloned(),
     };

@@ -36,8 +36,6 @@ pub struct Options {
     pub dir: PathBuf,
     /// Number of members.
     pub nodes: usize,
-    /// Whether there is also a witness.
-    pub witness: bool,
     /// Minimum duration of the faults. Every fault occurs once, however long that takes.
     pub duration: Duration,
     /// The faults to inject.
@@ -85,10 +83,6 @@ pub async fn run(options: &Options) -> Result<Vec<Verdict>, String> {
     let program = options.member_program()?;
     let mut cluster =
         Cluster::start_in(&options.binary, &nodes, options.nodes, resources, program)?;
-    if options.witness {
-        cluster.join_with(&["--witness"])?;
-        cluster.await_voters()?;
-    }
     if let Some(other) = &options.other_binary {
         cluster.set_other_build(other);
     }

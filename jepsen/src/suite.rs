@@ -13,8 +13,6 @@ pub struct Suite {
     pub about: &'static str,
     /// Number of members.
     pub nodes: &'static str,
-    /// Whether there is also a witness.
-    pub witness: bool,
     /// The faults; each occurs at least once.
     pub nemesis: &'static str,
     /// The workloads, which run at the same time.
@@ -34,7 +32,6 @@ pub const SUITES: &[Suite] = &[
         name: "crashes",
         about: "processes crash, are suspended, or lack resources",
         nodes: "3",
-        witness: false,
         nemesis: "kill,kill-leader,kill-all,pause,pause-leader,pause-all,low-cpu,low-memory,file-limit",
         workload: "register,append,set,bank",
     },
@@ -42,7 +39,6 @@ pub const SUITES: &[Suite] = &[
         name: "disks",
         about: "disks lose unsynced data, are full, slow, failing or outdated",
         nodes: "3",
-        witness: false,
         nemesis: "power-cut,power-cut-all,torn-write,disk-full,disk-slow,disk-read-only,disk-error,sync-error,\
                   bit-flip,old-image",
         workload: "register,append,set",
@@ -51,7 +47,6 @@ pub const SUITES: &[Suite] = &[
         name: "partitions",
         about: "members can't reach each other, or only in one direction",
         nodes: "5",
-        witness: false,
         nemesis: "isolate,isolate-leader,cut-outbound,cut-inbound,bridge,ring,flapping",
         workload: "register,append,lock",
     },
@@ -59,7 +54,6 @@ pub const SUITES: &[Suite] = &[
         name: "network",
         about: "packets are delayed, lost, duplicated or corrupted, and clocks are wrong",
         nodes: "3",
-        witness: false,
         nemesis: "delay,loss,duplicates,reorder,corrupt,slow-link,mixed,clock-ahead,clock-back,clock-drift,\
                   clock-freeze,clock-strobe,kill-leader",
         workload: "register,ranges,lease",
@@ -68,7 +62,6 @@ pub const SUITES: &[Suite] = &[
         name: "operators",
         about: "members are added and removed, history is compacted, backups are taken and restored",
         nodes: "3",
-        witness: false,
         nemesis: "move-leader,replace,replace-leader,replace-stopped,disk-lost,extra-member,compact,backup,needs-snapshot,quota,kill",
         workload: "register,append,set,tasks",
     },
@@ -76,7 +69,6 @@ pub const SUITES: &[Suite] = &[
         name: "trust",
         about: "the CA and join tokens are rotated, clients are evicted, keys are rolled back",
         nodes: "3",
-        witness: false,
         nemesis: "rotate-ca,rotate-ca-twice,abort-ca-rotation,rotate-tokens,evict,rollback,kill-leader",
         workload: "register,set,rollback",
     },
@@ -85,7 +77,6 @@ pub const SUITES: &[Suite] = &[
         about: "locks, tasks, workers, fences and an archive meet rollbacks of all keys, and \
                 restores",
         nodes: "3",
-        witness: false,
         nemesis: "kill,kill-leader,kill-all,pause-leader,isolate-leader,rotate-ca,rotate-tokens,evict,compact",
         workload: "lease,lock,tasks,workers,managers,rollback,rollback-all,archive",
     },
@@ -93,7 +84,6 @@ pub const SUITES: &[Suite] = &[
         name: "fleet",
         about: "the tasks of fifty workers keep running, whatever happens to their managers or network",
         nodes: "3",
-        witness: false,
         nemesis: FLEET_FAULTS,
         workload: "fleet-outages",
     },
@@ -101,17 +91,8 @@ pub const SUITES: &[Suite] = &[
         name: "fleet-go",
         about: "the same with managers in Go, and workers in Go and Rust",
         nodes: "3",
-        witness: false,
         nemesis: FLEET_FAULTS,
         workload: "fleet-go",
-    },
-    Suite {
-        name: "witness",
-        about: "two members and a witness crash, lose power, or can't reach each other",
-        nodes: "2",
-        witness: true,
-        nemesis: "kill,kill-leader,kill-all,pause,power-cut,power-cut-all,isolate,isolate-leader,bridge",
-        workload: "register,append,set",
     },
 ];
 
@@ -148,7 +129,6 @@ pub fn expand(mut words: Vec<String>) -> Result<Vec<String>, String> {
     let rest =
         [["--nodes", suite.nodes], ["--nemesis", suite.nemesis], ["--workload", suite.workload]];
     words.extend(rest.into_iter().chain(seconds).flatten().map(str::to_owned));
-    words.extend(suite.witness.then(|| "--witness".to_owned()));
     Ok(words)
 }
 
@@ -163,9 +143,7 @@ mod tests {
     fn every_fault_is_in_a_suite() {
         let names: BTreeSet<&str> = SUITES.iter().map(|suite| suite.name).collect();
         assert_eq!(names.len(), SUITES.len());
-        let nodes = |suite: &Suite| {
-            suite.nodes.parse::<usize>().expect("a number") + usize::from(suite.witness)
-        };
+        let nodes = |suite: &Suite| suite.nodes.parse::<usize>().expect("a number");
         let faults = |suite: &Suite| {
             nemesis::named(suite.nemesis, nodes(suite), false).expect("the faults of a suite exist")
         };

@@ -72,8 +72,6 @@ pub const MAX_SIGNER_OUTPUT_BYTES: usize = 64 * 1024;
 /// Maximum number of external signers that a member runs at the same time, half of them for one
 /// node. Further requests wait.
 pub const MAX_CONCURRENT_SIGNERS: usize = 4;
-/// Size of a witness's log segments, and of the entries after which it flushes its state, in bytes.
-pub const WITNESS_LOG_BYTES: u64 = 512 * 1024;
 /// Minimum lag after which a member can be told to reject reads.
 pub const MIN_MAX_LAG: Duration = Duration::from_millis(100);
 

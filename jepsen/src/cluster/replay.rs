@@ -34,7 +34,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// The revision of a serializable read; `None` if the member serves none, as a witness.
+    /// The revision of a serializable read; `None` if the member does not serve it.
     fn served_revision(&self, index: usize) -> Option<i64> {
         let data_dir = self.members[index].data_dir.to_str()?;
         let get = ["get", "none/", "--prefix", "--serializable", "--json", "--data-dir", data_dir];

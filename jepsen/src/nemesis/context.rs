@@ -50,7 +50,7 @@ impl FaultContext<'_> {
         runtime::Handle::current().block_on(future)
     }
 
-    /// Waits until each member with data has answered a write and a linearizable read by itself.
+    /// Waits until each member has answered a write and a linearizable read by itself.
     /// The write goes through the log, but creates no revision that the history would lack.
     ///
     /// # Errors

@@ -32,7 +32,7 @@ pub fn await_voters(
     let waited = wait_for("all members are voters", LIMIT, || {
         last = list();
         let members = last.as_ref().ok().and_then(|answer| answer["members"].as_array());
-        let votes = |member: &Value| member["role"] == "voter" || member["role"] == "witness";
+        let votes = |member: &Value| member["role"] == "voter";
         let all = members.is_some_and(|all| all.len() == count && all.iter().all(votes));
         Ok(all.then_some(()))
     });

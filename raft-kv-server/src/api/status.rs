@@ -215,7 +215,7 @@ fn not_done(why: &NotDone) -> Status {
         NotDone::LimitReached { .. } | NotDone::TooManyWrongPasswords { .. } => {
             Status::resource_exhausted(why.to_string())
         }
-        NotDone::Lagging { .. } | NotDone::Witness => Status::unavailable(why.to_string()),
+        NotDone::Lagging { .. } => Status::unavailable(why.to_string()),
         NotDone::ShuttingDown => Status::unavailable("etcdserver: server stopped"),
         NotDone::Deadline => Status::unavailable("etcdserver: request timed out"),
         _ => Status::unavailable("etcdserver: unhealthy cluster"),

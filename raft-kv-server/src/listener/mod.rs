@@ -829,7 +829,7 @@ impl RequestRouter {
         let path = request.uri().path();
         let take = |budget| RequestMemory::take(budget, caller)?.with_headers(request.headers());
 
-        if matches!(caller.role, Role::Worker | Role::Witness) {
+        if caller.role == Role::Worker {
             let budget = match target {
                 RequestTarget::Certificates => &shared.worker_certificates,
                 _ => &shared.worker_requests,
@@ -954,7 +954,7 @@ enum RequestTarget {
 
 /// Workers can only open sessions and keep their certificate current, and only workers have
 /// sessions. All other requests of a worker are rejected in the same way,
-/// whether the path exists or not. So are all requests of the witness.
+/// whether the path exists or not.
 fn request_target(role: Role, is_grpc: bool, path: &str) -> RequestTarget {
     let for_workers = path.starts_with("/raftkv.Worker/");
     let for_certificates =
@@ -964,7 +964,7 @@ fn request_target(role: Role, is_grpc: bool, path: &str) -> RequestTarget {
             RequestTarget::Certificates
         }
         Role::Worker if is_grpc && path == "/raftkv.Worker/Session" => RequestTarget::Workers,
-        Role::Worker | Role::Witness => RequestTarget::Rejected,
+        Role::Worker => RequestTarget::Rejected,
         Role::Manager | Role::Client if for_workers => RequestTarget::Rejected,
         Role::Manager | Role::Client if is_grpc => {
             KeyCall::of(path).map_or(RequestTarget::Grpc, RequestTarget::Key)
@@ -1016,7 +1016,7 @@ fn http_with_window(
 ) -> (auto::Builder<RequestStarter>, Option<BudgetShare<NodeId>>) {
     let smallest = limits::UNVERIFIED_WINDOW_BYTES;
     let share = match role {
-        Role::Worker | Role::Witness => None,
+        Role::Worker => None,
         Role::Manager | Role::Client => {
             shared.windows.take_up_to(node, CONNECTION_WINDOW as usize, smallest as usize)
         }

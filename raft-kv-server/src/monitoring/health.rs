@@ -246,11 +246,7 @@ fn public_text(error: Error) -> String {
 async fn read(etcd: &EtcdApi, serializable: bool) -> Result<(), Error> {
     let request =
         RangeRequest { limit: 1, keys_only: true, serializable, ..RangeRequest::prefix("") };
-    match etcd.own_client().client().with_timeout(CHECK_TIMEOUT).range(request).await {
-        // A witness says so only after it has reached a quorum, if the read needs one.
-        Ok(_) | Err(Error::NotDone(NotDone::Witness)) => Ok(()),
-        Err(error) => Err(error),
-    }
+    etcd.own_client().client().with_timeout(CHECK_TIMEOUT).range(request).await.map(drop)
 }
 
 /// The alarms that this member knows. They are read locally, so that probes that do not need a

@@ -69,7 +69,7 @@ impl StateCopies {
         node: Option<NodeId>,
         keys: bool,
     ) -> Result<StateCopy, Error> {
-        of.check_has_keys()?;
+        of.check_has_state()?;
         let until = Instant::now() + PARTIAL_ENTRY_WAIT;
         loop {
             let Some(share) = self.shares.try_take(node, 1, false) else {

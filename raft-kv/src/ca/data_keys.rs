@@ -14,7 +14,7 @@ use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure};
 use raft_kv_types::{
     AutolockStatus, CaRequest, CaResponse, DataKey, DataKeyId, MemberRecord, NodeId,
     PendingDataKey, ResealedSecret, SealingKeys, SealingState, SecretLocation, SecretString,
-    TrustChange, witness_in,
+    TrustChange,
 };
 use zeroize::Zeroizing;
 
@@ -64,9 +64,6 @@ fn encryption_context(place: &SecretLocation) -> String {
 impl Ca {
     /// Does everything that is due.
     pub(crate) async fn update_data_keys(&self) -> RoundResult {
-        if self.member.is_witness() {
-            return Ok(NextRound::never());
-        }
         let mut changes = self.member.runtime.trust_changes();
         changes.mark_unchanged();
         // A member that has just joined needs its keys as soon as it has a state.
@@ -152,10 +149,9 @@ impl Ca {
         may_have_it: impl Fn(NodeId) -> bool,
     ) -> Result<(), Error> {
         let mut members = self.member.read(raft_kv_store::read::members)?;
-        let witness = witness_in(&self.member.read(raft_kv_store::read::kinds)?);
         members.retain(|member| {
             let id = member.record.id;
-            id != self.member.me && Some(id) != witness && may_have_it(id)
+            id != self.member.me && may_have_it(id)
         });
         let missing = || Error::from(Rejection::invalid(DATA_KEY, "no other member returned it"));
         let members = &members;

@@ -91,8 +91,7 @@ impl Ca {
         }
         let token = self.check_token(from, &request.secret, |_, _| None).await?;
         let record = self.verify_proof(&request).inspect_err(|_| self.record_failed_proof(from))?;
-        if record.role != token.role && (token.role, record.role) != (Role::Manager, Role::Witness)
-        {
+        if record.role != token.role {
             let why = format!(
                 "it is for the role {}; this node needs a token for the role {}",
                 token.role, record.role

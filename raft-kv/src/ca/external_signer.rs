@@ -110,7 +110,7 @@ impl Signer {
     ) -> Result<Bytes, Rejection> {
         let LeafRequest { subject, public_key, from, until, .. } = *wanted;
         let mut fields = subject_fields(subject);
-        let names = pki::leaf_host_names(subject.role, &subject.hosts);
+        let names = pki::leaf_host_names(&subject.hosts);
         let alternative: Vec<String> = names.iter().map(|name| openssl_name(name)).collect();
         let usages = if subject.role.is_member() { "clientAuth,serverAuth" } else { "clientAuth" };
         let written: String =

@@ -323,10 +323,7 @@ impl Ca {
     ) -> Result<IssuedCertificate, Error> {
         let public_key = &pki::request_public_key(request)?;
         let CertificateSpec { node, role, name, mut hosts, .. } = wanted.clone();
-        if role == Role::Witness {
-            // No client may take it for a member with data.
-            hosts.clear();
-        } else if role == Role::Manager {
+        if role == Role::Manager {
             let predecessors = self.member.read(raft_kv_store::read::predecessors)?;
             hosts.extend(predecessors.into_iter().map(pki::predecessor_dns_name));
         }

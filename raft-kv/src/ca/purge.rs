@@ -89,8 +89,7 @@ impl Ca {
         going.retain(|it| it.role.votes() && plan.removes(it.record.id));
         let ready = self.ready_voters(plan).await?;
         let is_ready = |id: NodeId| ready.iter().any(|it| it.record.id == id);
-        let voters = ready.iter().filter(|it| it.role == MemberRole::Voter).map(|it| it.record.id);
-        let successor = voters.max_by_key(|id| *id == member.me);
+        let successor = ready.iter().map(|it| it.record.id).max_by_key(|id| *id == member.me);
         // Only this member's external signer is known to work.
         let needs_signer = member.read(read::trusted)?.active_root().key.is_none();
         let is_unfit = |leader| plan.removes(leader) || (needs_signer && Some(leader) != successor);

@@ -8,18 +8,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
-use raft_kv_formats::messages::call;
 use raft_kv_formats::node_config::NodeConfig;
 use raft_kv_net::pki::{Credentials, Identity, NodeKey, Subject};
-use raft_kv_net::{Endpoint, MemberConnection, SeenCertificate, check_chain, pki};
+use raft_kv_net::{Endpoint, SeenCertificate, check_chain, pki};
 use raft_kv_rocks::state::StateDb;
 use raft_kv_store::StateStore;
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{
-    CaRequest, CertificateAuthority, CertifiedNode, MemberRole, Role, RootDigest, RotationPhase,
-    TrustChange, TrustState, witness_in,
+    CertificateAuthority, CertifiedNode, Role, RootDigest, RotationPhase, TrustChange, TrustState,
 };
-use rand::seq::SliceRandom;
 use tokio::time::Instant;
 
 use super::awaited_nodes::AwaitedNodes;
@@ -34,8 +31,6 @@ use crate::member::disk::keystore::Keystore;
 use crate::member::health::background_tasks::{NextRound, RoundResult};
 use crate::member::network::addresses::{client_url, hosts_of};
 use crate::member::start_error::StartError;
-use raft_kv_remote::certificate_response::next_credentials_from;
-use raft_kv_remote::outgoing::{JOIN_TIMEOUT, send_request};
 use raft_kv_remote::renewal::due;
 
 /// Interval between checks during a CA rotation.
@@ -200,10 +195,6 @@ impl MemberRenewer {
 
         let is_rotating = trusted.rotation.is_some() || trusted.rotation_requested;
         let pause = if is_rotating { ROTATION_INTERVAL } else { IDLE_INTERVAL };
-        // What the witness says about other nodes does not count.
-        if self.ca.member.is_witness() {
-            return Ok(pause);
-        }
 
         if trusted.rotation.is_some() {
             self.report_verified(&trusted).await?;
@@ -227,7 +218,7 @@ impl MemberRenewer {
         let member = &self.ca.member;
         let credentials = member.trust.credentials();
         // Without data, it has no signing key.
-        let is_possible = member.has_state() && !member.is_witness() && !self.renewals.is_pausing();
+        let is_possible = member.has_state() && !self.renewals.is_pausing();
         if is_valid_now(&credentials) || !is_possible {
             return;
         }
@@ -339,9 +330,6 @@ impl MemberRenewer {
                 self.hosts = hosts;
                 self.renewals = Backoff::new(FIRST_PAUSE);
                 self.failure = None;
-                // A voter has recorded the witness's certificate. In an older state, it would look
-                // unrenewed.
-                self.is_caught_up = !self.ca.member.is_witness();
                 tracing::info!(root = %authority.digest, "renewed this member's certificate");
             }
             Err(error) => self.record_failure(error).await,
@@ -367,23 +355,17 @@ impl MemberRenewer {
         self.ca.member.read(|view| raft_kv_store::read::node(view, self.ca.member.me))
     }
 
-    /// The hosts that this member's certificate should name. That of the witness has none, so that
-    /// no client takes it for a manager.
+    /// The hosts that this member's certificate should name.
     fn wanted_hosts(&self) -> Result<Vec<String>, Error> {
         let own = self.ca.member.record()?;
-        Ok(if self.ca.member.is_witness() {
-            Vec::new()
-        } else {
-            hosts_of(&own.addr, &own.client_url)
-        })
+        Ok(hosts_of(&own.addr, &own.client_url))
     }
 
     fn names_all(&self, credentials: &Credentials, hosts: &[String]) -> bool {
         // The chain also contains the certificates with host names.
         let is_named =
             |name| credentials.chain.iter().any(|cert| pki::has_alternative_name(cert, name));
-        let role = self.ca.member.trust.identity().role;
-        pki::leaf_host_names(role, hosts).iter().all(|name| is_named(name))
+        pki::leaf_host_names(hosts).iter().all(|name| is_named(name))
     }
 
     /// Backs off, and records the error in the log, so that the status of a rotation shows it.
@@ -444,10 +426,6 @@ impl MemberRenewer {
         keep_key: bool,
     ) -> Result<(), Error> {
         let ca = &self.ca;
-        if ca.member.is_witness() {
-            return self.request_from_voter(old).await;
-        }
-
         let key = if keep_key { NodeKey::from_der(&old.key)? } else { NodeKey::generate() };
         let own = CertificateSpec::new(ca.member.me, Role::Manager, ca.member.name.clone());
         let wanted =
@@ -456,22 +434,6 @@ impl MemberRenewer {
         let issued = ca.issue_request(&wanted, &key.request()).await?;
         let chain = issued.chain.iter().map(|cert| cert.to_vec()).collect();
         self.apply_credentials(Credentials { chain, key: key.der().to_vec(), ..old })
-    }
-
-    /// The witness has no signing key, and asks for its certificates like a client.
-    async fn request_from_voter(&self, old: Credentials) -> Result<(), Error> {
-        let members = self.ca.member.read(raft_kv_store::read::members)?;
-        let voters = members.into_iter().filter(|member| member.role == MemberRole::Voter);
-        let mut endpoints: Vec<String> = voters.map(|member| member.record.addr).collect();
-        // One of them may be cut off from the others.
-        endpoints.shuffle(&mut rand::rng());
-
-        let key = self.ca.on_disk(|keystore| keystore.next_key(&old.key))?;
-        let request = call::Trust(CaRequest::Renew { request: key.request().into() });
-        let connecting = MemberConnection::to_manager(&endpoints, &old);
-        let response = send_request(connecting, request, JOIN_TIMEOUT).await?;
-        let Credentials { chain, key, .. } = next_credentials_from(response, &key, &old)?;
-        self.apply_credentials(Credentials { chain, key, ..old })
     }
 
     /// Records in the log which nodes use their newest certificates, so that the previous ones
@@ -525,14 +487,10 @@ impl MemberRenewer {
         Ok(())
     }
 
-    /// If this member is alone, or alone with the witness, no other one can report its certificate.
+    /// If this member is alone, no other member can report its certificate.
     fn own_certificate_if_alone(&self) -> Result<Option<SeenCertificate>, Error> {
         let member = &self.ca.member;
-        let (members, kinds) = member.read(|view| {
-            Ok((raft_kv_store::read::joined_members(view)?, raft_kv_store::read::kinds(view)?))
-        })?;
-        let witnesses = usize::from(witness_in(&kinds).is_some());
-        if members != 1 + witnesses {
+        if member.read(raft_kv_store::read::joined_members)? != 1 {
             return Ok(None);
         }
 
@@ -619,12 +577,7 @@ pub(crate) async fn renew_invalid(
             Ok(None)
         }
     };
-    // The witness can't issue certificates.
-    let trusted = if is_valid_now(&credentials) || credentials.identity()?.role == Role::Witness {
-        None
-    } else {
-        state.view(held)?
-    };
+    let trusted = if is_valid_now(&credentials) { None } else { state.view(held)? };
 
     let authority = trusted.as_ref().map(TrustState::issuing_root);
     let has_external_key = authority.is_some_and(|authority| authority.key.is_none());

@@ -12,13 +12,12 @@ use raft_kv_net::ClientCertificate;
 use raft_kv_remote::outgoing::content_of;
 #[cfg(doc)]
 use raft_kv_types::error::Rejection;
-use raft_kv_types::error::{Error, NotDone, Unknown};
+use raft_kv_types::error::{Error, Unknown};
 use raft_kv_types::{CaRequest, CaResponse, Caller, EnrollRequest, ReadmitRequest};
 
 use super::local_member::LocalMember;
 use crate::service::access::origin::RequestOrigin;
 use crate::service::access::worker_access::{filter_response, is_worker};
-use crate::service::context::Service;
 use crate::service::handlers::renewals::{RenewalLimits, TrustWatch, no_certificate, renew};
 use crate::service::server::serve_enrollment;
 
@@ -58,20 +57,10 @@ impl LocalMember {
     fn serve_stranger(&self, from: SocketAddr, call: Request) -> Issuing {
         let member = self.clone();
         to_its_end(async move {
-            let service = member.signing_service()?;
+            let service = member.here.service()?;
             service.member.replayed().await?;
             serve_enrollment(&service, from, call).await
         })
-    }
-
-    /// The member, unless it is a witness, which has no part in certificates.
-    fn signing_service(&self) -> Result<Arc<Service>, Error> {
-        let service = self.here.service()?;
-        if service.member.is_witness() {
-            Err(Error::NotDone(NotDone::Witness))
-        } else {
-            Ok(service)
-        }
     }
 
     /// Issues the next certificate of the node that has presented `certificate`. `request` is a
@@ -89,7 +78,7 @@ impl LocalMember {
     ) -> Issuing {
         let (member, identity) = (self.clone(), certificate.identity());
         let renewal = async move {
-            let service = member.signing_service()?;
+            let service = member.here.service()?;
             let certificate = Some(&certificate);
             let caller = service.access.caller(None, certificate).ok();
             let caller = caller.filter(|_| !is_worker(Some(identity))).unwrap_or(Caller::Anonymous);
@@ -115,7 +104,7 @@ impl LocalMember {
     ) -> BoxFuture<'a, Result<TrustWatch, Error>> {
         async move {
             certificate.key().ok_or_else(no_certificate)?;
-            let (service, node) = (self.signing_service()?, certificate.identity().node);
+            let (service, node) = (self.here.service()?, certificate.identity().node);
             TrustWatch::open(&service, node, limits, endpoints).await
         }
         .map(|opened| opened.map_err(Error::for_worker))

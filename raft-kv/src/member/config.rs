@@ -82,8 +82,8 @@ pub struct Config {
     /// The cluster's unlock key. While autolock is on, a member needs it to join and to start
     /// again.
     pub unlock_key: Option<UnlockKey>,
-    /// Lets a new member join as a read replica or a witness. Ignored when it is started
-    /// again.
+    /// Lets a new member join as a read replica, or as a learner that waits to be promoted. It is
+    /// ignored when the member is started again.
     pub kind: Option<MemberKind>,
     /// Sizes and rates. The defaults suit most clusters.
     pub tuning: Tuning,
@@ -237,20 +237,6 @@ setters!(Tuning {
 });
 
 impl Tuning {
-    /// The same with the small log that a witness needs.
-    pub(crate) fn for_witness(&self) -> Self {
-        let flush_bytes = self.log_retention.flush_bytes.min(limits::WITNESS_LOG_BYTES as usize);
-        Self {
-            log_segment_bytes: self.log_segment_bytes.min(limits::WITNESS_LOG_BYTES),
-            log_retention: LogRetention {
-                flush_bytes,
-                keep_for_followers: 0,
-                ..self.log_retention
-            },
-            ..self.clone()
-        }
-    }
-
     /// Rejects invalid settings.
     pub(crate) fn check(&self) -> Result<(), Rejection> {
         if self.memory.0 < limits::MIN_MEMORY_BYTES {

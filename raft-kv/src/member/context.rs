@@ -15,7 +15,7 @@ use raft_kv_store::{CommandResponse, StateView};
 use raft_kv_types::error::{Error, NotDone, StorageFailure};
 use raft_kv_types::{
     Alert, CertifiedNode, ClusterId, ConfChange, Header, Member, MemberRecord, NodeId, Revision,
-    Role, TransferCounts,
+    TransferCounts,
 };
 use rand::RngCore;
 use tokio::sync::watch;
@@ -116,7 +116,7 @@ impl MemberContext {
 
     /// Whether its state can be read. A member that has just joined has none yet.
     pub(crate) fn has_state(&self) -> bool {
-        self.current_header().is_ok()
+        self.runtime.has_state()
     }
 
     /// This member's name and addresses, as the cluster has recorded them. If it was started with a
@@ -171,7 +171,7 @@ impl MemberContext {
         if linearizable {
             self.runtime.barrier(timeout).await?;
         }
-        self.check_has_keys()?;
+        self.check_has_state()?;
         if linearizable {
             return Ok(());
         }
@@ -193,18 +193,9 @@ impl MemberContext {
         waited.map(drop).map_err(|_| Error::NotDone(NotDone::Deadline))
     }
 
-    /// Whether this member's certificate is that of the witness.
-    pub(crate) fn is_witness(&self) -> bool {
-        self.trust.identity().role == Role::Witness
-    }
-
-    /// Fails if this member is a witness, or has no state yet.
-    pub(crate) fn check_has_keys(&self) -> Result<(), Error> {
-        match self.runtime.is_witness() {
-            Some(false) => Ok(()),
-            Some(true) => Err(Error::NotDone(NotDone::Witness)),
-            None => Err(Error::NotDone(NotDone::NoState)),
-        }
+    /// Fails if this member has just joined and has not received its state yet.
+    pub(crate) fn check_has_state(&self) -> Result<(), Error> {
+        if self.has_state() { Ok(()) } else { Err(Error::NotDone(NotDone::NoState)) }
     }
 
     /// Proposes a command or a membership change, and waits until it is applied here. Returns its
@@ -252,11 +243,6 @@ impl MemberContext {
     pub(crate) fn leads(&self) -> bool {
         let leadership = self.runtime.current_leadership();
         leadership.leader == Some(self.me) && leadership.ready
-    }
-
-    /// Like [`Self::leads`], but false on a witness, which has no keys to manage.
-    pub(crate) fn leads_with_keys(&self) -> bool {
-        self.leads() && self.check_has_keys().is_ok()
     }
 }
 

@@ -27,7 +27,7 @@ use raft_kv_store::{NewEpoch, StateMachine, StateStore, StateView, read};
 use raft_kv_types::error::{Error, Rejection, StorageFailure};
 use raft_kv_types::{
     CommittedPayload, ConfChange, ConfState, Member, MemberRecord, MemberRole, NodeId, Revision,
-    SnapshotMeta, witness_in,
+    SnapshotMeta,
 };
 
 use super::replace_directory;
@@ -148,7 +148,6 @@ fn reject_damaged_state(dir: &DataDir) -> Result<(), StorageFailure> {
 struct StateSummary {
     applied: SnapshotMeta,
     members: Vec<Member>,
-    witness: Option<NodeId>,
     revision: Revision,
     epoch: u64,
     is_key_external: bool,
@@ -163,7 +162,6 @@ fn read_summary(view: &dyn StateView) -> Result<Option<StateSummary>, StorageFai
     Ok(Some(StateSummary {
         applied: read::applied(view)?,
         members: read::members(view)?,
-        witness: witness_in(&read::kinds(view)?),
         revision: read::current_revision(view)?,
         epoch: read::epoch(view)?,
         is_key_external: read::trusted(view)?.issuing_root().key.is_none(),
@@ -195,7 +193,6 @@ impl StoppedMember {
         let Some(StateSummary {
             applied: state,
             members,
-            witness,
             revision,
             epoch,
             is_key_external,
@@ -206,12 +203,6 @@ impl StoppedMember {
                 "this member has no state yet; recover another member, or restore a backup",
             ));
         };
-        if witness == Some(node_config.node) {
-            return Err(wrong(
-                "this member is a witness, which has no keys; recover another member, or restore a \
-                 backup",
-            ));
-        }
         raised(revision, options)?;
         let log = look_at_log(dir, &node_config, &state, options)?;
         let (conf, members) = follow(&log, &state, members)?;

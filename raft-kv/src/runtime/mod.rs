@@ -328,7 +328,9 @@ impl NodeRuntime {
         read: impl FnOnce(&dyn StateView) -> Result<R, StorageFailure>,
     ) -> Result<R, Error> {
         // The first snapshot is in the store a moment before it is announced.
-        self.is_witness().ok_or(Error::NotDone(NotDone::NoState))?;
+        if !self.has_state() {
+            return Err(Error::NotDone(NotDone::NoState));
+        }
         self.state
             .view(|view| {
                 if raft_kv_store::read::holds_state(view)? {
@@ -419,9 +421,9 @@ impl NodeRuntime {
         *self.space.lock()
     }
 
-    /// Whether this member is a witness; `None` until it has a state.
-    pub fn is_witness(&self) -> Option<bool> {
-        self.own_kind.is_witness()
+    /// Whether this member has a state. A new member receives it with its first snapshot.
+    pub fn has_state(&self) -> bool {
+        self.own_kind.is_known()
     }
 
     /// Whether this member is a read replica.

@@ -1,6 +1,5 @@
 //! The kind of this member, for requests that have to know it without reading the state.
 
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use raft_kv_engine::apply::ApplyReport;
@@ -9,7 +8,7 @@ use raft_kv_types::{MemberKind, NodeId};
 /// What the applied state says about this member.
 pub(super) struct OwnKind {
     me: NodeId,
-    is_witness: OnceLock<bool>,
+    is_known: AtomicBool,
     is_replica: AtomicBool,
     awaits_promotion: AtomicBool,
 }
@@ -18,7 +17,7 @@ impl OwnKind {
     pub(super) fn new(me: NodeId) -> Self {
         Self {
             me,
-            is_witness: OnceLock::new(),
+            is_known: AtomicBool::new(false),
             is_replica: AtomicBool::new(false),
             awaits_promotion: AtomicBool::new(false),
         }
@@ -29,13 +28,13 @@ impl OwnKind {
             let kind = report.kinds.get(&self.me).copied();
             self.is_replica.store(kind == Some(MemberKind::Replica), Ordering::Release);
             self.awaits_promotion.store(kind == Some(MemberKind::Learner), Ordering::Release);
-            self.is_witness.get_or_init(|| kind == Some(MemberKind::Witness));
+            self.is_known.store(true, Ordering::Release);
         }
     }
 
-    /// `None` until the member has a state. The answer never changes after that.
-    pub(super) fn is_witness(&self) -> Option<bool> {
-        self.is_witness.get().copied()
+    /// Whether the member has a state, and therefore knows its kind. This never becomes false again.
+    pub(super) fn is_known(&self) -> bool {
+        self.is_known.load(Ordering::Acquire)
     }
 
     /// Whether it is a read replica.

@@ -33,8 +33,6 @@ pub(crate) fn caller(service: &Service, stream: &RequestStream) -> Result<Caller
         Some(Role::Manager | Role::Client) => {
             service.access.caller(None, stream.certificate.as_ref())
         }
-        // The policy of a request says whether it gets here.
-        Some(Role::Witness) => Ok(Caller::Internal),
         Some(Role::Worker) => Err(Rejection::NotAllowed { role: Role::Worker.to_string() }.into()),
         None => Err(Rejection::NotAllowed { role: "missing".into() }.into()),
     }

@@ -89,9 +89,7 @@ impl Service {
             Box::pin(wait_for_voters(&self.member, timeout)).await?;
         }
 
-        // A member that has just joined learns with its state whether it is a witness.
-        let may_lack_keys = self.member.runtime.is_witness() != Some(false);
-        if may_lack_keys && call.policy().needs_keys {
+        if !self.member.has_state() && call.policy().waits_for_state {
             Box::pin(self.member.ready_to_read(true, timeout)).await?;
         }
 

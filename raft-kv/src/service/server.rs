@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raft_kv_formats::messages::policy::{Effect, ServedBy};
+use raft_kv_formats::messages::policy::Effect;
 use raft_kv_formats::messages::{Request, Response, ServiceResult};
 use raft_kv_net::pki::{Identity, TlsSessionId};
 use raft_kv_net::{
@@ -13,8 +13,8 @@ use raft_kv_net::{
     RequestStream, Turn,
 };
 use raft_kv_types::codec::Wire;
-use raft_kv_types::error::{AuthRejection, Error, NotDone, Rejection};
-use raft_kv_types::{CaRequest, Caller, NodeId, Role, WatchBatch, WatchRequest};
+use raft_kv_types::error::{AuthRejection, Error, Rejection};
+use raft_kv_types::{CaRequest, Caller, NodeId, WatchBatch, WatchRequest};
 
 use super::connection::{caller, encode_response, origin, send_last, send_response, sender};
 use super::context::Service;
@@ -171,9 +171,8 @@ async fn receive_request(
             .map_err(|error| Rejection::Malformed { what: error.what.into() })?;
         check_role(service, stream, &call)?;
 
-        // The port is open during the replay, because members need it to find a quorum. So the
-        // requests that even the witness may send are served at once, and all others wait.
-        if service.member.check_replayed().is_err() && !call.policy().from_witness {
+        // The port is open during the replay, because members need it to find a quorum.
+        if service.member.check_replayed().is_err() && call.policy().waits_for_replay {
             service.member.replayed().await?;
         }
         Ok(call)
@@ -181,25 +180,9 @@ async fn receive_request(
     Some(checked.await)
 }
 
-/// Rejects a request that a worker or the witness may not send, or that the witness can't serve on
-/// a connection.
+/// Rejects a request that a worker may not send, and records the attempt in the audit log.
 fn check_role(service: &Service, stream: &RequestStream, call: &Request) -> Result<(), Error> {
-    let policy = call.policy();
-    if service.member.is_witness() && policy.needs_keys && policy.served_by != ServedBy::Dispatch {
-        return Err(Error::NotDone(NotDone::Witness));
-    }
-
-    let checked = match stream.identity {
-        // A command on the witness's own machine uses its certificate. It is let through, and
-        // learns that this member has no keys.
-        Some(Identity { role: role @ Role::Witness, node, .. })
-            if !policy.from_witness && node != service.member.me =>
-        {
-            Err(Rejection::NotAllowed { role: role.to_string() }.into())
-        }
-        identity => worker_access::admit(identity, call),
-    };
-
+    let checked = worker_access::admit(stream.identity, call);
     if checked.is_err() {
         service.audit.begin(&sender(service, stream), call).end(&checked);
     }
@@ -403,10 +386,6 @@ async fn serve_join_request(
     Joiner { is_listed, is_peer }: &mut Joiner,
     call: Request,
 ) -> ServiceResult {
-    if service.member.is_witness() {
-        return Err(Error::NotDone(NotDone::Witness));
-    }
-
     // With a join token or with --no-create, a node says nothing about a list.
     *is_listed |=
         matches!(&call, Request::Join(join) if service.member.listed.contains(&join.addr));
@@ -444,7 +423,7 @@ mod tests {
     use std::pin::pin;
     use std::task::{Context, Poll, Waker};
 
-    use raft_kv_types::ClusterId;
+    use raft_kv_types::{ClusterId, Role};
 
     use super::*;
 

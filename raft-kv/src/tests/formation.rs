@@ -172,18 +172,15 @@ async fn no_create_forbids_a_cluster_also_to_the_others() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_forms_whatever_kinds_come_first_in_the_list() {
-    use crate::cluster::MemberKind::{Replica, Witness};
-    for kinds in [[Some(Witness), None, None], [Some(Replica), None, None]] {
-        let dir = tempfile::tempdir().unwrap();
-        let configs = configs(dir.path(), &["a", "b", "c"]);
-        let configs: Vec<_> =
-            configs.into_iter().zip(kinds).map(|(config, kind)| config.kind(kind)).collect();
-        let nodes = futures_util::future::join_all(configs.iter().map(started)).await;
-        eventually("a write succeeds", async || nodes[1].client().put("k", "v").await.ok()).await;
-        assert!(nodes.iter().all(|node| node.cluster() == nodes[0].cluster()));
-        end(nodes).await;
-    }
+async fn a_cluster_forms_if_a_read_replica_comes_first_in_the_list() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut configs = configs(dir.path(), &["a", "b", "c"]);
+    configs[0].kind = Some(crate::cluster::MemberKind::Replica);
+
+    let nodes = futures_util::future::join_all(configs.iter().map(started)).await;
+    eventually("a write succeeds", async || nodes[1].client().put("k", "v").await.ok()).await;
+    assert!(nodes.iter().all(|node| node.cluster() == nodes[0].cluster()));
+    end(nodes).await;
 }
 
 /// Tells the first member of the list that the one at `position` has no data.

@@ -88,9 +88,7 @@ pub async fn start(mut settings: Settings, output: &mut Output) -> Result<(), Fa
     let listener = open_listener(&node, etcd.clone(), &settings, policy.unwrap_or_default())?;
     monitoring.serve(&node, etcd);
 
-    let kind = kind_of(&node).await;
-    let is_witness = kind == Some(MemberKind::Witness) || (is_new && settings.witness);
-    let on_ready = |node: &Node| report_ready(node, &settings, is_new, is_witness, output);
+    let on_ready = |node: &Node| report_ready(node, &settings, is_new, output);
     serve(node, listener, key_from_input.as_ref(), signals, on_ready).await
 }
 
@@ -134,7 +132,6 @@ fn report_ready(
     node: &Node,
     settings: &Settings,
     is_new: bool,
-    is_witness: bool,
     output: &mut Output,
 ) -> Result<(), Failure> {
     let source = match settings.memory {
@@ -142,7 +139,7 @@ fn report_ready(
         None => "the default for this machine or its cgroup; see --memory",
     };
     tracing::info!("using at most {} of memory, {source}", size(node.local().memory().0));
-    print_addresses(node, is_witness, output)?;
+    print_addresses(node, output)?;
 
     let has_created_cluster = is_new && settings.join.is_empty();
     if settings.compat.is_on() {
@@ -173,23 +170,19 @@ async fn convert(settings: &mut Settings, monitoring: &MonitoringListener) -> Re
     Ok(())
 }
 
-/// Warns of settings for another kind of member than this one.
+/// Warns if `--replica` is set for a member that has already joined as another kind.
 async fn warn_of_ignored_settings(node: &Node, settings: &Settings) {
-    if !(settings.replica || settings.witness) {
+    if !settings.replica {
         return;
     }
-    // A member without data does not know its kind yet.
+
+    // A member that has not received its state does not know its kind yet.
     let Ok((_, info)) = node.client().info().await else { return };
-    for (option, is_set, wanted) in [
-        ("replica", settings.replica, MemberKind::Replica),
-        ("witness", settings.witness, MemberKind::Witness),
-    ] {
-        if is_set && info.kind != Some(wanted) {
-            tracing::warn!(
-                "--{option} has no effect on an existing member; remove it from the cluster, and \
-                 let it join again with an empty data directory"
-            );
-        }
+    if info.kind != Some(MemberKind::Replica) {
+        tracing::warn!(
+            "--replica has no effect on an existing member; remove it from the cluster, and let it \
+             join again with an empty data directory"
+        );
     }
 }
 
@@ -536,7 +529,7 @@ struct Serving<'a> {
 }
 
 /// Prints the addresses at which the member can be reached.
-fn print_addresses(node: &Node, is_witness: bool, output: &mut Output) -> Result<(), Failure> {
+fn print_addresses(node: &Node, output: &mut Output) -> Result<(), Failure> {
     let data_dir = absolute_data_dir(node);
     output.print(
         || Serving {
@@ -550,8 +543,7 @@ fn print_addresses(node: &Node, is_witness: bool, output: &mut Output) -> Result
         },
         || {
             let etcd = match node.client_url() {
-                // The port of a witness serves only the pages for monitoring.
-                url if url.is_empty() || is_witness => String::new(),
+                "" => String::new(),
                 url => format!(", etcd API at {url}"),
             };
             format!(

@@ -271,7 +271,6 @@ fn table() -> Vec<(Error, Code, &'static str)> {
             Unavailable,
             "[this member may be more than 2s",
         ),
-        (NotDone::Witness, Unavailable, "[this member is a witness"),
         (
             NotDone::limit_reached("watches"),
             ResourceExhausted,
@@ -346,7 +345,7 @@ fn table_contains_every_error() {
         (1..=33).chain([40, 41]).chain(45..=62).filter(|tag| *tag != auth).map(|tag| vec![1, tag]);
     let all = rejections
         .chain((1..=22).map(|tag| vec![1, auth, tag]))
-        .chain((1..=9).chain(20..=23).map(|tag| vec![2, tag]))
+        .chain((1..=9).chain(20..=22).map(|tag| vec![2, tag]))
         .chain((1..=7).map(|tag| vec![3, tag]))
         .chain([vec![4]]);
     assert_eq!(tags, all.collect());

@@ -6,8 +6,6 @@ pub use raft_kv_types::limits::*;
 
 /// Maximum number of members of all kinds.
 pub const MAX_MEMBERS_AND_REPLICAS: usize = MAX_MEMBERS + MAX_REPLICAS;
-/// Maximum number of entries whose positions a witness gets in one message.
-pub const MAX_WITNESS_APPEND_ENTRIES: u64 = 1 << 16;
 
 // Recovery and restore
 
@@ -41,9 +39,6 @@ pub const MAX_APPLY_LAG_BYTES: usize = 16 * 1024 * 1024;
 /// Highest accepted term or index. It is far above what a cluster reaches and far below an
 /// overflow.
 pub const MAX_RAFT_NUMBER: u64 = 1 << 60;
-/// Maximum amount by which a message of the witness can raise a member's term. Otherwise a stolen
-/// witness could use up all terms.
-pub const MAX_WITNESS_TERM_STEP: u64 = 1 << 16;
 /// Maximum length of the context in a heartbeat, in bytes.
 pub const MAX_PEER_CONTEXT_BYTES: usize = 64;
 /// Maximum number of linearizable reads that wait for Raft's confirmation; further ones are

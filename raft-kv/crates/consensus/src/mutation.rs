@@ -11,6 +11,4 @@ raft_kv_types::mutations! {
     SendBeforeDurable,
     /// Raft persists its term without its vote.
     ForgetVote,
-    /// A witness votes for a member whose log is older than its own.
-    WitnessVotesForAnyLog,
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use raft_kv_consensus::raft::LogView;
-use raft_kv_store::{check_command, witness};
+use raft_kv_store::check_command;
 use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::{NodeId, RequestId};
 
@@ -54,10 +54,6 @@ impl<L: LogView> Engine<L> {
         request::admit(request)?;
 
         if let NodeRequest::Command { command, origin } = request {
-            // The witness gets this command without its content, and would never learn the result.
-            if self.is_witness() && !witness::applies(command) {
-                return Err(Error::NotDone(NotDone::Witness));
-            }
             // A cluster version that is applied here precedes in the log everything proposed from
             // now on.
             check_command(command, self.supported_versions.cluster)?;
@@ -100,10 +96,8 @@ impl<L: LogView> Engine<L> {
         to: Option<NodeId>,
         out: &mut EngineOutput<L::Write>,
     ) {
-        let can_lead =
-            |id: NodeId| self.applied.conf.voters.contains(&id) && Some(id) != self.core.witness();
-        if let Some(id) = to.filter(|id| !can_lead(*id)) {
-            let why = "is not a voter with data, so it can't lead; choose another member".into();
+        if let Some(id) = to.filter(|id| !self.applied.conf.votes(*id)) {
+            let why = "is not a voter, so it can't lead; choose another member".into();
             out.answers.push((ticket, Err(Rejection::InvalidMemberChange { id, why }.into())));
             return;
         }

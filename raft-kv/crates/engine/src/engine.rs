@@ -15,7 +15,7 @@ use raft_kv_types::error::{Error, StorageFailure};
 use raft_kv_types::time::to_millis;
 use raft_kv_types::{
     Incarnation, Index, Leadership, LeaseId, Member, MemberKinds, NodeId, Revision, SnapshotMeta,
-    StaleDirectory, witness_in,
+    StaleDirectory,
 };
 
 use crate::apply::{ApplyReport, ApplyWork};
@@ -35,7 +35,6 @@ use crate::request::{LocalRequest, NodeResponse, Ticket};
 use crate::responders::Responders;
 use crate::stale_directory_check::StaleDirectoryCheck;
 use crate::wire::PeerFrame;
-use crate::witness_gate::WitnessGate;
 
 /// An event that an engine handles.
 #[derive(Debug)]
@@ -194,7 +193,6 @@ pub struct Engine<L: LogView> {
     pub(crate) lease_handover: LeaseHandover,
     pub(crate) members: Vec<Member>,
     pub(crate) kinds: MemberKinds,
-    pub(crate) witness_gate: WitnessGate,
     pub(crate) stranded: StrandedMembers,
     /// The last entry that the state machine has reported as applied.
     pub(crate) applied: SnapshotMeta,
@@ -243,7 +241,6 @@ impl<L: LogView> Engine<L> {
             StaleDirectoryCheck::new(identity.me, incarnation, &start.applied.conf);
         let mut core = RaftCore::new(options, log)?;
         core.defer_commit_messages();
-        core.set_witness(witness_in(&start.kinds));
         let status = core.status();
         directory_check
             .begin(start.incarnations.unwrap_or_default(), (status.term, status.last_index));
@@ -272,7 +269,6 @@ impl<L: LogView> Engine<L> {
             lease_handover: LeaseHandover::default(),
             members: start.members.unwrap_or_default(),
             kinds: start.kinds,
-            witness_gate: WitnessGate::default(),
             stranded: start.stranded.unwrap_or_default(),
             erase_to: start.erase_to,
             applied: start.applied,
@@ -391,7 +387,6 @@ impl<L: LogView> Engine<L> {
         self.adopt_lease_times();
         self.propose(now, &mut out)?;
         self.announce_commit(now, &mut out)?;
-        self.feed_witness(now, false, &mut out);
         self.confirm_closes(&mut out);
         self.confirm_reads(now, &mut out)?;
         self.serve_reads(&mut out);

@@ -4,8 +4,7 @@
 //!
 //! A follower that lags may have a backlog of about one second. With a larger one, the leader
 //! appends half as many entries as the follower applies. However slow it is, one entry passes after
-//! [`MAX_WRITE_PAUSE`]. Acknowledgements are never withheld instead: the witness would then get
-//! ahead of the only successor.
+//! [`MAX_WRITE_PAUSE`].
 //!
 //! Only the follower can tell slow from hung: one entry can take minutes. A few entries still pass
 //! then.

@@ -62,11 +62,16 @@ impl<L: LogView> Engine<L> {
         self.health_of(now, id).is_some_and(is_fit)
     }
 
-    /// Of the voters with data whose health is `accepted`, the one that has the most of the log.
+    /// The voters other than this member: its possible successors as leader.
+    pub(crate) fn other_voters(&self) -> impl Iterator<Item = NodeId> {
+        self.applied.conf.voters.iter().copied().filter(|id| *id != self.me)
+    }
+
+    /// Among the other voters whose health is `accepted`, returns the voter with the longest log.
     fn best_successor(&self, now: Duration, accepted: impl Fn(&Health) -> bool) -> Option<NodeId> {
-        let voters = self.possible_successors().filter(|id| self.applied.conf.voters.contains(id));
-        let healthy =
-            voters.filter_map(|id| Some((id, self.health_of(now, id).filter(&accepted)?)));
+        let healthy = self
+            .other_voters()
+            .filter_map(|id| Some((id, self.health_of(now, id).filter(&accepted)?)));
         healthy
             .max_by_key(|(id, health)| (self.core.matched(*id), health.applied))
             .map(|(id, _)| id)

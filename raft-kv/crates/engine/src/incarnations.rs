@@ -152,16 +152,6 @@ impl<L: LogView> Engine<L> {
             // A promise made after the check was over says nothing about the start of this
             // incarnation.
             Some(StaleDirectory::Promised { .. }) if self.directory_check.finished => {}
-            // An attacker with it could have every member give up its data.
-            Some(_) if self.core.witness() == Some(from) => {
-                let is_new = !std::mem::replace(&mut self.directory_check.witness_objects, true);
-                if is_new && !self.directory_check.finished {
-                    tracing::warn!(
-                        "the witness says that this data directory is an old copy; waiting for a \
-                         leader"
-                    );
-                }
-            }
             Some(stale) => self.mark_stale(stale, out),
             None => {
                 self.directory_check.confirmed_by.insert(from);

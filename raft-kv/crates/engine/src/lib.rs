@@ -12,7 +12,6 @@
 //! | [`flush_schedule`], `log_retention`, `outgoing_snapshots` | flushes, truncation of the log, and snapshots |
 //! | [`membership`], `responders` | which changes of members are safe, and who responds to the leader |
 //! | [`health`], `handover`, `flow_control` | how well members keep up; what a leader does when it stalls, or they lag |
-//! | `witness`, `witness_gate` | the witness |
 //! | `stale_directory_check`, `incarnations` | the detection of an old copy of a data directory |
 //! | `cluster_version`, `version_reports` | when the cluster version is raised |
 //! | [`apply`], [`replay`] | the apply stage, which feeds the state machine |
@@ -65,7 +64,5 @@ mod stale_directory_check;
 mod tests;
 mod version_reports;
 pub mod wire;
-mod witness;
-mod witness_gate;
 
 pub(crate) use raft_kv_types::is_mutated as mutation;

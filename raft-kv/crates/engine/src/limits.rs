@@ -17,11 +17,6 @@ pub const MAX_LEASES: usize = 500_000;
 /// its own message.
 pub const WATCH_BATCH_BYTES: usize = 1024 * 1024;
 
-// Members, nodes and certificates
-
-/// How long the leader waits for a voter before it commits entries with the witness instead.
-pub const WITNESS_WAIT: Duration = Duration::from_millis(300);
-
 // Quota and disk space
 
 /// The Raft log keeps at most as many bytes as the quota for members that are off, or this many if

@@ -99,10 +99,8 @@ fn check_removal(
     let others: Vec<NodeId> =
         voters.map(|member| member.record.id).filter(|voter| *voter != id).collect();
 
-    let has_data = |member: &Member| member.record.id != id && member.role == MemberRole::Voter;
-    if !members.iter().any(has_data) {
-        let why =
-            "it is the last voter with data; add another member first, or stop the process".into();
+    if others.is_empty() {
+        let why = "it is the last voter; add another member first, or stop the process".into();
         return Err(Rejection::MemberRequired { id, why }.into());
     }
 

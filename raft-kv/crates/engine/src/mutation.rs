@@ -16,6 +16,4 @@ raft_kv_types::mutations! {
     PromoteReplica,
     /// A leader stays although its disk, its state machine or its threads for clients hang.
     StalledLeaderStays,
-    /// A witness receives entries before the leader has them on its disk.
-    WitnessAheadOfLeader,
 }

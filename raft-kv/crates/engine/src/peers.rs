@@ -54,8 +54,11 @@ impl<L: LogView> Engine<L> {
         out: &mut EngineOutput<L::Write>,
     ) -> Result<(), StorageFailure> {
         match frame {
-            PeerFrame::Raft(_) | PeerFrame::Positions(_) => {
-                if let Some(message) = self.accept_raft_frame(from, frame, out) {
+            PeerFrame::Raft(message) => {
+                if self.accepts_raft(from, out) {
+                    if let Some(promise) = message.promise() {
+                        self.directory_check.note_promise(from, promise);
+                    }
                     messages.push((from, message));
                 }
             }
@@ -105,24 +108,6 @@ impl<L: LogView> Engine<L> {
             PeerFrame::LeaseTimes(times) => self.lease_handover.receive(times),
         }
         Ok(())
-    }
-
-    /// Returns the message in a frame if Raft may get it, and notes the sender's promise in it.
-    fn accept_raft_frame(
-        &mut self,
-        from: NodeId,
-        frame: PeerFrame,
-        out: &mut EngineOutput<L::Write>,
-    ) -> Option<PeerMessage> {
-        let message = self.raft_message(frame)?;
-        if !self.accepts_raft(from, out) {
-            return None;
-        }
-
-        if let Some(promise) = message.promise() {
-            self.directory_check.note_promise(from, promise);
-        }
-        Some(message)
     }
 
     fn handle_read_index(

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_kv_consensus::raft::{LogView, RaftInput, RaftStatus};
-use raft_kv_store::{Command, EntryData, Proposal, check_one_witness};
+use raft_kv_store::{Command, EntryData, Proposal};
 use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure};
 use raft_kv_types::{
     ConfChange, ConfProposal, DeleteRequest, LeaseId, NodeId, PutRequest, RequestId, Txn, TxnOp,
@@ -96,7 +96,7 @@ impl<L: LogView> Engine<L> {
         if self.core.is_apply_queue_full() {
             return 0;
         }
-        let last_allowed = self.flow_control.limit(now, self.possible_successors());
+        let last_allowed = self.flow_control.limit(now, self.other_voters());
         last_allowed.saturating_sub(self.core.last_index())
     }
 
@@ -211,7 +211,6 @@ impl<L: LogView> Engine<L> {
     /// longer. After that they need a quorum to get a new certificate.
     fn check_conf(&self, change: &ConfChange, mut status: RaftStatus) -> Result<(), Error> {
         membership::check(change, &self.members, &status, self.me)?;
-        check_one_witness(change, &self.kinds)?;
         if self.stranded.ids.is_empty() || !matches!(change, ConfChange::Remove(_)) {
             return Ok(());
         }

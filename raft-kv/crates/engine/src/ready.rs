@@ -8,7 +8,6 @@ use raft_kv_store::{CommandResponse, ProposalResult};
 use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure, Unknown};
 use raft_kv_types::{
     ConfChange, ConfProposal, Leadership, LeaseId, LeaseStatus, Member, MemberKind, MemberKinds,
-    witness_in,
 };
 
 use crate::apply::{ApplyReport, ApplyWork};
@@ -20,7 +19,6 @@ use crate::reads::{IndexWaiter, LeaseCaller};
 use crate::request::NodeResponse;
 use crate::responders::Responders;
 use crate::wire::PeerFrame;
-use crate::witness_gate::WitnessGate;
 use crate::{membership, mutation};
 
 /// How long a clean shutdown waits for leadership to move and for requests to be answered.
@@ -38,13 +36,12 @@ impl<L: LogView> Engine<L> {
         if self.core.handed_out() > self.applied.index {
             self.health.committed(now, self.core.handed_out());
         }
-        self.distribute_output(now, output, out);
+        self.distribute_output(output, out);
         Ok(())
     }
 
     fn distribute_output(
         &mut self,
-        now: Duration,
         output: RaftOutput<L::Write>,
         out: &mut EngineOutput<L::Write>,
     ) {
@@ -58,7 +55,7 @@ impl<L: LogView> Engine<L> {
             if message.is_snapshot() {
                 self.snapshots.start_transfer(to);
                 out.snapshots.push((to, message));
-            } else if let Some(message) = self.pass_gate(now, message) {
+            } else {
                 out.frames.push((to, PeerFrame::Raft(message)));
             }
         }
@@ -136,7 +133,6 @@ impl<L: LogView> Engine<L> {
         }
 
         self.forward_retry.leader_changed();
-        self.witness_gate = WitnessGate::default();
         self.health_reports.clear();
         self.flow_control = FlowControl::default();
         self.lease_calls.leader_changed();
@@ -189,7 +185,6 @@ impl<L: LogView> Engine<L> {
             self.responders = Responders::default();
         }
         self.check_health(now, out)?;
-        self.feed_witness(now, true, out);
 
         self.tick_requests(now, out);
 
@@ -357,12 +352,6 @@ impl<L: LogView> Engine<L> {
         self.flushes.request();
         self.members = members.clone();
         self.kinds = kinds;
-
-        let witness = witness_in(&self.kinds);
-        if self.core.witness() != witness {
-            self.core.set_witness(witness);
-            self.witness_gate = WitnessGate::default();
-        }
         self.forget_incarnations();
         out.members = Some(members);
     }
@@ -502,7 +491,7 @@ impl<L: LogView> Engine<L> {
         now: Duration,
         out: &mut EngineOutput<L::Write>,
     ) -> Result<(), StorageFailure> {
-        let has_successor = self.leads() && self.possible_successors().next().is_some();
+        let has_successor = self.leads() && self.other_voters().next().is_some();
         if has_successor && self.core.status().transfer_to.is_none() {
             self.transfer_to(now, None, out)?;
         }
@@ -514,7 +503,7 @@ impl<L: LogView> Engine<L> {
         let Some(since) = self.stopping else {
             return;
         };
-        let can_hand_over = self.leads() && self.possible_successors().next().is_some();
+        let can_hand_over = self.leads() && self.other_voters().next().is_some();
         let has_requests = !self.pending.is_empty() || !self.pending_reads.is_empty();
         if (can_hand_over || has_requests) && now.saturating_sub(since) < SHUTDOWN_TIMEOUT {
             return;

@@ -34,8 +34,6 @@ pub(crate) struct StaleDirectoryCheck {
     pub(crate) stale: Option<StaleDirectory>,
     pub(crate) confirmed_by: BTreeSet<NodeId>,
     pub(crate) leader_confirmed: bool,
-    /// The witness has evidence against the directory. Then only a leader's confirmation counts.
-    pub(crate) witness_objects: bool,
     /// The configuration of a member that has applied more than this one, and how far it had
     /// applied.
     pub(crate) newer_conf: Option<(Index, ConfState)>,
@@ -68,7 +66,6 @@ impl StaleDirectoryCheck {
             stale: None,
             confirmed_by: BTreeSet::new(),
             leader_confirmed: false,
-            witness_objects: false,
             newer_conf: None,
             quorum_since: None,
             sent_to: BTreeSet::new(),
@@ -160,7 +157,7 @@ impl StaleDirectoryCheck {
 
         let conf = self.voters(own);
         let has_confirmed = |id| id == me || self.confirmed_by.contains(&id);
-        let quorum_confirmed = !self.witness_objects && conf.is_quorum(has_confirmed);
+        let quorum_confirmed = conf.is_quorum(has_confirmed);
         if !self.leader_confirmed && !quorum_confirmed {
             return;
         }
@@ -218,22 +215,6 @@ mod tests {
             (incarnation(8, 1), None, None), // the check is over, and it makes promises in this incarnation
         ] {
             assert_eq!(judged(announced, end), expect, "{announced:?} {end:?}");
-        }
-    }
-
-    #[test]
-    fn only_a_leader_overrules_the_witness() {
-        for leader_confirmed in [false, true] {
-            let mut check = StaleDirectoryCheck {
-                leader_confirmed,
-                witness_objects: true,
-                ..directory_check(&[1, 2, 3])
-            };
-            check.confirmed_by.insert(OTHER);
-            for now in [Duration::ZERO, REMAINING_RESPONSES_TIMEOUT] {
-                check.settle(now, ME, &conf(&[1, 2, 3]));
-            }
-            assert_eq!(check.is_passive(), !leader_confirmed);
         }
     }
 

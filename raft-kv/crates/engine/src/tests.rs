@@ -3,7 +3,6 @@
 mod leases;
 mod read_replicas;
 mod slow_members;
-mod witness;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -63,16 +62,16 @@ fn is_append(frame: &PeerFrame) -> bool {
 impl TestCluster {
     /// A cluster of `size` voters, all with the same initial state.
     fn new(size: u64) -> Self {
-        Self::with_standbys(size, &[])
+        Self::with_learners(size, &[])
     }
 
-    /// The same with members of other kinds, which have the next IDs.
-    fn with_standbys(size: u64, standbys: &[MemberKind]) -> Self {
-        let all: Vec<_> = (1..=size + standbys.len() as u64).map(NodeId).collect();
+    /// The same with additional learners of these kinds, which have the next IDs.
+    fn with_learners(size: u64, kinds: &[MemberKind]) -> Self {
+        let all: Vec<_> = (1..=size + kinds.len() as u64).map(NodeId).collect();
         let (voters, learners) = all.split_at(size as usize);
         let conf = ConfState { voters: voters.into(), learners: learners.into() };
         let meta = SnapshotMeta { index: all.len() as u64, term: 1, conf };
-        let members = all.iter().map(|id| (*id, TestEngine::new(*id, &meta, standbys))).collect();
+        let members = all.iter().map(|id| (*id, TestEngine::new(*id, &meta, kinds))).collect();
         let answers = all.iter().map(|id| (*id, Vec::new())).collect();
         let (frames, entries) = (Vec::new(), Vec::new());
         let (now, wakes) = (Duration::ZERO, BTreeMap::new());
@@ -239,7 +238,7 @@ fn three_voters() -> (TestCluster, NodeId, NodeId) {
 }
 
 impl TestEngine {
-    fn new(id: NodeId, meta: &SnapshotMeta, standbys: &[MemberKind]) -> Self {
+    fn new(id: NodeId, meta: &SnapshotMeta, kinds: &[MemberKind]) -> Self {
         let election_timeout = limits::ELECTION_TIMEOUT;
         let record = |id: NodeId| MemberRecord {
             id,
@@ -259,8 +258,7 @@ impl TestEngine {
         StateMachine::create(&store, &genesis).unwrap();
         let mut applier = Applier::open(store, id, 70 + id.0).unwrap();
         let joined = (2..=meta.index).map(|index| {
-            let kind =
-                meta.conf.learners.iter().position(|id| id.0 == index).map(|at| standbys[at]);
+            let kind = meta.conf.learners.iter().position(|id| id.0 == index).map(|at| kinds[at]);
             let change = ConfChange::add(record(NodeId(index)), kind);
             let payload =
                 CommittedPayload::Config { change, request: None, after: meta.conf.clone() };

@@ -3,12 +3,12 @@
 //! Every frame comes from a verified member. Everything else that it claims is checked where it is
 //! used. Tags are part of the protocol between versions and never change their meaning.
 
-use raft_kv_consensus::raft::{MessagePriority, PeerMessage, ReadContext, WitnessAppend};
-use raft_kv_store::{Command, Origin, Proposal};
+use raft_kv_consensus::raft::{MessagePriority, PeerMessage, ReadContext};
+use raft_kv_store::Proposal;
 use raft_kv_types::error::Error;
 use raft_kv_types::{
     ClusterVersion, ConfProposal, ConfState, Incarnation, Index, LeaseId, LeaseStatus, NodeId,
-    RequestId, StaleDirectory, Term, TrustChange, wire_enum,
+    RequestId, StaleDirectory, Term, wire_enum,
 };
 
 use crate::health::Health;
@@ -133,8 +133,6 @@ pub enum PeerFrame {
         /// The highest version that the build supports.
         version: ClusterVersion,
     },
-    /// An append for the witness.
-    Positions(WitnessAppend),
     /// How well the sender keeps up, for its leader.
     Health(Health),
     /// From a leader that has handed over, for its successor.
@@ -156,45 +154,11 @@ wire_enum!(PeerFrame {
     13 => CloseRequests { term, boot, up_to },
     14 => RequestsClosed { term, boot, up_to, index },
     15 => SupportedVersion { incarnation, version },
-    18 => Positions(append),
-    19 => Health(health),
-    20 => LeaseTimes(times),
+    16 => Health(health),
+    17 => LeaseTimes(times),
 });
 
 impl PeerFrame {
-    /// Whether the witness `id` has a reason to send this. It responds to the leader and to
-    /// candidates, and keeps its own record up to date.
-    pub fn may_come_from_witness(&self, id: NodeId) -> bool {
-        let is_about_itself = |proposal: &Proposal| {
-            let about = match &proposal.command {
-                Command::MemberUpdate(record) => record.id,
-                Command::Trust(TrustChange::Failed { id, .. }) => *id,
-                _ => return false,
-            };
-            about == id && proposal.origin == Origin::default()
-        };
-        match self {
-            Self::Raft(message) => message.is_response(),
-            Self::Forward { proposals, .. } => proposals.iter().all(is_about_itself),
-            Self::ReadIndex { .. }
-            | Self::AnnounceIncarnation { .. }
-            | Self::IncarnationReply { .. }
-            | Self::LastPromise { .. }
-            | Self::CloseRequests { .. }
-            | Self::SupportedVersion { .. }
-            | Self::Health(_) => true,
-            Self::ForwardConf { .. }
-            | Self::Declined { .. }
-            | Self::ReadConfirmed { .. }
-            | Self::LeaseCall { .. }
-            | Self::LeaseReply { .. }
-            | Self::LeaseTimes(_)
-            | Self::Transfer { .. }
-            | Self::RequestsClosed { .. }
-            | Self::Positions(_) => false,
-        }
-    }
-
     /// Whether the frame must not wait behind bulk data: everything except entries, forwarded
     /// requests and the times of leases.
     pub fn urgent(&self) -> bool {
@@ -202,7 +166,7 @@ impl PeerFrame {
             Self::Raft(message) => message.priority() == MessagePriority::Urgent,
             // It must arrive after the requests that it closes, which may still be on the way.
             Self::Forward { .. } | Self::ForwardConf { .. } | Self::CloseRequests { .. } => false,
-            Self::Positions(_) | Self::LeaseTimes(_) => false,
+            Self::LeaseTimes(_) => false,
             _ => true,
         }
     }

@@ -21,7 +21,7 @@ use rustls::{CertificateError, RootCertStore};
 
 use crate::pki::{
     Credentials, Identity, RootDigest, Sha256Digest, TLS_NAME, certificate_validity,
-    has_alternative_name, has_ip_address, tls_name_of,
+    has_alternative_name, has_ip_address,
 };
 
 /// Maximum number of client chains whose verification is remembered.
@@ -227,9 +227,7 @@ impl ChainVerifier {
         others: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<(), rustls::Error> {
-        // The caller decides which roles it accepts.
-        let name = Identity::from_cert(leaf).map_or(TLS_NAME, |server| tls_name_of(server.role));
-        let name = ServerName::try_from(name).expect("a fixed name");
+        let name = ServerName::try_from(TLS_NAME).expect("a fixed name");
         self.servers
             .verify_server_cert(leaf, &self.without_revoked(others), &name, &[], now)
             .map(drop)

@@ -67,7 +67,7 @@ impl ConnectionSlots {
         // Operators on a member's machine use its certificate as well.
         let is_member = role.is_some_and(Role::is_member);
         let slots = match role {
-            Some(Role::Manager | Role::Witness | Role::Client) => &self.clients,
+            Some(Role::Manager | Role::Client) => &self.clients,
             Some(Role::Worker) => &self.workers,
             None => &self.joining,
         };

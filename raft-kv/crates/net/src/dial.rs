@@ -75,10 +75,6 @@ fn unverified(rejection: Rejection) -> Error {
 }
 
 fn failed(error: &ConnectionError, verifier: &DialVerifier) -> Error {
-    if let Some(Rejection::NotAllowed { .. }) = verifier.rejection() {
-        // Another member may respond later.
-        return Error::NotDone(NotDone::Witness);
-    }
     if let Some(rejection) = verifier.rejection() {
         return unverified(rejection);
     }
@@ -373,9 +369,7 @@ impl MemberConnection {
         credentials: &Credentials,
         purpose: ConnectionPurpose,
     ) -> Result<Self, Error> {
-        // Only an operator who names nothing but the witness means it.
-        let accepts_witness = endpoints.len() == 1 && !is_worker(Some(credentials));
-        let expect = || ExpectedServer::member(credentials, accepts_witness);
+        let expect = || ExpectedServer::member(credentials);
         Self::first(endpoints, purpose, Some(credentials), expect).await
     }
 
@@ -395,7 +389,7 @@ impl MemberConnection {
     /// # Errors
     /// As for [`connect`](Self::connect).
     pub async fn rejoin(endpoints: &[String], credentials: &Credentials) -> Result<Self, Error> {
-        let expect = || ExpectedServer::member(credentials, false);
+        let expect = || ExpectedServer::member(credentials);
         Self::first(endpoints, ConnectionPurpose::Join, None, expect).await
     }
 
@@ -474,18 +468,6 @@ impl MemberConnection {
         }
     }
 
-    /// Like [`connect`](Self::connect) for requests, but never to the witness.
-    ///
-    /// # Errors
-    /// Those of [`connect`](Self::connect).
-    pub async fn to_manager(
-        endpoints: &[String],
-        credentials: &Credentials,
-    ) -> Result<Self, Error> {
-        let expect = || ExpectedServer::member(credentials, false);
-        Self::first(endpoints, ConnectionPurpose::Client, Some(credentials), expect).await
-    }
-
     /// The ID of the TLS session, with which both ends prove that they know a token.
     pub fn session_id(&self) -> TlsSessionId {
         self.connection.session_id()
@@ -498,11 +480,6 @@ impl MemberConnection {
         VerifiedPeer::outgoing(&self.connection.quic)
             .ok()
             .map(|peer| (peer.identity().node, peer.key()))
-    }
-
-    /// Whether the server is the witness, which must be sent no key, value or secret.
-    pub fn is_witness(&self) -> bool {
-        self.connection.identity().is_some_and(|server| server.role == Role::Witness)
     }
 
     /// The endpoint that responded, as it was given.
@@ -631,8 +608,6 @@ pub(crate) async fn without_certificate(
     trusting: &Credentials,
     purpose: ConnectionPurpose,
 ) -> Result<MemberConnection, Error> {
-    MemberConnection::first(&[addr.to_owned()], purpose, None, || {
-        ExpectedServer::member(trusting, true)
-    })
-    .await
+    MemberConnection::first(&[addr.to_owned()], purpose, None, || ExpectedServer::member(trusting))
+        .await
 }

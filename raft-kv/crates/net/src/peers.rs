@@ -13,7 +13,6 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use quinn::ConnectionError;
 use raft_kv_types::NodeId;
-use raft_kv_types::Role;
 use raft_kv_types::error::{Error, Rejection};
 use rand::Rng;
 use tokio::sync::{Notify, mpsc};
@@ -54,8 +53,6 @@ pub enum PeerEvent {
     Frame {
         /// The peer whose certificate the connection uses.
         from: NodeId,
-        /// The role in that certificate.
-        role: Role,
         /// The frame, at most [`MAX_FRAME_BYTES`] long.
         frame: Bytes,
     },
@@ -257,7 +254,6 @@ impl PeerNet {
     /// are closed, and their frames are no longer delivered.
     pub fn receive(&self, connection: PeerConn) {
         let from = connection.identity().node;
-        let role = connection.identity().role;
         let connection = connection.0;
         let sequence = self.inner.latest.begin(from, &connection);
         // The peer is alive: connect to it immediately instead of waiting.
@@ -266,7 +262,6 @@ impl PeerNet {
         }
         let incoming = PeerReceiver {
             from,
-            role,
             sequence,
             connection,
             events: self.inner.events.clone(),
@@ -565,7 +560,6 @@ impl LatestConnections {
 
 struct PeerReceiver {
     from: NodeId,
-    role: Role,
     sequence: u64,
     connection: Arc<RegisteredConnection>,
     events: mpsc::Sender<PeerEvent>,
@@ -616,7 +610,7 @@ impl PeerReceiver {
             }
             _ => return false,
         }
-        permit.send(PeerEvent::Frame { from: self.from, role: self.role, frame });
+        permit.send(PeerEvent::Frame { from: self.from, frame });
         true
     }
 }

@@ -11,7 +11,6 @@ use std::time::SystemTime;
 
 use parking_lot::Mutex;
 use quinn::crypto::rustls::{HandshakeData, QuicClientConfig, QuicServerConfig};
-use raft_kv_types::Role;
 use raft_kv_types::error::Rejection;
 use raft_kv_types::{ClusterId, KeyDigest, NodeId};
 use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
@@ -219,15 +218,8 @@ impl ClientCertVerifier for ClientVerifier {
 #[derive(Debug)]
 pub(crate) enum ExpectedServer {
     /// A chain to a trusted root, the same cluster, and this node if given. With `successors`,
-    /// clusters that were restored from this one are accepted too, and with `witness` the witness
-    /// is.
-    Member {
-        trust: Arc<ChainVerifier>,
-        cluster: ClusterId,
-        node: Option<NodeId>,
-        successors: bool,
-        witness: bool,
-    },
+    /// clusters that were restored from this one are accepted too.
+    Member { trust: Arc<ChainVerifier>, cluster: ClusterId, node: Option<NodeId>, successors: bool },
     /// A chain to the root that a join token pins.
     Pinned(RootDigest),
     /// Any server. It is not trusted, and gets no secret.
@@ -235,26 +227,19 @@ pub(crate) enum ExpectedServer {
 }
 
 impl ExpectedServer {
-    pub(crate) fn member(credentials: &Credentials, witness: bool) -> Result<Self, Rejection> {
+    pub(crate) fn member(credentials: &Credentials) -> Result<Self, Rejection> {
         let cluster = credentials.identity()?.cluster;
         Ok(Self::Member {
             trust: Arc::new(ChainVerifier::new(credentials)?),
             cluster,
             node: None,
             successors: true,
-            witness,
         })
     }
 
     pub(crate) fn member_of(trust: &TlsCredentials, node: Option<NodeId>) -> Self {
         let cluster = trust.identity.cluster;
-        Self::Member {
-            trust: trust.verifier.clone(),
-            cluster,
-            node,
-            successors: false,
-            witness: true,
-        }
+        Self::Member { trust: trust.verifier.clone(), cluster, node, successors: false }
     }
 }
 
@@ -288,7 +273,7 @@ impl DialVerifier {
         now: UnixTime,
     ) -> Result<(), Rejection> {
         let (trust, cluster, node) = match &self.expect {
-            ExpectedServer::Member { trust, cluster, node, successors, .. } => {
+            ExpectedServer::Member { trust, cluster, node, successors } => {
                 // A cluster that was restored from the expected one has another ID, and names the
                 // old one.
                 let is_successor =
@@ -321,14 +306,7 @@ impl DialVerifier {
         })?;
 
         let server = Identity::from_cert(leaf)?;
-        check_server_identity(&server, cluster, node)?;
-
-        // It is not trusted with tokens, data, or the issuing of certificates.
-        let accepts_witness = matches!(self.expect, ExpectedServer::Member { witness: true, .. });
-        if server.role == Role::Witness && !accepts_witness {
-            return Err(Rejection::NotAllowed { role: server.role.to_string() });
-        }
-        Ok(())
+        check_server_identity(&server, cluster, node)
     }
 }
 
@@ -371,7 +349,7 @@ pub(crate) fn client_config(
 pub fn manager_tls_config(
     credentials: &Credentials,
 ) -> Result<Arc<rustls::ClientConfig>, Rejection> {
-    let verifier = DialVerifier::new(ExpectedServer::member(credentials, false)?);
+    let verifier = DialVerifier::new(ExpectedServer::member(credentials)?);
     dial_config(b"h2", Some(credentials), verifier).map(Arc::new)
 }
 
@@ -389,7 +367,7 @@ pub fn enrollment_tls_config(token: &JoinToken) -> Arc<rustls::ClientConfig> {
 pub fn readmission_tls_config(
     credentials: &Credentials,
 ) -> Result<Arc<rustls::ClientConfig>, Rejection> {
-    let verifier = DialVerifier::new(ExpectedServer::member(credentials, false)?);
+    let verifier = DialVerifier::new(ExpectedServer::member(credentials)?);
     dial_config(b"h2", None, verifier).map(Arc::new)
 }
 

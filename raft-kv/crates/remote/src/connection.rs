@@ -98,8 +98,8 @@ struct Retries {
     /// Whether it is harmless if the request is carried out twice.
     repeatable: bool,
     has_alternative: bool,
-    /// The number of members that were too far behind, or a witness. Each endpoint is asked once.
-    unfit: usize,
+    /// The number of members that were too far behind. Each endpoint is asked once.
+    lagging: usize,
 }
 
 impl Retries {
@@ -107,10 +107,8 @@ impl Retries {
         let Err(error) = response else { return AfterAttempt::Return(response) };
         match error {
             Error::NotDone(NotDone::ShuttingDown) => AfterAttempt::Retry(error),
-            Error::NotDone(NotDone::Lagging { .. } | NotDone::Witness)
-                if self.unfit + 1 < endpoints =>
-            {
-                self.unfit += 1;
+            Error::NotDone(NotDone::Lagging { .. }) if self.lagging + 1 < endpoints => {
+                self.lagging += 1;
                 AfterAttempt::Retry(error)
             }
             Error::Stopped(_) | Error::Unknown(Unknown::ShuttingDown) if self.repeatable => {
@@ -348,7 +346,7 @@ impl RemoteConnection {
         // The lease could end before the request times out.
         let is_urgent = has_alternative && matches!(call, Request::LeaseKeepAlive(_));
         let mut attempt_timeout = if is_urgent { LEASE_ATTEMPT_TIMEOUT } else { timeout };
-        let mut retries = Retries { repeatable, has_alternative, unfit: 0 };
+        let mut retries = Retries { repeatable, has_alternative, lagging: 0 };
         let mut first_rejection = None;
 
         loop {
@@ -365,7 +363,6 @@ impl RemoteConnection {
                     }
                     Err(error) => return Err(error),
                 };
-            self.check_server(&connection, &call)?;
 
             let attempt_end = deadline.min(Instant::now() + attempt_timeout);
             let answer = timeout_at(attempt_end, self.ask(&connection, &request, repeatable)).await;
@@ -441,19 +438,6 @@ impl RemoteConnection {
         }
     }
 
-    /// Fails, and gives up the connection, if it leads to a witness that must not get this request.
-    fn check_server(
-        &self,
-        connection: &Arc<MemberConnection>,
-        call: &Request,
-    ) -> Result<(), Error> {
-        if connection.is_witness() && !call.policy().to_witness {
-            self.discard(connection);
-            return Err(Error::NotDone(NotDone::Witness));
-        }
-        Ok(())
-    }
-
     /// Waits before the next attempt, or returns `error` if the deadline would pass.
     async fn pause(&self, deadline: Instant, error: Error) -> Result<(), Error> {
         let pause = if matches!(error, Error::Stopped(_)) { LONG_PAUSE } else { PAUSE };
@@ -480,7 +464,6 @@ impl RemoteConnection {
                     }
                     Err(error) => return Err(error),
                 };
-            self.check_server(&connection, call)?;
 
             let first_message = async {
                 tokio::select! {
@@ -496,9 +479,7 @@ impl RemoteConnection {
                 Ok(Err(error)) | Err(error) => error,
             };
 
-            let has_only_witness =
-                error == Error::NotDone(NotDone::Witness) && self.endpoints.lock().len() == 1;
-            if has_only_witness || !error.is_transient() {
+            if !error.is_transient() {
                 return Err(error);
             }
             self.discard(&connection);

@@ -10,7 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use raft_kv_store::tables::{StateBatch, StateStore, StateView};
+use raft_kv_store::tables::StateView;
 use raft_kv_types::error::StorageFailure;
 
 use crate::database::{DatabaseSetup, StateOptions, failed};
@@ -93,21 +93,6 @@ pub fn inspect_checkpoint<R>(
         broken: None,
         is_too_long: None,
     }))
-}
-
-/// Writes a checkpoint that has only these records to `folder`, as [`StateDb::checkpoint`] does.
-/// The directory `scratch` must not exist yet, and can be removed afterwards.
-pub fn write_checkpoint(
-    records: StateBatch,
-    scratch: &Path,
-    folder: &Path,
-) -> Result<(), StorageFailure> {
-    let state = StateDb::open(
-        scratch,
-        StateOptions { block_cache_bytes: 1 << 20, ..StateOptions::default() },
-    )?;
-    state.write(records)?;
-    state.checkpoint(folder)
 }
 
 /// Runs `read` on the state in `dir`, which no process has open, without changing it. Returns

@@ -11,7 +11,7 @@ use raft_kv_engine::apply::{ApplyInProgress, ApplyWork};
 use raft_kv_engine::engine::EngineInput;
 use raft_kv_engine::wire::PeerFrame;
 use raft_kv_store::watch::{WatchHub, WatcherId};
-use raft_kv_store::{MemoryStore, StateStore, StateView, read};
+use raft_kv_store::{StateStore, StateView, read};
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{NodeId, Revision, RevisionEvents, SnapshotMeta};
 use rand::Rng;
@@ -243,15 +243,6 @@ impl Cluster {
         match store {
             Some((_, store)) if !lost && !self.network.is_cut(from, to) => {
                 let store = store.snapshot();
-                if self.is_witness(self.host_by_id[&to]) {
-                    let reduced = MemoryStore::new();
-                    let records = store.sound.view(raft_kv_store::witness::reduce_state);
-                    records
-                        .and_then(|records| reduced.write(records))
-                        .expect("the in-memory store does not fail");
-                    reduced.flush().expect("the in-memory store does not fail");
-                    store.sound.replace(&reduced);
-                }
                 let message = Box::new(message);
                 self.scheduler.after(time, ScheduledEvent::Snapshot { from, to, message, store });
             }

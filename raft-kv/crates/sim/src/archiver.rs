@@ -51,7 +51,7 @@ impl Archiver {
 
     /// Archives what a member has applied since the last step, and checks a restore to that moment.
     pub(crate) fn step(&mut self, cluster: &Cluster) -> CheckResult {
-        let host = self.random.random_range(0..cluster.hosts_with_keys());
+        let host = self.random.random_range(0..cluster.hosts().len());
         if !cluster.hosts()[host].runs() || !has_complete_state(cluster, host) {
             return Ok(());
         }

@@ -19,9 +19,9 @@ use raft_kv_store::watch::WatcherId;
 use raft_kv_store::{Genesis, LeaseChange, StateStore, StateView, read};
 use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure};
 use raft_kv_types::{
-    ClusterId, CommittedEntry, Index, IssuedFor, Leadership, MemberKind, MemberRecord, NodeId,
-    Revision, RevisionEvents, Role, SealedSecret, SnapshotMeta, Term, TokenRecord, TrustState,
-    WatchBatch, WatchRequest, setters,
+    ClusterId, CommittedEntry, Index, IssuedFor, Leadership, MemberRecord, NodeId, Revision,
+    RevisionEvents, Role, SealedSecret, SnapshotMeta, Term, TokenRecord, TrustState, WatchBatch,
+    WatchRequest, setters,
 };
 use rand::{Rng, RngCore};
 use rand_chacha::ChaCha8Rng;
@@ -43,8 +43,8 @@ pub const COMPARE_EVERY: Index = 32;
 pub struct ClusterOptions {
     /// Number of hosts. The first one starts the cluster and the others join it.
     pub hosts: usize,
-    /// The read replicas and the witness, which run on the last hosts in this order.
-    pub standbys: Vec<MemberKind>,
+    /// How many of the hosts run read replicas. These are the last hosts.
+    pub replicas: usize,
     /// Behavior of the network.
     pub network: NetworkOptions,
     /// Sizes of the raft log.
@@ -65,7 +65,7 @@ impl Default for ClusterOptions {
     fn default() -> Self {
         Self {
             hosts: 3,
-            standbys: Vec::new(),
+            replicas: 0,
             network: NetworkOptions::default(),
             log: log::LogOptions {
                 segment_bytes: 16 * 1024,
@@ -113,8 +113,6 @@ pub enum ClusterEvent {
         /// The candidate.
         candidate: NodeId,
     },
-    /// A leader sent the witness the positions of entries up to this one.
-    SentToWitness(HostId, Index),
     /// A member's log changed.
     LogWritten(HostId),
     /// A member learned that entries are committed.
@@ -260,8 +258,6 @@ pub struct Cluster {
     pub(crate) host_by_id: BTreeMap<NodeId, HostId>,
     pub(crate) next_ticket: Ticket,
     pub(crate) joining: BTreeMap<HostId, PendingJoin>,
-    /// The hosts that join as read replicas or as the witness.
-    pub(crate) standbys: BTreeMap<HostId, MemberKind>,
     pub(crate) ca: CaState,
     pub(crate) happened: Vec<ClusterEvent>,
     pub(crate) counts: ClusterCounts,
@@ -305,9 +301,6 @@ impl Cluster {
             host_by_id: BTreeMap::new(),
             next_ticket: 1,
             joining: BTreeMap::new(),
-            standbys: (options.hosts - options.standbys.len()..)
-                .zip(options.standbys.iter().copied())
-                .collect(),
             ca: CaState::default(),
             happened: Vec::new(),
             counts: ClusterCounts::default(),

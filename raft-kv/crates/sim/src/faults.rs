@@ -65,8 +65,6 @@ pub(crate) enum RunTimer {
     Lose,
     /// Lets operators change the CA.
     Operator,
-    /// Lets operators try to leave the witness alone.
-    Standbys,
     /// Lets the archiver take its next step.
     Archive,
     /// Lets operators undo revisions, and admit and revoke clients.
@@ -253,7 +251,6 @@ impl Nemesis {
             _ if self.over => {}
             RunTimer::LyingDisk(host) => self.lose_lies(cluster, host),
             RunTimer::Operator
-            | RunTimer::Standbys
             | RunTimer::Archive
             | RunTimer::Interfere
             | RunTimer::Builds
@@ -331,13 +328,6 @@ impl Nemesis {
         let running = cluster.running_hosts();
         let host = pick(&mut self.random, &running)?;
         let leader = cluster.leader().unwrap_or(host);
-        // Damage is found later, when a member with data may be the only one with the newest
-        // writes.
-        let (host, leader) = match cluster.witness_host().filter(|_| fault.damages_disk()) {
-            Some(witness) if running.contains(&witness) => (witness, witness),
-            Some(_) => return None,
-            None => (host, leader),
-        };
         let repair_after =
             span(&mut self.random, Duration::from_millis(50), Duration::from_secs(7));
         let mut next = None;
@@ -421,7 +411,7 @@ impl Nemesis {
                 next = Some((pause, RunTimer::LyingDisk(host)));
             }
             Fault::LostDisk => {
-                if Self::is_weakened(cluster, Some(host)) || !cluster.can_lose_disk(host) {
+                if Self::is_weakened(cluster, Some(host)) {
                     return None;
                 }
                 cluster.lose_disk(host);
@@ -526,11 +516,7 @@ impl Nemesis {
         let Some(conf) = conf else { return true };
         let sound = |host: &HostId| {
             let member = &cluster.hosts()[*host];
-            let part = if cluster.standbys.contains_key(host) && !cluster.is_witness(*host) {
-                &conf.learners
-            } else {
-                &conf.voters
-            };
+            let part = if cluster.is_replica(*host) { &conf.learners } else { &conf.voters };
             let sound =
                 member.is_member() && !member.is_disk_damaged() && part.contains(&member.id());
             sound && member.durable_conf == conf && !cluster.is_excluded(*host)

@@ -1,15 +1,14 @@
 //! Passes everything that happens in a cluster to the checks.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use bytes::Bytes;
 use raft_kv_consensus::raft::LogView;
 use raft_kv_store::cluster_version::NEWEST;
-use raft_kv_store::{Command, EntryData, LeaseChange, StateStore, StateView, Table, read};
+use raft_kv_store::{Command, EntryData, LeaseChange, StateStore, StateView, read};
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{
-    CommittedEntry, CommittedPayload, HistoryRequest, Index, KeyRange, Leadership, LeaseId,
-    MemberRole, NodeId, RaftRole, RevisionEvents, SnapshotMeta, Term, TrustChange,
+    CommittedEntry, CommittedPayload, HistoryRequest, Index, KeyRange, Leadership, LeaseId, NodeId,
+    RevisionEvents, SnapshotMeta, Term, TrustChange,
 };
 
 use crate::checks::authors::AuthorCheck;
@@ -20,13 +19,12 @@ use crate::checks::elections::ElectionCheck;
 use crate::checks::logs::LogCheck;
 use crate::checks::permissions::PermissionCheck;
 use crate::checks::points::PointCheck;
+use crate::checks::replicas::ReplicaCheck;
 use crate::checks::revocations::RevocationCheck;
 use crate::checks::space::SpaceCheck;
-use crate::checks::standbys::StandbyCheck;
 use crate::checks::states::StateCheck;
 use crate::checks::trust::{MemberTrust, RotationCheck};
 use crate::checks::undo::UndoCheck;
-use crate::checks::witness::WitnessCheck;
 use crate::checks::{CheckResult, Violation, promises};
 use crate::cluster::{COMPARE_EVERY, Cluster, ClusterEvent};
 use crate::key_invariants::KeyInvariants;
@@ -54,35 +52,14 @@ pub(crate) struct InvariantChecks {
     pub(crate) revocations: RevocationCheck,
     pub(crate) keys: KeyInvariants,
     authors: AuthorCheck,
-    standbys: StandbyCheck,
-    witness: WitnessCheck,
-    /// The records that a witness has too, by the index of their state.
-    witness_states: BTreeMap<Index, BTreeSet<(Table, Bytes, Option<Bytes>)>>,
+    replicas: ReplicaCheck,
     partial_applies: u64,
 }
 
 impl InvariantChecks {
     /// Checks what happened in one step, except for what clients and watchers received.
     pub(crate) fn check_event(&mut self, cluster: &Cluster, event: &ClusterEvent) -> CheckResult {
-        if let ClusterEvent::Applied { host, at, .. } = event
-            && cluster.witness_host().is_some()
-        {
-            self.check_witness_state(cluster, *host, at.index)?;
-        }
         match event {
-            // The entries of a witness differ from those of the others.
-            ClusterEvent::Committed(host, _) | ClusterEvent::Applied { host, .. }
-                if cluster.is_witness(*host) =>
-            {
-                Ok(())
-            }
-            ClusterEvent::Leadership(host, leadership)
-                if cluster.is_witness(*host)
-                    && leadership.role != RaftRole::Follower
-                    && leadership.role != RaftRole::Learner =>
-            {
-                Err(Violation::new("a witness never leads", format!("m{host} is {leadership:?}")))
-            }
             ClusterEvent::Started(host) => self.started(cluster, *host),
             ClusterEvent::Stopped(host, _) => {
                 self.promised.insert(*host, cluster.hosts()[*host].promise());
@@ -99,19 +76,7 @@ impl InvariantChecks {
             ClusterEvent::Voted { voter, term, candidate } => {
                 self.elections.voted(*voter, *term, *candidate)
             }
-            ClusterEvent::SentToWitness(host, last) => self.sent_to_witness(cluster, *host, *last),
-            ClusterEvent::LogWritten(host) => {
-                if let Some(leader) = cluster.hosts()[*host].engine()
-                    && leader.leadership().role == RaftRole::Leader
-                {
-                    self.witness.appended(
-                        cluster.now(),
-                        leader.leadership().term,
-                        leader.last_index(),
-                    );
-                }
-                self.scan(cluster, *host)
-            }
+            ClusterEvent::LogWritten(host) => self.scan(cluster, *host),
             ClusterEvent::Committed(host, entries) => self.committed(cluster, *host, entries),
             ClusterEvent::Applied { host, at, revision, changes, leases, outcomes, .. } => {
                 self.points.applied(at.index, outcomes)?;
@@ -162,49 +127,8 @@ impl InvariantChecks {
         }
     }
 
-    /// Checks that the witness has the same members, certificates and users as the others, and no
-    /// keys.
-    fn check_witness_state(
-        &mut self,
-        cluster: &Cluster,
-        host: HostId,
-        index: Index,
-    ) -> CheckResult {
-        let member = &cluster.hosts()[host];
-        if !index.is_multiple_of(COMPARE_EVERY) || !member.runs() {
-            return Ok(());
-        }
-        let records =
-            member.store().view(raft_kv_store::witness::reduce_state).map_err(storage_failure)?;
-        let shared: BTreeSet<_> =
-            records.writes.into_iter().filter(|(table, ..)| *table != Table::Meta).collect();
-        let first = self.witness_states.entry(index).or_insert_with(|| shared.clone());
-        let has_keys =
-            member.store().view(|view| view.scan(Table::Live, b"", None).next().is_some());
-        if *first != shared || (has_keys && cluster.is_witness(host)) {
-            let different: Vec<_> = first.symmetric_difference(&shared).collect();
-            let detail = format!("m{host} has keys, or differs after entry {index}: {different:?}");
-            return Err(Violation::new("the state of a witness", detail));
-        }
-        Ok(())
-    }
-
-    fn sent_to_witness(&mut self, cluster: &Cluster, host: HostId, last: Index) -> CheckResult {
-        // The sender may have stopped or lost its leadership in the same step.
-        let leader =
-            cluster.hosts()[host].engine().filter(|it| it.leadership().role == RaftRole::Leader);
-        let Some(leader) = leader else { return Ok(()) };
-        let status = leader.status();
-        let voters = leader.members().iter().filter(|member| member.role == MemberRole::Voter);
-        let voters = voters.map(|member| member.record.id).filter(|id| status.conf.votes(*id));
-        let matched: Vec<_> =
-            voters.filter_map(|id| Some((id, status.progress.get(&id)?.matched))).collect();
-        self.witness.sent(cluster.now(), (status.term, last), status.persisted, &matched)
-    }
-
     fn scan(&mut self, cluster: &Cluster, host: HostId) -> CheckResult {
-        let Some(engine) = cluster.hosts()[host].engine().filter(|_| !cluster.is_witness(host))
-        else {
+        let Some(engine) = cluster.hosts()[host].engine() else {
             return Ok(());
         };
         match self.logs.scan(host, engine.log()) {
@@ -249,8 +173,7 @@ impl InvariantChecks {
                 news = true;
                 self.record_requests(entry);
                 if let CommittedPayload::Config { change, after, .. } = &entry.payload {
-                    self.standbys.configured(change, after)?;
-                    self.witness.configured(change, after)?;
+                    self.replicas.configured(change, after)?;
                 }
             }
         }
@@ -428,7 +351,7 @@ impl InvariantChecks {
     /// At the end, all members must have applied the same entries and have the same state.
     pub(crate) fn at_end(&mut self, cluster: &Cluster) -> CheckResult {
         let mut first = None;
-        for (host, member) in cluster.hosts().iter().enumerate().take(cluster.hosts_with_keys()) {
+        for (host, member) in cluster.hosts().iter().enumerate() {
             let at = member.applied().map(|at| at.index);
             let hash = cluster.state_hash(host).ok();
             let (index, sum) = *first.get_or_insert((at, hash));

@@ -7,7 +7,7 @@ use std::time::Duration;
 use raft_kv_engine::request::{NodeRequest, NodeResponse, Ticket};
 use raft_kv_store::Command;
 use raft_kv_types::error::Error;
-use raft_kv_types::{ConfChange, Role, TrustChange};
+use raft_kv_types::{ConfChange, MemberKind, Role, TrustChange};
 use rand::RngCore;
 
 use crate::HostId;
@@ -90,7 +90,7 @@ impl Cluster {
                 let trust_settings =
                     self.trust_settings(join.contact).expect("the contacted member has a state");
                 let credentials = SimCredentials { certificate, trust_settings };
-                let kind = self.standbys.get(&host).copied();
+                let kind = self.is_replica(host).then_some(MemberKind::Replica);
                 let what = NodeRequest::Conf(ConfChange::add(record.clone(), kind));
                 self.send_join_request(
                     host,

@@ -72,7 +72,7 @@ impl SeedRun {
             if random.random_bool(0.6) { leader } else { random.random_range(0..hosts.len()) };
         let fault = pick(&mut random, &LastingFault::ALL).expect("there are faults");
         let others: Vec<_> =
-            (0..self.cluster.hosts_with_keys()).filter(|host| *host != victim).collect();
+            (0..self.cluster.hosts().len()).filter(|host| *host != victim).collect();
 
         // A full quota rejects the lease.
         let grant = Command::LeaseGrant { id: LEASE, ttl: TTL }.into();
@@ -92,6 +92,11 @@ impl SeedRun {
                 return failed("a lease could not be renewed");
             }
             self.run_until(self.cluster.now() + Duration::from_millis(500), |_| false)?;
+        }
+        // The others could serve beside a hung leader for a while, but no lease would expire.
+        let hangs = matches!(fault, LastingFault::HungDisk | LastingFault::HungApply);
+        if hangs && granted && self.cluster.leader() == Some(victim) {
+            return failed("the leader did not hand over");
         }
         if fault != LastingFault::AllApplyNothing {
             if !self.write_succeeds(&others, TIMEOUT)? {

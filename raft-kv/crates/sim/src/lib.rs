@@ -45,7 +45,7 @@
 //! | `run` | one seed: formation, faults, recovery, final checks |
 //! | `cluster`, `scheduler`, `network` | the hosts, the virtual clock and the links |
 //! | `member`, `process`, `apply`, `reads`, `watch_delivery` | a member: the production engine, log and store |
-//! | `join`, `trust`, `certificates`, `standbys`, `builds`, `space_tasks` | its joins, certificates, kind, version and alarms |
+//! | `join`, `trust`, `certificates`, `replicas`, `builds`, `space_tasks` | its joins, certificates, kind, version and alarms |
 //! | `workload`, `requests`, `*_clients`, `operator` | what clients and operators do |
 //! | `managers`, `archiver` | an orchestrator and an archive beside them |
 //! | `faults`, `fault_kinds`, `*_faults`, `bitrot`, `targeted_crashes` | what goes wrong |
@@ -85,12 +85,12 @@ mod process;
 mod program;
 mod rbac_clients;
 mod reads;
+mod replicas;
 mod requests;
 mod restore_recovery;
 mod run;
 mod scheduler;
 mod space_tasks;
-mod standbys;
 mod targeted_crashes;
 mod trust;
 mod watch_delivery;

@@ -38,7 +38,7 @@ impl Managers {
     /// Programs start with the processes of their members, so none of these may run yet.
     pub(crate) fn new(cluster: &Cluster) -> Self {
         let is_over = Arc::new(AtomicBool::new(false));
-        let hosts = cluster.hosts_with_keys();
+        let hosts = cluster.hosts().len();
         let shared = is_over.clone();
         let programs = Programs::new(cluster, move |env: ProgramEnv| {
             let orchestrator = Orchestrator::new(env.store(), env.clock());

@@ -591,7 +591,7 @@ fn must_apply_alone(entry: &CommittedEntry) -> bool {
 /// Whether the frame may be delivered twice. The transport never does that, but Raft must tolerate
 /// it for its own messages.
 pub(crate) fn may_repeat(frame: &PeerFrame) -> bool {
-    matches!(frame, PeerFrame::Raft(_) | PeerFrame::Positions(_))
+    matches!(frame, PeerFrame::Raft(_))
 }
 
 /// How long a tick of a host takes in simulated time.

@@ -28,8 +28,6 @@ pub const FOUND_BY_SIMULATION: &[Mutation] = &[
     mutation::ApplyUnsupportedVersion,
     mutation::UndoIgnoresConflicts,
     mutation::PromoteReplica,
-    mutation::WitnessVotesForAnyLog,
-    mutation::WitnessAheadOfLeader,
     mutation::RollBackObservedState,
     mutation::RollBackControlState,
     mutation::RestoreKeepsFences,

@@ -115,9 +115,7 @@ impl Operator {
     /// Undoes one of the newest revisions of any client or program. Also admits and revokes
     /// clients.
     pub(crate) fn interfere(&mut self, cluster: &mut Cluster) {
-        let Some(host) = pick(&mut self.random, &cluster.running_hosts())
-            .filter(|host| !cluster.is_witness(*host))
-        else {
+        let Some(host) = pick(&mut self.random, &cluster.running_hosts()) else {
             return;
         };
         let newest = cluster.read(host, read::current_revision).unwrap_or_default();

@@ -420,10 +420,6 @@ impl Cluster {
         {
             self.happened.push(ClusterEvent::StalePromise(from));
         }
-        if let PeerFrame::Positions(append) = frame {
-            self.happened
-                .push(ClusterEvent::SentToWitness(self.host_by_id[&from], append.last_index()));
-        }
         let bytes = frame.to_bytes();
         self.trace.fold_bytes(&bytes);
         let arrivals = self.network.send(self.scheduler.now(), (from, to), may_repeat(frame));

@@ -313,7 +313,7 @@ pub(crate) fn has_complete_state(cluster: &Cluster, host: HostId) -> bool {
     let whole = read_store(member.store(), |view| {
         Ok(read::holds_state(view)? && !read::is_partially_applied(view)?)
     });
-    whole.unwrap_or(false) && !member.has_damaged_state() && !cluster.is_witness(host)
+    whole.unwrap_or(false) && !member.has_damaged_state()
 }
 
 fn storage_failure(failed: StorageFailure) -> Violation {
@@ -423,7 +423,7 @@ impl Successor {
             );
             return violation(CHECK, detail);
         }
-        let options = ClusterOptions { text: false, standbys: Vec::new(), ..ended.options.clone() };
+        let options = ClusterOptions { text: false, replicas: 0, ..ended.options.clone() };
         let old = ended.ids().collect();
         let mut keys = KeyInvariants::default();
         let inherited = restores::keys(&first.store).into_iter().map(|kv| Event {

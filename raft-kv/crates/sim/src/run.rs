@@ -12,9 +12,9 @@ use raft_kv_consensus::log;
 use raft_kv_engine::flush_schedule::LogRetention;
 use raft_kv_engine::request::{NodeRequest, NodeResponse, Ticket};
 use raft_kv_store::{Command, RotationAction, newer_build, read};
+use raft_kv_types::PutRequest;
 use raft_kv_types::error::Error;
 use raft_kv_types::time::to_seconds;
-use raft_kv_types::{MemberKind, PutRequest};
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 
@@ -35,7 +35,7 @@ use crate::point_clients::PointParams;
 use crate::restore_recovery::{RestoreRecovery, StateBackup};
 use crate::scheduler::{Counts, stream};
 use crate::workload::{Workload, WorkloadParams, WorkloadTimer};
-use crate::{HostId, archiver, builds, limits, mutation, operator, standbys};
+use crate::{HostId, archiver, builds, limits, mutation, operator, replicas};
 
 /// Options of a run.
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -197,8 +197,8 @@ fn choose_options(seed: u64, text: bool) -> (ClusterOptions, WorkloadParams, Poi
     let network =
         NetworkOptions { most_delay: ms(&mut random, 1, 20), ..NetworkOptions::default() };
     let voters = if random.random_bool(0.75) { 3 } else { 5 };
-    let standbys = standbys::choose(seed, voters);
-    let hosts = voters + standbys.iter().filter(|kind| **kind != MemberKind::Witness).count();
+    let replicas = replicas::choose_count(seed, voters);
+    let hosts = voters + replicas;
     let log_retention = LogRetention {
         flush_bytes: random.random_range(500..20_000),
         flush_after: ms(&mut random, 500, 8000),
@@ -232,7 +232,7 @@ fn choose_options(seed: u64, text: bool) -> (ClusterOptions, WorkloadParams, Poi
     let step_keys = points.step_keys;
     let options = ClusterOptions {
         hosts,
-        standbys,
+        replicas,
         network,
         log,
         log_retention,
@@ -294,9 +294,6 @@ impl SeedRun {
         self.start_timer(Duration::ZERO, RunTimer::Next);
         self.start_timer(Duration::ZERO, RunTimer::Operator);
         self.start_timer(Duration::ZERO, RunTimer::Builds);
-        if self.cluster.witness_host().is_some() {
-            self.start_timer(Duration::ZERO, RunTimer::Standbys);
-        }
         if self.options.together {
             for timer in [RunTimer::Archive, RunTimer::Interfere] {
                 self.start_timer(Duration::ZERO, timer);
@@ -598,10 +595,6 @@ impl SeedRun {
             RunTimer::Operator => {
                 self.start_timer(operator::INTERVAL, timer);
                 self.operator.look(&mut self.cluster, &mut self.nemesis);
-            }
-            RunTimer::Standbys if !self.healthy => {
-                self.start_timer(standbys::INTERVAL, timer);
-                standbys::remove_last_member_with_data(&mut self.cluster);
             }
             RunTimer::Archive => {
                 self.start_timer(archiver::INTERVAL, timer);

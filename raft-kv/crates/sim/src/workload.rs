@@ -211,7 +211,7 @@ impl Workload {
     }
 
     fn host(&mut self, cluster: &Cluster) -> HostId {
-        self.random.random_range(0..cluster.hosts_with_keys())
+        self.random.random_range(0..cluster.hosts().len())
     }
 
     // ---- requests ----
@@ -376,8 +376,7 @@ impl Workload {
         let OperationInput::Command(command) = self.history[pending.position].input.clone() else {
             unreachable!("only changes have an IdempotencyKey")
         };
-        let mut running = cluster.running_hosts();
-        running.retain(|host| *host < cluster.hosts_with_keys());
+        let running = cluster.running_hosts();
         let pending = PendingRequest { retries: pending.retries + 1, ..pending };
         match pick(&mut self.random, &running) {
             Some(host) => self.send(cluster, host, command.into(), pending),

@@ -72,7 +72,7 @@ pub use members::genesis::{Genesis, RestoreOptions};
 pub use members::import::{Import, ImportOptions};
 pub use members::restore::{RestoreResult, add_token, await_members, check_raise};
 pub use members::upgrade::check_command;
-pub use members::{check_one_witness, check_room, cluster_version, newer_build, witness};
+pub use members::{check_room, cluster_version, newer_build};
 pub(crate) use raft_kv_types::is_mutated as mutation;
 pub use tables::cow_map::CowMap;
 pub use tables::format::{class_of, class_of_table};

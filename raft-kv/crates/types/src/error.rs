@@ -62,11 +62,9 @@ impl Error {
         match self {
             Self::Rejected(rejection) => Self::Rejected(rejection.for_worker()),
             Self::NotDone(why) => Self::NotDone(match why {
-                NotDone::Unreachable(_) | NotDone::Witness | NotDone::Lagging { .. } => {
-                    NotDone::Unreachable(
-                        "the request can't be served at the moment; try again later".into(),
-                    )
-                }
+                NotDone::Unreachable(_) | NotDone::Lagging { .. } => NotDone::Unreachable(
+                    "the request can't be served at the moment; try again later".into(),
+                ),
                 NotDone::NoLeader
                 | NotDone::NotLeader
                 | NotDone::Busy
@@ -153,9 +151,6 @@ pub enum NotDone {
         /// The allowed lag.
         max_lag: Duration,
     },
-    /// The member is a witness.
-    #[error("this member is a witness, which has no keys; connect to another one")]
-    Witness,
 }
 wire_enum!(NotDone {
     1 => NoLeader,
@@ -170,7 +165,6 @@ wire_enum!(NotDone {
     20 => TooManyJoinFailures { retry_after as whole_seconds },
     21 => TooManyWrongPasswords { retry_after as whole_seconds },
     22 => Lagging { max_lag as micros },
-    23 => Witness,
 });
 
 impl NotDone {

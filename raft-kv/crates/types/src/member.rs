@@ -104,16 +104,13 @@ pub enum MemberRole {
     Learner,
     /// Replicates the log and never votes: see [`MemberKind::Replica`](crate::MemberKind::Replica).
     Replica,
-    /// Votes, but has no keys: see [`MemberKind::Witness`](crate::MemberKind::Witness). It is a
-    /// learner until it has caught up.
-    Witness,
 }
-wire_enum!(MemberRole { 1 => Voter, 2 => Learner, 3 => Replica, 4 => Witness });
+wire_enum!(MemberRole { 1 => Voter, 2 => Learner, 3 => Replica });
 
 impl MemberRole {
     /// Whether a member with this role counts towards the quorum.
     pub fn votes(self) -> bool {
-        matches!(self, Self::Voter | Self::Witness)
+        self == Self::Voter
     }
 }
 
@@ -138,15 +135,12 @@ pub enum Role {
     Client,
     /// A worker; may access only its own tasks.
     Worker,
-    /// The member that only votes. It has no secrets of the cluster, and may neither read nor
-    /// change keys.
-    Witness,
 }
-wire_enum!(Role { 1 => Manager, 2 => Client, 3 => Worker, 4 => Witness });
+wire_enum!(Role { 1 => Manager, 2 => Client, 3 => Worker });
 
 impl Role {
     /// All roles.
-    pub const ALL: [Self; 4] = [Self::Manager, Self::Witness, Self::Client, Self::Worker];
+    pub const ALL: [Self; 3] = [Self::Manager, Self::Client, Self::Worker];
 
     /// The name of the role in certificates (OU) and on the command line.
     pub fn as_str(self) -> &'static str {
@@ -154,7 +148,6 @@ impl Role {
             Self::Manager => "manager",
             Self::Client => "client",
             Self::Worker => "worker",
-            Self::Witness => "witness",
         }
     }
 
@@ -164,9 +157,9 @@ impl Role {
         self == shown || matches!((self, shown), (Self::Manager, _) | (Self::Client, Self::Worker))
     }
 
-    /// Whether it is the role of a member: a manager or the witness.
+    /// Whether it is the role of a member, which is [`Manager`](Self::Manager).
     pub fn is_member(self) -> bool {
-        matches!(self, Self::Manager | Self::Witness)
+        self == Self::Manager
     }
 
     /// Parses the name of a role.

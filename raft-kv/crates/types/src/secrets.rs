@@ -175,11 +175,6 @@ impl Role {
             Self::Manager => {
                 "everything: all of them are fully trusted, and hold all data and secrets"
             }
-            Self::Witness => {
-                "see the members, nodes, users and roles, but no key, value or secret, and change \
-                 only its own record. With a changed program, it can lie as a voter: that can stop \
-                 the cluster while it runs, or lose acknowledged writes if a member fails, too"
-            }
             Self::Client => "what the certificate was issued for; as an administrator, everything",
             Self::Worker => {
                 "read its own tasks and the objects that they refer to, and report false statuses \

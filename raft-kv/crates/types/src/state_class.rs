@@ -107,8 +107,6 @@ listed! {
         Restore = "restore",
         /// As for a restore, but rollback points stay if their revision was certainly committed.
         Recover = "recover",
-        /// A witness holds only what it needs to vote.
-        WitnessSnapshot = "a witness's snapshot",
     }
 }
 
@@ -168,7 +166,6 @@ impl StateClass {
             Operation::Archive         => [Replayed, Replayed, Replayed, Copied, Replayed, Copied, Copied,   Copied,  Replayed],
             Operation::Restore         => [Kept,     Kept,     Kept,    Kept,    Closed,  Kept,    Replaced, Kept,    Deleted],
             Operation::Recover         => [Kept,     Kept,     Kept,    Kept,    Closed,  Kept,    Replaced, Kept,    Deleted],
-            Operation::WitnessSnapshot => [Omitted,  Omitted,  Omitted, Omitted, Omitted, Copied,  Copied,   Omitted, Omitted],
         };
         match self {
             Self::UserData => data,

@@ -464,11 +464,6 @@ wire_struct!(TokenRecord {
 });
 
 impl TokenRecord {
-    /// Whether a node with this role can use the token.
-    pub fn admits(&self, role: Role) -> bool {
-        self.role == role || (self.role, role) == (Role::Manager, Role::Witness)
-    }
-
     /// Whether the token can't be used any more at `now`. This includes a token that expires and
     /// was created while a clock was ahead: it would be valid for too long.
     pub fn has_expired(&self, now: SystemTime) -> bool {

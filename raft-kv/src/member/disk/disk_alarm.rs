@@ -76,8 +76,7 @@ impl MemberContext {
         // Also without a state: a new member would be promoted before it can raise the alarm.
         self.runtime.set_disk_low(low);
         alarms?;
-        // The witness may not stop the writes of the others.
-        if low == raised || self.is_witness() {
+        if low == raised {
             return Ok(());
         }
         let folder = self.disk.folder.display();

@@ -47,7 +47,7 @@ impl ReclaimTask {
     }
 
     pub(crate) async fn round(&mut self) -> RoundResult {
-        let disk = self.member.disk.last().filter(|_| self.member.check_has_keys().is_ok());
+        let disk = self.member.disk.last().filter(|_| self.member.has_state());
         let Some(disk) = disk else { return Ok(NextRound::after(CHECK_INTERVAL)) };
 
         self.collect_values(disk).await?;

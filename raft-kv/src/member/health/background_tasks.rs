@@ -121,7 +121,7 @@ impl TaskRegistry {
     /// receives a snapshot, or applies entries.
     pub(crate) async fn is_catching_up(&self) -> bool {
         let Some(runtime) = self.runtime.upgrade() else { return false };
-        let needs_snapshot = || runtime.is_witness().is_none() || runtime.incoming().is_busy();
+        let needs_snapshot = || !runtime.has_state() || runtime.incoming().is_busy();
         let applied = || runtime.read(raft_kv_store::read::applied).ok().map(|entry| entry.index);
         let before = applied();
         needs_snapshot()

@@ -35,10 +35,10 @@ impl TaskError {
     /// Whether the task only has to wait. A member is ready if it has a leader and is not catching
     /// up.
     fn is_expected(&self, is_ready: bool) -> bool {
-        use NotDone::{NoLeader, NoState, NotLeader, ShuttingDown, Witness};
+        use NotDone::{NoLeader, NoState, NotLeader, ShuttingDown};
         match self {
             Self::Request(
-                Error::NotDone(NoLeader | NotLeader | NoState | ShuttingDown | Witness)
+                Error::NotDone(NoLeader | NotLeader | NoState | ShuttingDown)
                 | Error::Unknown(Unknown::LeaderChanged | Unknown::ShuttingDown),
             ) => true,
             Self::Request(Error::NotDone(_) | Error::Unknown(_)) => !is_ready,

@@ -47,7 +47,7 @@ impl CompareTask {
     async fn compare(&self) -> Result<bool, Error> {
         let (mut members, revision) =
             self.member.read(|view| Ok((read::members(view)?, read::current_revision(view)?)))?;
-        members.retain(|member| !matches!(member.role, MemberRole::Witness | MemberRole::Learner));
+        members.retain(|member| member.role != MemberRole::Learner);
         if members.len() < 2 {
             return Ok(true);
         }

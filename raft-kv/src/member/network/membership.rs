@@ -145,8 +145,7 @@ impl MemberContext {
         // Without a new address, the member keeps the one that `member update` has set.
         let announced = self.announced.load(Ordering::Acquire);
         let addr = if announced { recorded.addr.clone() } else { self.addr.clone() };
-        let client_url = if self.is_witness() { String::new() } else { self.client_url.clone() };
-        let record = MemberRecord { addr, client_url, ..recorded.clone() };
+        let record = MemberRecord { addr, client_url: self.client_url.clone(), ..recorded.clone() };
         if record != recorded {
             // This is repeated, and a rejection here adds nothing to the log.
             self.read(|view| raft_kv_store::read::admit_update(view, &record))??;

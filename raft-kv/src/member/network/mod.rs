@@ -8,4 +8,3 @@ pub(crate) mod other_members;
 pub(crate) mod receive_frames;
 pub(crate) mod receive_snapshot;
 pub(crate) mod transport;
-pub(super) mod witness_checkpoint;

@@ -4,9 +4,9 @@ use std::sync::Weak;
 
 use raft_kv_engine::wire::PeerFrame;
 use raft_kv_net::PeerEvent;
+use raft_kv_types::NodeId;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::log_limit::LogLimit;
-use raft_kv_types::{NodeId, Role};
 use tokio::sync::mpsc;
 
 use crate::member::context::MemberContext;
@@ -20,17 +20,12 @@ pub(crate) async fn forward_frames(
     while let Some(event) = events.recv().await {
         let Some(member) = member.upgrade() else { return };
         match event {
-            PeerEvent::Frame { from, role, frame } => {
+            PeerEvent::Frame { from, frame } => {
                 let bytes = frame.len();
                 match PeerFrame::from_bytes(frame) {
                     // A snapshot has a stream of its own, with its files.
                     Ok(PeerFrame::Raft(message)) if message.is_snapshot() => {
                         warn_of_invalid_frame(from, "it is a snapshot message without files");
-                    }
-                    // The certificate decides, because a new member has no state that names the
-                    // witness.
-                    Ok(frame) if role == Role::Witness && !frame.may_come_from_witness(from) => {
-                        warn_of_invalid_frame(from, "a witness may not send it");
                     }
                     Ok(frame) => member.runtime.frame(from, frame, bytes).await,
                     Err(error) => warn_of_invalid_frame(from, error.what),

@@ -14,7 +14,7 @@ use raft_kv_net::{
     BulkError, ConnectionInfo, ConnectionPurpose, Endpoint, FramePriority, SnapshotTransfer,
     SnapshotTransfers, TransferRateLimit, VerifiedPeer, connect_first, process_has_exited,
 };
-use raft_kv_store::{read, witness};
+use raft_kv_store::read;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::log_limit::LogLimit;
@@ -22,7 +22,6 @@ use raft_kv_types::{KeyDigest, Member, MemberRecord, NodeId, NodeStanding};
 use tokio::sync::watch;
 
 use super::other_members::OtherMembers;
-use super::witness_checkpoint::reduce_for_witness;
 use crate::limits::NEXT_ENDPOINT_DELAY;
 use crate::member::context::MemberContext;
 use crate::runtime::PeerTransport;
@@ -231,19 +230,10 @@ impl OutgoingSnapshot {
             return Err(Error::Rejected(Rejection::MemberNotFound { id: self.to }).into());
         };
 
-        let reduced =
-            if self.gets_no_keys()? { Some(reduce_for_witness(&self.folder).await?) } else { None };
-        let folder = reduced.as_ref().map_or_else(|| self.folder.clone(), |copy| copy.checkpoint());
-
         let message = self.message.to_bytes();
-        self.endpoint.send_snapshot(self.to, addr, message, &folder, (&self.pace, transfer)).await
-    }
-
-    /// Whether the receiver is the witness. A removed member has no kind any more, and may have
-    /// been it.
-    fn gets_no_keys(&self) -> Result<bool, Error> {
-        let member = self.member.upgrade().ok_or(Error::NotDone(NotDone::ShuttingDown))?;
-        member.read(|view| Ok(witness::is_witness(view, self.to)? || read::removed(view, self.to)?))
+        self.endpoint
+            .send_snapshot(self.to, addr, message, &self.folder, (&self.pace, transfer))
+            .await
     }
 
     async fn member_ended(&self) {

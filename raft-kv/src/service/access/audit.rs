@@ -328,7 +328,6 @@ impl AuditLog {
                 let kind = match request.kind {
                     None | Some(MemberKind::Learner) => "member",
                     Some(MemberKind::Replica) => "read replica",
-                    Some(MemberKind::Witness) => "witness",
                 };
                 ("join", owner(&IssuedFor::Anyone, kind, &request.name))
             }

@@ -17,8 +17,7 @@ use raft_kv_store::auth::{
 use raft_kv_store::{Command, StateResult, StateView};
 use raft_kv_types::error::{AuthRejection, Error, NotDone, Rejection};
 use raft_kv_types::{
-    AuthChange, AuthQuery, Caller, DeleteRequest, IssuedFor, KeyRange, PasswordHash, Role,
-    SealedSecret,
+    AuthChange, AuthQuery, Caller, DeleteRequest, IssuedFor, KeyRange, PasswordHash, SealedSecret,
 };
 use zeroize::Zeroizing;
 
@@ -424,12 +423,8 @@ impl AccessControl {
         }
 
         let identity = certificate.identity();
-        match identity.role {
-            Role::Manager => return Ok(Caller::Internal),
-            Role::Witness => {
-                return Err(Rejection::NotAllowed { role: identity.role.to_string() }.into());
-            }
-            Role::Client | Role::Worker => {}
+        if identity.role.is_member() {
+            return Ok(Caller::Internal);
         }
 
         // The rights of a certificate never change, so they are read once for each connection.

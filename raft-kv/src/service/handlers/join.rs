@@ -11,11 +11,11 @@ use bytes::Bytes;
 use raft_kv_formats::messages::{JoinRequest, Joined, Response, ServiceResult};
 use raft_kv_formats::node_config::{check_addr, check_client_url, check_name};
 use raft_kv_net::RequestStream;
-use raft_kv_net::pki::{DataKeyCipher, TlsSessionId};
+use raft_kv_net::pki::TlsSessionId;
 use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::{
-    ConfChange, DataKey, DataKeyId, Header, Member, MemberKind, MemberRecord, NodeId, NodeStanding,
-    Role, SealingKeys, TrustChange,
+    ConfChange, DataKeyId, Header, Member, MemberKind, MemberRecord, NodeId, NodeStanding, Role,
+    TrustChange,
 };
 
 use super::peers::place_of_peer;
@@ -37,27 +37,14 @@ pub(crate) async fn join(
     session: &TlsSessionId,
     request: JoinRequest,
 ) -> ServiceResult {
-    let unfit = |_: &str, role| match role {
-        Role::Manager => None,
-        Role::Witness if request.kind == Some(MemberKind::Witness) => None,
-        Role::Witness => Some("it admits only a witness; add --witness".into()),
-        _ => {
-            Some(format!("it is for the role {role}; a member needs a token for the role manager"))
-        }
+    let unfit = |_: &str, role: Role| {
+        (!role.is_member()).then(|| {
+            format!("it is for the role {role}; a member needs a token for the role manager")
+        })
     };
+
     let token = service.ca.check_token(from, &request.secret, unfit).await?;
-
-    if token.role == Role::Manager {
-        service.ca.check_unlock_proof(from, session, request.unlock_proof.as_deref())?;
-        if request.kind == Some(MemberKind::Witness) {
-            tracing::warn!(
-                token = token.id,
-                "the witness has a token that also admits full members; give it one of `raft-kv \
-                 token create witness`"
-            );
-        }
-    }
-
+    service.ca.check_unlock_proof(from, session, request.unlock_proof.as_deref())?;
     admit_new(service, request, Admission::Token(token)).await
 }
 
@@ -105,7 +92,7 @@ async fn admit_new(
         admit_member(service, &request.request, requested.clone(), request.kind, admission).await;
 
     if let Err(Error::Rejected(Rejection::MemberConflict { owner, .. })) = admitted
-        && is_earlier_attempt(service, owner, &requested, request.kind).await?
+        && is_earlier_attempt(service, owner, &requested).await?
     {
         // The next attempt replaces it.
         return Err(Error::NotDone(NotDone::ChangeInProgress));
@@ -118,18 +105,12 @@ async fn is_earlier_attempt(
     service: &Service,
     id: NodeId,
     requested: &RequestedMember,
-    kind: Option<MemberKind>,
 ) -> Result<bool, Error> {
     let (Some(record), _) = service.member.node_records(id)? else { return Ok(false) };
     if record.name != requested.name || record.addr != requested.addr {
         return Ok(false);
     }
 
-    // A witness replaces only a witness.
-    let is_witness = || service.member.read(|view| raft_kv_store::witness::is_witness(view, id));
-    if kind == Some(MemberKind::Witness) && !is_witness()? {
-        return Ok(false);
-    }
     Ok(!service.member.responds(&record).await)
 }
 
@@ -187,10 +168,8 @@ pub(crate) async fn rejoin(
     // The connection must stay open until the node has its new ID.
     *rejoining = Some(RejoinGuard::new(&service.member, identity.node));
 
-    // A read replica or a witness stays one.
+    // A read replica stays a read replica.
     let kind = service.member.read(raft_kv_store::read::kinds)?.remove(&identity.node);
-    // Another request may just have removed the member.
-    let kind = if identity.role == Role::Witness { Some(MemberKind::Witness) } else { kind };
 
     let mut tries = 0;
     loop {
@@ -279,7 +258,6 @@ async fn add_in_turn(
 struct Place {
     id: NodeId,
     kind: Option<MemberKind>,
-    role: Role,
     /// A lost member with the same name and address, which must be removed first.
     replaces: Option<MemberRecord>,
 }
@@ -309,16 +287,9 @@ impl Place {
         let kinds = service.member.read(raft_kv_store::read::kinds)?;
         let previous_kind = previous.and_then(|record| kinds.get(&record.id).copied());
         let kind = kind.or(previous_kind);
-        let role = if kind == Some(MemberKind::Witness) { Role::Witness } else { Role::Manager };
-
-        // A witness must not push a member with data out. Its name and address are then simply
-        // taken.
-        let previous = previous.filter(|_| role != Role::Witness || previous_kind == kind);
         Ok(match previous {
-            Some(record) if record.is_announced() => {
-                Self { id: record.id, kind, role, replaces: None }
-            }
-            _ => Self { id: NodeId(random()), kind, role, replaces: previous.cloned() },
+            Some(record) if record.is_announced() => Self { id: record.id, kind, replaces: None },
+            _ => Self { id: NodeId(random()), kind, replaces: previous.cloned() },
         })
     }
 }
@@ -341,7 +312,7 @@ async fn admit_member(
     raft_kv_net::pki::request_public_key(request)?;
 
     let members = member.read(raft_kv_store::read::members)?;
-    let Place { id, kind, role, replaces } =
+    let Place { id, kind, replaces } =
         Place::find(service, &members, &requested, kind, &admission)?;
     let RequestedMember { name, addr, client_url } = requested;
     let hosts = hosts_of(&addr, &client_url);
@@ -377,7 +348,8 @@ async fn admit_member(
     // and must trust it.
     let token = if let Admission::Token(token) = &admission { Some(token) } else { None };
     let token_id = token.map_or(String::new(), |token| token.id.clone());
-    let wanted = CertificateSpec { hosts, token: token_id, ..CertificateSpec::new(id, role, name) };
+    let wanted =
+        CertificateSpec { hosts, token: token_id, ..CertificateSpec::new(id, Role::Manager, name) };
     let IssuedCertificate { chain, roots, .. } = service.ca.issue_request(&wanted, request).await?;
     if let Some(token) = token {
         service.ca.confirm_token(id, token).await?;
@@ -398,11 +370,7 @@ async fn admit_member(
     }
     let (_, members) = added?;
 
-    let keys = match role {
-        // A keyring can't be empty. This key seals nothing.
-        Role::Witness => SealingKeys { keys: vec![DataKey::generate(0)], active: 0, unlock: None },
-        _ => service.ca.handed_keys()?,
-    };
+    let keys = service.ca.handed_keys()?;
     // After a purge, these may already be the new keys.
     if member.read(|view| raft_kv_store::read::removed(view, id))? {
         return Err(purged());

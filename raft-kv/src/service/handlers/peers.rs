@@ -62,9 +62,7 @@ pub(crate) async fn place_of_peer(
 ) -> Result<NodeId, Error> {
     let JoinRequest { name, addr, kind, .. } = request;
     if kind.is_some() {
-        return Err(
-            Rejection::invalid("kind of member", "a replica or a witness needs a token").into()
-        );
+        return Err(Rejection::invalid("kind of member", "a read replica needs a token").into());
     }
     ca.member.barrier(ca.member.runtime.request_timeout()).await?;
     if ca.member.read(read::sealing)?.stolen > 0 {

@@ -40,7 +40,7 @@ impl PointSpaceTask {
     }
 
     pub(crate) async fn round(&mut self) -> RoundResult {
-        let leads = self.member.leads_with_keys();
+        let leads = self.member.leads();
         let space =
             if leads { self.member.read(read::point_space)? } else { PointSpace::default() };
         let limit = space.limit;

@@ -19,7 +19,7 @@ pub(crate) async fn set_from_options(member: &MemberContext, bytes: u64) -> Roun
         return Ok(NextRound::after(CATCH_UP_PAUSE));
     }
     let bytes = Some(bytes).filter(|bytes| *bytes > 0);
-    if !member.is_witness() && member.read(raft_kv_store::read::usage)?.quota != bytes {
+    if member.read(raft_kv_store::read::usage)?.quota != bytes {
         member.propose(Command::Quota { bytes }, member.runtime.request_timeout()).await?;
         tracing::info!(bytes, "the options of this member have set the cluster's quota");
     }

@@ -10,7 +10,7 @@ use futures_util::future::BoxFuture;
 use raft_kv_formats::messages::ServiceResult;
 use raft_kv_net::{ClientCertificate, RequestStream, pki};
 use raft_kv_types::error::{Error, NotDone, Rejection};
-use raft_kv_types::{CaResponse, ManagerAddress, NodeId, Role, RootDigest};
+use raft_kv_types::{CaResponse, ManagerAddress, NodeId, RootDigest};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use crate::ca::issue::{Ca, roots_of};
@@ -63,7 +63,7 @@ pub(crate) async fn renew(
     pki::request_public_key(request)?;
     ca.member.barrier(ca.member.runtime.request_timeout()).await?;
     let (member, record) = ca.member.node_records(identity.node)?;
-    if member.is_some() && identity.role != Role::Witness {
+    if member.is_some() {
         return rejected("a member renews its own certificate while it is running");
     }
     let Some(record) = record else {

@@ -49,9 +49,6 @@ impl RetentionTask {
 
 async fn report_options(member: &MemberContext, retention: Retention) -> Result<(), Error> {
     member.barrier(member.runtime.request_timeout()).await?;
-    if member.runtime.is_witness() == Some(true) {
-        return Ok(());
-    }
     let name = member.record()?.name;
     let before = member.read(RetentionRecord::load)?;
     if before.options.get(&name) != Some(&retention) {
@@ -72,7 +69,7 @@ async fn report_options(member: &MemberContext, retention: Retention) -> Result<
 
 /// As the leader: sizes the history by its own disk, and gives it up before writes would stop.
 async fn report_disk_share(member: &MemberContext) -> Result<(), Error> {
-    let Some(disk) = member.disk.last().filter(|_| member.leads_with_keys()) else { return Ok(()) };
+    let Some(disk) = member.disk.last().filter(|_| member.leads()) else { return Ok(()) };
     let (stops_writes, stored) = member.read(|view| {
         let is_disk_low = alarms(view)?.iter().any(|(_, kind)| *kind == AlarmKind::DiskLow);
         Ok((is_disk_low && is_space_low(view)?, RetentionRecord::load(view)?.disk_share))
@@ -95,8 +92,7 @@ async fn report_time(
     last_report: &mut Option<(Term, Instant)>,
 ) -> Result<(), Error> {
     let leadership = member.runtime.current_leadership();
-    if leadership.leader != Some(member.me) || !leadership.ready || member.check_has_keys().is_err()
-    {
+    if leadership.leader != Some(member.me) || !leadership.ready {
         return Ok(());
     }
     let term = leadership.term;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use raft_kv_formats::messages::AuthoredBatch;
 use raft_kv_store::{StateView, read};
-use raft_kv_types::error::{Error, NotDone};
+use raft_kv_types::error::Error;
 use raft_kv_types::{NodeId, Revision, WatchBatch, WatchRequest};
 use tokio::time::Instant;
 
@@ -157,7 +157,7 @@ impl Service {
     ) -> Result<LocalWatch, Error> {
         // A member that has just joined, or that is installing a snapshot, has no state yet. Wait
         // instead of returning an error.
-        if matches!(self.member.check_has_keys(), Err(Error::NotDone(NotDone::NoState))) {
+        if !self.member.has_state() {
             self.member.barrier(timeout).await?;
         }
         let mut set = self.watch_set(&self.access.resolve_origin(origin, timeout).await?)?;

@@ -64,7 +64,7 @@ impl Service {
     /// An empty set of watches for `origin`.
     pub(crate) fn watch_set(self: &Arc<Self>, origin: &RequestOrigin) -> Result<WatchSet, Error> {
         // A member that has just joined does not know the current revision yet.
-        self.member.check_has_keys()?;
+        self.member.check_has_state()?;
         self.member.check_replayed()?;
         Ok(WatchSet {
             service: self.clone(),

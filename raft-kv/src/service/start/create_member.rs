@@ -8,11 +8,11 @@ use raft_kv_engine::engine::EngineIdentity;
 use raft_kv_formats::messages::{JoinRequest, Joined, call};
 use raft_kv_formats::node_config::NodeConfig;
 use raft_kv_net::pki::{ClusterToken, Credentials, Keyring, NodeKey, Prover};
-use raft_kv_net::{MemberConnection, check_listen_addr};
+use raft_kv_net::{ConnectionPurpose, MemberConnection, check_listen_addr};
 use raft_kv_rocks::state::StateDb;
-use raft_kv_store::{Genesis, StateMachine, StateStore, witness};
+use raft_kv_store::{Genesis, StateMachine, StateStore};
 use raft_kv_types::error::{Error, Rejection, StorageFailure};
-use raft_kv_types::{ClusterId, Member, MemberKind, MemberRecord, NodeId, SnapshotMeta};
+use raft_kv_types::{ClusterId, Member, MemberRecord, NodeId, SnapshotMeta};
 
 use crate::ca::external_signer::Signer;
 use crate::ca::initial::initial_authority;
@@ -109,11 +109,7 @@ impl NewCluster {
 impl NewMember {
     /// Checks everything that can be checked before there is a cluster. Writes nothing that would
     /// prevent a second attempt.
-    pub(crate) fn prepare(mut config: Config) -> Result<Self, StartError> {
-        if config.kind == Some(MemberKind::Witness) {
-            config.tuning = config.tuning.for_witness();
-        }
-
+    pub(crate) fn prepare(config: Config) -> Result<Self, StartError> {
         let signer = config.external_signer.as_ref().map(Signer::new).transpose()?;
         let addr = validate_config(&config)?;
         let client_endpoint = ClientEndpoint::for_new_member(&config, &addr)?;
@@ -180,8 +176,7 @@ impl NewMember {
             return Err(StartError::data_dir(dir.path(), why));
         }
         if config.kind.is_some() {
-            let why =
-                "a read replica or a witness can't create a cluster; let it join one that exists";
+            let why = "a read replica can't create a cluster; let it join one that exists";
             return Err(Rejection::invalid("kind of member", why).into());
         }
 
@@ -279,9 +274,6 @@ fn open_disk(
     let state = StateDb::open(&dir.join("state"), options)?.with_lock(dir.lock());
     let files = log_files(dir.path())?.with_lock(dir.lock());
     let applied = StateMachine::open(state.clone())?.map(|machine| machine.applied());
-    let is_witness =
-        applied.is_some() && state.view(|view| witness::is_witness(view, node.node))?;
-    let tuning = &if is_witness { tuning.for_witness() } else { tuning.clone() };
 
     let identity = log::LogIdentity { cluster: node.cluster, node: node.node };
     let (log, writer) = match RaftLog::open(files, log_options(tuning), identity, applied)? {
@@ -330,7 +322,8 @@ async fn rejoin(
         client_url: client_url(node.client.as_ref()),
     };
     let ask = || async {
-        let connecting = MemberConnection::to_manager(&endpoints, &credentials);
+        let connecting =
+            MemberConnection::connect(&endpoints, &credentials, ConnectionPurpose::Client);
         Ok(send_request(connecting, request.clone(), damage::REJOIN_TIMEOUT).await?)
     };
     let joined = damage::retry(ask).await?;

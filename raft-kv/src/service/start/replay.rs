@@ -20,7 +20,7 @@ const REPLAY_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// Waits until the member may serve clients, and lets it. It never does if it stops first.
 pub(super) async fn wait_for_replay(member: &MemberContext) {
     // A member that has just joined has no past.
-    let has_state = member.runtime.is_witness().is_some();
+    let has_state = member.has_state();
     // `Node::stopped` reports the error.
     if !has_state || replay(&member.runtime).await.is_ok() {
         member.has_replayed.send_replace(true);

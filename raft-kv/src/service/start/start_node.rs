@@ -519,8 +519,7 @@ async fn update_addresses(node: &mut NodeConfig, overrides: &Overrides) -> Resul
 /// Warns if this member can't sign certificates.
 fn warn_of_missing_signer(service: &Service, state: &StateDb) {
     let has_external_key = |trusted: TrustState| trusted.issuing_root().key.is_none();
-    let needs_signer = !service.member.is_witness()
-        && state.view(raft_kv_store::read::trusted).is_ok_and(has_external_key);
+    let needs_signer = state.view(raft_kv_store::read::trusted).is_ok_and(has_external_key);
     if needs_signer && service.ca.external_signer.is_none() {
         tracing::warn!(
             "the cluster's signing key is external, but this member has no --external-signer: it \

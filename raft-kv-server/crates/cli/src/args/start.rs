@@ -105,9 +105,6 @@ pub struct Settings {
     /// Let a new member join as a read replica, which serves clients but never votes
     #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value = "false", default_missing_value = "true")]
     pub replica: bool,
-    /// Let a new member join as a witness, which votes but stores no keys and serves no clients
-    #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value = "false", default_missing_value = "true")]
-    pub witness: bool,
     /// Time without a leader before an election, from 1s to 1m. Choose more than twice the time of
     /// a slow disk sync. Should be the same on all members
     #[arg(long, value_name = "TIME", value_parser = parse_election_timeout, default_value = "1s")]

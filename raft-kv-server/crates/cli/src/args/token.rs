@@ -105,8 +105,6 @@ impl FromStr for Validity {
 pub enum TokenRole {
     /// A member of the cluster
     Manager,
-    /// The member that only votes
-    Witness,
     /// A process or tool that uses the store
     Client,
     /// A node that runs tasks

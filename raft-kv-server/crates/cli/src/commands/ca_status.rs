@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use raft_kv::certificates::{CaRotation, CaStatus, CertifiedNode, RootDigest};
-use raft_kv::cluster::MemberKind;
 use raft_kv::unix_time::{from_seconds, to_seconds};
 use raft_kv::{Client, Error, NodeId, Rejection, Role};
 use serde::Serialize;
@@ -54,10 +53,6 @@ impl UnattendedNodes {
         let connected = connect_members(connect, members.iter()).await?;
         // Each member knows only its own clients.
         let responses = join_all(connected.iter().map(|(info, member)| async move {
-            // The witness has no clients.
-            if info.kind == Some(MemberKind::Witness) {
-                return Some(vec![info.member]);
-            }
             let status =
                 tokio::time::timeout(MEMBER_TIMEOUT, member.ca_status()).await.ok()?.ok()?;
             Some([vec![info.member], status.renewing].concat())
@@ -183,7 +178,7 @@ impl RotationProgress {
         };
         match self.phase {
             "waiting" => format!(
-                "waiting    root {root} was stolen; its rotation begins when a majority of the members with data has \
+                "waiting    root {root} was stolen; its rotation begins when a majority of the voters has \
                  the new data key. If this lasts, start the missing ones, or name them with --remove\n"
             ),
             "stable" => format!("stable     root {root}\n"),
@@ -310,9 +305,9 @@ fn first_names(names: &[String]) -> String {
 
 fn blocked_error(progress: &RotationProgress) -> String {
     format!(
-        "deadline exceeded, and the old root is still trusted: too few members are ready (after a \
-         key compromise, a witness does not count); pending: {}; start these members, remove them \
-         with `raft-kv member rm`, or, unless a key was stolen, run `raft-kv ca abort`",
+        "deadline exceeded, and the old root is still trusted: too few members are ready; pending: \
+         {}; start these members, remove them with `raft-kv member rm`, or, unless a key was \
+         stolen, run `raft-kv ca abort`",
         first_names(&progress.pending)
     )
 }

@@ -229,8 +229,7 @@ fn plan_text(plan: &PurgeReport, since: Option<SystemTime>) -> String {
              --stolen` is safe.\n"
         }
         _ => {
-            "Every kept member but a witness gets the new secrets. If its disk was copied, name it \
-             with --remove.\n"
+            "Every kept member gets the new secrets. If its disk was copied, name it with --remove.\n"
         }
     };
     if since.is_none() {

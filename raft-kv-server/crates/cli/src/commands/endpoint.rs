@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use raft_kv::cluster::Member;
 use raft_kv::monitoring::Info;
-use raft_kv::{Error, NotDone, RangeRequest};
+use raft_kv::{Error, RangeRequest};
 use serde::Serialize;
 
 use crate::args::{ConnectArgs, StatusCommand, parse_endpoints};
@@ -73,8 +73,7 @@ async fn check(response: MemberResponse, limit: Duration) -> HealthCheck {
     let started = Instant::now();
     match client.range(RangeRequest::key("health").count_only()).await {
         // A client without permission for the key gets this response from a healthy member.
-        // So does every client of a witness.
-        Ok(_) | Err(Error::Rejected(_) | Error::NotDone(NotDone::Witness)) => Ok(started.elapsed()),
+        Ok(_) | Err(Error::Rejected(_)) => Ok(started.elapsed()),
         Err(error) => Err(error_text(error)),
     }
 }

@@ -262,7 +262,7 @@ fn known_state(recovery: &Recovery) -> String {
         )),
     }
     match recovery.role {
-        Some(MemberRole::Voter | MemberRole::Witness) => text.push_str(
+        Some(MemberRole::Voter) => text.push_str(
             "  lost: writes that the other members acknowledged while this member was behind, if \
              there are any\n",
         ),

@@ -136,7 +136,6 @@ pub async fn enroll(args: &EnrollArgs, output: &mut Output) -> Result<(), Failur
 fn role_of(role: TokenRole) -> Role {
     match role {
         TokenRole::Manager => Role::Manager,
-        TokenRole::Witness => Role::Witness,
         TokenRole::Client => Role::Client,
         TokenRole::Worker => Role::Worker,
     }
@@ -165,7 +164,6 @@ async fn command(client: &Client, role: Role) -> Result<String, Failure> {
     }
     Ok(match role {
         Role::Manager => join_command(None, &endpoints),
-        Role::Witness => format!("{} --witness", join_command(None, &endpoints)),
         Role::Client | Role::Worker => enroll_command(role, &endpoints),
     })
 }

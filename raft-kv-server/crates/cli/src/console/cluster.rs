@@ -61,7 +61,6 @@ async fn content(console: &Console) -> Result<Markup, Failure> {
             (alerts_table(alerts))
             h2 { "Members" }
             (members_table(&members, &states))
-            @if let Some(note) = states.witness_note(&members) { p.dim { (note) } }
         }
     })
 }

@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use http_body_util::{BodyExt, Limited};
 use maud::{Markup, PreEscaped, html};
 use plotters::prelude::*;
-use raft_kv::cluster::{Member, MemberRole};
+use raft_kv::cluster::Member;
 use raft_kv::unix_time::{from_seconds, to_seconds};
 use raft_kv_server::monitoring::{RECENT_METRICS_PATH, SAMPLE_INTERVAL, Sample};
 use tower::ServiceExt;
@@ -94,7 +94,6 @@ async fn content(console: &Console, fields: &Fields) -> Result<Markup, Failure> 
     let (_, period) =
         *PERIODS.iter().find(|(name, _)| *name == fields.text("period")).unwrap_or(&PERIODS[0]);
     let (_, mut members) = console.client.local_members().await?;
-    members.retain(|member| member.role != MemberRole::Witness);
     members.sort_by(|one, other| one.record.name.cmp(&other.record.name));
     let mut requests = Vec::new();
     for member in &members {

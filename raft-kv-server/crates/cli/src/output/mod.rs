@@ -21,7 +21,7 @@ use raft_kv::{Event, EventKind, KeyValue, LeaseId, NodeId, Revision, logging};
 use serde::Serialize;
 
 use self::state_keys::shown_value;
-use self::text::{Text, table, wrap};
+use self::text::{Text, table};
 use crate::bytes_arg::escape;
 use crate::failure::{Failure, Kind};
 use crate::output::json::BytesField;
@@ -257,7 +257,6 @@ pub fn role_word(role: MemberRole) -> &'static str {
         MemberRole::Voter => "voter",
         MemberRole::Learner => "learner",
         MemberRole::Replica => "replica",
-        MemberRole::Witness => "witness",
     }
 }
 
@@ -287,33 +286,6 @@ impl MembersStatus {
         let leader =
             self.responses.iter().flatten().find(|info| info.leader == Some(info.member))?;
         leader.snapshots.sending.iter().find(|transfer| transfer.member == member.record.id)
-    }
-
-    /// What a cluster with a witness can lose.
-    pub fn witness_note(&self, members: &[Member]) -> Option<String> {
-        members.iter().find(|member| member.role == MemberRole::Witness)?;
-        let mut copies = members
-            .iter()
-            .filter(|it| it.role == MemberRole::Voter && self.responds(it) != Some(false));
-        Some(match (copies.next(), copies.next()) {
-            (Some(only), None) if self.leader.is_some() => format!(
-                "Only {} stores new writes now, because the witness has no keys. If its disk is \
-                 lost before another voter has caught up, these writes are lost.",
-                only.record.name
-            ),
-            _ if self.leader.is_none() => {
-                "The witness votes only for a member that has the newest \
-                                           writes. Start the voters that do not respond. If they \
-                                           are gone for good, `raft-kv recover` continues without \
-                                           their writes."
-                    .to_owned()
-            }
-            _ => {
-                "The witness has no keys. While a voter is down or behind, new writes may be on a \
-                  single disk."
-                    .to_owned()
-            }
-        })
     }
 
     /// The role of a member, and what is unusual about it.
@@ -381,11 +353,6 @@ pub fn members_text(members: &[Member], status: &MembersStatus) -> Text {
         ]
     };
     let text = table(["ID", "NAME", "ADDRESS", "STATUS", "VERSION"], members.iter().map(row));
-    let text = text
-        + status
-            .witness_note(members)
-            .map(|note| format!("\n{}\n", wrap(&note, "")))
-            .unwrap_or_default();
     if status.stale { text + STALE_LIST.to_owned() } else { text }
 }
 

@@ -23,7 +23,7 @@ const STATUS_TONES: [(Tone, &str); 3] = [
          active",
     ),
     (Tone::Unsettled, "learner, pending, may rejoin, unknown, unreachable"),
-    (Tone::Good, "leader, voter, replica, witness, healthy, valid, ready, running, complete"),
+    (Tone::Good, "leader, voter, replica, healthy, valid, ready, running, complete"),
 ];
 
 /// What a status means, which decides its color.

@@ -82,22 +82,12 @@ pub fn new_cluster(settings: &Settings) -> Result<(), String> {
     ))
 }
 
-/// Whether a new member joins as a read replica or a witness.
+/// Returns the kind of member that a new member joins as; `None` for an ordinary voter.
 pub fn kind(settings: &Settings) -> Result<Option<MemberKind>, String> {
-    let kind = match (settings.replica, settings.witness) {
-        (false, false) => return Ok(None),
-        (true, false) => MemberKind::Replica,
-        (false, true) => MemberKind::Witness,
-        (true, true) => {
-            return Err("a member is either a replica or a witness; set only one of them".into());
-        }
-    };
-    if settings.join.is_empty() {
-        return Err(
-            "a replica or a witness can't create a cluster; add `--join HOST:PORT,…`".into()
-        );
+    if settings.replica && settings.join.is_empty() {
+        return Err("a read replica can't create a cluster; add `--join HOST:PORT,…`".into());
     }
-    Ok(Some(kind))
+    Ok(settings.replica.then_some(MemberKind::Replica))
 }
 
 /// Rejects the same address for both listeners for TCP.

@@ -19,11 +19,6 @@ impl Etcdctl {
         Self { files, url: member.etcd_url.clone() }
     }
 
-    /// Connects to `member` instead, with the same certificate.
-    pub fn at(self, member: &Member) -> Self {
-        Self { url: member.etcd_url.clone(), ..self }
-    }
-
     pub fn run(&self, words: &[&str]) -> CommandOutput {
         self.run_with_input(words, "")
     }

@@ -6,6 +6,7 @@
 
 mod agents;
 mod archive;
+mod audit_log;
 mod auth_service;
 mod autolock;
 mod background_tasks;
@@ -53,16 +54,15 @@ mod quota;
 mod recover;
 mod reference_pages;
 mod repair;
+mod replicas;
 mod reserved_keys;
 mod rollback;
 mod slow_disk;
 mod small_disk;
 mod snapshots;
 mod stale_directory;
-mod standbys;
 mod start;
 mod stolen_root_key;
-mod stolen_witness;
 mod tokens;
 #[cfg(feature = "otlp")]
 mod traces;

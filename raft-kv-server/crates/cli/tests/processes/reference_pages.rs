@@ -107,7 +107,7 @@ fn threat_model() {
     let page = format!(
         "# Threat model\n\n\
          These are all secrets of a cluster. An attacker with a member's disk has those that \
-         members hold (here, the witness does not count as one), unless \
+         members hold, unless \
          [autolock](../operate/encryption.md) is on. An attacker with a running member has them in \
          any case. Keys and values are readable on every disk.\n\n\
          {}\n## After a key compromise\n\n\

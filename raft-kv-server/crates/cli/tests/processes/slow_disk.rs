@@ -10,26 +10,22 @@ fn is_leader(member: &Member, asked: &Member) -> bool {
     asked.cli(&["status"]).json()["leader"] == member.id.as_str()
 }
 
-/// With a witness, no write can succeed until the leader has handed over.
 #[test]
 #[ignore = "needs root and strace"]
 fn a_leader_whose_disk_hangs_hands_over_and_leases_live() {
     let (folder, one) = one_member();
     let two = one.add_member("two", folder.path());
-    let mut witness = one.join_command("witness", &one.token(), &["--witness"]);
-    witness.arg("--data-dir").arg(folder.path().join("witness"));
-    let _witness = spawn(witness);
-    wait_until("the witness votes", || {
-        one.members().iter().any(|member| member["role"] == "witness")
-    });
+    let three = one.add_member("three", folder.path());
+    one.wait_for_voters(3);
     wait_for_success("the first member leads", || one.cli(&["move-leader", &one.id]));
     two.cli(&["lease", "grant", "5", "--id", "7"]).json();
     two.cli(&["put", "lock", "holder", "--lease", "7"]).json();
     let _renewals = spawn(command_on(&two.data_dir, &["lease", "keep-alive", "7"]));
 
     let _hung = inject_into_syncs(one.running.id(), "delay_enter=1000s").unwrap();
-    wait_until("the other member leads", || {
-        two.cli(&["put", "k", "v", "--timeout", "1s"]).code == Some(0) && is_leader(&two, &two)
+    wait_until("another member leads", || {
+        let is_written = two.cli(&["put", "k", "v", "--timeout", "1s"]).code == Some(0);
+        is_written && (is_leader(&two, &two) || is_leader(&three, &two))
     });
     wait_for_failure("the member is not ready", || one.cli(&["ready"]));
     // A lease that nobody renews shows that the time of the other one is up.

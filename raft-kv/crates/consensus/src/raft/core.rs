@@ -84,10 +84,6 @@ pub struct RaftCore<L: LogView> {
     announced_commit: Index,
     /// As leader: the number of ticks since each other member last responded.
     silent_ticks: BTreeMap<NodeId, usize>,
-    /// The member that must never lead, because its entries have no content.
-    witness: Option<NodeId>,
-    /// See [`is_leaving`](Self::is_leaving).
-    is_leaving: bool,
 }
 
 impl<L: LogView> RaftCore<L> {
@@ -152,8 +148,6 @@ impl<L: LogView> RaftCore<L> {
             leader_exited: None,
             announced_commit: 0,
             silent_ticks: BTreeMap::new(),
-            witness: None,
-            is_leaving: false,
         };
 
         core.election_timer.update(&mut core.raw, false);
@@ -204,10 +198,6 @@ impl<L: LogView> RaftCore<L> {
 
         let leadership = self.leadership();
         if leadership != self.last_leadership {
-            let was_leader = self.last_leadership.role == RaftRole::Leader;
-            if leadership.role == RaftRole::Leader && !was_leader {
-                self.is_leaving = self.witness.is_some() && self.has_uncommitted_removal()?;
-            }
             self.last_leadership = leadership;
             out.leadership = Some(leadership);
         }
@@ -245,7 +235,7 @@ impl<L: LogView> RaftCore<L> {
         if self.raw.raft.state != StateRole::Leader {
             return self.silent_leader().is_some();
         }
-        !self.quorum_responds(self.election_ticks() / 2, None)
+        !self.conf.is_quorum(|id| id.0 == self.raw.raft.id || self.responds(id))
     }
 
     fn election_ticks(&self) -> usize {
@@ -257,20 +247,14 @@ impl<L: LogView> RaftCore<L> {
         self.outstanding.front().map_or(0, |write| self.ticks - write.staged_at)
     }
 
-    /// As leader: whether a quorum has responded within `ticks`, not counting the member `without`.
-    fn quorum_responds(&self, ticks: usize, without: Option<NodeId>) -> bool {
-        self.conf.is_quorum(|id| {
-            let has_responded = self.silent_ticks.get(&id).is_some_and(|silent| *silent < ticks);
-            id.0 == self.raw.raft.id || (has_responded && Some(id) != without)
-        })
+    /// As leader: whether another member has responded within half an election timeout.
+    fn responds(&self, id: NodeId) -> bool {
+        self.silent_ticks.get(&id).is_some_and(|silent| *silent < self.election_ticks() / 2)
     }
 
     /// As leader: whether the other members that respond could elect one of them.
     pub fn others_are_quorum(&self) -> bool {
-        let responds = |id| {
-            self.silent_ticks.get(&id).is_some_and(|silent| *silent < self.election_ticks() / 2)
-        };
-        self.conf.is_quorum(|id| id.0 != self.raw.raft.id && responds(id))
+        self.conf.is_quorum(|id| id.0 != self.raw.raft.id && self.responds(id))
     }
 
     /// Whether more than [`MAX_APPLY_LAG_BYTES`](limits::MAX_APPLY_LAG_BYTES) wait for the state
@@ -282,44 +266,6 @@ impl<L: LogView> RaftCore<L> {
     /// The last entry or snapshot that the state machine may apply.
     pub fn handed_out(&self) -> Index {
         self.handed_out
-    }
-
-    /// Sets the member that must never lead. For this member itself, that must be known before the
-    /// state machine reports its first snapshot as applied.
-    pub fn set_witness(&mut self, witness: Option<NodeId>) {
-        self.witness = witness;
-    }
-
-    /// The member that must never lead.
-    pub fn witness(&self) -> Option<NodeId> {
-        self.witness
-    }
-
-    /// Whether this leader of a cluster with a witness is about to lose its vote: it was elected
-    /// with its own removal in its log.
-    pub fn is_leaving(&self) -> bool {
-        self.is_leaving || !self.conf.voters.contains(&NodeId(self.raw.raft.id))
-    }
-
-    fn has_uncommitted_removal(&self) -> Result<bool, StorageFailure> {
-        let removal = ConfChange::Remove(NodeId(self.raw.raft.id));
-        let is_removal =
-            |entry: &Entry| conf_change::from_entry(entry).is_ok_and(|it| it.change == removal);
-
-        let mut next = self.raw.raft.raft_log.committed + 1;
-        let end = self.last_index() + 1;
-        while next < end {
-            let entries = self.log().entries(next, end, limits::MAX_APPEND_BYTES)?;
-            if entries.iter().any(is_removal) {
-                return Ok(true);
-            }
-            next += entries.len() as Index;
-        }
-        Ok(false)
-    }
-
-    fn is_witness(&self) -> bool {
-        self.witness == Some(NodeId(self.raw.raft.id))
     }
 
     /// The number of ticks until this member has to send heartbeats, or until it checks why the
@@ -339,11 +285,6 @@ impl<L: LogView> RaftCore<L> {
     /// The log's last index, including entries that are not on disk yet.
     pub fn last_index(&self) -> Index {
         self.raw.raft.raft_log.last_index()
-    }
-
-    /// The log's last entry known to be on disk.
-    pub fn persisted(&self) -> Index {
-        self.raw.raft.raft_log.persisted
     }
 
     /// As leader: the last entry that a member has acknowledged in this term.
@@ -506,14 +447,13 @@ impl<L: LogView> RaftCore<L> {
         acted && !leads
     }
 
-    /// A witness or a member without a vote never campaigns, so Raft would keep its leader forever.
-    /// Such a member must not trust a leader that has been silent for long, because it may have
-    /// been removed. The next heartbeat names the leader again.
+    /// A learner never campaigns, so raft-rs would let it keep its leader forever. However, a
+    /// leader that has been silent for long may have been removed, so the learner forgets it. The
+    /// next heartbeat names the leader again.
     fn forget_silent_leader(&mut self) {
-        let never_campaigns = !self.raw.raft.promotable() || self.is_witness();
         let raft = &mut self.raw.raft;
-        let silent = raft.election_elapsed >= self.election_timer.range.end;
-        if silent && raft.state == StateRole::Follower && never_campaigns {
+        let is_learner = raft.state == StateRole::Follower && !raft.promotable();
+        if is_learner && raft.election_elapsed >= self.election_timer.range.end {
             raft.leader_id = raft::INVALID_ID;
         }
     }
@@ -539,8 +479,7 @@ impl<L: LogView> RaftCore<L> {
 
         // The possible candidates campaign in the order of their IDs, so that they split no vote.
         let me = self.raw.raft.id;
-        let goes_first =
-            |other: &&NodeId| **other != id && Some(**other) != self.witness && other.0 < me;
+        let goes_first = |other: &&NodeId| **other != id && other.0 < me;
         let earlier_candidates = self.conf.voters.iter().filter(goes_first).count();
 
         self.leader_exited = Some(self.raw.raft.election_elapsed);
@@ -551,7 +490,7 @@ impl<L: LogView> RaftCore<L> {
     /// Raft panics in two cases: when it campaigns while the state machine is behind the log's
     /// start, and when it wins with a log that is not on disk (for example by its own vote alone).
     fn may_campaign(&self) -> bool {
-        !self.installing() && !self.unpersisted() && !self.is_witness()
+        !self.installing() && !self.unpersisted()
     }
 
     fn installing(&self) -> bool {
@@ -586,7 +525,7 @@ impl<L: LogView> RaftCore<L> {
         messages: Vec<(NodeId, PeerMessage)>,
         out: &mut RaftOutput<L::Write>,
     ) -> Result<(), StorageFailure> {
-        for (sender, PeerMessage(mut message)) in messages {
+        for (sender, PeerMessage(message)) in messages {
             if let Err(rejected) = self.validate(sender, &message) {
                 tracing::debug!(%sender, %rejected, "rejected a message from a peer");
                 out.invalid_messages.push((sender, rejected));
@@ -600,26 +539,8 @@ impl<L: LogView> RaftCore<L> {
             }
 
             let kind = message.get_msg_type();
-            match kind {
-                MessageType::MsgHeartbeatResponse | MessageType::MsgAppendResponse => {
-                    self.silent_ticks.insert(sender, 0);
-                }
-                // The last step of a leadership transfer. The witness must never lead.
-                MessageType::MsgTimeoutNow if self.is_witness() => continue,
-                // Raft would commit the entry that such a response names, on the word of its sender
-                // alone.
-                MessageType::MsgRequestVoteResponse | MessageType::MsgRequestPreVoteResponse
-                    if self.witness == Some(sender) =>
-                {
-                    message.set_commit(0);
-                    message.set_commit_term(0);
-                }
-                MessageType::MsgRequestVote | MessageType::MsgRequestPreVote
-                    if self.is_witness() && mutation!(WitnessVotesForAnyLog) =>
-                {
-                    message.set_log_term(Term::MAX);
-                }
-                _ => {}
+            if matches!(kind, MessageType::MsgHeartbeatResponse | MessageType::MsgAppendResponse) {
+                self.silent_ticks.insert(sender, 0);
             }
 
             // Raft may still decline a message, such as a response without a request. That needs no
@@ -633,20 +554,8 @@ impl<L: LogView> RaftCore<L> {
         Ok(())
     }
 
-    #[cfg(test)]
-    pub(super) fn raw_for_tests(&mut self) -> &mut RawNode<StorageAdapter<L>> {
-        &mut self.raw
-    }
-
     fn validate(&self, sender: NodeId, message: &Message) -> Result<(), MessageRejection> {
         let raft = &self.raw.raft;
-        // The witness is trusted less. It must not be able to use up the terms.
-        if self.witness == Some(sender)
-            && message.get_term() > raft.term + limits::MAX_WITNESS_TERM_STEP
-        {
-            return Err(MessageRejection::OutOfRange);
-        }
-
         let view = ValidationContext {
             id: NodeId(raft.id),
             term: raft.term,
@@ -725,16 +634,12 @@ impl<L: LogView> RaftCore<L> {
         self.reads.insert(context);
         self.raw.read_index(context.encoded());
 
-        // Only voters confirm a read, and there may be many more learners. The witness is skipped
-        // while the others suffice; if they fail now, the next regular heartbeat asks it.
-        let skipped =
-            self.witness.filter(|id| self.quorum_responds(limits::LEADER_PROBE_TICKS, Some(*id)));
-        let is_needed = |to: NodeId| !self.conf.learners.contains(&to) && skipped != Some(to);
-        let is_heartbeat = |message: &Message| message.get_msg_type() == MessageType::MsgHeartbeat;
-        self.raw
-            .raft
-            .msgs
-            .retain(|message| !is_heartbeat(message) || is_needed(NodeId(message.to)));
+        // Only voters confirm a read, and there may be many more learners than voters.
+        let is_heartbeat_for_learner = |message: &Message| {
+            message.get_msg_type() == MessageType::MsgHeartbeat
+                && self.conf.learners.contains(&NodeId(message.to))
+        };
+        self.raw.raft.msgs.retain(|message| !is_heartbeat_for_learner(message));
     }
 
     /// Transfers leadership to a member, or to the active one with the longest log (thesis, §3.10).
@@ -744,7 +649,7 @@ impl<L: LogView> RaftCore<L> {
             return;
         }
 
-        let can_lead = |id: &NodeId| self.conf.voters.contains(id) && Some(*id) != self.witness;
+        let can_lead = |id: &NodeId| self.conf.voters.contains(id);
         let to = to.or_else(|| {
             let others = raft.prs().iter().filter(|(id, peer)| {
                 **id != raft.id && peer.recent_active && can_lead(&NodeId(**id))

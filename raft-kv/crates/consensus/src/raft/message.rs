@@ -76,31 +76,11 @@ impl PeerMessage {
         }
     }
 
-    /// Whether it is a leader's append, with or without entries.
-    pub fn is_append(&self) -> bool {
-        self.0.get_msg_type() == MessageType::MsgAppend
-    }
-
     /// Whether it is a heartbeat or the response to one. Losing it costs only time.
     pub fn is_heartbeat(&self) -> bool {
         matches!(
             self.0.get_msg_type(),
             MessageType::MsgHeartbeat | MessageType::MsgHeartbeatResponse
-        )
-    }
-
-    /// Whether it is the response to an append, a heartbeat or a request for a vote.
-    pub fn is_response(&self) -> bool {
-        use MessageType::{
-            MsgAppendResponse, MsgHeartbeatResponse, MsgRequestPreVoteResponse,
-            MsgRequestVoteResponse,
-        };
-        matches!(
-            self.0.get_msg_type(),
-            MsgAppendResponse
-                | MsgHeartbeatResponse
-                | MsgRequestPreVoteResponse
-                | MsgRequestVoteResponse
         )
     }
 

@@ -20,7 +20,6 @@ mod send_window;
 mod tests;
 mod types;
 pub mod validation;
-mod witness_append;
 
 pub use core::RaftCore;
 
@@ -32,4 +31,3 @@ pub use types::{
     RejectedConfChange, ReplicationState,
 };
 pub use validation::MessageRejection;
-pub use witness_append::WitnessAppend;

@@ -17,7 +17,7 @@ impl TestCluster {
 
 #[test]
 fn a_replica_is_never_promoted() {
-    let mut cluster = TestCluster::with_standbys(3, &[MemberKind::Replica; 3]);
+    let mut cluster = TestCluster::with_learners(3, &[MemberKind::Replica; 3]);
     cluster.run_for(Duration::from_secs(1));
 
     let leader = cluster.leader().unwrap();

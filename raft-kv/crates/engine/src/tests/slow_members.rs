@@ -2,7 +2,6 @@
 
 use raft_kv_types::MemberRole;
 
-use super::witness::with_witness;
 use super::*;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -64,7 +63,7 @@ fn recovers((mut cluster, leader, follower): (TestCluster, NodeId, NodeId), faul
     cluster.run_for(2 * SECOND);
     let tickets =
         cluster.request(follower, vec![put("k", 1), NodeRequest::Lease { id: 1, renew: true }]);
-    cluster.run_for(limits::WITNESS_WAIT + 2 * limits::TICK);
+    cluster.run_for(2 * limits::TICK);
     let serves =
         tickets.iter().all(|ticket| matches!(cluster.response(follower, *ticket), Some(Ok(_))));
     serves && cluster.leader() != Some(leader)
@@ -72,9 +71,7 @@ fn recovers((mut cluster, leader, follower): (TestCluster, NodeId, NodeId), faul
 
 #[test]
 fn a_stalled_leader_hands_over() {
-    let all = FAULTS
-        .map(|fault| [three_voters(), with_witness()].map(|cluster| recovers(cluster, fault)));
-    assert_eq!(all, [[true; 2]; 3]);
+    assert_eq!(FAULTS.map(|fault| recovers(three_voters(), fault)), [true; 3]);
 }
 
 #[test]
@@ -130,7 +127,7 @@ fn a_leader_that_stops_chooses_a_successor_that_keeps_up() {
 #[test]
 fn a_learner_gets_no_vote_while_it_is_unfit() {
     let is_promoted = |fault: Fault| {
-        let mut cluster = TestCluster::with_standbys(3, &[MemberKind::Learner]);
+        let mut cluster = TestCluster::with_learners(3, &[MemberKind::Learner]);
         fault(&mut cluster, NodeId(4));
         let leader = cluster.leader().unwrap();
         cluster.ask(leader, put("k", 1)).unwrap();
@@ -191,6 +188,14 @@ impl TestEngine {
     }
 }
 
+/// A cluster in which the leader has a single successor. Returns it, the leader and the follower.
+fn two_voters() -> (TestCluster, NodeId, NodeId) {
+    let mut cluster = TestCluster::new(2);
+    cluster.run_for(SECOND);
+    let (leader, follower) = (cluster.leader().unwrap(), cluster.follower());
+    (cluster, leader, follower)
+}
+
 /// The fewest writes in one of eight seconds, and the backlog of the slow member after them.
 fn with_slow_follower((mut cluster, leader, slow): (TestCluster, NodeId, NodeId)) -> (usize, u64) {
     cluster.hold_apply(slow);
@@ -200,7 +205,7 @@ fn with_slow_follower((mut cluster, leader, slow): (TestCluster, NodeId, NodeId)
 
 #[test]
 fn writers_slow_down_only_while_every_successor_lags() {
-    let (fewest, backlog) = with_slow_follower(with_witness());
+    let (fewest, backlog) = with_slow_follower(two_voters());
     assert!(
         fewest >= 45 && backlog <= 120,
         "{fewest} writes in a second, and a backlog of {backlog}"
@@ -210,7 +215,7 @@ fn writers_slow_down_only_while_every_successor_lags() {
 
 #[test]
 fn writes_continue_while_the_only_successor_hangs_or_catches_up() {
-    let (mut cluster, leader, slow) = with_witness();
+    let (mut cluster, leader, slow) = two_voters();
     cluster.hold_apply(slow);
     for _ in 0..1000 {
         cluster.ask(leader, put("k", 1)).unwrap();
@@ -229,7 +234,7 @@ fn writes_continue_while_the_only_successor_hangs_or_catches_up() {
 
 #[test]
 fn writes_continue_while_the_only_successor_takes_over_a_second_for_each_entry() {
-    let (mut cluster, leader, slow) = with_witness();
+    let (mut cluster, leader, slow) = two_voters();
     cluster.hold_apply(slow);
     cluster.write_for_a_second(leader, slow);
 
@@ -245,7 +250,7 @@ fn writes_continue_while_the_only_successor_takes_over_a_second_for_each_entry()
 /// A lease expires in every tick, and the only successor applies an entry in every second one.
 /// Returns the writes that succeed in the last two of five seconds.
 fn writes_between_expiries() -> usize {
-    let (mut cluster, leader, slow) = with_witness();
+    let (mut cluster, leader, slow) = two_voters();
     for id in 1..=120 {
         cluster.ask(leader, Command::LeaseGrant { id, ttl: 6 }.into()).unwrap();
         cluster.tick();
@@ -274,7 +279,7 @@ fn expiries_leave_room_for_writes_while_the_only_successor_lags() {
 
 /// The writes in the 15th second for which the only successor has worked on one entry, or has hung.
 fn writes_during_one_entry(works: bool) -> usize {
-    let (mut cluster, leader, slow) = with_witness();
+    let (mut cluster, leader, slow) = two_voters();
     cluster.hold_apply(slow);
     cluster.ask(leader, put("k", 1)).unwrap();
     for _ in 0..14 {
@@ -293,7 +298,7 @@ fn a_slow_successor_is_not_taken_for_hung() {
 
 #[test]
 fn a_forwarded_write_that_waits_for_flow_control_is_done_once() {
-    let (mut cluster, leader, slow) = with_witness();
+    let (mut cluster, leader, slow) = two_voters();
     cluster.hold_apply(slow);
     cluster.write_for_a_second(leader, slow);
     cluster.write_for_a_second(leader, slow);

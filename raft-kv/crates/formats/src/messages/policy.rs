@@ -58,13 +58,11 @@ pub struct RequestPolicy<'a> {
     /// administrator have one: at the level `info` if they change something, grant access or reveal
     /// a secret.
     pub audit: Option<Level>,
-    /// Whether the witness may send it to other members.
-    pub from_witness: bool,
-    /// Whether it needs what a witness does not have: keys, secrets, or the right to propose.
-    pub needs_keys: bool,
-    /// Whether a client may send it to the witness. A hostile witness would read the request, and
-    /// could forge the response.
-    pub to_witness: bool,
+    /// Whether a member that has just joined holds the request until it has received its state.
+    pub waits_for_state: bool,
+    /// Whether a member that has just restarted holds the request until it has replayed its log.
+    /// This is false for requests that members need to find each other and form a quorum.
+    pub waits_for_replay: bool,
     /// Whether a new cluster serves it only when enough members vote: it changes something, but not
     /// the members or the tokens that admit them.
     pub needs_voters: bool,
@@ -99,30 +97,26 @@ pub(super) fn write(permission: AccessRequest<'_>, authorize_on: AuthorizeOn) ->
         role: Role::Client,
         current_certificate: false,
         served_by: ServedBy::Dispatch,
-        from_witness: false,
-        needs_keys: true,
-        to_witness: false,
+        waits_for_state: true,
+        waits_for_replay: true,
         needs_voters: true,
     }
 }
 
 impl RequestPolicy<'_> {
-    pub(super) fn on_witness(self) -> Self {
-        Self { needs_keys: false, to_witness: true, ..self }
+    /// The handler decides how a member without a state responds.
+    pub(super) fn served_without_state(self) -> Self {
+        Self { waits_for_state: false, ..self }
     }
 
-    /// The witness has a handler for the request, but clients do not ask it.
-    pub(super) fn handled_by_witness(self) -> Self {
-        Self { needs_keys: false, ..self }
+    /// The request is served as soon as the port is open, even before the log is replayed.
+    pub(super) fn served_at_startup(self) -> Self {
+        Self { waits_for_replay: false, ..self.served_without_state() }
     }
 
     /// A restored cluster may need a token before its members can join.
     pub(super) fn admits_members(self) -> Self {
         Self { needs_voters: false, ..self }
-    }
-
-    pub(super) fn for_witness(self) -> Self {
-        Self { from_witness: true, ..self }
     }
 
     pub(super) fn role(self, role: Role) -> Self {

@@ -88,17 +88,16 @@ macro_rules! requests {
 }
 
 requests! {
-    /// Reads keys. The handlers of this and of `ReadTxn` reject the request on a witness
-    /// themselves.
+    /// Reads keys.
     1 => Range(request: RangeRequest) -> RangeResponse =
-        read(AccessRequest::Range(&request.range), Served).handled_by_witness();
+        read(AccessRequest::Range(&request.range), Served).served_without_state();
     /// Changes the store. A repeat with the same key gets the first response and is not applied
     /// again. The reason is recorded with the author, which the member identifies.
     2 => Command { command: raft_kv_store::Command, idempotency_key: Option<IdempotencyKey>, reason: String }
         -> CommandResponse = write(AccessRequest::Command(command), Current);
     /// A transaction that only reads.
     3 => ReadTxn(txn: Txn) -> TxnResponse =
-        read(AccessRequest::ReadTxn(txn), Served).handled_by_witness();
+        read(AccessRequest::ReadTxn(txn), Served).served_without_state();
     /// Removes the versions of keys that were replaced before `revision`. With `physical`, the
     /// member responds only after it has removed them from its store.
     4 => Compact { revision: Revision, physical: bool } -> () = write(Everything, Current);
@@ -110,13 +109,13 @@ requests! {
     /// All leases.
     7 => Leases -> Vec<(LeaseId, u64)> = read(AccessRequest::Leases, Served);
     /// The members.
-    8 => Members -> Vec<Member> = read(Named, UpToDate).on_witness().for_witness();
+    8 => Members -> Vec<Member> = read(Named, UpToDate).served_at_startup();
     /// Makes a learner a voter.
     9 => MemberPromote(id: NodeId) -> Vec<Member> = write(Admin, UpToDate).admits_members();
     /// Removes a member permanently. A voter that responds is removed only with `force`.
     10 => MemberRemove { id: NodeId, force: bool } -> Vec<Member> = write(Admin, UpToDate).admits_members();
     /// The responding member and its view of the cluster. Works without a leader.
-    11 => Info -> Box<Info> = read(Named, Current).on_witness().for_witness();
+    11 => Info -> Box<Info> = read(Named, Current).served_at_startup();
     /// A certificate for a client, for the public key in the certificate signing `request` (DER).
     13 => IssueCertificate { name: String, role: Role, issued_for: IssuedFor, request: Bytes }
         -> (Vec<Bytes>, Vec<Bytes>) = write(Admin, UpToDate).current_certificate();
@@ -130,17 +129,17 @@ requests! {
     /// A member that has lost its log asks to be added again under a new ID. Its certificate proves
     /// its old ID. The fields are those of [`JoinRequest`].
     17 => Rejoin { request: Bytes, name: String, addr: String, client_url: String } -> Joined =
-        write(Admin, Current).role(Role::Manager).current_certificate().served_by(Connection).for_witness();
+        write(Admin, Current).role(Role::Manager).current_certificate().served_by(Connection).served_at_startup();
     /// Changes users, roles or permissions.
     18 => Auth(change: AuthChange) -> () = write(Admin, Current).current_certificate();
     /// Reads users, roles or permissions.
-    19 => AuthQuery(query: raft_kv_types::AuthQuery) -> AuthQueryResponse = auth_policy(query).on_witness();
+    19 => AuthQuery(query: raft_kv_types::AuthQuery) -> AuthQueryResponse = auth_policy(query).served_without_state();
     /// Creates a token for a user with a password. It changes no state.
     20 => Authenticate { name: String, password: SecretString } -> SecretString =
         read(Open, Current).audit(Level::DEBUG);
     /// Raises, clears or lists alarms.
     21 => Alarm(request: AlarmRequest) -> Vec<(NodeId, AlarmKind)> = match request {
-        AlarmRequest::List(_) => read(Named, UpToDate).on_witness().for_witness(),
+        AlarmRequest::List(_) => read(Named, UpToDate).served_at_startup(),
         AlarmRequest::Activate(..) | AlarmRequest::Deactivate(..) => write(Admin, Current),
     };
     /// The responding member's checksum of its key space at a revision; 0 means the current one.
@@ -182,10 +181,10 @@ requests! {
     /// A member that can't find the others asks for their addresses and sends those that it knows:
     /// its own, and those of connected members. Members without a leader repeat it.
     35 => MemberAddresses(addresses: Vec<(NodeId, String)>) -> Vec<(NodeId, String)> =
-        repeatable_write(Admin, Current).role(Role::Manager).audit(Level::DEBUG).admits_members().on_witness().for_witness();
+        repeatable_write(Admin, Current).role(Role::Manager).audit(Level::DEBUG).admits_members().served_at_startup();
     /// The members in the responding member's own state, which may be outdated. Works without a
     /// leader.
-    36 => LocalMembers -> Vec<Member> = read(Named, Current).on_witness().for_witness();
+    36 => LocalMembers -> Vec<Member> = read(Named, Current).served_at_startup();
     /// A node with a cluster token asks whether the responding member's cluster knows the token.
     /// The node can't verify the member yet, so it sends no secret, but the `proof` of
     /// [`TokenClaim::Node`](raft_kv_net::pki::TokenClaim::Node). A member without data sets
@@ -194,9 +193,9 @@ requests! {
         read(Admin, Current).served_by(JoinConnection);
     /// The alerts that the leader keeps in memory. The handler checks the range of the stored
     /// alerts.
-    38 => UnstoredAlerts -> Vec<Alert> = read(Named, Current).on_witness();
+    38 => UnstoredAlerts -> Vec<Alert> = read(Named, Current).served_without_state();
     /// What only the leader knows of the orchestrator. The handler checks the reserved keys.
-    52 => AskLeader -> crate::info::LeaderReport = read(Named, Current).on_witness();
+    52 => AskLeader -> crate::info::LeaderReport = read(Named, Current).served_without_state();
     /// A page of the changes of keys. The handler checks their range.
     39 => History(request: HistoryRequest) -> HistoryPage = read(Open, Served);
     /// Lists keys as a tree. The handler checks their prefix.
@@ -231,18 +230,13 @@ fn auth_policy(query: &AuthQuery) -> RequestPolicy<'_> {
 
 fn ca_policy(request: &CaRequest) -> RequestPolicy<'_> {
     match request {
-        // An operator would install the root certificates that the witness names.
-        CaRequest::Status => {
-            read(Admin, UpToDate).role(Role::Worker).handled_by_witness().for_witness()
-        }
+        CaRequest::Status => read(Admin, UpToDate).role(Role::Worker).served_at_startup(),
         CaRequest::Tokens | CaRequest::AutolockStatus | CaRequest::PurgePlan { .. } => {
             read(Admin, UpToDate)
         }
         CaRequest::Token(_) | CaRequest::UnlockKey => read(Admin, UpToDate).current_certificate(),
         CaRequest::Keys => read(Admin, UpToDate).role(Role::Manager).current_certificate(),
-        CaRequest::FindMember(_) => {
-            read(Admin, UpToDate).role(Role::Manager).handled_by_witness().for_witness()
-        }
+        CaRequest::FindMember(_) => read(Admin, UpToDate).role(Role::Manager).served_at_startup(),
         CaRequest::Rotate { .. }
         | CaRequest::Abort
         | CaRequest::TokenRevoke(_)
@@ -262,7 +256,7 @@ fn ca_policy(request: &CaRequest) -> RequestPolicy<'_> {
         // another certificate for that key.
         CaRequest::Renew { .. } => {
             let renewal = repeatable_write(Open, Current).audit(Level::DEBUG);
-            renewal.role(Role::Worker).served_by(Connection).for_witness()
+            renewal.role(Role::Worker).served_by(Connection)
         }
         CaRequest::Watch { .. } => read(Open, Current).role(Role::Worker).served_by(Connection),
     }
@@ -281,7 +275,7 @@ pub struct JoinRequest {
     pub addr: String,
     /// The URL of its etcd API, `https://host:port`; empty if it has none.
     pub client_url: String,
-    /// Set for a read replica or a witness.
+    /// Set for a member that is not to become a voter automatically.
     pub kind: Option<MemberKind>,
     /// The proof that the member knows the unlock key, if it has one.
     pub unlock_proof: Option<Bytes>,

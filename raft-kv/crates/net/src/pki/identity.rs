@@ -67,9 +67,7 @@ impl Identity {
                 let serial = one(serials.iter().map(String::as_str).collect(), "serialNumber")?;
                 (hex_id(&serial, "serialNumber, the client's ID,")?, 4)
             }
-            Role::Manager | Role::Witness | Role::Worker => {
-                (hex_id(&name, "CN, the node's ID,")?, 3)
-            }
+            Role::Manager | Role::Worker => (hex_id(&name, "CN, the node's ID,")?, 3),
         };
         if subject.iter_attributes().count() != fields {
             return bad("its subject has fields that are not allowed for its role");

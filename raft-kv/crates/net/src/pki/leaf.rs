@@ -17,7 +17,7 @@ use x509_parser::prelude::{
     FromDer, GeneralName, X509Certificate, X509CertificationRequest, X509Extension,
 };
 
-use super::verify::{is_predecessor_dns_name, tls_name_of};
+use super::verify::{TLS_NAME, is_predecessor_dns_name};
 use super::{
     BACK_DATE, Credentials, Identity, NodeKey, RootKey, certificate_validity, client_name_of,
     moment,
@@ -139,7 +139,7 @@ pub fn issue(
     if subject.role.is_member() {
         params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
     }
-    params.subject_alt_names = alternative_names(subject.role, &subject.hosts);
+    params.subject_alt_names = alternative_names(&subject.hosts);
     let cert = params
         .signed_by(&key, &root.issuer())
         .map_err(|error| bad(&format!("it can't be issued: {error}")))?;
@@ -200,12 +200,11 @@ pub fn check_external_leaf(
     let unreadable = |_| bad("it has a duplicate or unreadable extension");
     let names = cert.subject_alternative_name().map_err(unreadable)?;
     let names = names.map_or(&[][..], |names| names.value.general_names.as_slice());
-    let asked = leaf_host_names(subject.role, &subject.hosts);
-    let required = tls_name_of(subject.role);
+    let asked = leaf_host_names(&subject.hosts);
     let found: Option<Vec<String>> = names.iter().map(plain_general_name).collect();
     match found {
-        Some(found) if !found.iter().any(|name| name == required) => {
-            Err(bad(&format!("it lacks the alternative name {required}")))
+        Some(found) if !found.iter().any(|name| name == TLS_NAME) => {
+            Err(bad(&format!("it lacks the alternative name {TLS_NAME}")))
         }
         Some(found) if found.iter().all(|name| asked.contains(name)) => Ok(()),
         _ => Err(bad("it has an alternative name that was not requested")),
@@ -263,9 +262,9 @@ pub fn split_hosts(hosts: &[String]) -> [Vec<String>; 3] {
     split
 }
 
-/// Returns the names and IP addresses in a leaf for these hosts, the name of the role first.
-pub fn leaf_host_names(role: Role, hosts: &[String]) -> Vec<String> {
-    alternative_names(role, hosts).iter().map(plain_name).collect()
+/// Returns the names and IP addresses in a leaf for these hosts, starting with [`TLS_NAME`].
+pub fn leaf_host_names(hosts: &[String]) -> Vec<String> {
+    alternative_names(hosts).iter().map(plain_name).collect()
 }
 
 fn plain_name(name: &SanType) -> String {
@@ -288,11 +287,10 @@ fn plain_general_name(name: &GeneralName<'_>) -> Option<String> {
     }
 }
 
-fn alternative_names(role: Role, hosts: &[String]) -> Vec<SanType> {
-    let fixed = SanType::DnsName(tls_name_of(role).try_into().expect("a fixed name"));
+fn alternative_names(hosts: &[String]) -> Vec<SanType> {
+    let fixed = SanType::DnsName(TLS_NAME.try_into().expect("a fixed name"));
     let mut names = vec![fixed];
-    // A witness chooses its own address, and could choose that of a manager.
-    for host in hosts.iter().filter(|host| role != Role::Witness || is_predecessor_dns_name(host)) {
+    for host in hosts {
         let bare = host.trim_start_matches('[').trim_end_matches(']');
         let plain = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '.';
         let name = if let Ok(ip) = bare.parse::<IpAddr>() {

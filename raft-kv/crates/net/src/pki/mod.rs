@@ -42,7 +42,6 @@ pub use root::{
 pub use token::{ClusterToken, JoinSecret, JoinToken, MemberToken};
 pub(crate) use token_proof::proven;
 pub use token_proof::{Prover, TlsSessionId, TokenClaim};
-pub(crate) use verify::tls_name_of;
 pub use verify::{
     ConnectionPurpose, ENROLLMENT_NAME, TLS_NAME, admit, check_server_identity, pinned_root,
     predecessor_dns_name,

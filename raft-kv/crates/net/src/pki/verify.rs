@@ -16,13 +16,6 @@ pub const TLS_NAME: &str = "raft-kv";
 /// is in no certificate: the node verifies the server for [`TLS_NAME`].
 pub const ENROLLMENT_NAME: &str = "enroll.raft-kv";
 
-/// The DNS name in the certificates of a role. Only members can use theirs as a server, and the
-/// witness has a name of its own, so that a TLS client in any language can tell a manager by
-/// [`TLS_NAME`].
-pub(crate) fn tls_name_of(role: Role) -> &'static str {
-    if role == Role::Witness { "witness.raft-kv" } else { TLS_NAME }
-}
-
 /// The purpose of a connection. Each purpose has its own protocol name, so that both ends agree on
 /// it in the handshake.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -58,9 +51,7 @@ impl ConnectionPurpose {
 
     fn allows(self, role: Role) -> bool {
         match self {
-            Self::Peer => role.is_member(),
-            // A witness never leads, so it sends no snapshots.
-            Self::Bulk => role == Role::Manager,
+            Self::Peer | Self::Bulk => role.is_member(),
             // What a worker may request is checked for each request: renewing its certificate, and
             // little else.
             Self::Client | Self::Join => true,

@@ -64,7 +64,7 @@ fn unfinished_requests_leave_memory_for_others() {
     run(async {
         let (ours, server) = echo_server();
         let own = ours.node(2, Role::Client);
-        let verifier = DialVerifier::new(ExpectedServer::member(&own, false).unwrap());
+        let verifier = DialVerifier::new(ExpectedServer::member(&own).unwrap());
         let config = client_config(ConnectionPurpose::Client, Some(&own), verifier).unwrap();
         let flood = quinn::Endpoint::client((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
         let flood =

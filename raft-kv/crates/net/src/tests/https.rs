@@ -219,7 +219,7 @@ fn accepts_server(config: &Arc<ClientConfig>, host: &'static str, server: Creden
 }
 
 #[test]
-fn no_client_takes_a_witness_for_a_manager() {
+fn no_client_takes_a_worker_for_a_manager() {
     let ours = TestCa::new(CLUSTER);
     let worker = ours.node(9, Role::Worker);
     let own_client = crate::manager_tls_config(&worker).unwrap();
@@ -230,7 +230,7 @@ fn no_client_takes_a_witness_for_a_manager() {
     let roots = crate::chain_verifier::root_store(&worker.roots).unwrap();
     let usual_client = Arc::new(usual.with_root_certificates(roots).with_no_client_auth());
 
-    for role in [Role::Manager, Role::Witness, Role::Worker] {
+    for role in [Role::Manager, Role::Worker] {
         let hosts = vec![TLS_NAME.into(), "10.0.0.1".into()];
         let subject =
             Subject { cluster: CLUSTER, node: NodeId(1), role, name: String::new(), hosts };

@@ -54,16 +54,6 @@ fn without_a_certificate_only_joining_is_allowed() {
     });
 }
 
-/// Anyone can show a certificate with any role.
-#[test]
-fn a_server_that_was_not_verified_has_no_role() {
-    run(async {
-        let server = serve_echo(bind(TestCa::new(CLUSTER).node(5, Role::Witness), 0));
-        let connection = MemberConnection::unverified(&addr(&server)).await.unwrap();
-        assert!(!connection.is_witness(), "its certificate was believed");
-    });
-}
-
 #[test]
 fn each_role_is_admitted_for_its_purposes() {
     run(async {
@@ -165,7 +155,6 @@ fn only_a_trusted_manager_can_report_a_removal() {
         for (server, is_believed) in [
             (ours.node(2, Role::Manager), true),
             (ours.node(3, Role::Manager), false),
-            (ours.node(4, Role::Witness), false),
             (TestCa::new(CLUSTER).node(2, Role::Manager), false),
         ] {
             let server = serve_echo(bind(server, 0));

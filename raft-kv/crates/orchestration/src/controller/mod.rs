@@ -280,13 +280,9 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
             let step = async {
                 if let Err(error) = cache.changed().await {
                     static FAILED: LogLimit = LogLimit::new();
-                    // A witness has no state, and a member without a leader says that itself.
-                    if !matches!(
-                        error,
-                        Error::NotDone(
-                            NotDone::Witness | NotDone::NoLeader | NotDone::ShuttingDown
-                        )
-                    ) && let Some(omitted) = FAILED.admit()
+                    // A member that has no leader logs that itself.
+                    if !matches!(error, Error::NotDone(NotDone::NoLeader | NotDone::ShuttingDown))
+                        && let Some(omitted) = FAILED.admit()
                     {
                         tracing::warn!(controller = self.name, %error, omitted, "the cache of a follower is behind");
                     }

@@ -15,16 +15,15 @@ pub mod permissions;
 pub mod points;
 pub mod progress;
 pub mod promises;
+pub mod replicas;
 pub mod restores;
 pub mod revision_order;
 pub mod revocations;
 pub mod space;
-pub mod standbys;
 pub mod states;
 pub mod trust;
 pub mod undo;
 pub mod watches;
-pub mod witness;
 pub mod workers;
 
 /// A violated invariant.

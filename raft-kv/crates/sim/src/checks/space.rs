@@ -14,8 +14,8 @@ use bytes::Bytes;
 use raft_kv_store::{Command, CommandResponse, Proposal, ProposalResult};
 use raft_kv_types::error::Rejection;
 use raft_kv_types::{
-    AlarmKind, AlarmRequest, ConfChange, ConfState, EventKind, IdempotencyKey, Index, MemberKind,
-    NodeId, PointChange, PointChangeResponse, RequestId, Revision, RevisionEvents, Txn, TxnOp,
+    AlarmKind, AlarmRequest, ConfChange, ConfState, EventKind, IdempotencyKey, Index, NodeId,
+    PointChange, PointChangeResponse, RequestId, Revision, RevisionEvents, Txn, TxnOp,
 };
 
 use super::{CheckResult, violation};
@@ -51,7 +51,6 @@ pub struct SpaceCounts {
 #[derive(Default)]
 pub struct SpaceCheck {
     requests: BTreeMap<RequestId, PendingCommand>,
-    witness: Option<NodeId>,
     confs: BTreeMap<Index, (ConfChange, ConfState)>,
     named: BTreeSet<IdempotencyKey>,
     front: Index,
@@ -83,9 +82,7 @@ impl SpaceCheck {
 
     /// Whether a voter has an alarm for low disk space.
     pub fn is_disk_space_low(&self) -> bool {
-        // The disk of a witness does not matter.
-        let votes = |id: &NodeId| self.conf.votes(*id) && Some(*id) != self.witness;
-        self.alarms.iter().any(|(id, kind)| *kind == AlarmKind::DiskLow && votes(id))
+        self.alarms.iter().any(|(id, kind)| *kind == AlarmKind::DiskLow && self.conf.votes(*id))
     }
 
     /// A member has applied entries up to `at`, with these outcomes and changes.
@@ -139,9 +136,6 @@ impl SpaceCheck {
             let (change, after) = entry.remove();
             if let ConfChange::Remove(id) = change {
                 self.alarms.retain(|(member, _)| *member != id);
-            }
-            if let ConfChange::AddAs(record, MemberKind::Witness) = change {
-                self.witness = Some(record.id);
             }
             self.conf = after;
         }

@@ -46,8 +46,7 @@ pub fn apply_entry(
             apply_membership(batch, &change, request, after)?;
             return Ok(None);
         }
-        // The first entry of each leader (thesis, §6.4), or one that the witness gets without its
-        // content.
+        // The first entry of each leader (thesis, §6.4).
         CommittedPayload::Proposals(data) if data.is_empty() => return Ok(None),
         CommittedPayload::Proposals(data) => data,
     };

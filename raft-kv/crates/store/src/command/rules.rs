@@ -16,8 +16,6 @@ pub struct CommandRules {
     pub needs_intact_state: bool,
     /// Whether it may use space that later commands do not free automatically.
     pub may_need_space: bool,
-    /// Whether a witness applies it.
-    pub is_for_witness: bool,
 }
 
 const PLAIN: CommandRules = CommandRules {
@@ -25,11 +23,9 @@ const PLAIN: CommandRules = CommandRules {
     is_administrative: false,
     needs_intact_state: false,
     may_need_space: false,
-    is_for_witness: false,
 };
 const KEYS: CommandRules = CommandRules { needs_intact_state: true, ..PLAIN };
 const SETTINGS: CommandRules = CommandRules { is_administrative: true, ..PLAIN };
-const CLUSTER: CommandRules = CommandRules { is_for_witness: true, ..SETTINGS };
 
 impl Command {
     #[inline]
@@ -53,20 +49,22 @@ impl Command {
             Self::Point(_) | Self::LeaseExpire { .. } | Self::ResetFence { .. } => {
                 CommandRules { is_administrative: true, ..KEYS }
             }
-            Self::Retention(RetentionChange::Enforce { .. } | RetentionChange::DiskShare(_)) => {
+            Self::Retention(RetentionChange::Enforce { .. } | RetentionChange::DiskShare(_))
+            | Self::RecordIncarnation { .. } => {
                 CommandRules { needs_intact_state: true, ..SETTINGS }
             }
-            Self::Retention(_) | Self::Quota { .. } | Self::RecordBackup { .. } => SETTINGS,
-            Self::MemberUpdate(_)
+            Self::Retention(_)
+            | Self::Quota { .. }
+            | Self::RecordBackup { .. }
+            | Self::MemberUpdate(_)
             | Self::Trust(_)
             | Self::Auth(_)
             | Self::Alarm(_)
-            | Self::RaiseClusterVersion { .. } => CLUSTER,
-            Self::RecordIncarnation { .. } => CommandRules { needs_intact_state: true, ..CLUSTER },
-            Self::Noop => CommandRules { is_for_witness: true, ..PLAIN },
+            | Self::RaiseClusterVersion { .. } => SETTINGS,
+            Self::Noop => PLAIN,
             #[cfg(any(test, feature = "test-hooks"))]
             Self::FutureCommand { .. } => {
-                CommandRules { since: crate::members::cluster_version::NEWEST + 1, ..CLUSTER }
+                CommandRules { since: crate::members::cluster_version::NEWEST + 1, ..SETTINGS }
             }
         }
     }

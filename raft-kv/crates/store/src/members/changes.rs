@@ -12,7 +12,7 @@ use super::{incarnations, kinds};
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
 use crate::command::{CommandResponse, field_limits};
-use crate::members::{check_one_witness, check_room, forming, ids, list, records};
+use crate::members::{check_room, forming, ids, list, records};
 use crate::quota::alarm;
 use crate::tables::format::{load, load_meta, member_key, meta};
 use crate::tables::{StateView, Table};
@@ -29,10 +29,8 @@ pub fn config(
     change: &ConfChange,
     after: ConfState,
 ) -> Result<CommandResponse, ApplyError> {
-    match change {
-        ConfChange::AddLearner(record) => put_record(batch, record, None),
-        ConfChange::AddAs(record, kind) => put_record(batch, record, Some(*kind)),
-        _ => {}
+    if let ConfChange::AddLearner(record) | ConfChange::AddAs(record, _) = change {
+        put_record(batch, record);
     }
     batch.state.applied.conf = after;
     let present = ids(&batch.state.applied.conf);
@@ -60,13 +58,8 @@ pub fn config(
     Ok(CommandResponse::Members(list(batch.view(), &batch.state.applied.conf)?))
 }
 
-/// Stores the record of a member. A witness writes its own, and must not attract clients with it.
-fn put_record(batch: &mut ApplyBatch, record: &MemberRecord, kind: Option<MemberKind>) {
-    let mut record = record.clone();
-    if kind == Some(MemberKind::Witness) {
-        record.client_url.clear();
-    }
-    batch.overlay.put(Table::Members, member_key(record.id), &record);
+fn put_record(batch: &mut ApplyBatch, record: &MemberRecord) {
+    batch.overlay.put(Table::Members, member_key(record.id), record);
 }
 
 /// Changes the kinds of the members. There is no record while all are ordinary voters.
@@ -95,10 +88,10 @@ fn note_kind(kinds: &mut MemberKinds, change: &ConfChange) {
         ConfChange::AddAs(record, kind) => {
             kinds.insert(record.id, *kind);
         }
-        ConfChange::Promote(id) if kinds.get(id) != Some(&MemberKind::Witness) => {
+        ConfChange::Promote(id) => {
             kinds.remove(id);
         }
-        ConfChange::AddLearner(_) | ConfChange::Promote(_) | ConfChange::Remove(_) => {}
+        ConfChange::AddLearner(_) | ConfChange::Remove(_) => {}
     }
 }
 
@@ -121,8 +114,7 @@ pub fn update(
     if old.name != record.name {
         trust::count_as_new(batch, record.id)?;
     }
-    let kind = kinds::kinds(batch.view())?.get(&record.id).copied();
-    put_record(batch, record, kind);
+    put_record(batch, record);
     batch.output.members_changed = true;
     Ok(CommandResponse::Members(list(batch.view(), &batch.state.applied.conf)?))
 }
@@ -166,11 +158,8 @@ pub fn admit_replacement(
 ) -> Result<(), ApplyError> {
     let applied: SnapshotMeta = load_meta(view, meta::APPLIED)?;
     let mut members = list(view, &applied.conf)?;
-    let mut kinds = kinds::kinds(view)?;
     members.retain(|member| member.record.id != old);
-    kinds.remove(&old);
-    check_room(&members, change.adds_replica())?;
-    Ok(check_one_witness(change, &kinds)?)
+    Ok(check_room(&members, change.adds_replica())?)
 }
 
 /// Rejects a membership change that the records do not allow. Must be called before the change is
@@ -198,7 +187,6 @@ pub fn admit(view: &dyn StateView, change: &ConfChange) -> Result<(), ApplyError
             if !known.contains(&record.id) {
                 check_room(&list(view, &conf)?, change.adds_replica())?;
             }
-            check_one_witness(change, &kinds::kinds(view)?)?;
             check_free(view, record)
         }
         ConfChange::Promote(id) | ConfChange::Remove(id) if !known.contains(id) => {

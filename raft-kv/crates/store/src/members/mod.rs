@@ -15,6 +15,5 @@ pub(crate) mod next_version;
 mod records;
 pub(crate) mod restore;
 pub mod upgrade;
-pub mod witness;
 
 pub use records::*;

@@ -3,10 +3,7 @@
 use std::collections::BTreeSet;
 
 use raft_kv_types::error::{Rejection, StorageFailure};
-use raft_kv_types::{
-    ConfChange, ConfState, Member, MemberKind, MemberKinds, MemberRecord, MemberRole, NodeId,
-    witness_in,
-};
+use raft_kv_types::{ConfState, Member, MemberKind, MemberRecord, MemberRole, NodeId};
 
 use super::kinds::kinds;
 use crate::limits::{MAX_MEMBERS, MAX_REPLICAS};
@@ -31,10 +28,9 @@ pub fn records(view: &dyn StateView) -> Result<Vec<MemberRecord>, StorageFailure
 pub fn list(view: &dyn StateView, conf: &ConfState) -> Result<Vec<Member>, StorageFailure> {
     let kinds = kinds(view)?;
     let role = |id: NodeId| match (kinds.get(&id).copied(), conf.votes(id)) {
-        (Some(MemberKind::Witness), true) => MemberRole::Witness,
         (_, true) => MemberRole::Voter,
         (Some(MemberKind::Replica), false) => MemberRole::Replica,
-        (Some(MemberKind::Witness | MemberKind::Learner) | None, false) => MemberRole::Learner,
+        (Some(MemberKind::Learner) | None, false) => MemberRole::Learner,
     };
     let members = records(view)?;
     Ok(members.into_iter().map(|record| Member { role: role(record.id), record }).collect())
@@ -63,15 +59,4 @@ pub fn check_room(members: &[Member], is_replica: bool) -> Result<(), Rejection>
         members.iter().filter(|member| (member.role == MemberRole::Replica) == is_replica).count();
     let max = if is_replica { MAX_REPLICAS } else { MAX_MEMBERS };
     if alike < max { Ok(()) } else { Err(Rejection::TooManyMembers { max: max as u64 }) }
-}
-
-/// Rejects a second witness. With one, every quorum has a member with data.
-pub fn check_one_witness(change: &ConfChange, kinds: &MemberKinds) -> Result<(), Rejection> {
-    match (change, witness_in(kinds)) {
-        (ConfChange::AddAs(record, MemberKind::Witness), Some(id)) if id != record.id => {
-            let why = "is the witness, and a cluster can have only one; remove it first".into();
-            Err(Rejection::InvalidMemberChange { id, why })
-        }
-        _ => Ok(()),
-    }
 }

@@ -1,10 +1,9 @@
 //! The stored alarms, and which of them are in effect.
 
 use raft_kv_types::error::{Rejection, StorageFailure};
-use raft_kv_types::{AlarmKind, ConfState, NodeId, SnapshotMeta, witness_in};
+use raft_kv_types::{AlarmKind, ConfState, NodeId, SnapshotMeta};
 
 use crate::apply::error::{StateResult, split_rejection};
-use crate::members::kinds::kinds;
 use crate::tables::format::{load, load_meta, meta};
 use crate::tables::{StateView, Table};
 
@@ -44,14 +43,13 @@ impl ActiveAlarms {
     pub fn of(view: &dyn StateView, conf: &ConfState) -> Result<Self, StorageFailure> {
         let alarms = alarms(view)?;
         let any = |kind| alarms.iter().any(|(_, raised)| *raised == kind);
-        // A learner's disk does not matter, because nobody waits for learners. The witness stores
-        // no keys.
-        let witness = if any(AlarmKind::DiskLow) { witness_in(&kinds(view)?) } else { None };
-        let votes = |id: &NodeId| conf.votes(*id) && Some(*id) != witness;
+        // A learner's disk does not matter, because nobody waits for learners.
+        let is_voter_disk_low =
+            alarms.iter().any(|(id, kind)| *kind == AlarmKind::DiskLow && conf.votes(*id));
         Ok(Self {
             no_space: any(AlarmKind::NoSpace),
             corrupt: any(AlarmKind::Corrupt),
-            disk_low: alarms.iter().any(|(id, kind)| *kind == AlarmKind::DiskLow && votes(id)),
+            disk_low: is_voter_disk_low,
         })
     }
 

@@ -155,13 +155,6 @@ fn observed_effect(operation: Operation, class: StateClass) -> Effect {
             bench.machine.begin_epoch(&new).unwrap();
             Ok(())
         }),
-        Operation::WitnessSnapshot => {
-            let (bench, _) = changed_twice(class);
-            let store = MemoryStore::new();
-            store.write(bench.view(witness::reduce_state).unwrap()).unwrap();
-            let is_copied = piece(&Bench::open(store), class) == piece(&bench, class);
-            if is_copied { Effect::Copied } else { Effect::Omitted }
-        }
         Operation::Backup => {
             let (bench, _) = changed_twice(class);
             let copy = piece(&Bench::open(bench.machine.store().snapshot()), class);

@@ -569,26 +569,6 @@ fn settles(moved: &[u64], stolen: bool, now: i64, expect: bool) {
 }
 
 #[test]
-fn a_witness_does_not_count_after_a_compromise() {
-    let mut bench = three_voters();
-    let mut conf = bench.machine.applied().conf;
-    let [first, missing, witness] = conf.voters[..] else { panic!("{conf:?}") };
-    bench.configure(
-        ConfChange::AddAs(member(witness, "witness"), MemberKind::Witness),
-        conf.clone(),
-    );
-    begin(&mut bench, 2, true, 20);
-    for id in [first.0, witness.0] {
-        renew(&mut bench, id, 2);
-        shown(&mut bench, id, 2);
-    }
-    assert!(matches!(bench.rotation_action(30), RotationAction::Wait { blocked: true, .. }));
-    conf.voters.retain(|id| *id != missing);
-    bench.configure(ConfChange::Remove(missing), conf);
-    assert!(matches!(bench.rotation_action(30), RotationAction::Settle { .. }));
-}
-
-#[test]
 fn a_rotation_settles_with_all_nodes_or_a_quorum() {
     settles(&[7, 8, 9], false, 20, true);
     settles(&[7, 8], false, 20, false);

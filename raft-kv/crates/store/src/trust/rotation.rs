@@ -20,7 +20,7 @@ use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::time::{from_seconds, to_seconds};
 use raft_kv_types::{
     CLUSTER_TOKEN_ID, CaRotation, CertificateAuthority, ConfState, NodeId, RootDigest,
-    RotationPhase, SealedSecret, SnapshotMeta, TokenRecord, TrustState, witness_in,
+    RotationPhase, SealedSecret, SnapshotMeta, TokenRecord, TrustState,
 };
 
 use super::nodes;
@@ -31,7 +31,6 @@ use crate::limits::{
     MAX_CERTIFICATE_BYTES, MAX_INTERMEDIATES, MAX_MISSED_ROTATIONS, MAX_REVOKED_KEYS,
     MAX_TRUSTED_ROOTS,
 };
-use crate::members::kinds::kinds;
 use crate::tables::format::{load_meta, meta};
 use crate::tables::{StateView, Table};
 
@@ -349,13 +348,7 @@ fn next_action(
     }
 
     let is_ready = |id| !pending.contains(&id) && node(view, id).is_ok_and(|node| node.is_some());
-    // The witness votes only for a log as new as its own, which may be that of an excluded member
-    // alone. So the members that remain must be able to elect a leader without it.
-    let witness = witness_in(&kinds(view)?).filter(|_| rotation.stolen);
-    let keeps_newest_log =
-        conf.voters.iter().copied().all(|id| is_ready(id) || Some(id) == witness)
-            || conf.is_quorum(|id| is_ready(id) && Some(id) != witness);
-    let has_quorum = conf.is_quorum(is_ready) && keeps_newest_log;
+    let has_quorum = conf.is_quorum(is_ready);
 
     // An ordinary rotation waits for all nodes until its deadline. A stolen root must go at once.
     let is_overdue = now >= to_seconds(rotation.deadline);

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{
     ConfState, DataKeyId, NodeId, PendingDataKey, ResealedSecret, SealedSecret, SealingState,
-    SecretLocation, SnapshotMeta, TrustChange, witness_in,
+    SecretLocation, SnapshotMeta, TrustChange,
 };
 
 use super::records::{token, token_key, tokens, trusted, trusted_key};
@@ -20,7 +20,6 @@ use crate::limits::{
     DATA_KEY_LOST_TIMEOUT, DATA_KEY_STORE_TIMEOUT, MAX_RESEALED_SECRETS_PER_CHANGE,
     MAX_SEALED_BYTES,
 };
-use crate::members::kinds::kinds;
 use crate::tables::format::{load, load_meta, meta};
 use crate::tables::{StateView, Table};
 use crate::{auth, members};
@@ -196,7 +195,7 @@ pub(super) fn activate(
     let Some(next) = sealing.next.take().filter(|next| next.id == id) else {
         return Err(reject("it is not the next one"));
     };
-    if !is_safely_stored(batch.view(), &batch.state.applied.conf, &next)? {
+    if !is_safely_stored(&batch.state.applied.conf, &next) {
         return Err(reject("a quorum of the members has not stored it yet"));
     }
     if token_key.key() != Some(id) {
@@ -214,16 +213,9 @@ pub(super) fn activate(
     Ok(())
 }
 
-/// Whether every quorum has a member with the key. The witness gets no keys.
-fn is_safely_stored(
-    view: &dyn StateView,
-    conf: &ConfState,
-    key: &PendingDataKey,
-) -> Result<bool, StorageFailure> {
-    let witness = witness_in(&kinds(view)?);
-    let has_it = |id| key.stored.contains(&id);
-    Ok(conf.is_quorum(has_it)
-        || conf.voters.iter().copied().all(|id| has_it(id) || Some(id) == witness))
+/// Whether a quorum has stored the key, so that every other quorum includes a member with it.
+fn is_safely_stored(conf: &ConfState, key: &PendingDataKey) -> bool {
+    conf.is_quorum(|id| key.stored.contains(&id))
 }
 
 pub(super) fn add_object_key(
@@ -405,12 +397,11 @@ pub fn seal_step(
             .filter(|it| !it.is_announced())
             .map(|it| it.id)
             .collect();
-        let witness = witness_in(&kinds(view)?);
-        let is_pending = |id: &NodeId| !next.stored.contains(id) && Some(*id) != witness;
+        let is_pending = |id: &NodeId| !next.stored.contains(id);
         let pending: Vec<NodeId> = members.into_iter().filter(is_pending).collect();
         // A time in the future is that of another leader's clock.
         let waited = now.abs_diff(next.made);
-        return Ok(match is_safely_stored(view, &conf, next)? {
+        return Ok(match is_safely_stored(&conf, next) {
             true if pending.is_empty() || waited >= DATA_KEY_STORE_TIMEOUT => {
                 DataKeyAction::Activate(next.id)
             }

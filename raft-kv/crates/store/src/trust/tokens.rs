@@ -109,7 +109,7 @@ pub(super) fn take(
         return Err(bad("it was revoked; request a new one"));
     };
     // The cluster token also enrolls administrators.
-    if !record.admits(role) && (id, role) != (raft_kv_types::CLUSTER_TOKEN_ID, Role::Client) {
+    if record.role != role && (id, role) != (raft_kv_types::CLUSTER_TOKEN_ID, Role::Client) {
         return Err(bad("it is for another role"));
     }
     if record.has_expired(from_seconds(now)) {

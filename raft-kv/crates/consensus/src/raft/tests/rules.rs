@@ -56,37 +56,6 @@ fn raw(index: u64, term: u64) -> RawEntry {
 }
 
 #[test]
-fn a_witness_neither_uses_up_the_terms_nor_commits_entries() {
-    // The term and the committed index of member 1 after a response to a vote, while entry 6 is not
-    // committed.
-    let after_response = |witness: Option<NodeId>, term: u64| {
-        let mut core = fresh();
-        core.set_witness(witness);
-        let mut append = base(MessageType::MsgAppend);
-        append.set_from(3);
-        append.set_index(5);
-        append.set_log_term(2);
-        append.set_commit(5);
-        append.set_entries(vec![raw(6, 3)].into());
-        core.step(RaftInput::Messages(vec![(NodeId(3), PeerMessage(append))])).unwrap();
-        core.raw_for_tests().raft.become_pre_candidate();
-        let mut response = base(MessageType::MsgRequestPreVoteResponse);
-        response.set_term(term);
-        response.set_reject(true);
-        response.set_commit(6);
-        response.set_commit_term(3);
-        core.step(RaftInput::Messages(vec![(NodeId(2), PeerMessage(response))])).unwrap();
-        let raft = &core.raw_for_tests().raft;
-        (raft.term, raft.raft_log.committed)
-    };
-    assert_eq!(after_response(None, 3), (3, 6));
-    assert_eq!(after_response(Some(NodeId(2)), 3), (3, 5));
-    assert_eq!(after_response(Some(NodeId(2)), 9).0, 9);
-    assert_eq!(after_response(None, 1 << 60).0, 1 << 60);
-    assert_eq!(after_response(Some(NodeId(2)), 1 << 60).0, 3);
-}
-
-#[test]
 fn invalid_messages_are_rejected() {
     use MessageRejection::*;
     use MessageType::*;

@@ -243,7 +243,7 @@ fn signed_elsewhere(
     if role == Role::Manager {
         params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
     }
-    params.subject_alt_names = alternative_names(subject.role, &subject.hosts);
+    params.subject_alt_names = alternative_names(&subject.hosts);
     change(&mut params);
     let public = SubjectPublicKeyInfo::from_der(&key.public()).unwrap();
     let root = RootKey::generate(ClusterId(0xc1), at(NOW));

@@ -8,11 +8,11 @@ use super::{CheckResult, violation};
 
 /// The read replicas that were ever added.
 #[derive(Debug, Default)]
-pub struct StandbyCheck {
+pub struct ReplicaCheck {
     replicas: BTreeSet<NodeId>,
 }
 
-impl StandbyCheck {
+impl ReplicaCheck {
     /// A membership change was committed.
     pub fn configured(&mut self, change: &ConfChange, after: &ConfState) -> CheckResult {
         if let ConfChange::AddAs(record, MemberKind::Replica) = change {
@@ -33,7 +33,7 @@ mod tests {
 
     #[test]
     fn voting_replicas_are_found() {
-        let mut check = StandbyCheck::default();
+        let mut check = ReplicaCheck::default();
         let mut passes = |change, voters: &[u64]| {
             let after = ConfState {
                 voters: voters.iter().copied().map(NodeId).collect(),

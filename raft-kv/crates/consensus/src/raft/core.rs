@@ -7,6 +7,9 @@
 //!
 //! The algorithm is that of the crate `raft`; the [crate's documentation](crate#sources) lists the
 //! sources. Its `Ready` is a batch of things to store, send and apply, which `drain` carries out.
+//!
+//! A few functions change the inner state of that crate. Each of them must be listed in
+//! docs/src/internals/decisions/0005-raft-rs-internals.md.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

@@ -119,7 +119,7 @@ impl PendingRequests {
     /// Adds a request, or rejects it if too many are pending.
     pub fn add(&mut self, local: LocalRequest) -> Result<(), Error> {
         let bytes = match &local.request {
-            NodeRequest::Command { command, origin } => origin.size() + command.size(),
+            NodeRequest::Command { command, origin } => Proposal::size_of(origin, command),
             _ => CONF_CHANGE_BYTES,
         };
         if self.requests.len() >= limits::MAX_WAITING_REQUESTS

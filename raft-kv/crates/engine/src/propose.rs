@@ -156,7 +156,7 @@ impl<L: LogView> Engine<L> {
         is_cut_off: bool,
     ) -> Option<(Attempt, usize)> {
         if let Some(proposal) = self.forwarded.front() {
-            let size = proposal.origin.size() + proposal.command.size();
+            let size = Proposal::size_of(&proposal.origin, &proposal.command);
             if size > room {
                 return None;
             }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use raft_kv_store::{
-    Command, CommandResponse, Origin, validate, validate_member, validate_repeatable,
+    Command, CommandResponse, Origin, Proposal, validate, validate_member, validate_repeatable,
 };
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{ConfChange, LeaseId, LeaseStatus, NodeId, Revision, Term, TrustChange};
@@ -98,7 +98,7 @@ pub fn admit_command(origin: &Origin, command: &Command) -> Result<(), Rejection
     }
     origin.validate()?;
     validate(command)?;
-    let len = origin.size() + command.size();
+    let len = Proposal::size_of(origin, command);
     if len > limits::MAX_REQUEST_BYTES {
         return Err(Rejection::RequestTooLarge {
             len: len as u64,

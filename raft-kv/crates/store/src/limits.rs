@@ -6,6 +6,9 @@ pub use raft_kv_types::limits::*;
 
 /// Maximum nesting depth of transactions.
 pub const MAX_TXN_DEPTH: usize = 8;
+/// Bytes that each comparison and operation adds to the size of a writing transaction, besides its
+/// encoded length. A decoded operation occupies much more memory than an encoded one.
+pub const TXN_OP_OVERHEAD_BYTES: usize = 96;
 /// Maximum number of ranges in a transaction.
 ///
 /// The search for keys takes time even if there are none, because keys that were deleted lately are

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{Buf, Bytes, BytesMut};
 
 /// The maximum nesting depth of values. For example, a transaction within a transaction is one
 /// level.
@@ -30,12 +30,60 @@ pub fn malformed<T>(what: &'static str) -> Result<T, Malformed> {
     Err(Malformed { what })
 }
 
+/// The destination of encoded bytes: a buffer, or the counter behind [`Wire::encoded_len`].
+pub trait Sink {
+    /// Appends `bytes`.
+    fn write(&mut self, bytes: &[u8]);
+    /// Appends whatever `encode` writes, preceded by its length as a `u32`.
+    fn write_with_length(&mut self, encode: impl FnOnce(&mut Self));
+}
+
+impl Sink for BytesMut {
+    #[inline]
+    fn write(&mut self, bytes: &[u8]) {
+        self.extend_from_slice(bytes);
+    }
+
+    fn write_with_length(&mut self, encode: impl FnOnce(&mut Self)) {
+        // The length is known only afterwards, so a placeholder is written first.
+        0_u32.encode(self);
+        let start = self.len();
+        encode(self);
+
+        let len = u32::try_from(self.len() - start).expect("messages are bounded far below 4 GiB");
+        self[start - size_of::<u32>()..start].copy_from_slice(&len.to_le_bytes());
+    }
+}
+
+/// A sink that counts bytes instead of storing them.
+struct ByteCounter(usize);
+
+impl Sink for ByteCounter {
+    #[inline]
+    fn write(&mut self, bytes: &[u8]) {
+        self.0 += bytes.len();
+    }
+
+    fn write_with_length(&mut self, encode: impl FnOnce(&mut Self)) {
+        self.0 += size_of::<u32>();
+        encode(self);
+    }
+}
+
 /// A value that can be encoded in the binary format.
 pub trait Wire: Sized {
     /// Appends the encoded value to `out`.
-    fn encode(&self, out: &mut BytesMut);
+    fn encode(&self, out: &mut impl Sink);
     /// Decodes a value from the front of `input`.
     fn decode(input: &mut Reader) -> Result<Self, Malformed>;
+
+    /// Returns the exact length of the encoded value, in bytes. This neither allocates memory nor
+    /// copies byte strings, so it is cheap even for large values.
+    fn encoded_len(&self) -> usize {
+        let mut counter = ByteCounter(0);
+        self.encode(&mut counter);
+        counter.0
+    }
 
     /// Encodes the value on its own.
     fn to_bytes(&self) -> Bytes {
@@ -95,7 +143,7 @@ impl Reader {
         Ok(front)
     }
 
-    /// Takes what [`with_length`] has written.
+    /// Takes what [`Sink::write_with_length`] has written.
     pub fn part(&mut self) -> Result<Self, Malformed> {
         Ok(Self { rest: Bytes::decode(self)?, depth: self.depth })
     }
@@ -121,21 +169,12 @@ impl Reader {
     }
 }
 
-/// Appends what `encode` writes, as a byte string.
-pub fn with_length(out: &mut BytesMut, encode: impl FnOnce(&mut BytesMut)) {
-    out.put_u32_le(0);
-    let start = out.len();
-    encode(out);
-    let len = u32::try_from(out.len() - start).expect("messages are bounded far below 4 GiB");
-    out[start - size_of::<u32>()..start].copy_from_slice(&len.to_le_bytes());
-}
-
 macro_rules! wire_int {
     ($($int:ty),*) => {$(
         impl Wire for $int {
             #[inline]
-            fn encode(&self, out: &mut BytesMut) {
-                out.put_slice(&self.to_le_bytes());
+            fn encode(&self, out: &mut impl Sink) {
+                out.write(&self.to_le_bytes());
             }
             #[inline]
             fn decode(input: &mut Reader) -> Result<Self, Malformed> {
@@ -148,8 +187,8 @@ wire_int!(u8, u16, u32, u64, i64);
 
 impl Wire for bool {
     #[inline]
-    fn encode(&self, out: &mut BytesMut) {
-        out.put_u8(u8::from(*self));
+    fn encode(&self, out: &mut impl Sink) {
+        u8::from(*self).encode(out);
     }
     #[inline]
     fn decode(input: &mut Reader) -> Result<Self, Malformed> {
@@ -162,15 +201,15 @@ impl Wire for bool {
 }
 
 #[inline]
-fn put_bytes(bytes: &[u8], out: &mut BytesMut) {
+fn put_bytes(bytes: &[u8], out: &mut impl Sink) {
     let len = u32::try_from(bytes.len()).expect("byte strings are bounded far below 4 GiB");
-    out.put_u32_le(len);
-    out.put_slice(bytes);
+    len.encode(out);
+    out.write(bytes);
 }
 
 impl Wire for Bytes {
     #[inline]
-    fn encode(&self, out: &mut BytesMut) {
+    fn encode(&self, out: &mut impl Sink) {
         put_bytes(self, out);
     }
     #[inline]
@@ -181,7 +220,7 @@ impl Wire for Bytes {
 }
 
 impl Wire for String {
-    fn encode(&self, out: &mut BytesMut) {
+    fn encode(&self, out: &mut impl Sink) {
         put_bytes(self.as_bytes(), out);
     }
     fn decode(input: &mut Reader) -> Result<Self, Malformed> {
@@ -191,7 +230,7 @@ impl Wire for String {
 }
 
 impl<T: Wire> Wire for Option<T> {
-    fn encode(&self, out: &mut BytesMut) {
+    fn encode(&self, out: &mut impl Sink) {
         self.is_some().encode(out);
         if let Some(value) = self {
             value.encode(out);
@@ -203,9 +242,9 @@ impl<T: Wire> Wire for Option<T> {
 }
 
 impl<T: Wire> Wire for Vec<T> {
-    fn encode(&self, out: &mut BytesMut) {
+    fn encode(&self, out: &mut impl Sink) {
         let len = u32::try_from(self.len()).expect("lists are bounded far below 2^32");
-        out.put_u32_le(len);
+        len.encode(out);
         for item in self {
             item.encode(out);
         }
@@ -230,8 +269,9 @@ impl<T: Wire> Wire for Vec<T> {
 
 /// Encoded like the list of its pairs, in ascending order.
 impl<K: Wire + Ord, V: Wire> Wire for BTreeMap<K, V> {
-    fn encode(&self, out: &mut BytesMut) {
-        out.put_u32_le(u32::try_from(self.len()).expect("maps are bounded far below 2^32"));
+    fn encode(&self, out: &mut impl Sink) {
+        let len = u32::try_from(self.len()).expect("maps are bounded far below 2^32");
+        len.encode(out);
         for (key, value) in self {
             key.encode(out);
             value.encode(out);
@@ -249,7 +289,7 @@ impl<K: Wire + Ord, V: Wire> Wire for BTreeMap<K, V> {
 /// Encoded like the value without the box. A type that contains itself through a box must bound its
 /// depth; see [`MAX_DEPTH`].
 impl<T: Wire> Wire for Box<T> {
-    fn encode(&self, out: &mut BytesMut) {
+    fn encode(&self, out: &mut impl Sink) {
         T::encode(self, out);
     }
     fn decode(input: &mut Reader) -> Result<Self, Malformed> {
@@ -258,7 +298,7 @@ impl<T: Wire> Wire for Box<T> {
 }
 
 impl<A: Wire, B: Wire> Wire for (A, B) {
-    fn encode(&self, out: &mut BytesMut) {
+    fn encode(&self, out: &mut impl Sink) {
         self.0.encode(out);
         self.1.encode(out);
     }
@@ -268,7 +308,7 @@ impl<A: Wire, B: Wire> Wire for (A, B) {
 }
 
 impl<T: Wire, E: Wire> Wire for Result<T, E> {
-    fn encode(&self, out: &mut BytesMut) {
+    fn encode(&self, out: &mut impl Sink) {
         self.is_ok().encode(out);
         match self {
             Ok(value) => value.encode(out),
@@ -281,7 +321,7 @@ impl<T: Wire, E: Wire> Wire for Result<T, E> {
 }
 
 impl Wire for () {
-    fn encode(&self, _: &mut BytesMut) {}
+    fn encode(&self, _: &mut impl Sink) {}
     fn decode(_: &mut Reader) -> Result<Self, Malformed> {
         Ok(())
     }
@@ -308,7 +348,7 @@ macro_rules! wire_struct {
     (@decode $input:ident, $form:ident) => { $crate::time::$form::decode($input) };
     ($name:ty { $($field:ident $(as $form:ident)?),* $(,)? }) => {
         impl $crate::codec::Wire for $name {
-            fn encode(&self, out: &mut bytes::BytesMut) {
+            fn encode(&self, out: &mut impl $crate::codec::Sink) {
                 $($crate::wire_struct!(@encode &self.$field, out $(, $form)?);)*
             }
             #[inline]
@@ -339,8 +379,8 @@ macro_rules! wire_report {
     };
     ($name:ty { $($field:ident $(as $form:ident)?),* $(,)? $(; $($added:ident),* $(,)?)? }) => {
         impl $crate::codec::Wire for $name {
-            fn encode(&self, out: &mut bytes::BytesMut) {
-                $crate::codec::with_length(out, |out| {
+            fn encode(&self, out: &mut impl $crate::codec::Sink) {
+                $crate::codec::Sink::write_with_length(out, |out| {
                     $($crate::wire_struct!(@encode &self.$field, out $(, $form)?);)*
                     $($($crate::codec::Wire::encode(&self.$added, out);)*)?
                 });
@@ -364,7 +404,7 @@ macro_rules! wire_report {
 macro_rules! wire_enum {
     ($name:ty { $($(#[$attribute:meta])* $tag:literal => $variant:ident $(( $($item:ident),* ))? $({ $($field:ident $(as $form:ident)?),* $(,)? })?),* $(,)? }) => {
         impl $crate::codec::Wire for $name {
-            fn encode(&self, out: &mut bytes::BytesMut) {
+            fn encode(&self, out: &mut impl $crate::codec::Sink) {
                 match self {
                     $($(#[$attribute])* Self::$variant $(( $($item),* ))? $({ $($field),* })? => {
                         $crate::codec::Wire::encode(&($tag as u8), out);
@@ -412,6 +452,13 @@ mod tests {
             Ok((vec![Old { term: 1 }, Old { term: 0 }], true))
         );
         assert_eq!(Wire::from_bytes(new.to_bytes()), Ok(new));
+    }
+
+    #[test]
+    fn the_encoded_length_is_exact() {
+        let report = New { term: 1, zone: "east".into() };
+        let value = (vec![report], BTreeMap::from([(7_u8, Some(Bytes::from("value")))]));
+        assert_eq!(value.encoded_len(), value.to_bytes().len());
     }
 
     #[test]

@@ -132,7 +132,7 @@ macro_rules! hex_id {
             }
         }
         impl $crate::codec::Wire for $name {
-            fn encode(&self, out: &mut bytes::BytesMut) {
+            fn encode(&self, out: &mut impl $crate::codec::Sink) {
                 self.0.encode(out);
             }
             fn decode(input: &mut $crate::codec::Reader) -> Result<Self, $crate::codec::Malformed> {

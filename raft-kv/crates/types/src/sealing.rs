@@ -7,7 +7,7 @@ use std::fmt;
 
 use zeroize::Zeroizing;
 
-use crate::codec::{Malformed, Reader, Wire, malformed};
+use crate::codec::{Malformed, Reader, Sink, Wire, malformed};
 use crate::{NodeId, RootDigest, SealedSecret, SecretString, wire_enum, wire_report, wire_struct};
 
 /// The number of a data key. The first one is 1, and each new one is higher.
@@ -33,7 +33,7 @@ impl fmt::Debug for DataKey {
 }
 
 impl Wire for DataKey {
-    fn encode(&self, out: &mut bytes::BytesMut) {
+    fn encode(&self, out: &mut impl Sink) {
         self.id.encode(out);
         self.key.iter().for_each(|byte| byte.encode(out));
     }

@@ -4,10 +4,9 @@
 
 use std::time::{Duration, SystemTime};
 
-use bytes::BytesMut;
 use serde::{Serialize, Serializer};
 
-use crate::codec::{Malformed, Reader, Wire};
+use crate::codec::{Malformed, Reader, Sink, Wire};
 
 fn since_1970(at: SystemTime, count: fn(Duration) -> u128) -> i64 {
     match at.duration_since(SystemTime::UNIX_EPOCH) {
@@ -84,7 +83,7 @@ macro_rules! stored_as {
         pub mod $name {
             use super::*;
 
-            pub fn encode(value: &$value, out: &mut BytesMut) {
+            pub fn encode(value: &$value, out: &mut impl Sink) {
                 let to: fn($value) -> $stored = $to;
                 to(*value).encode(out);
             }

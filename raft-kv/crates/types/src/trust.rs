@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 
-use crate::codec::{Malformed, Reader, Wire};
+use crate::codec::{Malformed, Reader, Sink, Wire};
 use crate::limits::{MAX_CLOCK_DIFFERENCE, REPLACED_CERTIFICATE_GRACE};
 use crate::{
     AutolockStatus, DataKeyId, MemberRecord, NodeId, Purge, PurgeReport, ResealedSecret, Role,
@@ -38,7 +38,7 @@ macro_rules! digest {
             }
         }
         impl Wire for $name {
-            fn encode(&self, out: &mut bytes::BytesMut) {
+            fn encode(&self, out: &mut impl Sink) {
                 self.0.iter().for_each(|byte| byte.encode(out));
             }
             fn decode(input: &mut Reader) -> Result<Self, Malformed> {
@@ -68,7 +68,7 @@ digest! {
 pub struct SealedSecret(pub Bytes);
 
 impl Wire for SealedSecret {
-    fn encode(&self, out: &mut bytes::BytesMut) {
+    fn encode(&self, out: &mut impl Sink) {
         self.0.encode(out);
     }
     fn decode(input: &mut Reader) -> Result<Self, Malformed> {
@@ -116,7 +116,7 @@ wire_enum!(Unreadable { 1 => Forbidden, 2 => Lost, 3 => Omitted });
 pub struct SecretString(pub String);
 
 impl Wire for SecretString {
-    fn encode(&self, out: &mut bytes::BytesMut) {
+    fn encode(&self, out: &mut impl Sink) {
         self.0.encode(out);
     }
     fn decode(input: &mut Reader) -> Result<Self, Malformed> {

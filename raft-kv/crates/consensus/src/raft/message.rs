@@ -3,9 +3,9 @@
 //! Raft's own parser never reads bytes from a peer. A frame is decoded by our bounded codec, and
 //! checked by [`super::validation`] before Raft sees it.
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use raft::eraftpb::{Message, MessageType};
-use raft_kv_types::codec::{Malformed, Reader, Wire, malformed};
+use raft_kv_types::codec::{Malformed, Reader, Sink, Wire, malformed};
 use raft_kv_types::{Entry, Index, NodeId, SnapshotMeta, Term};
 
 use super::adapter::{entry_from_raft, entry_to_raft, snapshot_from_raft, snapshot_to_raft};
@@ -177,7 +177,7 @@ const KINDS: [(u8, MessageType); 10] = [
 ];
 
 impl Wire for PeerMessage {
-    fn encode(&self, out: &mut BytesMut) {
+    fn encode(&self, out: &mut impl Sink) {
         let message = &self.0;
         let (tag, _) = KINDS
             .iter()

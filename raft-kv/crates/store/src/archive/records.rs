@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use bytes::{Bytes, BytesMut};
-use raft_kv_types::codec::{Malformed, Reader, Wire, malformed};
+use bytes::Bytes;
+use raft_kv_types::codec::{Malformed, Reader, Sink, Wire, malformed};
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{Effect, Index, Operation, Revision, SnapshotMeta, StateClass, wire_struct};
 
@@ -52,7 +52,7 @@ pub fn is_archived(table: Table, key: &[u8]) -> bool {
 }
 
 impl Wire for Table {
-    fn encode(&self, out: &mut BytesMut) {
+    fn encode(&self, out: &mut impl Sink) {
         (*self as u8).encode(out);
     }
     fn decode(input: &mut Reader) -> Result<Self, Malformed> {

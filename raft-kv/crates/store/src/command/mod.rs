@@ -4,16 +4,19 @@
 pub(crate) mod field_limits;
 pub(crate) mod proposal;
 mod rules;
-pub(crate) mod size;
 pub mod validate;
 
 use std::time::Duration;
 
+use raft_kv_types::codec::Wire;
 use raft_kv_types::{
     AlarmRequest, AuthChange, ClusterVersion, DeleteRequest, DeleteResponse, Incarnation, LeaseId,
     Member, MemberRecord, NodeId, PointChange, PointChangeResponse, PutRequest, PutResponse,
-    Retention, Revision, RootDigest, Term, TrustChange, Txn, TxnResponse, UndoRequest, wire_enum,
+    Retention, Revision, RootDigest, Term, TrustChange, Txn, TxnOp, TxnResponse, UndoRequest,
+    wire_enum,
 };
+
+use crate::limits::TXN_OP_OVERHEAD_BYTES;
 
 /// A command that changes the state machine. It has the same result on every member. The tags are
 /// stored on disk and sent over the network; they never change their meaning.
@@ -197,6 +200,13 @@ wire_enum!(CommandResponse {
 });
 
 impl Command {
+    /// Returns the bytes that the command is charged in queues and towards the limit on the size of
+    /// a request: its encoded length, plus [`TXN_OP_OVERHEAD_BYTES`] for each part of a transaction.
+    pub fn size(&self) -> usize {
+        let parts = if let Self::Txn(txn) = self { count_parts(txn) } else { 0 };
+        self.encoded_len() + parts * TXN_OP_OVERHEAD_BYTES
+    }
+
     /// Whether the command must be the only one in its entry, because it may need several batches
     /// and no other command may be applied between them.
     pub fn must_apply_alone(&self) -> bool {
@@ -208,6 +218,15 @@ impl Command {
             _ => false,
         }
     }
+}
+
+/// Counts the comparisons and operations of a transaction, including those in nested transactions.
+fn count_parts(txn: &Txn) -> usize {
+    let operations = txn.success.iter().chain(&txn.failure).map(|operation| match operation {
+        TxnOp::Txn(nested) => 1 + count_parts(nested),
+        TxnOp::Range(_) | TxnOp::Put(_) | TxnOp::Delete(_) => 1,
+    });
+    txn.compares.len() + operations.sum::<usize>()
 }
 
 /// Whether a delete runs in steps if it has many keys. One that returns their previous values has
@@ -222,8 +241,8 @@ pub(crate) fn may_take_steps(request: &DeleteRequest) -> bool {
 pub struct FutureValue(pub u64);
 
 #[cfg(any(test, feature = "test-hooks"))]
-impl raft_kv_types::codec::Wire for FutureValue {
-    fn encode(&self, out: &mut bytes::BytesMut) {
+impl Wire for FutureValue {
+    fn encode(&self, out: &mut impl raft_kv_types::codec::Sink) {
         self.0.encode(out);
     }
     fn decode(

@@ -3,8 +3,8 @@
 //! The member that receives a command sets its origin, from the certificate and the user that it
 //! has verified. Requests of clients have no field for it.
 
-use bytes::{BufMut, Bytes, BytesMut};
-use raft_kv_types::codec::{Malformed, Reader, Wire, malformed};
+use bytes::{Bytes, BytesMut};
+use raft_kv_types::codec::{Malformed, Reader, Sink, Wire, malformed};
 use raft_kv_types::error::Rejection;
 use raft_kv_types::{Annotation, Caller, IdempotencyKey, NodeId, RequestId, Revision, wire_struct};
 
@@ -33,15 +33,15 @@ impl Origin {
 
 /// One byte has a bit for each field that follows, because most commands have few of them.
 impl Wire for Origin {
-    fn encode(&self, out: &mut BytesMut) {
+    fn encode(&self, out: &mut impl Sink) {
         let Self { idempotency_key, node, caller, annotation } = self;
         let caller = Some(caller).filter(|caller| !matches!(caller, Caller::Internal));
-        out.put_u8(
-            u8::from(idempotency_key.is_some())
-                | u8::from(node.is_some()) << 1
-                | u8::from(caller.is_some()) << 2
-                | u8::from(annotation.is_some()) << 3,
-        );
+        let present_fields = u8::from(idempotency_key.is_some())
+            | u8::from(node.is_some()) << 1
+            | u8::from(caller.is_some()) << 2
+            | u8::from(annotation.is_some()) << 3;
+
+        present_fields.encode(out);
         idempotency_key.iter().for_each(|key| key.encode(out));
         node.iter().for_each(|node| node.encode(out));
         caller.iter().for_each(|caller| caller.encode(out));
@@ -81,6 +81,14 @@ pub struct Proposal {
     pub command: Command,
 }
 wire_struct!(Proposal { request, origin, command });
+
+impl Proposal {
+    /// Returns the [size](Command::size) of a proposal with this origin and command, in bytes. It is
+    /// at least the number of bytes that the proposal adds to a log entry.
+    pub fn size_of(origin: &Origin, command: &Command) -> usize {
+        RequestId::default().encoded_len() + origin.encoded_len() + command.size()
+    }
+}
 
 /// A proposal of a member itself, for which no request waits.
 impl From<Command> for Proposal {

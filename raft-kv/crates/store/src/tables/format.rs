@@ -6,7 +6,7 @@
 //! are reported as damaged data.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use raft_kv_types::codec::{Malformed, Reader, Wire, malformed};
+use raft_kv_types::codec::{Malformed, Reader, Sink, Wire, malformed};
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::time::from_millis;
 use raft_kv_types::{
@@ -262,7 +262,7 @@ pub struct ChangeRecord {
 }
 
 impl Wire for ChangeRecord {
-    fn encode(&self, out: &mut BytesMut) {
+    fn encode(&self, out: &mut impl Sink) {
         let kind = match self.kind {
             EventKind::Put => 0,
             EventKind::Delete => 1,

@@ -13,6 +13,7 @@ use raft_kv_net::pki::{Credentials, Identity, NodeKey, Subject};
 use raft_kv_net::{Endpoint, SeenCertificate, check_chain, pki};
 use raft_kv_rocks::state::StateDb;
 use raft_kv_store::StateStore;
+use raft_kv_types::backoff::Backoff;
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{
     CertificateAuthority, CertifiedNode, Role, RootDigest, RotationPhase, TrustChange, TrustState,
@@ -55,9 +56,9 @@ pub(crate) struct MemberRenewer {
     /// When it is to be renewed.
     due: SystemTime,
     /// Delays renewals after a failure.
-    renewals: Backoff,
+    renewals: RetrySchedule,
     /// The same for requests with the token.
-    readmissions: Backoff,
+    readmissions: RetrySchedule,
     /// The hosts of the last renewal. An external signer may omit some of them.
     hosts: Vec<String>,
     /// When the last warning about the expiring certificate was logged.
@@ -70,17 +71,16 @@ pub(crate) struct MemberRenewer {
     awaited: Option<AwaitedNodes>,
 }
 
-/// Pauses that double with each failure, up to [`MAX_PAUSE`].
-struct Backoff {
-    /// The pause after the next failure.
-    pause: Duration,
+/// Decides when an operation that has failed may be tried again.
+struct RetrySchedule {
+    backoff: Backoff,
     /// The end of the current pause.
     not_before: Instant,
 }
 
-impl Backoff {
-    fn new(pause: Duration) -> Self {
-        Self { pause, not_before: Instant::now() }
+impl RetrySchedule {
+    fn new(first_pause: Duration) -> Self {
+        Self { backoff: Backoff::new(first_pause, MAX_PAUSE), not_before: Instant::now() }
     }
 
     fn is_pausing(&self) -> bool {
@@ -88,8 +88,7 @@ impl Backoff {
     }
 
     fn failed(&mut self) {
-        self.not_before = Instant::now() + self.pause;
-        self.pause = (self.pause * 2).min(MAX_PAUSE);
+        self.not_before = Instant::now() + self.backoff.next_pause();
     }
 }
 
@@ -101,8 +100,8 @@ impl MemberRenewer {
             token,
             leaf: Vec::new(),
             due: SystemTime::UNIX_EPOCH,
-            renewals: Backoff::new(FIRST_PAUSE),
-            readmissions: Backoff::new(FIRST_READMISSION_PAUSE),
+            renewals: RetrySchedule::new(FIRST_PAUSE),
+            readmissions: RetrySchedule::new(FIRST_READMISSION_PAUSE),
             hosts: Vec::new(),
             warned: None,
             failure: None,
@@ -152,7 +151,7 @@ impl MemberRenewer {
 
         match self.return_with_token().await {
             Ok(()) => {
-                self.readmissions = Backoff::new(FIRST_READMISSION_PAUSE);
+                self.readmissions = RetrySchedule::new(FIRST_READMISSION_PAUSE);
                 self.failure.take_if(|_| is_valid_now(&member.trust.credentials()));
             }
             Err(error) => {
@@ -328,7 +327,7 @@ impl MemberRenewer {
         match self.request_certificate(credentials, hosts.clone(), keep_key).await {
             Ok(()) => {
                 self.hosts = hosts;
-                self.renewals = Backoff::new(FIRST_PAUSE);
+                self.renewals = RetrySchedule::new(FIRST_PAUSE);
                 self.failure = None;
                 tracing::info!(root = %authority.digest, "renewed this member's certificate");
             }

@@ -14,6 +14,7 @@ use bytes::Bytes;
 use raft_kv_formats::messages::{AuthoredBatch, BackupInfo};
 use raft_kv_net::pki::BackupKey;
 use raft_kv_store::archive::Position;
+use raft_kv_types::backoff::Backoff;
 use raft_kv_types::error::Rejection;
 use raft_kv_types::time::{from_seconds, to_millis};
 use raft_kv_types::{ClusterId, KeyRange, Revision, WatchRequest};
@@ -148,7 +149,7 @@ impl Client {
         self.check_archive_plan(&folder, plan).await?;
 
         let mut archive = ArchiveFolder::open(folder)?;
-        let mut pause = PAUSE;
+        let mut backoff = Backoff::new(PAUSE, LONGEST_PAUSE);
         let mut progress = ArchiveProgress {
             has_begun: false,
             archived: 0,
@@ -177,10 +178,12 @@ impl Client {
             on_event(&progress.status());
 
             let has_new_file = archive.catalog.last() != last_before;
-            pause = if has_new_file { PAUSE } else { (pause * 2).min(LONGEST_PAUSE) };
+            if has_new_file {
+                backoff.reset();
+            }
             tokio::select! {
                 () = stop.as_mut() => return Ok(()),
-                () = sleep(pause) => {}
+                () = sleep(backoff.next_pause()) => {}
             }
         }
     }

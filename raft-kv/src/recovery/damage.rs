@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use raft_kv_consensus::check::{Problem, Severity};
 use raft_kv_net::write_private;
 use raft_kv_rocks::check::{check_files, check_log, locate};
+use raft_kv_types::backoff::Backoff;
 use raft_kv_types::error::{Error, Rejection, StorageFailure};
 
 use crate::member::context::MemberContext;
@@ -30,8 +31,9 @@ const KEPT_FOLDERS: [&str; 2] = ["log", "state"];
 pub(crate) const REJOIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to search for damage after a failure that does not say where it is.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(30);
-/// First and longest pause between two attempts to rejoin.
-const PAUSES: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(10)];
+/// Pause after the first failed attempt to rejoin. It doubles up to [`MAX_PAUSE`].
+const FIRST_PAUSE: Duration = Duration::from_secs(1);
+const MAX_PAUSE: Duration = Duration::from_secs(10);
 
 /// Records damage, so that the next start does not use the data on this disk. The first record
 /// stays.
@@ -103,7 +105,7 @@ pub(crate) async fn retry<T, F>(mut ask: impl FnMut() -> F) -> Result<T, StartEr
 where
     F: Future<Output = Result<T, StartError>>,
 {
-    let [mut pause, longest] = PAUSES;
+    let mut backoff = Backoff::new(FIRST_PAUSE, MAX_PAUSE);
     loop {
         match ask().await {
             Err(
@@ -119,8 +121,7 @@ where
             }
             ended => return ended,
         }
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(longest);
+        tokio::time::sleep(backoff.next_pause()).await;
     }
 }
 

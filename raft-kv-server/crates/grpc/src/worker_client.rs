@@ -23,6 +23,7 @@ use raft_kv_orchestration::limits::{
 };
 use raft_kv_orchestration::session::{AssignedTask, RequiredObject, SessionUpdate};
 use raft_kv_orchestration::{Claim, ObjectKey, TaskState, TaskStatus, mutation};
+use raft_kv_types::backoff::Backoff;
 use raft_kv_types::error::Rejection;
 use rand::seq::SliceRandom;
 use rustls::ClientConfig;
@@ -67,6 +68,11 @@ const MIN_REFUSALS: u32 = 3;
 /// Maximum size of a received message, in bytes.
 const MAX_MESSAGE: usize = 64 * 1024 * 1024;
 
+/// The longest pause between two attempts to open a session, for this heartbeat interval.
+fn longest_pause(heartbeat: Duration) -> Duration {
+    heartbeat * MAX_RECONNECT_PAUSE_PERCENT / 100
+}
+
 /// The client for the session of a worker. All work happens while [`next`](Self::next) is polled.
 #[derive(Debug)]
 pub struct WorkerClient {
@@ -75,7 +81,7 @@ pub struct WorkerClient {
     endpoints: Vec<String>,
     /// The endpoint that has failed last. The next session is opened at the one after it.
     failed: Option<String>,
-    pause: Duration,
+    backoff: Backoff,
     /// The last interval between heartbeats that a manager has asked for.
     beat: Duration,
     /// The factor of the time that a manager has to respond.
@@ -383,7 +389,7 @@ impl WorkerClient {
             tls: manager_tls_config(credentials).map_err(|error| error.to_string())?,
             failed: None,
             endpoints,
-            pause: PAUSE,
+            backoff: Backoff::new(PAUSE, longest_pause(DEFAULT_HEARTBEAT)),
             beat: DEFAULT_HEARTBEAT,
             slowness: 1,
             taken: 0,
@@ -524,7 +530,7 @@ impl WorkerClient {
                     self.failed = self.endpoint().map(str::to_owned);
                     // If the manager has died, all its workers are at this point.
                     if self.connection.as_ref().is_some_and(|it| it.opened.elapsed() > self.beat) {
-                        self.pause = self.longest_pause();
+                        self.restart_backoff(longest_pause(self.beat));
                     }
                     self.leave(Leaving::ForGood);
                 }
@@ -564,16 +570,15 @@ impl WorkerClient {
             return;
         }
         let mut endpoints = self.endpoints.clone();
-        // It is random, so that not all workers reconnect at the same time.
-        let pause = self.pause.mul_f64(rand::random_range(0.3..1.0));
-        if self.has_lasting_session() {
+        let pause = if self.has_lasting_session() {
             endpoints.truncate(1);
+            PAUSE
         } else {
             let failed =
                 endpoints.iter().position(|endpoint| Some(endpoint) == self.failed.as_ref());
             endpoints.rotate_left(failed.map_or(0, |index| index + 1));
-            self.pause = (self.pause * 2).min(self.longest_pause());
-        }
+            self.backoff.next_pause()
+        };
         let claims = || worker_messages::claims(self.started().into_iter().take(MAX_CLAIMS));
         let open = WorkerOpen {
             resume: self.token.clone(),
@@ -594,8 +599,10 @@ impl WorkerClient {
         });
     }
 
-    fn longest_pause(&self) -> Duration {
-        self.beat * MAX_RECONNECT_PAUSE_PERCENT / 100
+    /// Lets the pauses between attempts grow from `first`. The longest pause depends on the
+    /// heartbeat interval, which the managers can change.
+    fn restart_backoff(&mut self, first: Duration) {
+        self.backoff = Backoff::new(first, longest_pause(self.beat));
     }
 
     fn response_timeout(&self) -> Duration {
@@ -693,7 +700,7 @@ impl WorkerClient {
                     self.endpoints = vec![connection.endpoint.clone()];
                 }
                 self.failed = Some(connection.endpoint.clone());
-                self.pause = self.longest_pause();
+                self.restart_backoff(longest_pause(self.beat));
                 self.leave(Leaving::UnlessItResponds);
                 SessionEvent::Nothing
             }
@@ -751,7 +758,7 @@ impl WorkerClient {
                     self.must_claim = true;
                     // Scheduling waits for this worker.
                     self.disconnect();
-                    self.pause = PAUSE;
+                    self.restart_backoff(PAUSE);
                     SessionEvent::Nothing
                 }
                 WorkerEndedWhy::WorkerEndedAgain | WorkerEndedWhy::WorkerEndedSilent => {
@@ -799,7 +806,7 @@ impl WorkerClient {
             self.has_news = false;
             return SessionEvent::Nothing;
         }
-        self.pause = PAUSE;
+        self.restart_backoff(PAUSE);
         self.slowness = 1;
         if news || self.changes != Changes::default() {
             SessionEvent::Changed

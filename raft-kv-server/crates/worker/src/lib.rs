@@ -43,6 +43,7 @@ use raft_kv_remote::connection::host_port;
 use raft_kv_remote::renewal::renewal_time;
 use raft_kv_remote::renewal_status::RENEWAL_ADVICE;
 pub use raft_kv_types::NodeId;
+use raft_kv_types::backoff::Backoff;
 pub use raft_kv_types::error::Error as ClusterError;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use tokio::sync::watch;
@@ -225,6 +226,7 @@ impl Agent {
             dir: dir.clone(),
             name,
             given: given.clone(),
+            backoff: Backoff::new(renewer::FIRST_PAUSE, renewer::MAX_PAUSE),
             link: session.link(),
             standing: sender,
             due: renewal_time(&credentials)?,
@@ -405,7 +407,7 @@ async fn until_a_manager_responds<T, F>(request: impl Fn() -> F) -> Result<T, Cl
 where
     F: Future<Output = Result<T, ClusterError>>,
 {
-    let mut pause = FIRST_RETRY_PAUSE;
+    let mut backoff = Backoff::new(FIRST_RETRY_PAUSE, MAX_RETRY_PAUSE);
     loop {
         match request().await {
             // Nothing has the key of a certificate that was issued and got lost.
@@ -414,7 +416,6 @@ where
             }
             other => return other,
         }
-        tokio::time::sleep(pause.mul_f64(rand::random_range(0.5..1.0))).await;
-        pause = (pause * 2).min(MAX_RETRY_PAUSE);
+        tokio::time::sleep(backoff.next_pause()).await;
     }
 }

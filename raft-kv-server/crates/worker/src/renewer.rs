@@ -18,6 +18,7 @@ use raft_kv_net::{
 use raft_kv_remote::certificate_response::successor_of;
 use raft_kv_remote::managers::with_resolved;
 use raft_kv_remote::renewal::{on_disk, renewal_time, store, stored_next_key};
+use raft_kv_types::backoff::Backoff;
 use raft_kv_types::error::{Error, Rejection, Unknown};
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -30,8 +31,8 @@ const MANAGERS_FILE: &str = "managers";
 /// The file into which an operator writes a join token, to let a refused worker enroll again.
 const TOKEN_FILE: &str = "reenroll-token";
 /// First pause after a failure. It doubles up to [`MAX_PAUSE`], and is shortened at random.
-const FIRST_PAUSE: Duration = Duration::from_millis(200);
-const MAX_PAUSE: Duration = Duration::from_secs(30);
+pub const FIRST_PAUSE: Duration = Duration::from_millis(200);
+pub const MAX_PAUSE: Duration = Duration::from_secs(30);
 /// The longest wait before the date is checked again, because the system clock can jump.
 const DATE_CHECK_INTERVAL: Duration = Duration::from_secs(300);
 /// Minimum time between two renewals, in case a new certificate is due already.
@@ -73,6 +74,8 @@ pub struct Renewer {
     pub name: String,
     /// The managers in the worker's settings.
     pub given: Vec<String>,
+    /// The pauses after consecutive failures.
+    pub backoff: Backoff,
     pub link: watch::Receiver<Link>,
     pub standing: watch::Sender<Standing>,
     /// When the certificate is renewed, unless a rotation comes first.
@@ -121,13 +124,16 @@ impl Renewer {
         }
         self.standing.send_modify(|standing| standing.failed = Some((error, failures + 1)));
 
-        let pause = FIRST_PAUSE.saturating_mul(2_u32.saturating_pow(failures)).min(MAX_PAUSE);
+        if failures == 0 {
+            self.backoff.reset();
+        }
+        let pause = self.backoff.next_pause();
         let mut link = self.link.clone();
         let connected = async {
             while link.changed().await.is_ok() && !matches!(*link.borrow(), Link::Open(_)) {}
         };
         tokio::select! {
-            () = sleep(pause.mul_f64(rand::random_range(0.5..1.0))) => {}
+            () = sleep(pause) => {}
             () = connected => {}
         }
     }

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use quinn::ConnectionError;
 use raft_kv_types::NodeId;
+use raft_kv_types::backoff::Backoff;
 use raft_kv_types::error::{Error, Rejection};
 use rand::Rng;
 use tokio::sync::{Notify, mpsc};
@@ -332,7 +333,7 @@ struct EventsClosed;
 
 /// Connects to the peer again and again, with pauses that grow while the attempts fail.
 async fn run_link(link: PeerSender) {
-    let mut pause = MIN_DIAL_PAUSE;
+    let mut backoff = Backoff::new(MIN_DIAL_PAUSE, MAX_DIAL_PAUSE);
     let mut rejections = RejectionWarning::default();
     let mut address_changes = link.addresses.changes();
 
@@ -353,15 +354,11 @@ async fn run_link(link: PeerSender) {
 
             // A connection that breaks at once counts as a failed attempt.
             if began.elapsed() > MAX_DIAL_PAUSE {
-                pause = MIN_DIAL_PAUSE;
+                backoff.reset();
             }
         }
 
-        // Random delay, so that members that lost each other at the same time do not all reconnect
-        // at once.
-        let jitter = pause.mul_f64(rand::rng().random_range(0.5..1.0));
-        let _ = tokio::time::timeout(jitter, address_changes.changed()).await;
-        pause = (pause * 2).min(MAX_DIAL_PAUSE);
+        let _ = tokio::time::timeout(backoff.next_pause(), address_changes.changed()).await;
     }
 }
 

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use raft_kv_types::backoff::Backoff;
 use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::{Header, IdempotencyKey, Revision, Txn, TxnResponse};
 
@@ -16,6 +17,8 @@ use crate::{Fence, Orchestrator, Transaction, mutation};
 const REPEAT_PAUSE: Duration = Duration::from_secs(1);
 /// Number of attempts that follow each other without a pause.
 const IMMEDIATE_ATTEMPTS: usize = 3;
+/// Pause before the first delayed attempt. It doubles up to [`MAX_CONFLICT_PAUSE`].
+const FIRST_CONFLICT_PAUSE: Duration = Duration::from_millis(8);
 
 impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     /// Runs `body` until its changes are committed. Returns the revision of the commit, or that of
@@ -26,9 +29,11 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         on_unknown: OnUnknown,
         body: impl AsyncFnOnce(&mut Transaction<'_, S, C>) -> Result<T, Error> + Clone,
     ) -> Result<(Revision, T), Error> {
+        let mut backoff =
+            Backoff::with_seed(FIRST_CONFLICT_PAUSE, MAX_CONFLICT_PAUSE, self.clock.random());
         for attempt in 0..MAX_ORCHESTRATION_ATTEMPTS {
             if attempt >= IMMEDIATE_ATTEMPTS {
-                self.clock.sleep(self.conflict_pause(attempt)).await;
+                self.clock.sleep(backoff.next_pause()).await;
             }
             let mut tx = Transaction::new(self);
             let result = body.clone()(&mut tx).await;
@@ -50,12 +55,6 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
             }
         }
         Err(Error::NotDone(NotDone::Busy))
-    }
-
-    /// A random time below a bound that doubles with each attempt.
-    fn conflict_pause(&self, attempt: usize) -> Duration {
-        let bound = Duration::from_millis(1 << attempt).min(MAX_CONFLICT_PAUSE);
-        Duration::from_micros(self.clock.random() % bound.as_micros() as u64)
     }
 
     /// Commits a transaction and returns its revision; `None` if a condition failed and nothing was

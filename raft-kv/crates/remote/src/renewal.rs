@@ -16,6 +16,7 @@ use raft_kv_net::{
     MemberConnection, ResponseStream, direct_root_of, lock_credentials, log_panic,
     read_credentials_in, update_credentials, write_private,
 };
+use raft_kv_types::backoff::Backoff;
 use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure};
 use raft_kv_types::{CaRequest, CaResponse, ManagerAddress, Role};
 use rand::Rng;
@@ -75,8 +76,13 @@ pub fn start(remote: &Arc<RemoteConnection>, dir: PathBuf) -> Result<(), Rejecti
     let (status, renewals) = watch::channel(status);
     let due = renewal_time(&credentials)?;
 
-    let mut renewer =
-        ClientRenewer { remote: Arc::downgrade(remote), dir, status, due, pause: FIRST_PAUSE };
+    let mut renewer = ClientRenewer {
+        remote: Arc::downgrade(remote),
+        dir,
+        status,
+        due,
+        backoff: Backoff::new(FIRST_PAUSE, MAX_PAUSE),
+    };
     let renewing = async move { while renewer.round().await {} };
     let task = tokio::spawn(log_panic("certificate-renewal", renewing));
     remote.set_renewer(task.abort_handle(), renewals);
@@ -251,7 +257,7 @@ struct ClientRenewer {
     dir: PathBuf,
     status: watch::Sender<RenewalStatus>,
     due: SystemTime,
-    pause: Duration,
+    backoff: Backoff,
 }
 
 impl ClientRenewer {
@@ -259,9 +265,10 @@ impl ClientRenewer {
     async fn round(&mut self) -> bool {
         let Err(error) = self.follow().await else { return self.remote.strong_count() > 0 };
         tracing::warn!(%error, "failed to keep the certificate up to date; retrying");
-        // The members may be overloaded.
+        let mut pause = self.backoff.next_pause();
         if error == Error::NotDone(NotDone::Deadline) {
-            self.pause = self.pause.max(DEFAULT_REQUEST_TIMEOUT);
+            // The members may be overloaded, so even the first retries are spread widely.
+            pause = pause.max(random_part_of(DEFAULT_REQUEST_TIMEOUT));
         }
 
         self.status.send_modify(|status| {
@@ -269,8 +276,7 @@ impl ClientRenewer {
             status.failed = Some((error, times + 1));
         });
 
-        tokio::time::sleep(random_part_of(self.pause)).await;
-        self.pause = (self.pause * 2).min(MAX_PAUSE);
+        tokio::time::sleep(pause).await;
         self.remote.strong_count() > 0
     }
 
@@ -278,7 +284,7 @@ impl ClientRenewer {
     async fn follow(&mut self) -> Result<(), Error> {
         let Some(remote) = self.remote.upgrade() else { return Ok(()) };
         if self.load_replaced_files(&remote).await? {
-            self.pause = FIRST_PAUSE;
+            self.backoff.reset();
         }
 
         // Other clients keep the endpoints that they were given.
@@ -310,7 +316,7 @@ impl ClientRenewer {
             let Some(remote) = self.remote.upgrade() else { return Ok(()) };
             let is_replaced = self.handle_message(&remote, &message).await?;
             // A connection alone is no success: the renewal itself may be what fails.
-            self.pause = FIRST_PAUSE;
+            self.backoff.reset();
             if is_replaced || self.load_replaced_files(&remote).await? {
                 return Ok(());
             }
@@ -561,9 +567,14 @@ mod tests {
         let endpoints = [addr];
         let remote = Arc::new(RemoteConnection::connect(&endpoints, credentials).await.unwrap());
         let (dir, due) = (dir.path().join("missing"), SystemTime::UNIX_EPOCH);
-        let mut renewer =
-            ClientRenewer { remote: Arc::downgrade(&remote), dir, status, due, pause: FIRST_PAUSE };
+        let mut renewer = ClientRenewer {
+            remote: Arc::downgrade(&remote),
+            dir,
+            status,
+            due,
+            backoff: Backoff::new(FIRST_PAUSE, MAX_PAUSE),
+        };
         assert!(renewer.round().await && renewer.round().await);
-        assert_eq!(renewer.pause, 4 * FIRST_PAUSE);
+        assert!((2 * FIRST_PAUSE..=4 * FIRST_PAUSE).contains(&renewer.backoff.next_pause()));
     }
 }

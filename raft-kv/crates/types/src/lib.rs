@@ -11,6 +11,7 @@
 //! | [`error`] | errors, grouped by what the caller should do next |
 //! | [`codec`], [`time`] | the binary format of frames, entries and records, and times as numbers |
 //! | [`histogram`], [`log_limit`], [`rate_limiter`] | counters and limits for frequent events |
+//! | [`backoff`] | the growing pauses between retries |
 //! | [`limits`], [`mutation`], [`crash`] | shared limits, and the hooks for tests |
 //!
 //! # Invariants
@@ -29,6 +30,7 @@ use bytes::Bytes;
 
 mod alert;
 mod auth;
+pub mod backoff;
 pub mod codec;
 pub mod crash;
 pub mod error;

@@ -15,6 +15,7 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use raft_kv_formats::info::BackgroundFailure;
 use raft_kv_types::Leadership;
+use raft_kv_types::backoff::Backoff;
 use raft_kv_types::error::Error;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -178,7 +179,7 @@ impl BackgroundTasks {
         let health = self.registry.add(name);
         self.start(&Handle::current(), name, async move {
             let rounds = async {
-                let mut pause = FIRST_PAUSE;
+                let mut backoff = Backoff::new(FIRST_PAUSE, MAX_PAUSE);
                 let mut has_wait_failed = false;
                 loop {
                     let error = match report_delay(round(&mut state), limit, &health).await {
@@ -186,7 +187,7 @@ impl BackgroundTasks {
                         Ok(NextRound(Some(next))) => {
                             let works = || {
                                 health.lock().record_success();
-                                pause = FIRST_PAUSE;
+                                backoff.reset();
                             };
                             let waited = wait_for_round(next, has_wait_failed, works).await;
                             has_wait_failed = waited.is_err();
@@ -202,9 +203,8 @@ impl BackgroundTasks {
                     health.lock().record_error(&error, is_ready, Instant::now());
                     tokio::select! {
                         Ok(()) = leadership.changed() => {}
-                        () = sleep(pause) => {}
+                        () = sleep(backoff.next_pause()) => {}
                     }
-                    pause = MAX_PAUSE.min(pause * 2);
                 }
             };
             tokio::select! {

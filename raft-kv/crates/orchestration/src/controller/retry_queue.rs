@@ -7,6 +7,7 @@ use futures_util::future::{AbortHandle, Abortable, BoxFuture, abortable};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use raft_kv_types::Revision;
+use raft_kv_types::backoff::Backoff;
 
 use crate::limits::{FIRST_RECONCILE_PAUSE, MAX_RECONCILE_PAUSE};
 use crate::store::Clock;
@@ -24,6 +25,14 @@ pub enum Next {
     After(Duration),
 }
 
+/// The recent failures of one key.
+struct FailingKey {
+    count: u32,
+    /// The version of the key's object after the last failure.
+    version: Option<Revision>,
+    backoff: Backoff,
+}
+
 /// Holds each key at most once, in the order of arrival.
 pub struct RetryQueue<C> {
     clock: C,
@@ -32,9 +41,8 @@ pub struct RetryQueue<C> {
     /// Each returns its key when it is due. Unlike deadlines, they don't depend on the time of day.
     timers: FuturesUnordered<Abortable<BoxFuture<'static, String>>>,
     timer_of: BTreeMap<String, AbortHandle>,
-    /// How often each key has failed since its last success, and the version of its object
-    /// afterwards.
-    failures: BTreeMap<String, (u32, Option<Revision>)>,
+    /// The keys that have failed since their last success.
+    failures: BTreeMap<String, FailingKey>,
     /// The keys whose last call has returned [`Next::Settled`].
     settled: BTreeSet<String>,
     /// The keys that collect changes of their tasks until their timer ends.
@@ -71,7 +79,7 @@ impl<C: Clock> RetryQueue<C> {
     /// Makes a changed key due. One that has failed may have caused the change, so only a new
     /// `version` ends its pause.
     pub fn changed(&mut self, key: String, version: impl FnOnce(&str) -> Option<Revision>) {
-        if self.failures.get(&key).is_none_or(|(_, failed)| *failed != version(&key)) {
+        if self.failures.get(&key).is_none_or(|failing| failing.version != version(&key)) {
             self.extend([key]);
         }
     }
@@ -132,14 +140,21 @@ impl<C: Clock> RetryQueue<C> {
 
     /// Returns how often the key has failed in a row.
     pub fn failed(&mut self, key: String, version: Option<Revision>) -> u32 {
-        let before = self.failures.get(&key).map_or(0, |(times, _)| *times);
-        self.failures.insert(key.clone(), (before + 1, version));
-        self.start_timer(
-            key,
-            MAX_RECONCILE_PAUSE
-                .min(FIRST_RECONCILE_PAUSE.saturating_mul(2_u32.saturating_pow(before))),
-        );
-        before + 1
+        let failing = self.failures.entry(key.clone()).or_insert_with(|| FailingKey {
+            count: 0,
+            version,
+            backoff: Backoff::with_seed(
+                FIRST_RECONCILE_PAUSE,
+                MAX_RECONCILE_PAUSE,
+                self.clock.random(),
+            ),
+        });
+        failing.count += 1;
+        failing.version = version;
+
+        let (count, pause) = (failing.count, failing.backoff.next_pause());
+        self.start_timer(key, pause);
+        count
     }
 
     fn start_timer(&mut self, key: String, pause: Duration) {

@@ -99,9 +99,15 @@ async fn a_failing_key_is_repeated_with_growing_pauses_and_delays_no_other() {
             manager.calls.lock().iter().filter(|(of, _)| of == key).map(|(_, at)| *at).collect();
         times.windows(2).map(|pair| (pair[1] - pair[0]).as_millis()).collect()
     };
-    let growing = [100, 200, 400, 800, 1_600, 3_200, 6_400, 12_800, 25_600, 30_000, 30_000];
-    assert_eq!(pauses("bad"), growing);
-    assert_eq!(pauses(&panics), growing);
+    // Jitter shortens each pause by up to half.
+    let bounds = [100, 200, 400, 800, 1_600, 3_200, 6_400, 12_800, 25_600, 30_000, 30_000];
+    for failing in [pauses("bad"), pauses(&panics)] {
+        let fits = |(pause, bound): (&u128, u128)| (bound / 2..=bound + 1).contains(pause);
+        assert!(
+            failing.len() >= bounds.len() && failing.iter().zip(bounds).all(fits),
+            "{failing:?}"
+        );
+    }
     assert_eq!(pauses(&ticks), [25_000; 4]);
 }
 

@@ -77,7 +77,7 @@ pub async fn export_backup(
     }
     // No revision is raised, so the clock need not be right.
     let plan = RestorePlan::default().key(key.cloned()).raise(1);
-    let files = select_files(backup, &[], plan.to, key).await?;
+    let files = select_files(backup, plan.to, key).await?;
     let snapshot = snapshot.to_owned();
     blocking(move || {
         // Its lock also protects the folder.

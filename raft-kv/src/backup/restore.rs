@@ -63,10 +63,7 @@ pub struct RestorePlan {
     /// number of writes that the old cluster may have made since. By default, the new revision is a
     /// number that is taken from the clock, and above all revisions in the backups.
     pub raise: Option<Revision>,
-    /// Incremental backups in their order, as written by
-    /// [`Client::backup_since`](crate::Client::backup_since) with the same key.
-    pub changes: Vec<Location>,
-    /// The point up to which they are applied.
+    /// The moment to restore from an archive.
     pub to: RestoreTo,
     /// Whether what was revoked after that point is valid again. Otherwise the revocations that the
     /// backups know of are kept, and the restore is rejected if one can't be.
@@ -87,7 +84,6 @@ pub struct RestorePlan {
 setters!(RestorePlan {
     key: impl Into<Option<BackupKey>>,
     raise: impl Into<Option<Revision>>,
-    changes: Vec<Location>,
     to: RestoreTo,
     undo_revocations: bool,
     new_secrets: bool,
@@ -113,7 +109,6 @@ impl Default for RestorePlan {
         Self {
             key: None,
             raise: None,
-            changes: Vec::new(),
             to: RestoreTo::End,
             undo_revocations: false,
             new_secrets: false,
@@ -187,7 +182,7 @@ pub async fn restore_backup(
     plan: &RestorePlan,
 ) -> Result<RestoredCluster, StartError> {
     plan.check()?;
-    let files = select_files(file.into(), &plan.changes, plan.to, plan.key.as_ref()).await?;
+    let files = select_files(file.into(), plan.to, plan.key.as_ref()).await?;
     provisional::check(&config)?;
     config.tuning.check()?;
     let dir = DataDir::open(&config.data_dir, true)?;

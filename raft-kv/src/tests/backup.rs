@@ -6,13 +6,14 @@ use std::fs;
 use std::io::{Read, Write};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use bytes::Bytes;
 use raft_kv_formats::backup::{BackupReader, BackupWriter};
 
+use super::archive::Archiver;
 use super::support::{cluster, config, connect, end, eventually, issued, open, put, tuning, value};
-use crate::backups::{BackupKey, RestorePlan, RestoreTo, restore_backup, verify_backup};
+use crate::backups::{BackupKey, RestorePlan, restore_backup, verify_backup};
 use crate::certificates::IssuedFor;
 use crate::config::Overrides;
 use crate::{
@@ -374,14 +375,15 @@ async fn a_locked_cluster_stays_locked_and_users_keep_their_passwords() {
 
 /// The full backup has none of the data keys that the secrets are sealed with in the end.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_incremental_backup_has_the_data_keys_and_changes_without_a_revision() {
+async fn an_archive_has_the_data_keys_and_changes_without_a_revision() {
     use crate::auth::{AuthChange, hash_password};
     use crate::config::UnlockMode;
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a"]).await;
     let (client, key) = (nodes[0].client(), BackupKey::generate());
-    let (full, changes) = (dir.path().join("full"), dir.path().join("changes"));
-    client.backup(&full, Some(&key), false).await.unwrap();
+    let archive = dir.path().join("archive");
+    let mut archiver = Archiver::start(&client, &archive, super::archive::plan(Some(&key)));
+    archiver.archived(client.put("k", "before").await.unwrap()).await;
     let (name, password) = (String::from("root"), Some(hash_password("secret").unwrap().into()));
     client.auth_change(AuthChange::UserAdd { name: name.clone(), password }).await.unwrap();
     client.auth_change(AuthChange::UserGrant { name: name.clone(), role: name }).await.unwrap();
@@ -392,106 +394,14 @@ async fn an_incremental_backup_has_the_data_keys_and_changes_without_a_revision(
         (status.settled && status.locked).then_some(())
     })
     .await;
-    client.backup_since(&full, &changes, Some(&key), false).await.unwrap();
-    let (place, plan) =
-        (config(dir.path(), "new"), plan(Some(&key)).changes(vec![(&changes).into()]));
-    assert!(restore_backup(place.clone(), &full, &plan).await.unwrap().locked);
+    archiver.archived(client.put("k", "after").await.unwrap()).await;
+    archiver.stop().await;
+
+    let place = config(dir.path(), "new");
+    assert!(restore_backup(place.clone(), &archive, &plan(Some(&key))).await.unwrap().locked);
     let overrides = Overrides::default().unlocking(UnlockMode::Key(unlock));
     let node = Node::open(&place.data_dir, overrides, tuning()).await.unwrap();
     eventually("the member leads", async || node.client().put("k", "v").await.ok()).await;
     node.client().authenticate("root", "secret").await.unwrap();
     end(nodes.into_iter().chain([node])).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn incremental_backups_restore_every_revision() {
-    let dir = tempfile::tempdir().unwrap();
-    let nodes = cluster(dir.path(), &["a"]).await;
-    let client = nodes[0].client();
-    let at = |name: &str| dir.path().join(name);
-    let stop = Arc::new(AtomicBool::new(false));
-    let writers: Vec<_> =
-        (0..2).map(|number| writer(client.clone(), number, stop.clone())).collect();
-    let key = BackupKey::generate();
-    // The first backup must not be empty.
-    client.put("mark", "0").await.unwrap();
-    let full = client.backup(&at("full"), Some(&key), false).await.unwrap();
-    let mut files = vec![at("full")];
-    for number in 1..4 {
-        client.put("mark", number.to_string()).await.unwrap();
-        let file = at(&format!("part-{number}"));
-        let made =
-            client.backup_since(files.last().unwrap(), &file, Some(&key), false).await.unwrap();
-        let before = verify_backup(files.last().unwrap(), Some(&key)).unwrap();
-        assert_eq!(
-            (made.info.since, verify_backup(&file, Some(&key)).unwrap()),
-            (before.info.revision, made)
-        );
-        files.push(file);
-    }
-    stop.store(true, Ordering::Relaxed);
-    for writer in writers {
-        writer.await.unwrap();
-    }
-    let last = verify_backup(&files[3], Some(&key)).unwrap().info.revision;
-    let middle = (full.info.revision + last) / 2;
-    let changes = files[1..].to_vec();
-    for (name, to, expect) in [
-        ("end", RestoreTo::End, last),
-        ("middle", RestoreTo::Revision(middle), middle),
-        ("base", RestoreTo::Revision(full.info.revision), full.info.revision),
-    ] {
-        let place = config(dir.path(), name);
-        let plan = plan(Some(&key)).changes(changes.iter().map(Into::into).collect()).to(to);
-        let restored = restore_backup(place.clone(), &files[0], &plan).await.unwrap();
-        assert_eq!(restored.from, expect, "{name}");
-        let node = open(&place.data_dir).await;
-        assert_eq!(all(&node.client()).await, replayed(&client, expect).await, "{name}");
-        node.shutdown().await.unwrap();
-    }
-    // Gaps, wrong order, foreign files, and revisions outside the backup.
-    let other = config(dir.path(), "other");
-    for (changes, to, part) in [
-        (vec![files[2].clone()], RestoreTo::End, "is missing"),
-        (vec![files[0].clone()], RestoreTo::End, "full backup"),
-        (changes.clone(), RestoreTo::Revision(last + 1), "end at revision"),
-        (
-            changes.clone(),
-            RestoreTo::Time(SystemTime::now() + Duration::from_secs(3600)),
-            "ends at",
-        ),
-        (changes.clone(), RestoreTo::Revision(1), "newer than"),
-        (changes.clone(), RestoreTo::Time(SystemTime::UNIX_EPOCH), "newer than"),
-    ] {
-        let plan = plan(Some(&key)).changes(changes.iter().map(Into::into).collect()).to(to);
-        let refused =
-            restore_backup(other.clone(), &files[0], &plan).await.unwrap_err().to_string();
-        assert!(refused.contains(part), "{refused}");
-    }
-    let refused =
-        restore_backup(other.clone(), &files[1], &plan(Some(&key))).await.unwrap_err().to_string();
-    assert!(refused.contains("start with a full backup"), "{refused}");
-    let mut bent = fs::read(&files[2]).unwrap();
-    let middle = bent.len() / 2;
-    bent[middle] ^= 4;
-    fs::write(at("bent"), bent).unwrap();
-    let changes = [files[1].clone(), at("bent")];
-    let refused = restore_backup(
-        other,
-        &files[0],
-        &plan(Some(&key)).changes(changes.iter().map(Into::into).collect()),
-    )
-    .await
-    .unwrap_err();
-    assert!(refused.to_string().contains("damaged"), "{refused}");
-    // Changes that have been compacted are no longer available.
-    client.compact(last, true).await.unwrap();
-    let refused = client
-        .backup_since(&files[0], &at("compacted"), Some(&key), false)
-        .await
-        .unwrap_err()
-        .to_string();
-    assert!(refused.contains("full backup"), "{refused}");
-    assert!(!at("compacted").exists() && !at("compacted.part").exists());
-    nodes.into_iter().next().unwrap().shutdown().await.unwrap();
 }

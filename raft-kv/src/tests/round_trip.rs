@@ -41,11 +41,10 @@ enum Step {
     Purge,
     Restart,
     ToggleArchiver,
-    Incremental,
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    use Step::{Autolock, Incremental, Restart, ToggleArchiver};
+    use Step::{Autolock, Restart, ToggleArchiver};
     prop_oneof![
         1 => (0..3_u8).prop_map(Step::Put),
         1 => (0..3_u8).prop_map(Step::Delete),
@@ -53,7 +52,7 @@ fn step() -> impl Strategy<Value = Step> {
         2 => prop::sample::select(&USERS[..]).prop_map(Step::Password),
         1 => (0..3_u8).prop_map(|id| Step::Object("service", id)),
         3 => (0..3_u8).prop_map(|id| Step::Object("secret", id)),
-        8 => prop::sample::select(&[Step::Task, Autolock, Step::Purge, Restart, ToggleArchiver, Incremental][..]),
+        7 => prop::sample::select(&[Step::Task, Autolock, Step::Purge, Restart, ToggleArchiver][..]),
     ]
 }
 
@@ -71,8 +70,6 @@ struct History {
     key: Option<BackupKey>,
     node: Node,
     archiver: Option<Archiver>,
-    /// A full backup, and the incremental ones after it.
-    files: Vec<PathBuf>,
     now: Moment,
     moments: Vec<Moment>,
 }
@@ -95,16 +92,7 @@ impl History {
         let first = dir.join("first");
         let refused = client.backup(&first, None, false).await.unwrap_err().to_string();
         assert!(refused.contains("2 passwords"), "{refused}");
-        client.backup(&first, Encryption::new(key.as_ref(), true), false).await.unwrap();
-        let mut history = Self {
-            dir: dir.into(),
-            key,
-            node,
-            archiver: None,
-            files: vec![first],
-            now,
-            moments: vec![],
-        };
+        let mut history = Self { dir: dir.into(), key, node, archiver: None, now, moments: vec![] };
         history.toggle_archiver().await;
         history
     }
@@ -184,8 +172,6 @@ impl History {
                 if self.key.is_some() {
                     self.key = Some(BackupKey::generate());
                     self.moments.clear();
-                    self.files.truncate(1);
-                    client.backup(&self.files[0], self.key.as_ref(), true).await.unwrap();
                     std::fs::remove_dir_all(self.dir.join("archive")).unwrap();
                     self.toggle_archiver().await;
                 }
@@ -198,7 +184,6 @@ impl History {
                 self.node = open(&self.dir.join("old")).await;
             }
             Step::ToggleArchiver => self.toggle_archiver().await,
-            Step::Incremental => self.add_incremental().await,
         }
         // Users and leases change without a revision, so a moment lies between two writes.
         let client = self.node.client();
@@ -208,17 +193,6 @@ impl History {
         self.now.revision = client.put("mark", "end").await.unwrap();
         self.now.keys = all(&client).await;
         self
-    }
-
-    async fn add_incremental(&mut self) {
-        let file = self.dir.join(format!("changes-{}", self.files.len()));
-        let encryption = Encryption::new(self.key.as_ref(), true);
-        self.node
-            .client()
-            .backup_since(self.files.last().unwrap(), &file, encryption, true)
-            .await
-            .unwrap();
-        self.files.push(file);
     }
 }
 
@@ -300,12 +274,11 @@ async fn check(steps: &[Step], has_key: bool, moment: usize) {
     for step in steps {
         history = history.take(*step).await;
     }
-    history.add_incremental().await;
     if history.archiver.is_none() {
         history.toggle_archiver().await;
     }
     history.toggle_archiver().await;
-    let History { key, node, files, now, moments, .. } = history;
+    let History { key, node, now, moments, .. } = history;
     let (last, archive) = (dir.path().join("last"), dir.path().join("archive"));
     node.client().backup(&last, Encryption::new(key.as_ref(), true), false).await.unwrap();
     end([node]).await;
@@ -313,13 +286,10 @@ async fn check(steps: &[Step], has_key: bool, moment: usize) {
     let moment = moment % moments.len();
     let plain = RestorePlan::default().key(key);
     restore_and_use(&last, plain.clone(), &now).await;
-    let incremental = plain.clone().changes(files[1..].iter().map(Into::into).collect());
-    for (file, plan) in [(&files[0], incremental), (&archive, plain)] {
-        restore_and_use(file, plan.clone(), &now).await;
-        let early = plan.to(RestoreTo::Revision(moments[moment].revision));
-        restore_and_use(file, early.clone(), &moments[moment]).await;
-        restore_and_use(file, early.new_secrets(true), &moments[moment]).await;
-    }
+    restore_and_use(&archive, plain.clone(), &now).await;
+    let early = plain.to(RestoreTo::Revision(moments[moment].revision));
+    restore_and_use(&archive, early.clone(), &moments[moment]).await;
+    restore_and_use(&archive, early.new_secrets(true), &moments[moment]).await;
 }
 
 fn settings() -> ProptestConfig {

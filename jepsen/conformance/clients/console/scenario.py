@@ -94,7 +94,7 @@ def look(page, name):
 def edit_keys(page):
     cli("put", "app/web", '{"replicas":3,"image":"v1"}')
     cli("put", "app/<script>alert(1)</script>", "</textarea><img src=//example.com>")
-    cli("put", "--hex", "6170702fff", "00ff0d")
+    cli("put", "--escaped", r"app/\xff", r"\x00\xff\r")
     visit(page, "Keys")
     click(page, "app/")
     look(page, "keys")

@@ -158,14 +158,13 @@ def check_backups(folder):
     # Enough for an upload and a download in several parts.
     for number in range(10):
         raft_kv("put", f"large/{number}", "-", data=os.urandom(1_000_000))
-    full, changes = f"{BUCKET}/nightly/sunday.rkb", f"{BUCKET}/nightly/monday.rkb"
+    full = f"{BUCKET}/nightly/sunday.rkb"
     created = raft_kv("backup", "create", full)
     assert created["file_bytes"] > 9_000_000 and raft_kv("backup", "verify", full) == created, created
     fails(1, "--force", "backup", "create", full)
-    raft_kv("backup", "create", full, "--force")
     last = put(3)
-    raft_kv("backup", "create", changes, "--since", full)
-    check_restore(folder, last, full, "--then", changes)
+    raft_kv("backup", "create", full, "--force")
+    check_restore(folder, last, full)
 
     for command in ["create", "archive"]:
         fails(1, "must be encrypted", "backup", command, f"{BUCKET}/plain", RAFT_KV_BACKUP_KEY_FILE="")

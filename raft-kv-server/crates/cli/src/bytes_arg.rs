@@ -1,6 +1,5 @@
-//! Keys and values on the command line: arbitrary bytes in one of four encodings, and their
-//! readable text. This text can be passed back with `--escaped`. No conversion may change a
-//! byte.
+//! Keys and values on the command line. Output shows unprintable bytes as escape sequences, and
+//! `--escaped` accepts the same sequences as input. No conversion may change a byte.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
@@ -16,24 +15,14 @@ use crate::terminal_text::{hidden, push_hex};
 
 /// The encoding of keys and values on the command line.
 #[derive(Args, Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[group(multiple = false)]
 pub struct BytesEncoding {
-    /// Decode keys and values from hexadecimal
-    #[arg(long)]
-    pub hex: bool,
-    /// Decode keys and values from base64
-    #[arg(long)]
-    pub base64: bool,
     /// Decode escape sequences in keys and values: \xNN \n \r \t \\ \"
     #[arg(long)]
     pub escaped: bool,
 }
 
 impl BytesEncoding {
-    /// Hexadecimal digits.
-    pub const HEX: Self = Self { hex: true, base64: false, escaped: false };
-
-    /// Decodes `given`; `what` names it in the error message. Without an encoding option the bytes
+    /// Decodes `given`; `what` names it in the error message. Without `--escaped`, the bytes
     /// are used as they are, whether they are text or not.
     pub fn parse(self, what: &str, given: &OsStr) -> Result<Bytes, Failure> {
         self.parse_bytes(given.as_bytes()).map_err(|why| Failure::usage(format!("{what}: {why}")))
@@ -45,38 +34,9 @@ impl BytesEncoding {
         given.map_or(Ok(Bytes::new()), |prefix| self.parse("PREFIX", prefix))
     }
 
-    /// Like [`BytesEncoding::parse`], for bytes from a file.
-    pub fn parse_bytes(self, given: &[u8]) -> Result<Bytes, String> {
-        if self.hex {
-            parse_hex(given)
-        } else if self.base64 {
-            let text: Vec<u8> =
-                given.iter().copied().filter(|byte| !byte.is_ascii_whitespace()).collect();
-            STANDARD
-                .decode(text)
-                .map(Bytes::from)
-                .map_err(|error| format!("invalid base64: {error}"))
-        } else if self.escaped {
-            unescape(given)
-        } else {
-            Ok(Bytes::copy_from_slice(given))
-        }
+    fn parse_bytes(self, given: &[u8]) -> Result<Bytes, String> {
+        if self.escaped { unescape(given) } else { Ok(Bytes::copy_from_slice(given)) }
     }
-}
-
-fn parse_hex(given: &[u8]) -> Result<Bytes, String> {
-    let digits: Vec<u8> =
-        given.iter().copied().filter(|byte| !byte.is_ascii_whitespace()).collect();
-    if !digits.len().is_multiple_of(2) {
-        return Err(format!(
-            "invalid hexadecimal: {} digits, expected an even number",
-            digits.len()
-        ));
-    }
-    HEXLOWER_PERMISSIVE.decode(&digits).map(Bytes::from).map_err(|error| {
-        let pair = &digits[error.position / 2 * 2..][..2];
-        format!("invalid hexadecimal: \"{}\"; use 0-9 and a-f", pair.escape_ascii())
-    })
 }
 
 /// Decodes a text with escape sequences.
@@ -136,6 +96,20 @@ pub fn escape(bytes: &[u8]) -> String {
     out
 }
 
+/// Decodes hexadecimal digits, as written by [`to_hex`].
+pub fn from_hex(digits: &[u8]) -> Result<Bytes, String> {
+    if !digits.len().is_multiple_of(2) {
+        return Err(format!(
+            "invalid hexadecimal: {} digits, expected an even number",
+            digits.len()
+        ));
+    }
+    HEXLOWER_PERMISSIVE.decode(digits).map(Bytes::from).map_err(|error| {
+        let pair = &digits[error.position / 2 * 2..][..2];
+        format!("invalid hexadecimal: \"{}\"; use 0-9 and a-f", pair.escape_ascii())
+    })
+}
+
 pub fn to_hex(bytes: &[u8]) -> String {
     HEXLOWER_PERMISSIVE.encode(bytes)
 }
@@ -150,10 +124,8 @@ mod tests {
 
     use super::*;
 
-    const PLAIN: BytesEncoding = BytesEncoding { hex: false, base64: false, escaped: false };
-    const HEX: BytesEncoding = BytesEncoding { hex: true, ..PLAIN };
-    const BASE64: BytesEncoding = BytesEncoding { base64: true, ..PLAIN };
-    const ESCAPED: BytesEncoding = BytesEncoding { escaped: true, ..PLAIN };
+    const PLAIN: BytesEncoding = BytesEncoding { escaped: false };
+    const ESCAPED: BytesEncoding = BytesEncoding { escaped: true };
 
     /// `expect` is the decoded bytes, or a part of the error message.
     fn check(encoding: BytesEncoding, input: &[u8], expect: Result<&[u8], &str>) {
@@ -171,22 +143,21 @@ mod tests {
     }
 
     #[test]
-    fn all_encodings_are_decoded() {
+    fn escape_sequences_are_decoded_only_on_request() {
         check(PLAIN, b"a\\n\xff", Ok(b"a\\n\xff"));
         check(PLAIN, b"", Ok(b""));
-        check(HEX, b"00fFa0", Ok(b"\x00\xff\xa0"));
-        check(HEX, b"00 ff\n", Ok(b"\x00\xff"));
-        check(HEX, b"abc", Err("even number"));
-        check(HEX, b"zz", Err("\"zz\""));
-        check(HEX, b"+1", Err("\"+1\""));
-        check(BASE64, b"AP8=", Ok(b"\x00\xff"));
-        check(BASE64, b"AP8=\n", Ok(b"\x00\xff"));
-        check(BASE64, b"AP8", Err("invalid base64"));
         check(ESCAPED, b"a\\x00\\n\\r\\t\\\\\\\"\xc3\xa4", Ok(b"a\x00\n\r\t\\\"\xc3\xa4"));
         check(ESCAPED, b"a\\", Err("single \\"));
         check(ESCAPED, b"a\\x0", Err("two hexadecimal digits"));
         check(ESCAPED, b"a\\q", Err("unknown escape \\q"));
         check(ESCAPED, b"\\012", Err("unknown escape \\0"));
+    }
+
+    #[test]
+    fn hexadecimal_digits_are_decoded() {
+        assert_eq!(from_hex(b"00fFa0").unwrap().as_ref(), b"\x00\xff\xa0");
+        assert!(from_hex(b"abc").unwrap_err().contains("even number"));
+        assert!(from_hex(b"00+1").unwrap_err().contains("\"+1\""));
     }
 
     #[test]
@@ -209,12 +180,11 @@ mod tests {
             let printed = escape(&bytes);
             prop_assert!(!printed.contains(char::is_control));
             prop_assert_eq!(&unescape(printed.as_bytes()).unwrap().to_vec(), &bytes);
-            prop_assert_eq!(&BASE64.parse_bytes(to_base64(&bytes).as_bytes()).unwrap().to_vec(), &bytes);
         }
 
         #[test]
         fn no_input_panics(bytes: Vec<u8>) {
-            for encoding in [PLAIN, HEX, BASE64, ESCAPED] {
+            for encoding in [PLAIN, ESCAPED] {
                 let _ = encoding.parse_bytes(&bytes);
             }
         }

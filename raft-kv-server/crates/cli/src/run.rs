@@ -8,9 +8,9 @@ use clap::error::ErrorKind;
 use raft_kv::logging::{self, FlushGuard, Format, journal_priority};
 use tracing::Level;
 
-use crate::args::{Cli, Command};
+use crate::args::{Cli, Command, StatusCommand};
 use crate::commands::{
-    autolock, backup, ca, cert, check, cluster, completion, config, endpoint, history, kv, lease,
+    autolock, backup, ca, cert, check, cluster, completion, config, health, history, kv, lease,
     member, node, orchestration, passwd, quota, ready, recover, rollback, token, txn, watch,
 };
 use crate::failure::{Failure, Kind};
@@ -172,7 +172,7 @@ async fn dispatch(command: Command, output: &mut Output) -> Result<(), Failure> 
         Command::Recover(args) => recover::run(args, output).await,
         Command::Check(args) => check::run(&args, output).await,
         Command::Status(args) => match args.command {
-            Some(command) => endpoint::run(&args.connect, command, output).await,
+            Some(StatusCommand::Health) => health::run(&args.connect, output).await,
             None => cluster::status(&args, output).await,
         },
         Command::Console(args) => console::run(&args, output).await,

@@ -314,25 +314,24 @@ pub(crate) struct SelectedFiles {
     pub(crate) ended: Option<ArchiveEnd>,
 }
 
-/// Selects the files for a restore to `to`. If `file` is not the folder of an archive, these are
-/// `file` and `changes`.
+/// Selects the files for a restore to `to`. If `file` is not the folder of an archive, it is the
+/// only file.
 ///
 /// # Errors
 /// [`StartError::Rejected`]: the folder is not an archive, or does not contain the requested point.
 /// [`StartError::Storage`] if a file that leads to it is missing.
 pub(crate) async fn select_files(
     file: Location,
-    changes: &[Location],
     to: RestoreTo,
     key: Option<&BackupKey>,
 ) -> Result<SelectedFiles, StartError> {
     let stops_early = to != RestoreTo::End;
     if !file.is_folder().await? {
         return Ok(SelectedFiles {
-            newest: stops_early.then(|| (file.clone(), changes.into())),
+            newest: stops_early.then(|| (file.clone(), Vec::new())),
             named: file.clone(),
             full: file,
-            changes: changes.into(),
+            changes: Vec::new(),
             is_chain: true,
             certain: Position::default(),
             alive: None,
@@ -344,12 +343,6 @@ pub(crate) async fn select_files(
     let folder = file.clone();
     let key = key.cloned();
     let Listing { catalog, end, ended } = blocking(move || read(&folder, key.as_ref())).await?;
-    if !changes.is_empty() {
-        return Err(refused(
-            &file,
-            "an archive includes its incremental backups; do not give others",
-        ));
-    }
     let missing = catalog.full_for(to).and_then(|full| match Some(full) == catalog.newest_full() {
         true => end.as_ref().err().cloned(),
         false => catalog.missing_after(full, Position::default()),

@@ -65,13 +65,8 @@ pub async fn restore_etcd_snapshot(
     plan: &RestorePlan,
 ) -> Result<ClusterFromEtcd, StartError> {
     plan.check()?;
-    if plan.key.is_some()
-        || !plan.changes.is_empty()
-        || plan.to != RestoreTo::End
-        || !plan.without.is_empty()
-    {
-        let why =
-            "the file is a snapshot of etcd; leave out --key-file, --then, --to and --without";
+    if plan.key.is_some() || plan.to != RestoreTo::End || !plan.without.is_empty() {
+        let why = "the file is a snapshot of etcd; leave out --key-file, --to and --without";
         return Err(Rejection::invalid("restore", why).into());
     }
     let known = snapshot.summary().revision;

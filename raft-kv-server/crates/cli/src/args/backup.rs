@@ -50,9 +50,6 @@ pub struct BackupCreateArgs {
     /// Without a key: accept that secret objects and passwords can't be restored
     #[arg(long)]
     pub allow_loss: bool,
-    /// Earlier backup made with the same key; write only the changes since then
-    #[arg(long, value_name = "BACKUP")]
-    pub since: Option<PathBuf>,
     /// Overwrite an existing file
     #[arg(long)]
     pub force: bool,
@@ -124,12 +121,8 @@ pub struct BackupRestoreArgs {
     /// RAFT_KV_BACKUP_KEY, the key itself]
     #[arg(long, value_name = "FILE")]
     pub key_file: Option<PathBuf>,
-    /// File with changes since the backup, as written by `raft-kv backup create --since`; can be
-    /// repeated, in order
-    #[arg(long, value_name = "FILE")]
-    pub then: Vec<PathBuf>,
-    /// Moment to restore with --then or from an archive: a revision of the old cluster, a time such
-    /// as 2026-11-22T10:00Z, or 10m for ten minutes ago; must not be after their end
+    /// Moment to restore from an archive: a revision of the old cluster, a time such
+    /// as 2026-11-22T10:00Z, or 10m for ten minutes ago; must not be after its end
     #[arg(long, value_name = "MOMENT", value_parser = super::parse_moment)]
     pub to: Option<raft_kv::history::Moment>,
     /// With --to: make valid again what was revoked later, such as a replaced root or a

@@ -15,8 +15,6 @@ pub struct QuotaArgs {
 
 #[derive(Subcommand, Debug)]
 pub enum QuotaCommand {
-    /// Show the size of all live keys and values, and the quota
-    Show,
     /// Set the quota; existing keys stay, even above it
     Set {
         /// Quota, such as 512MiB or 16GiB; `off` for no quota

@@ -12,13 +12,10 @@ pub struct StatusArgs {
     pub command: Option<StatusCommand>,
 }
 
-/// The subcommands of `status`, which are `endpoint health` and `endpoint status` in etcdctl.
+/// The subcommands of `status`.
 #[derive(Subcommand, Clone, Copy, Debug)]
 pub enum StatusCommand {
     /// Read a key through each member of --endpoints, or of the whole cluster; exits with 1 if one
     /// fails
     Health,
-    /// Ask each member of --endpoints, or of the whole cluster, for its own status; exits with 1 if
-    /// one fails
-    Members,
 }

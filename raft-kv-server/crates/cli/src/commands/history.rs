@@ -16,7 +16,7 @@ use serde::Serialize;
 
 use super::moment::given_revision;
 use crate::args::{DiffArgs, HistoryArgs, UndoArgs};
-use crate::bytes_arg::{BytesEncoding, escape, to_hex};
+use crate::bytes_arg::{escape, from_hex, to_hex};
 use crate::connect::connect;
 use crate::failure::Failure;
 use crate::output::json::{self, BytesField, Summary};
@@ -45,8 +45,8 @@ pub async fn history(args: &HistoryArgs, output: &mut Output) -> Result<(), Fail
         Some(key) if !args.prefix => KeyRange::key(args.encoding.parse("KEY", key)?),
         prefix => KeyRange::prefix(args.encoding.parse_prefix(prefix.as_ref())?),
     };
-    let page =
-        args.page.as_ref().map(|page| BytesEncoding::HEX.parse("--page", page)).transpose()?;
+    let page = args.page.as_ref().map(|page| from_hex(page.as_bytes())).transpose();
+    let page = page.map_err(|why| Failure::usage(format!("--page: {why}")))?;
 
     let client = connect(&args.connect).await?;
     // A time may be earlier than the history that is left.

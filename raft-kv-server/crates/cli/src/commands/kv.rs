@@ -284,15 +284,16 @@ mod tests {
         check_get(&["", "--prefix"], Ok(range(KeyRange::all())));
         check_get(&["a", "--from-key"], Ok(range(KeyRange::span(&b"a"[..], &b"\0"[..]))));
         check_get(&["", "--from-key"], Ok(range(KeyRange::all())));
-        check_get(&["6162", "ff", "--hex"], Ok(range(KeyRange::span(&b"ab"[..], &b"\xff"[..]))));
-        check_get(&["YWI=", "--base64"], Ok(range(KeyRange::key(&b"ab"[..]))));
+        check_get(
+            &["ab", "\\xff", "--escaped"],
+            Ok(range(KeyRange::span(&b"ab"[..], &b"\xff"[..]))),
+        );
         check_get(&["a\\x00", "--escaped"], Ok(range(KeyRange::key(&b"a\0"[..]))));
         check_get(&["--", "--prefix"], Ok(range(KeyRange::key(&b"--prefix"[..]))));
         check_get(&["a", ""], Err("END must not be empty"));
         check_get(&["a", "b", "--prefix"], Err("cannot be used with"));
         check_get(&["a", "--prefix", "--from-key"], Err("cannot be used with"));
-        check_get(&["zz", "--hex"], Err("KEY: invalid hexadecimal"));
-        check_get(&["a", "--hex", "--base64"], Err("cannot be used with"));
+        check_get(&["\\z", "--escaped"], Err("KEY: unknown escape"));
         check_get(&["a", "--raw", "--json"], Err("cannot be used with"));
         check_get(&[], Err("required"));
     }
@@ -353,8 +354,8 @@ mod tests {
     fn value_from_standard_input_is_limited() {
         let encoding = BytesEncoding::default();
         assert_eq!(read_value(&b"a\n"[..], encoding).unwrap().as_ref(), b"a\n");
-        let hex = BytesEncoding { hex: true, ..encoding };
-        assert_eq!(read_value(&b"00ff\n"[..], hex).unwrap().as_ref(), b"\x00\xff");
+        let escaped = BytesEncoding { escaped: true };
+        assert_eq!(read_value(&b"\\x00\\xff"[..], escaped).unwrap().as_ref(), b"\x00\xff");
         let failure = read_value(std::io::repeat(b'a').take(8 << 20), encoding).unwrap_err();
         assert_eq!(failure.kind, Kind::Rejected);
         assert!(failure.message.contains("the value has 8388608 bytes, the limit is"), "{failure}");

@@ -11,7 +11,7 @@ pub mod cluster;
 pub mod completion;
 mod compromise;
 pub mod config;
-pub mod endpoint;
+pub mod health;
 pub mod history;
 pub mod kv;
 pub mod lease;

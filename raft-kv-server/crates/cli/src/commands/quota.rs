@@ -18,7 +18,6 @@ use crate::output::retention::{history_json, history_text};
 pub async fn run(args: &QuotaArgs, output: &mut Output) -> Result<(), Failure> {
     let client = connect(&args.connect).await?;
     let (header, usage) = match &args.command {
-        QuotaCommand::Show => client.quota().await?,
         QuotaCommand::Set { quota } => client.quota_set(quota.0).await?,
         QuotaCommand::History(limits) => return history(&client, limits, output).await,
     };

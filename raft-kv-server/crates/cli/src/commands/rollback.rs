@@ -182,7 +182,7 @@ async fn roll_back(
     }
     let scope = prefix.as_ref().map_or(String::new(), |prefix| match std::str::from_utf8(prefix) {
         Ok(text) if !text.contains(char::is_control) => format!(" --prefix {}", shell_word(text)),
-        _ => format!(" --hex --prefix {prefix:x}"),
+        _ => format!(" --escaped --prefix {}", shell_word(&escape(prefix))),
     });
     let client = args.reason.of(client);
     let rollback = client.rollback_with(&args.point, prefix, secrets);

@@ -13,7 +13,7 @@ use raft_kv::{Compare, KeyRange, KeyValue, PutRequest, Txn, TxnOp};
 use super::changes::revision_link;
 use super::context::{Console, Fields, Shared};
 use super::html::{KEYS, hidden, input, key_link, link, table, text};
-use crate::bytes_arg::{BytesEncoding, escape};
+use crate::bytes_arg::{escape, from_hex};
 use crate::failure::Failure;
 use crate::output::lease_text;
 use crate::output::state_keys::shown_value;
@@ -137,7 +137,7 @@ impl Format {
             |why: String| Failure::usage(format!("the value is not {}: {why}", self.name()));
         if self == Self::Hex {
             let digits: String = edited.split_whitespace().collect();
-            return BytesEncoding::HEX.parse_bytes(digits.as_bytes()).map_err(invalid);
+            return from_hex(digits.as_bytes()).map_err(invalid);
         }
         if self == Self::Json {
             serde_json::from_str::<serde::de::IgnoredAny>(edited)

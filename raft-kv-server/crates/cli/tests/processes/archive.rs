@@ -189,9 +189,10 @@ fn archive_survives_killed_members_and_archiver() {
     restore(&dir, &folder.path().join("none"), &["--to", "1999-01-01"]).assert_fails(1, &["older"]);
     restore(&dir, &folder.path().join("none"), &["--to", "999"])
         .assert_fails(1, &["does not contain revision 999"]);
-    let then = ["--then", path_str(&page)];
-    restore(&dir, &folder.path().join("none"), &then)
-        .assert_fails(1, &["includes its incremental backups"]);
+    restore(&dir, &folder.path().join("none"), &["--to", "2999-01-01"])
+        .assert_fails(1, &["ends at"]);
+    restore(&dir, &folder.path().join("none"), &["--to", "tomorrow"])
+        .assert_fails(2, &["2026-11-22T10:00Z"]);
     let empty = folder.path().join("empty");
     fs::create_dir(&empty).unwrap();
     raft_kv(&["backup", "verify", path_str(&empty)]).assert_fails(1, &["no archive was found"]);

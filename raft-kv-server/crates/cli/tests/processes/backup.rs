@@ -109,38 +109,6 @@ fn lost_cluster_is_restored_from_its_backup() {
 }
 
 #[test]
-fn incremental_backups_restore_an_earlier_revision() {
-    let (folder, first) = one_member();
-    let [full, one, two] = ["full", "part-1", "part-2"].map(|name| folder.path().join(name));
-    first.cli(&["put", "a", "1"]).assert_success();
-    first.cli(&["backup", "create", path_str(&full)]).assert_success();
-    first.cli(&["put", "a", "2"]).assert_success();
-    let good = first.put("b", "2");
-    first.cli(&["backup", "create", path_str(&one), "--since", path_str(&full)]).assert_success();
-    first.cli(&["del", "a"]).assert_success();
-    let made = first.cli(&["backup", "create", path_str(&two), "--since", path_str(&one)]).json();
-    assert_eq!((&made["since"], &made["revision"]), (&good.into(), &(good + 1).into()));
-    assert_eq!(verify(&two, &[]).json(), made);
-    let then = ["--then", path_str(&one), "--then", path_str(&two)];
-    let restored = |name: &str, more: &[&str]| {
-        let (dir, listen) = (folder.path().join(name), free_address());
-        let words = [&restore_args(&full, &dir, &listen)[..], &then, more].concat();
-        (raft_kv(&words), dir)
-    };
-    let (ended, dir) = restored("before", &["--to", &good.to_string()]);
-    assert_eq!(ended.json()["from_revision"], good);
-    let new = Member::restart(&dir);
-    assert_eq!((new.value("a"), new.value("b")), ("2".into(), "2".into()));
-    restored("all", &["--to", "2999-01-01"]).0.assert_fails(1, &["ends at"]);
-    let (ended, dir) = restored("all", &[]);
-    assert_eq!(ended.json()["from_revision"], good + 1);
-    Member::restart(&dir).cli(&["get", "a"]).assert_fails(6, &[]);
-    restored("early", &["--to", "1999-01-01T10:00Z"]).0.assert_fails(1, &["newer than"]);
-    restored("late", &["--to", "999"]).0.assert_fails(1, &["before revision 999"]);
-    restored("when", &["--to", "tomorrow"]).0.assert_fails(2, &["2026-11-22T10:00Z"]);
-}
-
-#[test]
 fn backup_without_a_key_contains_no_secrets() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("plain");

@@ -11,8 +11,9 @@ fn last_member_says_that_it_has_no_quorum() {
     let (_folder, members) = cluster_of(3);
     members[0].put("after", "the start");
     // Binary keys and values are returned unchanged by every member.
-    let revision =
-        members[0].cli(&["put", "--hex", "6bff", "00fe"]).json()["revision"].as_i64().unwrap();
+    let revision = members[0].cli(&["put", "--escaped", "k\\xff", "\\x00\\xfe"]).json()["revision"]
+        .as_i64()
+        .unwrap();
     for member in &members {
         let answer = member.cli(&["get", "--escaped", "k\\xff"]).json();
         assert_eq!(answer["kvs"][0]["key_base64"], "a/8=");
@@ -88,12 +89,10 @@ fn every_command_works_on_one_member() {
 
     let info = one.cli(&["status"]).json();
     assert_eq!([&info["member"], &info["leader"]], [&one.id, &one.id]);
-    let endpoints =
-        |command| one.cli(&["status", command, "--timeout", "30s"]).json()["endpoints"].clone();
-    assert_eq!(endpoints("health")[0]["healthy"], true);
-    assert_eq!(endpoints("members")[0]["info"]["member"], Value::from(one.id.clone()));
+    let health = one.cli(&["status", "health", "--timeout", "30s"]).json();
+    assert_eq!(health["endpoints"][0]["healthy"], true);
     let unknown = format!("{},{}", one.addr, free_address());
-    one.cli(&["status", "members", "--endpoints", &unknown]).assert_fails(1, &["unhealthy"]);
+    one.cli(&["status", "health", "--endpoints", &unknown]).assert_fails(1, &["unhealthy"]);
     let version = one.cli(&["version", "--timeout", "30s"]).json();
     assert_eq!(
         (&version["member"], version["cluster_version"].is_u64()),

@@ -13,7 +13,7 @@ use crate::small_disk::with_small_disk;
 #[ignore = "needs etcd"]
 fn quota_is_reported_and_enforced() {
     let (folder, member) = one_member();
-    let shown = member.cli(&["quota", "show"]).json();
+    let shown = member.cli(&["status"]).json();
     assert_eq!(
         (&shown["live_bytes"], &shown["quota"]),
         (&0.into(), &(8u64 << 30).into()),

@@ -10,8 +10,8 @@ fn usage_errors_are_printed_as_text_and_json() {
         (&["get", "k"], "--endpoints (or RAFT_KV_ENDPOINTS), --cert-dir"),
         (&["get", "k", "--data-dir", "d", "--key", "k"], "cannot be used with"),
         (&["put", "k"], "<VALUE"),
-        (&["put", "--hex", "6", "00"], "KEY: invalid hexadecimal"),
-        (&["put", "--base64", "AA==", "?"], "VALUE: invalid base64"),
+        (&["put", "--escaped", "\\x6", "v"], "KEY: \\x requires two hexadecimal digits"),
+        (&["put", "--escaped", "k", "\\?"], "VALUE: unknown escape"),
         (
             &[
                 "get",

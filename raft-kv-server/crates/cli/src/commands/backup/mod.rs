@@ -72,15 +72,9 @@ fn key(file: &Path, output: &mut Output) -> Result<(), Failure> {
 async fn create(args: &BackupCreateArgs, output: &mut Output) -> Result<(), Failure> {
     let key = read_backup_key(args.key_file.as_deref())?;
     let file = location(&args.file)?;
-    let since = args.since.as_deref().map(location).transpose()?;
     let client = connect(&args.connect).await?;
     let encryption = Encryption::new(key.as_ref(), args.allow_loss);
-    let create = async {
-        match since {
-            Some(base) => client.backup_since(base, &file, encryption, args.force).await,
-            None => client.backup(&file, encryption, args.force).await,
-        }
-    };
+    let create = client.backup(&file, encryption, args.force);
     let summary = Progress::new(output.json()).during("backup", Measure::Written, create).await?;
     output.print(|| &summary, || summary_text(&file, &summary))
 }
@@ -119,11 +113,9 @@ async fn run_restore(args: BackupRestoreArgs, output: &mut Output) -> Result<(),
     };
     let token = JOIN_TOKEN.read(args.token_file.as_deref())?;
     let token = token.map(|token| token.parse::<ClusterToken>()).transpose()?;
-    let changes = args.then.iter().map(|file| location(file)).collect::<Result<_, _>>()?;
     let plan = plan
         .raise(args.raise_revision)
         .without(args.without)
-        .changes(changes)
         .to(to)
         .undo_revocations(args.undo_revocations)
         .new_secrets(args.new_secrets)

@@ -118,7 +118,11 @@ impl Disk {
     /// The file system rejected the request.
     pub fn free_space(&self) -> Result<(), String> {
         let filler = self.filler();
-        fs::remove_file(&filler).map_err(|error| format!("{}: {error}", filler.display()))
+        // Removing alone frees nothing while a child process that is just starting has the file open.
+        let emptied = fs::File::options().write(true).truncate(true).open(&filler);
+        emptied
+            .and_then(|_| fs::remove_file(&filler))
+            .map_err(|error| format!("{}: {error}", filler.display()))
     }
 
     fn filler(&self) -> PathBuf {

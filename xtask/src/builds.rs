@@ -1,6 +1,7 @@
 //! The builds of the workspace. Tests and the tour use two, both unoptimized: one with test hooks,
 //! and one as shipped. They share all third-party crates (see `xtask/features`).
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
@@ -26,27 +27,13 @@ pub enum Integrations {
     With,
 }
 
-/// A program that cargo has built.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Program {
-    /// The name of its target.
-    pub name: String,
-    /// The executable file.
-    pub path: PathBuf,
-    /// The directory of its package.
-    pub package: PathBuf,
-}
-
 /// The result of the build with test hooks.
 #[derive(Debug, Default)]
 pub struct TestBuild {
-    /// Programs that contain tests.
-    pub tests: Vec<Program>,
-    /// Examples and benchmarks. Each runs as a whole, and passes if it exits with 0.
-    pub examples: Vec<Program>,
     /// The warnings of the compiler and of clippy.
     pub warnings: Vec<String>,
-    programs: Vec<Program>,
+    /// The paths of the programs, by their names.
+    programs: BTreeMap<String, PathBuf>,
 }
 
 impl TestBuild {
@@ -71,7 +58,6 @@ impl TestBuild {
     /// Takes note of one of cargo's messages, and prints it if it is an error.
     fn read(&mut self, line: &str) {
         let message: Value = serde_json::from_str(line).unwrap_or_default();
-        let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         if let Some(rendered) = message["message"]["rendered"].as_str() {
             if message["message"]["level"] != "warning" {
                 eprint!("{rendered}");
@@ -79,25 +65,20 @@ impl TestBuild {
                 self.warnings.push(rendered.to_owned());
             }
         }
-        let Some(path) = message["executable"].as_str() else { return };
-        let list = match (message["target"]["kind"][0].as_str(), message["profile"]["test"] == true)
+
+        if let (Some(name), Some(path)) =
+            (message["target"]["name"].as_str(), message["executable"].as_str())
+            && message["profile"]["test"] == false
         {
-            (Some("bench"), _) | (Some("example"), false) => &mut self.examples,
-            (_, true) => &mut self.tests,
-            (_, false) => &mut self.programs,
-        };
-        let mut package = PathBuf::from(text(&message["manifest_path"]));
-        package.pop();
-        list.push(Program { name: text(&message["target"]["name"]), path: path.into(), package });
+            self.programs.insert(name.to_owned(), path.into());
+        }
     }
 
     /// The path of a program. Cargo builds the programs of each package that has a directory
     /// `tests`.
     pub fn program(&self, name: &str) -> Result<&Path, String> {
-        let found = self.programs.iter().find(|program| program.name == name);
-        found
-            .map(|program| program.path.as_path())
-            .ok_or(format!("cargo has not built the program {name}"))
+        let path = self.programs.get(name).map(PathBuf::as_path);
+        path.ok_or(format!("cargo has not built the program {name}"))
     }
 }
 
@@ -273,26 +254,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_of_cargo_are_sorted() {
+    fn programs_and_warnings_are_read_from_the_messages_of_cargo() {
         let mut built = TestBuild::default();
-        for (name, kind, test) in [("a", "lib", true), ("b", "example", false), ("c", "bin", false)]
-        {
-            let message = json!({
-                "manifest_path": "p/Cargo.toml", "executable": name,
-                "target": { "name": name, "kind": [kind] }, "profile": { "test": test },
+        for (path, is_test) in [("program", false), ("tests-of-the-program", true)] {
+            let artifact = json!({
+                "executable": path, "target": { "name": "a" }, "profile": { "test": is_test },
             });
-            built.read(&message.to_string());
-            built.read(
-                r#"{"message": {"level": "warning", "rendered": "unused"}, "executable": null}"#,
-            );
+            built.read(&artifact.to_string());
+            built.read(r#"{"message": {"level": "warning", "rendered": "unused"}}"#);
         }
-        let program =
-            |name: &str| Program { name: name.to_owned(), path: name.into(), package: "p".into() };
-        assert_eq!(
-            (&built.tests[..], &built.examples[..]),
-            (&[program("a")][..], &[program("b")][..])
-        );
-        assert_eq!(built.program("c"), Ok(Path::new("c")));
+
+        assert_eq!(built.program("a"), Ok(Path::new("program")));
         assert_eq!(built.warnings, ["unused"]);
     }
 }

@@ -1,22 +1,29 @@
 //! Checks the licenses, bans, sources and known vulnerabilities of all dependencies with
 //! `cargo-deny`.
 
-use crate::summary::{TestSummary, counted};
 use crate::tool::Tool;
-use crate::workspace::Workspace;
+use crate::workspace::{Workspace, run_or};
 
 const CARGO_DENY: Tool = Tool { name: "cargo-deny", version: "0.20.2", options: &[] };
 
-/// Runs the checks. The one for vulnerabilities is skipped if their database can't be downloaded.
-pub fn check(workspace: &Workspace) -> Result<TestSummary, String> {
+/// Whether the dependencies were compared with the database of known vulnerabilities.
+pub enum Advisories {
+    Checked,
+    /// The database could not be downloaded.
+    Unavailable,
+}
+
+/// Runs the checks. The error says which of them has failed.
+pub fn check(workspace: &Workspace) -> Result<Advisories, String> {
     CARGO_DENY.install(workspace)?;
-    let run = |words: &[&str]| counted(CARGO_DENY.command(workspace).args(words));
-    let mut summary = run(&["check", "licenses", "bans", "sources"])?;
-    if run(&["fetch", "db"])? == TestSummary::PASSED {
-        summary.add(run(&["check", "advisories"])?);
-    } else {
-        println!("advisories were NOT checked: their database can't be downloaded");
-        summary.add(TestSummary::SKIPPED);
+    let run = |words: &[&str]| {
+        let failure = format!("`cargo deny {}` failed", words.join(" "));
+        run_or(CARGO_DENY.command(workspace).args(words), &failure)
+    };
+
+    run(&["check", "licenses", "bans", "sources"])?;
+    if run(&["fetch", "db"]).is_err() {
+        return Ok(Advisories::Unavailable);
     }
-    Ok(summary)
+    run(&["check", "advisories"]).map(|()| Advisories::Checked)
 }

@@ -11,7 +11,6 @@ use std::sync::Mutex;
 use std::{iter, thread};
 
 use crate::arguments::Arguments;
-use crate::summary::TestSummary;
 use crate::workspace::{Workspace, run, run_or};
 use crate::{files, setup};
 
@@ -92,17 +91,18 @@ pub fn fuzz(workspace: &Workspace, words: &[String]) -> Result<(), String> {
     }
     let jobs = arguments.number("--jobs", cores())?;
     let runs = fuzzer.run_all(&chosen, arguments.number("--seconds", SECONDS)?, jobs);
-    let summary = report(&runs);
-    println!("{}", summary.line());
-    if summary.failed == 0 { Ok(()) } else { Err(String::new()) }
+    report(&runs)
 }
 
-/// Prints a line for each target, and counts the targets.
-pub fn report(runs: &[Run]) -> TestSummary {
+/// Prints a line for each target. Fails if any target has failed.
+pub fn report(runs: &[Run]) -> Result<(), String> {
     println!();
     runs.iter().for_each(|run| println!("{}", run.line()));
-    let failed = runs.iter().filter(|run| run.failure.is_some()).count() as u64;
-    TestSummary { passed: runs.len() as u64 - failed, failed, skipped: 0 }
+
+    match runs.iter().filter(|run| run.failure.is_some()).count() {
+        0 => Ok(()),
+        failed => Err(format!("{failed} of {} fuzz targets failed", runs.len())),
+    }
 }
 
 /// Number of targets that can run at the same time.

@@ -10,7 +10,6 @@ mod docs;
 mod files;
 mod fuzz;
 mod package;
-mod pool;
 mod progress;
 mod rocksdb;
 mod setup;
@@ -18,7 +17,6 @@ mod sim;
 mod soak;
 mod steps;
 mod suites;
-mod summary;
 mod tiers;
 mod tool;
 mod up;
@@ -45,7 +43,7 @@ Checks and tests
   check                    check the source rules (imports, links, mutations)
   fix                      format the code
   test                     format, source rules, lints, tests, the simulator, and real processes that are
-                           killed; ends with `N passed, N failed, N skipped`
+                           killed; the last line counts the steps: `N passed, N failed, N skipped`
      --ci                  also the slow tests, those that need root or etcd, partitions, power cuts, and the
                            comparison with etcd's responses
      --all                 also other clients, packages, every jepsen suite, every mutation, fuzzing and

@@ -5,21 +5,45 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Instant;
 
+use test_kit::LOGS_VARIABLE;
+
 use crate::arguments::Arguments;
 use crate::builds::{self, Integrations, TestBuild};
+use crate::deny::Advisories;
 use crate::fuzz::{self, Fuzzer};
 use crate::setup::{
     self, BROWSER, CONTAINERD, DISK_TOOLS, GO, JSONNET, MINIO, NETWORK_TOOLS, NODE, Need, OPENSSL,
     PACKAGERS, PROTOC, PYTHON, ROOT, STRACE, VALGRIND,
 };
 use crate::suites::Suites;
-use crate::summary::{TestSummary, counted};
-use crate::tiers::{self, Tier};
-use crate::workspace::Workspace;
-use crate::{bench, check, deny, docs, files, package, pool, progress, sim, up};
+use crate::tiers::Tier;
+use crate::workspace::{Workspace, run as output, run_or};
+use crate::{bench, check, deny, docs, files, package, progress, sim, up};
 
-/// The result of a step. An error counts as one failed test.
-type Outcome = Result<TestSummary, String>;
+/// How a step has ended, unless it has failed.
+#[derive(Debug)]
+enum Verdict {
+    Passed,
+    /// The step, or a part of it, could not run for this reason.
+    Skipped(String),
+}
+
+/// The result of a step. The error says why it has failed.
+type Outcome = Result<Verdict, String>;
+
+/// The numbers of steps with each result.
+#[derive(Clone, Copy, Default)]
+struct StepCounts {
+    passed: usize,
+    failed: usize,
+    skipped: usize,
+}
+
+impl StepCounts {
+    fn is_success(self, tier: Tier) -> bool {
+        self.failed == 0 && (self.skipped == 0 || tier < Tier::All)
+    }
+}
 
 /// A step: its name, what it needs besides the compilers, and what it does.
 struct Step(&'static str, &'static [&'static Need], fn(&Run) -> Outcome);
@@ -27,28 +51,35 @@ struct Step(&'static str, &'static [&'static Need], fn(&Run) -> Outcome);
 /// The names of the steps without which the following ones can't run begin with this word.
 const BUILD: &str = "build";
 /// The name of the step that `--filter` selects.
-const TESTS: &str = "tests and examples of the workspace";
+const TESTS: &str = "tests of the workspace";
 /// The steps that `--bin` selects.
 const FOR_BINARY: &str =
     "has no hooks,the guide,responses of etcd,every jepsen suite,Porcupine,upgrade from";
 
 const TEST: &[Step] = &[
-    Step("format", &[], |run| counted(run.workspace.cargo().args(["fmt", "--all", "--check"]))),
+    Step("format", &[], |run| succeeds(run.workspace.cargo().args(["fmt", "--all", "--check"]))),
     Step("source rules", &[], |run| passed(check::run(run.workspace))),
     Step("build with test hooks", &[], |run| passed(run.build())),
     Step("lints", &[], |run| run.lints()),
-    Step(TESTS, &[], |run| run.pool(false)),
+    Step(TESTS, &[], |run| match run.filter {
+        "" => {
+            // Without a cache, a test that needs etcd fails even on a machine that has Go.
+            let no_cache = "/dev/null/a test that needs etcd must be marked as ignored";
+            succeeds(run.cargo_test()?.env("RAFT_KV_CACHE", no_cache))
+        }
+        filter => run.filtered_tests(filter),
+    }),
 ];
 
 const CI: &[Step] = &[
     // Only these tests have a file in their name. `--doc` would also compile `raft-kv-features`.
     Step("examples in doc comments", &[], |run| {
         let mut command = builds::cargo_test(run.workspace, run.tier);
-        counted(command.args(["--no-fail-fast", "--quiet", "--", ".rs"]))
+        succeeds(command.args(["--no-fail-fast", "--quiet", "--", ".rs"]))
     }),
     // The tests of the simulator have run the seeds below 12.
     Step("simulator, 24 seeds", &[], |run| {
-        counted(run.program("sim")?.args(["--start=12", "--seeds=24"]))
+        succeeds(run.program("sim")?.args(["--start=12", "--seeds=24"]))
     }),
     Step("build as shipped", &[], |run| passed(run.shipped())),
     Step("the shipped program has no hooks", &[], |run| run.hooks()),
@@ -65,12 +96,12 @@ const CI: &[Step] = &[
         )
     }),
     Step(
-        "tests that need tools or root",
+        "slow tests, and tests that need tools or root",
         &[&ROOT, &GO, &OPENSSL, &DISK_TOOLS, &NETWORK_TOOLS, &STRACE],
         |run| {
             eprintln!("building etcd, unless the cache has it");
             test_kit::etcdctl()?;
-            run.pool(true)
+            succeeds(run.cargo_test()?.args(["--ignored", run.filter]))
         },
     ),
     Step(
@@ -133,7 +164,7 @@ const ALL: &[Step] = &[
     Step("every jepsen suite", setup::SUITES, |run| {
         // The suite `memory` needs an optimized binary.
         let server = run.binary.clone().map_or_else(|| builds::release(run.workspace), Ok)?;
-        Ok(Suites::build(run.workspace, run.tier, server)?.run_all())
+        passed(Suites::build(run.workspace, run.tier, server)?.run_all())
     }),
     Step("Porcupine accepts a history, and rejects that of a mutation", &[&GO], |run| {
         run.porcupine(&run.shipped()?, "", "Ok")?;
@@ -147,7 +178,7 @@ const ALL: &[Step] = &[
         let output = command.env("RAFT_KV_MUTATION", stringify!(StayWithHungManager)).output();
         let verdicts = String::from_utf8_lossy(&output.map_err(|error| error.to_string())?.stdout)
             .into_owned();
-        if verdicts.contains("the healthy task") { Ok(TestSummary::PASSED) } else { Err(verdicts) }
+        if verdicts.contains("the healthy task") { Ok(Verdict::Passed) } else { Err(verdicts) }
     }),
     Step("upgrade from the commit of the newest fixture", &[], |run| {
         let earlier = builds::of_newest_fixture(run.workspace)?;
@@ -155,10 +186,10 @@ const ALL: &[Step] = &[
         let mut command = run.program("jepsen")?;
         command.arg("--bin").arg(earlier).arg("--other-bin").arg(shipped);
         command.arg("--workload=register,append,set,lease,tasks,workers");
-        counted(command.args(["--seconds=30", "--nemesis=upgrade-all"]))
+        succeeds(command.args(["--seconds=30", "--nemesis=upgrade-all"]))
     }),
     Step("the programs in the documentation, with the newest crates", &[], |run| {
-        counted(&mut docs::linked_program(run.workspace)?)
+        succeeds(&mut docs::linked_program(run.workspace)?)
     }),
     Step("documentation without warnings", &[], |run| {
         let mut command = run.workspace.cargo();
@@ -169,38 +200,53 @@ const ALL: &[Step] = &[
             "--features=integrations",
             "--no-deps",
         ]);
-        counted(command.env("RUSTDOCFLAGS", "-D warnings"))
+        succeeds(command.env("RUSTDOCFLAGS", "-D warnings"))
     }),
     Step("documentation site", &[], |run| passed(docs::build(run.workspace))),
     Step("simulator, 500 seeds", &[], |run| {
         // It has test hooks, but is optimized. If it read this variable, seeds would fail.
-        counted(
+        succeeds(
             sim::command(run.workspace, &["--seeds", "500"])?.env("RAFT_KV_MUTATION", "SkipFsync"),
         )
     }),
     Step("simulator with all features together, 300 seeds", &[], |run| {
-        counted(&mut sim::command(run.workspace, &["--seeds", "300", "--together"])?)
+        succeeds(&mut sim::command(run.workspace, &["--seeds", "300", "--together"])?)
     }),
     Step("every mutation of the simulator", &[], |run| {
-        counted(&mut sim::command(run.workspace, &["--mutation"])?)
+        succeeds(&mut sim::command(run.workspace, &["--mutation"])?)
     }),
     Step("simulated managers and workers, 200 seeds", &[], |run| {
         let mut command = run.workspace.cargo();
-        counted(command.args(["test", "--release", "-p", sim::PACKAGE, "--test", "managers"]))
+        succeeds(command.args([
+            "test",
+            "--release",
+            "-p",
+            sim::PACKAGE,
+            "--test",
+            "managers",
+            "--",
+            "--include-ignored",
+        ]))
     }),
     Step("every fuzz target, 20 s", &[], |run| {
         let targets = fuzz::targets(&run.workspace.root)?;
-        Ok(fuzz::report(&Fuzzer::build(run.workspace)?.run_all(&targets, 20, fuzz::cores())))
+        passed(fuzz::report(&Fuzzer::build(run.workspace)?.run_all(&targets, 20, fuzz::cores())))
     }),
     Step("licenses, bans, sources and advisories of dependencies", &[], |run| {
-        deny::check(run.workspace)
+        Ok(match deny::check(run.workspace)? {
+            Advisories::Checked => Verdict::Passed,
+            Advisories::Unavailable => Verdict::Skipped(
+                "the advisories were NOT checked, because their database can't be downloaded"
+                    .into(),
+            ),
+        })
     }),
     Step("instruction counts of the hot paths", &[&VALGRIND], |run| {
-        counted(&mut bench::command(run.workspace, &["counts"])?)
+        succeeds(&mut bench::command(run.workspace, &["counts"])?)
     }),
     Step("memory with four million keys", &[], |run| {
         let words = ["scale", "--keys=4000000", "--scattered", "--max-memory=512"];
-        counted(&mut bench::command(run.workspace, &words)?)
+        succeeds(&mut bench::command(run.workspace, &words)?)
     }),
     // This is the last step, because the tour catches Ctrl-C.
     Step("local cluster with managers and workers", &[], |run| {
@@ -227,60 +273,37 @@ pub fn test(workspace: &Workspace, words: &[String]) -> Result<(), String> {
     setup::install(&needs)?;
     eprintln!("build cache: {}", workspace.target.display());
 
-    let (mut total, mut lines, mut is_built) = (TestSummary::default(), vec![], true);
+    let (mut counts, mut lines, mut is_built) = (StepCounts::default(), vec![], true);
     for (number, Step(name, needs, action)) in steps.iter().enumerate() {
         eprintln!("\n== [{}/{}] {name}", number + 1, steps.len());
         let started = Instant::now();
-        let (summary, detail) = match setup::unavailable(needs) {
-            Some(what) => (TestSummary::SKIPPED, format!("it needs {what}")),
-            None if !is_built => (TestSummary::SKIPPED, "a build has failed".to_owned()),
-            None => {
-                action(&run).map_or_else(|why| (TestSummary::FAILED, why), |all| (all, all.line()))
-            }
+        let outcome = match setup::unavailable(needs) {
+            Some(what) => Ok(Verdict::Skipped(format!("it needs {what}"))),
+            None if !is_built => Ok(Verdict::Skipped("a build has failed".to_owned())),
+            None => action(&run),
         };
-        is_built &= !(name.starts_with(BUILD) && summary.failed > 0);
-        total.add(summary);
-        let line = format!(
-            "{:8} {:7.1} s  {name}: {detail}",
-            summary.verdict(),
-            started.elapsed().as_secs_f64()
-        );
+        is_built &= !(name.starts_with(BUILD) && outcome.is_err());
+
+        let (count, word, detail) = match outcome {
+            Ok(Verdict::Passed) => (&mut counts.passed, "ok", String::new()),
+            Ok(Verdict::Skipped(why)) => (&mut counts.skipped, "skipped", format!(": {why}")),
+            Err(why) => (&mut counts.failed, "FAILED", format!(": {why}")),
+        };
+        *count += 1;
+        let line = format!("{word:8} {:7.1} s  {name}{detail}", started.elapsed().as_secs_f64());
         eprintln!("== {line}");
         lines.push(line);
     }
+
     println!("\nsteps, {:.0} s in total:", began.elapsed().as_secs_f64());
     lines.iter().for_each(|line| println!("  {line}"));
-    if words.is_empty()
-        && is_built
-        && let Ok(all) = tests_in_sources(workspace)
-    {
-        let more = all.saturating_sub(total.passed + total.failed);
+    if words.is_empty() {
         println!(
-            "`cargo xtask test --ci` adds about {} tests, and faults of disks and networks",
-            more / 10 * 10
+            "`cargo xtask test --ci` adds the ignored tests, and faults of disks and networks"
         );
     }
-    println!("\n{}", total.line());
-    if is_success(total, tier) { Ok(()) } else { Err(String::new()) }
-}
-
-/// The number of tests that CI runs. Listing them would need its build.
-fn tests_in_sources(workspace: &Workspace) -> Result<u64, String> {
-    let is_test = |line: &&str| {
-        ["#[test]", "#[tokio::test"].iter().any(|it| line.trim_start().starts_with(it))
-    };
-
-    let mut tests = 0;
-    for path in check::files(&workspace.root)? {
-        if path.ends_with(".rs") && !path.starts_with("benches/") {
-            tests += files::read(&workspace.root.join(path))?.lines().filter(is_test).count();
-        }
-    }
-    Ok(tests as u64)
-}
-
-fn is_success(total: TestSummary, tier: Tier) -> bool {
-    total.failed == 0 && (total.skipped == 0 || tier < Tier::All)
+    println!("\n{} passed, {} failed, {} skipped", counts.passed, counts.failed, counts.skipped);
+    if counts.is_success(tier) { Ok(()) } else { Err(String::new()) }
 }
 
 /// The steps that the arguments ask for, and the tier that contains them all.
@@ -335,26 +358,43 @@ impl Run<'_> {
         let warnings = self.build()?.warnings;
         warnings.iter().for_each(|warning| eprint!("{warning}"));
         if warnings.is_empty() {
-            Ok(TestSummary::PASSED)
+            Ok(Verdict::Passed)
         } else {
             Err("the warnings are above".to_owned())
         }
     }
 
-    /// Runs the tests that need tools, or all others.
-    fn pool(&self, with_tools: bool) -> Outcome {
-        let mut tests = pool::list(self.workspace, &self.build()?)?;
-        tiers::check_patterns(&Vec::from_iter(tests.iter().map(|test| test.name.as_str())))?;
-        tests.retain(|test| self.tier.runs(&test.name) || !self.filter.is_empty());
-        tests.retain(|test| test.needs_tools == with_tools && test.name.contains(self.filter));
-        pool::run_all(tests, &self.workspace.target)
+    /// `cargo test` for all tests but those in doc comments. Further arguments go to the tests.
+    fn cargo_test(&self) -> Result<Command, String> {
+        // This also prepares RocksDB, in case the step for the build was not selected.
+        self.build()?;
+
+        let mut command = builds::cargo_test(self.workspace, self.tier);
+        command.args(["--tests", "--no-fail-fast", "--", "--quiet"]);
+        command.env(LOGS_VARIABLE, self.workspace.target.join("test-logs"));
+        if std::env::var_os("RUST_TEST_THREADS").is_none() {
+            // Tests of whole members spend half of their time waiting for elections and timeouts.
+            let cores = std::thread::available_parallelism().map_or(1, usize::from);
+            command.env("RUST_TEST_THREADS", (2 * cores).to_string());
+        }
+        Ok(command)
+    }
+
+    /// Runs the tests with `filter` in their name, even if they are marked as ignored.
+    fn filtered_tests(&self, filter: &str) -> Outcome {
+        // Cargo succeeds if a misspelled filter selects nothing.
+        let listed = output(self.cargo_test()?.args(["--include-ignored", "--list", filter]))?;
+        if !listed.contains(": test") {
+            return Err(format!("no test has {filter:?} in its name"));
+        }
+        succeeds(self.cargo_test()?.args(["--include-ignored", filter]))
     }
 
     /// Also searches the program that has hooks, which shows that the search can find them.
     fn hooks(&self) -> Outcome {
         builds::reject_test_hooks(&self.shipped()?)?;
         if builds::has_test_hooks(self.build()?.program("raft-kv")?)? {
-            Ok(TestSummary::PASSED)
+            Ok(Verdict::Passed)
         } else {
             Err("no hooks were found in the program that is built with them".to_owned())
         }
@@ -368,7 +408,7 @@ impl Run<'_> {
     /// Runs a program that tests `raft-kv` as it is shipped.
     fn against_shipped(&self, program: &str, words: &[&str]) -> Outcome {
         let shipped = self.shipped()?;
-        counted(self.program(program)?.arg("--bin").arg(shipped).args(words))
+        succeeds(self.program(program)?.arg("--bin").arg(shipped).args(words))
     }
 
     /// Records a history of registers, and compares Porcupine's verdict with the expected one.
@@ -398,7 +438,7 @@ impl Run<'_> {
     fn guides(&self, pages: &[&str]) -> Outcome {
         let etcd = PathBuf::from(test_kit::etcdctl()?.get_program()).with_file_name("");
         let mut command = self.workspace.program(&self.workspace.root.join("jepsen/guides/run"));
-        counted(command.arg(self.shipped()?).arg(etcd).args(pages))
+        succeeds(command.arg(self.shipped()?).arg(etcd).args(pages))
     }
 
     /// Runs other projects' clients. The packages that they install are kept in the build cache.
@@ -408,9 +448,14 @@ impl Run<'_> {
     }
 }
 
-/// Counts a step without tests of its own as one test.
+/// The outcome of a step that has passed unless `result` is an error.
 fn passed<T>(result: Result<T, String>) -> Outcome {
-    result.map(|_| TestSummary::PASSED)
+    result.map(|_| Verdict::Passed)
+}
+
+/// Runs a command that prints its own results, and passes if it exits with 0.
+fn succeeds(command: &mut Command) -> Outcome {
+    passed(run_or(command, "the details are above"))
 }
 
 #[cfg(test)]
@@ -446,13 +491,10 @@ mod tests {
 
     #[test]
     fn a_skipped_step_fails_only_the_last_tier() {
-        assert!(
-            is_success(TestSummary::SKIPPED, Tier::Ci)
-                && !is_success(TestSummary::SKIPPED, Tier::All)
-        );
-        assert!(
-            is_success(TestSummary::PASSED, Tier::All)
-                && !is_success(TestSummary::FAILED, Tier::Test)
-        );
+        let passed = StepCounts { passed: 1, ..StepCounts::default() };
+        let skipped = StepCounts { skipped: 1, ..passed };
+        assert!(passed.is_success(Tier::All));
+        assert!(skipped.is_success(Tier::Ci) && !skipped.is_success(Tier::All));
+        assert!(!StepCounts { failed: 1, ..passed }.is_success(Tier::Test));
     }
 }

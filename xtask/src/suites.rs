@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use crate::builds::TestBuild;
-use crate::summary::TestSummary;
 use crate::tiers::Tier;
 use crate::workspace::{Workspace, now, run, run_or};
 use crate::{files, setup};
@@ -49,19 +48,21 @@ impl Suites {
         }
     }
 
-    /// Runs every suite once, with a new seed.
-    pub fn run_all(&self) -> TestSummary {
+    /// Runs every suite once, with a new seed. The error names the suites that have failed.
+    pub fn run_all(&self) -> Result<(), String> {
         let seed = now();
-        let mut summary = TestSummary::default();
+        let mut failed = Vec::new();
         for name in &self.names {
             eprintln!("-- suite {name}");
             let dir = std::env::temp_dir().join(format!("jepsen-{name}-{seed}"));
             let (activity, ended) = self.run(name, seed, &dir, None);
             println!("   {} operations checked, {} faults", activity.operations, activity.faults);
-            let ended = ended.inspect_err(|why| println!("FAILED  {name}: {why}"));
-            summary.add(if ended.is_ok() { TestSummary::PASSED } else { TestSummary::FAILED });
+            if let Err(why) = ended {
+                println!("FAILED  {name}: {why}");
+                failed.push(name.as_str());
+            }
         }
-        summary
+        if failed.is_empty() { Ok(()) } else { Err(format!("failed: {}", failed.join(", "))) }
     }
 
     /// Runs one suite in the empty directory `dir`, which is removed if the run succeeds. The

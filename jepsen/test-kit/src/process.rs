@@ -13,7 +13,6 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::LazyLock;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::mpsc::{Sender, channel};
 use std::time::Duration;
 use std::{env, thread};
@@ -22,15 +21,13 @@ use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use serde_json::Value;
 
+use crate::failure_logs;
 use crate::output::CommandOutput;
 use crate::wait::{LIMIT, interrupt, poll, wait_for};
 
 /// Children do not inherit variables that begin like this, because they configure `raft-kv`, `etcd`
 /// and `etcdctl`.
 const SETTINGS: [&str; 2] = ["RAFT_KV_", "ETCD"];
-/// The variable with a directory in which the messages of each process are kept. `cargo xtask test`
-/// sets it.
-pub const LOGS_VARIABLE: &str = "RAFT_KV_TEST_LOGS";
 /// Lines of a log that are shown when its process fails.
 const LOG_TAIL: usize = 15;
 
@@ -59,7 +56,7 @@ impl Process {
     /// # Errors
     /// See [`start`](Self::start).
     pub fn start_with_input(command: &Command, input: &[u8]) -> Result<Self, String> {
-        let files = || Ok([memory_file(input)?, memory_file(&[])?, log_file(command)?]);
+        let files = || Ok([memory_file(input)?, memory_file(&[])?, memory_file(&[])?]);
         let [stdin, out, log] =
             files().map_err(|error: io::Error| format!("the files for its output: {error}"))?;
         let child = spawn(command, false, stdin.1.into(), out.0, log.0)?;
@@ -267,7 +264,9 @@ impl Process {
 impl Drop for Process {
     fn drop(&mut self) {
         self.kill();
+
         // Its log may be in memory, or in a directory that the failing test removes.
+        failure_logs::remember(&self.name, self.stderr.file.get_ref());
         if std::thread::panicking() {
             eprintln!("{} was ended by the failure{}", self.name, self.tail());
         }
@@ -301,19 +300,6 @@ impl LineReader {
     fn take(&mut self) -> String {
         String::from_utf8_lossy(&std::mem::take(&mut self.line)).into_owned()
     }
-}
-
-/// The file for the messages of a process, to write and to read. One that is kept begins with the
-/// command.
-fn log_file(command: &Command) -> io::Result<(File, File)> {
-    static STARTED: AtomicU32 = AtomicU32::new(0);
-    let Some(logs) = env::var_os(LOGS_VARIABLE) else { return memory_file(&[]) };
-    let path = Path::new(&logs).join(format!("{:04}.log", STARTED.fetch_add(1, Ordering::Relaxed)));
-    let mut log = File::options().create(true).append(true).open(&path)?;
-    writeln!(log, "$ {}", shown(command))?;
-    let mut reader = File::open(path)?;
-    reader.seek(SeekFrom::End(0))?;
-    Ok((log, reader))
 }
 
 /// Runs a command to its end.

@@ -76,6 +76,24 @@ fn a_panic_kills_children_even_if_they_are_paused() {
 const OWNER: &str = "RAFT_KV_OWNER";
 
 #[test]
+fn a_failed_test_keeps_the_logs_of_its_ended_and_running_processes() {
+    let failing_test = std::thread::Builder::new().name("fails".into()).spawn(|| {
+        Process::start(&sh("echo ended >&2")).unwrap().finish().unwrap();
+        let mut running = Process::start(&sh("echo running >&2; exec sleep 600")).unwrap();
+        running.next_message("running").unwrap();
+        panic!("the test fails");
+    });
+    failing_test.unwrap().join().unwrap_err();
+
+    let default = std::env::temp_dir().join("raft-kv-test-logs");
+    let root = std::env::var_os(test_kit::LOGS_VARIABLE).map_or(default, Into::into);
+    let dir = root.join(format!("fails-{}", std::process::id()));
+    let log = |name| std::fs::read_to_string(dir.join(name)).unwrap();
+    assert!(log("0001.log").ends_with("\nended\n") && log("0002.log").ends_with("\nrunning\n"));
+    std::fs::remove_dir_all(&dir).unwrap();
+}
+
+#[test]
 fn children_end_with_a_killed_process() {
     if std::env::var_os(OWNER).is_some() {
         // The thread that starts a child may end before it.

@@ -131,6 +131,7 @@ async fn restored(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn every_revision_of_an_archive_can_be_restored() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a", "b", "c"]).await;
@@ -186,6 +187,7 @@ async fn every_revision_of_an_archive_can_be_restored() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn restoring_to_a_time_selects_the_right_revision() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a"]).await;
@@ -227,6 +229,7 @@ async fn restoring_to_a_time_selects_the_right_revision() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn changes_without_a_revision_are_restored_and_later_revocations_are_kept() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a"]).await;
@@ -283,6 +286,7 @@ async fn admits(node: &Node, credentials: &Credentials) -> bool {
 
 /// The renewals follow each other at once, so several are in the same second.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_restored_cluster_accepts_newer_certificates_and_no_older_ones() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a"]).await;
@@ -303,6 +307,7 @@ async fn a_restored_cluster_accepts_newer_certificates_and_no_older_ones() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_rotation_continues_after_a_restore_from_a_backup_and_from_an_archive() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a"]).await;
@@ -338,6 +343,7 @@ async fn a_rotation_continues_after_a_restore_from_a_backup_and_from_an_archive(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn history_compacted_before_archiving_is_reported_as_a_gap() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a"]).await;
@@ -387,6 +393,7 @@ async fn history_compacted_before_archiving_is_reported_as_a_gap() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn an_archiver_that_falls_behind_the_retention_starts_again() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a"]).await;
@@ -412,6 +419,7 @@ async fn an_archiver_that_falls_behind_the_retention_starts_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn damaged_archives_are_detected_and_not_continued() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a", "b"]).await;
@@ -541,6 +549,7 @@ async fn damaged_archives_are_detected_and_not_continued() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn an_archiver_reports_and_replaces_removed_files() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a"]).await;
@@ -615,6 +624,7 @@ async fn an_archiver_reports_and_replaces_removed_files() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn expired_backups_are_removed_in_complete_chains() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a"]).await;

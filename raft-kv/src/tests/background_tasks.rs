@@ -34,6 +34,7 @@ async fn alerts(node: &Node) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn tasks_that_fail_or_hang_are_reported_until_they_work() {
     let dir = tempfile::tempdir().unwrap();
     let mut nodes = cluster(dir.path(), &["a", "b"]).await;
@@ -83,6 +84,7 @@ async fn tasks_that_fail_or_hang_are_reported_until_they_work() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn failure_of_the_task_for_alerts_is_an_alert() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a"]).await;
@@ -94,6 +96,7 @@ async fn failure_of_the_task_for_alerts_is_an_alert() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_task_that_panics_stops_its_member() {
     let dir = tempfile::tempdir().unwrap();
     let node = cluster(dir.path(), &["a"]).await.remove(0);
@@ -104,6 +107,7 @@ async fn a_task_that_panics_stops_its_member() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_panic_in_the_connections_stops_the_member() {
     let dir = tempfile::tempdir().unwrap();
     let node = cluster(dir.path(), &["a"]).await.remove(0);
@@ -114,6 +118,7 @@ async fn a_panic_in_the_connections_stops_the_member() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_member_that_receives_a_snapshot_is_catching_up() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a"]).await;

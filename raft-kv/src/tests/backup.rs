@@ -61,6 +61,7 @@ pub async fn replayed(client: &Client, to: Revision) -> BTreeMap<Bytes, KeyValue
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_second_restore_reuses_no_revision_and_no_term() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::create(config(dir.path(), "old")).await.unwrap();
@@ -102,6 +103,7 @@ pub fn writer(client: Client, number: u64, stop: Arc<AtomicBool>) -> tokio::task
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_backup_under_load_is_consistent() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a", "b", "c"]).await;
@@ -154,6 +156,7 @@ async fn a_backup_under_load_is_consistent() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn an_encrypted_backup_keeps_the_root_and_known_clients() {
     let dir = tempfile::tempdir().unwrap();
     let mut nodes = cluster(dir.path(), &["a", "b"]).await;
@@ -240,6 +243,7 @@ async fn an_encrypted_backup_keeps_the_root_and_known_clients() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn damaged_backups_are_rejected_and_existing_data_is_kept() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a"]).await;
@@ -291,6 +295,7 @@ async fn damaged_backups_are_rejected_and_existing_data_is_kept() {
 /// A file can be damaged between the member's check and its copy. The checksums of the backup are
 /// then right.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_backup_with_a_damaged_data_file_is_not_restored() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a"]).await;
@@ -315,6 +320,7 @@ async fn a_backup_with_a_damaged_data_file_is_not_restored() {
 /// Users and passwords are restored only if the secrets can be decrypted. A locked cluster stays
 /// locked.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_locked_cluster_stays_locked_and_users_keep_their_passwords() {
     use crate::auth::{AuthChange, hash_password};
     use crate::config::UnlockMode;
@@ -375,6 +381,7 @@ async fn a_locked_cluster_stays_locked_and_users_keep_their_passwords() {
 
 /// The full backup has none of the data keys that the secrets are sealed with in the end.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn an_archive_has_the_data_keys_and_changes_without_a_revision() {
     use crate::auth::{AuthChange, hash_password};
     use crate::config::UnlockMode;

@@ -77,12 +77,14 @@ async fn through_rotations(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_renewing_client_survives_root_rotations() {
     through_rotations(&["a", "b", "c"], 3, 60, false).await.unwrap();
 }
 
 /// After a key compromise, the old certificate is rejected at once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_client_uses_its_renewed_certificate_at_once() {
     through_rotations(&["a"], 1, 60, true).await.unwrap();
 }
@@ -91,6 +93,7 @@ async fn a_client_uses_its_renewed_certificate_at_once() {
 /// got several for the same key, of which the cluster had not seen the last. The rotation then
 /// waited for its deadline and excluded them. Found by the `trust` suite of jepsen.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn clients_that_share_a_certificate_all_get_the_new_root() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a", "b", "c"]).await;
@@ -112,6 +115,7 @@ async fn clients_that_share_a_certificate_all_get_the_new_root() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_watch_continues_on_another_member() {
     let dir = tempfile::tempdir().unwrap();
     let mut nodes = cluster(dir.path(), &["a", "b", "c"]).await;
@@ -128,6 +132,7 @@ async fn a_watch_continues_on_another_member() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_certificate_is_renewed_in_time() {
     let dir = tempfile::tempdir().unwrap();
     let tuning = tuning().leaf_validity(Duration::from_secs(6));
@@ -146,6 +151,7 @@ async fn a_certificate_is_renewed_in_time() {
 /// The certificates name the first cluster, and its root. Both are replaced before they are used
 /// again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn certificates_outlive_restores_a_recovery_and_rotations() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = cluster(dir.path(), &["a"]).await.remove(0);
@@ -216,6 +222,7 @@ async fn an_older_certificate_is_renewed() -> bool {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_certificate_that_is_not_the_newest_is_not_renewed() {
     assert!(!an_older_certificate_is_renewed().await);
 }
@@ -223,6 +230,7 @@ async fn a_certificate_that_is_not_the_newest_is_not_renewed() {
 /// If the response of a renewal is lost, the request is repeated with the same key and the old
 /// certificate.
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_renewal_can_be_repeated_after_a_lost_response() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a"]).await;

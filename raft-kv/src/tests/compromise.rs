@@ -44,12 +44,14 @@ async fn the_token_alone_enrolls() -> bool {
 }
 
 #[test]
+#[ignore = "slow"]
 fn with_autolock_a_token_for_members_needs_the_unlock_key() {
     assert!(!block_on(the_token_alone_enrolls()));
 }
 
 /// The services for gRPC and JSON use a member in this way.
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_replaced_certificate_grants_nothing_through_any_protocol() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a"]).await;
@@ -76,6 +78,7 @@ async fn a_replaced_certificate_grants_nothing_through_any_protocol() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_new_data_key_ends_all_logins() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a"]).await;
@@ -141,6 +144,7 @@ async fn a_secret_is_readable() -> bool {
 }
 
 #[test]
+#[ignore = "slow"]
 fn only_managers_read_a_secret() {
     assert!(!block_on(a_secret_is_readable()));
 }

@@ -33,6 +33,7 @@ fn count(range: KeyRange) -> TxnOp {
 /// Eight clients send a transaction of 8 KB that counts all keys 120 times. Each is rejected before
 /// it enters the log, so members only apply the puts of another client.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn costly_transactions_do_not_enter_the_log() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster_with_keys(dir.path()).await;
@@ -70,6 +71,7 @@ async fn costly_transactions_do_not_enter_the_log() {
 /// Ranges, conditions over ranges and large deletes work as long as they are within the limits, on
 /// every member.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn transactions_with_ranges_get_their_results() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster_with_keys(dir.path()).await;

@@ -65,6 +65,7 @@ async fn listens(config: &Config) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn members_form_one_cluster_in_any_start_order() {
     for order in [[0, 1, 2], [2, 1, 0]] {
         let dir = tempfile::tempdir().unwrap();
@@ -88,6 +89,7 @@ async fn members_form_one_cluster_in_any_start_order() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn the_first_member_returns_with_an_empty_disk() {
     let dir = tempfile::tempdir().unwrap();
     let configs = configs(dir.path(), &["a", "b", "c"]);
@@ -107,6 +109,7 @@ async fn the_first_member_returns_with_an_empty_disk() {
 
 /// The cluster calls only the second address of the list, because the first member was removed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn no_cluster_is_created_while_another_member_of_the_list_is_called() {
     let dir = tempfile::tempdir().unwrap();
     let listed = configs(dir.path(), &["a", "b"]);
@@ -151,11 +154,13 @@ async fn finds_members_that_are_not_listed() -> bool {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_member_listens_for_its_cluster_before_it_creates_one() {
     assert!(super::support::block_on(finds_members_that_are_not_listed()));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn no_create_forbids_a_cluster_also_to_the_others() {
     let dir = tempfile::tempdir().unwrap();
     let alone = Node::start(config(dir.path(), "alone").no_create(true)).await.unwrap_err();
@@ -172,6 +177,7 @@ async fn no_create_forbids_a_cluster_also_to_the_others() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_cluster_forms_if_a_read_replica_comes_first_in_the_list() {
     let dir = tempfile::tempdir().unwrap();
     let mut configs = configs(dir.path(), &["a", "b", "c"]);
@@ -237,6 +243,7 @@ async fn announce_on(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn the_first_member_creates_no_cluster_without_the_others() {
     let dir = tempfile::tempdir().unwrap();
     let configs = configs(dir.path(), &["a", "b", "c"]);
@@ -298,6 +305,7 @@ async fn the_first_member_creates_no_cluster_without_the_others() {
 
 /// Regression test: it took the members that wait for it for ones that reject its certificate.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn the_first_member_stops_just_after_it_created_the_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let configs = configs(dir.path(), &["a", "b", "c"]);
@@ -319,6 +327,7 @@ async fn the_first_member_stops_just_after_it_created_the_cluster() {
 
 /// Regression test: such members waited forever for the data of the old cluster.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn members_without_data_leave_a_cluster_that_no_longer_exists() {
     let dir = tempfile::tempdir().unwrap();
     let configs = configs(dir.path(), &["a", "b", "c"]);
@@ -349,6 +358,7 @@ async fn members_without_data_leave_a_cluster_that_no_longer_exists() {
 /// Regression test: members whose first certificates were not valid, because a clock was wrong,
 /// could not get others until they voted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn members_of_a_new_cluster_get_other_certificates() {
     let dir = tempfile::tempdir().unwrap();
     let configs = configs(dir.path(), &["a", "b", "c"]);
@@ -379,6 +389,7 @@ async fn members_of_a_new_cluster_get_other_certificates() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn members_with_a_wrong_cluster_token_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     // A list with one entry: the member is the whole cluster.
@@ -403,6 +414,7 @@ async fn members_with_a_wrong_cluster_token_are_rejected() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn the_cluster_token_enrolls_administrators() {
     let dir = tempfile::tempdir().unwrap();
     let one = configs(dir.path(), &["a"]).remove(0);
@@ -425,6 +437,7 @@ async fn the_cluster_token_enrolls_administrators() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_member_that_was_started_again_while_it_joined_can_join() {
     let dir = tempfile::tempdir().unwrap();
     let one = configs(dir.path(), &["a"]).remove(0);
@@ -449,6 +462,7 @@ async fn a_member_that_was_started_again_while_it_joined_can_join() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_member_waits_for_the_cluster_that_it_joins() {
     let dir = tempfile::tempdir().unwrap();
     let first = config(dir.path(), "a");
@@ -474,6 +488,7 @@ async fn a_member_waits_for_the_cluster_that_it_joins() {
 
 /// Regression test: a member without data could not respond to a leader that had joined after it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_new_member_gets_its_data_from_a_later_one() {
     let dir = tempfile::tempdir().unwrap();
     let a = Node::create(config(dir.path(), "a")).await.unwrap();
@@ -491,6 +506,7 @@ async fn a_new_member_gets_its_data_from_a_later_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_lost_voter_is_replaced_by_its_name_and_address() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a", "b", "c"]).await;
@@ -541,6 +557,7 @@ async fn a_lost_voter_is_replaced_by_its_name_and_address() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn members_join_a_restored_cluster_with_the_cluster_token() {
     let dir = tempfile::tempdir().unwrap();
     let old = started(&config(dir.path(), "old")).await;
@@ -562,6 +579,7 @@ async fn members_join_a_restored_cluster_with_the_cluster_token() {
 
 /// Restores a backup on all three members, as etcd's guide says, and follows the advice in the errors.
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_restore_on_every_member_makes_no_second_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let old = started(&config(dir.path(), "old")).await;

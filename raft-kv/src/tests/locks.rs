@@ -23,6 +23,7 @@ async fn can_write(client: &Client, lock: &Lock) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_lock_has_one_holder_and_waiters_survive_the_leader() {
     let mut cluster = testing::cluster(3).await.unwrap();
     let leader = cluster.leader().await;
@@ -53,6 +54,7 @@ async fn a_lock_has_one_holder_and_waiters_survive_the_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_holder_learns_that_its_lock_is_lost() {
     let mut cluster = testing::cluster(1).await.unwrap();
     let client = cluster.node(0).client();

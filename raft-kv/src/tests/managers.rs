@@ -41,6 +41,7 @@ async fn wait_for_tasks(node: &Node, count: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_controller_continues_on_the_next_leader_and_follows_a_rollback() {
     let mut cluster = testing::cluster(3).await.unwrap();
     let start =
@@ -62,6 +63,7 @@ async fn a_controller_continues_on_the_next_leader_and_follows_a_rollback() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_controller_that_blocks_its_thread_loses_the_leadership() {
     let cluster = testing::cluster(3).await.unwrap();
     let leader = cluster.node(cluster.leader().await);
@@ -80,6 +82,7 @@ async fn a_controller_that_blocks_its_thread_loses_the_leadership() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn transactions_take_effect_once_while_the_leader_crashes() {
     let mut cluster = testing::cluster(3).await.unwrap();
     let leader = cluster.leader().await;
@@ -110,6 +113,7 @@ async fn transactions_take_effect_once_while_the_leader_crashes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_stream_of_events_fails_after_a_compaction() {
     let cluster = testing::cluster(1).await.unwrap();
     let client = cluster.node(0).client();

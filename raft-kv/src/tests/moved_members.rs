@@ -49,6 +49,7 @@ async fn writable(client: &Client) {
 
 /// If the first member did not return, the cluster would lose its quorum with the second one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn members_can_be_moved_one_by_one() {
     let dir = tempfile::tempdir().unwrap();
     let mut nodes = cluster(dir.path(), &["a", "b", "c"]).await;
@@ -67,6 +68,7 @@ async fn members_can_be_moved_one_by_one() {
 
 /// Each member gets the new address of one other at most. They tell each other the rest.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn all_members_can_be_moved_at_once() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a", "b", "c"]).await;
@@ -122,6 +124,7 @@ async fn moved_without_one(dir: &Path) -> (Node, Node, PathBuf) {
 
 /// The certificates with the new host names must have the keys that the third member knows.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn member_that_was_off_while_the_others_moved_returns() {
     let dir = tempfile::tempdir().unwrap();
     let (a, b, place) = moved_without_one(dir.path()).await;
@@ -132,6 +135,7 @@ async fn member_that_was_off_while_the_others_moved_returns() {
 
 /// The third member knows neither the addresses nor the keys of the others.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn member_that_was_off_returns_with_one_address_after_a_rotation() {
     let dir = tempfile::tempdir().unwrap();
     let (a, b, place) = moved_without_one(dir.path()).await;
@@ -150,6 +154,7 @@ async fn member_that_was_off_returns_with_one_address_after_a_rotation() {
 /// The recorded addresses of the others are wrong. They send the key over connections to the right
 /// ones.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn member_that_was_off_gets_the_new_data_key() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a", "b", "c"]).await;
@@ -175,6 +180,7 @@ async fn member_that_was_off_gets_the_new_data_key() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_wrong_address_does_not_cut_a_member_off() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a", "b", "c"]).await;

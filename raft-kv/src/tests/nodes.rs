@@ -119,6 +119,7 @@ fn lasting_requests() -> Vec<Request> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn previous_certificate_gets_nothing_that_lasts() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::create(config(dir.path(), "manager-alpha")).await.unwrap();
@@ -139,6 +140,7 @@ async fn previous_certificate_gets_nothing_that_lasts() {
 
 /// A member's previous certificate is still accepted, but must not get a token.
 #[tokio::test]
+#[ignore = "slow"]
 async fn only_the_newest_certificate_gets_the_unlock_key() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::create(config(dir.path(), "manager-alpha")).await.unwrap();
@@ -160,6 +162,7 @@ async fn renew_client(node: &Node, old: &Credentials) -> Credentials {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn replaced_certificate_is_rejected_after_a_while() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::create(config(dir.path(), "manager-alpha")).await.unwrap();
@@ -189,6 +192,7 @@ async fn replaced_certificate_is_rejected_after_a_while() {
 
 /// Regression test: the returning member knows none of the keys that the others use now.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn member_accepts_certificates_that_were_renewed_while_it_was_off() {
     let dir = tempfile::tempdir().unwrap();
     let mut nodes = cluster(dir.path()).await;
@@ -236,6 +240,7 @@ async fn future_certificates_are_replaced(names: &[&str]) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn members_replace_certificates_that_are_not_valid_yet() {
     assert!(
         future_certificates_are_replaced(&["manager-alpha", "manager-bravo", "manager-charlie"])
@@ -245,6 +250,7 @@ async fn members_replace_certificates_that_are_not_valid_yet() {
 
 /// The clocks were wrong while it joined. Without data, it can't replace its certificate itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn new_member_with_a_future_certificate_gets_another_one_with_its_token() {
     let dir = tempfile::tempdir().unwrap();
     let first = config(dir.path(), "manager-alpha");
@@ -315,6 +321,7 @@ fn assert_rejected<T>(result: Result<T, Error>, part: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn new_member_serves_watches() {
     let dir = tempfile::tempdir().unwrap();
     let first = Node::create(config(dir.path(), "manager-alpha")).await.unwrap();
@@ -335,6 +342,7 @@ async fn new_member_serves_watches() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn removed_client_is_rejected_by_all_members() {
     let dir = tempfile::tempdir().unwrap();
     let mut nodes = cluster(dir.path()).await;
@@ -377,6 +385,7 @@ async fn removed_client_is_rejected_by_all_members() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn removed_member_is_rejected_by_all_others() {
     let dir = tempfile::tempdir().unwrap();
     let mut nodes = cluster(dir.path()).await;
@@ -413,6 +422,7 @@ async fn removed_member_is_rejected_by_all_others() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn forged_certificates_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path()).await;
@@ -505,6 +515,7 @@ fn secrets(node: &Node) -> Vec<Vec<u8>> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn workers_learn_nothing_about_managers() {
     let dir = tempfile::tempdir().unwrap();
     let mut nodes = cluster(dir.path()).await;
@@ -582,6 +593,7 @@ async fn workers_learn_nothing_about_managers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn removed_worker_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::create(config(dir.path(), "manager-alpha")).await.unwrap();
@@ -600,6 +612,7 @@ async fn removed_worker_is_rejected() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_burst_that_exceeds_the_share_of_its_node_is_served() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::create(config(dir.path(), "manager-alpha")).await.unwrap();
@@ -616,6 +629,7 @@ async fn a_burst_that_exceeds_the_share_of_its_node_is_served() {
 /// Regression test: the next process used to rename a RocksDB file that the previous one still had
 /// open.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn open_watch_keeps_the_data_directory_locked() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::create(config(dir.path(), "manager-alpha")).await.unwrap();
@@ -631,6 +645,7 @@ async fn open_watch_keeps_the_data_directory_locked() {
 
 /// RocksDB aborts a process that exits while a database is open.
 #[test]
+#[ignore = "slow"]
 fn a_dropped_member_leaves_no_open_database() {
     let dir = tempfile::tempdir().unwrap();
     for (name, held_for) in [("a", None), ("b", Some(0)), ("c", Some(500))] {
@@ -653,6 +668,7 @@ fn a_dropped_member_leaves_no_open_database() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn shutdown_releases_the_data_directory() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::create(config(dir.path(), "manager-alpha")).await.unwrap();

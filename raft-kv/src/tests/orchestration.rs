@@ -102,6 +102,7 @@ async fn check_raw_writes_are_rejected(node: &Node) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn the_typed_layer_works_on_a_member() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::create(config(dir.path(), "one")).await.unwrap();

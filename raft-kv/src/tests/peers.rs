@@ -40,6 +40,7 @@ async fn three(dir: &Path) -> Vec<Node> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn the_first_list_admits_each_member_once() {
     let dir = tempfile::tempdir().unwrap();
     let mut nodes = three(dir.path()).await;
@@ -56,6 +57,7 @@ async fn the_first_list_admits_each_member_once() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_peer_joins_only_other_peers_and_also_from_behind_nat() {
     let joins = |admits_peers: bool, addr: &str| {
         block_on(async {
@@ -75,6 +77,7 @@ fn a_peer_joins_only_other_peers_and_also_from_behind_nat() {
 
 /// The first member of kubeadm lists only itself.
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_member_that_lost_its_disk_serves_no_second_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let mut nodes = three(dir.path()).await;
@@ -100,6 +103,7 @@ async fn a_member_that_lost_its_disk_serves_no_second_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn an_announced_learner_keeps_its_id_and_waits_for_its_promotion() {
     let dir = tempfile::tempdir().unwrap();
     let first = Node::start(with_peers(config(dir.path(), "a"), &[])).await.unwrap();

@@ -80,6 +80,7 @@ async fn certificate(node: &Node, issued_for: IssuedFor) -> ClientCertificate {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_token_works_on_all_members_until_the_password_changes() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a", "b", "c"]).await;
@@ -153,6 +154,7 @@ async fn a_token_works_on_all_members_until_the_password_changes() {
 
 /// A client that can administer the cluster could give itself all permissions.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn only_administrators_can_administer_the_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::create(config(dir.path(), "a")).await.unwrap();
@@ -194,6 +196,7 @@ async fn only_administrators_can_administer_the_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_certificate_acts_only_as_the_user_it_was_issued_for() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::create(config(dir.path(), "a")).await.unwrap();
@@ -256,6 +259,7 @@ async fn a_certificate_acts_only_as_the_user_it_was_issued_for() {
 
 /// As in etcd, the common name is the user. Nobody becomes an administrator in this way.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_certificate_of_the_client_ca_acts_as_the_user_that_it_names() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::create(config(dir.path(), "a")).await.unwrap();
@@ -289,6 +293,7 @@ async fn a_certificate_of_the_client_ca_acts_as_the_user_that_it_names() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn alarms_and_member_records_can_be_changed_through_any_member() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a", "b"]).await;
@@ -318,6 +323,7 @@ async fn alarms_and_member_records_can_be_changed_through_any_member() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn long_lived_clients_continue_after_user_changes() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a"]).await;
@@ -343,6 +349,7 @@ async fn long_lived_clients_continue_after_user_changes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn the_history_shows_only_what_a_user_may_read() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a"]).await;
@@ -391,6 +398,7 @@ async fn the_history_shows_only_what_a_user_may_read() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn an_orchestrator_changes_tasks_and_state_but_administers_nothing() {
     use raft_kv_orchestration::KeyValueStore;
 

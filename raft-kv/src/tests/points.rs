@@ -95,6 +95,7 @@ async fn follow(mut watch: Watch, mut state: State, last: Revision) -> (State, u
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn large_rollback_is_atomic_for_readers_and_watchers() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["one", "two", "three"]).await;
@@ -183,6 +184,7 @@ async fn large_rollback_is_atomic_for_readers_and_watchers() {
 
 /// Clients choose their names.
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_client_cannot_remove_the_undo_points_of_another_with_its_name() {
     let dir = tempfile::tempdir().unwrap();
     let node = cluster(dir.path(), &["one"]).await.remove(0);

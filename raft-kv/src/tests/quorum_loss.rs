@@ -87,6 +87,7 @@ async fn compacted(client: &Client, revision: Revision) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn without_a_quorum_a_member_answers_from_its_own_state() {
     let dir = tempfile::tempdir().unwrap();
     let mut nodes = cluster(dir.path(), &["a", "b"]).await;
@@ -104,6 +105,7 @@ async fn without_a_quorum_a_member_answers_from_its_own_state() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn one_survivor_recovers_the_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let at = |name: &str| dir.path().join(name);
@@ -182,6 +184,7 @@ async fn one_survivor_recovers_the_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_member_that_still_runs_stops_after_a_recovery() {
     let dir = tempfile::tempdir().unwrap();
     let mut nodes = cluster(dir.path(), &["a", "b", "c"]).await;
@@ -225,6 +228,7 @@ async fn check_old_members_are_excluded(client: &Client, addr: &str, dirs: [&Pat
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_cluster_can_be_recovered_twice() {
     let dir = tempfile::tempdir().unwrap();
     let mut nodes = cluster(dir.path(), &["a", "b"]).await;

@@ -22,6 +22,7 @@ async fn usage(client: &Client) -> Usage {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn writes_over_the_quota_are_rejected_before_they_are_proposed() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a", "b"]).await;
@@ -68,6 +69,7 @@ async fn writes_over_the_quota_are_rejected_before_they_are_proposed() {
 
 /// Concurrent writes are accepted exactly until the quota is reached.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn concurrent_writes_never_exceed_the_quota() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a", "b"]).await;
@@ -103,6 +105,7 @@ fn with_free_space(config: Config, free: &Arc<AtomicU64>) -> Config {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_delete_or_rollback_that_could_fill_the_disk_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let free = Arc::new(AtomicU64::new(1 << 40));
@@ -133,6 +136,7 @@ async fn short(client: &Client, expect: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn low_disk_space_blocks_writes_until_space_is_free() {
     let dir = tempfile::tempdir().unwrap();
     let plenty = 1 << 40;
@@ -192,6 +196,7 @@ async fn low_disk_space_blocks_writes_until_space_is_free() {
 
 /// A stopped member does not fill its disk, and must not block writes while it is off.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn the_leader_clears_the_alarm_of_a_stopped_member() {
     let dir = tempfile::tempdir().unwrap();
     let free = [Arc::new(AtomicU64::new(1 << 40)), Arc::new(AtomicU64::new(1 << 40))];

@@ -66,6 +66,7 @@ fn keys(chunks: Vec<RangeChunk>) -> Vec<KeyValue> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_stream_has_one_revision_and_bounded_chunks() {
     let (_dir, node, clients) = local_and_remote_clients("stream").await;
     for client in &clients {
@@ -108,6 +109,7 @@ async fn a_stream_has_one_revision_and_bounded_chunks() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn unsupported_and_compacted_streams_fail() {
     let (_dir, node, clients) = local_and_remote_clients("refused").await;
     for client in &clients {
@@ -137,6 +139,7 @@ async fn unsupported_and_compacted_streams_fail() {
 
 /// Chunks grow while values are small, until the next one would exceed the maximum response size.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_stream_handles_growing_values() {
     let (_dir, node, clients) = local_and_remote_clients("large").await;
     const LARGE: usize = 900 * 1024;
@@ -166,6 +169,7 @@ async fn a_stream_handles_growing_values() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn pages_count_the_remaining_keys() {
     let (_dir, node, clients) = local_and_remote_clients("pages").await;
     for client in &clients {
@@ -203,6 +207,7 @@ async fn pages_count_the_remaining_keys() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn all_members_have_the_same_checksum() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a", "b", "c"]).await;

@@ -40,6 +40,7 @@ async fn voters_become(client: &Client, names: &[&str]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn replicas_serve_clients_until_they_are_too_far_behind() {
     let dir = tempfile::tempdir().unwrap();
     let voter = cluster(dir.path(), &["voter"]).await.remove(0);

@@ -66,6 +66,7 @@ async fn fill(node: &Node) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_flipped_bit_is_found_in_every_file_that_is_read() {
     let folder = tempfile::tempdir().unwrap();
     let node = Node::create(config(folder.path(), "a")).await.unwrap();
@@ -147,6 +148,7 @@ const DAMAGES: [Damage; 11] = [
 ];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_damaged_member_repairs_itself() {
     let folder = tempfile::tempdir().unwrap();
     let mut nodes = cluster(folder.path(), &["a", "b", "c"]).await;
@@ -183,6 +185,7 @@ async fn a_damaged_member_repairs_itself() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn the_data_of_a_single_member_is_never_deleted() {
     let folder = tempfile::tempdir().unwrap();
     let node = Node::create(config(folder.path(), "a")).await.unwrap();
@@ -210,6 +213,7 @@ async fn the_data_of_a_single_member_is_never_deleted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_damaged_majority_waits_and_deletes_nothing() {
     let folder = tempfile::tempdir().unwrap();
     let mut nodes = cluster(folder.path(), &["a", "b", "c"]).await;
@@ -267,6 +271,7 @@ const ROTS: [Rot; 3] = [
 ];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn damage_in_a_running_member_is_detected_and_never_served() {
     let folder = tempfile::tempdir().unwrap();
     let mut nodes = cluster(folder.path(), &["a", "b", "c"]).await;
@@ -306,6 +311,7 @@ async fn damage_in_a_running_member_is_detected_and_never_served() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_backup_of_damaged_data_fails_and_stops_the_member() {
     let folder = tempfile::tempdir().unwrap();
     let dir = folder.path().join("a");
@@ -338,6 +344,7 @@ async fn a_backup_of_damaged_data_fails_and_stops_the_member() {
 /// member's own connection must stay open until it has its new id, even if the clients' connections
 /// are closed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_member_recovers_while_clients_use_its_certificate() {
     let folder = tempfile::tempdir().unwrap();
     let mut nodes = cluster(folder.path(), &["a", "b", "c"]).await;
@@ -370,6 +377,7 @@ async fn a_member_recovers_while_clients_use_its_certificate() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_member_with_another_value_is_named() {
     use raft_kv_store::{StateBatch, StateStore, Table};
 

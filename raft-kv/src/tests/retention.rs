@@ -13,6 +13,7 @@ use crate::{DeleteRequest, KeyRange, PutRequest, Txn, TxnOp, WatchRequest};
 
 /// The values are so short that the Raft thread usually applies them itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn one_key_under_a_small_quota_does_not_fill_the_store() {
     const VALUE_BYTES: usize = 15_000;
     let dir = tempfile::tempdir().unwrap();
@@ -32,6 +33,7 @@ async fn one_key_under_a_small_quota_does_not_fill_the_store() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_new_leader_compacts_old_revisions() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a", "b"]).await;
@@ -47,6 +49,7 @@ async fn a_new_leader_compacts_old_revisions() {
 
 /// Otherwise its next reconnection would end it, although it has missed nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn the_position_of_an_idle_watch_keeps_up_with_compaction() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a"]).await;
@@ -67,6 +70,7 @@ async fn the_position_of_an_idle_watch_keeps_up_with_compaction() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn the_oldest_points_are_removed_when_all_keep_too_much() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a"]).await;
@@ -98,6 +102,7 @@ fn bytes_below(path: &std::path::Path) -> u64 {
 
 /// The bounds are those in docs/src/operate/quota.md.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn keys_that_come_and_go_fill_nothing_under_a_point_and_an_archive() {
     const QUOTA: u64 = 1 << 20;
     let [dir, archive] = [(); 2].map(|()| tempfile::tempdir().unwrap());
@@ -133,6 +138,7 @@ async fn keys_that_come_and_go_fill_nothing_under_a_point_and_an_archive() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_later_watcher_gets_previous_values_that_nobody_wanted() {
     let folder = tempfile::tempdir().unwrap();
     let nodes = super::support::cluster(folder.path(), &["a"]).await;

@@ -37,6 +37,7 @@ fn keys(differences: &[KeyChange]) -> Vec<(&str, Option<&str>, Option<&str>)> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_rollback_applies_on_all_members_and_can_be_undone() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a", "b", "c"]).await;
@@ -119,6 +120,7 @@ async fn next(watch: &mut crate::Watch) -> RevisionEvents {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn scheduled_points_are_created_and_expired_ones_removed() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a", "b"]).await;

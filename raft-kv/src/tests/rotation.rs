@@ -34,6 +34,7 @@ async fn start_load(nodes: &[Node]) -> Load {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_request_for_a_rotation_is_overtaken_by_a_new_one_but_not_by_a_step() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a"]).await;
@@ -56,6 +57,7 @@ async fn a_request_for_a_rotation_is_overtaken_by_a_new_one_but_not_by_a_step() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_request_from_before_a_purge_does_not_take_the_place_of_the_custom_root() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a"]).await;
@@ -81,6 +83,7 @@ async fn a_request_from_before_a_purge_does_not_take_the_place_of_the_custom_roo
 
 /// An archiver ends on this rejection, but not on a failed handshake.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_connected_client_that_misses_the_replacement_of_a_stolen_root_learns_why() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a"]).await;
@@ -138,6 +141,7 @@ async fn a_root_is_replaced_under_load_and_nothing_fails() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_rotation_can_be_aborted() {
     let dir = tempfile::tempdir().unwrap();
     let mut nodes = cluster(dir.path(), &["a", "b", "c"]).await;
@@ -180,6 +184,7 @@ async fn write_through(nodes: &[Node], credentials: &Credentials) -> Result<(), 
 
 /// Many programs read their certificate and the trusted roots only once, at their start.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_client_that_read_its_files_once_survives_three_rotations() {
     let dir = tempfile::tempdir().unwrap();
     let mut nodes = cluster(dir.path(), &["a", "b", "c"]).await;
@@ -211,6 +216,7 @@ async fn a_client_that_read_its_files_once_survives_three_rotations() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_member_that_missed_rotations_returns_by_itself() {
     let dir = tempfile::tempdir().unwrap();
     let mut nodes = cluster(dir.path(), &["a", "b", "c"]).await;
@@ -235,6 +241,7 @@ async fn a_member_that_missed_rotations_returns_by_itself() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn with_a_stolen_key_a_quorum_is_enough() {
     let dir = tempfile::tempdir().unwrap();
     let mut nodes = cluster(dir.path(), &["a", "b", "c"]).await;
@@ -253,6 +260,7 @@ async fn with_a_stolen_key_a_quorum_is_enough() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_cluster_with_expired_certificates_restarts() {
     let dir = tempfile::tempdir().unwrap();
     let short = tuning().leaf_validity(Duration::from_secs(6));

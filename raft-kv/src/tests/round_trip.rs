@@ -302,6 +302,7 @@ proptest! {
     #![proptest_config(settings())]
 
     #[test]
+    #[ignore = "slow"]
     fn everything_can_be_used_after_a_restore(
         steps in prop::collection::vec(step(), 8..16),
         has_key in prop::bool::weighted(0.8),
@@ -312,12 +313,14 @@ proptest! {
 }
 
 #[test]
+#[ignore = "slow"]
 fn secrets_survive_a_data_key_that_is_in_no_file() {
     let steps = [Step::ToggleArchiver, Step::Autolock, Step::Object("secret", 0), Step::Autolock];
     block_on(check(&steps, true, 2));
 }
 
 #[test]
+#[ignore = "slow"]
 fn without_a_key_each_loss_is_named() {
     block_on(check(&[Step::Object("secret", 0)], false, 0));
 }

@@ -6,6 +6,7 @@ use super::support::{cluster, config, eventually, open, put, shut_down, until, v
 use crate::{Error, Node, NotDone, PutRequest, RangeRequest, WatchBatch, WatchRequest};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn every_member_of_a_cluster_serves_requests() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a", "b", "c"]).await;
@@ -33,6 +34,7 @@ async fn every_member_of_a_cluster_serves_requests() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_clean_stop_of_the_leader_loses_no_write_and_a_restart_catches_up() {
     let dir = tempfile::tempdir().unwrap();
     let mut nodes = cluster(dir.path(), &["a", "b", "c"]).await;
@@ -61,6 +63,7 @@ async fn a_clean_stop_of_the_leader_loses_no_write_and_a_restart_catches_up() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_lease_expires_unless_it_is_renewed() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::create(config(dir.path(), "a")).await.unwrap();
@@ -82,6 +85,7 @@ async fn a_lease_expires_unless_it_is_renewed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_watch_in_the_process_ends_with_its_node() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::create(config(dir.path(), "a")).await.unwrap();

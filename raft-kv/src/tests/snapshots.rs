@@ -78,6 +78,7 @@ async fn an_interrupted_snapshot_resumes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn the_log_is_kept_within_limits_and_checkpoints_are_shared() {
     let dir = tempfile::tempdir().unwrap();
     let tuning = short_log(1024 * 1024);
@@ -132,6 +133,7 @@ async fn the_log_is_kept_within_limits_and_checkpoints_are_shared() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_too_low_snapshot_rate_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let config = config(dir.path(), "a").tuning(tuning().snapshot_rate(1000));
@@ -141,6 +143,7 @@ async fn a_too_low_snapshot_rate_is_rejected() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_snapshot_waits_for_free_disk_space() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster_with(dir.path(), &["a"], &tuning()).await;

@@ -170,7 +170,7 @@ mod tests {
         // Forbidden text.
         check("raft-kv/src/node/a.rs", "use std::fmt;\n", &[(1, "//!")]);
         check("xtask/src/a.rs", "//! x\nfn f() { todo!() }\n", &[(2, "todo!")]);
-        check("xtask/src/a.rs", "//! x\n#[ignore = \"slow\"]\nfn f() {}\n", &[(2, "ignore")]);
+        check("xtask/src/a.rs", "//! x\n#[ignore = \"flaky\"]\nfn f() {}\n", &[(2, "ignore")]);
         check("xtask/src/a.rs", "//! x\n#[ignore = \"needs root\"]\nfn f() {}\n", &[]);
         check(
             "raft-kv/crates/store/src/a.rs",

@@ -61,8 +61,10 @@ pub fn rust(path: &str, text: &str, code: &str) -> Vec<Finding> {
         ));
     }
     let tokens = tokens(code);
-    let says_its_need =
-        |line: usize| text.lines().nth(line - 1).is_some_and(|line| line.contains("= \"needs "));
+    let says_why = |line: usize| {
+        let line = text.lines().nth(line - 1).unwrap_or_default();
+        line.contains("= \"needs ") || line.contains("= \"slow\"")
+    };
     let timeless = TIMELESS.iter().any(|folder| path.starts_with(folder));
     for (at, window) in tokens.windows(3).enumerate() {
         let [first, second, third] = [window[0].text, window[1].text, window[2].text];
@@ -70,11 +72,11 @@ pub fn rust(path: &str, text: &str, code: &str) -> Vec<Finding> {
         if UNWRITTEN.contains(&first) && second == "!" {
             findings.push(Finding::new(path, line, format!("{first}! marks missing code")));
         }
-        if first == "#" && second == "[" && third == "ignore" && !says_its_need(line) {
+        if first == "#" && second == "[" && third == "ignore" && !says_why(line) {
             findings.push(Finding::new(
                 path,
                 line,
-                "a test may only be ignored because it \"needs …\"",
+                "a test may only be ignored because it is \"slow\" or \"needs …\"",
             ));
         }
         if first == "#" && second == "[" && third == "path" {

@@ -21,6 +21,7 @@ fn seeds_pass() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn without_faults_there_are_few_elections_and_no_failed_requests() {
     let report = check(3, &RunOptions { intensity: 0.0, ..RunOptions::default() });
     assert!(report.elections <= 2, "{report:?}");
@@ -29,6 +30,7 @@ fn without_faults_there_are_few_elections_and_no_failed_requests() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn one_seed_gives_one_trace() {
     let options =
         RunOptions { text: true, faults: Duration::from_secs(10), ..RunOptions::default() };
@@ -41,6 +43,7 @@ fn one_seed_gives_one_trace() {
 const QUICK: [Mutation; 3] = [mutation::SkipFsync, mutation::DropEvent, mutation::IgnoreVersionEnd];
 
 #[test]
+#[ignore = "slow"]
 fn mutations_are_found() {
     quiet_panics();
     for mutation in QUICK {
@@ -52,6 +55,7 @@ fn mutations_are_found() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn lasting_faults_detect_a_leader_that_stays_and_renewals_that_wait() {
     for mutation in [mutation::StalledLeaderStays, mutation::RenewAfterApply] {
         let faults = Duration::from_secs(1);
@@ -78,6 +82,7 @@ fn all_features_meet_and_keep_their_promises() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn each_invariant_over_all_features_detects_a_mutation() {
     quiet_panics();
     for (mutation, check) in [

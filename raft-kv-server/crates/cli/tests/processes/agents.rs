@@ -55,6 +55,7 @@ async fn call(channel: Channel, path: &str) -> Status {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_worker_enrolls_follows_a_rotation_and_calls_its_manager() {
     let cluster = testing::cluster(1).await.unwrap();
     let node = cluster.node(0);
@@ -120,6 +121,7 @@ pub async fn work_until(what: &str, agent: &mut Agent, holds: impl Fn(&Agent) ->
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_worker_outlives_the_manager_that_it_was_given() {
     let first = FirstMember::new(SessionSettings::default()).await;
     let dir = tempfile::tempdir().unwrap();
@@ -157,6 +159,7 @@ async fn a_worker_outlives_the_manager_that_it_was_given() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_slow_journal_stops_no_heartbeat_and_a_restart_hides_no_loss() {
     let manager = Runtime::new().unwrap();
     let first = manager.block_on(FirstMember::new(SessionSettings::default()));
@@ -210,6 +213,7 @@ async fn load_balancer(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_worker_behind_a_load_balancer_needs_one_connection_and_learns_no_address() {
     let first = FirstMember::new(SessionSettings::default()).await;
     let (client, mut tasks) = (first.node.client(), JoinSet::new());
@@ -232,6 +236,7 @@ async fn a_worker_behind_a_load_balancer_needs_one_connection_and_learns_no_addr
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn the_name_for_enrollment_serves_nothing_else_and_only_the_tokens_cluster() {
     let (ours, other) = (testing::cluster(1).await.unwrap(), testing::cluster(1).await.unwrap());
     let listener = ClientListener::builder(ours.node(0)).grpc(WhoAmI, &[Role::Worker]).open();
@@ -261,6 +266,7 @@ async fn the_name_for_enrollment_serves_nothing_else_and_only_the_tokens_cluster
 
 /// A worker whose runtime runs only when the test lets it.
 #[test]
+#[ignore = "slow"]
 fn after_a_compromise_a_slow_worker_is_awaited_and_a_late_one_is_readmitted() {
     let (dir, member) = one_member();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -300,6 +306,7 @@ async fn failure(agent: &mut Agent) -> Error {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_service_name_is_used_once() {
     let cluster = testing::cluster(1).await.unwrap();
     let twice =

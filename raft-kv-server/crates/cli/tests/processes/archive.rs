@@ -89,6 +89,7 @@ fn check_restore(folder: &Path, at: &Path, revision: i64, written: &ExpectedKeys
 }
 
 #[test]
+#[ignore = "slow"]
 fn long_commands_use_the_renewed_certificate_of_their_member() {
     let (folder, member) = one_member();
     let mut archiver = spawn(archive(&folder.path().join("archive"), &member, &[]));
@@ -105,6 +106,7 @@ fn long_commands_use_the_renewed_certificate_of_their_member() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_restored_lock_has_its_lease_and_no_time_after_the_end_is_restored() {
     let (folder, member) = one_member();
     let (dir, new) = (folder.path().join("archive"), folder.path().join("new"));
@@ -123,6 +125,7 @@ fn a_restored_lock_has_its_lease_and_no_time_after_the_end_is_restored() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_replaced_root_returns_only_on_request() {
     let (folder, member) = one_member();
     let [dir, key, new, old] =
@@ -148,6 +151,7 @@ fn a_replaced_root_returns_only_on_request() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn archive_survives_killed_members_and_archiver() {
     let folder = tempfile::tempdir().unwrap();
     let (dir, new) = (folder.path().join("archive"), folder.path().join("new"));
@@ -203,6 +207,7 @@ fn archive_survives_killed_members_and_archiver() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn archiving_continues_after_a_crash_at_any_point() {
     let folder = tempfile::tempdir().unwrap();
     let (dir, new) = (folder.path().join("archive"), folder.path().join("new"));
@@ -284,6 +289,7 @@ fn check_full_disk(disk: &Path) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_archive_that_a_compromise_has_ended_is_restored_only_with_a_decision() {
     use crate::process::{command_on, one_member, path_str, raft_kv, spawn};
 

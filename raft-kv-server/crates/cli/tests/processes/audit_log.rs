@@ -4,6 +4,7 @@ use crate::client_files::ClientFiles;
 use crate::process::{cluster_of, path_str, wait_until};
 
 #[test]
+#[ignore = "slow"]
 fn every_member_logs_a_change_with_its_author() {
     let (folder, mut members) = cluster_of(3);
     let laptop = ClientFiles::issue(&members[0], "laptop", folder.path(), &["--admin"]);

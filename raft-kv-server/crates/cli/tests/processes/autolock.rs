@@ -110,6 +110,7 @@ fn decrypted_secrets(view: &dyn StateView, ring: &Keyring) -> Vec<(String, Vec<u
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_secret_is_stored_unencrypted() {
     let (_folder, members) = cluster_of(3);
     let plain = "this is no secret: it shows that the search finds what is there";
@@ -227,6 +228,7 @@ fn no_secret_is_stored_unencrypted() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn unlock_key_is_written_to_a_private_file() {
     let (folder, one) = one_member();
     let file = folder.path().join("unlock-key");
@@ -245,6 +247,7 @@ fn unlock_key_is_written_to_a_private_file() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn locked_member_waits_for_its_unlock_key() {
     let (_folder, one) = one_member();
     one.cli(&["put", "k", "v"]).json();
@@ -298,6 +301,7 @@ fn locked_member_waits_for_its_unlock_key() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn offline_member_receives_rotated_keys() {
     let (folder, mut members) = cluster_of(3);
     let away = members.pop().unwrap().stop();
@@ -357,6 +361,7 @@ fn offline_member_receives_rotated_keys() {
 /// Members are killed at any moment while keys change. Afterwards every member must be able to
 /// decrypt all secrets, and must start with either the previous or the new unlock key.
 #[test]
+#[ignore = "slow"]
 fn key_rotation_survives_killed_members() {
     let (_folder, mut members) = cluster_of(3);
     let hash = hash_password("a password").unwrap();
@@ -423,6 +428,7 @@ fn key_rotation_survives_killed_members() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn files_readable_by_other_users_are_made_private() {
     let folder = tempfile::tempdir().unwrap();
     let data_dir = Member::init(folder.path()).stop();

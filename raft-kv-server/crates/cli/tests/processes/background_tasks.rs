@@ -5,6 +5,7 @@ use serde_json::json;
 use crate::process::{Member, one_member, path_str, wait_for, wait_until};
 
 #[test]
+#[ignore = "slow"]
 fn failing_task_of_a_follower_is_reported_until_it_works_again() {
     let (folder, leader) = one_member();
     let file = folder.path().join("client-ca.pem");

@@ -109,6 +109,7 @@ fn lost_cluster_is_restored_from_its_backup() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn backup_without_a_key_contains_no_secrets() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("plain");
@@ -142,6 +143,7 @@ fn backup_without_a_key_contains_no_secrets() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn damaged_backups_are_detected() {
     let (folder, first) = one_member();
     fill(&first, 4);
@@ -172,6 +174,7 @@ fn damaged_backups_are_detected() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn killed_backup_leaves_no_valid_file() {
     let (folder, first) = one_member();
     fill(&first, 8);
@@ -197,6 +200,7 @@ fn killed_backup_leaves_no_valid_file() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn killed_restore_can_be_repeated() {
     let (folder, first) = one_member();
     fill(&first, 3);
@@ -236,6 +240,7 @@ fn killed_restore_can_be_repeated() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn with_a_key_an_unencrypted_backup_is_rejected() {
     let (folder, one) = one_member();
     let (file, key) = (folder.path().join("forged"), key_in(folder.path()));

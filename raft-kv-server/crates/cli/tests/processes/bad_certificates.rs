@@ -19,6 +19,7 @@ fn cli(folder: &Path, endpoint: &str) -> CommandOutput {
 }
 
 #[test]
+#[ignore = "slow"]
 fn invalid_certificates_are_rejected() {
     let folder = tempfile::tempdir().unwrap();
     let ours = Member::init(&folder.path().join("ours"));

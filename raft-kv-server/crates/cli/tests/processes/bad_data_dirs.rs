@@ -15,6 +15,7 @@ fn start(options: &[&str], data_dir: &Path) -> CommandOutput {
 }
 
 #[test]
+#[ignore = "slow"]
 fn directory_in_use_is_rejected() {
     let (_folder, one) = one_member();
     start(&[], &one.data_dir).assert_fails(1, &["another process uses it", "stop that process"]);
@@ -22,6 +23,7 @@ fn directory_in_use_is_rejected() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn directory_of_another_member_is_rejected() {
     let folder = tempfile::tempdir().unwrap();
     let ours = Member::init(&folder.path().join("ours"));
@@ -38,6 +40,7 @@ fn directory_of_another_member_is_rejected() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn state_of_another_cluster_is_rejected() {
     let folder = tempfile::tempdir().unwrap();
     let ours = Member::init(&folder.path().join("ours"));
@@ -54,6 +57,7 @@ fn state_of_another_cluster_is_rejected() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn newer_format_and_damage_are_reported() {
     let folder = tempfile::tempdir().unwrap();
     let data_dir = Member::init(folder.path()).stop();
@@ -73,6 +77,7 @@ fn newer_format_and_damage_are_reported() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn damaged_directory_is_not_taken_for_an_empty_one() {
     let (folder, one) = one_member();
     one.cli(&["put", "k", "v"]).json();
@@ -87,6 +92,7 @@ fn damaged_directory_is_not_taken_for_an_empty_one() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn unusable_directories_are_reported() {
     let folder = tempfile::tempdir().unwrap();
     let new = ["--listen-addr", &free_address(), "--etcd-addr", "127.0.0.1:0"];
@@ -105,6 +111,7 @@ fn unusable_directories_are_reported() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn address_in_use_is_reported() {
     let (folder, one) = one_member();
     // The first attempt leaves nothing behind that prevents a second one.

@@ -6,6 +6,7 @@ use raft_kv::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use crate::process::one_member;
 
 #[test]
+#[ignore = "slow"]
 fn requests_beyond_a_limit_are_rejected() {
     let (_folder, one) = one_member();
     one.cli(&["put", "k", "v"]).json();

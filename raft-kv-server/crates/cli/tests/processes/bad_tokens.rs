@@ -12,6 +12,7 @@ fn join(token: &str, endpoint: &str, data_dir: &Path) -> CommandOutput {
 }
 
 #[test]
+#[ignore = "slow"]
 fn invalid_join_tokens_are_reported() {
     let folder = tempfile::tempdir().unwrap();
     let (a, b) = (folder.path().join("a"), folder.path().join("b"));

@@ -7,6 +7,7 @@ use crate::process::{
 };
 
 #[test]
+#[ignore = "slow"]
 fn last_member_says_that_it_has_no_quorum() {
     let (_folder, members) = cluster_of(3);
     members[0].put("after", "the start");
@@ -113,6 +114,7 @@ fn every_command_works_on_one_member() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn command_with_a_timeout_waits_for_the_cluster() {
     let (_folder, one) = one_member();
     one.cli(&["put", "k", "v"]).json();

@@ -141,17 +141,20 @@ async fn check_rotations(size: usize, rounds: usize) -> Duration {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn five_rotations_lose_no_request_and_no_event() {
     let longest = check_rotations(3, 5).await;
     eprintln!("the longest of five rotations took {longest:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn five_members_rotate_their_root() {
     check_rotations(5, 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn rotation_does_not_wait_long_for_an_offline_member() {
     let (_folder, mut members) = cluster_of(3);
     members[0].cli(&["put", "before", "x"]).json();

@@ -14,6 +14,7 @@ fn root(member: &Member) -> String {
 }
 
 #[test]
+#[ignore = "slow"]
 fn renewing_client_is_not_interrupted_by_a_rotation() {
     let (folder, members) = cluster_of(3);
     let client = ClientFiles::issue(&members[0], "kept", folder.path(), &[]);
@@ -77,6 +78,7 @@ fn renewing_client_is_not_interrupted_by_a_rotation() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn pending_nodes_are_reported_and_a_rotation_can_be_aborted() {
     let (folder, members) = cluster_of(3);
     let offline = ClientFiles::issue(&members[0], "sleeper", folder.path(), &[]);

@@ -52,6 +52,7 @@ fn shows(node: &Node, text: &str) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn three_managers_get_a_new_field_and_a_unique_index() {
     let mut cluster = testing::cluster(3).await.unwrap();
     let mut listeners = Vec::from_iter(cluster.nodes().map(manage::<Old>));
@@ -92,6 +93,7 @@ async fn three_managers_get_a_new_field_and_a_unique_index() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_crash_loop_raises_an_alert_although_its_tasks_are_deleted() {
     let cluster = testing::cluster(1).await.unwrap();
     let (node, worker) = (cluster.node(0), NodeId(5));

@@ -14,6 +14,7 @@ use crate::client_files::ClientFiles;
 use crate::process::{Member, block_on, cluster_of, one_member, raft_kv, wait_for, wait_until};
 
 #[test]
+#[ignore = "slow"]
 fn objects_are_created_listed_changed_and_removed() {
     let (folder, member) = one_member();
     let spec = folder.path().join("web.yaml");
@@ -50,6 +51,7 @@ fn objects_are_created_listed_changed_and_removed() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn task_and_alert_commands_follow_the_rules() {
     let (folder, member) = one_member();
     let id = block_on(async {
@@ -97,6 +99,7 @@ fn task_and_alert_commands_follow_the_rules() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn info_depends_on_the_role() {
     let (folder, one) = one_member();
     for (kind, name) in [("service", "web"), ("service", "db"), ("secret", "key")] {
@@ -146,6 +149,7 @@ fn info_depends_on_the_role() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn cluster_without_workers_has_alerts_but_stores_none() {
     let (_folder, mut members) = cluster_of(3);
     let before = members[0].revision();
@@ -183,6 +187,7 @@ fn cluster_without_workers_has_alerts_but_stores_none() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn leader_raises_an_alert_for_a_silent_node() {
     let folder = tempfile::tempdir().unwrap();
     let member = Member::init_with(
@@ -238,6 +243,7 @@ fn leader_raises_an_alert_for_a_silent_node() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn keys_of_tasks_and_state_are_shown_as_fields() {
     let (_folder, member) = one_member();
     let deploy = |verb: &str, spec: &str| {
@@ -270,6 +276,7 @@ fn keys_of_tasks_and_state_are_shown_as_fields() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn services_and_workers_are_named() {
     use raft_kv::NodeId;
     use raft_kv::orchestration::{AlertKind, Object, ObjectKey, Task};
@@ -303,6 +310,7 @@ async fn services_and_workers_are_named() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn one_object_is_rolled_back_and_the_others_stay() {
     let (_folder, member) = crate::process::one_member();
     let write = |verb, name, spec: &str| {
@@ -329,6 +337,7 @@ fn one_object_is_rolled_back_and_the_others_stay() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn commands_verify_a_member_that_hides_its_addresses_or_serves_plain_http() {
     let url = format!("http://{}", crate::process::free_address());
     let plain = ["--compat-listen-client-urls", &url, "--compat-advertise-client-urls", &url];

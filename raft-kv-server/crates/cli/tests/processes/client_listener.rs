@@ -179,6 +179,7 @@ async fn http2_get(
 }
 
 #[test]
+#[ignore = "slow"]
 fn version_is_served_over_http1_and_http2() {
     with_fixture(async |fixture| {
         let expect = r#"{"etcdserver":"3.7.4","etcdcluster":"3.7.0","storage":"3.7.0"}"#;
@@ -205,6 +206,7 @@ fn version_is_served_over_http1_and_http2() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn invalid_certificates_fail_the_handshake() {
     with_fixture(async |fixture| {
         let ours = &fixture.authority;
@@ -253,6 +255,7 @@ fn client_hello(own: &Credentials) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn many_clients_can_connect_at_once() {
     with_fixture(async |fixture| {
         let (addr, own) = (fixture.listener.addr(), fixture.client());
@@ -273,6 +276,7 @@ fn many_clients_can_connect_at_once() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn stalled_clients_do_not_keep_others_waiting() {
     with_fixture(async |fixture| {
         let (addr, own) = (fixture.listener.addr(), fixture.client());
@@ -296,6 +300,7 @@ fn stalled_clients_do_not_keep_others_waiting() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn idle_connections_leave_enough_files_for_the_store() {
     const MAX_FILES: usize = 256;
     let folder = tempfile::tempdir().unwrap();
@@ -323,6 +328,7 @@ fn idle_connections_leave_enough_files_for_the_store() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn idle_watches_leave_room_for_short_calls_and_probes() {
     let smallest = Tuning::default().memory(Memory(limits::MIN_MEMORY_BYTES));
     with_tuned_fixture(smallest, async |fixture| {
@@ -363,6 +369,7 @@ fn idle_watches_leave_room_for_short_calls_and_probes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn header_size_is_limited() {
     with_fixture(async |fixture| {
         let own = fixture.client();
@@ -382,6 +389,7 @@ fn header_size_is_limited() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn health_checks_respond_like_etcd() {
     with_fixture(async |fixture| {
         let healthy = r#"{"health":"true","reason":""}"#;
@@ -427,6 +435,7 @@ fn health_checks_respond_like_etcd() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn grpc_shares_the_port() {
     use tonic_health::pb::HealthCheckRequest;
     use tonic_health::pb::health_check_response::ServingStatus;
@@ -458,6 +467,7 @@ async fn read_until_closed(mut stream: TlsStream<TcpStream>) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn connections_end_when_their_certificate_is_revoked() {
     with_fixture(async |fixture| {
         let connect_as = async |node| {
@@ -503,6 +513,7 @@ async fn http1_get_again(mut stream: TlsStream<TcpStream>, path: &str) -> String
 }
 
 #[test]
+#[ignore = "slow"]
 fn listener_survives_arbitrary_input() {
     with_fixture(async |fixture| {
         let runtime = tokio::runtime::Handle::current();
@@ -533,6 +544,7 @@ fn listener_survives_arbitrary_input() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn port_in_use_is_reported_before_data_is_created() {
     let busy = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let addr = busy.local_addr().unwrap().to_string();
@@ -544,6 +556,7 @@ fn port_in_use_is_reported_before_data_is_created() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn listener_address_is_stored_changed_and_disabled() {
     let (folder, one) = one_member();
     let url = one.etcd_url.clone();
@@ -589,6 +602,7 @@ fn listener_address_is_stored_changed_and_disabled() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn removal_of_a_member_through_itself_is_answered() {
     let (folder, one) = one_member();
     let own = ClientFiles::issue(&one, "tester", folder.path(), &["--admin"]).credentials();
@@ -632,6 +646,7 @@ fn removal_of_a_member_through_itself_is_answered() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn connections_of_a_revoked_root_receive_goaway() {
     with_fixture(async |fixture| {
         let old = fixture.client();
@@ -702,6 +717,7 @@ async fn watch_big_values(fixture: &ListenerFixture) -> JsonWatch {
 
 /// Common HTTP clients, such as that of OpenStack, parse each chunk of a watch as one document.
 #[test]
+#[ignore = "slow"]
 fn each_watch_event_is_one_chunk() {
     with_fixture(async |fixture| {
         let mut watch = watch_big_values(fixture).await;
@@ -717,6 +733,7 @@ fn each_watch_event_is_one_chunk() {
 /// The connection holds a whole event of a client that does not read. It must return the memory
 /// when others need it.
 #[test]
+#[ignore = "slow"]
 fn unread_watch_is_closed_if_others_wait_for_memory() {
     const EVENTS: usize = 40;
     with_fixture(async |fixture| {

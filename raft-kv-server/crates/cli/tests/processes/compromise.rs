@@ -181,6 +181,7 @@ fn backup_uses_key(member: &Member, folder: &Path, key: &DataKey) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn one_command_takes_the_cluster_back() {
     let (folder, mut members) = cluster_of(3);
     let folder = folder.path();
@@ -289,6 +290,7 @@ async fn one_command_takes_the_cluster_back() {
 
 /// The attacker's voter is half of the cluster, and so must help with its own removal.
 #[test]
+#[ignore = "slow"]
 fn the_unlock_key_is_replaced_and_an_added_voter_is_removed() {
     let (folder, one) = one_member();
     let since = now();
@@ -307,6 +309,7 @@ fn the_unlock_key_is_replaced_and_an_added_voter_is_removed() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn one_trusted_member_is_recovered_after_a_compromise() {
     let (folder, one) = one_member();
     one.put("k", "v");

@@ -59,6 +59,7 @@ fn assert_killed(running: Process, place: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn interrupted_rollback_is_completed_at_start() {
     let (folder, member) = one_member();
     change_keys(&member, "first");

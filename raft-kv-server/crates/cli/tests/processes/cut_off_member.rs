@@ -95,6 +95,7 @@ async fn end_of<T>(mut responses: tonic::Streaming<T>) -> Status {
 }
 
 #[test]
+#[ignore = "slow"]
 fn grpc_clients_are_sent_elsewhere() {
     let cluster = Cluster::start();
     let worker = ClientFiles(cluster.folder.path().join("worker"));
@@ -174,6 +175,7 @@ fn grpc_clients_are_sent_elsewhere() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn clients_of_the_crate_continue_elsewhere() {
     let cluster = Cluster::start();
     block_on(async {

@@ -178,6 +178,7 @@ fn manifest_of_kubeadm_runs_a_member() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn options_that_can_not_be_replaced_are_named() {
     let folder = tempfile::tempdir().unwrap();
     let data_dir = folder.path().join("data");
@@ -271,6 +272,7 @@ fn transports_and_limits_are_those_of_the_options() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn force_new_cluster_continues_with_one_member() {
     let (folder, mut members) = cluster_of(2);
     members[0].put("key", "value");

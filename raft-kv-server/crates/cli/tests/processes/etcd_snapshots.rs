@@ -265,6 +265,7 @@ fn a_check_beside_etcd_names_all_problems_and_changes_nothing() {
 
 /// `../etcd/directories/create.sh` has made them, each with that release of etcd.
 #[test]
+#[ignore = "slow"]
 fn directories_of_all_releases_are_converted_whether_they_ran_or_were_restored() {
     let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/etcd/directories");
     for release in ["3.4", "3.5", "3.6", "3.7"] {

@@ -47,6 +47,7 @@ fn assert_aborted(result: Result<(), Status>, part: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_fences_of_managers_and_of_the_store_are_independent() {
     let folder = tempfile::tempdir().unwrap();
     let start = ["start", "--worker-heartbeat", "1s"];
@@ -79,6 +80,7 @@ fn the_fences_of_managers_and_of_the_store_are_independent() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_fence_never_falls_and_is_invalid_after_a_restore() {
     let (folder, member) = one_member();
     let manager = Manager::new(&member, folder.path());

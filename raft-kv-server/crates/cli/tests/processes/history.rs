@@ -23,6 +23,7 @@ fn revision(response: &CommandOutput) -> String {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_bad_change_is_found_and_undone() {
     let (folder, members) = cluster_of(2);
     let (one, two) = (&members[0], &members[1]);
@@ -104,6 +105,7 @@ fn a_bad_change_is_found_and_undone() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn rollback_points_keep_authors_and_expired_leases_are_authors() {
     let (_folder, member) = one_member();
     member.cli(&["put", "a", "1", "--reason", "first"]).json();
@@ -128,6 +130,7 @@ fn rollback_points_keep_authors_and_expired_leases_are_authors() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_gateway_records_reasons_and_undoes() {
     let (_folder, member) = one_member();
     let config = Arc::new(tls_config_for(

@@ -232,6 +232,7 @@ async fn uniform_response<'a>(
 /// Every connection reveals a member's certificate. Only a client that asks for one of the member's
 /// host names sees them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn handshakes_reveal_no_names_of_members() {
     let folder = tempfile::tempdir().unwrap();
     let listen: SocketAddr = free_address().parse().unwrap();
@@ -261,6 +262,7 @@ async fn handshakes_reveal_no_names_of_members() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn all_methods_and_paths_are_rejected_uniformly() {
     let fixture = HostileWorkerFixture::new().await;
     let before = fixture.stored_by_others().await;
@@ -444,6 +446,7 @@ fn session_cases(fixture: &HostileWorkerFixture) -> Vec<(&'static str, Vec<u8>)>
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn worker_sessions_reveal_nothing_of_others() {
     let fixture = HostileWorkerFixture::new().await;
     let before = fixture.stored_by_others().await;
@@ -465,6 +468,7 @@ async fn worker_sessions_reveal_nothing_of_others() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn quic_requests_for_other_data_are_rejected() {
     let fixture = HostileWorkerFixture::new().await;
     let before = fixture.stored_by_others().await;

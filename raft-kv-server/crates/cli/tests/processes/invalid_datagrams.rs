@@ -31,6 +31,7 @@ fn invalid_datagrams() -> Vec<Vec<u8>> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn member_ignores_invalid_datagrams() {
     let (_folder, mut one) = one_member();
     one.cli(&["put", "k", "v"]).json();
@@ -50,6 +51,7 @@ fn member_ignores_invalid_datagrams() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn client_reports_invalid_datagrams_as_no_response() {
     let (folder, one) = one_member();
     let files = ClientFiles::issue(&one, "tester", folder.path(), &[]);

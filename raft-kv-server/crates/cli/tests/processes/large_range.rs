@@ -47,6 +47,7 @@ fn all() -> RangeRequest {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn large_responses_are_one_message() {
     let folder = tempfile::tempdir().unwrap();
     let node = member(folder.path()).await;
@@ -82,6 +83,7 @@ async fn large_responses_are_one_message() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn compaction_ends_a_response_in_progress() {
     let folder = tempfile::tempdir().unwrap();
     let node = member(folder.path()).await;

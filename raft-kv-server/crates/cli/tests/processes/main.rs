@@ -1,8 +1,8 @@
 //! Tests of the built binary as real processes, and of the services on its ports. All tests are one
 //! program, so that they run in parallel.
 //!
-//! A test that needs etcd, `openssl` or a mount is marked as ignored. `cargo xtask test --ci` runs
-//! those.
+//! Most of these tests are marked as ignored, because they are slow or need etcd, `openssl` or a
+//! mount. `cargo xtask test --ci` runs them all.
 
 mod agents;
 mod archive;

@@ -76,6 +76,7 @@ fn follow_instructions(offline: &OfflineNode, member: &Member, role: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn offline_nodes_are_readmitted_after_a_compromise() {
     let (folder, mut members) = cluster_of(3);
     let offline =
@@ -157,6 +158,7 @@ fn offline_nodes_are_readmitted_after_a_compromise() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn certificate_expiry_is_reported() {
     let folder = tempfile::tempdir().unwrap();
     let validity = 30;

@@ -30,6 +30,7 @@ fn ready(data_dir: &Path) -> CommandOutput {
 }
 
 #[test]
+#[ignore = "slow"]
 fn public_pages_contain_nothing_secret() {
     let (folder, addr) = (tempfile::tempdir().unwrap(), free_address());
     let one = start(folder.path(), &addr, &[]);
@@ -72,6 +73,7 @@ fn public_pages_contain_nothing_secret() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn member_that_waits_for_its_unlock_key_is_live_but_not_ready() {
     let (_folder, one) = one_member();
     let key = text_field(&one.cli(&["autolock", "on"]).json(), "unlock_key");
@@ -106,6 +108,7 @@ fn member_that_waits_for_its_unlock_key_is_live_but_not_ready() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn certificate_of_the_metrics_follows_a_ca_rotation() {
     let (folder, addr) = (tempfile::tempdir().unwrap(), free_address());
     let one = start(folder.path(), &addr, &["--metrics-tls"]);
@@ -122,6 +125,7 @@ fn certificate_of_the_metrics_follows_a_ca_rotation() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn silent_clients_do_not_lock_out_probes() {
     let (folder, addr) = (tempfile::tempdir().unwrap(), free_address());
     let one = start(folder.path(), &addr, &["--etcd-addr", "off"]);

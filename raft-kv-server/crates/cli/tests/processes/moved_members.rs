@@ -22,6 +22,7 @@ fn moved(member: Member, other: &Member) -> Member {
 }
 
 #[test]
+#[ignore = "slow"]
 fn members_get_new_addresses() {
     let (_folder, mut members) = cluster_of(3);
     let (three, two) = (members.remove(2), members.remove(1));
@@ -46,6 +47,7 @@ fn members_get_new_addresses() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn address_that_is_removed_from_the_file_has_its_default_again() {
     let (folder, one) = one_member();
     let (file, right) = (folder.path().join("raft-kv.toml"), one.addr.clone());

@@ -217,6 +217,7 @@ fn stop_members(recorded: &mut RecordedCluster) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn traffic_and_output_contain_no_secrets() {
     let mut recorded = RecordedCluster::new();
     run_key_commands(&mut recorded);
@@ -263,6 +264,7 @@ fn traffic_and_output_contain_no_secrets() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn capture_detects_unencrypted_secrets() {
     let capture = Capture::new();
     let (tcp, udp) =

@@ -120,6 +120,7 @@ fn assert_rejected_by(member: &Member, gone: &ClientFiles) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn removed_nodes_are_rejected_by_every_member() {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();

@@ -60,6 +60,7 @@ fn quota_is_reported_and_enforced() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_dry_run_is_rejected_like_the_real_command() {
     let (_folder, member) = one_member();
     member.put("key", "a long value");
@@ -74,6 +75,7 @@ fn a_dry_run_is_rejected_like_the_real_command() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn limits_on_the_history_belong_to_the_cluster() {
     let (_folder, mut member) = one_member();
     let limits = |member: &Member, options: &[&str]| {

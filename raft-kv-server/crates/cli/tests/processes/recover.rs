@@ -43,6 +43,7 @@ fn restart_and_check(data_dir: &Path, id: &Value) -> Member {
 }
 
 #[test]
+#[ignore = "slow"]
 fn recovery_reports_its_result_and_excludes_old_members() {
     let folder = tempfile::tempdir().unwrap();
     let (dir, others) = lost_cluster(folder.path());
@@ -117,6 +118,7 @@ fn recovery_reports_its_result_and_excludes_old_members() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn killed_recovery_can_be_repeated() {
     let folder = tempfile::tempdir().unwrap();
     let (image, _) = lost_cluster(folder.path());
@@ -175,6 +177,7 @@ fn kill_during_recovery(dir: &Path, moment: &KillTime) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn recovery_of_a_locked_directory_needs_its_key() {
     let (folder, mut one) = one_member();
     let mut two = one.add_member("two", folder.path());

@@ -45,6 +45,7 @@ fn three_members(folder: &Path) -> (Member, Member, PathBuf) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn damaged_member_recovers_at_start() {
     let folder = tempfile::tempdir().unwrap();
     let (one, _two, data_dir) = three_members(folder.path());
@@ -88,6 +89,7 @@ fn damaged_member_recovers_at_start() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn damaged_member_recovers_while_running() {
     let folder = tempfile::tempdir().unwrap();
     let (one, _two, data_dir) = three_members(folder.path());

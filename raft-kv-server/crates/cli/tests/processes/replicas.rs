@@ -32,6 +32,7 @@ fn a_replica_serves_etcd_clients_and_stays_a_replica() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn settings_that_do_not_fit_are_rejected() {
     let folder = tempfile::tempdir().unwrap();
     let data_dir = folder.path().join("new");

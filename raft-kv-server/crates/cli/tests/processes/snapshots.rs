@@ -51,6 +51,7 @@ fn fill(member: &Member) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn snapshot_transfer_survives_kills_at_every_step() {
     let dir = tempfile::tempdir().unwrap();
     let folder = dir.path();

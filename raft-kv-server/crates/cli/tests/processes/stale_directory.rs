@@ -66,11 +66,13 @@ fn check_old_copy(copy_while_running: bool) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn copy_of_a_stopped_member_rejoins_with_new_id() {
     check_old_copy(false);
 }
 
 #[test]
+#[ignore = "slow"]
 fn copy_of_a_running_member_rejoins_with_new_id() {
     check_old_copy(true);
 }

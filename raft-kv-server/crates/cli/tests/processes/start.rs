@@ -12,6 +12,7 @@ use crate::process::{
 };
 
 #[test]
+#[ignore = "slow"]
 fn same_settings_start_a_member_again() {
     let (folder, one) = one_member();
     let (token, listen) = (token_file(folder.path(), &one.token()), free_address());
@@ -72,6 +73,7 @@ fn same_settings_start_a_member_again() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn member_that_was_started_too_early_does_not_serve_a_cluster_of_its_own() {
     let (folder, one) = one_member();
     one.cli(&["put", "k", "v"]).assert_success();
@@ -104,6 +106,7 @@ fn member_that_was_started_too_early_does_not_serve_a_cluster_of_its_own() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn joining_member_is_live_and_becomes_ready_with_its_data() {
     let folder = tempfile::tempdir().unwrap();
     // The snapshot takes several seconds.
@@ -131,6 +134,7 @@ fn joining_member_is_live_and_becomes_ready_with_its_data() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn lines_for_the_journal_begin_with_their_priority() {
     let priorities = |journal: &str| {
         let script = format!("JOURNAL_STREAM={journal} \"$0\" config check --config no/such/file");
@@ -153,6 +157,7 @@ fn ignore_hangup(running: &mut Process) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn commands_use_the_member_on_this_machine() {
     let folder = tempfile::tempdir().unwrap();
     let mut start = new_member("one", &["--json"]);
@@ -203,6 +208,7 @@ fn commands_use_the_member_on_this_machine() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn settings_that_can_not_work_are_reported() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("token");
@@ -222,6 +228,7 @@ fn settings_that_can_not_work_are_reported() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_replay_repeats_no_audit_line() {
     let (_folder, mut member) = crate::process::one_member();
     let compact = |member: &mut Member| {

@@ -135,6 +135,7 @@ async fn assert_no_access(members: &[Member], own: &Credentials, attacker: &Atta
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn stolen_root_key_gives_no_access() {
     let folder = tempfile::tempdir().unwrap();
     let (mut members, attacker) = cluster(folder.path());
@@ -225,6 +226,7 @@ async fn dial(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn stolen_root_key_is_replaced_while_a_member_is_offline() {
     let folder = tempfile::tempdir().unwrap();
     let (mut members, attacker) = cluster(folder.path());

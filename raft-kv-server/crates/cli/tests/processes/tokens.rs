@@ -68,6 +68,7 @@ fn stop_and_check_output(member: Member, tokens: &[String]) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn token_commands_print_usable_command_lines() {
     let (folder, one) = one_member();
     assert_eq!(
@@ -142,6 +143,7 @@ fn token_commands_print_usable_command_lines() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn secrets_are_not_printed_to_files_that_others_can_read() {
     let (folder, one) = one_member();
     let id = text_field(&one.cli(&["token", "create", "worker"]).json(), "id");
@@ -186,6 +188,7 @@ fn secrets_are_not_printed_to_files_that_others_can_read() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn invalid_tokens_are_rejected() {
     let (folder, one) = one_member();
     let (two, out) = (folder.path().join("two"), folder.path().join("out"));
@@ -221,6 +224,7 @@ fn invalid_tokens_are_rejected() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn wrong_tokens_are_rate_limited() {
     let (folder, one) = one_member();
     let out = folder.path().join("out");
@@ -261,6 +265,7 @@ fn readmit_member(dir: &Path, token: &str, more: &[&str]) -> Result<Member, Comm
 }
 
 #[test]
+#[ignore = "slow"]
 fn member_with_expired_certificate_returns() {
     let folder = tempfile::tempdir().unwrap();
     let mut members = three_members(folder.path(), "15s");
@@ -292,6 +297,7 @@ fn member_with_expired_certificate_returns() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn member_excluded_from_a_rotation_is_readmitted() {
     let folder = tempfile::tempdir().unwrap();
     let mut members = three_members(folder.path(), "1h");
@@ -331,6 +337,7 @@ fn member_excluded_from_a_rotation_is_readmitted() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn old_certificates_are_renewed_only_with_their_key() {
     let (folder, one) = one_member();
     let token = text_field(&one.cli(&["token", "create", "client"]).json(), "token");
@@ -369,6 +376,7 @@ fn old_certificates_are_renewed_only_with_their_key() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn cluster_tokens_are_generated_offline() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("token");
@@ -383,6 +391,7 @@ fn cluster_tokens_are_generated_offline() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn running_cluster_gets_new_cluster_tokens() {
     let (folder, one) = one_member();
     let add = || {

@@ -119,6 +119,7 @@ fn check_trace(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_trace_has_the_stages_of_its_request() {
     let folder = tempfile::tempdir().unwrap();
     let one = Node::start(config(folder.path(), "one")).await.unwrap();
@@ -151,6 +152,7 @@ async fn a_trace_has_the_stages_of_its_request() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn clients_can_continue_their_own_traces() {
     let folder = tempfile::tempdir().unwrap();
     let node = Node::start(config(folder.path(), "one")).await.unwrap();
@@ -184,6 +186,7 @@ async fn clients_can_continue_their_own_traces() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_silent_collector_delays_no_request() {
     let folder = tempfile::tempdir().unwrap();
     let node = Node::start(config(folder.path(), "one")).await.unwrap();

@@ -30,6 +30,7 @@ fn change_with_log(mut member: Member, log: &Path) -> Member {
 }
 
 #[test]
+#[ignore = "slow"]
 fn full_file_loses_lines_but_no_changes() {
     let (folder, member) = one_member();
     let path = folder.path().join("log");
@@ -49,6 +50,7 @@ fn full_file_loses_lines_but_no_changes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn pipe_that_nobody_reads_delays_nothing() {
     let (folder, member) = one_member();
     let path = folder.path().join("log");

@@ -189,6 +189,7 @@ async fn worker_session_continues_after_leader_death() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_late_worker_of_a_hung_follower_keeps_its_session() {
     let first = FirstMember::new(SessionSettings::default()).await;
     let (mut two, three) =
@@ -217,6 +218,7 @@ async fn a_late_worker_of_a_hung_follower_keeps_its_session() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn tasks_of_a_failed_node_are_orphaned() {
     let settings = SessionSettings::default()
         .heartbeat(Duration::from_secs(1))
@@ -250,6 +252,7 @@ async fn tasks_of_a_failed_node_are_orphaned() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_worker_learns_once_that_its_session_is_lost_before_it_can_be_down() {
     let folder = tempfile::tempdir().unwrap();
     let mut member = Member::init_with(folder.path(), &["--worker-heartbeat", "1s"]);
@@ -321,6 +324,7 @@ fn ids(update: &WorkerUpdate) -> Vec<&str> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn hostile_worker_sessions_are_rejected_uniformly() {
     let first = FirstMember::new(SessionSettings::default()).await;
     let secret = ObjectKey { kind: "secret".into(), id: "s1".into() };

@@ -282,6 +282,7 @@ fn number(name: &str, otherwise: u64) -> u64 {
 
 /// Set `RAFT_KV_SEEDS` for the number of seeds, and `RAFT_KV_SEED` for the first one.
 #[test]
+#[ignore = "slow"]
 fn managers_and_workers_survive_faults() {
     let (first, seeds) = (number("RAFT_KV_SEED", 0), number("RAFT_KV_SEEDS", SEEDS));
     let starts = AtomicUsize::new(0);
@@ -302,6 +303,7 @@ fn managers_and_workers_survive_faults() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_seed_gives_one_run() {
     let first = check(5);
     assert_eq!(first, check(5));
@@ -331,6 +333,7 @@ fn depose_leaders(count: usize) -> Result<(), String> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_former_leader_changes_nothing() {
     assert_eq!(depose_leaders(20), Ok(()));
     let why = mutation::with(Some(mutation::IgnoreFence), || depose_leaders(200)).unwrap_err();
@@ -340,6 +343,7 @@ fn a_former_leader_changes_nothing() {
 /// Each mutation must be detected within a number of seeds. The search starts at one that detects
 /// it.
 #[test]
+#[ignore = "slow"]
 fn mutations_are_detected() {
     for (bug, from, within) in
         [(mutation::SessionSkipsChange, 0, 20), (mutation::StatusGoesBack, 0, 20)]

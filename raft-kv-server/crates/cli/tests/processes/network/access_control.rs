@@ -456,6 +456,7 @@ fn check_certificates(
 }
 
 #[test]
+#[ignore = "slow"]
 fn ports_accept_only_tls_1_3_with_valid_certificates() {
     let mut recorded = RecordedCluster::new();
     recorded.cli(0, &["put", "k", VALUE], false);

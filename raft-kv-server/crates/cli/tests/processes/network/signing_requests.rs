@@ -269,6 +269,7 @@ fn assert_rejected<T>(what: &str, outcome: &Result<T, impl ToString>, part: &str
 }
 
 #[test]
+#[ignore = "slow"]
 fn certificates_ignore_the_values_in_requests() {
     let mut recorded = RecordedCluster::new();
     let at = vec![recorded.members[0].quic.addr.to_string()];

@@ -4,7 +4,8 @@
 use crate::tool::Tool;
 use crate::workspace::{Workspace, run_or};
 
-const CARGO_DENY: Tool = Tool { name: "cargo-deny", version: "0.20.2", options: &[] };
+const CARGO_DENY: Tool =
+    Tool { name: "cargo-deny", version: "0.20.2", version_args: &["--version"], options: &[] };
 
 /// Whether the dependencies were compared with the database of known vulnerabilities.
 pub enum Advisories {

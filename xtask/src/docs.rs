@@ -14,6 +14,7 @@ use crate::{check, files};
 const MDBOOK: Tool = Tool {
     name: "mdbook",
     version: "0.5.4",
+    version_args: &["--version"],
     options: &["--no-default-features", "--features", "search"],
 };
 

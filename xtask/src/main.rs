@@ -76,7 +76,7 @@ Benchmarks
 Other
   build                    build the optimized raft-kv that is measured and packaged, and print its path
   package [--out DIR]      build the archive, the packages for Debian and Red Hat, the container image and the
-                           inventory of libraries
+                           software bill of materials (SBOM)
   docs [--open]            check the links in the documentation and build the site; --open prints the path
                            of its first page
   setup                    install the C++ compiler and libclang, and build RocksDB

@@ -11,6 +11,8 @@ pub struct Tool {
     pub name: &'static str,
     /// A version that compiles with this project's minimum supported toolchain.
     pub version: &'static str,
+    /// The arguments with which it prints its version.
+    pub version_args: &'static [&'static str],
     /// Options for `cargo install`.
     pub options: &'static [&'static str],
 }
@@ -25,7 +27,7 @@ impl Tool {
 
     /// Whether this version is installed.
     fn is_installed(&self, workspace: &Workspace) -> bool {
-        let output = self.command(workspace).arg("--version").output();
+        let output = self.command(workspace).args(self.version_args).output();
         output.is_ok_and(|output| {
             String::from_utf8_lossy(&output.stdout).trim().ends_with(self.version)
         })
@@ -36,7 +38,7 @@ impl Tool {
         if self.is_installed(workspace) {
             return Ok(());
         }
-        let Self { name, version, options } = self;
+        let Self { name, version, options, .. } = self;
         eprintln!("setup: building {name} {version}; this happens once");
         let mut command = workspace.cargo();
         command.args(["install", "--locked", "--force", "--version", version, name]).args(*options);

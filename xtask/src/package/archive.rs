@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use super::components::{Component, licenses};
+use super::licenses::{Component, licenses};
 use super::release::{Release, copy, publish};
 use crate::files::{create, write};
 use crate::workspace::run;

@@ -3,9 +3,10 @@
 
 mod archive;
 mod check;
-mod components;
 mod image;
+mod licenses;
 mod release;
+mod sbom;
 mod system_packages;
 
 use std::fs;
@@ -67,7 +68,7 @@ fn pack(
     out: &Path,
 ) -> Result<Vec<String>, String> {
     let glibc = system_packages::needed_glibc(program)?;
-    let components = components::linked(release.workspace)?;
+    let components = licenses::linked(release.workspace)?;
     let contents = archive::collect(release, program, &components, scratch)?;
     let installed = archive::install(&contents, scratch)?;
     let mut names = vec![
@@ -75,7 +76,7 @@ fn pack(
         system_packages::rpm(release, &installed, scratch, out)?,
         system_packages::deb(release, &installed, &glibc, out)?,
         image::image(release, &contents, scratch, out)?,
-        components::inventory(release, &components, out)?,
+        sbom::write(release, scratch, out)?,
     ];
     let checksums = run(Command::new("sha256sum").current_dir(out).args(&names))?;
     write(&out.join(CHECKSUMS), &format!("{checksums}\n"))?;

@@ -1,27 +1,15 @@
-//! What is linked into the server: an inventory in the format CycloneDX, for tools that look for
-//! known vulnerabilities, and the licenses.
+//! Collects the license texts of the libraries that are linked into the server, which its packages
+//! must include.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
-use serde_json::{Value, json};
+use serde_json::Value;
 
-use super::release::Release;
 use crate::builds::CLI;
-use crate::files::write;
 use crate::setup::names_in;
 use crate::workspace::{Workspace, run};
-
-/// Crates that contain a C or C++ library: the crate, and the repository and the license of the
-/// library.
-const LIBRARIES: &[(&str, &str, &str)] = &[
-    ("librocksdb-sys", "facebook/rocksdb", "Apache-2.0"),
-    ("zstd-sys", "facebook/zstd", "BSD-3-Clause"),
-    ("tikv-jemalloc-sys", "jemalloc/jemalloc", "BSD-2-Clause"),
-    ("aws-lc-sys", "aws/aws-lc", "ISC AND (Apache-2.0 OR ISC)"),
-];
 
 /// A crate that is linked into the server.
 pub struct Component {
@@ -47,67 +35,6 @@ pub fn linked(workspace: &Workspace) -> Result<Vec<Component>, String> {
         source: Path::new(&text(&package["manifest_path"])).with_file_name(""),
     });
     Ok(components.filter(|it| linked.contains(&*format!("{} v{}", it.name, it.version))).collect())
-}
-
-/// Writes the inventory. Returns its name.
-pub fn inventory(
-    release: &Release,
-    components: &[Component],
-    out: &Path,
-) -> Result<String, String> {
-    let crates = components
-        .iter()
-        .map(|it| library(&it.name, &it.version, &it.license, &format!("pkg:cargo/{}", it.name)));
-    let libraries = components.iter().filter_map(|component| {
-        let (_, repository, license) =
-            LIBRARIES.iter().find(|(name, ..)| *name == component.name)?;
-        let name = repository.split('/').next_back()?;
-        Some(library(
-            name,
-            &library_version(component)?,
-            license,
-            &format!("pkg:github/{repository}"),
-        ))
-    });
-    let compiler = run(Command::new("g++").arg("-dumpfullversion"))?;
-    let runtime = library(
-        "libstdc++",
-        &compiler,
-        "GPL-3.0-or-later WITH GCC-exception-3.1",
-        "pkg:generic/gcc",
-    );
-    let list = json!({
-        "bomFormat": "CycloneDX",
-        "specVersion": "1.5",
-        "version": 1,
-        "metadata": {
-            "component": { "type": "application", "name": "raft-kv", "version": release.version },
-        },
-        "components": crates.chain(libraries).chain([runtime]).collect::<Vec<Value>>(),
-    });
-    let name = format!("raft-kv-{}.cdx.json", release.version);
-    write(&out.join(&name), &format!("{list:#}\n"))?;
-    Ok(name)
-}
-
-fn library(name: &str, version: &str, license: &str, url: &str) -> Value {
-    json!({
-        "type": "library",
-        "name": name,
-        "version": version,
-        "licenses": [{ "expression": license }],
-        "purl": format!("{url}@{}", version.replace('+', "%2B")),
-    })
-}
-
-/// The version of the library in a crate: a part of the crate's version, or in a header of AWS-LC.
-fn library_version(component: &Component) -> Option<String> {
-    if let Some((_, version)) = component.version.split_once('+') {
-        return version.trim_start_matches("zstd.").split('-').next().map(str::to_owned);
-    }
-    let header = fs::read_to_string(component.source.join("aws-lc/include/openssl/base.h")).ok()?;
-    let (_, version) = header.split_once("AWSLC_VERSION_NUMBER_STRING \"")?;
-    version.split('"').next().map(str::to_owned)
 }
 
 /// The licenses of all components: a list, then each text once.
@@ -152,26 +79,6 @@ mod tests {
     fn component(version: &str, source: &Path) -> Component {
         let (name, license) = ("a".to_owned(), "MIT".to_owned());
         Component { name, version: version.to_owned(), license, source: source.to_owned() }
-    }
-
-    #[test]
-    fn libraries_have_their_own_versions() {
-        let crate_dir = tempfile::tempdir().unwrap();
-        let headers = crate_dir.path().join("aws-lc/include/openssl");
-        fs::create_dir_all(&headers).unwrap();
-        fs::write(headers.join("base.h"), "#define AWSLC_VERSION_NUMBER_STRING \"5.12.0\"\n")
-            .unwrap();
-        for (version, expect) in [
-            ("0.19.0+11.8.1", "11.8.1"),
-            ("2.1.3+zstd.1.5.7", "1.5.7"),
-            ("0.7.1+5.3.1-0-g81034ce1", "5.3.1"),
-            ("0.47.0", "5.12.0"),
-        ] {
-            assert_eq!(
-                library_version(&component(version, crate_dir.path())).as_deref(),
-                Some(expect)
-            );
-        }
     }
 
     #[test]

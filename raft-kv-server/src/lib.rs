@@ -24,6 +24,8 @@
 //! The logic of the store: a service converts messages and calls the public API of `raft-kv`.
 //! Command lines, configuration files and exit codes belong to `raft-kv-cli`.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+
 pub mod api;
 pub mod etcd;
 pub mod gateway;

@@ -37,6 +37,7 @@
 //! Building it needs a C++ compiler and libclang, for RocksDB. A panic in one of the member's own
 //! threads aborts the process.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 // This crate connects the inner crates in `crates/` to threads, disk and network. Each module
 // imports only from those below it:
 //

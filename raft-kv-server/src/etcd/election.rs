@@ -78,6 +78,10 @@ impl election_server::Election for EtcdApi {
         let response = budget.respond_with(ReceiverStream::new(responses));
 
         let observer = Observer { election, budget, out, reported: AtomicI64::new(0) };
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "the task serves one request, and a failure ends its stream"
+        )]
         tokio::spawn(async move {
             let Observer { election, out, .. } = &observer;
             let report = |header, kv| observer.report(header, kv);

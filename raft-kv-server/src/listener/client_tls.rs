@@ -152,6 +152,7 @@ impl ClientTlsFiles {
         trust.set_etcd_client_tls(self.tls());
         // A file can be on the network, and block for as long as that fails. The process can end
         // without this thread, but not without those of the runtime.
+        #[expect(clippy::disallowed_methods, reason = "a background task reads its reports")]
         thread::spawn(move || {
             while sender.blocking_send(self.problem()).is_ok() {
                 thread::sleep(READ_INTERVAL);

@@ -83,6 +83,10 @@ impl<F: Future<Output = ()> + Send + 'static> Executor<F> for RequestStarter {
     fn execute(&self, request: F) {
         let request = while_read(request);
         if self.0.is_next_apart.swap(false, Ordering::Relaxed) {
+            #[expect(
+                clippy::disallowed_methods,
+                reason = "the task serves one request, and a failure ends its stream"
+            )]
             tokio::spawn(request);
         } else {
             self.0.own.lock().push(Box::pin(request));
@@ -181,6 +185,10 @@ impl ConnectionTask {
         for request in self.started.0.own.lock().drain(..) {
             let place = self.busy.trailing_ones();
             if place >= MAX_OWN_REQUESTS {
+                #[expect(
+                    clippy::disallowed_methods,
+                    reason = "the task serves one request, and a failure ends its stream"
+                )]
                 tokio::spawn(request);
                 continue;
             }

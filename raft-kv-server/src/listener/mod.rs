@@ -500,6 +500,10 @@ async fn accept(shared: Arc<ListenerContext>, socket: Socket) {
         if let Some(slot) = shared.connections.accept(from.ip(), is_known) {
             let connection =
                 NewConnection { stream, protocols: socket.protocols, from, is_known, slot };
+            #[expect(
+                clippy::disallowed_methods,
+                reason = "the task serves one connection, and a failure closes it"
+            )]
             tokio::spawn(start_connection(shared.clone(), connection));
             continue;
         }
@@ -586,6 +590,10 @@ async fn start_connection(shared: Arc<ListenerContext>, connection: NewConnectio
     let from = connection.from;
     match admit_client(&shared, connection).await {
         Ok(Admitted::Client(client)) => {
+            #[expect(
+                clippy::disallowed_methods,
+                reason = "the task serves one connection, and a failure closes it"
+            )]
             tokio::spawn(serve(shared, client, changed));
         }
         Ok(Admitted::Enrollment(stream, _slot)) => {

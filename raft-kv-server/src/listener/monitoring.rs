@@ -82,6 +82,10 @@ impl MonitoringListener {
         let mut early = JoinSet::new();
         for socket in sockets {
             let with_tls = socket.protocols.tls;
+            #[expect(
+                clippy::disallowed_methods,
+                reason = "`serve` hands the task to `BackgroundTasks`"
+            )]
             early.spawn(accept(
                 pages.clone(),
                 move |context| socket.poll_accept(context),
@@ -133,6 +137,10 @@ async fn accept<S: AsyncRead + AsyncWrite + Unpin + Send + 'static, A>(
         let (stream, _) = next_connection("monitoring", &mut next).await;
         let pages = pages.clone();
         let connections = connections.clone();
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "the task serves one connection, and a failure closes it"
+        )]
         tokio::spawn(async move {
             let tls = pages.tls.as_ref().filter(|_| with_tls).map(|tls| tls.lock().clone());
             let served = tokio::time::timeout(PROBE_CONNECTION_TIMEOUT, serve(&pages, stream, tls));

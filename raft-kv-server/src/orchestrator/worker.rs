@@ -105,6 +105,10 @@ impl Worker for WorkerService {
         let (messages, stream) = mpsc::channel(QUEUED_MESSAGES);
         let service = Self { budget: self.budget.for_caller(Some(node)), ..self.clone() };
         let response = service.budget.respond_with(ReceiverStream::new(stream));
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "the task serves one request, and a failure ends its stream"
+        )]
         tokio::spawn(serve(service, node, request.into_inner(), messages));
         Ok(response)
     }

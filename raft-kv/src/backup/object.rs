@@ -97,6 +97,7 @@ impl ObjectLocation {
     }
 
     /// Starts a request.
+    #[expect(clippy::disallowed_methods, reason = "the caller waits for the result")]
     fn spawn<T: Send + 'static, F>(
         &self,
         request: impl FnOnce(Arc<dyn ObjectStore>, Path) -> F,

@@ -181,6 +181,7 @@ impl Signer {
             drop(turn);
             let _ = answer.send(done);
         };
+        #[expect(clippy::disallowed_methods, reason = "this function waits for the result")]
         let started = thread::Builder::new().name("signer".into()).spawn(run);
         started.map_err(|error| refused(format!("it can't be started: {error}")))?;
         let done =
@@ -272,6 +273,7 @@ fn start(command: &[String]) -> Result<SignerProcess, Rejection> {
     Ok(SignerProcess(child))
 }
 
+#[expect(clippy::disallowed_methods, reason = "the threads end when the signer closes its pipes")]
 fn run(
     command: &[String],
     document: Vec<u8>,

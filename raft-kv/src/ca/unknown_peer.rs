@@ -90,6 +90,10 @@ impl MemberContext {
         for member in members.into_iter().map(|member| member.record) {
             if member.id != self.me && member.id != id {
                 let transport = transport.clone();
+                #[expect(
+                    clippy::disallowed_methods,
+                    reason = "this function waits for the results"
+                )]
                 asked.spawn(async move { (ask(&transport, &member, id).await, member.id) });
             }
         }

@@ -274,6 +274,10 @@ impl Drop for Candidate {
         }
         let election = self.election.clone();
         let delete = self.key.delete();
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "if this fails, the key expires with its lease"
+        )]
         tokio::spawn(async move {
             let send = |client: Client, request| async move { client.txn(request).await };
             // If this fails, the key is deleted when the lease expires.

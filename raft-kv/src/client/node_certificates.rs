@@ -27,6 +27,7 @@ type Issuing = BoxFuture<'static, Result<CaResponse, Error>>;
 /// Runs a request in a task of its own, as the members' port does. A caller that gives up can then
 /// neither skip the checks after a write, nor get around the limit on concurrent ones.
 fn to_its_end(request: impl Future<Output = ServiceResult> + Send + 'static) -> Issuing {
+    #[expect(clippy::disallowed_methods, reason = "the returned future reports a failure")]
     let task = tokio::spawn(request);
     async {
         let response = task.await.map_err(|_| Error::Unknown(Unknown::ShuttingDown))?;

@@ -85,6 +85,7 @@ impl Client {
         let (_, lease, ttl) = self.lease_grant_with(0, ttl).await?;
         let (sender, alive) = watch::channel(());
         let client = self.clone();
+        #[expect(clippy::disallowed_methods, reason = "`log_panic` reports a panic")]
         tokio::spawn(log_panic("session", async move {
             tokio::select! {
                 () = renew(&client, lease, ttl, asked) => {}
@@ -158,6 +159,7 @@ impl Session {
         let value = Bytes::copy_from_slice(value.as_ref());
         let (sender, joined) = oneshot::channel();
         let session = self.clone();
+        #[expect(clippy::disallowed_methods, reason = "`log_panic` reports a panic")]
         self.0.runtime.spawn(log_panic("lock", async move {
             let candidate = session.persist(|| election.join(session.lease(), value.clone())).await;
             // If the caller has left, the lock is dropped here.
@@ -282,6 +284,7 @@ impl Drop for Lock {
         let Some(turn) = self.turn.take() else { return };
         let session = self.session.clone();
         let key = self.candidate.key.clone();
+        #[expect(clippy::disallowed_methods, reason = "`log_panic` reports a panic")]
         self.session.0.runtime.spawn(log_panic("unlock", async move {
             match session.release(&key).await {
                 Ok(()) | Err(Error::Rejected(Rejection::LeaseNotFound { .. })) => {}

@@ -69,6 +69,10 @@ impl LineQueue {
             }
         };
         let thread = std::thread::Builder::new().name("raft-kv output".into());
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "a background task reports a thread that has stopped writing"
+        )]
         thread.spawn(run).expect("the system can start a thread");
         queue
     }

@@ -24,6 +24,7 @@ impl ClientProbe {
     }
 
     /// Returns whether the threads hang, if that has changed.
+    #[expect(clippy::disallowed_methods, reason = "the task is empty")]
     pub(super) fn check(&mut self, now: Instant) -> Option<bool> {
         if now < self.next_check {
             return None;

@@ -243,6 +243,7 @@ impl NodeRuntime {
             }),
         ];
         let (running, raft) = channel();
+        #[expect(clippy::disallowed_methods, reason = "a panic of the task aborts the process")]
         peers.handle().spawn(async move {
             let _guards = (AbortOnPanic, running);
             raft_thread.run().await;

@@ -47,6 +47,7 @@ impl StageRecorder {
     }
 
     /// Starts a task for a part of the current request, whose stages are recorded as well.
+    #[expect(clippy::disallowed_methods, reason = "the caller waits for the result")]
     pub fn spawn<W>(work: W) -> JoinHandle<W::Output>
     where
         W: Future + Send + 'static,

@@ -68,6 +68,7 @@ impl Drop for AbortOnPanic {
 }
 
 /// Starts a thread whose panic aborts the process.
+#[expect(clippy::disallowed_methods, reason = "a panic of the thread aborts the process")]
 pub(super) fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> JoinHandle<()> {
     let body = move || {
         let _guard = AbortOnPanic;

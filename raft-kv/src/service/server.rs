@@ -64,6 +64,10 @@ impl RequestTurns {
 }
 
 /// Accepts connections until the endpoint is closed.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "each task serves one connection, and a failure closes it"
+)]
 pub(crate) async fn accept(
     service: Arc<Service>,
     endpoint: Endpoint,
@@ -99,6 +103,10 @@ async fn serve_client(service: Arc<Service>, connection: ClientConn, turns: Arc<
     let renewal_limits = Arc::new(RenewalLimits::default());
     while let Some(stream) = connection.next_stream().await {
         let turn = turns.next(stream.identity).await;
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "the task serves one request, and a failure ends its stream"
+        )]
         tokio::spawn(serve_request(service.clone(), stream, renewal_limits.clone(), turn));
     }
 }

@@ -8,7 +8,6 @@ mod paths;
 mod properties;
 mod rules;
 mod source;
-mod tasks;
 
 use std::fs;
 use std::path::Path;
@@ -73,7 +72,6 @@ fn check_file(path: &str, text: &str) -> Vec<Finding> {
     if path.ends_with(".rs") {
         let code = source::strip(text);
         findings.extend(rules::rust(path, text, &code));
-        findings.extend(tasks::unwatched(path, &code));
     }
     findings.extend(rules::manifest(path, text));
     findings

@@ -24,6 +24,8 @@
 //! The logic and the limits of the store. It converts options and prints results. The cluster
 //! checks each request, so that every API rejects the same values.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+
 mod args;
 mod bytes_arg;
 mod commands;

@@ -51,6 +51,7 @@ pub fn ignore_hangups() -> Result<(), Failure> {
         return Ok(());
     }
     let mut hangups = watch_for(SignalKind::hangup())?;
+    #[expect(clippy::disallowed_methods, reason = "`log_panic` reports a panic")]
     tokio::spawn(log_panic("hangups", async move {
         while hangups.recv().await.is_some() {
             tracing::info!(

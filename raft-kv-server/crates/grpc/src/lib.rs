@@ -19,6 +19,8 @@
 //! The crate `raft-kv`, the store and RocksDB. Workers and fuzz targets link this crate without
 //! them.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+
 pub mod codec;
 pub mod endpoints;
 pub mod json;

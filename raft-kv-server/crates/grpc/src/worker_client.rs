@@ -593,6 +593,7 @@ impl WorkerClient {
             next_delay: self.response_timeout().min(self.beat) / 2,
         };
         self.sends_at = Instant::now() + pause;
+        #[expect(clippy::disallowed_methods, reason = "`next` waits for the result")]
         self.opening.spawn(async move {
             sleep(pause).await;
             request.send().await

@@ -22,6 +22,8 @@
 //!
 //! The managers must run a `ClientListener` of the crate `raft-kv-server`.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+
 mod enrollment;
 mod journal;
 mod renewer;
@@ -232,6 +234,7 @@ impl Agent {
             due: renewal_time(&credentials)?,
         };
         let mut task = JoinSet::new();
+        #[expect(clippy::disallowed_methods, reason = "`log_panic` reports a panic")]
         task.spawn(log_panic("certificate-renewal", renewer.run()));
 
         let mut agent = Self {

@@ -115,6 +115,10 @@ impl EtcdApi {
             Box::new(move || etcd.client_for(&identity)),
         );
         let ends = stream::EndConditions { departure, auth_changes };
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "the task serves one request, and a failure ends its stream"
+        )]
         tokio::spawn(stream.run(Box::pin(requests), ends, self.watch_progress_interval));
         Ok((responses, budget))
     }

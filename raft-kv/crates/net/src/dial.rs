@@ -179,6 +179,10 @@ impl DialAttempt<'_> {
                 .transpose()?;
             let leaf =
                 self.credentials.and_then(|own| own.chain.first()).cloned().unwrap_or_default();
+            #[expect(
+                clippy::disallowed_methods,
+                reason = "the task is a timer that ends with its connection"
+            )]
             tokio::spawn(close_after_pause(connection.clone(), idle_timeout(is_worker)));
             Ok(register(self.registry, connection, peer, self.purpose, None, leaf))
         };

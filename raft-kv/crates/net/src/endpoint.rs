@@ -195,6 +195,7 @@ impl Endpoint {
     }
 
     /// Starts a task on [`peer_runtime`](Self::peer_runtime) that the node can't work without.
+    #[expect(clippy::disallowed_methods, reason = "the guard reports a panic to the member")]
     pub fn start_task(
         &self,
         name: &'static str,
@@ -456,6 +457,10 @@ impl ConnectionAcceptor {
         let Ok(connecting) = incoming.accept() else { return };
         // Subscribed before the handshake, so that no change during the handshake is missed.
         let changed = self.live.changed();
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "the task serves one connection, and a failure closes it"
+        )]
         tokio::spawn(async move {
             let turn_time = limits::HANDSHAKE_TURN;
             let timeout = limits::HANDSHAKE_TIMEOUT;
@@ -523,6 +528,10 @@ impl ConnectionAcceptor {
             ConnectionPurpose::Bulk => AcceptedConnection::Bulk(BulkConn(connection)),
             ConnectionPurpose::Client => AcceptedConnection::Client(ClientConn(connection)),
             ConnectionPurpose::Join => {
+                #[expect(
+                    clippy::disallowed_methods,
+                    reason = "the task is a timer that ends with its connection"
+                )]
                 tokio::spawn(close_after(
                     connection.quic.clone(),
                     limits::MAX_JOIN_CONNECTION_TIME,

@@ -27,6 +27,8 @@
 //! Raft, the state machine, and the meaning of frames. Callbacks of [`LiveTrust`] say which nodes
 //! are known.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+
 mod bind;
 mod bulk;
 mod chain_verifier;

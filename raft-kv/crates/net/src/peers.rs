@@ -569,6 +569,10 @@ impl PeerReceiver {
         // The stream limit of the connection bounds the number of tasks.
         while let Ok(stream) = this.connection.quic.accept_uni().await {
             let this = this.clone();
+            #[expect(
+                clippy::disallowed_methods,
+                reason = "the task reads one stream, and a failure stops that stream"
+            )]
             tokio::spawn(async move { this.read(FrameReader::new(stream, MAX_FRAME_BYTES)).await });
         }
     }

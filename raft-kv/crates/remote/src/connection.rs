@@ -492,6 +492,7 @@ impl RemoteConnection {
 /// Otherwise, a client would lose the cluster when the last member has moved.
 pub fn follow_members(remote: &Arc<RemoteConnection>) {
     let remote = Arc::downgrade(remote);
+    #[expect(clippy::disallowed_methods, reason = "`log_panic` reports a panic")]
     tokio::spawn(log_panic("member-addresses", async move {
         let mut known = Vec::new();
         let mut failures = 0_u64;

@@ -21,6 +21,7 @@ pub fn serve(server: Server) -> String {
     let trust = LiveTrust::untrusted().unwrap();
     let endpoint = Endpoint::bind("127.0.0.1:0".parse().unwrap(), trust).unwrap();
     let addr = endpoint.local_addr().to_string();
+    #[expect(clippy::disallowed_methods, reason = "only tests use this server")]
     tokio::spawn(async move {
         while let Some(AcceptedConnection::Join(connection)) = endpoint.accept().await {
             while let Some(mut stream) = connection.next_stream().await {

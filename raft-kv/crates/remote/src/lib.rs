@@ -17,6 +17,8 @@
 //! # What it must not know
 //! Raft and RocksDB. A worker links this crate without them.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+
 pub mod certificate_response;
 pub mod connection;
 pub mod enroll;

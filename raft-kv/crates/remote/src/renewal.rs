@@ -84,6 +84,7 @@ pub fn start(remote: &Arc<RemoteConnection>, dir: PathBuf) -> Result<(), Rejecti
         backoff: Backoff::new(FIRST_PAUSE, MAX_PAUSE),
     };
     let renewing = async move { while renewer.round().await {} };
+    #[expect(clippy::disallowed_methods, reason = "`log_panic` reports a panic")]
     let task = tokio::spawn(log_panic("certificate-renewal", renewing));
     remote.set_renewer(task.abort_handle(), renewals);
     Ok(())
@@ -96,6 +97,7 @@ pub fn reload(
 ) -> Result<(), Rejection> {
     let (sender, renewals) = watch::channel(RenewalStatus::of(&remote.credentials(), 0)?);
     let weak = Arc::downgrade(remote);
+    #[expect(clippy::disallowed_methods, reason = "`log_panic` reports a panic")]
     let task = tokio::spawn(log_panic("certificate-reload", async move {
         let mut unusable = None;
         loop {

@@ -322,6 +322,7 @@ impl ArchiveFolder {
         }
     }
 
+    #[expect(clippy::disallowed_methods, reason = "a later call collects the result")]
     async fn try_prune(
         &mut self,
         plan: &ArchivePlan,

@@ -272,6 +272,7 @@ impl BackgroundTasks {
             }
         };
         // Boxed, so that the code that runs a task is compiled once.
+        #[expect(clippy::disallowed_methods, reason = "a panic of the task stops the member")]
         self.running.spawn_on(guarded.boxed(), runtime);
     }
 

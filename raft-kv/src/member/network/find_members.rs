@@ -61,6 +61,7 @@ async fn ask_for_addresses(others: &OtherMembers, endpoint: &Endpoint, endpoints
     for (id, addr) in given.chain(known) {
         let endpoint = endpoint.clone();
         let request = request.clone();
+        #[expect(clippy::disallowed_methods, reason = "this function waits for the results")]
         asked.spawn(async move {
             let answered = send_request(endpoint.connect_to(&addr, id), request, TIMEOUT).await;
             (id.is_none().then_some(addr), answered)

@@ -59,6 +59,7 @@ pub(crate) async fn detect_removal(
         let mut asked = JoinSet::new();
         for (id, addr) in known.chain(endpoints.iter().map(|addr| (None, addr.clone()))) {
             let endpoint = endpoint.clone();
+            #[expect(clippy::disallowed_methods, reason = "this function waits for the results")]
             asked.spawn(async move {
                 (id.is_some() && reports_removal(&endpoint, &addr, id).await)
                     || reports_removal(&endpoint, &addr, None).await

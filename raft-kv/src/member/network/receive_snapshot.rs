@@ -144,6 +144,7 @@ impl SstChecks {
     fn at(&mut self, file: &Path) {
         static PERMITS: Semaphore = Semaphore::const_new(MAX_CONCURRENT_CHECKS);
         let file = file.to_owned();
+        #[expect(clippy::disallowed_methods, reason = "the receiver waits for the results")]
         self.0.spawn(async move {
             let _permit = PERMITS.acquire().await;
             tokio::task::spawn_blocking(move || damage_in(&file))

@@ -138,12 +138,20 @@ impl PeerTransport for MemberTransport {
             transfers: self.transfers.clone(),
             member: self.member.get().cloned().unwrap_or_default(),
         };
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "the task ends with its transfer, and reports the result to Raft"
+        )]
         self.runtime.spawn(snapshot.run());
     }
 
     fn check_process(&self, id: NodeId) {
         let Some(addr) = self.addresses.lock().get(&id).cloned() else { return };
         let member = self.member.get().cloned().unwrap_or_default();
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "without this probe, the election timeout replaces the leader"
+        )]
         self.runtime.spawn(async move {
             if process_has_exited(&addr).await
                 && let Some(member) = member.upgrade()
@@ -276,6 +284,7 @@ impl MemberContext {
         // Weak references, so that this task does not keep a stopped node alive.
         let member = Arc::downgrade(self);
         let endpoint = endpoint.downgrade();
+        #[expect(clippy::disallowed_methods, reason = "the task is a timer that runs once")]
         tokio::spawn(async move {
             tokio::time::sleep(GRACE).await;
             if let (Some(member), Some(endpoint)) = (member.upgrade(), endpoint.upgrade()) {

@@ -179,6 +179,10 @@ impl HistoryReader {
         self.reading = Some(reading);
         let watches = runtime.watches().clone();
         let state = runtime.state().clone();
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "the task performs one read, and its watch waits for the result"
+        )]
         tokio::spawn(async move {
             let turn = watches.reads.turn(node, 1).await;
             if !sender.is_closed() {

@@ -208,6 +208,7 @@ impl Search {
 
     fn ask(&mut self, position: usize, pause: Duration, is_searching: bool) {
         let server = (position, self.servers[position].clone());
+        #[expect(clippy::disallowed_methods, reason = "the search waits for the results")]
         self.requests.spawn(ask(self.formation.clone(), server, pause, is_searching));
     }
 

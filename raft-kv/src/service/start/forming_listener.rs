@@ -102,6 +102,7 @@ impl FormingListener {
         let announcements = Mutex::new(Announcements(vec![None; formation.endpoints.len()]));
         let members = Arc::new(FormingMembers { formation, announcements });
         let mut task = JoinSet::new();
+        #[expect(clippy::disallowed_methods, reason = "`log_panic` reports a panic")]
         task.spawn(log_panic("forming-listener", serve(endpoint.clone(), members.clone())));
         Ok(Self { endpoint, members, task })
     }
@@ -149,6 +150,10 @@ async fn serve(endpoint: Endpoint, members: Arc<FormingMembers>) {
     while let Some(accepted) = endpoint.accept().await {
         // Other protocols need a certificate, which no node has from this root.
         if let AcceptedConnection::Join(connection) = accepted {
+            #[expect(
+                clippy::disallowed_methods,
+                reason = "the task serves one connection, and a failure closes it"
+            )]
             connections.spawn(serve_connection(members.clone(), connection));
         }
         while connections.try_join_next().is_some() {}

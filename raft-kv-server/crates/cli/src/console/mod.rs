@@ -122,6 +122,10 @@ impl LoginFile {
             .ok()?;
         let mut command = Command::new("xdg-open");
         command.arg(&login.0).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "opening a browser is optional, and the thread only waits for it"
+        )]
         std::thread::spawn(move || command.status());
         Some(login)
     }

@@ -29,6 +29,7 @@ use super::adapter::{
 };
 use super::apply_queue::ApplyQueue;
 use super::election_timer::ElectionTimer;
+use super::loss_detection::LossDetector;
 use super::message::{is_continuous, split};
 use super::send_window::SendWindow;
 use super::validation::{
@@ -74,6 +75,7 @@ pub struct RaftCore<L: LogView> {
     handed_out: Index,
     apply_queue: ApplyQueue,
     send_window: SendWindow,
+    loss_detector: LossDetector,
     /// The last entry that the state machine has reported as applied.
     applied_index: Index,
     conf: ConfState,
@@ -144,6 +146,7 @@ impl<L: LogView> RaftCore<L> {
             handed_out: applied,
             apply_queue: ApplyQueue::default(),
             send_window,
+            loss_detector: LossDetector::default(),
             applied_index: applied,
             conf,
             last_leadership,
@@ -434,6 +437,7 @@ impl<L: LogView> RaftCore<L> {
     fn tick(&mut self) -> bool {
         let leads = self.raw.raft.state == StateRole::Leader;
         self.ticks += 1;
+        self.loss_detector.tick();
         self.silent_ticks.values_mut().for_each(|ticks| *ticks += 1);
         self.forget_silent_leader();
 
@@ -542,13 +546,19 @@ impl<L: LogView> RaftCore<L> {
             }
 
             let kind = message.get_msg_type();
-            if matches!(kind, MessageType::MsgHeartbeatResponse | MessageType::MsgAppendResponse) {
-                self.silent_ticks.insert(sender, 0);
+            match kind {
+                MessageType::MsgHeartbeatResponse => {
+                    self.silent_ticks.insert(sender, 0);
+                    self.loss_detector.step_heartbeat_response(&mut self.raw, message);
+                }
+                MessageType::MsgAppendResponse => {
+                    self.silent_ticks.insert(sender, 0);
+                    LossDetector::step_append_response(&mut self.raw, message);
+                }
+                // Raft may still decline a message, such as a response without a request. That
+                // needs no response.
+                _ => drop(self.raw.step(message)),
             }
-
-            // Raft may still decline a message, such as a response without a request. That needs no
-            // response.
-            let _ = self.raw.step(message);
             // The next message must find a log that begins after the snapshot.
             if kind == MessageType::MsgSnapshot {
                 self.drain(out)?;

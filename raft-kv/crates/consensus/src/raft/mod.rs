@@ -12,6 +12,7 @@ mod core;
 mod election_timer;
 mod log_forwarding;
 pub mod log_view;
+mod loss_detection;
 #[cfg(any(test, feature = "test-hooks"))]
 pub mod memory_log;
 mod message;

@@ -1,6 +1,7 @@
 //! Tests of consensus: an in-memory log that loses what was not synced, a cluster on a simulated
 //! network, protocol stories in text files, and random messages.
 
+mod catch_up;
 mod cluster;
 mod promises;
 mod random_faults;

@@ -12,6 +12,7 @@ use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{ConfState, Entry, EntryKind, HardState, Index, NodeId, SnapshotMeta, Term};
 
 use super::LogView;
+use crate::limits::MAX_COMMITTED_BYTES;
 
 pub(super) struct StorageAdapter<L> {
     pub(super) log: L,
@@ -19,6 +20,9 @@ pub(super) struct StorageAdapter<L> {
     initial_conf: ConfState,
     /// The snapshot that can be sent to followers.
     offered: Option<SnapshotMeta>,
+    /// The last committed entry that the core has seen, and the last membership change up to there.
+    seen: Index,
+    last_conf_change: Option<Entry>,
     failed: RefCell<Option<StorageFailure>>,
     wanted: RefCell<BTreeSet<NodeId>>,
 }
@@ -30,6 +34,8 @@ impl<L: LogView> StorageAdapter<L> {
             initial_hard: hard,
             initial_conf: conf,
             offered: None,
+            seen: 0,
+            last_conf_change: None,
             failed: RefCell::new(None),
             wanted: RefCell::default(),
         }
@@ -40,6 +46,33 @@ impl<L: LogView> StorageAdapter<L> {
         if self.offered.as_ref().is_none_or(|offered| offered.index <= meta.index) {
             self.offered = Some(meta);
         }
+    }
+
+    /// Takes note of the next committed entry, so that an election does not have to read it again.
+    pub(super) fn note_committed(&mut self, entry: &Entry) {
+        self.seen = entry.index;
+        if entry.kind == EntryKind::Config {
+            self.last_conf_change = Some(entry.clone());
+        }
+    }
+
+    /// Returns a membership change among the committed entries `low..high`, if there is one. At
+    /// most [`MAX_COMMITTED_BYTES`] of the log are in memory at a time.
+    fn find_conf_change(&self, low: Index, high: Index) -> Result<Option<Entry>, StorageFailure> {
+        if let Some(change) = self.last_conf_change.as_ref().filter(|change| change.index >= low) {
+            return Ok(Some(change.clone()));
+        }
+
+        let mut next = low.max(self.seen + 1);
+        while next < high {
+            let entries = self.log.entries(next, high, MAX_COMMITTED_BYTES)?;
+            next += entries.len() as Index;
+            if let Some(change) = entries.into_iter().find(|entry| entry.kind == EntryKind::Config)
+            {
+                return Ok(Some(change));
+            }
+        }
+        Ok(None)
     }
 
     /// The first storage failure, if there was one.
@@ -76,7 +109,17 @@ impl<L: LogView> Storage for StorageAdapter<L> {
         if low < self.log.first_index() {
             return Err(StorageError::Compacted.into());
         }
-        match self.log.entries(low, high, max_size.into().unwrap_or(u64::MAX)) {
+
+        let entries = match max_size.into() {
+            Some(max_size) => self.log.entries(low, high, max_size),
+            // raft-rs reads without a limit only during an election, and only to see whether a
+            // membership change is committed but not applied (`hup` and `maybe_commit_by_vote`;
+            // tikv/raft-rs#530). The range is the whole backlog, which may not fit into memory.
+            // After such a short answer, it skips the entries that are not staged yet. There are
+            // none, because a member campaigns only when its whole log is on disk.
+            None => self.find_conf_change(low, high).map(Vec::from_iter),
+        };
+        match entries {
             Ok(entries) => Ok(entries.into_iter().map(entry_to_raft).collect()),
             Err(failure) => {
                 self.keep(failure);

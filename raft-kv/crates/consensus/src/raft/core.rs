@@ -909,6 +909,7 @@ impl<L: LogView> RaftCore<L> {
         };
 
         self.handed_out = entry.index;
+        self.raw.mut_store().note_committed(entry);
         self.apply_queue.push(
             CommittedEntry { index: entry.index, term: entry.term, payload },
             &mut out.committed,

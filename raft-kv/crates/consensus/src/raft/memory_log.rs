@@ -94,11 +94,13 @@ pub struct MemLog {
     next: u64,
     /// The number of reads until all further reads fail.
     pub reads_left: Cell<u64>,
+    /// The most bytes of entries that one read has returned.
+    pub largest_read: Cell<usize>,
 }
 
 impl MemLog {
     pub fn new(image: LogImage) -> Self {
-        Self { image, next: 1, reads_left: Cell::new(u64::MAX) }
+        Self { image, next: 1, reads_left: Cell::new(u64::MAX), largest_read: Cell::new(0) }
     }
 
     fn write(&mut self, number: u64, kind: MemWriteKind) -> MemWrite {
@@ -167,7 +169,9 @@ impl LogView for MemLog {
             bytes += entry.size() as u64;
             first || bytes <= max_bytes
         };
-        Ok(all.take_while(fits).cloned().collect())
+        let entries: Vec<Entry> = all.take_while(fits).cloned().collect();
+        self.largest_read.set(self.largest_read.get().max(entries.iter().map(Entry::size).sum()));
+        Ok(entries)
     }
 
     fn stage(&mut self, number: u64, hard: Option<HardState>, entries: &[Entry]) -> MemWrite {

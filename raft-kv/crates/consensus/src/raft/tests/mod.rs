@@ -3,6 +3,7 @@
 
 mod catch_up;
 mod cluster;
+mod election_memory;
 mod promises;
 mod random_faults;
 mod random_messages;

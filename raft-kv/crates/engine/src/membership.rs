@@ -11,12 +11,9 @@ use std::time::Duration;
 use raft_kv_consensus::raft::RaftStatus;
 use raft_kv_store::check_room;
 use raft_kv_types::error::{Error, MemberField, NotDone, Rejection};
-use raft_kv_types::{ConfChange, Index, Member, MemberRecord, MemberRole, NodeId};
+use raft_kv_types::{ConfChange, Member, MemberRecord, MemberRole, NodeId};
 
 use crate::mutation;
-
-/// A learner whose log ends this close to the commit index has caught up.
-pub const CAUGHT_UP_WITHIN: Index = 256;
 
 /// A voter that was not heard from for this long counts as not responding.
 pub const SILENCE: Duration = Duration::from_secs(2);
@@ -127,11 +124,15 @@ fn is_active(status: &RaftStatus, id: NodeId) -> bool {
     status.progress.get(&id).is_some_and(|progress| progress.recent_active)
 }
 
-/// Whether the follower's log ends close to the commit index.
+/// Whether a learner has reached the commit index of one election timeout ago (thesis, §4.2.1). As
+/// a voter, it then delays a commit by no more than that time.
+///
+/// The number of entries that it lacks would say little, because their sizes and the speeds of
+/// links differ by orders of magnitude.
 pub fn caught_up(status: &RaftStatus, id: NodeId) -> bool {
-    let close = |matched: Index| matched > 0 && matched + CAUGHT_UP_WITHIN >= status.commit;
     let Some(progress) = status.progress.get(&id) else { return false };
-    progress.recent_active && close(progress.matched)
+    let has_acknowledged = progress.matched > 0;
+    progress.recent_active && has_acknowledged && progress.matched >= status.earlier_commit
 }
 
 /// The learners that have caught up, and wait for their promotion.
@@ -148,7 +149,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use raft_kv_consensus::raft::{FollowerProgress, ReplicationState};
-    use raft_kv_types::{ConfState, RaftRole};
+    use raft_kv_types::{ConfState, Index, RaftRole};
 
     use super::*;
     use crate::limits;
@@ -172,7 +173,8 @@ mod tests {
         [all(voters, MemberRole::Voter), all(learners, MemberRole::Learner)].concat()
     }
 
-    /// The leader's view: which members respond, and how far their logs go.
+    /// The leader's view: which members respond, and how far their logs go. It has committed ten
+    /// entries within the last election timeout.
     fn status(commit: Index, others: &[(u64, bool, Index)]) -> RaftStatus {
         let progress: BTreeMap<_, _> = others
             .iter()
@@ -193,6 +195,7 @@ mod tests {
             term: 2,
             leader: Some(ME),
             commit,
+            earlier_commit: commit.saturating_sub(10),
             handed_out: commit,
             applied: commit,
             first_index: 1,
@@ -245,8 +248,8 @@ mod tests {
             assert_eq!(self::check(&change, &all, &status, ME).is_ok(), expect);
         };
         check(true, 1_000, true);
-        check(true, 1_000 - CAUGHT_UP_WITHIN, true);
-        check(true, 999 - CAUGHT_UP_WITHIN, false);
+        check(true, 990, true);
+        check(true, 989, false);
         check(true, 0, false);
         check(false, 1_000, false);
         let none = status(10, &[]);

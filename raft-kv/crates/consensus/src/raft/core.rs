@@ -87,6 +87,8 @@ pub struct RaftCore<L: LogView> {
     leader_exited: Option<usize>,
     /// As leader: the commit index that the followers were last sent.
     announced_commit: Index,
+    /// As leader: the commit index at each tick of the last election timeout, the oldest first.
+    recent_commits: VecDeque<Index>,
     /// As leader: the number of ticks since each other member last responded.
     silent_ticks: BTreeMap<NodeId, usize>,
 }
@@ -153,6 +155,7 @@ impl<L: LogView> RaftCore<L> {
             campaign: false,
             leader_exited: None,
             announced_commit: 0,
+            recent_commits: VecDeque::new(),
             silent_ticks: BTreeMap::new(),
         };
 
@@ -194,6 +197,7 @@ impl<L: LogView> RaftCore<L> {
 
         if leading_before != self.leading_term() {
             self.announced_commit = 0;
+            self.recent_commits.clear();
             // A new leader has just received the votes of a quorum.
             self.silent_ticks = self.conf.voters.iter().copied().map(|id| (id, 0)).collect();
             // Raft has forgotten these reads, and a late response must not confirm them.
@@ -330,6 +334,7 @@ impl<L: LogView> RaftCore<L> {
             term: now.term,
             leader: now.leader,
             commit: raft.raft_log.committed,
+            earlier_commit: *self.recent_commits.front().unwrap_or(&raft.raft_log.committed),
             handed_out: self.handed_out,
             applied: raft.raft_log.applied,
             first_index: self.log().first_index(),
@@ -440,6 +445,9 @@ impl<L: LogView> RaftCore<L> {
         self.loss_detector.tick();
         self.silent_ticks.values_mut().for_each(|ticks| *ticks += 1);
         self.forget_silent_leader();
+        if leads {
+            self.remember_commit();
+        }
 
         // A member with a long backlog lets the others go first.
         let yields = self.apply_queue.is_full()
@@ -452,6 +460,13 @@ impl<L: LogView> RaftCore<L> {
 
         let acted = self.raw.tick();
         acted && !leads
+    }
+
+    fn remember_commit(&mut self) {
+        self.recent_commits.push_back(self.raw.raft.raft_log.committed);
+        if self.recent_commits.len() > self.election_ticks() {
+            self.recent_commits.pop_front();
+        }
     }
 
     /// A learner never campaigns, so raft-rs would let it keep its leader forever. However, a

@@ -182,6 +182,9 @@ pub struct RaftStatus {
     pub leader: Option<NodeId>,
     /// The highest index known to be committed.
     pub commit: Index,
+    /// As leader: the commit index of one election timeout ago, or of the first tick of its term if
+    /// that is more recent. Otherwise it equals `commit`.
+    pub earlier_commit: Index,
     /// The highest index in [`RaftOutput::committed`] or [`RaftOutput::install`] so far, or that
     /// only waits for room in the queue of the state machine.
     pub handed_out: Index,

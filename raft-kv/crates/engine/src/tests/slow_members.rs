@@ -125,6 +125,28 @@ fn a_leader_that_stops_chooses_a_successor_that_keeps_up() {
 }
 
 #[test]
+fn a_learner_gets_no_vote_while_it_lacks_entries_from_an_election_timeout_ago() {
+    let mut cluster = TestCluster::with_learners(3, &[MemberKind::Learner]);
+    let (leader, learner) = (cluster.leader().unwrap(), NodeId(4));
+    cluster.run_for(SECOND);
+
+    // The learner misses a single entry, which could be large and take long on a slow link.
+    cluster.request(leader, vec![put("k", 1)]);
+    let run_without_entries = |cluster: &mut TestCluster| {
+        (0..2 * limits::ELECTION_TICKS).for_each(|_| cluster.tick_without(learner));
+    };
+    run_without_entries(&mut cluster);
+
+    // From now on it is an ordinary learner, which the leader promotes automatically.
+    cluster.members.get_mut(&leader).unwrap().engine.kinds.clear();
+    run_without_entries(&mut cluster);
+    assert_eq!(cluster.roles()[3], MemberRole::Learner);
+
+    cluster.run_for(SECOND);
+    assert_eq!(cluster.roles()[3], MemberRole::Voter);
+}
+
+#[test]
 fn a_learner_gets_no_vote_while_it_is_unfit() {
     let is_promoted = |fault: Fault| {
         let mut cluster = TestCluster::with_learners(3, &[MemberKind::Learner]);

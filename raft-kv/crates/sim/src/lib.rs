@@ -49,6 +49,7 @@
 //! | `workload`, `requests`, `*_clients`, `operator` | what clients and operators do |
 //! | `managers`, `archiver` | an orchestrator and an archive beside them |
 //! | `faults`, `fault_kinds`, `*_faults`, `bitrot`, `targeted_crashes` | what goes wrong |
+//! | `catch_up` | a member that has missed large entries, behind a slow link |
 //! | `restore_recovery`, `disk_image` | a new cluster from a backup or from one disk |
 //! | [`checks`], `*invariants` | one property in each file, and what passes events to them |
 //! | `mutations`, `coverage` | the deliberate bugs that a run must detect, and counts of what happened |
@@ -60,6 +61,7 @@ mod apply;
 mod archiver;
 mod bitrot;
 mod builds;
+mod catch_up;
 mod certificates;
 pub mod checks;
 mod cluster;
@@ -101,7 +103,7 @@ pub use cluster::{COMPARE_EVERY, Cluster, ClusterCounts, ClusterEvent, ClusterOp
 pub use coverage::MEETINGS;
 pub use member::{Host, Promise, Speed, StopReason};
 pub use mutations::{FOUND_BY_SIMULATION, mutation_named, needs_all_features};
-pub use network::{Network, NetworkCounts, NetworkOptions};
+pub use network::{FrameStream, Network, NetworkCounts, NetworkOptions};
 pub use program::{
     Connection, Disconnected, MachineId, MemberEvents, MemberStore, MessageSender, ProgramClock,
     ProgramEnv, Simulation,

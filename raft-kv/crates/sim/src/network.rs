@@ -1,9 +1,12 @@
 //! The network between members. Each directed link can have delays, loss, duplicates, reordering
 //! and cuts. The network decides whether and when a frame arrives, and never reads its content.
 //!
-//! A link keeps the order of frames unless reordering is on. It may lose single frames, which the
-//! production transport loses only together with the connection. Code that tolerates the former
-//! tolerates the latter.
+//! Like the production transport, a link has two streams. Bulk frames, such as log entries, wait in
+//! a bounded queue until the link's bandwidth has carried them. Urgent frames overtake them.
+//!
+//! Each stream keeps the order of its frames unless reordering is on. It may lose single frames,
+//! which the production transport loses only together with the connection. Code that tolerates the
+//! former tolerates the latter.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -21,6 +24,23 @@ const SLOWEST: Duration = Duration::from_secs(2);
 const OLDEST: Duration = Duration::from_secs(8);
 /// Longest time until the transport has resent a damaged frame.
 const AGAIN: Duration = Duration::from_millis(600);
+
+/// The bandwidth of a link unless it is changed, in bytes per second: 1 Gbit/s.
+const DEFAULT_BANDWIDTH: u64 = 125_000_000;
+/// The most bytes of bulk frames that wait for one link, as in the outbox of the real transport.
+const MAX_QUEUED_BYTES: u64 = 16 << 20;
+
+/// The stream of a link on which a frame travels.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum FrameStream {
+    /// For small frames that must not wait, such as heartbeats. They need no bandwidth.
+    Urgent,
+    /// For all other frames.
+    Bulk {
+        /// The size of the frame.
+        bytes: u64,
+    },
+}
 
 /// Behavior of the links.
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -74,6 +94,10 @@ impl Default for NetworkOptions {
 pub struct NetworkCounts {
     /// Frames sent.
     pub sent: u64,
+    /// Bytes of the bulk frames among them.
+    pub bulk_bytes: u64,
+    /// Frames dropped because the queue of their link was full.
+    pub overflowed: u64,
     /// Frames lost at random.
     pub lost: u64,
     /// Frames lost at a cut link.
@@ -93,8 +117,12 @@ pub struct NetworkCounts {
 pub struct Network {
     random: ChaCha8Rng,
     options: NetworkOptions,
-    /// Arrival time of the last frame of each link.
-    last: BTreeMap<(NodeId, NodeId), Duration>,
+    /// The bandwidth of each link, in bytes per second.
+    bandwidth: u64,
+    /// When each link will have carried the bulk frames in its queue.
+    busy_until: BTreeMap<(NodeId, NodeId), Duration>,
+    /// For each link: the arrival times of its last urgent frame and its last bulk frame.
+    last: BTreeMap<(NodeId, NodeId), [Duration; 2]>,
     cuts: BTreeSet<(NodeId, NodeId)>,
     /// Links that hold back all frames during a span of time, without losing any.
     clogs: BTreeMap<(NodeId, NodeId), (Duration, Duration)>,
@@ -109,6 +137,8 @@ impl Network {
         Self {
             random,
             options,
+            bandwidth: DEFAULT_BANDWIDTH,
+            busy_until: BTreeMap::new(),
             last: BTreeMap::new(),
             cuts: BTreeSet::new(),
             clogs: BTreeMap::new(),
@@ -120,6 +150,15 @@ impl Network {
     /// Sets the behavior of all links from now on.
     pub fn set_options(&mut self, options: NetworkOptions) {
         self.options = options;
+    }
+
+    /// Sets the bandwidth of each link for the frames that are sent from now on.
+    ///
+    /// # Panics
+    /// If it is 0. Use [`cut`](Self::cut) instead.
+    pub fn set_bandwidth(&mut self, bytes_per_second: u64) {
+        assert!(bytes_per_second > 0, "a link needs some bandwidth");
+        self.bandwidth = bytes_per_second;
     }
 
     /// Cuts the link in this direction only.
@@ -186,6 +225,7 @@ impl Network {
         &mut self,
         now: Duration,
         (from, to): (NodeId, NodeId),
+        stream: FrameStream,
         may_repeat: bool,
     ) -> [Option<Duration>; 2] {
         self.counts.sent += 1;
@@ -197,10 +237,15 @@ impl Network {
             self.counts.lost += 1;
             return [None, None];
         }
-        let first = self.arrival(now, (from, to));
+        let Some(departure) = self.departure(now, (from, to), stream) else {
+            self.counts.overflowed += 1;
+            return [None, None];
+        };
+
+        let first = self.arrival(departure, (from, to), stream);
         if may_repeat && self.chance(self.options.duplicates) {
             self.counts.duplicated += 1;
-            return [Some(first), Some(self.arrival(now, (from, to)))];
+            return [Some(first), Some(self.arrival(departure, (from, to), stream))];
         }
         [Some(first), None]
     }
@@ -209,7 +254,28 @@ impl Network {
         chance > 0.0 && self.random.random_bool(chance)
     }
 
-    fn arrival(&mut self, now: Duration, link: (NodeId, NodeId)) -> Duration {
+    /// Queues a frame, and returns when its last byte leaves the sender; `None` if it doesn't fit.
+    fn departure(
+        &mut self,
+        now: Duration,
+        link: (NodeId, NodeId),
+        stream: FrameStream,
+    ) -> Option<Duration> {
+        let FrameStream::Bulk { bytes } = stream else { return Some(now) };
+        self.counts.bulk_bytes += bytes;
+
+        let time_for = |bytes: u64| Duration::from_nanos(bytes * 1_000_000_000 / self.bandwidth);
+        let busy_until = self.busy_until.entry(link).or_default();
+        let departure = now.max(*busy_until) + time_for(bytes);
+        if departure - now > time_for(MAX_QUEUED_BYTES) {
+            return None;
+        }
+        *busy_until = departure;
+        Some(departure)
+    }
+
+    /// Returns when a frame arrives that leaves the sender at `now`.
+    fn arrival(&mut self, now: Duration, link: (NodeId, NodeId), stream: FrameStream) -> Duration {
         let options = self.options;
         let most = if self.chance(options.slow) { SLOWEST } else { options.most_delay };
         let mut at = now + span(&mut self.random, options.least_delay, most);
@@ -223,7 +289,8 @@ impl Network {
             at = at.max(*until);
         }
         let overtakes = self.chance(options.reorder);
-        let last = self.last.entry(link).or_default();
+        let [last_urgent, last_bulk] = self.last.entry(link).or_default();
+        let last = if stream == FrameStream::Urgent { last_urgent } else { last_bulk };
         if at < *last {
             if overtakes {
                 self.counts.reordered += 1;
@@ -249,7 +316,7 @@ mod tests {
         let mut all = Vec::new();
         for frame in 0..frames {
             let now = Duration::from_micros(frame * 10);
-            all.extend(network.send(now, (A, B), true).into_iter().flatten());
+            all.extend(network.send(now, (A, B), FrameStream::Urgent, true).into_iter().flatten());
         }
         (all, network.counts())
     }
@@ -286,7 +353,7 @@ mod tests {
         let mut network = Network::new(stream(7, "test"), NetworkOptions::default());
         let ms = Duration::from_millis;
         network.clog((A, B), ms(10), ms(500));
-        let mut at = |now, link| network.send(now, link, false)[0].unwrap();
+        let mut at = |now, link| network.send(now, link, FrameStream::Urgent, false)[0].unwrap();
         assert!(at(ms(5), (A, B)) < ms(10));
         assert!(at(ms(20), (B, A)) < ms(30));
         assert!(at(ms(20), (A, B)) >= ms(500) && at(ms(501), (A, B)) < ms(510));
@@ -297,11 +364,25 @@ mod tests {
         let mut network = Network::new(stream(7, "test"), NetworkOptions::default());
         let now = Duration::ZERO;
         network.cut(A, B);
-        assert_eq!(network.send(now, (A, B), true), [None, None]);
-        assert!(network.send(now, (B, A), true)[0].is_some());
+        assert_eq!(network.send(now, (A, B), FrameStream::Urgent, true), [None, None]);
+        assert!(network.send(now, (B, A), FrameStream::Urgent, true)[0].is_some());
         network.split(&[A], &[A, B]);
         assert!(network.is_cut(B, A) && !network.is_cut(A, A));
         network.heal();
-        assert!(network.send(now, (A, B), true)[0].is_some());
+        assert!(network.send(now, (A, B), FrameStream::Urgent, true)[0].is_some());
+    }
+
+    #[test]
+    fn bulk_frames_wait_in_a_bounded_queue_and_urgent_frames_overtake_them() {
+        let mut network = Network::new(stream(7, "test"), NetworkOptions::default());
+        network.set_bandwidth(MAX_QUEUED_BYTES / 2);
+        let mut seconds_for = |stream| {
+            let [arrival, _] = network.send(Duration::ZERO, (A, B), stream, false);
+            arrival.map(|at| at.as_secs())
+        };
+
+        let half_of_queue = FrameStream::Bulk { bytes: MAX_QUEUED_BYTES / 2 };
+        assert_eq!([half_of_queue; 3].map(&mut seconds_for), [Some(1), Some(2), None]);
+        assert_eq!(seconds_for(FrameStream::Urgent), Some(0));
     }
 }

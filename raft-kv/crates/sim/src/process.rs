@@ -19,6 +19,7 @@ use rand::{Rng, RngCore};
 use crate::HostId;
 use crate::cluster::{Cluster, ClusterEvent, ScheduledEvent};
 use crate::member::{ApplyTask, StartOptions, StopReason, may_repeat, tick};
+use crate::network::FrameStream;
 use crate::scheduler::span;
 
 /// A member that has had no leader for this long asks whether it was removed.
@@ -422,7 +423,12 @@ impl Cluster {
         }
         let bytes = frame.to_bytes();
         self.trace.fold_bytes(&bytes);
-        let arrivals = self.network.send(self.scheduler.now(), (from, to), may_repeat(frame));
+        let stream = match frame.urgent() {
+            true => FrameStream::Urgent,
+            false => FrameStream::Bulk { bytes: bytes.len() as u64 },
+        };
+        let arrivals =
+            self.network.send(self.scheduler.now(), (from, to), stream, may_repeat(frame));
         if arrivals[0].is_none() && self.streams.delays.random_bool(0.2) {
             let delay = Duration::from_millis(self.streams.delays.random_range(1..500));
             self.scheduler.after(delay, ScheduledEvent::Input(from, EngineInput::Unreachable(to)));

@@ -33,9 +33,9 @@ use crate::network::NetworkOptions;
 use crate::operator::Operator;
 use crate::point_clients::PointParams;
 use crate::restore_recovery::{RestoreRecovery, StateBackup};
-use crate::scheduler::{Counts, stream};
+use crate::scheduler::{Counts, pick, stream};
 use crate::workload::{Workload, WorkloadParams, WorkloadTimer};
-use crate::{HostId, archiver, builds, limits, mutation, operator, replicas};
+use crate::{HostId, archiver, builds, catch_up, limits, mutation, operator, replicas};
 
 /// Options of a run.
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -189,6 +189,11 @@ type Response = Result<NodeResponse, Error>;
 
 const FIRST_TIMER: u64 = 1 << 32;
 
+/// The bandwidths that the links of a run can have, in bytes per second: 10, 100 and 1,000 Mbit/s.
+const BANDWIDTHS: [u64; 3] = [1_250_000, 12_500_000, 125_000_000];
+/// One in this many seeds also runs the scenario of [`catch_up`], which moves megabytes.
+const CATCH_UP_EVERY: u64 = 4;
+
 fn choose_options(seed: u64, text: bool) -> (ClusterOptions, WorkloadParams, PointParams, f64) {
     let mut random = stream(seed, "setting");
     let ms = |random: &mut ChaCha8Rng, least: u64, most: u64| {
@@ -284,6 +289,9 @@ impl SeedRun {
     }
 
     fn run(&mut self) -> CheckResult {
+        let bandwidth = pick(&mut stream(self.seed, "bandwidth"), &BANDWIDTHS);
+        self.cluster.network().set_bandwidth(bandwidth.expect("the list is not empty"));
+
         for (place, _) in self.workload_timers.clone().iter().enumerate() {
             self.cluster.timer(Duration::from_millis(300 + 10 * place as u64), place as u64);
         }
@@ -310,7 +318,11 @@ impl SeedRun {
         if let Some(store) = self.archiver.restore(newest, revoked)? {
             self.restore_recovery.backup = Some(StateBackup { store, at: self.cluster.now() });
         }
-        self.restore_recovery.run_successors(self.seed, &self.cluster, &self.invariants.changes)
+        self.restore_recovery.run_successors(self.seed, &self.cluster, &self.invariants.changes)?;
+        if self.seed.is_multiple_of(CATCH_UP_EVERY) {
+            catch_up::check(self.seed)?;
+        }
+        Ok(())
     }
 
     fn form(&mut self) -> CheckResult {

@@ -46,8 +46,8 @@ pub(crate) fn read_all(
     let encrypted = opener.encrypted();
     if info.since > 0 {
         let why = format!(
-            "it is incremental and contains only changes since revision {}; start with a full \
-             backup",
+            "it is one file of an archive, with only the changes after revision {}; name the \
+             archive's directory instead",
             info.since
         );
         return Err(Rejection::invalid(format!("backup {file}"), why).into());

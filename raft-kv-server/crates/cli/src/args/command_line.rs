@@ -28,7 +28,10 @@ const KNOWN_ELSEWHERE: [(&[&str], &str); 27] = [
          again in another role",
     ),
     (&["info", "ps"], "`raft-kv status` shows the status"),
-    (&["endpoint"], "`raft-kv status` shows all members, and `raft-kv status health` checks them"),
+    (
+        &["endpoint", "status members"],
+        "`raft-kv status` shows all members, and `raft-kv status health` checks them",
+    ),
     (&["join-token"], "`raft-kv token create` creates a join token"),
     (
         &["unlock", "unlock-key"],
@@ -44,7 +47,7 @@ const KNOWN_ELSEWHERE: [(&[&str], &str); 27] = [
         &["snapshot", "save", "restore"],
         "`raft-kv backup create`, `verify` and `restore` do the same as snapshots in etcd",
     ),
-    (&["limits", "limit", "usage"], "`raft-kv status` shows the usage and the quota"),
+    (&["limits", "limit", "usage", "quota show"], "`raft-kv status` shows the usage and the quota"),
     (&["delete"], "`raft-kv del` deletes keys"),
     (&["set"], "`raft-kv put` writes a key"),
     (&["kv"], "`raft-kv get`, `put`, `del` and `watch` need no `kv`"),

@@ -151,7 +151,7 @@ pub enum Command {
     Worker(WorkerArgs),
     /// List and end alerts
     Alert(AlertArgs),
-    /// Show or set the quota, and how much history is kept
+    /// Set the quota, and show or set how much history is kept; `status` shows the quota
     Quota(QuotaArgs),
     /// Create, verify and restore backups of the cluster
     Backup(BackupArgs),

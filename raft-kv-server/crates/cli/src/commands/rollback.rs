@@ -180,10 +180,7 @@ async fn roll_back(
         client.rollback_check(&args.point, prefix.clone(), secrets).await?;
         return preview(&client, &args.point, prefix, secrets, output).await;
     }
-    let scope = prefix.as_ref().map_or(String::new(), |prefix| match std::str::from_utf8(prefix) {
-        Ok(text) if !text.contains(char::is_control) => format!(" --prefix {}", shell_word(text)),
-        _ => format!(" --escaped --prefix {}", shell_word(&escape(prefix))),
-    });
+    let scope = prefix.as_deref().map_or(String::new(), prefix_option);
     let client = args.reason.of(client);
     let rollback = client.rollback_with(&args.point, prefix, secrets);
     let (_, done) =
@@ -372,6 +369,18 @@ async fn find(client: &Client, name: &str) -> Result<RollbackPoint, Failure> {
     })
 }
 
+/// The options that select `prefix` in a command for the user to copy, with a space before them.
+fn prefix_option(prefix: &[u8]) -> String {
+    // Without `=`, a prefix that begins with a dash would be read as an option.
+    let separator = if prefix.starts_with(b"-") { '=' } else { ' ' };
+    match std::str::from_utf8(prefix) {
+        Ok(text) if !text.contains(char::is_control) => {
+            format!(" --prefix{separator}{}", shell_word(text))
+        }
+        _ => format!(" --escaped --prefix{separator}{}", shell_word(&escape(prefix))),
+    }
+}
+
 fn origin(point: &RollbackPoint) -> String {
     match &point.origin {
         PointOrigin::Request => point.author.clone(),
@@ -540,5 +549,11 @@ mod tests {
             schedules_text(&[status], now).render(false),
             "\nSCHEDULE  EVERY  KEEP  LAST\nhourly    1h     24    2 minutes ago\n"
         );
+    }
+
+    #[test]
+    fn a_printed_prefix_can_be_pasted_into_a_shell() {
+        assert_eq!(prefix_option(b"app/"), " --prefix app/");
+        assert_eq!(prefix_option(b"-a\xfe"), r" --escaped --prefix='-a\xfe'");
     }
 }

@@ -197,6 +197,8 @@ fn archive_survives_killed_members_and_archiver() {
         .assert_fails(1, &["ends at"]);
     restore(&dir, &folder.path().join("none"), &["--to", "tomorrow"])
         .assert_fails(2, &["2026-11-22T10:00Z"]);
+    restore(&dir.join("alive.rkb"), &folder.path().join("none"), &[])
+        .assert_fails(1, &["name the archive's directory"]);
     let empty = folder.path().join("empty");
     fs::create_dir(&empty).unwrap();
     raft_kv(&["backup", "verify", path_str(&empty)]).assert_fails(1, &["no archive was found"]);

@@ -7,8 +7,6 @@ on 1 'sudo raft-kv state create secret db --spec - <<<hunter2'
 exits 1 on 1 'sudo raft-kv backup create plain.rkb'
 follow 1 'backup key'
 prints valid follow 2 'verify nightly.rkb'
-follow 1 'create sunday.rkb'
-on 1 'sudo rm -r NEW'
 
 follow 1 'install -d'
 block '[Service]' >/run/host1/etc/systemd/system/raft-kv-archive.service

@@ -69,8 +69,8 @@ impl LocalMember {
     ///
     /// # Errors
     /// [`Rejection::NotAllowed`] for a certificate that the cluster has not issued,
-    /// [`Rejection::CertificateRejected`] if the node has a newer one, [`NotDone::Busy`], and those
-    /// of any write.
+    /// [`Rejection::CertificateRejected`] if the node has a newer one,
+    /// [`NotDone::Busy`](crate::NotDone::Busy), and those of any write.
     pub fn renew_node(
         &self,
         certificate: ClientCertificate,
@@ -96,7 +96,7 @@ impl LocalMember {
     ///
     /// # Errors
     /// [`Rejection::NotAllowed`] for a certificate that the cluster has not issued,
-    /// [`NotDone::Busy`], and those of a linearizable read.
+    /// [`NotDone::Busy`](crate::NotDone::Busy), and those of a linearizable read.
     pub fn watch_trust<'a>(
         &'a self,
         certificate: &'a ClientCertificate,

@@ -1,69 +1,191 @@
-//! Confirms members that the local state does not include, or includes with an older key.
+//! Provisionally admits members that the local state does not include, or includes with an older key.
 //!
-//! After a restart, a member may find the cluster led by a member that has joined or renewed its
-//! certificate in the meantime. Its own state is too old to accept the leader, and only the leader
-//! could send it a newer state. So it asks the members it knows. It must never rely on a statement
-//! of the unknown member itself, or of a node with an untrusted certificate.
+//! While a member is offline, other members may join or renew their certificates. When it returns,
+//! its state is too old to admit them, yet it may need them to obtain a newer state. It never relies
+//! on the word of a manager that connects to it, because anyone with a stolen root key could make
+//! such a certificate. Instead, it accepts two kinds of evidence:
 //!
-//! If all members have renewed their certificates, it knows the keys of none. Without a leader, it
-//! therefore accepts the key that it finds at the address of a member, or at one that it was
-//! started with. An attacker with a stolen root key would have to respond there. With a leader, the
-//! local state is soon up to date, and decides alone.
+//! - **Another member confirms the manager and its key.** The manager then gets the same access as
+//!   the member that has confirmed it.
+//! - **This member reaches the manager itself**, at a recorded address or a join address, while it
+//!   has no leader. This is the only evidence if all members that it knows are down or have been
+//!   replaced. An attacker would have to respond at one of these addresses. The manager is admitted
+//!   for replication only.
+//!
+//! As soon as this member has caught up, its own state decides again.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use raft_kv_formats::messages::call;
-use raft_kv_types::error::Error;
-use raft_kv_types::{CaRequest, CaResponse, KeyDigest, MemberRecord, NodeId};
-use tokio::task::JoinSet;
-use tokio::time::timeout;
-
-use crate::member::context::MemberContext;
-use crate::member::network::transport::MemberTransport;
+use raft_kv_net::Access;
 use raft_kv_remote::outgoing::{send_request, unexpected};
+use raft_kv_types::error::{Error, NotDone};
+use raft_kv_types::log_limit::LogLimit;
+use raft_kv_types::{CaRequest, CaResponse, KeyDigest, MemberRecord, NodeId};
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
 
-/// Timeout for asking one member.
+use crate::member::context::{CATCH_UP_PAUSE, MemberContext};
+use crate::member::network::transport::MemberTransport;
+
+/// Timeout for contacting one member.
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause between two rounds. It limits the work that a node with a valid certificate but without a
 /// record can cause.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// Asks about unknown members and unknown keys of members. `endpoints` are the addresses of members
-/// that this one was started with. Runs until the node ends.
-pub(crate) async fn vouch(
+/// The background task that begins and ends provisional admissions.
+pub(crate) struct UnknownPeers {
     member: Arc<MemberContext>,
     transport: Arc<MemberTransport>,
-    endpoints: Vec<String>,
-) {
-    loop {
-        for id in member.trust.unknown_managers().await {
-            let known = member.find_member(id).ok().flatten();
-            let has_leader = member.runtime.current_leadership().leader.is_some();
-            if has_leader && known.is_some() {
-                continue;
-            }
-            let shown = match &known {
-                Some((record, _)) => {
-                    let addresses = [std::slice::from_ref(&record.addr), &endpoints].concat();
-                    timeout(TIMEOUT, transport.key_at(&addresses, id)).await.ok().flatten()
-                }
-                None => None,
-            };
-            if let Some(key) = shown {
-                tracing::info!(member = %id, "accepted the new certificate of a member at its \
-                                              address");
-                member.trust.vouch(id, key);
-            } else if let Some((record, key, by)) = member.confirmation_for(id, &transport).await {
-                tracing::info!(
-                    member = %id, name = record.name, %by,
-                    "another member confirmed an unknown member or certificate"
-                );
-                member.trust.vouch(id, key);
-                transport.add_vouched_member(record);
+    /// The addresses of other members that this member was started with.
+    join_addresses: Vec<String>,
+    has_admitted: Notify,
+}
+
+impl UnknownPeers {
+    pub(crate) fn new(
+        member: Arc<MemberContext>,
+        transport: Arc<MemberTransport>,
+        join_addresses: Vec<String>,
+    ) -> Self {
+        Self { member, transport, join_addresses, has_admitted: Notify::new() }
+    }
+
+    /// Runs until the node stops.
+    pub(crate) async fn run(self) {
+        tokio::join!(self.look_for_evidence(), self.end_admissions_when_caught_up());
+    }
+
+    async fn look_for_evidence(&self) {
+        loop {
+            let unknown = self.member.trust.unknown_managers().await;
+            let confirmations = join_all(unknown.iter().map(|id| self.ask_members_about(*id)));
+            tokio::join!(confirmations, self.probe_addresses());
+
+            self.warn_if_out_of_date(&unknown);
+            sleep(PAUSE).await;
+        }
+    }
+
+    async fn end_admissions_when_caught_up(&self) {
+        loop {
+            // The state is only sure to include the managers that were admitted before the check.
+            let provisional = self.member.trust.provisional_managers();
+
+            if provisional.is_empty() {
+                self.has_admitted.notified().await;
+            } else if self.member.catches_up().await {
+                self.transport.end_provisional(&provisional);
+            } else {
+                sleep(CATCH_UP_PAUSE).await;
             }
         }
-        tokio::time::sleep(PAUSE).await;
+    }
+
+    fn has_leader(&self) -> bool {
+        self.member.runtime.current_leadership().leader.is_some()
+    }
+
+    /// Admits a member unless the local state already does. Returns whether that has changed anything.
+    fn admit(&self, id: NodeId, addr: &str, key: KeyDigest, access: Access) -> bool {
+        let is_needed = id != self.member.me && !self.member.trust.knows_key(id, &key);
+        let has_changed = is_needed && self.transport.admit_provisionally(id, addr, key, access);
+        if has_changed {
+            self.has_admitted.notify_one();
+        }
+        has_changed
+    }
+
+    /// Without a leader, admits the managers that respond at the recorded addresses and the join
+    /// addresses.
+    async fn probe_addresses(&self) {
+        if self.has_leader() {
+            return;
+        }
+
+        let recorded = self.transport.member_addresses().borrow().clone();
+        let recorded = recorded.iter().map(|(_, addr)| addr);
+        let addresses: BTreeSet<&String> = recorded.chain(&self.join_addresses).collect();
+        join_all(addresses.into_iter().map(|addr| self.probe_address(addr))).await;
+    }
+
+    async fn probe_address(&self, addr: &str) {
+        let found = timeout(TIMEOUT, self.transport.others.endpoint.manager_at(addr)).await;
+        let Ok(Ok((id, key))) = found else { return };
+
+        if self.admit(id, addr, key, Access::Replication) {
+            tracing::info!(
+                member = %id, addr,
+                "this member is out of date: it accepts replication from an unknown member or \
+                 certificate at a known address until it has caught up"
+            );
+        }
+    }
+
+    /// Asks all other members whether the manager `id` is a member, and which key it uses.
+    async fn ask_members_about(&self, id: NodeId) {
+        // With a leader, the renewal of a known member's certificate soon arrives through the log.
+        let is_known = matches!(self.member.find_member(id), Ok(Some(_)));
+        if is_known && self.has_leader() {
+            return;
+        }
+
+        let mut others = self.transport.others.peer_addresses();
+        others.remove(&id);
+        let ask = async |(asked, addr): (&NodeId, &String)| {
+            if let Err(error) = self.ask_member_about(id, *asked, addr).await {
+                tracing::debug!(%asked, %error, "failed to ask about an unknown member");
+            }
+        };
+        join_all(others.iter().map(ask)).await;
+    }
+
+    /// Admits the manager `id` if the member `asked` confirms it. Exactly that member must respond,
+    /// even if another one now has its address, because a member of an old epoch would confirm the
+    /// members of that epoch.
+    async fn ask_member_about(&self, id: NodeId, asked: NodeId, addr: &str) -> Result<(), Error> {
+        let connecting = timeout(TIMEOUT, self.transport.others.dialer(addr, asked));
+        let connection = connecting.await.map_err(|_| Error::NotDone(NotDone::Deadline))??;
+        let access = connection.server_access().unwrap_or(Access::Replication);
+
+        let request = call::Trust(CaRequest::FindMember(id));
+        let (record, key) = match send_request(async { Ok(connection) }, request, TIMEOUT).await? {
+            CaResponse::Member(Some((record, key))) if record.id == id => (record, key),
+            CaResponse::Member(_) => return Ok(()),
+            other => return Err(unexpected(&other)),
+        };
+
+        if self.admit(id, &record.addr, key, access) {
+            tracing::info!(
+                member = %id, name = record.name, by = %asked,
+                "this member is out of date: another member confirmed an unknown member or \
+                 certificate"
+            );
+        }
+        Ok(())
+    }
+
+    /// Tells the operator what to do if this member needs a leader, but has found no evidence for
+    /// the managers that try to connect.
+    fn warn_if_out_of_date(&self, unknown: &BTreeSet<NodeId>) {
+        static WARNED: LogLimit = LogLimit::new();
+        let is_stuck = !self.has_leader() && self.member.trust.provisional_managers().is_empty();
+
+        if is_stuck
+            && let Some(manager) = unknown.first()
+            && let Some(omitted) = WARNED.admit()
+        {
+            tracing::warn!(
+                %manager, omitted,
+                "this member has no leader and rejects a manager that it does not know, so it is \
+                 probably out of date; restart it with the addresses of the current members in \
+                 `--join`"
+            );
+        }
     }
 }
 
@@ -75,53 +197,5 @@ impl MemberContext {
     ) -> Result<Option<(MemberRecord, KeyDigest)>, Error> {
         let (found, node) = self.node_records(id)?;
         Ok(found.zip(node.map(|node| node.key)))
-    }
-
-    /// The first confirmation of an unknown member with its key, and the member that gave it. A
-    /// confirmation of the key that is known here already does not count.
-    async fn confirmation_for(
-        &self,
-        id: NodeId,
-        transport: &Arc<MemberTransport>,
-    ) -> Option<(MemberRecord, KeyDigest, NodeId)> {
-        let known = self.find_member(id).ok()?.map(|(_, key)| key);
-        let members = self.read(raft_kv_store::read::members).ok()?;
-        let mut asked = JoinSet::new();
-        for member in members.into_iter().map(|member| member.record) {
-            if member.id != self.me && member.id != id {
-                let transport = transport.clone();
-                #[expect(
-                    clippy::disallowed_methods,
-                    reason = "this function waits for the results"
-                )]
-                asked.spawn(async move { (ask(&transport, &member, id).await, member.id) });
-            }
-        }
-        while let Some(answered) = asked.join_next().await {
-            match answered {
-                Ok((Ok(Some((record, key))), by)) if record.id == id && Some(key) != known => {
-                    return Some((record, key, by));
-                }
-                Ok((Err(error), by)) => {
-                    tracing::debug!(%by, %error, "failed to ask about an unknown member")
-                }
-                _ => {}
-            }
-        }
-        None
-    }
-}
-
-/// Asks exactly this member, even if another one now has its address. A member of an old epoch
-/// would confirm members of that epoch.
-async fn ask(
-    transport: &MemberTransport,
-    member: &MemberRecord,
-    id: NodeId,
-) -> Result<Option<(MemberRecord, KeyDigest)>, Error> {
-    let request = call::Trust(CaRequest::FindMember(id));
-    match send_request(transport.others.dialer(&member.addr, member.id), request, TIMEOUT).await? {
-        CaResponse::Member(found) => Ok(found),
-        other => Err(unexpected(&other)),
     }
 }

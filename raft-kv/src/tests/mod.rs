@@ -25,6 +25,7 @@ mod ranges;
 mod read_replicas;
 mod repair;
 mod retention;
+mod returning_members;
 mod rollback;
 mod rotation;
 mod round_trip;

@@ -2,11 +2,6 @@
 
 pub use raft_kv_types::limits::*;
 
-// Members, nodes and certificates
-
-/// Maximum number of members of all kinds.
-pub const MAX_MEMBERS_AND_REPLICAS: usize = MAX_MEMBERS + MAX_REPLICAS;
-
 // Recovery and restore
 
 /// Size of the log entries that a recovery applies at once, in bytes.

@@ -170,6 +170,30 @@ impl PeerFrame {
             _ => true,
         }
     }
+
+    /// Whether the frame asks the receiver to serve a client of the sender. All other frames serve
+    /// replication, or respond to a request of the receiver.
+    pub fn is_client_request(&self) -> bool {
+        match self {
+            Self::Forward { .. }
+            | Self::ForwardConf { .. }
+            | Self::CloseRequests { .. }
+            | Self::ReadIndex { .. }
+            | Self::LeaseCall { .. }
+            | Self::Transfer { .. } => true,
+            Self::Raft(_)
+            | Self::Declined { .. }
+            | Self::ReadConfirmed { .. }
+            | Self::LeaseReply { .. }
+            | Self::RequestsClosed { .. }
+            | Self::AnnounceIncarnation { .. }
+            | Self::IncarnationReply { .. }
+            | Self::LastPromise { .. }
+            | Self::SupportedVersion { .. }
+            | Self::Health(_)
+            | Self::LeaseTimes(_) => false,
+        }
+    }
 }
 
 #[cfg(test)]

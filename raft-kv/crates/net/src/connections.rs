@@ -8,11 +8,14 @@ use parking_lot::Mutex;
 use quinn::VarInt;
 use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::{NodeId, Role};
+use tokio::sync::watch;
 
+use crate::admission::Access;
 use crate::fair_share::{BudgetShare, FairBudget};
 use crate::handshakes::source_of;
 use crate::limits;
 use crate::limits::OPEN_REQUEST_BYTES;
+use crate::live_trust::LiveTrust;
 use crate::pki::{ConnectionPurpose, Identity, TlsSessionId};
 use crate::refusal::refuse;
 use crate::tls::VerifiedPeer;
@@ -93,6 +96,8 @@ pub(crate) struct RegisteredConnection {
     pub(crate) info: ConnectionInfo,
     /// The certificate that this side presented, in DER. Empty if unknown or if there was none.
     pub(crate) leaf: Vec<u8>,
+    /// The result of the last check; `None` until the peer is admitted.
+    access: Mutex<Option<Access>>,
     registry: Weak<Mutex<ConnectionRegistry>>,
     number: u64,
     shares: Option<ConnectionShares>,
@@ -101,6 +106,48 @@ pub(crate) struct RegisteredConnection {
 impl RegisteredConnection {
     pub(crate) fn identity(&self) -> Option<Identity> {
         self.info.peer.as_ref().map(VerifiedPeer::identity)
+    }
+
+    /// What the peer may do; `None` until it is admitted, and for a joining node.
+    pub(crate) fn access(&self) -> Option<Access> {
+        *self.access.lock()
+    }
+
+    /// Only a peer that sends requests to this member needs full access.
+    fn needed_access(&self) -> Access {
+        let receives_requests =
+            self.info.purpose == ConnectionPurpose::Client && !self.info.outgoing;
+        if receives_requests { Access::Full } else { Access::Replication }
+    }
+
+    /// Waits until the peer of a new connection is admitted. `trust_changes` must have been
+    /// subscribed before the handshake began.
+    pub(crate) async fn admit(
+        &self,
+        live: &LiveTrust,
+        trust_changes: &watch::Receiver<u64>,
+    ) -> Result<(), Rejection> {
+        let Some(peer) = &self.info.peer else { return Ok(()) };
+        let admitted = live.wait_admitted(peer.leaf(), self.needed_access()).await;
+        let access = admitted.map_err(|denial| live.rejection(denial, &peer.identity()))?;
+        *self.access.lock() = Some(access);
+
+        // A check of all open connections has skipped this one until now.
+        match trust_changes.has_changed() {
+            Ok(false) => Ok(()),
+            _ => self.check_again(live),
+        }
+    }
+
+    /// Checks that the peer of an open connection is still trusted and admitted, and updates its
+    /// access. A connection that still waits for its admission passes.
+    pub(crate) fn check_again(&self, live: &LiveTrust) -> Result<(), Rejection> {
+        let (Some(peer), Some(_)) = (&self.info.peer, self.access()) else { return Ok(()) };
+
+        peer.verify_chain(live, self.info.outgoing)?;
+        let access = peer.admit(live, self.needed_access())?;
+        *self.access.lock() = Some(access);
+        Ok(())
     }
 
     /// The ID of the TLS session.
@@ -170,6 +217,7 @@ pub(crate) fn register(
         quic: connection,
         info,
         leaf,
+        access: Mutex::default(),
         registry: Arc::downgrade(registry),
         number,
         shares,

@@ -20,6 +20,7 @@ use raft_kv_types::one_line;
 use raft_kv_types::{KeyDigest, NodeId, Role};
 use tokio::time::Instant;
 
+use crate::admission::{Access, Denial};
 use crate::connect_first::connect_first;
 use crate::connections::{
     CLOSE_BUSY, CLOSE_DONE, ConnectionRegistry, RegisteredConnection, register,
@@ -136,11 +137,11 @@ impl DialAttempt<'_> {
     fn is_trusted_manager(&self, connection: &quinn::Connection) -> bool {
         let peer = VerifiedPeer::outgoing(connection).ok().filter(|_| self.verifier.verifies());
         peer.is_some_and(|peer| {
-            let node = peer.identity().node;
-            // A key that is only unknown counts: a member that was away has missed renewals.
+            // A manager that is only unknown counts, because a member that was offline has missed
+            // joins and renewals.
             let is_revoked = |live: &LiveTrust| {
-                live.is_removed(node)
-                    || live.key_admitted(node, &peer.key(), peer.leaf(), SystemTime::now()).is_err()
+                live.admit(peer.leaf(), Access::Replication, SystemTime::now())
+                    .is_err_and(Denial::is_final)
             };
             peer.identity().role == Role::Manager && !self.live.is_some_and(is_revoked)
         })
@@ -233,39 +234,50 @@ pub async fn resolve(addr: &str) -> Result<Vec<SocketAddr>, Error> {
 
 impl Endpoint {
     /// Connects to the member at `addr` (`host:port`). If `node` is given, the member must have
-    /// this ID. It must use the key in its record.
+    /// this ID. It must be admitted here, like a member that connects to this one.
     pub(crate) async fn dial(
         &self,
         purpose: ConnectionPurpose,
         addr: &str,
         node: Option<NodeId>,
     ) -> Result<Arc<RegisteredConnection>, Error> {
-        let connection = self.dial_any_key(purpose, addr, node).await?;
-        if let Some(peer) = &connection.info.peer {
-            self.live().wait_key_admitted(&peer.identity(), &peer.key(), peer.leaf()).await?;
-        }
+        let trust_changes = self.live().changed();
+        let connection = self.dial_unadmitted(purpose, addr, node).await?;
+        connection.admit(self.live(), &trust_changes).await?;
         Ok(connection)
     }
 
-    /// Returns the key of the member `node` at `addr` (`host:port`), without comparing it with its
-    /// record. Nothing is sent to it.
+    /// Returns the ID and the key of the manager at `addr` (`host:port`), whether or not this member
+    /// admits it. Nothing is sent to it.
     ///
     /// # Errors
-    /// Those of [`connect_to`](Self::connect_to).
-    pub async fn key_at(&self, addr: &str, node: NodeId) -> Result<KeyDigest, Error> {
-        let connection = self.dial_any_key(ConnectionPurpose::Join, addr, Some(node)).await?;
+    /// The same as for [`connect_to`](Self::connect_to).
+    pub async fn manager_at(&self, addr: &str) -> Result<(NodeId, KeyDigest), Error> {
+        let connection = self.dial_unadmitted(ConnectionPurpose::Join, addr, None).await?;
         let peer =
             connection.info.peer.as_ref().ok_or_else(|| unreachable("there is no certificate"))?;
-        Ok(peer.key())
+        Ok((peer.identity().node, peer.key()))
+    }
+
+    /// Checks whether the manager at `addr` (`host:port`) admits this member, whether or not this
+    /// member admits it in turn. If `node` is given, the manager must have this ID. Nothing is sent
+    /// to it.
+    ///
+    /// # Errors
+    /// The same as for [`connect_to`](Self::connect_to).
+    pub async fn check_admitted_at(&self, addr: &str, node: Option<NodeId>) -> Result<(), Error> {
+        self.dial_unadmitted(ConnectionPurpose::Client, addr, node).await.map(drop)
     }
 
     /// Becomes one of the [callers](Self::peer_callers) of the server at `addr`, whether it is
     /// admitted or not.
     pub async fn call_as_peer(&self, addr: &str) {
-        let _ = self.dial_any_key(ConnectionPurpose::Peer, addr, None).await;
+        let _ = self.dial_unadmitted(ConnectionPurpose::Peer, addr, None).await;
     }
 
-    async fn dial_any_key(
+    /// Connects to a manager of this cluster that this member may not know. The connection must not
+    /// carry any data.
+    async fn dial_unadmitted(
         &self,
         purpose: ConnectionPurpose,
         addr: &str,
@@ -484,6 +496,12 @@ impl MemberConnection {
         VerifiedPeer::outgoing(&self.connection.quic)
             .ok()
             .map(|peer| (peer.identity().node, peer.key()))
+    }
+
+    /// The access that this member grants to the member at the other end. `None` unless the
+    /// connection comes from [`Endpoint::connect_to`].
+    pub fn server_access(&self) -> Option<Access> {
+        self.connection.access()
     }
 
     /// The endpoint that responded, as it was given.

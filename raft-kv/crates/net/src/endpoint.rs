@@ -245,11 +245,10 @@ impl Endpoint {
     pub fn recheck(&self, keep: impl Fn(&ConnectionInfo) -> bool) -> usize {
         let mut ended = 0;
         for connection in self.registered() {
-            let Some(peer) = connection.info.peer.as_ref().filter(|_| !keep(&connection.info))
-            else {
+            if keep(&connection.info) {
                 continue;
-            };
-            if let Err(rejection) = peer.verify_again(&self.inner.live, connection.info.outgoing) {
+            }
+            if let Err(rejection) = connection.check_again(&self.inner.live) {
                 connection.refuse(&rejection);
                 ended += 1;
             }
@@ -504,10 +503,8 @@ impl ConnectionAcceptor {
         let connection =
             register(&self.registry, connection, peer, purpose, Some(shares), Vec::new());
 
-        // The connection is registered now and can be closed from outside. Check again, because the
-        // peer may have been removed in the meantime.
         if let Some(peer) = &connection.info.peer {
-            if let Err(rejection) = self.check_again(peer, &changed).await {
+            if let Err(rejection) = connection.admit(&self.live, &changed).await {
                 let remote = connection.info.remote;
                 tracing::debug!(%remote, %rejection, "rejected a connection");
                 return connection.refuse(&rejection);
@@ -540,22 +537,6 @@ impl ConnectionAcceptor {
             }
         };
         let _ = self.accepted.send(accepted).await;
-    }
-
-    /// Checks that a peer is still admitted after its handshake.
-    async fn check_again(
-        &self,
-        peer: &VerifiedPeer,
-        changed: &watch::Receiver<u64>,
-    ) -> Result<(), Rejection> {
-        self.live.wait_admitted(&peer.identity(), &peer.key(), peer.leaf()).await?;
-
-        // The handshake has verified the chain. It is verified again only if credentials or trusted
-        // roots have changed since.
-        match changed.has_changed() {
-            Ok(false) => self.live.admitted(&peer.identity()).map(drop),
-            _ => peer.verify_again(&self.live, false),
-        }
     }
 
     /// The receive window of a new connection, in bytes, and its part of the budget. A peer can

@@ -19,6 +19,7 @@ use rustls::server::{ClientHello, NoClientAuth, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls::{CertificateError, OtherError};
 
+use crate::admission::{Access, Denial, PeerLeaf};
 use crate::chain_verifier::{TlsCredentials, certificate_error};
 use crate::client_certificate::ClientCertificate;
 use crate::client_policy::ClientPolicy;
@@ -61,6 +62,10 @@ impl HttpsPeer {
     /// The client's leaf certificate in DER.
     pub fn leaf(&self) -> &[u8] {
         &self.chain[0]
+    }
+
+    fn leaf_to_admit(&self) -> PeerLeaf<'_> {
+        PeerLeaf { identity: self.identity(), key: self.key, der: self.leaf() }
     }
 
     /// When the client's certificate expires.
@@ -216,10 +221,8 @@ impl LiveTrust {
             return Ok(());
         }
         let identity = peer.identity();
-        self.wait_admitted(&identity, &peer.key, peer.leaf()).await.map_err(|rejection| {
-            let known = self.admitted(&identity).is_ok_and(|known| known.is_some());
-            HandshakeError::of(if known { REPLACED } else { "unknown" }, rejection.to_string())
-        })?;
+        let admitted = self.wait_admitted(peer.leaf_to_admit(), Access::Full).await;
+        admitted.map_err(|denial| self.handshake_error(denial, &identity))?;
         self.record_certificate(&identity, &peer.key, &peer.chain);
         Ok(())
     }
@@ -251,8 +254,18 @@ impl LiveTrust {
         if peer.is_of_client_ca() {
             return Ok(());
         }
-        self.check_key(peer.identity().node, &peer.key, peer.leaf(), now)
-            .map_err(|rejection| HandshakeError::of(REPLACED, rejection.to_string()))
+        let admitted = self.admit(peer.leaf_to_admit(), Access::Full, now);
+        admitted.map(drop).map_err(|denial| self.handshake_error(denial, &peer.identity()))
+    }
+
+    fn handshake_error(&self, denial: Denial, peer: &Identity) -> HandshakeError {
+        let reason = match denial {
+            Denial::Removed | Denial::WrongRole => "removed",
+            Denial::ReplacedKey | Denial::UnknownKey => REPLACED,
+            Denial::UnknownNode => "unknown",
+        };
+        let rejection = self.rejection(denial, peer);
+        HandshakeError::of(reason, format!("{} {}: {rejection}", peer.role, peer.node))
     }
 }
 
@@ -331,9 +344,7 @@ fn check(
             HandshakeError::of(reason, format!("{} {}: {rejection}", identity.role, identity.node))
         },
     )?;
-    live.admitted(&identity).map(drop).map_err(|rejection| {
-        HandshakeError::of("removed", format!("{} {}: {rejection}", identity.role, identity.node))
-    })
+    live.screen(&identity).map_err(|denial| live.handshake_error(denial, &identity))
 }
 
 fn reason_of(error: &rustls::Error) -> &'static str {

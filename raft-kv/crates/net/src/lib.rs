@@ -7,6 +7,7 @@
 //! | [`pki`] | roots, certificates, join tokens, and the keys that encrypt secrets and backups |
 //! | `live_trust`, `credential_files` | a node's credentials and trusted roots, in memory and as files |
 //! | `tls`, `chain_verifier`, `client_certificate` | the verification of peers |
+//! | `admission` | which verified peers are admitted, and to what |
 //! | `https`, `etcd_client_tls`, `public_https` | TLS over TCP |
 //! | `bind`, `endpoint`, `connections`, `handshakes`, `frame` | the socket, its connections, and frames on streams |
 //! | `dial`, `connect_first`, `request` | outgoing connections and incoming requests |
@@ -29,6 +30,7 @@
 
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
+mod admission;
 mod bind;
 mod bulk;
 mod chain_verifier;
@@ -61,6 +63,7 @@ mod task_panics;
 mod tls;
 mod transfer_progress;
 
+pub use admission::Access;
 pub use bind::bind_tcp;
 pub use bulk::{BulkConn, BulkError, BulkIncoming, FileOperation, TransferDecoder};
 pub use chain_verifier::{check_chain, direct_root_of};

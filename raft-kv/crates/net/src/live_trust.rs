@@ -4,51 +4,37 @@
 //! Each handshake uses the current values. A change does not affect open connections: call
 //! [`Endpoint::recheck`](crate::Endpoint::recheck) to close those that are no longer admitted.
 //!
-//! Three things can be known of a peer's certificate:
+//! Two things can be known of a peer's certificate:
 //! - it is *verified* once a member has seen it in a handshake. A rotation waits for that;
-//! - its key is *confirmed* once the log records its use. The node's previous key then expires;
-//! - a member is *vouched for* if this member's state is too old to know it, and another member
-//!   does.
+//! - its key is *confirmed* once the log records its use. The node's previous key then expires.
+//!
+//! The rules that admit a peer are in `admission.rs`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use raft_kv_types::error::Rejection;
-use raft_kv_types::{CertifiedNode, ClusterId, KeyDigest, NodeId, NodeStanding, Role};
+use raft_kv_types::{CertifiedNode, ClusterId, KeyDigest, NodeId, NodeStanding};
 use rustls::pki_types::CertificateDer;
 use rustls::sign::CertifiedKey;
-use tokio::sync::{Notify, watch};
-use tokio::time::Instant;
+use tokio::sync::watch;
 
+use crate::admission::UnknownManagers;
 use crate::chain_verifier::TlsCredentials;
 use crate::etcd_client_tls::EtcdClientTls;
-use crate::pki::{Credentials, Identity, RootDigest, certificate_validity};
+use crate::pki::{Credentials, Identity, RootDigest};
 
 type StandingLookup = Box<dyn Fn(&Identity) -> NodeStanding + Send + Sync>;
 type PredecessorCheck = Box<dyn Fn(ClusterId) -> bool + Send + Sync>;
 type RecordLookup = Box<dyn Fn(NodeId) -> Option<CertifiedNode> + Send + Sync>;
 
-/// How long an unknown node is waited for. The log entry that admits it may not have arrived here
-/// yet.
-pub(crate) const UNKNOWN_NODE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often the state is checked during this time.
-const UNKNOWN_NODE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum number of verified certificates that are stored until they are collected.
 const MAX_SEEN_CERTIFICATES: usize = 4096;
-/// How long another member vouches for a manager. The local state includes the
-/// manager by then.
-const VOUCH_DURATION: Duration = Duration::from_secs(600);
-/// Maximum number of unknown managers that are checked with other members at a time.
-const MAX_UNKNOWN_MANAGERS: usize = 16;
-/// Why a key is rejected. The second reason is that of a certificate made with a stolen root key.
-const NOT_NEWEST: &str = "this node has a newer certificate, or the cluster did not issue this \
-                          one; use the newest one, or get another with `raft-kv cert issue` or a \
-                          token";
 
 /// A certificate that was verified in a handshake.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -78,19 +64,8 @@ pub struct LiveTrust {
     seen: Arc<Mutex<BTreeSet<SeenCertificate>>>,
     /// Nodes that were seen with the key of their newest certificate for the first time.
     new_keys: Arc<Mutex<BTreeSet<(NodeId, KeyDigest)>>>,
-    unknown_managers: Arc<UnknownManagers>,
+    pub(crate) unknown_managers: Arc<UnknownManagers>,
     changes: watch::Sender<u64>,
-}
-
-/// Managers with a valid certificate that the local state does not include, or includes with
-/// another key. The state may be out of date.
-#[derive(Default)]
-struct UnknownManagers {
-    /// Managers to check with other members.
-    waiting: Mutex<BTreeSet<NodeId>>,
-    added: Notify,
-    /// Managers that were vouched for, with their keys, and until when.
-    vouched: Mutex<BTreeMap<NodeId, (KeyDigest, Instant)>>,
 }
 
 impl LiveTrust {
@@ -243,134 +218,9 @@ impl LiveTrust {
         self.changes.send_modify(|count| *count += 1);
     }
 
-    /// Returns the status of a node with a valid chain, according to the local state or another
-    /// member that vouches for it.
+    /// Returns the status of a node with a valid chain, according to the local state.
     pub fn standing(&self, identity: &Identity) -> NodeStanding {
-        match (self.standing.load())(identity) {
-            NodeStanding::Unknown
-                if identity.role.is_member() && self.is_vouched(identity.node) =>
-            {
-                NodeStanding::Known(identity.role)
-            }
-            standing => standing,
-        }
-    }
-
-    /// Waits for managers that are not in the local state, or are there with another key, and
-    /// returns them. If another member knows one of them, call [`vouch`](Self::vouch).
-    pub async fn unknown_managers(&self) -> BTreeSet<NodeId> {
-        loop {
-            let added = self.unknown_managers.added.notified();
-            let waiting = std::mem::take(&mut *self.unknown_managers.waiting.lock());
-            if !waiting.is_empty() {
-                return waiting;
-            }
-            added.await;
-        }
-    }
-
-    /// Admits a manager with this key, although the local state does not include it or has another
-    /// key. This expires after some time. A removal in the local state takes precedence.
-    pub fn vouch(&self, node: NodeId, key: KeyDigest) {
-        let now = Instant::now();
-        let mut vouched = self.unknown_managers.vouched.lock();
-        vouched.retain(|_, (_, until)| *until > now);
-        vouched.insert(node, (key, now + VOUCH_DURATION));
-    }
-
-    /// Whether this manager was vouched for recently.
-    pub fn is_vouched(&self, node: NodeId) -> bool {
-        self.vouched_key(node).is_some()
-    }
-
-    fn vouched_key(&self, node: NodeId) -> Option<KeyDigest> {
-        let vouched = self.unknown_managers.vouched.lock();
-        vouched.get(&node).filter(|(_, until)| *until > Instant::now()).map(|(key, _)| *key)
-    }
-
-    fn add_unknown_manager(&self, identity: &Identity) {
-        // Forged IDs must not displace the members.
-        let has_record = self.record(identity.node).is_some();
-        let mut waiting = self.unknown_managers.waiting.lock();
-        let has_room = has_record || waiting.len() < MAX_UNKNOWN_MANAGERS;
-
-        if identity.role.is_member() && has_room && waiting.insert(identity.node) {
-            self.unknown_managers.added.notify_one();
-        }
-    }
-
-    /// Whether a member with this ID was removed.
-    pub fn is_removed(&self, node: NodeId) -> bool {
-        let identity = Identity { node, role: Role::Manager, ..self.identity() };
-        self.standing(&identity) == NodeStanding::Removed
-    }
-
-    /// Whether a node with a valid chain may be admitted now; `None` while the node is unknown.
-    ///
-    /// # Errors
-    /// [`Rejection::NodeRemoved`], or [`Rejection::CertificateRejected`] if its certificate has a
-    /// role that the node was not given.
-    pub(crate) fn admitted(&self, identity: &Identity) -> Result<Option<()>, Rejection> {
-        let bad = |why: &str| Err(Rejection::CertificateRejected { why: why.into() });
-        match self.standing(identity) {
-            NodeStanding::Removed => Err(Rejection::NodeRemoved),
-            NodeStanding::Known(role) if role.covers(identity.role) => Ok(Some(())),
-            NodeStanding::Known(_) => {
-                bad("this node was not given that role; request a new certificate")
-            }
-            NodeStanding::Unknown => Ok(None),
-        }
-    }
-
-    /// Whether a node may use this key, which is that of the certificate `leaf`, at `now`; `None`
-    /// if its record has other keys. A newer record may not have arrived yet.
-    ///
-    /// With a stolen root key, anyone can make a certificate with a node's ID, but only the node
-    /// has the key in its record.
-    ///
-    /// # Errors
-    /// [`Rejection::CertificateRejected`] if the key was replaced.
-    pub(crate) fn key_admitted(
-        &self,
-        node: NodeId,
-        key: &KeyDigest,
-        leaf: &[u8],
-        now: SystemTime,
-    ) -> Result<Option<()>, Rejection> {
-        let record = self.record(node);
-        let vouched = self.vouched_key(node);
-        let is_vouched = vouched == Some(*key);
-        let Some(record) = record else {
-            return Ok((vouched.is_none() || is_vouched).then_some(()));
-        };
-
-        let may_be_renewed = || {
-            certificate_validity(leaf).is_ok_and(|(from, _)| record.may_have_renewed_to(key, from))
-        };
-        if record.accepts_key(key, now) || may_be_renewed() {
-            return Ok(Some(()));
-        }
-
-        // No other member can vouch for a key that this member knows to be replaced.
-        if record.previous_key == Some(*key) {
-            return Err(Rejection::CertificateRejected { why: NOT_NEWEST.into() });
-        }
-        Ok(is_vouched.then_some(()))
-    }
-
-    /// Checks whether a node may still use this key on an open connection.
-    ///
-    /// # Errors
-    /// [`Rejection::CertificateRejected`] if not.
-    pub(crate) fn check_key(
-        &self,
-        node: NodeId,
-        key: &KeyDigest,
-        leaf: &[u8],
-        now: SystemTime,
-    ) -> Result<(), Rejection> {
-        let not_newest = || Rejection::CertificateRejected { why: NOT_NEWEST.into() };
-        self.key_admitted(node, key, leaf, now)?.ok_or_else(not_newest)
+        (self.standing.load())(identity)
     }
 
     /// Whether this is a key in the record of the node, or the one that this member uses now.
@@ -386,59 +236,6 @@ impl LiveTrust {
     /// Whether a newer certificate of the node is in use.
     pub(crate) fn is_replaced(&self, node: NodeId, key: &KeyDigest) -> bool {
         self.record(node).is_some_and(|record| record.key != *key && record.replaced.is_some())
-    }
-
-    /// Waits until the node can be admitted with this key. The log entry that admits it may not
-    /// have arrived yet, and other members are asked about a manager.
-    ///
-    /// # Errors
-    /// [`Rejection::CertificateRejected`] with the reason.
-    pub async fn wait_admitted(
-        &self,
-        identity: &Identity,
-        key: &KeyDigest,
-        leaf: &[u8],
-    ) -> Result<(), Rejection> {
-        let why = "the cluster does not know this node; it must join first";
-        self.wait(identity, why, || self.admitted(identity)).await?;
-        self.wait_key_admitted(identity, key, leaf).await
-    }
-
-    /// Waits until the node may use this key.
-    ///
-    /// # Errors
-    /// [`Rejection::CertificateRejected`] with the reason.
-    pub(crate) async fn wait_key_admitted(
-        &self,
-        identity: &Identity,
-        key: &KeyDigest,
-        leaf: &[u8],
-    ) -> Result<(), Rejection> {
-        let admitted = || self.key_admitted(identity.node, key, leaf, SystemTime::now());
-        self.wait(identity, NOT_NEWEST, admitted).await
-    }
-
-    /// Asks `admitted` until it knows the answer. If it does not in time, the node is rejected with
-    /// `why`.
-    async fn wait(
-        &self,
-        identity: &Identity,
-        why: &str,
-        admitted: impl Fn() -> Result<Option<()>, Rejection>,
-    ) -> Result<(), Rejection> {
-        let deadline = Instant::now() + UNKNOWN_NODE_TIMEOUT;
-        let mut asked = false;
-        while admitted()?.is_none() {
-            if !asked {
-                asked = true;
-                self.add_unknown_manager(identity);
-            }
-            if Instant::now() >= deadline {
-                return Err(Rejection::CertificateRejected { why: why.into() });
-            }
-            tokio::time::sleep(UNKNOWN_NODE_POLL_INTERVAL).await;
-        }
-        Ok(())
     }
 
     /// Records that a node was verified: the root that its certificate leads to, while more than

@@ -20,6 +20,7 @@ use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
+use crate::admission::Access;
 use crate::connections::{PeerConn, RegisteredConnection};
 use crate::dial::{NEXT_ADDRESS_DELAY, no_response};
 use crate::endpoint::Endpoint;
@@ -56,6 +57,8 @@ pub enum PeerEvent {
         from: NodeId,
         /// The frame, at most [`MAX_FRAME_BYTES`] long.
         frame: Bytes,
+        /// What the peer was allowed to do when the frame arrived.
+        access: Access,
     },
     /// The connection to this peer is open, and frames are sent from now on.
     Connected(NodeId),
@@ -459,9 +462,7 @@ impl PeerSender {
         let mut changes = self.endpoint.live().changed();
         let leaf = connection.leaf.clone();
         let live = self.endpoint.live();
-        let trusted = || {
-            connection.info.peer.as_ref().is_none_or(|peer| peer.verify_again(live, true).is_ok())
-        };
+        let trusted = || connection.check_again(live).is_ok();
         let replaced = || {
             let peer = connection.info.peer.as_ref();
             peer.is_some_and(|peer| live.is_replaced(peer.identity().node, &peer.key()))
@@ -611,7 +612,8 @@ impl PeerReceiver {
             }
             _ => return false,
         }
-        permit.send(PeerEvent::Frame { from: self.from, frame });
+        let access = self.connection.access().expect("only admitted connections are read");
+        permit.send(PeerEvent::Frame { from: self.from, frame, access });
         true
     }
 }

@@ -21,6 +21,7 @@ use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls::{CertificateError, DistinguishedName, OtherError, SupportedCipherSuite};
 
+use crate::admission::{Access, PeerLeaf};
 use crate::chain_verifier::{
     ChainVerifier, TlsCredentials, bad, certificate_error, certificates, provider,
     verify_signatures,
@@ -59,9 +60,8 @@ impl VerifiedPeer {
         self.key
     }
 
-    /// The certificate in DER.
-    pub(crate) fn leaf(&self) -> &[u8] {
-        &self.chain[0]
+    pub(crate) fn leaf(&self) -> PeerLeaf<'_> {
+        PeerLeaf { identity: self.identity, key: self.key, der: &self.chain[0] }
     }
 
     fn of(connection: &quinn::Connection) -> Result<Option<Self>, Rejection> {
@@ -97,7 +97,7 @@ impl VerifiedPeer {
         let peer = Self::of(connection)?.ok_or_else(|| bad("no certificate was presented"))?;
         let is_predecessor = |cluster| live.is_predecessor(cluster);
         admit(&peer.identity, purpose, live.identity().cluster, is_predecessor)?;
-        live.admitted(&peer.identity)?;
+        live.screen(&peer.identity).map_err(|denial| live.rejection(denial, &peer.identity))?;
         Ok((purpose, Some(peer)))
     }
 
@@ -106,16 +106,17 @@ impl VerifiedPeer {
         live.record_certificate(&self.identity, &self.key, &self.chain);
     }
 
-    /// Verifies the peer again with the current trusted roots and its current record.
-    ///
-    /// # Errors
-    /// [`Rejection::CertificateRejected`] with the reason.
-    pub(crate) fn verify_again(&self, live: &LiveTrust, outgoing: bool) -> Result<(), Rejection> {
+    /// Verifies the peer's chain again, with the roots that are trusted now.
+    pub(crate) fn verify_chain(&self, live: &LiveTrust, outgoing: bool) -> Result<(), Rejection> {
         let trust = live.current();
         trust.verifier.verify(&self.chain[0], &self.chain[1..], UnixTime::now(), outgoing)?;
-        // If the node is unknown now, its record has expired together with its certificate.
-        live.admitted(&self.identity)?;
-        live.check_key(self.identity.node, &self.key, self.leaf(), SystemTime::now())
+        Ok(())
+    }
+
+    /// Returns the access that the peer has now, provided that it includes `needed`.
+    pub(crate) fn admit(&self, live: &LiveTrust, needed: Access) -> Result<Access, Rejection> {
+        live.admit(self.leaf(), needed, SystemTime::now())
+            .map_err(|denial| live.rejection(denial, &self.identity))
     }
 
     /// Returns the peer of a connection opened by this node. The verifier has already checked it in

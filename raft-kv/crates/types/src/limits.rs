@@ -54,6 +54,8 @@ pub const MAX_CERTIFICATE_BYTES: usize = 16 * 1024;
 pub const MAX_MEMBERS: usize = 15;
 /// Maximum number of read replicas.
 pub const MAX_REPLICAS: usize = 32;
+/// Maximum number of members of all kinds.
+pub const MAX_MEMBERS_AND_REPLICAS: usize = MAX_MEMBERS + MAX_REPLICAS;
 
 // Users and roles
 

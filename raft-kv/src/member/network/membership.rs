@@ -76,8 +76,10 @@ pub(crate) async fn detect_removal(
 /// Whether a verified manager at `addr`, which must have the ID `id` if given, reports that this
 /// one was removed.
 async fn reports_removal(endpoint: &Endpoint, addr: &str, id: Option<NodeId>) -> bool {
-    let removed =
-        matches!(endpoint.connect_to(addr, id).await, Err(Error::Rejected(Rejection::NodeRemoved)));
+    let removed = matches!(
+        endpoint.check_admitted_at(addr, id).await,
+        Err(Error::Rejected(Rejection::NodeRemoved))
+    );
     if removed && id.is_none() {
         tracing::error!(
             %addr,

@@ -3,7 +3,7 @@
 use std::sync::Weak;
 
 use raft_kv_engine::wire::PeerFrame;
-use raft_kv_net::PeerEvent;
+use raft_kv_net::{Access, PeerEvent};
 use raft_kv_types::NodeId;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::log_limit::LogLimit;
@@ -20,12 +20,16 @@ pub(crate) async fn forward_frames(
     while let Some(event) = events.recv().await {
         let Some(member) = member.upgrade() else { return };
         match event {
-            PeerEvent::Frame { from, frame } => {
+            PeerEvent::Frame { from, frame, access } => {
                 let bytes = frame.len();
                 match PeerFrame::from_bytes(frame) {
                     // A snapshot has a stream of its own, with its files.
                     Ok(PeerFrame::Raft(message)) if message.is_snapshot() => {
                         warn_of_invalid_frame(from, "it is a snapshot message without files");
+                    }
+                    // A genuine member repeats the request once it has full access.
+                    Ok(frame) if frame.is_client_request() && access < Access::Full => {
+                        tracing::debug!(%from, "dropped a request from a provisional member");
                     }
                     Ok(frame) => member.runtime.frame(from, frame, bytes).await,
                     Err(error) => warn_of_invalid_frame(from, error.what),

@@ -1,7 +1,7 @@
 //! The network effects of the Raft loop: frames over QUIC, snapshots on streams of their own, and
 //! connections that follow the membership.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -11,18 +11,17 @@ use parking_lot::Mutex;
 use raft_kv_consensus::raft::PeerMessage;
 use raft_kv_engine::wire::PeerFrame;
 use raft_kv_net::{
-    BulkError, ConnectionInfo, ConnectionPurpose, Endpoint, FramePriority, SnapshotTransfer,
-    SnapshotTransfers, TransferRateLimit, VerifiedPeer, connect_first, process_has_exited,
+    Access, BulkError, ConnectionInfo, ConnectionPurpose, Endpoint, FramePriority,
+    SnapshotTransfer, SnapshotTransfers, TransferRateLimit, VerifiedPeer, process_has_exited,
 };
 use raft_kv_store::read;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::log_limit::LogLimit;
-use raft_kv_types::{KeyDigest, Member, MemberRecord, NodeId, NodeStanding};
+use raft_kv_types::{KeyDigest, Member, NodeId, NodeStanding};
 use tokio::sync::watch;
 
 use super::other_members::OtherMembers;
-use crate::limits::NEXT_ENDPOINT_DELAY;
 use crate::member::context::MemberContext;
 use crate::runtime::PeerTransport;
 
@@ -31,8 +30,8 @@ pub(crate) struct MemberTransport {
     pub(crate) others: Arc<OtherMembers>,
     runtime: tokio::runtime::Handle,
     addresses: Mutex<BTreeMap<NodeId, String>>,
-    /// Members that are not in the state yet and that another member vouches for.
-    vouched_members: Mutex<BTreeMap<NodeId, String>>,
+    /// The addresses of the members that are admitted provisionally.
+    provisional: Mutex<BTreeMap<NodeId, String>>,
     known: watch::Sender<Vec<(NodeId, String)>>,
     member: OnceLock<Weak<MemberContext>>,
     /// Total rate limit of outgoing snapshots.
@@ -51,7 +50,7 @@ impl MemberTransport {
             others: Arc::new(others),
             runtime: tokio::runtime::Handle::current(),
             addresses: Mutex::default(),
-            vouched_members: Mutex::default(),
+            provisional: Mutex::default(),
             known: watch::Sender::default(),
             member: OnceLock::new(),
             pace: Arc::new(TransferRateLimit::new(snapshot_rate)),
@@ -82,29 +81,40 @@ impl MemberTransport {
         }
     }
 
-    /// Adds the address of a member that is not in the state yet.
-    pub(crate) fn add_vouched_member(&self, member: MemberRecord) {
-        self.vouched_members.lock().insert(member.id, member.addr);
+    /// Admits a member provisionally, and connects to it at `addr`. Returns whether that has changed
+    /// anything.
+    pub(crate) fn admit_provisionally(
+        &self,
+        id: NodeId,
+        addr: &str,
+        key: KeyDigest,
+        access: Access,
+    ) -> bool {
+        let has_changed = self.others.endpoint.live().admit_provisionally(id, key, access);
+        if has_changed {
+            self.provisional.lock().insert(id, addr.to_owned());
+            self.update_connections();
+            // The member may be known here, at an address that it has left.
+            self.others.peers.report_address(id, addr.to_owned());
+        }
+        has_changed
+    }
+
+    /// Ends the provisional admission of these members, and closes their connections unless the
+    /// local state admits them by now.
+    pub(crate) fn end_provisional(&self, members: &BTreeSet<NodeId>) {
+        self.others.endpoint.live().end_provisional(members);
+        self.provisional.lock().retain(|id, _| !members.contains(id));
         self.update_connections();
+        self.close_removed();
     }
 
-    /// The key of the member `id` at the first of `addresses` where it responds. It need not be the
-    /// one in its record.
-    pub(crate) async fn key_at(&self, addresses: &[String], id: NodeId) -> Option<KeyDigest> {
-        let endpoint = &self.others.endpoint;
-        let ask = |at: usize| endpoint.key_at(&addresses[at], id);
-        connect_first(addresses.len(), NEXT_ENDPOINT_DELAY, ask).await.ok()
-    }
-
-    /// Updates the connections to all known members, including those that another member vouches
-    /// for.
+    /// Keeps a connection to each recorded member and each provisional member.
     fn update_connections(&self) {
-        let mut addresses = self.addresses.lock().clone();
-        let mut vouched_members = self.vouched_members.lock();
-        let live = self.others.endpoint.live();
-        vouched_members.retain(|id, _| !addresses.contains_key(id) && live.is_vouched(*id));
-
-        addresses.extend(vouched_members.clone());
+        // The lock is held to the end, so that an older list can't replace a newer one.
+        let recorded = self.addresses.lock();
+        let mut addresses = self.provisional.lock().clone();
+        addresses.extend(recorded.clone());
         self.others.peers.set_peers(addresses.into_iter().collect());
     }
 

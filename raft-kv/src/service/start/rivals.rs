@@ -97,7 +97,7 @@ impl Rivals {
 
 /// Whether a server at `addr` responds, and is no member of this cluster.
 async fn is_foreign(endpoint: &Endpoint, addr: &str) -> bool {
-    matches!(endpoint.connect_to(addr, None).await, Err(Error::Rejected(_)))
+    matches!(endpoint.check_admitted_at(addr, None).await, Err(Error::Rejected(_)))
 }
 
 #[cfg(test)]

@@ -26,7 +26,7 @@ use crate::ca::issue::Ca;
 use crate::ca::join_rate_limit::JoinRateLimiter;
 use crate::ca::readmit::ReadmissionToken;
 use crate::ca::renewer::{MemberRenewer, renew_invalid, replaced_roots};
-use crate::ca::unknown_peer::vouch;
+use crate::ca::unknown_peer::UnknownPeers;
 use crate::limits;
 use crate::member::client_endpoint::ClientEndpoint;
 use crate::member::config::{Config, Overrides, Peers, Readmission, Tuning, UnlockMode};
@@ -546,7 +546,8 @@ fn spawn_membership_tasks(
     let search =
         find_members(member.clone(), transport.others.clone(), endpoint.clone(), endpoints.clone());
     tasks.serve("member-search", search);
-    tasks.serve("unknown-members", vouch(member.clone(), transport.clone(), endpoints));
+    let unknown_peers = UnknownPeers::new(member.clone(), transport.clone(), endpoints);
+    tasks.serve("unknown-members", unknown_peers.run());
     tasks.serve("eviction", transport::evict(member.clone(), endpoint.clone()));
     tasks.repeat("leader-log", LeaderLogger::new(member.clone()), |logger| logger.round().boxed());
 }

@@ -106,8 +106,8 @@ fn threat_model() {
     });
     let page = format!(
         "# Threat model\n\n\
-         These are all secrets of a cluster. An attacker with a member's disk has those that \
-         members hold, unless \
+         These are all secrets of a cluster. An attacker with a member's disk obtains every \
+         secret that members hold, unless \
          [autolock](../operate/encryption.md) is on. An attacker with a running member has them in \
          any case. Keys and values are readable on every disk.\n\n\
          {}\n## After a key compromise\n\n\
@@ -117,6 +117,17 @@ fn threat_model() {
          {}\nFor a day after a restore or a recovery, each worker can also invent \
          [claims](../orchestrate/tasks.md#after-a-restore), once. They can block slots, and get it \
          tasks that the scheduler could have placed on it.\n\n\
+         ## With only the root key\n\n\
+         A stolen root key lets an attacker make certificates, but members accept only the keys \
+         that the cluster has recorded. One risk remains. A member that has no leader [accepts \
+         replication](../internals/trust.md#a-member-that-was-offline) from any manager that it \
+         reaches at a recorded address or a `--join` address, because its own records may be out \
+         of date.\n\n\
+         An attacker who has the root key and can also respond at such an address, for example at \
+         the address of a member that is down, can therefore become that member's leader. The \
+         attacker can then rewrite the member's state, including its records of nodes, and \
+         thereby read its data and obtain its secrets. To limit this risk, remove members that \
+         are permanently down, and keep only current addresses in `--join`.\n\n\
          ## Counters that a caller can raise\n\n\
          None of them can block others for good.\n\n\
          {}",

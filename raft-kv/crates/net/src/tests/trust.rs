@@ -5,6 +5,7 @@ use raft_kv_types::error::{NotDone, Rejection};
 use raft_kv_types::{CertifiedNode, KeyDigest, NodeStanding, RootDigest};
 
 use super::*;
+use crate::Access;
 use crate::pki::key_digest_of;
 
 async fn try_join(shown: &TestCa, token: &JoinToken) -> Result<MemberConnection, Error> {
@@ -287,39 +288,62 @@ fn a_member_compares_the_key_of_a_server_with_its_record() {
         refused(one.connect_to(&addr(&two), Some(NodeId(2))).await, "newer certificate");
         // Its record may be outdated: someone has to confirm the key.
         assert_eq!(one.live().unknown_managers().await, [NodeId(2)].into());
-        assert_eq!(one.key_at(&addr(&two), NodeId(2)).await.unwrap(), key_of(&real));
-        one.live().vouch(NodeId(2), key_of(&real));
+        assert_eq!(one.manager_at(&addr(&two)).await.unwrap(), (NodeId(2), key_of(&real)));
+        one.live().admit_provisionally(NodeId(2), key_of(&real), Access::Replication);
         one.connect_to(&addr(&two), Some(NodeId(2))).await.unwrap();
     });
 }
 
-/// Connects a node with `role` that the server does not know, after another member has vouched for
-/// it.
-async fn vouched_for(role: Role) -> Result<Bytes, Error> {
+/// Whether a node that the server does not know can connect for `purpose`, once it has been admitted
+/// provisionally with `access`.
+async fn connects_provisionally(role: Role, access: Access, purpose: ConnectionPurpose) -> bool {
     let (ours, server) = echo_server();
     server.live().set_standing(|_| NodeStanding::Unknown);
     let own = ours.node(2, role);
-    let unknown_managers = async {
-        // Other members are asked only about managers. For other roles a confirmation has no
-        // effect.
-        if role == Role::Manager {
-            assert_eq!(server.live().unknown_managers().await, [NodeId(2)].into());
-        }
-        server.live().vouch(NodeId(2), key_of(&own));
-    };
-    let (connected, ()) = tokio::join!(dial_client(&server, &own), unknown_managers);
-    connected?.call("x".into()).await
+    server.live().admit_provisionally(NodeId(2), key_of(&own), access);
+    dial(&server, &own, purpose).await.is_ok()
 }
 
 #[test]
-fn an_unknown_manager_is_admitted_if_a_member_vouches_for_it() {
-    run(vouched_for(Role::Manager)).unwrap();
-    refused(run(vouched_for(Role::Client)), "does not know this node");
+fn a_provisional_admission_is_limited_to_managers_and_to_its_access() {
+    use ConnectionPurpose::{Bulk, Client, Peer};
+
+    let admitted = run(async {
+        tokio::join!(
+            connects_provisionally(Role::Manager, Access::Full, Client),
+            connects_provisionally(Role::Manager, Access::Replication, Peer),
+            connects_provisionally(Role::Manager, Access::Replication, Bulk),
+            connects_provisionally(Role::Manager, Access::Replication, Client),
+            connects_provisionally(Role::Client, Access::Full, Client),
+        )
+    });
+    assert_eq!(admitted, (true, true, true, false, false));
+}
+
+#[test]
+fn the_local_state_overrides_a_provisional_admission() {
     run(async {
-        let server = TestCa::new(CLUSTER).manager(1);
-        server.live().vouch(NodeId(2), KeyDigest::default());
-        server.live().set_standing(|_| NodeStanding::Removed);
-        assert!(server.live().is_removed(NodeId(2)), "the local state takes precedence");
+        let (ours, server) = echo_server();
+        let own = ours.node(2, Role::Manager);
+        server.live().admit_provisionally(NodeId(2), key_of(&own), Access::Full);
+        server.live().set_standing(only_removed(2));
+        refused(dial_client(&server, &own).await, "was removed");
+    });
+}
+
+#[test]
+fn a_connection_is_closed_when_its_provisional_admission_ends() {
+    run(async {
+        let (ours, server) = echo_server();
+        server.live().set_standing(|_| NodeStanding::Unknown);
+        let own = ours.node(2, Role::Manager);
+        server.live().admit_provisionally(NodeId(2), key_of(&own), Access::Full);
+        let connection = dial_client(&server, &own).await.unwrap();
+        assert_eq!(server.recheck(|_| false), 0);
+
+        server.live().end_provisional(&[NodeId(2)].into());
+        assert_eq!(server.recheck(|_| false), 1);
+        refused(connection.call("x".into()).await, "does not know this node");
     });
 }
 

@@ -1,0 +1,254 @@
+//! Decides whether a node with a valid certificate chain is admitted, and to what.
+//!
+//! [`LiveTrust::admit`] is the only place that makes this decision. It applies to both ports, to
+//! incoming and outgoing connections, and to new connections as well as open ones.
+//!
+//! Normally the replicated state decides. However, a member that was offline may meet managers that
+//! have joined or renewed their certificates in the meantime, and it needs them in order to catch
+//! up. It can admit such a manager *provisionally*, until its own state is up to date. A provisional
+//! admission never overrides what the local state knows, such as a removal.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, SystemTime};
+
+use parking_lot::Mutex;
+use raft_kv_types::error::Rejection;
+use raft_kv_types::{KeyDigest, NodeId, NodeStanding, Role};
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use crate::limits::MAX_MEMBERS_AND_REPLICAS;
+use crate::live_trust::LiveTrust;
+use crate::pki::{Identity, certificate_validity};
+
+/// How long a new connection from an unknown node waits. The log entry that admits the node may not
+/// have arrived here yet.
+const UNKNOWN_NODE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often the state is checked during this time.
+const UNKNOWN_NODE_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Maximum number of managers without a record that wait to be checked with other members.
+const MAX_UNKNOWN_MANAGERS: usize = 16;
+
+/// What an admitted node may do. Each level includes the previous one.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Access {
+    /// The node may exchange Raft messages and snapshots with this member, but not send it requests.
+    Replication,
+    /// The node may do everything that its role allows.
+    Full,
+}
+
+/// The leaf certificate of a peer whose chain has been verified.
+#[derive(Clone, Copy)]
+pub(crate) struct PeerLeaf<'a> {
+    pub(crate) identity: Identity,
+    pub(crate) key: KeyDigest,
+    pub(crate) der: &'a [u8],
+}
+
+/// Why a node is not admitted.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Denial {
+    Removed,
+    /// The certificate has a role that the node was not given.
+    WrongRole,
+    /// The node has since received a certificate with another key.
+    ReplacedKey,
+    /// The local state has no record of the node.
+    UnknownNode,
+    /// The local state has recorded other keys for the node.
+    UnknownKey,
+}
+
+impl Denial {
+    /// Whether the denial stands even if the local state is out of date.
+    pub(crate) fn is_final(self) -> bool {
+        !matches!(self, Self::UnknownNode | Self::UnknownKey)
+    }
+}
+
+/// The managers that the local state does not include, or includes with another key.
+#[derive(Default)]
+pub(crate) struct UnknownManagers {
+    /// The managers that have tried to connect since they were last collected.
+    waiting: Mutex<BTreeSet<NodeId>>,
+    has_waiting: Notify,
+    /// The managers that are admitted provisionally, each with one key.
+    provisional: Mutex<BTreeMap<NodeId, (KeyDigest, Access)>>,
+}
+
+impl LiveTrust {
+    /// Returns the access that `peer` has at the time `now`, provided that it includes `needed`.
+    pub(crate) fn admit(
+        &self,
+        peer: PeerLeaf<'_>,
+        needed: Access,
+        now: SystemTime,
+    ) -> Result<Access, Denial> {
+        let by_state = self.check_standing(&peer.identity).and_then(|()| self.check_key(peer, now));
+        let Err(denial) = by_state else { return Ok(Access::Full) };
+        if denial.is_final() || !peer.identity.role.is_member() {
+            return Err(denial);
+        }
+
+        match self.unknown_managers.provisional.lock().get(&peer.identity.node) {
+            Some(&(key, access)) if key == peer.key && access >= needed => Ok(access),
+            _ => Err(denial),
+        }
+    }
+
+    /// Like [`admit`](Self::admit), but gives an unknown node a moment to become known. Meanwhile,
+    /// an unknown manager is reported by [`unknown_managers`](Self::unknown_managers).
+    pub(crate) async fn wait_admitted(
+        &self,
+        peer: PeerLeaf<'_>,
+        needed: Access,
+    ) -> Result<Access, Denial> {
+        let deadline = Instant::now() + UNKNOWN_NODE_TIMEOUT;
+        let mut is_reported = false;
+
+        loop {
+            match self.admit(peer, needed, SystemTime::now()) {
+                Err(denial) if !denial.is_final() && Instant::now() < deadline => {}
+                decided => return decided,
+            }
+            if !is_reported {
+                self.report_unknown(&peer.identity);
+                is_reported = true;
+            }
+            tokio::time::sleep(UNKNOWN_NODE_POLL_INTERVAL).await;
+        }
+    }
+
+    /// The part of [`admit`](Self::admit) that can reject a node during its handshake, before its
+    /// connection takes any resources.
+    pub(crate) fn screen(&self, identity: &Identity) -> Result<(), Denial> {
+        match self.check_standing(identity) {
+            Err(denial) if denial.is_final() => Err(denial),
+            _ => Ok(()),
+        }
+    }
+
+    fn check_standing(&self, identity: &Identity) -> Result<(), Denial> {
+        match self.standing(identity) {
+            NodeStanding::Known(role) if role.covers(identity.role) => Ok(()),
+            NodeStanding::Known(_) => Err(Denial::WrongRole),
+            NodeStanding::Removed => Err(Denial::Removed),
+            NodeStanding::Unknown => Err(Denial::UnknownNode),
+        }
+    }
+
+    /// With a stolen root key, anyone can make a certificate with a node's ID, but only the node
+    /// holds the key in its record.
+    fn check_key(&self, peer: PeerLeaf<'_>, now: SystemTime) -> Result<(), Denial> {
+        let Some(record) = self.record(peer.identity.node) else { return Ok(()) };
+        let may_be_renewed = || {
+            certificate_validity(peer.der)
+                .is_ok_and(|(from, _)| record.may_have_renewed_to(&peer.key, from))
+        };
+
+        if record.accepts_key(&peer.key, now) || may_be_renewed() {
+            Ok(())
+        } else if record.previous_key == Some(peer.key) {
+            Err(Denial::ReplacedKey)
+        } else {
+            Err(Denial::UnknownKey)
+        }
+    }
+
+    /// Explains a denial to the node `peer`, or to whoever reads this member's log.
+    pub(crate) fn rejection(&self, denial: Denial, peer: &Identity) -> Rejection {
+        let (me, node) = (self.identity().node, peer.node);
+        // A manager that has joined is far more common than a forged certificate.
+        let is_manager = peer.role.is_member();
+        let advice = format!("restart {me} with the address of {node} in `--join`");
+
+        let why = match denial {
+            Denial::Removed => return Rejection::NodeRemoved,
+            Denial::WrongRole => {
+                "this node was not given that role; request a new certificate".to_owned()
+            }
+            Denial::UnknownNode if is_manager => format!(
+                "member {me} does not know this node ({node}), and is probably out of date; if \
+                 this lasts, {advice}"
+            ),
+            Denial::UnknownNode => {
+                "the cluster does not know this node; it must join first".to_owned()
+            }
+            Denial::UnknownKey if is_manager => format!(
+                "member {me} has recorded another key for this node ({node}): either the node has \
+                 a newer certificate, or {me} is out of date; in that case, {advice}"
+            ),
+            Denial::UnknownKey | Denial::ReplacedKey => {
+                "this node has a newer certificate, or the cluster did not issue this one; use the \
+                 newest one, or get another with `raft-kv cert issue` or a token"
+                    .to_owned()
+            }
+        };
+        Rejection::CertificateRejected { why }
+    }
+
+    /// Whether a member with this ID was removed.
+    pub fn is_removed(&self, node: NodeId) -> bool {
+        let identity = Identity { node, role: Role::Manager, ..self.identity() };
+        self.standing(&identity) == NodeStanding::Removed
+    }
+
+    fn report_unknown(&self, identity: &Identity) {
+        // Forged IDs must not displace the members.
+        let has_record = self.record(identity.node).is_some();
+        let mut waiting = self.unknown_managers.waiting.lock();
+        let has_room = has_record || waiting.len() < MAX_UNKNOWN_MANAGERS;
+
+        if identity.role.is_member() && has_room && waiting.insert(identity.node) {
+            self.unknown_managers.has_waiting.notify_one();
+        }
+    }
+
+    /// Waits until the local state has failed to admit some managers, and returns their IDs. If
+    /// there is other evidence for one of them, call
+    /// [`admit_provisionally`](Self::admit_provisionally). Cancel safe.
+    pub async fn unknown_managers(&self) -> BTreeSet<NodeId> {
+        loop {
+            let has_waiting = self.unknown_managers.has_waiting.notified();
+            let waiting = std::mem::take(&mut *self.unknown_managers.waiting.lock());
+            if !waiting.is_empty() {
+                return waiting;
+            }
+            has_waiting.await;
+        }
+    }
+
+    /// Admits the manager `node` with `key` until [`end_provisional`](Self::end_provisional) is
+    /// called, even if the local state does not include the manager or has recorded another key.
+    ///
+    /// Returns whether anything has changed. Nothing changes if the manager was removed, or already
+    /// has more access, or if more managers are admitted in this way than a cluster can have.
+    pub fn admit_provisionally(&self, node: NodeId, key: KeyDigest, access: Access) -> bool {
+        if self.is_removed(node) {
+            return false;
+        }
+
+        let mut provisional = self.unknown_managers.provisional.lock();
+        let is_accepted = match provisional.get(&node) {
+            Some(&before) => before != (key, access) && before.1 <= access,
+            None => provisional.len() < MAX_MEMBERS_AND_REPLICAS,
+        };
+        if is_accepted {
+            provisional.insert(node, (key, access));
+        }
+        is_accepted
+    }
+
+    /// The managers that are admitted provisionally.
+    pub fn provisional_managers(&self) -> BTreeSet<NodeId> {
+        self.unknown_managers.provisional.lock().keys().copied().collect()
+    }
+
+    /// Lets the local state alone decide about these managers again. Open connections must be
+    /// checked afterwards.
+    pub fn end_provisional(&self, managers: &BTreeSet<NodeId>) {
+        self.unknown_managers.provisional.lock().retain(|node, _| !managers.contains(node));
+        self.note_change();
+    }
+}

@@ -207,7 +207,7 @@ pub mod monitoring {
     pub use raft_kv_net::PeerTraffic;
     pub use raft_kv_rocks::state::StateDurations;
     pub use raft_kv_types::histogram::Histogram;
-    pub use raft_kv_types::{StateHash, TransferCounts, TransferStatus};
+    pub use raft_kv_types::{CatchUpProblem, StateHash, TransferCounts, TransferStatus};
 }
 
 /// The quota of a cluster, and its alarms.

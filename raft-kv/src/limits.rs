@@ -119,6 +119,9 @@ pub const DISK_RESERVE_BYTES: u64 = 1024 * 1024 * 1024;
 /// The Raft log may take one of this many parts of the disk. So may the history, unless its size is
 /// chosen.
 pub const DISK_SHARES: u64 = 8;
+/// While a member catches up from a snapshot, the leader's log keeps at most one entry for every so
+/// many bytes of the leader's memory.
+pub const MEMORY_PER_LOG_ENTRY: u64 = 512;
 
 // Tasks and state
 

@@ -62,7 +62,7 @@
 //! # }
 //! ```
 
-mod alert_reconciler;
+pub(crate) mod alert_reconciler;
 mod crash_loops;
 mod fleet_status;
 mod leader_tasks;

@@ -3,8 +3,11 @@
 use std::fs;
 use std::path::Path;
 
+use raft_kv_engine::flush_schedule::LogRetention;
+
 use crate::limits::{
-    DEFAULT_MEMORY_BYTES, MAX_WATCH_MATCHES, MAX_WATCHERS, MIN_MEMORY_BYTES, RECENT_CHANGES_BYTES,
+    DEFAULT_MEMORY_BYTES, MAX_WATCH_MATCHES, MAX_WATCHERS, MEMORY_PER_LOG_ENTRY, MIN_MEMORY_BYTES,
+    RECENT_CHANGES_BYTES,
 };
 use crate::runtime::WatchCapacity;
 
@@ -41,6 +44,12 @@ impl Memory {
         // Smaller ones would be too many to keep open.
         const MIN_BYTES: u64 = 4 << 20;
         (self.budget(full as usize) as u64).max(MIN_BYTES)
+    }
+
+    /// Limits the length of the log, because the location of each entry is kept in memory. These
+    /// locations then take less than 5 % of the memory.
+    pub(crate) fn limit_log(self, wanted: LogRetention) -> LogRetention {
+        wanted.keep_after_snapshot(wanted.keep_after_snapshot.min(self.0 / MEMORY_PER_LOG_ENTRY))
     }
 
     pub(crate) fn watch_capacity(self) -> WatchCapacity {

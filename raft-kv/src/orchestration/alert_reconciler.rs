@@ -317,9 +317,7 @@ fn member_alerts(
     let name = |id: NodeId| named(name_in(members, id), id);
     let about = |id: NodeId, what: &str| (id.to_string(), format!("member {} {what}", name(id)));
     let down = down.iter().map(|it| about(it.member, "does not respond to the leader")).collect();
-    let lagging = up.iter().filter(|it| it.lag > MEMBER_LAG_ENTRIES);
-    let lagging =
-        lagging.map(|it| about(it.member, &format!("is {} entries behind", it.lag))).collect();
+    let lagging = up.iter().filter_map(|it| Some(about(it.member, &lag_text(it)?))).collect();
     let full = |id: &NodeId| {
         format!("the disk of member {} is nearly full: writes are rejected", name(*id))
     };
@@ -338,6 +336,17 @@ fn member_alerts(
         ));
     }
     active
+}
+
+/// Describes the lag of a follower, if it needs an operator's attention.
+fn lag_text(follower: &Follower) -> Option<String> {
+    match follower.problem {
+        Some(problem) => Some(format!("cannot catch up: {problem}")),
+        None if follower.lag > MEMBER_LAG_ENTRIES => {
+            Some(format!("is {} entries behind", follower.lag))
+        }
+        None => None,
+    }
 }
 
 /// An alert if more than 80 % of the quota are used.

@@ -20,6 +20,7 @@ mod threads;
 mod waiting_reads;
 mod watch_registry;
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, channel};
@@ -37,7 +38,7 @@ use raft_kv_consensus::files::FolderFiles;
 use raft_kv_consensus::log::{LogStats, LogWriter, RaftLog};
 use raft_kv_consensus::raft::{PeerMessage, RaftStatus};
 use raft_kv_engine::apply::Applier;
-use raft_kv_engine::engine::{Engine, EngineIdentity, EngineInput};
+use raft_kv_engine::engine::{DiskSpace, Engine, EngineIdentity, EngineInput};
 use raft_kv_engine::flush_schedule::LogRetention;
 use raft_kv_engine::pending_requests::ProposalCounts;
 use raft_kv_engine::request::{NodeRequest, NodeResponse};
@@ -46,7 +47,9 @@ use raft_kv_rocks::state::StateDb;
 use raft_kv_store::archive::Journal;
 use raft_kv_store::{StateStore, StateView};
 use raft_kv_types::error::{Error, NotDone, StorageFailure};
-use raft_kv_types::{Leadership, LeaseId, NodeId, Revision, SpaceStatus, StaleDirectory};
+use raft_kv_types::{
+    CatchUpProblem, Index, Leadership, LeaseId, NodeId, Revision, SpaceStatus, StaleDirectory,
+};
 pub use raft_thread::PeerTransport;
 pub use snapshots::IncomingSnapshot;
 use stages::{StageRecorder, TracedRequest};
@@ -478,6 +481,16 @@ impl NodeRuntime {
         status.await.map_err(|_| self.why_ended())
     }
 
+    /// The members that will not catch up unless something changes; empty if this member does not
+    /// lead.
+    pub async fn catch_up_problems(&self) -> Result<BTreeMap<NodeId, CatchUpProblem>, Error> {
+        let (answer, problems) = oneshot::channel();
+        if self.to_raft.send(RaftThreadMessage::CatchUpProblems(answer)).is_err() {
+            return Err(self.why_ended());
+        }
+        problems.await.map_err(|_| self.why_ended())
+    }
+
     /// The leases in the order in which they expire; empty if this member does not lead.
     pub async fn leases_by_expiry(&self) -> Result<Vec<LeaseId>, Error> {
         let (answer, leases) = oneshot::channel();
@@ -517,15 +530,27 @@ impl NodeRuntime {
         let _ = self.to_raft.send(RaftThreadMessage::Input(EngineInput::ProcessExited(id)));
     }
 
-    /// Whether the disk is nearly full, so that this member should get no vote.
-    pub fn set_disk_low(&self, is_low: bool) {
-        let _ = self.to_raft.send(RaftThreadMessage::Input(EngineInput::DiskLow(is_low)));
+    /// Reports how much free space the disk has.
+    pub fn set_disk_space(&self, space: DiskSpace) {
+        let _ = self.to_raft.send(RaftThreadMessage::Input(EngineInput::DiskSpace(space)));
     }
 
     /// Whether the disk has not completed a write of the log for two election timeouts. This needs
     /// no response of the Raft thread, which may be the one that waits.
     pub fn is_log_stalled(&self) -> bool {
         self.log_busy_since.lock().is_some_and(|since| since.elapsed() > 2 * self.election_timeout)
+    }
+
+    /// The member `to` has received another part of the snapshot that ends at `index`.
+    pub fn snapshot_progressed(&self, to: NodeId, index: Index) {
+        let input = EngineInput::SnapshotProgress { to, index };
+        let _ = self.to_raft.send(RaftThreadMessage::Input(input));
+    }
+
+    /// The member `to` has refused a snapshot, because it has `free` of the `needed` bytes.
+    pub fn snapshot_does_not_fit(&self, to: NodeId, needed: u64, free: u64) {
+        let input = EngineInput::SnapshotDoesNotFit { to, needed, free };
+        let _ = self.to_raft.send(RaftThreadMessage::Input(input));
     }
 
     /// The transfer of a snapshot ended.

@@ -16,7 +16,7 @@ use raft_kv_engine::engine::{Engine, EngineInput, EngineOutput};
 use raft_kv_engine::request::{LocalRequest, NodeRequest, NodeResponse, Ticket};
 use raft_kv_engine::wire::PeerFrame;
 use raft_kv_types::error::{Error, NotDone, StorageFailure, Unknown};
-use raft_kv_types::{Leadership, Member, NodeId, StaleDirectory};
+use raft_kv_types::{Index, Leadership, Member, NodeId, StaleDirectory};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::sync::watch;
 use tokio::time::{Instant as TimerInstant, sleep_until};
@@ -46,6 +46,8 @@ pub trait PeerTransport: Send + Sync + 'static {
     /// Sends the checkpoint in `folder` with Raft's message. Calls
     /// [`NodeRuntime::snapshot_sent`](super::NodeRuntime::snapshot_sent) afterwards.
     fn send_snapshot(&self, to: NodeId, message: PeerMessage, folder: PathBuf);
+    /// The log now begins after `index`, so older snapshots are no longer worth sending.
+    fn log_truncated(&self, index: Index);
     /// Checks whether the process of a silent member has exited, and calls
     /// [`NodeRuntime::process_exited`](super::NodeRuntime::process_exited) if so.
     fn check_process(&self, id: NodeId);
@@ -238,6 +240,9 @@ impl RaftThread {
                 RaftThreadMessage::RaftStatus(answer) => {
                     drop(answer.send((self.engine.status(), self.engine.proposal_counts())))
                 }
+                RaftThreadMessage::CatchUpProblems(answer) => {
+                    drop(answer.send(self.engine.catch_up_problems()))
+                }
                 RaftThreadMessage::LeasesByExpiry(answer) => {
                     drop(answer.send(self.engine.leases_by_expiry()))
                 }
@@ -346,6 +351,7 @@ impl RaftThread {
         }
         if let Some(index) = effects.truncated_to {
             self.checkpoints.forget_before(index);
+            self.transport.log_truncated(index);
         }
 
         if effects.stopped {

@@ -1,5 +1,6 @@
 //! What the threads of a node have in common: their messages, their start, and how they wait.
 
+use std::collections::BTreeMap;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -12,7 +13,7 @@ use raft_kv_engine::pending_requests::ProposalCounts;
 use raft_kv_engine::request::NodeRequest;
 use raft_kv_engine::wire::PeerFrame;
 use raft_kv_types::error::{Error, StorageFailure};
-use raft_kv_types::{LeaseId, NodeId};
+use raft_kv_types::{CatchUpProblem, LeaseId, NodeId};
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::oneshot;
 
@@ -38,6 +39,7 @@ pub(super) enum RaftThreadMessage {
     /// Anything else that the engine handles.
     Input(EngineInput<Durable>),
     RaftStatus(oneshot::Sender<(RaftStatus, ProposalCounts)>),
+    CatchUpProblems(oneshot::Sender<BTreeMap<NodeId, CatchUpProblem>>),
     LeasesByExpiry(oneshot::Sender<Vec<LeaseId>>),
     Failed(Error),
     StorageFailed(StorageFailure),

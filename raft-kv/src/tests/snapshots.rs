@@ -11,7 +11,8 @@ use super::support::{
     voters, wait_for_voters,
 };
 use crate::config::{LogRetention, Overrides};
-use crate::monitoring::TransferStatus;
+use crate::monitoring::{CatchUpProblem, TransferStatus};
+use crate::orchestration::alert_reconciler::AlertReconciler;
 use crate::{Client, Node, NodeId, Tuning};
 
 /// Size of each value in bytes. The values can't be compressed.
@@ -153,9 +154,11 @@ async fn a_snapshot_waits_for_free_disk_space() {
         join(&nodes[0], config(dir.path(), "b").tuning(tuning().free_space(free_space(&free))))
             .await;
     // The state has 4 MiB.
-    eventually("the snapshot was offered and rejected", async || {
-        let counts = nodes[0].local().local_snapshots()?;
-        (counts.made > 0 && counts.sending.is_empty()).then_some(())
+    let mut reconciler = AlertReconciler::new(nodes[0].local());
+    until("an alert names the cause", async || {
+        reconciler.keep_in_memory().await.unwrap();
+        let alerts = nodes[0].local().unstored_alerts().await.unwrap();
+        alerts.iter().any(|alert| alert.text.contains("cannot catch up: its disk has 3 MiB free"))
     })
     .await;
     assert_eq!(voters(&nodes[0].client()).await, 1);
@@ -163,4 +166,58 @@ async fn a_snapshot_waits_for_free_disk_space() {
     free.store(1 << 40, Ordering::Relaxed);
     wait_for_voters(&nodes[0].client(), 2).await;
     assert!(new.client().get("large0063").await.unwrap().is_some());
+}
+
+/// Adds a member to a leader with `tuning`, whose snapshot takes four seconds. Writes continuously
+/// until `is_done` returns true for the leader.
+async fn join_under_writes(
+    dir: &Path,
+    tuning: &Tuning,
+    is_done: impl AsyncFn(&Node) -> bool,
+) -> [Node; 2] {
+    let leader = cluster_with(dir, &["a"], tuning).await.remove(0);
+    fill(&leader.client(), 32).await;
+    let new = join(&leader, config(dir, "b")).await;
+
+    until("the writer is done", async || {
+        leader.client().put("hot", "v").await.unwrap();
+        is_done(&leader).await
+    })
+    .await;
+    [leader, new]
+}
+
+/// Settings with which a snapshot of 2 MiB takes longer than the log is normally retained.
+fn slow_snapshots() -> Tuning {
+    let tuning = short_log(512 * 1024);
+    let log_retention = tuning.log_retention.keep_for_followers(5).keep_at_most(20);
+    tuning.log_retention(log_retention)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn one_snapshot_is_enough_even_if_it_outlasts_the_usual_log() {
+    let dir = tempfile::tempdir().unwrap();
+    let ample = Arc::new(AtomicU64::new(1 << 40));
+    let tuning = slow_snapshots().free_space(free_space(&ample));
+
+    let votes = async |leader: &Node| voters(&leader.client()).await == 2;
+    let [leader, _new] = join_under_writes(dir.path(), &tuning, votes).await;
+    assert_eq!(leader.local().local_snapshots().unwrap().made, 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn a_snapshot_whose_log_is_discarded_gives_its_files_to_the_next_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let limited = Arc::new(AtomicU64::new(crate::limits::DISK_RESERVE_BYTES * 5 / 2));
+    let tuning = slow_snapshots().free_space(free_space(&limited));
+
+    let is_reported = async |leader: &Node| {
+        let followers = leader.client().info().await.unwrap().1.followers;
+        let is_discarded = followers[0].problem == Some(CatchUpProblem::LogDiscarded);
+        is_discarded && leader.local().local_snapshots().unwrap().reused > 0
+    };
+    let [leader, _new] = join_under_writes(dir.path(), &tuning, is_reported).await;
+    wait_for_voters(&leader.client(), 2).await;
 }

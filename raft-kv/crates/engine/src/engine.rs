@@ -14,11 +14,12 @@ use raft_kv_store::read::StrandedMembers;
 use raft_kv_types::error::{Error, StorageFailure};
 use raft_kv_types::time::to_millis;
 use raft_kv_types::{
-    Incarnation, Index, Leadership, LeaseId, Member, MemberKinds, NodeId, Revision, SnapshotMeta,
-    StaleDirectory,
+    CatchUpProblem, Incarnation, Index, Leadership, LeaseId, Member, MemberKinds, NodeId, Revision,
+    SnapshotMeta, StaleDirectory,
 };
 
 use crate::apply::{ApplyReport, ApplyWork};
+use crate::catch_up::CatchUpTracker;
 use crate::cluster_version::SupportedVersions;
 use crate::flow_control::FlowControl;
 use crate::flush_schedule::{FlushSchedule, LogRetention};
@@ -58,6 +59,23 @@ pub enum EngineInput<P> {
     ProcessExited(NodeId),
     /// A checkpoint is ready to be sent to members that are too far behind.
     CheckpointMade(SnapshotMeta),
+    /// A member has received another part of a snapshot.
+    SnapshotProgress {
+        /// The receiver.
+        to: NodeId,
+        /// The last entry in the snapshot.
+        index: Index,
+    },
+    /// A member has refused a snapshot for lack of disk space. [`SnapshotSent`](Self::SnapshotSent)
+    /// follows.
+    SnapshotDoesNotFit {
+        /// The receiver.
+        to: NodeId,
+        /// The free space that the snapshot needs, in bytes.
+        needed: u64,
+        /// The receiver's free space, in bytes.
+        free: u64,
+    },
     /// The transfer of a snapshot ended.
     SnapshotSent {
         /// The receiver.
@@ -67,13 +85,36 @@ pub enum EngineInput<P> {
     },
     /// Everything applied up to here survives a crash without the log.
     Flushed(SnapshotMeta),
-    /// Whether this member's disk is nearly full. It is not, until this input says so.
-    DiskLow(bool),
+    /// How much free space this member's disk has.
+    DiskSpace(DiskSpace),
     /// Whether the threads that serve this member's clients hang. They do not, until this input
     /// says so.
     ClientThreadsHang(bool),
     /// The process is shutting down.
     Stop,
+}
+
+/// How much free space a member's disk has, compared with its reserve.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum DiskSpace {
+    /// The log may grow beyond its usual limits for a member that catches up from a snapshot.
+    Ample,
+    /// The usual limits apply. This is assumed until the disk has been measured.
+    #[default]
+    Limited,
+    /// The disk is nearly full: the log keeps as little as it can, and a learner is not promoted.
+    Low,
+}
+
+impl DiskSpace {
+    /// The level of a disk with `free` bytes and a reserve of `reserve` bytes, unless it is
+    /// [`Low`](Self::Low).
+    ///
+    /// At twice the reserve, a member begins to give up its history. The extra entries must be gone
+    /// before that, and a third reserve covers the writes between two measurements.
+    pub fn above_reserve(free: u64, reserve: u64) -> Self {
+        if free >= reserve.saturating_mul(3) { Self::Ample } else { Self::Limited }
+    }
 }
 
 /// What one call of [`Engine::process`] causes. Frames are sent first, then the writes go to the
@@ -210,6 +251,7 @@ pub struct Engine<L: LogView> {
     pub(crate) health_reports: BTreeMap<NodeId, (Duration, Health)>,
     pub(crate) flow_control: FlowControl,
     pub(crate) snapshots: OutgoingSnapshots,
+    pub(crate) catch_up: CatchUpTracker,
     /// When the shutdown began.
     pub(crate) stopping: Option<Duration>,
     pub(crate) internal_seq: u64,
@@ -280,6 +322,7 @@ impl<L: LogView> Engine<L> {
             health_reports: BTreeMap::new(),
             flow_control: FlowControl::default(),
             snapshots: OutgoingSnapshots::default(),
+            catch_up: CatchUpTracker::default(),
             stopping: None,
             internal_seq: 0,
             directory_check,
@@ -328,6 +371,12 @@ impl<L: LogView> Engine<L> {
     /// The status of raft.
     pub fn status(&self) -> RaftStatus {
         self.core.status()
+    }
+
+    /// The members that will not catch up unless something changes; empty if this member does not
+    /// lead.
+    pub fn catch_up_problems(&self) -> BTreeMap<NodeId, CatchUpProblem> {
+        self.catch_up.problems()
     }
 
     /// The last entry in the log.
@@ -434,13 +483,21 @@ impl<L: LogView> Engine<L> {
                 self.snapshots.checkpoint_made(meta.index);
                 self.step(now, RaftInput::SnapshotMade(meta), out)
             }
+            EngineInput::SnapshotProgress { to, index } => {
+                self.catch_up.snapshot_progressed(now, to, index);
+                Ok(())
+            }
+            EngineInput::SnapshotDoesNotFit { to, needed, free } => {
+                self.catch_up.snapshot_does_not_fit(to, needed, free);
+                Ok(())
+            }
             EngineInput::SnapshotSent { to, ok } => {
                 self.snapshots.end_transfer(now, to, ok);
                 // Raft learns of a success when the receiver responds, or when it is probed.
                 if ok { Ok(()) } else { self.step(now, RaftInput::SnapshotSent { to, ok }, out) }
             }
             EngineInput::Flushed(meta) => self.flushed(now, &meta, out),
-            EngineInput::DiskLow(is_low) => self.set_disk_low(now, is_low, out),
+            EngineInput::DiskSpace(space) => self.set_disk_space(now, space, out),
             EngineInput::ClientThreadsHang(hang) => {
                 self.health.clients_wait_since = hang.then_some(now);
                 Ok(())

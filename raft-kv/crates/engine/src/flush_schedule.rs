@@ -21,8 +21,11 @@ pub struct LogRetention {
     pub keep_for_followers: Index,
     /// The most entries kept for a follower that is far behind but responds.
     pub keep_at_most: Index,
-    /// The most bytes of entries kept, regardless of followers.
+    /// The most bytes of entries kept for such a follower.
     pub keep_at_most_bytes: u64,
+    /// The most entries kept for a follower that is catching up from a snapshot. While the disk has
+    /// ample space, this replaces the two limits above. Each entry takes 24 bytes of memory.
+    pub keep_after_snapshot: Index,
 }
 
 setters!(LogRetention {
@@ -31,6 +34,7 @@ setters!(LogRetention {
     keep_for_followers: Index,
     keep_at_most: Index,
     keep_at_most_bytes: u64,
+    keep_after_snapshot: Index,
 });
 
 impl Default for LogRetention {
@@ -41,6 +45,7 @@ impl Default for LogRetention {
             keep_for_followers: 5_000,
             keep_at_most: 200_000,
             keep_at_most_bytes: 2 * 1024 * 1024 * 1024,
+            keep_after_snapshot: 8_000_000,
         }
     }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use raft_kv_types::{Index, wire_report};
 
+use crate::engine::DiskSpace;
 use crate::limits::TICK;
 
 /// The least time between two reports. Heartbeats for reads come much more often than the regular
@@ -38,7 +39,7 @@ pub(crate) struct HealthMeter {
     worst_at: Duration,
     /// When the apply stage has last completed a step.
     pub(crate) stepped_at: Duration,
-    pub(crate) is_disk_low: bool,
+    pub(crate) disk_space: DiskSpace,
     /// Set while the threads for clients hang.
     pub(crate) clients_wait_since: Option<Duration>,
     next_report: Duration,
@@ -91,7 +92,7 @@ impl HealthMeter {
             apply_delay,
             apply_pause,
             worst_delay,
-            is_disk_low: self.is_disk_low,
+            is_disk_low: self.disk_space == DiskSpace::Low,
         })
     }
 }

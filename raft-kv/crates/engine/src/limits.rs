@@ -49,6 +49,11 @@ pub const RECOVERY_TERMS: u64 = 1_000_000_000;
 /// How long the checkpoint of an interrupted transfer, and the log after it, are kept for the next
 /// attempt.
 pub const CHECKPOINT_RETENTION: Duration = Duration::from_secs(60);
+/// The leader keeps extra log entries for a member that catches up from a snapshot, unless the
+/// member has made no progress for this long.
+pub const CATCH_UP_STALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// A member that is behind is reported as too slow if its lag has not shrunk within this time.
+pub const LAG_TREND_INTERVAL: Duration = Duration::from_secs(30);
 
 // The Raft log and its clock
 

@@ -2,7 +2,8 @@
 //!
 //! No entry is removed before the state that contains it is flushed. A follower that responds gets
 //! the entries that it lacks from the log, up to a limit; beyond it, it gets a snapshot.
-//! [`LogRetention`] has the limits.
+//! [`LogRetention`] has the limits. They are higher for a follower that is already catching up from a
+//! snapshot, because another snapshot would not get it any closer.
 //!
 //! This is log compaction for a state machine on disk (thesis, §5.2).
 
@@ -12,7 +13,7 @@ use raft_kv_consensus::raft::{LogView, RaftInput};
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{Index, SnapshotMeta};
 
-use crate::engine::{Engine, EngineOutput};
+use crate::engine::{DiskSpace, Engine, EngineOutput};
 use crate::flush_schedule::{Flush, LogRetention};
 use crate::limits::{MIN_KEPT_LOG_BYTES, USUAL_KEPT_LOG_BYTES};
 
@@ -45,16 +46,21 @@ impl<L: LogView> Engine<L> {
         self.truncate_log(now, is_rewritten, out)
     }
 
-    /// While the disk is nearly full, the log keeps nothing for members that are off. The state is
-    /// not flushed for this, because that needs space.
-    pub(crate) fn set_disk_low(
+    /// Gives up the entries for which the disk no longer has room, without waiting for the next
+    /// flush. The state is not flushed for this, because that needs space.
+    pub(crate) fn set_disk_space(
         &mut self,
         now: Duration,
-        is_low: bool,
+        space: DiskSpace,
         out: &mut EngineOutput<L::Write>,
     ) -> Result<(), StorageFailure> {
-        self.health.is_disk_low = is_low;
-        if is_low { self.truncate_log(now, false, out) } else { Ok(()) }
+        let before = std::mem::replace(&mut self.health.disk_space, space);
+        let must_shrink = match space {
+            DiskSpace::Ample => false,
+            DiskSpace::Limited => before == DiskSpace::Ample,
+            DiskSpace::Low => true,
+        };
+        if must_shrink { self.truncate_log(now, false, out) } else { Ok(()) }
     }
 
     /// Removes the entries that no member needs any more. `is_rewritten`: see [`Flush::Rewrite`].
@@ -93,11 +99,18 @@ impl<L: LogView> Engine<L> {
     /// The last entry that neither this member nor a follower needs, if the state is flushed up to
     /// the entry `flushed`.
     fn last_unneeded(&self, now: Duration, flushed: Index) -> Index {
-        let LogRetention { keep_for_followers, keep_at_most, keep_at_most_bytes, .. } =
-            self.flushes.retention;
+        let LogRetention {
+            keep_for_followers,
+            keep_at_most,
+            keep_at_most_bytes,
+            keep_after_snapshot,
+            ..
+        } = self.flushes.retention;
+        let is_disk_low = self.health.disk_space == DiskSpace::Low;
+
         // Entries are not kept for members that might return if their key is retired, or the disk
         // is nearly full.
-        let keeps_little = self.must_erase() || self.health.is_disk_low;
+        let keeps_little = self.must_erase() || is_disk_low;
         let keep = if keeps_little { 0 } else { keep_for_followers };
         let beyond = |bytes| self.core.log().first_within(bytes).saturating_sub(1).min(flushed);
         // A member that has missed more than the quota is served as well by a snapshot.
@@ -117,12 +130,21 @@ impl<L: LogView> Engine<L> {
         if let Some(checkpoint) = self.snapshots.needed_after(now, keeps_little) {
             unneeded = unneeded.min(checkpoint);
         }
-        // The limits apply to everyone.
-        let max_bytes = if self.health.is_disk_low {
+
+        let max_bytes = if is_disk_low {
             MIN_KEPT_LOG_BYTES.min(keep_at_most_bytes)
         } else {
             keep_at_most_bytes
         };
-        unneeded.max(flushed.saturating_sub(keep_at_most)).max(beyond(max_bytes))
+        let within_limits =
+            unneeded.max(flushed.saturating_sub(keep_at_most)).max(beyond(max_bytes));
+
+        // Only a member that is catching up from a snapshot may exceed these limits.
+        let has_room = |after: &Index| {
+            self.health.disk_space == DiskSpace::Ample
+                && flushed.saturating_sub(*after) <= keep_after_snapshot
+        };
+        let after_snapshot = self.catch_up.needed_after(now).filter(has_room);
+        after_snapshot.map_or(within_limits, |after| after.min(within_limits))
     }
 }

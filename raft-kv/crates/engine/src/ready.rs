@@ -11,6 +11,7 @@ use raft_kv_types::{
 };
 
 use crate::apply::{ApplyReport, ApplyWork};
+use crate::catch_up::CatchUpTracker;
 use crate::engine::{Engine, EngineOutput, PendingTransfer};
 use crate::flow_control::FlowControl;
 use crate::lease_calls::LeaseCall;
@@ -134,6 +135,7 @@ impl<L: LogView> Engine<L> {
 
         self.forward_retry.leader_changed();
         self.health_reports.clear();
+        self.catch_up = CatchUpTracker::default();
         self.flow_control = FlowControl::default();
         self.lease_calls.leader_changed();
         for reader in std::mem::take(&mut self.deferred_renewals) {
@@ -177,12 +179,14 @@ impl<L: LogView> Engine<L> {
         if self.leads() {
             let status = self.core.status();
             self.responders.tick(now, &status);
+            self.catch_up.tick(now, &self.status_with_recent_responses(now));
             if status.transfer_to.is_none() {
                 // If there was a handover, it has failed.
                 self.lease_handover.successor = None;
             }
         } else {
             self.responders = Responders::default();
+            self.catch_up = CatchUpTracker::default();
         }
         self.check_health(now, out)?;
 

@@ -1,5 +1,6 @@
 //! Replicas driven by hand: values in, values out, with a log in memory.
 
+mod catch_up;
 mod leases;
 mod read_replicas;
 mod slow_members;
@@ -20,7 +21,7 @@ use raft_kv_types::{
 };
 
 use crate::apply::{Applier, ApplyWork};
-use crate::engine::{Engine, EngineIdentity, EngineInput, EngineOutput};
+use crate::engine::{DiskSpace, Engine, EngineIdentity, EngineInput, EngineOutput};
 use crate::flush_schedule::LogRetention;
 use crate::limits;
 use crate::request::{LocalRequest, NodeRequest, NodeResponse, Ticket};
@@ -839,7 +840,7 @@ fn a_full_disk_ends_what_the_log_keeps_for_absent_members() {
     cluster.tick();
     let first = |cluster: &TestCluster| cluster.members[&only].engine.core.log().first_index();
     let before = first(&cluster);
-    cluster.process(only, vec![EngineInput::DiskLow(true)]);
+    cluster.process(only, vec![EngineInput::DiskSpace(DiskSpace::Low)]);
     assert!(first(&cluster) > before);
 }
 
@@ -985,6 +986,9 @@ fn the_log_keeps_the_entries_that_a_flush_has_missed() {
     cluster.ask(only, put("k", 1)).unwrap();
 
     // A full disk keeps as little as it can.
-    cluster.process(only, vec![EngineInput::Flushed(flushed.clone()), EngineInput::DiskLow(true)]);
+    cluster.process(
+        only,
+        vec![EngineInput::Flushed(flushed.clone()), EngineInput::DiskSpace(DiskSpace::Low)],
+    );
     assert_eq!(cluster.members[&only].engine.core.log().first_index(), flushed.index + 1);
 }

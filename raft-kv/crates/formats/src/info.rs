@@ -5,8 +5,8 @@ use std::time::SystemTime;
 use raft_kv_orchestration::ObjectCounts;
 use raft_kv_types::time::serialize_seconds;
 use raft_kv_types::{
-    ClusterId, ClusterVersion, Index, MemberKind, NodeId, Revision, Term, TransferCounts, Usage,
-    wire_report,
+    CatchUpProblem, ClusterId, ClusterVersion, Index, MemberKind, NodeId, Revision, Term,
+    TransferCounts, Usage, wire_report,
 };
 use serde::Serialize;
 
@@ -155,8 +155,10 @@ pub struct Follower {
     pub lag: u64,
     /// Whether it responded recently.
     pub active: bool,
+    /// Why it will not catch up unless something changes.
+    pub problem: Option<CatchUpProblem>,
 }
-wire_report!(Follower { member, lag, active });
+wire_report!(Follower { member, lag, active, problem });
 
 /// The progress of a member's scrub, which reads the disk again to detect corruption.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]

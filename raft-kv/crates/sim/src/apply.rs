@@ -278,6 +278,9 @@ impl Cluster {
         self.counts.snapshots_lost += u64::from(taker.is_none());
         if let Some(host) = taker {
             let meta = message.snapshot_meta().expect("a snapshot message has metadata");
+            let progress = EngineInput::SnapshotProgress { to, index: meta.index };
+            self.scheduler.after(Duration::ZERO, ScheduledEvent::Input(from, progress));
+
             let process = self.hosts[host].process_mut();
             process.received_snapshot.whole = Some((meta, store));
             process.frames.push((from, PeerFrame::Raft(message)));

@@ -209,6 +209,7 @@ fn choose_options(seed: u64, text: bool) -> (ClusterOptions, WorkloadParams, Poi
         flush_after: ms(&mut random, 500, 8000),
         keep_for_followers: random.random_range(0..100),
         keep_at_most: random.random_range(100..400),
+        keep_after_snapshot: 800,
         ..LogRetention::default()
     };
     let log = log::LogOptions {

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raft_kv_engine::engine::EngineInput;
+use raft_kv_engine::engine::{DiskSpace, EngineInput};
 use raft_kv_engine::request::NodeRequest;
 use raft_kv_store::{Command, read};
 use raft_kv_types::{AlarmKind, AlarmRequest, NodeId};
@@ -63,7 +63,9 @@ impl SpaceTasks {
         let Some(raised) = low_space_alarms(cluster, host) else { return DISK_CHECK_INTERVAL };
         let raised = raised.contains(&id);
         let enough = if raised { reserve + reserve / 4 } else { reserve };
-        cluster.input(host, EngineInput::DiskLow(free < enough));
+        let space =
+            if free < enough { DiskSpace::Low } else { DiskSpace::above_reserve(free, reserve) };
+        cluster.input(host, EngineInput::DiskSpace(space));
         let change = match (free < enough, raised) {
             (true, false) => Some(AlarmRequest::Activate(id, AlarmKind::DiskLow)),
             (false, true) => Some(AlarmRequest::Deactivate(id, AlarmKind::DiskLow)),

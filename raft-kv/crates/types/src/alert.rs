@@ -11,7 +11,7 @@ pub enum AlertKind {
     NoCapacity,
     /// A worker is down.
     NodeDown,
-    /// A member is far behind the leader.
+    /// A member is far behind the leader, or cannot catch up.
     MemberLagging,
     /// A certificate expires soon.
     CertificateExpires,

@@ -1,6 +1,65 @@
-//! The progress of snapshot transfers between members.
+//! The progress of snapshot transfers between members, and why a member may fail to catch up.
 
-use crate::{NodeId, wire_report};
+use std::fmt;
+
+use crate::{NodeId, wire_enum, wire_report};
+
+/// Why a member that responds to the leader will not catch up unless something changes.
+///
+/// It is displayed as the cause followed by the remedy, to complete "member X cannot catch up: …".
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum CatchUpProblem {
+    /// The member needs a snapshot, but has no room for it beside its old state.
+    DiskTooSmall {
+        /// The free space that the snapshot needs, in bytes.
+        needed: u64,
+        /// The member's free space, in bytes.
+        free: u64,
+    },
+    /// The member receives log entries more slowly than clients write them.
+    SlowerThanWrites,
+    /// Clients wrote so much while the member was catching up from a snapshot that the leader had to
+    /// discard entries that the member still needed.
+    LogDiscarded,
+}
+wire_enum!(CatchUpProblem {
+    0 => DiskTooSmall { needed, free }, 1 => SlowerThanWrites, 2 => LogDiscarded,
+});
+
+impl CatchUpProblem {
+    /// The name of the problem on command lines and in JSON, such as `disk-too-small`.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::DiskTooSmall { .. } => "disk-too-small",
+            Self::SlowerThanWrites => "slower-than-writes",
+            Self::LogDiscarded => "log-discarded",
+        }
+    }
+}
+
+impl fmt::Display for CatchUpProblem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        const MIB: u64 = 1024 * 1024;
+        match *self {
+            Self::DiskTooSmall { needed, free } => write!(
+                f,
+                "its disk has {} MiB free, but a snapshot needs {} MiB; enlarge the disk or, if all \
+                 other members are healthy, empty its data directory and let it join again",
+                free / MIB,
+                needed.div_ceil(MIB)
+            ),
+            Self::SlowerThanWrites => f.write_str(
+                "clients write faster than it receives the log; give it a faster link or disk, or \
+                 reduce the write rate",
+            ),
+            Self::LogDiscarded => f.write_str(
+                "the leader has no room for the log that is written during a snapshot transfer; \
+                 speed up the transfer, give the leader more disk space and memory, or reduce the \
+                 write rate",
+            ),
+        }
+    }
+}
 
 /// The progress of one snapshot transfer.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
+use raft_kv_engine::engine::DiskSpace;
 use raft_kv_store::Command;
 use raft_kv_types::error::Error;
 use raft_kv_types::{AlarmKind, AlarmRequest, NodeId};
@@ -74,7 +75,11 @@ impl MemberContext {
         let raised = alarms.as_ref().is_ok_and(|raised| raised.contains(&self.me));
         let low = status.is_low(raised);
         // Also without a state: a new member would be promoted before it can raise the alarm.
-        self.runtime.set_disk_low(low);
+        self.runtime.set_disk_space(if low {
+            DiskSpace::Low
+        } else {
+            DiskSpace::above_reserve(status.free, status.reserve)
+        });
         alarms?;
         if low == raised {
             return Ok(());

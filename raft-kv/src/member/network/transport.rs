@@ -18,12 +18,12 @@ use raft_kv_store::read;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::log_limit::LogLimit;
-use raft_kv_types::{KeyDigest, Member, NodeId, NodeStanding};
+use raft_kv_types::{Index, KeyDigest, Member, NodeId, NodeStanding};
 use tokio::sync::watch;
 
 use super::other_members::OtherMembers;
 use crate::member::context::MemberContext;
-use crate::runtime::PeerTransport;
+use crate::runtime::{NodeRuntime, PeerTransport};
 
 /// The network side of one member.
 pub(crate) struct MemberTransport {
@@ -37,8 +37,12 @@ pub(crate) struct MemberTransport {
     /// Total rate limit of outgoing snapshots.
     pace: Arc<TransferRateLimit>,
     transfers: Arc<SnapshotTransfers>,
+    /// The entry after which this member's log begins.
+    log_boundary: watch::Sender<Index>,
 }
 
+/// How often the progress of an outgoing snapshot is reported to the Raft loop.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 /// Pause before a failed snapshot transfer is retried.
 const SNAPSHOT_PAUSE: Duration = Duration::from_millis(500);
 /// Pause if the receiver has too little disk space, which an operator has to free.
@@ -55,6 +59,7 @@ impl MemberTransport {
             member: OnceLock::new(),
             pace: Arc::new(TransferRateLimit::new(snapshot_rate)),
             transfers: Arc::default(),
+            log_boundary: watch::Sender::default(),
         }
     }
 
@@ -146,6 +151,7 @@ impl PeerTransport for MemberTransport {
             endpoint: self.others.endpoint.clone(),
             pace: self.pace.clone(),
             transfers: self.transfers.clone(),
+            log_boundary: self.log_boundary.subscribe(),
             member: self.member.get().cloned().unwrap_or_default(),
         };
         #[expect(
@@ -153,6 +159,10 @@ impl PeerTransport for MemberTransport {
             reason = "the task ends with its transfer, and reports the result to Raft"
         )]
         self.runtime.spawn(snapshot.run());
+    }
+
+    fn log_truncated(&self, index: Index) {
+        self.log_boundary.send_replace(index);
     }
 
     fn check_process(&self, id: NodeId) {
@@ -197,6 +207,7 @@ struct OutgoingSnapshot {
     endpoint: Endpoint,
     pace: Arc<TransferRateLimit>,
     transfers: Arc<SnapshotTransfers>,
+    log_boundary: watch::Receiver<Index>,
     /// A weak reference, because the pause after a failure may outlast the member.
     member: Weak<MemberContext>,
 }
@@ -211,10 +222,14 @@ impl OutgoingSnapshot {
 
         let sent = tokio::select! {
             sent = self.send(&transfer) => sent,
+            () = self.report_progress_until_obsolete(index, &transfer) => Err(obsolete()),
             () = self.member_ended() => Err(Error::NotDone(NotDone::ShuttingDown).into()),
         };
         let (bytes, reused, took) = transfer.totals();
         drop(transfer);
+        if bytes > 0 {
+            self.report(|runtime| runtime.snapshot_progressed(to, index));
+        }
 
         let is_delivered = match sent {
             Ok(()) => {
@@ -231,7 +246,7 @@ impl OutgoingSnapshot {
                     %to, index, bytes, reused, ?took, %error,
                     "failed to send a snapshot; retrying"
                 );
-                tokio::time::sleep(pause_after(&error)).await;
+                self.pause_after(&error).await;
                 false
             }
         };
@@ -254,6 +269,47 @@ impl OutgoingSnapshot {
             .await
     }
 
+    /// Reports the progress of the transfer, so that the log after `index` is kept. Returns if that
+    /// part of the log is discarded anyway.
+    ///
+    /// The receiver would then need another snapshot right after this one. It is better to send that
+    /// one now: the receiver keeps the files of an interrupted transfer, and most of them are usually
+    /// part of the next snapshot too.
+    async fn report_progress_until_obsolete(&self, index: Index, transfer: &SnapshotTransfer) {
+        let mut reported = 0;
+
+        while *self.log_boundary.borrow() <= index {
+            tokio::time::sleep(PROGRESS_INTERVAL).await;
+            let (sent, reused, _) = transfer.totals();
+            if sent + reused > reported {
+                reported = sent + reused;
+                self.report(|runtime| runtime.snapshot_progressed(self.to, index));
+            }
+        }
+    }
+
+    /// Waits until another attempt makes sense.
+    async fn pause_after(&self, error: &BulkError) {
+        let pause = match *error {
+            BulkError::Transfer(Error::Rejected(Rejection::InsufficientDiskSpace {
+                needed,
+                free,
+            })) => {
+                self.report(|runtime| runtime.snapshot_does_not_fit(self.to, needed, free));
+                DISK_FULL_PAUSE
+            }
+            _ => SNAPSHOT_PAUSE,
+        };
+        tokio::time::sleep(pause).await;
+    }
+
+    /// Passes news to the Raft loop, unless the member has stopped.
+    fn report(&self, news: impl FnOnce(&NodeRuntime)) {
+        if let Some(member) = self.member.upgrade() {
+            news(&member.runtime);
+        }
+    }
+
     async fn member_ended(&self) {
         let ended = self.member.upgrade().map(|member| member.runtime.ended());
         match ended {
@@ -263,13 +319,9 @@ impl OutgoingSnapshot {
     }
 }
 
-fn pause_after(error: &BulkError) -> Duration {
-    match error {
-        BulkError::Transfer(Error::Rejected(Rejection::InsufficientDiskSpace { .. })) => {
-            DISK_FULL_PAUSE
-        }
-        _ => SNAPSHOT_PAUSE,
-    }
+fn obsolete() -> BulkError {
+    let why = "the log that follows this snapshot had to be discarded".to_owned();
+    Error::NotDone(NotDone::Unreachable(why)).into()
 }
 
 /// The error that a removed member gets.

@@ -1,5 +1,6 @@
 //! What a member reports about itself. It needs no leader.
 
+use std::collections::BTreeMap;
 use std::time::SystemTime;
 
 use raft_kv_consensus::raft::{FollowerProgress, RaftStatus};
@@ -7,7 +8,7 @@ use raft_kv_formats::info::{Follower, Info, ScrubStatus};
 use raft_kv_formats::messages::{Response, ServiceResult};
 use raft_kv_net::pki;
 use raft_kv_store::read;
-use raft_kv_types::{AlarmKind, Member, NodeId};
+use raft_kv_types::{AlarmKind, CatchUpProblem, Member, NodeId};
 
 use crate::member::context::MemberContext;
 use crate::member::memory::Memory;
@@ -18,6 +19,7 @@ pub(crate) async fn info(
     memory: Memory,
 ) -> ServiceResult {
     let (status, _) = member.runtime.status().await?;
+    let problems = member.runtime.catch_up_problems().await?;
     // First, so that it is never above the revision.
     let compacted = member.read(read::compacted)?;
     let revision = member.read(read::current_revision)?;
@@ -59,7 +61,7 @@ pub(crate) async fn info(
         cluster_version: member.read(read::cluster_version)?,
         supported_version: raft_kv_store::cluster_version::supported(),
         kind: member.read(read::kinds)?.remove(&member.me),
-        followers: followers(&status),
+        followers: followers(&status, &problems),
         background_failures: member.tasks.failures(),
         memory: memory.0,
     };
@@ -67,11 +69,12 @@ pub(crate) async fn info(
 }
 
 /// The progress of the other members, if this member leads.
-fn followers(status: &RaftStatus) -> Vec<Follower> {
+fn followers(status: &RaftStatus, problems: &BTreeMap<NodeId, CatchUpProblem>) -> Vec<Follower> {
     let follower = |(member, progress): (&NodeId, &FollowerProgress)| Follower {
         member: *member,
         lag: status.commit.saturating_sub(progress.matched),
         active: progress.recent_active,
+        problem: problems.get(member).copied(),
     };
     status.progress.iter().filter(|(member, _)| **member != status.id).map(follower).collect()
 }

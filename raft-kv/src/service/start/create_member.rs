@@ -264,7 +264,7 @@ fn open_disk(
     // A background task reports a disk that can't be measured.
     let disk = DiskMonitor::new(dir.path(), tuning).measure().ok();
     let mut options = state_options(tuning);
-    let mut log_retention = tuning.log_retention;
+    let mut log_retention = tuning.memory.limit_log(tuning.log_retention);
     if let Some(disk) = disk {
         options = disk.limit_state(options);
         log_retention = disk.limit_log(log_retention);

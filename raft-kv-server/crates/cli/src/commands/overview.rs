@@ -27,7 +27,7 @@ use crate::connect::ask_members;
 use crate::failure::Failure;
 use crate::output::retention::{HistoryUsageJson, history_json, history_text};
 use crate::output::text::{Text, count, date, fields, table, timestamp};
-use crate::output::{MembersStatus, Output, STALE_LIST, role_word};
+use crate::output::{MembersStatus, Output, role_word};
 
 /// Timeout of each part.
 const PART_TIMEOUT: Duration = Duration::from_secs(2);
@@ -360,8 +360,7 @@ impl Overview {
             ["ID", "NAME", "STATUS", "LAG", "APPLY BACKLOG", "CERTIFICATE UNTIL"],
             self.members.iter().map(row),
         );
-        let stale = if self.status.stale { STALE_LIST } else { "" };
-        Text::from("\n".to_owned()) + members + stale.to_owned()
+        Text::from("\n".to_owned()) + members + self.status.notes(&self.members)
     }
 }
 

@@ -16,7 +16,7 @@ use std::io::{self, IsTerminal, Write};
 use anstream::{AutoStream, ColorChoice};
 use raft_kv::cluster::{Member, MemberRole};
 use raft_kv::kv::LeaseStatus;
-use raft_kv::monitoring::{Info, TransferStatus};
+use raft_kv::monitoring::{CatchUpProblem, Info, TransferStatus};
 use raft_kv::{Event, EventKind, KeyValue, LeaseId, NodeId, Revision, logging};
 use serde::Serialize;
 
@@ -27,7 +27,7 @@ use crate::failure::{Failure, Kind};
 use crate::output::json::BytesField;
 
 /// The line below a list of members that may be outdated.
-pub const STALE_LIST: &str =
+const STALE_LIST: &str =
     "# There is no leader, so this list comes from one member and may be outdated.\n";
 
 /// Standard output in the format that the caller selected.
@@ -281,11 +281,31 @@ impl MembersStatus {
         responses.find(|info| info.member == member.record.id).map(|info| info.version.as_str())
     }
 
+    fn leader_info(&self) -> Option<&Info> {
+        self.responses.iter().flatten().find(|info| info.leader == Some(info.member))
+    }
+
     /// The progress of the snapshot for a member, which only the leader knows.
     fn snapshot_for(&self, member: &Member) -> Option<&TransferStatus> {
-        let leader =
-            self.responses.iter().flatten().find(|info| info.leader == Some(info.member))?;
-        leader.snapshots.sending.iter().find(|transfer| transfer.member == member.record.id)
+        let sending = &self.leader_info()?.snapshots.sending;
+        sending.iter().find(|transfer| transfer.member == member.record.id)
+    }
+
+    /// Why a member cannot catch up, which only the leader knows.
+    fn problem_of(&self, member: &Member) -> Option<CatchUpProblem> {
+        let followers = &self.leader_info()?.followers;
+        followers.iter().find(|follower| follower.member == member.record.id)?.problem
+    }
+
+    /// The lines below a table of `members`: why some cannot catch up, and whether the table may be
+    /// outdated.
+    pub fn notes(&self, members: &[Member]) -> String {
+        let note = |member: &Member| {
+            let problem = self.problem_of(member)?;
+            Some(format!("# {} cannot catch up: {problem}.\n", member.record.name))
+        };
+        let stale = self.stale.then(|| STALE_LIST.to_owned());
+        members.iter().filter_map(note).chain(stale).collect()
     }
 
     /// The role of a member, and what is unusual about it.
@@ -296,6 +316,9 @@ impl MembersStatus {
             text.push_str(", not started");
         } else if self.responds(member) == Some(false) {
             text.push_str(", not responding");
+        }
+        if self.problem_of(member).is_some() {
+            text.push_str(", cannot catch up");
         }
         if let Some(transfer) = self.snapshot_for(member) {
             text.push_str(&format!(", {} % of a snapshot", transfer.percent()));
@@ -314,6 +337,7 @@ struct MemberJson<'a> {
     leader: bool,
     responds: Option<bool>,
     snapshot: Option<TransferJson>,
+    catch_up_problem: Option<&'static str>,
     version: Option<&'a str>,
 }
 
@@ -334,6 +358,7 @@ pub fn members_json<'a>(members: &'a [Member], status: &'a MembersStatus) -> imp
         leader: Some(member.record.id) == status.leader,
         responds: status.responds(member),
         snapshot: status.snapshot_for(member).map(|transfer| transfer_json(transfer, false)),
+        catch_up_problem: status.problem_of(member).map(CatchUpProblem::as_str),
         version: status.version(member),
     };
     MembersJson { members: members.iter().map(one).collect(), stale: status.stale }
@@ -353,7 +378,7 @@ pub fn members_text(members: &[Member], status: &MembersStatus) -> Text {
         ]
     };
     let text = table(["ID", "NAME", "ADDRESS", "STATUS", "VERSION"], members.iter().map(row));
-    if status.stale { text + STALE_LIST.to_owned() } else { text }
+    text + status.notes(members)
 }
 
 #[derive(Serialize)]
@@ -384,7 +409,7 @@ mod tests {
 
     use bytes::Bytes;
     use raft_kv::cluster::MemberRecord;
-    use raft_kv::monitoring::TransferCounts;
+    use raft_kv::monitoring::{Follower, TransferCounts};
     use serde_json::{Value, json};
 
     use super::*;
@@ -474,14 +499,26 @@ mod tests {
             members_text(&members, &status).render(false),
             r#"{"members":[
                 {"id":"0000000000000001","name":"one","addr":"h:1","etcd_url":"","role":"voter","leader":true,
-                    "responds":true,"snapshot":null,"version":"0.1.0"},
+                    "responds":true,"snapshot":null,"catch_up_problem":null,"version":"0.1.0"},
                 {"id":"0000000000000002","name":"second","addr":"h:1","etcd_url":"","role":"learner","leader":false,
-                    "responds":true,"snapshot":{"bytes":1000,"done":250,"percent":25,"rate":50},"version":"0.1.0"}],
+                    "responds":true,"snapshot":{"bytes":1000,"done":250,"percent":25,"rate":50},
+                    "catch_up_problem":null,"version":"0.1.0"}],
                 "stale":false}"#,
             "ID                NAME    ADDRESS  STATUS                       VERSION\n\
              0000000000000001  one     h:1      leader                       0.1.0\n\
              0000000000000002  second  h:1      learner, 25 % of a snapshot  0.1.0\n",
         );
+
+        let problem = Some(CatchUpProblem::DiskTooSmall { needed: 140 << 20, free: 100 << 20 });
+        let followers = vec![Follower { member: NodeId(2), problem, ..Follower::default() }];
+        let leader = Info { followers, snapshots: TransferCounts::default(), ..info(1) };
+        let status = MembersStatus { responses: Some(vec![leader, info(2)]), ..status };
+        let list = to_json(members_json(&members, &status));
+        assert_eq!(list["members"][1]["catch_up_problem"], "disk-too-small");
+        let text = members_text(&members, &status).render(false);
+        assert!(text.contains("learner, cannot catch up"), "{text}");
+        assert!(text.contains("# second cannot catch up: its disk has 100 MiB free"), "{text}");
+
         let responses = Some(vec![Info { member: NodeId(2), ..Default::default() }]);
         let status = MembersStatus { responses, stale: true, ..MembersStatus::default() };
         let list = to_json(members_json(&members, &status));

@@ -30,6 +30,9 @@ use crate::raft::LogView;
 /// The most bytes read from a segment at once, unless one entry is larger.
 const READ_BYTES: u64 = 1024 * 1024;
 
+/// Maximum number of segments that are open for reading.
+const MAX_OPEN_READERS: usize = 32;
+
 /// The location of an entry on disk.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct EntrySlot {
@@ -277,6 +280,10 @@ impl<F: Files> RaftLog<F> {
         let header =
             segments::header(&self.shared.files, slot.sequence, &header, Some(self.identity))?;
         let reader = Arc::new(SegmentReader { file, salt: header.salt });
+        // A follower may read its way through thousands of segments before any is released.
+        if readers.len() >= MAX_OPEN_READERS {
+            readers.pop_first();
+        }
         readers.insert(slot.sequence, Arc::clone(&reader));
         Ok(reader)
     }
@@ -499,6 +506,11 @@ impl<F: Files> RaftLog<F> {
         self.oldest = free.end;
         self.begun.retain(|segment| segment.sequence >= free.end);
         self.readers.lock().retain(|sequence, _| *sequence >= free.end);
+
+        // The log can be far longer than usual while a member catches up from a snapshot.
+        if self.slots.capacity() > 4 * self.slots.len() {
+            self.slots.shrink_to(2 * self.slots.len());
+        }
         free
     }
 

@@ -1,0 +1,125 @@
+//! Members that are far behind: how long the leader keeps its log for them, and when it reports that
+//! they cannot catch up.
+
+use raft_kv_types::{CatchUpProblem, Index};
+
+use super::*;
+
+/// A leader whose log normally keeps 20 entries, and a follower that is receiving a snapshot.
+struct SlowTransfer {
+    cluster: TestCluster,
+    leader: NodeId,
+    receiver: NodeId,
+    /// The last entry in the snapshot.
+    index: Index,
+}
+
+impl SlowTransfer {
+    fn new() -> Self {
+        let (mut cluster, leader, receiver) = three_voters();
+        let retention = LogRetention::default()
+            .flush_bytes(1)
+            .keep_for_followers(5)
+            .keep_at_most(20)
+            .keep_after_snapshot(200);
+        cluster.members.get_mut(&leader).unwrap().engine.flushes.retention = retention;
+        cluster.process(leader, vec![EngineInput::DiskSpace(DiskSpace::Ample)]);
+
+        let mut transfer = Self { cluster, leader, receiver, index: 0 };
+        transfer.write(50);
+        transfer.index = transfer.engine().applied_index();
+        transfer.input(EngineInput::SnapshotProgress { to: receiver, index: transfer.index });
+        transfer
+    }
+
+    fn engine(&self) -> &Engine<MemLog> {
+        &self.cluster.members[&self.leader].engine
+    }
+
+    fn input(&mut self, input: EngineInput<WriteDone>) {
+        self.cluster.process(self.leader, vec![input]);
+        self.cluster.tick_without(self.receiver);
+    }
+
+    /// Writes one entry per tick, none of which reaches the receiver.
+    fn write(&mut self, count: usize) {
+        for _ in 0..count {
+            self.cluster.request(self.leader, vec![put("k", 1)]);
+            self.cluster.tick_without(self.receiver);
+        }
+    }
+
+    fn keeps_log(&self) -> bool {
+        self.engine().log().first_index() <= self.index + 1
+    }
+
+    fn problem(&self) -> Option<CatchUpProblem> {
+        self.engine().catch_up_problems().remove(&self.receiver)
+    }
+}
+
+#[test]
+fn the_log_is_kept_for_a_snapshot_transfer_until_disk_space_is_limited() {
+    let mut transfer = SlowTransfer::new();
+    transfer.write(150);
+    assert_eq!((transfer.keeps_log(), transfer.problem()), (true, None));
+
+    transfer.input(EngineInput::DiskSpace(DiskSpace::Limited));
+    assert!(!transfer.keeps_log());
+    assert_eq!(transfer.problem(), Some(CatchUpProblem::LogDiscarded));
+}
+
+#[test]
+fn the_log_for_a_snapshot_transfer_has_a_limit_in_entries() {
+    let mut transfer = SlowTransfer::new();
+    transfer.write(210);
+    assert!(!transfer.keeps_log());
+    assert_eq!(transfer.problem(), Some(CatchUpProblem::LogDiscarded));
+}
+
+#[test]
+fn the_log_is_not_kept_for_a_stalled_transfer() {
+    let mut transfer = SlowTransfer::new();
+    transfer.write(50);
+    assert!(transfer.keeps_log());
+
+    let stalled_at = transfer.cluster.now + limits::CATCH_UP_STALL_TIMEOUT;
+    while transfer.cluster.now < stalled_at {
+        transfer.cluster.tick_without(transfer.receiver);
+    }
+    transfer.write(5);
+    assert_eq!((transfer.keeps_log(), transfer.problem()), (false, None));
+}
+
+#[test]
+fn a_disk_is_reported_as_too_small_until_a_snapshot_arrives() {
+    let mut transfer = SlowTransfer::new();
+    let (to, index) = (transfer.receiver, transfer.index);
+
+    transfer.input(EngineInput::SnapshotDoesNotFit { to, needed: 9, free: 8 });
+    assert_eq!(transfer.problem(), Some(CatchUpProblem::DiskTooSmall { needed: 9, free: 8 }));
+
+    transfer.input(EngineInput::SnapshotProgress { to, index });
+    assert_eq!(transfer.problem(), None);
+}
+
+#[test]
+fn a_member_whose_lag_keeps_growing_is_reported_until_it_catches_up() {
+    let (mut cluster, leader, slow) = three_voters();
+    let problem =
+        |cluster: &TestCluster| cluster.members[&leader].engine.catch_up_problems().remove(&slow);
+    let write_for = |cluster: &mut TestCluster, time: Duration| {
+        let end = cluster.now + time;
+        while cluster.now < end {
+            cluster.request(leader, vec![put("k", 1)]);
+            cluster.tick_without(slow);
+        }
+    };
+
+    write_for(&mut cluster, limits::LAG_TREND_INTERVAL / 2);
+    assert_eq!(problem(&cluster), None, "a short burst is no problem");
+    write_for(&mut cluster, limits::LAG_TREND_INTERVAL);
+    assert_eq!(problem(&cluster), Some(CatchUpProblem::SlowerThanWrites));
+
+    cluster.until(|cluster| problem(cluster).is_none());
+}

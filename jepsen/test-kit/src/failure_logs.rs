@@ -100,7 +100,8 @@ impl ThreadLogs {
     }
 }
 
-fn dir_of_this_test() -> PathBuf {
+/// The directory in which the logs of the test on this thread are saved if it fails.
+pub fn dir_of_this_test() -> PathBuf {
     let default = || env::temp_dir().join("raft-kv-test-logs");
     let root = env::var_os(LOGS_VARIABLE).map_or_else(default, PathBuf::from);
     // The test harness names each thread after its test.

@@ -20,7 +20,7 @@ mod wait;
 pub use cache::cache_dir;
 pub use cluster::{await_voters, copy, run_until_done};
 pub use etcd::{etcd, etcd_release, etcdctl, etcdutl};
-pub use failure_logs::LOGS_VARIABLE;
+pub use failure_logs::{LOGS_VARIABLE, dir_of_this_test};
 pub use go::{build_go, go_toolchain, run_go};
 pub use http::http_request;
 pub use output::{CommandOutput, string_field};

@@ -77,7 +77,9 @@ const OWNER: &str = "RAFT_KV_OWNER";
 
 #[test]
 fn a_failed_test_keeps_the_logs_of_its_ended_and_running_processes() {
-    let failing_test = std::thread::Builder::new().name("fails".into()).spawn(|| {
+    let (send_dir, dir) = std::sync::mpsc::channel();
+    let failing_test = std::thread::Builder::new().name("fails".into()).spawn(move || {
+        send_dir.send(test_kit::dir_of_this_test()).unwrap();
         Process::start(&sh("echo ended >&2")).unwrap().finish().unwrap();
         let mut running = Process::start(&sh("echo running >&2; exec sleep 600")).unwrap();
         running.next_message("running").unwrap();
@@ -85,9 +87,7 @@ fn a_failed_test_keeps_the_logs_of_its_ended_and_running_processes() {
     });
     failing_test.unwrap().join().unwrap_err();
 
-    let default = std::env::temp_dir().join("raft-kv-test-logs");
-    let root = std::env::var_os(test_kit::LOGS_VARIABLE).map_or(default, Into::into);
-    let dir = root.join(format!("fails-{}", std::process::id()));
+    let dir = dir.recv().unwrap();
     let log = |name| std::fs::read_to_string(dir.join(name)).unwrap();
     assert!(log("0001.log").ends_with("\nended\n") && log("0002.log").ends_with("\nrunning\n"));
     std::fs::remove_dir_all(&dir).unwrap();

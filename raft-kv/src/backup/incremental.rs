@@ -312,13 +312,13 @@ impl RestoreTo {
 }
 
 /// Rejects an incremental backup of an archive whose predecessor is not the file with the digest
-/// `before`. An empty digest is not checked.
+/// `before`. Nothing is checked if `before` is empty.
 pub(crate) fn check_chain(
     file: &Location,
     info: &BackupInfo,
     before: &Bytes,
 ) -> Result<(), StartError> {
-    if info.follows.is_empty() || before.is_empty() || info.follows == *before {
+    if before.is_empty() || info.follows == *before {
         return Ok(());
     }
     let why = "it does not continue the previous file; a file of the archive was replaced";

@@ -1,5 +1,5 @@
 //! The certificates of workers and clients, for a server that serves them on a port of its own. The
-//! checks, the limits and the audit log are those of the members' port.
+//! checks, the limits and the audit log are the same as on the members' port.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -70,7 +70,7 @@ impl LocalMember {
     /// # Errors
     /// [`Rejection::NotAllowed`] for a certificate that the cluster has not issued,
     /// [`Rejection::CertificateRejected`] if the node has a newer one,
-    /// [`NotDone::Busy`](crate::NotDone::Busy), and those of any write.
+    /// [`NotDone::Busy`](crate::NotDone::Busy), and the errors that any write can return.
     pub fn renew_node(
         &self,
         certificate: ClientCertificate,
@@ -96,7 +96,7 @@ impl LocalMember {
     ///
     /// # Errors
     /// [`Rejection::NotAllowed`] for a certificate that the cluster has not issued,
-    /// [`NotDone::Busy`](crate::NotDone::Busy), and those of a linearizable read.
+    /// [`NotDone::Busy`](crate::NotDone::Busy), and the errors that any read can return.
     pub fn watch_trust<'a>(
         &'a self,
         certificate: &'a ClientCertificate,

@@ -96,8 +96,6 @@ pub struct NetworkCounts {
     pub sent: u64,
     /// Bytes of the bulk frames among them.
     pub bulk_bytes: u64,
-    /// Frames dropped because the queue of their link was full.
-    pub overflowed: u64,
     /// Frames lost at random.
     pub lost: u64,
     /// Frames lost at a cut link.
@@ -238,7 +236,6 @@ impl Network {
             return [None, None];
         }
         let Some(departure) = self.departure(now, (from, to), stream) else {
-            self.counts.overflowed += 1;
             return [None, None];
         };
 

@@ -13,9 +13,9 @@ pub(crate) fn choose_count(seed: u64, voters: usize) -> usize {
     if voters > 3 {
         return 0;
     }
-    match stream(seed, "replicas").random_range(0..18) {
-        0..3 => 1,
-        3..5 => 2,
+    match stream(seed, "replicas").random_range(0..10) {
+        0..2 => 1,
+        2 => 2,
         _ => 0,
     }
 }

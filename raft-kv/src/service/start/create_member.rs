@@ -176,7 +176,7 @@ impl NewMember {
             return Err(StartError::data_dir(dir.path(), why));
         }
         if config.kind.is_some() {
-            let why = "a read replica can't create a cluster; let it join one that exists";
+            let why = "a read replica can't create a cluster; let it join an existing cluster";
             return Err(Rejection::invalid("kind of member", why).into());
         }
 

@@ -52,6 +52,8 @@ pub struct Arrival {
 #[derive(Debug)]
 pub struct LinkSimulator {
     links: BTreeMap<Link, LinkState>,
+    /// The bytes that were sent to each member over links with conditions.
+    sent_to: BTreeMap<usize, u64>,
     rng: ChaCha8Rng,
 }
 
@@ -69,7 +71,11 @@ impl LinkSimulator {
     /// Creates a simulator without any conditions. The same seed and packets give the same
     /// deliveries.
     pub fn new(seed: u64) -> Self {
-        Self { links: BTreeMap::new(), rng: ChaCha8Rng::seed_from_u64(seed) }
+        Self {
+            links: BTreeMap::new(),
+            sent_to: BTreeMap::new(),
+            rng: ChaCha8Rng::seed_from_u64(seed),
+        }
     }
 
     /// Sets the conditions of one link from `now` on. Flapping is added to the existing conditions.
@@ -98,11 +104,18 @@ impl LinkSimulator {
         self.links.clear();
     }
 
+    /// The bytes that were sent to `member` over links with conditions, including lost packets.
+    pub fn bytes_sent_to(&self, member: usize) -> u64 {
+        self.sent_to.get(&member).copied().unwrap_or(0)
+    }
+
     /// The deliveries of a packet of `bytes` bytes sent at `now`: none, one or two.
     pub fn carry(&mut self, link: Link, bytes: usize, now: Instant) -> Vec<Arrival> {
         let Some(state) = self.links.get_mut(&link) else {
             return vec![Arrival { at: now, corrupted: None }];
         };
+        *self.sent_to.entry(link.1).or_default() += bytes as u64;
+
         let conditions = state.conditions;
         if conditions.is_silent(now.duration_since(state.since))
             || self.rng.random_bool(conditions.lost)

@@ -54,7 +54,7 @@ fn unsupported(why: &str) -> String {
     )
 }
 
-/// The network. Dropping it deletes the members' namespaces.
+/// The network. Dropping it deletes the members' namespaces and the bridge.
 #[derive(Debug)]
 pub struct Network {
     tag: u32,
@@ -172,6 +172,27 @@ impl Network {
         Ok(())
     }
 
+    /// Sets the conditions of every link that begins or ends at `member`.
+    ///
+    /// # Errors
+    /// The machine lacks support.
+    pub fn set_conditions_of(
+        &mut self,
+        member: usize,
+        conditions: LinkConditions,
+        seed: u64,
+    ) -> Result<(), String> {
+        let others = (0..self.members).filter(|other| *other != member);
+        let links: Vec<Link> =
+            others.flat_map(|other| [(member, other), (other, member)]).collect();
+        self.set_conditions(&links, conditions, seed)
+    }
+
+    /// The bytes that other members have sent to `member` over links with conditions.
+    pub fn bytes_sent_to(&self, member: usize) -> u64 {
+        self.proxy.as_ref().map_or(0, |proxy| proxy.simulator.lock().bytes_sent_to(member))
+    }
+
     /// Stops all flapping. Cuts and other conditions stay.
     ///
     /// # Errors
@@ -232,7 +253,15 @@ impl Network {
 impl Drop for Network {
     fn drop(&mut self) {
         for member in 0..self.members {
+            // The kernel would remove the wire with its namespace, but only some time later.
+            let _ = ip(&format!("link del wire{member}"));
             let _ = self.delete(member);
+        }
+
+        // The same process may create another network.
+        let _ = ip("link del switch");
+        if self.proxy.is_some() {
+            let _ = ip(&format!("rule del priority {ROUTING_TABLE}"));
         }
     }
 }

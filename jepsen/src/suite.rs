@@ -54,8 +54,8 @@ pub const SUITES: &[Suite] = &[
         name: "network",
         about: "packets are delayed, lost, duplicated or corrupted, and clocks are wrong",
         nodes: "3",
-        nemesis: "delay,loss,duplicates,reorder,corrupt,slow-link,mixed,clock-ahead,clock-back,clock-drift,\
-                  clock-freeze,clock-strobe,kill-leader",
+        nemesis: "delay,loss,duplicates,reorder,corrupt,slow-link,slow-catch-up,mixed,clock-ahead,\
+                  clock-back,clock-drift,clock-freeze,clock-strobe,kill-leader",
         workload: "register,ranges,lease",
     },
     Suite {

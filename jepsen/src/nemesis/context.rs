@@ -50,29 +50,34 @@ impl FaultContext<'_> {
         runtime::Handle::current().block_on(future)
     }
 
-    /// Waits until each member has answered a write and a linearizable read by itself.
-    /// The write goes through the log, but creates no revision that the history would lack.
+    /// Waits until every member serves: see [`await_serving`](Self::await_serving).
     ///
     /// # Errors
     /// One of them took longer than `CATCH_UP_LIMIT`.
     pub fn await_all_serving(&self) -> Result<(), String> {
+        (0..self.state.directory.len()).try_for_each(|index| self.await_serving(index))
+    }
+
+    /// Waits until this member has answered a write and a linearizable read. The write goes through
+    /// the log, but creates no revision that the history would lack.
+    ///
+    /// # Errors
+    /// It took longer than `CATCH_UP_LIMIT`.
+    pub fn await_serving(&self, index: usize) -> Result<(), String> {
         let directory = &self.state.directory;
-        for index in 0..directory.len() {
-            let served = async {
-                loop {
-                    if let Ok(connection) = directory.connect(&[index]).await
-                        && connection.delete("absent").await.is_ok()
-                        && connection.get("absent").await.is_ok()
-                    {
-                        return;
-                    }
-                    sleep(PAUSE).await;
+        let served = async {
+            loop {
+                if let Ok(connection) = directory.connect(&[index]).await
+                    && connection.delete("absent").await.is_ok()
+                    && connection.get("absent").await.is_ok()
+                {
+                    return;
                 }
-            };
-            let late =
-                |_| format!("{} does not serve after {CATCH_UP_LIMIT:?}", directory.name(index));
-            self.block_on(async { timeout(CATCH_UP_LIMIT, served).await }).map_err(late)?;
-        }
-        Ok(())
+                sleep(PAUSE).await;
+            }
+        };
+
+        let late = |_| format!("{} does not serve after {CATCH_UP_LIMIT:?}", directory.name(index));
+        self.block_on(async { timeout(CATCH_UP_LIMIT, served).await }).map_err(late)
     }
 }

@@ -97,35 +97,17 @@ pub(super) const FAULTS: &[Fault] = &[
     },
 ];
 
-/// Every link that begins or ends at one of these members.
-fn links(victims: &[usize], nodes: usize) -> Vec<(usize, usize)> {
-    let all = (0..nodes).flat_map(|from| (0..nodes).map(move |to| (from, to)));
-    all.filter(|(from, to)| from != to && (victims.contains(from) || victims.contains(to)))
-        .collect()
-}
-
 fn set(
     context: &mut FaultContext,
     victims: &[usize],
     conditions: LinkConditions,
 ) -> Result<(), String> {
-    let links = links(victims, context.cluster.members().len());
     let seed = context.rng.random();
-    context.cluster.network()?.set_conditions(&links, conditions, seed)
+    let network = context.cluster.network()?;
+    victims.iter().try_for_each(|victim| network.set_conditions_of(*victim, conditions, seed))
 }
 
 fn set_all(context: &mut FaultContext, conditions: LinkConditions) -> Result<(), String> {
     let all: Vec<usize> = (0..context.cluster.members().len()).collect();
     set(context, &all, conditions)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn conditions_affect_the_links_of_the_victims() {
-        assert_eq!(links(&[0], 3), [(0, 1), (0, 2), (1, 0), (2, 0)]);
-        assert_eq!(links(&[0, 1, 2], 3).len(), 6);
-    }
 }

@@ -4,6 +4,7 @@
 //! Faults can overlap: while one makes a member unavailable, another that only slows the cluster
 //! down may be active.
 
+mod catch_up;
 mod clock;
 mod context;
 mod damage;
@@ -27,7 +28,7 @@ pub use schedule::{Schedule, ScheduledFault};
 
 /// Every fault, in the order of the files.
 pub fn all() -> impl Iterator<Item = &'static Fault> {
-    let machines = [outage::FAULTS, partition::FAULTS, link_conditions::FAULTS];
+    let machines = [outage::FAULTS, partition::FAULTS, link_conditions::FAULTS, catch_up::FAULTS];
     let parts = [limits::FAULTS, clock::FAULTS, disk::FAULTS, torn_write::FAULTS, damage::FAULTS];
     let operators =
         [members::FAULTS, maintenance::FAULTS, rollback::FAULTS, trust::FAULTS, upgrade::FAULTS];

@@ -8,9 +8,10 @@ use crate::setup;
 use crate::workspace::{Workspace, run};
 
 /// The subcommands that start processes of the server.
-const WITH_SERVER: [&str; 6] = ["compare", "fleet", "kubernetes", "resume", "scale", "slow-member"];
+const WITH_SERVER: [&str; 7] =
+    ["catch-up", "compare", "fleet", "kubernetes", "resume", "scale", "slow-member"];
 /// The subcommands that start etcd.
-const WITH_ETCD: [&str; 4] = ["compare", "kubernetes", "resume", "slow-member"];
+const WITH_ETCD: [&str; 5] = ["catch-up", "compare", "kubernetes", "resume", "slow-member"];
 
 /// Builds what a benchmark needs, and returns its command. The program gets all of `words` except
 /// `--noise`.
@@ -27,6 +28,9 @@ pub fn command(workspace: &Workspace, words: &[impl AsRef<str>]) -> Result<Comma
     let is_help = name.starts_with('-') || words.contains(&"--help");
     if WITH_ETCD.contains(&name) && !is_help {
         setup::install(&[&setup::GO])?;
+    }
+    if name == "catch-up" && !is_help {
+        setup::install(&[&setup::ROOT, &setup::NETWORK_TOOLS])?;
     }
     if name == "slow-member" && !is_help {
         setup::install(&[&setup::STRACE])?;

@@ -1,5 +1,6 @@
 //! The subcommands of `bench` that measure times.
 
+mod catch_up;
 mod compare;
 mod fleet;
 mod kubernetes;
@@ -15,6 +16,7 @@ use crate::program::run_measurement;
 #[derive(clap::Subcommand)]
 #[allow(missing_docs)]
 pub enum Measurement {
+    CatchUp(catch_up::Args),
     Compare(compare::Args),
     Fleet(fleet::Args),
     Kubernetes(kubernetes::Args),
@@ -37,6 +39,10 @@ impl Measurement {
         let all = std::thread::available_parallelism().map_or(1, usize::from);
         let half = all.div_ceil(2);
         match self {
+            Self::CatchUp(args) => {
+                raft_kv_jepsen::network::enter(true)?;
+                run_measurement(half, catch_up::run(args))
+            }
             Self::Compare(args) => run_measurement(half, compare::run(args)),
             Self::Kubernetes(args) => run_measurement(half, kubernetes::run(args)),
             Self::Resume(args) => run_measurement(half, resume::run(args)),

@@ -1,5 +1,5 @@
-//! The measured servers: processes on loopback with mutual TLS and their data on the disk to be
-//! measured. Dropping a server ends its processes.
+//! The measured servers: processes with mutual TLS and their data on the disk to be measured,
+//! usually on loopback. Dropping a server ends its processes.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -8,7 +8,8 @@ use std::time::Duration;
 use raft_kv_grpc::endpoints::{EtcdEndpoint, channel, tls_config};
 use raft_kv_grpc::etcdserverpb::StatusRequest;
 use raft_kv_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
-use raft_kv_jepsen::cluster::{Cluster, Member};
+use raft_kv_jepsen::cluster::{Cluster, DedicatedResources, Member, MemberProgram};
+use raft_kv_jepsen::network::Network;
 use rustls::ClientConfig;
 use test_kit::{Process, Signal, send_signal, string_field};
 use tonic::transport::Channel;
@@ -77,7 +78,27 @@ impl Server {
     /// # Errors
     /// A member can't be started, or a file can't be written.
     pub fn etcd(name: &'static str, dir: &Path) -> Result<Self> {
-        let etcd = Etcd::start(dir, MEMBERS)?;
+        Self::of_etcd(name, dir, Etcd::start(dir, MEMBERS, None)?)
+    }
+
+    /// Like [`raft_kv`](Self::raft_kv), with a [`network`](Self::network) of their own.
+    ///
+    /// # Errors
+    /// A member can't be started, or the process has not entered a network namespace.
+    pub fn raft_kv_in_network(binary: &Path, dir: &Path) -> Result<Self> {
+        let resources = DedicatedResources::NETWORK;
+        Self::of_members(Cluster::start_in(binary, dir, MEMBERS, resources, MemberProgram::Server)?)
+    }
+
+    /// Like [`etcd`](Self::etcd), with a [`network`](Self::network) of their own.
+    ///
+    /// # Errors
+    /// A member can't be started, or the process has not entered a network namespace.
+    pub fn etcd_in_network(dir: &Path) -> Result<Self> {
+        Self::of_etcd("etcd", dir, Etcd::start(dir, MEMBERS, Some(Network::new()?))?)
+    }
+
+    fn of_etcd(name: &'static str, dir: &Path, etcd: Etcd) -> Result<Self> {
         let endpoints = endpoints(etcd.members.iter().map(|member| &member.client))?;
         Ok(Self { name, endpoints, tls: client_tls(dir)?, processes: Processes::Etcd(etcd) })
     }
@@ -95,6 +116,18 @@ impl Server {
     /// A channel to one endpoint. It connects when it is first used.
     pub fn channel(&self, endpoint: &EtcdEndpoint) -> Channel {
         channel(std::slice::from_ref(endpoint), Some(self.tls.clone()))
+    }
+
+    /// The network between the members.
+    ///
+    /// # Errors
+    /// The members run on loopback.
+    pub fn network(&mut self) -> Result<&mut Network> {
+        match &mut self.processes {
+            Processes::RaftKv(cluster) => Ok(cluster.network()?),
+            Processes::Etcd(etcd) => Ok(etcd.network.as_mut().ok_or("etcd runs on loopback")?),
+            Processes::Noop(_) => Err(NO_MEMBERS.into()),
+        }
     }
 
     /// The process IDs of the running members.

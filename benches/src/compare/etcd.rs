@@ -7,6 +7,7 @@ use std::sync::Arc;
 use raft_kv_grpc::endpoints::tls_config;
 use raft_kv_grpc::etcdserverpb::MemberAddRequest;
 use raft_kv_grpc::etcdserverpb::cluster_client::ClusterClient;
+use raft_kv_jepsen::network::{ETCD_PORT, Network, PORT};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use rustls::ClientConfig;
 use test_kit::{Process, free_addr};
@@ -18,6 +19,8 @@ use crate::error::Result;
 pub struct Etcd {
     dir: PathBuf,
     pub members: Vec<EtcdMember>,
+    /// The members' own network; `None` if they run on loopback.
+    pub network: Option<Network>,
 }
 
 /// The URLs of a member, and its process while it runs.
@@ -33,20 +36,39 @@ impl EtcdMember {
         Ok(Self { client: free_url()?, peer: free_url()?, process: None })
     }
 
+    /// The member with this index in `network`.
+    fn in_network(network: &mut Network, index: usize) -> Result<Self> {
+        let host = network.member_address(index)?;
+        let url = |port| format!("https://{host}:{port}");
+        Ok(Self { client: url(ETCD_PORT), peer: url(PORT), process: None })
+    }
+
     pub fn take_process(&mut self) -> Result<Process> {
         Ok(self.process.take().ok_or("the member is not running")?)
     }
 }
 
 impl Etcd {
-    /// Starts `count` members with their data in `dir`, which must be empty.
+    /// Starts `count` members with their data in `dir`, which must be empty. They run in `network`,
+    /// or else on loopback.
     ///
     /// # Errors
     /// A member can't be started, or a file can't be written.
-    pub fn start(dir: &Path, count: usize) -> Result<Self> {
-        certificates(dir)?;
-        let members = (0..count).map(|_| EtcdMember::new()).collect::<Result<_>>()?;
-        let mut etcd = Self { dir: dir.to_owned(), members };
+    pub fn start(dir: &Path, count: usize, mut network: Option<Network>) -> Result<Self> {
+        let mut hosts = Vec::new();
+        let mut members = Vec::new();
+        for index in 0..count {
+            members.push(match &mut network {
+                Some(network) => {
+                    hosts.push(network.member_address(index)?);
+                    EtcdMember::in_network(network, index)?
+                }
+                None => EtcdMember::new()?,
+            });
+        }
+        certificates_for(dir, hosts)?;
+
+        let mut etcd = Self { dir: dir.to_owned(), members, network };
         (0..count).try_for_each(|index| etcd.launch(index, "new"))?;
         Ok(etcd)
     }
@@ -85,6 +107,11 @@ impl Etcd {
             command.arg(format!("--{side}cert-file")).arg(file(CERTIFICATE));
             command.arg(format!("--{side}key-file")).arg(file(KEY));
         }
+        if let Some(network) = &self.network {
+            let mut in_network = network.command(index, command.get_program());
+            in_network.args(command.get_args());
+            command = in_network;
+        }
         self.members[index].process = Some(Process::start_in(&self.dir, &name, &command)?);
         Ok(())
     }
@@ -103,6 +130,12 @@ pub const KEY: &str = "both-key.pem";
 /// # Errors
 /// A file can't be written.
 pub fn certificates(dir: &Path) -> Result {
+    certificates_for(dir, Vec::new())
+}
+
+/// Like [`certificates`], for `hosts` in addition to loopback.
+fn certificates_for(dir: &Path, mut hosts: Vec<String>) -> Result {
+    hosts.push("127.0.0.1".to_owned());
     fs::create_dir_all(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
     let mut params = CertificateParams::new(Vec::<String>::new())?;
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -112,7 +145,7 @@ pub fn certificates(dir: &Path) -> Result {
         KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?,
     )?;
     let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
-    let leaf = CertificateParams::new(vec!["127.0.0.1".to_owned()])?.signed_by(&key, &root)?;
+    let leaf = CertificateParams::new(hosts)?.signed_by(&key, &root)?;
     for (name, text) in [(ROOT, root.pem()), (CERTIFICATE, leaf.pem()), (KEY, key.serialize_pem())]
     {
         fs::write(dir.join(name), text).map_err(|error| format!("{name}: {error}"))?;

@@ -1,5 +1,7 @@
-//! The client-facing APIs of a raft-kv member on one TLS port: the etcd v3 API over gRPC, its JSON
-//! gateway, the services for orchestrators, and HTTP pages for monitoring.
+//! The client-facing APIs of a raft-kv member: the etcd v3 API over gRPC, its JSON gateway, the
+//! services for orchestrators, and HTTP pages for monitoring. By default they share one port, which
+//! requires TLS and a client certificate. Monitoring can have a separate port without either, and
+//! `raft-kv etcd` also serves the APIs over `http://` if its options say so.
 //!
 //! Each module imports only from those below it in this table.
 //!

@@ -1,9 +1,10 @@
 //! Provisionally admits members that the local state does not include, or includes with an older key.
 //!
 //! While a member is offline, other members may join or renew their certificates. When it returns,
-//! its state is too old to admit them, yet it may need them to obtain a newer state. It never relies
+//! its state is too old to admit them, yet it may need them to obtain a newer state. A member that
+//! has just joined, or is being repaired, is in the same position with no state at all. Neither relies
 //! on the word of a manager that connects to it, because anyone with a stolen root key could make
-//! such a certificate. Instead, it accepts two kinds of evidence:
+//! such a certificate. Instead, a member accepts two kinds of evidence:
 //!
 //! - **Another member confirms the manager and its key.** The manager then gets the same access as
 //!   the member that has confirmed it.
@@ -41,8 +42,9 @@ const PAUSE: Duration = Duration::from_millis(200);
 pub(crate) struct UnknownPeers {
     member: Arc<MemberContext>,
     transport: Arc<MemberTransport>,
-    /// The addresses of other members that this member was started with.
-    join_addresses: Vec<String>,
+    /// The addresses of members that were known when this member started: its join addresses, and
+    /// the addresses in its join response or its file `node`.
+    initial_addresses: Vec<String>,
     has_admitted: Notify,
 }
 
@@ -50,9 +52,9 @@ impl UnknownPeers {
     pub(crate) fn new(
         member: Arc<MemberContext>,
         transport: Arc<MemberTransport>,
-        join_addresses: Vec<String>,
+        initial_addresses: Vec<String>,
     ) -> Self {
-        Self { member, transport, join_addresses, has_admitted: Notify::new() }
+        Self { member, transport, initial_addresses, has_admitted: Notify::new() }
     }
 
     /// Runs until the node stops.
@@ -109,7 +111,7 @@ impl UnknownPeers {
 
         let recorded = self.transport.member_addresses().borrow().clone();
         let recorded = recorded.iter().map(|(_, addr)| addr);
-        let addresses: BTreeSet<&String> = recorded.chain(&self.join_addresses).collect();
+        let addresses: BTreeSet<&String> = recorded.chain(&self.initial_addresses).collect();
         join_all(addresses.into_iter().map(|addr| self.probe_address(addr))).await;
     }
 
@@ -120,8 +122,8 @@ impl UnknownPeers {
         if self.admit(id, addr, key, Access::Replication) {
             tracing::info!(
                 member = %id, addr,
-                "this member is out of date: it accepts replication from an unknown member or \
-                 certificate at a known address until it has caught up"
+                "this member has no current record of the manager at a known address, and accepts \
+                 only replication from it until it has caught up"
             );
         }
     }
@@ -162,8 +164,7 @@ impl UnknownPeers {
         if self.admit(id, &record.addr, key, access) {
             tracing::info!(
                 member = %id, name = record.name, by = %asked,
-                "this member is out of date: another member confirmed an unknown member or \
-                 certificate"
+                "this member has no current record of a manager, but another member has confirmed it"
             );
         }
         Ok(())

@@ -144,7 +144,8 @@ impl LocalMember {
     }
 
     /// A client with all permissions of this member, whose changes still have the caller as their
-    /// author. Use it after you have checked the caller's permissions yourself.
+    /// author. Use it after you have checked the caller's permissions yourself. Its changes are
+    /// rejected once the caller's node has been removed.
     pub fn unrestricted(&self) -> Client {
         let origin = self.origin();
         let mut annotation = origin.annotation().unwrap_or_default();

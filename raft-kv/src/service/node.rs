@@ -175,7 +175,7 @@ impl Node {
         self.tasks.stop().await;
         // The socket stays open for a short time. Reject all connections on it and release the
         // state.
-        self.service.member.trust.set_standing(|_| NodeStanding::Unknown);
+        self.service.member.trust.set_standing(|_| NodeStanding::Unavailable);
         self.service.member.trust.set_predecessors(|_| false);
         self.service.member.trust.set_records(|_| None);
         let lock = Arc::downgrade(&self.dir.lock());

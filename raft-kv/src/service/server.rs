@@ -78,14 +78,7 @@ pub(crate) async fn accept(
     while let Some(accepted) = endpoint.accept().await {
         let service = service.clone();
         match accepted {
-            AcceptedConnection::Peer(connection) => {
-                // A new member does not know those that joined after it. One of them can be the
-                // leader, which sends the data only if it gets responses.
-                if !service.member.has_state() {
-                    peers.connect_back(&connection);
-                }
-                peers.receive(connection);
-            }
+            AcceptedConnection::Peer(connection) => peers.receive(connection),
             AcceptedConnection::Bulk(connection) => {
                 drop(tokio::spawn(receive_snapshot(service.member.clone(), connection)))
             }

@@ -2,8 +2,11 @@
 //! fast, and what a worker can learn.
 
 use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
+use futures_util::future::join_all;
 use raft_kv_formats::messages::sample_requests::sample_requests;
 use raft_kv_formats::messages::{Joined, Request, ServiceResult};
 use raft_kv_net::pki::{ConnectionPurpose, Credentials, Identity, MemberToken, NodeKey, Subject};
@@ -464,6 +467,45 @@ async fn forged_certificates_are_rejected() {
         assert_rejected(dial(&nodes[1], &climbed, purpose).await, "was not given that role");
     }
     end(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn a_joining_member_admits_no_forged_certificate() {
+    use ConnectionPurpose::{Bulk, Client, Peer};
+
+    let dir = tempfile::tempdir().unwrap();
+    let leader = support::cluster(dir.path(), &["a"]).await.remove(0);
+    // The new member has no state for as long as it has no room for the snapshot.
+    let free = Arc::new(AtomicU64::new(0));
+    let tuning = support::tuning().free_space(support::free_space(&free));
+    let new = support::join(&leader, support::config(dir.path(), "b").tuning(tuning)).await;
+
+    let attempts = [NodeId(0xbad), leader.id(), new.id()].map(async |id| {
+        let attacker = forged_credentials(&leader, Role::Manager, id).await;
+        join_all([Peer, Bulk, Client].map(|purpose| dial(&new, &attacker, purpose))).await
+    });
+    for attempt in join_all(attempts).await.into_iter().flatten() {
+        assert!(matches!(attempt, Err(Error::NotDone(_))), "{attempt:?}");
+    }
+    dial(&new, &new.trust().credentials(), Client).await.unwrap();
+
+    free.store(1 << 40, Ordering::Relaxed);
+    support::wait_for_voters(&leader.client(), 2).await;
+    end([leader, new]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_change_on_behalf_of_a_removed_node_is_rejected() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = support::cluster(dir.path(), &["a"]).await.remove(0);
+    let caller = recorded_credentials(&node, Role::Client, "scheduler").await;
+    let certificate = ClientCertificate::from_leaf(&caller.chain[0]).unwrap();
+    let on_behalf = node.local().with_certificate(&certificate).unrestricted();
+    on_behalf.put("k", "before").await.unwrap();
+
+    node.client().node_remove(id_of(&caller)).await.unwrap();
+    assert_rejected(on_behalf.put("k", "after").await, "was removed");
 }
 
 /// Appends everything that arrives on a stream, until it ends or pauses.

@@ -5,14 +5,15 @@
 //!
 //! Normally the replicated state decides. However, a member that was offline may meet managers that
 //! have joined or renewed their certificates in the meantime, and it needs them in order to catch
-//! up. It can admit such a manager *provisionally*, until its own state is up to date. A provisional
-//! admission never overrides what the local state knows, such as a removal.
+//! up. A member without a state knows no managers at all. Both can admit a manager *provisionally*,
+//! until their own state is up to date. A provisional admission never overrides what the local state
+//! knows, such as a removal.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
-use raft_kv_types::error::Rejection;
+use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::{KeyDigest, NodeId, NodeStanding, Role};
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -58,12 +59,26 @@ pub(crate) enum Denial {
     UnknownNode,
     /// The local state has recorded other keys for the node.
     UnknownKey,
+    /// This member has no state yet.
+    NoState,
+    /// This member is stopping, or can't read its state.
+    Unavailable,
 }
 
 impl Denial {
     /// Whether the denial stands even if the local state is out of date.
     pub(crate) fn is_final(self) -> bool {
-        !matches!(self, Self::UnknownNode | Self::UnknownKey)
+        matches!(self, Self::Removed | Self::WrongRole | Self::ReplacedKey)
+    }
+
+    /// Whether a moment is likely to be enough for a node to obtain the access `needed`. A snapshot
+    /// can take hours, so a client should try another member at once.
+    fn may_end_soon(self, needed: Access) -> bool {
+        match self {
+            Self::UnknownNode | Self::UnknownKey => true,
+            Self::NoState => needed == Access::Replication,
+            Self::Removed | Self::WrongRole | Self::ReplacedKey | Self::Unavailable => false,
+        }
     }
 }
 
@@ -91,6 +106,11 @@ impl LiveTrust {
             return Err(denial);
         }
 
+        // An operator's command on this machine uses the member's own key.
+        if denial == Denial::NoState && self.is_own_key(&peer.key) {
+            return Ok(Access::Full);
+        }
+
         match self.unknown_managers.provisional.lock().get(&peer.identity.node) {
             Some(&(key, access)) if key == peer.key && access >= needed => Ok(access),
             _ => Err(denial),
@@ -109,7 +129,7 @@ impl LiveTrust {
 
         loop {
             match self.admit(peer, needed, SystemTime::now()) {
-                Err(denial) if !denial.is_final() && Instant::now() < deadline => {}
+                Err(denial) if denial.may_end_soon(needed) && Instant::now() < deadline => {}
                 decided => return decided,
             }
             if !is_reported {
@@ -135,6 +155,8 @@ impl LiveTrust {
             NodeStanding::Known(_) => Err(Denial::WrongRole),
             NodeStanding::Removed => Err(Denial::Removed),
             NodeStanding::Unknown => Err(Denial::UnknownNode),
+            NodeStanding::NoState => Err(Denial::NoState),
+            NodeStanding::Unavailable => Err(Denial::Unavailable),
         }
     }
 
@@ -157,14 +179,17 @@ impl LiveTrust {
     }
 
     /// Explains a denial to the node `peer`, or to whoever reads this member's log.
-    pub(crate) fn rejection(&self, denial: Denial, peer: &Identity) -> Rejection {
+    pub(crate) fn explain(&self, denial: Denial, peer: &Identity) -> Error {
         let (me, node) = (self.identity().node, peer.node);
         // A manager that has joined is far more common than a forged certificate.
         let is_manager = peer.role.is_member();
         let advice = format!("restart {me} with the address of {node} in `--join`");
 
         let why = match denial {
-            Denial::Removed => return Rejection::NodeRemoved,
+            // These say nothing about the node, which must not give up because of them.
+            Denial::NoState => return Error::NotDone(NotDone::NoState),
+            Denial::Unavailable => return Error::NotDone(NotDone::ShuttingDown),
+            Denial::Removed => return Rejection::NodeRemoved.into(),
             Denial::WrongRole => {
                 "this node was not given that role; request a new certificate".to_owned()
             }
@@ -185,7 +210,7 @@ impl LiveTrust {
                     .to_owned()
             }
         };
-        Rejection::CertificateRejected { why }
+        Rejection::CertificateRejected { why }.into()
     }
 
     /// Whether a member with this ID was removed.

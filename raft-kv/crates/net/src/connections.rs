@@ -24,6 +24,8 @@ use crate::tls::VerifiedPeer;
 pub(crate) const CLOSE_DONE: u32 = 0;
 /// Application close code: this node has too many connections.
 pub(crate) const CLOSE_BUSY: u32 = 2;
+/// Application close code: this member has no state yet, so it admits no requests.
+pub(crate) const CLOSE_NO_STATE: u32 = 3;
 /// The label of the value that both ends derive for [`TlsSessionId`].
 const SESSION_LABEL: &[u8] = b"EXPORTER-raft-kv-token-proof";
 
@@ -126,10 +128,10 @@ impl RegisteredConnection {
         &self,
         live: &LiveTrust,
         trust_changes: &watch::Receiver<u64>,
-    ) -> Result<(), Rejection> {
+    ) -> Result<(), Error> {
         let Some(peer) = &self.info.peer else { return Ok(()) };
         let admitted = live.wait_admitted(peer.leaf(), self.needed_access()).await;
-        let access = admitted.map_err(|denial| live.rejection(denial, &peer.identity()))?;
+        let access = admitted.map_err(|denial| live.explain(denial, &peer.identity()))?;
         *self.access.lock() = Some(access);
 
         // A check of all open connections has skipped this one until now.
@@ -141,7 +143,7 @@ impl RegisteredConnection {
 
     /// Checks that the peer of an open connection is still trusted and admitted, and updates its
     /// access. A connection that still waits for its admission passes.
-    pub(crate) fn check_again(&self, live: &LiveTrust) -> Result<(), Rejection> {
+    pub(crate) fn check_again(&self, live: &LiveTrust) -> Result<(), Error> {
         let (Some(peer), Some(_)) = (&self.info.peer, self.access()) else { return Ok(()) };
 
         peer.verify_chain(live, self.info.outgoing)?;
@@ -190,6 +192,16 @@ impl Drop for RegisteredConnection {
             registry.lock().open.remove(&self.number);
         }
     }
+}
+
+/// Closes a connection whose peer is not admitted, and tells the peer why.
+pub(crate) fn turn_away(connection: &quinn::Connection, why: &Error) {
+    let code = match why {
+        Error::Rejected(rejection) => return refuse(connection, rejection),
+        Error::NotDone(NotDone::NoState) => CLOSE_NO_STATE,
+        _ => CLOSE_DONE,
+    };
+    connection.close(VarInt::from_u32(code), b"");
 }
 
 #[derive(Debug, Default)]

@@ -23,7 +23,7 @@ use tokio::time::Instant;
 use crate::admission::{Access, Denial};
 use crate::connect_first::connect_first;
 use crate::connections::{
-    CLOSE_BUSY, CLOSE_DONE, ConnectionRegistry, RegisteredConnection, register,
+    CLOSE_BUSY, CLOSE_DONE, CLOSE_NO_STATE, ConnectionRegistry, RegisteredConnection, register,
 };
 use crate::endpoint::{
     ADMITTED, Endpoint, PEER_CONNECTION_ID_BYTES, idle_timeout, outgoing_transport,
@@ -89,6 +89,11 @@ fn failed(error: &ConnectionError, verifier: &DialVerifier) -> Error {
             if close.error_code.into_inner() == u64::from(CLOSE_BUSY) =>
         {
             unreachable("it has too many connections; try again later, or use another member")
+        }
+        ConnectionError::ApplicationClosed(close)
+            if close.error_code.into_inner() == u64::from(CLOSE_NO_STATE) =>
+        {
+            Error::NotDone(NotDone::NoState)
         }
         ConnectionError::ConnectionClosed(close)
             if close.error_code == quinn::TransportErrorCode::CONNECTION_REFUSED =>

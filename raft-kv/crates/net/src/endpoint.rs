@@ -22,13 +22,12 @@ use crate::bind::bind_udp;
 use crate::bulk::BulkConn;
 use crate::connections::{
     CLOSE_BUSY, CLOSE_DONE, ConnectionInfo, ConnectionRegistry, ConnectionShares, ConnectionSlots,
-    PeerConn, RegisteredConnection, register,
+    PeerConn, RegisteredConnection, register, turn_away,
 };
 use crate::fair_share::{BudgetShare, FairBudget};
 use crate::handshakes::{KnownSources, run_handshake, source_of};
 use crate::live_trust::LiveTrust;
 use crate::pki::ConnectionPurpose;
-use crate::refusal::refuse;
 use crate::request::{ClientConn, JoinConn};
 use crate::task_panics::TaskPanics;
 use crate::tls::VerifiedPeer;
@@ -248,8 +247,8 @@ impl Endpoint {
             if keep(&connection.info) {
                 continue;
             }
-            if let Err(rejection) = connection.check_again(&self.inner.live) {
-                connection.refuse(&rejection);
+            if let Err(why) = connection.check_again(&self.inner.live) {
+                turn_away(&connection.quic, &why);
                 ended += 1;
             }
         }
@@ -483,9 +482,9 @@ impl ConnectionAcceptor {
         let from = remote.ip();
         let (purpose, peer) = match VerifiedPeer::accept(&connection, &self.live) {
             Ok(verified) => verified,
-            Err(rejection) => {
-                tracing::debug!(%from, %rejection, "rejected a connection");
-                return refuse(&connection, &rejection);
+            Err(why) => {
+                tracing::debug!(%from, %why, "rejected a connection");
+                return turn_away(&connection, &why);
             }
         };
 
@@ -504,10 +503,9 @@ impl ConnectionAcceptor {
             register(&self.registry, connection, peer, purpose, Some(shares), Vec::new());
 
         if let Some(peer) = &connection.info.peer {
-            if let Err(rejection) = connection.admit(&self.live, &changed).await {
-                let remote = connection.info.remote;
-                tracing::debug!(%remote, %rejection, "rejected a connection");
-                return connection.refuse(&rejection);
+            if let Err(why) = connection.admit(&self.live, &changed).await {
+                tracing::debug!(%from, %why, "rejected a connection");
+                return turn_away(&connection.quic, &why);
             }
             peer.record_certificate(&self.live);
             self.known.insert(from);

@@ -84,8 +84,8 @@ pub const REPLACED: &str = "replaced";
 #[non_exhaustive]
 pub struct HandshakeError {
     /// The reason as one word, for metrics: `no_certificate`, `expired`, `unknown_root`,
-    /// `other_cluster`, `role`, `removed`, `unknown`, `replaced`, `certificate`, `version`,
-    /// `not_tls`, `broken_off`.
+    /// `other_cluster`, `role`, `removed`, `unknown`, `replaced`, `no_state`, `certificate`,
+    /// `version`, `not_tls`, `broken_off`.
     pub reason: &'static str,
     /// The reason as text for people.
     pub why: String,
@@ -263,9 +263,10 @@ impl LiveTrust {
             Denial::Removed | Denial::WrongRole => "removed",
             Denial::ReplacedKey | Denial::UnknownKey => REPLACED,
             Denial::UnknownNode => "unknown",
+            Denial::NoState | Denial::Unavailable => "no_state",
         };
-        let rejection = self.rejection(denial, peer);
-        HandshakeError::of(reason, format!("{} {}: {rejection}", peer.role, peer.node))
+        let why = self.explain(denial, peer);
+        HandshakeError::of(reason, format!("{} {}: {why}", peer.role, peer.node))
     }
 }
 

@@ -225,12 +225,15 @@ impl LiveTrust {
 
     /// Whether this is a key in the record of the node, or the one that this member uses now.
     pub fn knows_key(&self, node: NodeId, key: &KeyDigest) -> bool {
+        self.is_own_key(key)
+            || self.record(node).is_some_and(|record| record.accepts_key(key, SystemTime::now()))
+    }
+
+    /// Whether this is the key that this member uses now.
+    pub(crate) fn is_own_key(&self, key: &KeyDigest) -> bool {
         let current = self.current();
         let own_leaf = current.credentials.chain.first();
-        let own_key = own_leaf.and_then(|leaf| crate::pki::key_digest_of(leaf).ok());
-
-        own_key == Some(*key)
-            || self.record(node).is_some_and(|record| record.accepts_key(key, SystemTime::now()))
+        own_leaf.and_then(|leaf| crate::pki::key_digest_of(leaf).ok()) == Some(*key)
     }
 
     /// Whether a newer certificate of the node is in use.

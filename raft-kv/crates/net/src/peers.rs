@@ -246,14 +246,6 @@ impl PeerNet {
         }
     }
 
-    /// Connects to a peer that has connected to this node, until [`set_peers`](Self::set_peers) is
-    /// called again. The peer listens on the socket that it connects from.
-    pub fn connect_back(&self, connection: &PeerConn) {
-        let node = connection.identity().node;
-        let addr = connection.0.info.remote.to_string();
-        self.inner.links.lock().entry(node).or_insert_with(|| self.link(node, addr));
-    }
-
     /// Reads the frames of a peer's connection until it ends. Older connections from the same peer
     /// are closed, and their frames are no longer delivered.
     pub fn receive(&self, connection: PeerConn) {

@@ -11,7 +11,7 @@ use std::time::SystemTime;
 
 use parking_lot::Mutex;
 use quinn::crypto::rustls::{HandshakeData, QuicClientConfig, QuicServerConfig};
-use raft_kv_types::error::Rejection;
+use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{ClusterId, KeyDigest, NodeId};
 use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::CryptoProvider;
@@ -83,7 +83,7 @@ impl VerifiedPeer {
     pub(crate) fn accept(
         connection: &quinn::Connection,
         live: &LiveTrust,
-    ) -> Result<(ConnectionPurpose, Option<Self>), Rejection> {
+    ) -> Result<(ConnectionPurpose, Option<Self>), Error> {
         let handshake =
             connection.handshake_data().and_then(|data| data.downcast::<HandshakeData>().ok());
         let protocol = handshake.and_then(|handshake| handshake.protocol);
@@ -97,7 +97,7 @@ impl VerifiedPeer {
         let peer = Self::of(connection)?.ok_or_else(|| bad("no certificate was presented"))?;
         let is_predecessor = |cluster| live.is_predecessor(cluster);
         admit(&peer.identity, purpose, live.identity().cluster, is_predecessor)?;
-        live.screen(&peer.identity).map_err(|denial| live.rejection(denial, &peer.identity))?;
+        live.screen(&peer.identity).map_err(|denial| live.explain(denial, &peer.identity))?;
         Ok((purpose, Some(peer)))
     }
 
@@ -114,9 +114,9 @@ impl VerifiedPeer {
     }
 
     /// Returns the access that the peer has now, provided that it includes `needed`.
-    pub(crate) fn admit(&self, live: &LiveTrust, needed: Access) -> Result<Access, Rejection> {
+    pub(crate) fn admit(&self, live: &LiveTrust, needed: Access) -> Result<Access, Error> {
         live.admit(self.leaf(), needed, SystemTime::now())
-            .map_err(|denial| live.rejection(denial, &self.identity))
+            .map_err(|denial| live.explain(denial, &self.identity))
     }
 
     /// Returns the peer of a connection opened by this node. The verifier has already checked it in

@@ -113,8 +113,8 @@ impl Cluster {
         }
         match self.hosts[server].read(|view| standing(view, from.certificate.node)) {
             NodeStanding::Known(Role::Manager) => None,
-            NodeStanding::Known(_) | NodeStanding::Unknown => Some(HandshakeFailure::Unknown),
             NodeStanding::Removed => Some(HandshakeFailure::Removed),
+            _ => Some(HandshakeFailure::Unknown),
         }
     }
 

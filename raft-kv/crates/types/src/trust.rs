@@ -430,6 +430,10 @@ pub enum NodeStanding {
     Removed,
     /// The node is not known, or not yet.
     Unknown,
+    /// This member has just joined or is being repaired, and has no records of nodes yet.
+    NoState,
+    /// This member is stopping, or can't read its records.
+    Unavailable,
 }
 
 /// The ID of the cluster token.

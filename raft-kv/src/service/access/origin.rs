@@ -90,7 +90,13 @@ impl RequestOrigin {
     /// removed, and leases count for the node. For clients of the client CA, that is this member,
     /// `me`.
     pub(crate) fn cluster_node(&self, me: NodeId) -> Option<NodeId> {
-        if self.common_name.is_some() { Some(me) } else { self.node }
+        if self.common_name.is_some() {
+            return Some(me);
+        }
+
+        // This process may send the request for a node, with its own permissions.
+        let author = self.annotation.as_ref().filter(|author| author.common_name.is_empty());
+        self.node.or(author.and_then(|author| author.node))
     }
 
     /// The origin of a command in the log: the caller, unless it has all permissions, and the node

@@ -84,6 +84,8 @@ struct Startup {
     signer: Option<Signer>,
     /// Addresses of other members, besides those that it remembers.
     list: MemberList,
+    /// The addresses through which it has just joined.
+    joined_through: Vec<String>,
     readmission: Option<Readmission>,
     peers: Option<Peers>,
     hide_addresses: bool,
@@ -94,7 +96,18 @@ impl Startup {
         let NewMember { config, client_endpoint, signer, dir, .. } = new;
         let Config { tuning, peers, hide_addresses, .. } = config;
         let list = MemberList::default();
-        Self { dir, tuning, client_endpoint, signer, list, readmission, peers, hide_addresses }
+        let joined_through = Vec::new();
+        Self {
+            dir,
+            tuning,
+            client_endpoint,
+            signer,
+            list,
+            joined_through,
+            readmission,
+            peers,
+            hide_addresses,
+        }
     }
 }
 
@@ -193,7 +206,7 @@ impl Node {
         new.client_endpoint.reopen()?;
 
         match joined {
-            Some((key, joined)) => Self::run_joined(new, &key, joined, None).await,
+            Some((key, joined)) => Self::run_joined(new, &key, joined, &members, None).await,
             None => Self::run_first(new, None, voters_of_new_cluster(members.len())).await,
         }
     }
@@ -227,7 +240,9 @@ impl Node {
         new.client_endpoint.reopen()?;
 
         match joined {
-            Some((key, joined)) => Self::run_joined(new, &key, joined, Some(readmission)).await,
+            Some((key, joined)) => {
+                Self::run_joined(new, &key, joined, endpoints, Some(readmission)).await
+            }
             None => {
                 let voters = voters_of_new_cluster(endpoints.len());
                 Self::run_first(new, cluster_token.as_ref(), voters).await
@@ -274,20 +289,24 @@ impl Node {
         let endpoints = new.other_endpoints(endpoints);
         let connecting = connect_with_token(&token, &endpoints);
         let (key, joined) = new.ask_to_join(&token.secret(), connecting).await?;
-        Self::run_joined(new, &key, joined, Some(readmission)).await
+        Self::run_joined(new, &key, joined, &endpoints, Some(readmission)).await
     }
 
     async fn run_joined(
         new: NewMember,
         key: &NodeKey,
         joined: Joined,
+        endpoints: &[String],
         readmission: Option<Readmission>,
     ) -> Result<Self, StartError> {
         let settings = new.node_config(joined.cluster, joined.node);
         new.dir.begin_data()?;
         let (node_config, keystore) =
             store_joined_member(&new.dir, &new.config.tuning, key, joined, settings)?;
-        Self::run(Startup::of_new_member(new, readmission), node_config, keystore).await
+
+        let joined_through = endpoints.to_vec();
+        let startup = Startup { joined_through, ..Startup::of_new_member(new, readmission) };
+        Self::run(startup, node_config, keystore).await
     }
 
     /// Restarts a member from its data directory.
@@ -341,6 +360,7 @@ impl Node {
             client_endpoint,
             signer,
             list,
+            joined_through: Vec::new(),
             readmission,
             peers,
             hide_addresses,
@@ -360,6 +380,7 @@ impl Node {
             client_endpoint,
             signer,
             list,
+            joined_through,
             readmission,
             peers: admitted,
             hide_addresses,
@@ -477,6 +498,10 @@ impl Node {
         });
         let renewer = MemberRenewer::new(service.ca.clone(), endpoint.clone(), token);
         tasks.repeat("certificates", renewer, |renewer| renewer.round().boxed());
+        let recorded = node.members.iter().map(|(_, addr)| addr);
+        let addresses = recorded.chain(&member.listed).chain(&joined_through).cloned().collect();
+        let unknown_peers = UnknownPeers::new(member.clone(), transport.clone(), addresses);
+        tasks.serve("unknown-members", unknown_peers.run());
         spawn_membership_tasks(&mut tasks, &member, &transport, &endpoint, endpoints);
         let updater =
             AddressUpdater::new(member.clone(), path.clone(), node, transport.member_addresses());
@@ -544,10 +569,8 @@ fn spawn_membership_tasks(
     );
     tasks.serve("own-removal", removal);
     let search =
-        find_members(member.clone(), transport.others.clone(), endpoint.clone(), endpoints.clone());
+        find_members(member.clone(), transport.others.clone(), endpoint.clone(), endpoints);
     tasks.serve("member-search", search);
-    let unknown_peers = UnknownPeers::new(member.clone(), transport.clone(), endpoints);
-    tasks.serve("unknown-members", unknown_peers.run());
     tasks.serve("eviction", transport::evict(member.clone(), endpoint.clone()));
     tasks.repeat("leader-log", LeaderLogger::new(member.clone()), |logger| logger.round().boxed());
 }
@@ -663,8 +686,7 @@ fn admit_by_state(trust: &LiveTrust, state: &StateDb) {
     });
 }
 
-/// Whether a node with a verified certificate may connect. A member without state relies on the
-/// certificate alone.
+/// What the state says about a node with a verified certificate.
 fn standing(state: &StateDb, identity: &pki::Identity) -> NodeStanding {
     let known = state.view(|view| {
         raft_kv_store::read::holds_state(view)?
@@ -673,8 +695,8 @@ fn standing(state: &StateDb, identity: &pki::Identity) -> NodeStanding {
     });
     match known {
         Ok(Some(standing)) => standing,
-        Ok(None) => NodeStanding::Known(identity.role),
-        // If the state can't be read, reject everyone. The member is about to stop.
-        Err(_) => NodeStanding::Unknown,
+        Ok(None) => NodeStanding::NoState,
+        // The member is about to stop.
+        Err(_) => NodeStanding::Unavailable,
     }
 }

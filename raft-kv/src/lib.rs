@@ -257,5 +257,5 @@ pub mod serving {
     pub use crate::member::health::background_tasks::{BackgroundTasks, NextRound, RoundResult};
     pub use crate::member::health::task_health::TaskError;
     pub use crate::runtime::stages::{Stage, StageRecorder};
-    pub use crate::service::handlers::renewals::{ClusterTrust, RenewalLimits, TrustWatch};
+    pub use crate::service::handlers::renewals::{ClusterTrust, TrustWatch};
 }

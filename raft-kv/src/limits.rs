@@ -63,8 +63,12 @@ pub const MAX_RANGE_CHUNK_KEYS: usize = 10_240;
 pub const LISTEN_BEFORE_CREATE: Duration = Duration::from_secs(5);
 /// How long a join token is valid if no other time was requested.
 pub const JOIN_TOKEN_VALIDITY: Duration = Duration::from_secs(24 * 3600);
-/// Maximum number of streams on one connection that report changes of the trusted roots.
-pub const MAX_CA_WATCHES_PER_CONNECTION: usize = 4;
+/// Maximum number of streams on which one member reports changes of the trusted roots to one node.
+pub const MAX_CA_WATCHES_PER_NODE: usize = 16;
+/// In the long run, a node can renew its certificate at one member only once in this time.
+pub const MIN_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
+/// The number of renewals that a node can make in quick succession.
+pub const RENEWAL_BURST: u32 = 10;
 /// An external signer that takes longer is killed.
 pub const SIGNER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum size of an external signer's output, in bytes.
@@ -173,6 +177,8 @@ pub const MAX_CERTIFICATE_REQUEST_BYTES: usize = 16 * 1024;
 pub const MAX_ENROLLMENT_CONNECTIONS: usize = 512;
 /// For how long a connection for enrollment on the client port can wait with its request.
 pub const ENROLLMENT_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum number of connections that one worker can have to the client port of a member.
+pub const MAX_CONNECTIONS_PER_WORKER: usize = 32;
 /// Maximum size of the requests in progress of all workers, in bytes. Workers do not use the budget
 /// of other clients.
 pub const MAX_WORKER_REQUEST_BYTES: usize = 128 * 1024 * 1024;

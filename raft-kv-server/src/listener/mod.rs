@@ -23,8 +23,8 @@ use std::future::ready;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -37,9 +37,7 @@ use hyper_util::server::conn::auto;
 use parking_lot::Mutex;
 use raft_kv::certificates::{Identity, LiveTrust};
 use raft_kv::orchestration::session::SessionSettings;
-use raft_kv::serving::{
-    BackgroundTasks, BudgetShare, FairBudget, KnownSources, LogLimit, RenewalLimits,
-};
+use raft_kv::serving::{BackgroundTasks, BudgetShare, FairBudget, KnownSources, LogLimit};
 use raft_kv::tls::{
     ClientCertificate, ClientPolicy, ENROLLMENT_NAME, HandshakeError, HttpsPeer, REPLACED,
     UNKNOWN_ROOT,
@@ -411,7 +409,14 @@ impl ListenerContext {
         if peer.role != Role::Worker {
             return Ok((slot, None));
         }
-        let of_worker = self.worker_connections.try_take(peer.node, 1, false);
+
+        // Each connection lengthens the pauses between two checks of all connections, which delay
+        // the removal of a node.
+        let is_within_limit = |_: &_| {
+            self.worker_connections.used_by(peer.node) <= limits::MAX_CONNECTIONS_PER_WORKER
+        };
+        let of_worker =
+            self.worker_connections.try_take(peer.node, 1, false).filter(is_within_limit);
         let of_worker = of_worker.ok_or_else(|| {
             refused("there are too many connections of workers, or too many of this one")
         })?;
@@ -687,7 +692,6 @@ async fn serve(shared: Arc<ListenerContext>, client: Client, changed: watch::Rec
         in_flight,
         http1,
         used,
-        renewals: OnceLock::new(),
     };
     let current = Connection::new();
     let service =
@@ -720,7 +724,6 @@ struct RequestRouter {
     http1: Arc<Http1Connection>,
     /// Whether the client has sent a request.
     used: Arc<AtomicBool>,
-    renewals: OnceLock<Arc<RenewalLimits>>,
 }
 
 impl RequestRouter {
@@ -764,9 +767,6 @@ impl RequestRouter {
         request.extensions_mut().insert(self.certificate.clone());
         if request.version() < Version::HTTP_2 {
             request.extensions_mut().insert(self.http1.clone());
-        }
-        if target == RequestTarget::Certificates {
-            request.extensions_mut().insert(self.renewals.get_or_init(Arc::default).clone());
         }
 
         let at_once = |response| Either::Right(ready(Ok(response)));

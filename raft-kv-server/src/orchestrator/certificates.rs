@@ -2,11 +2,10 @@
 //! its certificate and keeps it current. The crate `raft-kv` checks and limits each request.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
 
 use futures_util::stream::{self, BoxStream, StreamExt};
 use raft_kv::limits::MAX_CERTIFICATE_REQUEST_BYTES;
-use raft_kv::serving::{CaResponse, EnrollRequest, ReadmitRequest, RenewalLimits, TrustWatch};
+use raft_kv::serving::{CaResponse, EnrollRequest, ReadmitRequest, TrustWatch};
 use raft_kv::tls::ClientCertificate;
 use raft_kv::{Error, Unknown};
 use raft_kv_grpc::raftkv::certificates_server::{Certificates, CertificatesServer};
@@ -50,8 +49,7 @@ impl Enrollment for EnrollmentService {
     }
 }
 
-/// The Certificates service. Each request needs the [`RenewalLimits`] of its connection as an
-/// extension.
+/// The Certificates service.
 pub struct CertificateService(EtcdApi);
 
 impl CertificateService {
@@ -67,28 +65,25 @@ impl Certificates for CertificateService {
         &self,
         request: Request<RenewCertificateRequest>,
     ) -> RpcResult<IssuedCertificate> {
-        let (certificate, limits) = connection_of(&request)?;
+        let certificate = certificate_of(&request)?;
         let signing_request = request.into_inner().request;
-        issued(self.0.own_client().renew_node(certificate, limits, signing_request).await)
+        issued(self.0.own_client().renew_node(certificate, signing_request).await)
     }
 
     type WatchStream = BoxStream<'static, Result<ClusterTrust, Status>>;
 
     async fn watch(&self, request: Request<WatchTrustRequest>) -> RpcResult<Self::WatchStream> {
-        let (certificate, limits) = connection_of(&request)?;
+        let certificate = certificate_of(&request)?;
         let endpoints = request.into_inner().endpoints;
-        let watch = self.0.own_client().watch_trust(&certificate, &limits, endpoints).await;
+        let watch = self.0.own_client().watch_trust(&certificate, endpoints).await;
 
         let changes = stream::try_unfold(watch.map_err(status)?, next_trust);
         Ok(Response::new(changes.boxed()))
     }
 }
 
-fn connection_of<T>(
-    request: &Request<T>,
-) -> Result<(ClientCertificate, Arc<RenewalLimits>), Status> {
-    let extensions = request.extensions();
-    extensions.get().cloned().zip(extensions.get().cloned()).ok_or_else(permission_denied)
+fn certificate_of<T>(request: &Request<T>) -> Result<ClientCertificate, Status> {
+    request.extensions().get().cloned().ok_or_else(permission_denied)
 }
 
 async fn next_trust(mut watch: TrustWatch) -> Result<Option<(ClusterTrust, TrustWatch)>, Status> {

@@ -51,7 +51,7 @@ impl AwaitedNodes {
 async fn connected_nodes(member: &MemberContext) -> Result<BTreeSet<NodeId>, Error> {
     let with_clients = |Member { record, .. }| async move {
         let clients = match record.id == member.me {
-            true => member.renewing.lock().clone(),
+            true => member.renewals.watching_nodes(),
             false => {
                 match member
                     .ask_member(record.id, call::Trust(CaRequest::Status), RESPONSE_TIMEOUT)

@@ -2,7 +2,6 @@
 //! checks, the limits and the audit log are the same as on the members' port.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -18,7 +17,7 @@ use raft_kv_types::{CaRequest, CaResponse, Caller, EnrollRequest, ReadmitRequest
 use super::local_member::LocalMember;
 use crate::service::access::origin::RequestOrigin;
 use crate::service::access::worker_access::{filter_response, is_worker};
-use crate::service::handlers::renewals::{RenewalLimits, TrustWatch, no_certificate, renew};
+use crate::service::handlers::renewals::{TrustWatch, no_certificate, renew};
 use crate::service::server::serve_enrollment;
 
 /// Each of these returns a [`CaResponse::Certificate`].
@@ -70,13 +69,9 @@ impl LocalMember {
     /// # Errors
     /// [`Rejection::NotAllowed`] for a certificate that the cluster has not issued,
     /// [`Rejection::CertificateRejected`] if the node has a newer one,
-    /// [`NotDone::Busy`](crate::NotDone::Busy), and the errors that any write can return.
-    pub fn renew_node(
-        &self,
-        certificate: ClientCertificate,
-        limits: Arc<RenewalLimits>,
-        request: Bytes,
-    ) -> Issuing {
+    /// [`NotDone::LimitReached`](crate::NotDone::LimitReached) if it renews too often, and the errors
+    /// that any write can return.
+    pub fn renew_node(&self, certificate: ClientCertificate, request: Bytes) -> Issuing {
         let (member, identity) = (self.clone(), certificate.identity());
         let renewal = async move {
             let service = member.here.service()?;
@@ -85,7 +80,7 @@ impl LocalMember {
             let caller = caller.filter(|_| !is_worker(Some(identity))).unwrap_or(Caller::Anonymous);
 
             let call = Request::Trust(CaRequest::Renew { request: request.clone() });
-            let renewed = renew(&service.ca, certificate, &limits, &request);
+            let renewed = renew(&service.ca, certificate, &request);
             service.audit.record(&RequestOrigin::new(caller, certificate), &call, renewed).await
         };
         to_its_end(renewal.map(move |renewed| filter_response(Some(identity), renewed)))
@@ -96,17 +91,17 @@ impl LocalMember {
     ///
     /// # Errors
     /// [`Rejection::NotAllowed`] for a certificate that the cluster has not issued,
-    /// [`NotDone::Busy`](crate::NotDone::Busy), and the errors that any read can return.
+    /// [`NotDone::LimitReached`](crate::NotDone::LimitReached) if the node has too many watches, and
+    /// the errors that any read can return.
     pub fn watch_trust<'a>(
         &'a self,
         certificate: &'a ClientCertificate,
-        limits: &'a RenewalLimits,
         endpoints: Vec<String>,
     ) -> BoxFuture<'a, Result<TrustWatch, Error>> {
         async move {
             certificate.key().ok_or_else(no_certificate)?;
             let (service, node) = (self.here.service()?, certificate.identity().node);
-            TrustWatch::open(&service, node, limits, endpoints).await
+            TrustWatch::open(&service, node, endpoints).await
         }
         .map(|opened| opened.map_err(Error::for_worker))
         .boxed()

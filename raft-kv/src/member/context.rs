@@ -26,6 +26,7 @@ use crate::member::disk::keystore::Keystore;
 use crate::member::health::background_tasks::TaskRegistry;
 use crate::member::health::freshness::Freshness;
 use crate::member::network::other_members::OtherMembers;
+use crate::member::renewals::Renewals;
 use crate::runtime::NodeRuntime;
 
 /// Pause before a member that can't reach a quorum tries again.
@@ -87,8 +88,8 @@ pub(crate) struct MemberContext {
     pub(crate) unstored_alerts: Mutex<Vec<Alert>>,
     /// If this member leads: the objects, tasks and workers that it has counted last.
     pub(crate) fleet_counts: Mutex<Option<raft_kv_orchestration::ObjectCounts>>,
-    /// For each connected client that renews its certificate by itself, its node.
-    pub(crate) renewing: Mutex<Vec<NodeId>>,
+    /// The nodes that keep their certificates current through this member.
+    pub(crate) renewals: Arc<Renewals>,
 }
 
 impl MemberContext {

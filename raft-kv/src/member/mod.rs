@@ -12,4 +12,5 @@ pub(crate) mod memory;
 pub(crate) mod network;
 pub(crate) mod numbering;
 pub(crate) mod read_limiter;
+pub(crate) mod renewals;
 pub(crate) mod start_error;

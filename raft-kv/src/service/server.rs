@@ -27,7 +27,7 @@ use crate::service::access::worker_access;
 use crate::service::handlers::backup;
 use crate::service::handlers::join::{RequestedMember, join, join_as_peer, rejoin};
 use crate::service::handlers::peers::prove_to_peer;
-use crate::service::handlers::renewals::{RenewalLimits, follow, renew};
+use crate::service::handlers::renewals::{follow, renew};
 use crate::service::start::gate::wait_for_voters;
 
 /// The requests that are served at the same time. A request has a turn while it is received, so
@@ -93,23 +93,17 @@ pub(crate) async fn accept(
 }
 
 async fn serve_client(service: Arc<Service>, connection: ClientConn, turns: Arc<RequestTurns>) {
-    let renewal_limits = Arc::new(RenewalLimits::default());
     while let Some(stream) = connection.next_stream().await {
         let turn = turns.next(stream.identity).await;
         #[expect(
             clippy::disallowed_methods,
             reason = "the task serves one request, and a failure ends its stream"
         )]
-        tokio::spawn(serve_request(service.clone(), stream, renewal_limits.clone(), turn));
+        tokio::spawn(serve_request(service.clone(), stream, turn));
     }
 }
 
-async fn serve_request(
-    service: Arc<Service>,
-    mut stream: RequestStream,
-    renewal_limits: Arc<RenewalLimits>,
-    served: RequestTurn,
-) {
+async fn serve_request(service: Arc<Service>, mut stream: RequestStream, served: RequestTurn) {
     let Some(call) = receive_request(&service, &mut stream).await else { return };
 
     // Keeps the connection of a rejoining member open until it has the response.
@@ -125,10 +119,10 @@ async fn serve_request(
         }
         Ok(Request::Trust(CaRequest::Watch { endpoints })) => {
             drop(served);
-            return follow(&service, stream, &renewal_limits, endpoints).await;
+            return follow(&service, stream, endpoints).await;
         }
         Ok(ref call @ Request::Trust(CaRequest::Renew { ref request })) => {
-            let renewed = renew(&service.ca, stream.certificate.as_ref(), &renewal_limits, request);
+            let renewed = renew(&service.ca, stream.certificate.as_ref(), request);
             service.audit.record(&sender(&service, &stream), call, renewed).await
         }
         Ok(Request::Backup { key_created }) => {

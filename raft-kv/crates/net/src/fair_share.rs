@@ -60,6 +60,11 @@ impl<K: Copy + Eq + Hash> FairBudget<K> {
             .find_map(|amount| self.try_take(caller, amount, false))
     }
 
+    /// The amount that a caller holds.
+    pub fn used_by(&self, caller: K) -> usize {
+        self.used.lock().by_caller.get(&caller).copied().unwrap_or(0)
+    }
+
     /// Whether a caller holds any of it.
     pub fn is_used_by(&self, caller: K) -> bool {
         self.used.lock().by_caller.contains_key(&caller)

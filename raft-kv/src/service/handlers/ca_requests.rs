@@ -92,13 +92,10 @@ impl Service {
             Ok((trusted, nodes, raft_kv_store::read::rotation_action(view, now)?))
         })?;
         let pending = verdict.into_pending();
-        let mut renewing = self.member.renewing.lock().clone();
-        renewing.sort_unstable();
-        renewing.dedup();
         Ok(CaStatus {
             nodes,
             pending,
-            renewing,
+            renewing: self.member.renewals.watching_nodes(),
             backup_root: self.member.read(raft_kv_store::read::backup_root)?,
             ..status_without_nodes(trusted, from_seconds(now))?
         })

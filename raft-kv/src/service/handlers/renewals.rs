@@ -2,19 +2,19 @@
 //! renew. QUIC and gRPC share both.
 
 use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use raft_kv_formats::messages::ServiceResult;
 use raft_kv_net::{ClientCertificate, RequestStream, pki};
-use raft_kv_types::error::{Error, NotDone, Rejection};
+use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{CaResponse, ManagerAddress, NodeId, RootDigest};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::sync::watch;
 
 use crate::ca::issue::{Ca, roots_of};
-use crate::limits::MAX_CA_WATCHES_PER_CONNECTION;
+use crate::member::renewals::WatchSlot;
 use crate::service::access::worker_access::{is_direct, managers};
 use crate::service::connection::{encode_response, send_response};
 use crate::service::context::Service;
@@ -23,23 +23,9 @@ use crate::service::opaque::Opaque;
 /// Changes within this period are reported together. Most changes are of nodes, which concern no
 /// client.
 const BATCH_PERIOD: Duration = Duration::from_millis(20);
-/// Each renewal wakes all streams, so the period grows with their number. Each waits for a random
-/// part of it, so that a fleet does not renew at once.
-const BATCH_PERIOD_PER_STREAM: Duration = Duration::from_millis(20);
-
-/// Limits the concurrent renewals and watches of one connection. Make one for each.
-#[derive(Debug)]
-pub struct RenewalLimits {
-    watches: Arc<Semaphore>,
-    renewals: Semaphore,
-}
-
-impl Default for RenewalLimits {
-    fn default() -> Self {
-        let watches = Arc::new(Semaphore::new(MAX_CA_WATCHES_PER_CONNECTION));
-        Self { watches, renewals: Semaphore::new(1) }
-    }
-}
+/// Each renewal wakes the watches of all nodes, so the period grows with the number of nodes. Each
+/// watch waits for a random part of it, so that a fleet does not renew at once.
+const BATCH_PERIOD_PER_NODE: Duration = Duration::from_millis(20);
 
 /// The error for a caller without a certificate of the cluster.
 pub(crate) fn no_certificate() -> Rejection {
@@ -54,12 +40,11 @@ fn rejected(why: &str) -> ServiceResult {
 pub(crate) async fn renew(
     ca: &Ca,
     certificate: Option<&ClientCertificate>,
-    limits: &RenewalLimits,
     request: &[u8],
 ) -> ServiceResult {
-    let _permit = limits.renewals.try_acquire().map_err(|_| Error::NotDone(NotDone::Busy))?;
     let certificate = certificate.ok_or_else(no_certificate)?;
     let (identity, shown) = (certificate.identity(), certificate.key().ok_or_else(no_certificate)?);
+    ca.member.renewals.admit_renewal(identity.node, Instant::now())?;
     pki::request_public_key(request)?;
     ca.member.barrier(ca.member.runtime.request_timeout()).await?;
     let (member, record) = ca.member.node_records(identity.node)?;
@@ -94,7 +79,7 @@ pub struct ClusterTrust {
 }
 
 /// Follows the [`ClusterTrust`] for one node. While it exists, the node counts as renewing its
-/// certificate by itself, so that a rotation after a key compromise waits for it.
+/// certificate automatically, so that a rotation after a key compromise waits for it.
 pub struct TrustWatch {
     service: Opaque<Weak<Service>>,
     node: NodeId,
@@ -104,7 +89,7 @@ pub struct TrustWatch {
     changes: watch::Receiver<u64>,
     /// Completes when the member lags or has ended.
     departure: BoxFuture<'static, ()>,
-    _permit: OwnedSemaphorePermit,
+    _slot: WatchSlot,
 }
 
 impl TrustWatch {
@@ -112,13 +97,10 @@ impl TrustWatch {
     pub(crate) async fn open(
         service: &Arc<Service>,
         node: NodeId,
-        limits: &RenewalLimits,
         endpoints: Vec<String>,
     ) -> Result<Self, Error> {
         let member = &service.member;
-        let permit = limits.watches.clone().try_acquire_owned();
-        let permit = permit.map_err(|_| Error::NotDone(NotDone::Busy))?;
-
+        let slot = member.renewals.admit_watch(node)?;
         let (freshness, mut ended) = (member.freshness.clone(), member.runtime.ended());
         let departure = async move {
             tokio::select! {
@@ -126,7 +108,6 @@ impl TrustWatch {
                 _ = ended.wait_for(Option::is_some) => {}
             }
         };
-        member.renewing.lock().push(node);
         let mut watch = Self {
             service: Opaque::new(Arc::downgrade(service)),
             node,
@@ -134,7 +115,7 @@ impl TrustWatch {
             last: None,
             changes: member.runtime.trust_changes(),
             departure: departure.boxed(),
-            _permit: permit,
+            _slot: slot,
         };
 
         // Start with an up-to-date state, so that the client does not return to outdated roots.
@@ -181,18 +162,8 @@ impl TrustWatch {
             managers: if self.shows_managers { managers(member)? } else { Vec::new() },
         };
 
-        let spread = BATCH_PERIOD_PER_STREAM * member.renewing.lock().len() as u32;
+        let spread = BATCH_PERIOD_PER_NODE * member.renewals.watching_node_count() as u32;
         Ok(Some((trust, BATCH_PERIOD + spread.mul_f64(rand::random()))))
-    }
-}
-
-impl Drop for TrustWatch {
-    fn drop(&mut self) {
-        let Some(service) = self.service.upgrade() else { return };
-        let mut renewing = service.member.renewing.lock();
-        if let Some(at) = renewing.iter().position(|node| *node == self.node) {
-            renewing.swap_remove(at);
-        }
     }
 }
 
@@ -206,13 +177,12 @@ impl std::fmt::Debug for TrustWatch {
 pub(crate) async fn follow(
     service: &Arc<Service>,
     mut stream: RequestStream,
-    limits: &RenewalLimits,
     endpoints: Vec<String>,
 ) {
     let stopped = stream.stopped();
     let sent = tokio::select! {
         () = stopped => return,
-        sent = send_trust(service, &mut stream, limits, endpoints) => sent,
+        sent = send_trust(service, &mut stream, endpoints) => sent,
     };
     match sent {
         // The next stream begins with a barrier, which sends the client to another member.
@@ -225,11 +195,10 @@ pub(crate) async fn follow(
 async fn send_trust(
     service: &Arc<Service>,
     stream: &mut RequestStream,
-    limits: &RenewalLimits,
     endpoints: Vec<String>,
 ) -> Result<(), Error> {
     let node = stream.identity.ok_or_else(no_certificate)?.node;
-    let mut watch = TrustWatch::open(service, node, limits, endpoints).await?;
+    let mut watch = TrustWatch::open(service, node, endpoints).await?;
     let mut sent = [CaResponse::Done, CaResponse::Managers(Vec::new())];
 
     while let Some(ClusterTrust { roots, issuing, managers }) = watch.next().await? {

@@ -469,7 +469,7 @@ impl Node {
             transfers: transport.transfers(),
             unstored_alerts: Mutex::default(),
             fleet_counts: Mutex::default(),
-            renewing: Mutex::default(),
+            renewals: Arc::default(),
             points_near_limit: Mutex::default(),
             differing_members: Mutex::default(),
             controllers: Mutex::default(),

@@ -245,6 +245,24 @@ fn invalid_certificates_fail_the_handshake() {
     });
 }
 
+#[test]
+#[ignore = "slow"]
+fn one_worker_has_only_a_few_connections() {
+    with_fixture(async |fixture| {
+        let worker = fixture.authority.node(8, Role::Worker);
+        let mut open = Vec::new();
+        for _ in 0..limits::MAX_CONNECTIONS_PER_WORKER + 3 {
+            open.push(fixture.connect(&worker, &["h2"]).await);
+        }
+
+        let refused =
+            "raft_kv_client_handshakes_rejected_total{reason=\"too_many_connections\"} 3\n";
+        while !fixture.get("/metrics").await.1.contains(refused) {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    });
+}
+
 /// The first message of a TLS handshake.
 fn client_hello(own: &Credentials) -> Vec<u8> {
     let name = ServerName::try_from(TLS_NAME).unwrap();

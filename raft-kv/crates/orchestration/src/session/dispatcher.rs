@@ -12,6 +12,7 @@ use raft_kv_types::error::{Error, NotDone};
 use raft_kv_types::{EventKind, KeyValue, NodeId, RangeRequest, WatchBatch, WatchRequest};
 
 use super::dispatcher_state::{DispatcherInner, SESSION_COST, SessionRecord};
+use super::opening_queue::OpeningQueue;
 use super::presence::Presence;
 use super::registry::{SessionId, SessionRegistry, TaskChange};
 use super::report_queue::ReportQueue;
@@ -22,8 +23,6 @@ use super::write_limiter::WriteLimiter;
 use crate::store::{Clock, KeyValueStore, WatchStream};
 use crate::{Claim, Orchestrator, WorkerState, layout};
 
-/// Maximum number of sessions that are being opened at once.
-const MAX_OPENINGS: usize = 32;
 /// Maximum number of sessions that collect and read their changes at once.
 const MAX_UPDATES: usize = 16;
 /// What the records of a claimed task cost in the [`WriteLimiter`].
@@ -61,7 +60,7 @@ impl<S: KeyValueStore, C: Clock> Dispatcher<S, C> {
             sealer,
             last_restore: OnceLock::new(),
             updates: tokio::sync::Semaphore::new(MAX_UPDATES),
-            openings: tokio::sync::Semaphore::new(MAX_OPENINGS),
+            openings: OpeningQueue::default(),
         }))
     }
 
@@ -100,7 +99,7 @@ impl<S: KeyValueStore, C: Clock> Dispatcher<S, C> {
         claims: Vec<Claim>,
     ) -> Result<(), Error> {
         let DispatcherInner { orchestrator, openings, writes, .. } = &*self.0;
-        let _turn = openings.acquire().await;
+        let _turn = openings.turn(node).await;
         if !self.awaits_claims(node).await? {
             return Ok(());
         }
@@ -127,7 +126,7 @@ impl<S: KeyValueStore, C: Clock> Dispatcher<S, C> {
     /// and errors of the store.
     pub async fn open(&self, node: NodeId, resume: Option<Bytes>) -> Result<Session<S, C>, Error> {
         let inner = &self.0;
-        let _turn = inner.openings.acquire().await;
+        let _turn = inner.openings.turn(node).await;
         let clock = inner.orchestrator.clock();
         let id: SessionId = [inner.id, clock.random()];
         let sealer = inner.sealer().await?;

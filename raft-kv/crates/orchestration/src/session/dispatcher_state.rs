@@ -7,6 +7,7 @@ use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::{Compare, KeyValue, NodeId, RangeRequest, Revision, Txn, TxnOp, wire_struct};
 
+use super::opening_queue::OpeningQueue;
 use super::presence::Presence;
 use super::registry::{SessionId, SessionRegistry};
 use super::report_queue::ReportQueue;
@@ -37,8 +38,7 @@ pub(super) struct DispatcherInner<S, C> {
     /// A busy member sends fewer and larger updates, so heartbeats never wait behind thousands of
     /// them.
     pub updates: tokio::sync::Semaphore,
-    /// When many workers connect at once, some succeed in time instead of none.
-    pub openings: tokio::sync::Semaphore,
+    pub openings: OpeningQueue,
 }
 
 impl<S: KeyValueStore, C: Clock> DispatcherInner<S, C> {

@@ -13,6 +13,7 @@
 mod dispatcher;
 mod dispatcher_state;
 mod node_monitor;
+mod opening_queue;
 mod presence;
 mod registry;
 mod report_queue;

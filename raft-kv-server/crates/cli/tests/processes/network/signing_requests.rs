@@ -4,8 +4,8 @@
 
 use bytes::Bytes;
 use raft_kv::certificates::{Identity, IssuedFor, NodeKey};
-use raft_kv::limits::{MAX_CSR_BYTES, MAX_JOIN_FRAME_BYTES};
-use raft_kv::{Client, ClusterId, Role};
+use raft_kv::limits::{MAX_CSR_BYTES, MAX_JOIN_FRAME_BYTES, MIN_RENEWAL_INTERVAL};
+use raft_kv::{Client, ClusterId, Error, NotDone, Role};
 use raft_kv_formats::messages::{JoinRequest, Request, Response, ServiceResult};
 use raft_kv_net::MemberConnection;
 use raft_kv_net::pki::{JoinToken, certificate_validity, client_name_of};
@@ -478,7 +478,7 @@ fn check_certified_nodes(recorded: &RecordedCluster, cluster: ClusterId) {
             let client = Client::connect(&at, own.clone()).await.unwrap();
             let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
             let renew = CaRequest::Renew { request: sign_request(&key, change).into() };
-            let renewed = client.call_for_test(Request::Trust(renew)).await;
+            let renewed = request_at_allowed_rate(&client, renew).await;
             let (_, reply) = renewed.unwrap_or_else(|error| panic!("{what}: {error}"));
             let Response::Trust(CaResponse::Certificate { chain, .. }) = reply else {
                 panic!("{what}: {reply:?}")
@@ -490,10 +490,21 @@ fn check_certified_nodes(recorded: &RecordedCluster, cluster: ClusterId) {
         }
         let client = Client::connect(&at, own).await.unwrap();
         for (what, request, part) in invalid_requests() {
-            let outcome = client
-                .call_for_test(Request::Trust(CaRequest::Renew { request: request.into() }))
-                .await;
+            let renew = CaRequest::Renew { request: request.into() };
+            let outcome = request_at_allowed_rate(&client, renew).await;
             assert_rejected(what, &outcome, part);
         }
     });
+}
+
+/// Repeats a request for as long as it exceeds the rate limit of renewals.
+async fn request_at_allowed_rate(client: &Client, request: CaRequest) -> ServiceResult {
+    loop {
+        match client.call_for_test(Request::Trust(request.clone())).await {
+            Err(Error::NotDone(NotDone::LimitReached { .. })) => {
+                tokio::time::sleep(MIN_RENEWAL_INTERVAL).await
+            }
+            outcome => return outcome,
+        }
+    }
 }

@@ -205,7 +205,7 @@ func (s *session) awaitPreferred(interval time.Duration) {
 func (s *session) open() {
 	open := &pb.WorkerOpen{
 		Resume:      s.token,
-		Description: &pb.WorkerDescription{Name: s.agent.node.name, Description: s.agent.description},
+		Description: &pb.WorkerDescription{Description: s.agent.description},
 	}
 	if s.mustClaim {
 		claims := s.agent.claims()

@@ -101,7 +101,7 @@ impl Requests {
             let name = format!("worker-{number}");
             let credentials = raft_kv::enroll(&token, &peers, &name).await.map_err(text)?;
             let node = credentials.identity().map_err(text)?.node;
-            workers.push(WorkerClient::new(endpoints.clone(), &credentials, name, Bytes::new())?);
+            workers.push(WorkerClient::new(endpoints.clone(), &credentials, Bytes::new())?);
 
             let task = Task::new("0", number as u64, "").assigned(node);
             let task = Some(messages::task(Task { refs: vec![ObjectKey::new(ONE, ONE)], ..task }));

@@ -113,7 +113,7 @@ impl Worker {
         let mut stub =
             WorkerClient::new(self.directory.channel_as(&self.files, self.member).await.ok()?);
         let (outgoing, receiver) = unbounded_channel();
-        let description = WorkerDescription { name: self.id.to_string(), ..Default::default() };
+        let description = WorkerDescription::default();
         // It starts no tasks, so it has none to name after a recovery.
         let claims = Some(Default::default());
         let open = WorkerOpen { description: Some(description), claims, ..Default::default() };

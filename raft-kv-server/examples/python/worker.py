@@ -1,4 +1,4 @@
-"""A worker that runs the spec of each task as a command. Usage: worker.py CERT_DIR NAME HOST:2379..."""
+"""A worker that runs the spec of each task as a command. Usage: worker.py CERT_DIR HOST:2379..."""
 
 import hashlib
 import logging
@@ -59,11 +59,11 @@ def run(tasks):
     return statuses
 
 
-def work(channel, name):
+def work(channel):
     """Runs one session. It asks for the complete state, so it needs no token of an earlier one."""
     interval = 0
     outgoing, incoming = queue.SimpleQueue(), queue.SimpleQueue()
-    description, started = pb.WorkerDescription(name=name), pb.WorkerClaims(tasks=claims.values())
+    description, started = pb.WorkerDescription(), pb.WorkerClaims(tasks=claims.values())
     outgoing.put(pb.WorkerSays(open=pb.WorkerOpen(description=description, claims=started)))
 
     def receive():
@@ -116,10 +116,10 @@ def managers(cert_dir, given):
 
 if __name__ == "__main__":
     taken = 0
-    for endpoint in managers(sys.argv[1], sys.argv[3:]):
+    for endpoint in managers(sys.argv[1], sys.argv[2:]):
         began = time.monotonic()
         with connect(sys.argv[1], endpoint) as channel:
-            why = work(channel, sys.argv[2])
+            why = work(channel)
         # A slow manager may carry out an earlier request late, which looks like another worker for once.
         taken = taken + (why == pb.WORKER_ENDED_TAKEN) if time.monotonic() < began + 5 else 0
         if taken == 5 or why == pb.WORKER_ENDED_MISTAKE:

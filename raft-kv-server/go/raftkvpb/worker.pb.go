@@ -471,9 +471,9 @@ func (*WorkerHeartbeat) Descriptor() ([]byte, []int) {
 	return file_worker_proto_rawDescGZIP(), []int{4}
 }
 
+// A worker has the name with which it has enrolled, and cannot choose another one.
 type WorkerDescription struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// Platform, resources and labels of the machine, in the orchestrator's own format.
 	Description   []byte `protobuf:"bytes,2,opt,name=description,proto3" json:"description,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -508,13 +508,6 @@ func (x *WorkerDescription) ProtoReflect() protoreflect.Message {
 // Deprecated: Use WorkerDescription.ProtoReflect.Descriptor instead.
 func (*WorkerDescription) Descriptor() ([]byte, []int) {
 	return file_worker_proto_rawDescGZIP(), []int{5}
-}
-
-func (x *WorkerDescription) GetName() string {
-	if x != nil {
-		return x.Name
-	}
-	return ""
 }
 
 func (x *WorkerDescription) GetDescription() []byte {
@@ -1257,9 +1250,8 @@ const file_worker_proto_rawDesc = "" +
 	"\vspec_digest\x18\x04 \x01(\tR\n" +
 	"specDigest\x12'\n" +
 	"\x05state\x18\x05 \x01(\x0e2\x11.raftkv.TaskStateR\x05state\"\x11\n" +
-	"\x0fWorkerHeartbeat\"I\n" +
-	"\x11WorkerDescription\x12\x12\n" +
-	"\x04name\x18\x01 \x01(\tR\x04name\x12 \n" +
+	"\x0fWorkerHeartbeat\"5\n" +
+	"\x11WorkerDescription\x12 \n" +
 	"\vdescription\x18\x02 \x01(\fR\vdescription\"\\\n" +
 	"\fWorkerReport\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\x124\n" +

@@ -192,11 +192,14 @@ async fn run_session(
         Err(_) => return Err(SessionEnd::Why(WorkerEndedWhy::WorkerEndedSilent)),
     };
     let WorkerOpen { resume, description, claims } = open;
+    // A worker must not choose its name: an operator who removes it by name might hit another node.
+    let name = etcd.own_client().node_name(node)?;
+
     if Box::pin(dispatcher.awaits_claims(node)).await? {
         let claims = claims.ok_or(SessionEnd::Why(WorkerEndedWhy::WorkerEndedRestored))?;
         let claims = worker_messages::to_claims(claims).ok_or_else(mistake)?;
-        let WorkerDescription { name, description } = description.clone().unwrap_or_default();
-        Box::pin(dispatcher.accept_claims(node, name, description, claims)).await?;
+        let WorkerDescription { description } = description.clone().unwrap_or_default();
+        Box::pin(dispatcher.accept_claims(node, name.clone(), description, claims)).await?;
     } else {
         // They would stay in memory for the whole session.
         drop(claims);
@@ -207,8 +210,8 @@ async fn run_session(
     // Rare operations are boxed, so that idle sessions need no memory for them.
     let session = Box::pin(dispatcher.open(node, resume)).await?;
     let voice = session.handle();
-    if let Some(WorkerDescription { name, description }) = description {
-        Box::pin(voice.describe(name, description)).await?;
+    if let Some(WorkerDescription { description }) = description {
+        Box::pin(voice.describe(name.clone(), description)).await?;
     }
     let settings = voice.settings();
     let beat = settings.next_heartbeat(u64::from(node.0 as u32));
@@ -216,7 +219,7 @@ async fn run_session(
         return Ok(());
     }
     let (reports, received) = mpsc::channel(1);
-    let requests = answer_requests(&voice, &settings, requests, reports, messages);
+    let requests = answer_requests(&voice, &name, &settings, requests, reports, messages);
     // All are polled all the time. One that stood still could hold a turn for which another waits.
     tokio::select! {
         ended = send_updates(session, budget, messages) => ended,
@@ -262,6 +265,7 @@ async fn store_reports(
 
 async fn answer_requests(
     voice: &SessionHandle<Client, SystemClock>,
+    name: &str,
     settings: &SessionSettings,
     mut requests: Streaming<WorkerSays>,
     reports: mpsc::Sender<WorkerReport>,
@@ -285,8 +289,8 @@ async fn answer_requests(
                 _ = reports.send(report) => continue,
                 ended = Box::pin(keep_beating(voice, settings.heartbeat, messages)) => return ended,
             },
-            Some(Says::Describe(WorkerDescription { name, description })) => {
-                Box::pin(voice.describe(name, description)).await?;
+            Some(Says::Describe(WorkerDescription { description })) => {
+                Box::pin(voice.describe(name.to_owned(), description)).await?;
                 continue;
             }
             Some(Says::Open(_)) | None => {

@@ -9,10 +9,8 @@ use futures_util::future::BoxFuture;
 use raft_kv_formats::messages::{Request, ServiceResult};
 use raft_kv_net::ClientCertificate;
 use raft_kv_remote::outgoing::content_of;
-#[cfg(doc)]
-use raft_kv_types::error::Rejection;
-use raft_kv_types::error::{Error, Unknown};
-use raft_kv_types::{CaRequest, CaResponse, Caller, EnrollRequest, ReadmitRequest};
+use raft_kv_types::error::{Error, Rejection, Unknown};
+use raft_kv_types::{CaRequest, CaResponse, Caller, EnrollRequest, NodeId, ReadmitRequest};
 
 use super::local_member::LocalMember;
 use crate::service::access::origin::RequestOrigin;
@@ -84,6 +82,18 @@ impl LocalMember {
             service.audit.record(&RequestOrigin::new(caller, certificate), &call, renewed).await
         };
         to_its_end(renewal.map(move |renewed| filter_response(Some(identity), renewed)))
+    }
+
+    /// The name that the cluster has recorded with the certificate of a connected node. This is the
+    /// name by which operators know the node.
+    ///
+    /// # Errors
+    /// [`Rejection::NodeRemoved`] if the node has no record any more, and the errors that any read
+    /// can return.
+    pub fn node_name(&self, node: NodeId) -> Result<String, Error> {
+        let member = &self.here.service()?.member;
+        let record = member.read(|view| raft_kv_store::read::node(view, node))?;
+        Ok(record.ok_or(Rejection::NodeRemoved)?.name)
     }
 
     /// Follows the roots and the managers for the node that has presented `certificate`. It learns

@@ -111,7 +111,7 @@ pub fn examples(setting: &ClientTestConfig) -> Result<usize, String> {
     let mut renew = Command::new(binary);
     renew.args(["cert", "renew", "--watch", "--endpoints", &endpoints, "--cert-dir", &certs]);
     let _renewer = Process::start(&renew)?;
-    let _second = Process::start(python("worker.py").args([&certs, "worker-2", &given]))?;
+    let _second = Process::start(python("worker.py").args([&certs, &given]))?;
 
     let list = |server: &RaftKv, words: &[&str], field: &str| {
         cli(server, words).ok()?[field].as_array().cloned()

@@ -373,7 +373,6 @@ impl WorkerClient {
     pub fn new(
         mut endpoints: Vec<String>,
         credentials: &Credentials,
-        name: impl Into<String>,
         description: Bytes,
     ) -> Result<Self, String> {
         if endpoints.is_empty() {
@@ -396,7 +395,7 @@ impl WorkerClient {
             refusals: 0,
             has_warned: false,
             must_claim: false,
-            description: WorkerDescription { name: name.into(), description },
+            description: WorkerDescription { description },
             token: Bytes::new(),
             tasks: BTreeMap::new(),
             objects: BTreeMap::new(),

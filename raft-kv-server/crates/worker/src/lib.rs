@@ -76,7 +76,7 @@ pub struct Config {
 
 impl Config {
     /// A worker that keeps its certificate and the list of its started tasks in `dir`, which is
-    /// created if necessary.
+    /// created if necessary. `name` is used when the worker enrolls, and stays its name from then on.
     pub fn new(dir: impl Into<PathBuf>, name: impl Into<String>) -> Self {
         Self {
             dir: dir.into(),
@@ -219,7 +219,7 @@ impl Agent {
         credentials.check_date(SystemTime::now(), RENEWAL_ADVICE)?;
 
         let Config { dir, name, managers: given, description, .. } = config;
-        let mut session = WorkerClient::new(given.clone(), &credentials, &name, description)
+        let mut session = WorkerClient::new(given.clone(), &credentials, description)
             .map_err(Error::Connection)?;
         session.inherit(journal::read(&dir)?);
 

@@ -676,7 +676,7 @@ async fn remove_worker(
     output.print(|| Summary::Removed { id, removed: true }, || format!("worker {worker} removed\n"))
 }
 
-/// The worker with this ID or name. Workers choose their names, so several can have the same.
+/// The worker with this ID or name. Several workers can have enrolled with the same name.
 async fn find_worker(orchestrator: &ClusterOrchestrator, given: &str) -> Result<Worker, Failure> {
     if let Ok(id) = messages::to_node(given)
         && let Some(worker) = orchestrator.worker(id).await?

@@ -217,7 +217,7 @@ fn leader_raises_an_alert_for_a_silent_node() {
     let id = Identity::from_cert(&own.chain[0]).unwrap().node.to_string();
     let session = || {
         let entries = vec![member.etcd_addr().to_owned()];
-        let mut worker = WorkerClient::new(entries, &own, "rack7", Bytes::new()).unwrap();
+        let mut worker = WorkerClient::new(entries, &own, Bytes::new()).unwrap();
         runtime.spawn(async move { while worker.next().await.is_ok() {} })
     };
     let first = session();

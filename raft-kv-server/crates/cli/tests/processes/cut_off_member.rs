@@ -137,7 +137,7 @@ fn grpc_clients_are_sent_elsewhere() {
             TasksClient::new(channel.clone()).watch(WatchTasksRequest::default()).await.unwrap();
         let (last, healthy) = (cluster.last.etcd_addr(), cluster.healthy[0].etcd_addr());
         let mut worker =
-            WorkerClient::new(vec![last.into()], &worker.credentials(), "w", Bytes::new()).unwrap();
+            WorkerClient::new(vec![last.into()], &worker.credentials(), Bytes::new()).unwrap();
         worker.next().await.unwrap();
         worker.set_endpoints(vec![last.into(), healthy.into()]);
 

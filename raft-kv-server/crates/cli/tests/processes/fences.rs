@@ -62,8 +62,7 @@ fn the_fences_of_managers_and_of_the_store_are_independent() {
     member.cli(&["quota", "set", "1"]).assert_success();
     block_on(async {
         let entries = vec![member.etcd_addr().to_owned()];
-        let mut worker =
-            WorkerClient::new(entries, &files.credentials(), "worker", Bytes::new()).unwrap();
+        let mut worker = WorkerClient::new(entries, &files.credentials(), Bytes::new()).unwrap();
         worker.next().await.unwrap();
     });
     wait_until(

@@ -389,10 +389,7 @@ fn encode_message(says: Says) -> Vec<u8> {
 fn session_cases(fixture: &HostileWorkerFixture) -> Vec<(&'static str, Vec<u8>)> {
     let open =
         |resume: Bytes| encode_message(Says::Open(WorkerOpen { resume, ..Default::default() }));
-    let description = |name: &str, bytes: usize| WorkerDescription {
-        name: name.into(),
-        description: vec![1; bytes].into(),
-    };
+    let description = |bytes: usize| WorkerDescription { description: vec![1; bytes].into() };
     let status = |id: &str, state| WorkerTaskStatus {
         id: id.into(),
         state,
@@ -404,8 +401,6 @@ fn session_cases(fixture: &HostileWorkerFixture) -> Vec<(&'static str, Vec<u8>)>
     let then = |more: Vec<u8>| [opened(), more].concat();
     let mut forged = fixture.token.to_vec();
     forged[20] ^= 1;
-    let as_other =
-        WorkerOpen { description: Some(description("victim-of-it", 5)), ..Default::default() };
     let ids = ["theirs", "nobodys", "", "%2F", "../t/theirs", "theirs/", "t\0h", "_rk/t/theirs"];
     let states = [0, 64, 192, 800, 832, 1, -1];
     let mut all = vec![
@@ -414,23 +409,15 @@ fn session_cases(fixture: &HostileWorkerFixture) -> Vec<(&'static str, Vec<u8>)>
         ("a cut token", open(fixture.token.slice(..43))),
         ("no token", open(vec![0; 44].into())),
         ("a long token", open(vec![1; 500_000].into())),
-        ("another's name", encode_message(Says::Open(as_other))),
         ("a heartbeat first", encode_message(Says::Heartbeat(WorkerHeartbeat {}))),
         ("a report first", report(vec![status("theirs", 512)])),
-        ("a description first", encode_message(Says::Describe(description("x", 1)))),
+        ("a description first", encode_message(Says::Describe(description(1)))),
         ("opened twice", then(opened())),
         ("nothing sent", then(framed(&[]))),
         ("others' tasks", then(report(ids.iter().map(|id| status(id, 512)).collect()))),
         ("too many statuses", then(report(vec![status("theirs", 512); 101]))),
         ("too long an id", then(report(vec![status(&"i".repeat(5000), 512)]))),
-        (
-            "too long a name",
-            then(encode_message(Says::Describe(description(&"n".repeat(5000), 1)))),
-        ),
-        (
-            "too long a description",
-            then(encode_message(Says::Describe(description("x", 65 * 1024)))),
-        ),
+        ("too long a description", then(encode_message(Says::Describe(description(65 * 1024))))),
         ("no message", then(framed(&[0xff; 64]))),
         ("no message at first", framed(&[0xff; 64])),
         ("a frame without an end", frame(0, 1000, &[8; 10])),

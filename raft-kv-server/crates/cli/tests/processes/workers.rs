@@ -90,7 +90,7 @@ impl FirstMember {
 }
 
 fn client(entries: &[String], own: &Credentials) -> WorkerClient {
-    WorkerClient::new(entries.to_vec(), own, "rack7", Bytes::from_static(b"linux")).unwrap()
+    WorkerClient::new(entries.to_vec(), own, Bytes::from_static(b"linux")).unwrap()
 }
 
 fn status(state: TaskState) -> TaskStatus {
@@ -236,7 +236,7 @@ async fn tasks_of_a_failed_node_are_orphaned() {
     let mut worker = client(&[first.entry()], &own);
     process_until("its task", &mut worker, |worker| worker.tasks().len() == 1).await;
     is(WorkerState::Ready).await;
-    assert_eq!(first.orch.worker(node).await.unwrap().unwrap().name, "rack7");
+    assert_eq!(first.orch.worker(node).await.unwrap().unwrap().name, "w", "as it has enrolled");
     drop(worker);
     is(WorkerState::Down).await;
     let state = async || first.orch.task("a").await.unwrap().unwrap().status.state;

@@ -197,7 +197,7 @@ type IssuedCertificate struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The new certificate, and those to present with it.
 	Chain [][]byte `protobuf:"bytes,1,rep,name=chain,proto3" json:"chain,omitempty"`
-	// The roots to trust from now on.
+	// The CAs to trust from now on, as in ClusterTrust.
 	Roots         [][]byte `protobuf:"bytes,2,rep,name=roots,proto3" json:"roots,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -294,7 +294,8 @@ func (x *WatchTrustRequest) GetEndpoints() []string {
 
 type ClusterTrust struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The roots to trust from now on, in DER form.
+	// The CAs to trust from now on, in DER form. Each is its signing certificate, followed by its self-signed root if that is
+	// another certificate. Trust only the signing certificates: a company's root also certifies the CAs of other clusters.
 	Roots [][]byte `protobuf:"bytes,1,rep,name=roots,proto3" json:"roots,omitempty"`
 	// The SHA-256 digest of the root that issues certificates now. Renew a certificate of another root at once.
 	Issuing []byte `protobuf:"bytes,2,opt,name=issuing,proto3" json:"issuing,omitempty"`

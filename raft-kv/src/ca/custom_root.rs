@@ -62,7 +62,7 @@ pub(crate) fn authority_of_custom_root(
     pki::check_custom_root(own, SystemTime::now())?;
     let signing: &Bytes = own.via.first().unwrap_or(&own.root);
     Ok(CertificateAuthority {
-        digest: pki::RootDigest::of(&own.root),
+        digest: pki::RootDigest::of(signing),
         signer: pki::key_digest_of(signing)?,
         root: own.root.clone(),
         via: own.via.clone(),

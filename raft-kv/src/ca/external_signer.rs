@@ -123,7 +123,7 @@ impl Signer {
             ("kind", quoted("leaf")),
             ("csr_pem", quoted(&pem("CERTIFICATE REQUEST", wanted.request))),
             ("public_key_pem", quoted(&pem("PUBLIC KEY", public_key))),
-            ("issuer_pem", quoted(&pem("CERTIFICATE", signing_of(authority)))),
+            ("issuer_pem", quoted(&pem("CERTIFICATE", authority.signing_certificate()))),
             ("subject", object(&fields)),
             ("hosts", format!("[{}]", names.join(","))),
             ("subject_alt_names", quoted(&alternative.join(","))),
@@ -160,7 +160,7 @@ impl Signer {
             ("kind", quoted("cross")),
             ("csr_pem", quoted(&pem("CERTIFICATE REQUEST", request))),
             ("certificate_pem", quoted(&pem("CERTIFICATE", other))),
-            ("issuer_pem", quoted(&pem("CERTIFICATE", signing_of(in_force)))),
+            ("issuer_pem", quoted(&pem("CERTIFICATE", in_force.signing_certificate()))),
             ("not_before", to_seconds(from).to_string()),
             ("not_after", to_seconds(until).to_string()),
         ]);
@@ -198,10 +198,6 @@ impl Drop for CancelOnDrop {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
-}
-
-fn signing_of(authority: &CertificateAuthority) -> &[u8] {
-    authority.via.first().unwrap_or(&authority.root)
 }
 
 /// The subject with the field names of `openssl`, in the order of the cluster's own certificates.

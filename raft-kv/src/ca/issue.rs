@@ -152,8 +152,9 @@ fn record_of(
     })
 }
 
+/// The certificates of all trusted CAs, as nodes store them.
 pub(crate) fn roots_of(trusted: &TrustState) -> Vec<Bytes> {
-    trusted.roots.iter().map(|authority| authority.root.clone()).collect()
+    trusted.roots.iter().flat_map(CertificateAuthority::published).collect()
 }
 
 /// The signing key of `authority`, if it is stored in the cluster.
@@ -162,7 +163,7 @@ pub(crate) fn root_key(
     keyring: &pki::Keyring,
 ) -> Result<Option<RootKey>, Rejection> {
     let Some(key) = &authority.key else { return Ok(None) };
-    let cert = authority.via.first().unwrap_or(&authority.root);
+    let cert = authority.signing_certificate();
     RootKey::from_parts(cert, &keyring.open(CA_KEY, key)?).map(Some)
 }
 

@@ -22,7 +22,7 @@ use tokio::time::Instant;
 
 use super::awaited_nodes::AwaitedNodes;
 use super::external_signer::Signer;
-use super::issue::{Ca, CertificateSpec, LeafSigner};
+use super::issue::{Ca, CertificateSpec, LeafSigner, roots_of};
 use super::readmit::ReadmissionToken;
 use crate::limits::{MAX_NODE_ERROR_BYTES, MAX_VERIFIED_NODES_PER_CHANGE};
 use crate::member::clock::now_seconds;
@@ -254,13 +254,12 @@ impl MemberRenewer {
     fn update_roots(&self, trusted: &TrustState) -> Result<(), Error> {
         let now = now_seconds();
         let old = self.ca.member.trust.credentials();
-        let der =
-            |roots: &[CertificateAuthority]| roots.iter().map(|root| root.root.to_vec()).collect();
+        let replaced = trusted.replaced.iter().map(CertificateAuthority::signing_certificate);
         let revoked_keys = trusted.revoked_keys.iter().filter(|(_, until)| *until > now);
         let credentials = Credentials {
-            roots: der(&trusted.roots),
+            roots: roots_of(trusted).iter().map(|cert| cert.to_vec()).collect(),
             revoked_keys: revoked_keys.map(|(key, _)| *key).collect(),
-            replaced_roots: der(&trusted.replaced),
+            replaced_roots: replaced.map(|cert| cert.to_vec()).collect(),
             ..old.clone()
         };
         if old == credentials {
@@ -526,12 +525,14 @@ fn is_valid_now(credentials: &Credentials) -> bool {
 /// the trusted roots in the files. The member's own chain leads to every replaced root, unless the
 /// key was stolen.
 pub(crate) fn replaced_roots(known: &TrustState, own: &Credentials) -> Vec<Vec<u8>> {
-    let roots = known.roots.iter().chain(&known.replaced).map(|root| root.root.to_vec());
-    let is_accepted = |root: &Vec<u8>| {
-        let only = Credentials { roots: vec![root.clone()], ..Credentials::default() };
+    let was_not_stolen = |authority: &&CertificateAuthority| {
+        let only = Credentials { roots: vec![authority.root.to_vec()], ..Credentials::default() };
         check_chain(&only, &own.chain, false).is_ok()
     };
-    roots.filter(|root| !own.roots.contains(root) && is_accepted(root)).collect()
+
+    let accepted = known.roots.iter().chain(&known.replaced).filter(was_not_stolen);
+    let signing = accepted.map(|authority| authority.signing_certificate().to_vec());
+    signing.filter(|cert| !own.roots.contains(cert)).collect()
 }
 
 /// Issues a new certificate for the key that a member has already, without recording it in the log.

@@ -54,6 +54,24 @@ fn check_keys_are_new(trusted: &TrustState, authority: &CertificateAuthority) ->
     Ok(())
 }
 
+/// Whether the new CA must not issue certificates yet, because nodes are still learning of it.
+///
+/// Normally they need not know it in advance, because the active signing CA has cross-signed it. If
+/// it has not, a node that reconnects before the news has reached it would no longer trust any
+/// member. So the first half of the time until the deadline is for the news, and the second half for
+/// the renewals. After a key compromise there is no time for that.
+fn is_announcing(trusted: &TrustState, now: SystemTime) -> bool {
+    let Some(rotation) = trusted.rotation.as_ref().filter(|it| !it.stolen && !it.aborting) else {
+        return false;
+    };
+    let next = trusted.roots.iter().find(|root| root.digest == rotation.target);
+    let is_cross_signed =
+        next.is_some_and(|next| pki::is_cross_signed_by(next, trusted.active_root()));
+
+    let time_allowed = rotation.deadline.duration_since(rotation.started).unwrap_or_default();
+    !is_cross_signed && now < rotation.started + time_allowed / 2
+}
+
 impl Ca {
     /// Starts a CA rotation, to the root `new` or to a generated one. `deadline` is in seconds; 0
     /// selects the default.
@@ -170,7 +188,7 @@ impl Ca {
         let authority = authority_of_custom_root(&own, &self.member.keyring)?;
         check_keys_are_new(trusted, &authority)?;
 
-        let signing = authority.via.first().unwrap_or(&authority.root);
+        let signing = authority.signing_certificate();
         let cross = match (&own.cross, root_key(&authority, &self.member.keyring)?) {
             (Some(cross), _) => pki::check_cross_certificate(
                 cross,
@@ -236,8 +254,8 @@ impl Ca {
         // After a key compromise, the state machine would settle as soon as a quorum has new
         // certificates, and exclude the rest. So until the deadline, the leader waits for the nodes
         // that are connected.
-        let rotation = self.member.read(raft_kv_store::read::trusted)?.rotation;
-        match rotation.filter(|it| it.stolen && SystemTime::now() < it.deadline) {
+        let trusted = self.member.read(raft_kv_store::read::trusted)?;
+        match trusted.rotation.as_ref().filter(|it| it.stolen && SystemTime::now() < it.deadline) {
             Some(rotation) if awaited.as_ref().is_some_and(|it| it.rotation == rotation.id) => {}
             Some(rotation) => *awaited = Some(AwaitedNodes::find(&self.member, rotation.id).await?),
             None => *awaited = None,
@@ -253,6 +271,7 @@ impl Ca {
                 );
                 Ok(())
             }
+            RotationAction::Reissue { .. } if is_announcing(&trusted, SystemTime::now()) => Ok(()),
             RotationAction::Reissue { id, .. } => {
                 self.propose_trust(TrustChange::Reissue { id }).await
             }

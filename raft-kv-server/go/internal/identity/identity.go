@@ -29,6 +29,7 @@ type Identity struct {
 	Key *ecdsa.PrivateKey
 	// Chain begins with the node's own certificate.
 	Chain []*x509.Certificate
+	// Roots lists each trusted CA from its signing certificate up to its self-signed root.
 	Roots []*x509.Certificate
 }
 
@@ -91,10 +92,24 @@ func (id *Identity) RenewalTime() time.Time {
 	return from.Add(time.Duration(float64(until.Sub(from)) * (0.5 + 0.3*rand.Float64())))
 }
 
-// IsIssuedBy reports whether the newest root that the certificate leads to has this SHA-256 digest.
+// signingCertificates returns the certificates that the node trusts: the first one of each CA. The
+// others are there for third-party clients. A company's root must not be trusted, because it also
+// certifies the CAs of other clusters.
+func (id *Identity) signingCertificates() (signing []*x509.Certificate) {
+	beginsCA := true
+	for _, certificate := range id.Roots {
+		if beginsCA {
+			signing = append(signing, certificate)
+		}
+		beginsCA = bytes.Equal(certificate.RawSubject, certificate.RawIssuer)
+	}
+	return signing
+}
+
+// IsIssuedBy reports whether the newest CA that the certificate leads to has this SHA-256 digest.
 // During a rotation, it leads to older ones as well.
 func (id *Identity) IsIssuedBy(digest []byte) bool {
-	for _, root := range slices.Backward(id.Roots) {
+	for _, root := range slices.Backward(id.signingCertificates()) {
 		options := x509.VerifyOptions{
 			Roots:         pool(root),
 			Intermediates: pool(id.Chain[1:]...),
@@ -122,7 +137,7 @@ func (id *Identity) ReadmissionTLS() *tls.Config { return newTLS(enrollmentName,
 
 // verify accepts the members of the node's cluster, and of one that was restored from it.
 func (id *Identity) verify(chain []*x509.Certificate) error {
-	if err := verifyMember(chain, id.Roots...); err != nil {
+	if err := verifyMember(chain, id.signingCertificates()...); err != nil {
 		return err
 	}
 

@@ -98,7 +98,7 @@ impl TlsCredentials {
         };
         let host_keys = hosts.into_iter().map(with_host).collect();
         let mut with_roots = chain.clone();
-        with_roots.extend(certificates(&credentials.roots));
+        with_roots.extend(certificates(&credentials.signing_certificates()));
         Ok(Self {
             identity,
             verifier,
@@ -166,10 +166,11 @@ impl ChainVerifier {
     pub(crate) fn new(credentials: &Credentials) -> Result<Self, Rejection> {
         // Replaced roots are not trusted: a certificate must also have the key in its node's
         // record. That is compared after the handshake, as for all certificates.
-        let roots = [&credentials.roots[..], &credentials.replaced_roots].concat();
+        let trusted = credentials.signing_certificates();
+        let roots = [&trusted[..], &credentials.replaced_roots].concat();
         let (clients, servers) = verifiers(&root_store(&roots)?)?;
         let mut single = Vec::new();
-        for root in credentials.roots.iter().filter(|_| credentials.roots.len() > 1) {
+        for root in trusted.iter().filter(|_| trusted.len() > 1) {
             let (clients, _) = verifiers(&root_store(std::slice::from_ref(root))?)?;
             single.push((RootDigest::of(root), clients));
         }
@@ -180,6 +181,11 @@ impl ChainVerifier {
             revoked_keys: credentials.revoked_keys.clone(),
             verified: Mutex::default(),
         })
+    }
+
+    /// Whether more than one CA is trusted, as during a rotation.
+    pub(crate) fn trusts_several(&self) -> bool {
+        !self.single.is_empty()
     }
 
     /// Removes certificates of revoked keys from a chain. A root with such a key was introduced and
@@ -271,7 +277,7 @@ impl ChainVerifier {
 pub fn direct_root_of(credentials: &Credentials) -> Result<Option<RootDigest>, Rejection> {
     let chain = certificates(&credentials.chain);
     let Some((leaf, others)) = chain.split_first() else { return Ok(None) };
-    for root in credentials.roots.iter().rev() {
+    for root in credentials.signing_certificates().iter().rev() {
         let (clients, _) = verifiers(&root_store(std::slice::from_ref(root))?)?;
         if clients.verify_client_cert(leaf, others, UnixTime::now()).is_ok() {
             return Ok(Some(RootDigest::of(root)));

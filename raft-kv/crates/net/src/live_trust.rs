@@ -256,7 +256,7 @@ impl LiveTrust {
             self.note_new_key(node, key);
         }
         let trust = self.current();
-        if trust.credentials.roots.len() < 2
+        if !trust.verifier.trusts_several()
             || record.is_some_and(|it| it.key == key && it.verified == Some(it.issuer))
         {
             return;

@@ -45,7 +45,7 @@ impl RenewalStatus {
             renewed,
             expires,
             root,
-            roots: credentials.roots.len(),
+            roots: credentials.signing_certificates().len(),
             failed: None,
             managers: Vec::new(),
         })

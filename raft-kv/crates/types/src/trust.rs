@@ -146,7 +146,7 @@ impl From<&str> for SecretString {
 /// A root certificate and the key that issues certificates under it.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct CertificateAuthority {
-    /// The digest of the root.
+    /// The digest of the [signing certificate](Self::signing_certificate), which identifies this CA.
     pub digest: RootDigest,
     /// The digest of the key that signs certificates: that of the root, or of the first certificate
     /// in `via`.
@@ -167,6 +167,22 @@ pub struct CertificateAuthority {
     pub cross: Option<Bytes>,
 }
 wire_struct!(CertificateAuthority { digest, signer, root, via, key, cross });
+
+impl CertificateAuthority {
+    /// The certificate that signs the certificates of nodes: the first intermediate, or else the root.
+    ///
+    /// Nodes and tokens trust this certificate rather than the root, because a company's root also
+    /// certifies the CAs of other clusters.
+    pub fn signing_certificate(&self) -> &Bytes {
+        self.via.first().unwrap_or(&self.root)
+    }
+
+    /// What nodes store of this CA: the signing certificate, followed by the root if that is another
+    /// certificate. The root is only there for third-party clients that read the same file.
+    pub fn published(&self) -> Vec<Bytes> {
+        self.via.first().into_iter().chain([&self.root]).cloned().collect()
+    }
+}
 
 /// The phase of a root rotation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -883,9 +899,10 @@ wire_struct!(ManagerAddress { member_addr, client_addr });
 pub struct CaStatus {
     /// The trust revision, which increases with every change of the trusted roots.
     pub trust_revision: u64,
-    /// The trusted roots in DER form, starting with the active one.
-    pub roots: Vec<Bytes>,
-    /// The digests of the roots, in the same order.
+    /// The trusted CAs, starting with the active one. Each is its signing certificate in DER form,
+    /// followed by its root if that is another certificate.
+    pub roots: Vec<Vec<Bytes>>,
+    /// The digests of their signing certificates, in the same order.
     pub digests: Vec<RootDigest>,
     /// The digests of replaced roots. Nodes that have no newer certificate can still use those that
     /// these roots issued.

@@ -8,7 +8,6 @@ use raft_kv_types::error::Error;
 use raft_kv_types::time::from_seconds;
 use raft_kv_types::{CaRequest, CaResponse, CaRotation, CaStatus, TrustState};
 
-use crate::ca::issue::roots_of;
 use crate::member::clock::now_seconds;
 use crate::service::access::origin::RequestOrigin;
 use crate::service::context::{Service, needs_connection};
@@ -110,7 +109,7 @@ pub(crate) fn status_without_nodes(
     Ok(CaStatus {
         trust_revision: trusted.trust_revision,
         backup_root: None,
-        roots: roots_of(&trusted),
+        roots: trusted.roots.iter().map(|authority| authority.published()).collect(),
         digests: trusted.roots.iter().map(|root| root.digest).collect(),
         replaced: trusted.replaced.iter().map(|root| root.digest).collect(),
         expires: pki::latest_leaf_expiry(trusted.active_root())?,

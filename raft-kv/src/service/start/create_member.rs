@@ -68,7 +68,7 @@ impl NewCluster {
         let authority = initial_authority(config, cluster, &keyring)?;
 
         let external = config.external_signer.as_ref().map(Signer::new).transpose()?;
-        let roots = [authority.root.clone()];
+        let roots = authority.published();
         let signer = LeafSigner {
             keyring: &keyring,
             external: external.as_ref(),

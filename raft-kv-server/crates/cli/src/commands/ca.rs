@@ -32,7 +32,7 @@ pub async fn run(args: &CaArgs, output: &mut Output) -> Result<(), Failure> {
         }
         CaCommand::Show => {
             let status = client.ca_status().await?;
-            output.print_data(|| roots_json(&status), || pem(&status.roots))
+            output.print_data(|| roots_json(&status), || pem(&status.roots.concat()))
         }
     }
 }
@@ -90,7 +90,7 @@ fn pem(roots: &[Bytes]) -> String {
 }
 
 fn roots_json(status: &CaStatus) -> CaJson<'_> {
-    let roots = status.roots.chunks(1).zip(&status.digests);
+    let roots = status.roots.iter().zip(&status.digests);
     let roots = roots.map(|(root, &digest)| CaJson::Root { digest, pem: pem(root) }).collect();
     CaJson::Roots { trust_revision: status.trust_revision, external: status.external, roots }
 }

@@ -464,7 +464,7 @@ mod tests {
         (pending.error, pending.expires) = ("no key".into(), Some(from_seconds(1_767_225_600)));
         CaStatus {
             trust_revision: 4,
-            roots: vec![Bytes::from_static(b"a"), Bytes::from_static(b"b")],
+            roots: vec![vec![Bytes::from_static(b"a")], vec![Bytes::from_static(b"b")]],
             digests: vec![old, new],
             expires: from_seconds(2_082_585_600),
             rotation: Some(rotation),

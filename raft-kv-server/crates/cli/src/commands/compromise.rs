@@ -59,7 +59,7 @@ pub(super) async fn run(
     let purge = purge.has_custom_root(root.is_some()).deadline_seconds(seconds);
 
     let before = client.ca_status().await?;
-    if root.as_ref().is_some_and(|root| before.roots.contains(&root.root)) {
+    if root.as_ref().is_some_and(|root| before.roots.concat().contains(&root.root)) {
         return Err(root_is_known());
     }
 

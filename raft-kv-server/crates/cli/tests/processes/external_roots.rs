@@ -89,13 +89,12 @@ fn cluster_with_custom_root_and_internal_key() {
     check_tls_handshake(&one, &root);
     check_tls_handshake(&two, &root);
     let shown = status(&one).unwrap();
-    let own = read_custom_root(&root.folder.join("root.pem"), None, None).unwrap();
+    let chain = read_custom_root(&root.folder.join("chain.pem"), None, None).unwrap();
     assert_eq!(
         (shown.digests.as_slice(), shown.external),
-        (&[RootDigest::of(&own.root)][..], false)
+        (&[RootDigest::of(&chain.via[0])][..], false)
     );
     // The intermediate expires before the root.
-    let chain = read_custom_root(&root.folder.join("chain.pem"), None, None).unwrap();
     let expires = certificate_validity(&chain.via[0]).unwrap().1;
     assert_eq!(shown.expires, expires);
     let metric = format!("raft_kv_ca_expiry_timestamp_seconds {}\n", to_seconds(expires));
@@ -159,7 +158,7 @@ fn cluster_with_external_key_changes_its_root() {
     let other = custom_root(folder.path(), "other");
     let (chain, key) = (other.folder.join("chain.pem"), other.folder.join("signing.key"));
     let mine = read_custom_root(&chain, Some(&key), None).unwrap();
-    let digest = RootDigest::of(&mine.root);
+    let digest = RootDigest::of(&mine.via[0]);
     trust(&two, rotate(Some(mine.clone()))).unwrap();
     wait_until_settled(&one, &two, |it| it.digests == [digest]);
     check_tls_handshake(&one, &other);
@@ -271,6 +270,20 @@ fn member_serves_without_its_signer() {
 #[test]
 #[ignore = "needs openssl"]
 fn members_renew_after_a_change_to_an_external_key() {
+    rotate_to_an_external_key("signing");
+}
+
+/// Nodes do not trust the company's root, so this cross certificate is useless to them.
+#[test]
+#[ignore = "needs openssl"]
+fn members_learn_of_a_ca_that_only_the_companys_root_has_cross_signed() {
+    let took = rotate_to_an_external_key("root");
+    assert!(took >= Duration::from_secs(1), "the nodes had no time to learn of the new CA");
+}
+
+/// Rotates to a CA that the old certificate called `certifier` has cross-signed. Returns the time
+/// that the rotation has taken.
+fn rotate_to_an_external_key(certifier: &str) -> Duration {
     let folder = tempfile::tempdir().unwrap();
     let (old, new) = (custom_root(folder.path(), "old"), custom_root(folder.path(), "new"));
     let file = |name: &str| old.file(name);
@@ -279,14 +292,15 @@ fn members_renew_after_a_change_to_an_external_key() {
     let one = Member::start(&new.with_signer(&["start"]), &data_dir).unwrap();
     let two = one.add_member_with("two", folder.path(), &new.with_signer(&[]));
 
-    // The new signing key, certified manually by the active one.
+    // The new signing key, certified manually by the old CA.
+    let [cert, key] = ["pem", "key"].map(|kind| file(&format!("{certifier}.{kind}")));
     std::fs::write(new.folder.join("cross.conf"), "basicConstraints=critical,CA:true,pathlen:0\n")
         .unwrap();
     let cross = |days: &str| {
         let path = new.folder.join(format!("cross-{days}.pem"));
         let made = Command::new("openssl")
-            .args(["x509", "-req", "-in", &new.file("signing.csr"), "-CA", &file("signing.pem")])
-            .args(["-CAkey", &file("signing.key"), "-sha256", "-days", days])
+            .args(["x509", "-req", "-in", &new.file("signing.csr"), "-CA", &cert])
+            .args(["-CAkey", &key, "-sha256", "-days", days])
             .args(["-extfile", &new.file("cross.conf"), "-out", path_str(&path)])
             .output()
             .unwrap();
@@ -299,7 +313,8 @@ fn members_renew_after_a_change_to_an_external_key() {
     let refused = trust(&one, rotate(read(&cross("367")))).unwrap_err();
     assert!(refused.contains("valid for too long"), "{refused}");
     let cross = cross("90");
-    let digest = RootDigest::of(&read(&cross).root);
+    let digest = RootDigest::of(&read(&cross).via[0]);
+    let began = Instant::now();
     let rotate = ["ca", "rotate", "--yes", "--detach", "--deadline", "5s"];
     one.cli(
         &[&rotate[..], &["--ca-cert", path_str(&chain), "--cross-cert", path_str(&cross)]].concat(),
@@ -312,4 +327,6 @@ fn members_renew_after_a_change_to_an_external_key() {
     );
     check_tls_handshake(&one, &new);
     check_tls_handshake(&two, &new);
+    two.cli(&["put", "k", "v"]).json();
+    began.elapsed()
 }

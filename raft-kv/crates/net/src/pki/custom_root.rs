@@ -161,6 +161,10 @@ pub fn check_custom_root(own: &CustomRoot, now: SystemTime) -> Result<(), Reject
                  first, then each issuer, and the root last"
             ));
         }
+        // Nodes would take such a certificate for a root, and trust the certificate after it too.
+        if cert.subject().as_raw() == issuer.subject().as_raw() {
+            return bad(format!("{name} has the same subject as {above}; give it another CN"));
+        }
         check_signature(cert, issuer, name)?;
     }
     let (name, root) = parsed.last().expect("never empty");
@@ -394,6 +398,19 @@ pub fn check_cross_certificate(
         whole.extend_from_slice(&earlier);
     }
     Ok(whole.into())
+}
+
+/// Whether nodes that trust only the signing certificate of `active` accept the certificates of
+/// `next`. They do not if the cross certificate of `next` was issued by another CA of the company,
+/// such as its root.
+pub fn is_cross_signed_by(next: &CertificateAuthority, active: &CertificateAuthority) -> bool {
+    let cross = next.cross.as_deref().and_then(|chain| X509Certificate::from_der(chain).ok());
+    let signing = X509Certificate::from_der(active.signing_certificate()).ok();
+
+    // The signature was checked when the rotation began.
+    cross.zip(signing).is_some_and(|((_, cross), (_, signing))| {
+        cross.issuer().as_raw() == signing.subject().as_raw()
+    })
 }
 
 /// The cross certificates of a CA that are valid at `now`, the newest first.

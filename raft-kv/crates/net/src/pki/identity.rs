@@ -97,6 +97,11 @@ pub fn common_name_of(cert_der: &[u8]) -> Option<String> {
     is_valid.then(|| name.to_owned())
 }
 
+fn is_self_issued(cert_der: &[u8]) -> bool {
+    X509Certificate::from_der(cert_der)
+        .is_ok_and(|(_, cert)| cert.subject().as_raw() == cert.issuer().as_raw())
+}
+
 fn hex_id(text: &str, field: &str) -> Result<u64, Rejection> {
     let plain = |c: char| c.is_ascii_digit() || ('a'..='f').contains(&c);
     match u64::from_str_radix(text, 16) {
@@ -114,7 +119,8 @@ pub struct Credentials {
     pub chain: Vec<Vec<u8>>,
     /// The private key of the leaf, PKCS #8.
     pub key: Vec<u8>,
-    /// The trusted roots: one, or several during a root rotation.
+    /// The certificates of the trusted CAs: one CA, or several during a rotation. Not all of these
+    /// certificates are trusted; see [`signing_certificates`](Self::signing_certificates).
     pub roots: Vec<Vec<u8>>,
     /// Revoked CA keys. They must not be part of any chain. They are not stored in the files,
     /// because connected nodes learn them from the cluster.
@@ -159,6 +165,16 @@ impl Credentials {
             Some(leaf) => Identity::from_cert(leaf),
             None => bad("there is no certificate"),
         }
+    }
+
+    /// The certificates in [`roots`](Self::roots) that this node trusts.
+    ///
+    /// `roots` lists each CA from its signing certificate up to its self-signed root. Only the first
+    /// certificate of each CA is trusted, because a company's root also certifies the CAs of other
+    /// clusters. A root is therefore trusted only if it signs the certificates of nodes itself.
+    pub fn signing_certificates(&self) -> Vec<Vec<u8>> {
+        let authorities = self.roots.split_inclusive(|cert| is_self_issued(cert));
+        authorities.map(|certificates| certificates[0].clone()).collect()
     }
 
     /// Splits the chain of a member before the leaves with its addresses and host names.

@@ -23,8 +23,8 @@ use std::time::{Duration, SystemTime};
 pub use backup_key::{BACKUP_CHECK_BYTES, BACKUP_SALT_BYTES, BackupCipher, BackupKey};
 pub use custom_root::{
     MIN_INTERMEDIATE_VALIDITY, MIN_ROOT_VALIDITY, ca_key_digests, certificates_above_leaf,
-    check_cross_certificate, check_custom_root, custom_root_from_pem, latest_leaf_expiry,
-    split_certificates,
+    check_cross_certificate, check_custom_root, custom_root_from_pem, is_cross_signed_by,
+    latest_leaf_expiry, split_certificates,
 };
 pub use identity::{Credentials, Identity, PemFiles, client_name_of, common_name_of};
 pub use keyring::{DataKeyCipher, Keyring, UnlockKey};

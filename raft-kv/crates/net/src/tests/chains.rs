@@ -106,6 +106,36 @@ fn a_chain_is_accepted_with_either_root() {
     }
 }
 
+#[test]
+fn a_node_trusts_its_signing_ca_but_no_other_ca_of_the_company() {
+    let company_key = KeyPair::generate().unwrap();
+    let company = params("company", BasicConstraints::Unconstrained, 3650);
+    let root = Bytes::copy_from_slice(company.self_signed(&company_key).unwrap().der());
+    let intermediate = |name| {
+        let key = KeyPair::generate().unwrap();
+        let issuer = Issuer::from_params(&company, &company_key);
+        let cert = params(name, BasicConstraints::Unconstrained, 400).signed_by(&key, &issuer);
+        let cert = Bytes::copy_from_slice(cert.unwrap().der());
+        let signs = RootKey::from_parts(&cert, key.serialized_der()).unwrap();
+        let (root, via) = (root.clone(), vec![cert]);
+        CustomCa {
+            authority: raft_kv_types::CertificateAuthority { root, via, ..Default::default() },
+            signs,
+        }
+    };
+    let (production, staging) = (intermediate("production"), intermediate("staging"));
+    let chain_of = |ca: &CustomCa| vec![leaf(ca, Role::Manager), ca.signs.cert_der().to_vec()];
+
+    // During a rotation, the file lists two CAs.
+    let next = custom_ca("next", 1, &rcgen::PKCS_ECDSA_P256_SHA256);
+    let roots = [production.authority.published(), next.authority.published()].concat();
+    let node = Credentials::new(&NodeKey::generate(), &[] as &[Bytes], &roots);
+
+    check_chain(&node, &chain_of(&production), true).unwrap();
+    check_chain(&node, &chain_of(&next), true).unwrap();
+    check_chain(&node, &chain_of(&staging), true).unwrap_err();
+}
+
 /// The cluster's own CA after some rotations, with all roots that it has had, the oldest first.
 fn rotated(rotations: usize) -> (CustomCa, Vec<Vec<u8>>) {
     let now = SystemTime::now();

@@ -20,6 +20,7 @@ use tokio::task::JoinHandle;
 
 use crate::bind::bind_udp;
 use crate::bulk::BulkConn;
+use crate::congestion::CongestionControl;
 use crate::connections::{
     CLOSE_BUSY, CLOSE_DONE, ConnectionInfo, ConnectionRegistry, ConnectionShares, ConnectionSlots,
     PeerConn, RegisteredConnection, register, turn_away,
@@ -348,6 +349,7 @@ fn transport(idle: Duration) -> TransportConfig {
     acks.ack_eliciting_threshold(VarInt::from_u32(limits::PACKETS_PER_ACK - 1));
     transport
         .ack_frequency_config(Some(acks))
+        .congestion_controller_factory(Arc::new(CongestionControl))
         .max_idle_timeout(Some(idle))
         .initial_rtt(limits::INITIAL_ROUND_TRIP)
         .stream_receive_window(VarInt::from_u32(limits::STREAM_WINDOW_BYTES))

@@ -9,7 +9,7 @@
 //! | `tls`, `chain_verifier`, `client_certificate` | the verification of peers |
 //! | `admission` | which verified peers are admitted, and to what |
 //! | `https`, `etcd_client_tls`, `public_https` | TLS over TCP |
-//! | `bind`, `endpoint`, `connections`, `handshakes`, `frame` | the socket, its connections, and frames on streams |
+//! | `bind`, `endpoint`, `connections`, `handshakes`, `congestion`, `frame` | the socket, its connections, and frames on streams |
 //! | `dial`, `connect_first`, `request` | outgoing connections and incoming requests |
 //! | `peers`, `outbox`, `peer_addresses`, `peer_traffic`, `process_probe` | frames between members |
 //! | `bulk`, `transfer_progress` | the transfer of snapshots |
@@ -36,6 +36,7 @@ mod bulk;
 mod chain_verifier;
 mod client_certificate;
 mod client_policy;
+mod congestion;
 mod connect_first;
 mod connections;
 mod credential_files;

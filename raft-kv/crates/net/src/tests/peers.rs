@@ -387,3 +387,28 @@ fn only_connections_for_raft_messages_use_their_runtime() {
     });
     peers.shutdown_background();
 }
+
+#[test]
+fn a_peer_that_starts_late_is_not_mistaken_for_a_congested_link() {
+    run(async {
+        let ours = TestCa::new(CLUSTER);
+        let dialer = ours.manager(1);
+        let silent = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let listen = silent.local_addr().unwrap();
+
+        let start_late = async {
+            // The first packet of the handshake is lost, and so are its first repetitions.
+            for _ in 0..4 {
+                silent.recv(&mut [0; 2048]).await.unwrap();
+            }
+            drop(silent);
+            bind_again(listen, &ours.node(2, Role::Manager)).await
+        };
+        let addr = listen.to_string();
+        let connecting = dialer.dial(ConnectionPurpose::Peer, &addr, None);
+        let (connection, _peer) = tokio::join!(connecting, start_late);
+
+        let congestion = connection.unwrap().quic.congestion_state();
+        assert_eq!(congestion.metrics().ssthresh, Some(u64::MAX), "slow start has ended");
+    });
+}

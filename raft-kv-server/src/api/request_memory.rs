@@ -195,7 +195,7 @@ impl RequestMemory {
             }
             // The rest is for new requests.
             if !held.share.resize_within(needed, |free| free - free / 8) {
-                return if held.budget.complete.is_used_by(held.caller) {
+                return if held.budget.complete.used_by(held.caller) > 0 {
                     Room::Soon
                 } else {
                     Room::None

@@ -25,6 +25,19 @@ fn bad<T>(why: impl Into<String>) -> Result<T, Error> {
     Err(Rejection::CertificateRejected { why: why.into() }.into())
 }
 
+/// Rejects a name that could be the ID of another node. An operator who gave that name to a command
+/// would hit the other node.
+fn check_is_no_id(name: &str) -> Result<(), Rejection> {
+    // Commands accept an ID without its leading zeros. Docker's host names have twelve digits.
+    const MAX_HEX_DIGITS: usize = 12;
+
+    if name.len() > MAX_HEX_DIGITS && name.parse::<NodeId>().is_ok() {
+        let why = "it looks like the ID of a node; add a prefix, such as `worker-`";
+        return Err(Rejection::invalid("name", why));
+    }
+    Ok(())
+}
+
 impl Ca {
     /// Issues the first certificate of a client or worker, for a token of that role. The cluster
     /// token enrolls administrators, because its owner could also add a member, which may do
@@ -47,6 +60,7 @@ impl Ca {
             self.check_unlock_proof(from, session, unlock_proof.as_deref())?;
         }
         check_name(&name)?;
+        check_is_no_id(&name)?;
         pki::request_public_key(&request)?;
         let (role, issued_for) = match token.role {
             Role::Manager => (Role::Client, IssuedFor::Administrator),
@@ -163,7 +177,9 @@ impl Ca {
             return Err(Rejection::NodeRemoved.into());
         }
         let Some(record) = record else {
-            return bad("the cluster does not know this node; enroll it again with a new token");
+            return bad(
+                "the cluster does not know this node; enroll it again with `raft-kv enroll`",
+            );
         };
         // The response to an earlier request may have been lost.
         if !record.uses_key(&proven) && record.key != next {

@@ -490,6 +490,11 @@ async fn a_joining_member_admits_no_forged_certificate() {
     }
     dial(&new, &new.trust().credentials(), Client).await.unwrap();
 
+    // An honest node moves on to the next member.
+    let token = leader.client().join_token(Role::Client).await.unwrap();
+    let endpoints = [&new, &leader].map(|node| node.addr().to_owned());
+    crate::enroll(&token, &endpoints, "honest").await.unwrap();
+
     free.store(1 << 40, Ordering::Relaxed);
     support::wait_for_voters(&leader.client(), 2).await;
     end([leader, new]).await;

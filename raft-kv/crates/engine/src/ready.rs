@@ -135,7 +135,6 @@ impl<L: LogView> Engine<L> {
 
         self.forward_retry.leader_changed();
         self.health_reports.clear();
-        self.catch_up = CatchUpTracker::default();
         self.flow_control = FlowControl::default();
         self.lease_calls.leader_changed();
         for reader in std::mem::take(&mut self.deferred_renewals) {

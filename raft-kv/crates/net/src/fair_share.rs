@@ -65,11 +65,6 @@ impl<K: Copy + Eq + Hash> FairBudget<K> {
         self.used.lock().by_caller.get(&caller).copied().unwrap_or(0)
     }
 
-    /// Whether a caller holds any of it.
-    pub fn is_used_by(&self, caller: K) -> bool {
-        self.used.lock().by_caller.contains_key(&caller)
-    }
-
     /// The used part.
     pub fn used(&self) -> usize {
         self.used.lock().total

@@ -318,7 +318,7 @@ impl RejectionWarning {
             && self.warned.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL)
         {
             self.warned = Some(Instant::now());
-            tracing::warn!(%peer, %error, "this member and a peer reject each other's certificates");
+            tracing::warn!(%peer, %error, "a peer rejects this member's certificate, or this member rejects the peer's");
         }
     }
 }

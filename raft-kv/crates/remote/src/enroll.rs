@@ -11,7 +11,7 @@ use raft_kv_net::{read_credentials_in, replace_credentials};
 use raft_kv_types::EnrollRequest;
 #[cfg(doc)]
 use raft_kv_types::error::Rejection;
-use raft_kv_types::error::{Error, StorageFailure};
+use raft_kv_types::error::{Error, NotDone, StorageFailure};
 
 use crate::certificate_response::credentials_from;
 use crate::find_cluster::connect_with_token;
@@ -28,7 +28,7 @@ use crate::renewal_status::RenewalStatus;
 ///
 /// # Errors
 /// [`Rejection::InvalidJoinToken`]; [`Rejection::Invalid`] for an invalid name or the name of a
-/// user; [`NotDone::TooManyJoinFailures`](raft_kv_types::error::NotDone::TooManyJoinFailures).
+/// user; [`NotDone::TooManyJoinFailures`].
 /// After [`Error::Unknown`] one use of the token may have been consumed.
 pub async fn enroll(token: &str, endpoints: &[String], name: &str) -> Result<Credentials, Error> {
     enroll_unlocked(token, None, endpoints, name).await
@@ -55,8 +55,19 @@ pub async fn enroll_unlocked(
             unlock_proof: unlock.map(|key| key.prove(session)),
         })
     };
-    let connecting = connect_with_token(&token, endpoints);
-    credentials_from(send_with_proof(connecting, request, JOIN_TIMEOUT).await?, &key)
+
+    let mut remaining = endpoints.to_vec();
+    loop {
+        let connection = connect_with_token(&token, &remaining).await?;
+        let asked = connection.endpoint().to_owned();
+        remaining.retain(|endpoint| *endpoint != asked);
+
+        match send_with_proof(async { Ok(connection) }, request, JOIN_TIMEOUT).await {
+            // That member is still joining.
+            Err(Error::NotDone(NotDone::NoState)) if !remaining.is_empty() => {}
+            response => return credentials_from(response?, &key),
+        }
+    }
 }
 
 /// Requests a new certificate for a node whose certificate is no longer trusted, with a token of
@@ -67,7 +78,7 @@ pub async fn enroll_unlocked(
 /// [`Rejection::InvalidJoinToken`]; [`Rejection::NodeRemoved`]; [`Rejection::CertificateRejected`]
 /// for a node that is unknown, has a newer certificate, or was excluded by a CA rotation and not
 /// readmitted;
-/// [`NotDone::TooManyJoinFailures`](raft_kv_types::error::NotDone::TooManyJoinFailures). After
+/// [`NotDone::TooManyJoinFailures`]. After
 /// [`Error::Unknown`] the cluster may have recorded a key that is lost.
 pub async fn readmit(
     credentials: &Credentials,

@@ -43,8 +43,9 @@ impl fmt::Display for CatchUpProblem {
         match *self {
             Self::DiskTooSmall { needed, free } => write!(
                 f,
-                "its disk has {} MiB free, but a snapshot needs {} MiB; enlarge the disk or, if all \
-                 other members are healthy, empty its data directory and let it join again",
+                "its disk has {} MiB free, but a snapshot needs {} MiB; enlarge the disk or, if its \
+                 old data takes up the difference and all other members are healthy, empty its \
+                 data directory and let it join again",
                 free / MIB,
                 needed.div_ceil(MIB)
             ),

@@ -87,7 +87,7 @@ pub(crate) async fn join_cluster(
     token: &JoinToken,
     endpoints: &[String],
 ) -> Result<(NodeKey, Joined), StartError> {
-    let endpoints = new.other_endpoints(endpoints);
+    let mut endpoints = new.other_endpoints(endpoints);
     let mut log = WaitLog::new();
     loop {
         match new.ask_to_join(&token.secret, MemberConnection::join(&endpoints, token)).await {
@@ -97,6 +97,9 @@ pub(crate) async fn join_cluster(
             }
             Ok(joined) => return Ok(joined),
         }
+
+        // The first member may be joining itself, or be cut off. An empty list was rejected above.
+        endpoints.rotate_left(1);
         tokio::time::sleep(PAUSE).await;
     }
 }

@@ -325,6 +325,11 @@ pub(crate) async fn wait_for_voters(
     member: &MemberContext,
     timeout: Duration,
 ) -> Result<(), Error> {
+    // This member would know nothing about the cluster until its snapshot has arrived.
+    if !member.has_state() {
+        return Err(Error::NotDone(NotDone::NoState));
+    }
+
     let formed = async {
         while !member.accepts_changes() {
             tokio::time::sleep(PAUSE / 10).await;

@@ -66,6 +66,12 @@ async fn rotate(
     client.ca_rotate(NewRotation::default().root(custom_root).deadline(args.deadline)).await?;
     RotationFollower::after(connect, client, &before).run(!args.detach, output).await?;
 
+    if args.cross_cert.is_some() {
+        output.advise(
+            "unless the old signing certificate has issued the cross certificate, nodes that were \
+             offline during this rotation must join or enroll again with a new token",
+        );
+    }
     if before.backup_root.is_some() {
         let when = if args.detach { "when the rotation has settled" } else { "now" };
         output.advise(&format!(

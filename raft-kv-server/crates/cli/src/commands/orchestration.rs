@@ -508,12 +508,20 @@ impl Names {
     }
 
     /// The subject of one of `alerts` that has the name `given`; otherwise `given` itself.
-    fn id_of(&self, given: &str, alerts: &[Alert]) -> String {
+    fn id_of(&self, given: &str, alerts: &[Alert]) -> Result<String, Failure> {
         let services = self.services.iter().map(|(id, name)| (id.clone(), name));
-        let mut all = services.chain(self.workers.iter().map(|(id, name)| (id.to_string(), name)));
-        let found = all
-            .find(|(id, name)| *name == given && alerts.iter().any(|alert| alert.subject == *id));
-        found.map_or_else(|| given.to_owned(), |(id, _)| id)
+        let all = services.chain(self.workers.iter().map(|(id, name)| (id.to_string(), name)));
+        let has_alert = |id: &String| alerts.iter().any(|alert| alert.subject == *id);
+        let named = all.filter(|(_, name)| *name == given).map(|(id, _)| id);
+        let mut ids: Vec<String> = named.filter(has_alert).collect();
+
+        if ids.len() > 1 {
+            let ids = ids.join(", ");
+            return Err(Failure::usage(format!(
+                "{given:?} is ambiguous; use one of the IDs {ids}"
+            )));
+        }
+        Ok(ids.pop().unwrap_or_else(|| given.to_owned()))
     }
 }
 
@@ -785,7 +793,7 @@ pub async fn alert(args: &AlertArgs, output: &mut Output) -> Result<(), Failure>
             let known = Alerts::new(client.clone(), SystemClock).all().await?;
             let subject = &Names::read(&Orchestrator::new(client.clone(), SystemClock))
                 .await?
-                .id_of(subject, &known);
+                .id_of(subject, &known)?;
             if !known.iter().any(|alert| alert.kind == *cause && alert.subject == *subject) {
                 let why = format!(
                     "no alert {word} is stored for {subject:?}; `raft-kv alert ls` lists all \

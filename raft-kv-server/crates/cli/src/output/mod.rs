@@ -312,9 +312,14 @@ impl MembersStatus {
     pub fn text(&self, member: &Member) -> String {
         let is_leader = Some(member.record.id) == self.leader;
         let mut text = if is_leader { "leader" } else { role_word(member.role) }.to_owned();
+
+        // A new member answers no requests until its snapshot has arrived.
+        let is_heard_by_leader =
+            self.snapshot_for(member).is_some_and(|transfer| transfer.done > 0)
+                || self.problem_of(member).is_some();
         if member.record.is_announced() {
             text.push_str(", not started");
-        } else if self.responds(member) == Some(false) {
+        } else if self.responds(member) == Some(false) && !is_heard_by_leader {
             text.push_str(", not responding");
         }
         if self.problem_of(member).is_some() {

@@ -139,11 +139,8 @@ fn offline_nodes_are_readmitted_after_a_compromise() {
     let mut run = command_on(&dir, &["start"]);
     run.env("RUST_LOG", "warn");
     let mut woken = spawn(run);
-    let parts = [
-        "reject each other's certificates",
-        "root was replaced",
-        "raft-kv start --token-file FILE",
-    ];
+    let parts =
+        ["this member rejects the peer's", "root was replaced", "raft-kv start --token-file FILE"];
     expect_message(&mut woken, &parts);
     drop(woken);
     let token = token_file(folder.path(), &members[0].token());

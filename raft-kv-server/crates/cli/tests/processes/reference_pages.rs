@@ -118,16 +118,23 @@ fn threat_model() {
          [claims](../orchestrate/tasks.md#after-a-restore), once. They can block slots, and get it \
          tasks that the scheduler could have placed on it.\n\n\
          ## With only the root key\n\n\
-         A stolen root key lets an attacker make certificates, but members accept only the keys \
-         that the cluster has recorded. One risk remains. A member that has no leader [accepts \
+         A stolen root key lets an attacker make certificates, but members normally accept only \
+         the keys that the cluster has recorded. Two risks remain.\n\n\
+         First, a member that has no leader [accepts \
          replication](../internals/trust.md#a-member-that-was-offline) from any manager that it \
-         reaches at a recorded address or a `--join` address, because its own records may be out \
-         of date.\n\n\
-         An attacker who has the root key and can also respond at such an address, for example at \
-         the address of a member that is down, can therefore become that member's leader. The \
-         attacker can then rewrite the member's state, including its records of nodes, and \
+         reaches at a recorded address or a `--join` address, because its own records may be \
+         out of date.\n\n\
+         An attacker who has the root key and can also respond at such an address, for example \
+         at the address of a member that is down, can therefore become that member's leader. \
+         The attacker can then rewrite the member's state, including its records of nodes, and \
          thereby read its data and obtain its secrets. To limit this risk, remove members that \
          are permanently down, and keep only current addresses in `--join`.\n\n\
+         The second risk follows a restore. Clients and workers may have renewed their \
+         certificates after the backup, so the cluster accepts any newer certificate of such a \
+         node until the node has used its recorded key or renewed. During that time, the \
+         attacker can pose as the node, unless it is an administrator. For example, the \
+         attacker can read secrets in the name of an orchestrator. After a restore, remove the \
+         nodes that will not return.\n\n\
          ## Counters that a caller can raise\n\n\
          None of them can block others for good.\n\n\
          {}",

@@ -201,7 +201,7 @@ fn invalid_tokens_are_rejected() {
     enroll(&one, &manager, "c", &out).assert_fails(1, &["raft-kv start"]);
     let client = token(&["token", "create", "client", "--uses", "1"]);
     joined(&client).assert_fails(1, &["for the role client"]);
-    for name in ["", "a/b"] {
+    for name in ["", "a/b", "8e21d7a04c96b3f5"] {
         enroll(&one, &client, name, &out).assert_fails(1, &["name"]);
     }
     // Failed attempts do not count as uses.

@@ -24,7 +24,7 @@ use crate::cluster_version::SupportedVersions;
 use crate::flow_control::FlowControl;
 use crate::flush_schedule::{FlushSchedule, LogRetention};
 use crate::forward_retry::ForwardRetry;
-use crate::health::{Health, HealthMeter};
+use crate::health::{DiskSpace, Health, HealthMeter};
 use crate::lease_calls::LeaseCalls;
 use crate::lease_clock::LeaseClock;
 use crate::lease_handover::LeaseHandover;
@@ -92,29 +92,6 @@ pub enum EngineInput<P> {
     ClientThreadsHang(bool),
     /// The process is shutting down.
     Stop,
-}
-
-/// How much free space a member's disk has, compared with its reserve.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum DiskSpace {
-    /// The log may grow beyond its usual limits for a member that catches up from a snapshot.
-    Ample,
-    /// The usual limits apply. This is assumed until the disk has been measured.
-    #[default]
-    Limited,
-    /// The disk is nearly full: the log keeps as little as it can, and a learner is not promoted.
-    Low,
-}
-
-impl DiskSpace {
-    /// The level of a disk with `free` bytes and a reserve of `reserve` bytes, unless it is
-    /// [`Low`](Self::Low).
-    ///
-    /// At twice the reserve, a member begins to give up its history. The extra entries must be gone
-    /// before that, and a third reserve covers the writes between two measurements.
-    pub fn above_reserve(free: u64, reserve: u64) -> Self {
-        if free >= reserve.saturating_mul(3) { Self::Ample } else { Self::Limited }
-    }
 }
 
 /// What one call of [`Engine::process`] causes. Frames are sent first, then the writes go to the

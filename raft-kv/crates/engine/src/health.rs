@@ -6,12 +6,34 @@ use std::time::Duration;
 
 use raft_kv_types::{Index, wire_report};
 
-use crate::engine::DiskSpace;
 use crate::limits::TICK;
 
 /// The least time between two reports. Heartbeats for reads come much more often than the regular
 /// ones.
 const REPORT_INTERVAL: Duration = Duration::from_millis(75);
+
+/// How much free space a member's disk has, compared with its reserve.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum DiskSpace {
+    /// The log may grow beyond its usual limits for a member that catches up from a snapshot.
+    Ample,
+    /// The usual limits apply. This is assumed until the disk has been measured.
+    #[default]
+    Limited,
+    /// The disk is nearly full: the log keeps as little as it can, and a learner is not promoted.
+    Low,
+}
+
+impl DiskSpace {
+    /// The level of a disk with `free` bytes and a reserve of `reserve` bytes, unless it is
+    /// [`Low`](Self::Low).
+    ///
+    /// At twice the reserve, a member begins to give up its history. The extra entries must be gone
+    /// before that, and a third reserve covers the writes between two measurements.
+    pub fn above_reserve(free: u64, reserve: u64) -> Self {
+        if free >= reserve.saturating_mul(3) { Self::Ample } else { Self::Limited }
+    }
+}
 
 /// What a follower reports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

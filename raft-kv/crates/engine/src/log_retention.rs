@@ -13,8 +13,9 @@ use raft_kv_consensus::raft::{LogView, RaftInput};
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{Index, SnapshotMeta};
 
-use crate::engine::{DiskSpace, Engine, EngineOutput};
+use crate::engine::{Engine, EngineOutput};
 use crate::flush_schedule::{Flush, LogRetention};
+use crate::health::DiskSpace;
 use crate::limits::{MIN_KEPT_LOG_BYTES, USUAL_KEPT_LOG_BYTES};
 
 /// The log keeps entries for a follower that was heard from within this time.

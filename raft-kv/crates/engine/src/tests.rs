@@ -21,8 +21,9 @@ use raft_kv_types::{
 };
 
 use crate::apply::{Applier, ApplyWork};
-use crate::engine::{DiskSpace, Engine, EngineIdentity, EngineInput, EngineOutput};
+use crate::engine::{Engine, EngineIdentity, EngineInput, EngineOutput};
 use crate::flush_schedule::LogRetention;
+use crate::health::DiskSpace;
 use crate::limits;
 use crate::request::{LocalRequest, NodeRequest, NodeResponse, Ticket};
 use crate::wire::PeerFrame;

@@ -9,15 +9,14 @@
 //! until their own state is up to date. A provisional admission never overrides what the local state
 //! knows, such as a removal.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
-use parking_lot::Mutex;
 use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::{KeyDigest, NodeId, NodeStanding, Role};
-use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use crate::access::Access;
 use crate::limits::MAX_MEMBERS_AND_REPLICAS;
 use crate::live_trust::LiveTrust;
 use crate::pki::{Identity, certificate_validity};
@@ -29,15 +28,6 @@ const UNKNOWN_NODE_TIMEOUT: Duration = Duration::from_secs(2);
 const UNKNOWN_NODE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum number of managers without a record that wait to be checked with other members.
 const MAX_UNKNOWN_MANAGERS: usize = 16;
-
-/// What an admitted node may do. Each level includes the previous one.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Access {
-    /// The node may exchange Raft messages and snapshots with this member, but not send it requests.
-    Replication,
-    /// The node may do everything that its role allows.
-    Full,
-}
 
 /// The leaf certificate of a peer whose chain has been verified.
 #[derive(Clone, Copy)]
@@ -80,16 +70,6 @@ impl Denial {
             Self::Removed | Self::WrongRole | Self::ReplacedKey | Self::Unavailable => false,
         }
     }
-}
-
-/// The managers that the local state does not include, or includes with another key.
-#[derive(Default)]
-pub(crate) struct UnknownManagers {
-    /// The managers that have tried to connect since they were last collected.
-    waiting: Mutex<BTreeSet<NodeId>>,
-    has_waiting: Notify,
-    /// The managers that are admitted provisionally, each with one key.
-    provisional: Mutex<BTreeMap<NodeId, (KeyDigest, Access)>>,
 }
 
 impl LiveTrust {

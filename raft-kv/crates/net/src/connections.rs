@@ -10,7 +10,7 @@ use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::{NodeId, Role};
 use tokio::sync::watch;
 
-use crate::admission::Access;
+use crate::access::Access;
 use crate::fair_share::{BudgetShare, FairBudget};
 use crate::handshakes::source_of;
 use crate::limits;

@@ -20,7 +20,8 @@ use raft_kv_types::one_line;
 use raft_kv_types::{KeyDigest, NodeId, Role};
 use tokio::time::Instant;
 
-use crate::admission::{Access, Denial};
+use crate::access::Access;
+use crate::admission::Denial;
 use crate::connect_first::connect_first;
 use crate::connections::{
     CLOSE_BUSY, CLOSE_DONE, CLOSE_NO_STATE, ConnectionRegistry, RegisteredConnection, register,

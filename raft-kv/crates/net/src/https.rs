@@ -19,7 +19,8 @@ use rustls::server::{ClientHello, NoClientAuth, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls::{CertificateError, OtherError};
 
-use crate::admission::{Access, Denial, PeerLeaf};
+use crate::access::Access;
+use crate::admission::{Denial, PeerLeaf};
 use crate::chain_verifier::{TlsCredentials, certificate_error};
 use crate::client_certificate::ClientCertificate;
 use crate::client_policy::ClientPolicy;

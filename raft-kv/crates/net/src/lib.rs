@@ -7,7 +7,7 @@
 //! | [`pki`] | roots, certificates, join tokens, and the keys that encrypt secrets and backups |
 //! | `live_trust`, `credential_files` | a node's credentials and trusted roots, in memory and as files |
 //! | `tls`, `chain_verifier`, `client_certificate` | the verification of peers |
-//! | `admission` | which verified peers are admitted, and to what |
+//! | `admission`, `access` | which verified peers are admitted, and to what |
 //! | `https`, `etcd_client_tls`, `public_https` | TLS over TCP |
 //! | `bind`, `endpoint`, `connections`, `handshakes`, `congestion`, `frame` | the socket, its connections, and frames on streams |
 //! | `dial`, `connect_first`, `request` | outgoing connections and incoming requests |
@@ -30,6 +30,7 @@
 
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
+mod access;
 mod admission;
 mod bind;
 mod bulk;
@@ -64,7 +65,7 @@ mod task_panics;
 mod tls;
 mod transfer_progress;
 
-pub use admission::Access;
+pub use access::Access;
 pub use bind::bind_tcp;
 pub use bulk::{BulkConn, BulkError, BulkIncoming, FileOperation, TransferDecoder};
 pub use chain_verifier::{check_chain, direct_root_of};

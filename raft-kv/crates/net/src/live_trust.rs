@@ -10,7 +10,7 @@
 //!
 //! The rules that admit a peer are in `admission.rs`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::SystemTime;
@@ -22,9 +22,9 @@ use raft_kv_types::error::Rejection;
 use raft_kv_types::{CertifiedNode, ClusterId, KeyDigest, NodeId, NodeStanding};
 use rustls::pki_types::CertificateDer;
 use rustls::sign::CertifiedKey;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
-use crate::admission::UnknownManagers;
+use crate::access::Access;
 use crate::chain_verifier::TlsCredentials;
 use crate::etcd_client_tls::EtcdClientTls;
 use crate::pki::{Credentials, Identity, RootDigest};
@@ -45,6 +45,16 @@ pub struct SeenCertificate {
     pub root: RootDigest,
     /// Digest of its public key.
     pub key: KeyDigest,
+}
+
+/// The managers that the local state does not include, or includes with another key.
+#[derive(Default)]
+pub(crate) struct UnknownManagers {
+    /// The managers that have tried to connect since they were last collected.
+    pub(crate) waiting: Mutex<BTreeSet<NodeId>>,
+    pub(crate) has_waiting: Notify,
+    /// The managers that are admitted provisionally, each with one key.
+    pub(crate) provisional: Mutex<BTreeMap<NodeId, (KeyDigest, Access)>>,
 }
 
 /// A node's current certificate, its trusted roots, and the rules that admit peers. Clones share

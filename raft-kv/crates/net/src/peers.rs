@@ -20,7 +20,7 @@ use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::admission::Access;
+use crate::access::Access;
 use crate::connections::{PeerConn, RegisteredConnection};
 use crate::dial::{NEXT_ADDRESS_DELAY, no_response};
 use crate::endpoint::Endpoint;

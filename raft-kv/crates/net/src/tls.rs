@@ -21,7 +21,8 @@ use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls::{CertificateError, DistinguishedName, OtherError, SupportedCipherSuite};
 
-use crate::admission::{Access, PeerLeaf};
+use crate::access::Access;
+use crate::admission::PeerLeaf;
 use crate::chain_verifier::{
     ChainVerifier, TlsCredentials, bad, certificate_error, certificates, provider,
     verify_signatures,

@@ -6,7 +6,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raft_kv_engine::engine::{DiskSpace, EngineInput};
+use raft_kv_engine::engine::EngineInput;
+use raft_kv_engine::health::DiskSpace;
 use raft_kv_engine::request::NodeRequest;
 use raft_kv_store::{Command, read};
 use raft_kv_types::{AlarmKind, AlarmRequest, NodeId};

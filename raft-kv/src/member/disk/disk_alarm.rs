@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
-use raft_kv_engine::engine::DiskSpace;
+use raft_kv_engine::health::DiskSpace;
 use raft_kv_store::Command;
 use raft_kv_types::error::Error;
 use raft_kv_types::{AlarmKind, AlarmRequest, NodeId};

@@ -204,7 +204,11 @@ fn intermediates_must_lead_to_the_root() {
     // A root of the same name that did not sign the intermediate.
     let twin = root(|_| {});
     check(&own(&[&via, &twin], None), Err("signature"));
-    check(&own(&[&top, &top], None), Err("same key"));
+    let namesake = under(&top, |it| it.distinguished_name = top.params.distinguished_name.clone());
+    check(&own(&[&namesake, &top], None), Err("same subject"));
+    let issuer = Issuer::from_params(&top.params, &top.key);
+    let with_root_key = via.params.signed_by(&top.key, &issuer).unwrap().der().to_vec().into();
+    check(&CustomRoot { via: vec![with_root_key], ..own(&[&top], None) }, Err("same key"));
     let deep = vec![&via, &via, &via, &via, &top];
     check(&own(&deep, None), Err("more than"));
 }

@@ -51,9 +51,9 @@ impl Cluster {
         let seen =
             self.hosts().iter().filter(|other| other.id != id).filter_map(|other| other.engine());
         let promised = seen.map(|engine| engine.promise_of(id)).max().unwrap_or_default();
-        self.crash(host, true);
         self.hosts[host].known_progress =
             Some(KnownProgress { incarnation: 0, promised, processes });
+        self.crash(host, true);
     }
 
     /// Copies a member's disk.

@@ -474,6 +474,11 @@ impl Host {
     pub(crate) fn kill(&mut self, power: bool, random: &mut ChaCha8Rng) -> (Vec<Ticket>, usize) {
         let pending_requests =
             self.process.take().map(|process| process.pending_requests).unwrap_or_default();
+        // A power cut that was scheduled earlier may hit a lying disk. It must not lose acknowledged
+        // entries, because nothing has made sure that another member can detect the loss.
+        if power && self.known_progress.is_none() {
+            self.disk.lie(false);
+        }
         self.disk = if power { self.disk.crash() } else { self.disk.restart() };
         self.disk.set_space(self.log_space);
         self.disk.fail_syncs(0);

@@ -7,8 +7,8 @@ use std::time::{Duration, SystemTime};
 
 use arbitrary::{Result, Unstructured};
 use bytes::Bytes;
-use raft_kv_net::pki::{Credentials, Identity, NodeKey, RootKey, Sha256Digest, Subject};
-use raft_kv_net::{check_chain, direct_root_of, pki};
+use raft_kv_pki::tls::{check_chain, direct_root_of};
+use raft_kv_pki::{self as pki, Credentials, Identity, NodeKey, RootKey, Sha256Digest, Subject};
 use raft_kv_sim::stream;
 use raft_kv_types::{ClusterId, KeyDigest, NodeId, Role, RootDigest};
 

@@ -5,7 +5,7 @@ use std::fmt::Debug;
 use bytes::Bytes;
 use raft_kv_engine::wire::PeerFrame;
 use raft_kv_formats::messages::{Request, Response, ServiceResult};
-use raft_kv_net::pki::{ClusterToken, JoinToken};
+use raft_kv_pki::{ClusterToken, JoinToken};
 use raft_kv_store::{
     Command, CommandResponse, EntryData, Origin, Proposal, StateStore, read, validate,
 };
@@ -123,9 +123,9 @@ pub fn token(bytes: &[u8]) {
 
 /// Parses a certificate request of a joining node and a certificate that a peer presents.
 pub fn certificate(bytes: &[u8]) {
-    let _ = raft_kv_net::pki::request_public_key(bytes);
-    let _ = raft_kv_net::pki::Identity::from_cert(bytes);
-    let _ = raft_kv_net::pki::certificate_validity(bytes);
+    let _ = raft_kv_pki::request_public_key(bytes);
+    let _ = raft_kv_pki::Identity::from_cert(bytes);
+    let _ = raft_kv_pki::certificate_validity(bytes);
 }
 
 /// Decodes a frame from another member and calls the functions that the transport uses.

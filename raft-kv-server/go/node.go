@@ -36,7 +36,7 @@ const (
 	nextEndpointDelay = 500 * time.Millisecond
 	// drainTime is how long the requests on a replaced connection have to end.
 	drainTime = 5 * time.Second
-	// membersFile has the client address of a member as the last word of each line.
+	// membersFile lists the client addresses of the members, one on each line.
 	membersFile = "managers"
 )
 
@@ -156,11 +156,7 @@ func (n *node) readMembers() {
 		// The given endpoints may still work.
 		n.log.Warn("the list of members can't be read", "error", err)
 	}
-	for line := range strings.Lines(string(text)) {
-		if words := strings.Fields(line); len(words) > 0 {
-			n.learned = append(n.learned, words[len(words)-1])
-		}
-	}
+	n.learned = strings.Fields(string(text))
 }
 
 // open creates the gRPC connection. etcd's client owns it, and sees it as one without TLS: dial

@@ -82,7 +82,7 @@ pub use client::{Client, Events, LocalMember, Watch};
 pub use member::config::{Config, Tuning};
 pub use member::memory::Memory;
 pub use member::start_error::StartError;
-pub use raft_kv_net::pki::Credentials;
+pub use raft_kv_pki::Credentials;
 pub use raft_kv_remote::enroll::enroll;
 pub use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
 pub use raft_kv_types::{
@@ -125,7 +125,7 @@ pub mod backups {
     #[cfg(feature = "cloud-storage")]
     pub use object_store;
     pub use raft_kv_formats::messages::{BackupInfo, KeyedContent};
-    pub use raft_kv_net::pki::BackupKey;
+    pub use raft_kv_pki::BackupKey;
     pub use raft_kv_types::{KeptCounts, KeptKey};
 }
 
@@ -135,13 +135,14 @@ pub mod certificates {
     pub use crate::client::NewRotation;
     pub use crate::member::disk::unlock::{is_locked, running_unlock_key, unlock};
     pub use crate::service::node::{credentials_of, credentials_unlocked};
-    pub use raft_kv_net::pki::{ClusterToken, Identity, MemberToken, NodeKey, PemFiles, UnlockKey};
-    pub use raft_kv_net::{
-        LiveTrust, read_credentials, read_credentials_in, replace_credentials, write_credentials,
+    pub use raft_kv_net::LiveTrust;
+    pub use raft_kv_pki::renewal_status::RenewalStatus;
+    pub use raft_kv_pki::{ClusterToken, Identity, MemberToken, NodeKey, PemFiles, UnlockKey};
+    pub use raft_kv_pki::{
+        read_credentials, read_credentials_in, replace_credentials, write_credentials,
     };
     pub use raft_kv_remote::enroll::{enroll_unlocked, readmit, readmit_in};
     pub use raft_kv_remote::renewal::renew_once;
-    pub use raft_kv_remote::renewal_status::RenewalStatus;
     pub use raft_kv_types::{
         AutolockStatus, CLUSTER_TOKEN_ID, CaRotation, CaStatus, CertifiedNode, CustomRoot,
         DataKeyId, IssuedFor, KeyDigest, Purge, PurgeReport, Replacement, ReportedNode, RootDigest,
@@ -234,11 +235,13 @@ pub mod unix_time {
 
 /// Certificates and their files, for programs that make TLS connections of their own.
 pub mod tls {
-    pub use raft_kv_net::pki::{ENROLLMENT_NAME, TLS_NAME, certificate_validity, is_renewal_due};
     pub use raft_kv_net::{
-        CERT_FILES, ClientCertificate, ClientPolicy, EtcdClientTls, ExternalRights, HandshakeError,
-        HttpsPeer, REPLACED, TlsVersion, UNKNOWN_ROOT, connect_first, write_private,
+        ClientCertificate, ClientPolicy, EtcdClientTls, ExternalRights, HandshakeError, HttpsPeer,
+        REPLACED, TlsVersion, UNKNOWN_ROOT,
     };
+    pub use raft_kv_pki::endpoints::connect_first;
+    pub use raft_kv_pki::{CERT_FILES, write_private};
+    pub use raft_kv_pki::{ENROLLMENT_NAME, TLS_NAME, certificate_validity, is_renewal_due};
 }
 
 /// Parts for a program that serves its own API on a [`LocalMember`]: fair shares of memory and
@@ -250,7 +253,7 @@ pub mod serving {
         BudgetShare, FairBudget, FairQueue, KnownSources, Turn, log_panic, run_handshake, source_of,
     };
     pub use raft_kv_types::log_limit::LogLimit;
-    pub use raft_kv_types::{CaResponse, EnrollRequest, ManagerAddress, ReadmitRequest};
+    pub use raft_kv_types::{CaResponse, EnrollRequest, ReadmitRequest};
 
     pub use crate::client::AdminAction;
     pub use crate::member::disk::local_socket;

@@ -285,7 +285,7 @@ pub const MAX_JOIN_FAILURES: u32 = 200;
 /// After each such interval, one of the failed joins from all addresses is forgotten.
 pub const JOIN_FAILURE_DECAY: Duration = Duration::from_millis(100);
 /// Maximum number of requests from the network that one node processes at the same time; further
-/// ones wait. One caller can use half of them, and all workers together a quarter. Established
+/// ones wait. One caller can use half of them. Established
 /// watches do not count, since [`MAX_WATCHERS`] limits them.
 pub const MAX_CONCURRENT_REQUESTS: usize = 8192;
 

@@ -9,7 +9,7 @@ use std::time::SystemTime;
 use criterion::{Criterion, criterion_group};
 use raft_kv::certificates::LiveTrust;
 use raft_kv::{ClusterId, Credentials, NodeId, Role};
-use raft_kv_net::pki::{LEAF_VALIDITY, RootKey, Subject};
+use raft_kv_pki::{LEAF_VALIDITY, RootKey, Subject};
 use rustls::client::Resumption;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName};

@@ -132,6 +132,11 @@ impl MemberDirectory {
         &self.members[member].2
     }
 
+    /// The addresses of all members for gRPC.
+    pub(crate) fn grpc_addrs(&self) -> Vec<String> {
+        (0..self.len()).map(|member| self.grpc_addr(member).to_owned()).collect()
+    }
+
     /// The addresses of these members.
     pub(crate) fn endpoints(&self, members: &[usize]) -> Vec<String> {
         members.iter().map(|&index| self.members[index].1.clone()).collect()

@@ -92,14 +92,15 @@ impl Requests {
     /// Connects workers at once whose tasks need the same large object.
     pub async fn connect_workers(&self) -> Result<(), String> {
         let token = self.client.join_token(Role::Worker).await.map_err(text)?;
-        let peers = self.directory.endpoints(&[self.member]);
         let endpoints = vec![self.directory.grpc_addr(self.member).to_owned()];
         let mut tasks = TasksClient::new(self.channel().await?);
 
         let mut workers = Vec::new();
         for number in 0..RECEIVERS {
             let name = format!("worker-{number}");
-            let credentials = raft_kv::enroll(&token, &peers, &name).await.map_err(text)?;
+            let credentials = raft_kv_worker::certificate::enroll(&token, &endpoints, &name)
+                .await
+                .map_err(text)?;
             let node = credentials.identity().map_err(text)?.node;
             workers.push(WorkerClient::new(endpoints.clone(), &credentials, Bytes::new())?);
 

@@ -33,7 +33,7 @@ pub(super) const FAULTS: &[Fault] = &[
 ];
 
 /// Copies the directory of a member while it is stopped for a moment, and restarts it.
-fn take_image(cluster: &mut Cluster, index: usize) -> Result<(), String> {
+pub(super) fn take_image(cluster: &mut Cluster, index: usize) -> Result<(), String> {
     cluster.kill(index)?;
     let data = cluster.members()[index].data_dir.clone();
     let image = image_of(&data);
@@ -44,7 +44,7 @@ fn take_image(cluster: &mut Cluster, index: usize) -> Result<(), String> {
 
 /// Replaces the member's data with the image. The member starts to serve, learns from the others
 /// that its data is outdated, and rejoins under a new ID.
-fn put_back(cluster: &mut Cluster, index: usize) -> Result<(), String> {
+pub(super) fn put_back(cluster: &mut Cluster, index: usize) -> Result<(), String> {
     let old = cluster.members()[index].id.clone();
     cluster.kill(index)?;
     let data = cluster.members()[index].data_dir.clone();

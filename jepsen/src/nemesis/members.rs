@@ -92,7 +92,7 @@ fn remove_from_cluster(context: &mut FaultContext, index: usize) -> Result<(), S
     })
 }
 
-fn remove(context: &mut FaultContext, index: usize) -> Result<(), String> {
+pub(super) fn remove(context: &mut FaultContext, index: usize) -> Result<(), String> {
     remove_from_cluster(context, index)?;
     context.cluster.await_exit(index)
 }
@@ -124,7 +124,7 @@ fn replace_lost(context: &mut FaultContext, index: usize) -> Result<(), String> 
     join(context, index)
 }
 
-fn join(context: &mut FaultContext, index: usize) -> Result<(), String> {
+pub(super) fn join(context: &mut FaultContext, index: usize) -> Result<(), String> {
     context.record_action(Event::new(Function::Join), |cluster, end| {
         let token = cluster.join_token(cluster.running_except(&[index])?)?;
         cluster.join_in_place(index, &token)?;

@@ -18,6 +18,7 @@ mod outage;
 mod partition;
 mod rollback;
 mod schedule;
+mod stolen_key;
 mod torn_write;
 mod trust;
 mod upgrade;
@@ -30,8 +31,14 @@ pub use schedule::{Schedule, ScheduledFault};
 pub fn all() -> impl Iterator<Item = &'static Fault> {
     let machines = [outage::FAULTS, partition::FAULTS, link_conditions::FAULTS, catch_up::FAULTS];
     let parts = [limits::FAULTS, clock::FAULTS, disk::FAULTS, torn_write::FAULTS, damage::FAULTS];
-    let operators =
-        [members::FAULTS, maintenance::FAULTS, rollback::FAULTS, trust::FAULTS, upgrade::FAULTS];
+    let operators = [
+        members::FAULTS,
+        maintenance::FAULTS,
+        rollback::FAULTS,
+        trust::FAULTS,
+        stolen_key::FAULTS,
+        upgrade::FAULTS,
+    ];
     machines.into_iter().chain(parts).chain(operators).flatten()
 }
 

@@ -93,7 +93,7 @@ fn new_client(context: &FaultContext) -> Result<(usize, String, PathBuf), String
     Ok((via, name, files))
 }
 
-fn await_rotation(context: &mut FaultContext) -> Result<(), String> {
+pub(super) fn await_rotation(context: &mut FaultContext) -> Result<(), String> {
     let began = Instant::now();
     loop {
         let status = context.cluster.run_on_any(&["ca", "status"])?;

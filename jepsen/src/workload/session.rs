@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use raft_kv::certificates::write_credentials;
 use raft_kv::orchestration::TaskState;
-use raft_kv::{Client, Credentials, Error, NodeId, Role, Unknown};
+use raft_kv::{Credentials, Error, NodeId, Role, Unknown};
 use raft_kv_grpc::raftkv::worker_client::WorkerClient;
 use raft_kv_grpc::raftkv::worker_says::Says;
 use raft_kv_grpc::raftkv::{
@@ -13,6 +13,7 @@ use raft_kv_grpc::raftkv::{
     WorkerSays, manager_says,
 };
 use raft_kv_grpc::worker_messages::status;
+use raft_kv_worker::certificate::{Renewal, enroll};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::time::timeout;
 use tokio_stream::wrappers::UnboundedReceiverStream;
@@ -32,7 +33,7 @@ pub struct Worker {
     member: usize,
     session: Option<(UnboundedSender<WorkerSays>, Streaming<ManagerSays>)>,
     /// Renews the certificate, so that no rotation of the CA has to wait.
-    _renewal: Client,
+    _renewal: Renewal,
 }
 
 impl Worker {
@@ -40,22 +41,18 @@ impl Worker {
     pub async fn enroll(client: &mut RecordingClient) -> Option<Self> {
         let directory = client.state().directory.clone();
         let name = format!("worker-{}", client.process());
-        let (files, member, mut id) = (directory.dir().join(&name), client.home(), None);
+        let (files, member) = (directory.dir().join(&name), client.home());
         std::fs::create_dir(&files).expect("the directory of the run can be written");
         while !client.is_over() {
             client.think().await;
-            let Some(id) = id else {
-                let Some(credentials) = certificate(client, &name).await else { continue };
-                write_credentials(&files, &credentials)
-                    .expect("the directory of the run can be written");
-                id = Some(
-                    credentials.identity().expect("the cluster issues valid certificates").node,
-                );
-                continue;
-            };
-            if let Ok(_renewal) = directory.connect_as(&files, &directory.all_from(member)).await {
-                return Some(Self { id, directory, files, member, session: None, _renewal });
-            }
+            let Some(credentials) = certificate(client, &name).await else { continue };
+            write_credentials(&files, &credentials)
+                .expect("the directory of the run can be written");
+
+            let id = credentials.identity().expect("the cluster issues valid certificates").node;
+            let _renewal = Renewal::start(&directory.grpc_addrs(), &files)
+                .expect("the cluster issues valid certificates");
+            return Some(Self { id, directory, files, member, session: None, _renewal });
         }
         None
     }
@@ -128,7 +125,5 @@ impl Worker {
 async fn certificate(client: &mut RecordingClient, name: &str) -> Option<Credentials> {
     let token = client.connection().await?.join_token(Role::Worker).await.ok()?;
     let directory = client.state().directory.clone();
-    raft_kv::enroll(&token, &directory.endpoints(&directory.all_from(client.home())), name)
-        .await
-        .ok()
+    enroll(&token, &directory.grpc_addrs(), name).await.ok()
 }

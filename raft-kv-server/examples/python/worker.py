@@ -109,7 +109,7 @@ def managers(cert_dir, given):
     """Yields the managers in turn, also those that `raft-kv cert renew --watch` has learned."""
     file, seed = pathlib.Path(cert_dir, "managers"), random.random()
     while True:
-        learned = file.read_text().split()[1::2] if file.exists() else []
+        learned = file.read_text().split() if file.exists() else []
         # Each worker has its own order.
         yield from sorted({*given, *learned}, key=lambda endpoint: hash((seed, endpoint)))
 

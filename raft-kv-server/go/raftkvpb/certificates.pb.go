@@ -91,7 +91,10 @@ type ReadmitNodeRequest struct {
 	// The rejected certificate, in DER form.
 	Old []byte `protobuf:"bytes,2,opt,name=old,proto3" json:"old,omitempty"`
 	// The ECDSA signature (ASN.1, SHA-256) of the old key over "raft-kv readmission 1", a zero byte, and `request`.
-	Proof         []byte `protobuf:"bytes,3,opt,name=proof,proto3" json:"proof,omitempty"`
+	Proof []byte `protobuf:"bytes,3,opt,name=proof,proto3" json:"proof,omitempty"`
+	// Optional: the secret of a worker's join token, as in EnrollNodeRequest. With it, a worker can also replace an expired
+	// certificate. A worker that was excluded must still be readmitted by an operator.
+	Secret        string `protobuf:"bytes,4,opt,name=secret,proto3" json:"secret,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -145,6 +148,13 @@ func (x *ReadmitNodeRequest) GetProof() []byte {
 		return x.Proof
 	}
 	return nil
+}
+
+func (x *ReadmitNodeRequest) GetSecret() string {
+	if x != nil {
+		return x.Secret
+	}
+	return ""
 }
 
 type RenewCertificateRequest struct {
@@ -364,11 +374,12 @@ const file_certificates_proto_rawDesc = "" +
 	"\x11EnrollNodeRequest\x12\x16\n" +
 	"\x06secret\x18\x01 \x01(\tR\x06secret\x12\x18\n" +
 	"\arequest\x18\x02 \x01(\fR\arequest\x12\x12\n" +
-	"\x04name\x18\x03 \x01(\tR\x04name\"V\n" +
+	"\x04name\x18\x03 \x01(\tR\x04name\"n\n" +
 	"\x12ReadmitNodeRequest\x12\x18\n" +
 	"\arequest\x18\x01 \x01(\fR\arequest\x12\x10\n" +
 	"\x03old\x18\x02 \x01(\fR\x03old\x12\x14\n" +
-	"\x05proof\x18\x03 \x01(\fR\x05proof\"3\n" +
+	"\x05proof\x18\x03 \x01(\fR\x05proof\x12\x16\n" +
+	"\x06secret\x18\x04 \x01(\tR\x06secret\"3\n" +
 	"\x17RenewCertificateRequest\x12\x18\n" +
 	"\arequest\x18\x01 \x01(\fR\arequest\"?\n" +
 	"\x11IssuedCertificate\x12\x14\n" +

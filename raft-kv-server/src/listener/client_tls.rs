@@ -190,7 +190,7 @@ mod tests {
     use std::fs;
 
     use raft_kv::{ClusterId, Credentials, NodeId, Role};
-    use raft_kv_net::pki::{LEAF_VALIDITY, RootKey, Subject};
+    use raft_kv_pki::{LEAF_VALIDITY, RootKey, Subject};
 
     use super::*;
 

@@ -43,8 +43,8 @@ impl Enrollment for EnrollmentService {
     }
 
     async fn readmit(&self, request: Request<ReadmitNodeRequest>) -> RpcResult<IssuedCertificate> {
-        let ReadmitNodeRequest { request, old, proof } = request.into_inner();
-        let request = ReadmitRequest { secret: String::new().into(), request, old, proof };
+        let ReadmitNodeRequest { request, old, proof, secret } = request.into_inner();
+        let request = ReadmitRequest { secret: secret.into(), request, old, proof };
         issued(self.etcd.own_client().readmit_node(self.from, request).await)
     }
 }
@@ -91,7 +91,7 @@ async fn next_trust(mut watch: TrustWatch) -> Result<Option<(ClusterTrust, Trust
     let message = ClusterTrust {
         roots: trust.roots,
         issuing: trust.issuing.0.to_vec().into(),
-        managers: trust.managers.into_iter().map(|manager| manager.client_addr).collect(),
+        managers: trust.managers,
     };
     Ok(Some((message, watch)))
 }

@@ -7,7 +7,7 @@ use std::io::{self, Read};
 use bytes::Bytes;
 use raft_kv_formats::backup::{BackupError, BackupReader};
 use raft_kv_formats::messages::BackupInfo;
-use raft_kv_net::pki::BackupKey;
+use raft_kv_pki::BackupKey;
 use raft_kv_types::SealingKeys;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Rejection, StorageFailure};

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use raft_kv_formats::backup::BackupError;
 use raft_kv_formats::etcd::{EtcdReader, EtcdRecord, WalEnd, has_v2_keys, is_database, read_wal};
 use raft_kv_formats::etcd_directory::EtcdDirectory;
-use raft_kv_net::pki::BackupKey;
+use raft_kv_pki::BackupKey;
 use raft_kv_types::Revision;
 use serde::{Deserialize, Serialize};
 

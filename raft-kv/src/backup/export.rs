@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use raft_kv_formats::etcd::{EtcdRecord, EtcdWriter, Layout};
-use raft_kv_net::pki::{BackupKey, Keyring};
+use raft_kv_pki::{BackupKey, Keyring};
 use raft_kv_rocks::state::{StateDb, StateOptions};
 use raft_kv_store::{StateBatch, StateStore, StateView, Table, auth, read};
 use raft_kv_types::codec::Wire;

@@ -11,7 +11,7 @@ use std::time::SystemTime;
 use bytes::{BufMut, Bytes, BytesMut};
 use raft_kv_formats::backup::{BackupError, BackupReader};
 use raft_kv_formats::messages::{AuthoredBatch, BackupInfo};
-use raft_kv_net::pki::BackupKey;
+use raft_kv_pki::BackupKey;
 use raft_kv_store::archive::{Position, RecordChanges};
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::Rejection;

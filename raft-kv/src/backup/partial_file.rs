@@ -10,7 +10,7 @@ use aws_lc_rs::digest::{Context, SHA256};
 use bytes::Bytes;
 use raft_kv_formats::backup::BackupWriter;
 use raft_kv_formats::messages::BackupInfo;
-use raft_kv_net::pki::BackupKey;
+use raft_kv_pki::BackupKey;
 use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure};
 
 use super::location::{Location, sync_parent};

@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use raft_kv_formats::backup::BackupError;
 use raft_kv_formats::messages::BackupInfo;
-use raft_kv_net::pki::BackupKey;
+use raft_kv_pki::BackupKey;
 use raft_kv_rocks::state::StateDb;
 use raft_kv_store::StateStore;
 use raft_kv_store::archive::{LaterRevocation, Position, Records, Replay, later_revocations};

@@ -15,10 +15,10 @@ use std::time::SystemTime;
 
 use raft_kv_consensus::log;
 use raft_kv_formats::backup::BackupError;
-use raft_kv_net::pki::{
+use raft_kv_pki::{
     BackupKey, ClusterToken, Credentials, DataKeyCipher, Keyring, NodeKey, RootKey, UnlockKey,
+    write_private,
 };
-use raft_kv_net::write_private;
 use raft_kv_rocks::check::verify_files;
 use raft_kv_rocks::state::StateDb;
 use raft_kv_store::archive::{LaterRevocation, Records};

@@ -5,8 +5,8 @@
 use std::collections::BTreeMap;
 
 use raft_kv_formats::messages::KeyedContent;
-use raft_kv_net::pki::{BackupKey, DataKeyCipher, Keyring};
 use raft_kv_orchestration::{Object, object_of, secret_keys};
+use raft_kv_pki::{BackupKey, DataKeyCipher, Keyring};
 use raft_kv_store::{StateView, auth, read};
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{DataKey, RangeRequest, SealedSecret};

@@ -2,7 +2,7 @@
 
 use std::io::{self, Read};
 
-use raft_kv_net::pki::BackupKey;
+use raft_kv_pki::BackupKey;
 use raft_kv_types::error::StorageFailure;
 
 use super::contents::read_all;

@@ -4,8 +4,9 @@
 //! newest certificate. With a stolen root key anyone can make a certificate in the name of a node,
 //! but nobody else has the node's key. Role and name come only from the node's record.
 
-use raft_kv_net::pki;
-use raft_kv_net::pki::Sha256Digest;
+use raft_kv_pki::{
+    Sha256Digest, {self as pki},
+};
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{CertifiedNode, KeyDigest, TrustChange};
 

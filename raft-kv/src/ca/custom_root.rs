@@ -8,8 +8,7 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use raft_kv_net::pki;
-use raft_kv_net::pki::{CustomRoot, Keyring, Sha256Digest};
+use raft_kv_pki::{self as pki, CustomRoot, Keyring, Sha256Digest};
 use raft_kv_types::CertificateAuthority;
 use raft_kv_types::error::Rejection;
 

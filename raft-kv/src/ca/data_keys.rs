@@ -7,8 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raft_kv_formats::messages::call;
-use raft_kv_net::connect_first;
-use raft_kv_net::pki::{DataKeyCipher, UnlockKey};
+use raft_kv_pki::endpoints::connect_first;
+use raft_kv_pki::{DataKeyCipher, UnlockKey};
+use raft_kv_remote::outgoing::{send_request, unexpected};
 use raft_kv_store::DataKeyAction;
 use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure};
 use raft_kv_types::{
@@ -24,7 +25,6 @@ use crate::member::clock::now_seconds;
 use crate::member::disk::keystore::Keystore;
 use crate::member::disk::unlock::serve_key;
 use crate::member::health::background_tasks::{NextRound, RoundResult};
-use raft_kv_remote::outgoing::{send_request, unexpected};
 
 /// The name of a data key in errors.
 const DATA_KEY: &str = "data key";

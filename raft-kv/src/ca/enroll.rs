@@ -7,8 +7,7 @@ use std::net::IpAddr;
 use std::time::SystemTime;
 
 use raft_kv_formats::node_config::check_name;
-use raft_kv_net::pki;
-use raft_kv_net::pki::{Identity, Sha256Digest, TlsSessionId};
+use raft_kv_pki::{self as pki, Identity, Sha256Digest, TlsSessionId};
 use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::{
     CLUSTER_TOKEN_ID, CaResponse, CertifiedNode, EnrollRequest, IssuedFor, KeyDigest, NodeId,
@@ -20,6 +19,19 @@ use super::tokens::AcceptedToken;
 use crate::member::clock::now_seconds;
 use crate::member::context::random;
 use crate::member::network::addresses::hosts_of;
+
+/// The port on which a request has arrived.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Port {
+    /// The QUIC port, which does not serve workers.
+    Member,
+    /// The gRPC port.
+    Client,
+}
+
+/// Why a worker's token is rejected on the QUIC port.
+const USE_CLIENT_PORT: &str =
+    "it is for workers, which connect to a member's client port (2379 by default); use that port";
 
 fn bad<T>(why: impl Into<String>) -> Result<T, Error> {
     Err(Rejection::CertificateRejected { why: why.into() }.into())
@@ -44,15 +56,17 @@ impl Ca {
     /// everything.
     pub(crate) async fn enroll(
         &self,
+        port: Port,
         from: IpAddr,
         session: &TlsSessionId,
         request: EnrollRequest,
     ) -> Result<CaResponse, Error> {
         let manager = "it is for members; use it with `raft-kv start`, or enroll with a token for \
                        the role client or worker";
-        let unfit = |id: &str, role: Role| {
-            let is_for_members = role.is_member() && id != CLUSTER_TOKEN_ID;
-            is_for_members.then(|| manager.to_owned())
+        let unfit = |id: &str, role| match role {
+            Role::Manager if id != CLUSTER_TOKEN_ID => Some(manager.to_owned()),
+            Role::Worker if port == Port::Member => Some(USE_CLIENT_PORT.to_owned()),
+            _ => None,
         };
         let token = self.check_token(from, &request.secret, unfit).await?;
         let EnrollRequest { request, name, unlock_proof, .. } = request;
@@ -97,13 +111,22 @@ impl Ca {
     /// is applied.
     pub(crate) async fn readmit(
         &self,
+        port: Port,
         from: IpAddr,
         request: ReadmitRequest,
     ) -> Result<CaResponse, Error> {
-        if request.secret.0.is_empty() {
+        if port == Port::Client && request.secret.0.is_empty() {
             return self.readmit_worker(&request).await;
         }
-        let token = self.check_token(from, &request.secret, |_, _| None).await?;
+
+        let unfit = |_: &str, role| match (port, role) {
+            (Port::Member, Role::Worker) => Some(USE_CLIENT_PORT.to_owned()),
+            (Port::Client, Role::Manager | Role::Client) => Some(format!(
+                "it is for the role {role}; a worker needs a token for the role worker"
+            )),
+            _ => None,
+        };
+        let token = self.check_token(from, &request.secret, unfit).await?;
         let record = self.verify_proof(&request).inspect_err(|_| self.record_failed_proof(from))?;
         if record.role != token.role {
             let why = format!(

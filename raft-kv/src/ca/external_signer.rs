@@ -15,8 +15,10 @@ use std::thread;
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
-use raft_kv_net::pki::Subject;
-use raft_kv_net::{FairQueue, pki};
+use raft_kv_net::FairQueue;
+use raft_kv_pki::{
+    Subject, {self as pki},
+};
 use raft_kv_types::error::Rejection;
 use raft_kv_types::log_limit::LogLimit;
 use raft_kv_types::time::to_seconds;

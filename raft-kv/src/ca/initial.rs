@@ -2,7 +2,7 @@
 
 use std::time::SystemTime;
 
-use raft_kv_net::pki::{Keyring, RootKey};
+use raft_kv_pki::{Keyring, RootKey};
 use raft_kv_types::error::Rejection;
 use raft_kv_types::{CertificateAuthority, ClusterId};
 

@@ -8,10 +8,11 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use raft_kv_engine::request::NodeRequest;
 use raft_kv_formats::messages::{Response, ServiceResult};
-use raft_kv_net::pki::{
-    Credentials, NodeKey, RootKey, Sha256Digest, Subject, certificate_serial, key_digest_of,
+use raft_kv_pki::tls::check_chain;
+use raft_kv_pki::{
+    self as pki, Credentials, NodeKey, RootKey, Sha256Digest, Subject, certificate_serial,
+    key_digest_of,
 };
-use raft_kv_net::{check_chain, pki};
 use raft_kv_store::{Command, Origin};
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{

@@ -1,7 +1,7 @@
 //! A key that encrypts the specs of secret objects. It never changes; only the data key that seals
 //! it does.
 
-use raft_kv_net::pki::DataKeyCipher;
+use raft_kv_pki::DataKeyCipher;
 use raft_kv_types::{DataKey, FIRST_OBJECT_KEY, SealedSecret};
 use zeroize::Zeroizing;
 

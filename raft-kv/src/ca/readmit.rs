@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use raft_kv_net::MemberConnection;
-use raft_kv_net::pki::{ConnectionPurpose, Credentials, MemberToken, NodeKey};
+use raft_kv_pki::{ConnectionPurpose, Credentials, MemberToken, NodeKey};
 use raft_kv_remote::enroll::request_readmission;
 use raft_kv_remote::find_cluster::{FoundServer, connect_with_token, find_cluster};
 use raft_kv_types::SecretString;
@@ -72,10 +72,10 @@ impl ReadmissionToken {
 #[cfg(test)]
 mod tests {
     use raft_kv_net::LiveTrust;
-    use raft_kv_net::pki::ClusterToken;
+    use raft_kv_pki::ClusterToken;
+    use raft_kv_remote::fake_server::{Server, serve};
 
     use super::*;
-    use raft_kv_remote::fake_server::{Server, serve};
 
     #[tokio::test]
     async fn only_a_member_with_the_token_can_say_that_the_cluster_is_lost() {

@@ -9,8 +9,10 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
 use raft_kv_formats::node_config::NodeConfig;
-use raft_kv_net::pki::{Credentials, Identity, NodeKey, Subject};
-use raft_kv_net::{Endpoint, SeenCertificate, check_chain, pki};
+use raft_kv_net::{Endpoint, SeenCertificate};
+use raft_kv_pki::renewal::due;
+use raft_kv_pki::tls::check_chain;
+use raft_kv_pki::{self as pki, Credentials, Identity, NodeKey, Subject};
 use raft_kv_rocks::state::StateDb;
 use raft_kv_store::StateStore;
 use raft_kv_types::backoff::Backoff;
@@ -32,7 +34,6 @@ use crate::member::disk::keystore::Keystore;
 use crate::member::health::background_tasks::{NextRound, RoundResult};
 use crate::member::network::addresses::{client_url, hosts_of};
 use crate::member::start_error::StartError;
-use raft_kv_remote::renewal::due;
 
 /// Interval between checks during a CA rotation.
 const ROTATION_INTERVAL: Duration = Duration::from_millis(50);
@@ -613,7 +614,7 @@ pub(crate) async fn renew_invalid(
 
 #[cfg(test)]
 mod tests {
-    use raft_kv_net::pki::Sha256Digest;
+    use raft_kv_pki::Sha256Digest;
     use raft_kv_types::{KeyDigest, NodeId, Role};
 
     use super::*;

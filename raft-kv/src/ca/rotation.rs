@@ -10,8 +10,8 @@
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use raft_kv_net::pki::{CROSS_VALIDITY, Credentials, NodeKey, RootKey, Subject};
-use raft_kv_net::{check_chain, pki};
+use raft_kv_pki::tls::check_chain;
+use raft_kv_pki::{self as pki, CROSS_VALIDITY, Credentials, NodeKey, RootKey, Subject};
 use raft_kv_store::RotationAction;
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{CertificateAuthority, CustomRoot, Role, TrustChange, TrustState};

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_kv_formats::messages::{AuthoredBatch, BackupInfo};
-use raft_kv_net::pki::BackupKey;
+use raft_kv_pki::BackupKey;
 use raft_kv_store::archive::Position;
 use raft_kv_types::backoff::Backoff;
 use raft_kv_types::error::Rejection;

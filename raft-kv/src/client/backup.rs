@@ -1,7 +1,7 @@
 //! Writes full backups of the cluster to files or to object storage.
 
 use bytes::Bytes;
-use raft_kv_net::pki::BackupKey;
+use raft_kv_pki::BackupKey;
 use tokio::sync::mpsc;
 
 use super::backup_content::BackupContent;

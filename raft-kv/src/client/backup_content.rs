@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_kv_formats::messages::{BackupInfo, BackupPart, Request, Response};
-use raft_kv_net::pki::BackupKey;
+use raft_kv_pki::BackupKey;
+use raft_kv_remote::connection::OpenStream;
+use raft_kv_remote::outgoing::{decode_response, unexpected};
 use raft_kv_types::error::{Error, NotDone, Unknown};
 use tokio::time::{Instant, timeout};
 
 use super::client::{Client, ClientBackend};
 use crate::service::handlers::backup::BlockReceiver;
-use raft_kv_remote::connection::OpenStream;
-use raft_kv_remote::outgoing::{decode_response, unexpected};
 
 /// A transfer without progress for this long is aborted.
 const STALL_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);

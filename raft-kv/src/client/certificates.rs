@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_kv_formats::messages::{FromResponse, Request, call};
-use raft_kv_net::pki::{ClusterToken, UnlockKey};
+use raft_kv_pki::{ClusterToken, UnlockKey};
+use raft_kv_remote::outgoing::content_of;
 #[cfg(doc)]
 use raft_kv_types::CLUSTER_TOKEN_ID;
 use raft_kv_types::error::Error;
@@ -18,7 +19,6 @@ use raft_kv_types::{
 
 use super::client::Client;
 use crate::limits::JOIN_TOKEN_VALIDITY;
-use raft_kv_remote::outgoing::content_of;
 
 /// Options of a CA rotation.
 #[derive(Clone, Debug, Default)]

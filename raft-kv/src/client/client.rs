@@ -8,8 +8,11 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use raft_kv_formats::messages::policy::Effect;
 use raft_kv_formats::messages::{Call, FromResponse, Request, ServiceResult, call};
-use raft_kv_net::pki::Credentials;
-use raft_kv_net::read_credentials_in;
+use raft_kv_pki::renewal_status::{RENEWAL_ADVICE, RenewalStatus};
+use raft_kv_pki::{Credentials, read_credentials_in};
+use raft_kv_remote::connection::{RemoteConnection, follow_members};
+use raft_kv_remote::outgoing::content_of;
+use raft_kv_remote::renewal;
 use raft_kv_store::Command;
 use raft_kv_store::auth::refreshed;
 use raft_kv_types::error::{Error, Rejection};
@@ -26,10 +29,6 @@ use super::weak_service::WeakService;
 use crate::limits;
 use crate::service::access::origin::RequestOrigin;
 use crate::service::opaque::Opaque;
-use raft_kv_remote::connection::{RemoteConnection, follow_members};
-use raft_kv_remote::outgoing::content_of;
-use raft_kv_remote::renewal;
-use raft_kv_remote::renewal_status::{RENEWAL_ADVICE, RenewalStatus};
 
 /// How much longer a client waits than the member that serves its request. Otherwise, the client's
 /// own timeout would hide the member's error, which says more.
@@ -141,7 +140,7 @@ impl Client {
     ///
     /// The certificate is renewed at a random time between 50 and 80 % of its lifetime, and at once
     /// when the cluster's root is replaced. All files change atomically
-    /// ([`replace_credentials`](raft_kv_net::replace_credentials)). Requests and watches continue
+    /// ([`replace_credentials`](raft_kv_pki::replace_credentials)). Requests and watches continue
     /// during a renewal. If another process replaces the files, the client uses the new
     /// certificate.
     ///
@@ -149,20 +148,7 @@ impl Client {
     /// Those of [`connect`](Self::connect), and [`Rejection::Invalid`] if a file can't be read.
     /// Cancel safe.
     pub async fn connect_renewing(endpoints: &[String], dir: &Path) -> Result<Self, Error> {
-        let endpoints = raft_kv_remote::managers::with_learned(endpoints, dir);
-        let credentials = read_credentials_in(dir)?;
-        let is_worker = credentials.identity()?.role == raft_kv_types::Role::Worker;
-
-        let client = match Self::connect(&endpoints, credentials.clone()).await {
-            // Its renewal finds out whether it is readmitted.
-            Err(Error::Rejected(_)) if is_worker => {
-                credentials.check_date(SystemTime::now(), RENEWAL_ADVICE)?;
-                let remote = RemoteConnection::new(&endpoints, credentials)?;
-                Self::new(ClientBackend::Remote(Arc::new(remote)))
-            }
-            connected => connected?,
-        };
-
+        let client = Self::connect(endpoints, read_credentials_in(dir)?).await?;
         if let ClientBackend::Remote(remote) = client.backend() {
             renewal::start(remote, dir.to_owned())?;
         }

@@ -10,11 +10,10 @@ use raft_kv_formats::messages::{Request, ServiceResult};
 use raft_kv_net::ClientCertificate;
 use raft_kv_remote::outgoing::content_of;
 use raft_kv_types::error::{Error, Rejection, Unknown};
-use raft_kv_types::{CaRequest, CaResponse, Caller, EnrollRequest, NodeId, ReadmitRequest};
+use raft_kv_types::{CaRequest, CaResponse, Caller, EnrollRequest, NodeId, ReadmitRequest, Role};
 
 use super::local_member::LocalMember;
 use crate::service::access::origin::RequestOrigin;
-use crate::service::access::worker_access::{filter_response, is_worker};
 use crate::service::handlers::renewals::{TrustWatch, no_certificate, renew};
 use crate::service::server::serve_enrollment;
 
@@ -70,18 +69,20 @@ impl LocalMember {
     /// [`NotDone::LimitReached`](crate::NotDone::LimitReached) if it renews too often, and the errors
     /// that any write can return.
     pub fn renew_node(&self, certificate: ClientCertificate, request: Bytes) -> Issuing {
-        let (member, identity) = (self.clone(), certificate.identity());
+        let member = self.clone();
+        let is_worker = certificate.identity().role == Role::Worker;
         let renewal = async move {
             let service = member.here.service()?;
             let certificate = Some(&certificate);
             let caller = service.access.caller(None, certificate).ok();
-            let caller = caller.filter(|_| !is_worker(Some(identity))).unwrap_or(Caller::Anonymous);
+            let caller = caller.filter(|_| !is_worker).unwrap_or(Caller::Anonymous);
 
             let call = Request::Trust(CaRequest::Renew { request: request.clone() });
             let renewed = renew(&service.ca, certificate, &request);
             service.audit.record(&RequestOrigin::new(caller, certificate), &call, renewed).await
         };
-        to_its_end(renewal.map(move |renewed| filter_response(Some(identity), renewed)))
+        let redact = move |error: Error| if is_worker { error.for_worker() } else { error };
+        to_its_end(renewal.map(move |renewed| renewed.map_err(redact)))
     }
 
     /// The name that the cluster has recorded with the certificate of a connected node. This is the

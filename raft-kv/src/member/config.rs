@@ -10,7 +10,7 @@ use raft_kv_consensus::log;
 use raft_kv_engine::flush_schedule::LogRetention;
 use raft_kv_formats::node_config::check_name;
 use raft_kv_net::PeerCertificates;
-use raft_kv_net::pki::UnlockKey;
+use raft_kv_pki::UnlockKey;
 use raft_kv_rocks::state::StateOptions;
 use raft_kv_types::error::Rejection;
 use raft_kv_types::{CustomRoot, MemberKind, Retention, SecretString, setters};
@@ -284,7 +284,7 @@ impl Default for Tuning {
         Self {
             log_segment_bytes: limits::LOG_SEGMENT_BYTES,
             memory: Memory::default(),
-            leaf_validity: raft_kv_net::pki::LEAF_VALIDITY,
+            leaf_validity: raft_kv_pki::LEAF_VALIDITY,
             disk_reserve_bytes: limits::DISK_RESERVE_BYTES,
             free_space: FreeSpace::FileSystem,
             scrub_bytes_per_second: limits::SCRUB_BYTES_PER_SECOND,

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use raft_kv_engine::request::{NodeRequest, NodeResponse};
-use raft_kv_net::pki::Keyring;
 use raft_kv_net::{LiveTrust, SnapshotTransfers};
+use raft_kv_pki::Keyring;
 use raft_kv_store::count_cache::CountCache;
 use raft_kv_store::{CommandResponse, StateView};
 use raft_kv_types::error::{Error, NotDone, StorageFailure};

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use raft_kv_consensus::check::{Problem, Severity};
-use raft_kv_net::write_private;
+use raft_kv_pki::write_private;
 use raft_kv_rocks::check::{check_files, check_log, locate};
 use raft_kv_types::backoff::Backoff;
 use raft_kv_types::error::{Error, Rejection, StorageFailure};

@@ -18,8 +18,7 @@ use raft_kv_consensus::files::FolderFiles;
 use raft_kv_consensus::log;
 use raft_kv_consensus::log::{LogInspection, RaftLog};
 use raft_kv_formats::node_config::NodeConfig;
-use raft_kv_net::pki::Credentials;
-use raft_kv_net::write_private;
+use raft_kv_pki::{Credentials, write_private};
 use raft_kv_rocks::check::verify_state;
 use raft_kv_rocks::checkpoint;
 use raft_kv_rocks::state::StateDb;
@@ -416,7 +415,7 @@ async fn certify(
             &roots,
             (cluster, &predecessors),
             me,
-            raft_kv_net::pki::NodeKey::generate(),
+            raft_kv_pki::NodeKey::generate(),
         )
         .await;
     let (credentials, node) = signed.map_err(|error| match error {

@@ -10,7 +10,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use raft_kv_net::write_private;
+use raft_kv_pki::write_private;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::StorageFailure;
 

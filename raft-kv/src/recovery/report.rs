@@ -1,6 +1,6 @@
 //! Options and results of a recovery.
 
-use raft_kv_net::pki::UnlockKey;
+use raft_kv_pki::UnlockKey;
 use raft_kv_types::{
     ClusterId, Index, Member, MemberRole, NodeId, Purge, PurgeReport, Revision, Term, setters,
     wire_struct,

@@ -7,11 +7,10 @@ use raft_kv_formats::messages::ServiceResult;
 use raft_kv_net::RequestStream;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, Rejection};
-use raft_kv_types::{Caller, Role};
+use raft_kv_types::{Caller, Header, Role};
 
 use super::context::Service;
 use crate::service::access::origin::RequestOrigin;
-use crate::service::access::worker_access::filter_response;
 
 /// How long the last response of a request may take to arrive.
 const LAST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -21,7 +20,8 @@ pub(crate) fn origin(service: &Service, stream: &RequestStream) -> Result<Reques
     Ok(RequestOrigin::new(caller(service, stream)?, stream.certificate.as_ref()))
 }
 
-/// The sender of a request, for the audit log. Unlike [`origin`], it also describes workers.
+/// The sender of a request, for the audit log. Unlike [`origin`], it does not fail for an
+/// unidentified caller.
 pub(crate) fn sender(service: &Service, stream: &RequestStream) -> RequestOrigin {
     let caller = caller(service, stream).unwrap_or(Caller::Anonymous);
     RequestOrigin::new(caller, stream.certificate.as_ref())
@@ -33,8 +33,8 @@ pub(crate) fn caller(service: &Service, stream: &RequestStream) -> Result<Caller
         Some(Role::Manager | Role::Client) => {
             service.access.caller(None, stream.certificate.as_ref())
         }
-        Some(Role::Worker) => Err(Rejection::NotAllowed { role: Role::Worker.to_string() }.into()),
-        None => Err(Rejection::NotAllowed { role: "missing".into() }.into()),
+        // Neither a worker nor a node without a certificate can open a client connection.
+        Some(Role::Worker) | None => Err(Rejection::NotAllowed { role: "missing".into() }.into()),
     }
 }
 
@@ -46,7 +46,13 @@ pub(crate) async fn send_response(stream: &mut RequestStream, answered: ServiceR
 
 /// Encodes what the sender of a request may see of its response.
 pub(crate) fn encode_response(stream: &RequestStream, answered: ServiceResult) -> Bytes {
-    filter_response(stream.identity, answered).to_bytes()
+    if stream.identity.is_some() {
+        return answered.to_bytes();
+    }
+
+    // A joining node learns nothing about this member or the store.
+    let redact = |header: Header| Header { cluster: header.cluster, ..Header::default() };
+    answered.map(|(header, response)| (redact(header), response)).to_bytes()
 }
 
 /// Like [`send_response`], for one that is encoded.

@@ -7,61 +7,26 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raft_kv_formats::messages::policy::Effect;
 use raft_kv_formats::messages::{Request, Response, ServiceResult};
-use raft_kv_net::pki::{Identity, TlsSessionId};
 use raft_kv_net::{
     AcceptedConnection, ClientConn, Endpoint, FairQueue, JoinConn, PeerNet, PeerProver,
     RequestStream, Turn,
 };
+use raft_kv_pki::TlsSessionId;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{AuthRejection, Error, Rejection};
 use raft_kv_types::{CaRequest, Caller, NodeId, WatchBatch, WatchRequest};
 
 use super::connection::{caller, encode_response, origin, send_last, send_response, sender};
 use super::context::Service;
-use crate::limits::{
-    DEFAULT_REQUEST_TIMEOUT, MAX_CONCURRENT_REQUESTS, SMALL_RESPONSE_BYTES, WATCH_BATCH_BYTES,
-};
+use crate::ca::enroll::Port;
+use crate::limits::{DEFAULT_REQUEST_TIMEOUT, SMALL_RESPONSE_BYTES, WATCH_BATCH_BYTES};
 use crate::member::network::receive_snapshot::receive_snapshot;
 use crate::service::access::origin::{RequestOrigin, Reservation};
-use crate::service::access::worker_access;
 use crate::service::handlers::backup;
 use crate::service::handlers::join::{RequestedMember, join, join_as_peer, rejoin};
 use crate::service::handlers::peers::prove_to_peer;
 use crate::service::handlers::renewals::{follow, renew};
 use crate::service::start::gate::wait_for_voters;
-
-/// The requests that are served at the same time. A request has a turn while it is received, so
-/// several workers could otherwise keep all turns from the clients.
-struct RequestTurns {
-    all: Arc<FairQueue<Option<NodeId>>>,
-    workers: FairQueue<Option<NodeId>>,
-}
-
-/// Counts a request as served until it is dropped.
-struct RequestTurn {
-    _among_workers: Option<Turn>,
-    _among_all: Turn,
-}
-
-impl RequestTurns {
-    fn new(all: Arc<FairQueue<Option<NodeId>>>) -> Self {
-        Self {
-            all,
-            workers: FairQueue::new(MAX_CONCURRENT_REQUESTS / 4, MAX_CONCURRENT_REQUESTS / 8),
-        }
-    }
-
-    /// Waits for the turn of a request from this node. Cancel safe.
-    async fn next(&self, from: Option<Identity>) -> RequestTurn {
-        let node = from.map(|peer| peer.node);
-        let of_workers = if worker_access::is_worker(from) {
-            Some(self.workers.turn(node, 1).await)
-        } else {
-            None
-        };
-        RequestTurn { _among_workers: of_workers, _among_all: self.all.turn(node, 1).await }
-    }
-}
 
 /// Accepts connections until the endpoint is closed.
 #[expect(
@@ -72,9 +37,8 @@ pub(crate) async fn accept(
     service: Arc<Service>,
     endpoint: Endpoint,
     peers: PeerNet,
-    served: Arc<FairQueue<Option<NodeId>>>,
+    turns: Arc<FairQueue<Option<NodeId>>>,
 ) {
-    let turns = Arc::new(RequestTurns::new(served));
     while let Some(accepted) = endpoint.accept().await {
         let service = service.clone();
         match accepted {
@@ -92,9 +56,13 @@ pub(crate) async fn accept(
     }
 }
 
-async fn serve_client(service: Arc<Service>, connection: ClientConn, turns: Arc<RequestTurns>) {
+async fn serve_client(
+    service: Arc<Service>,
+    connection: ClientConn,
+    turns: Arc<FairQueue<Option<NodeId>>>,
+) {
     while let Some(stream) = connection.next_stream().await {
-        let turn = turns.next(stream.identity).await;
+        let turn = turns.turn(stream.identity.map(|peer| peer.node), 1).await;
         #[expect(
             clippy::disallowed_methods,
             reason = "the task serves one request, and a failure ends its stream"
@@ -103,23 +71,20 @@ async fn serve_client(service: Arc<Service>, connection: ClientConn, turns: Arc<
     }
 }
 
-async fn serve_request(service: Arc<Service>, mut stream: RequestStream, served: RequestTurn) {
+async fn serve_request(service: Arc<Service>, mut stream: RequestStream, served: Turn) {
     let Some(call) = receive_request(&service, &mut stream).await else { return };
 
     // Keeps the connection of a rejoining member open until it has the response.
     let mut rejoining = None;
     // A stream gives up its turn, because it can last for ever.
     let answered = match call {
-        Ok(Request::Trust(CaRequest::Status)) if worker_access::is_worker(stream.identity) => {
-            worker_access::own_status(&service.ca, &stream).await
-        }
         Ok(Request::Watch { request, with_authors }) => {
             drop(served);
             return serve_watch(&service, stream, request, with_authors).await;
         }
-        Ok(Request::Trust(CaRequest::Watch { endpoints })) => {
+        Ok(Request::Trust(CaRequest::Watch)) => {
             drop(served);
-            return follow(&service, stream, endpoints).await;
+            return follow(&service, stream).await;
         }
         Ok(ref call @ Request::Trust(CaRequest::Renew { ref request })) => {
             let renewed = renew(&service.ca, stream.certificate.as_ref(), request);
@@ -154,8 +119,7 @@ async fn serve_request(service: Arc<Service>, mut stream: RequestStream, served:
     send_response(&mut stream, answered).await;
 }
 
-/// Reads the request of a stream, and checks that its sender's role may send it. Returns `None` if
-/// the stream ends without one.
+/// Reads the request of a stream. Returns `None` if the stream ends without one.
 async fn receive_request(
     service: &Service,
     stream: &mut RequestStream,
@@ -164,7 +128,6 @@ async fn receive_request(
     let checked = async {
         let call = Request::from_bytes(frame?)
             .map_err(|error| Rejection::Malformed { what: error.what.into() })?;
-        check_role(service, stream, &call)?;
 
         // The port is open during the replay, because members need it to find a quorum.
         if service.member.check_replayed().is_err() && call.policy().waits_for_replay {
@@ -173,15 +136,6 @@ async fn receive_request(
         Ok(call)
     };
     Some(checked.await)
-}
-
-/// Rejects a request that a worker may not send, and records the attempt in the audit log.
-fn check_role(service: &Service, stream: &RequestStream, call: &Request) -> Result<(), Error> {
-    let checked = worker_access::admit(stream.identity, call);
-    if checked.is_err() {
-        service.audit.begin(&sender(service, stream), call).end(&checked);
-    }
-    checked
 }
 
 /// Returns the encoded response to a request, and the memory that it may use until it is sent.
@@ -331,8 +285,14 @@ async fn serve_joiner(service: Arc<Service>, connection: JoinConn) {
         let answered = match stream.recv().await {
             Ok(Some(frame)) => match Request::from_bytes(frame) {
                 Ok(call) => {
-                    let served =
-                        serve_join_request(&service, from, &session, &mut joiner, call.clone());
+                    let served = serve_join_request(
+                        &service,
+                        Port::Member,
+                        from,
+                        &session,
+                        &mut joiner,
+                        call.clone(),
+                    );
                     service.audit.record(&origin, &call, served).await
                 }
                 Err(error) => {
@@ -356,7 +316,8 @@ pub(crate) async fn serve_enrollment(
     // No proof is valid for this session, so whatever needs one is refused.
     let session = TlsSessionId(rand::random());
     let mut joiner = Joiner::default();
-    let served = serve_join_request(service, from.ip(), &session, &mut joiner, call.clone());
+    let served =
+        serve_join_request(service, Port::Client, from.ip(), &session, &mut joiner, call.clone());
     service.audit.record(&stranger(from), &call, served).await
 }
 
@@ -376,6 +337,7 @@ struct Joiner {
 /// Handles a request of a node without a certificate of the cluster.
 async fn serve_join_request(
     service: &Arc<Service>,
+    port: Port,
     from: IpAddr,
     session: &TlsSessionId,
     Joiner { is_listed, is_peer }: &mut Joiner,
@@ -394,9 +356,11 @@ async fn serve_join_request(
         Request::Join(request) if *is_peer => join_as_peer(service, from, session, request).await,
         Request::Join(request) => join(service, from, session, request).await,
         Request::Enroll(request) => {
-            service.ca.response(service.ca.enroll(from, session, request).await?)
+            service.ca.response(service.ca.enroll(port, from, session, request).await?)
         }
-        Request::Readmit(request) => service.ca.response(service.ca.readmit(from, request).await?),
+        Request::Readmit(request) => {
+            service.ca.response(service.ca.readmit(port, from, request).await?)
+        }
         Request::FindCluster { proof, new_member } => {
             let has_token = !PeerProver::is_from_peer(session, &proof);
             let response = if has_token {
@@ -410,35 +374,5 @@ async fn serve_join_request(
             Ok((service.member.current_header()?, response))
         }
         _ => Err(Rejection::NotAllowed { role: "missing".into() }.into()),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::pin::pin;
-    use std::task::{Context, Poll, Waker};
-
-    use raft_kv_types::{ClusterId, Role};
-
-    use super::*;
-
-    #[test]
-    fn workers_leave_turns_to_clients() {
-        let all = FairQueue::new(MAX_CONCURRENT_REQUESTS, MAX_CONCURRENT_REQUESTS / 2);
-        let turns = RequestTurns::new(Arc::new(all));
-        // The turn, if it can begin now.
-        let begun = |node, role| {
-            let from = Identity { cluster: ClusterId(1), node: NodeId(node), role };
-            match pin!(turns.next(Some(from))).poll(&mut Context::from_waker(Waker::noop())) {
-                Poll::Ready(turn) => Some(turn),
-                Poll::Pending => None,
-            }
-        };
-        let mut used = Vec::new();
-        for worker in 1..=4 {
-            used.extend(std::iter::from_fn(|| begun(worker, Role::Worker)));
-        }
-        assert_eq!(used.len(), MAX_CONCURRENT_REQUESTS / 4);
-        assert!(begun(5, Role::Client).is_some());
     }
 }

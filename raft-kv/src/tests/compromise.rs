@@ -33,7 +33,7 @@ async fn the_token_alone_enrolls() -> bool {
         .unwrap_err();
     assert!(wrong.to_string().contains("not the current one"), "{wrong}");
     enroll_unlocked(&token, Some(&key), &endpoints, "operator").await.unwrap();
-    enroll(&own.join_token(Role::Worker).await.unwrap(), &endpoints, "worker").await.unwrap();
+    enroll(&own.join_token(Role::Client).await.unwrap(), &endpoints, "client").await.unwrap();
 
     let rejected =
         Node::join(config(dir.path(), "b"), &token, &endpoints).await.map(drop).unwrap_err();

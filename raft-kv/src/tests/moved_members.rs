@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-use raft_kv_net::pki::has_alternative_name;
+use raft_kv_pki::has_alternative_name;
 use raft_kv_types::CaRequest;
 use test_kit::free_addr;
 

@@ -9,8 +9,11 @@ use std::time::{Duration, Instant, SystemTime};
 use futures_util::future::join_all;
 use raft_kv_formats::messages::sample_requests::sample_requests;
 use raft_kv_formats::messages::{Joined, Request, ServiceResult};
-use raft_kv_net::pki::{ConnectionPurpose, Credentials, Identity, MemberToken, NodeKey, Subject};
-use raft_kv_net::{ClientCertificate, MemberConnection, pki};
+use raft_kv_net::{ClientCertificate, MemberConnection};
+use raft_kv_pki::{
+    self as pki, ConnectionPurpose, Credentials, Identity, MemberToken, NodeKey, Subject,
+};
+use raft_kv_remote::find_cluster::connect_with_token;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::*;
@@ -28,7 +31,6 @@ use crate::tests::support;
 use crate::tests::support::{
     block_on, config, connect, end, eventually, join, open, put, retried, tuning, until, voters,
 };
-use raft_kv_remote::find_cluster::connect_with_token;
 
 /// The documented limit is one second. Loaded machines get more time.
 const SHORT_TIME: Duration = Duration::from_secs(5);
@@ -437,7 +439,6 @@ async fn forged_certificates_are_rejected() {
                 &[ConnectionPurpose::Peer, ConnectionPurpose::Bulk, ConnectionPurpose::Client][..],
             ),
             (Role::Client, &[ConnectionPurpose::Client]),
-            (Role::Worker, &[ConnectionPurpose::Client]),
         ] {
             for purpose in purposes {
                 let attacker = forged_credentials(node, role, NodeId(0xbad + number as u64)).await;
@@ -581,39 +582,30 @@ async fn workers_learn_nothing_about_managers() {
     let shown = credentials.split_chain().0.iter().chain(&credentials.roots);
     let shown: Vec<u8> = shown.flatten().copied().collect();
     let calls = sample_requests(nodes[1].id(), &token.secret.to_text());
-    for purpose in [ConnectionPurpose::Peer, ConnectionPurpose::Bulk] {
+    for purpose in [ConnectionPurpose::Peer, ConnectionPurpose::Bulk, ConnectionPurpose::Client] {
         let refused = dial(&nodes[0], &worker, purpose).await.unwrap_err();
         received.extend_from_slice(format!("{refused} {refused:?}").as_bytes());
     }
-    let dialer = dial(&nodes[0], &worker, ConnectionPurpose::Client).await.unwrap();
-    let mut own = Vec::new();
-    all_bytes(&dialer, &Request::Trust(CaRequest::Status), &mut own).await;
-    let own = String::from_utf8_lossy(&own).into_owned();
-    assert!(
-        own.contains("rack-7") && own.contains("nodes: ["),
-        "a worker gets its own record: {own}"
-    );
     for call in &calls {
-        all_bytes(&dialer, call, &mut received).await;
         let joiner = MemberConnection::join(&[nodes[0].addr().to_owned()], &token).await.unwrap();
         all_bytes(&joiner, call, &mut received).await;
     }
-    all_bytes(&dialer, &Request::Members, &mut received).await;
-    let watch =
-        |endpoint: &str| Request::Trust(CaRequest::Watch { endpoints: vec![endpoint.into()] });
-    all_bytes(&dialer, &watch("192.0.2.1:2380"), &mut received).await;
-    nodes[0].service().member.trust.hide_addresses();
-    all_bytes(&dialer, &watch(nodes[0].addr()), &mut received).await;
     assert!(voters(&nodes[0].client()).await == 3, "a worker has changed the membership");
-    // Also check the errors without a leader, and during a shutdown.
-    while nodes.len() > 1 {
-        nodes.pop().unwrap().shutdown().await.unwrap();
+
+    // The watch that the client port serves: behind a relay, without a leader, and after a shutdown.
+    let local = nodes[0].local();
+    let key = pki::key_digest_of(&worker.chain[0]).unwrap();
+    let certificate = ClientCertificate::new(worker.identity().unwrap(), key);
+    let mut watch = async || {
+        let relay = vec!["192.0.2.1:2379".to_owned()];
+        let trust = async { local.watch_trust(&certificate, relay).await?.next().await }.await;
+        received.extend_from_slice(format!("{trust:?}").as_bytes());
+    };
+    watch().await;
+    while let Some(node) = nodes.pop() {
+        node.shutdown().await.unwrap();
+        watch().await;
     }
-    for call in [CaRequest::Status, CaRequest::Watch { endpoints: Vec::new() }] {
-        all_bytes(&dialer, &Request::Trust(call), &mut received).await;
-    }
-    nodes.pop().unwrap().shutdown().await.unwrap();
-    all_bytes(&dialer, &Request::Info, &mut received).await;
     assert!(received.len() > 5_000, "{} bytes", received.len());
     // Of the manager that it connected to, it knows the address, and sees the ID in the
     // certificate.
@@ -641,20 +633,25 @@ async fn workers_learn_nothing_about_managers() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
-async fn removed_worker_is_rejected() {
+async fn only_a_worker_that_connects_directly_learns_addresses() {
+    const ADDR: &str = "127.0.0.1:2379";
     let dir = tempfile::tempdir().unwrap();
-    let node = Node::create(config(dir.path(), "manager-alpha")).await.unwrap();
+    let addr: std::net::SocketAddr = ADDR.parse().unwrap();
+    // The library only advertises this address; nothing listens on it.
+    let node = Node::create(config(dir.path(), "manager-alpha").client_addr(addr)).await.unwrap();
     node.leadership().wait_for(|leadership| leadership.ready).await.unwrap();
+
     let worker = recorded_credentials(&node, Role::Worker, "rack-7").await;
-    let dialer = dial(&node, &worker, ConnectionPurpose::Client).await.unwrap();
-    node.client().node_remove(id_of(&worker)).await.unwrap();
-    assert_closes(&dialer).await;
-    assert_rejected(dialer.call(Request::Info.to_bytes()).await, "was removed");
-    assert_rejected(dial(&node, &worker, ConnectionPurpose::Client).await, "was removed");
-    let now = SystemTime::now();
-    assert!(worker.check_date(now, "").is_ok(), "the certificate itself is still valid");
-    let rejection = Rejection::CertificateRejected { why: String::new() };
-    assert!(!rejection.to_string().contains(node.addr()));
+    let certificate = ClientCertificate::new(worker.identity().unwrap(), Default::default());
+    let learned = async |endpoint: &str| {
+        let watch = node.local().watch_trust(&certificate, vec![endpoint.to_owned()]).await;
+        watch.unwrap().next().await.unwrap().unwrap().managers
+    };
+
+    assert_eq!(learned(ADDR).await, [ADDR]);
+    assert!(learned("192.0.2.1:2379").await.is_empty(), "through a relay");
+    node.service().member.trust.hide_addresses();
+    assert!(learned(ADDR).await.is_empty(), "with hidden addresses");
     node.shutdown().await.unwrap();
 }
 

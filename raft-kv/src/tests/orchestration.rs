@@ -2,11 +2,11 @@
 //! nodes can read all of it, but can't change it with raw key-value requests.
 
 use raft_kv_net::ClientCertificate;
-use raft_kv_net::pki::Identity;
 use raft_kv_orchestration::{
     Change, Fence, Object, ObjectBy, ObjectKey, Orchestrator, Page, Reported, Task, TaskBy,
     TaskState, TaskStatus,
 };
+use raft_kv_pki::Identity;
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::time::from_millis;
 use raft_kv_types::{

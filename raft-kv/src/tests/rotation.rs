@@ -277,9 +277,8 @@ async fn a_cluster_with_expired_certificates_restarts() {
     shut_down(nodes).await;
     until("all certificates have expired", async || {
         let now = std::time::SystemTime::now();
-        let ended = |it: &Credentials| {
-            now > raft_kv_net::pki::certificate_validity(&it.chain[0]).unwrap().1
-        };
+        let ended =
+            |it: &Credentials| now > raft_kv_pki::certificate_validity(&it.chain[0]).unwrap().1;
         last.iter().all(ended)
     })
     .await;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use raft_kv_net::pki::NodeKey;
+use raft_kv_pki::NodeKey;
 use test_kit::free_addr;
 
 use crate::certificates::IssuedFor;

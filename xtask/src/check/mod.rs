@@ -39,12 +39,12 @@ pub fn run(workspace: &Workspace) -> Result<(), String> {
     findings.extend(properties::missing_tests(&page, &sources));
     let worker =
         ["tree", "--package", "raft-kv-worker", "--edges", "normal,build", "--prefix", "none"];
-    if output(workspace.cargo().args(worker))?.contains("rocksdb") {
-        findings.push(Finding::new(
-            "raft-kv-server/crates/worker/Cargo.toml",
-            1,
-            "a worker must not need RocksDB",
-        ));
+    let dependencies = output(workspace.cargo().args(worker))?;
+    for forbidden in ["rocksdb", "quinn", "raft-kv-store"] {
+        if dependencies.lines().any(|line| line.starts_with(forbidden)) {
+            let text = format!("a worker must not depend on {forbidden}");
+            findings.push(Finding::new("raft-kv-server/crates/worker/Cargo.toml", 1, text));
+        }
     }
     report(&findings)?;
     println!("check: {} files, {} of them Rust: no problems", files.len(), sources.len());

@@ -11,7 +11,7 @@ const TIMELESS: &[&str] = &[
     "raft-kv/crates/types/",
     "raft-kv/crates/consensus/src/raft/",
     "raft-kv/crates/store/",
-    "raft-kv/crates/net/src/pki/",
+    "raft-kv/crates/pki/src/crypto/",
     "raft-kv/crates/engine/",
     "raft-kv/crates/sim/",
 ];
@@ -120,7 +120,7 @@ pub fn manifest(path: &str, text: &str) -> Vec<Finding> {
         section = if line.starts_with('[') { line } else { section };
         let name = line.split([' ', '.']).next().and_then(|name| name.strip_prefix("raft-kv-"));
         if section != "[dev-dependencies]"
-            && name.is_some_and(|name| !["server", "grpc"].contains(&name))
+            && name.is_some_and(|name| !["server", "grpc", "worker"].contains(&name))
         {
             findings.push(Finding::new(
                 path,

@@ -103,7 +103,7 @@ pub fn examples(setting: &ClientTestConfig) -> Result<usize, String> {
     let mut standby = start_go("manager", "manager-2", &["client", "--orchestrator"])?;
     let mut first = start_go("worker", "worker-1", &["worker"])?;
 
-    let (token, endpoints, certs) = (path("token"), server.endpoints(), path("worker-2"));
+    let (token, endpoints, certs) = (path("token"), given.clone(), path("worker-2"));
     cli(&server, &["token", "create", "worker", "--out", &token])?;
     let mut enroll = Command::new(binary);
     enroll.args(["enroll", "--name", "worker-2", "--token-file", &token, "--out", &certs]);

@@ -10,8 +10,8 @@ use tracing::Level;
 
 use crate::args::{Cli, Command, StatusCommand};
 use crate::commands::{
-    autolock, backup, ca, cert, check, cluster, completion, config, health, history, kv, lease,
-    member, node, orchestration, passwd, quota, ready, recover, rollback, token, txn, watch,
+    autolock, backup, ca, cert, check, cluster, completion, config, enroll, health, history, kv,
+    lease, member, node, orchestration, passwd, quota, ready, recover, rollback, token, txn, watch,
 };
 use crate::failure::{Failure, Kind};
 use crate::output::Output;
@@ -177,7 +177,7 @@ async fn dispatch(command: Command, output: &mut Output) -> Result<(), Failure> 
         },
         Command::Console(args) => console::run(&args, output).await,
         Command::Token(args) => token::run(&args, output).await,
-        Command::Enroll(args) => token::enroll(&args, output).await,
+        Command::Enroll(args) => enroll::run(&args, output).await,
         Command::MoveLeader(args) => cluster::move_leader(&args, output).await,
         Command::Compact(args) => cluster::compact(&args, output).await,
         Command::Member(args) => member::run(&args, output).await,

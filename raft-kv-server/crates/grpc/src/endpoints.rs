@@ -8,9 +8,10 @@ use std::time::Duration;
 
 use http::Uri;
 use hyper_util::rt::TokioIo;
-use raft_kv_net::limits::NEXT_ENDPOINT_DELAY;
-use raft_kv_net::pki::{Credentials, TLS_NAME};
-use raft_kv_net::{connect_first, manager_tls_config};
+use raft_kv_pki::endpoints::connect_first;
+use raft_kv_pki::limits::NEXT_ENDPOINT_DELAY;
+use raft_kv_pki::tls::manager_tls_config;
+use raft_kv_pki::{Credentials, TLS_NAME};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};

@@ -15,14 +15,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
-use raft_kv_net::pki::{Credentials, TLS_NAME};
-use raft_kv_net::{connect_first, manager_tls_config, tls_failure};
 use raft_kv_orchestration::limits::{
     DEFAULT_HEARTBEAT, MANAGER_TIMEOUT_PERCENT, MAX_CLAIMS, MAX_DESCRIPTION_BYTES,
     MAX_ORCHESTRATION_NAME_BYTES, MAX_RECONNECT_PAUSE_PERCENT, MAX_STATUSES_PER_REPORT,
 };
 use raft_kv_orchestration::session::{AssignedTask, RequiredObject, SessionUpdate};
 use raft_kv_orchestration::{Claim, ObjectKey, TaskState, TaskStatus, mutation};
+use raft_kv_pki::endpoints::connect_first;
+use raft_kv_pki::tls::{manager_tls_config, tls_failure};
+use raft_kv_pki::{Credentials, TLS_NAME};
 use raft_kv_types::backoff::Backoff;
 use raft_kv_types::error::Rejection;
 use rand::seq::SliceRandom;
@@ -881,6 +882,40 @@ pub async fn connect(
     name: &'static str,
     time: Duration,
 ) -> Result<Channel, ConnectError> {
+    connect_with(Endpoint::from_static(ORIGIN), endpoint, tls, name, time).await
+}
+
+/// Like [`connect`], for a connection that carries no session and therefore no heartbeats. HTTP/2
+/// pings close it if the manager hangs or the network fails.
+///
+/// # Errors
+/// [`ConnectError`].
+pub async fn connect_with_pings(
+    endpoint: &str,
+    tls: Arc<ClientConfig>,
+    name: &'static str,
+    time: Duration,
+) -> Result<Channel, ConnectError> {
+    const PING_INTERVAL: Duration = Duration::from_secs(6);
+    const PING_TIMEOUT: Duration = Duration::from_secs(10);
+
+    let origin = Endpoint::from_static(ORIGIN)
+        .http2_keep_alive_interval(PING_INTERVAL)
+        .keep_alive_timeout(PING_TIMEOUT)
+        .keep_alive_while_idle(true);
+    connect_with(origin, endpoint, tls, name, time).await
+}
+
+/// The URI that tonic puts into requests. The connector chooses the address, and adds TLS.
+const ORIGIN: &str = "http://raft-kv";
+
+async fn connect_with(
+    origin: Endpoint,
+    endpoint: &str,
+    tls: Arc<ClientConfig>,
+    name: &'static str,
+    time: Duration,
+) -> Result<Channel, ConnectError> {
     let target = endpoint.to_owned();
     let connector = tower::service_fn(move |_: http::Uri| {
         let (target, tls) = (target.clone(), tls.clone());
@@ -891,7 +926,6 @@ pub async fn connect(
         }
     });
 
-    let origin = Endpoint::from_static("http://raft-kv");
     match timeout(time, origin.connect_with_connector(connector)).await {
         Ok(connected) => connected.map_err(|error| ConnectError::new(endpoint, &error)),
         Err(_) => Err(ConnectError { why: format!("{endpoint}: no response"), rejection: None }),

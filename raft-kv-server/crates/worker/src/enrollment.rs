@@ -7,13 +7,14 @@ use std::time::Duration;
 use raft_kv_grpc::orchestration_messages::to_error;
 use raft_kv_grpc::raftkv::enrollment_client::EnrollmentClient;
 use raft_kv_grpc::raftkv::{EnrollNodeRequest, IssuedCertificate, ReadmitNodeRequest};
-use raft_kv_grpc::worker_client::{ConnectError, connect};
-use raft_kv_net::pki::{
+use raft_kv_grpc::worker_client::{ConnectError, connect_with_pings};
+use raft_kv_pki::certificate_response::checked_credentials;
+use raft_kv_pki::endpoints::{connect_first, host_port};
+use raft_kv_pki::limits::JOIN_TIMEOUT;
+use raft_kv_pki::tls::{enrollment_tls_config, readmission_tls_config};
+use raft_kv_pki::{
     Credentials, ENROLLMENT_NAME, JoinToken, MemberToken, NodeKey, sign_possession_proof,
 };
-use raft_kv_net::{connect_first, enrollment_tls_config, readmission_tls_config};
-use raft_kv_remote::certificate_response::checked_credentials;
-use raft_kv_remote::outgoing::JOIN_TIMEOUT;
 use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
 use raft_kv_types::{NodeId, Role};
 use rand::seq::SliceRandom;
@@ -25,6 +26,16 @@ use tonic::{Response, Status};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 /// If an endpoint has not responded after this time, the next one is tried, too.
 const NEXT_ENDPOINT_DELAY: Duration = Duration::from_secs(1);
+
+/// Converts the addresses of managers to `HOST:PORT`. There must be at least one.
+pub fn manager_addrs(given: &[String]) -> Result<Vec<String>, Rejection> {
+    if given.is_empty() {
+        let why =
+            "there is none; give a manager's client address, for example with `Config::manager`";
+        return Err(Rejection::invalid("managers", why));
+    }
+    given.iter().map(|addr| host_port(addr)).collect()
+}
 
 /// Reads a join token.
 pub fn join_token(text: &str) -> Result<JoinToken, Rejection> {
@@ -56,32 +67,69 @@ pub async fn enroll(
     endpoints: &[String],
     name: &str,
 ) -> Result<Credentials, Error> {
-    let mut manager = connect_any(endpoints, enrollment_tls_config(token)).await?;
-
     let key = NodeKey::generate();
     let request = EnrollNodeRequest {
         secret: token.secret.to_text(),
         request: key.request().into(),
         name: name.into(),
     };
-    issued_for(&key, manager.enroll(request)).await
+    let tls = enrollment_tls_config(token);
+    let call = |channel| {
+        let request = request.clone();
+        async { EnrollmentClient::new(channel).enroll(request).await }
+    };
+    request_certificate(endpoints, tls, &key, call).await
 }
 
-/// Requests a certificate for `key`, in place of the rejected `old` one.
+/// Requests a certificate for `key`, in place of the rejected `old` one. The manager is verified
+/// with the root that `token` pins, or with the worker's own roots if there is no token.
 pub async fn readmit(
     old: &Credentials,
     key: &NodeKey,
+    token: Option<&JoinToken>,
     endpoints: &[String],
 ) -> Result<Credentials, Error> {
-    let mut manager = connect_any(endpoints, readmission_tls_config(old)?).await?;
+    let (tls, secret) = match token {
+        Some(token) => (enrollment_tls_config(token), token.secret.to_text()),
+        None => (readmission_tls_config(old)?, String::new()),
+    };
 
     let request = key.request();
     let readmission = ReadmitNodeRequest {
         proof: sign_possession_proof(&old.key, &request)?.into(),
         old: old.chain.first().cloned().unwrap_or_default().into(),
         request: request.into(),
+        secret,
     };
-    issued_for(key, manager.readmit(readmission)).await
+    let call = |channel| {
+        let readmission = readmission.clone();
+        async { EnrollmentClient::new(channel).readmit(readmission).await }
+    };
+    request_certificate(endpoints, tls, key, call).await
+}
+
+/// Sends a `call` that requests a certificate for `key` to the first manager that can serve it.
+async fn request_certificate<F>(
+    endpoints: &[String],
+    tls: Arc<ClientConfig>,
+    key: &NodeKey,
+    call: impl Fn(Channel) -> F,
+) -> Result<Credentials, Error>
+where
+    F: Future<Output = Result<Response<IssuedCertificate>, Status>>,
+{
+    let mut remaining = endpoints.to_vec();
+    loop {
+        let (asked, channel) = connect_any(&remaining, &tls, ENROLLMENT_NAME).await?;
+        remaining.retain(|endpoint| *endpoint != asked);
+
+        match issued_for(key, call(channel)).await {
+            // Nothing was changed. That manager may still be joining, or be cut off from the others.
+            Err(Error::NotDone(NotDone::NoState | NotDone::NoLeader | NotDone::Deadline))
+                if !remaining.is_empty() => {}
+            response => return response,
+        }
+    }
 }
 
 /// Waits for the response to a `call` that requests a certificate for `key`.
@@ -100,18 +148,26 @@ pub fn error_of(status: Status) -> Error {
     to_error(&status).unwrap_or(Error::Unknown(Unknown::ConnectionLost))
 }
 
-async fn connect_any(
+/// Connects to one of `endpoints`, and asks for the TLS server `name`. Returns the endpoint that
+/// responded, and the connection to it.
+pub async fn connect_any(
     endpoints: &[String],
-    tls: Arc<ClientConfig>,
-) -> Result<EnrollmentClient<Channel>, Error> {
+    tls: &Arc<ClientConfig>,
+    name: &'static str,
+) -> Result<(String, Channel), Error> {
     // A manager that is cut off must not get every attempt.
     let mut endpoints = endpoints.to_vec();
     endpoints.shuffle(&mut rand::rng());
-    let attempt =
-        |at: usize| connect(&endpoints[at], tls.clone(), ENROLLMENT_NAME, CONNECT_TIMEOUT);
+    let attempt = |at: usize| {
+        let endpoint = endpoints[at].clone();
+        async move {
+            let channel = connect_with_pings(&endpoint, tls.clone(), name, CONNECT_TIMEOUT).await?;
+            Ok((endpoint, channel))
+        }
+    };
     let connected = connect_first(endpoints.len(), NEXT_ENDPOINT_DELAY, attempt).await;
 
-    connected.map(EnrollmentClient::new).map_err(|errors| {
+    connected.map_err(|errors: Vec<ConnectError>| {
         // One stranger must not end a worker whose other managers are only away.
         let rejections = errors.iter().map(|error| error.rejection.clone());
         if let Some(rejection) =

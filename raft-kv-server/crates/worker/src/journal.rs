@@ -7,8 +7,8 @@ use std::path::Path;
 use prost::Message;
 use raft_kv_grpc::raftkv::WorkerClaims;
 use raft_kv_grpc::worker_messages::{claims, to_claims};
-use raft_kv_net::write_private;
 use raft_kv_orchestration::Claim;
+use raft_kv_pki::write_private;
 use raft_kv_types::error::{Rejection, StorageFailure};
 
 /// Its name, beside the certificate. It holds one `WorkerClaims` message.

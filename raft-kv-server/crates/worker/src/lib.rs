@@ -1,5 +1,6 @@
 //! A worker of a raft-kv cluster. It enrolls with a token, keeps its certificate current, receives
-//! its tasks and reports their status. This crate needs neither RocksDB nor a C++ compiler.
+//! its tasks and reports their status. It uses only gRPC, and needs neither RocksDB nor a C++
+//! compiler.
 //!
 //! ```no_run
 //! # async fn example(token: String) -> Result<(), raft_kv_worker::Error> {
@@ -24,6 +25,7 @@
 
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
+pub mod certificate;
 mod enrollment;
 mod journal;
 mod renewer;
@@ -37,13 +39,11 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 pub use raft_kv_grpc::worker_client::{Changes, Ended, Reporter};
 use raft_kv_grpc::worker_client::{WorkerClient, channel};
-use raft_kv_net::pki::Credentials;
-use raft_kv_net::{log_panic, read_credentials_in, write_credentials};
 pub use raft_kv_orchestration::session::{AssignedTask, RequiredObject};
 pub use raft_kv_orchestration::{ObjectKey, TaskState, TaskStatus};
-use raft_kv_remote::connection::host_port;
-use raft_kv_remote::renewal::renewal_time;
-use raft_kv_remote::renewal_status::RENEWAL_ADVICE;
+use raft_kv_pki::Credentials;
+use raft_kv_pki::renewal_status::RENEWAL_ADVICE;
+use raft_kv_pki::{read_credentials_in, write_credentials};
 pub use raft_kv_types::NodeId;
 use raft_kv_types::backoff::Backoff;
 pub use raft_kv_types::error::Error as ClusterError;
@@ -52,7 +52,7 @@ use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 use tonic::transport::Channel;
 
-use crate::enrollment::{check_role, enroll, join_token};
+use crate::enrollment::{check_role, enroll, join_token, manager_addrs};
 use crate::renewer::{Renewer, Standing};
 
 /// Pause before the managers are contacted again during a start. It doubles up to
@@ -189,7 +189,7 @@ pub struct Agent {
     /// What the session uses.
     credentials: Credentials,
     /// The task that renews the certificate in time, and follows rotations of the root.
-    _renewer: JoinSet<()>,
+    renewer: JoinSet<()>,
     standing: watch::Receiver<Standing>,
     /// The client addresses in the settings.
     given: Vec<String>,
@@ -205,13 +205,7 @@ impl Agent {
     /// [`Error::Cluster`] if there is no manager in `config`, if the token or the certificate is
     /// invalid, or if the directory can't be used or another worker uses it.
     pub async fn start(mut config: Config) -> Result<Self, Error> {
-        if config.managers.is_empty() {
-            let why = "there is none; add one with `Config::manager`";
-            return Err(Rejection::invalid("managers", why).into());
-        }
-        for addr in &mut config.managers {
-            *addr = host_port(addr)?;
-        }
+        config.managers = manager_addrs(&config.managers)?;
 
         let lock = config.lock()?;
         let credentials = config.credentials().await?;
@@ -223,19 +217,11 @@ impl Agent {
             .map_err(Error::Connection)?;
         session.inherit(journal::read(&dir)?);
 
-        let (sender, standing) = watch::channel(Standing::stored(&dir, credentials.clone()));
-        let renewer = Renewer {
-            dir: dir.clone(),
-            name,
-            given: given.clone(),
-            backoff: Backoff::new(renewer::FIRST_PAUSE, renewer::MAX_PAUSE),
-            link: session.link(),
-            standing: sender,
-            due: renewal_time(&credentials)?,
-        };
+        let renewer = Renewer::new(&dir, credentials.clone(), given.clone())?;
+        let standing = renewer.subscribe();
         let mut task = JoinSet::new();
-        #[expect(clippy::disallowed_methods, reason = "`log_panic` reports a panic")]
-        task.spawn(log_panic("certificate-renewal", renewer.run()));
+        #[expect(clippy::disallowed_methods, reason = "`next` reports a panic")]
+        task.spawn(renewer.run_with_session(session.link(), name));
 
         let mut agent = Self {
             id,
@@ -244,7 +230,7 @@ impl Agent {
             session,
             recording: None,
             credentials,
-            _renewer: task,
+            renewer: task,
             standing,
             given,
             is_locked_out: false,
@@ -271,6 +257,11 @@ impl Agent {
                 changes = self.session.next() => changes?,
                 Ok(()) = self.standing.changed() => {
                     self.follow_renewal()?;
+                    continue;
+                }
+                // The tasks can keep running for as long as the certificate is valid.
+                Some(Err(error)) = self.renewer.join_next() => {
+                    tracing::error!(%error, "certificate renewal has stopped; restart the worker");
                     continue;
                 }
             };

@@ -1,6 +1,6 @@
-//! The task that keeps a worker's certificate, its roots and its list of managers current. It shares
-//! the connection of the session, and asks for readmission while there is none because the worker is
-//! refused.
+//! The task that keeps a worker's certificate, its roots and its list of managers current, and that
+//! asks for readmission if the worker is refused. Within an agent it shares the session's connection.
+//! Without an agent it opens a connection of its own.
 //!
 //! Everything is written to disk before it is used, so a restart never goes back to an older
 //! certificate.
@@ -11,28 +11,32 @@ use std::time::{Duration, SystemTime};
 use raft_kv_grpc::raftkv::certificates_client::CertificatesClient;
 use raft_kv_grpc::raftkv::{ClusterTrust, RenewCertificateRequest, WatchTrustRequest};
 use raft_kv_grpc::worker_client::Link;
-use raft_kv_net::pki::{Credentials, NodeKey};
-use raft_kv_net::{
-    direct_root_of, read_credentials_in, replace_credentials, update_credentials, write_private,
+use raft_kv_pki::certificate_response::successor_of;
+use raft_kv_pki::endpoints::with_resolved;
+use raft_kv_pki::renewal::{on_disk, renewal_time, store, stored_next_key};
+use raft_kv_pki::renewal_status::RENEWAL_ADVICE;
+use raft_kv_pki::tls::{direct_root_of, manager_tls_config};
+use raft_kv_pki::{
+    Credentials, JoinToken, NodeKey, TLS_NAME, read_credentials_in, replace_credentials,
+    update_credentials, write_private,
 };
-use raft_kv_remote::certificate_response::successor_of;
-use raft_kv_remote::managers::with_resolved;
-use raft_kv_remote::renewal::{on_disk, renewal_time, store, stored_next_key};
 use raft_kv_types::backoff::Backoff;
 use raft_kv_types::error::{Error, Rejection, Unknown};
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tonic::transport::Channel;
 
-use crate::enrollment::{check_role, enroll, error_of, issued_for, join_token, readmit};
+use crate::enrollment::{
+    check_role, connect_any, enroll, error_of, issued_for, join_token, readmit,
+};
 
 /// The file beside the certificate with the address of one manager on each line.
 const MANAGERS_FILE: &str = "managers";
 /// The file into which an operator writes a join token, to let a refused worker enroll again.
 const TOKEN_FILE: &str = "reenroll-token";
 /// First pause after a failure. It doubles up to [`MAX_PAUSE`], and is shortened at random.
-pub const FIRST_PAUSE: Duration = Duration::from_millis(200);
-pub const MAX_PAUSE: Duration = Duration::from_secs(30);
+const FIRST_PAUSE: Duration = Duration::from_millis(200);
+const MAX_PAUSE: Duration = Duration::from_secs(30);
 /// The longest wait before the date is checked again, because the system clock can jump.
 const DATE_CHECK_INTERVAL: Duration = Duration::from_secs(300);
 /// Minimum time between two renewals, in case a new certificate is due already.
@@ -45,13 +49,15 @@ pub struct Standing {
     pub credentials: Credentials,
     /// The client addresses that the worker has learned.
     pub managers: Vec<String>,
+    /// The number of new certificates since the task started.
+    pub renewed: u64,
     /// The last error and the number of failures in a row; `None` after a success.
     pub failed: Option<(Error, u32)>,
 }
 
 impl Standing {
-    /// That of a worker which has just read `credentials` from `dir`.
-    pub fn stored(dir: &Path, credentials: Credentials) -> Self {
+    /// The standing of a worker that has just read `credentials` from `dir`.
+    fn stored(dir: &Path, credentials: Credentials) -> Self {
         let path = dir.join(MANAGERS_FILE);
         // The given managers may still work.
         let text = std::fs::read_to_string(&path).unwrap_or_else(|error| {
@@ -61,36 +67,69 @@ impl Standing {
             String::new()
         });
 
-        // `raft-kv cert renew` writes the address for members before the one for clients.
-        let managers = text.lines().filter_map(|line| line.split_whitespace().next_back());
-        Self { credentials, managers: managers.map(str::to_owned).collect(), failed: None }
+        let managers = text.split_whitespace().map(str::to_owned).collect();
+        Self { credentials, managers, renewed: 0, failed: None }
     }
 }
 
 /// See the module documentation.
 pub struct Renewer {
-    pub dir: PathBuf,
-    /// The name with which the worker enrolls.
-    pub name: String,
+    dir: PathBuf,
     /// The managers in the worker's settings.
-    pub given: Vec<String>,
+    given: Vec<String>,
     /// The pauses after consecutive failures.
-    pub backoff: Backoff,
-    pub link: watch::Receiver<Link>,
-    pub standing: watch::Sender<Standing>,
+    backoff: Backoff,
+    /// The connection of the agent's session; `None` without an agent.
+    link: Option<watch::Receiver<Link>>,
+    standing: watch::Sender<Standing>,
     /// When the certificate is renewed, unless a rotation comes first.
-    pub due: SystemTime,
+    due: SystemTime,
+}
+
+/// Waits until the session's connection changes, and returns its new state. Without a session, it
+/// waits forever.
+async fn next_link(link: &mut Option<watch::Receiver<Link>>) -> Link {
+    if let Some(link) = link
+        && link.changed().await.is_ok()
+    {
+        return link.borrow().clone();
+    }
+    std::future::pending().await
+}
+
+/// Whether an error may mean that the worker's certificate was rejected. In TLS 1.3, the client's
+/// handshake completes first, so a rejection looks like a lost connection.
+fn may_be_refusal(error: &Error) -> bool {
+    *error == Error::Unknown(Unknown::ConnectionLost)
 }
 
 impl Renewer {
-    /// Runs until the worker is dropped.
-    pub async fn run(mut self) {
+    /// Creates the renewer of a worker that has just read `credentials` from `dir`.
+    pub fn new(dir: &Path, credentials: Credentials, given: Vec<String>) -> Result<Self, Error> {
+        Ok(Self {
+            dir: dir.to_owned(),
+            given,
+            backoff: Backoff::new(FIRST_PAUSE, MAX_PAUSE),
+            link: None,
+            due: renewal_time(&credentials)?,
+            standing: watch::Sender::new(Standing::stored(dir, credentials)),
+        })
+    }
+
+    pub fn subscribe(&self) -> watch::Receiver<Standing> {
+        self.standing.subscribe()
+    }
+
+    /// Runs on the connections of an agent's `session`, until the agent is dropped. `name` is used
+    /// if the worker has to enroll again.
+    pub async fn run_with_session(mut self, mut session: watch::Receiver<Link>, name: String) {
         loop {
-            let link = self.link.borrow_and_update().clone();
+            let link = session.borrow_and_update().clone();
+            self.link = Some(session.clone());
             let is_open = matches!(link, Link::Open(_));
             let result = match link {
                 Link::Open(channel) => self.follow(channel).await,
-                Link::Refused => self.rejoin().await,
+                Link::Refused => self.recover(&name).await,
                 Link::Missing => Ok(()),
             };
 
@@ -100,17 +139,62 @@ impl Renewer {
                     continue;
                 }
             }
-            if self.link.changed().await.is_err() {
+            if session.changed().await.is_err() {
                 return;
             }
         }
     }
 
-    /// Reports a failure, and waits for the longer the more there were. A new session ends the wait.
+    /// Runs on connections of its own, until the task is aborted.
+    pub async fn run_alone(mut self) {
+        loop {
+            let mut result = match self.connect().await {
+                Ok(channel) => self.follow(channel).await,
+                Err(error) => Err(error),
+            };
+
+            // A single lost connection usually means that a manager has stopped.
+            let has_failed_before = self.standing.borrow().failed.is_some();
+            if has_failed_before && result.as_ref().is_err_and(may_be_refusal) {
+                result = self.rejoin(None).await;
+            }
+            if let Err(error) = result {
+                self.pause_after(error).await;
+            }
+        }
+    }
+
+    /// Renews the certificate now, on a connection of its own.
+    pub async fn renew_once(&mut self) -> Result<(), Error> {
+        let mut manager = CertificatesClient::new(self.connect().await?);
+        match self.renew(&mut manager).await {
+            Err(error) if may_be_refusal(&error) => self.rejoin(None).await?,
+            renewed => renewed?,
+        }
+
+        // The cluster retires the old key once it has seen the new certificate in use.
+        let mut manager = CertificatesClient::new(self.connect().await?);
+        manager.watch(WatchTrustRequest::default()).await.map_err(error_of)?;
+        Ok(())
+    }
+
+    /// Connects to a manager with the newest certificate in the files.
+    async fn connect(&mut self) -> Result<Channel, Error> {
+        self.load_replaced_files()?;
+        let credentials = self.credentials();
+        credentials.check_date(SystemTime::now(), RENEWAL_ADVICE)?;
+
+        let tls = manager_tls_config(&credentials)?;
+        let (_, channel) = connect_any(&self.endpoints(), &tls, TLS_NAME).await?;
+        Ok(channel)
+    }
+
+    /// Reports a failure, and waits with exponential backoff. A new session ends the wait.
     async fn pause_after(&mut self, error: Error) {
         let failures = self.standing.borrow().failed.as_ref().map_or(0, |(_, times)| *times);
         // A single failure is usually a manager that has gone, which the session handles.
-        let is_refused = matches!(*self.link.borrow(), Link::Refused);
+        let is_refused =
+            self.link.as_ref().is_some_and(|link| matches!(*link.borrow(), Link::Refused));
         if failures > 0 && is_refused && matches!(error, Error::Rejected(_)) {
             let file = self.dir.join(TOKEN_FILE);
             tracing::warn!(
@@ -129,9 +213,7 @@ impl Renewer {
         }
         let pause = self.backoff.next_pause();
         let mut link = self.link.clone();
-        let connected = async {
-            while link.changed().await.is_ok() && !matches!(*link.borrow(), Link::Open(_)) {}
-        };
+        let connected = async { while !matches!(next_link(&mut link).await, Link::Open(_)) {} };
         tokio::select! {
             () = sleep(pause) => {}
             () = connected => {}
@@ -155,13 +237,12 @@ impl Renewer {
             return self.renew(&mut manager).await;
         }
 
-        // A clone, so that `run` sees the change, too.
         let mut link = self.link.clone();
 
         let request = WatchTrustRequest { endpoints: with_resolved(self.endpoints()).await };
         let mut changes = tokio::select! {
             opened = manager.watch(request) => opened.map_err(error_of)?.into_inner(),
-            _ = link.changed() => return Ok(()),
+            _ = next_link(&mut link) => return Ok(()),
         };
 
         loop {
@@ -172,7 +253,7 @@ impl Renewer {
                     self.learn(trust.ok_or(Error::Unknown(Unknown::ConnectionLost))?).await?
                 }
                 () = sleep(until_due.min(DATE_CHECK_INTERVAL)) => false,
-                _ = link.changed() => return Ok(()),
+                _ = next_link(&mut link) => return Ok(()),
             };
 
             if has_old_root || SystemTime::now() >= self.due {
@@ -220,19 +301,23 @@ impl Renewer {
         Ok(())
     }
 
-    /// Gets a new certificate if an operator has readmitted this worker, and otherwise the reason
-    /// why it is refused.
-    async fn rejoin(&mut self) -> Result<(), Error> {
+    /// Tries each way in which an operator can give a refused agent a new certificate.
+    async fn recover(&mut self, name: &str) -> Result<(), Error> {
         if self.load_replaced_files()? {
             return Ok(());
         }
         if self.dir.join(TOKEN_FILE).exists() {
-            return self.enroll_again().await;
+            return self.enroll_again(name).await;
         }
+        self.rejoin(None).await
+    }
 
+    /// Gets a new certificate if an operator has readmitted this worker. Otherwise, the error
+    /// explains why the worker is refused.
+    pub async fn rejoin(&mut self, token: Option<&JoinToken>) -> Result<(), Error> {
         let old = self.credentials();
         let key = stored_next_key(&self.dir, &old).await?;
-        let new = readmit(&old, &key, &self.endpoints()).await?;
+        let new = readmit(&old, &key, token, &self.endpoints()).await?;
         self.replace(new, key).await?;
         tracing::info!("this worker was readmitted");
         Ok(())
@@ -240,12 +325,12 @@ impl Renewer {
 
     /// Becomes a new node of the cluster whose root the operator's token pins. Nothing else may make
     /// a worker trust a root that it has retired.
-    async fn enroll_again(&mut self) -> Result<(), Error> {
+    async fn enroll_again(&mut self, name: &str) -> Result<(), Error> {
         let file = self.dir.join(TOKEN_FILE);
         let unusable = |error| Rejection::invalid("token", format!("{}: {error}", file.display()));
         let token = join_token(&std::fs::read_to_string(&file).map_err(unusable)?)?;
 
-        let new = enroll(&token, &self.endpoints(), &self.name).await?;
+        let new = enroll(&token, &self.endpoints(), name).await?;
         check_role(&new)?;
         let (dir, stored) = (self.dir.clone(), new.clone());
         on_disk(move || replace_credentials(&dir, &stored)).await?;
@@ -278,11 +363,13 @@ impl Renewer {
     }
 
     fn switch_to(&mut self, new: Credentials) -> Result<(), Error> {
-        if new.chain != self.standing.borrow().credentials.chain {
+        let is_renewed = new.chain != self.standing.borrow().credentials.chain;
+        if is_renewed {
             self.due = renewal_time(&new)?.max(SystemTime::now() + MIN_RENEWAL_INTERVAL);
         }
         self.standing.send_modify(|standing| {
             standing.credentials = new;
+            standing.renewed += u64::from(is_renewed);
             standing.failed = None;
         });
         Ok(())

@@ -12,6 +12,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
+use raft_kv_pki::{Identity, certificate_validity};
 use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::{KeyDigest, NodeId, NodeStanding, Role};
 use tokio::time::Instant;
@@ -19,7 +20,6 @@ use tokio::time::Instant;
 use crate::access::Access;
 use crate::limits::MAX_MEMBERS_AND_REPLICAS;
 use crate::live_trust::LiveTrust;
-use crate::pki::{Identity, certificate_validity};
 
 /// How long a new connection from an unknown node waits. The log entry that admits the node may not
 /// have arrived here yet.

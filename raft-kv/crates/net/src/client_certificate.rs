@@ -5,11 +5,11 @@
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 
+use raft_kv_pki::{Identity, key_digest_of};
 use raft_kv_types::error::Rejection;
 use raft_kv_types::{IssuedFor, KeyDigest};
 
 use crate::client_policy::ExternalRights;
-use crate::pki::{Identity, key_digest_of};
 
 /// A client certificate that was verified in a handshake. Clones belong to the same connection.
 #[derive(Clone, Debug)]

@@ -4,10 +4,9 @@
 
 use std::ops::RangeInclusive;
 
+use raft_kv_pki::tls::provider;
 use raft_kv_types::error::Rejection;
 use rustls::SupportedCipherSuite;
-
-use crate::chain_verifier::provider;
 
 /// The rights of a client that has no certificate of the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

@@ -6,6 +6,7 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 use quinn::VarInt;
+use raft_kv_pki::{ConnectionPurpose, Identity, TlsSessionId};
 use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::{NodeId, Role};
 use tokio::sync::watch;
@@ -16,7 +17,6 @@ use crate::handshakes::source_of;
 use crate::limits;
 use crate::limits::OPEN_REQUEST_BYTES;
 use crate::live_trust::LiveTrust;
-use crate::pki::{ConnectionPurpose, Identity, TlsSessionId};
 use crate::refusal::refuse;
 use crate::tls::VerifiedPeer;
 
@@ -50,7 +50,6 @@ type SlotOwner = (IpAddr, bool);
 pub(crate) struct ConnectionSlots {
     /// For members and clients.
     clients: Arc<FairBudget<SlotOwner>>,
-    workers: Arc<FairBudget<SlotOwner>>,
     joining: Arc<FairBudget<SlotOwner>>,
 }
 
@@ -58,7 +57,6 @@ impl ConnectionSlots {
     pub(crate) fn new() -> Self {
         Self {
             clients: FairBudget::new(limits::MAX_CONNECTIONS, limits::RESERVED_MEMBER_CONNECTIONS),
-            workers: FairBudget::new(limits::MAX_WORKER_CONNECTIONS, 0),
             joining: FairBudget::new(limits::MAX_JOIN_CONNECTIONS, 0),
         }
     }
@@ -71,11 +69,7 @@ impl ConnectionSlots {
     ) -> Option<BudgetShare<SlotOwner>> {
         // Operators on a member's machine use its certificate as well.
         let is_member = role.is_some_and(Role::is_member);
-        let slots = match role {
-            Some(Role::Manager | Role::Client) => &self.clients,
-            Some(Role::Worker) => &self.workers,
-            None => &self.joining,
-        };
+        let slots = if role.is_some() { &self.clients } else { &self.joining };
         slots.try_take((source_of(from), is_member), 1, is_member)
     }
 }

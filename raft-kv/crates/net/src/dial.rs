@@ -7,7 +7,6 @@
 //! Only the rejection of a verified manager keeps its type. Every other one becomes
 //! [`Rejection::HandshakeFailed`], so that no caller can act on the word of a stranger.
 
-use std::io::ErrorKind;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -15,26 +14,24 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quinn::{ConnectionError, SendStream};
+use raft_kv_pki::endpoints::{connect_first, resolve};
+use raft_kv_pki::tls::{DialVerifier, ExpectedServer};
+use raft_kv_pki::{ConnectionPurpose, Credentials, JoinToken, TLS_NAME, TlsSessionId};
 use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
-use raft_kv_types::one_line;
-use raft_kv_types::{KeyDigest, NodeId, Role};
+use raft_kv_types::{KeyDigest, NodeId, Role, one_line};
 use tokio::time::Instant;
 
 use crate::access::Access;
 use crate::admission::Denial;
-use crate::connect_first::connect_first;
 use crate::connections::{
     CLOSE_BUSY, CLOSE_DONE, CLOSE_NO_STATE, ConnectionRegistry, RegisteredConnection, register,
 };
-use crate::endpoint::{
-    ADMITTED, Endpoint, PEER_CONNECTION_ID_BYTES, idle_timeout, outgoing_transport,
-};
+use crate::endpoint::{ADMITTED, Endpoint, PEER_CONNECTION_ID_BYTES, outgoing_transport};
 use crate::frame::{FrameError, FrameReader, write_frames};
 use crate::limits;
 use crate::live_trust::LiveTrust;
-use crate::pki::{ConnectionPurpose, Credentials, JoinToken, TLS_NAME, TlsSessionId};
 use crate::refusal::refusal_of;
-use crate::tls::{DialVerifier, ExpectedServer, VerifiedPeer, alert_rejection, client_config};
+use crate::tls::{VerifiedPeer, alert_rejection, client_config};
 
 /// How long one address of a peer may take to respond before the next one is tried.
 pub(crate) const NEXT_ADDRESS_DELAY: Duration = Duration::from_secs(1);
@@ -109,12 +106,6 @@ fn failed(error: &ConnectionError, verifier: &DialVerifier) -> Error {
     }
 }
 
-/// Workers are patient. A member has thousands, whose retries would keep it overloaded.
-fn is_worker(credentials: Option<&Credentials>) -> bool {
-    credentials
-        .is_some_and(|own| own.identity().is_ok_and(|identity| identity.role == Role::Worker))
-}
-
 /// An attempt to connect: purpose, own credentials, and the verifier for the listener.
 struct DialAttempt<'a> {
     purpose: ConnectionPurpose,
@@ -159,8 +150,7 @@ impl DialAttempt<'_> {
         addr: SocketAddr,
     ) -> Result<Arc<RegisteredConnection>, Error> {
         let mut config = client_config(self.purpose, self.credentials, self.verifier.clone())?;
-        let is_worker = is_worker(self.credentials);
-        config.transport_config(Arc::new(outgoing_transport(is_worker)));
+        config.transport_config(Arc::new(outgoing_transport()));
         if self.purpose == ConnectionPurpose::Peer {
             let id = || quinn::ConnectionId::new(&rand::random::<[u8; PEER_CONNECTION_ID_BYTES]>());
             config.initial_dst_cid_provider(Arc::new(id));
@@ -190,7 +180,7 @@ impl DialAttempt<'_> {
                 clippy::disallowed_methods,
                 reason = "the task is a timer that ends with its connection"
             )]
-            tokio::spawn(close_after_pause(connection.clone(), idle_timeout(is_worker)));
+            tokio::spawn(close_after_pause(connection.clone()));
             Ok(register(self.registry, connection, peer, self.purpose, None, leaf))
         };
         tokio::select! {
@@ -206,36 +196,15 @@ impl DialAttempt<'_> {
 ///
 /// QUIC does not notice that. It finds an acknowledgement in the socket, takes the pause for a round
 /// trip, and raises its idle timeout to about three times the pause (RFC 9000, section 10.1).
-async fn close_after_pause(connection: quinn::Connection, idle_timeout: Duration) {
+async fn close_after_pause(connection: quinn::Connection) {
     let mut last_check = Instant::now();
     while tokio::time::timeout(PAUSE_CHECK_INTERVAL, connection.closed()).await.is_err() {
         let now = Instant::now();
-        if now - last_check >= idle_timeout {
+        if now - last_check >= limits::IDLE_TIMEOUT {
             return connection.close(CLOSE_DONE.into(), b"the process was paused");
         }
         last_check = now;
     }
-}
-
-/// Resolves `addr` (`host:port`) to its addresses, IPv4 first. The result is never empty.
-///
-/// # Errors
-/// [`Rejection::Invalid`] if `addr` has another form, [`NotDone::Unreachable`] if the name is not
-/// known now.
-pub async fn resolve(addr: &str) -> Result<Vec<SocketAddr>, Error> {
-    if addr.len() > limits::MAX_ADDR_BYTES {
-        return Err(Rejection::invalid("address", "it is too long; give host:port").into());
-    }
-    let found = tokio::net::lookup_host(addr).await.map_err(|error| match error.kind() {
-        ErrorKind::InvalidInput => {
-            let why = format!("it can't be resolved ({error}); give host:port");
-            Error::Rejected(Rejection::invalid(format!("address {addr:?}"), why))
-        }
-        _ => unreachable(format!("the name can't be resolved ({error})")),
-    })?;
-    let mut found: Vec<SocketAddr> = found.collect();
-    found.sort_by_key(SocketAddr::is_ipv6);
-    if found.is_empty() { Err(unreachable("the name has no address")) } else { Ok(found) }
 }
 
 impl Endpoint {
@@ -298,7 +267,7 @@ impl Endpoint {
         let found = &found;
         let trust = &trust;
         let connect = |at: usize| async move {
-            let verifier = DialVerifier::new(ExpectedServer::member_of(trust, node));
+            let verifier = DialVerifier::new(trust.expect_member(node));
             // Without a certificate, the connection does not depend on whether the member knows
             // this one's key.
             let credentials = (purpose != ConnectionPurpose::Join).then_some(&trust.credentials);
@@ -353,7 +322,6 @@ pub struct MemberConnection {
     connection: Arc<RegisteredConnection>,
     endpoint: String,
     received: Mutex<ReceivedPackets>,
-    silence_timeout: Duration,
     _registry: Arc<Mutex<ConnectionRegistry>>,
 }
 
@@ -371,13 +339,7 @@ impl MemberConnection {
         registry: &Arc<Mutex<ConnectionRegistry>>,
     ) -> Self {
         let received = Mutex::new(ReceivedPackets { count: 0, changed: Instant::now() });
-        Self {
-            connection,
-            endpoint: endpoint.to_owned(),
-            received,
-            silence_timeout: limits::SILENCE_TIMEOUT,
-            _registry: registry.clone(),
-        }
+        Self { connection, endpoint: endpoint.to_owned(), received, _registry: registry.clone() }
     }
 
     /// Connects to the first of `endpoints` (`host:port`) that admits this client, without
@@ -405,18 +367,8 @@ impl MemberConnection {
         Self::first(endpoints, ConnectionPurpose::Join, None, expect).await
     }
 
-    /// Connects without a certificate to the first of `endpoints` that `credentials` trust as a
-    /// member.
-    ///
-    /// # Errors
-    /// As for [`connect`](Self::connect).
-    pub async fn rejoin(endpoints: &[String], credentials: &Credentials) -> Result<Self, Error> {
-        let expect = || ExpectedServer::member(credentials);
-        Self::first(endpoints, ConnectionPurpose::Join, None, expect).await
-    }
-
     /// Connects without a certificate to the server at `endpoint`, which can be anyone. Both ends
-    /// must [prove](crate::pki::JoinSecret::prove) on this connection that they know a token before
+    /// must [prove](raft_kv_pki::JoinSecret::prove) on this connection that they know a token before
     /// they use what the other one says. Never send a secret on it.
     ///
     /// # Errors
@@ -443,13 +395,8 @@ impl MemberConnection {
         let registry = &Arc::default();
         let connect =
             |at: usize| Self::to_endpoint(&endpoints[at], purpose, credentials, expect, registry);
-        let is_worker = is_worker(credentials);
-        let delay = if is_worker { limits::SILENCE_TIMEOUT } else { limits::NEXT_ENDPOINT_DELAY };
-        let connected = connect_first(endpoints.len(), delay, connect).await;
+        let connected = connect_first(endpoints.len(), limits::NEXT_ENDPOINT_DELAY, connect).await;
         let errors = match connected {
-            Ok(connection) if is_worker => {
-                return Ok(Self { silence_timeout: limits::WORKER_IDLE_TIMEOUT, ..connection });
-            }
             Ok(connection) => return Ok(connection),
             Err(errors) => errors,
         };
@@ -529,7 +476,7 @@ impl MemberConnection {
         if received.count != packets {
             *received = ReceivedPackets { count: packets, changed: Instant::now() };
         }
-        received.changed.elapsed() >= self.silence_timeout
+        received.changed.elapsed() >= limits::SILENCE_TIMEOUT
     }
 
     /// Whether the connection has ended, so that the next call would fail.

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quinn::{AckFrequencyConfig, IdleTimeout, TransportConfig, VarInt};
+use raft_kv_pki::ConnectionPurpose;
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::log_limit::LogLimit;
 use raft_kv_types::{NodeId, Role};
@@ -28,7 +29,6 @@ use crate::connections::{
 use crate::fair_share::{BudgetShare, FairBudget};
 use crate::handshakes::{KnownSources, run_handshake, source_of};
 use crate::live_trust::LiveTrust;
-use crate::pki::ConnectionPurpose;
 use crate::request::{ClientConn, JoinConn};
 use crate::task_panics::TaskPanics;
 use crate::tls::VerifiedPeer;
@@ -342,9 +342,9 @@ impl quinn::ConnectionIdGenerator for RandomIds {
     }
 }
 
-fn transport(idle: Duration) -> TransportConfig {
+fn transport() -> TransportConfig {
     let mut transport = TransportConfig::default();
-    let idle = IdleTimeout::try_from(idle).expect("the timeout is in range");
+    let idle = IdleTimeout::try_from(limits::IDLE_TIMEOUT).expect("the timeout is in range");
     let mut acks = AckFrequencyConfig::default();
     acks.ack_eliciting_threshold(VarInt::from_u32(limits::PACKETS_PER_ACK - 1));
     transport
@@ -362,31 +362,21 @@ fn transport(idle: Duration) -> TransportConfig {
 /// Transport settings for accepted connections: the peer can't open any stream before it is
 /// verified.
 fn incoming_transport() -> TransportConfig {
-    // The shorter timeout of the two ends counts.
-    let mut transport = transport(limits::WORKER_IDLE_TIMEOUT);
+    let mut transport = transport();
     transport
         .max_concurrent_uni_streams(VarInt::from_u32(0))
         .receive_window(VarInt::from_u32(limits::UNVERIFIED_WINDOW_BYTES));
     transport
 }
 
-/// The time without a packet after which both ends give up a connection.
-pub(crate) fn idle_timeout(is_worker: bool) -> Duration {
-    if is_worker { limits::WORKER_IDLE_TIMEOUT } else { limits::IDLE_TIMEOUT }
-}
-
 /// Transport settings for outgoing connections: the listener may open one stream, on which it
 /// confirms the admission.
-pub(crate) fn outgoing_transport(is_worker: bool) -> TransportConfig {
-    let mut transport = transport(idle_timeout(is_worker));
+pub(crate) fn outgoing_transport() -> TransportConfig {
+    let mut transport = transport();
     transport
         .max_concurrent_uni_streams(VarInt::from_u32(1))
         .receive_window(VarInt::from_u32(limits::VERIFIED_WINDOW_BYTES))
-        .keep_alive_interval(Some(if is_worker {
-            limits::WORKER_KEEP_ALIVE
-        } else {
-            limits::KEEP_ALIVE
-        }));
+        .keep_alive_interval(Some(limits::KEEP_ALIVE));
     transport
 }
 
@@ -573,11 +563,9 @@ async fn close_after(connection: quinn::Connection, time: Duration) {
 
 /// Lets an admitted peer open streams, with a receive window of `window` bytes for all of them.
 fn open_limits(connection: &RegisteredConnection, window: usize) {
-    let is_worker = connection.identity().is_some_and(|peer| peer.role == Role::Worker);
     let (uni, bi) = match connection.info.purpose {
         ConnectionPurpose::Peer => (2, 0),
         ConnectionPurpose::Bulk => (0, 1),
-        ConnectionPurpose::Client if is_worker => (0, limits::MAX_WORKER_STREAMS),
         ConnectionPurpose::Client => (0, limits::MAX_STREAMS_PER_CONNECTION),
         ConnectionPurpose::Join => (0, 1),
     };

@@ -10,15 +10,14 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use raft_kv_pki::tls::{bad_certificate, provider, root_store, verifiers};
+use raft_kv_pki::{Credentials, Identity, certificate_validity, is_certificate_authority};
 use raft_kv_types::error::Rejection;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::sign::CertifiedKey;
 use x509_parser::prelude::{FromDer, X509Certificate, X509Version};
-
-use crate::chain_verifier::{bad, provider, root_store, verifiers};
-use crate::pki::{Credentials, Identity, certificate_validity, is_certificate_authority};
 
 /// The client CA and the server certificate for etcd clients. The default has neither.
 #[derive(Clone, Default)]
@@ -44,9 +43,11 @@ impl fmt::Debug for EtcdClientTls {
 fn certificates_in(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, Rejection> {
     let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
     match all {
-        Ok(all) if all.is_empty() => Err(bad("there is no certificate in the file (PEM)")),
+        Ok(all) if all.is_empty() => {
+            Err(bad_certificate("there is no certificate in the file (PEM)"))
+        }
         Ok(all) => Ok(all),
-        Err(error) => Err(bad(format!("the file can't be read: {error}"))),
+        Err(error) => Err(bad_certificate(format!("the file can't be read: {error}"))),
     }
 }
 
@@ -79,7 +80,9 @@ pub(crate) fn certificate_authorities(pem: &[u8]) -> Result<(Vec<Vec<u8>>, usize
         }
     }
     if roots.is_empty() {
-        return Err(bad("there is no CA in the file, only certificates that may not sign others"));
+        return Err(bad_certificate(
+            "there is no CA in the file, only certificates that may not sign others",
+        ));
     }
     let others = certificates.len() - roots.len();
     Ok((roots, others))
@@ -88,13 +91,14 @@ pub(crate) fn certificate_authorities(pem: &[u8]) -> Result<(Vec<Vec<u8>>, usize
 /// A chain with its private key (both PEM).
 pub(crate) fn certified_key(chain: &[u8], key: &[u8]) -> Result<CertifiedKey, Rejection> {
     let chain = certificates_in(chain)?;
-    let key = PrivateKeyDer::from_pem_slice(key)
-        .map_err(|_| bad("there is no unencrypted private key in the key file (PEM)"))?;
+    let key = PrivateKeyDer::from_pem_slice(key).map_err(|_| {
+        bad_certificate("there is no unencrypted private key in the key file (PEM)")
+    })?;
     let unusable = unusable_leaf(&chain[0]);
 
     CertifiedKey::from_der(chain, key, &provider()).map_err(|error| match (&error, unusable) {
-        (rustls::Error::InvalidCertificate(_), Some(why)) => bad(format!("it {why}")),
-        _ => bad(format!("the private key can't be used with it: {error}")),
+        (rustls::Error::InvalidCertificate(_), Some(why)) => bad_certificate(format!("it {why}")),
+        _ => bad_certificate(format!("the private key can't be used with it: {error}")),
     })
 }
 

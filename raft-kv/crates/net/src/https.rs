@@ -11,6 +11,11 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use raft_kv_pki::tls::certificate_error;
+use raft_kv_pki::{
+    Identity, Sha256Digest, TLS_NAME, certificate_validity, check_cluster, common_name_of,
+    key_digest_of,
+};
 use raft_kv_types::error::Rejection;
 use raft_kv_types::{KeyDigest, NodeId, Role};
 use rustls::pki_types::{CertificateDer, UnixTime};
@@ -21,18 +26,14 @@ use rustls::{CertificateError, OtherError};
 
 use crate::access::Access;
 use crate::admission::{Denial, PeerLeaf};
-use crate::chain_verifier::{TlsCredentials, certificate_error};
 use crate::client_certificate::ClientCertificate;
 use crate::client_policy::ClientPolicy;
 use crate::etcd_client_tls::unusable_leaf;
 use crate::handshakes::source_of;
 use crate::limits::REPLACED_CERTIFICATE_GRACE;
 use crate::live_trust::LiveTrust;
-use crate::pki::{
-    ConnectionPurpose, Identity, Sha256Digest, TLS_NAME, admit, certificate_validity,
-    common_name_of, key_digest_of,
-};
 use crate::tls::{ClientVerifier, VerifyClient, listener_config};
+use crate::tls_credentials::TlsCredentials;
 
 /// A client connected through TLS over TCP. Its certificate was verified in the handshake, so only
 /// this module creates values of this type.
@@ -162,7 +163,7 @@ impl LiveTrust {
     }
 
     /// Returns the TLS configuration for clients that ask for
-    /// [`ENROLLMENT_NAME`](crate::pki::ENROLLMENT_NAME). It asks for no certificate, so serve nothing
+    /// [`ENROLLMENT_NAME`](raft_kv_pki::ENROLLMENT_NAME). It asks for no certificate, so serve nothing
     /// but enrollment with it. The server's chain ends with the roots, one of which a token pins.
     pub fn enrollment_config(&self, policy: &ClientPolicy) -> Arc<rustls::ServerConfig> {
         let (resolver, suites) = (EnrollmentServerTls(self.clone()), policy.cipher_suites.clone());
@@ -339,13 +340,10 @@ fn check(
     let identity = Identity::from_cert(leaf)
         .map_err(|rejection| HandshakeError::of("certificate", rejection.to_string()))?;
     let is_predecessor = |cluster| live.is_predecessor(cluster);
-    admit(&identity, ConnectionPurpose::Client, trust.identity.cluster, is_predecessor).map_err(
-        |rejection| {
-            let reason =
-                if identity.cluster == trust.identity.cluster { "role" } else { "other_cluster" };
-            HandshakeError::of(reason, format!("{} {}: {rejection}", identity.role, identity.node))
-        },
-    )?;
+    check_cluster(&identity, trust.identity.cluster, is_predecessor).map_err(|rejection| {
+        let why = format!("{} {}: {rejection}", identity.role, identity.node);
+        HandshakeError::of("other_cluster", why)
+    })?;
     live.screen(&identity).map_err(|denial| live.handshake_error(denial, &identity))
 }
 

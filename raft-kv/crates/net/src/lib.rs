@@ -4,13 +4,12 @@
 //!
 //! | Module | Holds |
 //! |---|---|
-//! | [`pki`] | roots, certificates, join tokens, and the keys that encrypt secrets and backups |
-//! | `live_trust`, `credential_files` | a node's credentials and trusted roots, in memory and as files |
-//! | `tls`, `chain_verifier`, `client_certificate` | the verification of peers |
+//! | `live_trust`, `tls_credentials` | a member's current credentials and trusted roots |
+//! | `tls`, `client_certificate` | the verification of peers, with the rules of the crate `raft-kv-pki` |
 //! | `admission`, `access` | which verified peers are admitted, and to what |
 //! | `https`, `etcd_client_tls`, `public_https` | TLS over TCP |
 //! | `bind`, `endpoint`, `connections`, `handshakes`, `congestion`, `frame` | the socket, its connections, and frames on streams |
-//! | `dial`, `connect_first`, `request` | outgoing connections and incoming requests |
+//! | `dial`, `request` | outgoing connections and incoming requests |
 //! | `peers`, `outbox`, `peer_addresses`, `peer_traffic`, `process_probe` | frames between members |
 //! | `bulk`, `transfer_progress` | the transfer of snapshots |
 //! | `fair_share`, `failure_limiter` | shares of resources, and limits on failed attempts |
@@ -34,13 +33,10 @@ mod access;
 mod admission;
 mod bind;
 mod bulk;
-mod chain_verifier;
 mod client_certificate;
 mod client_policy;
 mod congestion;
-mod connect_first;
 mod connections;
-mod credential_files;
 mod dial;
 mod endpoint;
 mod etcd_client_tls;
@@ -56,28 +52,22 @@ mod peer_addresses;
 mod peer_proof;
 mod peer_traffic;
 mod peers;
-pub mod pki;
 mod process_probe;
 mod public_https;
 mod refusal;
 mod request;
 mod task_panics;
 mod tls;
+mod tls_credentials;
 mod transfer_progress;
 
 pub use access::Access;
 pub use bind::bind_tcp;
 pub use bulk::{BulkConn, BulkError, BulkIncoming, FileOperation, TransferDecoder};
-pub use chain_verifier::{check_chain, direct_root_of};
 pub use client_certificate::ClientCertificate;
 pub use client_policy::{ClientPolicy, ExternalRights, TlsVersion};
-pub use connect_first::connect_first;
 pub use connections::{ConnectionInfo, PeerConn};
-pub use credential_files::{
-    CERT_FILES, lock_credentials, read_credentials, read_credentials_in, replace_credentials,
-    update_credentials, write_credentials, write_private,
-};
-pub use dial::{MemberConnection, ResponseStream, resolve};
+pub use dial::{MemberConnection, ResponseStream};
 pub use endpoint::{AcceptedConnection, Endpoint, WeakEndpoint, check_listen_addr};
 pub use etcd_client_tls::EtcdClientTls;
 pub use failure_limiter::{FailureLimit, FailureLimiter};
@@ -91,12 +81,10 @@ pub use peers::{FramePriority, PeerEvent, PeerNet};
 pub use process_probe::process_has_exited;
 pub use request::{ClientConn, JoinConn, RequestStream};
 pub use task_panics::log_panic;
-pub use tls::{
-    VerifiedPeer, enrollment_tls_config, manager_tls_config, readmission_tls_config, tls_failure,
-};
+pub use tls::VerifiedPeer;
 pub use transfer_progress::{SnapshotTransfer, SnapshotTransfers, TransferRateLimit};
 
-pub use crate::pki::ConnectionPurpose;
+pub use raft_kv_pki::ConnectionPurpose;
 
 #[cfg(test)]
 mod tests;

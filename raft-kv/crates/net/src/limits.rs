@@ -2,12 +2,7 @@
 
 use std::time::Duration;
 
-pub use raft_kv_types::limits::*;
-
-// Members, nodes and certificates
-
-/// Maximum size of a certificate signing request, in bytes. A typical one has about 250 bytes.
-pub const MAX_CSR_BYTES: usize = 8 * 1024;
+pub use raft_kv_pki::limits::*;
 
 // Requests in progress
 
@@ -32,8 +27,6 @@ pub const MAX_CONNECTIONS: usize = 8192;
 /// Number of these connections that only members can use, and operators with a member's
 /// certificate.
 pub const RESERVED_MEMBER_CONNECTIONS: usize = 256;
-/// Maximum number of connections to one node from workers. One address can use half of them.
-pub const MAX_WORKER_CONNECTIONS: usize = 16 * 1024;
 /// Maximum number of connections to one node from joining nodes, which have no certificate. One
 /// address can use half of them.
 pub const MAX_JOIN_CONNECTIONS: usize = 512;
@@ -53,21 +46,15 @@ pub const RESERVED_HANDSHAKES: usize = 64;
 pub const MAX_UNVALIDATED_HANDSHAKES: usize = 64;
 /// A handshake that takes longer than this can continue, but no longer counts as being served.
 pub const HANDSHAKE_TURN: Duration = Duration::from_secs(1);
-/// Timeout of a handshake.
-pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// If an endpoint has not responded after this time, the next one is tried at the same time.
-pub const NEXT_ENDPOINT_DELAY: Duration = Duration::from_millis(200);
 /// Maximum number of streams that a peer may open on one connection.
 pub const MAX_STREAMS_PER_CONNECTION: u32 = 1024;
-/// Maximum number of streams that a worker may open on one connection.
-pub const MAX_WORKER_STREAMS: u32 = 16;
 /// Maximum size of a request frame, in bytes: a request of the maximum size with its envelope.
 pub const MAX_REQUEST_FRAME_BYTES: usize = MAX_REQUEST_BYTES + 64 * 1024;
 /// Maximum size of a response frame, in bytes. The largest are the events of one transaction.
 pub const MAX_RESPONSE_FRAME_BYTES: usize = MAX_RANGE_BYTES + MAX_REQUEST_FRAME_BYTES;
-/// Maximum size of a frame from a worker or from a node that has not joined yet, in bytes.
+/// Maximum size of a frame from a node that has not joined yet, in bytes.
 pub const MAX_JOIN_FRAME_BYTES: usize = 32 * 1024;
-/// Smallest receive window of a connection, in bytes. Workers and unauthenticated peers have it.
+/// Smallest receive window of a connection, in bytes. Unauthenticated peers get this window.
 pub const UNVERIFIED_WINDOW_BYTES: u32 = 64 * 1024;
 /// Largest receive window of an authenticated connection, in bytes, over all its streams.
 pub const VERIFIED_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
@@ -87,10 +74,6 @@ pub const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 pub const PACKETS_PER_ACK: u32 = 8;
 /// Interval of the keep-alive packets that the side which opened a connection sends.
 pub const KEEP_ALIVE: Duration = Duration::from_secs(1);
-/// Interval between the keep-alive packets of a worker. A member has thousands of them.
-pub const WORKER_KEEP_ALIVE: Duration = Duration::from_secs(6);
-/// The QUIC connection of a worker ends after this time without a packet.
-pub const WORKER_IDLE_TIMEOUT: Duration = Duration::from_secs(12);
 /// If a member has sent no packet for this long, its clients move their reads and watches to
 /// another member. Writes in progress wait for [`IDLE_TIMEOUT`], because they must not be sent
 /// twice.

@@ -18,6 +18,7 @@ use std::time::SystemTime;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use parking_lot::Mutex;
+use raft_kv_pki::{Credentials, Identity, RootDigest};
 use raft_kv_types::error::Rejection;
 use raft_kv_types::{CertifiedNode, ClusterId, KeyDigest, NodeId, NodeStanding};
 use rustls::pki_types::CertificateDer;
@@ -25,9 +26,8 @@ use rustls::sign::CertifiedKey;
 use tokio::sync::{Notify, watch};
 
 use crate::access::Access;
-use crate::chain_verifier::TlsCredentials;
 use crate::etcd_client_tls::EtcdClientTls;
-use crate::pki::{Credentials, Identity, RootDigest};
+use crate::tls_credentials::TlsCredentials;
 
 type StandingLookup = Box<dyn Fn(&Identity) -> NodeStanding + Send + Sync>;
 type PredecessorCheck = Box<dyn Fn(ClusterId) -> bool + Send + Sync>;
@@ -198,7 +198,7 @@ impl LiveTrust {
     pub fn set_stolen_cross(&self, chains: &[Bytes]) -> Result<(), Rejection> {
         let mut certs = Vec::new();
         for chain in chains {
-            certs.extend(crate::pki::split_certificates(chain)?);
+            certs.extend(raft_kv_pki::split_certificates(chain)?);
         }
         *self.stolen_cross.lock() = certs.iter().map(|cert| cert.to_vec().into()).collect();
         Ok(())
@@ -243,7 +243,7 @@ impl LiveTrust {
     pub(crate) fn is_own_key(&self, key: &KeyDigest) -> bool {
         let current = self.current();
         let own_leaf = current.credentials.chain.first();
-        own_leaf.and_then(|leaf| crate::pki::key_digest_of(leaf).ok()) == Some(*key)
+        own_leaf.and_then(|leaf| raft_kv_pki::key_digest_of(leaf).ok()) == Some(*key)
     }
 
     /// Whether a newer certificate of the node is in use.

@@ -1,7 +1,7 @@
 //! How members without a token recognize each other, as those of etcd do: by peer certificates of
 //! the operator's CA, or not at all.
 //!
-//! A proof is a chain, and a signature of what `pki/token_proof.rs` authenticates. So it is valid
+//! A proof is a chain, and a signature of what `crypto/token_proof.rs` authenticates. So it is valid
 //! only on its own connection. It must never admit a member by itself: clients often have
 //! certificates of the same CA.
 
@@ -11,6 +11,8 @@ use std::sync::Arc;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use bytes::Bytes;
+use raft_kv_pki::tls::{provider, root_store};
+use raft_kv_pki::{Prover, TlsSessionId, TokenClaim, common_name_of, proven};
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::Rejection;
 use raft_kv_types::wire_struct;
@@ -21,9 +23,7 @@ use webpki::{EndEntityCert, KeyUsage};
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 use zeroize::Zeroizing;
 
-use crate::chain_verifier::{provider, root_store};
 use crate::etcd_client_tls::{certificate_authorities, certified_key, unusable_leaf};
-use crate::pki::{Prover, TlsSessionId, TokenClaim, common_name_of, proven};
 
 /// The files of a certificate with its chain, and of its private key (both PEM).
 #[derive(Clone, Debug)]

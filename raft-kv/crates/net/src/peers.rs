@@ -12,6 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quinn::ConnectionError;
+use raft_kv_pki::ConnectionPurpose;
 use raft_kv_types::NodeId;
 use raft_kv_types::backoff::Backoff;
 use raft_kv_types::error::{Error, Rejection};
@@ -30,7 +31,6 @@ pub use crate::outbox::FramePriority;
 use crate::outbox::Outbox;
 use crate::peer_addresses::PeerAddresses;
 use crate::peer_traffic::{PeerTraffic, SentCounters};
-use crate::pki::ConnectionPurpose;
 
 /// How long pending writes may take when a connection is renewed.
 const RENEWAL_WRITE_TIMEOUT: Duration = Duration::from_secs(1);

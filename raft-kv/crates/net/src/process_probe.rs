@@ -9,10 +9,11 @@ use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use raft_kv_pki::endpoints::resolve;
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
 
-use crate::dial::{any_port, resolve};
+use crate::dial::any_port;
 
 /// Timeout for the name lookup, and for the response of each address.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(100);

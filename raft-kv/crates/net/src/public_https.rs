@@ -4,13 +4,13 @@
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use raft_kv_pki::tls::provider;
+use raft_kv_pki::{LEAF_VALIDITY, RootKey, Subject};
 use raft_kv_types::error::Rejection;
 use raft_kv_types::{ClusterId, NodeId, Role};
 
-use crate::chain_verifier::provider;
 use crate::https::HttpsServerTls;
 use crate::live_trust::LiveTrust;
-use crate::pki::{LEAF_VALIDITY, RootKey, Subject};
 
 impl LiveTrust {
     /// Returns the TLS configuration of a listener with public pages. It presents the same

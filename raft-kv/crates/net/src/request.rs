@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quinn::SendStream;
+use raft_kv_pki::{Identity, TlsSessionId};
 use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
-use raft_kv_types::{KeyDigest, NodeId, Role};
+use raft_kv_types::{KeyDigest, NodeId};
 
 use crate::client_certificate::ClientCertificate;
 use crate::connections::RegisteredConnection;
@@ -15,7 +16,6 @@ use crate::frame::{FrameError, FrameReader, framed};
 use crate::limits::{
     CLIENT_SILENCE_TIMEOUT, MAX_JOIN_FRAME_BYTES, MAX_REQUEST_FRAME_BYTES, REQUEST_READ_TIMEOUT,
 };
-use crate::pki::{Identity, TlsSessionId};
 use crate::tls::VerifiedPeer;
 
 /// A connection from a client, or from a member that forwards requests of its clients.
@@ -26,9 +26,7 @@ impl ClientConn {
     /// Returns the next request; `None` after the connection has ended. The connection stays open
     /// until this value and all of its streams are dropped.
     pub async fn next_stream(&self) -> Option<RequestStream> {
-        let is_worker = self.0.identity().is_some_and(|peer| peer.role == Role::Worker);
-        next_stream(&self.0, if is_worker { MAX_JOIN_FRAME_BYTES } else { MAX_REQUEST_FRAME_BYTES })
-            .await
+        next_stream(&self.0, MAX_REQUEST_FRAME_BYTES).await
     }
 }
 

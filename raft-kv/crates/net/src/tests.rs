@@ -14,20 +14,20 @@ use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use raft_kv_pki::{
+    Credentials, JoinSecret, JoinToken, LEAF_VALIDITY, NodeKey, RootKey, Subject, issue,
+};
 use raft_kv_types::error::Error;
 use raft_kv_types::{ClusterId, NodeId, NodeStanding, Role};
 
 use super::*;
 use crate::limits;
-use crate::pki::{
-    Credentials, JoinSecret, JoinToken, LEAF_VALIDITY, NodeKey, RootKey, Subject, issue,
-};
 
 const CLUSTER: ClusterId = ClusterId(0xc1);
 const DAY: Duration = Duration::from_secs(86400);
 
 /// The standing of nodes in a cluster that has removed one of them.
-fn only_removed(node: u64) -> impl Fn(&pki::Identity) -> NodeStanding {
+fn only_removed(node: u64) -> impl Fn(&raft_kv_pki::Identity) -> NodeStanding {
     move |who| {
         if who.node == NodeId(node) { NodeStanding::Removed } else { NodeStanding::Known(who.role) }
     }

@@ -9,31 +9,27 @@
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use parking_lot::Mutex;
 use quinn::crypto::rustls::{HandshakeData, QuicClientConfig, QuicServerConfig};
+use raft_kv_pki::tls::{
+    DialVerifier, REPLACED_ROOT_ADVICE, bad_certificate, dial_config, provider,
+};
+use raft_kv_pki::{
+    ConnectionPurpose, Credentials, Identity, admit, key_digest_of, verify_signatures,
+};
+use raft_kv_types::KeyDigest;
 use raft_kv_types::error::{Error, Rejection};
-use raft_kv_types::{ClusterId, KeyDigest, NodeId};
-use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::CryptoProvider;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
-use rustls::{CertificateError, DistinguishedName, OtherError, SupportedCipherSuite};
+use rustls::{DistinguishedName, SupportedCipherSuite};
 
 use crate::access::Access;
 use crate::admission::PeerLeaf;
-use crate::chain_verifier::{
-    ChainVerifier, TlsCredentials, bad, certificate_error, certificates, provider,
-    verify_signatures,
-};
 use crate::client_certificate::ClientCertificate;
 use crate::client_policy::ClientPolicy;
 use crate::live_trust::LiveTrust;
-use crate::pki::{
-    ConnectionPurpose, Credentials, Identity, JoinToken, RootDigest, admit, check_server_identity,
-    has_alternative_name, key_digest_of, pinned_root, predecessor_dns_name,
-};
 
 /// A peer whose certificate was verified in the handshake. Its cluster and role are valid for the
 /// purpose of the connection. Only this module creates values of this type.
@@ -70,7 +66,7 @@ impl VerifiedPeer {
         let Some(chain) = connection.peer_identity() else { return Ok(None) };
         let chain =
             chain.downcast::<Vec<CertificateDer<'static>>>().expect("the type that rustls returns");
-        let leaf = chain.first().ok_or_else(|| bad("there is no certificate"))?;
+        let leaf = chain.first().ok_or_else(|| bad_certificate("there is no certificate"))?;
 
         let identity = Identity::from_cert(leaf)?;
         let key = key_digest_of(leaf)?;
@@ -90,12 +86,13 @@ impl VerifiedPeer {
         let protocol = handshake.and_then(|handshake| handshake.protocol);
         let purpose = protocol
             .and_then(|name| ConnectionPurpose::from_alpn(&name))
-            .ok_or_else(|| bad("the client did not request a supported protocol"))?;
+            .ok_or_else(|| bad_certificate("the client did not request a supported protocol"))?;
         if purpose == ConnectionPurpose::Join {
             return Ok((purpose, None));
         }
 
-        let peer = Self::of(connection)?.ok_or_else(|| bad("no certificate was presented"))?;
+        let peer =
+            Self::of(connection)?.ok_or_else(|| bad_certificate("no certificate was presented"))?;
         let is_predecessor = |cluster| live.is_predecessor(cluster);
         admit(&peer.identity, purpose, live.identity().cluster, is_predecessor)?;
         live.screen(&peer.identity).map_err(|denial| live.explain(denial, &peer.identity))?;
@@ -123,7 +120,7 @@ impl VerifiedPeer {
     /// Returns the peer of a connection opened by this node. The verifier has already checked it in
     /// the handshake.
     pub(crate) fn outgoing(connection: &quinn::Connection) -> Result<Self, Rejection> {
-        Self::of(connection)?.ok_or_else(|| bad("the server presented no certificate"))
+        Self::of(connection)?.ok_or_else(|| bad_certificate("the server presented no certificate"))
     }
 }
 
@@ -216,121 +213,6 @@ impl ClientCertVerifier for ClientVerifier {
     verify_signatures!();
 }
 
-/// What a connecting node expects of the listener.
-#[derive(Debug)]
-pub(crate) enum ExpectedServer {
-    /// A chain to a trusted root, the same cluster, and this node if given. With `successors`,
-    /// clusters that were restored from this one are accepted too.
-    Member { trust: Arc<ChainVerifier>, cluster: ClusterId, node: Option<NodeId>, successors: bool },
-    /// A chain to the root that a join token pins.
-    Pinned(RootDigest),
-    /// Any server. It is not trusted, and gets no secret.
-    Unverified,
-}
-
-impl ExpectedServer {
-    pub(crate) fn member(credentials: &Credentials) -> Result<Self, Rejection> {
-        let cluster = credentials.identity()?.cluster;
-        Ok(Self::Member {
-            trust: Arc::new(ChainVerifier::new(credentials)?),
-            cluster,
-            node: None,
-            successors: true,
-        })
-    }
-
-    pub(crate) fn member_of(trust: &TlsCredentials, node: Option<NodeId>) -> Self {
-        let cluster = trust.identity.cluster;
-        Self::Member { trust: trust.verifier.clone(), cluster, node, successors: false }
-    }
-}
-
-/// Verifies the listener during the handshake, before this side sends its own certificate. It
-/// stores the reason for a rejection, because TLS does not transmit it.
-#[derive(Debug)]
-pub(crate) struct DialVerifier {
-    expect: ExpectedServer,
-    why: Mutex<Option<Rejection>>,
-}
-
-impl DialVerifier {
-    pub(crate) fn new(expect: ExpectedServer) -> Arc<Self> {
-        Arc::new(Self { expect, why: Mutex::new(None) })
-    }
-
-    /// Whether the listener's certificate is verified.
-    pub(crate) fn verifies(&self) -> bool {
-        !matches!(self.expect, ExpectedServer::Unverified)
-    }
-
-    /// The reason, if the listener was rejected.
-    pub(crate) fn rejection(&self) -> Option<Rejection> {
-        self.why.lock().clone()
-    }
-
-    fn check(
-        &self,
-        leaf: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
-        now: UnixTime,
-    ) -> Result<(), Rejection> {
-        let (trust, cluster, node) = match &self.expect {
-            ExpectedServer::Member { trust, cluster, node, successors } => {
-                // A cluster that was restored from the expected one has another ID, and names the
-                // old one.
-                let is_successor =
-                    *successors && has_alternative_name(leaf, &predecessor_dns_name(*cluster));
-                (trust.clone(), Some(*cluster).filter(|_| !is_successor), *node)
-            }
-            ExpectedServer::Pinned(digest) => {
-                // The server sends its root, and the token has the digest of the right one.
-                let root = pinned_root(others.iter().map(AsRef::as_ref), digest).ok_or_else(|| {
-                    bad("the server does not belong to the token's cluster, or the cluster's root \
-                         was replaced since the token was created; nothing was sent to it")
-                })?;
-                let roots = vec![root.to_vec()];
-                let pinned = ChainVerifier::new(&Credentials { roots, ..Credentials::default() })?;
-                (Arc::new(pinned), None, None)
-            }
-            ExpectedServer::Unverified => return Ok(()),
-        };
-
-        trust.verify_server(leaf, others, now).map_err(|error| {
-            let why = certificate_error(&error);
-            let advice = match error {
-                // A custom root can have the name of the previous one, but another key.
-                rustls::Error::InvalidCertificate(
-                    CertificateError::UnknownIssuer | CertificateError::BadSignature,
-                ) if cluster.is_some() => REPLACED_ROOT_ADVICE,
-                _ => "",
-            };
-            bad(format!("the server's certificate {why}{advice}"))
-        })?;
-
-        let server = Identity::from_cert(leaf)?;
-        check_server_identity(&server, cluster, node)
-    }
-}
-
-impl ServerCertVerifier for DialVerifier {
-    fn verify_server_cert(
-        &self,
-        leaf: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        if let Err(rejection) = self.check(leaf, others, now) {
-            *self.why.lock() = Some(rejection.clone());
-            return Err(CertificateError::Other(OtherError(Arc::new(rejection))).into());
-        }
-        Ok(ServerCertVerified::assertion())
-    }
-
-    verify_signatures!();
-}
-
 /// TLS configuration for connecting. Without `credentials`, only [`ConnectionPurpose::Join`] is
 /// admitted.
 pub(crate) fn client_config(
@@ -342,85 +224,6 @@ pub(crate) fn client_config(
     let crypto = QuicClientConfig::try_from(config).expect("TLS 1.3 has the suite that QUIC needs");
     Ok(quinn::ClientConfig::new(Arc::new(crypto)))
 }
-
-/// TLS configuration for HTTP/2 to the client port of a manager. It verifies the server as a
-/// connection over QUIC does. Ask for the name [`TLS_NAME`](crate::pki::TLS_NAME).
-///
-/// # Errors
-/// [`Rejection::CertificateRejected`] if the credentials can't be used.
-pub fn manager_tls_config(
-    credentials: &Credentials,
-) -> Result<Arc<rustls::ClientConfig>, Rejection> {
-    let verifier = DialVerifier::new(ExpectedServer::member(credentials)?);
-    dial_config(b"h2", Some(credentials), verifier).map(Arc::new)
-}
-
-/// TLS configuration for HTTP/2 to a manager of the cluster whose root `token` pins. The handshake
-/// fails with any other server. Ask for the name [`ENROLLMENT_NAME`](crate::pki::ENROLLMENT_NAME).
-pub fn enrollment_tls_config(token: &JoinToken) -> Arc<rustls::ClientConfig> {
-    let verifier = DialVerifier::new(ExpectedServer::Pinned(token.root));
-    Arc::new(dial_config(b"h2", None, verifier).expect("only credentials can be unusable"))
-}
-
-/// The same for a manager that the roots of `credentials` lead to. It presents no certificate.
-///
-/// # Errors
-/// [`Rejection::CertificateRejected`] if the credentials can't be used.
-pub fn readmission_tls_config(
-    credentials: &Credentials,
-) -> Result<Arc<rustls::ClientConfig>, Rejection> {
-    let verifier = DialVerifier::new(ExpectedServer::member(credentials)?);
-    dial_config(b"h2", None, verifier).map(Arc::new)
-}
-
-/// Why a handshake with one of these configurations has failed. `None` if the cause was not TLS, but
-/// for example the network.
-pub fn tls_failure(error: &std::io::Error) -> Option<Rejection> {
-    let why = match error.get_ref()?.downcast_ref()? {
-        rustls::Error::InvalidCertificate(CertificateError::Other(OtherError(cause))) => {
-            match cause.downcast_ref() {
-                Some(Rejection::CertificateRejected { why }) => why.clone(),
-                _ => cause.to_string(),
-            }
-        }
-        other => other.to_string(),
-    };
-    Some(Rejection::HandshakeFailed { why })
-}
-
-fn dial_config(
-    alpn: &[u8],
-    credentials: Option<&Credentials>,
-    verifier: Arc<DialVerifier>,
-) -> Result<rustls::ClientConfig, Rejection> {
-    let builder = rustls::ClientConfig::builder_with_provider(provider())
-        .with_protocol_versions(&[&rustls::version::TLS13])
-        .expect("the provider supports TLS 1.3")
-        .dangerous()
-        .with_custom_certificate_verifier(verifier);
-
-    let mut config = match credentials {
-        Some(own) => {
-            let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(own.key.clone()));
-            builder
-                .with_client_auth_cert(certificates(own.split_chain().0), key)
-                .map_err(|error| bad(error.to_string()))?
-        }
-        None => builder.with_no_client_auth(),
-    };
-
-    config.alpn_protocols = vec![alpn.to_vec()];
-    config.resumption = rustls::client::Resumption::disabled();
-    config.enable_early_data = false;
-    Ok(config)
-}
-
-/// What to do if the cluster's root was replaced.
-const REPLACED_ROOT_ADVICE: &str = ". On a member's machine, `raft-kv cert issue NAME --out DIR \
-                                    --data-dir D` creates a new certificate. To keep the ID \
-                                    instead, run `raft-kv node readmit NODE` there, then `raft-kv \
-                                    cert renew --token-file FILE`, or for a member `raft-kv start \
-                                    --token-file FILE`";
 
 /// Translates a TLS alert from the peer into a rejection; `None` if the alert is not about this
 /// side's certificate or protocol. Alerts are defined in RFC 8446, §6.
@@ -434,7 +237,7 @@ pub(crate) fn alert_rejection(alert: u64) -> Option<Rejection> {
              DIR --data-dir D` on a machine that runs a member"
         }
         UnknownCA | DecryptError => {
-            return Some(bad(format!(
+            return Some(bad_certificate(format!(
                 "the peer does not trust its root: it belongs to another cluster, or the cluster's \
                  root was replaced{REPLACED_ROOT_ADVICE}"
             )));
@@ -449,5 +252,5 @@ pub(crate) fn alert_rejection(alert: u64) -> Option<Rejection> {
         }
         _ => return None,
     };
-    Some(bad(why))
+    Some(bad_certificate(why))
 }

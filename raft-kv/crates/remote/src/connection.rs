@@ -7,19 +7,19 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use raft_kv_formats::messages::policy::Effect;
 use raft_kv_formats::messages::{Request, Response, ServiceResult};
-use raft_kv_net::pki::{ConnectionPurpose, Credentials};
 use raft_kv_net::{MemberConnection, ResponseStream, log_panic};
+use raft_kv_pki::endpoints::host_port;
+use raft_kv_pki::renewal_status::RenewalStatus;
+use raft_kv_pki::{ConnectionPurpose, Credentials};
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
-use raft_kv_types::{Header, Member};
-use rand::seq::SliceRandom;
+use raft_kv_types::limits::DEFAULT_REQUEST_TIMEOUT;
+use raft_kv_types::{Header, Member, Role};
 use tokio::sync::{RwLock, Semaphore, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::outgoing::{decode_response, unexpected};
-use crate::renewal_status::RenewalStatus;
-use raft_kv_types::limits::DEFAULT_REQUEST_TIMEOUT;
 
 /// Pause before the endpoints are tried again.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -148,17 +148,6 @@ impl Retries {
     }
 }
 
-/// Converts `https://host:port` or `host:port` to `host:port`.
-pub fn host_port(endpoint: &str) -> Result<String, Rejection> {
-    let plain = endpoint.strip_prefix("https://").unwrap_or(endpoint).trim_end_matches('/');
-    let has_port = plain.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
-    if plain.contains("://") || !has_port {
-        let why = format!("{endpoint:?} is not https://HOST:PORT or HOST:PORT");
-        return Err(Rejection::invalid("endpoint", why));
-    }
-    Ok(plain.to_owned())
-}
-
 impl RemoteConnection {
     /// Connects to the first of `endpoints` that responds.
     pub async fn connect(endpoints: &[String], credentials: Credentials) -> Result<Self, Error> {
@@ -169,6 +158,13 @@ impl RemoteConnection {
 
     /// Like [`connect`](Self::connect), but the first request connects.
     pub fn new(endpoints: &[String], credentials: Credentials) -> Result<Self, Rejection> {
+        // A member would reject it too, but a worker's endpoints are not QUIC ports and stay silent.
+        if credentials.identity().is_ok_and(|identity| identity.role == Role::Worker) {
+            let why = "it belongs to a worker, which cannot send client requests; use a client \
+                       certificate from `raft-kv cert issue`";
+            return Err(Rejection::invalid("certificate", why));
+        }
+
         let endpoints =
             endpoints.iter().map(|endpoint| host_port(endpoint)).collect::<Result<Vec<_>, _>>()?;
         Ok(Self {
@@ -182,19 +178,6 @@ impl RemoteConnection {
             sent: Semaphore::new(SENT_UNITS),
             renewer: Mutex::new(None),
         })
-    }
-
-    pub(crate) fn endpoints(&self) -> Vec<String> {
-        self.endpoints.lock().clone()
-    }
-
-    /// Adds the endpoints that are `current`, and removes those that are only `former`.
-    pub(crate) fn update_endpoints(&self, former: &[String], mut current: Vec<String>) {
-        let mut endpoints = self.endpoints.lock();
-        endpoints.retain(|endpoint| current.contains(endpoint) || !former.contains(endpoint));
-        current.retain(|endpoint| !endpoints.contains(endpoint));
-        current.shuffle(&mut rand::rng());
-        endpoints.extend(current);
     }
 
     /// The current connection, or a new one.
@@ -508,8 +491,6 @@ pub fn follow_members(remote: &Arc<RemoteConnection>) {
                     known = members;
                     failures = 0;
                 }
-                // Workers do not learn about members.
-                Err(Error::Rejected(Rejection::NotAllowed { .. })) => return,
                 other => {
                     failures += 1;
                     if failures == MEMBERS_FAILURES {
@@ -581,8 +562,8 @@ async fn send(
 mod tests {
     use std::sync::atomic::{AtomicU32, Ordering};
 
-    use raft_kv_net::pki::{LEAF_VALIDITY, RootKey, Subject};
     use raft_kv_net::{AcceptedConnection, Endpoint, LiveTrust};
+    use raft_kv_pki::{LEAF_VALIDITY, RootKey, Subject};
     use raft_kv_types::{
         AlarmKind, AlarmRequest, AuthChange, CaRequest, ClusterId, MemberRecord, MemberRole,
         NodeId, QuotaRequest, Role,

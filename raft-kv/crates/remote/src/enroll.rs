@@ -5,24 +5,28 @@
 
 use std::path::Path;
 
-use raft_kv_formats::messages::call;
-use raft_kv_net::pki::{Credentials, MemberToken, NodeKey, UnlockKey};
-use raft_kv_net::{read_credentials_in, replace_credentials};
-use raft_kv_types::EnrollRequest;
+use raft_kv_formats::messages::{Call, call};
+use raft_kv_pki::certificate_response::{credentials_from, next_credentials_from};
+use raft_kv_pki::limits::JOIN_TIMEOUT;
+use raft_kv_pki::renewal::{store, stored_next_key};
+use raft_kv_pki::renewal_status::RenewalStatus;
+use raft_kv_pki::{
+    Credentials, MemberToken, NodeKey, TlsSessionId, UnlockKey, read_credentials_in,
+    sign_possession_proof,
+};
 #[cfg(doc)]
 use raft_kv_types::error::Rejection;
-use raft_kv_types::error::{Error, NotDone, StorageFailure};
+use raft_kv_types::error::{Error, NotDone};
+use raft_kv_types::{EnrollRequest, ReadmitRequest};
 
-use crate::certificate_response::credentials_from;
 use crate::find_cluster::connect_with_token;
-use crate::outgoing::{JOIN_TIMEOUT, send_with_proof};
-use crate::readmission::send_readmission;
-use crate::renewal::{forget_key, next_key};
-use crate::renewal_status::RenewalStatus;
+use crate::outgoing::send_with_proof;
 
-/// Requests the first certificate of a client or worker with a token of that role, from a member at
+/// Requests the first certificate of a client with a token of that role, from a member at
 /// one of `endpoints` (`host:port`). With the cluster token, the client is an administrator. The
 /// key is generated locally.
+///
+/// Workers enroll over gRPC instead, with the crate `raft-kv-worker`.
 ///
 /// Pass the result to `Client::connect`, or store it with `write_credentials`.
 ///
@@ -56,16 +60,25 @@ pub async fn enroll_unlocked(
         })
     };
 
+    credentials_from(send_with_token(&token, endpoints, request).await?, &key)
+}
+
+/// Sends a request to the first member of the token's cluster that is able to serve it.
+async fn send_with_token<C: Call>(
+    token: &MemberToken,
+    endpoints: &[String],
+    request: impl Fn(&TlsSessionId) -> C,
+) -> Result<C::Response, Error> {
     let mut remaining = endpoints.to_vec();
     loop {
-        let connection = connect_with_token(&token, &remaining).await?;
+        let connection = connect_with_token(token, &remaining).await?;
         let asked = connection.endpoint().to_owned();
         remaining.retain(|endpoint| *endpoint != asked);
 
-        match send_with_proof(async { Ok(connection) }, request, JOIN_TIMEOUT).await {
+        match send_with_proof(async { Ok(connection) }, &request, JOIN_TIMEOUT).await {
             // That member is still joining.
             Err(Error::NotDone(NotDone::NoState)) if !remaining.is_empty() => {}
-            response => return credentials_from(response?, &key),
+            response => return response,
         }
     }
 }
@@ -88,7 +101,7 @@ pub async fn readmit(
     request_readmission(credentials, &NodeKey::generate(), token, endpoints).await
 }
 
-/// Like [`readmit`], for the files of a client or worker in `dir`. The new key is written to disk
+/// Like [`readmit`], for the files of a client in `dir`. The new key is written to disk
 /// before the request is sent, so a repeat after a lost response succeeds.
 ///
 /// # Errors
@@ -98,12 +111,10 @@ pub async fn readmit_in(
     token: &str,
     endpoints: &[String],
 ) -> Result<RenewalStatus, Error> {
-    let unwritable = |failed: StorageFailure| Error::Stopped(failed.to_string());
     let old = read_credentials_in(dir)?;
-    let key = next_key(dir, &old).map_err(unwritable)?;
+    let key = stored_next_key(dir, &old).await?;
     let credentials = request_readmission(&old, &key, token, endpoints).await?;
-    replace_credentials(dir, &credentials).map_err(unwritable)?;
-    forget_key(dir, key.der()).map_err(unwritable)?;
+    let credentials = store(dir, &old, credentials, key).await?;
     Ok(RenewalStatus::of(&credentials, 1)?)
 }
 
@@ -115,11 +126,14 @@ pub async fn request_readmission(
     endpoints: &[String],
 ) -> Result<Credentials, Error> {
     let token: MemberToken = token.parse()?;
-    send_readmission(
-        old,
-        key,
-        token.secret().to_text().into(),
-        connect_with_token(&token, endpoints),
-    )
-    .await
+    let request = key.request();
+    let readmission = ReadmitRequest {
+        secret: token.secret().to_text().into(),
+        proof: sign_possession_proof(&old.key, &request)?.into(),
+        old: old.chain.first().cloned().unwrap_or_default().into(),
+        request: request.into(),
+    };
+
+    let response = send_with_token(&token, endpoints, |_| call::Readmit(readmission.clone()));
+    next_credentials_from(response.await?, key, old)
 }

@@ -1,8 +1,8 @@
 //! Servers that respond to [`find_cluster`](crate::find_cluster::find_cluster), for tests.
 
 use raft_kv_formats::messages::{Response, ServiceResult};
-use raft_kv_net::pki::{JoinSecret, TokenClaim};
 use raft_kv_net::{AcceptedConnection, Endpoint, LiveTrust, MemberConnection};
+use raft_kv_pki::{JoinSecret, TokenClaim};
 use raft_kv_types::Header;
 use raft_kv_types::codec::Wire;
 

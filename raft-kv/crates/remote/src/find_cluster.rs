@@ -1,7 +1,7 @@
 //! Connects to the cluster that knows a cluster token.
 //!
 //! The token pins no root, so the server at an endpoint can be anyone. It is trusted only after it
-//! has proven on the same connection that it knows the token; see `pki/token_proof.rs`. Until then,
+//! has proven on the same connection that it knows the token; see `crypto/token_proof.rs`. Until then,
 //! nothing secret is sent.
 //!
 //! The proofs are bound to the TLS session (channel binding, RFC 5056), so a server can't pass one
@@ -11,14 +11,15 @@ use std::time::Duration;
 
 use raft_kv_formats::etcd_directory::EtcdDirectory;
 use raft_kv_formats::messages::{Request, Response, WaitingMember};
-use raft_kv_net::pki::{JoinSecret, MemberToken, Prover, TlsSessionId, TokenClaim};
-use raft_kv_net::{MemberConnection, connect_first};
+use raft_kv_net::MemberConnection;
+use raft_kv_net::limits::{DEFAULT_REQUEST_TIMEOUT, NEXT_ENDPOINT_DELAY};
+use raft_kv_pki::endpoints::connect_first;
+use raft_kv_pki::{JoinSecret, MemberToken, Prover, TlsSessionId, TokenClaim};
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::one_line;
 
 use crate::outgoing::{decode_response, unexpected};
-use raft_kv_net::limits::{DEFAULT_REQUEST_TIMEOUT, NEXT_ENDPOINT_DELAY};
 
 /// Timeout for one server. A member that does not know the token first waits until its state is up
 /// to date.
@@ -149,7 +150,7 @@ async fn connect(secret: &JoinSecret, endpoints: &[String]) -> Result<MemberConn
 
 #[cfg(test)]
 mod tests {
-    use raft_kv_net::pki::ClusterToken;
+    use raft_kv_pki::ClusterToken;
 
     use super::*;
     use crate::fake_server::{Server, serve};

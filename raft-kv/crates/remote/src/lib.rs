@@ -1,13 +1,12 @@
-//! Requests to a member elsewhere, over QUIC. Members, clients and workers share this code.
+//! Requests to a member elsewhere, over QUIC. Members and clients share this code; workers use gRPC.
 //!
 //! | module | content |
 //! |---|---|
 //! | [`outgoing`] | single requests, and the decoding of responses |
 //! | [`connection`] | a connection that moves between members, and repeats what is safe to repeat |
 //! | [`find_cluster`] | connections to the cluster of a token |
-//! | [`enroll`], `readmission`, [`certificate_response`] | certificates for a token |
-//! | [`renewal`], [`renewal_status`] | certificates that renew themselves, in their files and in a connection |
-//! | [`managers`] | the managers that a worker has learned |
+//! | [`enroll`] | requests for a certificate in exchange for a token |
+//! | [`renewal`] | the automatic renewal of a client's certificate |
 //!
 //! # Invariants
 //! - A request that may have been applied is never sent twice.
@@ -15,18 +14,14 @@
 //! - The files of a certificate are never older than the certificate in use.
 //!
 //! # What it must not know
-//! Raft and RocksDB. A worker links this crate without them.
+//! Raft and RocksDB.
 
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
-pub mod certificate_response;
 pub mod connection;
 pub mod enroll;
 #[cfg(any(test, feature = "test-hooks"))]
 pub mod fake_server;
 pub mod find_cluster;
-pub mod managers;
 pub mod outgoing;
-mod readmission;
 pub mod renewal;
-pub mod renewal_status;

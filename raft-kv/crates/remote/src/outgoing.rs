@@ -5,13 +5,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft_kv_formats::messages::{Call, FromResponse, ServiceResult};
 use raft_kv_net::MemberConnection;
-use raft_kv_net::pki::TlsSessionId;
+use raft_kv_pki::TlsSessionId;
 use raft_kv_types::Header;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, Rejection, Unknown};
-
-/// Timeout of a request with a token.
-pub const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Sends a request on a new connection.
 pub async fn send_request<C: Call>(

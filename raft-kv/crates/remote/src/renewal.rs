@@ -5,39 +5,30 @@
 //! is sent, so a lost response can be requested again with the same key. The files are never older
 //! than the certificate in use.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
 use raft_kv_formats::messages::{Request, Response};
-use raft_kv_net::pki::{BACK_DATE, Credentials, NodeKey, certificate_validity};
-use raft_kv_net::{
-    MemberConnection, ResponseStream, direct_root_of, lock_credentials, log_panic,
-    read_credentials_in, update_credentials, write_private,
-};
+use raft_kv_net::{ResponseStream, log_panic};
+use raft_kv_pki::certificate_response::next_credentials_from;
+use raft_kv_pki::renewal::{on_disk, renewal_time, store, stored_next_key};
+use raft_kv_pki::renewal_status::{RENEWAL_ADVICE, RenewalStatus};
+use raft_kv_pki::tls::direct_root_of;
+use raft_kv_pki::{Credentials, read_credentials_in, update_credentials};
 use raft_kv_types::backoff::Backoff;
-use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure};
-use raft_kv_types::{CaRequest, CaResponse, ManagerAddress, Role};
+use raft_kv_types::error::{Error, NotDone, Rejection};
+use raft_kv_types::limits::DEFAULT_REQUEST_TIMEOUT;
+use raft_kv_types::{CaRequest, CaResponse};
 use rand::Rng;
-use rand::seq::SliceRandom;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::certificate_response::next_credentials_from;
 use crate::connection::{OpenStream, RemoteConnection};
-use crate::managers;
 use crate::outgoing::{content_of, decode_response, unexpected};
-use crate::readmission::send_readmission;
-use crate::renewal_status::{RENEWAL_ADVICE, RenewalStatus};
-use raft_kv_types::limits::DEFAULT_REQUEST_TIMEOUT;
 
-/// The key of the next certificate.
-const NEXT_KEY: &str = "next-key.pem";
 /// Interval between checks of the files, because another process may have renewed them.
 const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// The same for a worker, which has its files to itself.
-const WORKER_FILE_CHECK_INTERVAL: Duration = Duration::from_secs(300);
 /// The same if only other processes renew them. A rejected certificate is retried for longer.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum time between two renewals.
@@ -45,9 +36,6 @@ const MIN_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 /// First pause after a failure. It doubles up to [`MAX_PAUSE`].
 const FIRST_PAUSE: Duration = Duration::from_millis(200);
 const MAX_PAUSE: Duration = Duration::from_secs(30);
-/// The workers of a lost member connect to another one within this time; sooner after a short
-/// connection.
-const RECONNECT_SPREAD: Duration = Duration::from_secs(8);
 /// Clients renew at random times within this period after the root has changed.
 const SPREAD: Duration = Duration::from_millis(200);
 
@@ -59,7 +47,6 @@ const SPREAD: Duration = Duration::from_millis(200);
 pub async fn renew_once(endpoints: &[String], dir: &Path) -> Result<RenewalStatus, Error> {
     let credentials = read_credentials_in(dir)?;
     credentials.check_date(SystemTime::now(), RENEWAL_ADVICE)?;
-    let endpoints = &managers::with_learned(endpoints, dir);
     let remote = RemoteConnection::connect(endpoints, credentials.clone()).await?;
 
     let new = request_certificate(&remote, &credentials, dir).await?;
@@ -71,9 +58,7 @@ pub async fn renew_once(endpoints: &[String], dir: &Path) -> Result<RenewalStatu
 /// Renews the certificate of `remote` in the files in `dir` until `remote` is dropped.
 pub fn start(remote: &Arc<RemoteConnection>, dir: PathBuf) -> Result<(), Rejection> {
     let credentials = remote.credentials();
-    let status =
-        RenewalStatus { managers: managers::read(&dir), ..RenewalStatus::of(&credentials, 0)? };
-    let (status, renewals) = watch::channel(status);
+    let (status, renewals) = watch::channel(RenewalStatus::of(&credentials, 0)?);
     let due = renewal_time(&credentials)?;
 
     let mut renewer = ClientRenewer {
@@ -126,25 +111,6 @@ pub fn reload(
     Ok(())
 }
 
-/// When to renew a certificate: at a random time between 50 and 80 % of its lifetime.
-pub fn due(from: SystemTime, until: SystemTime) -> SystemTime {
-    // The lifetime starts when the certificate is issued, which is later than its start of
-    // validity. External signers may not back-date certificates.
-    let from = if from + BACK_DATE < until { from + BACK_DATE } else { from };
-    let life = until.duration_since(from).unwrap_or_default();
-    from + life.mul_f64(rand::rng().random_range(0.5..0.8))
-}
-
-/// When to renew the certificate of `credentials`; see [`due`].
-///
-/// # Errors
-/// [`Rejection::CertificateRejected`] if it can't be read.
-pub fn renewal_time(credentials: &Credentials) -> Result<SystemTime, Rejection> {
-    let (from, until) =
-        certificate_validity(credentials.chain.first().map(Vec::as_slice).unwrap_or_default())?;
-    Ok(due(from, until))
-}
-
 /// Requests a new certificate from the cluster and writes it to the files.
 async fn request_certificate(
     remote: &RemoteConnection,
@@ -163,90 +129,6 @@ async fn request_certificate(
     }
 
     store(dir, old, credentials, key).await
-}
-
-/// The key for the certificate after `old`. It is in `dir` before it is returned, so a request whose
-/// response was lost can be repeated with it.
-///
-/// # Errors
-/// [`Error::Stopped`] if it can't be written.
-pub async fn stored_next_key(dir: &Path, old: &Credentials) -> Result<NodeKey, Error> {
-    let dir = dir.to_path_buf();
-    let old = old.clone();
-    on_disk(move || next_key(&dir, &old)).await
-}
-
-/// Writes the new `credentials` for `key` to the files. Returns what these hold then, which another
-/// process may have written.
-///
-/// # Errors
-/// [`Rejection::CertificateRejected`] if the root is missing; [`Error::Stopped`] if files can't be
-/// written.
-pub async fn store(
-    dir: &Path,
-    old: &Credentials,
-    credentials: Credentials,
-    key: NodeKey,
-) -> Result<Credentials, Error> {
-    if direct_root_of(&credentials)?.is_none() {
-        let why = "the cluster returned a certificate without its root";
-        return Err(Rejection::CertificateRejected { why: why.into() }.into());
-    }
-
-    let folder = dir.to_path_buf();
-    let old = old.clone();
-    on_disk(move || {
-        let credentials = update_credentials(&folder, &old, credentials)?;
-        forget_key(&folder, key.der())?;
-        Ok(credentials)
-    })
-    .await
-}
-
-/// Runs work that waits for the disk or for the lock of the files on another thread.
-///
-/// # Errors
-/// [`Error::Stopped`] with the failure.
-pub async fn on_disk<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, StorageFailure> + Send + 'static,
-) -> Result<T, Error> {
-    let done = tokio::task::spawn_blocking(work)
-        .await
-        .map_err(|error| Error::Stopped(error.to_string()))?;
-    done.map_err(|failed| Error::Stopped(failed.to_string()))
-}
-
-/// The key for the next request: one of an earlier request that may have been answered, or a new
-/// one that was written to disk.
-pub(crate) fn next_key(dir: &Path, old: &Credentials) -> Result<NodeKey, StorageFailure> {
-    let path = dir.join(NEXT_KEY);
-    // Processes that share the files use the same key. Whichever gets the response first, both can
-    // use it.
-    let _lock = lock_credentials(dir)?;
-    let left = key_in(&path).filter(|key| *key != old.key);
-    if let Some(key) = left.and_then(|key| NodeKey::from_der(&key).ok()) {
-        return Ok(key);
-    }
-
-    let key = NodeKey::generate();
-    let pem = Credentials { key: key.der().to_vec(), ..Credentials::default() }.to_pem().key;
-    write_private(&path, pem.as_bytes())?;
-    Ok(key)
-}
-
-/// Removes the file of the next key, which is now the key of the certificate.
-pub(crate) fn forget_key(dir: &Path, key: &[u8]) -> Result<(), StorageFailure> {
-    let path = dir.join(NEXT_KEY);
-    let _lock = lock_credentials(dir)?;
-    if key_in(&path).is_some_and(|left| left == key) {
-        // If the removal fails, the file is ignored later, because its key equals the current one.
-        let _ = fs::remove_file(&path);
-    }
-    Ok(())
-}
-
-fn key_in(path: &Path) -> Option<Vec<u8>> {
-    Credentials::key_from_pem(&fs::read_to_string(path).ok()?).ok()
 }
 
 /// A random duration up to `time`, which spreads the requests of many clients.
@@ -289,30 +171,19 @@ impl ClientRenewer {
             self.backoff.reset();
         }
 
-        // Other clients keep the endpoints that they were given.
-        let is_worker = remote.credentials().identity()?.role == Role::Worker;
-        let endpoints =
-            if is_worker { managers::with_resolved(remote.endpoints()).await } else { Vec::new() };
-        let asked = Request::Trust(CaRequest::Watch { endpoints });
-        let opened = match remote.open(&asked, Instant::now() + DEFAULT_REQUEST_TIMEOUT).await {
-            Err(Error::Rejected(why)) if is_worker && why.needs_new_credentials() => {
-                return self.rejoin(&remote).await;
-            }
-            opened => opened?,
-        };
+        let asked = Request::Trust(CaRequest::Watch);
+        let opened = remote.open(&asked, Instant::now() + DEFAULT_REQUEST_TIMEOUT).await?;
         // This task must not keep the client alive while it waits.
         drop(remote);
 
         self.status.send_if_modified(|status| status.failed.take().is_some());
-        self.follow_stream(opened, is_worker).await
+        self.follow_stream(opened).await
     }
 
     /// Acts on the roots that the cluster announces, and on the passing of time.
-    async fn follow_stream(&mut self, opened: OpenStream, is_worker: bool) -> Result<(), Error> {
+    async fn follow_stream(&mut self, opened: OpenStream) -> Result<(), Error> {
         let mut message = opened.first;
         let mut stream = opened.stream;
-        let since = Instant::now();
-        let interval = if is_worker { WORKER_FILE_CHECK_INTERVAL } else { FILE_CHECK_INTERVAL };
 
         loop {
             let Some(remote) = self.remote.upgrade() else { return Ok(()) };
@@ -324,59 +195,12 @@ impl ClientRenewer {
             }
             drop(remote);
 
-            match self.next(&mut stream, message.clone(), interval).await? {
-                Some(Response::Trust(CaResponse::Managers(managers))) => {
-                    self.learn(managers).await?
-                }
-                Some(next) => message = next,
-                None => {
-                    let spread = if is_worker {
-                        (since.elapsed() / 10).min(RECONNECT_SPREAD)
-                    } else {
-                        Duration::ZERO
-                    };
-                    tokio::time::sleep(FIRST_PAUSE + random_part_of(spread)).await;
-                    return Ok(());
-                }
-            }
+            let Some(next) = self.next(&mut stream, message).await? else {
+                tokio::time::sleep(FIRST_PAUSE).await;
+                return Ok(());
+            };
+            message = next;
         }
-    }
-
-    /// Gets a certificate for an excluded worker, if an operator has readmitted it.
-    async fn rejoin(&mut self, remote: &Arc<RemoteConnection>) -> Result<(), Error> {
-        let old = remote.credentials();
-        let mut endpoints = remote.endpoints();
-        // A member that is cut off does not know of the readmission.
-        endpoints.shuffle(&mut rand::rng());
-
-        let key = stored_next_key(&self.dir, &old).await?;
-        let connecting = MemberConnection::rejoin(&endpoints, &old);
-        let new = send_readmission(&old, &key, String::new().into(), connecting).await?;
-        let new = store(&self.dir, &old, new, key).await?;
-
-        tracing::info!("this worker was readmitted");
-        self.switch_to(remote, new, true).await
-    }
-
-    /// Uses these managers from now on, and after a restart.
-    async fn learn(&self, managers: Vec<ManagerAddress>) -> Result<(), Error> {
-        let Some(remote) = self.remote.upgrade().filter(|_| !managers.is_empty()) else {
-            return Ok(());
-        };
-
-        let addrs = |managers: &[ManagerAddress]| {
-            Vec::from_iter(managers.iter().map(|it| it.member_addr.clone()))
-        };
-        remote.update_endpoints(&addrs(&self.status.borrow().managers), addrs(&managers));
-        self.status.send_if_modified(|status| {
-            std::mem::replace(&mut status.managers, managers.clone()) != managers
-        });
-
-        let dir = self.dir.clone();
-        on_disk(move || {
-            if managers::read(&dir) == managers { Ok(()) } else { managers::write(&dir, &managers) }
-        })
-        .await
     }
 
     /// The next message of the cluster, or `message` again when it is time for a check. `None` if
@@ -385,10 +209,9 @@ impl ClientRenewer {
         &self,
         stream: &mut ResponseStream,
         message: Response,
-        interval: Duration,
     ) -> Result<Option<Response>, Error> {
         let left = self.due.duration_since(SystemTime::now()).unwrap_or_default();
-        match tokio::time::timeout(left.min(interval), stream.next()).await {
+        match tokio::time::timeout(left.min(FILE_CHECK_INTERVAL), stream.next()).await {
             Err(_) => Ok(Some(message)),
             Ok(Ok(Some(frame))) => Ok(Some(decode_response(frame)?.1)),
             Ok(_) => Ok(None),
@@ -467,8 +290,7 @@ impl ClientRenewer {
         is_renewed: bool,
     ) -> Result<(), Error> {
         let renewed = self.status.borrow().renewed + u64::from(is_renewed);
-        let managers = self.status.borrow().managers.clone();
-        let status = RenewalStatus { managers, ..RenewalStatus::of(&new, renewed)? };
+        let status = RenewalStatus::of(&new, renewed)?;
         if is_renewed {
             // Prevents a busy loop if the new certificate is due for renewal already.
             self.due = renewal_time(&new)?.max(SystemTime::now() + MIN_RENEWAL_INTERVAL);
@@ -483,8 +305,10 @@ impl ClientRenewer {
 #[cfg(test)]
 mod tests {
     use raft_kv_formats::messages::ServiceResult;
-    use raft_kv_net::pki::{LEAF_VALIDITY, RootKey, Subject, issue, request_public_key};
-    use raft_kv_net::{AcceptedConnection, Endpoint, LiveTrust, write_credentials};
+    use raft_kv_net::{AcceptedConnection, Endpoint, LiveTrust};
+    use raft_kv_pki::{
+        LEAF_VALIDITY, NodeKey, RootKey, Subject, issue, request_public_key, write_credentials,
+    };
     use raft_kv_types::codec::Wire;
     use raft_kv_types::{ClusterId, Header, NodeId, Role};
 
@@ -522,7 +346,7 @@ mod tests {
                         .into(),
                     ]
                 }
-                Request::Trust(CaRequest::Watch { .. }) => Vec::new(),
+                Request::Trust(CaRequest::Watch) => Vec::new(),
                 other => panic!("{other:?}"),
             };
             let roots = vec![root.cert_der().to_vec().into()];

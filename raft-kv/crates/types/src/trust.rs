@@ -786,11 +786,7 @@ pub enum CaRequest {
     },
     /// Streams changes of the trusted roots. Each response equals that to `Renew`, without a
     /// certificate chain.
-    Watch {
-        /// The addresses at which a worker reaches members. If one is what a member advertises,
-        /// there is no relay in between, and the stream also has [`CaResponse::Managers`].
-        endpoints: Vec<String>,
-    },
+    Watch,
     /// Asks whether a node is a member, because the requesting member does not know it yet. Only
     /// for members; answered from the applied state of the member that receives the request.
     FindMember(NodeId),
@@ -827,7 +823,7 @@ wire_enum!(CaRequest {
     9 => NodeRemove(id),
     12 => NodeReadmit(id),
     13 => Renew { request },
-    14 => Watch { endpoints },
+    14 => Watch,
     15 => FindMember(id),
     16 => TokenAdd(text),
     30 => AutolockStatus,
@@ -875,24 +871,12 @@ pub enum CaResponse {
     Keys(SealingKeys),
     /// What a purge has done, or would do.
     Purge(Box<PurgeReport>),
-    /// The voters that serve workers.
-    Managers(Vec<ManagerAddress>),
 }
 wire_enum!(CaResponse {
     1 => Status(status), 2 => Tokens(tokens), 3 => Token { id, text },
     4 => Certificate { chain, roots, issuing }, 5 => Done, 6 => Member(record),
-    30 => Lock(status), 31 => Keys(keys), 32 => Purge(report), 33 => Managers(managers),
+    30 => Lock(status), 31 => Keys(keys), 32 => Purge(report),
 });
-
-/// Where a worker reaches a manager. Both addresses are `HOST:PORT`.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct ManagerAddress {
-    /// Its UDP port, for certificates.
-    pub member_addr: String,
-    /// Its TCP port, for sessions.
-    pub client_addr: String,
-}
-wire_struct!(ManagerAddress { member_addr, client_addr });
 
 /// The state of the certificate authority, as shown by `ca status`.
 #[derive(Clone, PartialEq, Eq, Debug)]

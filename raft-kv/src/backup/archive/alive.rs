@@ -8,7 +8,7 @@
 
 use bytes::Bytes;
 use raft_kv_formats::messages::{BackupInfo, KeyedContent};
-use raft_kv_net::pki::BackupKey;
+use raft_kv_pki::BackupKey;
 use raft_kv_types::{ClusterId, NodeId};
 
 use super::catalog::Catalog;

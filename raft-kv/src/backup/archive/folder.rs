@@ -16,7 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use raft_kv_formats::messages::BackupInfo;
-use raft_kv_net::pki::BackupKey;
+use raft_kv_pki::BackupKey;
 use raft_kv_store::archive::Position;
 use raft_kv_types::ClusterId;
 use raft_kv_types::error::{Rejection, StorageFailure};

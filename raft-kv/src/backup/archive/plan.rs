@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use raft_kv_net::pki::BackupKey;
+use raft_kv_pki::BackupKey;
 use raft_kv_types::{Revision, setters};
 
 use crate::backup::location::Location;

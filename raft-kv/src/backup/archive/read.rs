@@ -6,7 +6,7 @@ use std::time::SystemTime;
 
 use bytes::Bytes;
 use raft_kv_formats::messages::{BackupInfo, KeyedContent};
-use raft_kv_net::pki::BackupKey;
+use raft_kv_pki::BackupKey;
 use raft_kv_store::archive::Position;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::time::{from_seconds, serialize_seconds};

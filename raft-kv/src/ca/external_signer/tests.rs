@@ -1,6 +1,6 @@
 //! Signer commands with correct, wrong and missing responses.
 
-use raft_kv_net::pki::{NodeKey, RootKey};
+use raft_kv_pki::{NodeKey, RootKey};
 use raft_kv_types::{ClusterId, NodeId};
 
 use super::*;

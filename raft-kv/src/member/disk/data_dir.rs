@@ -9,8 +9,7 @@ use std::time::Duration;
 use raft_kv_consensus::files::FolderFiles;
 use raft_kv_consensus::log::{LogIdentity, RaftLog};
 use raft_kv_formats::node_config::{NODE_FILE, NodeConfig, format, parse};
-use raft_kv_net::pki::Credentials;
-use raft_kv_net::write_private;
+use raft_kv_pki::{Credentials, write_private};
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{HardState, NodeId, SnapshotMeta};
 

@@ -13,8 +13,10 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use raft_kv_consensus::check::Problem;
-use raft_kv_net::pki::{Credentials, DataKeyCipher, Keyring, NodeKey, PemFiles, UnlockKey};
-use raft_kv_net::{read_credentials, write_credentials, write_private};
+use raft_kv_pki::{
+    Credentials, DataKeyCipher, Keyring, NodeKey, PemFiles, UnlockKey, read_credentials,
+    write_credentials, write_private,
+};
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{DataKey, DataKeyId, SealingKeys, wire_struct};
@@ -377,7 +379,7 @@ impl Keystore {
 mod tests {
     use std::time::SystemTime;
 
-    use raft_kv_net::pki::{LEAF_VALIDITY, RootKey, Subject};
+    use raft_kv_pki::{LEAF_VALIDITY, RootKey, Subject};
     use raft_kv_types::{ClusterId, NodeId, Role};
 
     use super::*;

@@ -6,7 +6,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use raft_kv_net::pki::UnlockKey;
+use raft_kv_pki::UnlockKey;
 use raft_kv_types::error::Rejection;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 

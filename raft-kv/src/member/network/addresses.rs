@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use raft_kv_formats::node_config::check_addr;
-use raft_kv_net::resolve;
+use raft_kv_pki::endpoints::resolve;
 use raft_kv_types::error::{Error, NotDone, Rejection};
 
 /// The address for other members: the advertised one, the listen address, or the only address of

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use raft_kv_formats::messages::policy::Effect;
 use raft_kv_formats::messages::{Request, Response, ServiceResult};
-use raft_kv_net::pki::Identity;
+use raft_kv_pki::Identity;
 use raft_kv_store::Command;
 use raft_kv_store::audit::auth_action;
 use raft_kv_types::error::{AuthRejection, Error};
@@ -411,7 +411,7 @@ impl AuditLog {
             CaRequest::NodeRemove(id) => ("node-rm", node(id)),
             CaRequest::NodeReadmit(id) => ("node-readmit", node(id)),
             CaRequest::Renew { .. } => ("cert-renew", none()),
-            CaRequest::Watch { .. } => ("ca-watch", none()),
+            CaRequest::Watch => ("ca-watch", none()),
             CaRequest::FindMember(id) => ("member-find", node(id)),
             CaRequest::AutolockStatus => ("autolock-status", none()),
             CaRequest::Autolock(true) => ("autolock-on", none()),

@@ -13,11 +13,11 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use raft_kv_formats::messages::sample_requests::sample_requests;
 use raft_kv_formats::messages::{Request, Response, ServiceResult};
-use raft_kv_net::pki::{ClusterToken, ConnectionPurpose, Identity, JoinToken};
 use raft_kv_net::{ClientCertificate, MemberConnection};
+use raft_kv_pki::{ClusterToken, ConnectionPurpose, Identity, JoinToken};
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::Error;
-use raft_kv_types::{AuthChange, AutolockStatus, CaRequest, CaResponse, Caller, NodeId, Role};
+use raft_kv_types::{AuthChange, AutolockStatus, CaResponse, Caller, NodeId, Role};
 use tracing::field::{Field, Visit};
 use tracing::subscriber::DefaultGuard;
 use tracing::{Event, Level, Subscriber};
@@ -179,42 +179,37 @@ async fn requests_from_the_network_have_one_line_with_their_sender() {
     let dir = tempfile::tempdir().unwrap();
     let node = member(dir.path()).await;
     let endpoints = [node.addr().to_owned()];
-    for role in [Role::Client, Role::Worker] {
-        let token = node.client().join_token(role).await.unwrap();
-        let created = log.take_one();
-        created.check(&[("action", "token-create"), ("caller", "this member"), ("from", "local")]);
-        let (id, kind) = created.get("object").split_once(' ').unwrap();
-        assert_eq!(kind, format!("({role})"));
-        let own = enroll(&token, &endpoints, "tool").await.unwrap();
-        let label = format!("{role} tool ({})", own.identity().unwrap().node);
-        let used = format!("token {id}");
-        log.take_one().check(&[
-            ("action", "enroll"),
-            ("caller", &used),
-            ("object", &label),
-            ("result", "ok"),
-        ]);
+    let role = Role::Client;
+    let token = node.client().join_token(role).await.unwrap();
+    let created = log.take_one();
+    created.check(&[("action", "token-create"), ("caller", "this member"), ("from", "local")]);
+    let (id, kind) = created.get("object").split_once(' ').unwrap();
+    assert_eq!(kind, format!("({role})"));
+    let own = enroll(&token, &endpoints, "tool").await.unwrap();
+    let label = format!("{role} tool ({})", own.identity().unwrap().node);
+    let used = format!("token {id}");
+    log.take_one().check(&[
+        ("action", "enroll"),
+        ("caller", &used),
+        ("object", &label),
+        ("result", "ok"),
+    ]);
 
-        let connection =
-            MemberConnection::connect(&endpoints, &own, ConnectionPurpose::Client).await.unwrap();
-        for request in sample_requests(OTHER, "x") {
-            if role == Role::Worker && request == Request::Trust(CaRequest::Status) {
-                // A worker only gets its own record.
-                continue;
-            }
-            let answered = first_response(&node, &connection, &request).await;
-            let Some(line) = log.check(&request, &answered) else { continue };
-            assert_eq!(line.get("caller"), label);
-            assert!(line.get("from").starts_with("127.0.0.1:"), "{line:?}");
-        }
-        let token = token.parse().unwrap();
-        let connection = MemberConnection::join(&endpoints, &token).await.unwrap();
-        for request in sample_requests(OTHER, "x") {
-            let answered = first_response(&node, &connection, &request).await;
-            assert!(answered.is_err(), "{request:?}");
-            let Some(line) = log.check(&request, &answered) else { continue };
-            assert_eq!(line.get("caller"), "joining node");
-        }
+    let connection =
+        MemberConnection::connect(&endpoints, &own, ConnectionPurpose::Client).await.unwrap();
+    for request in sample_requests(OTHER, "x") {
+        let answered = first_response(&node, &connection, &request).await;
+        let Some(line) = log.check(&request, &answered) else { continue };
+        assert_eq!(line.get("caller"), label);
+        assert!(line.get("from").starts_with("127.0.0.1:"), "{line:?}");
+    }
+    let token = token.parse().unwrap();
+    let connection = MemberConnection::join(&endpoints, &token).await.unwrap();
+    for request in sample_requests(OTHER, "x") {
+        let answered = first_response(&node, &connection, &request).await;
+        assert!(answered.is_err(), "{request:?}");
+        let Some(line) = log.check(&request, &answered) else { continue };
+        assert_eq!(line.get("caller"), "joining node");
     }
     node.shutdown().await.unwrap();
 }

@@ -1,12 +1,12 @@
 //! Requests to the certificate authority.
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use raft_kv_formats::messages::ServiceResult;
-use raft_kv_net::pki;
+use raft_kv_pki::{self as pki};
 use raft_kv_types::error::Error;
 use raft_kv_types::time::from_seconds;
-use raft_kv_types::{CaRequest, CaResponse, CaRotation, CaStatus, TrustState};
+use raft_kv_types::{CaRequest, CaResponse, CaRotation, CaStatus};
 
 use crate::member::clock::now_seconds;
 use crate::service::access::origin::RequestOrigin;
@@ -64,7 +64,7 @@ impl Service {
             CaRequest::NodeReadmit(id) => ca.node_readmit(id).await?,
             CaRequest::FindMember(id) => CaResponse::Member(self.member.find_member(id)?),
 
-            CaRequest::Renew { .. } | CaRequest::Watch { .. } => return Err(needs_connection()),
+            CaRequest::Renew { .. } | CaRequest::Watch => return Err(needs_connection()),
         };
         self.ca.response(reply)
     }
@@ -96,29 +96,15 @@ impl Service {
             pending,
             renewing: self.member.renewals.watching_nodes(),
             backup_root: self.member.read(raft_kv_store::read::backup_root)?,
-            ..status_without_nodes(trusted, from_seconds(now))?
+            trust_revision: trusted.trust_revision,
+            roots: trusted.roots.iter().map(|authority| authority.published()).collect(),
+            digests: trusted.roots.iter().map(|root| root.digest).collect(),
+            replaced: trusted.replaced.iter().map(|root| root.digest).collect(),
+            expires: pki::latest_leaf_expiry(trusted.active_root())?,
+            external: trusted.issuing_root().key.is_none(),
+            rotation: trusted.rotation,
+            rotation_requested: trusted.rotation_requested,
+            now: from_seconds(now),
         })
     }
-}
-
-/// The part of the CA's status that every node may know.
-pub(crate) fn status_without_nodes(
-    trusted: TrustState,
-    now: SystemTime,
-) -> Result<CaStatus, Error> {
-    Ok(CaStatus {
-        trust_revision: trusted.trust_revision,
-        backup_root: None,
-        roots: trusted.roots.iter().map(|authority| authority.published()).collect(),
-        digests: trusted.roots.iter().map(|root| root.digest).collect(),
-        replaced: trusted.replaced.iter().map(|root| root.digest).collect(),
-        expires: pki::latest_leaf_expiry(trusted.active_root())?,
-        external: trusted.issuing_root().key.is_none(),
-        rotation: trusted.rotation,
-        rotation_requested: trusted.rotation_requested,
-        nodes: Vec::new(),
-        pending: Vec::new(),
-        renewing: Vec::new(),
-        now,
-    })
 }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use raft_kv_formats::messages::{JoinRequest, Joined, Response, ServiceResult};
 use raft_kv_formats::node_config::{check_addr, check_client_url, check_name};
 use raft_kv_net::RequestStream;
-use raft_kv_net::pki::TlsSessionId;
+use raft_kv_pki::TlsSessionId;
 use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::{
     ConfChange, DataKeyId, Header, Member, MemberKind, MemberRecord, NodeId, NodeStanding, Role,
@@ -309,7 +309,7 @@ async fn admit_member(
     check_name(&requested.name)?;
     check_addr(&requested.addr)?;
     check_client_url(&requested.client_url)?;
-    raft_kv_net::pki::request_public_key(request)?;
+    raft_kv_pki::request_public_key(request)?;
 
     let members = member.read(raft_kv_store::read::members)?;
     let Place { id, kind, replaces } =

@@ -14,7 +14,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use raft_kv_formats::messages::{JoinRequest, Response};
 use raft_kv_net::PeerProver;
-use raft_kv_net::pki::{Prover, TlsSessionId, TokenClaim};
+use raft_kv_pki::{Prover, TlsSessionId, TokenClaim};
 use raft_kv_store::read;
 use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::{Member, MemberRole, NodeId};

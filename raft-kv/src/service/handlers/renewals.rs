@@ -8,9 +8,10 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use raft_kv_formats::messages::ServiceResult;
-use raft_kv_net::{ClientCertificate, RequestStream, pki};
+use raft_kv_net::{ClientCertificate, RequestStream};
+use raft_kv_pki::{self as pki};
 use raft_kv_types::error::{Error, Rejection};
-use raft_kv_types::{CaResponse, ManagerAddress, NodeId, RootDigest};
+use raft_kv_types::{CaResponse, NodeId, RootDigest};
 use tokio::sync::watch;
 
 use crate::ca::issue::{Ca, roots_of};
@@ -74,8 +75,8 @@ pub struct ClusterTrust {
     /// The root that issues certificates now. A node with a certificate of another root must renew
     /// it.
     pub issuing: RootDigest,
-    /// The voters that serve clients. Empty if the node may not learn their addresses.
-    pub managers: Vec<ManagerAddress>,
+    /// The client addresses of the voters, as `HOST:PORT`. Empty if the node may not learn them.
+    pub managers: Vec<String>,
 }
 
 /// Follows the [`ClusterTrust`] for one node. While it exists, the node counts as renewing its
@@ -174,15 +175,11 @@ impl std::fmt::Debug for TrustWatch {
 }
 
 /// Serves a [`TrustWatch`] over QUIC, until the client disconnects, or the member lags or ends.
-pub(crate) async fn follow(
-    service: &Arc<Service>,
-    mut stream: RequestStream,
-    endpoints: Vec<String>,
-) {
+pub(crate) async fn follow(service: &Arc<Service>, mut stream: RequestStream) {
     let stopped = stream.stopped();
     let sent = tokio::select! {
         () = stopped => return,
-        sent = send_trust(service, &mut stream, endpoints) => sent,
+        sent = send_trust(service, &mut stream) => sent,
     };
     match sent {
         // The next stream begins with a barrier, which sends the client to another member.
@@ -191,26 +188,16 @@ pub(crate) async fn follow(
     }
 }
 
-/// Sends the roots and the managers, each in a message of its own when it has changed.
-async fn send_trust(
-    service: &Arc<Service>,
-    stream: &mut RequestStream,
-    endpoints: Vec<String>,
-) -> Result<(), Error> {
+/// Sends the roots now, and again after each change.
+async fn send_trust(service: &Arc<Service>, stream: &mut RequestStream) -> Result<(), Error> {
     let node = stream.identity.ok_or_else(no_certificate)?.node;
-    let mut watch = TrustWatch::open(service, node, endpoints).await?;
-    let mut sent = [CaResponse::Done, CaResponse::Managers(Vec::new())];
+    let mut watch = TrustWatch::open(service, node, Vec::new()).await?;
 
-    while let Some(ClusterTrust { roots, issuing, managers }) = watch.next().await? {
+    while let Some(ClusterTrust { roots, issuing, .. }) = watch.next().await? {
         let roots = CaResponse::Certificate { chain: Vec::new(), roots, issuing };
-        for (last, part) in sent.iter_mut().zip([roots, CaResponse::Managers(managers)]) {
-            if std::mem::replace(last, part.clone()) == part {
-                continue;
-            }
-            let frame = encode_response(stream, service.ca.response(part));
-            if stream.send(frame).await.is_err() {
-                return Ok(());
-            }
+        let frame = encode_response(stream, service.ca.response(roots));
+        if stream.send(frame).await.is_err() {
+            break;
         }
     }
     Ok(())

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_kv_formats::messages::{Response, ServiceResult};
-use raft_kv_net::pki::DataKeyCipher;
+use raft_kv_pki::DataKeyCipher;
 use raft_kv_store::read::sealing;
 use raft_kv_types::error::{AuthRejection, Error, NotDone, Rejection};
 use raft_kv_types::{DataKey, SealedSecret, SealingState, SecretBytes, TrustChange, Unreadable};

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use raft_kv_formats::backup::BlockWriter;
 use raft_kv_formats::messages::Request;
-use raft_kv_net::pki::Keyring;
+use raft_kv_pki::Keyring;
 use raft_kv_rocks::checkpoint::inspect_checkpoint;
 use raft_kv_types::Header;
 use raft_kv_types::error::{Error, NotDone, Rejection};

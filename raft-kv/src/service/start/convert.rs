@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use raft_kv_formats::etcd_directory::{EtcdDirectory, choose_directory, is_restored_majority};
 use raft_kv_net::PeerProver;
-use raft_kv_net::pki::{ClusterToken, Prover};
+use raft_kv_pki::{ClusterToken, Prover};
 use raft_kv_remote::find_cluster::{FoundServer, find_cluster};
 
 use super::etcd_folders::{DATABASE, ETCD, EtcdFolders, KEPT};

@@ -7,8 +7,10 @@ use raft_kv_consensus::log::{OpenedLog, RaftLog};
 use raft_kv_engine::engine::EngineIdentity;
 use raft_kv_formats::messages::{JoinRequest, Joined, call};
 use raft_kv_formats::node_config::NodeConfig;
-use raft_kv_net::pki::{ClusterToken, Credentials, Keyring, NodeKey, Prover};
 use raft_kv_net::{ConnectionPurpose, MemberConnection, check_listen_addr};
+use raft_kv_pki::limits::JOIN_TIMEOUT;
+use raft_kv_pki::{ClusterToken, Credentials, Keyring, NodeKey, Prover};
+use raft_kv_remote::outgoing::{send_request, send_with_proof};
 use raft_kv_rocks::state::StateDb;
 use raft_kv_store::{Genesis, StateMachine, StateStore};
 use raft_kv_types::error::{Error, Rejection, StorageFailure};
@@ -29,7 +31,6 @@ use crate::member::network::addresses::client_url;
 use crate::member::start_error::StartError;
 use crate::recovery::damage;
 use crate::runtime::RuntimeParts;
-use raft_kv_remote::outgoing::{JOIN_TIMEOUT, send_request, send_with_proof};
 
 /// A new member, which has no data yet. While this value exists, no other process can put data into
 /// its directory.

@@ -9,7 +9,7 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use raft_kv_net::write_private;
+use raft_kv_pki::write_private;
 
 use crate::member::disk::data_dir::{
     ETCD_GUARD, ETCD_GUARD_FILE, KEPT_ETCD_FOLDER, MEMBERS_FILE, holds_member,

@@ -31,7 +31,7 @@
 //! - **The lists or the tokens differ:** the announcements don't count. The members say why they
 //!   wait.
 //! - **A cluster does not know the token:** the new member stops with an error.
-//! - **A server responds that does not know the token:** it is not trusted. `pki/token_proof.rs`
+//! - **A server responds that does not know the token:** it is not trusted. `crypto/token_proof.rs`
 //!   says how the members notice.
 
 use std::collections::BTreeSet;
@@ -42,7 +42,8 @@ use std::time::{Duration, Instant};
 
 use raft_kv_formats::messages::Joined;
 use raft_kv_net::MemberConnection;
-use raft_kv_net::pki::{JoinToken, NodeKey, Prover};
+use raft_kv_pki::{JoinToken, NodeKey, Prover};
+use raft_kv_remote::find_cluster::{Announcement, FoundServer, find_cluster};
 use raft_kv_types::error::{Error, Rejection};
 use tokio::task::JoinSet;
 
@@ -51,7 +52,6 @@ use super::forming_listener::{Formation, FormingListener};
 use super::wait_log::WaitLog;
 use crate::member::network::addresses::own_endpoint;
 use crate::member::start_error::StartError;
-use raft_kv_remote::find_cluster::{Announcement, FoundServer, find_cluster};
 
 /// Pause before a server is asked again.
 pub(crate) const PAUSE: Duration = Duration::from_millis(500);
@@ -392,7 +392,7 @@ mod tests {
         let check = |own: Option<usize>, missing: &[usize], expect: &[&str]| {
             let endpoints = ["a:1", "b:1", "c:1"].map(String::from).to_vec();
             let formation = Formation {
-                prover: Box::new(raft_kv_net::pki::ClusterToken::generate().secret()),
+                prover: Box::new(raft_kv_pki::ClusterToken::generate().secret()),
                 endpoints,
                 own,
                 can_create: true,

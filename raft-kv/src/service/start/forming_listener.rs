@@ -12,10 +12,10 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use raft_kv_formats::etcd_directory::EtcdDirectory;
 use raft_kv_formats::messages::{Request, Response, WaitingMember};
-use raft_kv_net::pki::{Prover, TlsSessionId, TokenClaim};
 use raft_kv_net::{
     AcceptedConnection, Endpoint, JoinConn, LiveTrust, check_listen_addr, log_panic,
 };
+use raft_kv_pki::{Prover, TlsSessionId, TokenClaim};
 use raft_kv_types::Header;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone};
@@ -227,7 +227,7 @@ impl FormingMembers {
 
 #[cfg(test)]
 mod tests {
-    use raft_kv_net::pki::ClusterToken;
+    use raft_kv_pki::ClusterToken;
 
     use super::*;
 

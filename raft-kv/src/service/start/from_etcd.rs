@@ -5,8 +5,7 @@
 use std::time::SystemTime;
 
 use raft_kv_formats::etcd::EtcdRecord;
-use raft_kv_net::pki::{ClusterToken, Keyring};
-use raft_kv_net::write_private;
+use raft_kv_pki::{ClusterToken, Keyring, write_private};
 use raft_kv_rocks::state::StateDb;
 use raft_kv_store::{Import, ImportOptions, StateStore, await_members, check_raise, read};
 use raft_kv_types::error::Rejection;

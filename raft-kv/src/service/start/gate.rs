@@ -20,8 +20,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use raft_kv_formats::node_config::NodeConfig;
-use raft_kv_net::pki::{Keyring, MemberToken};
-use raft_kv_net::{Endpoint, write_private};
+use raft_kv_net::Endpoint;
+use raft_kv_pki::{Keyring, MemberToken, write_private};
 use raft_kv_store::{StateStore, StateView, read};
 use raft_kv_types::CLUSTER_TOKEN_ID;
 use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure};

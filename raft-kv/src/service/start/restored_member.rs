@@ -3,7 +3,7 @@
 
 use raft_kv_formats::node_config::{NodeConfig, check_name};
 use raft_kv_net::check_listen_addr;
-use raft_kv_net::pki::NodeKey;
+use raft_kv_pki::NodeKey;
 use raft_kv_rocks::state::StateDb;
 use raft_kv_store::{StateMachine, StateStore, read};
 use raft_kv_types::MemberRecord;

@@ -3,8 +3,8 @@
 //! They have no certificate that this member trusts. If it has a cluster token or a peer CA, they
 //! must prove to have the same. Otherwise nothing tells them from a stranger.
 
-use raft_kv_net::pki::{ClusterToken, MemberToken, Prover};
 use raft_kv_net::{Endpoint, LiveTrust, PeerProver};
+use raft_kv_pki::{ClusterToken, MemberToken, Prover};
 use raft_kv_remote::find_cluster::{FoundServer, find_cluster};
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::log_limit::LogLimit;

@@ -9,11 +9,13 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use raft_kv::certificates::{
-    IssuedFor, NodeKey, PemFiles, RenewalStatus, readmit_in, renew_once, write_credentials,
+    IssuedFor, NodeKey, PemFiles, RenewalStatus, read_credentials_in, readmit_in, renew_once,
+    write_credentials,
 };
 use raft_kv::tls::CERT_FILES;
 use raft_kv::unix_time::to_seconds;
 use raft_kv::{Client, Credentials, Error, Rejection, Role};
+use raft_kv_worker::certificate as worker;
 
 use crate::args::{CertArgs, CertCommand, ConnectArgs, IssuedForArgs};
 use crate::commands::member::join_endpoints;
@@ -101,40 +103,87 @@ async fn renew(
 ) -> Result<(), Failure> {
     let (endpoints, dir) = renewal_target(connection)?;
     let token = JOIN_TOKEN.read(token_file)?;
+    let role = read_credentials_in(&dir)?.identity()?.role;
+
     if !watch || token.is_some() {
-        let renewed = match (renew_once(&endpoints, &dir).await, &token) {
-            // The token is needed only if the certificate is no longer trusted.
-            (Err(Error::Rejected(_)), Some(token)) => readmit_in(&dir, token, &endpoints).await?,
-            (renewed, _) => renewed?,
-        };
+        let renewed =
+            renew_now(role, &endpoints, &dir, token.as_deref().map(String::as_str)).await?;
         if !watch {
             return output.print(|| &renewed, || renewals_text(&renewed));
         }
     }
+
     output.never_wait();
-    let client = Client::connect_renewing(&endpoints, &dir).await?;
+    match role {
+        Role::Worker => watch_as_worker(&endpoints, &dir, output).await,
+        Role::Manager | Role::Client => watch_as_client(&endpoints, &dir, output).await,
+    }
+}
+
+/// Renews the certificate once. The `token` is used only if the certificate is no longer trusted.
+async fn renew_now(
+    role: Role,
+    endpoints: &[String],
+    dir: &Path,
+    token: Option<&str>,
+) -> Result<RenewalStatus, Error> {
+    let renewed = match role {
+        Role::Worker => worker::renew_once(endpoints, dir).await,
+        Role::Manager | Role::Client => renew_once(endpoints, dir).await,
+    };
+    let (Err(Error::Rejected(_)), Some(token)) = (&renewed, token) else { return renewed };
+
+    match role {
+        Role::Worker => worker::readmit_in(dir, token, endpoints).await,
+        Role::Manager | Role::Client => readmit_in(dir, token, endpoints).await,
+    }
+}
+
+async fn watch_as_client(
+    endpoints: &[String],
+    dir: &Path,
+    output: &mut Output,
+) -> Result<(), Failure> {
+    let client = Client::connect_renewing(endpoints, dir).await?;
     let mut renewals = client.renewals().expect("a renewing client reports its renewals");
     loop {
-        let now = renewals.borrow_and_update().clone();
-        match &now.failed {
-            None => output.print(|| &now, || renewals_text(&now))?,
-            // The first waits for an operator. The second can be the work of a stranger.
-            Some((
-                Error::Rejected(Rejection::WorkerExcluded | Rejection::HandshakeFailed { .. }),
-                _,
-            )) => {}
-            // The member that rejected the renewal may not have applied a recent change yet.
-            Some((error @ Error::Rejected(_), times)) if *times >= MAX_REJECTIONS => {
-                return Err(error.clone().into());
-            }
-            Some((error @ Error::Stopped(_), _)) => return Err(error.clone().into()),
-            // The library has logged the failure and retries.
-            Some(_) => {}
-        }
+        let status = renewals.borrow_and_update().clone();
+        report(&status, output)?;
         if renewals.changed().await.is_err() {
             return Err(Failure::new(Kind::Stopped, "the renewal of the certificate has stopped"));
         }
     }
+}
+
+async fn watch_as_worker(
+    endpoints: &[String],
+    dir: &Path,
+    output: &mut Output,
+) -> Result<(), Failure> {
+    let mut renewal = worker::Renewal::start(endpoints, dir)?;
+    loop {
+        let status = renewal.status()?;
+        report(&status, output)?;
+        while renewal.status()? == status {
+            renewal.changed().await?;
+        }
+    }
+}
+
+/// Prints the status of a continuous renewal, or returns its error if retrying will not help.
+fn report(status: &RenewalStatus, output: &mut Output) -> Result<(), Failure> {
+    let Some((error, times)) = &status.failed else {
+        return output.print(|| status, || renewals_text(status));
+    };
+    let is_permanent = match error {
+        // An excluded worker waits for an operator, and any stranger can make a handshake fail.
+        Error::Rejected(Rejection::WorkerExcluded | Rejection::HandshakeFailed { .. }) => false,
+        Error::Rejected(_) => *times >= MAX_REJECTIONS,
+        Error::Stopped(_) => true,
+        // The library logs these failures and retries.
+        _ => false,
+    };
+    if is_permanent { Err(error.clone().into()) } else { Ok(()) }
 }
 
 fn renewals_text(renewals: &RenewalStatus) -> String {
@@ -177,11 +226,12 @@ pub(super) fn environment(folder: &Path, endpoints: &[String]) -> String {
     } else {
         format!("unset {}\n", single_files.join(" "))
     };
-    format!(
-        "{unset}export RAFT_KV_CERT_DIR={}\nexport RAFT_KV_ENDPOINTS={}\n",
-        shell_word(&folder.to_string_lossy()),
-        shell_word(&endpoints.join(","))
-    )
+    let mut lines =
+        format!("{unset}export RAFT_KV_CERT_DIR={}\n", shell_word(&folder.to_string_lossy()));
+    if !endpoints.is_empty() {
+        lines += &format!("export RAFT_KV_ENDPOINTS={}\n", shell_word(&endpoints.join(",")));
+    }
+    lines
 }
 
 #[cfg(test)]

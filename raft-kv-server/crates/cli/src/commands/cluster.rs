@@ -1,14 +1,13 @@
 //! Commands for the cluster as a whole: `status`, `version`, `move-leader`, `compact`.
 
-use raft_kv::KeyRange;
 use raft_kv::monitoring::{Info, TransferCounts, TransferStatus};
 use raft_kv::quota::Usage;
-use raft_kv::{Error, NodeId, Rejection, Role};
+use raft_kv::{KeyRange, NodeId};
 use serde::Serialize;
 
 use crate::args::{CompactArgs, ConnectArgs, MoveLeaderArgs, StatusArgs, VersionArgs};
 use crate::commands::member::resolve;
-use crate::commands::overview::{self, Overview};
+use crate::commands::overview::Overview;
 use crate::connect::{LEADER_TIMEOUT, connect, connect_without_leader, info_after_election};
 use crate::failure::{Failure, Kind};
 use crate::output::json::Summary;
@@ -19,15 +18,7 @@ use crate::output::{Output, TransferJson, transfer_json};
 pub async fn status(args: &StatusArgs, output: &mut Output) -> Result<(), Failure> {
     let client = connect_without_leader(&args.connect).await?;
     let ask = async || client.info().await.map(|(_, info)| info);
-    let info = match info_after_election(args.connect.timeout, ask).await {
-        Ok(info) => info,
-        Err(Error::Rejected(Rejection::NotAllowed { role }))
-            if role == Role::Worker.to_string() =>
-        {
-            return overview::worker_info(&client, output).await;
-        }
-        Err(error) => return Err(error.into()),
-    };
+    let info = info_after_election(args.connect.timeout, ask).await?;
     let overview = Overview::load(&args.connect, &client, &info).await;
     output.print(
         || overview.json(info_json(&info)),

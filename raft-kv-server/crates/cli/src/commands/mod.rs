@@ -11,6 +11,7 @@ pub mod cluster;
 pub mod completion;
 mod compromise;
 pub mod config;
+pub mod enroll;
 pub mod health;
 pub mod history;
 pub mod kv;

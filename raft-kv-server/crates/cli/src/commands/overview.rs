@@ -17,7 +17,7 @@ use raft_kv::orchestration::{
     Replicas, SystemClock, WorkerState,
 };
 use raft_kv::unix_time::to_seconds;
-use raft_kv::{Client, Error, NodeId, Role};
+use raft_kv::{Client, Error, NodeId};
 use serde::Serialize;
 
 use crate::args::ConnectArgs;
@@ -26,8 +26,8 @@ use crate::commands::orchestration::all_alerts;
 use crate::connect::ask_members;
 use crate::failure::Failure;
 use crate::output::retention::{HistoryUsageJson, history_json, history_text};
-use crate::output::text::{Text, count, date, fields, table, timestamp};
-use crate::output::{MembersStatus, Output, role_word};
+use crate::output::text::{Text, count, date, table, timestamp};
+use crate::output::{MembersStatus, role_word};
 
 /// Timeout of each part.
 const PART_TIMEOUT: Duration = Duration::from_secs(2);
@@ -390,55 +390,6 @@ fn count_rows(counts: &ObjectCounts) -> Vec<(&'static str, String)> {
     ];
     rows.retain(|(_, list)| !list.is_empty());
     rows
-}
-
-#[derive(Serialize)]
-struct WorkerInfoJson<'a> {
-    node: NodeId,
-    name: &'a str,
-    role: Role,
-    certificate_expires: Option<i64>,
-    certificate_expires_soon: bool,
-    excluded: bool,
-}
-
-/// `status` with the certificate of a worker, which may only read information about itself.
-pub async fn worker_info(client: &Client, output: &mut Output) -> Result<(), Failure> {
-    let status = client.ca_status().await?;
-    let Some(own) = status.nodes.first() else {
-        return Err(Failure::not_found(
-            "the cluster has no record of this node; it must join again",
-        ));
-    };
-    let soon = own.expires.is_some_and(|expires| {
-        let valid = expires.duration_since(own.issued).unwrap_or_default();
-        expires.duration_since(status.now).unwrap_or_default() < valid / 5
-    });
-    let excluded = status.is_excluded(own);
-    output.print(
-        || WorkerInfoJson {
-            node: own.id,
-            name: &own.name,
-            role: own.role,
-            certificate_expires: own.expires.map(to_seconds),
-            certificate_expires_soon: soon,
-            excluded,
-        },
-        || {
-            let note = if excluded {
-                ", NO LONGER TRUSTED: join again"
-            } else if soon {
-                ", EXPIRES SOON: run `raft-kv cert renew`"
-            } else {
-                ""
-            };
-            let until = own.expires.map_or_else(|| "unknown".to_owned(), date);
-            fields([
-                ("node", format!("{} ({}), {}", own.id, own.name, own.role)),
-                ("certificate", format!("valid until {until}{note}")),
-            ])
-        },
-    )
 }
 
 #[cfg(test)]

@@ -4,26 +4,24 @@
 use std::path::Path;
 use std::time::SystemTime;
 
-use raft_kv::certificates::{
-    CLUSTER_TOKEN_ID, ClusterToken, IssuedFor, TokenRecord, enroll_unlocked, replace_credentials,
-    write_credentials,
-};
+use raft_kv::certificates::{CLUSTER_TOKEN_ID, ClusterToken, IssuedFor, TokenRecord};
+use raft_kv::cluster::Member;
 use raft_kv::unix_time::to_seconds;
 use raft_kv::{Client, Role};
 use serde::Serialize;
 
-use crate::args::{ConnectArgs, EnrollArgs, TokenArgs, TokenCommand, TokenRole};
-use crate::commands::cert::{create_directory, environment, files_json, to_issued_for};
+use crate::args::{ConnectArgs, TokenArgs, TokenCommand, TokenRole};
+use crate::commands::cert::to_issued_for;
 use crate::commands::member::join_endpoints;
 use crate::commands::node::role_text;
-use crate::connect::{connect, given_endpoints};
+use crate::connect::connect;
 use crate::failure::Failure;
 use crate::output::Output;
 use crate::output::json::{self, Summary};
 use crate::output::printed_commands::{enroll_command, join_command};
 use crate::output::secret_output::SecretOutput;
 use crate::output::text::{Text, relative_time, table};
-use crate::secret::{JOIN_TOKEN, read_join_token};
+use crate::secret::JOIN_TOKEN;
 
 pub async fn run(args: &TokenArgs, output: &mut Output) -> Result<(), Failure> {
     match &args.command {
@@ -113,26 +111,6 @@ fn generate(secret_output: SecretOutput, output: &mut Output) -> Result<(), Fail
     Ok(())
 }
 
-pub async fn enroll(args: &EnrollArgs, output: &mut Output) -> Result<(), Failure> {
-    let endpoints = given_endpoints(args.endpoints.as_deref(), |name| std::env::var_os(name))?;
-    let endpoints = endpoints.ok_or_else(|| {
-        Failure::usage(
-            "--endpoints (or RAFT_KV_ENDPOINTS) is missing: it lists the members to contact",
-        )
-    })?;
-    let token = read_join_token(args.token_file.as_deref())?;
-    let unlock = crate::secret::read_unlock_key(args.unlock_key_file.as_deref())?;
-    // Check the directory before the token is used: without its files a certificate is useless.
-    let folder = create_directory(&args.out)?;
-    let credentials = enroll_unlocked(&token, unlock.as_ref(), &endpoints, &args.name).await?;
-    if folder.join("key.pem").exists() {
-        replace_credentials(&folder, &credentials)?;
-    } else {
-        write_credentials(&folder, &credentials)?;
-    }
-    output.print_data(|| files_json(&folder), || environment(&folder, &endpoints))
-}
-
 fn role_of(role: TokenRole) -> Role {
     match role {
         TokenRole::Manager => Role::Manager,
@@ -158,9 +136,15 @@ async fn command(client: &Client, role: Role) -> Result<String, Failure> {
     if role == Role::Worker {
         // A worker learns of no other member than the one it connects to.
         let connected = client.info().await?.0.member;
-        let member = members.iter().find(|member| member.record.id == connected);
-        let addr = member.map(|member| member.record.addr.clone());
-        endpoints = addr.into_iter().chain(endpoints).take(1).collect();
+        let client_addr = |member: &Member| {
+            Some(
+                member.record.client_url.strip_prefix("https://")?.trim_end_matches('/').to_owned(),
+            )
+        };
+        let preferred = members.iter().filter(|member| member.record.id == connected);
+        let addr = preferred.chain(&members).find_map(client_addr);
+        // If no member has a client port yet, the operator has to fill in the address.
+        endpoints = vec![addr.unwrap_or_else(|| "HOST:2379".to_owned())];
     }
     Ok(match role {
         Role::Manager => join_command(None, &endpoints),

@@ -11,7 +11,7 @@ use raft_kv::orchestration::{Orchestrator, SystemClock, Task};
 use raft_kv::tls::{ENROLLMENT_NAME, TLS_NAME};
 use raft_kv::{Role, testing};
 use raft_kv_grpc::worker_client::{channel, connect};
-use raft_kv_net::enrollment_tls_config;
+use raft_kv_pki::tls::enrollment_tls_config;
 use raft_kv_server::listener::{ClientListener, caller};
 use raft_kv_worker::{Agent, Config, Ended, Error, TaskState};
 use tokio::net::{TcpListener, TcpStream};

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use raft_kv::certificates::write_credentials;
 use raft_kv::{ClusterId, NodeId, Role};
-use raft_kv_net::pki::{RootKey, Subject};
+use raft_kv_pki::{RootKey, Subject};
 
 use crate::client_files::ClientFiles;
 use crate::process::{CommandOutput, Member, raft_kv};

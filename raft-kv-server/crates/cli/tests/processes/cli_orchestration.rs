@@ -3,7 +3,6 @@
 
 use bytes::Bytes;
 use raft_kv::certificates::Identity;
-use raft_kv::enroll;
 use raft_kv_grpc::raftkv::alerts_client::AlertsClient;
 use raft_kv_grpc::raftkv::tasks_client::TasksClient;
 use raft_kv_grpc::raftkv::{AlertCause, CreateTaskRequest, RaiseAlertRequest, TaskRecord};
@@ -131,20 +130,6 @@ fn info_depends_on_the_role() {
     assert!(members.iter().any(|member| member["certificate_expires"] == ends), "{seen}");
     let text = one.cli_text(&["status"]);
     assert!(text.stdout.contains("2 service") && text.stdout.contains("leader"), "{text:?}");
-
-    // A worker sees only its own data.
-    let worker = ClientFiles(folder.path().join("worker"));
-    worker.enroll(&one.addr, &one.token_for("worker"), "rack7").assert_success();
-    let own = worker.cli(&one.addr, &["status"]).json();
-    assert_eq!(
-        (own["role"].as_str(), own["name"].as_str()),
-        (Some("worker"), Some("rack7")),
-        "{own}"
-    );
-    let output = own.to_string();
-    for others in [one.addr.as_str(), "leader", "members", "one", "two", &one.id, &two.id] {
-        assert!(!output.contains(others), "{others}: {output}");
-    }
     two.running.kill();
 }
 
@@ -212,8 +197,13 @@ fn leader_raises_an_alert_for_a_silent_node() {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let token = member.token_for("worker");
-    let own =
-        runtime.block_on(enroll(&token, std::slice::from_ref(&member.addr), "rack7")).unwrap();
+    let own = runtime
+        .block_on(raft_kv_worker::certificate::enroll(
+            &token,
+            &[member.etcd_addr().to_owned()],
+            "rack7",
+        ))
+        .unwrap();
     let id = Identity::from_cert(&own.chain[0]).unwrap().node.to_string();
     let session = || {
         let entries = vec![member.etcd_addr().to_owned()];

@@ -17,7 +17,7 @@ use proptest::prelude::*;
 use proptest::test_runner::TestRunner;
 use raft_kv::certificates::{LiveTrust, credentials_of};
 use raft_kv::{ClusterId, Config, Credentials, Memory, Node, NodeId, Role, Tuning, limits};
-use raft_kv_net::pki::{LEAF_VALIDITY, RootKey, Subject, TLS_NAME};
+use raft_kv_pki::{LEAF_VALIDITY, RootKey, Subject, TLS_NAME};
 use raft_kv_server::api::EtcdApi;
 use raft_kv_server::api::response_budget::ResponseBudget;
 use raft_kv_server::listener::ClientListener;

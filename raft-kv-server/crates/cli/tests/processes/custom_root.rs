@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::SystemTime;
 
 use raft_kv::{ClusterId, Credentials};
-use raft_kv_net::pki::RootKey;
+use raft_kv_pki::RootKey;
 
 use crate::process::path_str;
 

@@ -100,7 +100,7 @@ fn grpc_clients_are_sent_elsewhere() {
     let cluster = Cluster::start();
     let worker = ClientFiles(cluster.folder.path().join("worker"));
     worker
-        .enroll(&cluster.healthy[0].addr, &cluster.healthy[0].token_for("worker"), "w")
+        .enroll(cluster.healthy[0].etcd_addr(), &cluster.healthy[0].token_for("worker"), "w")
         .assert_success();
     block_on(async {
         let (client, channel) =

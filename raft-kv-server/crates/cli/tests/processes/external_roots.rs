@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use raft_kv::certificates::{CaStatus, credentials_of, read_custom_root};
 use raft_kv::{Client, Credentials};
 use raft_kv_formats::messages::{Request, Response};
-use raft_kv_net::pki::{RootDigest, Sha256Digest, certificate_validity};
+use raft_kv_pki::{RootDigest, Sha256Digest, certificate_validity};
 use raft_kv_types::time::to_seconds;
 use raft_kv_types::{CaRequest, CaResponse};
 
@@ -190,7 +190,7 @@ fn invalid_roots_are_rejected() {
     init(&["--ca-cert", &file("absent.pem")]).assert_fails(1, &["absent.pem"]);
     init(&["--ca-cert", &file("root.key")]).assert_fails(1, &["also contains a private key"]);
     let weak = format!(
-        "{}/../../../raft-kv/crates/net/src/pki/custom_root/roots/sha1.pem",
+        "{}/../../../raft-kv/crates/pki/src/crypto/custom_root/roots/sha1.pem",
         env!("CARGO_MANIFEST_DIR")
     );
     init(&["--ca-cert", &weak, "--external-signer", "/bin/true"])

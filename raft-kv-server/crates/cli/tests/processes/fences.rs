@@ -56,7 +56,7 @@ fn the_fences_of_managers_and_of_the_store_are_independent() {
     manager.acquire(&member, "", 500).unwrap();
     manager.acquire(&member, "low", 1).unwrap();
     let files = ClientFiles(folder.path().join("worker"));
-    files.enroll(&member.addr, &member.token_for("worker"), "worker").assert_success();
+    files.enroll(member.etcd_addr(), &member.token_for("worker"), "worker").assert_success();
     // The store's loops acquire their fence for a higher term of Raft.
     let member = Member::start(&start, &member.stop()).unwrap();
     member.cli(&["quota", "set", "1"]).assert_success();

@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::sync::Arc;
 
-use raft_kv_net::pki::TLS_NAME;
+use raft_kv_pki::TLS_NAME;
 use serde_json::{Value, json};
 
 use crate::client_files::ClientFiles;

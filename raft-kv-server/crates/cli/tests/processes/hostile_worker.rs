@@ -1,15 +1,14 @@
 //! A worker with a valid certificate that tries to access everything: every gRPC method, every path
-//! of the JSON gateway, every request over QUIC, and its own method with IDs of other nodes. All
-//! attempts must be rejected in the same way, whether the data exists or not, and must change
-//! nothing.
+//! of the JSON gateway, and its own method with IDs of other nodes. All attempts must be rejected in
+//! the same way, whether the data exists or not, and must change nothing.
 //!
-//! The methods come from the generated descriptors, the paths from the gateway's source, and the
-//! requests from `sample_requests`. New ones are tested without being listed here.
+//! The methods come from the generated descriptors, and the paths from the gateway's source. New ones
+//! are therefore tested without being listed here.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::net::SocketAddr;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use bytes::Bytes;
 use http_body::Frame;
@@ -18,12 +17,7 @@ use prost::Message;
 use raft_kv::certificates::IssuedFor;
 use raft_kv::orchestration::session::{Dispatcher, SessionSettings};
 use raft_kv::orchestration::{Task, TaskState, TaskStatus};
-use raft_kv::{
-    Client, Config, Credentials, Error, KeyRange, Node, NodeId, PutRequest, RangeRequest,
-    Rejection, Role,
-};
-use raft_kv_formats::messages::Request;
-use raft_kv_formats::messages::sample_requests::sample_requests;
+use raft_kv::{Config, Credentials, KeyRange, Node, NodeId, PutRequest, RangeRequest, Role};
 use raft_kv_grpc::raftkv::manager_says::Says as FromManager;
 use raft_kv_grpc::raftkv::worker_says::Says;
 use raft_kv_grpc::raftkv::{
@@ -31,9 +25,8 @@ use raft_kv_grpc::raftkv::{
     WorkerTaskStatus,
 };
 use raft_kv_grpc::worker_client::channel;
-use raft_kv_net::pki::ConnectionPurpose;
+use raft_kv_pki::ConnectionPurpose;
 use raft_kv_server::listener::ClientListener;
-use raft_kv_types::CaRequest;
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
@@ -243,7 +236,10 @@ async fn handshakes_reveal_no_names_of_members() {
     let node = Node::create(config).await.unwrap();
     let listener = ClientListener::open(&node).unwrap();
     let token = node.client().join_token(Role::Worker).await.unwrap();
-    let own = raft_kv::enroll(&token, &[listen.to_string()], "hostile").await.unwrap();
+    let own =
+        raft_kv_worker::certificate::enroll(&token, &[listener.addr().to_string()], "hostile")
+            .await
+            .unwrap();
     let (own, tcp) = (PresentedCertificate::from(&own), listener.addr());
     let secrets = ["first-member", "peer-one", "entry-one"].map(|name| name.as_bytes().to_vec());
     for host in ["raft-kv", "127.0.0.1", "unknown.internal"] {
@@ -451,37 +447,5 @@ async fn worker_sessions_reveal_nothing_of_others() {
     assert_eq!((stored.status.state, stored.node), (TaskState::Assigned, Some(fixture.other)));
     let record = fixture.first.orch.worker(fixture.other).await.unwrap().unwrap();
     assert_eq!((record.name.as_str(), record.description.as_ref()), ("victim-of-it", &b"kept"[..]));
-    fixture.first.end().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "slow"]
-async fn quic_requests_for_other_data_are_rejected() {
-    let fixture = HostileWorkerFixture::new().await;
-    let before = fixture.stored_by_others().await;
-    let members = [fixture.first.node.addr().to_owned()];
-    let client = with_deadline("a connection", Client::connect(&members, fixture.own.clone()))
-        .await
-        .unwrap();
-    let client = client.with_timeout(Duration::from_secs(20));
-    let secrets = fixture.secrets_of_other_users();
-    for request in sample_requests(fixture.other, "x") {
-        let answered = with_deadline("a response", client.call_for_test(request.clone())).await;
-        assert_no_secrets(&format!("{request:?}"), format!("{answered:?}").as_bytes(), &secrets);
-        let as_expected = match request {
-            Request::Trust(CaRequest::Status) => answered.is_ok(),
-            Request::Trust(CaRequest::Renew { .. } | CaRequest::Watch { .. }) => true,
-            Request::Join(_)
-            | Request::Enroll(_)
-            | Request::Readmit(_)
-            | Request::Rejoin { .. } => {
-                matches!(answered, Err(Error::Rejected(_)))
-            }
-            _ => matches!(answered, Err(Error::Rejected(Rejection::NotAllowed { .. }))),
-        };
-        assert!(as_expected, "{request:?}: {answered:?}");
-    }
-    assert_eq!(fixture.stored_by_others().await, before, "data of others was changed");
-    drop(client);
     fixture.first.end().await;
 }

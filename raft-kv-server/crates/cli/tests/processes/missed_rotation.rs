@@ -20,23 +20,29 @@ use crate::process::{
 struct OfflineNode {
     files: ClientFiles,
     id: String,
+    role: &'static str,
+}
+
+/// The address at which `member` serves nodes with this role.
+fn addr_for<'a>(member: &'a Member, role: &str) -> &'a str {
+    if role == "worker" { member.etcd_addr() } else { &member.addr }
 }
 
 impl OfflineNode {
-    fn enroll(member: &Member, role: &str, name: &str, folder: &Path) -> Self {
+    fn enroll(member: &Member, role: &'static str, name: &str, folder: &Path) -> Self {
         let token = text_field(&member.cli(&["token", "create", role]).json(), "token");
         let files = ClientFiles(folder.join(name));
-        files.enroll(&member.addr, &token, name).assert_success();
+        files.enroll(addr_for(member, role), &token, name).assert_success();
         let id = wait_for("the node is listed", || {
             let nodes = member.cli(&["node", "ls"]).json();
             let found = nodes["nodes"].as_array()?.iter().find(|node| node["name"] == name)?;
             Some(text_field(found, "id"))
         });
-        Self { files, id }
+        Self { files, id, role }
     }
 
     fn cli(&self, member: &Member, words: &[&str]) -> CommandOutput {
-        self.files.cli(&member.addr, words)
+        self.files.cli(addr_for(member, self.role), words)
     }
 }
 
@@ -79,8 +85,7 @@ fn follow_instructions(offline: &OfflineNode, member: &Member, role: &str) {
 #[ignore = "slow"]
 fn offline_nodes_are_readmitted_after_a_compromise() {
     let (folder, mut members) = cluster_of(3);
-    let offline =
-        |role: &str, name: &str| OfflineNode::enroll(&members[0], role, name, folder.path());
+    let offline = |role, name: &str| OfflineNode::enroll(&members[0], role, name, folder.path());
     let (alice, client) = (offline("client", "alice"), offline("client", "client"));
     let worker = offline("worker", "worker");
     members[0].cli(&["put", "k", "v"]).json();
@@ -119,11 +124,10 @@ fn offline_nodes_are_readmitted_after_a_compromise() {
     alice.cli(&members[1], &["put", "alice", "1"]).json();
 
     rotated(&[&alice, &client, &worker]);
-    for offline in [&client, &worker] {
-        for words in [&["get", "k"], &["cert", "renew"]] {
-            offline.cli(&members[1], words).assert_fails(1, &message);
-        }
+    for words in [&["get", "k"], &["cert", "renew"]] {
+        client.cli(&members[1], words).assert_fails(1, &message);
     }
+    worker.cli(&members[1], &["cert", "renew"]).assert_fails(1, &["raft-kv node readmit"]);
     // A worker would wait for its readmission.
     client.cli(&members[1], &["cert", "renew", "--watch"]).assert_fails(1, &message);
     follow_instructions(&client, &members[1], "client");
@@ -167,7 +171,7 @@ fn certificate_expiry_is_reported() {
     assert!((now() - 5..=now() + validity + 5).contains(&first), "{first}");
     let files = ClientFiles::issue(&member, "client", folder.path(), &[]);
     let id = text_field(&member.cli(&["node", "show", "client"]).json(), "id");
-    let unattended = OfflineNode { files, id };
+    let unattended = OfflineNode { role: "client", files, id };
     member.cli(&["put", "k", "v"]).json();
     let renewed = wait_for("the certificate is renewed", || {
         let ends = metric::<i64>(&member.metrics(), "raft_kv_certificate_expiry_timestamp_seconds");
@@ -189,7 +193,7 @@ fn certificate_expiry_is_reported() {
     // The cluster deletes the node's record when its certificate expires. Its ID can't be used
     // again, so the client has to enroll as a new node.
     let credentials = unattended.files.credentials();
-    let ended = raft_kv_net::pki::certificate_validity(&credentials.chain[0]).unwrap().1
+    let ended = raft_kv_pki::certificate_validity(&credentials.chain[0]).unwrap().1
         + Duration::from_secs(2);
     wait_until("the last second of the certificate has passed", || SystemTime::now() > ended);
     let token = text_field(&member.cli(&["token", "create", "client"]).json(), "token");
@@ -244,7 +248,7 @@ openssl ca -batch -notext -config "$work/ca.conf" -in "$work/request.pem" -subj 
 
 fn certificate_expiry(data_dir: &Path) -> SystemTime {
     let (own, _) = credentials_of(data_dir).unwrap();
-    raft_kv_net::pki::certificate_validity(&own.chain[0]).unwrap().1
+    raft_kv_pki::certificate_validity(&own.chain[0]).unwrap().1
 }
 
 #[test]
@@ -320,4 +324,36 @@ fn cluster_with_expired_certificates_recovers_with_its_signer() {
     assert!(certificate_expiry(&one) > until_both && certificate_expiry(&two) > until_both);
     let info = again[0].cli(&["status"]).json();
     assert_eq!(info["certificate_expires_soon"], false, "{info}");
+}
+
+#[test]
+#[ignore = "slow"]
+fn cert_renew_keeps_a_worker_in_the_cluster_over_grpc() {
+    let (folder, members) = cluster_of(1);
+    let member = &members[0];
+    let worker = OfflineNode::enroll(member, "worker", "worker", folder.path());
+    let rotate = || member.cli(&["ca", "rotate", "--stolen", "--yes"]);
+    let is_excluded = || member.cli(&["node", "show", &worker.id]).json()["excluded"] == true;
+
+    // An excluded worker waits for its readmission, and needs no token.
+    rotate().assert_fails(7, &["raft-kv node readmit"]);
+    let watch = worker.files.command(member.etcd_addr(), &["cert", "renew", "--watch"]);
+    let mut renewer = Process::start(&watch).unwrap();
+    expect_message(&mut renewer, &["raft-kv node readmit"]);
+    member.cli(&["node", "readmit", &worker.id]).json();
+    let learned = wait_for("the worker learns the members' addresses", || {
+        std::fs::read_to_string(worker.files.0.join("managers")).ok()
+    });
+    assert_eq!(learned, format!("{}\n", member.etcd_addr()));
+
+    // While it is connected, it follows the next rotation.
+    let old_roots = worker.files.credentials().roots;
+    rotate().assert_success();
+    assert!(!is_excluded());
+    wait_until("the worker no longer trusts the stolen root", || {
+        !worker.files.credentials().roots.contains(&old_roots[0])
+    });
+
+    member.cli(&["node", "rm", &worker.id]).assert_success();
+    expect_message(&mut renewer, &["was removed"]);
 }

@@ -12,7 +12,7 @@ use std::time::Instant;
 
 use raft_kv::certificates::{UnlockKey, credentials_of, credentials_unlocked};
 use raft_kv::{Client, Credentials};
-use raft_kv_net::pki::TLS_NAME;
+use raft_kv_pki::TLS_NAME;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName};
 use serde_json::Value;
 use tempfile::TempDir;

@@ -10,19 +10,19 @@ use raft_kv_cli::failure::Failure;
 use raft_kv_server::api::status::status;
 use raft_kv_server::telemetry::metrics::Metrics;
 use raft_kv_types::codec::Wire;
-use raft_kv_types::{Effect, KeyFamily, Operation, StateClass};
+use raft_kv_types::{Effect, KeyFamily, Operation, Replacement, Role, Secret, StateClass};
 
 use crate::process::{cluster_of, raft_kv};
-use raft_kv_types::{Replacement, Role, Secret};
 
 const PAGES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/src/reference/");
 const ERRORS: &str = include_str!("../../../../../raft-kv/crates/types/src/error.rs");
-const LIMITS: [&str; 8] = [
+const LIMITS: [&str; 9] = [
     include_str!("../../../../../raft-kv/crates/types/src/limits.rs"),
     include_str!("../../../../../raft-kv/crates/store/src/limits.rs"),
     include_str!("../../../../../raft-kv/crates/consensus/src/limits.rs"),
     include_str!("../../../../../raft-kv/crates/engine/src/limits.rs"),
     include_str!("../../../../../raft-kv/crates/rocks/src/limits.rs"),
+    include_str!("../../../../../raft-kv/crates/pki/src/limits.rs"),
     include_str!("../../../../../raft-kv/crates/net/src/limits.rs"),
     include_str!("../../../../../raft-kv/crates/orchestration/src/limits.rs"),
     include_str!("../../../../../raft-kv/src/limits.rs"),

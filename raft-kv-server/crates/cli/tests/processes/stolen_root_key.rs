@@ -12,8 +12,8 @@ use raft_kv::certificates::{
     Identity, NodeKey, read_credentials_in, readmit, renew_once, write_credentials,
 };
 use raft_kv::{Client, ClusterId, Credentials, Error, NodeId, Role};
-use raft_kv_net::pki::{LEAF_VALIDITY, RootKey, Subject, issue};
 use raft_kv_net::{ConnectionPurpose, MemberConnection};
+use raft_kv_pki::{LEAF_VALIDITY, RootKey, Subject, issue};
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -152,7 +152,9 @@ async fn stolen_root_key_gives_no_access() {
             role,
             if role == Role::Manager { "" } else { "stranger" },
         );
-        assert_no_access(&members[..1], &stranger, &attacker, "does not know this node").await;
+        let why =
+            if role == Role::Worker { "belongs to a worker" } else { "does not know this node" };
+        assert_no_access(&members[..1], &stranger, &attacker, why).await;
     }
 
     // The IDs of existing nodes do not help either, because the cluster has recorded their keys.

@@ -207,7 +207,7 @@ fn invalid_tokens_are_rejected() {
     // Failed attempts do not count as uses.
     enroll(&one, &client, "c", &out).json();
     enroll(&one, &client, "d", &out).assert_fails(1, &["no uses left"]);
-    let short = token(&["token", "create", "worker", "--expires", "1s"]);
+    let short = token(&["token", "create", "client", "--expires", "1s"]);
     let late = wait_for_failure("the token expires", || {
         enroll(&one, &short, "w", &folder.path().join("w"))
     });
@@ -215,10 +215,14 @@ fn invalid_tokens_are_rejected() {
     // A rotated token is invalid at once. The error message reveals nothing else.
     let new = token(&["token", "rotate", &text_field(&made, "id")]);
     enroll(&one, &worker, "w", &out).assert_fails(1, &["unknown or was replaced"]);
-    let files = folder.path().join("worker");
-    enroll(&one, &new, "w", &files).json();
-    cli_with_files(&one, &files, &["cert", "renew"]).assert_success();
-    cli_with_files(&one, &files, &["get", "k"]).assert_fails(1, &["worker"]);
+    // Workers use only the client port.
+    enroll(&one, &new, "w", &out).assert_fails(1, &["client port"]);
+    let files = ClientFiles(folder.path().join("worker"));
+    assert!(text_field(&made, "command").contains(one.etcd_addr()), "{made}");
+    files.enroll(one.etcd_addr(), &new, "w").json();
+    files.cli(one.etcd_addr(), &["cert", "renew"]).assert_success();
+    files.cli(&one.addr, &["cert", "renew"]).assert_fails(3, &["client port"]);
+    files.cli(&one.addr, &["get", "k"]).assert_fails(1, &["worker"]);
     assert_eq!(one.members().len(), 1, "nobody joined");
     stop_and_check_output(one, &[manager, worker, client, short, new]);
 }
@@ -228,7 +232,7 @@ fn invalid_tokens_are_rejected() {
 fn wrong_tokens_are_rate_limited() {
     let (folder, one) = one_member();
     let out = folder.path().join("out");
-    let made = one.cli(&["token", "create", "worker"]).json();
+    let made = one.cli(&["token", "create", "client"]).json();
     let old = text_field(&made, "token");
     let good = text_field(&one.cli(&["token", "rotate", &text_field(&made, "id")]).json(), "token");
     let mut tries = 0;
@@ -276,7 +280,7 @@ fn member_with_expired_certificate_returns() {
     third.running.kill();
     let ends = || {
         let (own, _) = credentials_of(&dir).unwrap();
-        raft_kv_net::pki::certificate_validity(&own.chain[0]).unwrap().1
+        raft_kv_pki::certificate_validity(&own.chain[0]).unwrap().1
     };
     let ended = ends();
     wait_until("the certificate expires", || std::time::SystemTime::now() > ended);

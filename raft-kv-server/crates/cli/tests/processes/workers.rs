@@ -11,7 +11,7 @@ use raft_kv::orchestration::session::SessionSettings;
 use raft_kv::orchestration::{
     Object, ObjectKey, Orchestrator, SystemClock, Task, TaskState, TaskStatus, WorkerState,
 };
-use raft_kv::{Client, Config, Credentials, Node, NodeId, Role, enroll};
+use raft_kv::{Client, Config, Credentials, Node, NodeId, Role};
 use raft_kv_grpc::raftkv::manager_says::Says as FromManager;
 use raft_kv_grpc::raftkv::worker_client::WorkerClient as Stub;
 use raft_kv_grpc::raftkv::worker_says::Says;
@@ -65,7 +65,7 @@ impl FirstMember {
     pub async fn worker(&self, name: &str) -> (Credentials, NodeId) {
         let token = self.node.client().join_token(Role::Worker).await.unwrap();
         let files = ClientFiles(self.folder.path().join(name));
-        let (addr, name) = (self.node.addr().to_owned(), name.to_owned());
+        let (addr, name) = (self.entry(), name.to_owned());
         let enroll = move || {
             files.enroll(&addr, &token, &name).assert_success();
             files.credentials()
@@ -257,7 +257,9 @@ async fn a_worker_learns_once_that_its_session_is_lost_before_it_can_be_down() {
     let folder = tempfile::tempdir().unwrap();
     let mut member = Member::init_with(folder.path(), &["--worker-heartbeat", "1s"]);
     let token = member.token_for("worker");
-    let own = enroll(&token, std::slice::from_ref(&member.addr), "w").await.unwrap();
+    let own = raft_kv_worker::certificate::enroll(&token, &[member.etcd_addr().to_owned()], "w")
+        .await
+        .unwrap();
     let mut worker = client(&[member.etcd_addr().to_owned()], &own);
     assert!(with_deadline("the first update", worker.next()).await.unwrap().complete);
 

@@ -4,7 +4,7 @@ use std::io::{self, Read};
 
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::Bytes;
-use raft_kv_net::pki::{BACKUP_CHECK_BYTES, BACKUP_SALT_BYTES, BackupCipher, BackupKey};
+use raft_kv_pki::{BACKUP_CHECK_BYTES, BACKUP_SALT_BYTES, BackupCipher, BackupKey};
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::Rejection;
 

@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 
 use proptest::prelude::*;
-use raft_kv_net::pki::BackupKey;
+use raft_kv_pki::BackupKey;
 use raft_kv_types::{ClusterId, NodeId};
 
 use super::*;

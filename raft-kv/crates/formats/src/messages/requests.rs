@@ -187,7 +187,7 @@ requests! {
     36 => LocalMembers -> Vec<Member> = read(Named, Current).served_at_startup();
     /// A node with a cluster token asks whether the responding member's cluster knows the token.
     /// The node can't verify the member yet, so it sends no secret, but the `proof` of
-    /// [`TokenClaim::Node`](raft_kv_net::pki::TokenClaim::Node). A member without data sets
+    /// [`TokenClaim::Node`](raft_kv_pki::TokenClaim::Node). A member without data sets
     /// `new_member`.
     37 => FindCluster { proof: Bytes, new_member: Option<WaitingMember> } -> Response =
         read(Admin, Current).served_by(JoinConnection);
@@ -230,7 +230,7 @@ fn auth_policy(query: &AuthQuery) -> RequestPolicy<'_> {
 
 fn ca_policy(request: &CaRequest) -> RequestPolicy<'_> {
     match request {
-        CaRequest::Status => read(Admin, UpToDate).role(Role::Worker).served_at_startup(),
+        CaRequest::Status => read(Admin, UpToDate).served_at_startup(),
         CaRequest::Tokens | CaRequest::AutolockStatus | CaRequest::PurgePlan { .. } => {
             read(Admin, UpToDate)
         }
@@ -256,9 +256,9 @@ fn ca_policy(request: &CaRequest) -> RequestPolicy<'_> {
         // another certificate for that key.
         CaRequest::Renew { .. } => {
             let renewal = repeatable_write(Open, Current).audit(Level::DEBUG);
-            renewal.role(Role::Worker).served_by(Connection)
+            renewal.served_by(Connection)
         }
-        CaRequest::Watch { .. } => read(Open, Current).role(Role::Worker).served_by(Connection),
+        CaRequest::Watch => read(Open, Current).served_by(Connection),
     }
 }
 
@@ -285,7 +285,7 @@ wire_struct!(JoinRequest { secret, request, name, addr, client_url, kind, unlock
 /// A new member that waits for its cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct WaitingMember {
-    /// The proof of [`TokenClaim::Endpoints`](raft_kv_net::pki::TokenClaim::Endpoints), which does
+    /// The proof of [`TokenClaim::Endpoints`](raft_kv_pki::TokenClaim::Endpoints), which does
     /// not reveal them.
     pub endpoints: Bytes,
     /// The position of its own address among its endpoints.

@@ -84,7 +84,7 @@ responses! {
     /// The address of the responding member, which comes first, and those of connected members.
     23 => MemberAddresses(addresses: Vec<(NodeId, String)>),
     /// The responding member's cluster knows the token: the proof of
-    /// [`TokenClaim::Member`](raft_kv_net::pki::TokenClaim::Member).
+    /// [`TokenClaim::Member`](raft_kv_pki::TokenClaim::Member).
     24 => FoundCluster { proof: Bytes },
     /// The responding member has no cluster either, but the same token.
     25 => NoCluster { proof: Bytes, same_endpoints: bool },

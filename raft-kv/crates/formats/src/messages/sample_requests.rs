@@ -2,7 +2,7 @@
 //! a kind is missing here.
 
 use bytes::Bytes;
-use raft_kv_net::pki::NodeKey;
+use raft_kv_pki::NodeKey;
 use raft_kv_store::Command;
 use raft_kv_store::archive::PageRequest;
 use raft_kv_types::{
@@ -60,7 +60,7 @@ pub fn sample_requests(other: NodeId, secret: &str) -> Vec<Request> {
         CaRequest::NodeRemove(other),
         CaRequest::NodeReadmit(other),
         CaRequest::Renew { request: request.clone() },
-        CaRequest::Watch { endpoints: Vec::new() },
+        CaRequest::Watch,
         CaRequest::FindMember(other),
         CaRequest::TokenAdd(secret.into()),
         CaRequest::AutolockStatus,

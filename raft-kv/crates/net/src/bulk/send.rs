@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::Bytes;
 use quinn::SendStream;
+use raft_kv_pki::ConnectionPurpose;
 use raft_kv_types::NodeId;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::StorageFailure;
@@ -20,7 +21,6 @@ use super::{
 use crate::endpoint::Endpoint;
 use crate::frame::{FrameReader, write_frames};
 use crate::limits::{MAX_BULK_FILES, MAX_BULK_FRAME_BYTES};
-use crate::pki::ConnectionPurpose;
 use crate::transfer_progress::{SnapshotTransfer, TransferRateLimit};
 
 /// Size of the checksum before each chunk.

@@ -2,18 +2,18 @@
 //! the new root and nodes that trust only an earlier one accept them, with or without
 //! intermediates. Nobody accepts them after the key was revoked.
 
+use raft_kv_pki::tls::check_chain;
+use raft_kv_pki::{
+    CROSS_VALIDITY, CustomRoot, RootKey, ca_key_digests, certificates_above_leaf,
+    check_cross_certificate, check_custom_root, custom_root_from_pem, split_certificates,
+};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, Issuer, KeyPair,
     KeyUsagePurpose,
 };
 
 use super::*;
-use crate::check_chain;
 use crate::limits::MAX_MISSED_ROTATIONS;
-use crate::pki::{
-    CROSS_VALIDITY, CustomRoot, RootKey, ca_key_digests, certificates_above_leaf,
-    check_cross_certificate, check_custom_root, custom_root_from_pem, split_certificates,
-};
 
 /// A custom CA with `depth` intermediates and keys of type `kind`, in the form in which the cluster
 /// stores it.

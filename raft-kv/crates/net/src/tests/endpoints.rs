@@ -3,8 +3,10 @@
 use std::net::UdpSocket;
 use std::time::Instant;
 
+use raft_kv_pki::tls::DialVerifier;
+
 use super::*;
-use crate::tls::{DialVerifier, ExpectedServer, client_config};
+use crate::tls::client_config;
 
 /// With one thread, so that nothing is sent before the attempt is given up.
 #[tokio::test]
@@ -12,7 +14,7 @@ async fn an_abandoned_connection_does_not_keep_the_port_of_a_closed_endpoint() {
     let (ours, server) = echo_server();
     let listen = server.local_addr();
     let caller = ours.manager(2);
-    let verifier = DialVerifier::new(ExpectedServer::member_of(&caller.live().current(), None));
+    let verifier = DialVerifier::new(caller.live().current().expect_member(None));
     let config = client_config(ConnectionPurpose::Join, None, verifier).unwrap();
     drop(caller.quinn().connect_with(config, listen, "member").unwrap());
     while server.quinn().open_connections() == 0 {
@@ -23,7 +25,7 @@ async fn an_abandoned_connection_does_not_keep_the_port_of_a_closed_endpoint() {
     drop(server);
     let began = Instant::now();
     while check_listen_addr(listen).is_err() {
-        assert!(began.elapsed() < limits::WORKER_IDLE_TIMEOUT / 2, "the port is still in use");
+        assert!(began.elapsed() < limits::IDLE_TIMEOUT * 3 / 4, "the port is still in use");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }

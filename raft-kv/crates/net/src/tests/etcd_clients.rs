@@ -1,6 +1,7 @@
 //! Clients of the etcd API with certificates of the operator's own CA, and the server certificate
 //! that they trust. All keys are RSA keys, as kubeadm creates them.
 
+use raft_kv_pki::TLS_NAME;
 use raft_kv_types::error::Rejection;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, DnValue,
@@ -10,7 +11,6 @@ use rcgen::{
 use super::https::{handshake, handshake_trusting, listener};
 use super::*;
 use crate::limits::MAX_AUTH_NAME_BYTES;
-use crate::pki::TLS_NAME;
 
 /// The CA of an operator.
 struct OperatorCa {

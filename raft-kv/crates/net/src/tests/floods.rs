@@ -3,11 +3,12 @@
 
 use std::net::Ipv4Addr;
 
+use raft_kv_pki::TLS_NAME;
+use raft_kv_pki::tls::{DialVerifier, ExpectedServer};
 use tokio::net::UdpSocket;
 
 use super::*;
-use crate::pki::TLS_NAME;
-use crate::tls::{DialVerifier, ExpectedServer, client_config};
+use crate::tls::client_config;
 
 /// Starts a relay to `server` and returns its address. Of the responses, it passes on only the
 /// requests to prove one's address. To the server, its clients therefore seem to stop after that.

@@ -3,13 +3,13 @@
 
 use std::sync::Arc;
 
+use raft_kv_pki::tls::provider;
+use raft_kv_pki::{TLS_NAME, has_alternative_name, key_digest_of, split_hosts};
 use raft_kv_types::{CertifiedNode, RootDigest};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConnection};
 
 use super::*;
-use crate::chain_verifier::provider;
-use crate::pki::{TLS_NAME, has_alternative_name, key_digest_of, split_hosts};
 
 /// Runs a complete handshake between the listener of `live` and a client with the credentials
 /// `own`. Returns the listener's result.
@@ -222,12 +222,12 @@ fn accepts_server(config: &Arc<ClientConfig>, host: &'static str, server: Creden
 fn no_client_takes_a_worker_for_a_manager() {
     let ours = TestCa::new(CLUSTER);
     let worker = ours.node(9, Role::Worker);
-    let own_client = crate::manager_tls_config(&worker).unwrap();
+    let own_client = raft_kv_pki::tls::manager_tls_config(&worker).unwrap();
     // Like those in Go and Python, it checks only the chain and the name.
     let usual = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .unwrap();
-    let roots = crate::chain_verifier::root_store(&worker.roots).unwrap();
+    let roots = raft_kv_pki::tls::root_store(&worker.roots).unwrap();
     let usual_client = Arc::new(usual.with_root_certificates(roots).with_no_client_auth());
 
     for role in [Role::Manager, Role::Worker] {

@@ -1,12 +1,12 @@
 //! Certificate checks for each purpose, with all kinds of invalid certificates.
 
+use raft_kv_pki::{key_digest_of, read_credentials, write_credentials};
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{NotDone, Rejection};
 use raft_kv_types::{CertifiedNode, KeyDigest, NodeStanding, RootDigest};
 
 use super::*;
 use crate::Access;
-use crate::pki::key_digest_of;
 
 async fn try_join(shown: &TestCa, token: &JoinToken) -> Result<MemberConnection, Error> {
     let server = serve_echo(shown.manager(1));
@@ -62,7 +62,7 @@ fn each_role_is_admitted_for_its_purposes() {
         for (role, open) in [
             (Role::Manager, [true, true, true, true]),
             (Role::Client, [false, false, true, true]),
-            (Role::Worker, [false, false, true, true]),
+            (Role::Worker, [false, false, false, true]),
         ] {
             let credentials = ours.node(2, role);
             for (purpose, open) in ConnectionPurpose::ALL.into_iter().zip(open) {

@@ -2,7 +2,7 @@
 //! revoked nodes, and join tokens. Each has its own key, so no record grows with the number of
 //! others.
 //!
-//! This module neither verifies certificates nor decrypts secrets; the crate `raft-kv-net` does.
+//! This module neither verifies certificates nor decrypts secrets; the crate `raft-kv-pki` does.
 //! Each change is a log entry that is checked again when it is applied, so a replaced leader cannot
 //! change anything.
 

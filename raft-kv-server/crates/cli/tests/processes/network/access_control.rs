@@ -10,8 +10,8 @@ use std::time::{Duration, SystemTime};
 
 use raft_kv::certificates::{Identity, LiveTrust, NodeKey};
 use raft_kv::{ClusterId, Credentials, NodeId, Role};
-use raft_kv_net::pki::{ConnectionPurpose, LEAF_VALIDITY, RootKey, Subject, issue};
 use raft_kv_net::{Endpoint, MemberConnection};
+use raft_kv_pki::{ConnectionPurpose, LEAF_VALIDITY, RootKey, Subject, issue};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyPair, KeyUsagePurpose, SubjectPublicKeyInfo,
@@ -272,7 +272,6 @@ const NO_ACCESS: [bool; 5] = [false; 5];
 /// Joining requires no certificate. The listener then accepts only join requests with a token.
 const JOIN_ACCESS: [bool; 5] = [false, false, false, false, true];
 const CLIENT_ACCESS: [bool; 5] = [true, true, false, false, true];
-const WORKER_ACCESS: [bool; 5] = [false, true, false, false, true];
 const MEMBER_ACCESS: [bool; 5] = [true; 5];
 
 /// Certificates to present, each with the expected access.
@@ -332,7 +331,7 @@ fn certificates(
     vec![
         ("a member's own", Some(PresentedCertificate::from(&member)), MEMBER_ACCESS),
         ("a client's own", Some(PresentedCertificate::from(&tester)), CLIENT_ACCESS),
-        ("a worker's own", Some(PresentedCertificate::from(&worker)), WORKER_ACCESS),
+        ("a worker's own", Some(PresentedCertificate::from(&worker)), JOIN_ACCESS),
         // The following certificates are each rejected for one difference from this one.
         (
             "what the root's key makes for a client",

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use raft_kv::certificates::{UnlockKey, credentials_unlocked};
 use raft_kv::{Client, Credentials};
 use raft_kv_formats::messages::{Request, Response};
-use raft_kv_net::pki::{Keyring, RootKey};
+use raft_kv_pki::{Keyring, RootKey};
 use raft_kv_types::{CaRequest, CaResponse, DataKey};
 use serde_json::Value;
 use test_kit::run_until_done;
@@ -145,8 +145,14 @@ impl RecordedCluster {
         words: &[&str],
         input: &[u8],
     ) -> Value {
-        let (addr, dir) = (self.members[member].quic.addr.to_string(), self.path(folder));
+        let (addr, dir) = (self.addr_for(member, folder), self.path(folder));
         self.run(words, &["--endpoints", &addr, "--cert-dir", path_str(&dir)], false, input).json()
+    }
+
+    /// The relay through which the node with this name reaches a member.
+    fn addr_for(&self, member: usize, name: &str) -> String {
+        let RelayedMember { quic, tcp, .. } = &self.members[member];
+        if name == "worker" { tcp.addr.to_string() } else { quic.addr.to_string() }
     }
 
     pub fn credentials(&self, member: usize) -> Credentials {
@@ -191,7 +197,7 @@ fn add_nodes(recorded: &mut RecordedCluster) {
         let words = ["token", "create", role, "--label", "marked"];
         let token = text_field(&recorded.cli(1, &words, true), "token");
         recorded.secrets.add_token(&format!("a {role}'s token"), &token);
-        let (addr, out) = (recorded.members[1].quic.addr.to_string(), recorded.path(name));
+        let (addr, out) = (recorded.addr_for(1, name), recorded.path(name));
         let more = [
             "--token-file",
             "-",

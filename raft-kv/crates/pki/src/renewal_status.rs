@@ -2,12 +2,13 @@
 
 use std::time::SystemTime;
 
-use raft_kv_net::direct_root_of;
-use raft_kv_net::pki::{Credentials, certificate_validity};
+use raft_kv_types::RootDigest;
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::time::serialize_seconds;
-use raft_kv_types::{ManagerAddress, RootDigest};
 use serde::Serialize;
+
+use crate::crypto::{Credentials, certificate_validity};
+use crate::tls::direct_root_of;
 
 /// Advice for an expired certificate.
 pub const RENEWAL_ADVICE: &str = "get a new one with `raft-kv enroll` and a token, or with \
@@ -30,14 +31,11 @@ pub struct RenewalStatus {
     /// The last error and the number of consecutive failures; `None` after a success.
     #[serde(skip)]
     pub failed: Option<(Error, u32)>,
-    /// The managers that a worker has learned.
-    #[serde(skip)]
-    pub managers: Vec<ManagerAddress>,
 }
 
 impl RenewalStatus {
     /// The status of `credentials` after this number of renewals.
-    pub(crate) fn of(credentials: &Credentials, renewed: u64) -> Result<Self, Rejection> {
+    pub fn of(credentials: &Credentials, renewed: u64) -> Result<Self, Rejection> {
         let leaf = credentials.chain.first().map(Vec::as_slice).unwrap_or_default();
         let expires = certificate_validity(leaf)?.1;
         let root = direct_root_of(credentials)?;
@@ -47,7 +45,6 @@ impl RenewalStatus {
             root,
             roots: credentials.signing_certificates().len(),
             failed: None,
-            managers: Vec::new(),
         })
     }
 }

@@ -152,7 +152,8 @@ impl UnlockKey {
     }
 }
 
-pub(crate) fn proven(claim: TokenClaim<'_>, TlsSessionId(session): &TlsSessionId) -> BytesMut {
+/// The bytes that a proof of `claim` covers. They bind the proof to one TLS session.
+pub fn proven(claim: TokenClaim<'_>, TlsSessionId(session): &TlsSessionId) -> BytesMut {
     let mut message = BytesMut::from(CONTEXT);
     message.extend_from_slice(session);
     claim.encode(&mut message);
@@ -162,7 +163,7 @@ pub(crate) fn proven(claim: TokenClaim<'_>, TlsSessionId(session): &TlsSessionId
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pki::ClusterToken;
+    use crate::crypto::ClusterToken;
 
     #[test]
     fn a_proof_is_valid_for_one_claim_on_one_connection() {

@@ -67,7 +67,7 @@ mod tests {
     use raft_kv_types::{ClusterId, NodeId, Role};
 
     use super::*;
-    use crate::pki::{LEAF_VALIDITY, NodeKey, RootKey, Subject, issue};
+    use crate::crypto::{LEAF_VALIDITY, NodeKey, RootKey, Subject, issue};
 
     fn leaf(key: &NodeKey) -> Vec<u8> {
         let (cluster, now) = (ClusterId(1), SystemTime::now());

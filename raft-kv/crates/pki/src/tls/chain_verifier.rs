@@ -1,5 +1,4 @@
-//! Verifies certificate chains against the trusted roots, and holds a node's credentials in the
-//! form that rustls uses.
+//! Verifies certificate chains against the trusted roots.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -13,33 +12,31 @@ use raft_kv_types::error::Rejection;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::crypto::CryptoProvider;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::sign::CertifiedKey;
 use rustls::{CertificateError, RootCertStore};
 
-use crate::pki::{
-    Credentials, Identity, RootDigest, Sha256Digest, TLS_NAME, certificate_validity,
-    has_alternative_name, has_ip_address,
-};
+use crate::crypto::{Credentials, RootDigest, Sha256Digest, TLS_NAME, certificate_validity};
 
 /// Maximum number of client chains whose verification is remembered.
 const MAX_VERIFIED_CHAINS: usize = 1 << 16;
 
-pub(crate) fn bad(why: impl Into<String>) -> Rejection {
+/// Creates a [`Rejection::CertificateRejected`] with the reason `why`.
+pub fn bad_certificate(why: impl Into<String>) -> Rejection {
     Rejection::CertificateRejected { why: why.into() }
 }
 
 /// The crypto provider of all TLS connections. It is always passed explicitly, because a process
 /// may link several.
-pub(crate) fn provider() -> Arc<CryptoProvider> {
+pub fn provider() -> Arc<CryptoProvider> {
     static PROVIDER: LazyLock<Arc<CryptoProvider>> =
         LazyLock::new(|| Arc::new(rustls::crypto::aws_lc_rs::default_provider()));
     PROVIDER.clone()
 }
 
 /// The methods of a certificate verifier that check signatures.
+#[macro_export]
 macro_rules! verify_signatures {
     () => {
         fn verify_tls12_signature(
@@ -48,7 +45,7 @@ macro_rules! verify_signatures {
             cert: &rustls::pki_types::CertificateDer<'_>,
             signature: &rustls::DigitallySignedStruct,
         ) -> Result<rustls::client::danger::HandshakeSignatureValid, rustls::Error> {
-            let algorithms = $crate::chain_verifier::provider().signature_verification_algorithms;
+            let algorithms = $crate::tls::provider().signature_verification_algorithms;
             rustls::crypto::verify_tls12_signature(message, cert, signature, &algorithms)
         }
 
@@ -58,80 +55,18 @@ macro_rules! verify_signatures {
             cert: &rustls::pki_types::CertificateDer<'_>,
             signature: &rustls::DigitallySignedStruct,
         ) -> Result<rustls::client::danger::HandshakeSignatureValid, rustls::Error> {
-            let algorithms = $crate::chain_verifier::provider().signature_verification_algorithms;
+            let algorithms = $crate::tls::provider().signature_verification_algorithms;
             rustls::crypto::verify_tls13_signature(message, cert, signature, &algorithms)
         }
 
         fn supported_verify_schemes(&self) -> Vec<rustls::SignatureScheme> {
-            $crate::chain_verifier::provider().signature_verification_algorithms.supported_schemes()
+            $crate::tls::provider().signature_verification_algorithms.supported_schemes()
         }
     };
 }
-pub(crate) use verify_signatures;
-
-/// A node's credentials in the form that rustls uses.
-pub(crate) struct TlsCredentials {
-    pub(crate) credentials: Credentials,
-    pub(crate) identity: Identity,
-    pub(crate) verifier: Arc<ChainVerifier>,
-    pub(crate) key: Arc<CertifiedKey>,
-    /// The same key with other leaves, which contain the addresses and the host names of this
-    /// member.
-    host_keys: Vec<Arc<CertifiedKey>>,
-    /// The same key with the roots appended to the chain. A joining node knows only the digest of a
-    /// root.
-    pub(crate) key_for_joiners: Arc<CertifiedKey>,
-}
-
-impl TlsCredentials {
-    pub(crate) fn new(credentials: Credentials) -> Result<Self, Rejection> {
-        let identity = credentials.check()?;
-        let verifier = Arc::new(ChainVerifier::new(&credentials)?);
-        let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(credentials.key.clone()));
-        let key = provider().key_provider.load_private_key(key).map_err(|e| bad(e.to_string()))?;
-        let (own, hosts) = credentials.split_chain();
-        let chain = certificates(own);
-        let hosts = certificates(hosts);
-        let with_host = |leaf| {
-            let chain = std::iter::once(leaf).chain(chain.iter().skip(1).cloned()).collect();
-            Arc::new(CertifiedKey::new(chain, key.clone()))
-        };
-        let host_keys = hosts.into_iter().map(with_host).collect();
-        let mut with_roots = chain.clone();
-        with_roots.extend(certificates(&credentials.signing_certificates()));
-        Ok(Self {
-            identity,
-            verifier,
-            key: Arc::new(CertifiedKey::new(chain, key.clone())),
-            host_keys,
-            key_for_joiners: Arc::new(CertifiedKey::new(with_roots, key)),
-            credentials,
-        })
-    }
-
-    /// The certificate for a client that checks host names. `name` is the name that it asks for;
-    /// `None` if it connects to an address. Others see no host names.
-    pub(crate) fn key_for_host(
-        &self,
-        name: Option<&str>,
-        hides_addresses: bool,
-    ) -> Arc<CertifiedKey> {
-        let has_name = |key: &&Arc<CertifiedKey>| {
-            let leaf = key.cert.first();
-            name.is_none_or(|name| leaf.is_some_and(|leaf| has_alternative_name(leaf, name)))
-        };
-        // Every certificate contains the name that the cluster's own nodes ask for.
-        let is_for_hosts = name.map_or(!hides_addresses, |name| name != TLS_NAME);
-        let mut hosts = self.host_keys.iter().filter(|_| is_for_hosts);
-        let is_hidden = |key: &&Arc<CertifiedKey>| {
-            hides_addresses && key.cert.first().is_some_and(|leaf| has_ip_address(leaf))
-        };
-        hosts.find(|key| has_name(key) && !is_hidden(key)).unwrap_or(&self.key).clone()
-    }
-}
 
 /// Verifies certificate chains against the trusted roots.
-pub(crate) struct ChainVerifier {
+pub struct ChainVerifier {
     clients: Arc<dyn ClientCertVerifier>,
     servers: Arc<WebPkiServerVerifier>,
     /// One verifier for each root. Empty if there is only one root.
@@ -149,21 +84,24 @@ impl std::fmt::Debug for ChainVerifier {
     }
 }
 
-pub(crate) type Verifiers = (Arc<dyn ClientCertVerifier>, Arc<WebPkiServerVerifier>);
+/// A verifier of client certificates and a verifier of server certificates.
+pub type Verifiers = (Arc<dyn ClientCertVerifier>, Arc<WebPkiServerVerifier>);
 
-pub(crate) fn verifiers(roots: &Arc<RootCertStore>) -> Result<Verifiers, Rejection> {
+/// Creates verifiers that trust exactly `roots`.
+pub fn verifiers(roots: &Arc<RootCertStore>) -> Result<Verifiers, Rejection> {
     let clients = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider())
         .allow_unauthenticated()
         .build()
-        .map_err(|error| bad(error.to_string()))?;
+        .map_err(|error| bad_certificate(error.to_string()))?;
     let servers = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider())
         .build()
-        .map_err(|error| bad(error.to_string()))?;
+        .map_err(|error| bad_certificate(error.to_string()))?;
     Ok((clients, servers))
 }
 
 impl ChainVerifier {
-    pub(crate) fn new(credentials: &Credentials) -> Result<Self, Rejection> {
+    /// Creates a verifier for the roots and the revoked keys in `credentials`.
+    pub fn new(credentials: &Credentials) -> Result<Self, Rejection> {
         // Replaced roots are not trusted: a certificate must also have the key in its node's
         // record. That is compared after the handshake, as for all certificates.
         let trusted = credentials.signing_certificates();
@@ -184,7 +122,7 @@ impl ChainVerifier {
     }
 
     /// Whether more than one CA is trusted, as during a rotation.
-    pub(crate) fn trusts_several(&self) -> bool {
+    pub fn trusts_several(&self) -> bool {
         !self.single.is_empty()
     }
 
@@ -198,13 +136,13 @@ impl ChainVerifier {
             return Cow::Borrowed(others);
         }
         let is_revoked = |cert: &CertificateDer<'_>| {
-            crate::pki::key_digest_of(cert).is_ok_and(|key| self.revoked_keys.contains(&key))
+            crate::crypto::key_digest_of(cert).is_ok_and(|key| self.revoked_keys.contains(&key))
         };
         Cow::Owned(others.iter().filter(|cert| !is_revoked(cert)).cloned().collect())
     }
 
     /// Checks that a client's chain is valid now and leads to a trusted root.
-    pub(crate) fn verify_client(
+    pub fn verify_client(
         &self,
         leaf: &CertificateDer<'_>,
         others: &[CertificateDer<'_>],
@@ -227,7 +165,7 @@ impl ChainVerifier {
         Ok(proof)
     }
 
-    pub(crate) fn verify_server(
+    pub(super) fn verify_server(
         &self,
         leaf: &CertificateDer<'_>,
         others: &[CertificateDer<'_>],
@@ -241,7 +179,7 @@ impl ChainVerifier {
 
     /// Repeats the verification of the handshake for an open connection. `server` is true if this
     /// node opened it.
-    pub(crate) fn verify(
+    pub fn verify(
         &self,
         leaf: &CertificateDer<'_>,
         others: &[CertificateDer<'_>],
@@ -253,12 +191,12 @@ impl ChainVerifier {
         } else {
             self.verify_client(leaf, others, now).map(drop)
         };
-        verified.map_err(|error| bad(format!("it {}", certificate_error(&error))))
+        verified.map_err(|error| bad_certificate(format!("it {}", certificate_error(&error))))
     }
 
     /// Returns the root that a chain leads to directly, without a certificate from another root in
     /// between.
-    pub(crate) fn direct_root(&self, chain: &[CertificateDer<'_>]) -> Option<RootDigest> {
+    pub fn direct_root(&self, chain: &[CertificateDer<'_>]) -> Option<RootDigest> {
         let (leaf, others) = chain.split_first()?;
         let now = UnixTime::now();
         let found = self
@@ -298,28 +236,32 @@ pub fn check_chain(
 ) -> Result<(), Rejection> {
     let verifier = ChainVerifier::new(trusting)?;
     let chain = certificates(chain);
-    let (leaf, others) = chain.split_first().ok_or_else(|| bad("there is no certificate"))?;
+    let (leaf, others) =
+        chain.split_first().ok_or_else(|| bad_certificate("there is no certificate"))?;
     let now = UnixTime::now();
     verifier.verify(leaf, others, now, false)?;
     if server { verifier.verify(leaf, others, now, true) } else { Ok(()) }
 }
 
-pub(crate) fn certificates(all: &[Vec<u8>]) -> Vec<CertificateDer<'static>> {
+/// Converts DER certificates to the type that rustls uses.
+pub fn certificates(all: &[Vec<u8>]) -> Vec<CertificateDer<'static>> {
     all.iter().cloned().map(CertificateDer::from).collect()
 }
 
-pub(crate) fn root_store(roots: &[Vec<u8>]) -> Result<Arc<RootCertStore>, Rejection> {
+/// Parses DER roots. Fails if there is none, or if any of them is unreadable.
+pub fn root_store(roots: &[Vec<u8>]) -> Result<Arc<RootCertStore>, Rejection> {
     let mut store = RootCertStore::empty();
     for root in certificates(roots) {
-        store.add(root).map_err(|_| bad("a trusted root can't be read"))?;
+        store.add(root).map_err(|_| bad_certificate("a trusted root can't be read"))?;
     }
     if store.is_empty() {
-        return Err(bad("there is no trusted root"));
+        return Err(bad_certificate("there is no trusted root"));
     }
     Ok(Arc::new(store))
 }
 
-pub(crate) fn certificate_error(error: &rustls::Error) -> String {
+/// Describes why a certificate is invalid. The text completes "the certificate …".
+pub fn certificate_error(error: &rustls::Error) -> String {
     use CertificateError::*;
     let rustls::Error::InvalidCertificate(kind) = error else {
         return format!("can't be verified ({error})");

@@ -5,7 +5,7 @@ use rand::rngs::StdRng;
 use rcgen::{BasicConstraints, CustomExtension, KeyPair, PublicKeyData};
 
 use super::*;
-use crate::pki::{Credentials, Identity, LEAF_VALIDITY, NodeKey, client_name_of};
+use crate::crypto::{Credentials, Identity, LEAF_VALIDITY, NodeKey, client_name_of};
 
 fn at(seconds: u64) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)
@@ -69,7 +69,7 @@ fn serial_numbers_differ_and_have_128_bits() {
 
 #[test]
 fn hosts_are_split_by_what_clients_ask_for() {
-    let former = crate::pki::predecessor_dns_name(ClusterId(7));
+    let former = crate::crypto::predecessor_dns_name(ClusterId(7));
     let hosts = ["10.0.0.1", "node-0.raft-kv", &former, "[::1]", "localhost"].map(str::to_owned);
     let expect =
         [vec![former.clone()], vec!["10.0.0.1".into(), "[::1]".into(), "localhost".into()]];
@@ -211,10 +211,10 @@ fn credentials_round_trip_through_pem() {
     let other = NodeKey::generate();
     let foreign = Credentials { key: other.der().to_vec(), ..credentials.clone() };
     assert!(Credentials::from_pem(&foreign.to_pem()).is_err());
-    let swapped = crate::pki::PemFiles { cert: files.key.clone(), ..files.clone() };
+    let swapped = crate::crypto::PemFiles { cert: files.key.clone(), ..files.clone() };
     assert!(Credentials::from_pem(&swapped).is_err());
     assert!(
-        Credentials::from_pem(&crate::pki::PemFiles { cacert: String::new(), ..files }).is_err()
+        Credentials::from_pem(&crate::crypto::PemFiles { cacert: String::new(), ..files }).is_err()
     );
 }
 

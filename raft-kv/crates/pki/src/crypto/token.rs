@@ -149,7 +149,7 @@ impl FromStr for JoinToken {
 /// started with. [`Display`](fmt::Display) returns its text.
 ///
 /// ```
-/// use raft_kv_net::pki::ClusterToken;
+/// use raft_kv_pki::ClusterToken;
 ///
 /// let token = ClusterToken::generate();
 /// assert_eq!(token.to_string().parse::<ClusterToken>()?, token);
@@ -265,7 +265,7 @@ mod tests {
     use rand::SeedableRng;
 
     use super::*;
-    use crate::pki::Sha256Digest;
+    use crate::crypto::Sha256Digest;
 
     fn token(seed: u64) -> JoinToken {
         let mut random = rand::rngs::StdRng::seed_from_u64(seed);

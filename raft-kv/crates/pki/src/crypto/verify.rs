@@ -52,16 +52,34 @@ impl ConnectionPurpose {
     fn allows(self, role: Role) -> bool {
         match self {
             Self::Peer | Self::Bulk => role.is_member(),
-            // What a worker may request is checked for each request: renewing its certificate, and
-            // little else.
-            Self::Client | Self::Join => true,
+            // Workers use only gRPC.
+            Self::Client => role != Role::Worker,
+            Self::Join => true,
         }
     }
 }
 
-/// Whether a listener of `cluster` admits `identity` on a connection for `purpose`. The certificate
-/// chain must already be verified. `is_predecessor` tells which clusters this one was restored
-/// from. Their clients and workers can keep using their certificates, but their members can't.
+/// Checks that `identity` belongs to `cluster`. The certificate chain must already be verified.
+///
+/// `is_predecessor` identifies the clusters from which this one was restored. Their clients and
+/// workers can keep using their certificates, but their members cannot.
+///
+/// # Errors
+/// [`Rejection::CertificateRejected`] for a node of another cluster.
+pub fn check_cluster(
+    identity: &Identity,
+    cluster: ClusterId,
+    is_predecessor: impl FnOnce(ClusterId) -> bool,
+) -> Result<(), Rejection> {
+    let survives_restore = !identity.role.is_member();
+    if identity.cluster != cluster && !(survives_restore && is_predecessor(identity.cluster)) {
+        return Err(Rejection::CertificateRejected { why: "it belongs to another cluster".into() });
+    }
+    Ok(())
+}
+
+/// Like [`check_cluster`], but also checks that the node's role may open a QUIC connection for
+/// `purpose`.
 ///
 /// # Errors
 /// [`Rejection::CertificateRejected`] for another cluster, [`Rejection::NotAllowed`] if the role
@@ -72,10 +90,7 @@ pub fn admit(
     cluster: ClusterId,
     is_predecessor: impl FnOnce(ClusterId) -> bool,
 ) -> Result<(), Rejection> {
-    let kept = !identity.role.is_member();
-    if identity.cluster != cluster && !(kept && is_predecessor(identity.cluster)) {
-        return Err(Rejection::CertificateRejected { why: "it belongs to another cluster".into() });
-    }
+    check_cluster(identity, cluster, is_predecessor)?;
     if !purpose.allows(identity.role) {
         return Err(Rejection::NotAllowed { role: identity.role.to_string() });
     }
@@ -161,10 +176,9 @@ mod tests {
                 );
                 assert!(!let_in(ClusterId(4), role, purpose), "{role} {purpose:?}");
             }
-            assert!(
-                let_in(PREDECESSOR, role, ConnectionPurpose::Client)
-                    && !let_in(PREDECESSOR, role, ConnectionPurpose::Peer)
-            );
+            let identity = Identity { cluster: PREDECESSOR, node: NodeId(3), role };
+            assert!(check_cluster(&identity, OWN_CLUSTER, |it| it == PREDECESSOR).is_ok());
+            assert!(!let_in(PREDECESSOR, role, ConnectionPurpose::Peer));
         }
     }
 }

@@ -1,9 +1,10 @@
 //! Turns a member's response with a certificate into credentials.
 
 use bytes::Bytes;
-use raft_kv_net::pki::{Credentials, NodeKey};
 use raft_kv_types::CaResponse;
 use raft_kv_types::error::{Error, Rejection, Unknown};
+
+use crate::crypto::{Credentials, NodeKey};
 
 /// Converts a response with a certificate for `key` to credentials.
 pub fn credentials_from(reply: CaResponse, key: &NodeKey) -> Result<Credentials, Error> {

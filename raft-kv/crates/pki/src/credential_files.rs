@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use raft_kv_types::error::{Rejection, StorageFailure};
 use rand::RngCore;
 
-use crate::pki::{Credentials, PemFiles};
+use crate::crypto::{Credentials, PemFiles};
 
 /// Names of the files in a credentials directory: trusted roots, certificate chain and private key.
 pub const CERT_FILES: [&str; 3] = ["cacert.pem", "cert.pem", "key.pem"];
@@ -281,7 +281,7 @@ mod tests {
     use raft_kv_types::{ClusterId, NodeId, Role};
 
     use super::*;
-    use crate::pki::{LEAF_VALIDITY, RootKey, Subject};
+    use crate::crypto::{LEAF_VALIDITY, RootKey, Subject};
 
     /// Returns a different certificate of the same node on each call.
     fn credentials() -> Credentials {

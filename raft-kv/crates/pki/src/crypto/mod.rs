@@ -40,11 +40,10 @@ pub use root::{
     is_certificate_authority, key_digest_of,
 };
 pub use token::{ClusterToken, JoinSecret, JoinToken, MemberToken};
-pub(crate) use token_proof::proven;
-pub use token_proof::{Prover, TlsSessionId, TokenClaim};
+pub use token_proof::{Prover, TlsSessionId, TokenClaim, proven};
 pub use verify::{
-    ConnectionPurpose, ENROLLMENT_NAME, TLS_NAME, admit, check_server_identity, pinned_root,
-    predecessor_dns_name,
+    ConnectionPurpose, ENROLLMENT_NAME, TLS_NAME, admit, check_cluster, check_server_identity,
+    pinned_root, predecessor_dns_name,
 };
 
 /// Certificates are valid from this long before they are issued, because clocks differ.

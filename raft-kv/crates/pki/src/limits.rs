@@ -1,0 +1,19 @@
+//! The limits that this crate enforces. The limits of the crates below it are re-exported.
+
+use std::time::Duration;
+
+pub use raft_kv_types::limits::*;
+
+// Members, nodes and certificates
+
+/// Maximum size of a certificate signing request, in bytes. A typical one has about 250 bytes.
+pub const MAX_CSR_BYTES: usize = 8 * 1024;
+/// Timeout of a request to join or to enroll with a token.
+pub const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
+
+// Connections between nodes
+
+/// Timeout of a handshake.
+pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// If an endpoint has not responded after this time, the next one is tried at the same time.
+pub const NEXT_ENDPOINT_DELAY: Duration = Duration::from_millis(200);

@@ -1,0 +1,121 @@
+//! When a client or worker renews its certificate, and how it stores the result.
+//!
+//! The new key is written to disk before the request is sent. If the response is lost, the request
+//! can therefore be repeated with the same key.
+
+use std::fs;
+use std::path::Path;
+use std::time::SystemTime;
+
+use raft_kv_types::error::{Error, Rejection, StorageFailure};
+use rand::Rng;
+
+use crate::credential_files::{lock_credentials, update_credentials, write_private};
+use crate::crypto::{BACK_DATE, Credentials, NodeKey, certificate_validity};
+use crate::tls::direct_root_of;
+
+/// The key of the next certificate.
+const NEXT_KEY: &str = "next-key.pem";
+
+/// When to renew a certificate: at a random time between 50 and 80 % of its lifetime.
+pub fn due(from: SystemTime, until: SystemTime) -> SystemTime {
+    // The lifetime starts when the certificate is issued, which is later than its start of
+    // validity. External signers may not back-date certificates.
+    let from = if from + BACK_DATE < until { from + BACK_DATE } else { from };
+    let life = until.duration_since(from).unwrap_or_default();
+    from + life.mul_f64(rand::rng().random_range(0.5..0.8))
+}
+
+/// When to renew the certificate of `credentials`; see [`due`].
+///
+/// # Errors
+/// [`Rejection::CertificateRejected`] if it can't be read.
+pub fn renewal_time(credentials: &Credentials) -> Result<SystemTime, Rejection> {
+    let (from, until) =
+        certificate_validity(credentials.chain.first().map(Vec::as_slice).unwrap_or_default())?;
+    Ok(due(from, until))
+}
+
+/// The key for the certificate after `old`. It is in `dir` before it is returned, so a request whose
+/// response was lost can be repeated with it.
+///
+/// # Errors
+/// [`Error::Stopped`] if it can't be written.
+pub async fn stored_next_key(dir: &Path, old: &Credentials) -> Result<NodeKey, Error> {
+    let dir = dir.to_path_buf();
+    let old = old.clone();
+    on_disk(move || next_key(&dir, &old)).await
+}
+
+/// Writes the new `credentials` for `key` to the files. Returns what these hold then, which another
+/// process may have written.
+///
+/// # Errors
+/// [`Rejection::CertificateRejected`] if the root is missing; [`Error::Stopped`] if files can't be
+/// written.
+pub async fn store(
+    dir: &Path,
+    old: &Credentials,
+    credentials: Credentials,
+    key: NodeKey,
+) -> Result<Credentials, Error> {
+    if direct_root_of(&credentials)?.is_none() {
+        let why = "the cluster returned a certificate without its root";
+        return Err(Rejection::CertificateRejected { why: why.into() }.into());
+    }
+
+    let folder = dir.to_path_buf();
+    let old = old.clone();
+    on_disk(move || {
+        let credentials = update_credentials(&folder, &old, credentials)?;
+        forget_key(&folder, key.der())?;
+        Ok(credentials)
+    })
+    .await
+}
+
+/// Runs work that waits for the disk or for the lock of the files on another thread.
+///
+/// # Errors
+/// [`Error::Stopped`] with the failure.
+pub async fn on_disk<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, StorageFailure> + Send + 'static,
+) -> Result<T, Error> {
+    let done = tokio::task::spawn_blocking(work)
+        .await
+        .map_err(|error| Error::Stopped(error.to_string()))?;
+    done.map_err(|failed| Error::Stopped(failed.to_string()))
+}
+
+/// The key for the next request: one of an earlier request that may have been answered, or a new
+/// one that was written to disk.
+fn next_key(dir: &Path, old: &Credentials) -> Result<NodeKey, StorageFailure> {
+    let path = dir.join(NEXT_KEY);
+    // Processes that share the files use the same key. Whichever gets the response first, both can
+    // use it.
+    let _lock = lock_credentials(dir)?;
+    let left = key_in(&path).filter(|key| *key != old.key);
+    if let Some(key) = left.and_then(|key| NodeKey::from_der(&key).ok()) {
+        return Ok(key);
+    }
+
+    let key = NodeKey::generate();
+    let pem = Credentials { key: key.der().to_vec(), ..Credentials::default() }.to_pem().key;
+    write_private(&path, pem.as_bytes())?;
+    Ok(key)
+}
+
+/// Removes the file of the next key, which is now the key of the certificate.
+fn forget_key(dir: &Path, key: &[u8]) -> Result<(), StorageFailure> {
+    let path = dir.join(NEXT_KEY);
+    let _lock = lock_credentials(dir)?;
+    if key_in(&path).is_some_and(|left| left == key) {
+        // If the removal fails, the file is ignored later, because its key equals the current one.
+        let _ = fs::remove_file(&path);
+    }
+    Ok(())
+}
+
+fn key_in(path: &Path) -> Option<Vec<u8>> {
+    Credentials::key_from_pem(&fs::read_to_string(path).ok()?).ok()
+}

@@ -25,6 +25,7 @@ lose 1 2 3
 follow 2 'restore nightly.rkb'
 for n in 1 3; do on $n 'sudo systemctl start raft-kv'; done
 eventually has_voters 3
+eventually follow 1 'status health'
 prints node2 on 1 'sudo raft-kv member ls'
 prints hello on 1 "$etcdctl --user root:first get greeting"
 prints hidden on 1 'sudo raft-kv state show secret db'

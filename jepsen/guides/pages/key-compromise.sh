@@ -1,7 +1,7 @@
 install_cluster
 issue_client
 on 1 'sudo raft-kv token create worker --out join'
-on 2 'sudo raft-kv enroll --token-file join --endpoints 10.0.0.1:2380 --name worker --out worker'
+on 2 'sudo raft-kv enroll --token-file join --endpoints 10.0.0.1:2379 --name worker --out worker'
 enable_authentication
 sleep 1
 since="s/2026-[^ ]*/$(date -u +%FT%TZ)/"
@@ -24,6 +24,7 @@ inline 1 'sudo raft-kv token create client --out token'
 on 1 'sudo chown reader token'
 inline 2 'raft-kv cert renew --cert-dir DIR --endpoints LIST --token-file token' 's/DIR/app/; s/LIST/10.0.0.1:2380/'
 prints hello on 2 "$etcdctl --user root:second get greeting"
+prints node3 follow 1 'sudo raft-kv ca status'
 
 for n in 1 2 3; do on $n 'sudo systemctl stop raft-kv'; done
 follow 1 'recover --stolen' "$since"

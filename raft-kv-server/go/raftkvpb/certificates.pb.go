@@ -92,8 +92,8 @@ type ReadmitNodeRequest struct {
 	Old []byte `protobuf:"bytes,2,opt,name=old,proto3" json:"old,omitempty"`
 	// The ECDSA signature (ASN.1, SHA-256) of the old key over "raft-kv readmission 1", a zero byte, and `request`.
 	Proof []byte `protobuf:"bytes,3,opt,name=proof,proto3" json:"proof,omitempty"`
-	// Optional: the secret of a worker's join token, as in EnrollNodeRequest. With it, a worker can also replace an expired
-	// certificate. A worker that was excluded must still be readmitted by an operator.
+	// Optional: the secret of a worker's join token, as in EnrollNodeRequest. A worker that no longer recognizes the
+	// cluster's root can verify the server with that token instead. An excluded worker must still be readmitted by an operator.
 	Secret        string `protobuf:"bytes,4,opt,name=secret,proto3" json:"secret,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -4,9 +4,9 @@
 //! newest certificate. With a stolen root key anyone can make a certificate in the name of a node,
 //! but nobody else has the node's key. Role and name come only from the node's record.
 
-use raft_kv_pki::{
-    Sha256Digest, {self as pki},
-};
+use std::time::SystemTime;
+
+use raft_kv_pki::{self as pki, Sha256Digest};
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{CertifiedNode, KeyDigest, TrustChange};
 
@@ -25,10 +25,9 @@ impl Ca {
         shown: KeyDigest,
         request: &[u8],
     ) -> Result<IssuedCertificate, Error> {
-        let key = &pki::request_public_key(request)?;
-        // The response to an earlier request with the same key may have been lost.
-        let repeated = record.key == KeyDigest::of(key);
-        if record.key != shown && !repeated {
+        let requested = KeyDigest::of(&pki::request_public_key(request)?);
+        if record.key != shown && !record.is_repeated_request(&shown, &requested, SystemTime::now())
+        {
             return bad(
                 "this node has a newer certificate; use that one, or get a new one with `raft-kv \
                         cert issue` or a token",

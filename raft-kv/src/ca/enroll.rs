@@ -160,10 +160,9 @@ impl Ca {
         }
 
         let is_trusted = self.member.read(raft_kv_store::read::trusted)?.accepts(record.issuer);
-        // The response to an earlier request may have been lost.
-        let is_repeated = is_trusted
-            && record.key != shown
-            && record.key == KeyDigest::of(&pki::request_public_key(&request.request)?);
+        let requested = KeyDigest::of(&pki::request_public_key(&request.request)?);
+        let is_repeated =
+            is_trusted && record.is_repeated_request(&shown, &requested, SystemTime::now());
         if !is_repeated && record.readmit <= Some(SystemTime::now()) {
             // A worker also asks if it was turned away for a passing reason, which it is not told.
             if is_trusted && record.key == shown {
@@ -204,8 +203,9 @@ impl Ca {
                 "the cluster does not know this node; enroll it again with `raft-kv enroll`",
             );
         };
-        // The response to an earlier request may have been lost.
-        if !record.uses_key(&proven) && record.key != next {
+        if !record.uses_key(&proven)
+            && !record.is_repeated_request(&proven, &next, SystemTime::now())
+        {
             return bad("this node has a newer certificate with another key; use that one");
         }
         Ok(record)

@@ -657,6 +657,28 @@ async fn only_a_worker_that_connects_directly_learns_addresses() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
+async fn a_replayed_signing_request_does_not_prove_an_identity() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::create(config(dir.path(), "manager-alpha")).await.unwrap();
+    node.leadership().wait_for(|leadership| leadership.ready).await.unwrap();
+    let token = node.client().join_token(Role::Client).await.unwrap();
+    let endpoints = [node.addr().to_owned()];
+    let next_key = pki::NodeKey::generate();
+    let readmit = async |old: &Credentials| {
+        raft_kv_remote::enroll::request_readmission(old, &next_key, &token, &endpoints).await
+    };
+
+    let victim = recorded_credentials(&node, Role::Client, "victim").await;
+    readmit(&victim).await.unwrap();
+
+    let attacker = forged_credentials(&node, Role::Client, id_of(&victim)).await;
+    assert_rejected(readmit(&attacker).await, "another key");
+    readmit(&victim).await.expect("the node itself can repeat its request");
+    node.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_burst_that_exceeds_the_share_of_its_node_is_served() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::create(config(dir.path(), "manager-alpha")).await.unwrap();

@@ -896,8 +896,10 @@ pub async fn connect_with_pings(
     name: &'static str,
     time: Duration,
 ) -> Result<Channel, ConnectError> {
-    const PING_INTERVAL: Duration = Duration::from_secs(6);
-    const PING_TIMEOUT: Duration = Duration::from_secs(10);
+    // A rotation after a key compromise does not wait for the workers of a manager that hangs, so
+    // they have to fail over quickly.
+    const PING_INTERVAL: Duration = Duration::from_secs(3);
+    const PING_TIMEOUT: Duration = Duration::from_secs(5);
 
     let origin = Endpoint::from_static(ORIGIN)
         .http2_keep_alive_interval(PING_INTERVAL)

@@ -41,8 +41,8 @@ pub async fn renew_once(managers: &[String], dir: &Path) -> Result<RenewalStatus
     status_of(&renewer.subscribe().borrow())
 }
 
-/// Uses a worker's join token to replace the certificate in `dir`, if it has expired or if the
-/// worker no longer recognizes the cluster's root. The worker keeps its ID.
+/// Uses a worker's join token to replace the certificate in `dir`, for example if the worker no
+/// longer recognizes the cluster's root. The worker keeps its ID.
 ///
 /// # Errors
 /// The errors of [`renew_once`], and [`Error::Rejected`] if the token is invalid.

@@ -7,13 +7,13 @@ use std::time::Duration;
 use raft_kv_grpc::orchestration_messages::to_error;
 use raft_kv_grpc::raftkv::enrollment_client::EnrollmentClient;
 use raft_kv_grpc::raftkv::{EnrollNodeRequest, IssuedCertificate, ReadmitNodeRequest};
-use raft_kv_grpc::worker_client::{ConnectError, connect_with_pings};
+use raft_kv_grpc::worker_client::{ConnectError, connect, connect_with_pings};
 use raft_kv_pki::certificate_response::checked_credentials;
 use raft_kv_pki::endpoints::{connect_first, host_port};
 use raft_kv_pki::limits::JOIN_TIMEOUT;
 use raft_kv_pki::tls::{enrollment_tls_config, readmission_tls_config};
 use raft_kv_pki::{
-    Credentials, ENROLLMENT_NAME, JoinToken, MemberToken, NodeKey, sign_possession_proof,
+    Credentials, ENROLLMENT_NAME, JoinToken, MemberToken, NodeKey, TLS_NAME, sign_possession_proof,
 };
 use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
 use raft_kv_types::{NodeId, Role};
@@ -118,17 +118,41 @@ async fn request_certificate<F>(
 where
     F: Future<Output = Result<Response<IssuedCertificate>, Status>>,
 {
-    let mut remaining = endpoints.to_vec();
-    loop {
-        let (asked, channel) = connect_any(&remaining, &tls, ENROLLMENT_NAME).await?;
-        remaining.retain(|endpoint| *endpoint != asked);
+    // After any other failure, the manager may have consumed a use of the token.
+    let may_move_on = |error: &Error| {
+        matches!(error, Error::NotDone(NotDone::NoState | NotDone::NoLeader | NotDone::Deadline))
+    };
+    let call = |channel| issued_for(key, call(channel));
+    call_any(endpoints, &tls, Service::Enrollment, call, may_move_on).await
+}
 
-        match issued_for(key, call(channel)).await {
-            // Nothing was changed. That manager may still be joining, or be cut off from the others.
-            Err(Error::NotDone(NotDone::NoState | NotDone::NoLeader | NotDone::Deadline))
-                if !remaining.is_empty() => {}
-            response => return response,
-        }
+/// The gRPC service that a connection is opened for.
+#[derive(Clone, Copy)]
+pub enum Service {
+    Enrollment,
+    Certificates,
+}
+
+/// Makes a `call` to one manager after another, for as long as `may_move_on` accepts its error. A
+/// manager that responds may still be joining, or may be cut off from the others.
+pub async fn call_any<T, F: Future<Output = Result<T, Error>>>(
+    endpoints: &[String],
+    tls: &Arc<ClientConfig>,
+    service: Service,
+    call: impl Fn(Channel) -> F,
+    may_move_on: fn(&Error) -> bool,
+) -> Result<T, Error> {
+    let mut remaining = endpoints.to_vec();
+    let (mut asked, mut channel) = connect_any(&remaining, tls, service).await?;
+    loop {
+        let error = match call(channel).await {
+            Err(error) if may_move_on(&error) => error,
+            result => return result,
+        };
+
+        // If no other manager can be reached, the last response is the best explanation.
+        remaining.retain(|endpoint| *endpoint != asked);
+        (asked, channel) = connect_any(&remaining, tls, service).await.map_err(|_| error)?;
     }
 }
 
@@ -148,12 +172,11 @@ pub fn error_of(status: Status) -> Error {
     to_error(&status).unwrap_or(Error::Unknown(Unknown::ConnectionLost))
 }
 
-/// Connects to one of `endpoints`, and asks for the TLS server `name`. Returns the endpoint that
-/// responded, and the connection to it.
+/// Connects to one of `endpoints`. Returns the endpoint that responded, and the connection to it.
 pub async fn connect_any(
     endpoints: &[String],
     tls: &Arc<ClientConfig>,
-    name: &'static str,
+    service: Service,
 ) -> Result<(String, Channel), Error> {
     // A manager that is cut off must not get every attempt.
     let mut endpoints = endpoints.to_vec();
@@ -161,7 +184,15 @@ pub async fn connect_any(
     let attempt = |at: usize| {
         let endpoint = endpoints[at].clone();
         async move {
-            let channel = connect_with_pings(&endpoint, tls.clone(), name, CONNECT_TIMEOUT).await?;
+            let channel = match service {
+                Service::Enrollment => {
+                    connect(&endpoint, tls.clone(), ENROLLMENT_NAME, CONNECT_TIMEOUT).await?
+                }
+                // A watch has no timeout, so only pings can detect a manager that hangs.
+                Service::Certificates => {
+                    connect_with_pings(&endpoint, tls.clone(), TLS_NAME, CONNECT_TIMEOUT).await?
+                }
+            };
             Ok((endpoint, channel))
         }
     };

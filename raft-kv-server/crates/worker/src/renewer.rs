@@ -6,6 +6,7 @@
 //! certificate.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use raft_kv_grpc::raftkv::certificates_client::CertificatesClient;
@@ -17,17 +18,18 @@ use raft_kv_pki::renewal::{on_disk, renewal_time, store, stored_next_key};
 use raft_kv_pki::renewal_status::RENEWAL_ADVICE;
 use raft_kv_pki::tls::{direct_root_of, manager_tls_config};
 use raft_kv_pki::{
-    Credentials, JoinToken, NodeKey, TLS_NAME, read_credentials_in, replace_credentials,
-    update_credentials, write_private,
+    Credentials, JoinToken, NodeKey, read_credentials_in, replace_credentials, update_credentials,
+    write_private,
 };
 use raft_kv_types::backoff::Backoff;
 use raft_kv_types::error::{Error, Rejection, Unknown};
+use rustls::ClientConfig;
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tonic::transport::Channel;
 
 use crate::enrollment::{
-    check_role, connect_any, enroll, error_of, issued_for, join_token, readmit,
+    Service, call_any, check_role, connect_any, enroll, error_of, issued_for, join_token, readmit,
 };
 
 /// The file beside the certificate with the address of one manager on each line.
@@ -97,10 +99,23 @@ async fn next_link(link: &mut Option<watch::Receiver<Link>>) -> Link {
     std::future::pending().await
 }
 
-/// Whether an error may mean that the worker's certificate was rejected. In TLS 1.3, the client's
-/// handshake completes first, so a rejection looks like a lost connection.
+/// Whether an error may mean that the worker needs to be readmitted.
+///
+/// A worker that has missed the replacement of a stolen root can verify a manager only on the
+/// enrollment service. A manager's rejection of the worker looks like a lost connection, because in
+/// TLS 1.3 the client's handshake completes first.
 fn may_be_refusal(error: &Error) -> bool {
-    *error == Error::Unknown(Unknown::ConnectionLost)
+    matches!(
+        error,
+        Error::Rejected(Rejection::HandshakeFailed { .. })
+            | Error::Unknown(Unknown::ConnectionLost)
+    )
+}
+
+/// Requests a certificate for `key` over a connection that presents the current certificate.
+async fn request_renewal(channel: Channel, key: &NodeKey) -> Result<Credentials, Error> {
+    let request = RenewCertificateRequest { request: key.request().into() };
+    issued_for(key, CertificatesClient::new(channel).renew(request)).await
 }
 
 impl Renewer {
@@ -166,27 +181,38 @@ impl Renewer {
 
     /// Renews the certificate now, on a connection of its own.
     pub async fn renew_once(&mut self) -> Result<(), Error> {
-        let mut manager = CertificatesClient::new(self.connect().await?);
-        match self.renew(&mut manager).await {
+        let (endpoints, service) = (self.endpoints(), Service::Certificates);
+        // Both calls are safe to repeat.
+        let may_move_on = |error: &Error| !matches!(error, Error::Rejected(_));
+
+        let tls = self.tls_config()?;
+        let key = stored_next_key(&self.dir, &self.credentials()).await?;
+        let renew = |channel| request_renewal(channel, &key);
+        match call_any(&endpoints, &tls, service, renew, may_move_on).await {
             Err(error) if may_be_refusal(&error) => self.rejoin(None).await?,
-            renewed => renewed?,
+            renewed => self.replace(renewed?, key).await?,
         }
 
         // The cluster retires the old key once it has seen the new certificate in use.
-        let mut manager = CertificatesClient::new(self.connect().await?);
-        manager.watch(WatchTrustRequest::default()).await.map_err(error_of)?;
-        Ok(())
+        let present = |channel| async {
+            let mut manager = CertificatesClient::new(channel);
+            manager.watch(WatchTrustRequest::default()).await.map(drop).map_err(error_of)
+        };
+        call_any(&endpoints, &self.tls_config()?, service, present, may_move_on).await
     }
 
     /// Connects to a manager with the newest certificate in the files.
     async fn connect(&mut self) -> Result<Channel, Error> {
         self.load_replaced_files()?;
+        let tls = self.tls_config()?;
+        let (_, channel) = connect_any(&self.endpoints(), &tls, Service::Certificates).await?;
+        Ok(channel)
+    }
+
+    fn tls_config(&self) -> Result<Arc<ClientConfig>, Rejection> {
         let credentials = self.credentials();
         credentials.check_date(SystemTime::now(), RENEWAL_ADVICE)?;
-
-        let tls = manager_tls_config(&credentials)?;
-        let (_, channel) = connect_any(&self.endpoints(), &tls, TLS_NAME).await?;
-        Ok(channel)
+        manager_tls_config(&credentials)
     }
 
     /// Reports a failure, and waits with exponential backoff. A new session ends the wait.
@@ -231,10 +257,10 @@ impl Renewer {
     /// Acts on what the manager announces, and on the date. Returns when the link has changed, or
     /// is about to because the certificate has.
     async fn follow(&mut self, channel: Channel) -> Result<(), Error> {
-        let mut manager = CertificatesClient::new(channel);
+        let mut manager = CertificatesClient::new(channel.clone());
         // This must not depend on the watch, which a full manager can refuse.
         if SystemTime::now() >= self.due {
-            return self.renew(&mut manager).await;
+            return self.renew(channel).await;
         }
 
         let mut link = self.link.clone();
@@ -257,7 +283,7 @@ impl Renewer {
             };
 
             if has_old_root || SystemTime::now() >= self.due {
-                return self.renew(&mut manager).await;
+                return self.renew(channel).await;
             }
             self.standing.send_if_modified(|standing| standing.failed.take().is_some());
         }
@@ -288,14 +314,13 @@ impl Renewer {
         Ok(false)
     }
 
-    async fn renew(&mut self, manager: &mut CertificatesClient<Channel>) -> Result<(), Error> {
+    async fn renew(&mut self, channel: Channel) -> Result<(), Error> {
         if self.load_replaced_files()? {
             return Ok(());
         }
 
         let key = stored_next_key(&self.dir, &self.credentials()).await?;
-        let request = RenewCertificateRequest { request: key.request().into() };
-        let new = issued_for(&key, manager.renew(request)).await?;
+        let new = request_renewal(channel, &key).await?;
         self.replace(new, key).await?;
         tracing::info!("renewed this worker's certificate");
         Ok(())

@@ -1,7 +1,7 @@
 //! The cluster's certificate authority: trusted roots, nodes with certificates, join tokens, and
 //! the online rotation of the root.
 //!
-//! Certificates are opaque bytes here; the module `pki` interprets them. Times are by the clock of
+//! Certificates are opaque bytes here; the crate `pki` interprets them. Times are by the clock of
 //! the member that proposed the change; in a change they are in seconds since 1970.
 
 use std::fmt;
@@ -1021,6 +1021,20 @@ impl CertifiedNode {
             |at: SystemTime| now.duration_since(at).unwrap_or_else(|early| early.duration());
         let recently = |at| distance(at) < REPLACED_CERTIFICATE_GRACE;
         self.key == *key || self.previous_key == Some(*key) && self.replaced.is_none_or(recently)
+    }
+
+    /// Whether a caller that owns the key `shown`, and requests a certificate for the key
+    /// `requested`, is this node repeating a request whose response was lost.
+    ///
+    /// The requested key alone proves nothing, because a signing request is not a secret and can be
+    /// replayed by anyone who has seen it.
+    pub fn is_repeated_request(
+        &self,
+        shown: &KeyDigest,
+        requested: &KeyDigest,
+        now: SystemTime,
+    ) -> bool {
+        self.key == *requested && self.key != *shown && self.accepts_key(shown, now)
     }
 
     /// Whether the node may have got a certificate for this key, valid from this time, after the

@@ -172,6 +172,10 @@ async fn stolen_root_key_gives_no_access() {
     );
 
     members[0].cli(&["ca", "rotate", "--stolen", "--keep", "alice", "--yes"]).assert_success();
+    // A follower that has not applied the last step yet would give another reason.
+    for member in &members {
+        member.cli(&["put", "settled", "yes"]).assert_success();
+    }
     for own in [&as_alice, &as_member] {
         assert_no_access(&members, own, &attacker, "root").await;
     }

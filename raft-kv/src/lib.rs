@@ -137,9 +137,9 @@ pub mod certificates {
     pub use crate::service::node::{credentials_of, credentials_unlocked};
     pub use raft_kv_net::LiveTrust;
     pub use raft_kv_pki::renewal_status::RenewalStatus;
-    pub use raft_kv_pki::{ClusterToken, Identity, MemberToken, NodeKey, PemFiles, UnlockKey};
     pub use raft_kv_pki::{
-        read_credentials, read_credentials_in, replace_credentials, write_credentials,
+        ClusterToken, Identity, MemberToken, NodeKey, PemFiles, UnlockKey, read_credentials,
+        read_credentials_in, replace_credentials, write_credentials,
     };
     pub use raft_kv_remote::enroll::{enroll_unlocked, readmit, readmit_in};
     pub use raft_kv_remote::renewal::renew_once;
@@ -240,8 +240,9 @@ pub mod tls {
         REPLACED, TlsVersion, UNKNOWN_ROOT,
     };
     pub use raft_kv_pki::endpoints::connect_first;
-    pub use raft_kv_pki::{CERT_FILES, write_private};
-    pub use raft_kv_pki::{ENROLLMENT_NAME, TLS_NAME, certificate_validity, is_renewal_due};
+    pub use raft_kv_pki::{
+        CERT_FILES, ENROLLMENT_NAME, TLS_NAME, certificate_validity, is_renewal_due, write_private,
+    };
 }
 
 /// Parts for a program that serves its own API on a [`LocalMember`]: fair shares of memory and

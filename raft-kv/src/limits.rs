@@ -25,8 +25,9 @@ pub const MAX_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 pub const MAX_WATCHERS: usize = 200_000;
 /// Size of the part of a watcher's key and range end that counts as one more watcher, in bytes.
 pub const WATCHER_KEY_BYTES: usize = 1024;
-/// Watches and other streams leave a member that may be further behind the cluster than this and
-/// than three election timeouts, unless it has a `max-lag` of its own.
+/// Replication lag at which a member closes its watches and other streams, so that their clients
+/// fail over. The threshold is at least three election timeouts. The member's `max-lag` setting
+/// overrides it.
 pub const MAX_STREAM_LAG: Duration = Duration::from_secs(5);
 /// A member that lags still serves a new stream for this long.
 pub const MIN_STREAM_DURATION: Duration = Duration::from_secs(2);
@@ -45,8 +46,8 @@ pub const MAX_BRIEF_READ_KEYS: u64 = 256;
 /// A range read or read-only transaction that needs more keys than this is a large read. Every
 /// [`VALUE_READ_BYTES`] of a value count as another key.
 pub const MAX_SHORT_READ_KEYS: u64 = 16_000;
-/// Maximum number of concurrent large reads in one process, including those of the whole store for
-/// checksums and measurements; further ones wait. One caller can use half of them.
+/// Maximum number of concurrent large reads in one process, including scans of the whole store for
+/// checksums and measurements. Further reads wait. One caller can use half of them.
 pub const MAX_LARGE_READS: usize = 4;
 /// Size of one part of a streamed range, in bytes. A single larger key has its own part.
 pub const RANGE_CHUNK_BYTES: usize = 1024 * 1024;
@@ -93,14 +94,14 @@ pub const MAX_TOKEN_BYTES: usize = 1024;
 pub const AUTH_TOKEN_TTL: Duration = Duration::from_secs(12 * 3600);
 /// The shortest such time that can be set.
 pub const MIN_AUTH_TOKEN_TTL: Duration = Duration::from_secs(1);
-/// Maximum number of tokens of one user whose last use a member remembers, besides those of open
-/// streams. The time of the others counts from their login.
+/// Maximum number of tokens per user whose last use a member remembers, in addition to the tokens
+/// of open streams. For any other token, the TTL counts from the login.
 pub const MAX_TOKENS_PER_USER: usize = 10_000;
-/// While authentication is enabled, a stream of watches or lease renewals ends after this time
+/// While authentication is enabled, a stream of watches or lease renewals is closed after this time
 /// without a valid login.
 pub const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum number of concurrent password checks; further ones wait. However many logins one caller
-/// sends, those of another one wait for a single check.
+/// Maximum number of concurrent password checks; further logins wait. No matter how many logins one
+/// caller sends, another caller waits for only one of them.
 pub const MAX_PASSWORD_CHECKS: usize = 2;
 /// Maximum length of a field in the audit log, in bytes. The rest of a longer one is omitted.
 pub const MAX_AUDIT_FIELD_BYTES: usize = 512;
@@ -161,9 +162,10 @@ pub const MAX_TASK_ERROR_BYTES: usize = 512;
 
 // The log on standard error
 
-/// Maximum size of the log lines that wait to be written, in bytes. Further ones are lost.
+/// Maximum size of the log lines that wait to be written, in bytes. Further lines are dropped.
 pub const LOG_QUEUE_BYTES: usize = 4 * 1024 * 1024;
-/// The same for the audit lines of changes, which other lines can't displace.
+/// Maximum size of the audit lines for changes that wait to be written, in bytes. Other log lines
+/// cannot displace them.
 pub const AUDIT_QUEUE_BYTES: usize = 16 * 1024 * 1024;
 /// How long a process that exits waits for its last log lines to be written.
 pub const LOG_FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -182,7 +184,7 @@ pub const MAX_CONNECTIONS_PER_WORKER: usize = 32;
 /// Maximum size of the requests in progress of all workers, in bytes. Workers do not use the budget
 /// of other clients.
 pub const MAX_WORKER_REQUEST_BYTES: usize = 128 * 1024 * 1024;
-/// Requests up to this size pass larger ones that wait for their turn, in bytes.
+/// Size up to which a request may overtake larger requests that are waiting, in bytes.
 pub const SMALL_REQUEST_BYTES: usize = 16 * 1024;
 /// Maximum size of the larger writes that one node replicates at a time, in bytes. One caller can
 /// use half of it.
@@ -205,9 +207,9 @@ pub const MAX_UNACCEPTED_CLIENTS: i32 = 4096;
 /// If connections run out, clients that have sent no request for this long since they connected are
 /// disconnected.
 pub const UNUSED_CLIENT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum number of TLS handshakes of the etcd API that are served at the same time; further ones
-/// wait for their turn. One address can use half of them. As many again are served for this
-/// machine, and for addresses where a valid certificate was used.
+/// Maximum number of TLS handshakes of the etcd API that are served at the same time; further
+/// handshakes wait. One address can use half of them. A separate pool of the same size serves this
+/// machine, and addresses from which a valid certificate was used.
 pub const MAX_CLIENT_HANDSHAKES: usize = 256;
 /// A TLS handshake of the etcd API that takes longer than this can continue, but no longer counts
 /// as being served.
@@ -243,11 +245,11 @@ pub const REQUEST_ITEM_BYTES: usize = 512;
 pub const MAX_PENDING_RESPONSE_BYTES: usize = 512 * 1024 * 1024;
 /// Capacity that a page of tasks, objects or history takes before it is read, in bytes.
 pub const RESERVED_PAGE_BYTES: usize = 2 * 1024 * 1024;
-/// The same for a change of tasks or objects, and for an update for a worker, in bytes. Workers have
-/// a capacity of their own.
+/// Response capacity that is reserved for a change to tasks or objects, and for an update for a
+/// worker, in bytes. Workers have a separate budget.
 pub const RESERVED_CHANGE_BYTES: usize = 1024 * 1024;
-/// Responses up to this size never wait for larger ones, in bytes. They have a budget of their own,
-/// a quarter as large.
+/// Size up to which a response never waits for larger responses, in bytes. Small responses have a
+/// separate budget, which is a quarter as large.
 pub const SMALL_RESPONSE_BYTES: usize = 64 * 1024;
 /// Responses up to this size never wait, in bytes. The maximum number of streams limits their
 /// total.
@@ -263,11 +265,11 @@ pub const RESPONSE_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Shortest and longest interval of progress notifications to idle watches.
 pub const WATCH_PROGRESS_INTERVALS: (Duration, Duration) =
     (Duration::from_millis(100), Duration::from_secs(365 * 24 * 3600));
-/// Maximum size of one revision for an etcd watch without fragments, in bytes. A larger one ends
-/// the watch as compacted.
+/// Maximum size of one revision for an etcd watch without fragments, in bytes. A larger revision
+/// cancels the watch as compacted.
 pub const MAX_WATCH_MESSAGE_BYTES: usize = 256 * 1024 * 1024;
-/// The same for a watch through the JSON gateway, which holds a whole response in memory. It counts
-/// the size in protobuf, in bytes.
+/// Maximum size of one revision for a watch through the JSON gateway, measured as protobuf, in
+/// bytes. The gateway holds each whole response in memory.
 pub const MAX_JSON_WATCH_MESSAGE_BYTES: usize = 16 * 1024 * 1024;
 /// A watch stream does not keep history in memory if its client has not read from it for this long.
 pub const WATCH_STALL_TIMEOUT: Duration = Duration::from_millis(100);
@@ -311,7 +313,7 @@ pub const SCRUB_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 
 // The Raft log and its clock
 
-/// Size that each waiting request counts with besides its content, in bytes.
+/// Overhead that each waiting request is charged in addition to its content, in bytes.
 pub const WAITING_REQUEST_BYTES: usize = 2 * 1024;
 /// Maximum size of received frames that wait for the Raft thread, in bytes.
 pub const MAX_INBOX_BYTES: usize = 32 * 1024 * 1024;

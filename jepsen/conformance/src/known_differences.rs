@@ -43,7 +43,7 @@ pub const KNOWN_DIFFERENCES: &[KnownDifference] = &[
         name: LOST_EVENT,
         difference: "on a busy machine, a watch that starts in the past sometimes misses events or \
                      their previous values on etcd, but receives them when it is opened again",
-        reason: "a race in etcd that also appears between two etcds. A difference that remains \
+        reason: "a race in etcd, also seen between two etcd servers. A difference that remains \
                  after four more attempts fails the test",
         matches: |_| false,
     },
@@ -58,7 +58,7 @@ pub const KNOWN_DIFFERENCES: &[KnownDifference] = &[
     },
     KnownDifference {
         name: LARGEST_VALUE,
-        difference: "raft-kv rejects a put as too large if its value has more than 1.5 MiB less 32 \
+        difference: "raft-kv rejects a put as too large if its value exceeds 1,504 \
                      KiB. etcd accepts it unless the whole request is larger than 1.5 MiB",
         reason: "raft-kv limits keys and values separately, so that the largest key and the \
                  largest value fit into one request. Such a put is not sent to etcd",
@@ -87,7 +87,7 @@ pub const KNOWN_DIFFERENCES: &[KnownDifference] = &[
     },
     KnownDifference {
         name: "corrupt-reads",
-        difference: "while the alarm CORRUPT is raised, raft-kv rejects linearizable reads, also \
+        difference: "while the alarm CORRUPT is raised, raft-kv rejects linearizable reads, even \
                      in transactions; etcd serves them",
         reason: "the data of a corrupt cluster is not reliable. Serializable reads are still \
                  served, because they show a single member",
@@ -97,7 +97,7 @@ pub const KNOWN_DIFFERENCES: &[KnownDifference] = &[
         name: "keys-only-lease",
         difference: "for a range with `keys_only`, etcd omits the leases of the keys; raft-kv \
                      returns them",
-        reason: "a bug of etcd 3.7 (#22209)",
+        reason: "a bug in etcd 3.7 (#22209)",
         matches: responses::keys_only_lease,
     },
     KnownDifference {
@@ -128,7 +128,7 @@ pub const KNOWN_DIFFERENCES: &[KnownDifference] = &[
     },
     KnownDifference {
         name: PERMISSION_REVOKED,
-        difference: "a watch ends on raft-kv when the user loses the permission or the password \
+        difference: "raft-kv cancels a watch when the user loses the permission or the password \
                      changes; on etcd it continues",
         reason: "events require read permission for their key",
         matches: |case| streams::matches(case, PERMISSION_REVOKED),

@@ -193,7 +193,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: A member has other keys than the others.
+          summary: A member's data differs from the other members' data.
           description: >-
             `raft-kv status` names the member of the cluster {{ $labels.job }}, and how to replace it.
           runbook: docs/src/operate/repair.md#members-are-compared

@@ -75,7 +75,7 @@ impl FileSet {
             tracing::warn!(
                 %file,
                 ignored,
-                "some certificates in the file are ignored, because they are not those of a CA"
+                "some certificates in the file are ignored, because they are not CA certificates"
             );
         }
         let invalid = tls.invalid_client_cas(now);

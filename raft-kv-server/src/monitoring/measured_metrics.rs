@@ -172,6 +172,6 @@ fn peers(registry: &mut Registry, own: NodeId, peers: &[PeerTraffic]) {
         let labels = [("Local", own.to_string()), ("Remote", peer.member.to_string())];
         (labels, ConstGauge::new(u32::from(peer.connected)))
     });
-    let help = "Whether this member is connected to another one";
+    let help = "Whether this member is connected to the given peer";
     registry.register("etcd_network_active_peers", help, Labeled(active.collect()));
 }

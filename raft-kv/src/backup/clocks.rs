@@ -23,11 +23,11 @@ pub(crate) fn agreed_time(own: RangeInclusive<i64>, member: i64) -> Result<i64, 
     }
     Err(wrong_clock(
         format!(
-            "it shows {}, but that of the member shows {}",
+            "it shows {}, but the member's clock shows {}",
             time_text(after),
             time_text(member)
         ),
-        "correct the one that is wrong",
+        "correct whichever clock is wrong",
     ))
 }
 
@@ -50,9 +50,9 @@ pub(crate) fn check_past(dated: i64, now: i64, next: &str) -> Result<(), Storage
 pub(crate) fn misdated(revision: Revision, stamped: i64, dated: i64) -> Option<String> {
     (stamped.abs_diff(dated) > SKEW.unsigned_abs()).then(|| {
         format!(
-            "the leader has dated revision {revision} at {}, which is impossible, so the archive \
-             has it at {}; correct the leader's clock, and restore the changes from there on only \
-             with --to",
+            "the leader gave revision {revision} the impossible time {}, so the archive records \
+             it at {}; correct the leader's clock. Changes from this revision onward can only be \
+             restored with --to",
             time_text(stamped),
             time_text(dated)
         )

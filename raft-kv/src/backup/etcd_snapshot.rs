@@ -235,6 +235,7 @@ pub(crate) fn v2_warning(member: &Path, end: &WalEnd) -> Option<String> {
         Some(_) => return None,
     };
     Some(format!(
-        "etcd {finding}. raft-kv neither converts nor serves those; move their clients to the v3 API"
+        "etcd {finding}. raft-kv neither converts nor serves v2 data; move its clients to the v3 \
+         API"
     ))
 }

@@ -78,12 +78,12 @@ impl std::fmt::Display for ArchiveEnd {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
             Self::KeyCompromise => {
-                "the archive ends before `ca rotate --stolen`, so it still trusts all \
-                            that was stolen"
+                "the archive ends before `ca rotate --stolen`, so it still trusts everything that \
+                 was stolen"
             }
             Self::AccessRevoked => {
                 "the archive ends before its archiver lost its access, perhaps by `ca rotate \
-                 --stolen`, so it still trusts all that was revoked then"
+                 --stolen`, so it still trusts everything that was revoked then"
             }
         })
     }

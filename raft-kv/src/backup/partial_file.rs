@@ -264,7 +264,7 @@ fn seal(
         sealer.write_all(&block).map_err(fail)?;
     }
     if !whole {
-        let why = "the backup is incomplete; make another one".into();
+        let why = "the backup is incomplete; create a new backup".into();
         return Err(Error::NotDone(NotDone::Unreachable(why)).into());
     }
     let (HashingWriter { mut out, digest }, file_bytes) = sealer.finish().map_err(fail)?;

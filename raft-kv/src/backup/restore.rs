@@ -96,7 +96,7 @@ impl RestorePlan {
     /// Rejects options that exclude each other.
     pub(crate) fn check(&self) -> Result<(), Rejection> {
         if self.new_secrets && self.cluster_token.is_some() {
-            let why = "it may be a stolen one; restore without it, start the member, and run \
+            let why = "it may have been stolen; restore without it, start the member, and run \
                        `raft-kv token rotate cluster`";
             return Err(Rejection::invalid("cluster token", why));
         }
@@ -364,8 +364,9 @@ fn find_node(state: &StateDb, given: &str) -> Result<(NodeId, String), StartErro
     let why = match &NodeId::select(given, &nodes, |node| (node.id, &node.name))[..] {
         [node] => return Ok(describe(node.id, node.role, &node.name)),
         [] => format!(
-            "{given:?} matches no node of the restored state; correct it, or leave it out if the \
-             node was enrolled later or is removed already, because it is then rejected anyway"
+            "{given:?} matches no node of the restored state; correct the name. Omit it if the \
+             node enrolled after the backup or was already removed, because such a node is \
+             rejected anyway"
         ),
         several => {
             let ids: Vec<String> = several.iter().map(|node| node.id.to_string()).collect();
@@ -552,7 +553,7 @@ fn new_cluster(
         Some(sealed) => {
             let bytes = Zeroizing::new(keyring.open(UNLOCK_KEY, sealed)?);
             let key = UnlockKey::from_bytes(&bytes).ok_or_else(|| {
-                Rejection::invalid("unlock key", "that of the backup does not have 32 bytes")
+                Rejection::invalid("unlock key", "the value in the backup is not 32 bytes long")
             })?;
             let key = key.as_bytes().try_into().expect("an unlock key has 32 bytes");
             Some((sealing.version, DataKey { id: sealing.version, key: Zeroizing::new(key) }))

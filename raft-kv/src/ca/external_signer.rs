@@ -16,9 +16,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use raft_kv_net::FairQueue;
-use raft_kv_pki::{
-    Subject, {self as pki},
-};
+use raft_kv_pki::{self as pki, Subject};
 use raft_kv_types::error::Rejection;
 use raft_kv_types::log_limit::LogLimit;
 use raft_kv_types::time::to_seconds;
@@ -187,7 +185,7 @@ impl Signer {
         let started = thread::Builder::new().name("signer".into()).spawn(run);
         started.map_err(|error| refused(format!("it can't be started: {error}")))?;
         let done =
-            (&mut answered).await.map_err(|_| refused("its thread has ended unexpectedly"))?;
+            (&mut answered).await.map_err(|_| refused("its thread has exited unexpectedly"))?;
         drop(guard);
         done
     }

@@ -53,8 +53,8 @@ impl Ca {
             |voters: &[Member]| voters.iter().filter(|it| it.role == MemberRole::Voter).count();
         let majority = staying.len() / 2 + 1;
         if ready.len() < majority || with_data(&ready) < majority.min(with_data(&staying)).max(1) {
-            let why = "too few of the voters that stay respond; start the others, name them with \
-                       --remove, or run `raft-kv recover --stolen` on one that you trust";
+            let why = "too few of the remaining voters respond; start the others, name them with \
+                       --remove, or run `raft-kv recover --stolen` on a member that you trust";
             return Err(Rejection::invalid("members", why).into());
         }
         Ok(ready)

@@ -159,7 +159,7 @@ impl MemberRenewer {
                 tracing::warn!(
                     %error,
                     "the other members do not accept this member's certificate, and it could not \
-                     get another one with its token; retrying"
+                     get a new certificate with its token; retrying"
                 );
                 self.readmissions.failed();
                 self.failure = Some(error);

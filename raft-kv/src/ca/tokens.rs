@@ -84,10 +84,8 @@ fn bad(why: impl Into<String>) -> Error {
 
 /// The error for every unknown secret.
 fn unknown() -> Error {
-    bad(
-        "it is unknown or was replaced; on a member, `raft-kv token create` creates a new one, and \
-         `raft-kv token rotate cluster` a new cluster token",
-    )
+    bad("it is unknown or was replaced; create a new token on a member with `raft-kv token \
+         create`, or with `raft-kv token rotate cluster` for a cluster token")
 }
 
 /// Why a token with a correct secret can't be used.
@@ -155,8 +153,8 @@ impl Ca {
             Some(proof) if key.verify(session, proof) => return Ok(()),
             Some(_) => "it is not the current one of the cluster",
             None => {
-                "autolock is on, so this token is only valid together with it; give it with \
-                 --unlock-key-file or RAFT_KV_UNLOCK_KEY"
+                "autolock is on, so this token is only valid together with the unlock key; give \
+                 it with --unlock-key-file or RAFT_KV_UNLOCK_KEY"
             }
         };
         self.record_failed_proof(from);

@@ -35,7 +35,7 @@ impl BackupContent {
     /// The next block; `None` at the end.
     pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, Error> {
         let lost = Error::NotDone(NotDone::Unreachable(
-            "the connection broke before the backup was complete; make another one".into(),
+            "the connection broke before the backup was complete; create a new backup".into(),
         ));
         let block = match &mut self.source {
             BackupSource::Local(sent) => sent.recv().await.transpose()?,

@@ -289,7 +289,8 @@ impl Drop for Lock {
             match session.release(&key).await {
                 Ok(()) | Err(Error::Rejected(Rejection::LeaseNotFound { .. })) => {}
                 Err(error) => {
-                    tracing::warn!(%error, "a lock can't be released; it ends with its session")
+                    tracing::warn!(%error, "failed to release a lock; it will be released when \
+                                            its session expires")
                 }
             }
             drop(turn);

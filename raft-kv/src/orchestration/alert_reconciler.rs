@@ -189,9 +189,9 @@ impl AlertReconciler {
         if let Some(limit) = self.leader.points_near_limit() {
             let mebibytes = limit >> 20;
             let text = format!(
-                "rollback points keep more than 80 % of their limit of {mebibytes} MiB, at which \
-                 the oldest ones are removed; remove some with `raft-kv rollback point rm`, or \
-                 raise the quota"
+                "rollback points use more than 80 % of their limit of {mebibytes} MiB, and the \
+                 oldest points are removed at the limit; remove some with `raft-kv rollback point \
+                 rm`, or raise the quota"
             );
             active.insert((AlertKind::PointsNearLimit, "cluster".to_owned()), text);
         }
@@ -292,8 +292,8 @@ fn worker_alerts(workers: &[Worker]) -> ActiveAlerts {
     let mut active = combine(AlertKind::NodeDown, down, "nodes", summary);
 
     if is_outage(workers.iter().map(|node| node.state)) {
-        let text = "most workers are unreachable, so the network is suspected and their tasks are \
-                    not replaced; if they are really lost, run `raft-kv worker down \
+        let text = "most workers are unreachable, which suggests a network failure, so their \
+                    tasks are not replaced; if they are really lost, run `raft-kv worker down \
                     --all-unreachable`";
         active.insert((AlertKind::WorkersUnreachable, "workers".into()), text.into());
     }
@@ -355,8 +355,8 @@ fn quota_alert(usage: Usage) -> ActiveAlerts {
         return ActiveAlerts::new();
     };
     let text = format!(
-        "the keys and values have {} of the {quota} bytes that the quota allows; delete keys, or \
-         raise the quota with `raft-kv quota set`",
+        "the keys and values take up {} of the {quota} bytes that the quota allows; delete keys, \
+         or raise the quota with `raft-kv quota set`",
         usage.bytes
     );
     ActiveAlerts::from([((AlertKind::QuotaNearlyReached, "cluster".to_owned()), text)])
@@ -386,8 +386,8 @@ fn expiring_ca(status: &CaStatus) -> Option<((AlertKind, String), String)> {
     let left = status.expires.duration_since(status.now).unwrap_or_default();
     let days = left.as_secs() / (24 * 3600);
     let text = format!(
-        "the cluster's CA certificate expires in {days} days, and all others with it; replace it \
-         with `raft-kv ca rotate`"
+        "the cluster's CA certificate expires in {days} days, and so do all certificates that it \
+         has issued; replace it with `raft-kv ca rotate`"
     );
     (left < CA_NOTICE).then(|| ((AlertKind::CertificateExpires, "ca".to_owned()), text))
 }

@@ -93,10 +93,9 @@ pub(crate) fn log_damage(dir: &DataDir, damage: &StorageFailure) {
 
 /// The error for damage if there is no other member to get the data from.
 pub(crate) fn no_other_member(damage: StorageFailure) -> StartError {
-    let next = "nothing was changed, because this member knows no other member of its cluster; \
-                `raft-kv check --data-dir DIR` lists the damaged files; replace them by copies \
-                and delete the file `damage` in DIR if it exists, or restore a backup into a new \
-                data directory";
+    let next = "nothing was changed, because this member knows no other member to repair itself \
+                from; restore a backup into a new data directory, or replace the files that \
+                `raft-kv check --data-dir DIR` lists and delete the file `damage` in DIR";
     StartError::Storage(StorageFailure { next: next.into(), ..damage })
 }
 

@@ -54,6 +54,6 @@ impl Service {
 
 /// The error for a request that only the handler of a connection can serve.
 pub(super) fn needs_connection() -> Error {
-    let why = "it can't be sent by itself; use the method of the client or node for it";
+    let why = "it can't be sent directly; use the corresponding method of the client or node";
     Rejection::invalid("request", why).into()
 }

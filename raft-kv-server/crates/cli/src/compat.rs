@@ -133,7 +133,7 @@ pub async fn force_new_cluster(
             removed = recovery.others.len(),
             revision = recovery.new_revision,
             "--force-new-cluster has removed all other members; remove the option before you add \
-             new ones"
+             new members"
         );
     }
     Ok(())

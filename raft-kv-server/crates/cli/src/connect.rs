@@ -429,9 +429,9 @@ fn plan_from(
             Ok(ConnectionPlan { endpoints, identity: ClientIdentity::Files { cacert, cert, key } })
         }
         _ => Err(Failure::usage(format!(
-            "missing connection options: {} not given; on a member's machine, use `--data-dir DIR` \
-             alone (none is needed for {DEFAULT_DATA_DIR}); for other machines, `raft-kv cert \
-             issue NAME --out DIR` creates the client files",
+            "missing connection options: {} not given; on a member's machine, use `--data-dir \
+             DIR` (default: {DEFAULT_DATA_DIR}); elsewhere, use the files from `raft-kv cert \
+             issue NAME --out DIR`",
             missing.join(", ")
         ))),
     }

@@ -114,8 +114,7 @@ pub fn reject_in(arguments: impl IntoIterator<Item = OsString>) -> Result<(), Fa
     }
     Err(Failure::usage(format!(
         "the command line contains a join token or a key, which other users of this machine can \
-         see; give a join token with --token-file FILE, where `-` is standard input, or in the \
-         environment variable {}. Replace the one that was exposed",
+         see; replace it, and pass tokens with --token-file FILE or in the environment variable {}",
         JOIN_TOKEN.variable
     )))
 }

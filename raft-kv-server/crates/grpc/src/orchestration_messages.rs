@@ -294,7 +294,7 @@ pub fn to_change(change: raftkv::Change) -> Read<Change> {
     if fence != 0 {
         return Err(Rejection::invalid(
             "fence",
-            "a change in a batch has none; set that of the whole batch",
+            "it cannot be set on a single change in a batch; set it on the whole batch",
         ));
     }
     Ok(match change {

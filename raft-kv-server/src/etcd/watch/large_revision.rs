@@ -118,8 +118,8 @@ impl LargeRevision<'_> {
                 revision = self.revision,
                 limit,
                 omitted,
-                "a watch ends as compacted, because a revision is too large for one message; its \
-                 client must list the keys again, or request fragments"
+                "a watch was cancelled as compacted, because a revision is too large for one \
+                 message; its client must list the keys again, or request fragments"
             );
         }
         Err(NotSent::Compacted(self.revision + 1))

@@ -29,7 +29,7 @@ pub const MAX_UNCOMMITTED_BYTES: u64 = 64 * 1024 * 1024;
 /// Maximum size of the committed entries that are passed to the state machine at once, in bytes.
 pub const MAX_COMMITTED_BYTES: u64 = 4 * 1024 * 1024;
 /// Maximum size of the committed entries that wait for the state machine in memory, in bytes.
-/// Further ones are read from the log later, and the member rejects requests until then.
+/// Further entries are read from the log later, and the member rejects requests until then.
 pub const MAX_APPLY_LAG_BYTES: usize = 16 * 1024 * 1024;
 /// Highest accepted term or index. It is far above what a cluster reaches and far below an
 /// overflow.

@@ -7,8 +7,9 @@ pub use raft_kv_store::limits::*;
 
 // Leases
 
-/// Maximum number of leases. It is lower with less than 1 GiB of memory. One client can have half of
-/// them. Only the members themselves can have more, for example for the sessions of workers.
+/// Maximum number of leases. The limit is lower with less than 1 GiB of memory. A single client can
+/// hold at most half of the leases. Only members can exceed the limit, for example for worker
+/// sessions.
 pub const MAX_LEASES: usize = 500_000;
 
 // Ranges and watches
@@ -63,9 +64,9 @@ pub const MAX_ENTRY_BATCH_REQUESTS: usize = 256;
 pub const MAX_ENTRY_LOADED_VALUES: usize = 16;
 /// Maximum number of local requests that wait for a response on one node.
 pub const MAX_WAITING_REQUESTS: usize = 32 * 1024;
-/// Maximum size of the local requests that wait for a response on one node, in bytes. Each counts
-/// with its size and `WAITING_REQUEST_BYTES`. One caller can use half of it; its further requests
-/// wait for room.
+/// Maximum size of the local requests that wait for a response on one node, in bytes. Each request
+/// is charged its size plus `WAITING_REQUEST_BYTES`. A single caller can use half of this budget,
+/// after which its requests wait.
 pub const MAX_WAITING_BYTES: usize = 64 * 1024 * 1024;
 /// Duration of one tick of Raft's clock.
 pub const TICK: Duration = Duration::from_millis(50);

@@ -77,8 +77,8 @@ pub fn choose_directory<'a>(found: &[(&'a str, &EtcdDirectory)]) -> Result<&'a s
             && other.revision <= newest.revision;
         if !is_behind && (other.revision, &other.digest) != (newest.revision, &newest.digest) {
             return Err(format!(
-                "the data of {chosen} at revision {} differs from that of {addr} at revision {}; a \
-                 restore needs the same file on every member",
+                "the data of {chosen} at revision {} differs from the data of {addr} at revision \
+                 {}; a restore needs the same file on every member",
                 newest.revision, other.revision
             ));
         }
@@ -98,9 +98,9 @@ pub fn choose_directory<'a>(found: &[(&'a str, &EtcdDirectory)]) -> Result<&'a s
             "etcd was not stopped cleanly"
         };
         return Err(format!(
-            "{cause}, so acknowledged writes may be in no database. Start etcd on all members, and \
-             stop it with SIGTERM while no client writes. With etcd 3.4, put any key just before \
-             you stop it"
+            "{cause}, so acknowledged writes may be missing from every database. Start etcd on \
+             all members, and stop it with SIGTERM while no client writes. With etcd 3.4, put any \
+             key just before you stop it"
         ));
     }
     Ok(chosen)
@@ -167,7 +167,7 @@ mod tests {
     fn directories_must_have_the_same_origin() {
         check(&[restored("x"), restored("x"), restored("x")], Ok("a"));
         check(&[restored("x")], Ok("a"));
-        check(&[restored("x"), restored("x"), restored("y")], Err("differs from that of c"));
+        check(&[restored("x"), restored("x"), restored("y")], Err("differs from the data of c"));
         check(&[restored("x"), restored("x"), stopped(9, 9)], Err("only one of them was restored"));
         check(
             &[stopped(7, 7), EtcdDirectory { digest: "y".into(), ..stopped(7, 7) }],

@@ -159,8 +159,8 @@ pub fn parse(text: &str) -> Result<NodeConfig, String> {
         .map_err(|_| format!("its file `node` has no number for `format`; {DAMAGED}"))?;
     if format != FORMAT {
         return Err(format!(
-            "it has format {format} of a newer version, this version supports format {FORMAT}; \
-             start it with the newer version"
+            "it has format {format} of a newer version, but this version supports format \
+             {FORMAT}; start it with the newer version"
         ));
     }
     let bad = |name: &str| format!("its file `node` has a `{name}` that can't be read; {DAMAGED}");

@@ -175,7 +175,7 @@ impl LiveTrust {
             }
             Denial::UnknownNode if is_manager => format!(
                 "member {me} does not know this node ({node}), and is probably out of date; if \
-                 this lasts, {advice}"
+                 this persists, {advice}"
             ),
             Denial::UnknownNode => {
                 "the cluster does not know this node; it must join first".to_owned()
@@ -185,8 +185,8 @@ impl LiveTrust {
                  a newer certificate, or {me} is out of date; in that case, {advice}"
             ),
             Denial::UnknownKey | Denial::ReplacedKey => {
-                "this node has a newer certificate, or the cluster did not issue this one; use the \
-                 newest one, or get another with `raft-kv cert issue` or a token"
+                "this node has a newer certificate, or the cluster did not issue this one; use \
+                 the newest certificate, or get a new one with `raft-kv cert issue` or a token"
                     .to_owned()
             }
         };

@@ -45,8 +45,8 @@ const PAUSE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The error for an address that stays silent. UDP gives no reason.
 pub(crate) fn no_response() -> Error {
     unreachable(
-        "there is no response; if the member runs, allow UDP to this port in both directions, with \
-         an MTU of at least 1280",
+        "there is no response; if the member is running, allow UDP to this port in both \
+         directions, with an MTU of at least 1280",
     )
 }
 

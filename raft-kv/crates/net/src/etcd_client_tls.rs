@@ -60,8 +60,10 @@ pub(crate) fn unusable_leaf(leaf: &[u8]) -> Option<&'static str> {
              makes it version 3: `openssl x509 -req … -extfile <(echo basicConstraints=CA:FALSE)`",
         );
     }
-    cert.is_ca()
-        .then_some("is that of a CA; issue one with the extension basicConstraints=CA:FALSE")
+    cert.is_ca().then_some(
+        "is a CA certificate; issue a certificate with the extension \
+                    basicConstraints=CA:FALSE",
+    )
 }
 
 /// Version 1 has no extension that marks a CA, so only a self-signed certificate counts as one.

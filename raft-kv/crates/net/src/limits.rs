@@ -6,9 +6,10 @@ pub use raft_kv_pki::limits::*;
 
 // Requests in progress
 
-/// Maximum size of the requests in progress on each of a node's two ports, in bytes: the part of
-/// their bodies that has arrived, and at least [`OPEN_REQUEST_BYTES`] for each. One caller can use
-/// half of it. On the client port, watches and other open streams have as much again.
+/// Maximum size of the requests in progress on each of a node's two ports, in bytes. Each request
+/// is charged the part of its body that has arrived, but at least [`OPEN_REQUEST_BYTES`]. A single
+/// caller can use half of this budget. On the client port, watches and other open streams have a
+/// separate budget of the same size.
 pub const MAX_OPEN_REQUEST_BYTES: usize = 512 * 1024 * 1024;
 /// Memory that each request in progress needs besides a large body, in bytes.
 pub const OPEN_REQUEST_BYTES: usize = 8 * 1024;

@@ -232,9 +232,8 @@ pub(crate) fn alert_rejection(alert: u64) -> Option<Rejection> {
 
     let why = match u8::try_from(alert).ok()?.into() {
         CertificateExpired => {
-            "it has expired, or a clock is wrong; get a new one with a token: `raft-kv enroll`, \
-             for a member `raft-kv start --token-file FILE`; or use `raft-kv cert issue NAME --out \
-             DIR --data-dir D` on a machine that runs a member"
+            "it has expired, or a clock is wrong; get a new certificate with `raft-kv enroll` or \
+             `raft-kv cert issue` (on a member: `raft-kv start --token-file FILE`)"
         }
         UnknownCA | DecryptError => {
             return Some(bad_certificate(format!(

@@ -52,7 +52,11 @@ impl Claim {
         rules::check_name("task ID", &self.id)?;
         rules::check_name("service", &self.service)?;
         if self.spec_digest.len() != DIGEST_LEN {
-            return Err(Rejection::invalid("claim", "its digest is none of SHA-256"));
+            return Err(Rejection::invalid(
+                "claim",
+                "the spec digest must be a SHA-256 hash (64 \
+                                                    hexadecimal digits)",
+            ));
         }
         if !(TaskState::Assigned..TaskState::Remove).contains(&self.state) {
             return Err(Rejection::invalid("claim", "a node can't report its state"));

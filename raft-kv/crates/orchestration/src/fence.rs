@@ -177,7 +177,7 @@ async fn check_workers_are_back<S: KeyValueStore>(
     if old.kvs.is_empty() {
         return Ok(());
     }
-    let why = "the cluster was restored, and waits until its workers have named their tasks";
+    let why = "the cluster was restored, and is waiting for its workers to report their tasks";
     Err(Error::NotDone(NotDone::Unreachable(why.into())))
 }
 

@@ -255,8 +255,8 @@ pub(crate) fn check_entries(
         || values.iter().any(|value| value.len() > MAX_ORCHESTRATION_NAME_BYTES)
     {
         let why = format!(
-            "its indexed fields can have {MAX_INDEX_ENTRIES} values of \
-             {MAX_ORCHESTRATION_NAME_BYTES} bytes; use fewer or shorter ones"
+            "its indexed fields can contain at most {MAX_INDEX_ENTRIES} values of up to \
+             {MAX_ORCHESTRATION_NAME_BYTES} bytes each; use fewer or shorter values"
         );
         return Err(Rejection::invalid(format!("{} {}", object.key.kind, object.name), why));
     }

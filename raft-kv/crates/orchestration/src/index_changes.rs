@@ -129,7 +129,10 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
                         defined.push(new);
                         continue;
                     }
-                    None => format!("a kind can have {MAX_INDEXES}; remove one"),
+                    None => format!(
+                        "a kind can have at most {MAX_INDEXES} indexes; remove an \
+                                     index first"
+                    ),
                 };
                 return Err(Rejection::invalid(format!("index {} of {kind}", new.name), why));
             }

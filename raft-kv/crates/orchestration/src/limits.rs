@@ -50,14 +50,15 @@ pub const ORCHESTRATION_NESTED_OPS: usize = MAX_TXN_OPS - MAX_BATCH_COMPARES;
 pub const MAX_BATCH_WRITES: usize = MAX_BATCH_COMPARES * ORCHESTRATION_NESTED_OPS;
 /// Maximum number of independent changes that share a transaction.
 pub const MAX_CHANGES_PER_TXN: usize = 128;
-/// Maximum number of such transactions, or of those with reports, that are in progress at once.
+/// Maximum number of batch transactions, or of transactions with status reports, that are in
+/// progress at the same time.
 pub const MAX_PIPELINED_TXNS: usize = 6;
 /// Maximum number of keys of tasks and state that one transaction reads.
 pub const MAX_ORCHESTRATION_READ_KEYS: usize = 64;
 /// Maximum number of keys in one step of a listing.
 pub const MAX_KEYS_PER_LIST_STEP: usize = 1000;
-/// A page of a listing, a step of a watch and an update for a worker end with the item that reaches
-/// this size, in bytes.
+/// Target size of a page of a listing, a watch message and an update for a worker, in bytes. The
+/// item that reaches this size is the last one included.
 pub const MAX_PAGE_BYTES: usize = 1024 * 1024;
 /// Minimum interval between two transactions with which a member writes the reports of its workers.
 pub const MIN_REPORT_INTERVAL: Duration = Duration::from_millis(5);
@@ -79,9 +80,10 @@ pub const MAX_ORCHESTRATION_ATTEMPTS: usize = 32;
 pub const MAX_CONFLICT_PAUSE: Duration = Duration::from_millis(200);
 /// How long a transaction with an unknown outcome is sent again to learn the outcome.
 pub const UNKNOWN_OUTCOME_TIMEOUT: Duration = Duration::from_secs(30);
-/// Pause before a controller repeats a key that has failed. It doubles with each further failure.
+/// Initial backoff before a controller retries a key that has failed. It doubles with each further
+/// failure.
 pub const FIRST_RECONCILE_PAUSE: Duration = Duration::from_millis(100);
-/// Longest pause before a controller repeats a key that has failed.
+/// Maximum backoff before a controller retries a key that has failed.
 pub const MAX_RECONCILE_PAUSE: Duration = Duration::from_secs(30);
 /// Default for the time that a controller can spend on one key before the leadership moves.
 pub const DEFAULT_STALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -100,21 +102,22 @@ pub const MAX_NODE_TASK_SCAN: usize = 4096;
 pub const DEFAULT_HEARTBEAT: Duration = Duration::from_secs(5);
 /// Number of missed heartbeats after which a worker is unreachable.
 pub const MISSED_HEARTBEATS: u32 = 3;
-/// Number of heartbeat intervals after which the workers of a lost member are unreachable, unless
-/// they have reached another one.
+/// Number of heartbeat intervals after which the workers of a lost member become unreachable,
+/// unless they have reconnected to another member.
 pub const MEMBER_LEASE_HEARTBEATS: u32 = 2 * MISSED_HEARTBEATS;
 /// With more workers than this, the heartbeat interval and the time to down double, and again with
 /// twice as many.
 pub const MAX_SMALL_FLEET_WORKERS: u64 = 1000;
 /// Maximum factor by which they grow.
 pub const MAX_HEARTBEAT_SLOWDOWN: u32 = 4;
-/// Default and shortest time from unreachable to down, in heartbeat intervals. Workers that are cut
-/// off together become unreachable within this time, also those of a member that is lost with them.
+/// Default and minimum time before an unreachable worker is considered down, in heartbeat
+/// intervals. Workers that are cut off together all become unreachable within this time, even if
+/// their member is lost with them.
 pub const MIN_DOWN_AFTER_HEARTBEATS: u32 = 5;
 /// A worker takes its session for lost this many heartbeat intervals before it can be down.
 pub const LOST_NOTICE_HEARTBEATS: u32 = 2;
-/// While at least this many workers, and over half of those that are not down, are unreachable,
-/// none becomes down.
+/// Minimum number of unreachable workers that indicates a network outage. They must also make up
+/// more than half of the workers that are not down. During an outage, no worker is declared down.
 pub const MIN_OUTAGE_WORKERS: usize = 3;
 /// Random variation of the heartbeat interval, in percent.
 pub const HEARTBEAT_JITTER_PERCENT: u32 = 10;

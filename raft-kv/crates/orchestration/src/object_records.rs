@@ -170,7 +170,7 @@ pub async fn create<S: KeyValueStore>(
     if object.unreadable.take().is_some() && object.spec.is_empty() {
         return Err(Rejection::invalid(
             "spec",
-            "it is that of a secret that was not readable; give one",
+            "it was taken from a secret that could not be read; supply the content of the secret",
         )
         .into());
     }

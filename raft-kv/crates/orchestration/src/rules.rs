@@ -140,7 +140,7 @@ pub fn task_rule(id: &str, why: impl Into<String>) -> Rejection {
 /// Checks whether a manager may change the desired state from `before` to `after`.
 pub fn desired(id: &str, before: TaskState, after: TaskState) -> Result<(), Rejection> {
     if matches!(after, TaskState::Failed | TaskState::Rejected | TaskState::Orphaned) {
-        return Err(task_rule(id, "this can't be a desired state; choose another one"));
+        return Err(task_rule(id, "this can't be a desired state; choose a different state"));
     }
     if after < before {
         let why = format!(

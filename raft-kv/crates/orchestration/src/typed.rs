@@ -78,8 +78,10 @@ impl<K: Kind> Typed<K> {
         let spec = serde_json::from_slice(&spec).map_err(|error| {
             // The message of the parser can quote the input.
             let why = if key.is_secret() { "it is a secret".into() } else { error.to_string() };
-            let why =
-                format!("its spec is no JSON of the manager's type ({why}); write a valid one");
+            let why = format!(
+                "its spec is not valid JSON for the manager's type ({why}); write a valid \
+                         spec"
+            );
             Rejection::invalid(format!("{} {name}", K::NAME), why)
         })?;
         Ok(Self { id: key.id, name, spec, status, version, updated })

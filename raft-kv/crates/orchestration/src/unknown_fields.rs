@@ -47,8 +47,8 @@ pub(crate) fn encode<K: Serialize + DeserializeOwned>(
     match ignored.first() {
         None if is_read && loses_only_zeros => Ok(plain.into()),
         field => Err(format!(
-            "this manager does not know the stored {}, and can't keep it; use a newer manager, or \
-             `raft-kv state update`",
+            "this manager does not know the stored {}, and can't preserve it; use a newer \
+             manager, or `raft-kv state update`",
             field.map_or("form".into(), |field| format!("field {field}"))
         )),
     }

@@ -11,10 +11,8 @@ use crate::crypto::{Credentials, certificate_validity};
 use crate::tls::direct_root_of;
 
 /// Advice for an expired certificate.
-pub const RENEWAL_ADVICE: &str = "get a new one with `raft-kv enroll` and a token, or with \
-                                  `raft-kv cert issue NAME --out DIR --data-dir D` on the machine \
-                                  of a member; `raft-kv cert renew --watch` then renews it \
-                                  automatically";
+pub const RENEWAL_ADVICE: &str = "get a new certificate with `raft-kv enroll` or `raft-kv cert \
+                                  issue`, and keep it current with `raft-kv cert renew --watch`";
 
 /// The status of a certificate that is renewed automatically.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]

@@ -19,11 +19,12 @@ pub const MAX_TXN_RANGES: usize = 3 * MAX_TXN_OPS;
 ///
 /// All members evaluate the conditions, so changing this value changes the meaning of the log.
 pub const MAX_TXN_READ_KEYS: u64 = 10_000;
-/// Size of the part of a value that counts as one more key that is read, in bytes.
+/// Amount of value data that is charged as one additional key in the limits on reads, in bytes.
 pub const VALUE_READ_BYTES: usize = 4 * 1024;
-/// Maximum amount that a transaction, an undo, or a delete that returns previous values may delete
-/// or replace, in bytes: keys, values and [`DELETE_KEY_BYTES`] for each key, or [`KEY_WEIGHT`] times
-/// a long key. It is all in memory at once. Other deletes have no limit.
+/// Maximum amount of data that a transaction, an undo, or a delete that returns previous values may
+/// delete or replace, in bytes. This includes the keys, the values, and an overhead per key of
+/// [`DELETE_KEY_BYTES`], or [`KEY_WEIGHT`] times the length of a long key. All of this data is held
+/// in memory at once. Other deletes have no limit.
 pub const MAX_DELETE_BYTES: usize = 32 * 1024 * 1024;
 /// Memory that deleting a key needs besides the key and its value, in bytes: records in four tables
 /// and an event.
@@ -31,8 +32,8 @@ pub const DELETE_KEY_BYTES: usize = 2048;
 /// Number of times that the bytes of a key count toward the size of a batch. A key is in records of
 /// several tables and in their indexes, and a value is stored once.
 pub const KEY_WEIGHT: usize = 8;
-/// Amount by which each key that a transaction has deleted reduces what its later ranges may
-/// delete, in bytes. They skip these keys one by one.
+/// Amount that a range in a transaction is charged for each key that the same transaction has
+/// already deleted, in bytes. The range has to skip these keys one by one.
 pub const SKIPPED_KEY_BYTES: usize = 32;
 /// Number of earlier deleted keys that cost a command as much as one key that it reads. The store
 /// keeps deleted keys for a while, and a search of their range skips them one by one.
@@ -40,12 +41,13 @@ pub const SKIPPED_KEYS_PER_READ: u64 = 16;
 /// Maximum number of earlier deleted keys that one transaction may skip, or any request of a user
 /// that is not an administrator.
 pub const MAX_TXN_SKIPPED_KEYS: u64 = MAX_TXN_READ_KEYS * SKIPPED_KEYS_PER_READ;
-/// Maximum number of earlier deleted keys that any other delete, or the end of a lease, may skip.
+/// Maximum number of previously deleted keys that any other delete, or the expiry or revocation of
+/// a lease, may skip.
 pub const MAX_DELETE_SKIPPED_KEYS: u64 = 5_000_000;
-/// Maximum number of keys that one rollback of a client may change, unless it is an administrator.
-/// With authentication, this also limits its deletes, transactions and undos, and the changes since
-/// the revision of its new rollback point. Every [`VALUE_READ_BYTES`] of a value count as another
-/// key.
+/// Maximum number of keys that a client without administrator rights may change in one rollback.
+/// With authentication enabled, the limit also applies to the client's deletes, transactions and
+/// undos, and to the changes since the revision of a rollback point that it creates. Every
+/// [`VALUE_READ_BYTES`] of a value count as another key.
 pub const MAX_CLIENT_CHANGED_KEYS: u64 = 10_000;
 /// Maximum number of fences.
 pub const MAX_FENCES: usize = 1_000;
@@ -61,7 +63,7 @@ pub const MAX_RETRY_RESPONSE_BYTES: usize = 2 * 1024 * 1024;
 
 /// Longest time to live of a lease, in seconds; the same as in etcd.
 pub const MAX_LEASE_TTL: i64 = 9_000_000_000;
-/// Shortest time to live of a lease, in seconds. Shorter ones are raised to it.
+/// Shortest time to live of a lease, in seconds. A shorter TTL is raised to this value.
 pub const MIN_LEASE_TTL: i64 = 2;
 /// Maximum size to which a user that is not an administrator can grow a lease, in bytes: keys,
 /// values and [`LEASE_KEY_BYTES`] for each key, or [`KEY_WEIGHT`] times a long key. All writes wait
@@ -113,15 +115,15 @@ pub const MAX_PURGE_NAMES: usize = 1024;
 /// How long a new data key waits for members that have not stored it and are not needed for a
 /// quorum, in seconds.
 pub const DATA_KEY_STORE_TIMEOUT: u64 = 5;
-/// After how many seconds another data key replaces a new one that no quorum has stored.
+/// Time after which a new data key is replaced if no quorum has stored it, in seconds.
 pub const DATA_KEY_LOST_TIMEOUT: u64 = 15;
 /// Maximum length of the last error of a node, in bytes.
 pub const MAX_NODE_ERROR_BYTES: usize = 512;
 /// Maximum number of former clusters, in a chain of restores, whose client and worker certificates
 /// are still accepted.
 pub const MAX_PREDECESSORS: usize = 16;
-/// Maximum number of roots that are trusted at the same time: the active one and those introduced
-/// to replace it.
+/// Maximum number of roots that are trusted at the same time: the active root, and the roots that
+/// were introduced to replace it.
 pub const MAX_TRUSTED_ROOTS: usize = 4;
 /// Maximum number of remembered keys of revoked roots.
 pub const MAX_REVOKED_KEYS: usize = 64;
@@ -169,8 +171,9 @@ pub const MAX_CLIENT_POINTS: usize = 256;
 pub const MAX_UNDO_POINTS: usize = 16;
 /// Number of rollback points created by rollbacks that are kept for all authors together.
 pub const MAX_ALL_UNDO_POINTS: usize = 64;
-/// Rollback points together may keep old versions of this many times the size of the quota, or of
-/// the largest state that one of them may have. Beyond that, the oldest points are removed.
+/// Limit on the old versions that all rollback points together may keep, as a multiple of the quota
+/// or of the largest state that any point may hold. Beyond this limit, the oldest points are
+/// removed.
 pub const POINT_BYTES_FACTOR: u64 = 2;
 /// They may always keep this many bytes.
 pub const MIN_POINT_BYTES: u64 = 64 * 1024 * 1024;
@@ -224,10 +227,11 @@ pub const MAX_JOURNAL_BYTES: usize = 16 * 1024 * 1024;
 
 // The Raft log and its clock
 
-/// Number of records after which a member writes what it has applied to the store, although more
-/// entries wait. Large deletes that follow one another are therefore not in memory together.
+/// Number of applied records after which a member writes its batch to the store, even if more
+/// entries are waiting. Consecutive large deletes are therefore not held in memory together.
 pub const APPLY_BATCH_RECORDS: usize = 20_000;
-/// The same for the size of the keys and values that it has written or replaced, in bytes.
+/// Size of the written or replaced keys and values after which a member writes its batch to the
+/// store, in bytes.
 pub const APPLY_BATCH_BYTES: usize = 8 * 1024 * 1024;
 
 const _: () = {

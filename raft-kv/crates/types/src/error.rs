@@ -78,7 +78,7 @@ impl Error {
             }),
             Self::Unknown(why) => Self::Unknown(why),
             Self::Stopped(_) => {
-                Self::Stopped("the node has stopped; connect to another one".into())
+                Self::Stopped("the node has stopped; connect to another member".into())
             }
         }
     }
@@ -98,7 +98,7 @@ pub enum NotDone {
     #[error("too many requests; try again later")]
     Busy,
     /// The node is shutting down.
-    #[error("this node is shutting down; connect to another one")]
+    #[error("this node is shutting down; connect to another member")]
     ShuttingDown,
     /// The deadline passed before the request was proposed.
     #[error("the request timed out before it was proposed; try again")]
@@ -118,7 +118,7 @@ pub enum NotDone {
     /// The client already has its share of something that is limited, such as watches. The share is
     /// smaller if many clients use the same.
     #[error(
-        "this client has used up its share of the {what}; end some of them, or try again later"
+        "this client has used up its share of the {what}; close some of them, or try again later"
     )]
     LimitReached {
         /// What is limited, for example `backups in progress`.
@@ -437,9 +437,9 @@ pub enum Rejection {
     WorkerExcluded,
     /// The backup key is older than a key compromise.
     #[error(
-        "invalid backup key: it is from before `ca rotate --stolen` or a restore without the old \
-         secrets, or from a machine with a wrong clock, so an attacker may have it; create another \
-         one with `raft-kv backup key FILE`, and start a new archive or a full backup with that"
+        "invalid backup key: it dates from before `ca rotate --stolen` or a restore with new \
+         secrets (or a clock is wrong), so an attacker may have it; run `raft-kv backup key \
+         FILE`, and start a new archive or a full backup"
     )]
     BackupKeyOutdated,
     /// The role of the caller's certificate does not allow this request.
@@ -476,8 +476,8 @@ pub enum Rejection {
     },
     /// The response would exceed the maximum size of a response.
     #[error(
-        "the response would have more than {max} bytes; read the keys in pages, or without sorting \
-         and filters in a request of their own"
+        "the response would exceed {max} bytes; read the keys in pages, or without sorting and \
+         filters in a request of their own"
     )]
     ResponseTooLarge {
         /// Largest allowed response, in bytes.
@@ -553,8 +553,8 @@ pub enum Rejection {
     /// recovery.
     #[error(
         "this term has not acquired the fence since the cluster was created, restored or \
-         recovered; each new leader must do that (`Fence::acquire`, or `fence/acquire` in JSON), \
-         with a term above all that were ever used (this cluster knows of {held})"
+         recovered; call `Fence::acquire` (JSON: `fence/acquire`) with a term above every earlier \
+         term (highest known: {held})"
     )]
     FenceClosed {
         /// Newest known term; 0 if there is none.
@@ -581,8 +581,8 @@ pub enum Rejection {
     TooManySessions,
     /// The cluster has the maximum number of fences.
     #[error(
-        "the cluster already has {max} fences, which is the limit; use the name of an existing \
-         one, and keep a name when the leader changes"
+        "the cluster already has {max} fences, which is the limit; reuse an existing fence, and \
+         keep the same name across leader changes"
     )]
     TooManyFences {
         /// The limit.
@@ -590,8 +590,8 @@ pub enum Rejection {
     },
     /// The write would exceed the storage quota.
     #[error(
-        "the write would exceed the quota of {quota} bytes; the live keys and values already have \
-         {live} bytes. Delete keys, or raise the quota with `raft-kv quota set`"
+        "the write would exceed the quota of {quota} bytes; the live keys and values already take \
+         up {live} bytes. Delete keys, or raise the quota with `raft-kv quota set`"
     )]
     QuotaExceeded {
         /// Size of all live keys and values before the write, in bytes.
@@ -612,8 +612,8 @@ pub enum Rejection {
     },
     /// Keys have changed since the revision to undo.
     #[error(
-        "the undo would overwrite later changes of {keys} of its keys, such as that of \"{key}\" \
-         in revision {changed}; undo those first, or allow it to overwrite them"
+        "the undo would overwrite later changes to {keys} of its keys, for example to \"{key}\" \
+         in revision {changed}; undo the later changes first, or force the undo"
     )]
     UndoConflict {
         /// The first of these keys, escaped.
@@ -707,8 +707,8 @@ fn alarmed(kind: AlarmKind) -> String {
              `etcdctl alarm disarm`"
         ),
         AlarmKind::DiskLow => "the disk of a member is nearly full, so writes that need space are \
-            rejected; free some space there (the log of that member names its data directory), or \
-            delete keys and compact. The alarm ends automatically"
+                               rejected; free some space on that member, or delete keys and \
+                               compact. The alarm clears automatically"
             .into(),
     }
 }
@@ -752,10 +752,9 @@ impl Rejection {
             }
             Self::CertificateRejected { .. } | Self::HandshakeFailed { .. } => {
                 Self::CertificateRejected {
-                    why:
-                        "it is no longer trusted, or none could be issued; try again later, and if \
-                      that does not help, let this node join again"
-                            .into(),
+                    why: "it is no longer trusted, or no new certificate could be issued; try \
+                         again later, and if that does not help, let this node join again"
+                        .into(),
                 }
             }
             Self::TooManyOps { .. }
@@ -870,8 +869,8 @@ pub enum AuthRejection {
     /// The request could change tasks and state, and authentication is disabled.
     #[error(
         "this request also covers the keys with the prefix \"_rk/\", which are reserved for tasks \
-         and state: choose a prefix without them, or send it as an administrator (`--data-dir` of \
-         a member, or a certificate that was issued with `--admin`)"
+         and state; choose a narrower range, or send it as an administrator (`--data-dir`, or an \
+         `--admin` certificate)"
     )]
     ReservedKeys,
     /// The request changes tasks or state, and authentication is disabled.
@@ -978,9 +977,9 @@ impl StorageFailure {
 }
 
 /// What to do about damaged data.
-const DAMAGED: &str = "the data of this member is damaged: restart it, and it gets its data from \
-                       the other members; if they reject it, remove it from the cluster (`raft-kv \
-                       member rm`), empty its data directory and let it join again";
+const DAMAGED: &str = "the data of this member is damaged; restart it to fetch the data from the \
+                       other members. If they reject it, run `raft-kv member rm`, empty its data \
+                       directory and let it join again";
 
 #[cfg(test)]
 mod tests {

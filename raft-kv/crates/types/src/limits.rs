@@ -10,8 +10,8 @@ pub const MAX_KEY_BYTES: usize = 32 * 1024;
 pub const MAX_VALUE_BYTES: usize = 1024 * 1024 + 512 * 1024 - MAX_KEY_BYTES;
 /// Maximum size of an encoded request, in bytes.
 pub const MAX_REQUEST_BYTES: usize = 1024 * 1024 + 512 * 1024;
-/// Maximum number of operations in each of a transaction's three lists for a client, unless
-/// `raft-kv etcd` has `--max-txn-ops`.
+/// Maximum number of operations in each of the three lists of a client's transaction, unless
+/// `raft-kv etcd` is started with `--max-txn-ops`.
 pub const MAX_TXN_OPS: usize = 128;
 /// Maximum number of operations in each list of a transaction in the member's own process, and the
 /// highest `--max-txn-ops`.
@@ -21,9 +21,9 @@ pub const MAX_STORE_TXN_OPS: usize = 32 * 1024;
 
 /// Size above which the etcd API sends a range while it reads it, in bytes; less with less memory.
 pub const MAX_RANGE_BYTES: usize = 64 * 1024 * 1024;
-/// Maximum size of a response that can't be sent while it is read, in bytes: a sorted or filtered
-/// range, a transaction, previous values, or the keys of a lease. Each key counts with
-/// [`RESPONSE_KEY_BYTES`] more.
+/// Maximum size of a response that cannot be streamed, in bytes. This applies to sorted or filtered
+/// ranges, transactions, previous values, and the keys of a lease. Each key is charged an
+/// additional [`RESPONSE_KEY_BYTES`].
 pub const MAX_RESPONSE_BYTES: usize = 16 * 1024 * 1024;
 /// Memory that a key in a response needs besides the key and its value, in bytes.
 pub const RESPONSE_KEY_BYTES: usize = 128;

@@ -62,14 +62,14 @@ impl std::fmt::Display for StaleDirectory {
             Self::Promised { term, index: 0 } => {
                 write!(
                     f,
-                    "other members have its vote in term {term}, which the directory does not \
-                     contain"
+                    "other members have recorded its vote in term {term}, which the directory \
+                     does not contain"
                 )
             }
             Self::Promised { term, index } => write!(
                 f,
-                "other members have its acknowledgement of entry {index} in term {term}, which the \
-                directory does not contain"
+                "other members have recorded its acknowledgement of entry {index} in term {term}, \
+                 which the directory does not contain"
             ),
         }
     }

@@ -65,59 +65,63 @@ macro_rules! secrets {
 secrets! {
     RootKey {
         name: "root key",
-        gives: "pose as a member towards clients",
+        gives: "impersonate a member to clients",
         holders: "members, or an external signer",
         place: "the state, encrypted with the data key",
-        replacement: Automatic("a new root; nothing that the old one has signed is accepted"),
+        replacement: Automatic("the root is replaced, and its signatures are no longer accepted"),
     }
     DataKey {
         name: "data key",
         gives: "decrypt the secrets in a copy of the log, the state or a backup",
         holders: "members",
         place: "the file `keyring`, and encrypted backups",
-        replacement: Automatic("a new key, which is never in the log"),
+        replacement: Automatic("a new key is distributed without being written to the log"),
     }
     MemberKey {
         name: "member key",
         gives: "decrypt the file `keyring` of one member",
         holders: "that member",
         place: "the same file; with autolock, encrypted with the unlock key",
-        replacement: Automatic("the member is removed, and its file gets no new keys"),
+        replacement: Automatic("the member is removed, so its keyring receives no new keys"),
     }
     NodeKey {
         name: "certificate key",
-        gives: "all that its node may do",
+        gives: "do anything that the node is allowed to do",
         holders: "its node",
         place: "the file `key.pem`; with autolock, a member has it only in `keyring`",
-        replacement: Automatic("named nodes and administrators are removed; the others get new keys"),
+        replacement: Automatic(
+            "nodes named with `--remove` are removed, as are administrators not named with \
+             `--keep`; all other nodes get new keys"
+        ),
     }
     ClusterToken {
         name: "cluster token",
-        gives: "add members and administrators; with autolock, only together with the unlock key",
+        gives: "add members and administrators (with autolock, this also requires the unlock key)",
         holders: "members and operators",
         place: "the members' token files, and the state, encrypted with the data key",
         replacement: Automatic("it is deleted"),
     }
     JoinToken {
         name: "join token",
-        gives: "add nodes of its role; with autolock, members only together with the unlock key",
+        gives: "add nodes with the token's role (with autolock, adding a member also requires \
+                the unlock key)",
         holders: "members, and machines that join",
         place: "the state, encrypted with the data key",
         replacement: Automatic("all are deleted"),
     }
     LoginKey {
         name: "login key",
-        gives: "sign the token of any user, also of root",
+        gives: "forge a login token for any user, including root",
         holders: "members",
         place: "the state, encrypted with the data key",
-        replacement: Automatic("it is deleted at once, and a new one comes with the data key"),
+        replacement: Automatic("it is deleted immediately, and replaced along with the data key"),
     }
     UnlockKey {
         name: "unlock key",
         gives: "decrypt the disks of all members",
         holders: "operators, and running members",
         place: "outside the cluster, and the state, encrypted with the data key",
-        replacement: Automatic("a new key, which the command prints"),
+        replacement: Automatic("a new key is generated and printed"),
     }
     ObjectKey {
         name: "object key",
@@ -128,9 +132,10 @@ secrets! {
     }
     Password {
         name: "password",
-        gives: "log in as its user; the hash lets an attacker guess it",
+        gives: "log in as the user, or use the hash to guess the password offline",
         holders: "its user; members have the hash",
-        place: "the state, encrypted with the data key; unencrypted in the snapshots of `raft-kv \
+        place: "only the hash is stored: encrypted in the state, but unencrypted in the \
+                snapshots of `raft-kv \
                 etcd` and in exports",
         replacement: ByOwner("set new ones with `raft-kv passwd USER`"),
     }
@@ -148,15 +153,15 @@ secrets! {
                 `etcd-key`",
         holders: "the members and archivers that are configured with it",
         place: "their settings and environment",
-        replacement: ByOwner("replace those that were on a stolen machine"),
+        replacement: ByOwner("replace any that were stored on a compromised machine"),
     }
     StoredSecret {
         name: "secret in a value or an object",
-        gives: "whatever it is for",
+        gives: "access whatever the secret protects",
         holders: "members and clients that may read it; for an object of the kind `secret`, only \
-                  managers and its workers",
+                  managers and the workers whose tasks refer to it",
         place: "the log, the state and backups; only objects of the kind `secret` are encrypted",
-        replacement: ByOwner("replace them at their source, also objects of the kind `secret`"),
+        replacement: ByOwner("replace them at their source, including `secret` objects"),
     }
 }
 
@@ -173,12 +178,16 @@ impl Role {
     pub fn attacker_can(self) -> &'static str {
         match self {
             Self::Manager => {
-                "everything: all of them are fully trusted, and hold all data and secrets"
+                "do anything, because every member is fully trusted and holds all data and \
+                 secrets"
             }
-            Self::Client => "what the certificate was issued for; as an administrator, everything",
+            Self::Client => {
+                "use the client's permissions, which are unlimited for an \
+                             administrator"
+            }
             Self::Worker => {
-                "read its own tasks and the objects that they refer to, and report false statuses \
-                 of them"
+                "read the worker's tasks and the objects that they refer to, and report a false \
+                 status for these tasks"
             }
         }
     }

@@ -49,9 +49,9 @@ listed! {
     StateClass {
         /// Keys without a lease, outside `_rk/`.
         UserData = "data",
-        /// What people want: the objects of an orchestrator, with the entries of their indexes.
+        /// The desired state: an orchestrator's objects and their index entries.
         Desired = "desired",
-        /// What has happened: tasks, the status of tasks and objects, workers, and alerts.
+        /// The observed state: tasks, the status of tasks and objects, workers, and alerts.
         Observed = "observed",
         /// Leases and their keys, such as locks, elections and the sessions of workers.
         Leased = "leased",
@@ -90,12 +90,12 @@ listed! {
         /// Over the network, a range must contain all keys below `_rk/` or none. Leases themselves
         /// stay.
         DeleteRange = "delete of a range",
-        /// What rollback points still need is kept.
+        /// Versions that a rollback point needs are kept.
         Compaction = "compaction",
         /// Lack of space never stops fences, alerts, workers, their sessions, or changes of
         /// existing tasks.
         Quota = "quota",
-        /// It shows changes of keys. Other changes make no revision.
+        /// Only changes to keys are shown; nothing else creates a revision.
         History = "history and diff",
         /// As for the history.
         Watch = "watch",
@@ -129,9 +129,9 @@ listed! {
         Copied = "copied",
         /// It is rebuilt from a full backup and the changes of keys.
         Replayed = "replayed",
-        /// It stays, but no fence of the past is valid.
+        /// It is kept, but all earlier fences become invalid.
         Closed = "closed",
-        /// That of the new cluster takes its place.
+        /// It is replaced by the new cluster's own state.
         Replaced = "replaced",
         /// The operation does not see it.
         Omitted = "–",

@@ -316,7 +316,7 @@ impl Catalog {
                 return refused(format!(
                     "it has a gap after revision {} and continues with revision {}, because the \
                      changes were compacted before they were archived, or files were removed; \
-                     choose one of these two",
+                     choose one of these two revisions",
                     end.to.revision, next.to.revision
                 ));
             }

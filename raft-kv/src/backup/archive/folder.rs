@@ -206,8 +206,8 @@ impl ArchiveFolder {
     /// # Errors
     /// The archive has later times.
     pub(crate) fn set_clock(&mut self, now: i64) -> Result<(), StartError> {
-        let next =
-            "correct the clocks; if they were wrong when those were written, start a new archive";
+        let next = "correct the clocks; if they were wrong when the earlier files were written, start a \
+             new archive";
         // After an error, only the times of the files with changes remain.
         check_past(self.dated, now, next).inspect_err(|_| self.dated = 0)?;
         self.clock_start = now;

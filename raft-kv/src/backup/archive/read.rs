@@ -236,7 +236,7 @@ fn verified(
     key: Option<&BackupKey>,
 ) -> Result<ArchiveSummary, StartError> {
     let Some(first) = catalog.fulls.first().copied() else {
-        let why = "it contains no full backup, and incremental ones alone can't be restored";
+        let why = "it contains no full backup, and incremental backups alone can't be restored";
         return Err(refused(folder, why));
     };
 

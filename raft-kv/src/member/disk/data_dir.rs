@@ -457,8 +457,8 @@ pub(crate) fn read_config_from(dir: &Path) -> Result<NodeConfig, String> {
     parse(&text.map_err(|error| {
         match error.kind() {
         std::io::ErrorKind::NotFound if dir.join(CREATING_FILE).exists() => {
-            "its member has no data yet: it waits for other members, or was interrupted; its log \
-             says more"
+            "its member has no data yet: it waits for other members, or was interrupted; see its \
+             log for details"
                 .to_owned()
         }
         std::io::ErrorKind::NotFound => "it holds no member".to_owned(),

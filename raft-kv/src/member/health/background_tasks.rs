@@ -243,7 +243,7 @@ impl BackgroundTasks {
             task.await;
             // Some tasks end just before the member does.
             if timeout(TASK_FAILURE_TIMEOUT, registry.member_ended()).await.is_err() {
-                let why = "it has ended; look for the reason in the log, and restart the member";
+                let why = "it has exited; look for the reason in the log, and restart the member";
                 health.lock().fail(why, TASK_FAILURE_TIMEOUT);
                 registry.member_ended().await;
             }

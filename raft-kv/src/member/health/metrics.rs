@@ -5,7 +5,7 @@ use std::time::SystemTime;
 use raft_kv_engine::pending_requests::ProposalCounts;
 use raft_kv_net::PeerTraffic;
 use raft_kv_orchestration::ControllerStatus;
-use raft_kv_pki::{self as pki};
+use raft_kv_pki as pki;
 use raft_kv_rocks::state::StateDurations;
 use raft_kv_store::read;
 use raft_kv_types::error::Error;

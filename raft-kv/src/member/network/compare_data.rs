@@ -101,7 +101,7 @@ fn describe(name: &str, revision: Revision, has_majority: bool) -> String {
         "No majority agrees, so compare it with a backup. If it is wrong, stop it"
     };
     format!(
-        "member {name} has other keys than other members at revision {revision}. {which}, run \
-         {repair}"
+        "member {name} has data that differs from the other members' data at revision {revision}. \
+         {which}, run {repair}"
     )
 }

@@ -176,7 +176,7 @@ impl PeerTransport for MemberTransport {
             if process_has_exited(&addr).await
                 && let Some(member) = member.upgrade()
             {
-                tracing::info!(leader = %id, "the leader's process has ended");
+                tracing::info!(leader = %id, "the leader's process has exited");
                 member.runtime.process_exited(id);
             }
         });
@@ -326,9 +326,9 @@ fn obsolete() -> BulkError {
 
 /// The error that a removed member gets.
 pub(crate) fn removed_message() -> String {
-    "this member was removed from the cluster by `raft-kv member rm`, after a key compromise, or \
-     by a recovery that started a new epoch without it; to join again, move or empty its data \
-     directory and use a join token or `etcdctl member add`"
+    "this member was removed from the cluster (by `raft-kv member rm`, `ca rotate --stolen` or a \
+     recovery into a new epoch); to join again, move or empty its data directory and use a join \
+     token or `etcdctl member add`"
         .into()
 }
 

@@ -199,8 +199,8 @@ fn listed_bytes(command: &Command, keys: u64) -> usize {
 }
 
 pub(crate) fn too_many_skipped() -> Rejection {
-    let why = "too many keys were deleted from them recently, which every member would have to \
-               skip; use fewer or smaller ranges, or try again in a minute";
+    let why = "too many keys in these ranges were deleted recently, and every member would have \
+               to skip them; use fewer or smaller ranges, or try again in a minute";
     Rejection::invalid("ranges", why)
 }
 

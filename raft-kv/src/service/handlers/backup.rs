@@ -155,7 +155,7 @@ fn send(copy: &StateCopy, blocks: &mpsc::Sender<Result<Bytes, Error>>) -> bool {
     let mut out = BlockWriter { block: BytesMut::with_capacity(BLOCK), size: BLOCK, emit };
     let Err(error) = copy.write(&mut out).and_then(|()| out.flush()) else { return true };
 
-    let why = format!("failed to read the backup: {error}; request another one");
+    let why = format!("failed to read the backup: {error}; request a new backup");
     // If the reader was dropped, this fails and is ignored.
     let _ = blocks.blocking_send(Err(Error::NotDone(NotDone::Unreachable(why))));
     false

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use raft_kv_formats::messages::ServiceResult;
-use raft_kv_pki::{self as pki};
+use raft_kv_pki as pki;
 use raft_kv_types::error::Error;
 use raft_kv_types::time::from_seconds;
 use raft_kv_types::{CaRequest, CaResponse, CaRotation, CaStatus};

@@ -6,7 +6,7 @@ use std::time::SystemTime;
 use raft_kv_consensus::raft::{FollowerProgress, RaftStatus};
 use raft_kv_formats::info::{Follower, Info, ScrubStatus};
 use raft_kv_formats::messages::{Response, ServiceResult};
-use raft_kv_pki::{self as pki};
+use raft_kv_pki as pki;
 use raft_kv_store::read;
 use raft_kv_types::{AlarmKind, CatchUpProblem, Member, NodeId};
 

@@ -224,7 +224,8 @@ async fn remove_replaced(service: &Service, old: &MemberRecord) -> Result<bool, 
         return Ok(false);
     }
 
-    tracing::info!(id = %old.id, name = old.name, "a new member replaces one that does not respond");
+    tracing::info!(id = %old.id, name = old.name, "a new member is replacing an unresponsive \
+                                                   member");
     let removal = ConfChange::Remove(old.id);
     let timeout = service.member.runtime.request_timeout();
     match service.member.change_membership(removal, timeout).await {

@@ -66,8 +66,8 @@ pub(crate) async fn place_of_peer(
     }
     ca.member.barrier(ca.member.runtime.request_timeout()).await?;
     if ca.member.read(read::sealing)?.stolen > 0 {
-        let why = "since a key compromise, it needs a token; create one with `raft-kv token create \
-                   manager`, and set RAFT_KV_TOKEN";
+        let why = "after a key compromise, it needs a token; create one with `raft-kv token \
+                   create manager`, and set RAFT_KV_TOKEN";
         return Err(Rejection::invalid("new member", why).into());
     }
     announce_first_members(ca, peers).await?;

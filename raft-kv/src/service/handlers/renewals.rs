@@ -9,7 +9,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use raft_kv_formats::messages::ServiceResult;
 use raft_kv_net::{ClientCertificate, RequestStream};
-use raft_kv_pki::{self as pki};
+use raft_kv_pki as pki;
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{CaResponse, NodeId, RootDigest};
 use tokio::sync::watch;

@@ -62,7 +62,7 @@ async fn report_options(member: &MemberContext, retention: Retention) -> Result<
              show and change them with `raft-kv quota history`"
         );
     } else if now != before.retention {
-        tracing::info!("the options of this member have set the cluster's limits on its history");
+        tracing::info!("the cluster's history retention was set from this member's options");
     }
     Ok(())
 }

@@ -130,7 +130,8 @@ async fn convert_copy(
     let snapshot = blocking(move || EtcdSnapshot::open(&path, None)).await?;
 
     // It fails if the folder exists, so nothing else is ever removed.
-    fs::create_dir(scratch).map_err(failed(scratch, "making a folder for a trial conversion"))?;
+    fs::create_dir(scratch)
+        .map_err(failed(scratch, "creating a directory for a trial conversion"))?;
     let config = Config { data_dir: scratch.into(), ..config };
     let converted = continue_from_etcd(&config, snapshot, 1).await;
     remove_folder(scratch)?;

@@ -289,9 +289,9 @@ impl Conversion {
 
     fn describe_wait(&self, missing: &[String]) -> String {
         format!(
-            "all members of etcd to run raft-kv, to compare their data. Start one that has lost \
-             its data with an empty directory and all members in {0}. If one no longer exists, \
-             remove it in etcd and from {0} ({1})",
+            "all members of etcd to run raft-kv, so that their data can be compared. If a member \
+             has lost its data, start it with an empty directory and all members in {0}. If a \
+             member no longer exists, remove it from etcd and from {0} ({1})",
             self.config.tuning.list_option,
             missing.join("; ")
         )
@@ -306,10 +306,10 @@ impl Conversion {
 
     fn other_cluster(&self, addr: &str) -> StartError {
         let why = format!(
-            "it contains the data of etcd, but {addr} already belongs to a cluster of raft-kv. \
-             Nothing was changed. If that one is empty or outdated, stop it, move its data away, \
-             and start all members with the list of all. Only if it has your data, move this \
-             directory away to join it"
+            "it contains the data of etcd, but {addr} already belongs to a raft-kv cluster. \
+             Nothing was changed.\nIf that cluster is empty or outdated, stop it, move its data \
+             away, and start every member with the full member list.\nIf it holds your current \
+             data, move this directory away to join it"
         );
         StartError::data_dir(&self.config.data_dir, why)
     }

@@ -64,9 +64,9 @@ impl EtcdFolders {
         let is_decided = !path.join(ETCD).is_dir();
         if !is_decided && (holds_member(path) || path.join(KEPT).exists()) {
             return rejected(&format!(
-                "it contains the data of etcd in `{ETCD}`, but raft-kv has used it, too, and \
-                 either may be newer. To keep the data of raft-kv, move `{ETCD}` away. To convert \
-                 that of etcd, move everything else away"
+                "it contains the data of etcd in `{ETCD}` as well as raft-kv's data, and either \
+                 may be newer. To keep raft-kv's data, move `{ETCD}` away. To convert etcd's \
+                 data, move everything else away"
             ));
         }
         let database = path.join(if is_decided { KEPT } else { ETCD }).join(DATABASE);

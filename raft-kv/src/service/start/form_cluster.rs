@@ -69,8 +69,8 @@ pub(crate) async fn find_own_endpoint(
         match own_endpoint(listen, endpoints).await {
             Err(Error::NotDone(why)) if wait => log.write(|| {
                 format!(
-                    "the addresses in --join, to know which is its own ({why}); or set \
-                         --advertise-addr"
+                    "the addresses in --join, to determine which address is its own ({why}); or \
+                     set --advertise-addr"
                 )
             }),
             Err(Error::NotDone(_)) => return Ok(None),
@@ -323,7 +323,7 @@ fn member_or_obstacle(found: Result<FoundServer, Error>) -> Result<MemberConnect
         }
         Ok(FoundServer::Converting(_)) => "it converts the data of etcd".into(),
         Ok(FoundServer::Waiting { same_endpoints: false }) => {
-            "it was started with another list of addresses".into()
+            "it was started with a different list of addresses".into()
         }
         Err(Error::NotDone(why)) => why.to_string(),
         Err(error) => error.to_string(),
@@ -334,9 +334,9 @@ fn member_or_obstacle(found: Result<FoundServer, Error>) -> Result<MemberConnect
 fn warn_if_alone(formation: &Formation) {
     if formation.endpoints.len() == 1 {
         tracing::warn!(
-            "creating a new cluster, because {0} lists no other member and none has called. If \
-             this member belongs to an existing cluster, stop it now, empty its data directory, \
-             and add the other members to {0}",
+            "creating a new cluster, because {0} lists no other member and no member has \
+             contacted this one. If this member belongs to an existing cluster, stop it now, \
+             empty its data directory, and add the other members to {0}",
             formation.list_option
         );
     }
@@ -352,9 +352,9 @@ fn describe_wait<'a>(
     let reason = |(position, (server, obstacle)): (usize, (&String, &Option<Obstacle>))| {
         let why = match obstacle.as_ref()? {
             Obstacle::NoData if own.is_some() && missing.contains(&position) => format!(
-                "it has no data, but can't reach this member at {addr}, still looks for an \
-                 existing cluster, only joins existing clusters, or {list_option} lacks its own \
-                 address"
+                "it has no data, but it either can't reach this member at {addr}, is still \
+                 looking for an existing cluster, is only allowed to join existing clusters, or \
+                 is missing from its own {list_option}"
             ),
             Obstacle::NoData => "it has no data yet".to_owned(),
             Obstacle::OtherToken(rejection) => rejection.to_string(),
@@ -415,7 +415,7 @@ mod tests {
         check(
             Some(0),
             &[1, 2],
-            &["b:1: it has no data, but can't reach", "c:1: there is no response"],
+            &["b:1: it has no data, but it either can't reach", "c:1: there is no response"],
         );
         check(Some(0), &[2], &["b:1: it has no data yet; c:1: there"]);
         check(Some(1), &[0, 2], &["which the first ordinary voter", "b:1: it has no data yet"]);

@@ -218,8 +218,8 @@ impl FormingMembers {
         if let Some(omitted) = OTHER_LIST.admit() {
             tracing::warn!(
                 %from, omitted, own = self.formation.endpoints.join(","),
-                "a new member has another list of addresses in {}, so no cluster is created; give \
-                 all members the same list in the same order", self.formation.list_option
+                "a new member has a different list of addresses in {}, so no cluster is created; \
+                 give all members the same list in the same order", self.formation.list_option
             );
         }
     }

@@ -162,10 +162,10 @@ impl Gate {
             {
                 let why = |advice: &str| {
                     format!(
-                        "this member has begun a cluster, but {addr} belongs to another one. \
-                         Restore on one member only: {advice}. If {addr} is a member of the old \
-                         cluster or of an empty one, stop it, empty its directory, and give it the \
-                         complete list of members"
+                        "this member has bootstrapped a cluster, but {addr} belongs to a \
+                         different cluster. Restore on one member only: {advice}. If {addr} is a \
+                         member of the old cluster or of an empty cluster, stop it, empty its \
+                         directory, and give it the complete list of members"
                     )
                 };
                 let join = "check that the other cluster has your data, and move the data \
@@ -199,9 +199,9 @@ fn old_token(node: &NodeConfig, list_option: &str) -> Rejection {
         "it belongs to the old cluster"
     };
     let why = format!(
-        "this member was restored, and does not take it, because {what}. Start the member without \
-         {list_option}, run `raft-kv token rotate cluster --out FILE`, and give that file to all \
-         members"
+        "this member was restored, and does not accept it, because {what}. Start the member \
+         without {list_option}, run `raft-kv token rotate cluster --out FILE`, and give that file \
+         to all members"
     );
     Rejection::invalid("token", why)
 }
@@ -257,9 +257,9 @@ async fn watch_callers(
 
 fn called_by(addr: &str) -> String {
     format!(
-        "this member has begun a second cluster: {addr} belongs to another one, which has a member \
-         at this address. To return to that cluster, remove this member there and add it again. \
-         Then start it with an empty data directory and the list of all members"
+        "this member has bootstrapped a second cluster: {addr} belongs to a cluster that already \
+         has a member at this address. Remove and re-add this member there, then start it with an \
+         empty data directory and the full member list"
     )
 }
 
@@ -270,8 +270,8 @@ fn voters_of_restored_cluster(others: usize, list_option: &str) -> usize {
     }
     tracing::info!(
         "the restored cluster waits for a majority of the members in {list_option}; start them \
-         with empty data directories, or start this member without that option, before any has \
-         joined, to let it serve alone"
+         with empty data directories. To serve alone instead, restart this member without that \
+         option before any of them joins"
     );
     others.div_ceil(2) + 1
 }

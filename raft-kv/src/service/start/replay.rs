@@ -40,8 +40,8 @@ async fn replay(runtime: &NodeRuntime) -> Result<(), Error> {
     // A quorum may have responded, and only the entries take long.
     if !apply_committed(runtime, log_end).await? {
         tracing::warn!(
-            "starting without a quorum; until there is one, serializable reads and watches may \
-             lack the last writes"
+            "starting without a quorum; until a quorum is available, serializable reads and \
+             watches may miss the latest writes"
         );
     }
     Ok(())

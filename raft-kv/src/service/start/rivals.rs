@@ -86,9 +86,9 @@ impl Rivals {
             tracing::warn!(
                 addr,
                 omitted,
-                "ignoring a server that is no member of this cluster, and has neither its cluster \
-                 token nor a peer certificate; if it belongs to an earlier cluster of these \
-                 members, stop one of the two clusters"
+                "ignoring a server that is not a member of this cluster and has neither its \
+                 cluster token nor a peer certificate; if it belongs to an earlier cluster of \
+                 these members, stop one of the two clusters"
             );
         }
         None

@@ -21,7 +21,7 @@ pub enum AutolockCommand {
     Off(ConnectArgs),
     /// Show whether autolock is on
     Status(ConnectArgs),
-    /// Unlock a member on this machine that waits for its unlock key
+    /// Unlock a member on this machine that is waiting for its unlock key
     Unlock(UnlockArgs),
     /// Print the unlock key
     ShowKey(UnlockKeyArgs),
@@ -31,7 +31,7 @@ pub enum AutolockCommand {
 
 #[derive(Args, Debug)]
 pub struct UnlockArgs {
-    /// Data directory of the member that waits for the unlock key
+    /// Data directory of the member that is waiting for the unlock key
     #[arg(long, value_name = "DIR", default_value = DEFAULT_DATA_DIR)]
     #[arg(env = DATA_DIR_VARIABLE, hide_env_values = true)]
     pub data_dir: PathBuf,

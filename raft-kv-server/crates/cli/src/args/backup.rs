@@ -21,14 +21,16 @@ pub struct BackupArgs {
 pub enum BackupCommand {
     /// Create a backup of the running cluster
     Create(BackupCreateArgs),
-    /// Archive the cluster continuously, as full backups and the changes since, until interrupted
+    /// Continuously archive the cluster as full backups and the changes between them, until
+    /// interrupted
     Archive(BackupArchiveArgs),
     /// Verify a backup or an archive offline, and show what it contains
     Verify(BackupVerifyArgs),
-    /// Write the data directory of a new cluster from a backup, an archive or a snapshot of etcd,
-    /// offline; the first start supplies the name, the addresses and the cluster token
+    /// Create the data directory of a new cluster from a backup, an archive or an etcd snapshot.
+    /// This works offline; you supply the member's name, addresses and cluster token when you first
+    /// start it
     Restore(Box<BackupRestoreArgs>),
-    /// Convert a backup to a snapshot of etcd, offline, for `etcdutl snapshot restore`
+    /// Convert a backup to an etcd snapshot for `etcdutl snapshot restore`; this works offline
     Export(BackupExportArgs),
     /// Create an encryption key for backups
     Key {
@@ -47,7 +49,8 @@ pub struct BackupCreateArgs {
     /// secrets, so that a restored cluster keeps its root
     #[arg(long, value_name = "FILE")]
     pub key_file: Option<PathBuf>,
-    /// Without a key: accept that secret objects and passwords can't be restored
+    /// Create the backup without an encryption key, even though secret objects and passwords cannot
+    /// be restored from it
     #[arg(long)]
     pub allow_loss: bool,
     /// Overwrite an existing file
@@ -68,7 +71,8 @@ pub struct BackupArchiveArgs {
     /// [env: RAFT_KV_BACKUP_KEY, the key itself]
     #[arg(long, value_name = "FILE")]
     pub key_file: Option<PathBuf>,
-    /// Without a key: accept that secret objects and passwords can't be restored
+    /// Archive without an encryption key, even though secret objects and passwords cannot be
+    /// restored from the archive
     #[arg(long)]
     pub allow_loss: bool,
     /// File to write metrics about the archive to, for the Prometheus node exporter
@@ -81,14 +85,13 @@ pub struct BackupArchiveArgs {
 /// When an archive closes its files, makes full backups, and removes old ones.
 #[derive(Args, Debug)]
 pub struct ArchiveScheduleArgs {
-    /// Maximum time from a change until its file is closed
+    /// Maximum delay before a change is written to a complete file in the archive
     #[arg(long, value_name = "TIME", value_parser = parse_period, default_value = "10s")]
     pub every: Duration,
-    /// Size of changes at which a file is closed, at most 1GiB; the changes are held in memory
-    /// until then
+    /// Write a file as soon as this many bytes of changes have accumulated in memory; at most 1GiB
     #[arg(long, value_name = "SIZE", value_parser = parse_file_size, default_value = "16MiB")]
     pub every_bytes: u64,
-    /// Interval between full backups; none is made if nothing has changed
+    /// Interval between full backups; a backup is skipped if nothing has changed
     #[arg(long, value_name = "TIME", value_parser = parse_period, default_value = "24h")]
     pub full_every: Duration,
     /// Age after which backups are removed, together with the changes that follow them [default:
@@ -121,35 +124,37 @@ pub struct BackupRestoreArgs {
     /// RAFT_KV_BACKUP_KEY, the key itself]
     #[arg(long, value_name = "FILE")]
     pub key_file: Option<PathBuf>,
-    /// Moment to restore from an archive: a revision of the old cluster, a time such
-    /// as 2026-11-22T10:00Z, or 10m for ten minutes ago; must not be after its end
+    /// Point in time to restore from an archive: a revision of the old cluster, a time such as
+    /// 2026-11-22T10:00Z, or 10m for ten minutes ago. It must not be later than the end of the
+    /// archive
     #[arg(long, value_name = "MOMENT", value_parser = super::parse_moment)]
     pub to: Option<raft_kv::history::Moment>,
-    /// With --to: make valid again what was revoked later, such as a replaced root or a
-    /// deleted user [default: keep these revocations, or fail if one can't be kept]
+    /// With --to: also undo revocations that were made after that point in time, for example the
+    /// replacement of a root or the deletion of a user [default: keep these revocations, and fail
+    /// if that is not possible]
     #[arg(long)]
     pub undo_revocations: bool,
-    /// Restore the data without the secrets in the backup, because an attacker may know them: the
-    /// root is new, and no old certificate, token or password is valid
+    /// Restore the data but replace the cluster's secrets, in case an attacker knows them. The
+    /// cluster gets a new root, and all old certificates, tokens and passwords become invalid
     #[arg(long)]
     pub new_secrets: bool,
-    /// Restore although secret objects can't be decrypted, because the backup was made without a
-    /// key
+    /// Restore a backup that was made without a key, even though its secret objects cannot be
+    /// decrypted
     #[arg(long)]
     pub allow_loss: bool,
     /// Number to add to the revision; must be larger than the number of writes since the backup
-    /// [default: take a higher one from the clock]
+    /// [default: derive a higher revision from the clock]
     #[arg(long, value_name = "N")]
     pub raise_revision: Option<Revision>,
-    /// File with a cluster token, if the member starts without one; `-` is
-    /// standard input [env: RAFT_KV_TOKEN, the token itself]
+    /// File with a cluster token, or `-` for standard input. Use this if the member will be started
+    /// without a token [env: RAFT_KV_TOKEN, the token itself]
     #[arg(long, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
-    /// Name or ID of a node of the backup that is to be removed; can be repeated
+    /// Name or ID of a node to remove from the restored cluster; can be repeated
     #[arg(long, value_name = "NODE")]
     pub without: Vec<String>,
-    /// File with the certificate chain of a custom CA (PEM), as for `raft-kv start`, with
-    /// --new-secrets or if the backup has no secrets [default: generate a root]
+    /// File with the certificate chain of a custom CA (PEM), as for `raft-kv start`. It applies
+    /// with --new-secrets, or if the backup contains no secrets [default: generate a root]
     #[arg(long, value_name = "FILE")]
     pub ca_cert: Option<PathBuf>,
     /// File with the private key of the signing certificate (PEM, PKCS #8); not needed with

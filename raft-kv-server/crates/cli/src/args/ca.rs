@@ -17,8 +17,8 @@ pub struct CaArgs {
 
 #[derive(Subcommand, Debug)]
 pub enum CaCommand {
-    /// Replace the cluster's root certificate without downtime, and wait until the rotation has
-    /// ended
+    /// Replace the cluster's root certificate without downtime, and wait for the rotation to
+    /// complete
     Rotate(Box<RotateArgs>),
     /// Show the trusted roots, the progress of a rotation, and every node with a certificate
     Status {
@@ -28,7 +28,7 @@ pub enum CaCommand {
     },
     /// Abort a rotation and return to the active root
     Abort {
-        /// Return immediately instead of waiting for the end
+        /// Return immediately instead of waiting for completion
         #[arg(long)]
         detach: bool,
     },
@@ -42,16 +42,17 @@ pub struct RotateArgs {
     /// root]
     #[arg(long, value_name = "FILE", requires = "new_key")]
     pub ca_cert: Option<PathBuf>,
-    /// File with a certificate of the new root's key, signed by the active root (PEM), if an
-    /// external signer keeps that key
+    /// File with a cross-signed certificate (PEM), in which the active root certifies the new
+    /// root's key. It is needed if an external signer holds that key
     #[arg(long, value_name = "FILE", requires = "ca_cert", group = "new_key")]
     pub cross_cert: Option<PathBuf>,
     /// File with the private key of the first certificate in --ca-cert (PEM, PKCS #8)
     #[arg(long, value_name = "FILE", requires = "ca_cert", group = "new_key")]
     pub ca_key: Option<PathBuf>,
-    /// Time to wait for nodes that have no new certificate yet. They can use their old certificates
-    /// until these expire. With --stolen, only connected nodes are awaited, and late ones are
-    /// excluded [default: 30s, and 1s more for every 20 nodes]
+    /// How long to wait for nodes to renew their certificates. Nodes that miss the deadline can use
+    /// their old certificates until they expire. With --stolen, the rotation waits only for
+    /// connected nodes, and excludes every node that misses the deadline [default: 30s, and 1s more
+    /// for every 20 nodes]
     #[arg(long, value_name = "TIME", value_parser = parse_period)]
     pub deadline: Option<Duration>,
     #[command(flatten)]
@@ -60,8 +61,9 @@ pub struct RotateArgs {
     /// instead of printing it
     #[arg(long, value_name = "FILE", requires = "stolen")]
     pub out: Option<PathBuf>,
-    /// Start even with --stolen, or if some nodes do not renew their certificates by themselves;
-    /// without this option, the command then shows what it would do and changes nothing
+    /// Confirm the rotation. This is required with --stolen, and if some nodes do not renew their
+    /// certificates automatically. In these cases, the command otherwise only shows what it would
+    /// do
     #[arg(long)]
     pub yes: bool,
     /// Return as soon as the rotation has started
@@ -71,8 +73,8 @@ pub struct RotateArgs {
 
 #[derive(Args, Debug)]
 pub struct CompromiseArgs {
-    /// Take the cluster back after a disk, a token or a key was stolen: remove the attacker's nodes
-    /// and all administrators that are not kept, and replace every secret
+    /// Recover from the theft of a disk, a token or a key. This removes the attacker's nodes and
+    /// every administrator that is not named with --keep, and replaces every secret
     #[arg(long)]
     pub stolen: bool,
     /// With --stolen: remove the nodes and users that were added since this time: 2h for the last
@@ -86,7 +88,7 @@ pub struct CompromiseArgs {
     /// With --stolen: name or ID of an administrator or a new node that you trust; can be repeated
     #[arg(long, value_name = "NODE", requires = "stolen")]
     pub keep: Vec<String>,
-    /// With --stolen: a user that you trust although it is new, changed or has the role root; can
+    /// With --stolen: a user to keep even though it is new, was changed or has the role root; can
     /// be repeated
     #[arg(long, value_name = "USER", requires = "stolen")]
     pub keep_user: Vec<String>,

@@ -27,15 +27,16 @@ pub enum CertCommand {
         #[arg(long, value_name = "DIR")]
         out: PathBuf,
     },
-    /// Renew a client's certificate, replacing its three files at once
+    /// Renew the certificate of a client or a worker, and replace its three files atomically. For a
+    /// worker, --endpoints lists the members' client addresses (port 2379)
     Renew {
         /// Keep renewing until interrupted: before the certificate expires, and whenever the
         /// cluster's root is replaced
         #[arg(long)]
         watch: bool,
-        /// File with a join token of the certificate's role, or `-` for standard input. It readmits
-        /// the client, with the same ID, if its certificate is no longer trusted [env:
-        /// RAFT_KV_TOKEN, the token itself]
+        /// File with a join token for the certificate's role, or `-` for standard input. If the
+        /// certificate is no longer trusted, the token is used to get a new certificate with the
+        /// same node ID [env: RAFT_KV_TOKEN, the token itself]
         #[arg(long, value_name = "FILE")]
         token_file: Option<PathBuf>,
     },

@@ -52,10 +52,10 @@ const KNOWN_ELSEWHERE: [(&[&str], &str); 27] = [
     (&["set"], "`raft-kv put` writes a key"),
     (&["kv"], "`raft-kv get`, `put`, `del` and `watch` need no `kv`"),
     (&["compaction"], "`raft-kv compact` does the same"),
-    (&["defrag"], "there is nothing to defragment: space is released by itself"),
+    (&["defrag"], "there is nothing to defragment: space is released automatically"),
     (
         &["alarm"],
-        "`raft-kv status` names disks that are nearly full; `etcdctl alarm` works as well",
+        "`raft-kv status` lists disks that are nearly full; `etcdctl alarm` works as well",
     ),
     (
         &["user", "role", "auth"],

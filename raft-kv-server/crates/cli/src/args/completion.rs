@@ -7,13 +7,13 @@ use clap_complete::Shell;
 
 #[derive(Args, Debug)]
 pub struct CompletionArgs {
-    /// The shell
+    /// Shell to generate the script for
     pub shell: Shell,
 }
 
 #[derive(Args, Debug)]
 pub struct ManArgs {
-    /// Existing directory for the pages
+    /// Existing directory to write the man pages to
     #[arg(long, value_name = "DIR")]
     pub out: PathBuf,
 }

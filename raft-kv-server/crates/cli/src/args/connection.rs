@@ -37,8 +37,8 @@ pub struct ConnectArgs {
     /// RAFT_KV_DATA_DIR] [default: /var/lib/raft-kv, if it exists]
     #[arg(long, global = true, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
-    /// Time to wait for a member, a leader and the response together [default: 2s for a leader, or
-    /// 7s to write, and 8s for the response]
+    /// Total timeout for connecting, waiting for a leader and receiving the response [default: wait
+    /// 2s for a leader (7s for a write), and 8s for the response]
     #[arg(long, global = true, value_name = "TIME", value_parser = parse_duration)]
     pub timeout: Option<Duration>,
 }

@@ -6,10 +6,10 @@ use super::ConnectArgs;
 
 #[derive(Args, Debug)]
 pub struct ConsoleArgs {
-    /// Port on 127.0.0.1 [default: a free one]
+    /// Port to listen on at 127.0.0.1 [default: any free port]
     #[arg(long, default_value_t = 0, hide_default_value = true)]
     pub port: u16,
-    /// Allow no changes, for example on a wall display
+    /// Disable all changes, for example for a wall display
     #[arg(long)]
     pub read_only: bool,
     /// Only print the address, without opening a browser

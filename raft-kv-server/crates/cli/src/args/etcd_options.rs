@@ -51,7 +51,10 @@ pub const OPTIONS: &[(&[&str], Treatment)] = &[
     (&["advertise-client-urls", "initial-advertise-peer-urls"], Setting("the first URL counts")),
     (
         &["listen-peer-urls"],
-        Setting("one address, over UDP and always encrypted; of several, the advertised one"),
+        Setting(
+            "peers use one address, over UDP and always encrypted; if several are listed, the \
+                 advertised address is used",
+        ),
     ),
     (&["auto-tls"], Setting("the certificate is from the cluster's own CA")),
     (
@@ -197,8 +200,8 @@ pub const OPTIONS: &[(&[&str], Treatment)] = &[
         &["client-crl-file", "client-cert-allowed-cn", "client-cert-allowed-hostname"],
         Rejected(
             &[],
-            "permissions of users limit what clients can do: enable authentication. Clients \
-             without a user can do nothing then",
+            "enable authentication and use permissions to limit what clients can do; clients \
+             without a user are then rejected",
         ),
     ),
     (&["cors"], Rejected(&["*"], "pages of other origins can't use the API; remove the option")),
@@ -270,9 +273,9 @@ pub fn help() -> String {
         text.push_str(&format!("\n{}\n{}", wrap(&names, "  "), wrap(&why, "          ")));
     }
     let introduction = wrap(
-        "Environment variables such as ETCD_DATA_DIR, and --config-file, work as with etcd. \
-         Settings of raft-kv without a counterpart in etcd are in the environment, such as \
-         RAFT_KV_TOKEN.",
+        "Environment variables such as ETCD_DATA_DIR, and --config-file, work as they do in etcd. \
+         To change a raft-kv setting that etcd does not have, use its environment variable, for \
+         example RAFT_KV_TOKEN.",
         "",
     );
     let groups = groups.map(|(heading, text)| format!("{heading}{text}"));

@@ -4,11 +4,11 @@ use clap::Command;
 
 const GROUPS: [(&str, &[&str]); 7] = [
     ("keys", &["put", "get", "del", "watch", "txn", "lease"]),
-    ("the history", &["history", "diff", "undo", "rollback", "compact"]),
+    ("history and rollback", &["history", "diff", "undo", "rollback", "compact"]),
     ("an orchestrator", &["state", "task", "worker", "alert"]),
     ("a cluster", &["start", "status", "console", "member", "move-leader", "quota", "backup"]),
-    ("access", &["token", "enroll", "cert", "node", "passwd", "ca", "autolock"]),
-    ("a move from etcd", &["etcd"]),
+    ("access control", &["token", "enroll", "cert", "node", "passwd", "ca", "autolock"]),
+    ("migrating from etcd", &["etcd"]),
     ("this machine", &["config", "ready", "check", "recover", "version", "completion"]),
 ];
 

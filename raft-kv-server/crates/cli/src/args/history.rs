@@ -34,19 +34,19 @@ pub struct HistoryArgs {
     /// Match all keys that start with KEY
     #[arg(long, requires = "key")]
     pub prefix: bool,
-    /// Only changes after this moment
+    /// List only changes after this revision, time or rollback point
     #[arg(long, value_name = "MOMENT", value_parser = parse_moment)]
     pub since: Option<Moment>,
-    /// Only changes of this author: the name of a user, client or member, or the ID of a node
+    /// List only changes by this author: the name of a user, client or member, or a node ID
     #[arg(long, value_name = "AUTHOR")]
     pub by: Option<String>,
-    /// Only changes up to this moment [default: now]
+    /// List only changes up to this revision, time or rollback point [default: now]
     #[arg(long, value_name = "MOMENT", value_parser = parse_moment)]
     pub rev: Option<Moment>,
     /// Maximum number of changes; 0 for no limit
     #[arg(long, value_name = "N", default_value_t = 20)]
     pub limit: u64,
-    /// Continue the previous list, which has printed this value
+    /// Show the next page; pass the value that was printed with the previous page
     #[arg(long, value_name = "TOKEN", conflicts_with = "rev")]
     pub page: Option<OsString>,
     #[command(flatten)]
@@ -58,10 +58,10 @@ pub struct HistoryArgs {
 #[derive(Args, Debug)]
 #[command(after_help = MOMENT_HELP)]
 pub struct DiffArgs {
-    /// Moment with the old values
+    /// Revision, time or rollback point to take the old values from
     #[arg(value_parser = parse_moment)]
     pub from: Moment,
-    /// Moment with the new values
+    /// Revision, time or rollback point to take the new values from
     #[arg(value_parser = parse_moment, default_value = "now")]
     pub to: Moment,
     /// Prefix of the keys to compare [default: all keys]
@@ -75,13 +75,13 @@ pub struct DiffArgs {
 
 #[derive(Args, Debug)]
 pub struct UndoArgs {
-    /// Revision to undo, or KEY@REVISION for its change of one key
+    /// Revision to undo, or KEY@REVISION to undo only the change to one key
     #[arg(value_name = "[KEY@]REVISION")]
     pub change: OsString,
     /// Undo only the changes of keys with this prefix
     #[arg(long, value_name = "PREFIX")]
     pub prefix: Option<OsString>,
-    /// Overwrite later changes of the same keys without asking
+    /// Overwrite later changes to the same keys without asking
     #[arg(long)]
     pub force: bool,
     /// Only show what the undo would change

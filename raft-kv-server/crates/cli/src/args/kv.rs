@@ -92,7 +92,8 @@ pub struct GetArgs {
         allow_negative_numbers = true
     )]
     pub limit: i64,
-    /// Moment to read at, such as 1207, 10m or the name of a rollback point [default: now]
+    /// Revision, time or rollback point to read at, for example 1207, 10m or before-deploy
+    /// [default: now]
     #[arg(long, value_name = "MOMENT", value_parser = parse_moment, allow_negative_numbers = true)]
     pub rev: Option<Moment>,
     /// Return only the keys, without values
@@ -182,7 +183,7 @@ pub struct DeleteArgs {
 pub struct WatchCommand {
     #[command(flatten)]
     pub range: RangeArgs,
-    /// First revision to watch, or a moment such as 10m for the changes after it [default: only new
+    /// First revision to watch, or a time such as 10m to start ten minutes ago [default: only new
     /// changes]
     #[arg(long, value_name = "MOMENT", value_parser = parse_moment, allow_negative_numbers = true)]
     pub rev: Option<Moment>,

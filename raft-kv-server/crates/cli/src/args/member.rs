@@ -26,8 +26,8 @@ pub enum MemberCommand {
         #[arg(long, value_name = "HOST:PORT")]
         addr: String,
     },
-    /// Change the address at which other members and clients reach a member; the member itself
-    /// keeps listening where it does
+    /// Change a member's advertised address, which other members and clients connect to. This does
+    /// not change the address that the member listens on
     Update {
         /// ID or name of the member
         member: String,
@@ -46,7 +46,7 @@ pub enum MemberCommand {
         /// ID or name of each member
         #[arg(required = true, value_name = "MEMBER")]
         members: Vec<String>,
-        /// Remove a member even if it votes and responds
+        /// Remove a member even if it is a voter that is still responding
         #[arg(long)]
         force: bool,
         /// Succeed if a member was already removed

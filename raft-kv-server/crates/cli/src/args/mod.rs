@@ -90,7 +90,7 @@ Exit codes:
 
 #[derive(Subcommand, Debug)]
 pub enum Command {
-    /// Run a member: open the one in the data directory, or create a cluster or join one
+    /// Run a member: create a cluster, join a cluster, or restart from the data directory
     Start(Box<StartArgs>),
     /// Check or show the settings of a member
     Config(ConfigArgs),
@@ -110,7 +110,7 @@ pub enum Command {
     Member(MemberArgs),
     /// List, show, remove and readmit the nodes that have a certificate
     Node(NodeArgs),
-    /// Set the password of a user, also if nobody can log in
+    /// Set a user's password, even if nobody can log in
     Passwd(PasswdArgs),
     /// List, create, rotate and revoke join tokens
     Token(TokenArgs),
@@ -127,7 +127,7 @@ pub enum Command {
     Watch(WatchCommand),
     /// Run a transaction: compare keys, then run one of two lists of operations atomically
     Txn(TxnCommand),
-    /// List the changes of keys with their time and author, the newest first
+    /// List changes to keys with their time and author, newest first
     History(HistoryArgs),
     /// Compare the keys at two revisions, times or rollback points
     Diff(DiffArgs),
@@ -137,11 +137,11 @@ pub enum Command {
     Lease(LeaseArgs),
     /// Compact the history of keys up to a revision or a time
     Compact(CompactArgs),
-    /// Issue certificates of clients, and renew those of clients and workers
+    /// Issue client certificates, and renew client and worker certificates
     Cert(CertArgs),
     /// Show the cluster's trusted root certificates, or replace the root without downtime
     Ca(CaArgs),
-    /// Create rollback points, and roll data and objects back to one without a restart
+    /// Create rollback points, and roll back data and objects without a restart
     Rollback(RollbackArgs),
     /// Manage the desired state of an orchestrator: versioned objects of any kind
     State(StateArgs),
@@ -149,9 +149,9 @@ pub enum Command {
     Task(TaskArgs),
     /// Manage the workers of an orchestrator
     Worker(WorkerArgs),
-    /// List and end alerts
+    /// List and clear alerts
     Alert(AlertArgs),
-    /// Set the quota, and show or set how much history is kept; `status` shows the quota
+    /// Set the storage quota, and show or set the history retention; `status` shows the quota
     Quota(QuotaArgs),
     /// Create, verify and restore backups of the cluster
     Backup(BackupArgs),
@@ -160,10 +160,9 @@ pub enum Command {
     MoveLeader(MoveLeaderArgs),
     /// Protect the members' disks with an unlock key, and unlock a member
     Autolock(AutolockArgs),
-    /// Show the version of this program and, if the cluster responds, those of the member and the
-    /// cluster
+    /// Show the version of this binary, and the member's and cluster's versions if reachable
     Version(VersionArgs),
-    /// Print a script that completes commands and options in a shell
+    /// Print a shell completion script
     Completion(CompletionArgs),
     /// Write the man pages of all commands
     #[command(hide = true)]
@@ -173,8 +172,8 @@ pub enum Command {
 #[derive(Args, Debug)]
 #[command(after_help = etcd_options::help())]
 pub struct EtcdArgs {
-    /// Start nothing, but check beside a running etcd whether this member can take its place. The
-    /// file is that of `etcdctl snapshot save`. It must be the first option
+    /// Check whether this member can replace a running etcd, without starting anything. The file is
+    /// a snapshot from `etcdctl snapshot save`. This must be the first option
     #[arg(long, value_name = "SNAPSHOT")]
     pub check: Option<PathBuf>,
     /// Options of etcd, such as `--data-dir DIR`
@@ -191,7 +190,7 @@ pub struct VersionArgs {
 #[derive(Args, Debug)]
 #[command(after_help = MOMENT_HELP)]
 pub struct CompactArgs {
-    /// Oldest moment to keep readable
+    /// Oldest revision, time or rollback point that must remain readable
     #[arg(value_parser = parse_moment, allow_negative_numbers = true)]
     pub moment: Moment,
     /// Wait until the old versions are removed from the member's disk

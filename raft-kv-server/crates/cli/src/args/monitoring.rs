@@ -44,8 +44,8 @@ pub struct TraceArgs {
     /// http://localhost:4318 [default: no traces]
     #[arg(long, value_name = "URL")]
     pub trace_endpoint: Option<TraceEndpoint>,
-    /// Share of the requests that are traced, from 0 to 1. For requests with a `traceparent`, the
-    /// client decides
+    /// Fraction of requests to trace, from 0 to 1. If a request has a `traceparent` header, the
+    /// client's sampling decision applies instead
     #[arg(long, value_name = "RATIO", value_parser = parse_ratio, default_value = "0.001")]
     pub trace_ratio: f64,
 }

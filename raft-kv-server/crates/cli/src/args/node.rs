@@ -15,7 +15,7 @@ pub struct NodeArgs {
 /// The subcommands of `node`. A node is identified by its ID, a prefix of the ID, or its name.
 #[derive(Subcommand, Debug)]
 pub enum NodeCommand {
-    /// List all nodes that have a certificate: managers, clients and workers
+    /// List all nodes that have a certificate: members, clients and workers
     #[command(visible_alias = "list")]
     Ls,
     /// Show the details of a node
@@ -29,8 +29,8 @@ pub enum NodeCommand {
         /// Name or ID of the node; the first six digits of an ID are enough
         node: String,
     },
-    /// Let a node whose certificate is no longer trusted rejoin within one day. Only a worker needs
-    /// no token for that
+    /// Allow a node whose certificate is no longer trusted to rejoin within one day. Members and
+    /// clients also need a join token to rejoin; workers do not
     Readmit {
         /// Name or ID of the node; the first six digits of an ID are enough
         #[arg(required_unless_present = "workers")]

@@ -60,19 +60,19 @@ pub enum StateCommand {
         /// New name of the object
         #[arg(long, value_name = "NAME")]
         rename: Option<String>,
-        /// Expected version of the object; the request is rejected if it has another one [default:
+        /// Expected version of the object; the request is rejected if the version differs [default:
         /// its current version]
         #[arg(long, value_name = "VERSION")]
         version: Option<Revision>,
     },
-    /// Give one object its earlier spec, labels and references again, as a new version
+    /// Restore an object's earlier spec, labels and references, as a new version
     Rollback {
         /// Kind of the object
         kind: String,
         /// Name or ID of the object
         name: String,
-        /// Moment to return to, such as 1207, 10m or a rollback point [default: before its last
-        /// change]
+        /// Revision, time or rollback point to return to, for example 1207 or 10m [default: before
+        /// the object's last change]
         #[arg(long, value_name = "MOMENT", value_parser = parse_moment)]
         to: Option<Moment>,
     },
@@ -83,12 +83,12 @@ pub enum StateCommand {
         kind: String,
         /// Name or ID of the object
         name: String,
-        /// Expected version of the object; the request is rejected if it has another one [default:
+        /// Expected version of the object; the request is rejected if the version differs [default:
         /// its current version]
         #[arg(long, value_name = "VERSION")]
         version: Option<Revision>,
     },
-    /// Remove a fence that a wrong term holds, so that a manager can lead again
+    /// Remove a fence whose term was set too high, so that a manager can lead again
     ResetFence {
         /// Name of the fence
         name: String,
@@ -196,13 +196,13 @@ pub enum WorkerCommand {
         #[arg(long, value_name = "NAME=VALUE", value_parser = parse_label)]
         label: Vec<(String, String)>,
     },
-    /// Declare unreachable workers down, so that their tasks are replaced. Tasks that still run
-    /// there then run twice, until their worker returns
+    /// Declare unreachable workers down, so that their tasks are replaced. If such a worker is in
+    /// fact still running, its tasks run twice until it reconnects
     Down {
         /// Names or IDs of the workers
         #[arg(value_name = "WORKER", required_unless_present = "all_unreachable")]
         workers: Vec<String>,
-        /// All workers that are unreachable now
+        /// Select all workers that are currently unreachable
         #[arg(long, conflicts_with = "workers")]
         all_unreachable: bool,
     },
@@ -248,11 +248,11 @@ pub enum AlertCommand {
     /// List the active alerts
     #[command(visible_alias = "list")]
     Ls {
-        /// Also list alerts that have ended
+        /// Also list alerts that are no longer active
         #[arg(long)]
         all: bool,
     },
-    /// End an alert
+    /// Clear an active alert
     End {
         /// Cause of the alert, as shown by `raft-kv alert ls`
         #[arg(value_parser = parse_cause)]

@@ -10,7 +10,7 @@ use super::connection::ConnectArgs;
 pub struct PasswdArgs {
     /// Name of the user
     pub user: String,
-    /// File with the new password in its first line [default: ask on a terminal, or else read
+    /// File whose first line is the new password [default: prompt on a terminal, and otherwise read
     /// standard input]
     #[arg(long, value_name = "FILE")]
     pub password_file: Option<PathBuf>,

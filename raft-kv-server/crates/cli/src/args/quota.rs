@@ -15,14 +15,14 @@ pub struct QuotaArgs {
 
 #[derive(Subcommand, Debug)]
 pub enum QuotaCommand {
-    /// Set the quota; existing keys stay, even above it
+    /// Set the storage quota; existing keys are kept even if they exceed it
     Set {
         /// Quota, such as 512MiB or 16GiB; `off` for no quota
         #[arg(value_name = "SIZE|off", value_parser = |text: &str| limit(text, parse_size))]
         quota: Limit,
     },
-    /// Show the size of the history and its limits, or set some of them. What exceeds any limit is
-    /// compacted at once
+    /// Show the size of the history and its retention limits, or change the limits. History that
+    /// exceeds any limit is compacted immediately
     History(HistoryLimitArgs),
 }
 
@@ -34,7 +34,7 @@ pub struct HistoryLimitArgs {
     /// Number of revisions that are kept
     #[arg(long, value_name = "N|off", value_parser = |text: &str| limit(text, parse_count))]
     pub revisions: Option<Limit>,
-    /// Size of the history, at least 8MiB; `auto` for as much as the quota, up to 1GiB
+    /// Maximum size of the history, at least 8MiB; `auto` uses the size of the quota, up to 1GiB
     #[arg(long, value_name = "SIZE|auto|off", value_parser = parse_history_bytes)]
     pub bytes: Option<HistoryBytes>,
 }

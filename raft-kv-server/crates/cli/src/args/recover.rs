@@ -18,11 +18,12 @@ pub struct RecoverArgs {
     /// Only show what would happen, and exit with 0
     #[arg(long, conflicts_with = "yes")]
     pub dry_run: bool,
-    /// Number to add to the revision; must be larger than the number of revisions that the lost
-    /// members can have created without this one [default: take a higher one from the clock]
+    /// Number to add to the revision. It must be larger than the number of revisions that the lost
+    /// members may have committed without this member [default: derive a higher revision from the
+    /// clock]
     #[arg(long, value_name = "N")]
     pub margin: Option<i64>,
-    /// Recover without the log if it is damaged; entries that only the log contains are lost
+    /// Recover even if the Raft log is damaged; writes that exist only in the log are lost
     #[arg(long)]
     pub without_log: bool,
     /// File with the unlock key, or `-` for standard input [env: RAFT_KV_UNLOCK_KEY, the key

@@ -28,12 +28,12 @@ pub enum RollbackCommand {
 
 #[derive(Subcommand, Debug)]
 pub enum RollbackPointCommand {
-    /// Create a rollback point: name a revision, which then stays readable and can be rolled back
-    /// to
+    /// Create a rollback point: a named revision that stays readable and that you can roll back to
     Create {
         /// Name of the rollback point: a single word, unique in the cluster
         name: String,
-        /// Earlier moment that is still readable, such as 1207 or 10m [default: now]
+        /// Earlier revision or time to name, for example 1207 or 10m; it must not have been
+        /// compacted [default: now]
         #[arg(long, value_name = "MOMENT", value_parser = parse_moment)]
         rev: Option<Moment>,
         /// Time after which the rollback point is removed, such as 12h or 7d [default: never]
@@ -68,7 +68,7 @@ pub enum RollbackPointCommand {
         #[arg(long, value_name = "N")]
         keep: u32,
     },
-    /// Remove a schedule; its rollback points stay
+    /// Remove a schedule, but keep the rollback points that it has created
     Unschedule {
         /// Name of the schedule
         name: String,
@@ -82,14 +82,14 @@ pub struct RollbackToArgs {
     /// Prefix of the keys to include [default: all keys]
     #[arg(long, value_name = "PREFIX")]
     pub prefix: Option<OsString>,
-    /// Only show which keys the rollback would change, with their current values and the values
-    /// that they would get, and which ones it would keep
+    /// Preview the rollback: list the keys that would change, with their current and restored
+    /// values, and the keys that would be left unchanged
     #[arg(long)]
     pub dry_run: bool,
-    /// Leave the objects of the kind `secret` as they are
+    /// Leave objects of the kind `secret` unchanged
     #[arg(long)]
     pub keep_secrets: bool,
-    /// Also bring back secrets from before a key compromise
+    /// Restore secrets even if they date from before a key compromise
     #[arg(long, conflicts_with = "keep_secrets")]
     pub revert_secrets: bool,
     #[command(flatten)]

@@ -70,27 +70,27 @@ pub struct Settings {
     pub data_dir: PathBuf,
     #[command(flatten)]
     pub listen: ListenArgs,
-    /// File with CAs whose client certificates the etcd API accepts, too (PEM). The common name in
-    /// such a certificate is the user. Read again when it changes
+    /// File with additional CAs whose client certificates the etcd API accepts (PEM). The common
+    /// name of such a certificate is used as the user name. The file is reloaded when it changes
     #[arg(long, value_name = "FILE")]
     pub client_ca: Option<PathBuf>,
-    /// File with the server certificate for etcd clients that trust another CA than the cluster's,
-    /// and its chain (PEM). Read again when it changes
+    /// File with a server certificate and its chain (PEM), for etcd clients that trust a CA other
+    /// than the cluster's. The file is reloaded when it changes
     #[arg(long, value_name = "FILE")]
     pub etcd_cert: Option<PathBuf>,
-    /// File with the private key of --etcd-cert (PEM). Read again when it changes
+    /// File with the private key for --etcd-cert (PEM). The file is reloaded when it changes
     #[arg(long, value_name = "FILE")]
     pub etcd_key: Option<PathBuf>,
-    /// Show no client a certificate with this member's IP addresses, so that workers behind a proxy
-    /// can't learn them. etcd clients must then connect to a host name
+    /// Omit this member's IP addresses from the certificates that it presents, so that workers
+    /// behind a proxy cannot learn them. etcd clients must then connect by host name
     #[arg(long)]
     pub hide_addresses: bool,
     #[command(flatten)]
     pub monitoring: MonitoringArgs,
     #[command(flatten)]
     pub traces: TraceArgs,
-    /// Members of the cluster to join. With a cluster token: the members that form the cluster, in
-    /// the same order on each of them
+    /// Addresses of existing members to join. To bootstrap a cluster with a cluster token, list all
+    /// initial members, in the same order on each of them
     #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',', value_parser = parse_member)]
     pub join: Vec<String>,
     /// File with the join token or cluster token of a new member, or `-` for standard input. It
@@ -98,19 +98,20 @@ pub struct Settings {
     /// itself]
     #[arg(long, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
-    /// Never create a cluster: with an empty data directory, wait for the existing one. Set this
-    /// once the cluster runs
+    /// Never bootstrap a new cluster: if the data directory is empty, wait to join the existing
+    /// cluster. Set this once the cluster is running
     #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value = "false", default_missing_value = "true")]
     pub no_create: bool,
     /// Let a new member join as a read replica, which serves clients but never votes
     #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value = "false", default_missing_value = "true")]
     pub replica: bool,
-    /// Time without a leader before an election, from 1s to 1m. Choose more than twice the time of
-    /// a slow disk sync. Should be the same on all members
+    /// How long a member waits without hearing from a leader before it starts an election, from 1s
+    /// to 1m. Choose more than twice the latency of a slow disk sync. Should be the same on all
+    /// members
     #[arg(long, value_name = "TIME", value_parser = parse_election_timeout, default_value = "1s")]
     pub election_timeout: Duration,
-    /// Reject serializable reads while this member may be further behind the cluster, at least
-    /// 100ms [default: serve them at any lag]
+    /// Reject serializable reads whenever this member's replication lag may exceed this duration;
+    /// at least 100ms [default: serve them at any lag]
     #[arg(long, value_name = "TIME", value_parser = parse_max_lag)]
     pub max_lag: Option<Duration>,
     /// File with the unlock key, or `-` for standard input [env: RAFT_KV_UNLOCK_KEY, the key
@@ -127,12 +128,12 @@ pub struct Settings {
     pub ca_key: Option<PathBuf>,
     #[command(flatten)]
     pub signer: SignerArgs,
-    /// Memory that the member may use, at least 256MiB [default: 4GiB, or what the machine or the
-    /// cgroup has if that is less]
+    /// Memory limit of the member, at least 256MiB [default: 4GiB, or the memory of the machine or
+    /// cgroup if that is less]
     #[arg(long, value_name = "SIZE", value_parser = parse_memory)]
     pub memory: Option<u64>,
-    /// Maximum rate for sending snapshots to other members, in bytes per second for all transfers
-    /// together; 0 for no limit
+    /// Bandwidth limit for sending snapshots to other members, in bytes per second across all
+    /// transfers; 0 for no limit
     #[arg(long, value_name = "SIZE", value_parser = parse_snapshot_rate, default_value = "0")]
     pub snapshot_rate: u64,
     /// Rate at which data on disk is checked for corruption, in bytes per second; 0 disables the
@@ -146,25 +147,25 @@ pub struct Settings {
     /// missed heartbeats. Must be the same on all members
     #[arg(long, value_name = "TIME", value_parser = parse_heartbeat, default_value = "5s")]
     pub worker_heartbeat: Duration,
-    /// Time after which an unreachable worker is down, so that its tasks are replaced; from five
-    /// heartbeats to 365d. Must be the same on all members [default: five heartbeats]
+    /// Time after which an unreachable worker is considered down and its tasks are replaced, from
+    /// five heartbeats to 365d. Must be the same on all members [default: five heartbeats]
     #[arg(long, value_name = "TIME", value_parser = parse_worker_timeout)]
     pub worker_down_after: Option<Duration>,
-    /// Time after which the tasks of a node that is down become orphaned, from 1s to 365d. Must be
-    /// the same on all members
+    /// How long a worker may be down before its tasks are marked as orphaned, from 1s to 365d. Must
+    /// be the same on all members
     #[arg(long, value_name = "TIME", value_parser = parse_worker_timeout, default_value = "24h")]
     pub worker_orphan_after: Duration,
     /// Interval of progress notifications to idle watches of etcd clients, at least 100ms
     #[arg(long, value_name = "TIME", value_parser = parse_duration, default_value = "10m")]
     pub watch_progress_notify_interval: Duration,
-    /// Time after which the token of a login expires if it is not used, at least 1s
+    /// Time after which an unused authentication token expires, at least 1s
     #[arg(long, value_name = "TIME", value_parser = parse_auth_token_ttl, default_value = "12h")]
     pub auth_token_ttl: Duration,
     /// Filter for log messages, such as `debug` or `warn,raft_kv=debug` [env: RUST_LOG] [default:
-    /// information about this member, and errors of its libraries]
+    /// info for raft-kv, and error for its libraries]
     #[arg(long, value_name = "FILTER", value_parser = parse_log_filter)]
     pub log: Option<String>,
-    /// Validity of the certificates that this member issues
+    /// Lifetime of the certificates that this member issues
     #[arg(long, value_name = "TIME", value_parser = parse_period, hide = true)]
     pub cert_validity: Option<Duration>,
     /// The limits on the history that the options of `raft-kv etcd` ask for
@@ -187,10 +188,11 @@ pub struct ListenArgs {
     /// several addresses
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_member)]
     pub advertise_addr: Option<String>,
-    /// Address to listen on for the etcd API (TCP), or `off` [default: 0.0.0.0:2379]
+    /// Address to listen on for etcd clients and workers (TCP), or `off` [default: 0.0.0.0:2379]
     #[arg(long, value_name = "IP:PORT")]
     pub etcd_addr: Option<EtcdAddr>,
-    /// Address at which etcd clients reach this member [default: the host of --advertise-addr]
+    /// Address at which etcd clients and workers reach this member [default: the host of
+    /// --advertise-addr]
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_member)]
     pub advertise_etcd_addr: Option<String>,
 }
@@ -217,8 +219,8 @@ impl ListenArgs {
 /// The external signer of a cluster whose signing key is kept outside it.
 #[derive(Args, Debug)]
 pub struct SignerArgs {
-    /// Program that signs certificates if the cluster's signing key is kept outside it; required at
-    /// every start
+    /// Program that signs certificates, if the signing key is kept outside the cluster. It must
+    /// then be given at every start
     #[arg(long, value_name = "PROGRAM")]
     pub external_signer: Option<String>,
     /// Argument for the external signer; can be repeated

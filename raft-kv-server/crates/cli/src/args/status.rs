@@ -15,7 +15,7 @@ pub struct StatusArgs {
 /// The subcommands of `status`.
 #[derive(Subcommand, Clone, Copy, Debug)]
 pub enum StatusCommand {
-    /// Read a key through each member of --endpoints, or of the whole cluster; exits with 1 if one
-    /// fails
+    /// Check each member in --endpoints, or in the whole cluster, by reading a key; exits with 1 if
+    /// any check fails
     Health,
 }

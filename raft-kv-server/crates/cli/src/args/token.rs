@@ -42,7 +42,7 @@ pub enum TokenCommand {
         /// Description of the token
         #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
         label: String,
-        /// Validity of the token, such as 90m or 7d, or `never`
+        /// Lifetime of the token, such as 90m or 7d, or `never`
         #[arg(long, value_name = "TIME", default_value = "24h")]
         expires: Validity,
         /// Number of nodes that can join with the token [default: unlimited]
@@ -113,16 +113,17 @@ pub enum TokenRole {
 
 #[derive(Args, Debug)]
 pub struct EnrollArgs {
-    /// File with the join token for clients or workers, as created by `raft-kv token create`, or
-    /// `-` for standard input. With the cluster token, the client is an administrator [env:
+    /// File with a client or worker join token from `raft-kv token create`, or `-` for standard
+    /// input. If you pass the cluster token instead, the client becomes an administrator [env:
     /// RAFT_KV_TOKEN, the token itself]
     #[arg(long, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
-    /// File with the unlock key, which the cluster token needs while autolock is on [env:
-    /// RAFT_KV_UNLOCK_KEY, the key itself]
+    /// File with the unlock key, which is required together with the cluster token while autolock
+    /// is on [env: RAFT_KV_UNLOCK_KEY, the key itself]
     #[arg(long, value_name = "FILE")]
     pub unlock_key_file: Option<PathBuf>,
-    /// Comma-separated list of members to contact, as HOST:PORT [env: RAFT_KV_ENDPOINTS]
+    /// Comma-separated list of members to contact, as HOST:PORT. Clients use port 2380 by default,
+    /// and workers use the client port, 2379 [env: RAFT_KV_ENDPOINTS]
     #[arg(long, global = true, value_name = "LIST")]
     pub endpoints: Option<String>,
     /// Name of the node; it need not be unique

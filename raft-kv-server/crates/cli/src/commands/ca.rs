@@ -68,15 +68,15 @@ async fn rotate(
 
     if args.cross_cert.is_some() {
         output.advise(
-            "unless the old signing certificate has issued the cross certificate, nodes that were \
-             offline during this rotation must join or enroll again with a new token",
+            "nodes that were offline during this rotation must join or enroll again with a new \
+             token, unless the cross certificate was issued by the old signing certificate",
         );
     }
     if before.backup_root.is_some() {
         let when = if args.detach { "when the rotation has settled" } else { "now" };
         output.advise(&format!(
             "create a new backup {when}: nodes with the new root don't trust a cluster that is \
-             restored from an older one"
+             restored from an older backup"
         ));
     }
     Ok(())

@@ -178,8 +178,9 @@ impl RotationProgress {
         };
         match self.phase {
             "waiting" => format!(
-                "waiting    root {root} was stolen; its rotation begins when a majority of the voters has \
-                 the new data key. If this lasts, start the missing ones, or name them with --remove\n"
+                "waiting    root {root} was stolen; its rotation begins when a majority of the \
+                 voters has the new data key. If this persists, start the missing members, or \
+                 name them with --remove\n"
             ),
             "stable" => format!("stable     root {root}\n"),
             phase @ ("settled" | "aborted") => {
@@ -249,8 +250,8 @@ impl<'a> RotationFollower<'a> {
             }
             if status.rotation_requested && started.elapsed() >= DATA_KEY_TIMEOUT {
                 let why = "the new root has not been created yet; `raft-kv autolock status` shows \
-                           which members it waits for, and `raft-kv status` what fails on the \
-                           leader";
+                           which members it is waiting for, and `raft-kv status` shows errors on \
+                           the leader";
                 return Err(Failure::new(Kind::NotDone, why));
             }
             if status.rotation.is_none() && progress.phase == "aborted" && !aborting {
@@ -305,19 +306,18 @@ fn first_names(names: &[String]) -> String {
 
 fn blocked_error(progress: &RotationProgress) -> String {
     format!(
-        "deadline exceeded, and the old root is still trusted: too few members are ready; pending: \
-         {}; start these members, remove them with `raft-kv member rm`, or, unless a key was \
-         stolen, run `raft-kv ca abort`",
+        "deadline exceeded, and the old root is still trusted: too few members are ready; \
+         pending: {}. Start or remove these members. If no key was stolen, you can also run \
+         `raft-kv ca abort`",
         first_names(&progress.pending)
     )
 }
 
 fn excluded_error(excluded: &[String]) -> String {
     format!(
-        "the root was replaced without {}; allow them to return with `raft-kv node readmit NODE` \
-         or `raft-kv node readmit --workers`, or remove them with `raft-kv node rm`. `raft-kv ca \
-         status` shows if one may have received a new certificate at the last moment, with which \
-         it can still connect",
+        "the root was replaced without {}; run `raft-kv node readmit NODE` or `raft-kv node \
+         readmit --workers` to let them rejoin. Check `raft-kv ca status`, because a node that \
+         renewed at the last moment can still connect",
         first_names(excluded)
     )
 }

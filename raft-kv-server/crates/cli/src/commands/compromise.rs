@@ -99,10 +99,10 @@ pub(super) async fn run(
 }
 
 fn root_is_known() -> Failure {
-    let why = "rejected: the cluster knows this root already, so its key counts as stolen; give \
-               another one. If an earlier run has introduced it, that rotation completes by \
-               itself: wait with `raft-kv ca status --watch`, and with autolock then run `raft-kv \
-               autolock rotate-key`";
+    let why = "rejected: the cluster knows this root already, so its key is considered stolen; \
+               use a new root. If you are repeating an interrupted run, wait with `raft-kv ca \
+               status --watch` instead, and then run `raft-kv autolock rotate-key` if autolock is \
+               on";
     Failure::rejected(why)
 }
 
@@ -169,7 +169,7 @@ async fn replace_unlock_key(
     client.set_unlock_key(&key).await.map_err(|error| {
         let mut failure = Failure::from(error);
         failure.message +=
-            "; keep both unlock keys, and run `raft-kv autolock rotate-key` with the one that \
+            "; keep both unlock keys, and run `raft-kv autolock rotate-key` with whichever key \
              works";
         failure
     })?;
@@ -233,8 +233,8 @@ fn plan_text(plan: &PurgeReport, since: Option<SystemTime>) -> String {
         }
     };
     if since.is_none() {
-        text += "Without --since, the members, clients and users that the attacker has added are \
-                 kept, too.\n";
+        text += "Without --since, any members, clients and users that the attacker has added are \
+                 also kept.\n";
     }
     text
 }
@@ -247,7 +247,7 @@ fn suspects_text(report: &PurgeReport) -> String {
     }
     names_line("orchestrators, which read all secrets (`raft-kv node rm`)", &report.orchestrators)
         + &names_line(
-            "tasks since the compromise, which get the new secrets (`raft-kv task rm`)",
+            "tasks since the compromise, which would receive the new secrets (`raft-kv task rm`)",
             &tasks,
         )
         + &names_line("fences since the compromise (`raft-kv state reset-fence`)", &report.fences)

@@ -67,7 +67,7 @@ async fn readmit(
     let name = node.name();
     let what = match node.role() {
         Role::Worker if status.is_excluded(&node.record) => {
-            "rejoins by itself, if it runs within one day".into()
+            "will rejoin automatically if it runs within one day".into()
         }
         Role::Worker => "may rejoin within one day, but was not excluded. If this cluster was \
                          restored from a backup that is older than the worker's root, write a new \

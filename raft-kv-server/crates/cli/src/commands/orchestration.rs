@@ -797,7 +797,8 @@ pub async fn alert(args: &AlertArgs, output: &mut Output) -> Result<(), Failure>
             if !known.iter().any(|alert| alert.kind == *cause && alert.subject == *subject) {
                 let why = format!(
                     "no alert {word} is stored for {subject:?}; `raft-kv alert ls` lists all \
-                     alerts, and those about members and certificates end with their cause"
+                     alerts. Member and certificate alerts clear automatically when their cause \
+                     is resolved"
                 );
                 return Err(Failure::not_found(why));
             }

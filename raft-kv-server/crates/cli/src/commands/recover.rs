@@ -175,7 +175,7 @@ fn as_text(status: &RecoverStatus, data_dir: &Path, margin: Option<i64>) -> Stri
     let mut text = match status {
         RecoverStatus::Alone(_) => {
             return format!(
-                "member {old_id} ({name}) of cluster {cluster} has a quorum by itself in epoch \
+                "member {old_id} ({name}) of cluster {cluster} has a quorum on its own in epoch \
                  {epoch}: there is nothing to recover; run `raft-kv start{option}`"
             );
         }
@@ -221,10 +221,9 @@ fn as_text(status: &RecoverStatus, data_dir: &Path, margin: Option<i64>) -> Stri
             data_dir.join(&recovery.set_aside).display(),
         )),
         RecoverStatus::Possible(_) => text.push_str(&format!(
-            "  the revision would increase {}\n\
-             Make sure that the other members are stopped and never start again: writes that only \
-             they have are lost, and if a majority of them runs, two diverging clusters serve \
-             clients.\n",
+            "  the revision would increase {}\nMake sure that the other members are stopped and \
+             never start again. Writes that only they have stored are lost. If a majority of them \
+             is running, two diverging clusters will serve clients.\n",
             margin.map_or("to a number that is taken from the clock".into(), |margin| format!(
                 "by {margin}"
             )),

@@ -298,7 +298,7 @@ fn pause_warning(keys: u64) -> String {
     }
     format!(
         "would pause all writes and linearizable reads until {keys} keys are written; leases are \
-         renewed as usual. Smaller rollbacks with --prefix make shorter pauses\n"
+         renewed as usual. Smaller rollbacks with --prefix cause shorter pauses\n"
     )
 }
 
@@ -363,7 +363,7 @@ async fn find(client: &Client, name: &str) -> Result<RollbackPoint, Failure> {
     list.points.into_iter().find(|point| point.name == name).ok_or_else(|| {
         let why = format!(
             "no rollback point has the name {name:?}; `raft-kv rollback point ls` lists them, and \
-             `raft-kv rollback point create NAME --rev REVISION` creates one in the past"
+             `raft-kv rollback point create NAME --rev REVISION` names an earlier revision"
         );
         Failure::not_found(why)
     })

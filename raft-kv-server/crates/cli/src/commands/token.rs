@@ -63,7 +63,10 @@ async fn add(
     connect(connection).await?.token_add(&token).await?;
     output.print(
         || Summary::Added { id: CLUSTER_TOKEN_ID, added: true },
-        || "members can join with the cluster token; an earlier one no longer works".to_owned(),
+        || {
+            "members can join with the cluster token; any earlier cluster token no longer works"
+                .to_owned()
+        },
     )
 }
 

@@ -41,8 +41,8 @@ async fn current_revision(client: &Client, range: &KeyRange) -> Result<Revision,
         Err(Error::NotDone(NotDone::NoLeader)) => {
             let (header, _) = client.range(RangeRequest { serializable: true, ..request }).await?;
             tracing::warn!(
-                "the cluster has no leader; watching changes after revision {}, the last one of \
-                 this member",
+                "the cluster has no leader; watching changes after revision {}, the latest \
+                 revision on this member",
                 header.revision
             );
             Ok(header.revision)

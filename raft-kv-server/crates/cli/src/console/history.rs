@@ -281,7 +281,7 @@ async fn rollback_content(console: &Console, fields: &Fields) -> Result<Markup, 
     let is_changing = !fields.text("changing").is_empty();
     Ok(html! {
         h1 { "Roll back " (scope.name()) }
-        p { "This reverts revision " (revision) " and all later changes of these keys." }
+        p { "This reverts revision " (revision) " and all later changes to these keys." }
         (kept_notice(kept))
         @if is_changing {
             p.notice.unsettled {

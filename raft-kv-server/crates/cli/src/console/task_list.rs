@@ -34,7 +34,7 @@ pub fn why_not_running(task: &Task, worker: Option<&Worker>) -> Option<String> {
     let details = [&status.error, &status.message].into_iter().find(|text| !text.is_empty());
     let cause = match (status.state, worker) {
         (state, _) if state.is_final() => match status.exit_code {
-            Some(code) => format!("it ended with the exit code {code}"),
+            Some(code) => format!("it exited with code {code}"),
             None => "it has ended".into(),
         },
         (_, Some(worker)) if worker.state != WorkerState::Ready => {

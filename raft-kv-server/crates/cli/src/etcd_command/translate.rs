@@ -516,7 +516,8 @@ fn peer_listen_addr(
     let outward: Vec<SocketAddr> =
         addrs.iter().copied().filter(|addr| !addr.ip().is_loopback()).collect();
     let (([addr], _) | ([], [addr, ..])) = (&outward[..], &addrs[..]) else {
-        return Err("a member listens for others on one address; list only the one that they use");
+        return Err("a member listens for its peers on one address; list only the address that \
+                    they use");
     };
     Ok(*addr)
 }

@@ -211,7 +211,7 @@ pub fn count(number: u64, noun: &str) -> String {
 
 /// What a restore or a recovery means for this number of fences; `None` if there are none.
 pub fn closed_fences(fences: u64) -> Option<String> {
-    let what = "managers can write again after they have acquired theirs with a higher term";
+    let what = "managers can write again after they have acquired their fence with a higher term";
     (fences > 0).then(|| format!("this closes {}: {what}", count(fences, "fence")))
 }
 

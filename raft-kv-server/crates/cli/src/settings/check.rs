@@ -75,9 +75,8 @@ pub fn new_cluster(settings: &Settings) -> Result<(), String> {
         return Ok(());
     }
     Err(format!(
-        "`raft-kv start` would create an empty cluster, but the environment has the settings of etcd \
-         ({}). To take its place, run `raft-kv etcd`, or the image whose tag ends with `-etcd`. For \
-         a new cluster, unset them",
+        "`raft-kv start` would create an empty cluster, but etcd's variables are set ({}). To \
+         replace etcd, run `raft-kv etcd` or the `-etcd` image; for a new cluster, unset them",
         set.join(", ")
     ))
 }

@@ -124,7 +124,7 @@ fn a_fence_never_falls_and_is_invalid_after_a_restore() {
     for (name, term) in [("", 6), ("", 7), ("later", 1)] {
         assert_aborted(manager.write(&member, name, term), "restored or recovered");
     }
-    assert_aborted(manager.acquire(&member, "", 6), "knows of 6");
+    assert_aborted(manager.acquire(&member, "", 6), "highest known: 6");
     // The term 9 stands for one that the backup has missed. A write with it must not displace the
     // new leader.
     manager.acquire(&member, "", 8).unwrap();

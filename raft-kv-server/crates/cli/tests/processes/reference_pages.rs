@@ -86,7 +86,7 @@ fn classes_of_state() {
         Effect::ALL.iter().map(|effect| [effect.name(), effect.description()].map(str::to_owned));
     let notes = Operation::ALL.iter().map(|it| [it.name(), it.description()].map(str::to_owned));
     let page = format!(
-        "# Classes of state\n\nAll that a cluster replicates has one of these classes.\n\n{}\n\
+        "# Classes of state\n\nAll replicated state belongs to one of these classes.\n\n{}\n\
          ## What each operation does\n\n{cells}\n{}\n{}",
         table(["class", "content", "reserved keys"], classes),
         table(["cell", "meaning"], effects),
@@ -106,37 +106,48 @@ fn threat_model() {
     });
     let page = format!(
         "# Threat model\n\n\
-         These are all secrets of a cluster. An attacker with a member's disk obtains every \
-         secret that members hold, unless \
-         [autolock](../operate/encryption.md) is on. An attacker with a running member has them in \
-         any case. Keys and values are readable on every disk.\n\n\
+         This page describes what an attacker gains by stealing a secret or compromising a \
+         node. If that has already happened, follow [After a key \
+         compromise](../operate/key-compromise.md).\n\n\
+         Members trust each other completely, so an attacker who controls a running member \
+         obtains every secret that members hold. Stealing a member's disk has the same effect \
+         unless [autolock](../operate/encryption.md) is on. Even with autolock, your keys and \
+         values can be read from the disk.\n\n\
+         ## Secrets\n\n\
+         The following table lists all of a cluster's secrets. *The state* is the replicated \
+         database that every member stores.\n\n\
          {}\n## After a key compromise\n\n\
-         [`raft-kv ca rotate --stolen`](../operate/key-compromise.md) replaces all secrets that it \
-         can. No old secret reveals a new one.\n\n\
+         `raft-kv ca rotate --stolen` replaces the secrets that the cluster controls, and you \
+         must replace the rest. An old secret cannot be used to discover a new one.\n\n\
          {}\n## What an attacker can do with a node\n\n\
-         {}\nFor a day after a restore or a recovery, each worker can also invent \
-         [claims](../orchestrate/tasks.md#after-a-restore), once. They can block slots, and get it \
-         tasks that the scheduler could have placed on it.\n\n\
+         Until you remove a compromised node, the attacker has the access that its role \
+         allows.\n\n\
+         {}\nFor a day after a restore or recovery, a compromised worker also has one \
+         opportunity to [claim tasks](../orchestrate/tasks.md#after-a-restore) that it is not \
+         running. False claims can block slots, and can give the worker any task that the \
+         scheduler could have placed on it.\n\n\
          ## With only the root key\n\n\
-         A stolen root key lets an attacker make certificates, but members normally accept only \
-         the keys that the cluster has recorded. Two risks remain.\n\n\
+         A stolen root key lets an attacker create certificates, but members normally accept \
+         only the keys that the cluster has recorded. Two risks remain.\n\n\
          First, a member that has no leader [accepts \
-         replication](../internals/trust.md#a-member-that-was-offline) from any manager that it \
-         reaches at a recorded address or a `--join` address, because its own records may be \
-         out of date.\n\n\
-         An attacker who has the root key and can also respond at such an address, for example \
-         at the address of a member that is down, can therefore become that member's leader. \
-         The attacker can then rewrite the member's state, including its records of nodes, and \
-         thereby read its data and obtain its secrets. To limit this risk, remove members that \
-         are permanently down, and keep only current addresses in `--join`.\n\n\
-         The second risk follows a restore. Clients and workers may have renewed their \
-         certificates after the backup, so the cluster accepts any newer certificate of such a \
-         node until the node has used its recorded key or renewed. During that time, the \
-         attacker can pose as the node, unless it is an administrator. For example, the \
-         attacker can read secrets in the name of an orchestrator. After a restore, remove the \
-         nodes that will not return.\n\n\
+         replication](../internals/trust.md#a-member-that-was-offline) from any peer with a \
+         `manager` certificate, if that peer responds at a recorded address or a `--join` address, \
+         because its own records may be out of date.\n\n\
+         An attacker who has the root key and can also respond at such an address, for \
+         example at the address of a member that is down, can therefore become the leaderless \
+         member's leader. The attacker can then rewrite the member's state, including its \
+         node records, and thereby read its data and obtain its secrets. To limit this risk, \
+         remove members that are permanently down, and keep only current addresses in \
+         `--join`.\n\n\
+         The second risk arises after a restore. Clients and workers may have renewed their \
+         certificates after the backup, so the cluster accepts any certificate for such a node that is newer than the one in the backup. This lasts \
+         until the node connects with its recorded key or renews its certificate again. During that time, the \
+         attacker can impersonate the node, unless it is an administrator. For example, the \
+         attacker can read secrets in the name of an orchestrator. After a restore, remove \
+         any nodes that will not return.\n\n\
          ## Counters that a caller can raise\n\n\
-         None of them can block others for good.\n\n\
+         An attacker could try to lock others out permanently by raising a counter to its \
+         maximum value. The following bounds protect against this.\n\n\
          {}",
         table(["secret", "an attacker can", "held by", "stored in"], secrets),
         table(["secret", "replaced by", "how"], replacements),
@@ -156,27 +167,40 @@ fn threat_model() {
 const UNDER_ETCD: &str = "
 ## Under `raft-kv etcd`
 
-Options mean what they mean in etcd, which is weaker than `raft-kv start`. Traffic between members is always encrypted.
+`raft-kv etcd` interprets its options as etcd does, which allows weaker configurations than `raft-kv
+start`. Traffic between members is always encrypted, but you should consider the following risks.
 
-| weaker | remedy |
-|---|---|
-| Without authentication, every client is an administrator of the etcd API. It can change tasks and users, read \
-secrets, and announce a member, which gets all secrets | `etcdctl auth enable` |
-| With `--client-cert-auth`, your CA can issue a certificate for root | guard its key |
-| Clients without a certificate are told apart by their address. One that can't log in can still use up the streams \
-of its address, and many addresses those of all | `--client-cert-auth`, or a firewall |
-| `http://` and `unix://` need no certificate, and carry passwords in the clear. `https://` needs none without \
-`--trusted-ca-file`, and allows TLS 1.2 | `https://`, `--trusted-ca-file`, `--tls-min-version` |
-| Any process can join in the place of an announced member, and any at a listed address can pose as the cluster \
-towards a new member | `--peer-trusted-ca-file` with `--peer-cert-allowed-cn`, or `RAFT_KV_TOKEN` |
-| A peer that was admitted without a CA or a token is a member: it has the root key, and can issue itself any \
-certificate. Neither `member remove` nor a later peer CA evicts it | \
-[`ca rotate --stolen`](../operate/key-compromise.md), with `--since` before it joined |
-| The password hashes are also in etcd's folder `member.etcd`, which a conversion keeps, and in each file of \
-`etcdctl snapshot save`. Neither is encrypted | delete that folder once you no longer need the way back; guard the \
-snapshots |
-| `ca rotate --stolen` does not revoke certificates of your CA. It only makes new members need a token | replace \
-that CA, too |
+**If authentication is off,** every client is an administrator of the etcd API. It can change
+tasks and users, read secrets, and announce a new member, which receives all secrets. To prevent
+this, run `etcdctl auth enable`.
+
+**Your client CA can grant root access.** With `--client-cert-auth`, it can issue a certificate for
+the user `root`, so protect its key accordingly.
+
+**If clients connect without certificates,** they are distinguished only by their address. Even
+a client that cannot log in can exhaust the streams available to its address, and an attacker with
+many addresses can exhaust them for everyone. Use `--client-cert-auth` or a firewall.
+
+**Client connections may be unprotected.** `http://` and `unix://` listeners require no certificate,
+and carry passwords in plaintext. An `https://` listener allows TLS 1.2, and does not require a
+certificate without `--trusted-ca-file`. Use `https://` with `--trusted-ca-file` and
+`--tls-min-version`.
+
+**If peers are not authenticated,** any process can take the place of a member that was added with
+`etcdctl member add` but has not joined yet, and any
+process at a listed address can impersonate the cluster to a new member. Use
+`--peer-trusted-ca-file` with `--peer-cert-allowed-cn`, or set `RAFT_KV_TOKEN`.
+
+**If an untrusted peer has already joined,** it holds the root key and can issue
+itself any certificate, so neither `member remove` nor adding a peer CA evicts it. Run [`ca rotate
+--stolen`](../operate/key-compromise.md) with a `--since` time from before it joined.
+
+**Password hashes are stored unencrypted** in the `member.etcd` directory that a conversion leaves
+behind, and in every file written by `etcdctl snapshot save`. Protect your snapshots, and delete the
+directory once you are sure that you will not go back to etcd.
+
+**If your own CA is compromised,** `ca rotate --stolen` requires new members to present a token from
+then on, but it does not revoke certificates from your CA. Replace that CA as well.
 ";
 
 #[test]
@@ -306,7 +330,7 @@ fn metrics() {
         "# Metrics\n\n\
          Every member serves these metrics at `/metrics`. [Monitoring](../operate/monitoring.md) \
          shows how to\n\
-         collect them, and has alerts for those that need one. Histograms count durations in \
+         collect them, and lists the recommended alerts. Histograms count durations in \
          seconds. Their\n\
          buckets double from 0.000125 to 8.192 seconds.\n\n",
     );
@@ -522,18 +546,19 @@ fn grouped(number: i128) -> String {
 
 const ORCHESTRATOR: [&str; 2] = [
     "client with `--orchestrator`",
-    "read all objects of the kind `secret`, run any task on any worker, and acquire fences. Its \
-     tasks outlast it, and get the new secrets",
+    "read all `secret` objects, run any task on any worker, and acquire fences. These tasks keep \
+     running after the client is removed, and receive the new secrets",
 ];
 
 const COUNTERS: [[&str; 2]; 6] = [
     [
         "term of a fence, and the number of fences",
-        "a billion above the revision; `raft-kv state reset-fence` removes a fence",
+        "a term can exceed the revision by at most a billion, and `raft-kv state reset-fence` \
+         removes a fence",
     ],
     ["revision", "only a restore or a recovery can raise it, and not to the end of its range"],
     ["compacted revision", "the current revision"],
     ["sequence number of a request", "it affects only the client with that random ID"],
     ["number of a data key", "only members raise it, by at most 65,536 at once"],
-    ["term of Raft", "only members raise it; after one with a changed program, restore a backup"],
+    ["term of Raft", "only members raise it; if a modified binary did so, restore a backup"],
 ];

@@ -113,7 +113,7 @@ fn schedules_create_points_and_invalid_arguments_are_rejected() {
         (&["rm", "never"], 6, "never"),
         (&["show", "never"], 6, "never"),
         (&["create", "two words"], 1, "spaces"),
-        (&["create", "before-rollback-7"], 1, "choose another"),
+        (&["create", "before-rollback-7"], 1, "choose a different name"),
         (&["create", "x", "--rev", "999999"], 1, "revision"),
     ] {
         member.cli(&[&["rollback", "point"], words].concat()).assert_fails(code, &[part]);

@@ -324,7 +324,7 @@ fn member_excluded_from_a_rotation_is_readmitted() {
     let start = |token: &str| readmit_member(&dir, token, &endpoints).unwrap();
     // The old token pins a root that no member can prove any more.
     let mut again = start(&stolen);
-    again.running.next_message("could not get another one with its token").unwrap();
+    again.running.next_message("could not get a new certificate with its token").unwrap();
     drop(again);
     let mut again = start(&token);
     again.running.next_message(&format!("raft-kv node readmit {}", third.id)).unwrap();

@@ -201,7 +201,7 @@ fn reject_damage<F: Files>(
 /// is higher than the one for messages from peers, from which this member may have counted on.
 fn check_numbers(numbers: &[u64]) -> Result<(), &'static str> {
     let reached = numbers.iter().all(|number| *number <= 2 * MAX_RAFT_NUMBER);
-    if reached { Ok(()) } else { Err("a term or index that no log can have reached") }
+    if reached { Ok(()) } else { Err("an impossibly high term or index") }
 }
 
 struct ReplayState {
@@ -357,7 +357,7 @@ impl ReplayState {
         let last = LogPosition { term: start.last_term, index: start.last_index };
         if self.started {
             if (self.hard, &self.boundary, self.last) != (start.hard, &start.boundary, last) {
-                return Err("a segment starts with other values than the previous one ends with");
+                return Err("a segment does not continue where the previous segment ends");
             }
             return Ok(());
         }

@@ -248,7 +248,7 @@ pub fn header<F: Files>(
         check_identity(files, &name, header.identity, identity)?;
     }
     if header.sequence != sequence {
-        let why = format!("its header at offset 0 is that of segment {}", header.sequence);
+        let why = format!("its header at offset 0 belongs to segment {}", header.sequence);
         return Err(StorageFailure::damaged(path(files, &name), why));
     }
     Ok(header)

@@ -48,7 +48,7 @@ pub enum MessageRejection {
     #[error("the entries of the message are not a part of a valid log")]
     BadEntries,
     /// No member can have made this snapshot.
-    #[error("no member can have made the snapshot in the message")]
+    #[error("the snapshot in the message cannot have come from a member")]
     BadSnapshot,
     /// The message refers to entries that this log does not have. Either the sender is faulty, or
     /// this member has lost entries that it had acknowledged.

@@ -120,7 +120,8 @@ impl<R: Read> BackupReader<R> {
         }
         if word(8) != VERSION {
             let why = format!(
-                "it has version {} of a newer raft-kv; this one supports version {VERSION}",
+                "it has version {}, written by a newer raft-kv; this binary supports version \
+                 {VERSION}",
                 word(8)
             );
             return Err(BackupError::Rejected(Rejection::invalid("backup", why)));

@@ -10,7 +10,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 use super::node_key::NodeKey;
 use crate::limits::MAX_AUTH_NAME_BYTES;
 
-/// Identity of a node. The value itself proves nothing: only `net` verifies it in a TLS handshake.
+/// Identity of a node. The value itself proves nothing: only a TLS handshake verifies it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Identity {
     /// The cluster that the node belongs to.
@@ -199,8 +199,8 @@ impl Credentials {
             return bad(format!("it expired on {}; {renew}", super::moment(until).date()));
         }
         if now < from {
-            let why = "this machine's clock is behind, or another one was ahead when it was \
-                       issued; correct the clock, or";
+            let why = "this machine's clock is behind, or the issuer's clock was ahead; correct \
+                       the clock, or";
             return bad(format!(
                 "it is not valid before {}: {why} {renew}",
                 super::moment(from).date()

@@ -1,5 +1,5 @@
 //! Rules for certificates beyond their signatures. These are pure functions. The TLS verifiers in
-//! `net` call them and add no rules of their own.
+//! `tls` and in the crate `net` call them and add no rules of their own.
 //!
 //! Every violated rule is a rejection, and its text never names another node.
 

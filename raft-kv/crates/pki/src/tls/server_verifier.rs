@@ -213,8 +213,5 @@ pub fn dial_config(
 }
 
 /// What to do if the cluster's root was replaced.
-pub const REPLACED_ROOT_ADVICE: &str = ". On a member's machine, `raft-kv cert issue NAME --out DIR \
-                                    --data-dir D` creates a new certificate. To keep the ID \
-                                    instead, run `raft-kv node readmit NODE` there, then `raft-kv \
-                                    cert renew --token-file FILE`, or for a member `raft-kv start \
-                                    --token-file FILE`";
+pub const REPLACED_ROOT_ADVICE: &str = "; to rejoin, run `raft-kv cert renew --token-file FILE` \
+                                        (on a member: `raft-kv start --token-file FILE`)";

@@ -83,7 +83,7 @@ pub fn is_repeated(view: &dyn StateView, key: IdempotencyKey) -> Result<bool, St
 pub fn check_response(response: &CommandResponse) -> Result<(), ApplyError> {
     if response.to_bytes().len() > MAX_RETRY_RESPONSE_BYTES {
         let why = format!(
-            "the response has more than {MAX_RETRY_RESPONSE_BYTES} bytes and can't be stored for \
+            "the response exceeds {MAX_RETRY_RESPONSE_BYTES} bytes and can't be stored for \
              retries; request less data, or send the request without a retry ID"
         );
         return Err(Rejection::invalid("retry ID", why).into());

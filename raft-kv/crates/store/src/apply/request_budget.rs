@@ -119,9 +119,9 @@ impl RequestBudget {
     fn take_deleted(&mut self, bytes: usize) -> Result<(), Rejection> {
         let why = || {
             format!(
-                "it contains more than {MAX_DELETE_BYTES} bytes, including {DELETE_KEY_BYTES} for \
-                 each key, and more for a long one; delete it without previous values and outside a \
-                 transaction, or in parts"
+                "it contains more than {MAX_DELETE_BYTES} bytes, counting at least \
+                 {DELETE_KEY_BYTES} extra bytes per key; delete it in parts, or outside a \
+                 transaction and without previous values"
             )
         };
         self.deletes =
@@ -185,18 +185,18 @@ impl RequestBudget {
 /// parts.
 pub fn too_many_changes(field: &'static str, advice: &str) -> Rejection {
     let why = format!(
-        "it affects more than {MAX_CLIENT_CHANGED_KEYS} keys, where every {VALUE_READ_BYTES} bytes \
-         of a value count as another key, and all other writes would wait for it; {advice}, or ask \
-         an administrator"
+        "it affects more than {MAX_CLIENT_CHANGED_KEYS} keys (every {VALUE_READ_BYTES} bytes of a \
+         value count as another key), so it would block all other writes; {advice}, or ask an \
+         administrator"
     );
     Rejection::invalid(field, why)
 }
 
 fn too_many_keys(advice: &str) -> Rejection {
     let why = format!(
-        "it may change keys, so its conditions and ranges can read at most {MAX_TXN_READ_KEYS} \
-         keys, where every {VALUE_READ_BYTES} bytes of a value count as another key, and return \
-         at most {MAX_RESPONSE_BYTES} bytes; {advice}"
+        "a transaction that writes can read at most {MAX_TXN_READ_KEYS} keys (every \
+         {VALUE_READ_BYTES} bytes of a value count as another key) and return at most \
+         {MAX_RESPONSE_BYTES} bytes; {advice}"
     );
     Rejection::invalid("transaction", why)
 }

@@ -65,7 +65,7 @@ impl LaterRevocation {
         let next = match self.remedy {
             Remedy::RemovePassword(_) => ", so it must be set again with `raft-kv passwd`",
             Remedy::KeepRenewal { has_new_key: true, .. } => {
-                ", so the later key is its current one; remove the node if its key was stolen"
+                ", so the later key remains valid; remove the node if its key was stolen"
             }
             _ => "",
         };

@@ -331,7 +331,7 @@ fn role_grant(batch: &mut ApplyBatch, name: &str, permission: &Permission) -> Ch
     }
 
     if record.key_bytes() > MAX_ROLE_BYTES {
-        let why = format!("their keys would have more than {MAX_ROLE_BYTES} bytes; grant prefixes");
+        let why = format!("their keys would exceed {MAX_ROLE_BYTES} bytes; grant prefixes");
         return Err(Rejection::invalid("the role's permissions", why).into());
     }
     let mut sizes = RoleSizes(BTreeMap::from([(name.to_owned(), RoleSizes::of(&record))]));
@@ -375,8 +375,8 @@ impl RoleSizes {
         }
 
         let why = format!(
-            "those of the user {user} would have more than {MAX_USER_PERMISSION_BYTES} bytes; grant \
-             prefixes"
+            "the permissions of the user {user} would exceed {MAX_USER_PERMISSION_BYTES} bytes; \
+             grant prefixes instead of single keys"
         );
         Err(Rejection::invalid("permissions", why).into())
     }

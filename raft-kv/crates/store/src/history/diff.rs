@@ -94,7 +94,7 @@ fn compared_keys(view: &dyn StateView, request: &DiffRequest) -> Result<KeyRange
     } else {
         Err(Rejection::invalid(
             "prefix",
-            "the point undoes a rollback of other keys, and has only those",
+            "the point undoes a rollback of other keys, and does not cover this prefix",
         )
         .into())
     }

@@ -201,8 +201,8 @@ fn too_many_keys() -> Rejection {
 /// The error for an undo that does not fit into one batch.
 fn too_large() -> Rejection {
     let why = format!(
-        "its keys and values have more than {MAX_DELETE_BYTES} bytes, including \
-         {DELETE_KEY_BYTES} for each key, and more for a long one; undo it in parts, by prefix, or \
+        "its keys and values exceed {MAX_DELETE_BYTES} bytes, counting at least \
+         {DELETE_KEY_BYTES} extra bytes per key; undo it in parts, by prefix, or \
          {ROLL_BACK_INSTEAD}"
     );
     Rejection::invalid("revision", why)

@@ -50,8 +50,8 @@ pub fn check_raise(batch: &ApplyBatch, request: &PutRequest) -> Result<(), Apply
         .into());
     };
     if new.term > batch.entry.term.max(batch.state.revision as u64).saturating_add(MAX_FENCE_LEAD) {
-        let why = "it is so high that no later leader might exceed it; use a revision, such as \
-                   that of the leader's key in its election, and not a time";
+        let why = "it is so high that later leaders may be unable to exceed it; use a revision \
+                   rather than a time, for example the revision of the leader's election key";
         return Err(Rejection::invalid("term", why).into());
     }
     match batch

@@ -184,9 +184,9 @@ pub fn check_lease_size(
         > held.max(MAX_CLIENT_LEASE_BYTES as u64)
     {
         let why = format!(
-            "its keys would have more than {MAX_CLIENT_LEASE_BYTES} bytes, including \
-             {LEASE_KEY_BYTES} for each key and more for a long one, and all other writes would \
-             wait while they are deleted; attach the key to another lease"
+            "its keys would exceed {MAX_CLIENT_LEASE_BYTES} bytes, counting at least \
+             {LEASE_KEY_BYTES} extra bytes per key, so its expiry would block other writes; \
+             attach the key to another lease"
         );
         return Err(Rejection::invalid("lease", why).into());
     }

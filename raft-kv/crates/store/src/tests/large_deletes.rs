@@ -111,7 +111,7 @@ fn long_keys_count_several_times() {
     let all = DeleteRequest::new(KeyRange::all());
 
     let rejected = bench.ask(txn(vec![TxnOp::Delete(all.clone())])).unwrap_err();
-    assert!(rejected.to_string().contains("more for a long one"), "{rejected}");
+    assert!(rejected.to_string().contains("extra bytes per key"), "{rejected}");
 
     let mut work = bench.machine.begin(vec![entry(&bench, &Command::Delete(all))]);
     let mut partial_states = 0;

@@ -158,7 +158,7 @@ fn a_rejected_purge_changes_nothing() {
     let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
     let before = (bench.view(read::nodes).unwrap(), bench.view(read::sealing).unwrap());
     for (purge, expect) in [
-        (purge.clone().remove(names(&["n8", "n9"])), "no majority"),
+        (purge.clone().remove(names(&["n8", "n9"])), "not a majority"),
         (purge.clone().remove(names(&["n10"])), "n10"),
         (purge.clone().remove(names(&["client21"])), "to be kept"),
         (purge.clone().remove(vec![VOTER.to_string()]), "used for this command"),

@@ -70,8 +70,8 @@ pub(crate) fn purge(
     }
     let revoked = revoked_members(batch.view())?;
     if !batch.state.applied.conf.is_quorum(|id| !revoked.contains(&id)) {
-        let why = "the voters that stay are no majority; run `raft-kv recover --stolen` on one \
-                   that you trust";
+        let why = "the remaining voters are not a majority; run `raft-kv recover --stolen` on a \
+                   member that you trust";
         return Err(Rejection::invalid("members to remove", why).into());
     }
     // The attacker may have allowed a node to return, and can make a certificate that looks like a
@@ -292,8 +292,7 @@ impl<'a> Suspects<'a> {
                 node(view, id)?.is_some_and(|node| is_since(purge, to_millis(node.enrolled)));
             if is_new && *given != id.to_string() {
                 let why = format!(
-                    "{given:?} has joined since the compromise; if you are sure of it, give its ID \
-                     {id}"
+                    "{given:?} has joined since the compromise; if you trust it, give its ID {id}"
                 );
                 return Err(Rejection::invalid("node to keep", why).into());
             }
@@ -305,9 +304,9 @@ impl<'a> Suspects<'a> {
             match select(given, all)? {
                 Some(id) if trusted.contains(&id) => {
                     let why = format!(
-                        "{given:?} is to be kept, or its certificate is used for this command; run \
-                         it on another member. If there is none, only `raft-kv recover --stolen` \
-                         is safe"
+                        "{given:?} is marked to be kept, or its certificate is used for this \
+                         command; run the command on another member. If there is no other member, \
+                         use `raft-kv recover --stolen`"
                     );
                     return Err(Rejection::invalid("node to remove", why).into());
                 }

@@ -115,13 +115,13 @@ pub(super) fn rotate(
     };
     if trusted.roots.iter().any(is_same) {
         return Err(reject(
-            "this root or its key is already trusted; use another one, or abort the rotation",
+            "this root or its key is already trusted; use a different root, or abort the rotation",
         ));
     }
 
     trusted.revoked_keys.retain(|(_, until)| *until > now);
     if trusted.revoked_keys.iter().any(|(key, _)| *key == authority.signer) {
-        return Err(reject("the key of this root was revoked recently; use another one"));
+        return Err(reject("the key of this root was revoked recently; use a different root"));
     }
 
     // An attacker must not prevent the rotation after a purge by using up the limits.

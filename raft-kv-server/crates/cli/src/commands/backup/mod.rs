@@ -52,7 +52,8 @@ fn key(file: &Path, output: &mut Output) -> Result<(), Failure> {
     if std::fs::symlink_metadata(file).is_ok() {
         return Err(file_error(
             file,
-            "already exists; keep a backup key as long as the backups that were made with it",
+            "already exists; keep a backup key for as long as you keep the backups that were made \
+             with it",
         ));
     }
     let text = Zeroizing::new(format!("{}\n", BackupKey::generate().to_text()));
@@ -150,14 +151,14 @@ fn restored_text(made: &RestoredCluster, plan: &RestorePlan, data_dir: &Path) ->
     ];
     lines.extend(made.records_time.map(|time| {
         format!(
-            "warning: leases, nodes, users and settings are those of {}; the backups do not say \
-             when they changed after that",
+            "warning: leases, nodes, users and settings are restored as of {}, because the \
+             backups do not record when they changed after that",
             timestamp(time)
         )
     }));
     lines.push(String::from(if made.kept_root {
-        "the cluster keeps the root of that time: the certificates and join tokens that clients \
-         and workers had then stay valid, but not those of members. If any was stolen since, \
+        "the cluster keeps the root that it had at that time, so client and worker certificates \
+         and join tokens stay valid; members need new ones. If any have been stolen since, \
          restore again with --new-secrets"
     } else {
         "no secret of the old cluster was restored: the root is new, every node needs a new \

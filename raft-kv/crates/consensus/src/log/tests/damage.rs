@@ -176,5 +176,5 @@ fn a_log_with_an_impossible_start_is_rejected() {
         .expect("a healthy disk");
     let failed =
         RaftLog::open(disk.restart(), OPTIONS, IDENTITY, Some(boundary)).expect_err("rejected");
-    assert!(failed.why.contains("no log can have reached"), "{failed}");
+    assert!(failed.why.contains("impossibly high"), "{failed}");
 }

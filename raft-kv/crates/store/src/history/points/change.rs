@@ -87,7 +87,8 @@ fn validate_new_name(name: &str) -> Result<(), Rejection> {
     point_name("point name", name)?;
     if name.starts_with(UNDO_PREFIX) {
         let why = format!(
-            "names that start with {UNDO_PREFIX:?} are reserved for rollbacks; choose another one"
+            "names that start with {UNDO_PREFIX:?} are reserved for rollbacks; choose a different \
+             name"
         );
         return Err(Rejection::invalid("point name", why));
     }

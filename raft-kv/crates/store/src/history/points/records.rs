@@ -159,8 +159,8 @@ pub fn check_client_limit(view: &dyn StateView, name: &str) -> Result<(), ApplyE
         return Ok(());
     }
     let why = format!(
-        "there are already {MAX_CLIENT_POINTS}, and only an administrator can create more; ask one \
-         to remove some, or let points end with `--expires`"
+        "there are already {MAX_CLIENT_POINTS}, and only an administrator can create more; ask an \
+         administrator to remove some, or create points with `--expires`"
     );
     Err(Rejection::invalid("rollback points", why).into())
 }

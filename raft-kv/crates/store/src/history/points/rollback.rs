@@ -65,7 +65,7 @@ fn rollback_step(
         unreachable!("the caller passes only rollbacks");
     };
     let Some(prefix) = point.common_prefix(prefix.as_ref()) else {
-        let why = "the point undoes a rollback of other keys, and has only those";
+        let why = "the point undoes a rollback of other keys, and does not cover this prefix";
         return Err(Rejection::invalid("prefix", why).into());
     };
 

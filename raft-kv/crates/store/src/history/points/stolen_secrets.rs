@@ -66,8 +66,8 @@ pub fn check_stolen_secrets(
         return Ok(());
     }
     let why = format!(
-        "it would bring back secrets from before the compromise: {}; add --keep-secrets to leave \
-         all secrets as they are, or --revert-secrets and replace these afterwards",
+        "it would restore secrets from before the compromise: {}; add --keep-secrets to leave all \
+         secrets unchanged, or add --revert-secrets and replace them afterwards",
         names.join(", ")
     );
     Err(Rejection::invalid("rollback", why).into())

@@ -4,8 +4,6 @@
 //! newest certificate. With a stolen root key anyone can make a certificate in the name of a node,
 //! but nobody else has the node's key. Role and name come only from the node's record.
 
-use std::time::SystemTime;
-
 use raft_kv_pki::{self as pki, Sha256Digest};
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{CertifiedNode, KeyDigest, TrustChange};
@@ -26,8 +24,7 @@ impl Ca {
         request: &[u8],
     ) -> Result<IssuedCertificate, Error> {
         let requested = KeyDigest::of(&pki::request_public_key(request)?);
-        if record.key != shown && !record.is_repeated_request(&shown, &requested, SystemTime::now())
-        {
+        if record.key != shown && !record.is_repeated_request(&shown, &requested) {
             return bad(
                 "this node has a newer certificate; use that one, or get a new one with `raft-kv \
                         cert issue` or a token",

@@ -161,8 +161,7 @@ impl Ca {
 
         let is_trusted = self.member.read(raft_kv_store::read::trusted)?.accepts(record.issuer);
         let requested = KeyDigest::of(&pki::request_public_key(&request.request)?);
-        let is_repeated =
-            is_trusted && record.is_repeated_request(&shown, &requested, SystemTime::now());
+        let is_repeated = is_trusted && record.is_repeated_request(&shown, &requested);
         if !is_repeated && record.readmit <= Some(SystemTime::now()) {
             // A worker also asks if it was turned away for a passing reason, which it is not told.
             if is_trusted && record.key == shown {
@@ -188,7 +187,6 @@ impl Ca {
             return bad("the old certificate belongs to another cluster");
         }
         let proven = pki::verify_possession_proof(&request.old, &request.request, &request.proof)?;
-        let next = KeyDigest::of(&pki::request_public_key(&request.request)?);
         let (record, revoked) = self.member.read(|view| {
             Ok((
                 raft_kv_store::read::node(view, node)?,
@@ -203,9 +201,7 @@ impl Ca {
                 "the cluster does not know this node; enroll it again with `raft-kv enroll`",
             );
         };
-        if !record.uses_key(&proven)
-            && !record.is_repeated_request(&proven, &next, SystemTime::now())
-        {
+        if !record.uses_key(&proven) {
             return bad("this node has a newer certificate with another key; use that one");
         }
         Ok(record)

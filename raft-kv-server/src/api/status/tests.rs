@@ -128,7 +128,7 @@ fn table() -> Vec<(Error, Code, &'static str)> {
             ResourceExhausted,
             "[the snapshot needs 2 bytes",
         ),
-        (Rejection::ResponseTooLarge { max }, ResourceExhausted, "[the response would have"),
+        (Rejection::ResponseTooLarge { max }, ResourceExhausted, "[the response would exceed"),
         (Rejection::MemberNotFound { id: NodeId(1) }, NotFound, "etcdserver: member not found"),
         (
             Rejection::MemberConflict {

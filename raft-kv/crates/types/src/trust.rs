@@ -1027,14 +1027,10 @@ impl CertifiedNode {
     /// `requested`, is this node repeating a request whose response was lost.
     ///
     /// The requested key alone proves nothing, because a signing request is not a secret and can be
-    /// replayed by anyone who has seen it.
-    pub fn is_repeated_request(
-        &self,
-        shown: &KeyDigest,
-        requested: &KeyDigest,
-        now: SystemTime,
-    ) -> bool {
-        self.key == *requested && self.key != *shown && self.accepts_key(shown, now)
+    /// replayed by anyone who has seen it. Once the node has used its new key, the response is known
+    /// to have arrived.
+    pub fn is_repeated_request(&self, shown: &KeyDigest, requested: &KeyDigest) -> bool {
+        self.key == *requested && self.key != *shown && self.uses_key(shown)
     }
 
     /// Whether the node may have got a certificate for this key, valid from this time, after the

@@ -98,8 +98,8 @@ pub async fn run(args: &ConsoleArgs, output: &mut Output) -> Result<(), Failure>
         tokio::select! {
             _ = secrets.changed() => {
                 let url = url_with(&secrets.borrow_and_update());
-                output.print(|| json::field("url", &url), || format!("a browser has logged in; to log in from \
-                                                                      another browser, open {url}\n"))?;
+                let text = || format!("a browser has logged in; for another browser, open {url}\n");
+                output.print(|| json::field("url", &url), text)?;
             }
             () = signals.next() => return Ok(()),
             ended = &mut server => return ended.map_err(|error| Failure::new(Kind::Stopped, error.to_string())),

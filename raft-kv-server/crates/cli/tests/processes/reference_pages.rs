@@ -140,8 +140,9 @@ fn threat_model() {
          remove members that are permanently down, and keep only current addresses in \
          `--join`.\n\n\
          The second risk arises after a restore. Clients and workers may have renewed their \
-         certificates after the backup, so the cluster accepts any certificate for such a node that is newer than the one in the backup. This lasts \
-         until the node connects with its recorded key or renews its certificate again. During that time, the \
+         certificates after the backup, so the cluster accepts any certificate for such a node \
+         that is newer than the one in the backup. This lasts until the node connects with its \
+         recorded key or renews its certificate again. During that time, the \
          attacker can impersonate the node, unless it is an administrator. For example, the \
          attacker can read secrets in the name of an orchestrator. After a restore, remove \
          any nodes that will not return.\n\n\

@@ -92,8 +92,10 @@ impl DialVerifier {
             ExpectedServer::Pinned(digest) => {
                 // The server sends its root, and the token has the digest of the right one.
                 let root = pinned_root(others.iter().map(AsRef::as_ref), digest).ok_or_else(|| {
-                    bad_certificate("the server does not belong to the token's cluster, or the cluster's root \
-                         was replaced since the token was created; nothing was sent to it")
+                    let why = "the server does not belong to the token's cluster, or the cluster's \
+                               root was replaced since the token was created; nothing was sent \
+                               to it";
+                    bad_certificate(why)
                 })?;
                 let roots = vec![root.to_vec()];
                 let pinned = ChainVerifier::new(&Credentials { roots, ..Credentials::default() })?;

@@ -206,6 +206,11 @@ fn a_previous_key_is_accepted_until_shortly_after_the_newest_one_was_used() {
     confirm(&mut bench, 5, 800);
     assert_eq!(accepts(&bench, 40 + grace - 1), [false, true, true]);
     assert_eq!(accepts(&bench, 40 + grace), [false, false, true]);
+
+    // A replay of the renewal neither counts as a retry, nor revives the previous key.
+    assert!(!bench.node(2).unwrap().is_repeated_request(&KeyDigest([4; 32]), &KeyDigest([5; 32])));
+    renewed(&mut bench, 5, 4, 50);
+    assert_eq!(accepts(&bench, 40 + grace), [false, false, true]);
 }
 
 /// A member whose clock is a year ahead issues some certificates. Nodes whose certificates are

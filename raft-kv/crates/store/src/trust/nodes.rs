@@ -136,6 +136,10 @@ pub(super) fn issue(
     // A node that returns is no longer excluded.
     let verified = verified.filter(|root| returning.is_none() || trusted.accepts(*root));
     let record = CertifiedNode { verified, error: String::new(), readmit: None, ..new.clone() };
+    // A repeated request can be applied after the new key's first use. It must not revive the old key.
+    let has_same_keys =
+        |known: &&CertifiedNode| (known.key, known.previous_key) == (new.key, new.previous_key);
+    let replaced = known.as_ref().filter(has_same_keys).and_then(|known| known.replaced);
     let time = batch.entry.authors.time().unwrap_or_default();
     let record = match known {
         // A renewal gives no other rights.
@@ -144,6 +148,7 @@ pub(super) fn issue(
             token: known.token,
             issued_for: known.issued_for,
             enrolled: known.enrolled,
+            replaced,
             ..record
         },
         None => CertifiedNode { enrolled: from_millis(time), renewed_by: Vec::new(), ..record },

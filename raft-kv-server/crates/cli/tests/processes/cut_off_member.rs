@@ -26,6 +26,9 @@ use crate::network::capture::{Capture, Protocol, Relay};
 use crate::process::{Member, TOKEN, block_on, command, free_address, one_member};
 
 const LONG_TTL: Duration = Duration::from_secs(600);
+const MAX_STARTS: usize = 10;
+/// The size of a write that stands out from all other traffic on the relay.
+const PROBE_BYTES: usize = 100_000;
 
 /// Three voters. The others reach the last one through a relay.
 struct Cluster {
@@ -37,12 +40,28 @@ struct Cluster {
     relay: Relay,
     /// Never read.
     sink: UdpSocket,
-    _capture: Capture,
+    capture: Capture,
     folder: TempDir,
 }
 
 impl Cluster {
+    /// If the last member is slow to start, the leader gives up on the relay and connects to the
+    /// member directly. Such a member cannot be cut off, so we then start over with a new cluster.
     fn start() -> Self {
+        let mut attempts = std::iter::repeat_with(Self::start_members).take(MAX_STARTS);
+        attempts.find(Self::replicates_through_relay).expect("the leader should use the relay")
+    }
+
+    fn replicates_through_relay(&self) -> bool {
+        let value = Vec::from_iter(std::iter::repeat_with(rand::random::<u8>).take(PROBE_BYTES));
+        let before = self.capture.recorded_bytes("last");
+
+        block_on(async { self.healthy_client().await.put("probe", value).await.unwrap() });
+        self.last.wait_until_caught_up(&self.healthy[0]);
+        self.capture.recorded_bytes("last") - before >= PROBE_BYTES
+    }
+
+    fn start_members() -> Self {
         let (folder, one) = one_member();
         let two = one.add_member("two", folder.path());
         let (capture, listen_addr) = (Capture::new(), free_address());
@@ -56,7 +75,7 @@ impl Cluster {
         let admin = ClientFiles::issue(&one, "admin", folder.path(), &["--admin"]);
         last.wait_until_caught_up(&one);
         let sink = UdpSocket::bind("127.0.0.1:0").unwrap();
-        Self { healthy: [one, two], last, last_addr, admin, relay, sink, _capture: capture, folder }
+        Self { healthy: [one, two], last, last_addr, admin, relay, sink, capture, folder }
     }
 
     fn cut_off(&self) {

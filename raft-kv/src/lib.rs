@@ -177,8 +177,8 @@ pub mod history {
     pub use raft_kv_types::{
         Attribution, Author, AuthorKind, DiffCounts, DiffPage, DiffRequest, HistoryBytes,
         HistoryPage, HistoryRequest, HistoryUsage, KeyChange, Moment, PointList, PointOrigin,
-        PointSchedule, Retention, RollbackPoint, RollbackResult, ScheduleStatus, SecretRollback,
-        StateClass, UndoPreview, UndoRequest,
+        PointSchedule, Retention, RollbackPoint, RollbackProgress, RollbackResult, ScheduleStatus,
+        SecretRollback, StateClass, UndoPreview, UndoRequest,
     };
 }
 

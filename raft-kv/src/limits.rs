@@ -315,6 +315,12 @@ pub const SCRUB_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Overhead that each waiting request is charged in addition to its content, in bytes.
 pub const WAITING_REQUEST_BYTES: usize = 2 * 1024;
+/// Maximum size of the writes that wait for a rollback or a large delete on one member, in bytes.
+/// Each write is charged its size plus `OPEN_REQUEST_BYTES`. A single caller can use about half of
+/// this budget.
+pub const MAX_BLOCKED_WRITE_BYTES: usize = 64 * 1024 * 1024;
+/// How long a write that exceeds this budget may wait before it fails.
+pub const BLOCKED_WRITE_GRACE: Duration = Duration::from_secs(1);
 /// Maximum size of received frames that wait for the Raft thread, in bytes.
 pub const MAX_INBOX_BYTES: usize = 32 * 1024 * 1024;
 /// Default memory of a member, in bytes. With less, the limits for requests and responses in

@@ -1,6 +1,7 @@
 //! `bench stall`: how long other requests wait during a rollback, in a cluster of three members in
 //! one process. Clients put their own keys and read them linearizably, before and during the
-//! rollback. Also measures peak memory, elections and timer delays of the process.
+//! rollback, and another client keeps a short lease alive. Also measures peak memory, elections and
+//! timer delays of the process.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,15 +14,17 @@ use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use crate::error::Result;
-use crate::load::{Load, put, put_keys};
+use crate::load::{Load, LoadResult, put, put_keys};
 use crate::members::{leader, shut_down, start};
 use crate::program::{DataArgs, print_json};
 use crate::stats::timed;
 use crate::{data, host};
 
-/// Number of clients that write, and of clients that read.
-const CALLERS: u64 = 4;
-/// How long these clients are measured before the rollback, and after it.
+/// The prefix of the keys that are rolled back.
+const PREFIX: &str = "key/";
+/// The time to live of the lease that must survive the rollback.
+const LEASE_TTL: Duration = Duration::from_secs(2);
+/// How long the clients are measured before the rollback.
 const CALM: Duration = Duration::from_secs(3);
 /// They pause between requests, because the goal is to measure waiting and not to create load.
 const PAUSE: Duration = Duration::from_millis(5);
@@ -44,6 +47,9 @@ pub struct Args {
     /// Instead, one rollback that changes every key
     #[arg(long, conflicts_with = "changed")]
     all: bool,
+    /// Number of clients that write, and of clients that read; 0 for an otherwise idle cluster
+    #[arg(long, default_value_t = 6)]
+    clients: u64,
 }
 
 pub async fn run(args: Args) -> Result {
@@ -57,12 +63,8 @@ pub async fn run(args: Args) -> Result {
         let point = format!("p{changed}");
         client.point_create(&point, NewPoint::default()).await?;
         put_keys(&client, 256, data::spread(changed, args.keys)).await;
-        let ((), calm) = run_with_clients(&client, sleep(CALM)).await;
-        let rollback = async {
-            let done = timed(client.rollback(&point, None)).await;
-            sleep(CALM).await;
-            done
-        };
+        let ((), calm) = run_with_clients(&nodes, args.clients, sleep(CALM)).await?;
+        let rollback = timed(client.rollback(&point, Some(PREFIX.into())));
         let resident = host::resident_bytes(std::process::id());
         let over = Arc::new(AtomicBool::new(false));
         let monitor = std::thread::spawn({
@@ -70,12 +72,13 @@ pub async fn run(args: Args) -> Result {
             move || monitor(&over)
         });
         let measured = async {
-            let measured = run_with_clients(&client, rollback).await;
+            let measured = run_with_clients(&nodes, args.clients, rollback).await;
             over.store(true, Ordering::Relaxed);
             measured
         };
         let changes = join_all(nodes.iter().map(|node| leadership_changes(node, &over)));
-        let (changes, (done, longest)) = tokio::join!(changes, measured);
+        let (changes, measured) = tokio::join!(changes, measured);
+        let (done, during) = measured?;
         let (peak, late) = monitor.join().expect("the monitor does not panic");
         let ((_, done), took) = done?;
         // The terms reveal elections that retries would hide.
@@ -89,13 +92,13 @@ pub async fn run(args: Args) -> Result {
             "leadership_changes": changes.iter().sum::<u64>(),
             "terms": terms,
             "timer_latest_ms": late.as_millis() as u64,
-            "longest_ms": longest,
-            "longest_without_rollback_ms": calm,
+            "during_rollback": during,
+            "before_rollback": calm,
         }));
     }
     shut_down(nodes).await?;
     print_json(
-        &json!({ "keys": args.keys, "members": 3, "callers": 2 * CALLERS, "host": before, "rounds": rows }),
+        &json!({ "keys": args.keys, "members": 3, "clients": 2 * args.clients, "host": before, "rounds": rows }),
     )
 }
 
@@ -125,18 +128,42 @@ async fn leadership_changes(node: &Node, over: &AtomicBool) -> u64 {
     changes
 }
 
-/// Runs `work` while clients write and read; also returns their longest waits.
-async fn run_with_clients<R>(client: &Client, work: impl Future<Output = R>) -> (R, Value) {
-    let (writer, reader) = (client.clone(), client.clone());
-    let puts = Load::start(CALLERS, PAUSE, move |caller, _| {
-        put(writer.clone(), format!("other/{caller}"))
+/// Runs `work` while clients write and read through all members. Also returns their latencies.
+async fn run_with_clients<R>(
+    nodes: &[Node],
+    clients: u64,
+    work: impl Future<Output = R>,
+) -> Result<(R, Value)> {
+    let members: Vec<Client> = nodes.iter().map(Node::client).collect();
+    let client_of = move |caller: u64| members[caller as usize % members.len()].clone();
+    let (writer_of, reader_of) = (client_of.clone(), client_of.clone());
+    let lease = client_of(0).lease_grant(LEASE_TTL).await?;
+
+    let puts = Load::start(clients, PAUSE, move |caller, _| {
+        put(writer_of(caller), format!("other/{caller}"))
     });
-    let gets = Load::start(CALLERS, PAUSE, move |caller, _| {
-        let reader = reader.clone();
+    let gets = Load::start(clients, PAUSE, move |caller, _| {
+        let reader = reader_of(caller);
         async move { reader.get(format!("other/{caller}")).await }
     });
+    let renewals = Load::start(1, LEASE_TTL / 4, move |caller, _| {
+        let holder = client_of(caller);
+        async move { holder.lease_keep_alive(lease).await }
+    });
+
     let result = work.await;
-    let (puts, gets) = tokio::join!(puts.stop(), gets.stop());
-    let errors = puts.failed.len() + gets.failed.len();
-    (result, json!({ "put": puts.longest_ms(), "get": gets.longest_ms(), "errors": errors }))
+    let (puts, gets, renewals) = tokio::join!(puts.stop(), gets.stop(), renewals.stop());
+    let latencies =
+        json!({ "put": summary(&puts), "get": summary(&gets), "renewal": summary(&renewals) });
+    Ok((result, latencies))
+}
+
+fn summary(load: &LoadResult) -> Value {
+    json!({
+        "requests": load.done.len(),
+        "failed": load.failed.len(),
+        "p50_ms": load.quantile(0.5),
+        "p99_ms": load.quantile(0.99),
+        "longest_ms": load.longest_ms(),
+    })
 }

@@ -1,8 +1,8 @@
 //! Checks that a watcher of all keys receives every revision once, in order and without gaps, even
 //! if it had to restart its watch. All watchers must receive the same changes, including all
-//! acknowledged writes.
+//! acknowledged writes. Only a large rollback may skip revisions.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::Verdict;
 use crate::history::{Event, Function, History, Kind};
@@ -12,6 +12,24 @@ const FIRST: i64 = 2;
 
 /// The events that one watcher received.
 type ReceivedEvents<'a> = Vec<&'a Event>;
+
+/// The rollbacks that can explain a gap.
+struct Rollbacks {
+    /// The revisions of those that were acknowledged.
+    revisions: BTreeSet<i64>,
+    /// The number of rollbacks with an unknown outcome. Each may have left one gap.
+    unconfirmed: usize,
+}
+
+impl Rollbacks {
+    fn of(history: &History) -> Self {
+        let is_unknown = |event: &&Event| event.f == Function::Rollback && event.kind == Kind::Info;
+        Self {
+            revisions: history.done(Function::Rollback).map(revision).collect(),
+            unconfirmed: history.events.iter().filter(is_unknown).count(),
+        }
+    }
+}
 
 /// Runs the check.
 pub fn check(history: &History) -> Verdict {
@@ -25,8 +43,9 @@ pub fn check(history: &History) -> Verdict {
         }
     }
     let acknowledged = acknowledged(history);
+    let rollbacks = Rollbacks::of(history);
     for (process, observed) in &mut observed {
-        put_in_order(*process, observed, &mut violations);
+        put_in_order(*process, observed, &rollbacks, &mut violations);
         compare(*process, observed, &acknowledged, &mut violations);
     }
     for ((one, left), (other, right)) in observed.iter().zip(observed.iter().skip(1)) {
@@ -77,11 +96,19 @@ fn of<'t>(observed: &'t [&Event], at: i64) -> impl Iterator<Item = (&'t str, &'t
 }
 
 /// Reports revisions that are missing, out of order or duplicated, and then sorts the events.
-fn put_in_order(process: i64, observed: &mut ReceivedEvents, violations: &mut Vec<String>) {
+fn put_in_order(
+    process: i64,
+    observed: &mut ReceivedEvents,
+    rollbacks: &Rollbacks,
+    violations: &mut Vec<String>,
+) {
     let mut last = FIRST - 1;
+    let mut unexplained_gaps = 0;
     for event in observed.iter() {
         let (at, revision) = (event.index, revision(event));
-        if revision > last + 1 {
+        let is_unexplained = revision > last + 1 && !rollbacks.revisions.contains(&revision);
+        unexplained_gaps += usize::from(is_unexplained);
+        if is_unexplained && unexplained_gaps > rollbacks.unconfirmed {
             violations.push(format!(
                 "event {at}: watcher {process} received {revision} after {last}: revisions are \
                  missing"
@@ -164,6 +191,14 @@ mod tests {
         check(&[("a", 2), ("a", 4), ("a", 3)], Some("out of order"));
         check(&[("a", 2), ("a", 2), ("a", 3)], Some("a of 2 twice"));
         check(&[("a", 2), ("a", 3), ("a", 2)], Some("duplicate"));
+    }
+
+    #[test]
+    fn only_a_rollback_skips_revisions() {
+        let invoke = r#""process":1,"type":"invoke","f":"rollback""#;
+        let done = r#""process":1,"type":"ok","f":"rollback","revision":9"#;
+        expect(super::check, &[invoke, done, &observed(8, "a", 9)], None);
+        expect(super::check, &[invoke, done, &observed(8, "a", 10)], Some("are missing"));
     }
 
     #[test]

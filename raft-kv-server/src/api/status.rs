@@ -145,6 +145,7 @@ pub fn rejected(rejection: Rejection) -> Status {
         | Rejection::InsufficientDiskSpace { .. }
         | Rejection::TooManyFences { .. }
         | Rejection::TooManySessions => return with_own_text(ResourceExhausted),
+        Rejection::BlockedByJob => return with_own_text(Unavailable),
         Rejection::ReservedPrefix => return with_own_text(PermissionDenied),
         Rejection::VersionConflict { .. }
         | Rejection::UndoConflict { .. }
@@ -215,7 +216,7 @@ fn not_done(why: &NotDone) -> Status {
         NotDone::LimitReached { .. } | NotDone::TooManyWrongPasswords { .. } => {
             Status::resource_exhausted(why.to_string())
         }
-        NotDone::Lagging { .. } => Status::unavailable(why.to_string()),
+        NotDone::Lagging { .. } | NotDone::Blocked => Status::unavailable(why.to_string()),
         NotDone::ShuttingDown => Status::unavailable("etcdserver: server stopped"),
         NotDone::Deadline => Status::unavailable("etcdserver: request timed out"),
         _ => Status::unavailable("etcdserver: unhealthy cluster"),

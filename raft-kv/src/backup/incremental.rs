@@ -223,10 +223,11 @@ impl<'a> ChangesReader<'a> {
         let item = StoredChange::from_bytes(self.read(len)?.into());
         let item = item.map_err(|_| self.damaged("a change in it can't be read"))?;
         if let StoredChange::Revision { events, .. } = &item {
-            self.revision += 1;
-            if events.revision != self.revision {
-                return Err(self.damaged("a revision is missing in it"));
+            // The revisions need not be consecutive, because a large rollback skips some.
+            if events.revision <= self.revision {
+                return Err(self.damaged("its revisions are out of order"));
             }
+            self.revision = events.revision;
         }
         Ok(Some(item))
     }

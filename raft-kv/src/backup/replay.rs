@@ -103,7 +103,8 @@ impl Replayed {
         if let Some(alive) = files.alive.as_ref().filter(|alive| alive.position() <= this.applied) {
             this.ends = this.ends.max(to_millis(alive.made));
         }
-        let revision = this.replay.position().revision;
+        // The state may be below the requested revision if a rollback has skipped that revision.
+        let revision = this.read.revision.max(this.replay.position().revision);
         to.check_reached(&files.named, revision, this.ends).map_err(|error| {
             files
                 .missing

@@ -9,7 +9,6 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
 
 use raft_kv_formats::messages::BackupInfo;
 use raft_kv_net::{BudgetShare, FairBudget};
@@ -33,10 +32,6 @@ use crate::member::disk::files::{failed, make_folder, unless_missing};
 const TAR_UNIT: u64 = 512;
 /// Size of the end marker of a tar archive.
 const TAR_END: u64 = 2 * TAR_UNIT;
-/// How long a copy waits for a partially applied entry to complete.
-const PARTIAL_ENTRY_WAIT: Duration = Duration::from_secs(60);
-/// Interval between checks whether a partially applied entry is complete.
-const PARTIAL_ENTRY_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The folder for copies that are being sent.
 pub(crate) struct StateCopies {
@@ -70,39 +65,26 @@ impl StateCopies {
         keys: bool,
     ) -> Result<StateCopy, Error> {
         of.check_has_state()?;
-        let until = Instant::now() + PARTIAL_ENTRY_WAIT;
-        loop {
-            let Some(share) = self.shares.try_take(node, 1, false) else {
-                return Err(Error::NotDone(NotDone::limit_reached("backups in progress")));
-            };
-            let number = self.counter.fetch_add(1, Ordering::Relaxed);
-            let folder = CopyFolder { path: self.folder.join(number.to_string()), _share: share };
-            let state = of.runtime.state().clone();
-            let cluster = of.cluster;
-            let member = of.me;
-            let before = of.keyring.handed();
-            // The task owns the folder and the share, so that a cancelled caller frees neither
-            // while files are being written.
-            let made =
-                tokio::task::spawn_blocking(move || make(folder, &state, cluster, member)).await;
-            let made: Option<StateCopy> = made
-                .expect("making a checkpoint does not panic")
-                .map_err(|failed| Error::Stopped(failed.to_string()))?;
-            match made {
-                Some(mut copy) => {
-                    if keys {
-                        copy.add_keys(&all_keys(before, of.keyring.handed()));
-                    }
-                    return Ok(copy);
-                }
-                // A checkpoint in the middle of an entry is not usable: a restored cluster would
-                // not complete it.
-                None if Instant::now() < until => {
-                    tokio::time::sleep(PARTIAL_ENTRY_CHECK_INTERVAL).await
-                }
-                None => return Err(Error::NotDone(NotDone::Busy)),
-            }
+        let Some(share) = self.shares.try_take(node, 1, false) else {
+            return Err(Error::NotDone(NotDone::limit_reached("backups in progress")));
+        };
+        let number = self.counter.fetch_add(1, Ordering::Relaxed);
+        let folder = CopyFolder { path: self.folder.join(number.to_string()), _share: share };
+        let state = of.runtime.state().clone();
+        let cluster = of.cluster;
+        let member = of.me;
+        let before = of.keyring.handed();
+        // The task owns the folder and the share, so that a cancelled caller frees neither
+        // while files are being written.
+        let made = tokio::task::spawn_blocking(move || make(folder, &state, cluster, member)).await;
+        let mut copy = made
+            .expect("making a checkpoint does not panic")
+            .map_err(|failed| Error::Stopped(failed.to_string()))?;
+
+        if keys {
+            copy.add_keys(&all_keys(before, of.keyring.handed()));
         }
+        Ok(copy)
     }
 }
 
@@ -133,30 +115,25 @@ pub(crate) struct StateCopy {
     files: Vec<(String, u64)>,
 }
 
-/// Makes the files of a copy; `None` in the middle of a partially applied entry.
+/// Makes the files of a copy. They may contain an unfinished job, which a restore discards.
 fn make(
     folder: CopyFolder,
     state: &StateDb,
     cluster: ClusterId,
     member: NodeId,
-) -> Result<Option<StateCopy>, StorageFailure> {
+) -> Result<StateCopy, StorageFailure> {
     state.checkpoint(&folder.path)?;
     let look = |view: &dyn raft_kv_store::StateView| {
         let applied = raft_kv_store::read::applied(view)?;
-        let is_partial = raft_kv_store::read::is_partially_applied(view)?;
         Ok((
             applied.index,
             applied.term,
             raft_kv_store::read::current_revision(view)?,
             keyed_content(view)?,
-            is_partial,
         ))
     };
-    let (index, term, revision, needs_key, is_partial) =
+    let (index, term, revision, needs_key) =
         inspect_checkpoint(&folder.path, look).and_then(|looked| looked)?;
-    if is_partial {
-        return Ok(None);
-    }
     let files = files(&folder.path).map_err(failed(&folder.path, "reading"))?;
     let size: u64 = files.iter().map(|(_, len)| tar_size(*len)).sum();
     let version = env!("CARGO_PKG_VERSION").to_owned();
@@ -180,7 +157,7 @@ fn make(
         keys: false,
         follows: bytes::Bytes::new(),
     };
-    Ok(Some(StateCopy { info, folder, state: state.clone(), keys: None, files }))
+    Ok(StateCopy { info, folder, state: state.clone(), keys: None, files })
 }
 
 /// The size of a file in a tar archive.

@@ -67,7 +67,10 @@ impl Client {
         let author = String::new();
         let now = 0;
         let change = PointChange::Create { name, at, expires, author, comment, now };
-        self.command_for(Command::Point(change)).await
+
+        // For an older revision, the cluster first has to go through all changes since then.
+        let patient = at.map(|_| self.clone().with_timeout(ROLLBACK_TIMEOUT));
+        patient.as_ref().unwrap_or(self).command_for(Command::Point(change)).await
     }
 
     /// Removes a rollback point. Later compactions remove the versions that only this point kept.
@@ -112,7 +115,9 @@ impl Client {
     ///
     /// This creates one new revision whose events are exactly the
     /// [differences](crate::history::DiffRequest::since_point). The duration depends on the amount
-    /// of changes since the point.
+    /// of changes since the point. In the meantime, reads see the state before the rollback, and
+    /// only writes that it could revert have to wait. A large rollback skips some revision numbers.
+    /// [`info`](Self::info) reports its progress.
     ///
     /// # Errors
     /// [`Rejection::ObjectNotFound`] for an unknown point, [`Rejection::Invalid`] for a prefix that

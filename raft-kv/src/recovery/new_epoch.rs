@@ -321,11 +321,6 @@ async fn build(
     let state = StateDb::open(&at, state_options(&options.tuning))?;
     let mut machine = StateMachine::open(state.clone())?.expect("the state was looked at");
     let sure = raft_kv_engine::replay::apply_log(&found.log, &mut machine)?;
-    if state.view(read::is_partially_applied)? {
-        let why = "a rollback or a large delete is incomplete, and the log lacks the entry that \
-                   completes it; recover another member, or restore a backup";
-        return Err(StartError::data_dir(dir.path(), why));
-    }
     if !found.keystore.keyring().holds(state.view(read::sealing)?.active) {
         let why = "this member has not received the newest data key; recover another member, or \
                    restore a backup";

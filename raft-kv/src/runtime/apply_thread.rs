@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use raft_kv_engine::apply::{Applier, ApplyReport, ApplyWork};
 use raft_kv_engine::engine::EngineInput;
 use raft_kv_rocks::state::StateDb;
-use raft_kv_store::{Command, EntryData, Proposal, StateStore, Table};
+use raft_kv_store::{Command, EntryData, LargeRevision, Proposal, StateStore, Table};
 use raft_kv_types::codec::{Reader, Wire};
 use raft_kv_types::error::{Error, NotDone, StorageFailure};
 use raft_kv_types::histogram::Histogram;
@@ -187,6 +187,8 @@ pub(super) struct ApplyStage {
     pub(super) incoming: Arc<IncomingSnapshot>,
     pub(super) back: RaftThreadSender,
     pub(super) collected: watch::Sender<Revision>,
+    /// The index that identifies the running job.
+    pub(super) job: watch::Sender<Option<Index>>,
     pub(super) auth: watch::Sender<u64>,
     pub(super) auth_enabled: Arc<AtomicBool>,
     pub(super) trust: watch::Sender<u64>,
@@ -307,13 +309,8 @@ impl ApplyStage {
 
         let mut batch_begun = begun;
         while self.applier.advance(&mut in_progress, || batch_begun.elapsed() < MAX_BATCH_TIME)? {
-            match self.applier.report_written(&mut in_progress)? {
-                Some((report, changes)) => self.report(report, changes)?,
-                None => {
-                    self.report_step();
-                    self.flush_between_steps();
-                }
-            }
+            let (report, changes) = self.applier.report_written(&mut in_progress)?;
+            self.report(report, changes);
             batch_begun = Instant::now();
         }
 
@@ -321,7 +318,8 @@ impl ApplyStage {
         let took = begun.elapsed();
         self.durations.record(took);
         self.slow.store(took > MAX_DIRECT_TIME, Ordering::Relaxed);
-        self.report(report, changes)
+        self.report(report, changes);
+        Ok(())
     }
 
     /// Shows that this stage works, although the applied index stands still.
@@ -331,41 +329,37 @@ impl ApplyStage {
     }
 
     /// Reports what is in the store to watchers, then to the Raft thread.
-    fn report(
-        &mut self,
-        mut report: ApplyReport,
-        changes: Vec<RevisionEvents>,
-    ) -> Result<(), StorageFailure> {
+    fn report(&mut self, mut report: ApplyReport, changes: Vec<RevisionEvents>) {
         self.audit.write(std::mem::take(&mut report.audit));
         let events = changes.iter().flat_map(|change| &change.events);
-        self.uncollected_changes += self.counts.add(events.map(|event| event.kind));
-        self.publish(changes, &report.large)?;
-        if !report.large.is_empty() {
-            raft_kv_types::crash_point!(RollbackPublished);
+        let changed_keys = self.counts.add(events.map(|event| event.kind));
+        // Changes that were made while there was nothing to remove must not count. They would add
+        // up, and cause a long pause after the next compaction.
+        if self.applier.has_garbage() {
+            self.uncollected_changes += changed_keys;
         }
+        self.publish(changes, &report.large);
 
         self.announce(&report);
         report.flush_due = self.state.is_flush_due();
+        report.flush_overdue = report.flush_due && self.state.is_flush_overdue();
         // A Raft thread that has ended needs no report.
         let _ = self.back.send(RaftThreadMessage::Input(EngineInput::Applied(Box::new(report))));
-        Ok(())
     }
 
     /// Publishes revisions in order, including large ones whose events are not in memory.
-    fn publish(
-        &self,
-        changes: Vec<RevisionEvents>,
-        large: &[Revision],
-    ) -> Result<(), StorageFailure> {
+    fn publish(&self, changes: Vec<RevisionEvents>, large_revisions: &[LargeRevision]) {
         let mut changes = changes.into_iter().peekable();
-        for revision in large {
+        for large in large_revisions {
             let before =
-                std::iter::from_fn(|| changes.next_if(|change| change.revision < *revision));
+                std::iter::from_fn(|| changes.next_if(|change| change.revision < large.revision));
             self.watches.publish(before.collect());
-            self.watches.publish_large(&self.state, *revision, &self.counts)?;
+
+            self.watches.publish_large(large);
+            self.counts.puts.fetch_add(large.puts, Ordering::Relaxed);
+            self.counts.deletes.fetch_add(large.deletes, Ordering::Relaxed);
         }
         self.watches.publish(changes.collect());
-        Ok(())
     }
 
     /// Replaces the state with a snapshot that has arrived (thesis, §5.2).
@@ -383,11 +377,13 @@ impl ApplyStage {
         Ok(())
     }
 
-    /// Passes on what changed: free space to admission, users and roles to watches,
-    /// trust data and members to the certificate renewer.
+    /// Passes on what changed: free space to admission, the job to blocked writes, users and roles
+    /// to watches, trust data and members to the certificate renewer.
     fn announce(&self, report: &ApplyReport) {
         *self.space.lock() = report.space;
         self.own_kind.update(report);
+        let job = report.job.map(|job| job.index);
+        self.job.send_if_modified(|known| std::mem::replace(known, job) != job);
 
         if let Some(auth) = report.auth {
             self.auth_enabled.store(auth.enabled, Ordering::Release);
@@ -417,19 +413,6 @@ impl ApplyStage {
         self.flush = (!rewrite).then_some(thread);
     }
 
-    /// Starts a flush while an entry is applied in steps, if one is due. The Raft thread can't
-    /// request it before the entry ends, and the next step would otherwise have to do it itself.
-    fn flush_between_steps(&mut self) {
-        let is_flushing = self.flush.as_ref().is_some_and(|flush| !flush.is_finished());
-        if is_flushing || !self.state.is_flush_due() {
-            return;
-        }
-
-        // The store keeps a failure, and the next step returns it.
-        let state = self.state.clone();
-        self.flush = Some(spawn("raft-kv flush", move || drop(state.flush())));
-    }
-
     /// Removes some versions that a compaction has made obsolete. Returns whether there are more.
     fn collect(&mut self) -> Result<bool, StorageFailure> {
         let more = self.applier.collect()?;
@@ -437,7 +420,7 @@ impl ApplyStage {
             if more { self.uncollected_changes.saturating_sub(CHANGES_PER_COLLECTION) } else { 0 };
 
         // Requests for a physical compaction wait for this.
-        if let Some(compacted) = self.applier.compacted().filter(|_| !more) {
+        if let Some(compacted) = self.applier.compacted().filter(|_| !self.applier.has_garbage()) {
             self.collected
                 .send_if_modified(|known| std::mem::replace(known, compacted) != compacted);
         }

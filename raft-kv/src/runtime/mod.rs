@@ -100,6 +100,7 @@ pub struct NodeRuntime {
     durations: StageDurations,
     pub(crate) counts: Arc<EventCounts>,
     collected: watch::Receiver<Revision>,
+    job: watch::Receiver<Option<raft_kv_types::Index>>,
     auth: watch::Receiver<u64>,
     auth_enabled: Arc<AtomicBool>,
     trust: watch::Receiver<u64>,
@@ -170,6 +171,7 @@ impl NodeRuntime {
         let (auth_sender, auth) = watch::channel(first_auth.revision);
         let auth_enabled = Arc::new(AtomicBool::new(first_auth.enabled));
         let (trust_sender, trust) = watch::channel(0);
+        let (job_sender, job) = watch::channel(start.job.map(|job| job.index));
         let space = Arc::new(Mutex::new(start.space));
         let own_kind = Arc::new(OwnKind::new(identity.me));
         own_kind.update(&start);
@@ -203,6 +205,7 @@ impl NodeRuntime {
             incoming: incoming.clone(),
             back: to_raft.clone(),
             collected: collected_sender,
+            job: job_sender,
             auth: auth_sender,
             auth_enabled: auth_enabled.clone(),
             trust: trust_sender,
@@ -268,6 +271,7 @@ impl NodeRuntime {
             durations,
             counts,
             collected,
+            job,
             auth,
             auth_enabled,
             trust,
@@ -401,6 +405,15 @@ impl NodeRuntime {
     /// The revision up to which old versions were physically removed.
     pub fn collected(&self) -> watch::Receiver<Revision> {
         self.collected.clone()
+    }
+
+    /// Waits until the job that is running now, such as a large rollback, has ended on this member.
+    /// Returns at once if there is none, and also returns when the member stops.
+    pub async fn job_ended(&self) {
+        let mut job = self.job.clone();
+        if job.borrow_and_update().is_some() {
+            let _ = job.changed().await;
+        }
     }
 
     /// The revision of users and roles, updated when they change.

@@ -7,14 +7,12 @@ use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
 use raft_kv_net::{FairBudget, FairQueue};
-use raft_kv_rocks::state::StateDb;
-use raft_kv_store::StateStore;
+use raft_kv_store::LargeRevision;
 use raft_kv_store::watch::{WatchHub, WatchHubOptions, WatcherId};
-use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::error::Rejection;
 use raft_kv_types::{NodeId, Revision, RevisionEvents, WatchRequest};
 use tokio::sync::Notify;
 
-use super::durations::EventCounts;
 use super::history_searcher::HistorySearcher;
 use crate::limits;
 
@@ -118,27 +116,11 @@ impl WatchRegistry {
     }
 
     /// Publishes a revision with too many events to hold in memory: the watchers of its keys read
-    /// them from the store. The keys are processed in parts, so that the lock is free in between.
-    pub(super) fn publish_large(
-        &self,
-        state: &StateDb,
-        revision: Revision,
-        counts: &EventCounts,
-    ) -> Result<(), StorageFailure> {
-        self.lock().hub.begin_large();
-
-        for part in 0.. {
-            let keys =
-                state.view(|view| raft_kv_store::read::keys_changed(view, revision, part))?;
-            let Some(keys) = keys else { break };
-            self.lock().hub.note_large(revision, &keys);
-            counts.add(keys.iter().map(|(kind, _)| *kind));
-        }
-
+    /// them from the store.
+    pub(super) fn publish_large(&self, large: &LargeRevision) {
         let mut inner = self.lock();
-        let woken = inner.hub.publish_large(revision);
+        let woken = inner.hub.publish_large(large);
         inner.notify(woken);
-        Ok(())
     }
 
     /// The whole state was replaced: every watcher checks for events again.

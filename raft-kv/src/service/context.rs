@@ -16,6 +16,7 @@ use crate::member::context::MemberContext;
 use crate::member::memory::Memory;
 use crate::service::access::audit::AuditLog;
 use crate::service::access::auth::AccessControl;
+use crate::service::access::blocked_writes::BlockedWrites;
 use crate::service::access::costly_writes::CostlyWrites;
 use crate::service::access::origin::RequestOrigin;
 use crate::service::access::request_queue::RequestQueue;
@@ -32,6 +33,8 @@ pub(crate) struct Service {
     pub(crate) requests: RequestQueue,
     /// The same for lease renewals, which must find room while other requests wait.
     pub(crate) renewals: RequestQueue,
+    /// The writes that wait for a rollback or a large delete.
+    pub(crate) blocked_writes: BlockedWrites,
     pub(crate) responses: Arc<ResponseMemory>,
     /// The bytes of the large responses that are being sent over QUIC.
     pub(crate) unsent: FairQueue<Option<NodeId>>,

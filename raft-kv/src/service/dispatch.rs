@@ -10,7 +10,7 @@ use raft_kv_formats::messages::{Request, Response, ServiceResult};
 use raft_kv_formats::node_config::check_name;
 use raft_kv_store::auth::{AccessRequest, authorize};
 use raft_kv_store::{Command, CommandResponse, Origin, StateView};
-use raft_kv_types::error::{Error, Rejection, Unknown};
+use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
 use raft_kv_types::{
     Annotation, Caller, Header, IdempotencyKey, IssuedFor, KeyCollector, KeyFamily, KeyRange,
     NodeId, PointChange, RangeRequest, RangeResponse, Revision, Role, TreeRequest, Txn, TxnOp,
@@ -25,7 +25,7 @@ use crate::member::read_limiter::read_state;
 use crate::runtime::stages::StageInProgress;
 use crate::service::access::auth::read_authorized;
 use crate::service::access::origin::RequestOrigin;
-use crate::service::access::request_queue::RequestQueue;
+use crate::service::access::request_queue::{QueueTurn, RequestQueue};
 use crate::service::handlers::ranges::LargeRange;
 use crate::service::handlers::secret_objects::{open_secret, seal_secret};
 use crate::service::handlers::{
@@ -47,7 +47,7 @@ impl Service {
 
         // The time in the queue is taken off the timeout.
         let (queue, size) = self.queue_for(&call);
-        let _turn = queue.enter(origin, size, &mut timeout).await?;
+        let turn = queue.enter(origin, size, &mut timeout).await?;
 
         let mut origin = self.access.resolve_origin(origin, timeout).await?;
         origin.annotation = reason.or(origin.annotation);
@@ -59,12 +59,44 @@ impl Service {
                 if call.policy().permission != AccessRequest::Open {
                     audit.authorized();
                 }
-                self.serve(&origin, call, timeout).await
+                self.serve_until_unblocked(&origin, call, turn, timeout).await
             }
             Err(error) => Err(error),
         };
         audit.answered(&response);
         response
+    }
+
+    /// Serves a request that has its `turn`. If a job blocks it, the request gives up its turn,
+    /// waits for the job, and starts over.
+    async fn serve_until_unblocked(
+        &self,
+        origin: &RequestOrigin,
+        call: Request,
+        mut turn: QueueTurn,
+        mut timeout: Duration,
+    ) -> ServiceResult {
+        if !matches!(call, Request::Command { .. } | Request::ResetFence(_)) {
+            return self.serve(origin, call, timeout).await;
+        }
+
+        // This covers both the request's own job and the wait for an earlier one.
+        if let Request::Command { command: command @ Command::Point(_), .. } = &call
+            && command.must_apply_alone()
+        {
+            timeout = timeout.max(ROLLBACK_TIMEOUT);
+        }
+
+        loop {
+            match self.serve(origin, call.clone(), timeout).await {
+                Err(Error::NotDone(NotDone::Blocked)) => drop(turn),
+                response => return response,
+            }
+
+            let (queue, size) = self.queue_for(&call);
+            Box::pin(self.blocked_writes.wait(&self.member, origin, size, &mut timeout)).await?;
+            turn = queue.enter(origin, size, &mut timeout).await?;
+        }
     }
 
     /// The queue in which a request waits for its turn, and the bytes that it takes there.
@@ -378,9 +410,6 @@ impl Service {
             Command::Point(change) if !matches!(change, PointChange::ExpirePoints { .. }) => {
                 // The state machine has no clock, so the command carries the time.
                 change.stamp(&origin.author(&self.member)?, now_millis());
-                if matches!(change, PointChange::Rollback { .. }) {
-                    timeout = timeout.max(ROLLBACK_TIMEOUT);
-                }
             }
             Command::Put(_)
             | Command::Delete(_)

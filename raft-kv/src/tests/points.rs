@@ -54,8 +54,8 @@ async fn state(client: &Client) -> State {
     response.kvs.into_iter().map(|kv| (kv.key, kv.value)).collect()
 }
 
-/// Reads a watch up to the end of revision `last`. Returns the resulting state, the number of
-/// parts, and the number of events of that revision.
+/// Reads a watch up to the end of the first revision from `last` on. Returns the resulting state,
+/// the number of parts, and the number of events of that revision.
 async fn follow(mut watch: Watch, mut state: State, last: Revision) -> (State, usize, usize) {
     let (mut parts, mut events) = (0, 0);
     let mut take = |change: RevisionEvents| {
@@ -66,7 +66,7 @@ async fn follow(mut watch: Watch, mut state: State, last: Revision) -> (State, u
                 EventKind::Delete => state.remove(&event.kv.key),
             };
             assert_eq!(event.prev.map(|prev| prev.value), before, "previous value");
-            events += usize::from(change.revision == last);
+            events += usize::from(change.revision >= last);
         }
     };
     loop {
@@ -159,7 +159,7 @@ async fn large_rollback_is_atomic_for_readers_and_watchers() {
     let reply = change(&nodes[0], rollback(name())).await.unwrap();
     let PointChangeResponse::RolledBack(done) = reply else { panic!("{reply:?}") };
     let differ = before.iter().filter(|(key, value)| after.get(*key) != Some(value)).count() + 1000;
-    assert_eq!((done.revision, done.events), (revision + 1, differ as u64));
+    assert_eq!(done.events, differ as u64);
     for client in nodes.iter().map(|node| node.client().with_timeout(TIMEOUT)) {
         assert!(state(&client).await == before, "the state is restored");
     }

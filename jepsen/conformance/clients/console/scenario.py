@@ -77,6 +77,24 @@ def shows(page, text):
     expect(page.get_by_role("main")).to_contain_text(text)
 
 
+def rollback_points(page):
+    """Creates a point with long texts, and previews an undo point that covers only a prefix."""
+    name = "a-long-name-" * 10
+    visit(page, "Rollback points")
+    page.get_by_label("Name").fill(name)
+    page.get_by_label("Comment").fill("a long comment " * 20)
+    click(page, "Create a point")
+    shows(page, name)
+
+    cli("put", "scratch/key", "value")
+    cli("rollback", "to", name, "--prefix", "scratch/")
+    shows(page, "Covers only the prefix scratch/")
+    look(page, "points")
+    assert page.locator("#points .scroll").evaluate("table => table.scrollWidth <= table.clientWidth")
+    click(page, "Preview the rollback")
+    expect(page.get_by_label("Prefix")).to_have_value("scratch/")
+
+
 def look(page, name):
     """The page must fit a phone, and have a dark form."""
     backgrounds = set()
@@ -207,9 +225,9 @@ def show_tasks(page):
     look(page, "service")
     visit(page, "Rollback points")
     shows(page, "before-back")
-    look(page, "points")
     click(page, "Preview the rollback")
     shows(page, "service web")
+    rollback_points(page)
     visit(page, "Tasks and state")
     click(page, "web")
     cli("state", "create", "service", "later")

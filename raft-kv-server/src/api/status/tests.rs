@@ -81,6 +81,7 @@ fn table() -> Vec<(Error, Code, &'static str)> {
             Unavailable,
             "etcdserver: leader changed",
         ),
+        (Rejection::BlockedByJob, Unavailable, "[this command has to wait"),
         (Rejection::SessionReplaced, Aborted, "[this session was replaced"),
         (Rejection::TooManySessions, ResourceExhausted, "[this member has the maximum"),
         (Rejection::TooManyFences { max: 5 }, ResourceExhausted, "[the cluster already has 5"),
@@ -265,6 +266,7 @@ fn table() -> Vec<(Error, Code, &'static str)> {
             Unavailable,
             "etcdserver: unhealthy cluster",
         ),
+        (NotDone::Blocked, Unavailable, "[a rollback or a large delete"),
         (NotDone::NoState, Unavailable, "etcdserver: no leader"),
         (
             NotDone::Lagging { max_lag: Duration::from_secs(2) },
@@ -342,10 +344,10 @@ fn table_contains_every_error() {
     // not compile.
     let auth = 31;
     let rejections =
-        (1..=33).chain([40, 41]).chain(45..=62).filter(|tag| *tag != auth).map(|tag| vec![1, tag]);
+        (1..=33).chain([40, 41]).chain(45..=63).filter(|tag| *tag != auth).map(|tag| vec![1, tag]);
     let all = rejections
         .chain((1..=22).map(|tag| vec![1, auth, tag]))
-        .chain((1..=9).chain(20..=22).map(|tag| vec![2, tag]))
+        .chain((1..=9).chain(20..=23).map(|tag| vec![2, tag]))
         .chain((1..=7).map(|tag| vec![3, tag]))
         .chain([vec![4]]);
     assert_eq!(tags, all.collect());

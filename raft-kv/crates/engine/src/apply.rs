@@ -5,7 +5,8 @@
 
 use raft_kv_store::archive::Journal;
 use raft_kv_store::{
-    ApplyProgress, AuditEvent, LeaseChange, ProposalResult, StateMachine, StateStore,
+    ApplyProgress, AuditEvent, JobStatus, LargeRevision, LeaseChange, ProposalResult, StateMachine,
+    StateStore,
 };
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{
@@ -46,7 +47,9 @@ pub struct ApplyReport {
     pub installed: bool,
     /// Revisions whose events have to be read from the store: see
     /// [`raft_kv_store::ApplyOutput::large`].
-    pub large: Vec<Revision>,
+    pub large: Vec<LargeRevision>,
+    /// The job that is running after this work, if any.
+    pub job: Option<JobStatus>,
     /// The outcomes of requests from this member's clients.
     pub outcomes: Vec<ProposalResult>,
     /// Leases that were granted or have ended.
@@ -79,6 +82,8 @@ pub struct ApplyReport {
     pub bytes: usize,
     /// Whether the store has so many writes in memory that it should be flushed soon.
     pub flush_due: bool,
+    /// Whether it has so many that writes will soon have to wait for a flush. Implies `flush_due`.
+    pub flush_overdue: bool,
 }
 
 /// The state machine and its store. Reports the outcomes of this member's requests only.
@@ -165,6 +170,7 @@ impl<S: StateStore> Applier<S> {
             applied: machine.applied(),
             revision: machine.revision(),
             cluster_version: machine.cluster_version(),
+            job: machine.job(),
             installed,
             all_leases: Some(leases?),
             members: Some(members?),
@@ -223,20 +229,20 @@ impl<S: StateStore> Applier<S> {
     }
 
     /// Returns the report and the changes of the batches written so far, so that they need not stay
-    /// in memory; `None` while an entry is partially applied.
+    /// in memory.
     pub fn report_written(
         &mut self,
         in_progress: &mut ApplyInProgress,
-    ) -> Result<Option<(ApplyReport, Vec<RevisionEvents>)>, StorageFailure> {
-        in_progress.work.take_output().map(|applied| self.report(applied, 0)).transpose()
+    ) -> Result<(ApplyReport, Vec<RevisionEvents>), StorageFailure> {
+        self.report(in_progress.work.take_output(), 0)
     }
 
     /// Ends the work after the last batch. Returns the remaining report and changes for watchers.
     pub fn finish(
         &mut self,
-        in_progress: ApplyInProgress,
+        mut in_progress: ApplyInProgress,
     ) -> Result<(ApplyReport, Vec<RevisionEvents>), StorageFailure> {
-        self.report(in_progress.work.into_output(), in_progress.bytes)
+        self.report(in_progress.work.take_output(), in_progress.bytes)
     }
 
     fn report(
@@ -255,6 +261,7 @@ impl<S: StateStore> Applier<S> {
             applied: machine.applied(),
             revision: machine.revision(),
             cluster_version: machine.cluster_version(),
+            job: machine.job(),
             outcomes: applied.outcomes.into_iter().filter(is_awaited).collect(),
             leases: applied.leases,
             large: applied.large,
@@ -324,6 +331,11 @@ impl<S: StateStore> Applier<S> {
     /// The oldest readable revision; `None` if there is no state yet.
     pub fn compacted(&self) -> Option<Revision> {
         self.machine.as_ref().map(StateMachine::compacted)
+    }
+
+    /// See [`StateMachine::has_garbage`].
+    pub fn has_garbage(&self) -> bool {
+        self.machine.as_ref().is_some_and(StateMachine::has_garbage)
     }
 
     /// Removes a bounded number of versions that compaction made obsolete. Returns whether there

@@ -25,6 +25,7 @@ use crate::flow_control::FlowControl;
 use crate::flush_schedule::{FlushSchedule, LogRetention};
 use crate::forward_retry::ForwardRetry;
 use crate::health::{DiskSpace, Health, HealthMeter};
+use crate::job_pacer::JobPacer;
 use crate::lease_calls::LeaseCalls;
 use crate::lease_clock::LeaseClock;
 use crate::lease_handover::LeaseHandover;
@@ -51,7 +52,7 @@ pub enum EngineInput<P> {
     Durable(P),
     /// The apply stage finished a piece of work. Boxed, because most calls have no such input.
     Applied(Box<ApplyReport>),
-    /// The apply stage has completed a step that has no report, such as a part of a rollback.
+    /// The apply stage has completed a step of removing old versions, which has no report.
     ApplyStep,
     /// The connection to a member broke, or its send queue overflowed.
     Unreachable(NodeId),
@@ -227,6 +228,7 @@ pub struct Engine<L: LogView> {
     /// As leader: the last report of each member, with its time.
     pub(crate) health_reports: BTreeMap<NodeId, (Duration, Health)>,
     pub(crate) flow_control: FlowControl,
+    pub(crate) job: JobPacer,
     pub(crate) snapshots: OutgoingSnapshots,
     pub(crate) catch_up: CatchUpTracker,
     /// When the shutdown began.
@@ -298,6 +300,7 @@ impl<L: LogView> Engine<L> {
             health: HealthMeter::default(),
             health_reports: BTreeMap::new(),
             flow_control: FlowControl::default(),
+            job: JobPacer::new(start.job),
             snapshots: OutgoingSnapshots::default(),
             catch_up: CatchUpTracker::default(),
             stopping: None,
@@ -428,6 +431,7 @@ impl<L: LogView> Engine<L> {
     fn advance_lease_clock(&mut self, now: Duration) {
         // Renewals do not wait for entries, but some clients renew only after a write.
         let pause = self.lease_clock.apply_pause(now, self.applied.index, self.core.last_index());
+        let pause = pause.max(self.job.write_pause(now).unwrap_or_default());
         let is_stalled = pause.max(self.health.client_delay(now)) > self.election_timeout / 2;
         self.lease_clock
             .advance(now, self.has_applied_own_term() && !self.core.is_cut_off() && !is_stalled);

@@ -6,8 +6,8 @@
 //! appends half as many entries as the follower applies. However slow it is, one entry passes after
 //! [`MAX_WRITE_PAUSE`].
 //!
-//! Only the follower can tell slow from hung: one entry can take minutes. A few entries still pass
-//! then.
+//! Only the follower can tell whether it is slow or hung. While it is stuck on one entry, a few
+//! entries still pass.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;

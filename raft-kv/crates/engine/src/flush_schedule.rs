@@ -63,6 +63,8 @@ pub(crate) struct FlushSchedule {
     pub(crate) running: Option<Flush>,
     /// Since the last flush began, something was applied that must be flushed at the next tick.
     is_requested: bool,
+    /// Whether the write buffer is nearly full. A flush is then running, or is about to start.
+    pub(crate) is_overdue: bool,
 }
 
 /// One flush of the state.
@@ -89,6 +91,12 @@ impl FlushSchedule {
         self.is_requested
     }
 
+    /// Whether a job should wait for a flush. It must not wait for a rewrite, which may in turn be
+    /// waiting for a slow reader.
+    pub(crate) fn holds_back_jobs(&self) -> bool {
+        self.is_overdue && self.running != Some(Flush::Rewrite)
+    }
+
     /// Starts a flush if it is time for one.
     pub(crate) fn start_if_due(&mut self, now: Duration, must_erase: bool) -> Option<Flush> {
         let since = now.saturating_sub(self.last_flush);
@@ -107,6 +115,7 @@ impl FlushSchedule {
     /// Ends the running flush, and returns it.
     pub(crate) fn finish(&mut self, now: Duration) -> Option<Flush> {
         self.unflushed_bytes = 0;
+        self.is_overdue = false;
         self.last_flush = now;
         self.running.take()
     }

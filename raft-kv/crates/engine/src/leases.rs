@@ -204,6 +204,15 @@ impl LeaseTimers {
         }
     }
 
+    /// Makes the expiries that had to wait for a job due again, now that the job has ended.
+    pub fn retry_expiries(&mut self, now: Duration) {
+        let Some(deadlines) = &mut self.deadlines else { return };
+
+        let in_log: BTreeSet<_> = deadlines.logged.iter().flat_map(|(_, ids)| ids).collect();
+        let waiting = deadlines.expiring.keys().filter(|id| !in_log.contains(id));
+        deadlines.make_due(waiting.copied().collect(), now);
+    }
+
     /// Forgets the revocations up to the index `applied`.
     pub fn forget_revocations(&mut self, applied: Index) {
         if let Some(deadlines) = &mut self.deadlines {
@@ -279,17 +288,22 @@ impl LeaseDeadlines {
     fn continue_expiries(&mut self, applied: Index, now: Duration) {
         while self.logged.front().is_some_and(|(index, _)| *index <= applied) {
             let (_, ids) = self.logged.pop_front().expect("it was just looked at");
-            // An expiry that has ended no lease was rejected, and would be again.
+            // An expiry that has ended no lease was rejected or waits for a job, so repeating it
+            // now would not help.
             if ids.iter().all(|id| self.expiring.contains_key(id)) {
                 continue;
             }
+            self.make_due(ids, now);
+        }
+    }
 
-            let overdue = now.saturating_sub(EXPIRY_RETRY_INTERVAL);
-            for id in ids {
-                if let Some(proposed) = self.expiring.get_mut(&id) {
-                    self.proposed.remove(&(std::mem::replace(proposed, overdue), id));
-                    self.proposed.insert((overdue, id));
-                }
+    /// Lets the expiry of these leases be proposed again at once, unless they have ended.
+    fn make_due(&mut self, ids: Vec<LeaseId>, now: Duration) {
+        let overdue = now.saturating_sub(EXPIRY_RETRY_INTERVAL);
+        for id in ids {
+            if let Some(proposed) = self.expiring.get_mut(&id) {
+                self.proposed.remove(&(std::mem::replace(proposed, overdue), id));
+                self.proposed.insert((overdue, id));
             }
         }
     }

@@ -44,6 +44,7 @@ mod handover;
 pub mod health;
 mod incarnations;
 mod invariants;
+mod job_pacer;
 mod lease_calls;
 mod lease_clock;
 pub mod lease_handover;

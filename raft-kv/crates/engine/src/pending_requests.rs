@@ -41,6 +41,9 @@ struct ActiveAttempt {
     term: Term,
     /// When it was made.
     since: Duration,
+    /// Whether it has started a job. Its outcome may then follow in any later term, so it is never
+    /// retried.
+    has_started_job: bool,
 }
 
 /// What an attempt adds to the log.
@@ -166,7 +169,7 @@ impl PendingRequests {
         self.queue.pop_front();
         let seq = self.next_seq;
         self.next_seq += 1;
-        waiting.attempt = Some(ActiveAttempt { seq, term, since: now });
+        waiting.attempt = Some(ActiveAttempt { seq, term, since: now, has_started_job: false });
         self.attempts.insert(seq, ticket);
 
         let request = RequestId { member: self.me, boot: self.boot, seq };
@@ -214,6 +217,14 @@ impl PendingRequests {
         Some(ticket)
     }
 
+    /// The attempt has started a job: the request keeps waiting for the result of that job.
+    pub fn job_started(&mut self, request: &RequestId) {
+        let waiting = self.ticket_of(request).and_then(|ticket| self.requests.get_mut(&ticket));
+        if let Some(attempt) = waiting.and_then(|waiting| waiting.attempt.as_mut()) {
+            attempt.has_started_job = true;
+        }
+    }
+
     /// The attempt was not proposed: the request is retried at the next tick.
     pub fn declined(&mut self, request: &RequestId) {
         if let Some(ticket) = self.ticket_of(request) {
@@ -238,7 +249,8 @@ impl PendingRequests {
     pub fn newest_before(&self, term: Term, then: Duration) -> Option<u64> {
         let attempts = self.attempts.values().map(|ticket| self.active_attempt(ticket));
         let old = attempts.take_while(|attempt| attempt.since <= then);
-        old.filter(|attempt| attempt.term == term).last().map(|attempt| attempt.seq)
+        let unanswered = old.filter(|attempt| attempt.term == term && !attempt.has_started_job);
+        unanswered.last().map(|attempt| attempt.seq)
     }
 
     /// The leader of `term` accepts no request up to number `up_to` any more, and the outcomes of
@@ -248,7 +260,9 @@ impl PendingRequests {
     }
 
     fn retry_where(&mut self, which: impl Fn(&ActiveAttempt) -> bool) {
-        for (seq, ticket) in self.attempts_where(which) {
+        for (seq, ticket) in
+            self.attempts_where(|attempt| !attempt.has_started_job && which(attempt))
+        {
             self.attempts.remove(&seq);
             self.requests.get_mut(&ticket).expect("every attempt has a request").attempt = None;
             self.queue.push_back(ticket);
@@ -505,6 +519,19 @@ mod tests {
         let second = attempt(&mut pending, 4);
         assert_ne!(first, second);
         assert_eq!((pending.finish(&first), pending.finish(&second)), (None, Some(1)));
+    }
+
+    #[test]
+    fn a_request_that_started_a_job_is_not_retried() {
+        let mut pending = PendingRequests::new(ME, BOOT);
+        pending.add(local_request(1, 5)).unwrap();
+        let request = attempt(&mut pending, 3);
+        pending.job_started(&request);
+
+        pending.closed(3, request.seq);
+        pending.term_applied(4);
+        assert!(!pending.has_queued());
+        assert_eq!(pending.finish(&request), Some(1));
     }
 
     #[test]

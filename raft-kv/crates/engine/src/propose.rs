@@ -45,8 +45,9 @@ impl<L: LogView> Engine<L> {
         let room = self.room_in_log(now);
         let mut batcher = EntryBatcher { time: self.wall_clock, ..EntryBatcher::default() };
         // Expiries wait like writes.
+        let may_expire = room > 0 && self.job.write_pause(now).is_none();
         let expired =
-            if room > 0 { self.leases.expire(self.lease_clock.now()) } else { Vec::new() };
+            if may_expire { self.leases.expire(self.lease_clock.now()) } else { Vec::new() };
         self.batch_own_proposals(now, &expired, &mut batcher);
         // An expiry has an entry of its own. If it counted, it could take all room from the
         // clients.
@@ -86,6 +87,32 @@ impl<L: LogView> Engine<L> {
 
         for proposal in conf_changes {
             self.propose_conf(now, proposal, out)?;
+        }
+        if room > 0 {
+            self.propose_job_step(now, out)?;
+        }
+        Ok(())
+    }
+
+    /// Proposes the next step of the running job if it is due. While a flush is overdue, a step
+    /// could fill the write buffer, and then every request would wait for the disk.
+    fn propose_job_step(
+        &mut self,
+        now: Duration,
+        out: &mut EngineOutput<L::Write>,
+    ) -> Result<(), StorageFailure> {
+        if !self.job.is_step_due() || self.flushes.holds_back_jobs() {
+            return Ok(());
+        }
+
+        let proposals = vec![self.internal(Command::ContinueJob)];
+        let entry = EntryData { proposals, time: self.wall_clock }.to_bytes();
+        let last_index = self.core.last_index();
+        self.step(now, RaftInput::Propose { entries: vec![entry] }, out)?;
+
+        // Raft accepts no entries while leadership is being transferred.
+        if self.core.last_index() > last_index {
+            self.job.proposed(now, self.core.last_index());
         }
         Ok(())
     }

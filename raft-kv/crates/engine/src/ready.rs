@@ -36,6 +36,7 @@ impl<L: LogView> Engine<L> {
         let output = self.core.step(input)?;
         if self.core.handed_out() > self.applied.index {
             self.health.committed(now, self.core.handed_out());
+            self.job.committed(now, self.core.handed_out());
         }
         self.distribute_output(output, out);
         Ok(())
@@ -136,6 +137,7 @@ impl<L: LogView> Engine<L> {
         self.forward_retry.leader_changed();
         self.health_reports.clear();
         self.flow_control = FlowControl::default();
+        self.job.forget_steps();
         self.lease_calls.leader_changed();
         for reader in std::mem::take(&mut self.deferred_renewals) {
             self.reads.add(reader);
@@ -298,6 +300,7 @@ impl<L: LogView> Engine<L> {
         self.supported_versions.cluster =
             self.supported_versions.cluster.max(report.cluster_version);
         self.flushes.applied(report.bytes, report.flush_due);
+        self.flushes.is_overdue = report.flush_overdue;
         self.flushes.quota = report.space.usage.quota;
 
         // The outcomes come first. Only an attempt that has none can be retried.
@@ -321,6 +324,10 @@ impl<L: LogView> Engine<L> {
             None => self.leases.applied(&report.leases, self.applied.index, self.lease_clock.now()),
         }
         self.leases.forget_revocations(self.applied.index);
+        let has_job_ended = self.job.applied(now, self.applied.index, report.job);
+        if has_job_ended {
+            self.leases.retry_expiries(self.lease_clock.now());
+        }
 
         if let Some(incarnations) = report.incarnations {
             // The incarnation must be known as soon as this member restarts: see
@@ -361,6 +368,9 @@ impl<L: LogView> Engine<L> {
 
     /// Answers the request that has this outcome, if its client waits at this member.
     fn answer(&mut self, outcome: ProposalResult, out: &mut EngineOutput<L::Write>) {
+        if matches!(outcome.result, Ok(CommandResponse::JobStarted)) {
+            return self.pending.job_started(&outcome.request);
+        }
         let Some(ticket) = self.pending.finish(&outcome.request) else {
             return;
         };
@@ -370,6 +380,7 @@ impl<L: LogView> Engine<L> {
         let result = match outcome.result {
             Ok(CommandResponse::TooLarge) => Err(Error::Unknown(Unknown::ResponseTooLarge)),
             Ok(answer) => Ok(NodeResponse::Applied { revision, term, answer }),
+            Err(Rejection::BlockedByJob) => Err(Error::NotDone(NotDone::Blocked)),
             Err(rejection) => Err(Error::Rejected(rejection)),
         };
         out.answers.push((ticket, result));
@@ -429,7 +440,12 @@ impl<L: LogView> Engine<L> {
         out: &mut EngineOutput<L::Write>,
     ) {
         let result = if self.leads() {
-            match self.leases.lookup(id, renew, self.lease_clock.now()) {
+            // The job may have been started by an earlier leader, so the timers do not know of it.
+            let lookup = match self.job.ends_lease(id) {
+                true => LeaseLookup::Expiring,
+                false => self.leases.lookup(id, renew, self.lease_clock.now()),
+            };
+            match lookup {
                 LeaseLookup::Status(status) => Ok(status),
                 LeaseLookup::NotFound if renew => {
                     Err(Error::Rejected(Rejection::LeaseNotFound { id }))

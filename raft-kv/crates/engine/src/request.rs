@@ -87,6 +87,7 @@ pub fn admit_command(origin: &Origin, command: &Command) -> Result<(), Rejection
         Command::LeaseExpire { .. } => {
             Some("only the leader expires leases; revoke the lease instead")
         }
+        Command::ContinueJob => Some("only the leader proposes the steps of a job"),
         Command::RecordIncarnation { .. } => Some("only the leader records which members run"),
         Command::RaiseClusterVersion { .. } => {
             Some("only the leader raises the cluster version, when all members support it")

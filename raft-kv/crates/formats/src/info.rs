@@ -5,8 +5,8 @@ use std::time::SystemTime;
 use raft_kv_orchestration::ObjectCounts;
 use raft_kv_types::time::serialize_seconds;
 use raft_kv_types::{
-    CatchUpProblem, ClusterId, ClusterVersion, Index, MemberKind, NodeId, Revision, Term,
-    TransferCounts, Usage, wire_report,
+    CatchUpProblem, ClusterId, ClusterVersion, Index, MemberKind, NodeId, Revision,
+    RollbackProgress, Term, TransferCounts, Usage, wire_report,
 };
 use serde::Serialize;
 
@@ -84,6 +84,8 @@ pub struct Info {
     pub kind: Option<MemberKind>,
     /// The memory that it may use, in bytes: its setting, or the default on its machine.
     pub memory: u64,
+    /// The rollback that is running, if any, as far as this member has applied it.
+    pub rollback: Option<RollbackProgress>,
 }
 wire_report!(Info + Default {
     cluster,
@@ -119,6 +121,7 @@ wire_report!(Info + Default {
     supported_version,
     kind,
     memory,
+    rollback,
 });
 
 /// A background task of a member that fails again and again, or makes no progress.

@@ -178,6 +178,12 @@ impl StateDb {
             >= self.shared.setup.options.write_buffer_bytes / 2
     }
 
+    /// Whether so much is in memory that writes will soon have to wait for a flush.
+    pub fn is_flush_overdue(&self) -> bool {
+        self.shared.current.lock().unflushed_bytes()
+            >= self.shared.setup.options.write_buffer_bytes / 4 * 3
+    }
+
     /// The size of the files on disk, in bytes.
     pub fn disk_bytes(&self) -> u64 {
         let database = self.shared.database();

@@ -1,19 +1,15 @@
 //! How a member applies committed entries: batches, flushes, checkpoints and the transfer of
 //! snapshots.
-//!
-//! Each batch of an entry that takes several is a separate event, so that anything may happen in
-//! between.
 
 use std::time::Duration;
 
 use raft_kv_consensus::raft::PeerMessage;
-use raft_kv_engine::apply::{ApplyInProgress, ApplyWork};
+use raft_kv_engine::apply::ApplyWork;
 use raft_kv_engine::engine::EngineInput;
 use raft_kv_engine::wire::PeerFrame;
-use raft_kv_store::watch::{WatchHub, WatcherId};
 use raft_kv_store::{StateStore, StateView, read};
 use raft_kv_types::error::StorageFailure;
-use raft_kv_types::{NodeId, Revision, RevisionEvents, SnapshotMeta};
+use raft_kv_types::{CommittedEntry, NodeId, Revision, RevisionEvents, SnapshotMeta};
 use rand::Rng;
 
 use crate::HostId;
@@ -51,13 +47,8 @@ impl Cluster {
     pub(crate) fn run_apply_task(&mut self, host: HostId) {
         let process = self.hosts[host].process_mut();
         process.applying = false;
-        let done = if process.partially_applied.is_some() {
-            self.advance(host)
-        } else {
-            let Some(task) = process.next_apply_task(COMPARE_EVERY) else { return };
-            self.begin_task(host, task)
-        };
-        match done {
+        let Some(task) = process.next_apply_task(COMPARE_EVERY) else { return };
+        match self.begin_task(host, task) {
             Ok(()) => self.apply_soon(host),
             Err(failed) => self.failed(host, failed),
         }
@@ -65,11 +56,7 @@ impl Cluster {
 
     fn begin_task(&mut self, host: HostId, task: ApplyTask) -> Result<(), StorageFailure> {
         match task {
-            ApplyTask::Work(ApplyWork::Entries(entries)) => {
-                let process = self.hosts[host].process_mut();
-                process.partially_applied = Some(process.applier.begin(entries));
-                self.advance(host)?;
-            }
+            ApplyTask::Work(ApplyWork::Entries(entries)) => self.apply(host, entries)?,
             ApplyTask::Work(ApplyWork::Install(meta)) => self.install(host, &meta)?,
             ApplyTask::Checkpoint => self.checkpoint(host),
             ApplyTask::Flush => self.flush(host),
@@ -77,62 +64,28 @@ impl Cluster {
         Ok(())
     }
 
-    /// Whether a member's state has a partially applied entry.
-    pub(crate) fn has_partial_entry(&self, host: HostId) -> bool {
-        self.hosts[host].read(read::is_partially_applied)
+    /// Whether a member's state has an unfinished job.
+    pub(crate) fn has_job(&self, host: HostId) -> bool {
+        self.hosts[host].read(read::has_job)
     }
 
-    /// Writes the next batches of the entries being applied. It returns after each part of an
-    /// entry, so that other events may happen before the next part. Only other work for the state
-    /// machine has to wait.
-    pub(crate) fn advance(&mut self, host: HostId) -> Result<(), StorageFailure> {
+    /// Applies entries, and publishes the results.
+    fn apply(&mut self, host: HostId, entries: Vec<CommittedEntry>) -> Result<(), StorageFailure> {
         let process = self.hosts[host].process_mut();
-        let mut partially_applied =
-            process.partially_applied.take().expect("entries are being applied");
-        while process.applier.advance(&mut partially_applied, || true)? {
-            if process.applier.store().view(read::is_partially_applied)? {
-                process.partially_applied = Some(partially_applied);
-                process.applying = true;
-                let incarnation = process.incarnation;
-                let longest = Duration::from_millis(if self.streams.delays.random_bool(0.2) {
-                    40
-                } else {
-                    4
-                });
-                let delay = span(&mut self.streams.delays, Duration::from_micros(10), longest);
-                self.scheduler.after(delay, ScheduledEvent::Apply(host, incarnation));
-                self.counts.partial_applies += 1;
-                self.happened.push(ClusterEvent::PartiallyApplied(host));
-                if self.streams.delays.random_bool(0.05) {
-                    self.hosts[host].visible_state().flush()?;
-                }
-                return Ok(());
-            }
-        }
-        self.applied(host, partially_applied)
-    }
+        let mut in_progress = process.applier.begin(entries);
+        while process.applier.advance(&mut in_progress, || true)? {}
+        let outcomes = in_progress.done().outcomes.clone();
+        let (report, mut changes) = process.applier.finish(in_progress)?;
 
-    /// The last batch is written. Publishes the results.
-    pub(crate) fn applied(
-        &mut self,
-        host: HostId,
-        partially_applied: ApplyInProgress,
-    ) -> Result<(), StorageFailure> {
-        let process = self.hosts[host].process_mut();
-        let outcomes = partially_applied.done().outcomes.clone();
-        let (report, mut changes) = process.applier.finish(partially_applied)?;
         let incarnation = process.incarnation;
         let mut woken = Vec::new();
         let mut done = 0;
-        for &revision in &report.large {
+        for large in &report.large {
+            let revision = large.revision;
             let at = changes.partition_point(|change| change.revision < revision);
             woken.extend(process.hub.publish(changes[done..at].to_vec()));
-            let (change, ids) = process
-                .applier
-                .store()
-                .view(|view| publish_large(&mut process.hub, view, revision))?;
-            woken.extend(ids);
-            changes.insert(at, change);
+            woken.extend(process.hub.publish_large(large));
+            changes.insert(at, process.applier.store().view(|view| read_events(view, revision))?);
             done = at + 1;
         }
         woken.extend(process.hub.publish(changes[done..].to_vec()));
@@ -151,12 +104,17 @@ impl Cluster {
             outcomes,
             installed: false,
         });
+        let has_job = report.job.is_some();
+        if has_job {
+            self.counts.applies_in_job += 1;
+            self.happened.push(ClusterEvent::JobInProgress(host));
+        }
         if report.trust {
             self.trust_changed(host);
         }
         self.input(host, EngineInput::Applied(Box::new(report)));
         // The store also flushes on its own when its memory is full, and collects garbage.
-        if self.streams.delays.random_bool(0.02) {
+        if self.streams.delays.random_bool(if has_job { 0.05 } else { 0.02 }) {
             self.hosts[host].visible_state().flush()?;
         }
         if self.streams.delays.random_bool(0.2) {
@@ -179,7 +137,7 @@ impl Cluster {
                 format!("the snapshot up to entry {} that raft accepted is missing", meta.index);
             return Err(StorageFailure::damaged("incoming", why));
         };
-        self.counts.partial_apply_installs += u64::from(self.has_partial_entry(host));
+        self.counts.installs_in_job += u64::from(self.has_job(host));
         self.hosts[host].store.replace(&store.sound);
         self.hosts[host].bitrot.replace(&store.bitrot);
         let process = self.hosts[host].process_mut();
@@ -208,7 +166,7 @@ impl Cluster {
     }
 
     pub(crate) fn checkpoint(&mut self, host: HostId) {
-        self.counts.partial_apply_checkpoints += u64::from(self.has_partial_entry(host));
+        self.counts.checkpoints_in_job += u64::from(self.has_job(host));
         let store = self.hosts[host].visible_state().snapshot();
         let process = self.hosts[host].process_mut();
         let meta = process.applier.applied();
@@ -294,21 +252,9 @@ fn snapshot_sent(from: NodeId, to: NodeId, ok: bool) -> ScheduledEvent {
     ScheduledEvent::Input(from, EngineInput::SnapshotSent { to, ok })
 }
 
-/// Publishes a revision that is too large for the state machine to return at once, as the
-/// production runtime does. Returns its events for the checks.
-fn publish_large(
-    hub: &mut WatchHub,
-    view: &dyn StateView,
-    revision: Revision,
-) -> Result<(RevisionEvents, Vec<WatcherId>), StorageFailure> {
-    hub.begin_large();
-    for part in 0.. {
-        let Some(keys) = read::keys_changed(view, revision, part)? else { break };
-        hub.note_large(revision, &keys);
-    }
-    let woken = hub.publish_large(revision);
-    let (changes, _) = read::history(view, (revision, 0), revision, usize::MAX)?
+/// Reads the events of a large revision for the checks.
+fn read_events(view: &dyn StateView, revision: Revision) -> Result<RevisionEvents, StorageFailure> {
+    let (mut changes, _) = read::history(view, (revision, 0), revision, usize::MAX)?
         .expect("the revision was just made");
-    let change = changes.into_iter().next().expect("the revision was just made");
-    Ok((change, woken))
+    Ok(changes.remove(0))
 }

@@ -134,8 +134,8 @@ pub enum ClusterEvent {
         /// Whether a snapshot was installed.
         installed: bool,
     },
-    /// A member has applied a part of an entry that takes several batches.
-    PartiallyApplied(HostId),
+    /// A member has applied entries, and a job is running afterwards.
+    JobInProgress(HostId),
     /// Damage was found in a member's state. Its process ends soon.
     DamageFound(HostId),
     /// A request was answered.
@@ -199,16 +199,16 @@ pub struct ClusterCounts {
     pub joins: u64,
     /// Members that stopped because they had been removed.
     pub removals_noticed: u64,
-    /// Times that a member had a partially applied entry.
-    pub partial_applies: u64,
-    /// Processes that ended with a partially applied entry in their state.
-    pub partial_apply_stops: u64,
-    /// Process starts that found a partially applied entry.
-    pub partial_apply_starts: u64,
-    /// Checkpoints with a partially applied entry.
-    pub partial_apply_checkpoints: u64,
-    /// Snapshots that replaced a state with a partially applied entry.
-    pub partial_apply_installs: u64,
+    /// Times that a member had an unfinished job.
+    pub applies_in_job: u64,
+    /// Processes that ended with an unfinished job in their state.
+    pub stops_in_job: u64,
+    /// Process starts that found an unfinished job.
+    pub starts_in_job: u64,
+    /// Checkpoints with an unfinished job.
+    pub checkpoints_in_job: u64,
+    /// Snapshots that replaced a state with an unfinished job.
+    pub installs_in_job: u64,
     /// Batches of the state that crashes undid.
     pub batches_lost: u64,
     /// Reads of history for watchers that had fallen behind.

@@ -177,16 +177,14 @@ impl SeedRun {
             // Rollbacks.
             ("rollbacks done", many(|it| it.done.events > 0)),
             ("rollbacks undone", many(|it| it.done.events > 0 && it.is_undo())),
+            ("rollbacks with writes between their steps", many(|it| it.has_concurrent_writes)),
             ("rollbacks without effect", many(|it| it.done.events == 0)),
             ("keys rolled back", all.iter().map(|rolled| rolled.done.events).sum()),
-            ("rollbacks seen partially applied", cluster.partial_applies),
-            ("rollbacks interrupted by a crash", cluster.partial_apply_stops),
-            ("starts with a partially applied rollback", cluster.partial_apply_starts),
-            ("checkpoints with a partially applied rollback", cluster.partial_apply_checkpoints),
-            (
-                "snapshots installed over a partially applied rollback",
-                cluster.partial_apply_installs,
-            ),
+            ("batches applied during a job", cluster.applies_in_job),
+            ("rollbacks interrupted by a crash", cluster.stops_in_job),
+            ("starts with an unfinished job", cluster.starts_in_job),
+            ("checkpoints with an unfinished job", cluster.checkpoints_in_job),
+            ("snapshots installed over an unfinished job", cluster.installs_in_job),
             // Quotas, disk space alarms and damage.
             ("quotas set", space.quotas),
             ("quotas set below the usage", space.below),

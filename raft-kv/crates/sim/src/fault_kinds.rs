@@ -117,7 +117,7 @@ pub enum Fault {
     CrashAtStart,
     /// A member is killed while another one joins.
     CrashInJoin,
-    /// A member is killed while a rollback is partially applied.
+    /// A member is killed while a job, such as a rollback, is running.
     CrashInRollback,
     /// A member is killed at a step of a CA rotation.
     CrashInRotation,

@@ -53,7 +53,7 @@ pub(crate) struct InvariantChecks {
     pub(crate) keys: KeyInvariants,
     authors: AuthorCheck,
     replicas: ReplicaCheck,
-    partial_applies: u64,
+    applies_in_job: u64,
 }
 
 impl InvariantChecks {
@@ -93,10 +93,10 @@ impl InvariantChecks {
                 self.changed(cluster, changes, leases)
             }
             ClusterEvent::TrustChanged(host) => self.trusted(cluster, *host),
-            ClusterEvent::PartiallyApplied(host) => {
+            ClusterEvent::JobInProgress(host) => {
                 // This reads all keys, so it does not happen at every step.
-                self.partial_applies += 1;
-                if self.partial_applies.is_multiple_of(8) {
+                self.applies_in_job += 1;
+                if self.applies_in_job.is_multiple_of(8) {
                     self.checksum(cluster, *host)
                 } else {
                     Ok(())
@@ -295,10 +295,7 @@ impl InvariantChecks {
         // what was not flushed.
         let ended = !cluster.hosts()[host].runs();
         if at.index.is_multiple_of(COMPARE_EVERY) && !ended {
-            // The snapshot may contain a partially applied rollback, whose entry is the next one.
-            if !read_state(cluster, host, read::is_partially_applied)? {
-                self.check_state(cluster, host, at.index)?;
-            }
+            self.check_state(cluster, host, at.index)?;
             self.checksum(cluster, host)?;
         }
         Ok(())
@@ -320,8 +317,8 @@ impl InvariantChecks {
         Ok(())
     }
 
-    /// Checks the checksum that a member reports for its keys. It must not include partially
-    /// applied changes.
+    /// Checks the checksum that a member reports for its keys. It must not include the changes
+    /// that a job has staged.
     fn checksum(&mut self, cluster: &Cluster, host: HostId) -> CheckResult {
         let sum = read_state(cluster, host, |view| read::hash_kv(view, 0))?;
         let sum = sum.map_err(|rejection| Violation::new("equal states", rejection.to_string()))?;
@@ -335,6 +332,9 @@ impl InvariantChecks {
         leases: &[LeaseChange],
     ) -> CheckResult {
         for change in changes {
+            if self.points.made(change.revision).is_some() {
+                self.changes.skip_to(change.revision);
+            }
             if self.changes.made(change, cluster.now())? {
                 self.keys.changed(&change.events)?;
             }

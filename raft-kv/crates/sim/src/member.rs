@@ -12,7 +12,7 @@ use raft_kv_consensus::files::sim_disk::SimDisk;
 use raft_kv_consensus::log;
 use raft_kv_consensus::log::{Durable, LogWrite, LogWriter, OpenedLog, RaftLog};
 use raft_kv_consensus::raft::LogView;
-use raft_kv_engine::apply::{Applier, ApplyInProgress, ApplyWork};
+use raft_kv_engine::apply::{Applier, ApplyWork};
 use raft_kv_engine::engine::{Engine, EngineIdentity, EngineInput};
 use raft_kv_engine::flush_schedule::LogRetention;
 use raft_kv_engine::request::{LocalRequest, Ticket};
@@ -101,8 +101,6 @@ pub(crate) struct MemberProcess {
     pub(crate) persisting: bool,
     pub(crate) apply_queue: VecDeque<ApplyTask>,
     pub(crate) applying: bool,
-    /// Entries that are partially applied: some batches are written, others follow.
-    pub(crate) partially_applied: Option<ApplyInProgress>,
     pub(crate) checkpoint: Option<(SnapshotMeta, SimStore)>,
     pub(crate) received_snapshot: ReceivedSnapshot,
     pub(crate) pending_requests: BTreeSet<Ticket>,
@@ -456,7 +454,6 @@ impl Host {
             persisting: false,
             apply_queue: VecDeque::new(),
             applying: false,
-            partially_applied: None,
             checkpoint: None,
             received_snapshot: ReceivedSnapshot::default(),
             pending_requests: BTreeSet::new(),
@@ -545,8 +542,8 @@ impl MemberProcess {
     /// The next work for the state machine. It merges queued entries up to a multiple of `stop_at`,
     /// so that members can be compared there.
     ///
-    /// An entry that may take several batches is returned alone. Otherwise, a crash between two of
-    /// its batches could undo earlier entries whose effects were already observed.
+    /// An entry that may execute a step of a job is returned alone, so that the checks can tell at
+    /// which index the job ended.
     pub(crate) fn next_apply_task(&mut self, stop_at: Index) -> Option<ApplyTask> {
         let mut entries: Vec<CommittedEntry> = Vec::new();
         while let Some(item) = self.apply_queue.pop_front() {
@@ -583,7 +580,7 @@ impl MemberProcess {
     }
 }
 
-/// Whether the entry must be applied alone, because it may take several batches.
+/// Whether the entry must be applied alone, because it may execute a step of a job.
 fn must_apply_alone(entry: &CommittedEntry) -> bool {
     let CommittedPayload::Proposals(bytes) = &entry.payload else { return false };
     // Entries of this kind are small.

@@ -21,6 +21,7 @@ pub const FOUND_BY_SIMULATION: &[Mutation] = &[
     mutation::StalledLeaderStays,
     mutation::KeepCreatedSince,
     mutation::RollBackLeasedKeys,
+    mutation::WriteDuringRollback,
     mutation::SkipQuotaOnApply,
     mutation::RecoverReusesRevisions,
     mutation::UseAdjustableClock,

@@ -25,7 +25,7 @@ use crate::scheduler::{Counts, pick, stream};
 pub struct PointParams {
     /// Fraction of the requests that are about rollback points.
     pub share: f64,
-    /// Probability that a member crashes while a rollback is partially applied.
+    /// Probability that a member crashes while a job, such as a rollback, is running.
     pub crash: f64,
     /// Keys that one step of a rollback processes.
     pub step_keys: usize,
@@ -79,15 +79,15 @@ impl PointClients {
         self.is_busy() && self.random.random_bool(self.params.share)
     }
 
-    /// Decides whether a member with a partially applied rollback crashes, and after how many
+    /// Decides whether a member with an unfinished job crashes, and after how many
     /// microseconds.
     pub(crate) fn crashes(&mut self) -> Option<u64> {
         let crashes = self.is_busy() && self.random.random_bool(self.params.crash);
         crashes.then(|| self.random.random_range(0..10_000))
     }
 
-    /// Decides whether a client reads from a member with a partially applied rollback.
-    pub(crate) fn reads_partial_rollback(&mut self) -> bool {
+    /// Decides whether a client reads from a member with an unfinished job.
+    pub(crate) fn reads_during_job(&mut self) -> bool {
         self.random.random_bool(0.15)
     }
 

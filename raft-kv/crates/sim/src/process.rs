@@ -110,7 +110,7 @@ impl Cluster {
         match self.hosts[host].start(&start) {
             Ok(()) => {
                 let incarnation = self.hosts[host].incarnation;
-                self.counts.partial_apply_starts += u64::from(self.has_partial_entry(host));
+                self.counts.starts_in_job += u64::from(self.has_job(host));
                 self.trace.line(self.scheduler.now(), || {
                     format!("m{host} starts as {}", self.hosts[host].id)
                 });
@@ -172,7 +172,7 @@ impl Cluster {
             .line(self.scheduler.now(), || format!("m{host} stops: {why:?}, power cut: {power}"));
         self.trace.fold(&[host as u64, u64::from(power)]);
         self.disconnect(host);
-        self.counts.partial_apply_stops += u64::from(self.has_partial_entry(host));
+        self.counts.stops_in_job += u64::from(self.has_job(host));
         let (pending_requests, lost) = self.hosts[host].kill(power, &mut self.streams.crashes);
         self.counts.batches_lost += lost as u64;
         let unknown =

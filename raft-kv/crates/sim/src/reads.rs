@@ -1,5 +1,5 @@
 //! Client reads of a member's state, with checks that apply at once. The revision of a rollback
-//! point must be readable. Partially applied entries must be invisible. A member that has found
+//! point must be readable. The changes of unfinished jobs must be invisible. A member that has found
 //! damage must not answer.
 
 use bytes::Bytes;
@@ -116,18 +116,18 @@ impl Workload {
         read: &Result<(Revision, RangeResponse), Rejection>,
     ) -> CheckResult {
         let state = cluster.read(host, |view| {
-            let partial = read::is_partially_applied(view)?;
+            let has_job = read::has_job(view)?;
             let compacted = read::compacted(view)?;
             let below = request.revision > 0 && request.revision < compacted;
             let named = below
                 && read::points(view)?.iter().any(|point| {
                     point.revision == request.revision && request.range.is_below(&point.prefix())
                 });
-            Ok((partial, compacted, named))
+            Ok((has_job, compacted, named))
         });
-        let Ok((partial, compacted, named)) = state else { return Ok(()) };
-        if partial {
-            self.point_clients.counts.add("reads during a partially applied rollback", 1);
+        let Ok((has_job, compacted, named)) = state else { return Ok(()) };
+        if has_job {
+            self.point_clients.counts.add("reads during an unfinished job", 1);
         }
         if request.revision <= 0 || request.revision >= compacted {
             return Ok(());
@@ -150,10 +150,10 @@ impl Workload {
         }
     }
 
-    /// Reads from a member with a partially applied rollback. The rollback must appear not to have
+    /// Reads from a member with an unfinished job. The job must appear not to have
     /// begun.
     pub(crate) fn read_during_rollback(&mut self, cluster: &Cluster, host: HostId) -> CheckResult {
-        if !self.point_clients.reads_partial_rollback() {
+        if !self.point_clients.reads_during_job() {
             return Ok(());
         }
         let request =

@@ -228,14 +228,11 @@ impl RestoreRecovery {
         }
         let mut machine = StateMachine::open(one.store.clone())
             .map_err(storage_failure)?
-            .expect("the survivor has a state");
+            .expect("the survivor has a state")
+            .with_steps(ended.options.step_keys);
         let sure =
             raft_kv_engine::replay::apply_log(&log, &mut machine).map_err(storage_failure)?;
-        if read_store(&one.store, read::is_partially_applied)? {
-            // Production code rejects this survivor too. Another member or a backup is needed.
-            self.counts.add("survivors with a partially applied rollback", 1);
-            return Ok(());
-        }
+        self.counts.add("jobs discarded by a recovery", u64::from(machine.job().is_some()));
         self.counts.add("epochs started", 1);
         let kept = machine.revision();
         self.counts.add("revisions kept that may not be committed", (kept - sure) as u64);
@@ -307,13 +304,10 @@ fn credentials(
     Ok(SimCredentials { certificate, trust_settings: TrustSettings::of(&trusted, &nodes, now) })
 }
 
-/// Whether a member has an undamaged state without a partially applied rollback.
+/// Whether a member has a state, and that state is undamaged.
 pub(crate) fn has_complete_state(cluster: &Cluster, host: HostId) -> bool {
     let member = &cluster.hosts()[host];
-    let whole = read_store(member.store(), |view| {
-        Ok(read::holds_state(view)? && !read::is_partially_applied(view)?)
-    });
-    whole.unwrap_or(false) && !member.has_damaged_state()
+    read_store(member.store(), read::holds_state).unwrap_or(false) && !member.has_damaged_state()
 }
 
 fn storage_failure(failed: StorageFailure) -> Violation {

@@ -557,7 +557,7 @@ impl SeedRun {
             }
             ClusterEvent::Timer(token) => self.timer_expired(token),
             ClusterEvent::Stopped(host, why) => self.stopped(host, &why),
-            ClusterEvent::PartiallyApplied(host) => {
+            ClusterEvent::JobInProgress(host) => {
                 self.workload.read_during_rollback(&self.cluster, host)?;
                 // As all faults, these begin when the cluster has formed.
                 if !self.healthy
@@ -758,7 +758,7 @@ mod tests {
             "rollbacks done",
             "rollbacks undone",
             "rollbacks interrupted by a crash",
-            "reads during a partially applied rollback",
+            "reads during an unfinished job",
             "pages of differences after the first",
         ];
         for report in seeds.take(30).map(|seed| run(seed, &options)) {

@@ -103,8 +103,29 @@ impl Bench {
         self.machine.apply(vec![CommittedEntry { index, term: self.term, payload }]).unwrap()
     }
 
-    pub fn run(&mut self, command: impl Into<Proposal>) -> ApplyOutput {
+    /// Applies one entry with this command. If the command starts a job, the job keeps running.
+    pub fn apply(&mut self, command: impl Into<Proposal>) -> ApplyOutput {
         self.entries(&[vec![command.into()]])
+    }
+
+    /// Applies a command, including all steps of the job that it starts, if any.
+    pub fn run(&mut self, command: impl Into<Proposal>) -> ApplyOutput {
+        let mut output = self.apply(command);
+        if output.outcomes[0].result == Ok(CommandResponse::JobStarted) {
+            output.outcomes.clear();
+            output.append(self.finish_job());
+        }
+        output
+    }
+
+    /// Applies the remaining steps of the running job. The only outcome is the job's own.
+    pub fn finish_job(&mut self) -> ApplyOutput {
+        let mut output = ApplyOutput::default();
+        while self.machine.job().is_some() {
+            output.append(self.apply(Command::ContinueJob));
+            output.outcomes.remove(0);
+        }
+        output
     }
 
     pub fn ask(&mut self, command: impl Into<Proposal>) -> Result<CommandResponse, Rejection> {

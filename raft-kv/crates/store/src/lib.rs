@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `command` | the commands with their origins, their limits, and the table of their rules |
 //! | `machine`, `apply` | how entries become batches of writes |
+//! | `job` | commands that take many entries, such as a large rollback |
 //! | `kv`, `lease` | keys with their versions, transactions, fences, and leases |
 //! | `history` | authors, differences, undo, rollback points, retention and compaction |
 //! | [`watch`] | which events each watcher receives |
@@ -40,6 +41,7 @@ pub mod auth;
 pub mod bench;
 mod command;
 mod history;
+mod job;
 mod kv;
 mod lease;
 pub mod limits;
@@ -64,6 +66,7 @@ pub use command::field_limits::member as validate_member;
 pub use command::proposal::{EntryData, Origin, Proposal, ProposalResult};
 pub use command::validate::{validate, validate_repeatable, validate_txn, validate_txn_within};
 pub use command::{Command, CommandResponse, RetentionChange};
+pub use job::record::{JobStatus, LargeRevision};
 pub use kv::count_cache;
 pub use lease::LeaseChange;
 pub use machine::{ApplyProgress, StateMachine};

@@ -71,8 +71,8 @@ pub const MIN_LEASE_TTL: i64 = 2;
 pub const MAX_CLIENT_LEASE_BYTES: usize = 8 * 1024 * 1024;
 /// Amount that each key adds to the size of its lease besides the key and its value, in bytes.
 pub const LEASE_KEY_BYTES: usize = 512;
-/// Maximum total size of the leases that one log entry expires, in bytes. Its first lease may be
-/// larger; then it does not count.
+/// Maximum total size of the leases that one log entry expires, in bytes. A large lease, which
+/// ends in several steps, does not count.
 pub const MAX_EXPIRY_BYTES: usize = 8 * 1024 * 1024;
 /// Maximum number of leases that one log entry expires.
 pub const MAX_LEASES_PER_EXPIRY: usize = 256;
@@ -194,8 +194,8 @@ pub const MAX_POINT_NAME_BYTES: usize = 128;
 pub const MAX_POINT_COMMENT_BYTES: usize = 1024;
 /// Latest creation or expiry time of a rollback point, in milliseconds since 1970: the year 2500.
 pub const MAX_POINT_TIME: i64 = 16_725_225_600_000;
-/// Number of keys that one step of a rollback or a large delete processes in one write to the
-/// store.
+/// Number of keys that one step of a rollback or a large delete processes. Each step is one log
+/// entry.
 ///
 /// All members must use the same steps to write the same records, so changing this value changes
 /// the meaning of the log.
@@ -203,6 +203,9 @@ pub const APPLY_STEP_KEYS: usize = 1024;
 /// Size of the keys and values that one such step processes, in bytes. A single larger key
 /// has its own step. Changing this value also changes the meaning of the log.
 pub const APPLY_STEP_BYTES: usize = 4 * 1024 * 1024;
+/// How many times more keys a step processes if it only looks for changed keys, without restoring
+/// them. Changing this value also changes the meaning of the log.
+pub const SCAN_STEP_FACTOR: usize = 4;
 /// Maximum number of keys and folders in one page of the tree of keys.
 pub const MAX_TREE_ENTRIES: usize = 100;
 /// Maximum number of keys that are counted for a folder in the tree of keys.
@@ -239,13 +242,7 @@ const _: () = {
     // few more.
     assert!(2 * MAX_TXN_DEPTH + 7 <= raft_kv_types::codec::MAX_DEPTH as usize);
     // A lease that is too small for steps can always expire in one batch.
-    assert!(
-        APPLY_STEP_BYTES
-            + KEY_WEIGHT * MAX_KEY_BYTES
-            + MAX_VALUE_BYTES
-            + APPLY_STEP_KEYS * LEASE_KEY_BYTES
-            <= MAX_EXPIRY_BYTES
-    );
+    assert!(APPLY_STEP_BYTES <= MAX_EXPIRY_BYTES);
     assert!(MAX_SCHEDULE_KEEP as usize <= MAX_POINTS && MAX_DIFF_PAGE_BYTES < MAX_RESPONSE_BYTES);
     assert!(
         APPLY_STEP_BYTES > KEY_WEIGHT * MAX_KEY_BYTES + 2 * MAX_VALUE_BYTES

@@ -7,20 +7,20 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raft_kv_types::codec::Wire;
-use raft_kv_types::crash::Point;
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::time::{to_seconds, to_seconds_or_max};
 use raft_kv_types::{
     ClusterId, ClusterVersion, CommittedEntry, ConfState, Index, NodeId, Revision, SnapshotMeta,
-    Term, TrustState, Usage, crash,
+    Term, TrustState, Usage,
 };
 
+use crate::apply::apply_entry;
 use crate::apply::batch::{AppliedState, ApplyBatch, ApplyOptions};
-use crate::apply::{MultiBatchEntry, apply_entry, apply_step};
 use crate::archive::journal::Journal;
 use crate::archive::records::{Position, RecordChanges};
 use crate::history::compact::CompactionProgress;
 use crate::history::{compact, retention};
+use crate::job::record::{JobStatus, Work};
 use crate::lease::LeaseChange;
 use crate::limits::{APPLY_BATCH_BYTES, APPLY_BATCH_RECORDS, DEFAULT_QUOTA_BYTES};
 use crate::members::cluster_version;
@@ -142,6 +142,11 @@ impl<S: StateStore> StateMachine<S> {
         self.state.cluster_version
     }
 
+    /// The running job, if there is one. The leader must propose its steps.
+    pub fn job(&self) -> Option<JobStatus> {
+        self.state.job.as_ref().map(|job| job.status(self.state.revision))
+    }
+
     /// The cluster's ID.
     pub fn cluster(&self) -> ClusterId {
         self.cluster
@@ -149,10 +154,8 @@ impl<S: StateStore> StateMachine<S> {
 
     /// Applies entries in order and writes the results to the store.
     ///
-    /// Most entries share one batch, which also records the applied index. An entry whose command
-    /// [must be applied alone](crate::Command::must_apply_alone) may have its own batches, and only
-    /// the last one records the index. After a crash in between, applying the same entry again
-    /// continues where it stopped. Nothing may be published before this function returns.
+    /// Many entries share one batch, which also records the applied index. Nothing may be published
+    /// before this function returns.
     ///
     /// # Panics
     /// If the entries do not directly follow the applied index, or if one does not contain valid
@@ -163,14 +166,10 @@ impl<S: StateStore> StateMachine<S> {
         Ok(work.output)
     }
 
-    /// Prepares to [`apply`](Self::apply) entries step by step. Nothing is written before the first
+    /// Prepares to [`apply`](Self::apply) entries batch by batch. Nothing is written before the first
     /// call of [`advance`](Self::advance).
     pub fn begin(&self, entries: Vec<CommittedEntry>) -> ApplyProgress {
-        ApplyProgress {
-            rest: entries.into_iter(),
-            multi_batch: None,
-            output: ApplyOutput::default(),
-        }
+        ApplyProgress { rest: entries.into_iter(), output: ApplyOutput::default() }
     }
 
     /// Writes the next batch. Returns whether there are more. Until the last batch is written,
@@ -186,62 +185,33 @@ impl<S: StateStore> StateMachine<S> {
         work: &mut ApplyProgress,
         has_time: impl Fn() -> bool,
     ) -> Result<bool, StorageFailure> {
-        match work.multi_batch.take() {
-            Some(multi_batch) => self.write_step(multi_batch, work).map(|()| true),
-            None => self.write_entries(work, has_time),
-        }
-    }
-
-    /// Writes one batch of ordinary entries. Returns whether there is more to do.
-    fn write_entries(
-        &mut self,
-        work: &mut ApplyProgress,
-        has_time: impl Fn() -> bool,
-    ) -> Result<bool, StorageFailure> {
         let first = work.rest.next();
         let more = std::iter::from_fn(|| if has_time() { work.rest.next() } else { None });
         let mut entries = first.into_iter().chain(more);
-        let (prepared, multi_batch) = self.store.view(|view| self.prepare(view, &mut entries))?;
+        let prepared = self.store.view(|view| self.prepare(view, &mut entries))?;
 
-        // The batch is empty if its first entry needs batches of its own.
         if prepared.state.applied.index != self.state.applied.index {
             self.write_batch(prepared, &mut work.output)?;
         }
-
-        if multi_batch.is_some() {
-            raft_kv_types::crash_point!(RollbackBegins);
-        }
-        work.multi_batch = multi_batch;
-        Ok(work.multi_batch.is_some() || work.rest.len() > 0)
+        Ok(work.rest.len() > 0)
     }
 
-    /// Writes the next batch of an entry that needs several, such as a rollback. Only the last one
-    /// raises the revision and the applied index, so readers see all of the entry or nothing.
-    fn write_step(
+    /// Changes the state without a log entry. No member may be running on this state.
+    pub(crate) fn write_directly<T>(
         &mut self,
-        multi_batch: MultiBatchEntry,
-        work: &mut ApplyProgress,
-    ) -> Result<(), StorageFailure> {
-        match self.store.view(|view| self.step(view, &multi_batch))? {
-            EntryStep::More(batch) => {
-                raft_kv_types::crash_point!(RollbackStepDrafted);
-                self.store.write(batch)?;
-                raft_kv_types::crash_point!(RollbackStepWritten);
-                if crash::is_due(Point::RollbackStepFlushed) {
-                    self.store.flush()?;
-                }
-                raft_kv_types::crash_point!(RollbackStepFlushed);
-                work.multi_batch = Some(multi_batch);
-            }
-            EntryStep::Last(prepared) => {
-                raft_kv_types::crash_point!(RollbackLastDrafted);
-                self.write_batch(*prepared, &mut work.output)?;
-                // Old versions were not collected in the meantime.
-                self.garbage = true;
-                raft_kv_types::crash_point!(RollbackDone);
-            }
-        }
-        Ok(())
+        change: impl FnOnce(&mut ApplyBatch) -> Result<T, StorageFailure>,
+    ) -> Result<T, StorageFailure> {
+        let SnapshotMeta { index, term, .. } = self.state.applied;
+        let (prepared, result) = self.store.view(|view| {
+            let mut batch = self.new_batch(view);
+            let result = change(&mut batch)?;
+            // Without a running member, a revocation needs no flush.
+            batch.revoked = false;
+            Ok::<_, StorageFailure>((PreparedBatch::of(batch, index, term), result))
+        })?;
+
+        self.write_batch(prepared, &mut ApplyOutput::default())?;
+        Ok(result)
     }
 
     /// Writes a batch and adds its results to `all`.
@@ -262,18 +232,7 @@ impl<S: StateStore> StateMachine<S> {
             self.store.flush()?;
         }
 
-        all.large.extend(output.large);
-        all.outcomes.extend(output.outcomes);
-        all.changes.extend(output.changes);
-        all.members_changed |= output.members_changed;
-        all.leases.extend(output.leases);
-        all.auth_changed = output.auth_changed.or(all.auth_changed);
-        all.trust_changed |= output.trust_changed;
-        all.revoked |= revoked;
-        all.alarms_changed |= output.alarms_changed;
-        all.incarnations_changed |= output.incarnations_changed;
-        all.audit.extend(output.audit);
-        all.forget_log |= output.forget_log;
+        all.append(ApplyOutput { revoked, ..output });
 
         // A compaction, or the removal of a rollback point, leaves versions that nobody can read.
         let points_changed = !Arc::ptr_eq(&state.pins, &self.state.pins);
@@ -285,16 +244,26 @@ impl<S: StateStore> StateMachine<S> {
     /// Removes up to [`limits::COMPACT_STEP_KEYS`](crate::limits::COMPACT_STEP_KEYS) versions that
     /// are no longer readable. Returns whether there are more. Readable data does not change.
     pub fn collect(&mut self) -> Result<bool, StorageFailure> {
-        if !self.garbage {
+        if !self.garbage || self.is_collection_paused() {
             return Ok(false);
         }
-        match self.store.view(|view| compact::step(view, self.state.compacted))? {
-            Some((batch, more)) => self.store.write(batch).map(|()| more),
-            None => {
-                self.garbage = false;
-                Ok(false)
-            }
-        }
+
+        self.garbage = match self.store.view(|view| compact::step(view, self.state.compacted))? {
+            Some((batch, has_more)) => self.store.write(batch).map(|()| has_more)?,
+            None => false,
+        };
+        Ok(self.garbage)
+    }
+
+    /// Whether there may be versions that [`collect`](Self::collect) has yet to remove.
+    pub fn has_garbage(&self) -> bool {
+        self.garbage
+    }
+
+    /// A job that creates a point at an older revision reads the history since then, even if that
+    /// history is compacted in the meantime.
+    fn is_collection_paused(&self) -> bool {
+        self.state.job.as_ref().is_some_and(|job| matches!(job.work, Work::CreatePoint { .. }))
     }
 
     pub(crate) fn new_batch<'a>(&self, view: &'a dyn StateView) -> ApplyBatch<'a> {
@@ -303,15 +272,13 @@ impl<S: StateStore> StateMachine<S> {
         batch
     }
 
-    /// Applies entries to a new batch, up to the first one that needs its own batches, or until the
-    /// batch is large.
+    /// Applies entries to a new batch, until the batch is large.
     pub(crate) fn prepare(
         &self,
         view: &dyn StateView,
         entries: &mut dyn Iterator<Item = CommittedEntry>,
-    ) -> Result<(PreparedBatch, Option<MultiBatchEntry>), StorageFailure> {
+    ) -> Result<PreparedBatch, StorageFailure> {
         let mut batch = self.new_batch(view);
-        let mut multi_batch = None;
         let mut records = Vec::new();
         let mut index = self.state.applied.index;
         let mut term = self.state.applied.term;
@@ -323,10 +290,7 @@ impl<S: StateStore> StateMachine<S> {
             let position = (entry.index, entry.term);
             let earlier_leases = batch.output.leases.len();
             let history_before = batch.state.used.history;
-            multi_batch = apply_entry(&mut batch, entry)?;
-            if multi_batch.is_some() {
-                break;
-            }
+            apply_entry(&mut batch, entry)?;
 
             batch.write_history();
             retention::limit_size(&mut batch, history_before)?;
@@ -338,26 +302,7 @@ impl<S: StateStore> StateMachine<S> {
             }
         }
 
-        Ok((PreparedBatch { records, ..PreparedBatch::of(batch, index, term) }, multi_batch))
-    }
-
-    /// Executes the next step of an entry that needs its own batches.
-    fn step(
-        &self,
-        view: &dyn StateView,
-        multi_batch: &MultiBatchEntry,
-    ) -> Result<EntryStep, StorageFailure> {
-        let mut batch = self.new_batch(view);
-        let Some(outcome) = apply_step(&mut batch, multi_batch)? else {
-            return Ok(EntryStep::More(batch.into_writes()));
-        };
-
-        batch.write_history();
-        retention::limit_size(&mut batch, self.state.used.history)?;
-        batch.output.outcomes.push(outcome);
-        let records = Vec::from_iter(record_changes(&mut batch, multi_batch.index, 0)?);
-        let prepared = PreparedBatch::of(batch, multi_batch.index, multi_batch.term);
-        Ok(EntryStep::Last(Box::new(PreparedBatch { records, ..prepared })))
+        Ok(PreparedBatch { records, ..PreparedBatch::of(batch, index, term) })
     }
 }
 
@@ -428,7 +373,6 @@ fn record_changes(
 #[derive(Debug)]
 pub struct ApplyProgress {
     rest: std::vec::IntoIter<CommittedEntry>,
-    multi_batch: Option<MultiBatchEntry>,
     output: ApplyOutput,
 }
 
@@ -439,26 +383,9 @@ impl ApplyProgress {
     }
 
     /// Takes the results of the entries written so far, so that they need not stay in memory.
-    /// Returns `None` while an entry is partially applied.
-    pub fn take_output(&mut self) -> Option<ApplyOutput> {
-        self.multi_batch.is_none().then(|| std::mem::take(&mut self.output))
+    pub fn take_output(&mut self) -> ApplyOutput {
+        std::mem::take(&mut self.output)
     }
-
-    /// The results of all entries that were not taken before, after [`StateMachine::advance`] has
-    /// returned `false`.
-    pub fn into_output(self) -> ApplyOutput {
-        debug_assert!(
-            self.multi_batch.is_none() && self.rest.len() == 0,
-            "some entries have not been written yet"
-        );
-        self.output
-    }
-}
-
-/// The result of one step of an entry that needs its own batches.
-enum EntryStep {
-    More(StateBatch),
-    Last(Box<PreparedBatch>),
 }
 
 /// A batch that ends after a complete entry, and the state after it.

@@ -15,6 +15,8 @@ raft_kv_types::mutations! {
     RollBackObservedState,
     /// A rollback or an undo changes fences.
     RollBackControlState,
+    /// A write does not wait for a running rollback that covers its key.
+    WriteDuringRollback,
     /// Fences stay valid after a restore or a recovery.
     RestoreKeepsFences,
     /// An undo overwrites later changes without being asked to.

@@ -16,14 +16,12 @@ pub use crate::apply::cost_check::{check_cost, depends_on_keys, loaded_bytes, lo
 use crate::apply::error::{ApplyError, StateResult, split_rejection};
 pub use crate::apply::idempotency::is_repeated;
 pub use crate::apply::limited_view::read_limited;
-use crate::apply::partial_entry::has_partial_entry;
 use crate::apply::request_budget::RequestBudget;
 pub use crate::apply::space_check::{check_disk, check_space, dry_run};
 use crate::command::validate::validate_txn;
 pub use crate::history::authors::attributions;
 pub use crate::history::compact::is_collected;
 pub use crate::history::diff::DiffPosition;
-pub use crate::history::keys_changed;
 pub use crate::history::points::{
     PointSpace, PointsDue, due as points_due, kept_bytes, list as points, point, point_space,
     schedules,
@@ -31,6 +29,8 @@ pub use crate::history::points::{
 pub use crate::history::retention::{history_usage, is_compaction_due, is_time_report_due};
 pub use crate::history::retention_record::RetentionRecord;
 use crate::history::{key_history, undo};
+pub use crate::job::record::running_rollback;
+use crate::job::record::{Job, has_staged_changes};
 use crate::kv::count_cache::CachedCount;
 pub use crate::kv::fences::count as fence_count;
 pub use crate::kv::hash::hash;
@@ -91,7 +91,7 @@ pub fn range_counted<K: KeyCollector>(
     with_rejection(|| {
         request.validate()?;
         let bounds @ (current, _) = readable_revisions(view, request)?;
-        let at = read_at(view, request.revision, current)?;
+        let at = read_at(view, &request.range, request.revision, current)?;
 
         // The count is that of an earlier revision, and is brought up to this one.
         let revision = at.unwrap_or(current);
@@ -142,7 +142,7 @@ pub fn page(
     with_rejection(|| {
         request.validate()?;
         let (current, _) = readable_revisions(view, request)?;
-        let at = read_at(view, request.revision, current)?;
+        let at = read_at(view, &request.range, request.revision, current)?;
         let (kvs, more) = range::page(view, request, at, keys, bytes)?;
         Ok((current, kvs, more))
     })
@@ -153,7 +153,7 @@ pub fn page(
 pub fn keys_with_small_values(
     view: &dyn StateView,
 ) -> Result<impl Iterator<Item = Result<(KeyValue, Option<u64>), StorageFailure>>, StorageFailure> {
-    let at = read_at(view, 0, current_revision(view)?)?;
+    let at = read_at(view, &KeyRange::all(), 0, current_revision(view)?)?;
     Ok(versions(view, &KeyRange::all(), at).map(move |pair| {
         let (key, stored) = pair?;
         Ok(match stored.value {
@@ -173,7 +173,7 @@ pub fn measure(
     with_rejection(|| {
         request.validate()?;
         let (current, _) = readable_revisions(view, request)?;
-        let at = read_at(view, request.revision, current)?;
+        let at = read_at(view, &request.range, request.revision, current)?;
         Ok((current, range::measure(view, request, at, weigh)?))
     })
 }
@@ -181,7 +181,7 @@ pub fn measure(
 /// Returns one page of the keys and folders below a prefix. Rejected if a field is longer than a
 /// key.
 pub fn tree(view: &dyn StateView, request: &TreeRequest) -> StateResult<TreePage> {
-    let at = read_at(view, 0, current_revision(view)?)?;
+    let at = read_at(view, &KeyRange::all(), 0, current_revision(view)?)?;
     split_rejection(crate::kv::tree::tree(view, request, at))
 }
 
@@ -191,16 +191,17 @@ pub fn check_readable(view: &dyn StateView, request: &RangeRequest) -> StateResu
 }
 
 /// Returns the revision to read at. `None` means that the newest versions can be read directly,
-/// because no partially applied entry has written newer ones.
+/// because no job has staged changes in `range`.
 fn read_at(
     view: &dyn StateView,
+    range: &KeyRange,
     revision: Revision,
     current: Revision,
 ) -> Result<Option<Revision>, StorageFailure> {
     if revision > 0 && revision != current {
         return Ok(Some(revision));
     }
-    Ok(has_partial_entry(view)?.then_some(current))
+    Ok(has_staged_changes(view, range)?.then_some(current))
 }
 
 /// Computes the checksum of this member's keys up to `revision`, or the current revision for 0 or
@@ -241,7 +242,7 @@ pub fn txn_read_only(
         }
 
         let current = current_revision(view)?;
-        let at = read_at(view, 0, current)?;
+        let at = read_at(view, &KeyRange::all(), 0, current)?;
         let budget = RequestBudget::for_read(max_bytes);
         let response = txn::read_only(view, request, at, (current, compacted(view)?), budget)?;
         Ok((current, response))
@@ -262,7 +263,7 @@ pub fn history(
     max_bytes: usize,
 ) -> StateResult<(Vec<RevisionEvents>, Option<u32>)> {
     with_rejection(|| {
-        // Exclude the revision of a partially applied entry.
+        // Exclude the revision that a job is staging.
         let to = to_inclusive.min(current_revision(view)?);
         history::history(view, compacted(view)?, (from, part), to, max_bytes)
     })
@@ -361,10 +362,9 @@ pub fn undo_preview(view: &dyn StateView, request: &UndoRequest) -> StateResult<
     split_rejection(undo::preview(view, request))
 }
 
-/// Whether an entry is partially applied, because a crash interrupted it. It continues once the
-/// entry is known to be committed again. Reads do not see the partial changes, but [`hash`] does.
-pub fn is_partially_applied(view: &dyn StateView) -> Result<bool, StorageFailure> {
-    has_partial_entry(view)
+/// Whether a job, such as a large rollback, is running. Reads do not see its changes until it ends.
+pub fn has_job(view: &dyn StateView) -> Result<bool, StorageFailure> {
+    Ok(Job::load(view)?.is_some())
 }
 
 /// Whether the store contains a state. A member that has just joined has none yet.

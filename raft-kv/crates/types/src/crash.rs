@@ -10,7 +10,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 /// The environment variable. It contains the name of a point in [`Point::ALL`], optionally followed
-/// by a colon and the number of passes to skip, as in `rollback-step:2`.
+/// by a colon and the number of passes to skip, as in `archive-full-named:2`.
 pub const VARIABLE: &str = "RAFT_KV_CRASH_AT";
 
 macro_rules! points {
@@ -29,20 +29,6 @@ macro_rules! points {
 }
 
 points! {
-    /// The log contains a rollback that has not started.
-    RollbackBegins = "rollback-begins",
-    /// A step of a rollback is prepared but not written.
-    RollbackStepDrafted = "rollback-step-drafted",
-    /// A step of a rollback, but not the last one, is written.
-    RollbackStepWritten = "rollback-step-written",
-    /// A step of a rollback is written and flushed.
-    RollbackStepFlushed = "rollback-step-flushed",
-    /// The last step of a rollback is prepared but not written.
-    RollbackLastDrafted = "rollback-last-drafted",
-    /// The last step of a rollback is written but not published.
-    RollbackDone = "rollback-done",
-    /// The events of a rollback are published, but the client has no response yet.
-    RollbackPublished = "rollback-published",
     /// A full backup of an archive is complete but not renamed to its final name.
     ArchiveFullWritten = "archive-full-written",
     /// A full backup of an archive has its final name, and no later file exists.
@@ -74,12 +60,6 @@ fn asked() -> Option<&'static (Point, AtomicU32)> {
     ASKED.get_or_init(read).as_ref()
 }
 
-/// Whether the process will be killed the next time it reaches `point`.
-#[cfg(any(test, feature = "test-hooks"))]
-pub fn is_due(point: Point) -> bool {
-    asked().is_some_and(|(asked, passes)| *asked == point && passes.load(Ordering::Acquire) == 0)
-}
-
 /// Kills the process if the environment selects this point and this pass.
 #[cfg(any(test, feature = "test-hooks"))]
 pub fn reach(point: Point) {
@@ -88,13 +68,6 @@ pub fn reach(point: Point) {
     {
         die();
     }
-}
-
-/// Always `false` without the feature `test-hooks`.
-#[cfg(not(any(test, feature = "test-hooks")))]
-#[inline(always)]
-pub const fn is_due(_: Point) -> bool {
-    false
 }
 
 /// Ends the process as `kill -9` does, without flushing anything.

@@ -72,6 +72,7 @@ impl Error {
                 | NotDone::Deadline
                 | NotDone::ChangeInProgress
                 | NotDone::NoState
+                | NotDone::Blocked
                 | NotDone::LimitReached { .. }
                 | NotDone::TooManyJoinFailures { .. }
                 | NotDone::TooManyWrongPasswords { .. } => why,
@@ -151,6 +152,10 @@ pub enum NotDone {
         /// The allowed lag.
         max_lag: Duration,
     },
+    /// The write conflicts with a running rollback or large delete, and could not wait until that
+    /// had finished.
+    #[error("a rollback or a large delete is blocking this write; try again when it has finished")]
+    Blocked,
 }
 wire_enum!(NotDone {
     1 => NoLeader,
@@ -165,6 +170,7 @@ wire_enum!(NotDone {
     20 => TooManyJoinFailures { retry_after as whole_seconds },
     21 => TooManyWrongPasswords { retry_after as whole_seconds },
     22 => Lagging { max_lag as micros },
+    23 => Blocked,
 });
 
 impl NotDone {
@@ -361,6 +367,10 @@ pub enum Rejection {
         /// Term of the log entry.
         applied: u64,
     },
+    /// The command has to wait for a running rollback or large delete. Members handle this
+    /// themselves, and report [`NotDone::Blocked`] to a client that cannot wait.
+    #[error("this command has to wait for a rollback or a large delete")]
+    BlockedByJob,
     /// No member has this ID.
     #[error("no member has the ID {id}; `raft-kv member ls` lists all members")]
     MemberNotFound {
@@ -678,6 +688,7 @@ wire_enum!(Rejection {
     60 => HandshakeFailed { why },
     61 => NodeRemoved,
     62 => WorkerExcluded,
+    63 => BlockedByJob,
 });
 
 /// What no two members can have in common.
@@ -735,6 +746,7 @@ impl Rejection {
             | Self::LeaseExists { .. }
             | Self::RequestSuperseded { .. }
             | Self::StaleLeader { .. }
+            | Self::BlockedByJob
             | Self::TooManyMembers { .. }
             | Self::Auth(_)
             | Self::AlarmActive { .. }

@@ -199,7 +199,7 @@ pub enum PointOrigin {
         /// The schedule's name.
         name: String,
     },
-    /// By a rollback, just before it started. Rolling back to this point undoes it. The newest
+    /// By a rollback, for the state just before it took effect. Rolling back to this point undoes it. The newest
     /// `MAX_UNDO_POINTS` of these points of each author are kept.
     Rollback {
         /// The name of the point that the rollback restored.
@@ -276,6 +276,29 @@ pub struct RollbackResult {
     pub undo: Option<String>,
 }
 wire_struct!(RollbackResult { to, revision, compared, events, kept, undo });
+
+/// The progress of a running rollback.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
+pub struct RollbackProgress {
+    /// The name of the point that is being restored.
+    pub point: String,
+    /// The number of keys that have been processed.
+    pub done: u64,
+    /// The number of keys to process; `None` while they are still being counted.
+    pub total: Option<u64>,
+}
+wire_report!(RollbackProgress { point, done, total });
+
+impl std::fmt::Display for RollbackProgress {
+    /// As in "rolling back to v41: 2048 of 50000 keys".
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "rolling back to {}: ", self.point)?;
+        match self.total {
+            Some(total) => write!(f, "{} of {total} keys", self.done),
+            None => f.write_str("counting the changed keys"),
+        }
+    }
+}
 
 /// All rollback points and schedules.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

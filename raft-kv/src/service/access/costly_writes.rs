@@ -30,13 +30,21 @@ pub(crate) struct CostlyWrites {
     member: Arc<MemberContext>,
     /// One turn for each key that they read or delete.
     turns: FairQueue<Option<NodeId>>,
+    /// A single turn for rollbacks and for points at older revisions. They can run for minutes, and
+    /// must not keep other writes waiting for `turns`.
+    point_turn: FairQueue<Option<NodeId>>,
     responses: Arc<ResponseMemory>,
 }
 
 impl CostlyWrites {
     pub(crate) fn new(member: Arc<MemberContext>, responses: Arc<ResponseMemory>) -> Self {
         let keys = MAX_TXN_READ_KEYS as usize;
-        Self { member, turns: FairQueue::new(keys, keys), responses }
+        Self {
+            member,
+            turns: FairQueue::new(keys, keys),
+            point_turn: FairQueue::new(1, 1),
+            responses,
+        }
     }
 
     /// The size of the values of single keys that a command would read now, in bytes.
@@ -110,9 +118,12 @@ impl CostlyWrites {
             false => None,
         };
 
-        // A delete that has more keys than there are turns waits until it is the only one.
-        let turns = keys.clamp(1, MAX_TXN_READ_KEYS) as usize;
-        let turn = tokio::time::timeout(queue_timeout(), self.turns.turn(node, turns));
+        let turn = match command {
+            Command::Point(_) => self.point_turn.turn(node, 1),
+            // A delete that has more keys than there are turns waits until it is the only one.
+            _ => self.turns.turn(node, keys.clamp(1, MAX_TXN_READ_KEYS) as usize),
+        };
+        let turn = tokio::time::timeout(queue_timeout(), turn);
         let turn = turn.await.map_err(|_| Error::NotDone(NotDone::Busy))?;
 
         if matches!(command, Command::Point(_)) {

@@ -5,6 +5,7 @@ pub(crate) mod audit;
 mod audit_tests;
 pub(crate) mod auth;
 pub(crate) mod auth_token;
+pub(crate) mod blocked_writes;
 pub(crate) mod costly_writes;
 pub(crate) mod current_certificate;
 pub(crate) mod login_limiter;

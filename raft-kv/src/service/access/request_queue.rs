@@ -21,6 +21,9 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(2);
 
 type Share = BudgetShare<Option<NodeId>>;
 
+/// What a request holds while it is being served.
+pub(crate) type QueueTurn = (Share, Option<Turn>);
+
 pub(crate) struct RequestQueue {
     budget: Arc<FairBudget<Option<NodeId>>>,
     /// The requests of each caller that wait for the budget. The first one has the turn.
@@ -47,7 +50,7 @@ impl RequestQueue {
         origin: &RequestOrigin,
         content: usize,
         timeout: &mut Duration,
-    ) -> Result<(Share, Option<Turn>), Error> {
+    ) -> Result<QueueTurn, Error> {
         let is_anyone_waiting = self.lines.free() < Semaphore::MAX_PERMITS;
         if !is_anyone_waiting
             && content <= SMALL_REQUEST_BYTES
@@ -58,7 +61,7 @@ impl RequestQueue {
         Box::pin(origin.queue(timeout, self.take(origin.node, content))).await
     }
 
-    async fn take(&self, node: Option<NodeId>, content: usize) -> (Share, Option<Turn>) {
+    async fn take(&self, node: Option<NodeId>, content: usize) -> QueueTurn {
         let large = if content > SMALL_REQUEST_BYTES {
             Some(self.large.turn(node, content).await)
         } else {

@@ -64,6 +64,7 @@ pub(crate) async fn info(
         followers: followers(&status, &problems),
         background_failures: member.tasks.failures(),
         memory: memory.0,
+        rollback: member.read(read::running_rollback)?,
     };
     Ok((member.header(revision), Response::Info(Box::new(info))))
 }

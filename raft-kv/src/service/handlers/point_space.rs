@@ -50,6 +50,12 @@ impl PointSpaceTask {
             *self.member.points_near_limit.lock() = None;
             return Ok(NextRound::after(CHECK_INTERVAL));
         }
+        // A rollback keeps the versions of its target even if the point is removed. Removing that
+        // point would free nothing, and we would go on to remove all the others.
+        if self.member.read(read::has_job)? {
+            return Ok(NextRound::after(CHECK_INTERVAL));
+        }
+
         // What a scan has counted for a point that is gone must not cause the removal of another
         // one.
         let is_other = limit != self.measured.limit || space.pins != self.measured.pins;

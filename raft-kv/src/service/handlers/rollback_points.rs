@@ -6,6 +6,7 @@ use std::time::Duration;
 use raft_kv_formats::messages::{Response, ServiceResult};
 use raft_kv_store::Command;
 use raft_kv_store::read::{PointsDue, points_due};
+use raft_kv_types::error::{Error, NotDone};
 use raft_kv_types::{PointChange, PointList};
 
 use crate::limits::MAX_POINTS;
@@ -24,12 +25,12 @@ pub(crate) async fn run_schedules(member: &MemberContext) -> RoundResult {
         let now = now_millis();
         let PointsDue { is_due, blocked } = member.read(|view| points_due(view, now))?;
         if is_due {
-            member
-                .propose(
-                    Command::Point(PointChange::ExpirePoints { now }),
-                    member.runtime.request_timeout(),
-                )
-                .await?;
+            let command = Command::Point(PointChange::ExpirePoints { now });
+            match member.propose(command, member.runtime.request_timeout()).await {
+                // A large delete is running. The points will still be due when it has finished.
+                Ok(_) | Err(Error::NotDone(NotDone::Blocked)) => {}
+                Err(error) => return Err(error.into()),
+            }
         }
         if !blocked.is_empty() {
             return Err(TaskError::Other(format!(

@@ -60,6 +60,7 @@ use crate::recovery::{damage, scrub};
 use crate::runtime::{NodeRuntime, PeerRuntime};
 use crate::service::access::audit::AuditLog;
 use crate::service::access::auth::AccessControl;
+use crate::service::access::blocked_writes::BlockedWrites;
 use crate::service::access::costly_writes::CostlyWrites;
 use crate::service::access::request_queue::RequestQueue;
 use crate::service::access::response_memory::{ResponseMemory, response_queue};
@@ -640,6 +641,7 @@ fn new_service(
         memory: tuning.memory,
         requests: RequestQueue::new(tuning.memory),
         renewals: RequestQueue::new(tuning.memory),
+        blocked_writes: BlockedWrites::new(tuning.memory),
         access: AccessControl::new(member.clone(), audit.clone(), tuning.auth_token_ttl),
         audit,
         costly_writes: CostlyWrites::new(member.clone(), responses.clone()),

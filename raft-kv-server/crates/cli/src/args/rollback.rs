@@ -19,7 +19,7 @@ pub struct RollbackArgs {
 
 #[derive(Subcommand, Debug)]
 pub enum RollbackCommand {
-    /// Roll data and objects back to a rollback point, as one new revision
+    /// Roll data and objects back to a rollback point, a time or a revision, as one new revision
     To(RollbackToArgs),
     /// Create, list and remove rollback points: named revisions that stay readable
     #[command(subcommand)]
@@ -77,8 +77,9 @@ pub enum RollbackPointCommand {
 
 #[derive(Args, Debug)]
 pub struct RollbackToArgs {
-    /// Name of the rollback point
-    pub point: String,
+    /// State to return to: the name of a rollback point, a time such as 10m (ten minutes ago) or
+    /// 2026-11-22T10:00:00Z, or a revision
+    pub target: String,
     /// Prefix of the keys to include [default: all keys]
     #[arg(long, value_name = "PREFIX")]
     pub prefix: Option<OsString>,
@@ -86,6 +87,9 @@ pub struct RollbackToArgs {
     /// values, and the keys that would be left unchanged
     #[arg(long)]
     pub dry_run: bool,
+    /// Do not ask for confirmation; the command only asks when it is run in a terminal
+    #[arg(long, short)]
+    pub yes: bool,
     /// Leave objects of the kind `secret` unchanged
     #[arg(long)]
     pub keep_secrets: bool,

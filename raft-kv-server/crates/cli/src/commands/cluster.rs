@@ -267,7 +267,7 @@ mod tests {
             "state_bytes":4096,"log_bytes":2048,"version":"0.1.0","root_digest":"ab","certificate_expires":1767225600,"watchers":1,
              "log_syncs":5,"proposals":6,"live_bytes":30,"live_keys":2,"quota":100,"disk_free":5000,"disk_low":[],
              "certificate_expires_soon":false,"log_first":4,"epoch":2,"background_failures":[],
-             "cluster_version":0,"supported_version":0,"memory":268435456,
+             "cluster_version":0,"supported_version":0,"memory":268435456,"rollback":null,
              "scrub":{"rounds":1,"ended":1767225600,"bytes":9,"problems":0},
              "snapshots":{"made":1,"sent_bytes":9,"received_bytes":0,"reused_bytes":0,"receiving":[],
              "sending":[{"member":"000000000000000b","bytes":8,"done":2,"percent":25,"rate":1}]}}"#;

@@ -1,7 +1,6 @@
 //! `history`, `diff` and `undo`: list changes with their authors, compare states, revert a change.
 
 use std::ffi::OsStr;
-use std::io::{self, IsTerminal, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::time::SystemTime;
 
@@ -21,6 +20,7 @@ use crate::connect::connect;
 use crate::failure::Failure;
 use crate::output::json::{self, BytesField, Summary};
 use crate::output::kept_keys::{KeptJson, kept_json, kept_summary, kept_text};
+use crate::output::prompt::confirm;
 use crate::output::state_keys::{hidden_note, is_hidden};
 use crate::output::text::{count, relative_time, timestamp};
 use crate::output::value_diff::{ChangeKind, MAX_PARTS, Part, parts_of};
@@ -277,15 +277,6 @@ pub async fn undo(args: &UndoArgs, output: &mut Output) -> Result<(), Failure> {
                 }
         },
     )
-}
-
-/// Asks the person at the terminal. Without one, the answer is no.
-fn confirm(question: &str) -> bool {
-    let mut answer = String::new();
-    io::stdin().is_terminal()
-        && write!(io::stderr(), "{question} [y/N] ").is_ok()
-        && io::stdin().read_line(&mut answer).is_ok()
-        && matches!(answer.trim().to_lowercase().as_str(), "y" | "yes")
 }
 
 #[derive(Serialize)]

@@ -26,6 +26,7 @@ pub mod quota;
 pub mod ready;
 pub mod recover;
 pub mod rollback;
+pub mod rollback_target;
 pub mod token;
 pub mod txn;
 pub mod watch;

@@ -311,6 +311,7 @@ impl Overview {
         }
         rows.extend(self.history.map(|usage| ("history", history_text(&usage))));
         rows.extend(self.points.map(|points| ("points", points.to_string())));
+        rows.extend(info.rollback.iter().map(|rollback| ("rollback", rollback.to_string())));
         if let Some(alerts) = self.alerts.filter(|alerts| *alerts > 0) {
             rows.push(("alerts", format!("{alerts} ACTIVE; `raft-kv alert ls` lists them")));
         }

@@ -1,30 +1,42 @@
 //! `rollback point` and `rollback`: named revisions, and the return to one. The preview of a
 //! rollback comes from the cluster, like the rollback itself.
 
+use std::convert::Infallible;
+use std::io::{self, IsTerminal};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use raft_kv::history::{
-    DiffCounts, DiffPage, DiffRequest, KeyChange, NewPoint, PointOrigin, PointSchedule,
-    RollbackPoint, RollbackResult, ScheduleStatus, SecretRollback,
+    DiffCounts, DiffPage, DiffRequest, KeyChange, Moment, NewPoint, PointOrigin, PointSchedule,
+    RollbackPoint, RollbackProgress, RollbackResult, ScheduleStatus, SecretRollback,
 };
 use raft_kv::unix_time::to_seconds;
-use raft_kv::{Client, KeyRange, KeyValue};
+use raft_kv::{Client, Error, KeyRange, KeyValue};
 use serde::Serialize;
 
 use super::moment::given_revision;
+use super::rollback_target::Target;
 use crate::args::{RollbackArgs, RollbackCommand, RollbackPointCommand, RollbackToArgs};
 use crate::bytes_arg::escape;
 use crate::connect::connect;
-use crate::failure::Failure;
+use crate::failure::{Failure, Kind};
 use crate::output::Output;
 use crate::output::json::{self, BytesField, Summary};
 use crate::output::kept_keys::{kept_json, kept_summary, kept_text};
 use crate::output::printed_commands::shell_word;
-use crate::output::progress::{Measure, Progress};
+use crate::output::progress::Progress;
+use crate::output::prompt::confirm;
 use crate::output::state_keys::{hidden_note, shown_value};
 use crate::output::text::{Text, both_times, count, exact, fields, relative_time, table, text_or};
+use crate::signals::Signals;
 use raft_kv::orchestration::is_index_key;
+
+/// The number of keys that are listed before the confirmation prompt, and the number of characters
+/// that are shown of each value.
+const MAX_PROMPT_KEYS: u64 = 20;
+const MAX_PROMPT_VALUE_CHARS: usize = 60;
+/// How often the progress bar is updated.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Schedules whose names imply their interval.
 const NAMED_INTERVALS: [(&str, Duration); 3] = [
@@ -94,8 +106,7 @@ async fn show_point(client: &Client, name: &str, output: &mut Output) -> Result<
     let point = find(client, name).await?;
 
     // The counts are complete only after the last page.
-    let count_only = true;
-    let mut pages = DiffPages::new(client, name, None, count_only);
+    let mut pages = DiffPages::new(client, DiffRequest::since_point(name, None).count_only(true));
     while pages.next().await?.is_some() {}
 
     let value = PointJson { changed_since: Some(pages.counts), ..point_json(&point) };
@@ -149,7 +160,7 @@ fn time_from_now(time: Duration) -> SystemTime {
 
 #[derive(Serialize)]
 struct RollbackJson<'a> {
-    point: &'a str,
+    point: Option<&'a str>,
     #[serde(flatten)]
     done: &'a RollbackResult,
 }
@@ -159,16 +170,17 @@ async fn roll_back(
     args: &RollbackToArgs,
     output: &mut Output,
 ) -> Result<(), Failure> {
-    let prefix =
-        Some(args.encoding.parse_prefix(args.prefix.as_ref())?).filter(|prefix| !prefix.is_empty());
+    let prefix = args.encoding.parse_prefix(args.prefix.as_ref())?;
     let secrets = match args {
         RollbackToArgs { keep_secrets: true, .. } => SecretRollback::Keep,
         RollbackToArgs { revert_secrets: true, .. } => SecretRollback::Revert,
         _ => SecretRollback::Check,
     };
-    if prefix.is_none()
-        && let Some(point) =
-            client.points().await?.1.points.iter().find(|point| point.name == args.point)
+
+    // A time is resolved only here, so the rollback returns to the state that was previewed.
+    let target = Target::parse(&client, &args.target, &prefix).await?;
+    if let Target::Point(point) = &target
+        && prefix.is_empty()
         && !point.prefix().is_empty()
     {
         output.advise(&format!(
@@ -176,17 +188,27 @@ async fn roll_back(
             escape(&point.prefix())
         ));
     }
+
     if args.dry_run {
-        client.rollback_check(&args.point, prefix.clone(), secrets).await?;
-        return preview(&client, &args.point, prefix, secrets, output).await;
+        return preview(&client, &target, &prefix, secrets, Preview::DryRun, output)
+            .await
+            .map(drop);
     }
-    let scope = prefix.as_deref().map_or(String::new(), prefix_option);
+    if !args.yes && io::stdin().is_terminal() && io::stdout().is_terminal() {
+        let keys = preview(&client, &target, &prefix, secrets, Preview::Prompt, output).await?;
+        if keys == 0 {
+            return Ok(());
+        }
+        if !confirm(&format!("roll back {}?", count(keys, "key"))) {
+            return Err(Failure::rejected("the rollback was cancelled; nothing was changed"));
+        }
+    }
+
     let client = args.reason.of(client);
-    let rollback = client.rollback_with(&args.point, prefix, secrets);
-    let (_, done) =
-        Progress::new(output.json()).during("rollback", Measure::Time, rollback).await?;
+    let done = follow(&client, target.roll_back(&client, &prefix, secrets), output).await?;
+    let scope = if prefix.is_empty() { String::new() } else { prefix_option(&prefix) };
     output.print(
-        || RollbackJson { point: &args.point, done: &done },
+        || RollbackJson { point: target.point_name(), done: &done },
         || {
             kept_summary("kept", done.kept)
                 + &match &done.undo {
@@ -207,7 +229,49 @@ async fn roll_back(
     )
 }
 
-/// The differences to a rollback point, page by page. All pages compare with the same revision.
+/// Waits for a rollback, and shows its progress on a terminal. If its outcome is unknown, the error
+/// explains how to find out.
+async fn follow(
+    client: &Client,
+    rollback: impl Future<Output = Result<RollbackResult, Error>>,
+    output: &Output,
+) -> Result<RollbackResult, Failure> {
+    let mut signals = Signals::new()?;
+    let shows_progress = !output.json() && io::stderr().is_terminal();
+
+    let why = tokio::select! {
+        result = rollback => match result {
+            Err(Error::Unknown(why)) => why.to_string(),
+            result => return Ok(result?),
+        },
+        () = signals.next() => "the command was interrupted".to_owned(),
+        never = show_progress(client), if shows_progress => match never {},
+    };
+    Err(Failure::new(
+        Kind::Unknown,
+        format!(
+            "{why}, but the rollback may continue. `raft-kv status` shows it while it runs, and \
+             `raft-kv rollback point ls` lists its undo point once it is done"
+        ),
+    ))
+}
+
+/// Draws a progress bar for the running rollback, until this future is dropped.
+async fn show_progress(client: &Client) -> Infallible {
+    let mut bar = Progress::new(false);
+    loop {
+        tokio::time::sleep(PROGRESS_INTERVAL).await;
+        // The rollback's own request reports any problem with the connection.
+        match client.info().await.ok().and_then(|(_, info)| info.rollback) {
+            Some(RollbackProgress { done, total: total @ Some(_), .. }) => {
+                bar.count("rollback", done, total);
+            }
+            _ => bar.wait("preparing the rollback"),
+        }
+    }
+}
+
+/// The differences to an earlier state, page by page. All pages compare with the same revision.
 struct DiffPages<'a> {
     client: &'a Client,
     /// The request for the next page; `None` after the last one.
@@ -218,8 +282,7 @@ struct DiffPages<'a> {
 }
 
 impl<'a> DiffPages<'a> {
-    fn new(client: &'a Client, point: &str, prefix: Option<Bytes>, count_only: bool) -> Self {
-        let request = DiffRequest::since_point(point, prefix).count_only(count_only);
+    fn new(client: &'a Client, request: DiffRequest) -> Self {
         Self {
             client,
             request: Some(request),
@@ -240,16 +303,38 @@ impl<'a> DiffPages<'a> {
     }
 }
 
-/// Shows what a rollback would change and keep. All changes have its direction, from now to the
-/// rollback point.
+/// The purpose of a preview.
+#[derive(Clone, Copy, PartialEq)]
+enum Preview {
+    /// List every key.
+    DryRun,
+    /// Show what fits on a screen, before asking for confirmation.
+    Prompt,
+}
+
+/// Shows what a rollback would change and keep, and returns the number of keys that it would change.
+/// All changes have its direction, from now to the target.
 async fn preview(
     client: &Client,
-    point: &str,
-    prefix: Option<Bytes>,
+    target: &Target,
+    prefix: &Bytes,
     secrets: SecretRollback,
+    purpose: Preview,
     output: &mut Output,
-) -> Result<(), Failure> {
-    let mut pages = DiffPages::new(client, point, prefix, false);
+) -> Result<u64, Failure> {
+    let is_dry_run = purpose == Preview::DryRun;
+    if is_dry_run && let Some(point) = target.point_name() {
+        let prefix = Some(prefix.clone()).filter(|prefix| !prefix.is_empty());
+        client.rollback_check(point, prefix, secrets).await?;
+    } else if is_dry_run {
+        output.advise("without a rollback point, a dry run does not check limits or permissions");
+    }
+
+    let range = KeyRange::prefix(prefix.clone());
+    let request = DiffRequest::new(target.moment(), Moment::Now).range(range).for_rollback(true);
+    let mut pages = DiffPages::new(client, request);
+    let max_listed = if is_dry_run { u64::MAX } else { MAX_PROMPT_KEYS };
+    let mut listed = 0;
     let mut hidden = 0;
     while let Some(page) = pages.next().await? {
         for difference in &page.changes {
@@ -265,12 +350,29 @@ async fn preview(
                 hidden += 1;
                 continue;
             }
-            output.print(|| difference_json(difference), || difference_text(difference))?;
+            listed += 1;
+            if listed <= max_listed {
+                output.print(
+                    || difference_json(difference),
+                    || difference_text(difference, purpose),
+                )?;
+            }
         }
-        for kept in &page.kept {
+        for kept in page.kept.iter().filter(|_| is_dry_run) {
             output.print(|| kept_json(kept), || kept_text(kept))?;
         }
+
+        // Counting is much faster, but the cluster's counts include the secrets that are kept.
+        if listed > max_listed && secrets != SecretRollback::Keep {
+            pages.request = pages.request.map(|request| request.count_only(true));
+        }
     }
+
+    let omitted = match listed > max_listed {
+        true => "… and more; --dry-run lists all keys\n".to_owned(),
+        false => hidden_note(hidden),
+    };
+    let ending = if is_dry_run { "; nothing was changed" } else { "" };
     let from = pages.current_revision;
     let to = pages.point_revision;
     let DiffCounts { created, changed, deleted, kept, .. } = pages.counts;
@@ -280,26 +382,15 @@ async fn preview(
     output.print(
         || PreviewJson { counts, from, to },
         || {
-            hidden_note(hidden)
+            omitted
                 + &kept_summary("would keep", kept)
-                + &pause_warning(created + changed + deleted)
                 + &format!(
                     "would create {deleted}, change {changed} and delete {created} to return to \
-                 revision {to}; nothing was changed\n"
+                     revision {to}{ending}\n"
                 )
         },
-    )
-}
-
-/// The line that warns of a rollback of so many keys, if other clients would notice it.
-fn pause_warning(keys: u64) -> String {
-    if keys <= raft_kv::limits::MAX_CLIENT_CHANGED_KEYS {
-        return String::new();
-    }
-    format!(
-        "would pause all writes and linearizable reads until {keys} keys are written; leases are \
-         renewed as usual. Smaller rollbacks with --prefix cause shorter pauses\n"
-    )
+    )?;
+    Ok(created + changed + deleted)
 }
 
 #[derive(Serialize)]
@@ -344,9 +435,14 @@ fn difference_json(difference: &KeyChange) -> DifferenceJson {
     DifferenceJson { change: change(difference), key, old, old_revision, new, new_revision }
 }
 
-fn difference_text(difference: &KeyChange) -> String {
-    let value =
-        |kv: &Option<KeyValue>| kv.as_ref().map(|kv| escape(&shown_value(kv))).unwrap_or_default();
+fn difference_text(difference: &KeyChange, purpose: Preview) -> String {
+    let value = |kv: &Option<KeyValue>| {
+        let text = kv.as_ref().map(|kv| escape(&shown_value(kv))).unwrap_or_default();
+        match text.char_indices().nth(MAX_PROMPT_VALUE_CHARS) {
+            Some((end, _)) if purpose == Preview::Prompt => format!("{}…", &text[..end]),
+            _ => text,
+        }
+    };
     let old = value(&difference.new);
     let new = value(&difference.old);
     let key = escape(&difference.key);
@@ -526,16 +622,13 @@ mod tests {
             ),
         ] {
             assert_eq!(
-                (difference_text(&difference).as_str(), to_json(difference_json(&difference))),
+                (
+                    difference_text(&difference, Preview::DryRun).as_str(),
+                    to_json(difference_json(&difference))
+                ),
                 (text, json)
             );
         }
-    }
-
-    #[test]
-    fn preview_warns_of_a_long_pause() {
-        assert_eq!(pause_warning(3), "");
-        assert!(pause_warning(400_000).starts_with("would pause all writes"));
     }
 
     #[test]

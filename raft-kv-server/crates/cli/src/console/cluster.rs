@@ -11,6 +11,7 @@ use raft_kv::orchestration::Alert;
 
 use super::context::{Console, Shared};
 use super::html::{CLUSTER, error, facts, status, table, text, time};
+use super::points::rollback_notice;
 use crate::commands::member;
 use crate::commands::orchestration::{all_alerts, name_subjects};
 use crate::failure::Failure;
@@ -50,6 +51,7 @@ async fn content(console: &Console) -> Result<Markup, Failure> {
                 p.notice.bad { "There is no leader, so writes fail. The list of members may be \
                                 outdated." }
             }
+            (rollback_notice(info.rollback.as_ref()))
             (facts([
                 ("Leader", leader.map_or("none".into(), |leader| leader.record.name.clone())),
                 ("Responding", format!("{responding} of {}", members.len())),

@@ -1,15 +1,15 @@
 //! The page *History*: the timeline of changes, one revision, and reverting it or everything since.
 //! Both show a preview first.
 
-use std::time::{Duration, SystemTime};
-
 use axum::response::Response;
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD as PAGE_ENCODING;
 use bytes::Bytes;
 use maud::{Markup, html};
 use raft_kv::backups::KeptCounts;
-use raft_kv::history::{DiffRequest, HistoryPage, HistoryRequest, Moment, NewPoint, UndoRequest};
+use raft_kv::history::{
+    DiffRequest, HistoryPage, HistoryRequest, Moment, SecretRollback, UndoRequest,
+};
 use raft_kv::limits::ORCHESTRATION_PREFIX;
 use raft_kv::{KeyRange, Revision};
 
@@ -17,6 +17,7 @@ use super::changes::{MAX_CHANGES, author, differences, summary};
 use super::context::{Console, Fields, Shared};
 use super::html::{HISTORY, hidden, input, link};
 use crate::args::parse_past;
+use crate::commands::rollback_target::Target;
 use crate::failure::Failure;
 use crate::output::state_keys::is_hidden;
 use crate::output::text::count;
@@ -25,8 +26,6 @@ use crate::output::text::count;
 const MAX_REQUESTS: usize = 30;
 /// The most keys that the timeline names for one revision.
 const KEYS_PER_REVISION: usize = 5;
-/// The lifetime of the rollback point that a rollback needs, if the console may not remove it.
-const POINT_LIFETIME: Duration = Duration::from_secs(600);
 
 /// The keys that a page is about: one key, those with a prefix, or all.
 struct Scope<'a> {
@@ -334,17 +333,12 @@ pub async fn rollback(console: Shared, body: Bytes) -> Response {
         if has_changed(&console, &scope, form.revision("seen")?).await? {
             return Ok(scope.link("rollback", revision) + "&changing=1");
         }
-        let prefix = Some(form.bytes("prefix")?).filter(|prefix| !prefix.is_empty());
-        let client = &console.client;
-        let point = format!("console-{:08x}", rand::random::<u32>());
-        let new = NewPoint::default()
-            .at(revision.saturating_sub(1))
-            .expires(SystemTime::now() + POINT_LIFETIME);
-        client.point_create(&point, new).await?;
-        let done = client.clone().with_reason(form.text("reason")).rollback(&point, prefix).await;
-        // Only administrators can remove it.
-        let _ = client.point_remove(&point).await;
-        let (_, done) = done?;
+
+        let prefix = form.bytes("prefix")?;
+        let client = console.client.clone().with_reason(form.text("reason"));
+        let points = client.points().await?.1.points;
+        let target = Target::at(points, revision.saturating_sub(1), &prefix);
+        let done = target.roll_back(&client, &prefix, SecretRollback::Check).await?;
         Ok(if done.events > 0 {
             scope.link("change", done.revision)
         } else {

@@ -57,7 +57,7 @@ fn pages(console: Console) -> Router {
         .route("/change", get(history::change))
         .route("/undo", get(history::undo_preview).post(history::undo))
         .route("/rollback", get(history::rollback_preview).post(history::rollback))
-        .route("/points", get(points::page))
+        .route("/points", get(points::page).post(points::create))
         .route("/tasks", get(tasks::overview))
         .route("/service", get(tasks::service))
         .route("/revert", get(revert::preview).post(revert::revert))

@@ -1,34 +1,85 @@
-//! The page *Rollback points*.
+//! The page *Rollback points*: the running rollback, a form for a new point, and all points.
 
 use axum::response::Response;
+use bytes::Bytes;
 use maud::{Markup, html};
-use raft_kv::history::RollbackPoint;
+use raft_kv::history::{NewPoint, RollbackPoint, RollbackProgress};
 
-use super::context::{Console, Shared};
-use super::html::{POINTS, link, table, text, time};
+use super::context::{Console, Fields, Shared};
+use super::html::{POINTS, input, link, table, text, time};
+use crate::bytes_arg::escape;
 use crate::failure::Failure;
 
 pub async fn page(console: Shared) -> Response {
     console.page(POINTS, content(&console).await)
 }
 
+pub async fn create(console: Shared, body: Bytes) -> Response {
+    let form = Fields::parse(&body);
+    let (name, comment) = (form.text("name"), form.text("comment"));
+
+    match console.client.point_create(name, NewPoint::default().comment(comment)).await {
+        Ok(_) => console.next_page(POINTS, Ok("points".to_owned())),
+        Err(error) => console.error_page(POINTS, &error.into(), create_form(name, comment)),
+    }
+}
+
 async fn content(console: &Console) -> Result<Markup, Failure> {
+    let (_, info) = console.client.info().await?;
     let mut points = console.client.points().await?.1.points;
     points.sort_by_key(|point| -point.revision);
-    let row = |point: &RollbackPoint| {
-        let preview = link("rollback", &[("revision", &(point.revision + 1).to_string())]);
-        [
-            text(&point.name),
-            text(point.revision),
-            time(point.created),
-            text(&point.author),
-            text(&point.comment),
-            html! { a href=(preview) { "Preview the rollback" } },
-        ]
-    };
-    let none = "There are none. `raft-kv rollback point create NAME` creates one.";
+
+    let header = ["Name", "Revision", "Created", "By", "Comment", "Changes since"];
     Ok(html! {
         h1 { "Rollback points" }
-        #points data-live="5" { (table(["Name", "Revision", "Created", "By", "Comment", "Changes since"], points.iter().map(row), none)) }
+        (create_form("", ""))
+        #points data-live="2" {
+            (rollback_notice(info.rollback.as_ref()))
+            (table(header, points.iter().map(row), "There are no rollback points yet."))
+        }
     })
+}
+
+fn create_form(name: &str, comment: &str) -> Markup {
+    html! {
+        form.bar action="points" method="post" {
+            (input("Name", "name", name, "before-upgrade"))
+            (input("Comment", "comment", comment, "optional"))
+            button { "Create a point" }
+        }
+    }
+}
+
+fn row(point: &RollbackPoint) -> [Markup; 6] {
+    // An undo point keeps only the keys below the prefix of its rollback.
+    let prefix = escape(&point.prefix());
+    let first_reverted = (point.revision + 1).to_string();
+    let preview = link("rollback", &[("revision", &first_reverted), ("prefix", &prefix)]);
+    let comment = match prefix.is_empty() {
+        true => point.comment.clone(),
+        false => format!("Covers only the prefix {prefix}"),
+    };
+
+    let wrapped = |content: &str| html! { .wrap { (text(content)) } };
+    [
+        wrapped(&point.name),
+        text(point.revision),
+        time(point.created),
+        wrapped(&point.author),
+        wrapped(&comment),
+        html! { a href=(preview) { "Preview the rollback" } },
+    ]
+}
+
+/// A notice with a progress bar, if a rollback is running.
+pub fn rollback_notice(rollback: Option<&RollbackProgress>) -> Markup {
+    html! {
+        @if let Some(rollback) = rollback {
+            p.notice.unsettled {
+                "The cluster is " (text(rollback)) ". "
+                progress aria-label="Progress of the rollback" max=[rollback.total]
+                    value=[rollback.total.and(Some(rollback.done))] {}
+            }
+        }
+    }
 }

@@ -5,6 +5,7 @@ pub mod json;
 pub mod kept_keys;
 pub mod printed_commands;
 pub mod progress;
+pub mod prompt;
 pub mod retention;
 pub mod secret_output;
 pub mod state_keys;

@@ -34,6 +34,11 @@ impl Progress {
         self.draw(template, stage, done, total);
     }
 
+    /// Shows a stage whose progress is unknown, with the time so far.
+    pub fn wait(&mut self, stage: &str) {
+        self.draw("{msg:8} {elapsed}", stage, 0, None);
+    }
+
     /// Removes the line from the terminal.
     pub fn clear(&mut self) {
         self.bar = None;

@@ -17,7 +17,7 @@ use crate::process::{
 use crate::small_disk::with_small_disk;
 
 /// The command `backup archive`, connected through `member`.
-fn archive(folder: &Path, member: &Member, more: &[&str]) -> Command {
+pub fn archive(folder: &Path, member: &Member, more: &[&str]) -> Command {
     command_on(
         &member.data_dir,
         &[&["backup", "archive", path_str(folder), "--every", "1s"], more].concat(),
@@ -25,7 +25,7 @@ fn archive(folder: &Path, member: &Member, more: &[&str]) -> Command {
 }
 
 /// Waits for an event of the archiver that matches `look`.
-fn wait_for_event(running: &mut Process, look: impl Fn(&Value) -> bool) -> Value {
+pub fn wait_for_event(running: &mut Process, look: impl Fn(&Value) -> bool) -> Value {
     let end = std::time::Instant::now() + LIMIT;
     loop {
         let found = running.next_json().expect("the archiver runs");
@@ -36,7 +36,7 @@ fn wait_for_event(running: &mut Process, look: impl Fn(&Value) -> bool) -> Value
     }
 }
 
-fn wait_until_archived(running: &mut Process, revision: i64) {
+pub fn wait_until_archived(running: &mut Process, revision: i64) {
     wait_for_event(running, |event| {
         event["archived"]
             .as_i64()
@@ -49,7 +49,7 @@ fn verify(folder: &Path) -> Value {
     raft_kv(&["backup", "verify", path_str(folder), "--json"]).json()
 }
 
-fn restore(folder: &Path, dir: &Path, more: &[&str]) -> CommandOutput {
+pub fn restore(folder: &Path, dir: &Path, more: &[&str]) -> CommandOutput {
     let listen = free_address();
     let place = ["--name", "new", "--listen-addr", &listen, "--etcd-addr", &free_address()];
     cli_on(dir, &[&["backup", "restore", path_str(folder)], &place[..], more].concat())

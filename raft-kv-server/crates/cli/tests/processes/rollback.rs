@@ -1,7 +1,9 @@
 //! Rollback points on the command line, with real processes: inspection, rollback and undo. Error
 //! messages must say what to do.
 
-use crate::process::{Member, json_lines, one_member, text_field, wait_until};
+use std::process::Command;
+
+use crate::process::{Member, json_lines, one_member, path_str, run, text_field, wait_until};
 
 fn value(member: &Member, key: &str) -> Option<String> {
     let answer = member.cli(&["get", key]);
@@ -152,4 +154,44 @@ fn every_command_takes_a_moment_in_any_form() {
     );
     assert_eq!(member.cli(&["compact", "p"]).json()["compacted"], first);
     member.cli(&["compact", "nothing"]).assert_fails(6, &["nothing"]);
+}
+
+#[test]
+fn a_rollback_accepts_a_revision_or_a_time() {
+    let (_folder, member) = one_member();
+    let first = member.put("k", "first").to_string();
+    let second = member.put("k", "second").to_string();
+
+    assert_eq!(member.cli(&["rollback", "to", &first]).json()["events"], 1);
+    assert_eq!(member.value("k"), "first");
+    member.cli(&["rollback", "to", "1h"]).assert_success();
+    assert_eq!(value(&member, "k"), None);
+    assert_eq!(names(&member).len(), 2, "only the undo points remain");
+
+    member.cli(&["compact", &second]).assert_success();
+    for compacted in [&first, "1h"] {
+        member.cli(&["rollback", "to", compacted]).assert_fails(1, &["compacted", &second]);
+    }
+}
+
+#[test]
+fn a_rollback_asks_for_confirmation_in_a_terminal() {
+    let (_folder, member) = one_member();
+    let old = member.put("k", "old");
+
+    for (option, answer, expected) in [("", "n\n", "new"), ("", "y\n", "old"), ("--yes", "", "old")]
+    {
+        member.put("k", "new");
+        let (program, data_dir) = (env!("CARGO_BIN_EXE_raft-kv"), path_str(&member.data_dir));
+        let line = format!("'{program}' rollback to {old} {option} --data-dir '{data_dir}'");
+
+        // `script`, which is part of util-linux, runs the command in a pseudoterminal.
+        let mut terminal = Command::new("script");
+        terminal.args(["--quiet", "--command", &line, "/dev/null"]);
+        let screen = run(terminal, answer.as_bytes()).stdout;
+
+        let has_asked = screen.contains("new -> old") && screen.contains("roll back 1 key?");
+        assert_eq!(has_asked, option.is_empty(), "{screen}");
+        assert_eq!(member.value("k"), expected, "{screen}");
+    }
 }

@@ -14,7 +14,8 @@ pub const FIRST: Revision = 2;
 #[derive(Debug)]
 pub struct ChangeHistory {
     before: Revision,
-    all: Vec<(RevisionEvents, Duration)>,
+    /// One item for each revision; `None` if a rollback has skipped it.
+    all: Vec<Option<(RevisionEvents, Duration)>>,
 }
 
 impl Default for ChangeHistory {
@@ -35,7 +36,7 @@ impl ChangeHistory {
             return violation("revisions", format!("revision {} changed nothing", change.revision));
         }
         if change.revision == self.head() + 1 {
-            self.all.push((change.clone(), now));
+            self.all.push(Some((change.clone(), now)));
             return Ok(true);
         }
         match self.get(change.revision) {
@@ -54,6 +55,11 @@ impl ChangeHistory {
         }
     }
 
+    /// Notes that a rollback has skipped all remaining revisions before `next`.
+    pub fn skip_to(&mut self, next: Revision) {
+        self.all.extend((self.head() + 1..next).map(|_| None));
+    }
+
     /// The newest revision.
     pub fn head(&self) -> Revision {
         self.before + self.all.len() as Revision
@@ -70,12 +76,12 @@ impl ChangeHistory {
     }
 
     fn at(&self, revision: Revision) -> Option<&(RevisionEvents, Duration)> {
-        self.all.get(usize::try_from(revision - self.before - 1).ok()?)
+        self.all.get(usize::try_from(revision - self.before - 1).ok()?)?.as_ref()
     }
 
     /// All changes in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = &RevisionEvents> {
-        self.all.iter().map(|(change, _)| change)
+        self.all.iter().flatten().map(|(change, _)| change)
     }
 }
 

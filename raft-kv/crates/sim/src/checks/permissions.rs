@@ -62,11 +62,13 @@ impl PermissionCheck {
         let head = self.revision;
         let mut news = changes.iter().filter(|change| change.revision > head).peekable();
         for outcome in outcomes {
-            let Some(proposal) = self.requests.remove(&outcome.request) else { continue };
-            self.check_request(
-                &proposal,
-                &outcome.result.as_ref().map(drop).map_err(Clone::clone),
-            )?;
+            // A job is checked with its first outcome, and a blocked request when it is repeated.
+            if let Some(proposal) = self.requests.remove(&outcome.request)
+                && outcome.result != Err(Rejection::BlockedByJob)
+            {
+                let result = outcome.result.as_ref().map(drop).map_err(Clone::clone);
+                self.check_request(&proposal, &result)?;
+            }
             while let Some(change) = news.next_if(|change| change.revision <= outcome.revision) {
                 self.follow(change);
             }

@@ -28,7 +28,7 @@ const CHECK: &str = "rollback points";
 /// A completed rollback.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RollbackRecord {
-    /// The index of its entry.
+    /// The index of its last entry.
     pub index: Index,
     /// The request.
     pub change: PointChange,
@@ -36,6 +36,8 @@ pub struct RollbackRecord {
     pub done: RollbackResult,
     /// The prefix of the keys that it covers.
     pub prefix: Bytes,
+    /// Whether other revisions were made while it was running.
+    pub has_concurrent_writes: bool,
 }
 
 impl RollbackRecord {
@@ -57,6 +59,15 @@ struct PendingPointChange {
     outcome: Option<ProposalResult>,
 }
 
+/// A change that has started a job. It takes effect when the job ends.
+struct RunningChange {
+    request: RequestId,
+    /// For a rollback, its point at the start. The point may be removed in the meantime.
+    target: Option<RollbackPoint>,
+    /// The revision at the start, and the newest one since.
+    revisions: (Revision, Revision),
+}
+
 type RecordedResult = (Revision, Result<CommandResponse, Rejection>);
 
 /// The points and schedules that are expected after each entry.
@@ -65,6 +76,9 @@ pub struct PointCheck {
     requests: BTreeMap<RequestId, PendingPointChange>,
     kept: BTreeMap<IdempotencyKey, RecordedResult>,
     front: Index,
+    running: Option<RunningChange>,
+    /// The same, while its result is being checked.
+    ending: Option<RunningChange>,
     points: BTreeMap<String, RollbackPoint>,
     schedules: BTreeMap<String, ScheduleStatus>,
     lists: BTreeMap<Index, PointList>,
@@ -89,7 +103,29 @@ impl PointCheck {
     /// A member has applied entries up to `at`, with these outcomes.
     pub fn applied(&mut self, at: Index, outcomes: &[ProposalResult]) -> CheckResult {
         for outcome in outcomes {
+            let is_new = at > self.front;
+            self.ending = self.running.take_if(|job| is_new && job.request == outcome.request);
+            if let Some(RunningChange { revisions: (_, newest), .. }) = &mut self.running {
+                *newest = outcome.revision.max(*newest);
+            }
+
             let Some(pending) = self.requests.get_mut(&outcome.request) else { continue };
+            if outcome.result == Ok(CommandResponse::JobStarted) {
+                if is_new {
+                    let target = match &pending.change {
+                        PointChange::Rollback { point, .. } => self.points.get(point).cloned(),
+                        _ => None,
+                    };
+                    let revisions = (outcome.revision, outcome.revision);
+                    self.running =
+                        Some(RunningChange { request: outcome.request, target, revisions });
+                }
+                continue;
+            }
+            if self.ending.is_some() {
+                pending.index = at;
+            }
+
             match &pending.outcome {
                 None => pending.outcome = Some(outcome.clone()),
                 Some(known) if known == outcome => continue,
@@ -112,7 +148,7 @@ impl PointCheck {
                 _ => false,
             };
             match outcome.result {
-                Err(Rejection::Auth(_)) => continue,
+                Err(Rejection::Auth(_) | Rejection::BlockedByJob) => continue,
                 Err(Rejection::Invalid { .. }) if at_limit => continue,
                 _ => {}
             }
@@ -174,7 +210,15 @@ impl PointCheck {
             let prefix = self.restored(&change).unwrap_or_default();
             self.take_on(&change, reply, outcome.revision);
             if let PointChangeResponse::RolledBack(done) = reply {
-                self.rolled.push(RollbackRecord { index, change, done: done.clone(), prefix });
+                let has_concurrent_writes =
+                    self.ending.as_ref().is_some_and(|job| job.revisions.0 != job.revisions.1);
+                self.rolled.push(RollbackRecord {
+                    index,
+                    change,
+                    done: done.clone(),
+                    prefix,
+                    has_concurrent_writes,
+                });
             }
             self.lists.insert(index, self.list());
         }
@@ -214,7 +258,7 @@ impl PointCheck {
             }
             PointChange::Rollback { point, .. } => {
                 self.restored(change).ok_or(())?;
-                let to = self.points.get(point).ok_or(())?.revision;
+                let to = self.target(point).ok_or(())?.revision;
                 let Ok(CommandResponse::Point(PointChangeResponse::RolledBack(actual))) =
                     &outcome.result
                 else {
@@ -231,10 +275,15 @@ impl PointCheck {
         }
     }
 
+    /// The point with this name when the current rollback was started.
+    fn target(&self, name: &str) -> Option<&RollbackPoint> {
+        self.ending.as_ref().map_or(self.points.get(name), |job| job.target.as_ref())
+    }
+
     /// The prefix that a rollback restores.
     fn restored(&self, change: &PointChange) -> Option<Bytes> {
         let PointChange::Rollback { point, prefix, .. } = change else { return None };
-        self.points.get(point)?.common_prefix(prefix.as_ref())
+        self.target(point)?.common_prefix(prefix.as_ref())
     }
 
     fn take_on(&mut self, change: &PointChange, reply: &PointChangeResponse, revision: Revision) {

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use raft_kv_store::{MemoryStore, StateStore, Table, class_of, read};
+use raft_kv_store::{MemoryStore, StateMachine, StateStore, Table, class_of, read};
 use raft_kv_types::codec::Wire;
 use raft_kv_types::{FenceRecord, KeyFamily, KeyRange, KeyValue, RangeRequest, StateClass};
 
@@ -38,6 +38,11 @@ fn by_class(store: &MemoryStore) -> BTreeMap<StateClass, BTreeSet<(Table, Bytes,
             kv.to_bytes(),
         ));
     }
+
+    // A running delete has already detached keys from their leases, although they still exist.
+    let store = store.snapshot();
+    let mut machine = StateMachine::open(store.clone()).ok().flatten().expect("there is a state");
+    machine.discard_job().expect("it is in memory");
     store.view(|view| {
         for table in
             Table::ALL.into_iter().filter(|table| !matches!(table, Table::Live | Table::Values))

@@ -220,6 +220,12 @@ fn replay(
     let mut states = vec![model.clone()];
     for change in changes.iter() {
         let at = change.revision;
+        // A skipped revision has the state before the rollback.
+        for skipped in FIRST - 1 + states.len() as Revision..at {
+            check_reads(history, &model, reads.remove(&skipped), skipped)?;
+            states.push(model.clone());
+        }
+
         match (points.made(at), writers.get(&at)) {
             (Some(rolled), position) => {
                 roll_back(rolled, &states, &mut model, change)?;
@@ -284,11 +290,15 @@ fn roll_back(
 ) -> CheckResult {
     let then = state(states, rolled.done.to)?;
     let (events, kept) = model.roll_back(then, &rolled.range(), change.revision);
-    if events != change.events {
+    let mut actual = change.events.clone();
+    actual.sort_by_key(|event| event.kv.key.clone());
+    if events != actual {
         return fail(format!("{rolled:?} made {change:?}, expected {events:?}"));
     }
     let done = &rolled.done;
     let made = events.len() as u64;
+    // Kept keys are counted when their step comes, and may change afterwards.
+    let kept = if rolled.has_concurrent_writes { done.kept } else { kept };
     if (done.events, done.kept) != (made, kept) || done.compared < made + kept.total() {
         return fail(format!(
             "{rolled:?} reports wrong counts, it made {made} events and kept {kept:?}"
@@ -581,7 +591,13 @@ mod tests {
             put("a", (0, Some(5)), super::tests::done(2)),
             put("b", (6, Some(8)), super::tests::done(3)),
         );
-        let rolled = RollbackRecord { index: 9, change, done, prefix: Bytes::new() };
+        let rolled = RollbackRecord {
+            index: 9,
+            change,
+            done,
+            prefix: Bytes::new(),
+            has_concurrent_writes: false,
+        };
         let mut points = PointCheck::default();
         points.rolled.push(rolled);
         super::check(&[a, b, operation], &changes, &points, &UndoCheck::default())

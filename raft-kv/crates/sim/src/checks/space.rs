@@ -61,6 +61,11 @@ pub struct SpaceCheck {
     quota: Option<u64>,
     alarms: BTreeSet<(NodeId, AlarmKind)>,
     conf: ConfState,
+    /// The command that has started the running job.
+    job: Option<(RequestId, PendingCommand)>,
+    /// Whether something has happened during that job for which a rollback cannot reserve space:
+    /// the quota or the alarms changed, or leased or reserved keys did.
+    is_job_disturbed: bool,
     /// Counters of this check.
     pub counts: SpaceCounts,
 }
@@ -95,6 +100,11 @@ impl SpaceCheck {
         let head = self.revision;
         let mut news = changes.iter().filter(|change| change.revision > head).peekable();
         for outcome in outcomes {
+            // The command of a job takes effect with the job's last entry.
+            let ended = self.job.take_if(|(id, _)| *id == outcome.request && at > self.front);
+            let is_excused = ended.is_some() && self.is_job_disturbed;
+            self.requests.extend(ended.map(|(id, job)| (id, PendingCommand { index: at, ..job })));
+
             let Some(pending) =
                 self.requests.get(&outcome.request).filter(|pending| pending.index > self.front)
             else {
@@ -109,13 +119,23 @@ impl SpaceCheck {
                 made = Some(change.revision);
                 self.count(change);
             }
-            if matches!(outcome.result, Err(Rejection::Auth(_))) {
-                continue;
+            match outcome.result {
+                Err(Rejection::Auth(_) | Rejection::BlockedByJob) => continue,
+                Ok(CommandResponse::JobStarted) => {
+                    self.job = Some((outcome.request, pending));
+                    self.is_job_disturbed = false;
+                    continue;
+                }
+                _ => {}
             }
+            self.is_job_disturbed |=
+                matches!(pending.command, Command::Quota { .. } | Command::Alarm(_));
+
             // A repeated request returns its original result.
             if pending.once.is_none_or(|once| self.named.insert(once)) {
                 let command = &pending.command;
                 match &outcome.result {
+                    Ok(_) if is_excused => {}
                     Ok(answer) => {
                         self.done(command, answer, before, made)?;
                         self.take_on(command, before);
@@ -138,6 +158,7 @@ impl SpaceCheck {
                 self.alarms.retain(|(member, _)| *member != id);
             }
             self.conf = after;
+            self.is_job_disturbed = true;
         }
     }
 
@@ -145,6 +166,9 @@ impl SpaceCheck {
         self.revision = change.revision;
         for event in &change.events {
             let key = &event.kv.key;
+            let is_leased = event.prev.iter().chain([&event.kv]).any(|kv| kv.lease != 0);
+            self.is_job_disturbed |= is_leased || key.starts_with(b"_rk/");
+
             let before = match event.kind {
                 EventKind::Put => self.values.insert(key.clone(), event.kv.value.len()),
                 EventKind::Delete => self.values.remove(key),
@@ -209,7 +233,10 @@ impl SpaceCheck {
         let correct = match rejection {
             Rejection::QuotaExceeded { live, quota } => {
                 self.counts.over += 1;
-                (*live, Some(*quota)) == (self.live, self.quota) && self.exceeds_quota(command)
+                // The space that a running rollback has reserved counts as used.
+                let is_usage_right =
+                    *live == self.live || (self.job.is_some() && *live > self.live);
+                is_usage_right && Some(*quota) == self.quota && self.exceeds_quota(command, *live)
             }
             Rejection::AlarmActive { kind: AlarmKind::DiskLow } => {
                 self.counts.short += 1;
@@ -234,15 +261,15 @@ impl SpaceCheck {
     }
 
     /// Whether the quota may reject the command. For puts, the result is exact.
-    fn exceeds_quota(&self, command: &Command) -> bool {
+    fn exceeds_quota(&self, command: &Command, live: u64) -> bool {
         let Some(quota) = self.quota else { return false };
         match command {
             Command::Put(put) if !put.ignore_value => {
                 let before = self.values.get(&put.key).map_or(0, |value| put.key.len() + value);
                 let after = put.key.len() + put.value.len();
-                after > before && self.live - before as u64 + after as u64 > quota
+                after > before && live - before as u64 + after as u64 > quota
             }
-            Command::LeaseGrant { .. } => self.live >= quota,
+            Command::LeaseGrant { .. } => live >= quota,
             Command::Point(PointChange::Rollback { .. }) => true,
             command => takes_space(command),
         }

@@ -1,8 +1,9 @@
 //! A batch of entries while it is applied: pending writes, the revision, and the results to publish
 //! once the batch is stored.
 //!
-//! Only this module creates revisions. [`ApplyBatch::seal`] combines all changes since the last
-//! call into exactly one new revision, or none if nothing changed.
+//! Only this module creates revisions. [`ApplyBatch::finish_revision`] combines all changes since
+//! the last call into exactly one new revision, or none if nothing changed. A [job](crate::job)
+//! instead [stages](ApplyBatch::stage) its revision in parts.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -10,26 +11,34 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::time::to_millis;
 use raft_kv_types::{
     ClusterVersion, Event, EventKind, KeyValue, LeaseId, NodeId, Retention, Revision,
     RevisionEvents, SnapshotMeta, Term,
 };
 
+use super::error::ApplyError;
 use super::overlay::Overlay;
 use crate::auth::Authorizer;
+use crate::command::CommandResponse;
 use crate::command::proposal::ProposalResult;
-use crate::history::authors::EntryAuthors;
+use crate::history::authors::{AuthorReader, EntryAuthors};
+use crate::history::gaps::{Gap, Gaps};
 use crate::history::points;
 use crate::history::retention_record::RetentionRecord;
+use crate::job::record::{Job, LargeRevision, StagedRevision, Work};
+use crate::job::unstaged_view::is_staged;
+use crate::kv::versions::version_at;
 use crate::lease;
 use crate::lease::LeaseChange;
 use crate::limits::RECENT_CHANGES_BYTES;
+use crate::mutation;
 use crate::quota::active_alarms::ActiveAlarms;
 use crate::quota::live_usage::LiveUsage;
 use crate::sizes::change_size;
 use crate::tables::format::{
-    ChangeRecord, LogRecord, StoredValue, SupersededVersion, VersionRecord, attached_key, load,
-    load_meta, log_key, meta, past_key, value_key,
+    ChangeRecord, LogRecord, StoredValue, SupersededVersion, VersionRecord, attached_key,
+    changed_key, damaged, load, load_meta, log_key, logged_changes, meta, past_key, value_key,
 };
 use crate::tables::{StateBatch, StateView, Table};
 
@@ -54,7 +63,7 @@ pub enum ReadResults {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ApplyOutput {
     /// One result for each proposal, in order, including membership changes that a request waits
-    /// for.
+    /// for. A proposal that starts a job has a second result when the job ends.
     pub outcomes: Vec<ProposalResult>,
     /// The new revisions in ascending order. Every event contains the previous version of its key,
     /// unless nobody [wants it](crate::StateMachine::want_previous), or the batch has too many.
@@ -65,7 +74,7 @@ pub struct ApplyOutput {
     pub leases: Vec<LeaseChange>,
     /// Revisions of large rollbacks and deletes whose events are not held in memory. They are
     /// missing in `changes` and must be read from the store.
-    pub large: Vec<Revision>,
+    pub large: Vec<LargeRevision>,
     /// The revision of users and roles, if it changed.
     pub auth_changed: Option<u64>,
     /// Whether the trusted roots, the nodes or the join tokens changed.
@@ -81,6 +90,24 @@ pub struct ApplyOutput {
     pub forget_log: bool,
     /// The changes for the audit log.
     pub audit: Vec<AuditEvent>,
+}
+
+impl ApplyOutput {
+    /// Adds the results of later entries.
+    pub fn append(&mut self, later: Self) {
+        self.large.extend(later.large);
+        self.outcomes.extend(later.outcomes);
+        self.changes.extend(later.changes);
+        self.members_changed |= later.members_changed;
+        self.leases.extend(later.leases);
+        self.auth_changed = later.auth_changed.or(self.auth_changed);
+        self.trust_changed |= later.trust_changed;
+        self.revoked |= later.revoked;
+        self.alarms_changed |= later.alarms_changed;
+        self.incarnations_changed |= later.incarnations_changed;
+        self.audit.extend(later.audit);
+        self.forget_log |= later.forget_log;
+    }
 }
 
 /// An applied change, for the audit log.
@@ -119,6 +146,8 @@ pub struct AppliedState {
     pub disk_share: Option<u64>,
     /// The cluster version.
     pub cluster_version: ClusterVersion,
+    /// The running job, if any.
+    pub job: Option<Arc<Job>>,
 }
 
 impl AppliedState {
@@ -135,7 +164,13 @@ impl AppliedState {
             retention,
             disk_share,
             cluster_version: load_meta(view, meta::CLUSTER_VERSION)?,
+            job: Job::load(view)?.map(Arc::new),
         })
+    }
+
+    /// Whether the running job leaves no revision for other writes.
+    pub fn is_out_of_revisions(&self) -> bool {
+        self.job.as_ref().is_some_and(|job| job.blocks_all_writes(self.revision))
     }
 }
 
@@ -175,6 +210,10 @@ pub struct CurrentCommand {
     pub is_limited: bool,
     pub may_change_points: bool,
     pub read_results: ReadResults,
+    /// Whether it has changed a key that has to wait for the running rollback.
+    pub conflicts_with_job: bool,
+    /// The job that it [starts](ApplyBatch::start_job).
+    pub new_job: Option<Work>,
 }
 
 /// What most commands need from the store, so that a batch reads it only once.
@@ -190,6 +229,8 @@ pub struct BatchCache {
 /// The revision in progress. Empty between commands.
 #[derive(Default)]
 struct OpenRevision {
+    /// Its number while a job stages it. Otherwise it directly follows the current revision.
+    staged_as: Option<Revision>,
     events: Vec<Event>,
     /// The same changes as they will be logged.
     changes: Vec<ChangeRecord>,
@@ -232,7 +273,7 @@ impl<'a> ApplyBatch<'a> {
     /// Creates a batch without pending changes on top of `view`.
     pub fn new(view: &'a dyn StateView, state: &AppliedState) -> Self {
         Self {
-            overlay: Overlay::new(view),
+            overlay: Overlay::new(view, state.job.as_deref().and_then(Job::hidden_revision)),
             state: state.clone(),
             used_before: state.used,
             options: ApplyOptions::default(),
@@ -250,7 +291,56 @@ impl<'a> ApplyBatch<'a> {
 
     /// The revision in progress.
     pub fn next(&self) -> Revision {
-        self.state.revision + 1
+        self.open.staged_as.unwrap_or(self.state.revision + 1)
+    }
+
+    /// Turns the current command into a job, and returns its preliminary response. The command has
+    /// to wait if another job is running.
+    pub fn start_job(&mut self, work: Work) -> Result<CommandResponse, ApplyError> {
+        if self.state.job.is_some() {
+            return Err(Rejection::BlockedByJob.into());
+        }
+        self.command.new_job = Some(work);
+        Ok(CommandResponse::JobStarted)
+    }
+
+    /// Sets the job that the following reads and writes have to respect. There is none while the
+    /// job's own step is executed.
+    pub fn set_job(&mut self, job: Option<Job>) {
+        self.overlay.hidden_revision = job.as_ref().and_then(Job::hidden_revision);
+        self.state.job = job.map(Arc::new);
+    }
+
+    /// Reconciles a change of `key` with the running rollback, if there is one. `lease` is the lease
+    /// of the version that is written or deleted.
+    ///
+    /// The result must be the same as if the whole rollback happened after the change. A rollback
+    /// leaves leased keys alone, so changes to them can go ahead. Any other change to a key that it
+    /// covers would be reverted right away, and has to wait instead.
+    fn reconcile_with_rollback(
+        &mut self,
+        kind: EventKind,
+        key: &Bytes,
+        lease: LeaseId,
+    ) -> Result<(), StorageFailure> {
+        let Some(job) = &self.state.job else { return Ok(()) };
+        let Some(rollback) = job.rollback().filter(|rollback| rollback.covers(key)) else {
+            return Ok(());
+        };
+        self.command.conflicts_with_job |= lease == 0 && !mutation!(WriteDuringRollback);
+
+        let has_passed_key = *key <= rollback.last_key;
+        let Some(staged) = job.revision().filter(|_| has_passed_key) else { return Ok(()) };
+        self.command.conflicts_with_job |= is_staged(self.view(), staged, key)?;
+
+        // The rollback skipped this key, but without its lease the key has to be restored after all.
+        if kind == EventKind::Delete {
+            let wanted = version_at(self.view(), key, Some(rollback.target))?;
+            if wanted.is_some_and(|version| version.lease == 0) {
+                points::add_revisit(&mut self.overlay, key);
+            }
+        }
+        Ok(())
     }
 
     /// Returns the current version of `key`, without reading its value.
@@ -266,6 +356,8 @@ impl<'a> ApplyBatch<'a> {
         lease: LeaseId,
         before: Option<VersionRecord>,
     ) -> Result<(), StorageFailure> {
+        self.reconcile_with_rollback(EventKind::Put, &key, lease)?;
+
         let next = self.next();
         let stored = VersionRecord {
             create_revision: before.as_ref().map_or(next, |before| before.create_revision),
@@ -306,8 +398,10 @@ impl<'a> ApplyBatch<'a> {
 
     /// Deletes `key` in the revision in progress. `before` is the current version.
     pub fn delete(&mut self, key: Bytes, before: VersionRecord) -> Result<(), StorageFailure> {
+        self.reconcile_with_rollback(EventKind::Delete, &key, before.lease)?;
+
         self.note_changed(EventKind::Delete, &key, Some(&before));
-        if let Some(pin) = self.state.pins.newest_of(&key) {
+        if let Some(pin) = self.state.pins.newest_before(&key, self.next()) {
             let deleted = self.next();
             points::note_delete(&mut self.overlay, pin, &key, &before, deleted)?;
         }
@@ -387,31 +481,83 @@ impl<'a> ApplyBatch<'a> {
         }
     }
 
-    /// Writes the record of the changes since the last call, as one part of the revision that a
-    /// rollback or a large delete makes. Returns the number of events; if there are none, no record
-    /// is written. With `of_many`, the events are not kept in memory, and watchers read them from
-    /// the store.
-    pub fn finish_part(&mut self, part: u32, of_many: bool) -> u64 {
-        let events = std::mem::take(&mut self.open.events);
-        if events.is_empty() {
-            return 0;
+    /// Calls `write`, and stages its changes as the next part of a job's revision. If this is the
+    /// last part and any key has changed, that revision becomes the current one.
+    pub fn stage(
+        &mut self,
+        staged: &mut StagedRevision,
+        is_last: bool,
+        write: impl FnOnce(&mut Self) -> Result<(), StorageFailure>,
+    ) -> Result<(), StorageFailure> {
+        let revision = staged.summary.revision;
+        if is_last && staged.parts == 0 && revision == self.next() {
+            // Everything fits into one step, so this is an ordinary revision.
+            write(self)?;
+            staged.summary.add(&self.open.events);
+            self.finish_revision();
+            return Ok(());
         }
-        let revision = self.next();
-        self.entry.authors.note_revision();
-        let changes = std::mem::take(&mut self.open.changes);
-        let record =
-            LogRecord::encode(self.used_before.history, &changes, &self.entry.authors.take());
-        self.overlay.write(Table::Log, log_key(revision, part), Some(record));
-        let many = events.len() as u64;
-        if !of_many {
-            self.output.changes.push(RevisionEvents { revision, events });
+
+        // Watchers will read these events from the store, and load only the values that they want.
+        let wants_previous = std::mem::replace(&mut self.options.wants_previous, false);
+        let visible_usage = self.state.used;
+        self.state.used = visible_usage.plus(staged.usage);
+        self.open.staged_as = Some(revision);
+        write(self)?;
+        staged.usage = self.state.used.since(visible_usage);
+        self.state.used = visible_usage;
+        self.options.wants_previous = wants_previous;
+
+        let OpenRevision { events, changes, .. } = std::mem::take(&mut self.open);
+        if !events.is_empty() {
+            self.write_part(log_key(revision, staged.parts), &changes);
+            staged.summary.add(&events);
+            staged.parts += 1;
         }
-        many
+        if is_last && staged.parts > 0 { self.commit(staged) } else { Ok(()) }
     }
 
-    /// Completes the revision whose parts were written.
-    pub fn finish_parts(&mut self) {
-        self.state.revision += 1;
+    fn write_part(&mut self, key: Bytes, changes: &Vec<ChangeRecord>) {
+        self.entry.authors.note_revision();
+        let authors = self.entry.authors.take();
+        let record = LogRecord::encode(self.state.used.history, changes, &authors);
+        self.overlay.write(Table::Log, key, Some(record));
+    }
+
+    /// Makes a staged revision the current one.
+    fn commit(&mut self, staged: &StagedRevision) -> Result<(), StorageFailure> {
+        let revision = staged.summary.revision;
+
+        // The first part holds the time of the revision and the size of the history before it. Both
+        // are out of date by now, and searches rely on them to ascend with the revisions.
+        let key = log_key(revision, 0);
+        let record = self.view().get(Table::Log, &key)?;
+        let record = record.ok_or_else(|| damaged(Table::Log, "a staged record is missing"))?;
+        let changes = logged_changes(&key, record)?.into_iter().map(|(_, change)| change).collect();
+        self.write_part(key, &changes);
+
+        self.skip_to(revision)?;
+        self.state.revision = revision;
+        self.state.used = self.state.used.plus(staged.usage);
+        self.output.large.push(staged.summary.clone());
+        Ok(())
+    }
+
+    /// Makes `next` the next revision, and records the [gap](crate::history::gaps) before it.
+    pub fn skip_to(&mut self, next: Revision) -> Result<(), StorageFailure> {
+        let previous = self.state.revision;
+        if next == previous + 1 {
+            return Ok(());
+        }
+
+        let previous_time =
+            AuthorReader::new(self.view()).of(previous)?.map(|by| to_millis(by.time));
+        let Gaps(mut gaps) = Gaps::load(self.view())?;
+        gaps.retain(|gap| gap.next > self.state.compacted);
+        gaps.push(Gap { previous, next, previous_time });
+        self.overlay.put(Table::Meta, meta::GAPS, &gaps);
+        self.state.revision = next - 1;
+        Ok(())
     }
 
     /// Records that a rollback point keeps a prefix at this revision.
@@ -436,9 +582,9 @@ impl<'a> ApplyBatch<'a> {
             inline: before.is_some_and(|before| matches!(before.value, StoredValue::Inline(_))),
             ends_revision: false,
         });
-        let Some(pin) = self.state.pins.newest_of(key) else { return };
+        let Some(pin) = self.state.pins.newest_before(key, self.next()) else { return };
         if before.is_none_or(|before| before.mod_revision <= pin) {
-            self.overlay.put(Table::Changed, points::changed_key(pin, key), &());
+            self.overlay.put(Table::Changed, changed_key(pin, key), &());
         }
     }
 

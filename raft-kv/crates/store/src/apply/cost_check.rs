@@ -11,12 +11,13 @@ use raft_kv_types::{
 };
 
 use super::error::{ApplyError, StateResult, split_rejection};
-use super::partial_entry::has_partial_entry;
+use super::overlay::Overlay;
 use super::request_budget::RequestBudget;
 use crate::auth::{self, Authorizer};
 use crate::command::{Command, may_take_steps};
 use crate::history::points::{check_client_point, check_client_rollback};
 use crate::history::undo;
+use crate::job::record::Job;
 use crate::kv::txn;
 use crate::kv::versions::version_at;
 use crate::limits::{
@@ -117,12 +118,15 @@ pub fn check_cost(
     caller: &Caller,
     command: &Command,
 ) -> StateResult<Option<u64>> {
-    // While an entry is partially applied, the records are newer than the current revision. The
-    // command has to wait for that entry in any case. Rollbacks and points are checked even
-    // then, because the members do not limit them when they apply them.
-    if !matches!(command, Command::Point(_)) && has_partial_entry(view)? {
+    // A command that has to wait for a job is checked again afterwards. Rollbacks and points are
+    // checked now as well: the job may end first, and members do not limit them when they apply them.
+    let job = Job::load(view)?;
+    if let Some(job) = job.as_ref().filter(|_| !matches!(command, Command::Point(_)))
+        && job.blocks(view, load_meta(view, meta::REVISION)?, command)?
+    {
         return Ok(Ok(Some(MAX_TXN_READ_KEYS)));
     }
+
     let is_limited = auth::is_limited(view, caller)?;
     let max = match command {
         Command::Txn(_) | Command::Point(_) => MAX_TXN_SKIPPED_KEYS,
@@ -130,7 +134,8 @@ pub fn check_cost(
         _ => MAX_DELETE_SKIPPED_KEYS,
     };
     let view = SkipLimitedView { view, before: view.skipped(), max };
-    let keys = split_rejection(measure(&view, caller, is_limited, command));
+    let unstaged = Overlay::new(&view, job.as_ref().and_then(Job::hidden_revision));
+    let keys = split_rejection(measure(&unstaged, caller, is_limited, command));
     let skipped = view.skipped_here();
     if skipped > max {
         return Ok(Ok(None));

@@ -2,19 +2,18 @@
 //! reverts the changes.
 
 use raft_kv_types::error::{Rejection, StorageFailure};
-use raft_kv_types::{
-    CommittedEntry, CommittedPayload, ConfChange, ConfState, Index, RequestId, Term,
-};
+use raft_kv_types::{CommittedEntry, CommittedPayload, ConfChange, ConfState, RequestId};
 
 use super::batch::{ApplyBatch, CurrentCommand, ReadResults};
 use super::error::{ApplyError, split_rejection};
-use super::partial_entry::{PartialEntry, has_partial_entry, partial_entry};
 use super::request_budget::RequestBudget;
-use super::{audit, idempotency, large_delete};
+use super::{audit, idempotency};
 use crate::command::proposal::{EntryData, Proposal, ProposalResult};
 use crate::command::validate::{validate, validate_repeatable};
 use crate::command::{Command, CommandResponse};
 use crate::history::{compact, points, retention, undo};
+use crate::job::record::{Job, Work};
+use crate::job::{large_delete, steps};
 use crate::kv::txn;
 #[cfg(any(test, feature = "test-hooks"))]
 use crate::members::next_version;
@@ -24,58 +23,35 @@ use crate::tables::Table;
 use crate::tables::format::meta;
 use crate::{auth, kv, lease, quota, trust};
 
-/// An entry whose only command needs its own batches.
-#[derive(Debug)]
-pub struct MultiBatchEntry {
-    pub index: Index,
-    pub term: Term,
-    pub time: i64,
-    pub proposal: Proposal,
-}
-
-/// Applies an entry, or returns it if its command needs its own batches.
-pub fn apply_entry(
-    batch: &mut ApplyBatch,
-    entry: CommittedEntry,
-) -> Result<Option<MultiBatchEntry>, StorageFailure> {
+/// Applies an entry.
+pub fn apply_entry(batch: &mut ApplyBatch, entry: CommittedEntry) -> Result<(), StorageFailure> {
     let CommittedEntry { index, term, payload } = entry;
     batch.entry.index = index;
 
     let data = match payload {
         CommittedPayload::Config { change, request, after } => {
-            apply_membership(batch, &change, request, after)?;
-            return Ok(None);
+            return apply_membership(batch, &change, request, after);
         }
         // The first entry of each leader (thesis, §6.4).
-        CommittedPayload::Proposals(data) if data.is_empty() => return Ok(None),
+        CommittedPayload::Proposals(data) if data.is_empty() => return Ok(()),
         CommittedPayload::Proposals(data) => data,
     };
-    let EntryData { mut proposals, time } = EntryData::from_bytes(data)
+    let EntryData { proposals, time } = EntryData::from_bytes(data)
         .unwrap_or_else(|error| panic!("entry {index} does not contain valid proposals: {error}"));
-
-    if proposals.len() == 1 && needs_steps(batch, &proposals[0].command)? {
-        return Ok(Some(MultiBatchEntry { index, term, time, proposal: proposals.remove(0) }));
-    }
 
     batch.entry.authors.begin(time);
     batch.entry.term = term;
     for proposal in proposals {
         let outcome = apply_proposal(batch, &proposal)?;
+        let is_step = matches!(proposal.command, Command::ContinueJob) && outcome.result.is_ok();
         batch.output.outcomes.push(outcome);
-    }
-    Ok(None)
-}
 
-/// Whether a command that is alone in its entry needs its own batches.
-fn needs_steps(batch: &ApplyBatch, command: &Command) -> Result<bool, StorageFailure> {
-    if !command.must_apply_alone() {
-        return Ok(false);
+        if is_step && let Some(job) = batch.state.job.as_deref().cloned() {
+            let outcome_of_job = apply_step(batch, job)?;
+            batch.output.outcomes.extend(outcome_of_job);
+        }
     }
-
-    // A delete that a crash has interrupted continues, however few keys it has left.
-    Ok(matches!(command, Command::Point(_))
-        || has_partial_entry(batch.view())?
-        || large_delete::is_large(batch, command)?)
+    Ok(())
 }
 
 /// Records a membership change that Raft has made. `after` is the configuration with it.
@@ -132,7 +108,10 @@ fn apply_proposal(
         Some(_) => apply_repeatable(batch, command),
         None => apply_command(batch, command),
     };
-    finish_proposal(batch, proposal, split_rejection(result)?)
+    match (split_rejection(result)?, batch.command.new_job.take()) {
+        (Ok(_), Some(work)) => start_job(batch, proposal, work),
+        (result, _) => finish_proposal(batch, proposal, result),
+    }
 }
 
 /// Executes a command whose response is stored for retries.
@@ -146,87 +125,70 @@ fn apply_repeatable(
     Ok(response)
 }
 
-/// Executes one step of an entry that needs its own batches. Returns the result with the last step.
-/// The caller is checked only in the first step, because nothing that this depends on can change
-/// before the last one.
-pub fn apply_step(
+/// Executes the first step of a job. If that completes the job, returns its final result.
+fn start_job(
     batch: &mut ApplyBatch,
-    entry: &MultiBatchEntry,
+    proposal: &Proposal,
+    work: Work,
+) -> Result<ProposalResult, StorageFailure> {
+    let job = Job {
+        index: batch.entry.index,
+        proposal: proposal.clone(),
+        author: batch.entry.authors.current().clone(),
+        work,
+        staged: None,
+    };
+    Ok(apply_step(batch, job)?.unwrap_or(ProposalResult {
+        request: proposal.request,
+        revision: batch.state.revision,
+        result: Ok(CommandResponse::JobStarted),
+    }))
+}
+
+/// Executes the next step of a job, and returns the job's result if it was the last one. The caller
+/// was checked when the job started, and is not checked again.
+fn apply_step(
+    batch: &mut ApplyBatch,
+    mut job: Job,
 ) -> Result<Option<ProposalResult>, StorageFailure> {
-    let &MultiBatchEntry { index, term, time, ref proposal } = entry;
-    let stored = partial_entry(batch.view())?;
-    let is_first = stored.is_none();
-    if is_first && let Some(outcome) = result_without_execution(batch, proposal)? {
-        return Ok(Some(outcome));
-    }
-
-    batch.entry.index = index;
-    batch.entry.term = term;
-    batch.entry.authors.begin(time);
-    batch.entry.authors.identify(proposal, |node| trust::node(&batch.overlay, node))?;
+    // The step may read the records of revisions that were made earlier in this entry.
+    batch.write_history();
+    batch.entry.authors.set_current(job.author.clone());
     batch.overlay.begin();
+    batch.set_job(None);
 
-    // The size of the data is not stored before the last step, so the progress carries it.
-    let mut progress =
-        stored.unwrap_or(PartialEntry { index, used: batch.state.used, ..PartialEntry::default() });
-    assert_eq!(progress.index, index, "another entry is partially applied");
-    batch.state.used = progress.used;
-
-    let result = split_rejection(execute_step(batch, proposal, is_first, &mut progress))?;
-    let Some(result) = result.transpose() else {
-        progress.used = batch.state.used;
-        batch.overlay.put(Table::Meta, meta::PARTIAL_ENTRY, &progress);
+    let Some(result) = split_rejection(steps::execute(batch, &mut job))?.transpose() else {
+        batch.command = CurrentCommand::default();
+        steps::save(batch, job);
         return Ok(None);
     };
 
-    if !is_first {
-        assert!(result.is_ok(), "a partially applied command is never rejected");
-        batch.overlay.remove(Table::Meta, meta::PARTIAL_ENTRY);
+    // The client may have given up and sent newer requests, whose stored response must be kept.
+    if let Some(key) = job.proposal.origin.idempotency_key
+        && idempotency::is_repeated(batch.view(), key)?
+    {
+        job.proposal.origin.idempotency_key = None;
     }
-    finish_proposal(batch, proposal, result).map(Some)
+    let outcome = finish_proposal(batch, &job.proposal, result)?;
+    steps::remove(batch, &job)?;
+    Ok(Some(outcome))
 }
 
-/// Executes one step of a command. Returns the response after the last one.
-fn execute_step(
-    batch: &mut ApplyBatch,
-    Proposal { command, origin, .. }: &Proposal,
-    is_first: bool,
-    progress: &mut PartialEntry,
-) -> Result<Option<CommandResponse>, ApplyError> {
-    if let Command::Point(change) = command {
-        if is_first {
-            check_point_change(batch, command)?;
-        }
-        return points::step(batch, change, progress);
-    }
+/// Whether a proposal has to wait for the running job, whichever keys it would change.
+fn waits_for_job(
+    batch: &ApplyBatch,
+    Proposal { origin, command, .. }: &Proposal,
+) -> Result<bool, StorageFailure> {
+    let Some(job) = &batch.state.job else { return Ok(false) };
 
-    if is_first {
-        if origin.idempotency_key.is_some() {
-            validate_repeatable(command)?;
-        }
-        validate(command)?;
-        alarm::check(batch, command)?;
-        large_delete::check(batch, command)?;
-    }
-    large_delete::step(batch, command, progress)
+    // A retry of the job's own request will get the response that the last step stores.
+    let is_retry = origin.idempotency_key.is_some()
+        && origin.idempotency_key == job.proposal.origin.idempotency_key;
+    Ok(is_retry || job.blocks(batch.view(), batch.state.revision, command)?)
 }
 
-/// Rejects a [`Command::Point`] before it begins if it is invalid, or if there is no space for it.
-pub fn check_point_change(batch: &mut ApplyBatch, command: &Command) -> Result<(), ApplyError> {
-    let Command::Point(change) = command else {
-        unreachable!("the caller passes only changes of points")
-    };
-
-    validate(command)?;
-    alarm::check(batch, command)?;
-    let stolen_keys = trust::sealing(batch.view())?.stolen_object_keys;
-    points::check_stolen_secrets(batch.view(), change, stolen_keys)?;
-    quota::check_rollback(batch, change)?;
-    Ok(())
-}
-
-/// Returns the result of a proposal that is not executed: its node or caller is rejected, or it is
-/// a retry.
+/// Returns the result of a proposal that is not executed: its node or caller is rejected, it has to
+/// wait for the running job, or it is a retry.
 fn result_without_execution(
     batch: &mut ApplyBatch,
     proposal: &Proposal,
@@ -240,6 +202,11 @@ fn result_without_execution(
         && let Err(rejection) = split_rejection(trust::admit(batch, node))?
     {
         return rejected(rejection);
+    }
+
+    // This comes before the permissions, which can depend on keys that the job is deleting.
+    if waits_for_job(batch, proposal)? {
+        return rejected(Rejection::BlockedByJob);
     }
 
     // Check permissions before returning a stored response, because the caller may not be allowed
@@ -268,7 +235,9 @@ fn finish_proposal(
     }
     batch.command = CurrentCommand::default();
 
-    if let Some(key) = proposal.origin.idempotency_key {
+    // A blocked command will be proposed again, and must then be executed.
+    let is_final = !matches!(result, Err(Rejection::BlockedByJob));
+    if is_final && let Some(key) = proposal.origin.idempotency_key {
         let owner = proposal.origin.user().unwrap_or_default();
         idempotency::keep(batch, key, owner, batch.state.revision, &result)?;
     }
@@ -283,6 +252,9 @@ pub fn apply_command(
     validate(command)?;
     alarm::check(batch, command)?;
     let response = execute(batch, command)?;
+    if batch.command.conflicts_with_job {
+        return Err(Rejection::BlockedByJob.into());
+    }
 
     // The quota is checked on the result, so that a write that frees space passes.
     if alarm::needs_space(command) {
@@ -302,6 +274,9 @@ fn execute(batch: &mut ApplyBatch, command: &Command) -> Result<CommandResponse,
         Command::Put(request) => {
             kv::check_put(batch, request)?;
             Ok(CommandResponse::Put(kv::put(batch, request, budget)?))
+        }
+        Command::Delete(request) if large_delete::is_large(batch, request)? => {
+            large_delete::start(batch, request)
         }
         Command::Delete(request) => {
             Ok(CommandResponse::Delete(kv::delete(batch, request, budget)?))
@@ -341,5 +316,7 @@ fn execute(batch: &mut ApplyBatch, command: &Command) -> Result<CommandResponse,
         }
         Command::Retention(change) => retention::change(batch, change),
         Command::Undo(request) => undo::undo(batch, request),
+        // `apply_entry` executes the step, because its result belongs to the job's own request.
+        Command::ContinueJob => Ok(CommandResponse::Done),
     }
 }

@@ -7,11 +7,9 @@ pub(crate) mod cost_check;
 mod entry;
 pub(crate) mod error;
 pub(crate) mod idempotency;
-pub(crate) mod large_delete;
 pub(crate) mod limited_view;
 pub(crate) mod overlay;
-pub(crate) mod partial_entry;
 pub(crate) mod request_budget;
 pub(crate) mod space_check;
 
-pub use entry::{MultiBatchEntry, apply_entry, apply_step};
+pub use entry::apply_entry;

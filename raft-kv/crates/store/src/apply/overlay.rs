@@ -7,10 +7,12 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use bytes::{Bytes, BytesMut};
+use raft_kv_types::Revision;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::StorageFailure;
 
 use crate::archive::records::is_archived;
+use crate::job::unstaged_view;
 use crate::tables::format::MAX_INLINE_BYTES;
 use crate::tables::{Pairs, StateBatch, StateView, Table, with_changes};
 
@@ -21,8 +23,9 @@ type Pending = BTreeMap<Bytes, Option<Bytes>>;
 
 /// Pending writes over a frozen view.
 pub struct Overlay<'a> {
-    base: &'a dyn StateView,
-    pending: [Pending; Table::ALL.len()],
+    layers: Layers<'a>,
+    /// The staged revision of a running rollback, whose changes reads must not see.
+    pub hidden_revision: Option<Revision>,
     /// The pending value before each write since [`begin`](Self::begin), oldest first.
     undo: Vec<(Table, Bytes, Option<Option<Bytes>>)>,
     /// Where records are encoded, so that each one needs a single allocation.
@@ -31,12 +34,18 @@ pub struct Overlay<'a> {
     archived: Vec<(Table, Bytes)>,
 }
 
+/// The pending writes and the view below them, with nothing hidden.
+struct Layers<'a> {
+    base: &'a dyn StateView,
+    pending: [Pending; Table::ALL.len()],
+}
+
 impl<'a> Overlay<'a> {
     /// Creates an overlay without pending writes.
-    pub fn new(base: &'a dyn StateView) -> Self {
+    pub fn new(base: &'a dyn StateView, hidden_revision: Option<Revision>) -> Self {
         Self {
-            base,
-            pending: Default::default(),
+            layers: Layers { base, pending: Default::default() },
+            hidden_revision,
             undo: Vec::new(),
             buffer: BytesMut::with_capacity(RECORD_BYTES),
             archived: Vec::new(),
@@ -51,7 +60,7 @@ impl<'a> Overlay<'a> {
     /// Reverts all writes since the last [`begin`](Self::begin).
     pub fn undo(&mut self) {
         while let Some((table, key, before)) = self.undo.pop() {
-            let pending = &mut self.pending[table as usize];
+            let pending = &mut self.layers.pending[table as usize];
             match before {
                 Some(value) => pending.insert(key, value),
                 None => pending.remove(&key),
@@ -65,7 +74,7 @@ impl<'a> Overlay<'a> {
         if table != Table::Lease && is_archived(table, &key) {
             self.archived.push((table, key.clone()));
         }
-        let before = self.pending[table as usize].insert(key.clone(), value);
+        let before = self.layers.pending[table as usize].insert(key.clone(), value);
         self.undo.push((table, key, before));
     }
 
@@ -89,13 +98,13 @@ impl<'a> Overlay<'a> {
 
     /// The number of pending writes.
     pub fn len(&self) -> usize {
-        self.pending.iter().map(Pending::len).sum()
+        self.layers.pending.iter().map(Pending::len).sum()
     }
 
     /// Returns all pending writes, one for each key.
     pub fn into_batch(self) -> StateBatch {
         let mut writes = Vec::with_capacity(self.len());
-        for (table, pending) in Table::ALL.into_iter().zip(self.pending) {
+        for (table, pending) in Table::ALL.into_iter().zip(self.layers.pending) {
             writes.extend(pending.into_iter().map(|(key, value)| (table, key, value)));
         }
         StateBatch { writes }
@@ -103,6 +112,22 @@ impl<'a> Overlay<'a> {
 }
 
 impl StateView for Overlay<'_> {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StorageFailure> {
+        match self.hidden_revision {
+            Some(staged) => unstaged_view::get(&self.layers, staged, table, key),
+            None => self.layers.get(table, key),
+        }
+    }
+
+    fn scan<'b>(&'b self, table: Table, from: &[u8], to: Option<&[u8]>) -> Pairs<'b> {
+        match self.hidden_revision {
+            Some(staged) => unstaged_view::scan(&self.layers, staged, table, (from, to)),
+            None => self.layers.scan(table, from, to),
+        }
+    }
+}
+
+impl StateView for Layers<'_> {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StorageFailure> {
         match self.pending[table as usize].get(key) {
             Some(value) => Ok(value.clone()),

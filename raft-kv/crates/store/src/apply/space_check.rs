@@ -1,16 +1,15 @@
 //! Checks before a command is proposed whether there is space for it, and makes dry runs.
 
-use raft_kv_types::PointChange;
 use raft_kv_types::error::Rejection;
 
 use super::batch::{AppliedState, ApplyBatch};
-use super::entry::{apply_command, check_point_change};
+use super::entry::apply_command;
 use super::error::{ApplyError, StateResult, split_rejection};
-use super::large_delete;
-use super::partial_entry::has_partial_entry;
 use crate::command::Command;
-use crate::history::points::{self, known};
+use crate::history::points::{self};
+use crate::job::large_delete;
 use crate::limits::{APPLY_STEP_BYTES, KEY_WEIGHT};
+use crate::quota;
 use crate::quota::alarm::needs_space;
 use crate::quota::live_usage::LiveUsage;
 use crate::sizes::disk_size;
@@ -74,18 +73,20 @@ pub fn dry_run(view: &dyn StateView, command: &Command) -> StateResult<()> {
 
 /// Makes the checks of the actual execution, on a batch that is never written.
 fn try_command(view: &dyn StateView, command: &Command) -> Result<(), ApplyError> {
-    // During a partially applied entry, the records are newer than the stored usage.
-    if has_partial_entry(view)? {
+    // Whether a command that has to wait for a job will succeed is not known yet.
+    let state = AppliedState::load(view)?;
+    if let Some(job) = &state.job
+        && job.blocks(view, state.revision, command)?
+    {
         return Ok(());
     }
-    let state = AppliedState::load(view)?;
+
     let mut batch = ApplyBatch::new(view, &state);
-    let Command::Point(change) = command else {
-        return apply_command(&mut batch, command).map(drop);
-    };
-    check_point_change(&mut batch, command)?;
-    if let PointChange::Rollback { point, .. } = change {
-        known(view, point)?;
+    match (apply_command(&mut batch, command), command) {
+        (Err(ApplyError::Rejected(Rejection::BlockedByJob)), _) => Ok(()),
+        (Ok(_), Command::Point(change)) => {
+            quota::check_rollback(&batch, points::growth(view, change)?)
+        }
+        (result, _) => result.map(drop),
     }
-    Ok(())
 }

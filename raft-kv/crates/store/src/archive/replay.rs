@@ -12,12 +12,10 @@ use raft_kv_types::{Event, EventKind, Index, LeaseId, RevisionEvents};
 use super::records::{Position, RecordChanges, is_archived};
 use super::revocations::LaterRevocation;
 use crate::apply::batch::ApplyBatch;
-use crate::apply::partial_entry::has_partial_entry;
 use crate::limits::MIN_LEASE_TTL;
-use crate::machine::PreparedBatch;
 use crate::tables::format::{LeaseRecord, decode, from_lease_key, lease_key};
 use crate::tables::{STORE, StateStore, Table};
-use crate::{ApplyOutput, StateMachine, lease, trust};
+use crate::{StateMachine, lease, trust};
 
 /// A state to which archived changes are applied. Nothing is flushed.
 #[derive(Debug)]
@@ -47,7 +45,9 @@ fn open<S: StateStore>(store: S) -> Result<StateMachine<S>, StorageFailure> {
 impl<S: StateStore> Replay<S> {
     /// Begins with the state in `store`, which nothing else may use.
     pub fn open(store: S) -> Result<Self, StorageFailure> {
-        let machine = open(store)?;
+        let mut machine = open(store)?;
+        // If a job was running during the full backup, its revision follows in the archive.
+        machine.discard_job()?;
         Ok(Self { index: machine.applied().index, machine, assumed: BTreeSet::new() })
     }
 
@@ -60,35 +60,27 @@ impl<S: StateStore> Replay<S> {
         &mut self,
         change: impl FnOnce(&mut ApplyBatch, &mut BTreeSet<LeaseId>) -> Result<T, StorageFailure>,
     ) -> Result<T, StorageFailure> {
-        let Self { machine, assumed, .. } = self;
-        let (prepared, result) = machine.store.view(|view| {
-            let mut batch = machine.new_batch(view);
-            let result = change(&mut batch, assumed)?;
-            // No member runs on this state yet, so a revocation needs no flush.
-            batch.revoked = false;
-            let applied = &machine.state.applied;
-            Ok::<_, StorageFailure>((PreparedBatch::of(batch, applied.index, applied.term), result))
-        })?;
-        machine.write_batch(prepared, &mut ApplyOutput::default())?;
-        Ok(result)
+        self.machine.write_directly(|batch| change(batch, &mut self.assumed))
     }
 
     /// Applies the next revision from its events, as watchers received them. A lease that is not
     /// known yet is created with the shortest time to live.
     ///
     /// # Errors
-    /// [`StorageFailure`] if it is not the next revision or the result would differ from the
+    /// [`StorageFailure`] if it is not a later revision, or if the result would differ from the
     /// original one.
     pub fn revision(&mut self, change: &RevisionEvents) -> Result<(), StorageFailure> {
         self.write(|batch, assumed| {
-            let follows = change.revision == batch.next() && !change.events.is_empty();
-            if !follows || has_partial_entry(batch.view())? {
+            let follows = change.revision >= batch.next() && !change.events.is_empty();
+            if !follows {
                 let why = format!(
                     "revision {} does not follow revision {}",
                     change.revision, batch.state.revision
                 );
                 return Err(unusable(why));
             }
+
+            batch.skip_to(change.revision)?;
             change.events.iter().try_for_each(|event| replay_event(batch, assumed, event))?;
             batch.finish_revision();
             Ok(())

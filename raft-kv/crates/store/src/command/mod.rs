@@ -108,6 +108,9 @@ pub enum Command {
     },
     /// Reverts the changes of a revision.
     Undo(UndoRequest),
+    /// Executes the next step of the running job, such as a large rollback. Has no effect if there
+    /// is no job. Proposed by the leader.
+    ContinueJob,
     /// A command that only the simulated newer build supports; see `next_version`.
     #[cfg(any(test, feature = "test-hooks"))]
     FutureCommand {
@@ -124,7 +127,7 @@ wire_enum!(Command {
     21 => RecordIncarnation { id, incarnation }, 22 => RaiseClusterVersion { to, counted },
     23 => Undo(request), 24 => Retention(change),
     28 => SessionLeaseGrant { id, ttl },
-    29 => ResetFence { key }, 30 => RecordBackup { root },
+    29 => ResetFence { key }, 30 => RecordBackup { root }, 31 => ContinueJob,
     #[cfg(any(test, feature = "test-hooks"))]
     255 => FutureCommand { mark },
 });
@@ -192,11 +195,14 @@ pub enum CommandResponse {
     },
     /// What a purge has done.
     Purged(Box<raft_kv_types::PurgeReport>),
+    /// The command has started a job. Its final result follows when the job ends, so clients never
+    /// receive this response.
+    JobStarted,
 }
 wire_enum!(CommandResponse {
     1 => Put(response), 2 => Delete(response), 3 => Txn(response), 4 => Lease { id, ttl },
     5 => Members(members), 6 => Done, 7 => Point(reply), 8 => TooLarge, 9 => Undone { keys },
-    11 => Purged(report),
+    11 => Purged(report), 12 => JobStarted,
 });
 
 impl Command {
@@ -207,14 +213,14 @@ impl Command {
         self.encoded_len() + parts * TXN_OP_OVERHEAD_BYTES
     }
 
-    /// Whether the command must be the only one in its entry, because it may need several batches
-    /// and no other command may be applied between them.
+    /// Whether the command must be the only one in its entry, because it may execute a step of a
+    /// job. An entry is applied in one batch, which has room for only one step.
     pub fn must_apply_alone(&self) -> bool {
         match self {
             Self::Point(PointChange::Rollback { .. }) => true,
             Self::Point(PointChange::Create { at, .. }) => at.is_some(),
             Self::Delete(request) => may_take_steps(request),
-            Self::LeaseRevoke { .. } | Self::LeaseExpire { .. } => true,
+            Self::LeaseRevoke { .. } | Self::LeaseExpire { .. } | Self::ContinueJob => true,
             _ => false,
         }
     }

@@ -16,6 +16,8 @@ pub struct CommandRules {
     pub needs_intact_state: bool,
     /// Whether it may use space that later commands do not free automatically.
     pub may_need_space: bool,
+    /// Whether it may create or pin a revision, and so has to wait while a job leaves none free.
+    pub needs_revision: bool,
 }
 
 const PLAIN: CommandRules = CommandRules {
@@ -23,8 +25,10 @@ const PLAIN: CommandRules = CommandRules {
     is_administrative: false,
     needs_intact_state: false,
     may_need_space: false,
+    needs_revision: false,
 };
-const KEYS: CommandRules = CommandRules { needs_intact_state: true, ..PLAIN };
+const STATE: CommandRules = CommandRules { needs_intact_state: true, ..PLAIN };
+const KEYS: CommandRules = CommandRules { needs_revision: true, ..STATE };
 const SETTINGS: CommandRules = CommandRules { is_administrative: true, ..PLAIN };
 
 impl Command {
@@ -35,13 +39,12 @@ impl Command {
             Self::Put(_)
             | Self::Txn(_)
             | Self::Undo(_)
-            | Self::LeaseGrant { .. }
             | Self::Point(PointChange::Create { .. }) => {
                 CommandRules { may_need_space: true, ..KEYS }
             }
+            Self::LeaseGrant { .. } => CommandRules { may_need_space: true, ..STATE },
+            Self::Compact { .. } | Self::SessionLeaseGrant { .. } => STATE,
             Self::Delete(_)
-            | Self::Compact { .. }
-            | Self::SessionLeaseGrant { .. }
             | Self::LeaseRevoke { .. }
             | Self::Point(PointChange::Rollback { .. }) => KEYS,
             // Rollback points protect the keys from faulty and malicious clients, which must not be
@@ -60,6 +63,7 @@ impl Command {
             | Self::Trust(_)
             | Self::Auth(_)
             | Self::Alarm(_)
+            | Self::ContinueJob
             | Self::RaiseClusterVersion { .. } => SETTINGS,
             Self::Noop => PLAIN,
             #[cfg(any(test, feature = "test-hooks"))]

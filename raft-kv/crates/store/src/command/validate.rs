@@ -65,7 +65,8 @@ pub fn validate(command: &Command) -> Result<(), Rejection> {
         | Command::Retention(RetentionChange::Enforce { .. } | RetentionChange::DiskShare(_))
         | Command::RecordIncarnation { .. }
         | Command::RaiseClusterVersion { .. }
-        | Command::Noop => Ok(()),
+        | Command::Noop
+        | Command::ContinueJob => Ok(()),
     }
 }
 

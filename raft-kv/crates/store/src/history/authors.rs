@@ -95,6 +95,12 @@ impl EntryAuthors {
         Ok(())
     }
 
+    /// Makes `author` the author of the next revisions.
+    pub fn set_current(&mut self, author: Author) {
+        self.current = self.known.len();
+        self.known.push(author);
+    }
+
     /// The author that was [identified](Self::identify) last.
     pub fn current(&self) -> &Author {
         &self.known[self.current]

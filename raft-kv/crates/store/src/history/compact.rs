@@ -16,7 +16,6 @@ use raft_kv_types::{EventKind, Revision, wire_struct};
 use super::points::{KeptChange, Pins, forget_delete, keep, needs_sweep, pinned, pins, sweep};
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
-use crate::apply::partial_entry::has_partial_entry;
 use crate::command::CommandResponse;
 use crate::sizes::ends_compaction_step;
 use crate::tables::format::{
@@ -78,10 +77,6 @@ pub fn step(
     view: &dyn StateView,
     compacted: Revision,
 ) -> Result<Option<(StateBatch, bool)>, StorageFailure> {
-    // A partially applied entry must find the same data again when it continues.
-    if has_partial_entry(view)? {
-        return Ok(None);
-    }
     let pins = pins(view)?;
     if compacted > 0
         && let Some((batch, more)) = collect_revisions(view, compacted, &pins)?

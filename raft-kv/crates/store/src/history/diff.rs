@@ -23,7 +23,7 @@ use super::points::{
     ChangedSince, KeptChange, differing, kept_changes, known, pin_exists, validate_prefix,
 };
 use crate::apply::error::ApplyError;
-use crate::apply::partial_entry::has_partial_entry;
+use crate::job::record::has_staged_changes;
 use crate::kv::range::check_revision;
 use crate::kv::versions::{last_change, version_at};
 use crate::tables::format::{load, meta};
@@ -182,8 +182,8 @@ impl Differences<'_> {
         let start = Some(after.clone()).filter(|after| !after.is_empty());
 
         // A delete in progress has already marked keys as short-lived that still exist.
-        let is_newest =
-            self.later == Revisions::load(self.view)?.current && !has_partial_entry(self.view)?;
+        let is_newest = self.later == Revisions::load(self.view)?.current
+            && !has_staged_changes(self.view, &self.request.range)?;
         let is_kept = is_newest || pin_exists(self.view, self.later, &self.request.range)?;
         let changed = if is_kept { ChangedSince::new } else { ChangedSince::with_short_lived };
         for key in changed(self.view, self.earlier, &self.request.range, start.as_deref())? {

@@ -15,19 +15,6 @@ use crate::tables::format::{
 };
 use crate::tables::{StateView, Table};
 
-/// Returns the keys and kinds of change in one part of a revision that was applied in steps, or
-/// `None` after the last part.
-pub fn keys_changed(
-    view: &dyn StateView,
-    revision: Revision,
-    part: u32,
-) -> Result<Option<Vec<(EventKind, Bytes)>>, StorageFailure> {
-    let key = log_key(revision, part);
-    let logged =
-        view.get(Table::Log, &key)?.map(|value| logged_changes(&key, value)).transpose()?;
-    Ok(logged.map(|logged| logged.into_iter().map(|(_, one)| (one.kind, one.key)).collect()))
-}
-
 /// Returns the changes of the existing revisions in `from..=to`, up to `max_bytes` of keys and
 /// values but at least one revision. Events at the compacted revision have no `prev`, because it
 /// was removed.

@@ -9,12 +9,14 @@ use std::time::SystemTime;
 use bytes::Bytes;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::time::from_millis;
 use raft_kv_types::{
     Attribution, HistoryPage, HistoryRequest, KeptKey, KeyChange, KeyFamily, KeyValue, Revision,
     validate, wire_struct,
 };
 
 use super::authors::{AuthorReader, record_of};
+use super::gaps::Gaps;
 use super::points::kept_changes;
 use crate::apply::error::ApplyError;
 use crate::kv::versions::{last_change, version_at, version_made};
@@ -91,10 +93,12 @@ impl<'a> ChangedKeys<'a> {
                 self.record = self.load()?;
             }
             let Some(record) = &self.record else {
-                if part == 0 {
-                    break;
-                }
-                self.next = Position::first_of(revision - 1);
+                let previous = match part {
+                    0 => Gaps::load(self.view)?.containing(revision).map(|gap| gap.previous),
+                    _ => Some(revision - 1),
+                };
+                let Some(previous) = previous else { break };
+                self.next = Position::first_of(previous);
                 continue;
             };
             if let Some((_, change)) = record.changes_of(revision).get(skip as usize) {
@@ -117,11 +121,6 @@ impl<'a> ChangedKeys<'a> {
         }
         let key = log_key(self.next.revision, self.next.part);
         self.view.get(Table::Log, &key)?.map(|value| LogRecord::decode(&key, value)).transpose()
-    }
-
-    /// The author and time of the last returned change.
-    fn attribution(&self) -> Option<Attribution> {
-        self.record.as_ref()?.attribution(self.next.revision)
     }
 }
 
@@ -293,6 +292,7 @@ fn changes_of_range(
     keys: &mut ChangedKeys,
     page: &mut PageBuilder,
 ) -> Result<Option<Position>, StorageFailure> {
+    let mut authors = AuthorReader::new(view);
     loop {
         let position = keys.next;
         let Some((revision, key)) = keys.next_key()? else { return Ok(None) };
@@ -302,7 +302,7 @@ fn changes_of_range(
         let is_left_out = request.without_tasks
             && KeyFamily::of(&key).is_some_and(|family| family != KeyFamily::Object);
         if request.range.contains(&key) && !is_left_out {
-            let by = keys.attribution();
+            let by = authors.of(revision)?;
             if is_wanted(request, by.as_ref()) {
                 page.push(change(view, key, revision, by)?);
             }
@@ -315,18 +315,24 @@ fn changes_of_range(
 /// The search assumes that times ascend. If a new leader's clock is behind, it finds one of the
 /// revisions at which the times pass `time`.
 pub fn revision_at(view: &dyn StateView, time: SystemTime) -> Result<Revision, StorageFailure> {
-    let Revisions { compacted: mut low, current: mut high } = Revisions::load(view)?;
+    let Revisions { compacted, current } = Revisions::load(view)?;
+    let (mut low, mut high) = (compacted, current);
     while low < high {
         let middle = high - (high - low) / 2;
         if is_after(view, middle, time)? { high = middle - 1 } else { low = middle }
     }
-    Ok(low)
+    Ok(Gaps::load(view)?.last_used(low).max(compacted))
 }
 
+/// Whether the state at `revision` is known to have come about after `time`.
 pub fn is_after(
     view: &dyn StateView,
     revision: Revision,
     time: SystemTime,
 ) -> Result<bool, StorageFailure> {
-    Ok(AuthorReader::new(view).of(revision)?.is_some_and(|by| by.time > time))
+    let made = match Gaps::load(view)?.containing(revision) {
+        Some(gap) => gap.previous_time.map(from_millis),
+        None => AuthorReader::new(view).of(revision)?.map(|by| by.time),
+    };
+    Ok(made.is_some_and(|made| made > time))
 }

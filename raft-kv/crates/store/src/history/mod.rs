@@ -5,6 +5,7 @@ pub(crate) mod authors;
 pub(crate) mod compact;
 pub(crate) mod diff;
 mod events;
+pub(crate) mod gaps;
 pub(crate) mod key_history;
 pub(crate) mod points;
 pub(crate) mod raise_revision;
@@ -12,4 +13,4 @@ pub(crate) mod retention;
 pub(crate) mod retention_record;
 pub(crate) mod undo;
 
-pub use events::{EventBatch, KeyRecord, Place, history, keys_changed, records};
+pub use events::{EventBatch, KeyRecord, Place, history, records};

@@ -15,6 +15,7 @@ use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{HistoryUsage, Retention, Revision, wire_struct};
 
 use super::compact::compact_to;
+use super::gaps::Gaps;
 use super::points::pins;
 use super::retention_record::RetentionRecord;
 use crate::apply::batch::{AppliedState, ApplyBatch};
@@ -137,9 +138,10 @@ pub fn is_time_report_due(view: &dyn StateView, elapsed: Duration) -> Result<boo
 pub fn is_compaction_due(view: &dyn StateView) -> Result<bool, StorageFailure> {
     let history = History::load(view)?;
     let History { retention, max_bytes, revision, compacted, .. } = history;
-    let length = u64::try_from(revision - compacted.max(0)).unwrap_or(0);
-    let is_long =
-        retention.revisions.is_some_and(|most| length >= most.saturating_add((most / 10).max(1)));
+    let gaps = Gaps::load(view)?;
+    let is_long = retention.revisions.is_some_and(|most| {
+        gaps.count_back(revision, most.saturating_add((most / 10).max(1))) >= compacted.max(0)
+    });
     let bytes = history.bytes_after(compacted)?;
     if !is_long && max_bytes.is_none_or(|most| bytes <= most) {
         return Ok(false);
@@ -188,7 +190,7 @@ impl<'a> History<'a> {
             oldest = self.oldest_within(max_bytes)?;
         }
         if let Some(count) = self.retention.revisions {
-            oldest = oldest.max(self.revision.saturating_sub_unsigned(count));
+            oldest = oldest.max(Gaps::load(self.view)?.count_back(self.revision, count));
         }
         if let Some(max_age) = self.retention.age
             && let Some(too_old) = ages(self.view)?.iter().rfind(|known| known.age >= max_age)
@@ -218,7 +220,10 @@ impl<'a> History<'a> {
             .map(|(key, value)| LogRecord::decode(&key, value))
             .transpose()?;
         let first = record.and_then(|record| Some(record.changes.first()?.0));
-        Ok(first.map_or(self.compacted, |first| self.compacted.max(first - 1)))
+
+        // Compacting into a gap would free nothing, and cancel watchers that have missed nothing.
+        let gaps = Gaps::load(self.view)?;
+        Ok(first.map_or(self.compacted, |first| self.compacted.max(gaps.last_used(first - 1))))
     }
 
     /// The size of the records with changes after `revision`, and of the versions that these
@@ -229,6 +234,8 @@ impl<'a> History<'a> {
     }
 
     fn record_after(&self, revision: Revision) -> Result<Option<(Bytes, Bytes)>, StorageFailure> {
-        self.view.scan(Table::Log, &log_key(revision + 1, 0), None).next().transpose()
+        // The records that a job has staged are not part of the history yet.
+        let end = log_key(self.revision + 1, 0);
+        self.view.scan(Table::Log, &log_key(revision + 1, 0), Some(&end)).next().transpose()
     }
 }

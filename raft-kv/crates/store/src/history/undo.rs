@@ -29,8 +29,7 @@ use crate::tables::StateView;
 const MAX_CHANGES: u64 = 512 * 1024;
 
 /// The advice for a revision that is too large for an undo. A rollback has no limit.
-const ROLL_BACK_INSTEAD: &str = "name the revision before it with `raft-kv rollback point create \
-                                 NAME --rev REVISION`, and roll its keys back to that point";
+const ROLL_BACK_INSTEAD: &str = "return to the revision before it with `raft-kv rollback to`";
 
 /// A key that an undo writes.
 struct UndoStep {
@@ -233,8 +232,7 @@ fn conflicting_change(
 fn changes_objects(revision: Revision) -> Rejection {
     let why = format!(
         "it changed objects, which depend on each other; undo other keys with --prefix, and roll \
-         back the prefix {DESIRED_PREFIX} to a point from `raft-kv rollback point create NAME \
-         --rev {}`",
+         back the objects with `raft-kv rollback to {} --prefix {DESIRED_PREFIX}`",
         revision - 1
     );
     Rejection::invalid("revision", why)

@@ -24,8 +24,8 @@ const LOCAL_RECORDS: [&[u8]; 3] = [meta::APPLIED, meta::COLLECTED, meta::ERASE_T
 /// Computes the hash of the state after the last applied entry. Members with the same applied index
 /// have the same hash.
 ///
-/// The upper half covers the keys, the lower half everything else. It is not comparable while an
-/// entry is [partially applied](crate::read::is_partially_applied). It reads the whole store.
+/// The upper half covers the keys, the lower half everything else. It includes the changes that a
+/// job has staged. It reads the whole store.
 pub fn hash(view: &dyn StateView) -> Result<u64, StorageFailure> {
     let revision: Revision = load_meta(view, meta::REVISION)?;
     let compacted: Revision = load_meta(view, meta::COMPACTED)?;

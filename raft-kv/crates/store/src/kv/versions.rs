@@ -5,7 +5,6 @@
 //! Deleted keys need no tombstone, because the last version contains the revision at which it
 //! ended.
 
-use std::iter::Peekable;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
@@ -121,7 +120,7 @@ pub fn versions<'a>(
             pair.as_ref().map_or(true, |(_, stored)| stored.mod_revision <= at)
         }));
     let past: Versions = Box::new(PastVersions::new(view, &range.key, upper.as_deref(), at));
-    Box::new(MergedVersions { left: live.peekable(), right: past.peekable() })
+    Box::new(merge(live, past))
 }
 
 /// Counts the keys in `range` at the revision `at`, or the current ones for `None`. Does not read
@@ -147,24 +146,19 @@ pub fn count(
 }
 
 /// Merges two ascending sources that have no key in common.
-struct MergedVersions<'a> {
-    left: Peekable<Versions<'a>>,
-    right: Peekable<Versions<'a>>,
-}
-
-impl Iterator for MergedVersions<'_> {
-    type Item = Result<(Bytes, VersionRecord), StorageFailure>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        match (self.left.peek(), self.right.peek()) {
-            // Return errors first: a failed read may hide the next key, and the caller may stop
-            // after a few keys.
-            (_, Some(Err(_))) => self.right.next(),
-            (Some(Ok((left, _))), Some(Ok((right, _)))) if right < left => self.right.next(),
-            (Some(_), _) => self.left.next(),
-            (None, _) => self.right.next(),
-        }
-    }
+pub fn merge<V>(
+    left: impl Iterator<Item = Result<(Bytes, V), StorageFailure>>,
+    right: impl Iterator<Item = Result<(Bytes, V), StorageFailure>>,
+) -> impl Iterator<Item = Result<(Bytes, V), StorageFailure>> {
+    let (mut left, mut right) = (left.peekable(), right.peekable());
+    std::iter::from_fn(move || match (left.peek(), right.peek()) {
+        // Return errors first: a failed read may hide the next key, and the caller may stop after a
+        // few keys.
+        (_, Some(Err(_))) => right.next(),
+        (Some(Ok((left_key, _))), Some(Ok((right_key, _)))) if right_key < left_key => right.next(),
+        (Some(_), _) => left.next(),
+        (None, _) => right.next(),
+    })
 }
 
 /// The superseded versions that were current at a revision.

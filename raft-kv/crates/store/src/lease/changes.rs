@@ -4,14 +4,16 @@
 //! An expiry that was decided in an earlier term than that of its entry must be rejected, because a
 //! newer leader may have renewed the lease since.
 
-use raft_kv_types::error::Rejection;
+use bytes::Bytes;
+use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{LeaseId, Term};
 
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
 use crate::command::CommandResponse;
-use crate::lease::{LeaseChange, attached_versions, exists};
-use crate::limits::{MAX_EXPIRY_BYTES, MIN_LEASE_TTL};
+use crate::job::record::{DeleteTarget, Work};
+use crate::lease::{LeaseChange, attached, attached_versions, exists, held};
+use crate::limits::{APPLY_STEP_BYTES, LEASE_KEY_BYTES, MAX_EXPIRY_BYTES, MIN_LEASE_TTL};
 use crate::tables::Table;
 use crate::tables::format::{LeaseRecord, lease_key, load};
 
@@ -32,12 +34,33 @@ pub fn revoke(batch: &mut ApplyBatch, id: LeaseId) -> Result<CommandResponse, Ap
     if !exists(batch.view(), id)? {
         return Err(Rejection::LeaseNotFound { id }.into());
     }
+    if is_large(batch, id)? {
+        return end_in_steps(batch, id);
+    }
     end(batch, id)?;
     Ok(CommandResponse::Done)
 }
 
+/// Whether a lease has more keys than one step of a job deletes.
+fn is_large(batch: &ApplyBatch, id: LeaseId) -> Result<bool, StorageFailure> {
+    let step_keys = batch.options.step_keys;
+    let size = held(batch.view(), id)?;
+
+    // Each key adds at least `LEASE_KEY_BYTES`, so the keys of most leases need not be counted.
+    if size <= (step_keys * LEASE_KEY_BYTES) as u64 {
+        return Ok(false);
+    }
+    let mut keys = attached(batch.view(), id, b"").take(step_keys + 1);
+    Ok(size > APPLY_STEP_BYTES as u64
+        || keys.try_fold(0, |count, key| key.map(|_| count + 1))? > step_keys)
+}
+
+fn end_in_steps(batch: &mut ApplyBatch, id: LeaseId) -> Result<CommandResponse, ApplyError> {
+    batch.start_job(Work::Delete { target: DeleteTarget::Lease(id), next_key: Bytes::new() })
+}
+
 /// Rejects an expiry that the leader of an earlier term `decided`.
-pub fn check_term(batch: &ApplyBatch, decided: Term) -> Result<(), ApplyError> {
+fn check_term(batch: &ApplyBatch, decided: Term) -> Result<(), ApplyError> {
     let applied = batch.entry.term;
     if decided != applied {
         return Err(Rejection::StaleLeader { decided, applied }.into());
@@ -46,8 +69,8 @@ pub fn check_term(batch: &ApplyBatch, decided: Term) -> Result<(), ApplyError> {
 }
 
 /// Ends the leases that the leader of term `decided` found expired, as far as their keys fit into
-/// one batch. The leader proposes the others again, and the first one then ends
-/// [in steps](crate::apply::large_delete).
+/// one batch. The first large lease then starts a [job](crate::job), unless one is running. The
+/// leader proposes the remaining leases again.
 pub fn expire(
     batch: &mut ApplyBatch,
     ids: &[LeaseId],
@@ -56,7 +79,16 @@ pub fn expire(
     check_term(batch, decided)?;
 
     let mut left = MAX_EXPIRY_BYTES as u64;
+    let mut first_large = None;
     for &id in ids {
+        if batch.state.is_out_of_revisions() {
+            break;
+        }
+        if is_large(batch, id)? {
+            first_large.get_or_insert(id);
+            continue;
+        }
+
         let record = load::<LeaseRecord>(batch.view(), Table::Lease, &lease_key(id))?;
         let Some(rest) = record.and_then(|record| left.checked_sub(record.held)) else { continue };
         left = rest;
@@ -65,17 +97,23 @@ pub fn expire(
         end(batch, id)?;
         batch.finish_revision();
     }
-    Ok(CommandResponse::Done)
+
+    match first_large {
+        Some(id) if batch.state.job.is_none() => end_in_steps(batch, id),
+        _ => Ok(CommandResponse::Done),
+    }
 }
 
-/// Removes a lease, and deletes the keys that it still has.
-pub fn end(batch: &mut ApplyBatch, id: LeaseId) -> Result<(), ApplyError> {
+/// Removes a lease and deletes its keys.
+fn end(batch: &mut ApplyBatch, id: LeaseId) -> Result<(), StorageFailure> {
     let keys: Vec<_> = attached_versions(batch.view(), id, b"").collect::<Result<_, _>>()?;
 
+    remove(batch, id);
+    keys.into_iter().try_for_each(|(key, version)| batch.delete(key, version))
+}
+
+/// Removes the record of a lease. The caller deletes its keys.
+pub fn remove(batch: &mut ApplyBatch, id: LeaseId) {
     batch.overlay.remove(Table::Lease, lease_key(id));
-    for (key, version) in keys {
-        batch.delete(key, version)?;
-    }
     batch.output.leases.push(LeaseChange::Ended { id });
-    Ok(())
 }

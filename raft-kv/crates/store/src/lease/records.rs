@@ -7,10 +7,10 @@ use raft_kv_types::{KeyRange, LeaseId, NodeId, Revision};
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
 use crate::apply::overlay::Overlay;
-use crate::apply::partial_entry::has_partial_entry;
 use crate::apply::request_budget::RequestBudget;
 use crate::auth::KeyRangeSet;
 use crate::history;
+use crate::job::record::{Job, Work};
 use crate::kv::versions::{Versions, version_at};
 use crate::limits::{LEASE_KEY_BYTES, MAX_CLIENT_LEASE_BYTES};
 use crate::sizes::leased_size;
@@ -65,14 +65,14 @@ pub fn attached_versions<'a>(view: &'a dyn StateView, id: LeaseId, from: &[u8]) 
     }))
 }
 
-/// Passes the keys to `found` that a partially applied delete has taken from the lease. At the
+/// Passes the keys to `found` that a running delete has taken from the lease. At the
 /// current revision, the lease still has them.
 fn for_each_detached<E: From<StorageFailure>>(
     view: &dyn StateView,
     id: LeaseId,
     mut found: impl FnMut(&[u8]) -> Result<(), E>,
 ) -> Result<(), E> {
-    if !has_partial_entry(view)? {
+    if !matches!(Job::load(view)?, Some(Job { work: Work::Delete { .. }, .. })) {
         return Ok(());
     }
 

@@ -28,7 +28,7 @@ use crate::machine::PreparedBatch;
 use crate::quota::alarm;
 use crate::tables::format::{load, member_key, meta};
 use crate::tables::{StateStore, StateView, Table};
-use crate::{ApplyOutput, StateMachine, members, mutation, read, trust};
+use crate::{ApplyOutput, StateMachine, members, mutation, trust};
 
 /// The parameters of a new epoch.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -55,11 +55,11 @@ pub fn epoch(view: &dyn StateView) -> Result<u64, StorageFailure> {
 
 impl<S: StateStore> StateMachine<S> {
     /// Starts a new epoch after the applied state and flushes it. The Raft log must continue after
-    /// the returned position.
+    /// the returned position. An unfinished job is discarded.
     ///
     /// # Panics
-    /// If the ID of the member is known, the revision or the term is not higher than the current
-    /// one, or an entry is partially applied. The caller must check this.
+    /// If the ID of the member is known, or if the revision or the term is not higher than the
+    /// current one. The caller must check this.
     pub fn begin_epoch(&mut self, new: &NewEpoch) -> Result<SnapshotMeta, StorageFailure> {
         self.begin_epoch_with(new, |_| Ok(()))?.expect("only a purge can be rejected");
         Ok(self.applied())
@@ -81,8 +81,8 @@ impl<S: StateStore> StateMachine<S> {
         new: &NewEpoch,
         then: impl FnOnce(&mut ApplyBatch) -> Result<T, ApplyError>,
     ) -> StateResult<T> {
-        let is_partial = self.store.view(read::is_partially_applied)?;
-        assert!(!is_partial, "no entry is partially applied");
+        self.discard_job()?;
+
         let known = self.store.view(|view| trust::standing(view, new.member.id))?;
         assert_eq!(
             known,

@@ -21,7 +21,6 @@ use super::genesis::RestoreOptions;
 use super::{changes, epoch, incarnations};
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::{ApplyError, StateResult, split_rejection};
-use crate::apply::partial_entry::has_partial_entry;
 use crate::history::raise_revision;
 use crate::kv::fences;
 use crate::limits::MAX_RAISED_REVISION;
@@ -100,16 +99,13 @@ impl<S: StateStore> StateMachine<S> {
     /// else may use the store. After a crash during this function the store is unusable, and the
     /// copy must be provided again.
     pub fn restore(store: &S, plan: &RestoreOptions) -> StateResult<RestoreResult> {
-        let Some(machine) = Self::open(store.clone())? else {
+        let Some(mut machine) = Self::open(store.clone())? else {
             return Err(StorageFailure::damaged(STORE, "the copy contains no state"));
         };
+        machine.discard_job()?;
+
         let prepared = store.view(|view| {
             split_rejection((|| {
-                if has_partial_entry(view)? {
-                    let why =
-                        "it was created during a rollback or a large delete; create another one";
-                    return Err(ApplyError::Rejected(Rejection::invalid("copy", why)));
-                }
                 let before = machine.revision();
                 check_raise(before, plan.raise)?;
                 let mut batch = machine.new_batch(view);

@@ -5,10 +5,12 @@
 //! [`recount`].
 
 use raft_kv_types::error::StorageFailure;
-use raft_kv_types::{Usage, wire_struct};
+use raft_kv_types::{KeyRange, Usage, wire_struct};
 
+use crate::job::record::UsageChange;
+use crate::kv::versions::versions;
 use crate::limits::HISTORY_CHANGE_BYTES;
-use crate::tables::format::{VersionRecord, damaged, decode, load_meta, meta};
+use crate::tables::format::{damaged, load_meta, meta};
 use crate::tables::{StateView, Table};
 
 /// The size of the live keys.
@@ -63,6 +65,25 @@ impl LiveUsage {
         self.history += (2 * key.len() + replaced + HISTORY_CHANGE_BYTES) as u64;
     }
 
+    /// Returns the usage with a change added.
+    pub fn plus(self, change: UsageChange) -> Self {
+        Self {
+            bytes: self.bytes.saturating_add_signed(change.bytes),
+            keys: self.keys.saturating_add_signed(change.keys),
+            history: self.history + change.history,
+            ..self
+        }
+    }
+
+    /// Returns the change since an `earlier` usage.
+    pub fn since(self, earlier: Self) -> UsageChange {
+        UsageChange {
+            bytes: self.bytes as i64 - earlier.bytes as i64,
+            keys: self.keys as i64 - earlier.keys as i64,
+            history: self.history - earlier.history,
+        }
+    }
+
     /// Updates the peak after a revision has been completed.
     pub fn settle(&mut self) {
         self.peak = self.peak.max(self.bytes);
@@ -86,13 +107,11 @@ pub fn usage(view: &dyn StateView) -> Result<Usage, StorageFailure> {
     Ok(load_meta::<LiveUsage>(view, meta::USED)?.usage(load_meta(view, meta::QUOTA)?))
 }
 
-/// Computes the expected result of [`usage`] by reading all keys. For checks only; not valid while
-/// an entry is [partially applied](crate::read::is_partially_applied).
+/// Computes the expected result of [`usage`] by reading all keys. For checks only.
 pub fn recount(view: &dyn StateView) -> Result<Usage, StorageFailure> {
     let mut found = Usage { quota: load_meta(view, meta::QUOTA)?, bytes: 0, keys: 0 };
-    for pair in view.scan(Table::Live, b"", None) {
-        let (key, value) = pair?;
-        let stored: VersionRecord = decode(Table::Live, value)?;
+    for pair in versions(view, &KeyRange::all(), Some(load_meta(view, meta::REVISION)?)) {
+        let (key, stored) = pair?;
         found.keys += 1;
         found.bytes += (key.len() + stored.value_len()) as u64;
     }

@@ -4,14 +4,12 @@
 //! accepted, even if the usage already exceeds the quota. So writes work again as soon as enough
 //! keys have been deleted.
 
-use raft_kv_types::PointChange;
 use raft_kv_types::error::Rejection;
 
 use super::alarm;
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
 use crate::command::{Command, CommandResponse};
-use crate::history::points::growth;
 use crate::mutation;
 use crate::tables::Table;
 use crate::tables::format::meta;
@@ -29,8 +27,11 @@ pub fn check(batch: &ApplyBatch, command: &Command) -> Result<(), ApplyError> {
     let Some(quota) = batch.state.quota.filter(|_| !mutation!(SkipQuotaOnApply)) else {
         return Ok(());
     };
-    let before = batch.used_before.bytes;
-    let after = batch.state.used.bytes;
+
+    // A running rollback can no longer be rejected, so the space that it needs counts as used.
+    let reserved = batch.state.job.as_ref().map_or(0, |job| job.reserved_bytes());
+    let before = batch.used_before.bytes + reserved;
+    let after = batch.state.used.bytes + reserved;
     let over = match command {
         Command::LeaseGrant { .. } => after >= quota,
         _ => after > before && after > quota,
@@ -38,25 +39,18 @@ pub fn check(batch: &ApplyBatch, command: &Command) -> Result<(), ApplyError> {
     if over { Err(Rejection::QuotaExceeded { live: before, quota }.into()) } else { Ok(()) }
 }
 
-/// Rejects a rollback before it begins if it would increase the usage above the quota, or increase
-/// it at all while disk space is low. [`alarm::check`] has passed.
-pub fn check_rollback(batch: &ApplyBatch, change: &PointChange) -> Result<(), ApplyError> {
-    let PointChange::Rollback { .. } = change else { return Ok(()) };
-    let used = batch.state.used;
-    let quota = batch.state.quota.unwrap_or(u64::MAX);
-    // Usually the largest state that any point can restore fits beside the keys that stay, so
-    // nothing else must be checked.
-    let most = used.peak.saturating_add(used.bytes);
-    let disk = alarm::check_growth(batch);
-    if most <= quota && disk.is_ok() {
+/// Rejects a rollback that would add `growth` bytes to the usage if that exceeds the quota, or if
+/// disk space is low. [`alarm::check`] has passed.
+pub fn check_rollback(batch: &ApplyBatch, growth: i64) -> Result<(), ApplyError> {
+    if growth <= 0 {
         return Ok(());
     }
-    let grown = growth(batch.view(), change)?;
-    if grown <= 0 {
-        return Ok(());
+
+    let live = batch.state.used.bytes;
+    match batch.state.quota {
+        Some(quota) if live.saturating_add_signed(growth) > quota => {
+            Err(Rejection::QuotaExceeded { live, quota }.into())
+        }
+        _ => alarm::check_growth(batch),
     }
-    if i128::from(used.bytes) + grown > i128::from(quota) {
-        return Err(Rejection::QuotaExceeded { live: used.bytes, quota }.into());
-    }
-    disk
 }

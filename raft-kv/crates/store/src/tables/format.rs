@@ -74,8 +74,10 @@ meta_keys! {
     /// The last entry that may contain secrets sealed with a retired data key; absent if there was
     /// none. May differ between members that grouped entries differently.
     ERASE_TO: Security = b"erase";
-    /// The progress of an entry that needs several batches; absent between entries.
-    PARTIAL_ENTRY: History = b"partial";
+    /// The running [job](crate::job); absent if there is none.
+    JOB: History = b"job";
+    /// The [revisions that were skipped](crate::history::gaps); absent until there are any.
+    GAPS: History = b"gaps";
 }
 
 /// The prefix of the schedules in [`Table::Points`].
@@ -455,6 +457,15 @@ pub fn past_key(key: &[u8], revision: Revision) -> Bytes {
     let mut out = escape(key);
     out.extend((!(revision as u64)).to_be_bytes());
     out.into()
+}
+
+/// The tag of the keys that [`changed_key`] returns.
+pub const CHANGED_TAG: u8 = b'k';
+
+/// The key in [`Table::Changed`] which records that `key` changed after the rollback point at the
+/// revision `pin`.
+pub fn changed_key(pin: Revision, key: &[u8]) -> Bytes {
+    [&[CHANGED_TAG], &pin.to_be_bytes()[..], key].concat().into()
 }
 
 /// Splits a key of [`Table::Past`] into the escaped key and the revision.

@@ -273,11 +273,11 @@ fn a_large_delete_is_written_before_the_next_entry() {
     let last = entries[2].index;
     let mut work = member.machine.begin(entries);
     assert!(member.machine.advance(&mut work).unwrap());
-    let done = work.take_output().expect("no entry is partially applied");
+    let done = work.take_output();
     assert_eq!((done.outcomes.len(), done.changes[0].events.len() as u64), (1, KEYS));
     assert_eq!(member.machine.applied().index, last - 2);
     assert!(!member.machine.advance(&mut work).unwrap());
-    assert_eq!((work.into_output().outcomes.len(), member.machine.applied().index), (2, last));
+    assert_eq!((work.take_output().outcomes.len(), member.machine.applied().index), (2, last));
 }
 
 /// Enables authentication. Returns a user that may read and write all keys, but is not an

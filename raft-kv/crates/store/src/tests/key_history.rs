@@ -16,7 +16,8 @@ fn apply(
     bench: &mut Bench,
     commands: impl IntoIterator<Item = impl Into<Proposal> + Clone>,
 ) -> ApplyOutput {
-    bench.entries(&[Vec::from_iter(commands)])
+    let output = bench.entries(&[Vec::from_iter(commands)]);
+    if bench.machine.job().is_some() { bench.finish_job() } else { output }
 }
 
 pub(super) fn by(bench: &Bench, user: &str, command: Command) -> Proposal {
@@ -164,7 +165,7 @@ fn an_undo_keeps_leased_keys_and_tasks_and_names_them() {
 fn an_undo_respects_the_quota_and_leaves_objects_alone() {
     let mut bench = Bench::new();
     apply(&mut bench, [put("a", "long value"), put("_rk/o/x/1", "1"), delete(KeyRange::all())]);
-    assert!(bench.ask(undo(4)).unwrap_err().to_string().contains("roll back the prefix _rk/o"));
+    assert!(bench.ask(undo(4)).unwrap_err().to_string().contains("rollback to 3 --prefix _rk/o"));
     let only_a = Command::Undo(UndoRequest::new(4).range(KeyRange::key("a")));
     bench.ask(Command::Quota { bytes: Some(5) }).unwrap();
     assert!(matches!(bench.ask(only_a.clone()), Err(Rejection::QuotaExceeded { .. })));
@@ -429,7 +430,9 @@ impl Model {
 
     fn check(&self, bench: &Bench, is_collected: bool) {
         let (current, oldest) = (bench.machine.revision(), bench.machine.compacted().max(1));
-        let time = |revision| self.revisions.get(&revision).map_or(0, |(_, time, _)| *time);
+        let time = |revision| {
+            self.revisions.range(..=revision).next_back().map_or(0, |(_, (_, time, _))| *time)
+        };
         for range in [KeyRange::all(), KeyRange::span(key(1), key(3)), KeyRange::key(key(0))] {
             let request = HistoryRequest::new(range);
             self.check_history(bench, request.clone().limit(3));
@@ -523,6 +526,10 @@ fn run(entries: &[(Vec<(Action, u8)>, bool)]) {
                 (Command::Delete(delete), _) => state.retain(|key, _| !delete.range.contains(key)),
                 (Command::Compact { revision }, Ok(_)) => compacted = *revision,
                 (_, Ok(CommandResponse::Point(PointChangeResponse::RolledBack(done)))) => {
+                    while now + 1 < done.revision {
+                        now += 1;
+                        model.states.insert(now, state.clone());
+                    }
                     state = model.states[&done.to].clone();
                 }
                 (Command::Undo(request), result) => {

@@ -36,11 +36,6 @@ fn commands() -> [Command; 3] {
     ]
 }
 
-fn entry(bench: &Bench, command: &Command) -> CommittedEntry {
-    let payload = bench.proposals(std::slice::from_ref(command));
-    CommittedEntry { index: bench.machine.applied().index + 1, term: 1, payload }
-}
-
 #[test]
 fn no_batch_has_all_keys_and_readers_see_all_or_none() {
     for command in commands() {
@@ -49,12 +44,9 @@ fn no_batch_has_all_keys_and_readers_see_all_or_none() {
         let count = |bench: &Bench| bench.range(&RangeRequest::prefix("k/")).unwrap().count;
         let all_but_the_first = KeyRangeSet::of([KeyRange::span(key(1), "l")].iter());
 
-        let mut work = bench.machine.begin(vec![entry(&bench, &command)]);
+        let mut output = bench.apply(command.clone());
         let mut partial_states = 0;
-        while bench.machine.advance(&mut work).unwrap() {
-            if !bench.view(read::is_partially_applied).unwrap() {
-                continue;
-            }
+        while bench.machine.job().is_some() {
             partial_states += 1;
             assert_eq!(count(&bench), KEYS as i64);
 
@@ -66,37 +58,18 @@ fn no_batch_has_all_keys_and_readers_see_all_or_none() {
             assert_eq!(keys, Vec::from_iter((0..KEYS).map(key)));
             let may_list = bench.view(|view| lease::lists_only(view, LEASE, &all_but_the_first));
             assert!(!may_list.unwrap(), "the first key is still one of the lease");
+
+            assert_eq!(bench.put("other", "waits"), Err(Rejection::BlockedByJob));
+            output.append(bench.apply(Command::ContinueJob));
         }
         assert_eq!(partial_states, 2, "{command:?}");
 
-        let output = work.into_output();
-        assert_eq!((output.large, output.changes), (vec![before + 1], Vec::new()));
+        let bounds = Some((key(0), key(KEYS - 1)));
+        let large = LargeRevision { revision: before + 1, puts: 0, deletes: KEYS as u64, bounds };
+        assert_eq!((output.large, output.changes), (vec![large], Vec::new()));
         assert_eq!((count(&bench), bench.machine.usage().keys), (0, 1));
         let history = bench.history(before + 1).unwrap();
         assert_eq!((history.len(), history[0].events.len()), (1, KEYS));
-    }
-}
-
-#[test]
-fn a_restart_after_any_step_changes_nothing() {
-    for command in commands() {
-        let mut undisturbed = filled();
-        let entry = entry(&undisturbed, &command);
-        let expected = undisturbed.machine.apply(vec![entry.clone()]).unwrap();
-
-        // The first call writes nothing.
-        for calls in 2..=3 {
-            let mut bench = filled();
-            let mut work = bench.machine.begin(vec![entry.clone()]);
-            for _ in 0..calls {
-                bench.machine.advance(&mut work).unwrap();
-            }
-            assert!(bench.view(read::is_partially_applied).unwrap());
-
-            bench.reopen();
-            assert_eq!(bench.machine.apply(vec![entry.clone()]).unwrap(), expected);
-            assert_eq!(bench.hash(), undisturbed.hash());
-        }
     }
 }
 
@@ -113,12 +86,9 @@ fn long_keys_count_several_times() {
     let rejected = bench.ask(txn(vec![TxnOp::Delete(all.clone())])).unwrap_err();
     assert!(rejected.to_string().contains("extra bytes per key"), "{rejected}");
 
-    let mut work = bench.machine.begin(vec![entry(&bench, &Command::Delete(all))]);
-    let mut partial_states = 0;
-    while bench.machine.advance(&mut work).unwrap() {
-        partial_states += usize::from(bench.view(read::is_partially_applied).unwrap());
-    }
-    assert_eq!(partial_states, 8);
+    let before = bench.machine.applied().index;
+    bench.ask(Command::Delete(all)).unwrap();
+    assert_eq!(bench.machine.applied().index - before, 9);
 }
 
 #[test]

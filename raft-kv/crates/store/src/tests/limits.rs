@@ -314,7 +314,7 @@ fn an_expiry_is_limited_in_size() {
         };
         applied.leases.into_iter().map(id).collect()
     };
-    assert_eq!(ended(bench.run(expire(vec![1, 2, 3]))), [1, 3]);
+    assert_eq!(ended(bench.run(expire(vec![1, 2, 3]))), [3, 1]);
     assert_eq!(ended(bench.run(expire(vec![1, 2, 3]))), [2]);
     assert_eq!(bench.machine.usage().keys, 0);
 }

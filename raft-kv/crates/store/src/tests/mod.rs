@@ -12,6 +12,7 @@ mod large_deletes;
 mod limits;
 mod model;
 mod nodes;
+mod online_rollback;
 mod points;
 mod points_rules;
 mod purge;

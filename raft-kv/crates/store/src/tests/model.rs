@@ -151,7 +151,7 @@ impl Model {
                 unreachable!("users, roles and alarms have tests of their own")
             }
             Command::Retention(_) => unreachable!("retention has tests of its own"),
-            Command::Noop => Ok(CommandResponse::Done),
+            Command::Noop | Command::ContinueJob => Ok(CommandResponse::Done),
             Command::FutureCommand { .. } => unreachable!("only the simulator has another build"),
             Command::RaiseClusterVersion { .. } => {
                 unreachable!("cluster versions have tests of their own")

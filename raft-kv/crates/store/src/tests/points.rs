@@ -2,9 +2,10 @@
 //! and computes a rollback by comparing two of them.
 //!
 //! The histories are random: points, compactions, rollbacks with and without a prefix, leases, and
-//! crashes at every batch. Two members remove old versions and crash independently.
+//! crashes at every batch. Two members remove old versions and crash independently. While a job
+//! runs, the next actions of the history happen between its steps.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use proptest::prelude::*;
 use proptest::test_runner::TestCaseError;
@@ -17,7 +18,7 @@ pub const CASES: u32 = 200;
 
 /// The number of keys in one step of a rollback. It is small, so that small rollbacks need several
 /// steps.
-const STEP_KEYS: usize = 3;
+const STEP_KEYS: usize = 1;
 
 const KEYS: [&str; 9] = ["a", "a/1", "a/2", "a/3", "b", "b/1", "b/2", "c", "\u{ff}z"];
 const PREFIXES: [&str; 4] = ["", "a", "b/", "nothing"];
@@ -78,6 +79,7 @@ type Write = (Bytes, Option<(Bytes, LeaseId)>);
 type State = BTreeMap<Bytes, KeyValue>;
 
 /// The complete history.
+#[derive(Clone)]
 struct PointsModel {
     /// The state at each revision.
     states: BTreeMap<Revision, State>,
@@ -119,6 +121,14 @@ impl PointsModel {
     fn readable(&self, revision: Revision, prefix: &str) -> bool {
         let kept = revision >= self.compacted || self.pins(prefix.as_bytes()).contains(&revision);
         revision >= 1 && revision <= self.revision && kept && self.states.contains_key(&revision)
+    }
+
+    /// Skips the revisions before `next`. They have the current state.
+    fn skip_to(&mut self, next: Revision) {
+        while self.revision + 1 < next {
+            self.states.insert(self.revision + 1, self.now().clone());
+            self.revision += 1;
+        }
     }
 
     /// Creates a revision with these puts and deletes, if there are any.
@@ -184,6 +194,8 @@ struct PointsTest {
     unflushed: Vec<CommittedEntry>,
     /// A counter for unique names and values.
     count: i64,
+    /// The actions that have not happened yet.
+    actions: VecDeque<Action>,
 }
 
 /// The newest revision, if a rollback created it.
@@ -213,6 +225,13 @@ fn in_parts(bench: &Bench, from: Revision) -> Result<Vec<RevisionEvents>, TestCa
     Ok(all)
 }
 
+/// Sorts the events of each revision. A rollback restores a key out of order if the key's lease ends
+/// while the rollback runs.
+fn by_key(mut changes: Vec<RevisionEvents>) -> Vec<RevisionEvents> {
+    changes.iter_mut().for_each(|change| change.events.sort_by_key(|event| event.kv.key.clone()));
+    changes
+}
+
 fn small(bench: Bench) -> Bench {
     Bench { machine: bench.machine.with_steps(STEP_KEYS), ..bench }
 }
@@ -224,23 +243,65 @@ fn reopen(bench: &mut Bench) {
 }
 
 impl PointsTest {
-    fn new() -> Self {
+    fn new(actions: VecDeque<Action>) -> Self {
         let (one, two) = (small(Bench::new()), small(Bench::new()));
-        Self { one, two, naive: PointsModel::new(), unflushed: Vec::new(), count: 0 }
+        Self { one, two, naive: PointsModel::new(), unflushed: Vec::new(), count: 0, actions }
     }
 
-    /// Applies a command at both members.
+    /// Applies a command at both members, including all steps of its job. If the command has to wait
+    /// for another job, this returns [`TestCaseError::Reject`].
     fn run(
         &mut self,
         command: Command,
     ) -> Result<(Result<CommandResponse, Rejection>, ApplyOutput), TestCaseError> {
+        let mut applied = self.apply(command)?;
+        match applied.outcomes[0].result {
+            Err(Rejection::BlockedByJob) => return Err(TestCaseError::reject("blocked")),
+            Ok(CommandResponse::JobStarted) => {
+                while self.one.machine.job().is_some() {
+                    self.act_between_steps()?;
+                    applied = self.apply(Command::ContinueJob)?;
+                }
+            }
+            _ => {}
+        }
+        Ok((applied.outcomes.pop().unwrap().result, applied))
+    }
+
+    fn act_between_steps(&mut self) -> Verdict {
+        for _ in 0..2 {
+            match self.actions.pop_front().map(|action| self.happen(&action)) {
+                None => return Ok(()),
+                Some(Err(TestCaseError::Reject(_))) => {}
+                Some(verdict) => verdict?,
+            }
+        }
+        self.check()?;
+        self.check_discard()
+    }
+
+    /// A copy in which the job is discarded behaves as if the job had never been started.
+    fn check_discard(&self) -> Verdict {
+        let copy = || {
+            let mut bench = small(Bench::open(self.one.machine.store().snapshot()));
+            bench.machine.discard_job().unwrap();
+            bench
+        };
+        let mut world =
+            Self { one: copy(), two: copy(), naive: self.naive.clone(), ..Self::new([].into()) };
+        world.check_garbage()?;
+        world.naive.points.clone().keys().take(1).try_for_each(|name| world.rollback(name, None))
+    }
+
+    /// Applies one entry at both members.
+    fn apply(&mut self, command: Command) -> Result<ApplyOutput, TestCaseError> {
         let index = self.one.machine.applied().index + 1;
         let payload = self.one.proposals(&[command]);
         let entry = CommittedEntry { index, term: 1, payload };
         self.unflushed.push(entry.clone());
-        let mut applied = self.one.machine.apply(vec![entry.clone()]).unwrap();
+        let applied = self.one.machine.apply(vec![entry.clone()]).unwrap();
         same("what two members did", &self.two.machine.apply(vec![entry]).unwrap(), &applied)?;
-        Ok((applied.outcomes.remove(0).result, applied))
+        Ok(applied)
     }
 
     fn put(&mut self, key: usize, value: u8, lease: LeaseId) -> Verdict {
@@ -269,9 +330,10 @@ impl PointsTest {
     fn point(&mut self, name: u8, back: Option<u8>) -> Verdict {
         let name = format!("p{name}");
         let at = back.map(|back| self.naive.revision - i64::from(back));
-        let (result, _) = self.run(create(&name, at, self.count))?;
         let revision = at.unwrap_or(self.naive.revision);
-        let good = self.naive.readable(revision, "") && !self.naive.points.contains_key(&name);
+        let was_readable = self.naive.readable(revision, "");
+        let (result, _) = self.run(create(&name, at, self.count))?;
+        let good = was_readable && !self.naive.points.contains_key(&name);
         same(&format!("point {name} at {at:?} is made"), result.is_ok(), good)?;
         if good {
             self.naive.points.insert(name, revision);
@@ -284,7 +346,7 @@ impl PointsTest {
         let Some(&to) = self.naive.points.get(name) else {
             return same("unknown point", self.run(rollback(name, prefix, 0))?.0.is_err(), true);
         };
-        let before = self.naive.revision;
+        let started_at = self.naive.revision;
         let then = self.naive.states[&to].clone();
         let restored =
             self.naive.prefixes.get(name).or(prefix.as_ref()).cloned().unwrap_or_default();
@@ -294,6 +356,12 @@ impl PointsTest {
         let Ok(CommandResponse::Point(PointChangeResponse::RolledBack(done))) = result else {
             return Err(TestCaseError::fail(format!("the rollback was answered {result:?}")));
         };
+
+        // The rollback must act as if all of it happened now. Only the kept keys are counted earlier.
+        let (wanted, _) = self.naive.differences(&then, &restored);
+        let kept = if self.naive.revision == started_at { kept } else { done.kept };
+        self.naive.skip_to(done.revision);
+        let before = self.naive.revision;
         let events = self.naive.make(wanted);
         let undo = (events > 0).then(|| undo_point_name(self.naive.revision));
         let expected = RollbackResult {
@@ -319,7 +387,11 @@ impl PointsTest {
         let published = applied.changes;
         let large: Vec<Revision> =
             if published.is_empty() { undo_revision(events, &self.naive) } else { Vec::new() };
-        same("large revisions", &applied.large, &large)?;
+        same(
+            "large revisions",
+            &Vec::from_iter(applied.large.iter().map(|it| it.revision)),
+            &large,
+        )?;
         if let Some(change) = published.first() {
             same("published events", &change.events, &self.naive.events[&change.revision])?;
         }
@@ -430,7 +502,7 @@ impl PointsTest {
         }
     }
 
-    /// Crashes the first member, possibly within an entry. Every read then returns a state that
+    /// Crashes the first member, possibly during a job. Every read then returns a state that
     /// existed. Afterwards the lost entries are applied again.
     fn crash(&mut self, keep: u8) -> Verdict {
         let store = self.one.machine.store().clone();
@@ -441,7 +513,7 @@ impl PointsTest {
         // Another member installs a snapshot of this state and continues from there.
         let mut third = Bench::open(store.snapshot());
         third = small(third);
-        // Data that the partially applied entry still needs must not be removed.
+        // Data that a job still needs must not be removed.
         self.one.machine.collect().unwrap();
         let applied = self.one.machine.applied().index;
         for entry in std::mem::take(&mut self.unflushed) {
@@ -526,8 +598,8 @@ impl PointsTest {
                     RevisionEvents { revision, events }
                 })
                 .collect();
-            same("events", &bench.history(compacted).unwrap(), &expected)?;
-            same("events in parts", in_parts(bench, compacted)?, expected)?;
+            same("events", &by_key(bench.history(compacted).unwrap()), &expected)?;
+            same("events in parts", by_key(in_parts(bench, compacted)?), expected)?;
             let points: BTreeMap<String, Revision> = bench
                 .view(read::points)
                 .unwrap()
@@ -605,9 +677,9 @@ pub fn rollback(point: &str, prefix: Option<Bytes>, now: i64) -> Command {
 }
 
 fn check(steps: &[Action]) -> Verdict {
-    let mut world = PointsTest::new();
-    for step in steps {
-        world.happen(step)?;
+    let mut world = PointsTest::new(steps.to_vec().into());
+    while let Some(action) = world.actions.pop_front() {
+        world.happen(&action)?;
         world.check()?;
     }
     // Every remaining point still restores exactly its state.

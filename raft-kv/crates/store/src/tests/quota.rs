@@ -310,7 +310,7 @@ fn the_quota_needs_no_additional_reads() {
         let payload =
             bench.proposals(&[put("k", "new"), put("l", "value"), delete(KeyRange::key("k"))]);
         let entry = CommittedEntry { index: bench.machine.applied().index + 1, term: 1, payload };
-        let (prepared, _) = bench.machine.prepare(&looks, &mut [entry].into_iter()).unwrap();
+        let prepared = bench.machine.prepare(&looks, &mut [entry].into_iter()).unwrap();
         assert_eq!(
             prepared.state.used.usage(Some(1000)),
             Usage { bytes: 6, keys: 1, quota: Some(1000) }

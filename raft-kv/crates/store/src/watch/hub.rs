@@ -8,16 +8,17 @@
 //! The results of a poll or supply must be sent before the results of later calls. This also
 //! applies to [progress notifications](WatchHub::progress).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use raft_kv_types::error::Rejection;
 use raft_kv_types::validate::range_len;
-use raft_kv_types::{Event, EventKind, Revision, RevisionEvents, WatchBatch, WatchRequest};
+use raft_kv_types::{Event, Revision, RevisionEvents, WatchBatch, WatchRequest};
 
 use super::history::{HistoryChunk, HistoryRange};
 use super::recent_changes::{RecentChanges, change_bytes};
 use super::watcher_index::{WatcherId, WatcherIndex};
+use crate::job::record::LargeRevision;
 use crate::{limits, mutation};
 
 /// The options of a [`WatchHub`].
@@ -57,8 +58,6 @@ pub struct WatchHub {
     compacted: Revision,
     watchers: BTreeMap<WatcherId, Watcher>,
     index: WatcherIndex,
-    /// The watchers that match the large revision being published, if there is one.
-    large: Option<BTreeSet<WatcherId>>,
     next: WatcherId,
     /// The number of watchers that get previous versions.
     with_previous: usize,
@@ -117,7 +116,6 @@ impl WatchHub {
             compacted: 0,
             watchers: BTreeMap::new(),
             index: WatcherIndex::default(),
-            large: None,
             next: 1,
             with_previous: 0,
             lacks_previous: 0,
@@ -171,40 +169,23 @@ impl WatchHub {
         woken
     }
 
-    /// Starts publishing a revision that is too large to be held in memory.
-    /// [Register](Self::note_large) its keys, then [publish](Self::publish_large) it. No other
-    /// revision may be published in between.
-    pub fn begin_large(&mut self) {
-        let before = self.large.replace(BTreeSet::new());
-        assert!(before.is_none(), "no other large revision is being published");
-    }
-
-    /// Records which watchers match these events of the large revision.
-    pub fn note_large(&mut self, revision: Revision, keys: &[(EventKind, Bytes)]) {
-        let concerned = self.large.as_mut().expect("a large revision is being published");
-        for (kind, key) in keys {
-            self.index.holding(key, |id| {
-                if self.watchers[&id].wants_key(revision, *kind, key) {
-                    concerned.insert(id);
-                }
-            });
-        }
-    }
-
-    /// Publishes the large revision. Returns the watchers that were idle and must read it now.
-    pub fn publish_large(&mut self, revision: Revision) -> Vec<WatcherId> {
-        assert_eq!(revision, self.head() + 1, "revisions are published in order and once");
-        let mut concerned = self.large.take().expect("a large revision is being published");
-        concerned.retain(|id| {
-            let Some(watcher) = self.watchers.get_mut(id) else { return false };
-            let wakes = watcher.state == WatcherState::Synced && watcher.start <= revision;
-            if wakes {
-                watcher.state = WatcherState::Unsynced { next: revision, reading: false };
-            }
-            wakes
-        });
+    /// Publishes a revision that is too large to be held in memory. Any revisions between the
+    /// previous one and this one were skipped. Returns the watchers that were idle and must read it
+    /// now.
+    pub fn publish_large(&mut self, large: &LargeRevision) -> Vec<WatcherId> {
+        let revision = large.revision;
+        assert!(revision > self.head(), "revisions are published in order and once");
         self.ring.restart(revision);
-        concerned.into_iter().collect()
+
+        let mut woken = Vec::new();
+        for (id, watcher) in &mut self.watchers {
+            let is_waiting = watcher.state == WatcherState::Synced && watcher.start <= revision;
+            if is_waiting && large.may_change(&watcher.request.range) {
+                watcher.state = WatcherState::Unsynced { next: revision, reading: false };
+                woken.push(*id);
+            }
+        }
+        woken
     }
 
     /// Advances to the revision `head` after the store installed a snapshot. The revisions in
@@ -265,10 +246,6 @@ impl WatchHub {
         self.with_previous += usize::from(watcher.request.prev_kv);
         self.index.add(&watcher.request.range, id);
         self.watchers.insert(id, watcher);
-        if let Some(concerned) = &mut self.large {
-            // Some of the keys may have been registered already, so assume that it matches.
-            concerned.insert(id);
-        }
         Ok(id)
     }
 
@@ -454,11 +431,7 @@ impl WatchHub {
 
 impl Watcher {
     fn wants(&self, revision: Revision, event: &Event) -> bool {
-        self.wants_key(revision, event.kind, &event.kv.key)
-    }
-
-    fn wants_key(&self, revision: Revision, kind: EventKind, key: &[u8]) -> bool {
-        revision >= self.start && self.request.matches(kind, key)
+        revision >= self.start && self.request.matches(event.kind, &event.kv.key)
     }
 
     /// Returns the events of a change that match this watcher, if any.

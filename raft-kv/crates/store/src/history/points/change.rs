@@ -1,4 +1,4 @@
-//! Validates changes of rollback points, and executes those that fit into one batch.
+//! Validates and executes changes of rollback points.
 
 use raft_kv_types::error::Rejection;
 use raft_kv_types::{
@@ -6,7 +6,7 @@ use raft_kv_types::{
 };
 
 use super::records::list;
-use super::{edit, schedule};
+use super::{edit, rollback, schedule};
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
 use crate::command::CommandResponse;
@@ -16,19 +16,15 @@ use crate::limits::{
     MAX_SCHEDULE_SECONDS, MIN_SCHEDULE_SECONDS,
 };
 
-/// Executes a change that fits into one batch. [`step`](super::step) executes those that [must be
-/// applied alone](crate::Command::must_apply_alone).
+/// Executes a change, or starts a [job](crate::job) for it.
 pub fn change(batch: &mut ApplyBatch, change: &PointChange) -> Result<CommandResponse, ApplyError> {
     let reply = match change {
-        PointChange::Create { .. } => PointChangeResponse::Created(edit::create(batch, change)?),
+        PointChange::Create { .. } => return edit::create(batch, change),
         PointChange::Remove { name } => PointChangeResponse::Removed(edit::remove(batch, name)?),
         PointChange::SetSchedule(schedule) => schedule::set(batch, schedule)?,
         PointChange::RemoveSchedule { name } => schedule::remove(batch, name)?,
         PointChange::ExpirePoints { now } => schedule::expire_points(batch, *now)?,
-        PointChange::Rollback { .. } => {
-            let why = "a rollback must be the only command in its log entry";
-            return Err(Rejection::invalid("command", why).into());
-        }
+        PointChange::Rollback { .. } => return rollback::start(batch, change),
     };
     Ok(CommandResponse::Point(reply))
 }

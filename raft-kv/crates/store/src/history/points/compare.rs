@@ -52,6 +52,20 @@ impl VersionPair {
         Ok(may_be_equal && then.value(view, key)? == now.value(view, key)?)
     }
 
+    /// The total length of both values, in bytes.
+    pub fn value_bytes(&self) -> usize {
+        self.then.iter().chain(&self.now).map(VersionRecord::value_len).sum()
+    }
+
+    /// By how many bytes the live keys and values grow if `key` is restored; negative if they
+    /// shrink.
+    pub fn growth(&self, key: &[u8]) -> i64 {
+        let size = |version: &Option<VersionRecord>| {
+            version.as_ref().map_or(0, |version| (key.len() + version.value_len()) as i64)
+        };
+        size(&self.then) - size(&self.now)
+    }
+
     /// Whether a rollback restores the key.
     pub fn is_rolled_back(&self) -> bool {
         self.effect(Operation::Rollback) == Effect::Reverted

@@ -1,43 +1,97 @@
-//! Creates and removes rollback points, in constant time.
+//! Creates and removes rollback points. This takes constant time, except for a new point at an
+//! older revision: a [job](crate::job) first has to find the keys that have changed since then.
 //!
 //! The versions of a removed point are not removed here. Instead its segment is marked, and each
 //! member [sweeps](super::sweep) it in steps.
 
-use raft_kv_types::error::Rejection;
+use bytes::Bytes;
+use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::time::from_millis;
-use raft_kv_types::{KeyRange, PointChange, PointOrigin, RollbackPoint};
+use raft_kv_types::{
+    KeyRange, PointChange, PointChangeResponse, PointOrigin, Revision, RollbackPoint,
+};
 
 use super::records::{has_free_point, known, list, named_key, pin_exists, pin_key, point};
 use super::segments;
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
+use crate::command::CommandResponse;
+use crate::job::record::Work;
 use crate::kv::range::check_revision;
-use crate::limits::{MAX_ALL_UNDO_POINTS, MAX_POINTS, MAX_UNDO_POINTS};
+use crate::limits::{
+    APPLY_STEP_BYTES, MAX_ALL_UNDO_POINTS, MAX_POINTS, MAX_UNDO_POINTS, SCAN_STEP_FACTOR,
+};
+use crate::sizes::change_size;
 use crate::tables::Table;
+use crate::tables::format::{changed_key, log_key, logged_changes};
 
-/// Creates a point in one batch.
+/// Creates a point, or starts a job that does.
 pub(super) fn create(
     batch: &mut ApplyBatch,
     change: &PointChange,
-) -> Result<RollbackPoint, ApplyError> {
+) -> Result<CommandResponse, ApplyError> {
     let PointChange::Create { at, .. } = change else {
         unreachable!("the caller passes only creations");
     };
-    if let Some(at) = *at
-        && at != batch.state.revision
-        && !pin_exists(batch.view(), at, &KeyRange::all())?
-    {
-        // Recording the keys that changed since then needs its own steps.
-        let why = "a point at an older revision must be the only command in its log entry";
-        return Err(Rejection::invalid("command", why).into());
+    let current = batch.state.revision;
+    let at = at.unwrap_or(current);
+    check_revision(batch.view(), &KeyRange::all(), at, current, batch.state.compacted)?;
+    admit(batch, change)?;
+
+    if at == current || pin_exists(batch.view(), at, &KeyRange::all())? {
+        return Ok(CommandResponse::Point(PointChangeResponse::Created(place(batch, change))));
     }
 
+    // The changes after the next point are already recorded for that point.
+    let next_point = batch.state.pins.of(b"").into_iter().find(|pin| *pin > at);
+    let until = next_point.unwrap_or(current);
+    batch.start_job(Work::CreatePoint { at, until, next_record: log_key(at + 1, 0) })
+}
+
+/// Executes one step of [`Work::CreatePoint`]. Returns the response if it was the last one.
+pub fn create_step(
+    batch: &mut ApplyBatch,
+    change: &PointChange,
+    (at, until): (Revision, Revision),
+    next_record: &mut Bytes,
+) -> Result<Option<PointChangeResponse>, ApplyError> {
+    let changed = at + 1..=until;
+    let mut found: Vec<Bytes> = Vec::new();
+    let mut bytes = 0;
+    let mut has_more = false;
+
+    for pair in batch.view().scan(Table::Log, next_record, None) {
+        let (key, value) = pair?;
+        if found.len() >= SCAN_STEP_FACTOR * batch.options.step_keys || bytes >= APPLY_STEP_BYTES {
+            *next_record = key;
+            has_more = true;
+            break;
+        }
+
+        let logged = logged_changes(&key, value)?;
+        if logged.first().is_some_and(|(revision, _)| *revision > until) {
+            break;
+        }
+        for (_, change) in logged.iter().filter(|(revision, _)| changed.contains(revision)) {
+            bytes += change_size(change.key.len(), 0);
+            found.push(changed_key(at, &change.key));
+        }
+    }
+
+    for key in found {
+        batch.overlay.put(Table::Changed, key, &());
+    }
+    if has_more {
+        return Ok(None);
+    }
+
+    // Other points may have been created while the job was running.
     admit(batch, change)?;
-    Ok(place(batch, change))
+    Ok(Some(PointChangeResponse::Created(place(batch, change))))
 }
 
 /// Writes the requested point. The keys that changed since its revision are already recorded.
-pub(super) fn place(batch: &mut ApplyBatch, change: &PointChange) -> RollbackPoint {
+fn place(batch: &mut ApplyBatch, change: &PointChange) -> RollbackPoint {
     let PointChange::Create { name, at, expires, author, comment, now } = change else {
         unreachable!("the caller passes only creations");
     };
@@ -54,15 +108,11 @@ pub(super) fn place(batch: &mut ApplyBatch, change: &PointChange) -> RollbackPoi
     point
 }
 
-/// Rejects a creation that the state does not allow.
-pub(super) fn admit(batch: &ApplyBatch, change: &PointChange) -> Result<(), ApplyError> {
-    let PointChange::Create { name, at, .. } = change else {
+/// Rejects a creation if its name is taken, or if there are too many points.
+fn admit(batch: &ApplyBatch, change: &PointChange) -> Result<(), ApplyError> {
+    let PointChange::Create { name, .. } = change else {
         unreachable!("the caller passes only creations");
     };
-    if let Some(at) = *at {
-        let state = &batch.state;
-        check_revision(batch.view(), &KeyRange::all(), at, state.revision, state.compacted)?;
-    }
 
     if point(batch.view(), name)?.is_some() {
         let why = format!(
@@ -95,11 +145,22 @@ pub(super) fn remove(batch: &mut ApplyBatch, name: &str) -> Result<RollbackPoint
     batch.overlay.remove(Table::Points, named_key(name));
     batch.overlay.remove(Table::Points, pin_key(point.revision, name));
 
-    if !pin_exists(batch.view(), point.revision, &KeyRange::all())? {
-        segments::mark_for_sweep(&mut batch.overlay, point.revision);
-    }
+    release_pin(batch, point.revision, point.prefix())?;
     batch.repin()?;
     Ok(point)
+}
+
+/// Lets members remove the versions below `prefix` that were kept for `revision`, unless a point
+/// still keeps them.
+pub fn release_pin(
+    batch: &mut ApplyBatch,
+    revision: Revision,
+    prefix: Bytes,
+) -> Result<(), StorageFailure> {
+    if !pin_exists(batch.view(), revision, &KeyRange::prefix(prefix))? {
+        segments::mark_for_sweep(&mut batch.overlay, revision);
+    }
+    Ok(())
 }
 
 /// Stores the point that undoes a rollback, with the state before the rollback. If its author has

@@ -23,20 +23,15 @@ use crate::tables::format::VersionRecord;
 ///
 /// Reads only records, not values, and holds the keys of one step at a time. The cost is
 /// proportional to the changes since the point.
-pub fn growth(view: &dyn StateView, change: &PointChange) -> Result<i128, StorageFailure> {
-    sum_over_changes(view, change, |key, VersionPair { then, now, .. }| {
-        let size = |version: Option<VersionRecord>| {
-            version.map_or(0, |it| (key.len() + it.value_len()) as i128)
-        };
-        size(then) - size(now)
-    })
+pub fn growth(view: &dyn StateView, change: &PointChange) -> Result<i64, StorageFailure> {
+    sum_over_changes(view, change, |key, versions| versions.growth(key))
 }
 
 /// Like [`growth`], for what a rollback writes to the disk.
-pub fn disk_growth(view: &dyn StateView, change: &PointChange) -> Result<i128, StorageFailure> {
+pub fn disk_growth(view: &dyn StateView, change: &PointChange) -> Result<i64, StorageFailure> {
     sum_over_changes(view, change, |key, VersionPair { then, now, .. }| {
         let len = |version: Option<VersionRecord>| version.map_or(0, |it| it.value_len());
-        i128::from(disk_size(key.len(), len(now))) + len(then) as i128
+        disk_size(key.len(), len(now)) as i64 + len(then) as i64
     })
 }
 
@@ -44,8 +39,8 @@ pub fn disk_growth(view: &dyn StateView, change: &PointChange) -> Result<i128, S
 fn sum_over_changes(
     view: &dyn StateView,
     change: &PointChange,
-    size: impl Fn(&[u8], VersionPair) -> i128,
-) -> Result<i128, StorageFailure> {
+    size: impl Fn(&[u8], VersionPair) -> i64,
+) -> Result<i64, StorageFailure> {
     let PointChange::Rollback { point: name, prefix, secrets, .. } = change else { return Ok(0) };
     let Some((pin, range)) = rolled_back(view, name, prefix.as_ref())? else { return Ok(0) };
     let mut changed = ChangedSince::new(view, pin, &range, None)?;
@@ -61,8 +56,8 @@ fn sum_over_changes(
     Ok(sum)
 }
 
-/// Rejects a rollback that is too large for a client that is not an administrator, because all
-/// other writes wait for it. Every [`VALUE_READ_BYTES`] of a value count as another key. Reads a
+/// Rejects a rollback that is too large for a client that is not an administrator, because other
+/// jobs wait for it. Every [`VALUE_READ_BYTES`] of a value count as another key. Reads a
 /// limited number of records.
 pub fn check_client_rollback(
     view: &dyn StateView,

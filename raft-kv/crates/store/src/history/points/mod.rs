@@ -21,13 +21,15 @@ mod stolen_secrets;
 
 pub use change::{change, remove_after, remove_all, validate, validate_prefix};
 pub use compare::{VersionPair, differing};
+pub use edit::{create_step, release_pin};
 pub use growth::{check_client_point, check_client_rollback, disk_growth, growth};
 pub use kept_changes::{KeptChange, keep, kept_changes};
 pub use records::{
     Pins, check_client_limit, known, list, pin_exists, pinned, pins, point, rolled_back, schedules,
 };
-pub use rollback::{restore_key, step};
+pub use rollback::{restore_key, step as rollback_step};
 pub use schedule::{PointsDue, due};
-pub use segments::{ChangedSince, changed_key, forget_delete, needs_sweep, note_delete, sweep};
+pub use segments::{
+    ChangedSince, add_revisit, forget_delete, forget_revisits, needs_sweep, note_delete, sweep,
+};
 pub use space::{PointSpace, kept_bytes, point_space};
-pub use stolen_secrets::check_stolen_secrets;

@@ -5,6 +5,7 @@ use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{KeyRange, PointOrigin, Revision, RollbackPoint, ScheduleStatus};
 
 use crate::apply::error::ApplyError;
+use crate::job::record::Job;
 use crate::limits::{MAX_CLIENT_POINTS, MAX_POINTS};
 use crate::tables::format::{SCHEDULES, damaged, decode, from_ordered, load, ordered};
 use crate::tables::{StateView, Table};
@@ -83,7 +84,13 @@ impl Pins {
 
     /// The last of these.
     pub fn newest_of(&self, key: &[u8]) -> Option<Revision> {
-        self.0.iter().rfind(|(_, prefix)| key.starts_with(prefix)).map(|(pin, _)| *pin)
+        self.newest_before(key, Revision::MAX)
+    }
+
+    /// The revision of the newest point before `revision` that keeps a key.
+    pub fn newest_before(&self, key: &[u8], revision: Revision) -> Option<Revision> {
+        let keeps = |(pin, prefix): &&(Revision, Bytes)| *pin < revision && key.starts_with(prefix);
+        self.0.iter().rfind(keeps).map(|(pin, _)| *pin)
     }
 
     /// The revisions of all points, each once.
@@ -113,9 +120,13 @@ impl Pins {
     }
 }
 
-/// Returns the revisions of all points.
+/// Returns the revisions of all points, and [those that the running job pins](Job::pins).
 pub fn pins(view: &dyn StateView) -> Result<Pins, StorageFailure> {
-    Pins::read(view, PINS, &prefix_end(PINS))
+    let mut pins = Pins::read(view, PINS, &prefix_end(PINS))?;
+    for (revision, prefix) in Job::load(view)?.iter().flat_map(Job::pins) {
+        pins.insert(revision, prefix);
+    }
+    Ok(pins)
 }
 
 /// Whether a point keeps all keys of a range at this revision.

@@ -30,25 +30,23 @@ use crate::apply::overlay::Overlay;
 use crate::kv::versions::{last_change, superseded_at};
 use crate::sizes::ends_compaction_step;
 use crate::tables::format::{
-    StoredValue, VersionRecord, damaged, decode, from_ordered, load, ordered, value_key,
+    CHANGED_TAG, StoredValue, VersionRecord, changed_key, damaged, decode, from_ordered, load,
+    ordered, value_key,
 };
 use crate::tables::{Pairs, StateBatch, StateView, Table};
 
 /// The tag of keys in segments, followed by the revision and the changed key.
-const KEYS: u8 = b'k';
+const KEYS: u8 = CHANGED_TAG;
 /// The same for short-lived keys. The value is the revision of the last delete.
 const SHORT_LIVED: u8 = b'd';
 /// The tag of segments to sweep, followed by the revision. The value is the last swept record, so
 /// that no step scans the keys that earlier steps removed.
 const SWEEP_MARKS: u8 = b'g';
+/// The tag of keys that the running rollback has to look at again, followed by the key.
+const REVISITS: u8 = b'r';
 
 /// The length of the tag and the revision with which each record begins.
 const HEAD_BYTES: usize = 9;
-
-/// The key which records that the user key `key` changed after `pin`.
-pub fn changed_key(pin: Revision, key: &[u8]) -> Bytes {
-    record_key(KEYS, pin, key)
-}
 
 fn record_key(tag: u8, pin: Revision, key: &[u8]) -> Bytes {
     [&[tag], &ordered(pin)[..], key].concat().into()
@@ -81,6 +79,35 @@ pub fn forget_delete(
     let record = record_key(SHORT_LIVED, period(pins, deleted), key);
     if load(view, Table::Changed, &record)? == Some(deleted) {
         writes.push((Table::Changed, record, None));
+    }
+    Ok(())
+}
+
+fn revisit_key(key: &[u8]) -> Bytes {
+    [&[REVISITS], key].concat().into()
+}
+
+/// Records that the running rollback has to look at `key` again.
+pub fn add_revisit(state: &mut Overlay, key: &[u8]) {
+    state.put(Table::Changed, revisit_key(key), &());
+}
+
+/// Records that the rollback has done so.
+pub(super) fn remove_revisit(state: &mut Overlay, key: &[u8]) {
+    state.remove(Table::Changed, revisit_key(key));
+}
+
+/// The keys that the running rollback has to look at again, in ascending order.
+pub(super) fn revisits(
+    view: &dyn StateView,
+) -> impl Iterator<Item = Result<Bytes, StorageFailure>> {
+    view.scan(Table::Changed, &[REVISITS], Some(&[REVISITS + 1])).map(|pair| Ok(pair?.0.slice(1..)))
+}
+
+/// Removes all such keys, because the rollback is discarded.
+pub fn forget_revisits(state: &mut Overlay) -> Result<(), StorageFailure> {
+    for key in revisits(state).collect::<Result<Vec<_>, _>>()? {
+        remove_revisit(state, &key);
     }
     Ok(())
 }
@@ -218,10 +245,6 @@ pub fn sweep(
         return Ok(writes.map(|writes| (StateBatch { writes }, true)));
     };
     let segment = segment_of(&mark)?;
-    debug_assert!(
-        !points.of(b"").contains(&segment),
-        "a revision with a point for all keys is not marked for sweeping"
-    );
 
     // The records of the segment that earlier steps have left.
     let mut swept: Option<Bytes> = decode(Table::Changed, swept)?;
@@ -245,7 +268,7 @@ pub fn sweep(
         let key = &record[HEAD_BYTES..];
         key_bytes += key.len();
         let own = points.of(key);
-        // A point for a prefix may remain at the same revision, and keep the key.
+        // A point for a prefix, or a running rollback, may still keep the key at this revision.
         if !own.contains(&segment) {
             sweep_key(view, compacted, &own, segment, key, &mut writes)?;
             writes.push((Table::Changed, record.clone(), None));

@@ -1,6 +1,6 @@
 //! The guarantees of watches compared with a plain log, and known watch bugs of etcd by name.
 
-use raft_kv_types::{KeyRange, KeyValue};
+use raft_kv_types::{EventKind, KeyRange, KeyValue};
 
 use super::*;
 
@@ -66,16 +66,11 @@ impl HubTest {
         revisions.flat_map(|revision| self.publish(change(revision, keys))).collect()
     }
 
-    /// Publishes a revision by its keys only, two at a time. Returns the watchers that must read
-    /// it.
+    /// Publishes a revision by its summary only. Returns the watchers that must read it.
     fn publish_large(&mut self, change: &RevisionEvents) -> Vec<WatcherId> {
-        self.hub.begin_large();
-        for some in change.events.chunks(2) {
-            let keys: Vec<_> =
-                some.iter().map(|event| (event.kind, event.kv.key.clone())).collect();
-            self.hub.note_large(change.revision, &keys);
-        }
-        self.hub.publish_large(change.revision)
+        let mut large = LargeRevision { revision: change.revision, ..LargeRevision::default() };
+        large.add(&change.events);
+        self.hub.publish_large(&large)
     }
 
     fn watch(&mut self, range: KeyRange, start_revision: Revision) -> WatcherId {
@@ -508,27 +503,21 @@ fn a_read_can_begin_before_a_large_revision() {
 }
 
 #[test]
-fn a_large_revision_notifies_only_matching_watchers() {
+fn a_large_revision_after_a_gap_wakes_the_watchers_of_its_keys() {
     let mut world = HubTest::new(1 << 20);
-    let one = world.watch(KeyRange::key("c"), 0);
-    let other = world.watch(KeyRange::prefix("x"), 0);
-    let later = world.watch(KeyRange::all(), 3);
-    let deletes = WatchRequest { range: KeyRange::all(), no_put: true, ..WatchRequest::default() };
-    let deletes = world.hub.add(deletes).unwrap();
-    assert_eq!(world.publish_large(&change(2, "a b c d")), [one]);
-    assert_eq!(world.hub.poll(other, EVERYTHING), WatchPoll::Idle);
+    let matching = world.watch(KeyRange::key("d"), 0);
+    let starting_in_gap = world.watch(KeyRange::all(), 5);
+    let elsewhere = world.watch(KeyRange::prefix("x"), 0);
+    let later = world.watch(KeyRange::all(), 10);
+
+    assert_eq!(world.publish_large(&change(9, "a b c d")), [matching, starting_in_gap]);
     assert_eq!(
-        world.hub.poll(one, EVERYTHING),
-        WatchPoll::Read(HistoryRange { from: 2, part: 0, to: 2 })
+        world.hub.poll(matching, EVERYTHING),
+        WatchPoll::Read(HistoryRange { from: 9, part: 0, to: 9 })
     );
-    assert_eq!((world.hub.head(), world.hub.progress(deletes)), (2, Some(2)));
-    assert_eq!(world.publish(change(3, "x")).len(), 2);
-    // One watcher is added and one is removed while the revision is being published.
-    world.hub.begin_large();
-    world.hub.note_large(4, &[(EventKind::Put, Bytes::from_static(b"x"))]);
-    world.hub.remove(later);
-    let new = world.watch(KeyRange::key("x"), 0);
-    world.drain(other, EVERYTHING, 1);
-    assert_eq!(world.hub.publish_large(4), [other, new]);
-    assert!(world.publish(change(5, "x")).is_empty());
+    assert_eq!(world.hub.progress(elsewhere), Some(9));
+
+    let mut woken = world.publish(change(10, "x"));
+    woken.sort_unstable();
+    assert_eq!(woken, [elsewhere, later]);
 }

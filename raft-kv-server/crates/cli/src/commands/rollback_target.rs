@@ -1,0 +1,102 @@
+//! The state that a rollback returns to, for the command line and the console.
+//!
+//! The cluster only rolls back to rollback points. To return to any other revision, we create a
+//! temporary point for it.
+
+use std::time::SystemTime;
+
+use bytes::Bytes;
+use raft_kv::history::{Moment, NewPoint, RollbackPoint, RollbackResult, SecretRollback};
+use raft_kv::limits::ROLLBACK_TIMEOUT;
+use raft_kv::{Client, Error, KeyRange, Revision};
+
+use super::moment::revision_of;
+use crate::args::parse_moment;
+use crate::failure::Failure;
+
+/// A state that can be rolled back to.
+pub enum Target {
+    Point(RollbackPoint),
+    /// A revision for which there is no rollback point.
+    Revision(Revision),
+}
+
+impl Target {
+    /// Resolves what the user has typed, for a rollback of the keys below `prefix`. The name of an
+    /// existing point takes precedence, even if it looks like a time or a revision.
+    pub async fn parse(client: &Client, text: &str, prefix: &Bytes) -> Result<Self, Failure> {
+        let points = client.points().await?.1.points;
+        let named = |name: &str| points.iter().find(|point| point.name == name).cloned();
+        if let Some(point) = named(text) {
+            return Ok(Self::Point(point));
+        }
+
+        let revision = match parse_moment(text).map_err(Failure::usage)? {
+            Moment::Point(name) => {
+                return named(&name).map(Self::Point).ok_or_else(|| unknown(&name));
+            }
+            moment => revision_of(client, &moment, KeyRange::prefix(prefix.clone())).await?,
+        };
+        if revision < 1 {
+            return Err(Failure::usage(format!("invalid revision {revision}; use 1 or higher")));
+        }
+        Ok(Self::at(points, revision, prefix))
+    }
+
+    /// The state at `revision`. Uses one of the `points` if it keeps the keys below `prefix` at
+    /// that revision, because the revision itself may have been compacted.
+    pub fn at(points: Vec<RollbackPoint>, revision: Revision, prefix: &Bytes) -> Self {
+        let fits = |point: &RollbackPoint| {
+            point.revision == revision && prefix.starts_with(&point.prefix())
+        };
+        points.into_iter().find(fits).map_or(Self::Revision(revision), Self::Point)
+    }
+
+    /// The name of the rollback point, if there is one.
+    pub fn point_name(&self) -> Option<&str> {
+        if let Self::Point(point) = self { Some(&point.name) } else { None }
+    }
+
+    /// The same state in the form that a diff takes.
+    pub fn moment(&self) -> Moment {
+        match self {
+            Self::Point(point) => Moment::Point(point.name.clone()),
+            Self::Revision(revision) => Moment::Revision(*revision),
+        }
+    }
+
+    /// Rolls the keys below `prefix` back to this state.
+    pub async fn roll_back(
+        &self,
+        client: &Client,
+        prefix: &Bytes,
+        secrets: SecretRollback,
+    ) -> Result<RollbackResult, Error> {
+        let prefix = Some(prefix.clone()).filter(|prefix| !prefix.is_empty());
+        let revision = match self {
+            Self::Point(point) => {
+                return Ok(client.rollback_with(&point.name, prefix, secrets).await?.1);
+            }
+            Self::Revision(revision) => *revision,
+        };
+
+        let name = format!("revision-{revision}-{:04x}", rand::random::<u16>());
+        let point = NewPoint::default()
+            .at(revision)
+            .expires(SystemTime::now() + ROLLBACK_TIMEOUT)
+            .comment("temporary point for a rollback");
+        client.point_create(&name, point).await?;
+
+        let result = client.rollback_with(&name, prefix, secrets).await;
+        // Only administrators can remove points. If this fails, the point expires.
+        let _ = client.point_remove(&name).await;
+        Ok(result?.1)
+    }
+}
+
+fn unknown(name: &str) -> Failure {
+    Failure::not_found(format!(
+        "there is no rollback point {name:?}; `raft-kv rollback point ls` lists all points. You can \
+         also give a time such as 10m, or a revision"
+    ))
+}

@@ -1,0 +1,12 @@
+//! Asks for confirmation before a change that is hard to take back.
+
+use std::io::{self, IsTerminal, Write};
+
+/// Asks the person at the terminal. Without one, the answer is no.
+pub fn confirm(question: &str) -> bool {
+    let mut answer = String::new();
+    io::stdin().is_terminal()
+        && write!(io::stderr(), "{question} [y/N] ").is_ok()
+        && io::stdin().read_line(&mut answer).is_ok()
+        && matches!(answer.trim().to_lowercase().as_str(), "y" | "yes")
+}

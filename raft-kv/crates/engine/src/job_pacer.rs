@@ -1,0 +1,129 @@
+//! Decides when the leader proposes the next step of a job, such as a large rollback.
+//!
+//! Every step delays the requests that are applied after it. So the leader normally proposes a step
+//! only when the previous one has been applied, and a request waits for at most one step. On a slow
+//! link, however, the state machine would then be idle most of the time. The leader therefore keeps
+//! as many additional steps in flight as it can apply while one is being committed.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use raft_kv_store::JobStatus;
+use raft_kv_types::{Index, LeaseId};
+
+/// The maximum number of additional steps in flight.
+const MAX_EXTRA_STEPS: usize = 15;
+
+/// The running job as of the last applied entry, and the steps that this leader has proposed.
+#[derive(Debug, Default)]
+pub(crate) struct JobPacer {
+    job: Option<JobStatus>,
+    /// Since when the job has been blocking all writes.
+    blocking_since: Option<Duration>,
+    /// The steps that have been proposed but not applied, oldest first.
+    in_flight: VecDeque<Step>,
+    /// The shortest time in which a step of this job was committed. Using the minimum ensures that
+    /// one slow sync does not cause a burst of steps.
+    commit_time: Option<Duration>,
+    /// When the last step was applied.
+    applied_at: Duration,
+    extra_steps: usize,
+}
+
+#[derive(Debug)]
+struct Step {
+    index: Index,
+    proposed_at: Duration,
+    committed_at: Option<Duration>,
+}
+
+impl JobPacer {
+    /// Starts with the job in the stored state.
+    pub(crate) fn new(job: Option<JobStatus>) -> Self {
+        Self { job, ..Self::default() }
+    }
+
+    /// Whether a leader should propose a step now.
+    pub(crate) fn is_step_due(&self) -> bool {
+        self.job.is_some() && self.in_flight.len() <= self.extra_steps
+    }
+
+    /// Whether the job is ending this lease.
+    pub(crate) fn ends_lease(&self, id: LeaseId) -> bool {
+        self.job.is_some_and(|job| job.ending_lease == Some(id))
+    }
+
+    /// For how long the job has been blocking all writes; `None` if it does not block them.
+    pub(crate) fn write_pause(&self, now: Duration) -> Option<Duration> {
+        self.blocking_since.map(|since| now.saturating_sub(since))
+    }
+
+    /// Notes that the entry `index` is a step.
+    pub(crate) fn proposed(&mut self, now: Duration, index: Index) {
+        self.in_flight.push_back(Step { index, proposed_at: now, committed_at: None });
+    }
+
+    /// Notes that the log is committed up to `index`.
+    pub(crate) fn committed(&mut self, now: Duration, index: Index) {
+        for step in self.in_flight.iter_mut().take_while(|step| step.index <= index) {
+            let took = step.committed_at.get_or_insert(now).saturating_sub(step.proposed_at);
+            self.commit_time = Some(self.commit_time.map_or(took, |shortest| shortest.min(took)));
+        }
+    }
+
+    /// Notes that the log is applied up to `index`, and that `job` is running afterwards. Returns
+    /// whether a job has ended.
+    pub(crate) fn applied(&mut self, now: Duration, index: Index, job: Option<JobStatus>) -> bool {
+        let applied_steps = self.in_flight.partition_point(|step| step.index <= index);
+        let first = self.in_flight.drain(..applied_steps).next();
+        if let Some(committed_at) = first.and_then(|step| step.committed_at) {
+            let began = committed_at.max(std::mem::replace(&mut self.applied_at, now));
+            let apply_time = now.saturating_sub(began) / applied_steps as u32;
+            let ratio = self.commit_time.unwrap_or_default().div_duration_f64(apply_time);
+            self.extra_steps = (ratio as usize).min(MAX_EXTRA_STEPS);
+        }
+
+        let is_blocking = job.is_some_and(|job| job.blocks_all_writes);
+        self.blocking_since = is_blocking.then(|| self.blocking_since.unwrap_or(now));
+
+        let previous = std::mem::replace(&mut self.job, job);
+        let has_ended = previous.is_some_and(|old| job.is_none_or(|new| new.index != old.index));
+        if has_ended {
+            self.forget_steps();
+        }
+        has_ended
+    }
+
+    /// Forgets the steps and their timing, because the job or the leader has changed.
+    pub(crate) fn forget_steps(&mut self) {
+        *self = Self { blocking_since: self.blocking_since, ..Self::new(self.job) };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The number of steps that are proposed at once after a step has taken these times.
+    fn steps_in_flight(commit_millis: u64, apply_millis: u64) -> usize {
+        let job = Some(JobStatus { index: 1, blocks_all_writes: false, ending_lease: None });
+        let mut pacer = JobPacer::new(job);
+        pacer.proposed(Duration::ZERO, 2);
+        assert!(!pacer.is_step_due());
+
+        let now = Duration::from_millis(commit_millis + apply_millis);
+        pacer.committed(Duration::from_millis(commit_millis), 2);
+        pacer.applied(now, 2, job);
+        while pacer.is_step_due() {
+            pacer.proposed(now, 3);
+        }
+        pacer.in_flight.len()
+    }
+
+    #[test]
+    fn steps_overlap_only_on_slow_links() {
+        assert_eq!(steps_in_flight(2, 20), 1);
+        assert_eq!(steps_in_flight(90, 20), 5);
+        assert_eq!(steps_in_flight(90, 0), 1 + MAX_EXTRA_STEPS);
+    }
+}

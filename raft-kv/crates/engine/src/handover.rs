@@ -24,8 +24,8 @@ use crate::wire::PeerFrame;
 use crate::{limits, mutation};
 
 impl<L: LogView> Engine<L> {
-    /// After a heartbeat of the leader. A read replica sends no reports, because it never leads or
-    /// votes.
+    /// Called after a heartbeat of the leader, and after each batch during a job. A read replica
+    /// sends no reports, because it never leads or votes.
     pub(crate) fn report_health(&mut self, now: Duration, out: &mut EngineOutput<L::Write>) {
         if let Some(leader) = self.leadership.leader.filter(|leader| *leader != self.me)
             && (self.kinds.get(&self.me) != Some(&MemberKind::Replica) || mutation!(PromoteReplica))
@@ -49,7 +49,7 @@ impl<L: LogView> Engine<L> {
     }
 
     /// The last report of a member, unless it is old.
-    fn health_of(&self, now: Duration, id: NodeId) -> Option<Health> {
+    pub(crate) fn health_of(&self, now: Duration, id: NodeId) -> Option<Health> {
         let (at, health) = self.health_reports.get(&id)?;
         (now < *at + self.election_timeout / 2).then_some(*health)
     }

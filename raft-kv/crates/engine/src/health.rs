@@ -40,6 +40,8 @@ impl DiskSpace {
 pub struct Health {
     /// The last applied entry.
     pub applied: Index,
+    /// The last entry that is ready to be applied.
+    pub committed: Index,
     /// For how long the oldest committed entry has waited to be applied; zero if there is none.
     pub apply_delay: Duration,
     /// For how much of that time the state machine has not completed a step.
@@ -50,7 +52,7 @@ pub struct Health {
     /// Whether its disk is nearly full.
     pub is_disk_low: bool,
 }
-wire_report!(Health { applied, apply_delay as micros, worst_delay as micros, is_disk_low, apply_pause as micros });
+wire_report!(Health { applied, apply_delay as micros, worst_delay as micros, is_disk_low, apply_pause as micros, committed });
 
 /// Measures the health of this member.
 #[derive(Debug, Default)]
@@ -100,6 +102,11 @@ impl HealthMeter {
         }
     }
 
+    /// Lets the next report be sent at once.
+    pub(crate) fn make_report_due(&mut self) {
+        self.next_report = Duration::ZERO;
+    }
+
     /// The report for the leader, unless it has just had one.
     pub(crate) fn report(&mut self, now: Duration, applied: Index) -> Option<Health> {
         if now < self.next_report {
@@ -111,6 +118,7 @@ impl HealthMeter {
         let apply_pause = apply_delay.min(now.saturating_sub(self.stepped_at));
         Some(Health {
             applied,
+            committed: self.waiting.back().map_or(applied, |(_, last)| *last),
             apply_delay,
             apply_pause,
             worst_delay,

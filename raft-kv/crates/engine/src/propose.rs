@@ -105,6 +105,12 @@ impl<L: LogView> Engine<L> {
             return Ok(());
         }
 
+        let reports = self.other_voters().filter_map(|id| self.health_of(now, id));
+        if let Some(until) = self.job.pause_for_followers(now, reports) {
+            out.wake = Some(until);
+            return Ok(());
+        }
+
         let proposals = vec![self.internal(Command::ContinueJob)];
         let entry = EntryData { proposals, time: self.wall_clock }.to_bytes();
         let last_index = self.core.last_index();

@@ -328,6 +328,11 @@ impl<L: LogView> Engine<L> {
         if has_job_ended {
             self.leases.retry_expiries(self.lease_clock.now());
         }
+        if report.job.is_some() {
+            // The leader paces the job by these reports.
+            self.health.make_report_due();
+            self.report_health(now, out);
+        }
 
         if let Some(incarnations) = report.incarnations {
             // The incarnation must be known as soon as this member restarts: see

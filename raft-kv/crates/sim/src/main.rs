@@ -212,7 +212,7 @@ fn find_rare_event(total: &Total, arguments: &Arguments) -> Option<String> {
     {
         return None;
     }
-    const MUST: [&str; 43] = [
+    const MUST: [&str; 44] = [
         "stopped: crashed",
         "stopped: gracefully",
         "stopped: its disk failed",

@@ -203,9 +203,10 @@ pub const APPLY_STEP_KEYS: usize = 1024;
 /// Size of the keys and values that one such step processes, in bytes. A single larger key
 /// has its own step. Changing this value also changes the meaning of the log.
 pub const APPLY_STEP_BYTES: usize = 4 * 1024 * 1024;
-/// How many times more keys a step processes if it only looks for changed keys, without restoring
-/// them. Changing this value also changes the meaning of the log.
-pub const SCAN_STEP_FACTOR: usize = 4;
+/// Number of keys that a rollback restores in each step if it needs several. These steps are smaller
+/// than others, because requests are served between them. Changing this value also changes the
+/// meaning of the log.
+pub const RESTORE_STEP_KEYS: usize = 256;
 /// Maximum number of keys and folders in one page of the tree of keys.
 pub const MAX_TREE_ENTRIES: usize = 100;
 /// Maximum number of keys that are counted for a folder in the tree of keys.

@@ -5,6 +5,7 @@ use raft_kv_types::time::from_millis;
 
 use super::points::{create, rollback};
 use super::*;
+use crate::limits::APPLY_STEP_KEYS;
 
 const KEYS: usize = 8;
 const LEASE: LeaseId = 7;
@@ -33,10 +34,18 @@ fn roll_back_app() -> Command {
     rollback("good", Some(bytes("app/")), 1)
 }
 
-/// Like [`damaged`], after the first step of the rollback has staged `app/0` and `app/1`.
+/// Starts the rollback, and applies its steps until it has processed this number of keys.
+fn roll_back_until(bench: &mut Bench, keys: usize) {
+    bench.apply(roll_back_app());
+    while bench.view(read::running_rollback).unwrap().unwrap().done < keys as u64 {
+        bench.apply(Command::ContinueJob);
+    }
+}
+
+/// Like [`damaged`], after the rollback has staged `app/0` and `app/1`.
 fn rolling_back() -> Bench {
     let mut bench = damaged();
-    bench.apply(roll_back_app());
+    roll_back_until(&mut bench, 2);
     bench
 }
 
@@ -105,14 +114,13 @@ fn a_transaction_sees_the_state_before_the_rollback() {
 #[test]
 fn a_range_with_many_staged_keys_waits() {
     let mut bench = Bench::new();
-    let keys = 0..3 * crate::limits::APPLY_STEP_KEYS;
+    let keys = 0..3 * APPLY_STEP_KEYS;
     bench.entries(&[keys.map(|number| put(&format!("app/{number}"), "")).collect()]);
     bench.ask(create("good", None, 1)).unwrap();
     let delete_all = Command::Delete(DeleteRequest::prefix("app/"));
     bench.ask(delete_all.clone()).unwrap();
 
-    bench.apply(roll_back_app());
-    bench.apply(Command::ContinueJob);
+    roll_back_until(&mut bench, 2 * APPLY_STEP_KEYS);
     assert_eq!(bench.ask(delete_all), BLOCKED);
     bench.ask(txn(vec![TxnOp::Range(RangeRequest::prefix("app/1/lock/"))])).unwrap();
 }
@@ -121,7 +129,7 @@ fn a_range_with_many_staged_keys_waits() {
 fn a_key_whose_lease_ends_after_its_step_is_restored() {
     let mut bench = damaged();
     bench.ask(put_leased("app/0", LEASE)).unwrap();
-    bench.apply(roll_back_app());
+    roll_back_until(&mut bench, 2);
 
     bench.ask(Command::LeaseRevoke { id: LEASE }).unwrap();
     bench.finish_job();

@@ -18,9 +18,7 @@ use crate::apply::error::ApplyError;
 use crate::command::CommandResponse;
 use crate::job::record::Work;
 use crate::kv::range::check_revision;
-use crate::limits::{
-    APPLY_STEP_BYTES, MAX_ALL_UNDO_POINTS, MAX_POINTS, MAX_UNDO_POINTS, SCAN_STEP_FACTOR,
-};
+use crate::limits::{APPLY_STEP_BYTES, MAX_ALL_UNDO_POINTS, MAX_POINTS, MAX_UNDO_POINTS};
 use crate::sizes::change_size;
 use crate::tables::Table;
 use crate::tables::format::{changed_key, log_key, logged_changes};
@@ -62,7 +60,7 @@ pub fn create_step(
 
     for pair in batch.view().scan(Table::Log, next_record, None) {
         let (key, value) = pair?;
-        if found.len() >= SCAN_STEP_FACTOR * batch.options.step_keys || bytes >= APPLY_STEP_BYTES {
+        if found.len() >= batch.options.step_keys || bytes >= APPLY_STEP_BYTES {
             *next_record = key;
             has_more = true;
             break;

@@ -25,7 +25,7 @@ use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
 use crate::command::CommandResponse;
 use crate::job::record::{Rollback, RollbackPlan, StagedRevision, Work};
-use crate::limits::{APPLY_STEP_BYTES, SCAN_STEP_FACTOR, UNDO_POINT_LIFETIME};
+use crate::limits::{APPLY_STEP_BYTES, RESTORE_STEP_KEYS, UNDO_POINT_LIFETIME};
 use crate::sizes::change_size;
 use crate::{mutation, quota, trust};
 
@@ -192,9 +192,12 @@ impl StepKeys {
     /// because other members may have forgotten them.
     fn read(batch: &ApplyBatch, rollback: &Rollback, pass: Pass) -> Result<Self, StorageFailure> {
         let view = batch.view();
+        let step_keys = batch.options.step_keys;
         let max_keys = match pass {
-            Pass::Plan => SCAN_STEP_FACTOR * batch.options.step_keys,
-            Pass::Restore => batch.options.step_keys,
+            Pass::Restore if revisions_to_reserve(rollback.plan, step_keys) > 0 => {
+                step_keys.min(RESTORE_STEP_KEYS)
+            }
+            _ => step_keys,
         };
 
         // The keys to revisit are never above `last_key`, so the order stays ascending.

@@ -35,6 +35,10 @@ impl Target {
             Moment::Point(name) => {
                 return named(&name).map(Self::Point).ok_or_else(|| unknown(&name));
             }
+            Moment::Time { at } if at > SystemTime::now() => {
+                let why = format!("{text} is in the future; check the date and the time zone");
+                return Err(Failure::usage(why));
+            }
             moment => revision_of(client, &moment, KeyRange::prefix(prefix.clone())).await?,
         };
         if revision < 1 {

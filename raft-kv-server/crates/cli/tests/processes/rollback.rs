@@ -168,6 +168,7 @@ fn a_rollback_accepts_a_revision_or_a_time() {
     assert_eq!(value(&member, "k"), None);
     assert_eq!(names(&member).len(), 2, "only the undo points remain");
 
+    member.cli(&["rollback", "to", "2999-01-01"]).assert_fails(2, &["in the future"]);
     member.cli(&["compact", &second]).assert_success();
     for compacted in [&first, "1h"] {
         member.cli(&["rollback", "to", compacted]).assert_fails(1, &["compacted", &second]);

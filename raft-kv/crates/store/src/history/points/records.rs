@@ -93,6 +93,12 @@ impl Pins {
         self.0.iter().rfind(keeps).map(|(pin, _)| *pin)
     }
 
+    /// The revisions of the points that keep any key in `range`.
+    pub fn overlapping(&self, range: &KeyRange) -> impl Iterator<Item = Revision> {
+        let overlaps = |prefix: &Bytes| range.key.starts_with(prefix) || range.contains(prefix);
+        self.0.iter().filter(move |(_, prefix)| overlaps(prefix)).map(|(pin, _)| *pin)
+    }
+
     /// The revisions of all points, each once.
     pub fn revisions(&self) -> Vec<Revision> {
         let mut all = Vec::from_iter(self.0.iter().map(|(pin, _)| *pin));

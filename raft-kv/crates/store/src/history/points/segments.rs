@@ -16,7 +16,7 @@
 //! member.
 
 use std::cmp::Reverse;
-use std::collections::BinaryHeap;
+use std::collections::{BTreeMap, BinaryHeap};
 
 use bytes::Bytes;
 use raft_kv_types::codec::Wire;
@@ -25,7 +25,7 @@ use raft_kv_types::{KeyRange, Revision};
 
 use super::compare::rewritten;
 use super::kept_changes::{self, Writes};
-use super::records::{Pins, period, pinned};
+use super::records::{Pins, period, pinned, pins};
 use crate::apply::overlay::Overlay;
 use crate::kv::versions::{last_change, superseded_at};
 use crate::sizes::ends_compaction_step;
@@ -143,6 +143,29 @@ pub(super) fn unmark(state: &mut Overlay, pin: Revision) {
     state.remove(Table::Changed, sweep_mark_key(pin));
 }
 
+/// The segments from `pin` on that may have keys in `range`, each with a lower bound for its records.
+///
+/// They are derived from the points and the marks for sweeping. Searching the table itself would
+/// skip over every record that was swept recently, and do so again in each step of a rollback.
+fn segments_since(
+    view: &dyn StateView,
+    pin: Revision,
+    range: &KeyRange,
+) -> Result<BTreeMap<Revision, Bytes>, StorageFailure> {
+    let mut segments = BTreeMap::new();
+    for pair in view.scan(Table::Changed, &sweep_mark_key(pin), Some(&[SWEEP_MARKS + 1])) {
+        let (mark, swept) = pair?;
+        let swept: Option<Bytes> = decode(Table::Changed, swept)?;
+        segments.insert(segment_of(&mark)?, swept.as_deref().map(successor).unwrap_or_default());
+    }
+
+    // A sweep leaves the keys that a point still keeps, so these segments are read in full.
+    for segment in pins(view)?.overlapping(range).filter(|segment| *segment >= pin) {
+        segments.insert(segment, Bytes::new());
+    }
+    Ok(segments)
+}
+
 /// The keys of a range that changed since a revision with a segment, in ascending order, each once.
 /// Keys that exist neither then nor now may be missing.
 pub struct ChangedSince<'a> {
@@ -188,16 +211,17 @@ impl<'a> ChangedSince<'a> {
 
         // One scan for each segment from `pin` on. `next` merges them.
         let mut all = Self { segments: Vec::new(), heads: BinaryHeap::new(), last: None };
-        for &tag in tags {
-            let mut next = record_key(tag, pin, b"");
-            while let Some(pair) = view.scan(Table::Changed, &next, Some(&[tag + 1])).next() {
-                let segment = segment_of(&pair?.0)?;
-                next = record_key(tag, segment + 1, b"");
-                let to =
-                    upper.as_ref().map_or(next.clone(), |upper| record_key(tag, segment, upper));
-                let from = record_key(tag, segment, &from);
-                all.segments.push(view.scan(Table::Changed, &from, Some(&to)));
-                all.advance(all.segments.len() - 1)?;
+        for (segment, first_record) in segments_since(view, pin, range)? {
+            for &tag in tags {
+                let from = record_key(tag, segment, &from).max(first_record.clone());
+                let to = match &upper {
+                    Some(upper) => record_key(tag, segment, upper),
+                    None => record_key(tag, segment + 1, b""),
+                };
+                if from < to {
+                    all.segments.push(view.scan(Table::Changed, &from, Some(&to)));
+                    all.advance(all.segments.len() - 1)?;
+                }
             }
         }
         Ok(all)

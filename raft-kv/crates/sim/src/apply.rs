@@ -75,7 +75,7 @@ impl Cluster {
         let mut in_progress = process.applier.begin(entries);
         while process.applier.advance(&mut in_progress, || true)? {}
         let outcomes = in_progress.done().outcomes.clone();
-        let (report, mut changes) = process.applier.finish(in_progress)?;
+        let (mut report, mut changes) = process.applier.finish(in_progress)?;
 
         let incarnation = process.incarnation;
         let mut woken = Vec::new();
@@ -108,6 +108,10 @@ impl Cluster {
         if has_job {
             self.counts.applies_in_job += 1;
             self.happened.push(ClusterEvent::JobInProgress(host));
+
+            // A full write buffer pauses the job, which also gives other writes time to interleave.
+            report.flush_due = self.streams.delays.random_bool(0.3);
+            report.flush_overdue = report.flush_due;
         }
         if report.trust {
             self.trust_changed(host);

@@ -44,8 +44,8 @@ pub fn rollback(setting: &ClientTestConfig) -> Result<usize, String> {
     Ok(1)
 }
 
-/// Tests that Kubernetes loses no change while the CA is replaced three times, and each member, one
-/// of them the leader, is killed once.
+/// Tests that Kubernetes loses no change while a rollback skips revisions, the CA is replaced three
+/// times, and each member, one of them the leader, is killed once.
 ///
 /// # Errors
 /// See [`rotation`].
@@ -56,6 +56,9 @@ pub fn kubernetes(setting: &ClientTestConfig) -> Result<usize, String> {
     let address = server.application_address()?;
     let _renewer = keep_current(binary, &server, &address)?;
     let mut client = start(&program, &address)?;
+    client.next_message("completed round")?;
+    skip_revisions(&server)?;
+
     for member in 0..MEMBERS {
         rotate(&server)?;
         server.cluster.kill(member)?;
@@ -67,6 +70,18 @@ pub fn kubernetes(setting: &ClientTestConfig) -> Result<usize, String> {
         server.cluster.restart(&[member])?;
     }
     Ok(1)
+}
+
+/// Rolls back 5 MB of unrelated keys. That is too much for one step, so the revision jumps.
+fn skip_revisions(server: &RaftKv) -> Result<(), String> {
+    let value = "v".repeat(100_000);
+    server.cluster.run_json(0, &["rollback", "point", "create", "empty"])?;
+    for number in 0..50 {
+        server.cluster.run_json(0, &["put", &format!("unrelated/{number}"), &value])?;
+    }
+
+    server.cluster.run_json(0, &["rollback", "to", "empty", "--prefix", "unrelated/"])?;
+    Ok(())
 }
 
 fn build(setting: &ClientTestConfig, name: &str) -> Result<PathBuf, String> {

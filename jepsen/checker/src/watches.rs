@@ -15,7 +15,7 @@ type ReceivedEvents<'a> = Vec<&'a Event>;
 
 /// The rollbacks that can explain a gap.
 struct Rollbacks {
-    /// The revisions of those that were acknowledged.
+    /// The revisions of the acknowledged rollbacks.
     revisions: BTreeSet<i64>,
     /// The number of rollbacks with an unknown outcome. Each may have left one gap.
     unconfirmed: usize,

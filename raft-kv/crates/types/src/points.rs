@@ -199,8 +199,8 @@ pub enum PointOrigin {
         /// The schedule's name.
         name: String,
     },
-    /// By a rollback, for the state just before it took effect. Rolling back to this point undoes it. The newest
-    /// `MAX_UNDO_POINTS` of these points of each author are kept.
+    /// By a rollback, for the state just before it took effect. Rolling back to this point undoes
+    /// it. The newest `MAX_UNDO_POINTS` of these points of each author are kept.
     Rollback {
         /// The name of the point that the rollback restored.
         to: String,

@@ -22,7 +22,7 @@ pub struct Gap {
 }
 wire_struct!(Gap { previous, next, previous_time });
 
-/// The gaps in ascending order. Those that were compacted may be missing.
+/// The gaps in ascending order. Gaps in compacted history may be missing.
 pub struct Gaps(pub Vec<Gap>);
 
 impl Gaps {

@@ -1,6 +1,6 @@
-//! Deletes of more keys than one batch may hold: those of a range, and those of a lease that ends.
+//! Deletes a range, or the keys of an ended lease, when there are too many keys for one batch.
 //!
-//! They run as [jobs](super), and create one revision like any other delete.
+//! These deletes run as [jobs](super), and create one revision like any other delete.
 
 use bytes::Bytes;
 use raft_kv_types::error::StorageFailure;
@@ -60,7 +60,7 @@ impl StepKeys {
                 return Ok(Self { keys, next: Some(key) });
             }
 
-            // The values are not read here, but a watcher may get those of a step at once.
+            // The values are not read here, but a watcher may get all of a step's values at once.
             bytes += change_size(key.len(), version.value_len());
             keys.push((key, version));
         }

@@ -21,7 +21,7 @@
 //! |---|---|
 //! | [`record`] | what is stored about a job |
 //! | [`steps`] | how a step is executed, and how a job ends |
-//! | [`large_delete`] | the steps of deletes; those of rollbacks are in `history/points/rollback.rs` |
+//! | [`large_delete`] | the steps of a delete (for a rollback, see `history/points/rollback.rs`) |
 //! | [`blocking`] | which commands have to wait |
 //! | [`unstaged_view`] | how staged changes are hidden from other commands |
 //! | [`discard`] | how a restore or a recovery removes an unfinished job |

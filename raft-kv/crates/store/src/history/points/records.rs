@@ -126,7 +126,7 @@ impl Pins {
     }
 }
 
-/// Returns the revisions of all points, and [those that the running job pins](Job::pins).
+/// Returns the revisions that are pinned by a point or [by the running job](Job::pins).
 pub fn pins(view: &dyn StateView) -> Result<Pins, StorageFailure> {
     let mut pins = Pins::read(view, PINS, &prefix_end(PINS))?;
     for (revision, prefix) in Job::load(view)?.iter().flat_map(Job::pins) {

@@ -41,12 +41,15 @@ pub(crate) enum StoredChange {
     Keys(SealingKeys),
     /// Why the archiver has ended. Only in the file that records the end of an archive.
     Ended(ArchiveEnd),
+    /// A large rollback has skipped the revisions between these two.
+    Gap { previous: Revision, next: Revision },
 }
 wire_enum!(StoredChange {
     1 => Revision { at, events },
     2 => Records(changes),
     3 => Keys(keys),
     4 => Ended(why),
+    5 => Gap { previous, next },
 });
 
 /// Why the cluster has shut out an archiver. The archive lacks the revocations that came with that.
@@ -108,31 +111,63 @@ pub(crate) fn open_backup(
     BackupReader::new(file.open()?, key).map_err(|fault| backup_error(fault, file))
 }
 
-/// Joins revisions that arrive in parts.
+/// Joins revisions that arrive in parts, and checks that none is missing.
 #[derive(Default)]
 pub(crate) struct RevisionAssembler {
+    /// The last complete revision.
+    last: Revision,
     partial: Option<RevisionEvents>,
     /// Size of the partial revision in bytes.
     bytes: usize,
     /// The authors and times of the revisions that are not complete yet.
     authors: BTreeMap<Revision, Attribution>,
+    /// See [`AuthoredBatch::gaps`].
+    gaps: BTreeMap<Revision, Revision>,
+}
+
+/// A revision with all of its events.
+pub(crate) struct WholeRevision {
+    pub(crate) events: RevisionEvents,
+    /// When it was made, in milliseconds since 1970.
+    pub(crate) time: i64,
+    /// The revision that was current before it.
+    previous: Revision,
+}
+
+impl WholeRevision {
+    /// Encodes the revision with the time `at`, preceded by its gap if it ends one.
+    pub(crate) fn blocks(self, at: i64) -> Bytes {
+        let (previous, next) = (self.previous, self.events.revision);
+        let revision = StoredChange::Revision { at, events: self.events }.block();
+        if next == previous + 1 {
+            return revision;
+        }
+        [StoredChange::Gap { previous, next }.block(), revision].concat().into()
+    }
 }
 
 /// The result of adding a batch.
 pub(crate) enum Assembled {
-    /// Complete revisions in order, with their times in milliseconds since 1970; may be empty.
-    Whole(Vec<(RevisionEvents, i64)>),
-    /// The history was compacted, or the watch has ended.
+    /// Complete revisions in order; may be empty.
+    Whole(Vec<WholeRevision>),
+    /// The history was compacted, a revision is missing, or the watch has ended.
     Gone,
     /// A revision exceeds [`MAX_REVISION_BYTES`].
     TooLarge,
 }
 
 impl RevisionAssembler {
+    /// Expects the revisions after `last`.
+    pub(crate) fn after(last: Revision) -> Self {
+        Self { last, ..Self::default() }
+    }
+
     /// A revision whose time is not known gets `now`.
     pub(crate) fn take(&mut self, batch: Option<AuthoredBatch>, now: i64) -> Assembled {
-        let Some(AuthoredBatch { batch, authors }) = batch else { return Assembled::Gone };
+        let Some(AuthoredBatch { batch, authors, gaps }) = batch else { return Assembled::Gone };
         self.authors.extend(authors);
+        self.gaps.extend(gaps);
+
         let mut whole = Vec::new();
         match batch {
             WatchBatch::Changes(changes) => {
@@ -160,11 +195,19 @@ impl RevisionAssembler {
             WatchBatch::Progress(_) => whole.extend(self.partial.take()),
             WatchBatch::Compacted(_) => return Assembled::Gone,
         }
-        let with_time = |events: RevisionEvents| {
-            let time = self.authors.remove(&events.revision).map_or(now, |by| to_millis(by.time));
-            (events, time)
-        };
-        Assembled::Whole(whole.into_iter().map(with_time).collect())
+
+        let checked = whole.into_iter().map(|events| self.complete(events, now));
+        checked.collect::<Option<_>>().map_or(Assembled::Gone, Assembled::Whole)
+    }
+
+    /// Returns `None` unless the revision directly follows the last one.
+    fn complete(&mut self, events: RevisionEvents, now: i64) -> Option<WholeRevision> {
+        let revision = events.revision;
+        let time = self.authors.remove(&revision).map_or(now, |by| to_millis(by.time));
+        let previous = self.gaps.remove(&revision).unwrap_or(revision - 1);
+
+        let follows = std::mem::replace(&mut self.last, revision) == previous;
+        follows.then_some(WholeRevision { events, time, previous })
     }
 }
 
@@ -222,13 +265,18 @@ impl<'a> ChangesReader<'a> {
         let len = len.try_into().map_or(0, u32::from_le_bytes) as usize;
         let item = StoredChange::from_bytes(self.read(len)?.into());
         let item = item.map_err(|_| self.damaged("a change in it can't be read"))?;
-        if let StoredChange::Revision { events, .. } = &item {
-            // The revisions need not be consecutive, because a large rollback skips some.
-            if events.revision <= self.revision {
-                return Err(self.damaged("its revisions are out of order"));
+
+        let (before, after) = match &item {
+            StoredChange::Revision { events, .. } => {
+                (events.revision.saturating_sub(1), events.revision)
             }
-            self.revision = events.revision;
+            StoredChange::Gap { previous, next } => (*previous, next.saturating_sub(1)),
+            _ => return Ok(Some(item)),
+        };
+        if before != self.revision || after <= before {
+            return Err(self.damaged("a revision is missing from it"));
         }
+        self.revision = after;
         Ok(Some(item))
     }
 
@@ -345,4 +393,23 @@ pub(crate) fn check_follows(
         return Ok(());
     };
     Err(invalid_backup(file, why))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn revisions_may_be_skipped_only_where_the_cluster_reports_a_gap() {
+        let follows_revision_5 = |revision, gap: Option<(Revision, Revision)>| {
+            let changes = WatchBatch::Changes(vec![RevisionEvents { revision, events: vec![] }]);
+            let batch = AuthoredBatch { gaps: gap.into_iter().collect(), ..changes.into() };
+            matches!(RevisionAssembler::after(5).take(Some(batch), 0), Assembled::Whole(_))
+        };
+
+        assert!(follows_revision_5(6, None));
+        assert!(!follows_revision_5(7, None));
+        assert!(follows_revision_5(90, Some((90, 5))));
+        assert!(!follows_revision_5(90, Some((90, 6))));
+    }
 }

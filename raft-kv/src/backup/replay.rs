@@ -173,7 +173,7 @@ impl Replayed {
 
         match change {
             StoredChange::Keys(keys) => self.keys.extend(keys.keys),
-            StoredChange::Ended(_) => {}
+            StoredChange::Ended(_) | StoredChange::Gap { .. } => {}
             StoredChange::Revision { at, events } if events.revision > current.revision => {
                 cutoff.note_revision(events.revision, at);
                 if !cutoff.is_passed {
@@ -291,7 +291,9 @@ impl LaterState {
                     match change {
                         StoredChange::Records(changes) => records.apply(changes),
                         StoredChange::Keys(more) => keys.extend(more.keys),
-                        StoredChange::Revision { .. } | StoredChange::Ended(_) => {}
+                        StoredChange::Revision { .. }
+                        | StoredChange::Ended(_)
+                        | StoredChange::Gap { .. } => {}
                     }
                 }
                 reached = reached.max(reader.finish()?.info.position());

@@ -31,7 +31,7 @@ use crate::backup::archive::folder::{
 use crate::backup::archive::plan::{ArchiveEvent, ArchivePlan, ArchiveStatus, FullReason};
 use crate::backup::clocks::{agreed_time, misdated};
 use crate::backup::incremental::{
-    ArchiveEnd, Assembled, RevisionAssembler, StoredChange, current_revision_request,
+    ArchiveEnd, Assembled, RevisionAssembler, current_revision_request,
 };
 use crate::backup::location::{Location, invalid_backup};
 use crate::backup::partial_file::check_encrypted;
@@ -339,7 +339,7 @@ impl Client {
             plan,
             tail,
             progress,
-            assembler: RevisionAssembler::default(),
+            assembler: RevisionAssembler::after(start_revision - 1),
             waiting: PendingChanges::default(),
             target: None,
             full: None,
@@ -601,15 +601,15 @@ impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, F> {
                 )));
             }
         };
-        for (events, time) in changes {
-            let revision = events.revision;
+        for change in changes {
+            let (revision, time) = (change.events.revision, change.time);
             let latest = self.target.as_ref().map_or(i64::MAX, |it| it.time);
             let at = time.min(latest).min(self.archive.now()).max(self.earliest_time());
             if let Some(why) = misdated(revision, time, at).filter(|_| !self.has_reported_clock) {
                 self.has_reported_clock = true;
                 self.report_failure(why);
             }
-            let block = StoredChange::Revision { at, events }.block();
+            let block = change.blocks(at);
             self.waiting.bytes += block.len() as u64;
             self.waiting.revisions.push(PendingRevision { revision, at, block });
             if self.has_reached_target() || self.waiting.bytes >= self.plan.every_bytes {

@@ -198,10 +198,10 @@ impl RemoteWatch {
             };
 
             match response {
-                Ok((_, Response::Watch(AuthoredBatch { batch, authors }))) => {
+                Ok((_, Response::Watch(AuthoredBatch { batch, authors, gaps }))) => {
                     self.outage = Outage::default();
                     if let Some(batch) = self.accept(batch) {
-                        return Ok(AuthoredBatch { batch, authors });
+                        return Ok(AuthoredBatch { batch, authors, gaps });
                     }
                 }
                 Ok((_, other)) => return Err(unexpected(&other)),

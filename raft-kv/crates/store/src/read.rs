@@ -22,6 +22,7 @@ use crate::command::validate::validate_txn;
 pub use crate::history::authors::attributions;
 pub use crate::history::compact::is_collected;
 pub use crate::history::diff::DiffPosition;
+pub use crate::history::gaps::gaps_before;
 pub use crate::history::points::{
     PointSpace, PointsDue, due as points_due, kept_bytes, list as points, point, point_space,
     schedules,

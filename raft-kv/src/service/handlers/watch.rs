@@ -77,10 +77,12 @@ impl AuthorLookup {
             Some(WatchBatch::Part(part)) => vec![part.revision],
             _ => return Ok(self.waiting.pop_front().map(AuthoredBatch::from)),
         };
-        let read = move |view: &dyn StateView| Ok(Ok(read::attributions(view, &revisions)?));
-        let authors =
+        let read = move |view: &dyn StateView| {
+            Ok(Ok((read::attributions(view, &revisions)?, read::gaps_before(view, &revisions)?)))
+        };
+        let (authors, gaps) =
             read_state(&self.runtime, self.caller, self.runtime.request_timeout(), read).await?;
-        Ok(self.waiting.pop_front().map(|batch| AuthoredBatch { batch, authors }))
+        Ok(self.waiting.pop_front().map(|batch| AuthoredBatch { batch, authors, gaps }))
     }
 }
 

@@ -135,12 +135,15 @@ pub struct AuthoredBatch {
     pub batch: WatchBatch,
     /// The author and the time of their revisions, if they were requested.
     pub authors: BTreeMap<Revision, Attribution>,
+    /// For each of these revisions that ends a gap, the last revision before that gap. Only a large
+    /// rollback leaves a gap. Empty unless the authors were requested.
+    pub gaps: BTreeMap<Revision, Revision>,
 }
-wire_report!(AuthoredBatch { batch, authors });
+wire_report!(AuthoredBatch { batch, authors, gaps });
 
 impl From<WatchBatch> for AuthoredBatch {
     fn from(batch: WatchBatch) -> Self {
-        Self { batch, authors: BTreeMap::new() }
+        Self { batch, authors: BTreeMap::new(), gaps: BTreeMap::new() }
     }
 }
 

@@ -5,6 +5,8 @@
 //! rollback. Reads, watches and compactions need no special case for it. Only code that counts
 //! revisions, or steps through them backwards, has to know where the gaps are.
 
+use std::collections::BTreeMap;
+
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{Revision, wire_struct};
 
@@ -51,4 +53,14 @@ impl Gaps {
         }
         revision
     }
+}
+
+/// Maps each of the ascending `revisions` that ends a gap to the last revision before that gap.
+pub fn gaps_before(
+    view: &dyn StateView,
+    revisions: &[Revision],
+) -> Result<BTreeMap<Revision, Revision>, StorageFailure> {
+    let Gaps(gaps) = Gaps::load(view)?;
+    let wanted = gaps.iter().filter(|gap| revisions.binary_search(&gap.next).is_ok());
+    Ok(wanted.map(|gap| (gap.next, gap.previous)).collect())
 }

@@ -14,20 +14,32 @@ const FIRST: i64 = 2;
 type ReceivedEvents<'a> = Vec<&'a Event>;
 
 /// The rollbacks that can explain a gap.
-struct Rollbacks {
+struct Rollbacks<'a> {
     /// The revisions of the acknowledged rollbacks.
     revisions: BTreeSet<i64>,
-    /// The number of rollbacks with an unknown outcome. Each may have left one gap.
-    unconfirmed: usize,
+    /// The prefixes of the rollbacks with an unknown outcome. Each may have left one gap.
+    unconfirmed: Vec<&'a str>,
 }
 
-impl Rollbacks {
-    fn of(history: &History) -> Self {
+impl<'a> Rollbacks<'a> {
+    fn of(history: &'a History) -> Self {
         let is_unknown = |event: &&Event| event.f == Function::Rollback && event.kind == Kind::Info;
+        let prefix = |event: &'a Event| event.key.as_deref().unwrap_or_default();
         Self {
             revisions: history.done(Function::Rollback).map(revision).collect(),
-            unconfirmed: history.events.iter().filter(is_unknown).count(),
+            unconfirmed: history.events.iter().filter(is_unknown).map(prefix).collect(),
         }
+    }
+
+    /// Whether a rollback explains the gap before the revision that has these `events`.
+    fn explain_gap(&mut self, events: &[&Event]) -> bool {
+        if self.revisions.contains(&revision(events[0])) {
+            return true;
+        }
+
+        let covers = |prefix: &&str| events.iter().all(|event| change(event).0.starts_with(prefix));
+        let found = self.unconfirmed.iter().position(covers);
+        found.map(|position| self.unconfirmed.remove(position)).is_some()
     }
 }
 
@@ -43,9 +55,8 @@ pub fn check(history: &History) -> Verdict {
         }
     }
     let acknowledged = acknowledged(history);
-    let rollbacks = Rollbacks::of(history);
     for (process, observed) in &mut observed {
-        put_in_order(*process, observed, &rollbacks, &mut violations);
+        put_in_order(*process, observed, Rollbacks::of(history), &mut violations);
         compare(*process, observed, &acknowledged, &mut violations);
     }
     for ((one, left), (other, right)) in observed.iter().zip(observed.iter().skip(1)) {
@@ -99,16 +110,13 @@ fn of<'t>(observed: &'t [&Event], at: i64) -> impl Iterator<Item = (&'t str, &'t
 fn put_in_order(
     process: i64,
     observed: &mut ReceivedEvents,
-    rollbacks: &Rollbacks,
+    mut rollbacks: Rollbacks,
     violations: &mut Vec<String>,
 ) {
     let mut last = FIRST - 1;
-    let mut unexplained_gaps = 0;
-    for event in observed.iter() {
-        let (at, revision) = (event.index, revision(event));
-        let is_unexplained = revision > last + 1 && !rollbacks.revisions.contains(&revision);
-        unexplained_gaps += usize::from(is_unexplained);
-        if is_unexplained && unexplained_gaps > rollbacks.unconfirmed {
+    for events in observed.chunk_by(|one, next| revision(one) == revision(next)) {
+        let (at, revision) = (events[0].index, revision(events[0]));
+        if revision > last + 1 && !rollbacks.explain_gap(events) {
             violations.push(format!(
                 "event {at}: watcher {process} received {revision} after {last}: revisions are \
                  missing"
@@ -199,6 +207,10 @@ mod tests {
         let done = r#""process":1,"type":"ok","f":"rollback","revision":9"#;
         expect(super::check, &[invoke, done, &observed(8, "a", 9)], None);
         expect(super::check, &[invoke, done, &observed(8, "a", 10)], Some("are missing"));
+
+        let unknown = r#""process":1,"type":"info","f":"rollback","key":"z/""#;
+        expect(super::check, &[invoke, unknown, &observed(8, "z/a", 9)], None);
+        expect(super::check, &[invoke, unknown, &observed(8, "a", 9)], Some("are missing"));
     }
 
     #[test]

@@ -39,8 +39,7 @@ pub(crate) struct JobPacer {
     recent: VecDeque<Index>,
     /// When the last step was applied, and how long that took.
     applied_at: Duration,
-    apply_time: Duration,
-    extra_steps: usize,
+    apply_time: Option<Duration>,
 }
 
 #[derive(Debug)]
@@ -58,7 +57,13 @@ impl JobPacer {
 
     /// Whether a leader should propose a step now.
     pub(crate) fn is_step_due(&self) -> bool {
-        self.job.is_some() && self.in_flight.len() <= self.extra_steps
+        self.job.is_some() && self.in_flight.len() <= self.extra_steps()
+    }
+
+    /// The number of steps that can be applied while one is being committed.
+    fn extra_steps(&self) -> usize {
+        let Some((commit, apply)) = self.commit_time.zip(self.apply_time) else { return 0 };
+        (commit.div_duration_f64(apply) as usize).min(MAX_EXTRA_STEPS)
     }
 
     /// Returns until when a step that is due should be held back, given the followers' reports.
@@ -73,10 +78,10 @@ impl JobPacer {
                 |index: &&Index| report.applied < **index && **index <= report.committed;
             let queued = self.recent.iter().filter(is_queued).count();
             let is_far_behind = self.recent.get(MAX_QUEUED_STEPS - 1) > Some(&report.applied);
-            queued > self.extra_steps && !is_far_behind
+            queued > self.extra_steps() && !is_far_behind
         };
 
-        let until = self.applied_at + self.apply_time * MAX_PAUSE_FACTOR;
+        let until = self.applied_at + self.apply_time? * MAX_PAUSE_FACTOR;
         (now < until && self.blocking_since.is_none() && reports.any(is_behind)).then_some(until)
     }
 
@@ -112,9 +117,7 @@ impl JobPacer {
         let first = self.in_flight.drain(..applied_steps).next();
         if let Some(committed_at) = first.and_then(|step| step.committed_at) {
             let began = committed_at.max(std::mem::replace(&mut self.applied_at, now));
-            self.apply_time = now.saturating_sub(began) / applied_steps as u32;
-            let ratio = self.commit_time.unwrap_or_default().div_duration_f64(self.apply_time);
-            self.extra_steps = (ratio as usize).min(MAX_EXTRA_STEPS);
+            self.apply_time = Some(now.saturating_sub(began) / applied_steps as u32);
         }
 
         let is_blocking = job.is_some_and(|job| job.blocks_all_writes);

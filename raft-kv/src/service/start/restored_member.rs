@@ -33,7 +33,7 @@ pub(crate) async fn complete(
             "its state is empty; restore into an empty directory again",
         )
     };
-    let machine = StateMachine::open(state.clone())?.ok_or_else(empty)?;
+    let mut machine = StateMachine::open(state.clone())?.ok_or_else(empty)?;
     let trusted = state.view(read::trusted)?;
     let clusters = (node.cluster, &state.view(read::predecessors)?[..]);
     let member = MemberRecord {

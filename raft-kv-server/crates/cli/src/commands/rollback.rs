@@ -15,7 +15,7 @@ use raft_kv::{Client, Error, KeyRange, KeyValue};
 use serde::Serialize;
 
 use super::moment::given_revision;
-use super::rollback_target::Target;
+use super::rollback_target::{Target, unknown_point};
 use crate::args::{RollbackArgs, RollbackCommand, RollbackPointCommand, RollbackToArgs};
 use crate::bytes_arg::escape;
 use crate::connect::connect;
@@ -456,13 +456,7 @@ fn difference_text(difference: &KeyChange, purpose: Preview) -> String {
 /// The rollback point with this name.
 async fn find(client: &Client, name: &str) -> Result<RollbackPoint, Failure> {
     let list = client.points().await?.1;
-    list.points.into_iter().find(|point| point.name == name).ok_or_else(|| {
-        let why = format!(
-            "no rollback point has the name {name:?}; `raft-kv rollback point ls` lists them, and \
-             `raft-kv rollback point create NAME --rev REVISION` names an earlier revision"
-        );
-        Failure::not_found(why)
-    })
+    list.points.into_iter().find(|point| point.name == name).ok_or_else(|| unknown_point(name))
 }
 
 /// The options that select `prefix` in a command for the user to copy, with a space before them.

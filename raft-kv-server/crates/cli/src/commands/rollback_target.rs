@@ -33,7 +33,7 @@ impl Target {
 
         let revision = match parse_moment(text).map_err(Failure::usage)? {
             Moment::Point(name) => {
-                return named(&name).map(Self::Point).ok_or_else(|| unknown(&name));
+                return named(&name).map(Self::Point).ok_or_else(|| unknown_point(&name));
             }
             Moment::Time { at } if at > SystemTime::now() => {
                 let why = format!("{text} is in the future; check the date and the time zone");
@@ -98,9 +98,10 @@ impl Target {
     }
 }
 
-fn unknown(name: &str) -> Failure {
+/// The error for a rollback point that does not exist.
+pub fn unknown_point(name: &str) -> Failure {
     Failure::not_found(format!(
         "there is no rollback point {name:?}; `raft-kv rollback point ls` lists all points. You can \
-         also give a time such as 10m, or a revision"
+         also roll back to a time such as 10m, or to a revision"
     ))
 }

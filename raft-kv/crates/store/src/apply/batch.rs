@@ -524,6 +524,13 @@ impl<'a> ApplyBatch<'a> {
         self.overlay.write(Table::Log, key, Some(record));
     }
 
+    /// Returns the changes in one part of a staged revision.
+    pub fn read_part(&self, key: &Bytes) -> Result<Vec<ChangeRecord>, StorageFailure> {
+        let record = self.view().get(Table::Log, key)?;
+        let record = record.ok_or_else(|| damaged(Table::Log, "a staged record is missing"))?;
+        Ok(logged_changes(key, record)?.into_iter().map(|(_, change)| change).collect())
+    }
+
     /// Makes a staged revision the current one.
     fn commit(&mut self, staged: &StagedRevision) -> Result<(), StorageFailure> {
         let revision = staged.summary.revision;
@@ -531,9 +538,7 @@ impl<'a> ApplyBatch<'a> {
         // The first part holds the time of the revision and the size of the history before it. Both
         // are out of date by now, and searches rely on them to ascend with the revisions.
         let key = log_key(revision, 0);
-        let record = self.view().get(Table::Log, &key)?;
-        let record = record.ok_or_else(|| damaged(Table::Log, "a staged record is missing"))?;
-        let changes = logged_changes(&key, record)?.into_iter().map(|(_, change)| change).collect();
+        let changes = self.read_part(&key)?;
         self.write_part(key, &changes);
 
         self.skip_to(revision)?;

@@ -122,6 +122,18 @@ impl<'a> ChangedKeys<'a> {
         let key = log_key(self.next.revision, self.next.part);
         self.view.get(Table::Log, &key)?.map(|value| LogRecord::decode(&key, value)).transpose()
     }
+
+    /// The author and time of the last returned change. Only the first part of a revision has its
+    /// final time, so `authors` reads that part for the others.
+    fn attribution(
+        &self,
+        authors: &mut AuthorReader,
+    ) -> Result<Option<Attribution>, StorageFailure> {
+        match &self.record {
+            Some(record) if self.next.part == 0 => Ok(record.attribution(self.next.revision)),
+            _ => authors.of(self.next.revision),
+        }
+    }
 }
 
 /// The changes of a page, and whether it has room for more.
@@ -302,7 +314,7 @@ fn changes_of_range(
         let is_left_out = request.without_tasks
             && KeyFamily::of(&key).is_some_and(|family| family != KeyFamily::Object);
         if request.range.contains(&key) && !is_left_out {
-            let by = authors.of(revision)?;
+            let by = keys.attribution(&mut authors)?;
             if is_wanted(request, by.as_ref()) {
                 page.push(change(view, key, revision, by)?);
             }

@@ -29,7 +29,8 @@ use crate::tables::StateView;
 const MAX_CHANGES: u64 = 512 * 1024;
 
 /// The advice for a revision that is too large for an undo. A rollback has no limit.
-const ROLL_BACK_INSTEAD: &str = "return to the revision before it with `raft-kv rollback to`";
+const ROLL_BACK_INSTEAD: &str = "return its keys to the previous revision with `raft-kv rollback \
+                                 to REVISION --prefix PREFIX`";
 
 /// A key that an undo writes.
 struct UndoStep {

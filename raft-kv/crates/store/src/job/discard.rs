@@ -12,8 +12,8 @@ use super::steps;
 use crate::apply::batch::ApplyBatch;
 use crate::history::points::forget_revisits;
 use crate::tables::format::{
-    ChangeRecord, SupersededVersion, attached_key, changed_key, damaged, load, log_key,
-    logged_changes, past_key, value_key,
+    ChangeRecord, SupersededVersion, attached_key, changed_key, damaged, load, log_key, past_key,
+    value_key,
 };
 use crate::tables::{StateStore, Table};
 use crate::{StateMachine, lease};
@@ -41,10 +41,8 @@ fn discard_last_part(batch: &mut ApplyBatch, mut job: Job) -> Result<(), Storage
 
     staged.parts -= 1;
     let key = log_key(staged.summary.revision, staged.parts);
-    let record = batch.view().get(Table::Log, &key)?;
-    let record = record.ok_or_else(|| damaged(Table::Log, "a staged record is missing"))?;
-    for (revision, change) in logged_changes(&key, record)? {
-        revert(batch, revision, change)?;
+    for change in batch.read_part(&key)? {
+        revert(batch, staged.summary.revision, change)?;
     }
 
     batch.overlay.remove(Table::Log, key);

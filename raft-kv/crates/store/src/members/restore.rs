@@ -80,18 +80,14 @@ pub fn add_token(
 impl<S: StateStore> StateMachine<S> {
     /// Replaces the records of the only member of a cluster that has never run. Flushes the store.
     pub fn set_first_member(
-        &self,
+        &mut self,
         member: &MemberRecord,
         node: &CertifiedNode,
     ) -> Result<(), StorageFailure> {
-        let SnapshotMeta { index, term, .. } = self.applied();
-        let writes = self.store.view(|view| {
-            let mut batch = self.new_batch(view);
+        self.write_directly(|batch| {
             batch.overlay.put(Table::Members, member_key(member.id), member);
-            trust::store_epoch_member(&mut batch, node)?;
-            Ok::<_, StorageFailure>(PreparedBatch::of(batch, index, term).writes)
+            trust::store_epoch_member(batch, node)
         })?;
-        self.store.write(writes)?;
         self.store.flush()
     }
 

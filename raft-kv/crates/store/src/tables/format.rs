@@ -465,7 +465,12 @@ pub const CHANGED_TAG: u8 = b'k';
 /// The key in [`Table::Changed`] which records that `key` changed after the rollback point at the
 /// revision `pin`.
 pub fn changed_key(pin: Revision, key: &[u8]) -> Bytes {
-    [&[CHANGED_TAG], &pin.to_be_bytes()[..], key].concat().into()
+    segment_key(CHANGED_TAG, pin, key)
+}
+
+/// The key of any record in [`Table::Changed`] that is about `key` and the rollback point at `pin`.
+pub fn segment_key(tag: u8, pin: Revision, key: &[u8]) -> Bytes {
+    [&[tag], &pin.to_be_bytes()[..], key].concat().into()
 }
 
 /// Splits a key of [`Table::Past`] into the escaped key and the revision.

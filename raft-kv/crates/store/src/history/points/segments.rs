@@ -31,7 +31,7 @@ use crate::kv::versions::{last_change, superseded_at};
 use crate::sizes::ends_compaction_step;
 use crate::tables::format::{
     CHANGED_TAG, StoredValue, VersionRecord, changed_key, damaged, decode, from_ordered, load,
-    ordered, value_key,
+    ordered, segment_key, value_key,
 };
 use crate::tables::{Pairs, StateBatch, StateView, Table};
 
@@ -48,10 +48,6 @@ const REVISITS: u8 = b'r';
 /// The length of the tag and the revision with which each record begins.
 const HEAD_BYTES: usize = 9;
 
-fn record_key(tag: u8, pin: Revision, key: &[u8]) -> Bytes {
-    [&[tag], &ordered(pin)[..], key].concat().into()
-}
-
 /// Records that the revision `deleted` removes the version `before` of a key, if that makes the key
 /// short-lived. `pin` is the newest point.
 pub fn note_delete(
@@ -63,7 +59,7 @@ pub fn note_delete(
 ) -> Result<(), StorageFailure> {
     if before.create_revision > pin && superseded_at(state, key, pin)?.is_none() {
         state.remove(Table::Changed, changed_key(pin, key));
-        state.put(Table::Changed, record_key(SHORT_LIVED, pin, key), &deleted);
+        state.put(Table::Changed, segment_key(SHORT_LIVED, pin, key), &deleted);
     }
     Ok(())
 }
@@ -76,7 +72,7 @@ pub fn forget_delete(
     deleted: Revision,
     writes: &mut Writes,
 ) -> Result<(), StorageFailure> {
-    let record = record_key(SHORT_LIVED, period(pins, deleted), key);
+    let record = segment_key(SHORT_LIVED, period(pins, deleted), key);
     if load(view, Table::Changed, &record)? == Some(deleted) {
         writes.push((Table::Changed, record, None));
     }
@@ -213,10 +209,10 @@ impl<'a> ChangedSince<'a> {
         let mut all = Self { segments: Vec::new(), heads: BinaryHeap::new(), last: None };
         for (segment, first_record) in segments_since(view, pin, range)? {
             for &tag in tags {
-                let from = record_key(tag, segment, &from).max(first_record.clone());
+                let from = segment_key(tag, segment, &from).max(first_record.clone());
                 let to = match &upper {
-                    Some(upper) => record_key(tag, segment, upper),
-                    None => record_key(tag, segment + 1, b""),
+                    Some(upper) => segment_key(tag, segment, upper),
+                    None => segment_key(tag, segment + 1, b""),
                 };
                 if from < to {
                     all.segments.push(view.scan(Table::Changed, &from, Some(&to)));
@@ -274,8 +270,8 @@ pub fn sweep(
     let mut swept: Option<Bytes> = decode(Table::Changed, swept)?;
     let resume_at = swept.as_deref().map(successor).unwrap_or_default();
     let spans = [SHORT_LIVED, KEYS].map(|tag| {
-        let from = record_key(tag, segment, b"").max(resume_at.clone());
-        (from, record_key(tag, segment + 1, b""))
+        let from = segment_key(tag, segment, b"").max(resume_at.clone());
+        (from, segment_key(tag, segment + 1, b""))
     });
     let spans = spans.iter().filter(|(from, to)| from < to);
     let records = spans.flat_map(|(from, to)| view.scan(Table::Changed, from, Some(to)));
@@ -338,7 +334,7 @@ fn sweep_key(
             // Otherwise a later segment has the key.
             && period(pins, deleted) == previous
         {
-            let record = record_key(SHORT_LIVED, previous, key);
+            let record = segment_key(SHORT_LIVED, previous, key);
             writes.push((Table::Changed, record, Some(deleted.to_bytes())));
         }
     }

@@ -14,6 +14,7 @@ const FIRST: i64 = 2;
 type ReceivedEvents<'a> = Vec<&'a Event>;
 
 /// The rollbacks that can explain a gap.
+#[derive(Clone)]
 struct Rollbacks<'a> {
     /// The revisions of the acknowledged rollbacks.
     revisions: BTreeSet<i64>,
@@ -37,8 +38,10 @@ impl<'a> Rollbacks<'a> {
             return true;
         }
 
-        let covers = |prefix: &&str| events.iter().all(|event| change(event).0.starts_with(prefix));
-        let found = self.unconfirmed.iter().position(covers);
+        // A shorter prefix is kept for later, because it can explain more gaps.
+        let covers = |prefix: &str| events.iter().all(|event| change(event).0.starts_with(prefix));
+        let candidates = (0..self.unconfirmed.len()).filter(|at| covers(self.unconfirmed[*at]));
+        let found = candidates.max_by_key(|at| self.unconfirmed[*at].len());
         found.map(|position| self.unconfirmed.remove(position)).is_some()
     }
 }
@@ -55,8 +58,9 @@ pub fn check(history: &History) -> Verdict {
         }
     }
     let acknowledged = acknowledged(history);
+    let rollbacks = Rollbacks::of(history);
     for (process, observed) in &mut observed {
-        put_in_order(*process, observed, Rollbacks::of(history), &mut violations);
+        put_in_order(*process, observed, rollbacks.clone(), &mut violations);
         compare(*process, observed, &acknowledged, &mut violations);
     }
     for ((one, left), (other, right)) in observed.iter().zip(observed.iter().skip(1)) {

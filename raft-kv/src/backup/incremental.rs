@@ -150,8 +150,10 @@ impl WholeRevision {
 pub(crate) enum Assembled {
     /// Complete revisions in order; may be empty.
     Whole(Vec<WholeRevision>),
-    /// The history was compacted, a revision is missing, or the watch has ended.
+    /// The history was compacted, or the watch has ended.
     Gone,
+    /// The watch has skipped a revision, although the cluster reports no gap there.
+    Missing,
     /// A revision exceeds [`MAX_REVISION_BYTES`].
     TooLarge,
 }
@@ -197,7 +199,7 @@ impl RevisionAssembler {
         }
 
         let checked = whole.into_iter().map(|events| self.complete(events, now));
-        checked.collect::<Option<_>>().map_or(Assembled::Gone, Assembled::Whole)
+        checked.collect::<Option<_>>().map_or(Assembled::Missing, Assembled::Whole)
     }
 
     /// Returns `None` unless the revision directly follows the last one.

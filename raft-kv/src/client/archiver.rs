@@ -594,6 +594,11 @@ impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, F> {
                            repeats, keep more history with `raft-kv quota history`";
                 return Ok(Some(gap(why, false)));
             }
+            Assembled::Missing => {
+                let why = "a revision is missing from the changes that the member has sent; this \
+                           is a bug, please report it";
+                return Ok(Some(gap(why, false)));
+            }
             Assembled::TooLarge => {
                 return Ok(Some(gap(
                     "the next revision has too many changes for an incremental backup",

@@ -139,7 +139,7 @@ pub struct AuthoredBatch {
     /// rollback leaves a gap. Empty unless the authors were requested.
     pub gaps: BTreeMap<Revision, Revision>,
 }
-wire_report!(AuthoredBatch { batch, authors, gaps });
+wire_report!(AuthoredBatch { batch, authors; gaps });
 
 impl From<WatchBatch> for AuthoredBatch {
     fn from(batch: WatchBatch) -> Self {

@@ -59,7 +59,7 @@ pub fn proposals(from: u64, count: u64) -> Bytes {
         origin: Default::default(),
         command: Command::Put(put(key(number))),
     };
-    EntryData { proposals: (from..from + count).map(proposal).collect(), time: 1 }.to_bytes()
+    EntryData::new((from..from + count).map(proposal).collect(), 1).to_bytes()
 }
 
 /// A committed entry with that payload.
@@ -69,7 +69,7 @@ pub fn committed(index: Index, from: u64, count: u64) -> CommittedEntry {
 
 /// A committed entry with these commands.
 pub fn commands(index: Index, commands: impl IntoIterator<Item = Command>) -> CommittedEntry {
-    let data = EntryData { proposals: commands.into_iter().map(Proposal::from).collect(), time: 1 };
+    let data = EntryData::new(commands.into_iter().map(Proposal::from).collect(), 1);
     CommittedEntry { index, term: 1, payload: CommittedPayload::Proposals(data.to_bytes()) }
 }
 

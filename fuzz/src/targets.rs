@@ -303,9 +303,6 @@ fn lists() -> Vec<Vec<u8>> {
         },
         command,
     };
-    let entry = |list: Vec<Command>| EntryData {
-        proposals: (0..).zip(list).map(proposal).collect(),
-        time: 1,
-    };
+    let entry = |list: Vec<Command>| EntryData::new((0..).zip(list).map(proposal).collect(), 1);
     lists.map(|list| entry(list).to_bytes().to_vec()).to_vec()
 }

@@ -29,8 +29,7 @@ impl TestStateMachine {
     pub fn apply(&mut self, command: Command) -> (ProposalResult, Vec<RevisionEvents>) {
         self.requests += 1;
         let request = RequestId { member: MEMBER, boot: BOOT, seq: self.requests };
-        let data = EntryData { proposals: vec![Proposal { request, ..command.into() }], time: 1 }
-            .to_bytes();
+        let data = EntryData::new(vec![Proposal { request, ..command.into() }], 1).to_bytes();
         let index = self.machine.applied().index + 1;
         let entry = CommittedEntry { index, term: 2, payload: CommittedPayload::Proposals(data) };
         let mut applied =

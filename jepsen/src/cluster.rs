@@ -125,6 +125,8 @@ pub struct Cluster {
 pub struct DedicatedResources {
     /// A disk, whose power can be cut.
     pub disks: bool,
+    /// The size of that disk in bytes, unless it is the usual one.
+    pub disk_bytes: Option<u64>,
     /// A network namespace, whose directions can be cut. The process must have called
     /// [`network::enter`](crate::network::enter).
     pub network: bool,
@@ -136,7 +138,8 @@ pub struct DedicatedResources {
 
 impl DedicatedResources {
     /// Members share everything.
-    pub const NONE: Self = Self { disks: false, network: false, other_build: false, clocks: false };
+    pub const NONE: Self =
+        Self { disks: false, disk_bytes: None, network: false, other_build: false, clocks: false };
     /// One disk for each member.
     pub const DISKS: Self = Self { disks: true, ..Self::NONE };
     /// One network namespace for each member.
@@ -455,8 +458,9 @@ impl Cluster {
         let addr = address(PORT)?;
         let etcd_addr = if self.etcd { address(ETCD_PORT)? } else { "off".to_owned() };
         let file = |suffix: &str| self.dir.join(format!("{name}{suffix}"));
-        let disk =
-            self.resources.disks.then(|| Disk::new(&file(".ext4"), &file("-disk"))).transpose()?;
+        let disk_bytes = self.resources.disk_bytes.unwrap_or(crate::disk::USUAL_BYTES);
+        let create_disk = || Disk::new(&file(".ext4"), &file("-disk"), disk_bytes);
+        let disk = self.resources.disks.then(create_disk).transpose()?;
         let clock = self.resources.clocks.then(|| Clock::new(&file(".clock"))).transpose()?;
         let data_dir = disk.as_ref().map_or(self.dir.as_path(), Disk::path).join(&name);
         self.members.push(Member {

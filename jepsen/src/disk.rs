@@ -12,8 +12,8 @@ use std::process::{Command, Stdio};
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
 
-/// Size of a member's disk. The file is sparse.
-const BYTES: u64 = 2 * 1024 * 1024 * 1024;
+/// The usual size of a member's disk. The file is sparse.
+pub const USUAL_BYTES: u64 = 2 * 1024 * 1024 * 1024;
 /// Calls the ioctl `FS_IOC_SHUTDOWN`. Perl is installed on every Debian; Rust would need `unsafe`.
 const SHUTDOWN: &str = r#"open(my $f, "<", $ARGV[0]) or die "$!\n"; my $how = pack("L", $ARGV[1]); ioctl($f, 0x8004587d, $how) or die "$!\n";"#;
 /// Flush pending writes first.
@@ -35,16 +35,17 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// Creates a disk in the file `image` and mounts it at `mount`.
+    /// Creates a disk of this many `bytes` in the file `image` and mounts it at `mount`.
     ///
     /// # Errors
     /// Root permissions, loop devices or a tool are missing.
-    pub fn new(image: &Path, mount: &Path) -> Result<Self, String> {
+    pub fn new(image: &Path, mount: &Path, bytes: u64) -> Result<Self, String> {
         let failed = |what: &Path, error: std::io::Error| format!("{}: {error}", what.display());
         let file = fs::File::create(image).map_err(|error| failed(image, error))?;
-        file.set_len(BYTES).map_err(|error| failed(image, error))?;
+        file.set_len(bytes).map_err(|error| failed(image, error))?;
         fs::create_dir_all(mount).map_err(|error| failed(mount, error))?;
-        run("/usr/sbin/mkfs.ext4", &["-q", "-F", &text(image)])?;
+        // Members run as root here, but must not get the blocks that ext4 reserves for root.
+        run("/usr/sbin/mkfs.ext4", &["-q", "-F", "-m0", &text(image)])?;
         let mut disk =
             Self { image: image.to_owned(), mount: mount.to_owned(), mounted: false, slowed: None };
         disk.mount()?;
@@ -100,7 +101,7 @@ impl Disk {
     pub fn fill(&self) -> Result<(), String> {
         let failed = |error: std::io::Error| format!("{}: {error}", self.filler().display());
         let file = fs::File::create(self.filler()).map_err(failed)?;
-        let (mut at, mut step) = (0, BYTES / 2);
+        let (mut at, mut step) = (0, USUAL_BYTES / 2);
         while step >= 4096 {
             match fallocate(&file, FallocateFlags::empty(), at, step) {
                 Ok(()) => at += step,
@@ -112,7 +113,20 @@ impl Disk {
         Ok(())
     }
 
-    /// Frees the space that [`fill`](Self::fill) allocated.
+    /// Allocates the free space except for this many `bytes`.
+    ///
+    /// # Errors
+    /// The disk does not have more free space than that.
+    pub fn leave_free(&self, bytes: u64) -> Result<(), String> {
+        let allocate = || -> std::io::Result<()> {
+            let found = rustix::fs::statvfs(&self.mount)?;
+            let excess = (found.f_bavail * found.f_frsize).saturating_sub(bytes);
+            Ok(fallocate(fs::File::create(self.filler())?, FallocateFlags::empty(), 0, excess)?)
+        };
+        allocate().map_err(|error| format!("{}: {error}", self.filler().display()))
+    }
+
+    /// Frees the space that [`fill`](Self::fill) or [`leave_free`](Self::leave_free) allocated.
     ///
     /// # Errors
     /// The file system rejected the request.
@@ -216,7 +230,8 @@ mod tests {
     #[ignore = "needs root"]
     fn a_power_cut_loses_only_unsynced_data() {
         let dir = tempfile::tempdir().unwrap();
-        let mut disk = Disk::new(&dir.path().join("image"), &dir.path().join("disk")).unwrap();
+        let mut disk =
+            Disk::new(&dir.path().join("image"), &dir.path().join("disk"), USUAL_BYTES).unwrap();
         let (kept, lost) = (disk.path().join("kept"), disk.path().join("lost"));
         let mut file = fs::File::create(&kept).unwrap();
         file.write_all(b"synced").unwrap();
@@ -242,7 +257,8 @@ mod tests {
     #[ignore = "needs root"]
     fn another_mount_namespace_does_not_keep_a_disk_failed() {
         let dir = tempfile::tempdir().unwrap();
-        let mut disk = Disk::new(&dir.path().join("image"), &dir.path().join("disk")).unwrap();
+        let mut disk =
+            Disk::new(&dir.path().join("image"), &dir.path().join("disk"), USUAL_BYTES).unwrap();
         let mut other = Command::new("unshare");
         other
             .args(["--mount", "sh", "-c", "echo; cat"])
@@ -261,7 +277,8 @@ mod tests {
     #[ignore = "needs root"]
     fn every_disk_fault_can_be_undone() {
         let dir = tempfile::tempdir().unwrap();
-        let mut disk = Disk::new(&dir.path().join("image"), &dir.path().join("disk")).unwrap();
+        let mut disk =
+            Disk::new(&dir.path().join("image"), &dir.path().join("disk"), USUAL_BYTES).unwrap();
         let path = disk.path().join("file");
         let write = |bytes: usize| {
             let mut file = fs::File::create(&path)?;

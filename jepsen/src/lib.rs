@@ -24,6 +24,7 @@ pub mod network;
 pub mod progress;
 pub mod report;
 pub mod run;
+pub mod small_disks;
 pub mod suite;
 pub mod workload;
 

@@ -12,7 +12,7 @@ use raft_kv_jepsen::fleet_programs::{FleetProgram, GoPrograms};
 use raft_kv_jepsen::run::{Options, run, until_signal};
 use raft_kv_jepsen::suite::{self, SUITES};
 use raft_kv_jepsen::workload::{self, Workload, lock};
-use raft_kv_jepsen::{export, history, memory, nemesis, network, report};
+use raft_kv_jepsen::{export, history, memory, nemesis, network, report, small_disks};
 
 /// Violations of one check that are printed.
 const SHOWN: usize = 10;
@@ -103,6 +103,7 @@ fn run_command_line() -> Result<bool, String> {
     if args.list_suites {
         SUITES.iter().for_each(|suite| println!("{suite}"));
         println!("{:12} {}", memory::NAME, memory::ABOUT);
+        println!("{:12} {}", small_disks::NAME, small_disks::ABOUT);
         return Ok(true);
     }
     if let Some(path) = &args.check {
@@ -119,6 +120,12 @@ fn run_command_line() -> Result<bool, String> {
     if args.suite.as_deref() == Some(memory::NAME) {
         let binary = args.bin.unwrap_or_default();
         let ended = runtime().block_on(until_signal(memory::run(&binary, &dir)));
+        return Ok(conclude(&ended, &dir, args.dir.is_some()));
+    }
+    if args.suite.as_deref() == Some(small_disks::NAME) {
+        network::enter(false)?;
+        let binary = args.bin.unwrap_or_default();
+        let ended = runtime().block_on(until_signal(small_disks::run(&binary, &dir)));
         return Ok(conclude(&ended, &dir, args.dir.is_some()));
     }
 

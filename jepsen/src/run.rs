@@ -75,6 +75,7 @@ impl Options {
 pub async fn run(options: &Options) -> Result<Vec<Verdict>, String> {
     let nodes = options.dir.join("nodes");
     let resources = DedicatedResources {
+        disk_bytes: None,
         disks: options.faults.iter().any(|fault| fault.needs.disks),
         network: options.faults.iter().any(|fault| fault.needs.network),
         other_build: options.other_binary.is_some(),

@@ -2,7 +2,10 @@
 //! `cargo xtask test --all` runs every suite once; `cargo xtask soak` repeats them with new seeds.
 //! To add a fault or workload to both, add its name here.
 
-use crate::memory;
+use crate::{memory, small_disks};
+
+/// The suites that follow a script of their own, and therefore have no options.
+const SCRIPTED: [&str; 2] = [memory::NAME, small_disks::NAME];
 
 /// A named test suite. Its fields are values of command line options.
 #[derive(Clone, Copy, Debug)]
@@ -118,11 +121,11 @@ pub fn expand(mut words: Vec<String>) -> Result<Vec<String>, String> {
         let inline = words[at].split_once('=').map(|(_, value)| value.to_owned());
         Some(inline.or_else(|| words.get(at + 1).cloned()).unwrap_or_default())
     };
-    // The suite `memory` has no options.
-    let Some(name) = given("--suite").filter(|name| name != memory::NAME) else { return Ok(words) };
+    let Some(name) = given("--suite").filter(|name| !SCRIPTED.contains(&name.as_str())) else {
+        return Ok(words);
+    };
     let Some(suite) = SUITES.iter().find(|suite| suite.name == name) else {
-        let known: Vec<&str> =
-            SUITES.iter().map(|suite| suite.name).chain([memory::NAME]).collect();
+        let known: Vec<&str> = SUITES.iter().map(|suite| suite.name).chain(SCRIPTED).collect();
         return Err(format!("unknown suite {name:?}; available: {}", known.join(", ")));
     };
     let seconds = given("--seconds").is_none().then_some(["--seconds", SECONDS]);

@@ -162,7 +162,7 @@ const ALL: &[Step] = &[
         |run| passed(package::check(run.workspace)),
     ),
     Step("every jepsen suite", setup::SUITES, |run| {
-        // The suite `memory` needs an optimized binary.
+        // The suites `memory` and `small-disks` need an optimized binary.
         let server = run.binary.clone().map_or_else(|| builds::release(run.workspace), Ok)?;
         passed(Suites::build(run.workspace, run.tier, server)?.run_all())
     }),

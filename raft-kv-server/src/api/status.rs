@@ -122,6 +122,7 @@ pub fn rejected(rejection: Rejection) -> Status {
             (FailedPrecondition, "etcdserver: too many learner members in cluster")
         }
         Rejection::QuotaExceeded { .. }
+        | Rejection::NoDiskRoom { .. }
         | Rejection::AlarmActive { kind: AlarmKind::NoSpace | AlarmKind::DiskLow } => {
             (ResourceExhausted, "etcdserver: mvcc: database space exceeded")
         }
@@ -216,7 +217,9 @@ fn not_done(why: &NotDone) -> Status {
         NotDone::LimitReached { .. } | NotDone::TooManyWrongPasswords { .. } => {
             Status::resource_exhausted(why.to_string())
         }
-        NotDone::Lagging { .. } | NotDone::Blocked => Status::unavailable(why.to_string()),
+        NotDone::Lagging { .. } | NotDone::Blocked | NotDone::DiskFull => {
+            Status::unavailable(why.to_string())
+        }
         NotDone::ShuttingDown => Status::unavailable("etcdserver: server stopped"),
         NotDone::Deadline => Status::unavailable("etcdserver: request timed out"),
         _ => Status::unavailable("etcdserver: unhealthy cluster"),

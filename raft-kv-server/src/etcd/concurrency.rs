@@ -16,7 +16,11 @@ use crate::api::{CallerIdentity, EtcdApi, Sender, status};
 pub(super) fn failed(error: Error) -> Status {
     let is_limit_of_etcd = matches!(
         error,
-        Error::Rejected(Rejection::QuotaExceeded { .. } | Rejection::AlarmActive { .. })
+        Error::Rejected(
+            Rejection::QuotaExceeded { .. }
+                | Rejection::NoDiskRoom { .. }
+                | Rejection::AlarmActive { .. }
+        )
     );
     let status = status::status(error);
     let is_own_limit = status.code() == Code::ResourceExhausted && !is_limit_of_etcd;

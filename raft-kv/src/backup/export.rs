@@ -13,7 +13,7 @@ use raft_kv_pki::{BackupKey, Keyring};
 use raft_kv_rocks::state::{StateDb, StateOptions};
 use raft_kv_store::{StateBatch, StateStore, StateView, Table, auth, read};
 use raft_kv_types::codec::Wire;
-use raft_kv_types::error::{Error, NotDone, StorageFailure};
+use raft_kv_types::error::{Error, StorageFailure};
 use raft_kv_types::{EventKind, KeyFamily, KeyValue, Revision, is_user_key, wire_struct};
 use serde::Serialize;
 
@@ -36,6 +36,7 @@ const SORTED_OPTIONS: StateOptions = StateOptions {
     write_buffer_bytes: 12 << 20,
     background_jobs: 2,
     level_bytes: 256 << 20,
+    compaction_bytes: 2 << 30,
     file_bytes: 4 << 20,
 };
 /// The size of the events that are read at once, in bytes.
@@ -108,7 +109,9 @@ fn write_snapshot(
     let file = partial.file().expect("it was created from a path");
     state.view(|view| {
         let export =
-            Export::prepare(view, keyring.as_ref(), &folder.join("sorted"), is_user_key, || true)?;
+            Export::prepare(view, keyring.as_ref(), &folder.join("sorted"), is_user_key, |_| {
+                Ok(())
+            })?;
         export.write(Some((&mut BufWriter::new(file), export.write(None)?)))?;
         file.sync_all().map_err(write_failed)?;
         Ok(export.summary)
@@ -148,14 +151,14 @@ pub(crate) struct Export<'a> {
 }
 
 impl<'a> Export<'a> {
-    /// Sorts the keys that it `includes` in the new folder `scratch`, as long as the result
-    /// `is_wanted`.
+    /// Sorts the keys that it `includes` in the new folder `scratch`. Between two batches,
+    /// `may_continue` receives the number of bytes sorted so far, and can cancel the export.
     pub(crate) fn prepare(
         view: &'a dyn StateView,
         keyring: Option<&Keyring>,
         scratch: &Path,
         includes: fn(&[u8]) -> bool,
-        is_wanted: impl Fn() -> bool,
+        may_continue: impl Fn(u64) -> Result<(), Error>,
     ) -> Result<Self, StartError> {
         let mut summary =
             ExportSummary { revision: read::current_revision(view)?, ..ExportSummary::default() };
@@ -167,7 +170,8 @@ impl<'a> Export<'a> {
         let sorted = StateDb::open(scratch, SORTED_OPTIONS)?;
 
         let mut keys = read::keys_with_small_values(view)?.peekable();
-        while is_wanted() {
+        let mut sorted_bytes = 0;
+        loop {
             let (mut batch, mut bytes) = (StateBatch::default(), 0);
             while bytes < BATCH_BYTES
                 && let Some(found) = keys.next()
@@ -191,8 +195,10 @@ impl<'a> Export<'a> {
                 sorted.flush()?;
                 return Ok(Self { view, includes, sorted, users_and_roles, summary });
             }
+
+            sorted_bytes += bytes as u64;
+            may_continue(sorted_bytes)?;
         }
-        Err(Error::NotDone(NotDone::Deadline).into())
     }
 
     /// Writes the snapshot. A first call without an output finds its layout.

@@ -57,7 +57,7 @@ impl StateCopies {
     /// Makes the files of a copy for a node, with the data keys if `keys` is set.
     ///
     /// # Errors
-    /// [`NotDone::LimitReached`] if too many copies are being sent.
+    /// [`NotDone::LimitReached`] if too many copies are being sent, or [`NotDone::DiskFull`].
     pub(crate) async fn copy(
         &self,
         of: &MemberContext,
@@ -65,6 +65,11 @@ impl StateCopies {
         keys: bool,
     ) -> Result<StateCopy, Error> {
         of.check_has_state()?;
+        // A checkpoint flushes the state, and a flush that fails would stop the member.
+        if !of.runtime.disk_outlook().await?.can_flush {
+            return Err(Error::NotDone(NotDone::DiskFull));
+        }
+
         let Some(share) = self.shares.try_take(node, 1, false) else {
             return Err(Error::NotDone(NotDone::limit_reached("backups in progress")));
         };

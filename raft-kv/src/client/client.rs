@@ -85,7 +85,7 @@ pub(crate) enum ClientBackend {
 /// | [`Error::Unknown`] | reads | the response was lost or late | repeat it |
 /// | [`Rejection::ResponseTooLarge`] | sorted or filtered reads, transactions | too much data | read in pages |
 /// | [`Error::Unknown`] | writes | the response was lost or late, or the member has stopped | read the state, or use [`txn_once`](Self::txn_once) |
-/// | [`Rejection::QuotaExceeded`], [`Rejection::AlarmActive`] | writes | lack of space, or damage | delete keys, or end the alarm |
+/// | [`Rejection::QuotaExceeded`], [`Rejection::NoDiskRoom`], [`Rejection::AlarmActive`] | writes | lack of space, or damage | delete keys, or end the alarm |
 /// | [`Rejection::RequestTooLarge`] | writes | too much data | divide it |
 ///
 /// A write that may have been applied is never sent twice.
@@ -420,8 +420,13 @@ impl Client {
     /// response again. Use it to resolve an unknown outcome by repeating the request. It can read
     /// only single keys, not ranges.
     ///
+    /// A transaction without a write in either branch is simply executed again, so a repeat can
+    /// return newer values.
+    ///
     /// # Errors
-    /// Those of [`txn`](Self::txn). If cancelled, it may still take effect.
+    /// The same as for [`txn`](Self::txn). In addition, it is rejected without any change if its
+    /// response exceeds [`MAX_RETRY_RESPONSE_BYTES`](crate::limits::MAX_RETRY_RESPONSE_BYTES). If
+    /// cancelled, it may still take effect.
     pub async fn txn_once(
         &self,
         id: IdempotencyKey,

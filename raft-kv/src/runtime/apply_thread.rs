@@ -438,11 +438,8 @@ mod tests {
     fn only_short_entries_are_applied_by_the_raft_thread() {
         let check = |commands: Vec<Command>, expect: bool| {
             let text = format!("{commands:?}");
-            let data = EntryData {
-                proposals: commands.into_iter().map(Proposal::from).collect(),
-                time: 1,
-            }
-            .to_bytes();
+            let data =
+                EntryData::new(commands.into_iter().map(Proposal::from).collect(), 1).to_bytes();
             let entry =
                 CommittedEntry { index: 2, term: 1, payload: CommittedPayload::Proposals(data) };
             assert_eq!(is_short(&entry), expect, "{text:.200}");

@@ -38,9 +38,9 @@ use raft_kv_consensus::files::FolderFiles;
 use raft_kv_consensus::log::{LogStats, LogWriter, RaftLog};
 use raft_kv_consensus::raft::{PeerMessage, RaftStatus};
 use raft_kv_engine::apply::Applier;
+use raft_kv_engine::disk::{DiskMeasurement, DiskOutlook};
 use raft_kv_engine::engine::{Engine, EngineIdentity, EngineInput};
 use raft_kv_engine::flush_schedule::LogRetention;
-use raft_kv_engine::health::DiskSpace;
 use raft_kv_engine::pending_requests::ProposalCounts;
 use raft_kv_engine::request::{NodeRequest, NodeResponse};
 use raft_kv_engine::wire::PeerFrame;
@@ -76,6 +76,8 @@ pub struct RuntimeParts {
     pub state: StateDb,
     /// The member's data directory. Checkpoints and incoming snapshots are below it.
     pub folder: PathBuf,
+    /// The first measurement of the disk, which limits the replay of the log.
+    pub disk: Option<DiskMeasurement>,
     /// When the state is flushed and how much of the log is kept.
     pub log_retention: LogRetention,
     /// The limits for watchers.
@@ -152,6 +154,7 @@ impl NodeRuntime {
             writer,
             state,
             folder,
+            disk,
             log_retention,
             watches,
             max_leases,
@@ -178,6 +181,7 @@ impl NodeRuntime {
 
         let engine = Engine::new(&identity, log, start)?
             .with_log_retention(log_retention)
+            .with_disk(disk)
             .with_max_leases(max_leases);
         let (to_raft, raft_inbox) = unbounded_channel();
         let (to_log, log_inbox) = channel();
@@ -488,30 +492,18 @@ impl NodeRuntime {
 
     /// The status of Raft, and the numbers of this member's proposals.
     pub async fn status(&self) -> Result<(RaftStatus, ProposalCounts), Error> {
-        let (answer, status) = oneshot::channel();
-        if self.to_raft.send(RaftThreadMessage::RaftStatus(answer)).is_err() {
-            return Err(self.why_ended());
-        }
-        status.await.map_err(|_| self.why_ended())
+        self.ask_engine(RaftThreadMessage::RaftStatus).await
     }
 
     /// The members that will not catch up unless something changes; empty if this member does not
     /// lead.
     pub async fn catch_up_problems(&self) -> Result<BTreeMap<NodeId, CatchUpProblem>, Error> {
-        let (answer, problems) = oneshot::channel();
-        if self.to_raft.send(RaftThreadMessage::CatchUpProblems(answer)).is_err() {
-            return Err(self.why_ended());
-        }
-        problems.await.map_err(|_| self.why_ended())
+        self.ask_engine(RaftThreadMessage::CatchUpProblems).await
     }
 
     /// The leases in the order in which they expire; empty if this member does not lead.
     pub async fn leases_by_expiry(&self) -> Result<Vec<LeaseId>, Error> {
-        let (answer, leases) = oneshot::channel();
-        if self.to_raft.send(RaftThreadMessage::LeasesByExpiry(answer)).is_err() {
-            return Err(self.why_ended());
-        }
-        leases.await.map_err(|_| self.why_ended())
+        self.ask_engine(RaftThreadMessage::LeasesByExpiry).await
     }
 
     /// Takes a frame from a verified member. Waits while too many bytes are queued.
@@ -544,9 +536,24 @@ impl NodeRuntime {
         let _ = self.to_raft.send(RaftThreadMessage::Input(EngineInput::ProcessExited(id)));
     }
 
-    /// Reports how much free space the disk has.
-    pub fn set_disk_space(&self, space: DiskSpace) {
-        let _ = self.to_raft.send(RaftThreadMessage::Input(EngineInput::DiskSpace(space)));
+    /// Passes a measurement of the disk to the engine; `None` if the disk cannot be measured.
+    pub fn disk_measured(&self, measurement: Option<DiskMeasurement>) {
+        let _ = self.to_raft.send(RaftThreadMessage::Input(EngineInput::DiskMeasured(measurement)));
+    }
+
+    /// What the engine has concluded from the latest measurements of all disks.
+    pub async fn disk_outlook(&self) -> Result<DiskOutlook, Error> {
+        self.ask_engine(RaftThreadMessage::DiskOutlook).await
+    }
+
+    /// Sends a question to the Raft thread, and waits for the answer.
+    async fn ask_engine<T>(
+        &self,
+        question: fn(oneshot::Sender<T>) -> RaftThreadMessage,
+    ) -> Result<T, Error> {
+        let (sender, answer) = oneshot::channel();
+        self.to_raft.send(question(sender)).map_err(|_| self.why_ended())?;
+        answer.await.map_err(|_| self.why_ended())
     }
 
     /// Whether the disk has not completed a write of the log for two election timeouts. This needs

@@ -243,6 +243,9 @@ impl RaftThread {
                 RaftThreadMessage::CatchUpProblems(answer) => {
                     drop(answer.send(self.engine.catch_up_problems()))
                 }
+                RaftThreadMessage::DiskOutlook(answer) => {
+                    let _ = answer.send(self.engine.disk_outlook(self.clock.elapsed()));
+                }
                 RaftThreadMessage::LeasesByExpiry(answer) => {
                     drop(answer.send(self.engine.leases_by_expiry()))
                 }
@@ -335,6 +338,10 @@ impl RaftThread {
         }
 
         // Flushes and snapshots.
+        // This comes first, because a new checkpoint may end at the same entry.
+        if let Some(index) = effects.unused_checkpoint {
+            self.checkpoints.forget_before(index + 1);
+        }
         if effects.make_checkpoint {
             self.apply.send(ApplyThreadMessage::Checkpoint);
         }

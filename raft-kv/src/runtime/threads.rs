@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use raft_kv_consensus::log::Durable;
 use raft_kv_consensus::raft::RaftStatus;
 use raft_kv_engine::apply::ApplyWork;
+use raft_kv_engine::disk::DiskOutlook;
 use raft_kv_engine::engine::EngineInput;
 use raft_kv_engine::pending_requests::ProposalCounts;
 use raft_kv_engine::request::NodeRequest;
@@ -41,6 +42,7 @@ pub(super) enum RaftThreadMessage {
     RaftStatus(oneshot::Sender<(RaftStatus, ProposalCounts)>),
     CatchUpProblems(oneshot::Sender<BTreeMap<NodeId, CatchUpProblem>>),
     LeasesByExpiry(oneshot::Sender<Vec<LeaseId>>),
+    DiskOutlook(oneshot::Sender<DiskOutlook>),
     Failed(Error),
     StorageFailed(StorageFailure),
 }

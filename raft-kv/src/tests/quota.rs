@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use super::support::{
-    cluster, cluster_of, committed, config, eventually, free_space, put, shut_down, tuning, value,
+    cluster, cluster_of, committed, config, end, eventually, free_space, put, retried, shut_down,
+    tuning, until, value,
 };
 use crate::config::{FreeSpace, Overrides};
 use crate::history::{NewPoint, UndoRequest};
@@ -14,7 +15,7 @@ use crate::kv::IdempotencyKey;
 use crate::orchestration::KeyValueStore;
 use crate::quota::{AlarmKind, AlarmRequest, Usage};
 use crate::{
-    Client, Config, DeleteRequest, Error, KeyRange, Node, PutRequest, Rejection, Txn, TxnOp,
+    Client, Config, DeleteRequest, Error, Node, NotDone, PutRequest, Rejection, Txn, TxnOp,
 };
 
 async fn usage(client: &Client) -> Usage {
@@ -106,10 +107,11 @@ fn with_free_space(config: Config, free: &Arc<AtomicU64>) -> Config {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
-async fn a_delete_or_rollback_that_could_fill_the_disk_is_rejected() {
+async fn a_delete_or_rollback_that_could_fill_the_disk_of_another_member_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let free = Arc::new(AtomicU64::new(1 << 40));
-    let nodes = cluster_of([with_free_space(config(dir.path(), "a"), &free)]).await;
+    let configs = [config(dir.path(), "a"), with_free_space(config(dir.path(), "b"), &free)];
+    let nodes = cluster_of(configs).await;
     let client = nodes[0].client();
     client.point_create("empty", NewPoint::default()).await.unwrap();
     for prefix in ["k/a", "k/b"] {
@@ -117,16 +119,31 @@ async fn a_delete_or_rollback_that_could_fill_the_disk_is_rejected() {
         client.txn(Txn::new().then(puts)).await.unwrap();
     }
 
-    free.store(1 << 20, Ordering::Relaxed);
-    let delete = |prefix| {
-        client.delete_with(DeleteRequest { range: KeyRange::prefix(prefix), prev_kv: false })
-    };
-    for error in
-        [delete("k/").await.unwrap_err(), client.rollback("empty", None).await.unwrap_err()]
-    {
-        assert!(error.to_string().contains("in at least 2 parts"), "{error}");
+    free.store(7 << 20, Ordering::Relaxed);
+    short(&client, 1).await;
+    for error in [
+        client.delete_with(DeleteRequest::prefix("k/")).await.unwrap_err(),
+        client.rollback_check("empty", None, Default::default()).await.unwrap_err(),
+        client.rollback("empty", None).await.unwrap_err(),
+    ] {
+        assert!(matches!(error, Error::Rejected(Rejection::NoDiskRoom { .. })), "{error}");
     }
-    assert_eq!(delete("k/a").await.unwrap().1.deleted, 100);
+    shut_down(nodes).await;
+}
+
+#[tokio::test]
+async fn the_response_to_a_read_with_a_retry_id_is_not_stored() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = cluster_of([config(dir.path(), "a")]).await;
+    let client = nodes[0].client();
+    let read = Txn::new().then([TxnOp::Range(crate::RangeRequest::key("k"))]);
+    let nested = Txn::new().then([TxnOp::Txn(read.clone())]);
+
+    for txn in [read, nested] {
+        client.put("k", vec![7; 100_000]).await.unwrap();
+        let once = client.txn_once(IdempotencyKey { client: 1, seq: 1 }, txn.clone());
+        assert!(once.await.unwrap().1 == client.txn(txn).await.unwrap().1);
+    }
     shut_down(nodes).await;
 }
 
@@ -224,4 +241,33 @@ async fn the_leader_clears_the_alarm_of_a_stopped_member() {
     short(&one, 1).await;
     assert_eq!(one.put("k", "w").await.unwrap_err(), refused);
     shut_down([third, second, first]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn a_paused_member_sends_an_outdated_etcd_snapshot_only_without_a_quorum() {
+    let dir = tempfile::tempdir().unwrap();
+    let free = Arc::new(AtomicU64::new(1 << 40));
+    let [a, b, c] = ["a", "b", "c"].map(|name| config(dir.path(), name));
+    let [a, b, c] = cluster_of([a, b, with_free_space(c, &free)]).await.try_into().unwrap();
+    let (client, paused) = (a.client(), c.client().with_timeout(Duration::from_millis(200)));
+    client.put("k", "v").await.unwrap();
+
+    // Deletes of a long key that does not exist take space only in the log.
+    free.store(200_000, Ordering::Relaxed);
+    let long_delete = || DeleteRequest::key(vec![7; 30_000]);
+    until("the member has paused", async || {
+        paused.delete_with(long_delete()).await.err() == Some(Error::NotDone(NotDone::DiskFull))
+    })
+    .await;
+    let deleted = client.delete_with(DeleteRequest::key("k")).await.unwrap().0.revision;
+
+    let member = c.local();
+    let snapshot = member.snapshot().await;
+    assert!(matches!(snapshot, Err(Error::NotDone(_))), "{snapshot:?}");
+
+    end([a, b]).await;
+    let (header, _) = retried(async || member.snapshot().await).await;
+    assert!(header.revision < deleted);
+    end([c]).await;
 }

@@ -182,6 +182,11 @@ fn table() -> Vec<(Error, Code, &'static str)> {
         (Rejection::invalid("field", "why"), InvalidArgument, "[invalid field"),
         (Rejection::Malformed { what: why.clone() }, InvalidArgument, "[data can't be decoded"),
         (
+            Rejection::NoDiskRoom { needed: 2, room: 1 },
+            ResourceExhausted,
+            "etcdserver: mvcc: database space exceeded",
+        ),
+        (
             Rejection::QuotaExceeded { live: 1, quota: 2 },
             ResourceExhausted,
             "etcdserver: mvcc: database space exceeded",
@@ -267,6 +272,7 @@ fn table() -> Vec<(Error, Code, &'static str)> {
             "etcdserver: unhealthy cluster",
         ),
         (NotDone::Blocked, Unavailable, "[a rollback or a large delete"),
+        (NotDone::DiskFull, Unavailable, "[this member has paused"),
         (NotDone::NoState, Unavailable, "etcdserver: no leader"),
         (
             NotDone::Lagging { max_lag: Duration::from_secs(2) },
@@ -344,10 +350,10 @@ fn table_contains_every_error() {
     // not compile.
     let auth = 31;
     let rejections =
-        (1..=33).chain([40, 41]).chain(45..=63).filter(|tag| *tag != auth).map(|tag| vec![1, tag]);
+        (1..=33).chain(40..=42).chain(45..=63).filter(|tag| *tag != auth).map(|tag| vec![1, tag]);
     let all = rejections
         .chain((1..=22).map(|tag| vec![1, auth, tag]))
-        .chain((1..=9).chain(20..=23).map(|tag| vec![2, tag]))
+        .chain((1..=9).chain(20..=24).map(|tag| vec![2, tag]))
         .chain((1..=7).map(|tag| vec![3, tag]))
         .chain([vec![4]]);
     assert_eq!(tags, all.collect());

@@ -24,7 +24,7 @@ impl<L: LogView> Engine<L> {
         out: &mut EngineOutput<L::Write>,
     ) {
         let LocalRequest { ticket, deadline, .. } = local;
-        if let Err(error) = self.check_request(&local.request) {
+        if let Err(error) = self.check_request(now, &local.request) {
             out.answers.push((ticket, Err(error)));
             return;
         }
@@ -47,7 +47,7 @@ impl<L: LogView> Engine<L> {
         }
     }
 
-    fn check_request(&mut self, request: &NodeRequest) -> Result<(), Error> {
+    fn check_request(&mut self, now: Duration, request: &NodeRequest) -> Result<(), Error> {
         if self.stopping.is_some() {
             return Err(Error::NotDone(NotDone::ShuttingDown));
         }
@@ -58,6 +58,11 @@ impl<L: LogView> Engine<L> {
             // now on.
             check_command(command, self.supported_versions.cluster)?;
             self.leases.admit(origin.node, command, self.max_leases)?;
+        }
+
+        // A paused member would never see the result of a write. Its clients should use another one.
+        if self.disk.pause(now).is_some() && matches!(request, NodeRequest::Command { .. }) {
+            return Err(Error::NotDone(NotDone::DiskFull));
         }
 
         // A member with this many waiting reads is overloaded, and takes no request of any kind.

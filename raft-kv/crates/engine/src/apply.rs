@@ -5,8 +5,8 @@
 
 use raft_kv_store::archive::Journal;
 use raft_kv_store::{
-    ApplyProgress, AuditEvent, JobStatus, LargeRevision, LeaseChange, ProposalResult, StateMachine,
-    StateStore,
+    ApplyProgress, AuditEvent, DiskShare, DiskUsage, JobStatus, LargeRevision, LeaseChange,
+    ProposalResult, StateMachine, StateStore,
 };
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{
@@ -76,6 +76,12 @@ pub struct ApplyReport {
     pub erase_to: Index,
     /// The space in use, and whether requests that need space are rejected.
     pub space: SpaceStatus,
+    /// What the state has written to the disk, and what it will have to write.
+    pub disk_usage: DiskUsage,
+    /// The disk space for the history.
+    pub disk_share: DiskShare,
+    /// The members with an alarm for low disk space, if the alarms changed or the whole state is new.
+    pub low_disks: Option<Vec<NodeId>>,
     /// The lines for the audit log.
     pub audit: Vec<AuditEvent>,
     /// Bytes of entries applied.
@@ -179,6 +185,9 @@ impl<S: StateStore> Applier<S> {
             incarnations: Some(self.store.view(raft_kv_store::read::incarnations)?),
             auth: Some(self.auth()?),
             space: self.space(machine),
+            disk_usage: machine.disk_usage(),
+            disk_share: machine.disk_share(),
+            low_disks: Some(self.store.view(raft_kv_store::read::low_disks)?),
             trust: true,
             revoked: true,
             erase_to: self.store.view(raft_kv_store::read::erase_to)?,
@@ -268,6 +277,8 @@ impl<S: StateStore> Applier<S> {
             trust: applied.trust_changed,
             revoked: applied.revoked,
             space: self.space(machine),
+            disk_usage: machine.disk_usage(),
+            disk_share: machine.disk_share(),
             audit: applied.audit,
             bytes,
             ..changed
@@ -297,6 +308,7 @@ impl<S: StateStore> Applier<S> {
             report.incarnations = Some(self.store.view(raft_kv_store::read::incarnations)?);
         }
         if applied.alarms_changed {
+            report.low_disks = Some(self.store.view(raft_kv_store::read::low_disks)?);
             self.space_low = self.store.view(raft_kv_store::read::is_space_low)?;
         }
         if applied.forget_log {

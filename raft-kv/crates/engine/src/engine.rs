@@ -21,10 +21,13 @@ use raft_kv_types::{
 use crate::apply::{ApplyReport, ApplyWork};
 use crate::catch_up::CatchUpTracker;
 use crate::cluster_version::SupportedVersions;
+use crate::disk::DiskMeasurement;
+use crate::disk::own_disk::OwnDisk;
+use crate::disk::reports::DiskReports;
 use crate::flow_control::FlowControl;
 use crate::flush_schedule::{FlushSchedule, LogRetention};
 use crate::forward_retry::ForwardRetry;
-use crate::health::{DiskSpace, Health, HealthMeter};
+use crate::health::{Health, HealthMeter};
 use crate::job_pacer::JobPacer;
 use crate::lease_calls::LeaseCalls;
 use crate::lease_clock::LeaseClock;
@@ -86,8 +89,9 @@ pub enum EngineInput<P> {
     },
     /// Everything applied up to here survives a crash without the log.
     Flushed(SnapshotMeta),
-    /// How much free space this member's disk has.
-    DiskSpace(DiskSpace),
+    /// This member's disk was measured; `None` if that has failed. This must be repeated regularly,
+    /// because each measurement allows only a limited amount of writes.
+    DiskMeasured(Option<DiskMeasurement>),
     /// Whether the threads that serve this member's clients hang. They do not, until this input
     /// says so.
     ClientThreadsHang(bool),
@@ -111,6 +115,8 @@ pub struct EngineOutput<W> {
     pub answers: Vec<(Ticket, Result<NodeResponse, Error>)>,
     /// Whether to make a checkpoint of the state.
     pub make_checkpoint: bool,
+    /// The checkpoint that ends at this entry is no longer in use, and must be removed.
+    pub unused_checkpoint: Option<Index>,
     /// Whether to flush the state.
     pub flush: bool,
     /// Whether that flush also erases data sealed with a retired data key from the state's files.
@@ -141,6 +147,7 @@ impl<W> Default for EngineOutput<W> {
             apply: Vec::new(),
             answers: Vec::new(),
             make_checkpoint: false,
+            unused_checkpoint: None,
             flush: false,
             rewrite: false,
             truncated_to: None,
@@ -229,6 +236,8 @@ pub struct Engine<L: LogView> {
     pub(crate) health_reports: BTreeMap<NodeId, (Duration, Health)>,
     pub(crate) flow_control: FlowControl,
     pub(crate) job: JobPacer,
+    pub(crate) disk: OwnDisk,
+    pub(crate) disk_reports: DiskReports,
     pub(crate) snapshots: OutgoingSnapshots,
     pub(crate) catch_up: CatchUpTracker,
     /// When the shutdown began.
@@ -301,6 +310,8 @@ impl<L: LogView> Engine<L> {
             health_reports: BTreeMap::new(),
             flow_control: FlowControl::default(),
             job: JobPacer::new(start.job),
+            disk: OwnDisk::new(start.disk_usage),
+            disk_reports: DiskReports::new(start.low_disks.unwrap_or_default(), start.disk_share),
             snapshots: OutgoingSnapshots::default(),
             catch_up: CatchUpTracker::default(),
             stopping: None,
@@ -461,7 +472,7 @@ impl<L: LogView> Engine<L> {
             EngineInput::Unreachable(id) => self.step(now, RaftInput::Unreachable(id), out),
             EngineInput::ProcessExited(id) => self.step(now, RaftInput::ProcessExited(id), out),
             EngineInput::CheckpointMade(meta) => {
-                self.snapshots.checkpoint_made(meta.index);
+                self.snapshots.checkpoint_made(now, meta.index);
                 self.step(now, RaftInput::SnapshotMade(meta), out)
             }
             EngineInput::SnapshotProgress { to, index } => {
@@ -469,6 +480,7 @@ impl<L: LogView> Engine<L> {
                 Ok(())
             }
             EngineInput::SnapshotDoesNotFit { to, needed, free } => {
+                self.snapshots.refused(to);
                 self.catch_up.snapshot_does_not_fit(to, needed, free);
                 Ok(())
             }
@@ -478,7 +490,7 @@ impl<L: LogView> Engine<L> {
                 if ok { Ok(()) } else { self.step(now, RaftInput::SnapshotSent { to, ok }, out) }
             }
             EngineInput::Flushed(meta) => self.flushed(now, &meta, out),
-            EngineInput::DiskSpace(space) => self.set_disk_space(now, space, out),
+            EngineInput::DiskMeasured(measurement) => self.disk_measured(now, measurement, out),
             EngineInput::ClientThreadsHang(hang) => {
                 self.health.clients_wait_since = hang.then_some(now);
                 Ok(())

@@ -56,6 +56,8 @@ pub(crate) struct FlushSchedule {
     pub(crate) retention: LogRetention,
     /// The quota of the applied state.
     pub(crate) quota: Option<u64>,
+    /// While the disk is low, this many bytes of entries trigger a flush, so that the log can shrink.
+    pub(crate) low_disk_bytes: Option<u64>,
     /// What the last flush of this incarnation has covered.
     pub(crate) flushed: SnapshotMeta,
     unflushed_bytes: usize,
@@ -101,6 +103,7 @@ impl FlushSchedule {
     pub(crate) fn start_if_due(&mut self, now: Duration, must_erase: bool) -> Option<Flush> {
         let since = now.saturating_sub(self.last_flush);
         let is_due = self.unflushed_bytes >= self.retention.flush_bytes
+            || self.low_disk_bytes.is_some_and(|bytes| self.unflushed_bytes as u64 > bytes)
             || (since >= self.retention.flush_after && self.unflushed_bytes > 0);
         // The last attempt left something, or this member restarted before it was complete.
         let retries = must_erase && since >= ERASE_RETRY_INTERVAL;

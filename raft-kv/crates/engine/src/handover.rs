@@ -57,9 +57,8 @@ impl<L: LogView> Engine<L> {
     /// Whether a vote for this member makes nothing worse. With a full disk, it would stop all
     /// writes.
     pub(crate) fn may_get_vote(&self, now: Duration, id: NodeId) -> bool {
-        let is_fit =
-            |health: Health| !health.is_disk_low && health.apply_delay < self.election_timeout;
-        self.health_of(now, id).is_some_and(is_fit)
+        let is_fit = |health: Health| health.apply_delay < self.election_timeout;
+        self.health_of(now, id).is_some_and(is_fit) && !self.disk_reports.is_low(id)
     }
 
     /// The voters other than this member: its possible successors as leader.
@@ -102,7 +101,9 @@ impl<L: LogView> Engine<L> {
         static STALLED: LogLimit = LogLimit::new();
         static HANDED_OVER: LogLimit = LogLimit::new();
         let sync_delay = limits::TICK * self.core.sync_delay() as u32;
-        let apply_delay = self.health.apply_delay(now);
+        // A member that is paused for lack of disk space would not apply the next entry.
+        let apply_delay =
+            self.health.apply_delay(now).max(self.disk.pause(now).unwrap_or_default());
         let client_delay = self.health.client_delay(now);
         let delay = sync_delay.max(apply_delay).max(client_delay);
         self.health.note_delay(now, delay, self.election_timeout);

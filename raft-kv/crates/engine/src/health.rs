@@ -12,29 +12,6 @@ use crate::limits::TICK;
 /// ones.
 const REPORT_INTERVAL: Duration = Duration::from_millis(75);
 
-/// How much free space a member's disk has, compared with its reserve.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum DiskSpace {
-    /// The log may grow beyond its usual limits for a member that catches up from a snapshot.
-    Ample,
-    /// The usual limits apply. This is assumed until the disk has been measured.
-    #[default]
-    Limited,
-    /// The disk is nearly full: the log keeps as little as it can, and a learner is not promoted.
-    Low,
-}
-
-impl DiskSpace {
-    /// The level of a disk with `free` bytes and a reserve of `reserve` bytes, unless it is
-    /// [`Low`](Self::Low).
-    ///
-    /// At twice the reserve, a member begins to give up its history. The extra entries must be gone
-    /// before that, and a third reserve covers the writes between two measurements.
-    pub fn above_reserve(free: u64, reserve: u64) -> Self {
-        if free >= reserve.saturating_mul(3) { Self::Ample } else { Self::Limited }
-    }
-}
-
 /// What a follower reports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Health {
@@ -49,10 +26,8 @@ pub struct Health {
     /// The longest wait for the disk, the state machine or the threads for clients within the last
     /// election timeout.
     pub worst_delay: Duration,
-    /// Whether its disk is nearly full.
-    pub is_disk_low: bool,
 }
-wire_report!(Health { applied, apply_delay as micros, worst_delay as micros, is_disk_low, apply_pause as micros, committed });
+wire_report!(Health { applied, apply_delay as micros, worst_delay as micros, apply_pause as micros, committed });
 
 /// Measures the health of this member.
 #[derive(Debug, Default)]
@@ -63,7 +38,6 @@ pub(crate) struct HealthMeter {
     worst_at: Duration,
     /// When the apply stage has last completed a step.
     pub(crate) stepped_at: Duration,
-    pub(crate) disk_space: DiskSpace,
     /// Set while the threads for clients hang.
     pub(crate) clients_wait_since: Option<Duration>,
     next_report: Duration,
@@ -122,7 +96,6 @@ impl HealthMeter {
             apply_delay,
             apply_pause,
             worst_delay,
-            is_disk_low: self.disk_space == DiskSpace::Low,
         })
     }
 }

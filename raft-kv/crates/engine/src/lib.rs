@@ -10,6 +10,7 @@
 //! | [`pending_requests`], `forward_retry`, `close_requests` | writes that wait for a result, and their retries |
 //! | [`reads`], [`leases`], `lease_calls`, `lease_clock`, [`lease_handover`] | linearizable reads; the timers and renewals of leases |
 //! | [`flush_schedule`], `log_retention`, `outgoing_snapshots` | flushes, truncation of the log, and snapshots |
+//! | [`disk`], `disk_space` | how much the disks have room for, and what happens when one is nearly full |
 //! | `catch_up` | what members that are behind need, and why one may never catch up |
 //! | [`membership`], `responders` | which changes of members are safe, and who responds to the leader |
 //! | [`health`], `handover`, `flow_control` | how well members keep up; what a leader does when it stalls, or they lag |
@@ -36,6 +37,8 @@ pub mod apply;
 mod catch_up;
 mod close_requests;
 mod cluster_version;
+pub mod disk;
+mod disk_space;
 pub mod engine;
 mod flow_control;
 pub mod flush_schedule;

@@ -13,9 +13,9 @@ use raft_kv_consensus::raft::{LogView, RaftInput};
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{Index, SnapshotMeta};
 
+use crate::disk::DiskSpace;
 use crate::engine::{Engine, EngineOutput};
 use crate::flush_schedule::{Flush, LogRetention};
-use crate::health::DiskSpace;
 use crate::limits::{MIN_KEPT_LOG_BYTES, USUAL_KEPT_LOG_BYTES};
 
 /// The log keeps entries for a follower that was heard from within this time.
@@ -24,7 +24,9 @@ const ACTIVE_FOLLOWER_WINDOW: Duration = Duration::from_secs(10);
 impl<L: LogView> Engine<L> {
     /// On each tick: requests a flush of the state if it is time for one.
     pub(crate) fn flush_if_due(&mut self, now: Duration, out: &mut EngineOutput<L::Write>) {
-        if let Some(flush) = self.flushes.start_if_due(now, self.must_erase()) {
+        if self.disk.can_flush()
+            && let Some(flush) = self.flushes.start_if_due(now, self.must_erase())
+        {
             out.flush = true;
             out.rewrite = flush == Flush::Rewrite;
         }
@@ -47,25 +49,8 @@ impl<L: LogView> Engine<L> {
         self.truncate_log(now, is_rewritten, out)
     }
 
-    /// Gives up the entries for which the disk no longer has room, without waiting for the next
-    /// flush. The state is not flushed for this, because that needs space.
-    pub(crate) fn set_disk_space(
-        &mut self,
-        now: Duration,
-        space: DiskSpace,
-        out: &mut EngineOutput<L::Write>,
-    ) -> Result<(), StorageFailure> {
-        let before = std::mem::replace(&mut self.health.disk_space, space);
-        let must_shrink = match space {
-            DiskSpace::Ample => false,
-            DiskSpace::Limited => before == DiskSpace::Ample,
-            DiskSpace::Low => true,
-        };
-        if must_shrink { self.truncate_log(now, false, out) } else { Ok(()) }
-    }
-
     /// Removes the entries that no member needs any more. `is_rewritten`: see [`Flush::Rewrite`].
-    fn truncate_log(
+    pub(crate) fn truncate_log(
         &mut self,
         now: Duration,
         is_rewritten: bool,
@@ -107,12 +92,9 @@ impl<L: LogView> Engine<L> {
             keep_after_snapshot,
             ..
         } = self.flushes.retention;
-        let is_disk_low = self.health.disk_space == DiskSpace::Low;
 
-        // Entries are not kept for members that might return if their key is retired, or the disk
-        // is nearly full.
-        let keeps_little = self.must_erase() || is_disk_low;
-        let keep = if keeps_little { 0 } else { keep_for_followers };
+        // Entries are not kept for members that might return if their key is retired.
+        let keep = if self.must_erase() { 0 } else { keep_for_followers };
         let beyond = |bytes| self.core.log().first_within(bytes).saturating_sub(1).min(flushed);
         // A member that has missed more than the quota is served as well by a snapshot.
         let quota = self.flushes.quota.unwrap_or(u64::MAX).max(MIN_KEPT_LOG_BYTES);
@@ -120,6 +102,7 @@ impl<L: LogView> Engine<L> {
 
         // Each start reads the whole log, so it is long only while a member is behind.
         let mut unneeded = for_absent.max(beyond(USUAL_KEPT_LOG_BYTES));
+        let mut slowest_voter = flushed;
         for (id, progress) in self.core.status().progress {
             // Followers that respond get more: they may be catching up from a snapshot, and would
             // need the next one.
@@ -127,22 +110,29 @@ impl<L: LogView> Engine<L> {
                 || self.responders.heard_within(now, id, ACTIVE_FOLLOWER_WINDOW);
             let oldest = if responds { 0 } else { for_absent };
             unneeded = unneeded.min(progress.matched.max(oldest));
+
+            let follows_log = progress.matched + 1 >= self.core.log().first_index();
+            if responds && follows_log && self.applied.conf.votes(id) {
+                slowest_voter = slowest_voter.min(progress.matched);
+            }
         }
+        let keeps_little = self.must_erase() || self.disk.is_low();
         if let Some(checkpoint) = self.snapshots.needed_after(now, keeps_little) {
             unneeded = unneeded.min(checkpoint);
         }
 
-        let max_bytes = if is_disk_low {
-            MIN_KEPT_LOG_BYTES.min(keep_at_most_bytes)
-        } else {
-            keep_at_most_bytes
-        };
+        // If this disk is low, the other disks probably have no room for a snapshot. So the log keeps
+        // a few entries for a member that restarts, and as long as possible all that a voter lacks.
+        if let Some(bytes) = self.disk.low_log_bytes() {
+            let spared_after = if self.disk.is_critical() { flushed } else { slowest_voter };
+            unneeded = unneeded.max(beyond(bytes).min(spared_after));
+        }
         let within_limits =
-            unneeded.max(flushed.saturating_sub(keep_at_most)).max(beyond(max_bytes));
+            unneeded.max(flushed.saturating_sub(keep_at_most)).max(beyond(keep_at_most_bytes));
 
         // Only a member that is catching up from a snapshot may exceed these limits.
         let has_room = |after: &Index| {
-            self.health.disk_space == DiskSpace::Ample
+            self.disk.space == DiskSpace::Ample
                 && flushed.saturating_sub(*after) <= keep_after_snapshot
         };
         let after_snapshot = self.catch_up.needed_after(now).filter(has_room);

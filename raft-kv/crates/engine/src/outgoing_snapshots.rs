@@ -6,10 +6,16 @@ use std::time::Duration;
 
 use raft_kv_types::{Index, NodeId};
 
+use crate::disk::DiskSpace;
 use crate::limits::CHECKPOINT_RETENTION;
 
 /// A member that has received a whole snapshot and is silent for this long is probed.
 const INSTALL_PROBE_DELAY: Duration = Duration::from_secs(2);
+/// How long an unused checkpoint is kept while the disk is low.
+const LOW_DISK_RETENTION: Duration = Duration::from_secs(3);
+/// After a checkpoint that was too large for its receiver is removed, the next one waits this long.
+/// Only in between can this member shrink its files.
+const PAUSE_AFTER_REFUSAL: Duration = Duration::from_secs(10);
 
 /// The newest checkpoint and its receivers.
 #[derive(Debug, Default)]
@@ -19,6 +25,12 @@ pub(crate) struct OutgoingSnapshots {
     is_making_checkpoint: bool,
     /// The checkpoint is kept until then, for members whose transfer broke.
     pub(crate) keep_until: Duration,
+    /// When the checkpoint was made, or was last sent to a member that had room for it.
+    used_at: Duration,
+    /// No checkpoint is made before this time.
+    paused_until: Duration,
+    /// The members that had no room for the checkpoint at their last attempt.
+    refusing: BTreeSet<NodeId>,
     sending: BTreeSet<NodeId>,
     /// Members that received a whole snapshot, and when. They verify and install it before they
     /// respond.
@@ -26,22 +38,46 @@ pub(crate) struct OutgoingSnapshots {
 }
 
 impl OutgoingSnapshots {
-    /// Whether to make a checkpoint now: none is being made already.
-    pub(crate) fn start_checkpoint(&mut self) -> bool {
-        !std::mem::replace(&mut self.is_making_checkpoint, true)
+    /// Returns whether to make a checkpoint now. Raft keeps asking until it gets one.
+    pub(crate) fn start_checkpoint(&mut self, now: Duration) -> bool {
+        now >= self.paused_until && !std::mem::replace(&mut self.is_making_checkpoint, true)
     }
 
-    pub(crate) fn checkpoint_made(&mut self, index: Index) {
+    pub(crate) fn checkpoint_made(&mut self, now: Duration, index: Index) {
+        self.used_at = now;
         self.is_making_checkpoint = false;
         self.checkpoint = Some(index);
     }
 
     pub(crate) fn start_transfer(&mut self, to: NodeId) {
         self.sending.insert(to);
+        self.refusing.remove(&to);
+    }
+
+    /// Notes that a member has no room for the checkpoint.
+    pub(crate) fn refused(&mut self, by: NodeId) {
+        self.refusing.insert(by);
+    }
+
+    /// Gives up the checkpoint if it has not been used for a while, and returns its last entry. As
+    /// long as it exists, its hard links keep deleted data on the disk.
+    pub(crate) fn take_unused(&mut self, now: Duration, space: DiskSpace) -> Option<Index> {
+        let retention =
+            if space == DiskSpace::Low { LOW_DISK_RETENTION } else { CHECKPOINT_RETENTION };
+        let is_busy = self.is_making_checkpoint || !self.sending.is_subset(&self.refusing);
+        let unused = self.checkpoint.take_if(|_| !is_busy && now >= self.used_at + retention)?;
+
+        if !std::mem::take(&mut self.refusing).is_empty() {
+            self.paused_until = now + PAUSE_AFTER_REFUSAL;
+        }
+        Some(unused)
     }
 
     pub(crate) fn end_transfer(&mut self, now: Duration, to: NodeId, is_complete: bool) {
         self.sending.remove(&to);
+        if !self.refusing.contains(&to) {
+            self.used_at = now;
+        }
         if is_complete {
             self.installing.insert(to, now);
         } else {

@@ -54,8 +54,8 @@ impl<L: LogView> Engine<L> {
         out: &mut EngineOutput<L::Write>,
     ) -> Result<(), StorageFailure> {
         match frame {
-            PeerFrame::Raft(message) => {
-                if self.accepts_raft(from, out) {
+            PeerFrame::Raft(mut message) => {
+                if self.accepts_raft(from, out) && self.take_room_for(&mut message) {
                     if let Some(promise) = message.promise() {
                         self.directory_check.note_promise(from, promise);
                     }
@@ -105,6 +105,7 @@ impl<L: LogView> Engine<L> {
             }
             PeerFrame::Transfer { to } => self.transfer_to(now, to, out)?,
             PeerFrame::Health(health) => self.handle_health(now, from, health),
+            PeerFrame::Disk(report) => self.handle_disk_report(now, from, report),
             PeerFrame::LeaseTimes(times) => self.lease_handover.receive(times),
         }
         Ok(())

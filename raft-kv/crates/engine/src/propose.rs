@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_kv_consensus::raft::{LogView, RaftInput, RaftStatus};
-use raft_kv_store::{Command, EntryData, Proposal};
+use raft_kv_store::{Command, DiskLimit, EntryData, Proposal};
 use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure};
 use raft_kv_types::{
     ConfChange, ConfProposal, DeleteRequest, LeaseId, NodeId, PutRequest, RequestId, Txn, TxnOp,
@@ -43,7 +43,9 @@ impl<L: LogView> Engine<L> {
         out: &mut EngineOutput<L::Write>,
     ) -> Result<(), StorageFailure> {
         let room = self.room_in_log(now);
-        let mut batcher = EntryBatcher { time: self.wall_clock, ..EntryBatcher::default() };
+        let disk_limit = self.disk_reports.limit(now, &self.applied.conf);
+        let mut batcher =
+            EntryBatcher { time: self.wall_clock, disk_limit, ..EntryBatcher::default() };
         // Expiries wait like writes.
         let may_expire = room > 0 && self.job.write_pause(now).is_none();
         let expired =
@@ -76,6 +78,7 @@ impl<L: LogView> Engine<L> {
         }
 
         if !batcher.entries.is_empty() {
+            self.disk.append(batcher.entries.iter().map(Bytes::len).sum());
             self.step(now, RaftInput::Propose { entries: batcher.entries }, out)?;
             // These leases must not be renewed while their revocation is in the log.
             self.leases.revoking(revoked_leases, self.core.last_index());
@@ -89,7 +92,7 @@ impl<L: LogView> Engine<L> {
             self.propose_conf(now, proposal, out)?;
         }
         if room > 0 {
-            self.propose_job_step(now, out)?;
+            self.propose_job_step(now, disk_limit, out)?;
         }
         Ok(())
     }
@@ -99,6 +102,7 @@ impl<L: LogView> Engine<L> {
     fn propose_job_step(
         &mut self,
         now: Duration,
+        disk_limit: DiskLimit,
         out: &mut EngineOutput<L::Write>,
     ) -> Result<(), StorageFailure> {
         if !self.job.is_step_due() || self.flushes.holds_back_jobs() {
@@ -112,7 +116,7 @@ impl<L: LogView> Engine<L> {
         }
 
         let proposals = vec![self.internal(Command::ContinueJob)];
-        let entry = EntryData { proposals, time: self.wall_clock }.to_bytes();
+        let entry = EntryData { proposals, time: self.wall_clock, disk_limit }.to_bytes();
         let last_index = self.core.last_index();
         self.step(now, RaftInput::Propose { entries: vec![entry] }, out)?;
 
@@ -124,13 +128,14 @@ impl<L: LogView> Engine<L> {
     }
 
     /// The number of entries that may be appended now, without leaving the state machine or the
-    /// possible successors too far behind.
+    /// possible successors too far behind, and without filling the disk.
     fn room_in_log(&mut self, now: Duration) -> u64 {
         if self.core.is_apply_queue_full() {
             return 0;
         }
-        let last_allowed = self.flow_control.limit(now, self.other_voters());
-        last_allowed.saturating_sub(self.core.last_index())
+        let for_successors = self.flow_control.limit(now, self.other_voters());
+        let for_disk = self.applied.index + self.disk.window();
+        for_successors.min(for_disk).saturating_sub(self.core.last_index())
     }
 
     /// Adds what the leader proposes without a client.
@@ -152,6 +157,13 @@ impl<L: LogView> Engine<L> {
         }
         if let Some(proposal) = self.propose_cluster_version(now) {
             batcher.push(proposal, 0);
+        }
+
+        if self.has_applied_own_term() && self.disk.window() > 0 {
+            let time_as_leader = self.responders.time_as_leader(now);
+            for command in self.disk_reports.due_commands(now, &self.applied.conf, time_as_leader) {
+                batcher.push(self.internal(command), 0);
+            }
         }
     }
 
@@ -342,6 +354,7 @@ struct EntryBatcher {
     batch: Vec<Proposal>,
     /// The time of the entries.
     time: i64,
+    disk_limit: DiskLimit,
     /// The size of the current entry, in bytes.
     used: usize,
     /// The sum of the [`weight`] of its commands.
@@ -412,7 +425,8 @@ impl EntryBatcher {
 
     /// Completes the current entry.
     fn close(&mut self) {
-        let data = EntryData { proposals: std::mem::take(&mut self.batch), time: self.time };
+        let proposals = std::mem::take(&mut self.batch);
+        let data = EntryData { proposals, time: self.time, disk_limit: self.disk_limit };
         self.entries.push(data.to_bytes());
         self.used = 0;
         self.weight = 0;

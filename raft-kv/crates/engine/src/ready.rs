@@ -38,12 +38,13 @@ impl<L: LogView> Engine<L> {
             self.health.committed(now, self.core.handed_out());
             self.job.committed(now, self.core.handed_out());
         }
-        self.distribute_output(output, out);
+        self.distribute_output(now, output, out);
         Ok(())
     }
 
     fn distribute_output(
         &mut self,
+        now: Duration,
         output: RaftOutput<L::Write>,
         out: &mut EngineOutput<L::Write>,
     ) {
@@ -90,7 +91,9 @@ impl<L: LogView> Engine<L> {
             self.decline(rejected.proposal.request, rejected.reason, out);
         }
 
-        if !output.want_snapshot.is_empty() && self.snapshots.start_checkpoint() {
+        // Making a checkpoint flushes the state.
+        let wants_checkpoint = !output.want_snapshot.is_empty() && self.disk.can_flush();
+        if wants_checkpoint && self.snapshots.start_checkpoint(now) {
             out.make_checkpoint = true;
         }
     }
@@ -198,7 +201,12 @@ impl<L: LogView> Engine<L> {
         } else if self.leads() && self.leadership.ready {
             self.promote(now, out)?;
         }
+
         self.flush_if_due(now, out);
+        if let Some(index) = self.snapshots.take_unused(now, self.disk.space) {
+            self.core.withdraw_snapshot();
+            out.unused_checkpoint = Some(index);
+        }
         Ok(())
     }
 
@@ -302,6 +310,7 @@ impl<L: LogView> Engine<L> {
         self.flushes.applied(report.bytes, report.flush_due);
         self.flushes.is_overdue = report.flush_overdue;
         self.flushes.quota = report.space.usage.quota;
+        self.note_disk_usage(now, &report, out);
 
         // The outcomes come first. Only an attempt that has none can be retried.
         for outcome in report.outcomes {
@@ -353,7 +362,7 @@ impl<L: LogView> Engine<L> {
             }
         }
 
-        self.step(now, RaftInput::Applied(self.applied.index), out)
+        self.resume_applying(now, out)
     }
 
     fn members_changed(

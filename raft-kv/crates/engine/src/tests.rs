@@ -21,9 +21,9 @@ use raft_kv_types::{
 };
 
 use crate::apply::{Applier, ApplyWork};
+use crate::disk::DiskMeasurement;
 use crate::engine::{Engine, EngineIdentity, EngineInput, EngineOutput};
 use crate::flush_schedule::LogRetention;
-use crate::health::DiskSpace;
 use crate::limits;
 use crate::request::{LocalRequest, NodeRequest, NodeResponse, Ticket};
 use crate::wire::PeerFrame;
@@ -750,7 +750,10 @@ fn the_log_erases_such_data_even_if_a_snapshot_was_interrupted() {
     let mut cluster = TestCluster::new(3);
     let leader = cluster.leader().unwrap();
     let member = cluster.members.get_mut(&leader).unwrap();
-    member.engine.snapshots.checkpoint_made(member.applier.applied().index);
+    member
+        .engine
+        .snapshots
+        .checkpoint_made(Duration::from_secs(3600), member.applier.applied().index);
     member.engine.snapshots.keep_until = Duration::MAX;
     replace_data_key(&mut cluster, TestCluster::tick);
     let settled = cluster.members[&leader].applier.applied().index;
@@ -832,6 +835,12 @@ fn a_removal_must_leave_a_majority_with_accepted_certificates() {
     cluster.ask(leader, NodeRequest::Conf(ConfChange::Remove(stranded))).unwrap();
 }
 
+/// The measurement of a large disk with this many bytes available.
+fn measured<P>(available: u64, reserve: u64) -> EngineInput<P> {
+    let disk = DiskMeasurement { available, reserve, compaction_bytes: 0, history_share: u64::MAX };
+    EngineInput::DiskMeasured(Some(disk))
+}
+
 #[test]
 fn a_full_disk_ends_what_the_log_keeps_for_absent_members() {
     let mut cluster = TestCluster::new(1);
@@ -841,7 +850,7 @@ fn a_full_disk_ends_what_the_log_keeps_for_absent_members() {
     cluster.tick();
     let first = |cluster: &TestCluster| cluster.members[&only].engine.core.log().first_index();
     let before = first(&cluster);
-    cluster.process(only, vec![EngineInput::DiskSpace(DiskSpace::Low)]);
+    cluster.process(only, vec![measured(90, 100)]);
     assert!(first(&cluster) > before);
 }
 
@@ -987,9 +996,6 @@ fn the_log_keeps_the_entries_that_a_flush_has_missed() {
     cluster.ask(only, put("k", 1)).unwrap();
 
     // A full disk keeps as little as it can.
-    cluster.process(
-        only,
-        vec![EngineInput::Flushed(flushed.clone()), EngineInput::DiskSpace(DiskSpace::Low)],
-    );
+    cluster.process(only, vec![EngineInput::Flushed(flushed.clone()), measured(90, 100)]);
     assert_eq!(cluster.members[&only].engine.core.log().first_index(), flushed.index + 1);
 }

@@ -11,6 +11,7 @@ use raft_kv_types::{
     RequestId, StaleDirectory, Term, wire_enum,
 };
 
+use crate::disk::DiskReport;
 use crate::health::Health;
 use crate::lease_handover::LeaseTimes;
 
@@ -137,6 +138,8 @@ pub enum PeerFrame {
     Health(Health),
     /// From a leader that has handed over, for its successor.
     LeaseTimes(LeaseTimes),
+    /// How much room the sender's disk has.
+    Disk(DiskReport),
 }
 wire_enum!(PeerFrame {
     1 => Raft(message),
@@ -156,6 +159,7 @@ wire_enum!(PeerFrame {
     15 => SupportedVersion { incarnation, version },
     16 => Health(health),
     17 => LeaseTimes(times),
+    18 => Disk(report),
 });
 
 impl PeerFrame {
@@ -191,6 +195,7 @@ impl PeerFrame {
             | Self::LastPromise { .. }
             | Self::SupportedVersion { .. }
             | Self::Health(_)
+            | Self::Disk(_)
             | Self::LeaseTimes(_) => false,
         }
     }
@@ -283,7 +288,8 @@ mod tests {
                 incarnation: Incarnation { number: 3, boot: 4 },
                 version: 5,
             },
-            PeerFrame::Health(Health { applied: 1, is_disk_low: true, ..Health::default() }),
+            PeerFrame::Health(Health { applied: 1, ..Health::default() }),
+            PeerFrame::Disk(DiskReport { written: 1, ..DiskReport::default() }),
             PeerFrame::LeaseTimes(LeaseTimes { term: 2, applied: 3, remaining: vec![(4, 5)] }),
             heard(None, true),
             heard(Some(StaleDirectory::Incarnation { newest: 7 }), false),

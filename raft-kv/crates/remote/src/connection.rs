@@ -98,7 +98,7 @@ struct Retries {
     /// Whether it is harmless if the request is carried out twice.
     repeatable: bool,
     has_alternative: bool,
-    /// The number of members that were too far behind. Each endpoint is asked once.
+    /// The number of members that were too far behind or paused. Each endpoint is asked once.
     lagging: usize,
 }
 
@@ -107,7 +107,9 @@ impl Retries {
         let Err(error) = response else { return AfterAttempt::Return(response) };
         match error {
             Error::NotDone(NotDone::ShuttingDown) => AfterAttempt::Retry(error),
-            Error::NotDone(NotDone::Lagging { .. }) if self.lagging + 1 < endpoints => {
+            Error::NotDone(NotDone::Lagging { .. } | NotDone::DiskFull)
+                if self.lagging + 1 < endpoints =>
+            {
                 self.lagging += 1;
                 AfterAttempt::Retry(error)
             }

@@ -31,9 +31,18 @@ impl StateDb {
         let made = rocksdb::checkpoint::Checkpoint::new(database.db())
             .and_then(|checkpoint| checkpoint.create_checkpoint(folder));
         made.map_err(|error| failed(folder, "creating a checkpoint", &error))?;
+        self.shared.checkpoints.lock().push(folder.to_owned());
         make_private_dir(folder)?;
         sync_tree(folder)?;
         folder.parent().map_or(Ok(()), sync)
+    }
+
+    /// Whether a checkpoint of this store still exists. Its hard links keep the files on the disk,
+    /// so rewriting them would take space instead of freeing it.
+    pub fn has_checkpoint(&self) -> bool {
+        let mut checkpoints = self.shared.checkpoints.lock();
+        checkpoints.retain(|dir| dir.exists());
+        !checkpoints.is_empty()
     }
 
     /// Writes a copy of the state into the new directory `dir`, on the same file system, so that

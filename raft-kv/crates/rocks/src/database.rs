@@ -38,6 +38,9 @@ const DELAY_PER_FILE: Duration = Duration::from_millis(8);
 /// 2 MiB per second, and that takes more than five minutes.
 const DELAYED_FILES: i32 = 64;
 
+/// RocksDB's default limit on a compaction, as a multiple of the size of a file.
+const FILES_PER_COMPACTION: u64 = 25;
+
 /// The number of files on level 0 that begins a compaction.
 fn compaction_trigger(table: Table) -> i32 {
     // Only reads of old revisions search `Past`. So more files can wait until they are merged with
@@ -83,23 +86,33 @@ pub struct StateOptions {
     pub write_buffer_bytes: usize,
     /// Threads for flushes and compactions.
     pub background_jobs: i32,
-    /// The size of a table's first level after level 0, in bytes. A compaction usually needs less
-    /// than three times as much free space.
+    /// The size of a table's first level after level 0, in bytes.
     pub level_bytes: u64,
+    /// About the most that one compaction may write before it deletes its old files, in bytes.
+    pub compaction_bytes: u64,
     /// The size of the files that a compaction writes, in bytes. It builds the index of each in
     /// memory. With long keys that begin alike, that takes several times this size.
     pub file_bytes: u64,
 }
 
 impl StateOptions {
-    /// The same for a small disk, on which a compaction may take about `bytes` until it removes the
-    /// old files.
+    /// Adapts the options to a small disk, on which a compaction may write only about `bytes`.
     #[must_use]
-    pub fn with_room(self, bytes: u64) -> Self {
-        let level_bytes = self.level_bytes.min((bytes / 4).max(8 << 20));
-        let write_buffer_bytes = self.write_buffer_bytes.min(level_bytes as usize / 2);
+    pub fn with_compaction_bytes(self, bytes: u64) -> Self {
+        let compaction_bytes = self.compaction_bytes.min(bytes);
+        let level_bytes = self.level_bytes.min(compaction_bytes / 2);
+        let write_buffer_bytes = self.write_buffer_bytes.min(level_bytes as usize);
         let file_bytes = self.file_bytes.min(level_bytes / 4);
-        Self { level_bytes, write_buffer_bytes, file_bytes, ..self }
+        Self { compaction_bytes, level_bytes, write_buffer_bytes, file_bytes, ..self }
+    }
+
+    /// The size of this table's first level after level 0, in bytes. RocksDB merges the two levels
+    /// at the latest when level 0 is just as large.
+    pub(crate) fn base_level_bytes(&self, table: Table) -> u64 {
+        match table {
+            Table::Past => (4 * self.level_bytes).min(self.compaction_bytes / 2),
+            _ => self.level_bytes,
+        }
     }
 }
 
@@ -111,6 +124,7 @@ impl Default for StateOptions {
             write_buffer_bytes: 96 << 20,
             background_jobs: 2,
             level_bytes: 256 << 20,
+            compaction_bytes: 2 << 30,
             file_bytes: 64 << 20,
         }
     }
@@ -164,6 +178,8 @@ impl DatabaseSetup {
         options.set_keep_log_file_num(2);
         options.set_max_log_file_size(1 << 20);
         options.set_log_level(LogLevel::Warn);
+        // Preallocated space would count against a small disk long before it holds any data.
+        options.set_manifest_preallocation_size(64 << 10);
         options.set_bytes_per_sync(1 << 20);
         options
     }
@@ -229,17 +245,14 @@ impl DatabaseSetup {
         options.set_level_zero_file_num_compaction_trigger(compaction_trigger(table));
         options.set_level_zero_slowdown_writes_trigger(limit);
         options.set_level_zero_stop_writes_trigger(limit + SPARE_FILES);
-        let level_bytes = self.options.level_bytes;
-        options.set_max_bytes_for_level_base(if table == Table::Past {
-            4 * level_bytes
-        } else {
-            level_bytes
-        });
-        options.set_target_file_size_base(self.options.file_bytes);
-        if table == Table::Values {
+        let StateOptions { level_bytes, file_bytes, compaction_bytes, .. } = self.options;
+        options.set_max_bytes_for_level_base(self.options.base_level_bytes(table));
+        options.set_target_file_size_base(file_bytes);
+        options.set_max_compaction_bytes(match table {
             // A small file of removals can overlap the whole table.
-            options.set_max_compaction_bytes(2 * level_bytes);
-        }
+            Table::Values => 2 * level_bytes,
+            _ => compaction_bytes.min(FILES_PER_COMPACTION * file_bytes),
+        });
         if table == Table::Trust {
             // Data sealed with a retired key must disappear as soon as no reader needs it.
             return options;

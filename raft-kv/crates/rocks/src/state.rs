@@ -64,6 +64,8 @@ pub(crate) struct StateShared {
     pub(crate) current: Mutex<Arc<StateVersion>>,
     /// Held during a flush, and while the database is replaced.
     pub(crate) flushing: Mutex<()>,
+    /// The directories of the checkpoints that this process has made, and that may still exist.
+    pub(crate) checkpoints: Mutex<Vec<PathBuf>>,
     /// Whether compactions were behind when this was last checked.
     is_behind: AtomicBool,
     /// The first failure.
@@ -115,6 +117,7 @@ impl StateDb {
             setup,
             current: Mutex::new(Arc::new(StateVersion::new(stored, &options))),
             flushing: Mutex::new(()),
+            checkpoints: Mutex::default(),
             is_behind: AtomicBool::new(false),
             failure: OnceLock::new(),
             failed: Notify::new(),
@@ -255,6 +258,24 @@ impl StateDb {
         self.shared.check(&database)
     }
 
+    /// Estimates for each table how many bytes its next compaction may write before it deletes the old
+    /// files. The largest compactions merge all files on level 0 with the next level.
+    pub fn compaction_bytes(&self) -> Result<[u64; Table::ALL.len()], StorageFailure> {
+        let database = self.shared.database();
+        let files = database.db().live_files();
+        let files = files.map_err(|error| failed(&database.folder, "listing its files", &error))?;
+
+        let of_table = |table: Table| {
+            let (mut level_zero, mut below) = (0, 0);
+            for file in files.iter().filter(|file| file.column_family_name == table.name()) {
+                let sum = if file.level == 0 { &mut level_zero } else { &mut below };
+                *sum += file.size as u64;
+            }
+            level_zero + below.min(self.shared.setup.options.base_level_bytes(table))
+        };
+        Ok(Table::ALL.map(of_table))
+    }
+
     /// The size of the writes that are not flushed yet, in bytes.
     pub fn unflushed_bytes(&self) -> u64 {
         self.shared.current.lock().unflushed_bytes() as u64
@@ -264,7 +285,8 @@ impl StateDb {
 /// The keys of one file, which [`StateDb::reclaim`] compacts.
 #[derive(Debug)]
 pub struct ReclaimStep {
-    table: Table,
+    /// The table that the file belongs to.
+    pub table: Table,
     first: Vec<u8>,
     last: Vec<u8>,
 }

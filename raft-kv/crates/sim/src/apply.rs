@@ -20,6 +20,8 @@ use crate::scheduler::span;
 
 /// Longest time to install a received snapshot.
 const INSTALL: Duration = Duration::from_millis(600);
+/// The pause before a snapshot is sent again to a member that had no room for it.
+const DISK_FULL_PAUSE: Duration = Duration::from_secs(1);
 
 impl Cluster {
     pub(crate) fn queue_for_apply(&mut self, host: HostId, item: ApplyTask) {
@@ -59,7 +61,10 @@ impl Cluster {
             ApplyTask::Work(ApplyWork::Entries(entries)) => self.apply(host, entries)?,
             ApplyTask::Work(ApplyWork::Install(meta)) => self.install(host, &meta)?,
             ApplyTask::Checkpoint => self.checkpoint(host),
-            ApplyTask::Flush => self.flush(host),
+            ApplyTask::Flush => {
+                self.hosts[host].check_state_fits()?;
+                self.flush(host);
+            }
         }
         Ok(())
     }
@@ -231,6 +236,15 @@ impl Cluster {
         };
         let taker =
             taker.filter(|host| self.hosts[*host].process.as_ref().is_some_and(|it| !busy(it)));
+
+        let needed = store.sound.bytes() + self.disk_reserve() / 4;
+        if let Some(free) = taker.map(|host| self.hosts[host].free()).filter(|free| *free < needed)
+        {
+            let refusal = EngineInput::SnapshotDoesNotFit { to, needed, free };
+            self.scheduler.after(Duration::ZERO, ScheduledEvent::Input(from, refusal));
+            return self.scheduler.after(DISK_FULL_PAUSE, snapshot_sent(from, to, false));
+        }
+
         // The receiver reads the complete snapshot before it replaces its state.
         let damaged = store.bitrot.has_damage(&store.sound);
         self.counts.damaged_snapshots += u64::from(taker.is_some() && damaged);

@@ -165,6 +165,7 @@ pub(crate) enum ScheduledEvent {
     CertificateSaved(HostId, u64, Box<SimCertificate>),
     CheckConnections(HostId, u64),
     Scrub(HostId, u64),
+    MeasureDisk(HostId, u64),
     StopDamaged(HostId, u64),
     Timer(u64),
 }
@@ -629,17 +630,6 @@ impl Cluster {
         let struck = bitrot.damage_some(store, file, &mut self.streams.bitrot);
         self.hosts[host].disk_damaged |= struck;
         struck
-    }
-
-    /// Limits the space for a host's log, in bytes. `u64::MAX` removes the limit.
-    pub fn set_log_space(&mut self, host: HostId, log_space: u64) {
-        self.hosts[host].log_space = log_space;
-        self.hosts[host].disk.set_space(log_space);
-    }
-
-    /// A member's disk space is low if fewer bytes are free.
-    pub fn disk_reserve(&self) -> u64 {
-        self.options.log.segment_bytes * 2
     }
 
     /// Lets a host without a member join the cluster under a new ID.

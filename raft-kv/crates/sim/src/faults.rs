@@ -180,7 +180,7 @@ impl Nemesis {
         self.over = true;
         self.repair_links(cluster);
         for host in 0..cluster.hosts().len() {
-            cluster.set_log_space(host, u64::MAX);
+            cluster.set_disk_bytes(host, u64::MAX);
             cluster.step_clock(host, 0);
             let disk = cluster.hosts()[host].disk();
             disk.fail_syncs(0);
@@ -247,7 +247,7 @@ impl Nemesis {
         let mut next = Vec::new();
         match timer {
             RunTimer::Restart(host) => cluster.restart(host, Duration::ZERO),
-            RunTimer::FreeDisk(host) => cluster.set_log_space(host, u64::MAX),
+            RunTimer::FreeDisk(host) => cluster.set_disk_bytes(host, u64::MAX),
             _ if self.over => {}
             RunTimer::LyingDisk(host) => self.lose_lies(cluster, host),
             RunTimer::Operator
@@ -381,9 +381,9 @@ impl Nemesis {
                 next = Some((repair_after, RunTimer::Repair));
             }
             Fault::DiskFull | Fault::DiskLow => {
-                let used = cluster.hosts()[host].disk().used();
+                let used = cluster.hosts()[host].used();
                 let spare = if fault == Fault::DiskFull { 0 } else { cluster.disk_reserve() };
-                cluster.set_log_space(host, used + self.random.random_range(0..=spare));
+                cluster.set_disk_bytes(host, used + self.random.random_range(0..=spare));
                 let most = Duration::from_secs(9);
                 let pause = span(&mut self.random, Duration::from_millis(50), most);
                 next = Some((pause, RunTimer::FreeDisk(host)));

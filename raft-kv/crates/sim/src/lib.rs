@@ -45,11 +45,12 @@
 //! | `run` | one seed: formation, faults, recovery, final checks |
 //! | `cluster`, `scheduler`, `network` | the hosts, the virtual clock and the links |
 //! | `member`, `process`, `apply`, `reads`, `watch_delivery` | a member: the production engine, log and store |
-//! | `join`, `trust`, `certificates`, `replicas`, `builds`, `space_tasks` | its joins, certificates, kind, version and alarms |
+//! | `join`, `trust`, `certificates`, `replicas`, `builds`, `disk_space` | its joins, certificates, kind, version and free space |
 //! | `workload`, `requests`, `*_clients`, `operator` | what clients and operators do |
 //! | `managers`, `archiver` | an orchestrator and an archive beside them |
 //! | `faults`, `fault_kinds`, `*_faults`, `bitrot`, `targeted_crashes` | what goes wrong |
 //! | `catch_up` | a member that has missed large entries, behind a slow link |
+//! | `small_disks` | a cluster whose data fills its disks, and is then deleted |
 //! | `restore_recovery`, `disk_image` | a new cluster from a backup or from one disk |
 //! | [`checks`], `*invariants` | one property in each file, and what passes events to them |
 //! | `mutations`, `coverage` | the deliberate bugs that a run must detect, and counts of what happened |
@@ -68,6 +69,7 @@ mod cluster;
 mod coverage;
 mod disk_faults;
 mod disk_image;
+mod disk_space;
 mod fault_kinds;
 mod faults;
 mod invariants;
@@ -85,6 +87,7 @@ mod operator;
 mod point_clients;
 mod process;
 mod program;
+mod quota_clients;
 mod rbac_clients;
 mod reads;
 mod replicas;
@@ -92,7 +95,7 @@ mod requests;
 mod restore_recovery;
 mod run;
 mod scheduler;
-mod space_tasks;
+mod small_disks;
 mod targeted_crashes;
 mod trust;
 mod watch_delivery;

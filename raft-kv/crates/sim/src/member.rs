@@ -145,8 +145,8 @@ pub struct Host {
     /// What other members know that is newer than its disk, if an old image of the disk was
     /// restored.
     pub(crate) known_progress: Option<KnownProgress>,
-    /// Bytes that the log may take. Other data fills the rest of the disk.
-    pub(crate) log_space: u64,
+    /// Bytes that the log and the state may take. Other data fills the rest of the disk.
+    pub(crate) disk_bytes: u64,
     pub(crate) member: bool,
     pub(crate) promise: Promise,
     /// The configuration that is certainly on its disk.
@@ -200,6 +200,7 @@ pub(crate) struct StartOptions {
     pub(crate) log_retention: LogRetention,
     pub(crate) recent_bytes: usize,
     pub(crate) step_keys: usize,
+    pub(crate) disk_reserve: u64,
 }
 
 impl Host {
@@ -222,7 +223,7 @@ impl Host {
             hung_until: Duration::ZERO,
             apply_hung_until: Duration::ZERO,
             known_progress: None,
-            log_space: u64::MAX,
+            disk_bytes: u64::MAX,
             member: false,
             promise: Promise::default(),
             durable_conf: ConfState::default(),
@@ -249,16 +250,6 @@ impl Host {
     /// Whether a fault damaged its disk and the member has not been replaced since.
     pub fn is_disk_damaged(&self) -> bool {
         self.disk_damaged
-    }
-
-    /// Whether a fault has filled its disk, or nearly.
-    pub fn has_limited_space(&self) -> bool {
-        self.log_space != u64::MAX
-    }
-
-    /// Free bytes on its disk.
-    pub fn free(&self) -> u64 {
-        self.log_space.saturating_sub(self.disk.used())
     }
 
     /// Its disk, for faults.
@@ -343,7 +334,7 @@ impl Host {
         options: log::LogOptions,
     ) {
         self.disk = SimDisk::new(random);
-        self.log_space = u64::MAX;
+        self.disk_bytes = u64::MAX;
         self.store = MemoryStore::new();
         self.bitrot = Bitrot::default();
         self.detected_damage = None;
@@ -436,6 +427,7 @@ impl Host {
             election_timeout: limits::ELECTION_TIMEOUT,
         };
         let engine = Engine::new(&identity, log, report).map_err(StopReason::Storage)?;
+        let engine = engine.with_disk(Some(self.measure_disk(start.disk_reserve)));
         self.incarnation += 1;
         self.process = Some(MemberProcess {
             incarnation: self.incarnation,
@@ -477,13 +469,13 @@ impl Host {
             self.disk.lie(false);
         }
         self.disk = if power { self.disk.crash() } else { self.disk.restart() };
-        self.disk.set_space(self.log_space);
         self.disk.fail_syncs(0);
         self.disk.fail_writes(0);
         self.bitrot.restart();
         let unflushed = self.store.unflushed();
         let keep = random.random_range(0..=unflushed);
         self.store.crash(keep);
+        self.limit_log_space();
         (pending_requests.into_iter().collect(), unflushed - keep)
     }
 

@@ -76,6 +76,7 @@ impl Cluster {
                 let _ = self.hosts[host].visible_state().scrub();
                 self.scrub_later(host, incarnation);
             }
+            ScheduledEvent::MeasureDisk(host, incarnation) => self.measure_disk(host, incarnation),
             ScheduledEvent::StopDamaged(host, _) => {
                 if let Some(failed) = self.hosts[host].bitrot.failure() {
                     self.failed(host, failed);
@@ -106,6 +107,7 @@ impl Cluster {
             log_retention: self.options.log_retention,
             recent_bytes: self.options.recent_bytes,
             step_keys: self.options.step_keys,
+            disk_reserve: self.disk_reserve(),
         };
         match self.hosts[host].start(&start) {
             Ok(()) => {
@@ -118,6 +120,8 @@ impl Cluster {
                     .after(tick(&self.hosts[host].speed), ScheduledEvent::Tick(host, incarnation));
                 self.happened.push(ClusterEvent::Started(host));
                 self.check_certificate_soon(host);
+                self.scheduler
+                    .after(Duration::ZERO, ScheduledEvent::MeasureDisk(host, incarnation));
                 self.scrub_later(host, incarnation);
             }
             Err(why) => {
@@ -359,6 +363,9 @@ impl Cluster {
             self.trace.line(self.scheduler.now(), || format!("m{host} sees {leadership:?}"));
             self.happened.push(ClusterEvent::Leadership(host, leadership));
         }
+        if let Some(index) = effects.unused_checkpoint {
+            self.hosts[host].process_mut().checkpoint.take_if(|(meta, _)| meta.index <= index);
+        }
         if effects.make_checkpoint {
             self.queue_for_apply(host, ApplyTask::Checkpoint);
         }
@@ -498,6 +505,7 @@ impl Cluster {
             let again = self.hosts[host].hung_until.min(self.now() + crate::limits::TICK);
             return self.scheduler.at(again, ScheduledEvent::WriteLog(host, incarnation));
         }
+        self.hosts[host].limit_log_space();
         let most = self.hosts[host].speed.sync;
         let process = self.hosts[host].process_mut();
         let writes = std::mem::take(&mut process.writes);
@@ -538,6 +546,7 @@ pub(crate) fn place_of(event: &ScheduledEvent) -> Option<(HostId, u64)> {
         | ScheduledEvent::CheckCertificate(host, incarnation)
         | ScheduledEvent::CertificateSaved(host, incarnation, _)
         | ScheduledEvent::CheckConnections(host, incarnation)
+        | ScheduledEvent::MeasureDisk(host, incarnation)
         | ScheduledEvent::Scrub(host, incarnation)
         | ScheduledEvent::StopDamaged(host, incarnation)
         | ScheduledEvent::Flushed(host, incarnation, _) => Some((*host, *incarnation)),

@@ -35,7 +35,9 @@ use crate::point_clients::PointParams;
 use crate::restore_recovery::{RestoreRecovery, StateBackup};
 use crate::scheduler::{Counts, pick, stream};
 use crate::workload::{Workload, WorkloadParams, WorkloadTimer};
-use crate::{HostId, archiver, builds, catch_up, limits, mutation, operator, replicas};
+use crate::{
+    HostId, archiver, builds, catch_up, limits, mutation, operator, replicas, small_disks,
+};
 
 /// Options of a run.
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -323,7 +325,7 @@ impl SeedRun {
         if self.seed.is_multiple_of(CATCH_UP_EVERY) {
             catch_up::check(self.seed)?;
         }
-        Ok(())
+        small_disks::check(self.seed)
     }
 
     fn form(&mut self) -> CheckResult {

@@ -24,9 +24,9 @@ use crate::checks::leases::LeaseCheck;
 use crate::checks::watches::WatchCheck;
 use crate::cluster::{Cluster, WatchKey};
 use crate::point_clients::{PointClients, PointParams};
+use crate::quota_clients::QuotaClients;
 use crate::rbac_clients::{RbacClients, caller};
 use crate::scheduler::{pick, pick_weighted, span, stream};
-use crate::space_tasks::SpaceTasks;
 
 /// Interval at which the leader checks whether schedules or expiries of rollback points are due.
 const KEEP: Duration = Duration::from_secs(1);
@@ -60,8 +60,6 @@ pub(crate) enum WorkloadTimer {
     Watcher(usize),
     /// The member checks, if it leads, whether anything is due for rollback points.
     PointMaintenance(HostId),
-    /// The member checks its disk space.
-    DiskSpace(HostId),
     /// The administrator changes permissions.
     Administrator,
 }
@@ -107,7 +105,7 @@ pub(crate) struct Workload {
     pub(crate) handed: u64,
     pub(crate) resumed: u64,
     pub(crate) point_clients: PointClients,
-    space_tasks: SpaceTasks,
+    quota_clients: QuotaClients,
     rbac_clients: RbacClients,
     hosts: usize,
     quiet: bool,
@@ -141,7 +139,7 @@ impl Workload {
             handed: 0,
             resumed: 0,
             point_clients: PointClients::new(seed, points),
-            space_tasks: SpaceTasks::new(seed),
+            quota_clients: QuotaClients::new(seed),
             rbac_clients: RbacClients::new(seed),
             hosts,
             quiet: false,
@@ -153,12 +151,10 @@ impl Workload {
         let clients = (0..self.clients.len()).map(WorkloadTimer::Client);
         let point_maintainers = if self.point_clients.is_busy() { self.hosts } else { 0 };
         let watchers = (0..self.watchers.len()).map(WorkloadTimer::Watcher);
-        let disk_checks = (0..self.hosts).map(WorkloadTimer::DiskSpace);
         let administrator = self.rbac_clients.is_enabled().then_some(WorkloadTimer::Administrator);
         let all = clients
             .chain(watchers)
-            .chain((0..point_maintainers).map(WorkloadTimer::PointMaintenance))
-            .chain(disk_checks);
+            .chain((0..point_maintainers).map(WorkloadTimer::PointMaintenance));
         all.chain(administrator).collect()
     }
 
@@ -197,8 +193,6 @@ impl Workload {
                 self.keep_schedules(cluster, host);
                 Ok(Some(KEEP))
             }
-            // This continues after the clients have stopped, because alarms must be cleared.
-            WorkloadTimer::DiskSpace(host) => Ok(Some(self.space_tasks.look(cluster, host))),
             WorkloadTimer::Administrator => {
                 let host = self.host(cluster);
                 Ok(Some(self.rbac_clients.administer(cluster, host)))
@@ -243,7 +237,7 @@ impl Workload {
 
     /// The next request of a client.
     fn draw(&mut self, cluster: &Cluster, client: usize, host: HostId) -> Option<OperationInput> {
-        if let Some(command) = self.space_tasks.quota(cluster, host) {
+        if let Some(command) = self.quota_clients.quota(cluster, host) {
             return Some(OperationInput::Command(command));
         }
         if self.point_clients.wants() {

@@ -7,8 +7,8 @@ use raft_kv_types::time::{from_seconds, from_seconds_or_max as until};
 use raft_kv_types::*;
 
 use crate::{
-    ApplyOutput, Command, CommandResponse, EntryData, Genesis, MemoryStore, Proposal, StateMachine,
-    StateStore, StateView, read,
+    ApplyOutput, Command, CommandResponse, DiskLimit, EntryData, Genesis, MemoryStore, Proposal,
+    StateMachine, StateStore, StateView, read,
 };
 
 pub const VOTER: NodeId = NodeId(7);
@@ -64,19 +64,25 @@ pub const BOOT: u64 = 1;
 pub struct Bench {
     pub machine: StateMachine<MemoryStore>,
     pub term: Term,
+    /// The limit in the next entries.
+    pub disk_limit: DiskLimit,
 }
 
 impl Bench {
     pub fn new() -> Self {
-        let Self { machine, term } = Self::without_clients();
-        Self { machine: machine.with_clients(VOTER, BOOT), term }
+        let bench = Self::without_clients();
+        Self { machine: bench.machine.with_clients(VOTER, BOOT), ..bench }
     }
 
     /// A member whose clients do not send the commands, so it does not read ranges in transactions.
     pub fn without_clients() -> Self {
         let store = MemoryStore::new();
         StateMachine::create(&store, &genesis()).unwrap();
-        Self { machine: StateMachine::open(store).unwrap().unwrap(), term: 1 }
+        Self::with_machine(StateMachine::open(store).unwrap().unwrap(), 1)
+    }
+
+    pub fn with_machine(machine: StateMachine<MemoryStore>, term: Term) -> Self {
+        Self { machine, term, disk_limit: DiskLimit::default() }
     }
 
     /// The payload of the next entry.
@@ -93,7 +99,7 @@ impl Bench {
         let entries = (first..).zip(entries).map(|(index, commands)| CommittedEntry {
             index,
             term: self.term,
-            payload: payload_of(member, commands, index),
+            payload: payload_of(member, commands, index, self.disk_limit),
         });
         self.machine.apply(entries.collect()).unwrap()
     }
@@ -181,20 +187,22 @@ impl Bench {
 
 /// The payload of the entry `index`, with requests of [`VOTER`]. Its time is ten times its index.
 pub fn payload(commands: &[impl Into<Proposal> + Clone], index: Index) -> CommittedPayload {
-    payload_of(VOTER, commands, index)
+    payload_of(VOTER, commands, index, DiskLimit::default())
 }
 
 fn payload_of(
     member: NodeId,
     commands: &[impl Into<Proposal> + Clone],
     index: Index,
+    disk_limit: DiskLimit,
 ) -> CommittedPayload {
     let request = |seq| RequestId { member, boot: BOOT, seq };
     let proposals = (0..)
         .zip(commands)
         .map(|(seq, it)| Proposal { request: request(seq), ..it.clone().into() });
     CommittedPayload::Proposals(
-        EntryData { proposals: proposals.collect(), time: 10 * index as i64 }.to_bytes(),
+        EntryData { proposals: proposals.collect(), time: 10 * index as i64, disk_limit }
+            .to_bytes(),
     )
 }
 

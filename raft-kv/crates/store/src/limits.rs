@@ -55,9 +55,12 @@ pub const MAX_FENCES: usize = 1_000;
 pub const MAX_FENCE_LEAD: u64 = 1_000_000_000;
 /// Maximum number of clients whose last response is kept for retries.
 pub const MAX_RETRY_CLIENTS: u64 = 10_000;
-/// Maximum size of a response that is kept for retries, in bytes. A request with a larger response
-/// cannot have a retry ID.
-pub const MAX_RETRY_RESPONSE_BYTES: usize = 2 * 1024 * 1024;
+/// Maximum size of a response that is kept for retries, in bytes. A write with a retry ID is rejected
+/// if its response is larger. Puts and single-key deletes that return no value take two bits each.
+pub const MAX_RETRY_RESPONSE_BYTES: usize = 8 * 1024;
+/// Maximum size of a response that is kept for retries while a voter's disk is nearly full, in
+/// bytes.
+pub const LOW_DISK_RETRY_RESPONSE_BYTES: usize = 1024;
 
 // Leases
 
@@ -161,6 +164,9 @@ pub const COMPACT_STEP_KEYS: usize = 1000;
 /// Size that each change counts in the history besides the replaced value and twice its key, in
 /// bytes.
 pub const HISTORY_CHANGE_BYTES: usize = 128;
+/// How long a revision that alone exceeds the history's size limit is kept, so that it can still be
+/// rolled back. It is compacted earlier if a voter runs short of disk space.
+pub const OVERSIZED_REVISION_AGE: std::time::Duration = std::time::Duration::from_secs(3600);
 /// Maximum number of rollback points, not counting those created by rollbacks. Computing a
 /// difference opens one scan for each.
 pub const MAX_POINTS: usize = 512;

@@ -26,7 +26,10 @@ use crate::limits::{APPLY_BATCH_BYTES, APPLY_BATCH_RECORDS, DEFAULT_QUOTA_BYTES}
 use crate::members::cluster_version;
 use crate::quota::live_usage::LiveUsage;
 use crate::tables::format::{lease_key, member_key, meta};
-use crate::{ApplyOutput, Genesis, StateBatch, StateStore, StateView, Table, read, trust};
+use crate::{
+    ApplyOutput, DiskShare, DiskUsage, Genesis, StateBatch, StateStore, StateView, Table, read,
+    trust,
+};
 
 /// The state machine on top of its store.
 ///
@@ -135,6 +138,18 @@ impl<S: StateStore> StateMachine<S> {
     /// The size of the live keys, and the quota.
     pub fn usage(&self) -> Usage {
         self.state.used.usage(self.state.quota)
+    }
+
+    /// What the state has written to the disk, and what it will have to write.
+    pub fn disk_usage(&self) -> DiskUsage {
+        let staged = self.state.job.as_ref().map(|job| job.staged_usage()).unwrap_or_default();
+        let LiveUsage { written, leased, .. } = self.state.used.plus(staged);
+        DiskUsage { written, leased }
+    }
+
+    /// What the leader last reported about the disk space for the history.
+    pub fn disk_share(&self) -> DiskShare {
+        self.state.disk_share
     }
 
     /// The cluster version.

@@ -73,6 +73,7 @@ impl Error {
                 | NotDone::ChangeInProgress
                 | NotDone::NoState
                 | NotDone::Blocked
+                | NotDone::DiskFull
                 | NotDone::LimitReached { .. }
                 | NotDone::TooManyJoinFailures { .. }
                 | NotDone::TooManyWrongPasswords { .. } => why,
@@ -116,6 +117,11 @@ pub enum NotDone {
         another member"
     )]
     NoState,
+    /// The member has paused because its disk is full. It resumes when there is space again.
+    #[error(
+        "this member has paused because its disk is full; free some space on it, or use another member"
+    )]
+    DiskFull,
     /// The client already has its share of something that is limited, such as watches. The share is
     /// smaller if many clients use the same.
     #[error(
@@ -171,6 +177,7 @@ wire_enum!(NotDone {
     21 => TooManyWrongPasswords { retry_after as whole_seconds },
     22 => Lagging { max_lag as micros },
     23 => Blocked,
+    24 => DiskFull,
 });
 
 impl NotDone {
@@ -609,6 +616,18 @@ pub enum Rejection {
         /// The quota, in bytes.
         quota: u64,
     },
+    /// The disk of a voter does not have enough free space for the request. Even a delete takes
+    /// space until the history is compacted.
+    #[error(
+        "the request needs {needed} bytes of disk space, but a member has room for only {room}; \
+         free some space on that member, or split the request into smaller parts"
+    )]
+    NoDiskRoom {
+        /// An estimate of what the request would write, in bytes.
+        needed: u64,
+        /// What the fullest voter has room for, in bytes.
+        room: u64,
+    },
     /// The receiver of a snapshot does not have enough free disk space for it.
     #[error(
         "the snapshot needs {needed} bytes on the receiver's disk, but only {free} are free; free \
@@ -670,6 +689,7 @@ wire_enum!(Rejection {
     33 => ResponseTooLarge { max },
     40 => QuotaExceeded { live, quota },
     41 => InsufficientDiskSpace { needed, free },
+    42 => NoDiskRoom { needed, room },
     45 => ReservedPrefix,
     46 => VersionConflict { what, given, stored },
     47 => Exists { what },
@@ -718,8 +738,8 @@ fn alarmed(kind: AlarmKind) -> String {
              `etcdctl alarm disarm`"
         ),
         AlarmKind::DiskLow => "the disk of a member is nearly full, so writes that need space are \
-                               rejected; free some space on that member, or delete keys and \
-                               compact. The alarm clears automatically"
+                               rejected; free some space on that member, or delete keys. The \
+                               alarm clears automatically"
             .into(),
     }
 }
@@ -751,6 +771,7 @@ impl Rejection {
             | Self::Auth(_)
             | Self::AlarmActive { .. }
             | Self::QuotaExceeded { .. }
+            | Self::NoDiskRoom { .. }
             | Self::InsufficientDiskSpace { .. }
             | Self::NodeRemoved
             | Self::WorkerExcluded

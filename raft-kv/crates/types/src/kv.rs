@@ -449,6 +449,15 @@ impl Txn {
     pub fn is_read_only(&self) -> bool {
         self.success.iter().chain(&self.failure).all(|op| matches!(op, TxnOp::Range(_)))
     }
+
+    /// Whether any branch contains a put or a delete, including the branches of nested transactions.
+    pub fn has_writes(&self) -> bool {
+        self.success.iter().chain(&self.failure).any(|op| match op {
+            TxnOp::Range(_) => false,
+            TxnOp::Put(_) | TxnOp::Delete(_) => true,
+            TxnOp::Txn(nested) => nested.has_writes(),
+        })
+    }
 }
 
 /// The response to one operation of a transaction.

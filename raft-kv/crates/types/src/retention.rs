@@ -22,8 +22,8 @@ wire_struct!(Retention { age as seconds_or_none, revisions, bytes });
 
 setters!(Retention { age: impl Into<Option<Duration>>, revisions: impl Into<Option<u64>>, bytes: HistoryBytes });
 
-/// The limit on the size of the history. One revision may exceed it until others have taken its
-/// place.
+/// The limit on the size of the history. After a single revision that is larger than this limit,
+/// the history exceeds the limit for an hour, so that this revision can still be rolled back.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum HistoryBytes {
     /// As much as the quota, or less if the disk is small or nearly full; within

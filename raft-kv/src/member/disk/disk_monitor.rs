@@ -1,18 +1,22 @@
-//! Free disk space of a member, and when it is low.
+//! Measures a member's disk, and adapts the sizes of the log and the state to it.
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use parking_lot::Mutex;
+use raft_kv_consensus::log::LogOptions;
+use raft_kv_engine::disk::DiskMeasurement;
 use raft_kv_engine::flush_schedule::LogRetention;
-use raft_kv_rocks::state::StateOptions;
+use raft_kv_rocks::state::{StateDb, StateOptions};
 use raft_kv_types::error::Rejection;
 
-use crate::limits::{
-    DISK_CHECK_INTERVAL, DISK_SHARES, LOW_DISK_CHECK_INTERVAL, MIN_KEPT_LOG_BYTES,
-};
+use crate::limits::{DISK_SHARES, MIN_KEPT_LOG_BYTES};
 use crate::member::config::{FreeSpace, Tuning};
+
+/// The log's segments on the smallest disks, in bytes. The largest entry fits into one.
+const MIN_SEGMENT_BYTES: u64 = 2 << 20;
+/// What a compaction may write on the smallest disks, in bytes: a quarter of their reserve.
+const MIN_COMPACTION_BYTES: u64 = 8 << 20;
 
 /// The disk of a data directory.
 #[derive(Debug)]
@@ -37,24 +41,17 @@ pub(crate) struct DiskStatus {
 }
 
 impl DiskStatus {
-    /// Whether the alarm should be raised, given whether it is `raised` now.
-    pub(crate) fn is_low(self, raised: bool) -> bool {
-        // Clearing needs a quarter more than the reserve, so that the next writes do not raise the
-        // alarm again.
-        let enough =
-            if raised { self.reserve.saturating_add(self.reserve / 4) } else { self.reserve };
-        self.free < enough
-    }
-
-    /// Whether what is only kept for convenience should be given up, so that the alarm is not
-    /// raised.
-    pub(crate) fn is_short(self) -> bool {
-        self.free < self.reserve.saturating_mul(2)
-    }
-
-    /// The options of the state for this disk, so that a compaction fits into its reserve.
+    /// The options of the state for this disk. A compaction may write a fortieth of the disk, which
+    /// on a small disk is a quarter of the reserve.
     pub(crate) fn limit_state(self, wanted: StateOptions) -> StateOptions {
-        wanted.with_room(self.share / 5 * 4)
+        wanted.with_compaction_bytes((self.share / 5).max(MIN_COMPACTION_BYTES))
+    }
+
+    /// The options of the log for this disk. A segment is allocated all at once and several are kept
+    /// for reuse, so each must be a small part of the reserve.
+    pub(crate) fn limit_segments(self, wanted: LogOptions) -> LogOptions {
+        let largest = 1 << (self.reserve / 16).max(MIN_SEGMENT_BYTES).ilog2();
+        LogOptions { segment_bytes: wanted.segment_bytes.min(largest), ..wanted }
     }
 
     /// The limits on the log for this disk.
@@ -62,15 +59,6 @@ impl DiskStatus {
         let share = self.share.max(MIN_KEPT_LOG_BYTES);
         let flush_bytes = wanted.flush_bytes.min(usize::try_from(share / 2).unwrap_or(usize::MAX));
         wanted.flush_bytes(flush_bytes).keep_at_most_bytes(wanted.keep_at_most_bytes.min(share))
-    }
-
-    /// The pause before the next check.
-    pub(crate) fn pause(self) -> Duration {
-        if self.free < self.reserve.saturating_mul(4) {
-            LOW_DISK_CHECK_INTERVAL
-        } else {
-            DISK_CHECK_INTERVAL
-        }
     }
 }
 
@@ -90,9 +78,17 @@ impl DiskMonitor {
         *self.last.lock()
     }
 
-    /// The free space now, in bytes, which may block. A file system that does not tell sets no limit.
-    pub(crate) fn free(&self) -> u64 {
-        self.measure().map_or(u64::MAX, |status| status.free)
+    /// Measures the disk together with what `state` is about to write to it. This may block.
+    pub(crate) fn measure_for(&self, state: &StateDb) -> io::Result<DiskMeasurement> {
+        let by_table = state.compaction_bytes().map_err(io::Error::other)?;
+        let compaction_bytes = by_table.into_iter().max().unwrap_or(0);
+
+        // In this order, a flush in between is counted twice rather than not at all.
+        let unflushed = state.unflushed_bytes();
+        let DiskStatus { free, reserve, share, .. } = self.measure()?;
+
+        let available = free.saturating_sub(unflushed);
+        Ok(DiskMeasurement { available, reserve, compaction_bytes, history_share: share })
     }
 
     /// Checks whether `bytes` more fit without using the reserve that the log needs. Reads the file
@@ -102,7 +98,7 @@ impl DiskMonitor {
         // full.
         let Ok(DiskStatus { free, reserve, .. }) = self.measure() else { return Ok(()) };
         // A snapshot may use the reserve except for the part that the log needs in the meantime.
-        let needed = bytes.saturating_add(reserve.min(self.least));
+        let needed = bytes.saturating_add((reserve / 4).min(self.least));
         if needed > free { Err(Rejection::InsufficientDiskSpace { needed, free }) } else { Ok(()) }
     }
 
@@ -142,10 +138,6 @@ mod tests {
 
     use super::*;
 
-    fn status(free: u64) -> DiskStatus {
-        DiskStatus { free, reserve: 100, ..DiskStatus::default() }
-    }
-
     #[test]
     fn reserve_depends_on_the_disk_size() {
         let check =
@@ -154,26 +146,6 @@ mod tests {
         check(256, 1_000, 32, 100);
         check(256, 100, 32, 32);
         check(256, u64::MAX, 32, 256);
-    }
-
-    #[test]
-    fn alarm_has_two_thresholds() {
-        let check =
-            |free, raised, expect| assert_eq!(status(free).is_low(raised), expect, "{free}");
-        check(100, false, false);
-        check(99, false, true);
-        check(124, true, true);
-        check(125, true, false);
-        check(0, true, true);
-        // Between the thresholds the alarm keeps its state.
-        check(110, false, false);
-        check(110, true, true);
-    }
-
-    #[test]
-    fn checks_are_frequent_when_space_is_low() {
-        assert_eq!(status(399).pause(), LOW_DISK_CHECK_INTERVAL);
-        assert_eq!(status(400).pause(), DISK_CHECK_INTERVAL);
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! The data directory: its files, its keys and its free space.
 
 pub(crate) mod data_dir;
-pub(crate) mod disk_alarm;
+pub(crate) mod disk_checks;
 pub(crate) mod disk_monitor;
 pub(crate) mod files;
 pub(crate) mod keyring_file;

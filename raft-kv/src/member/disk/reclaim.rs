@@ -1,104 +1,137 @@
-//! Releases the space of removed large values when that pays, and that of all removed records while
-//! the disk is short of it. Once writes are rejected, nothing else would.
+//! Frees the disk space of removed records. RocksDB does that only as a side effect of further writes,
+//! and there are none once the disk is low.
+//!
+//! Large values are collected whenever that pays, and all tables are compacted while the disk is short
+//! of space. Both rewrite files, which takes space before it frees any. So they use only the space
+//! that the member can spare, and they wait while a backup or a checkpoint holds the old files.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use raft_kv_engine::disk::{DiskOutlook, DiskSpace};
 use raft_kv_rocks::state::{ReclaimStep, StateDb};
-use raft_kv_store::read;
+use raft_kv_store::{StateView, read};
 use raft_kv_types::Revision;
 use raft_kv_types::error::{Error, StorageFailure};
 
 use crate::member::context::MemberContext;
-use crate::member::disk::disk_monitor::DiskStatus;
 use crate::member::health::background_tasks::{NextRound, RoundResult};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Less than this is not worth the work.
-const MIN_GAIN: u64 = 8 << 20;
+/// The pause between two passes over the large values, in which the disk is measured again.
+const PASS_INTERVAL: Duration = Duration::from_millis(100);
 /// Large values are collected once this many percent of their files are garbage. Each byte is then
 /// written about twice.
 const GARBAGE_PERCENT: u64 = 40;
 /// The same while the disk is short.
 const SHORT_DISK_GARBAGE_PERCENT: u64 = 5;
+/// While the disk is short, the tables are compacted again after changes of this fraction of the
+/// reserve.
+const SHORT_DISK_FRACTION: u64 = 2;
+/// The same while the disk is low.
+const LOW_DISK_FRACTION: u64 = 32;
 /// The size of a key's records besides the key and the value.
 const KEY_OVERHEAD: u64 = 64;
 
 pub(crate) struct ReclaimTask {
     member: Arc<MemberContext>,
+    /// The remaining steps of the current compaction of all tables.
     steps: VecDeque<ReclaimStep>,
-    /// What the state needed at the last attempt, and the size of its files afterwards.
-    last_needed: u64,
-    last_files: u64,
-    /// The revisions of the rollback points then. What they keep is not known.
-    last_pins: Vec<Revision>,
+    /// The state when the last such compaction began.
+    compacted: Option<StateSizes>,
+}
+
+/// What a state has to keep, and what it has given up. The sizes are in bytes.
+struct StateSizes {
+    /// An estimate of the records that a compaction has to keep.
+    needed: u64,
+    /// A counter that grows whenever records become garbage: once when a version is replaced, and
+    /// again when it leaves the history.
+    discarded: u64,
+    /// The revisions of the rollback points. How much each of them keeps is not known.
+    pins: Vec<Revision>,
+    /// Whether all versions that have left the history have been removed.
+    is_collected: bool,
+}
+
+impl StateSizes {
+    fn read(view: &dyn StateView) -> Result<Self, StorageFailure> {
+        let live = read::usage(view)?;
+        let history = read::history_usage(view)?.bytes;
+        let points = read::point_space(view)?;
+        Ok(Self {
+            needed: (live.bytes + live.keys * KEY_OVERHEAD + history)
+                .saturating_add(points.at_most),
+            discarded: points.written + points.written.saturating_sub(history),
+            pins: points.pins,
+            is_collected: read::is_collected(view)?,
+        })
+    }
+
+    /// Whether at least `bytes` may have become garbage since the `earlier` state.
+    fn has_garbage_since(&self, earlier: &Self, bytes: u64) -> bool {
+        self.discarded.abs_diff(earlier.discarded) >= bytes
+            || !earlier.is_collected
+            || earlier.pins.iter().any(|pin| !self.pins.contains(pin))
+    }
 }
 
 impl ReclaimTask {
     pub(crate) fn new(member: Arc<MemberContext>) -> Self {
-        Self {
-            member,
-            steps: VecDeque::new(),
-            last_needed: 0,
-            last_files: 0,
-            last_pins: Vec::new(),
-        }
+        Self { member, steps: VecDeque::new(), compacted: None }
     }
 
     pub(crate) async fn round(&mut self) -> RoundResult {
-        let disk = self.member.disk.last().filter(|_| self.member.has_state());
-        let Some(disk) = disk else { return Ok(NextRound::after(CHECK_INTERVAL)) };
-
-        self.collect_values(disk).await?;
-        if disk.is_short() {
-            return self.compact_all(disk).await;
-        }
-        *self = Self::new(self.member.clone());
-        Ok(NextRound::after(CHECK_INTERVAL))
-    }
-
-    async fn collect_values(&self, disk: DiskStatus) -> Result<(), Error> {
-        let state = self.member.runtime.state();
-        let percent = if disk.is_short() { SHORT_DISK_GARBAGE_PERCENT } else { GARBAGE_PERCENT };
-        // A write that fails would stop the member, and the log grows in the meantime.
-        let room = disk.free.saturating_sub(state.unflushed_bytes() + MIN_GAIN) / 2;
-        blocking(state, move |state| state.collect_values(percent, room).map(drop)).await
-    }
-
-    /// Does one step of a compaction of all tables, if one is needed and has room.
-    async fn compact_all(&mut self, disk: DiskStatus) -> RoundResult {
         let state = self.member.runtime.state().clone();
-        let (usage, history, points, is_collected) = self.member.read(|view| {
-            Ok((
-                read::usage(view)?,
-                read::history_usage(view)?,
-                read::point_space(view)?,
-                read::is_collected(view)?,
-            ))
-        })?;
-        let files = state.disk_bytes();
-        let needed = usage.bytes + usage.keys * KEY_OVERHEAD + history.bytes;
-        // A write that fails would stop the member.
-        let most_written = needed.saturating_add(points.at_most).min(files).min(disk.reserve / 2);
-        if most_written + state.unflushed_bytes() + MIN_GAIN > disk.free {
-            *self = Self::new(self.member.clone());
-        } else if let Some(step) = self.steps.pop_front() {
-            blocking(&state, move |state| state.reclaim(&step)).await?;
-            self.last_files = state.disk_bytes();
-            return Ok(NextRound::now());
-        } else {
-            let has_changed = needed + MIN_GAIN <= self.last_needed
-                || files >= self.last_files + MIN_GAIN
-                || self.last_pins.iter().any(|pin| !points.pins.contains(pin));
-            if is_collected && has_changed && files >= needed + MIN_GAIN {
-                self.steps = blocking(&state, StateDb::reclaim_steps).await?.into();
-                self.last_needed = needed;
-                self.last_pins = points.pins;
-                return Ok(NextRound::now());
-            }
+        if !self.member.has_state() || blocking(&state, |state| Ok(state.has_checkpoint())).await? {
+            return Ok(NextRound::after(CHECK_INTERVAL));
         }
-        Ok(NextRound::after(CHECK_INTERVAL))
+
+        let disk = self.member.runtime.disk_outlook().await?;
+        let is_short = disk.space <= DiskSpace::Short;
+        let percent = if is_short { SHORT_DISK_GARBAGE_PERCENT } else { GARBAGE_PERCENT };
+        let has_collected =
+            blocking(&state, move |state| state.collect_values(percent, disk.spare_bytes)).await?;
+
+        if !is_short {
+            self.steps.clear();
+        } else if self.compact_tables(&state, disk).await? {
+            return Ok(NextRound::now());
+        }
+        Ok(NextRound::after(if has_collected && is_short { PASS_INTERVAL } else { CHECK_INTERVAL }))
+    }
+
+    /// Begins or continues a compaction of all tables, if one is needed and has room. Returns whether
+    /// it has done so.
+    async fn compact_tables(&mut self, state: &StateDb, disk: DiskOutlook) -> Result<bool, Error> {
+        let sizes = self.member.read(StateSizes::read)?;
+        let compaction_bytes = blocking(state, StateDb::compaction_bytes).await?;
+
+        // A write that fails would stop the member. The steps that fit make room for the others.
+        let fits = |step: &ReclaimStep| {
+            compaction_bytes[step.table as usize].min(sizes.needed) < disk.spare_bytes
+        };
+        if let Some(step) = self.steps.iter().position(fits).and_then(|at| self.steps.remove(at)) {
+            return blocking(state, move |state| state.reclaim(&step)).await.map(|()| true);
+        }
+
+        let reserve = self.member.disk.last().unwrap_or_default().reserve;
+        let is_low = disk.space == DiskSpace::Low;
+        let min_gain = reserve / if is_low { LOW_DISK_FRACTION } else { SHORT_DISK_FRACTION };
+        let has_garbage = self
+            .compacted
+            .as_ref()
+            .is_none_or(|earlier| sizes.has_garbage_since(earlier, min_gain));
+        // Removing old versions takes space too, so a low disk cannot wait until that is complete.
+        let is_time = sizes.is_collected || is_low;
+        if !has_garbage || !is_time || !disk.can_flush {
+            return Ok(false);
+        }
+
+        self.steps = blocking(state, StateDb::reclaim_steps).await?.into();
+        self.compacted = Some(sizes);
+        Ok(true)
     }
 }
 

@@ -4,7 +4,7 @@
 //! One line for each change, unless changes repeat. Then lines are omitted, but the last state is
 //! always logged.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -14,12 +14,13 @@ use raft_kv_types::{Leadership, NodeId, RaftRole, Term};
 
 use super::background_tasks::{NextRound, RoundResult};
 use crate::member::context::MemberContext;
-use crate::member::disk::disk_alarm::LastActive;
 use crate::member::network::membership::LEADERLESS_TIMEOUT;
 
 /// How often the members are checked even if the leader has not changed. Raft resets every second
 /// which of them respond, so a whole second could always hit the moment after that.
 const CHECK_INTERVAL: Duration = Duration::from_millis(700);
+/// A member is logged as not responding after this time. A restart is usually quicker.
+const SILENCE: Duration = Duration::from_secs(10);
 
 /// The background task that writes these lines.
 pub(crate) struct LeaderLogger {
@@ -184,6 +185,28 @@ impl ResponseLog {
             }
         }
         lines
+    }
+}
+
+/// When some members were last active.
+#[derive(Default)]
+struct LastActive(BTreeMap<NodeId, Instant>);
+
+impl LastActive {
+    /// Returns the `members` that have not been `active` for [`SILENCE`]. A new one counts
+    /// as active now.
+    fn inactive(&mut self, now: Instant, members: &[NodeId], active: &[NodeId]) -> Vec<NodeId> {
+        self.0.retain(|id, _| members.contains(id));
+        let mut inactive = Vec::new();
+        for id in members {
+            let last = self.0.entry(*id).or_insert(now);
+            if active.contains(id) {
+                *last = now;
+            } else if now.saturating_duration_since(*last) >= SILENCE {
+                inactive.push(*id);
+            }
+        }
+        inactive
     }
 }
 

@@ -22,9 +22,6 @@ use crate::member::context::MemberContext;
 use crate::member::read_limiter::read_state;
 use crate::runtime::stages::StageRecorder;
 
-/// The reserve of a disk has room for the change of so many keys, however long they are.
-const FEW_KEYS: u64 = 32;
-
 /// Limits the costly writes in progress.
 pub(crate) struct CostlyWrites {
     member: Arc<MemberContext>,
@@ -137,15 +134,6 @@ impl CostlyWrites {
             checked?.ok_or_else(too_many_skipped)?;
         }
 
-        if command.must_apply_alone() && keys > FEW_KEYS {
-            match self.check_disk(node, command.clone(), queue_timeout()).await {
-                Err(Error::Rejected(_)) if is_repeatable => {
-                    return Err(Error::NotDone(NotDone::Busy));
-                }
-                checked => checked?,
-            }
-        }
-
         let member = self.member.clone();
         let left = left();
         if left.is_zero() {
@@ -165,18 +153,6 @@ impl CostlyWrites {
             *reservation.lock() = reserved;
         }
         Ok(response)
-    }
-
-    /// Rejects a command for which the disk of this member has no room.
-    async fn check_disk(
-        &self,
-        node: Option<NodeId>,
-        command: Command,
-        timeout: Duration,
-    ) -> Result<(), Error> {
-        let disk = self.member.disk.clone();
-        let read = move |view: &dyn StateView| read::check_disk(view, &command, disk.free());
-        read_state(&self.member.runtime, node, timeout, read).await
     }
 
     /// The number of keys that a command reads or deletes; `None` if it skips too many deleted

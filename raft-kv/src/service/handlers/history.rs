@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft_kv_formats::messages::{Response, ServiceResult};
 use raft_kv_store::auth::AccessRequest;
-use raft_kv_store::{Command, StateResult, StateView, read};
+use raft_kv_store::{Command, DiskLimit, StateResult, StateView, read};
 use raft_kv_types::{Caller, DiffRequest, HistoryRequest, PointChange, UndoRequest};
 
 use crate::limits::ROLLBACK_TIMEOUT;
@@ -48,6 +48,7 @@ pub(crate) async fn undo_preview(
     timeout: Duration,
 ) -> ServiceResult {
     let undo = Command::Undo(request.clone());
+    let disk_limit = member.runtime.disk_outlook().await?.limit;
     let preview = origin.read_latest(member, timeout, move |view, caller| {
         read_authorized(view, caller, &AccessRequest::Command(&undo), true, || {
             let preview = match read::undo_preview(view, &request)? {
@@ -56,7 +57,7 @@ pub(crate) async fn undo_preview(
             };
             // The preview lists the conflicts, and the caller decides about them.
             let forced = Command::Undo(request.clone().overwrite_until(preview.revision));
-            Ok(dry_run(view, caller, &forced)?.map(|()| preview))
+            Ok(dry_run(view, caller, &forced, disk_limit)?.map(|()| preview))
         })
     });
     preview.await.map(|(header, preview)| (header, Response::UndoPreview(Box::new(preview))))
@@ -77,12 +78,9 @@ pub(crate) async fn rollback_check(
     raft_kv_store::validate(&rollback)?;
     // Only the check may take long, not the wait for a leader.
     member.barrier(timeout).await?;
-    let disk = member.disk.clone();
+    let disk_limit = member.runtime.disk_outlook().await?.limit;
     let checked = origin.read_latest(member, timeout.max(ROLLBACK_TIMEOUT), move |view, caller| {
-        let check = || match dry_run(view, caller, &rollback)? {
-            Ok(()) => read::check_disk(view, &rollback, disk.free()),
-            rejected => Ok(rejected),
-        };
+        let check = || dry_run(view, caller, &rollback, disk_limit);
         read_authorized(view, caller, &AccessRequest::Command(&rollback), true, check)
     });
     checked.await.map(|(header, ())| (header, Response::Done))
@@ -90,9 +88,14 @@ pub(crate) async fn rollback_check(
 
 /// Returns the rejection that an authorized command would get, before it is proposed or when it is
 /// applied.
-fn dry_run(view: &dyn StateView, caller: &Caller, command: &Command) -> StateResult<()> {
+fn dry_run(
+    view: &dyn StateView,
+    caller: &Caller,
+    command: &Command,
+    disk_limit: DiskLimit,
+) -> StateResult<()> {
     match read::check_cost(view, caller, command)? {
-        Ok(Some(_)) => read::dry_run(view, command),
+        Ok(Some(_)) => read::dry_run(view, command, disk_limit),
         Ok(None) => Ok(Err(too_many_skipped())),
         Err(rejection) => Ok(Err(rejection)),
     }

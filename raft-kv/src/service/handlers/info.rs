@@ -8,7 +8,7 @@ use raft_kv_formats::info::{Follower, Info, ScrubStatus};
 use raft_kv_formats::messages::{Response, ServiceResult};
 use raft_kv_pki as pki;
 use raft_kv_store::read;
-use raft_kv_types::{AlarmKind, CatchUpProblem, Member, NodeId};
+use raft_kv_types::{CatchUpProblem, Member, NodeId};
 
 use crate::member::context::MemberContext;
 use crate::member::memory::Memory;
@@ -23,8 +23,6 @@ pub(crate) async fn info(
     // First, so that it is never above the revision.
     let compacted = member.read(read::compacted)?;
     let revision = member.read(read::current_revision)?;
-    let disk_low =
-        member.read(read::alarms)?.into_iter().filter(|(_, kind)| *kind == AlarmKind::DiskLow);
     let learner = |listed: &Member| listed.record.id == member.me && !listed.role.votes();
     let leaf = member.trust.credentials().chain.first().cloned().unwrap_or_default();
     let (from, ends) = pki::certificate_validity(&leaf)?;
@@ -53,7 +51,7 @@ pub(crate) async fn info(
         usage: member.read(read::usage)?,
         disk_free: disk.free,
         log_bytes: disk.log_bytes,
-        disk_low: disk_low.map(|(member, _)| member).collect(),
+        disk_low: member.read(read::low_disks)?,
         snapshots: member.snapshots(),
         scrub,
         log_first: status.first_index,

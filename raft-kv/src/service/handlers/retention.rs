@@ -5,14 +5,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use raft_kv_formats::messages::{Response, ServiceResult};
-use raft_kv_store::read::{
-    RetentionRecord, alarms, history_usage, is_compaction_due, is_space_low, is_time_report_due,
-};
+use raft_kv_store::read::{RetentionRecord, history_usage, is_compaction_due, is_time_report_due};
 use raft_kv_store::{Command, RetentionChange};
 use raft_kv_types::error::Error;
-use raft_kv_types::{AlarmKind, Retention, Term};
+use raft_kv_types::{Retention, Term};
 
-use crate::limits::MAX_AUTO_HISTORY_BYTES;
 use crate::member::context::MemberContext;
 use crate::member::health::background_tasks::{NextRound, RoundResult};
 use crate::service::access::origin::RequestOrigin;
@@ -41,7 +38,6 @@ impl RetentionTask {
             report_options(&self.member, wanted).await?;
             self.options = None;
         }
-        report_disk_share(&self.member).await?;
         report_time(&self.member, &mut self.last_report).await?;
         Ok(NextRound::after(CHECK_INTERVAL))
     }
@@ -63,24 +59,6 @@ async fn report_options(member: &MemberContext, retention: Retention) -> Result<
         );
     } else if now != before.retention {
         tracing::info!("the cluster's history retention was set from this member's options");
-    }
-    Ok(())
-}
-
-/// As the leader: sizes the history by its own disk, and gives it up before writes would stop.
-async fn report_disk_share(member: &MemberContext) -> Result<(), Error> {
-    let Some(disk) = member.disk.last().filter(|_| member.leads()) else { return Ok(()) };
-    let (stops_writes, stored) = member.read(|view| {
-        let is_disk_low = alarms(view)?.iter().any(|(_, kind)| *kind == AlarmKind::DiskLow);
-        Ok((is_disk_low && is_space_low(view)?, RetentionRecord::load(view)?.disk_share))
-    })?;
-    // Some file systems report a size that changes all the time.
-    let rounded = disk.share.checked_ilog2().map_or(0, |log| 1 << log);
-    let share = if stops_writes || disk.is_short() { 0 } else { rounded };
-    let share = Some(share).filter(|share| *share < MAX_AUTO_HISTORY_BYTES);
-    if share != stored {
-        let change = RetentionChange::DiskShare(share);
-        member.propose(Command::Retention(change), member.runtime.request_timeout()).await?;
     }
     Ok(())
 }

@@ -15,12 +15,16 @@ use tokio::sync::mpsc;
 
 use crate::backup::export::{Export, outlives_cluster};
 use crate::backup::state_copy::StateCopy;
+use crate::member::disk::disk_monitor::DiskMonitor;
 use crate::member::start_error::StartError;
 use crate::service::access::origin::RequestOrigin;
 use crate::service::context::Service;
 
 /// Number of blocks that are made ahead.
 const READ_AHEAD: usize = 16;
+/// A snapshot waits this many election timeouts for a leader, before it concludes that there is no
+/// quorum.
+const ELECTIONS_TO_AWAIT: u32 = 3;
 
 /// A part of a [`Snapshot`].
 #[derive(Debug)]
@@ -63,6 +67,7 @@ impl Service {
             self.audit.begin(&self.access.resolve_origin(origin, timeout).await?, &request);
         audit.authorized();
         let started = async {
+            self.catch_up_for_snapshot(timeout).await?;
             let copy = self.state_copies.copy(&self.member, origin.node, false).await?;
             if copy.info.needs_key.secrets > 0 {
                 let why = "the cluster has objects of the kind `secret`, which etcd's format can't \
@@ -70,10 +75,10 @@ impl Service {
                 return Err(Rejection::invalid("snapshot", why).into());
             }
             let header = self.member.header(copy.info.revision);
-            let keyring = self.member.keyring.clone();
+            let (keyring, disk) = (self.member.keyring.clone(), self.member.disk.clone());
             let (blocks, received) = mpsc::channel(READ_AHEAD);
             tokio::task::spawn_blocking(move || {
-                if let Err(error) = send(&copy, &keyring, &blocks) {
+                if let Err(error) = send(&copy, &keyring, &disk, &blocks) {
                     let why = format!("failed to make the snapshot: {error}");
                     // If the reader was dropped, this fails and is ignored.
                     let _ = blocks.blocking_send(Err(Error::NotDone(NotDone::Unreachable(why))));
@@ -85,18 +90,42 @@ impl Service {
         audit.end(&started);
         started
     }
+
+    /// Waits until the state has all acknowledged writes. Without a quorum that is impossible, but
+    /// saving the last state of a surviving member is how users of etcd recover a cluster.
+    async fn catch_up_for_snapshot(&self, timeout: Duration) -> Result<(), Error> {
+        let runtime = &self.member.runtime;
+        let time_to_elect = runtime.election_timeout() * ELECTIONS_TO_AWAIT;
+
+        match runtime.barrier(time_to_elect).await {
+            Err(Error::NotDone(NotDone::NoLeader)) => {
+                tracing::warn!(
+                    "sending a snapshot without a quorum; it may lack the latest writes"
+                );
+                Ok(())
+            }
+            // There is a leader, so this member is merely behind.
+            Err(Error::NotDone(NotDone::Deadline)) => runtime.barrier(timeout).await,
+            result => result,
+        }
+    }
 }
 
 fn send(
     copy: &StateCopy,
     keyring: &Keyring,
+    disk: &DiskMonitor,
     blocks: &mpsc::Sender<Result<SnapshotBlock, Error>>,
 ) -> Result<(), StartError> {
     inspect_checkpoint(copy.folder(), |view| {
         let scratch = copy.folder().join("sorted");
-        let export = Export::prepare(view, Some(keyring), &scratch, outlives_cluster, || {
-            !blocks.is_closed()
-        })?;
+        let may_continue = |sorted_bytes| match blocks.is_closed() {
+            true => Err(Error::NotDone(NotDone::Deadline)),
+            false => check_room_to_sort(disk, sorted_bytes),
+        };
+        let export =
+            Export::prepare(view, Some(keyring), &scratch, outlives_cluster, may_continue)?;
+
         let layout = export.write(None)?;
         let mut remaining = layout.bytes();
         let emit = |bytes: Bytes| {
@@ -108,4 +137,18 @@ fn send(
         let mut out = BlockWriter { block: BytesMut::new(), size: Snapshot::BLOCK_BYTES, emit };
         export.write(Some((&mut out, layout))).map(drop)
     })?
+}
+
+/// Keeps the sorting of the keys out of the disk's reserve. Merging the files that have been sorted
+/// so far can take their size again.
+fn check_room_to_sort(disk: &DiskMonitor, sorted_bytes: u64) -> Result<(), Error> {
+    // A background task reports a disk that cannot be measured.
+    let Ok(status) = disk.measure() else { return Ok(()) };
+    if status.free >= status.reserve.saturating_add(sorted_bytes) {
+        return Ok(());
+    }
+
+    let why = "sorting the keys needs more disk space than this member can spare; free some space, \
+               or use `raft-kv backup create`, which does not copy them";
+    Err(Rejection::invalid("snapshot", why).into())
 }

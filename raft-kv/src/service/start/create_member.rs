@@ -263,10 +263,12 @@ fn open_disk(
     }
 
     // A background task reports a disk that can't be measured.
-    let disk = DiskMonitor::new(dir.path(), tuning).measure().ok();
+    let monitor = DiskMonitor::new(dir.path(), tuning);
     let mut options = state_options(tuning);
+    let mut log_options = log_options(tuning);
     let mut log_retention = tuning.memory.limit_log(tuning.log_retention);
-    if let Some(disk) = disk {
+    if let Ok(disk) = monitor.measure() {
+        log_options = disk.limit_segments(log_options);
         options = disk.limit_state(options);
         log_retention = disk.limit_log(log_retention);
     }
@@ -277,7 +279,7 @@ fn open_disk(
     let applied = StateMachine::open(state.clone())?.map(|machine| machine.applied());
 
     let identity = log::LogIdentity { cluster: node.cluster, node: node.node };
-    let (log, writer) = match RaftLog::open(files, log_options(tuning), identity, applied)? {
+    let (log, writer) = match RaftLog::open(files, log_options, identity, applied)? {
         OpenedLog::Ready { log, writer, .. } => (log, writer),
         // The disk has lost what this member has promised.
         OpenedLog::Incomplete { marker, end } => {
@@ -296,7 +298,18 @@ fn open_disk(
     let folder = dir.path().to_path_buf();
     let watches = tuning.memory.watch_capacity();
     let max_leases = tuning.memory.buffer(crate::limits::MAX_LEASES);
-    Ok(RuntimeParts { identity, log, writer, state, folder, log_retention, watches, max_leases })
+    let disk = monitor.measure_for(&state).ok();
+    Ok(RuntimeParts {
+        identity,
+        log,
+        writer,
+        state,
+        folder,
+        disk,
+        log_retention,
+        watches,
+        max_leases,
+    })
 }
 
 /// Has the cluster replace this member by a new one, and begins again with an empty directory.

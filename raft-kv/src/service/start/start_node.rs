@@ -34,7 +34,6 @@ use crate::member::config::{Config, Overrides, Peers, Readmission, Tuning, Unloc
 use crate::member::context::MemberContext;
 use crate::member::direct_gets::DirectGets;
 use crate::member::disk::data_dir::{DataDir, holds_member, read_config_from};
-use crate::member::disk::disk_alarm::DiskAlarm;
 use crate::member::disk::disk_monitor::DiskMonitor;
 use crate::member::disk::keystore::Keystore;
 use crate::member::disk::metadata_copies;
@@ -599,7 +598,7 @@ fn spawn_maintenance_tasks(
     tasks.repeat("freshness", member.clone(), |member| {
         member.freshness.renew(&member.runtime).boxed()
     });
-    tasks.repeat("disk-space", DiskAlarm::new(member.clone()), |alarm| alarm.round().boxed());
+    tasks.repeat("disk-space", member.clone(), |member| member.clone().measure_disk().boxed());
     tasks.repeat("reclaim", ReclaimTask::new(member.clone()), |task| task.round().boxed());
     tasks.repeat("log-writes", member.clone(), |member| member.check_log_writes().boxed());
     tasks.repeat("log-output", (), |()| check_log_output().boxed());

@@ -48,6 +48,10 @@ impl<L: LogView> StorageAdapter<L> {
         }
     }
 
+    pub(super) fn withdraw(&mut self) {
+        self.offered = None;
+    }
+
     /// Takes note of the next committed entry, so that an election does not have to read it again.
     pub(super) fn note_committed(&mut self, entry: &Entry) {
         self.seen = entry.index;

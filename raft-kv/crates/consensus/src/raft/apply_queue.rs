@@ -1,6 +1,6 @@
 //! Limits the memory for committed entries that wait for the state machine. Raft commits entries
 //! however slowly they are applied. Those beyond [`MAX_APPLY_LAG_BYTES`] stay in the log, and are
-//! read again when there is room.
+//! read again when there is room. The same happens to entries for which the disk has no room yet.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -21,6 +21,8 @@ pub(super) struct ApplyQueue {
     held: Range<Index>,
     /// The membership changes among them. The log does not have their resulting configuration.
     held_changes: VecDeque<CommittedEntry>,
+    /// The most entries that the state machine may have at once, if there is such a limit.
+    pub(super) window: Option<u64>,
 }
 
 impl ApplyQueue {
@@ -28,10 +30,18 @@ impl ApplyQueue {
         self.bytes > MAX_APPLY_LAG_BYTES
     }
 
+    /// How many more entries the state machine may get now.
+    fn room(&self) -> u64 {
+        if self.is_full() {
+            return 0;
+        }
+        self.window.unwrap_or(u64::MAX).saturating_sub(self.passed.len() as u64)
+    }
+
     /// Adds the next entry to `out`, or holds it back.
     pub(super) fn push(&mut self, entry: CommittedEntry, out: &mut Vec<CommittedEntry>) {
         if self.held.is_empty() {
-            if !self.is_full() {
+            if self.room() > 0 {
                 return self.pass(entry, out);
             }
             self.held.start = entry.index;
@@ -58,8 +68,9 @@ impl ApplyQueue {
     ) -> Result<(), StorageFailure> {
         let done = self.passed.partition_point(|(index, _)| *index <= applied);
         self.bytes -= self.passed.drain(..done).map(|(_, size)| size).sum::<usize>();
-        while !self.held.is_empty() && !self.is_full() {
-            for entry in log.entries(self.held.start, self.held.end, MAX_COMMITTED_BYTES)? {
+        while !self.held.is_empty() && self.room() > 0 {
+            let end = self.held.end.min(self.held.start.saturating_add(self.room()));
+            for entry in log.entries(self.held.start, end, MAX_COMMITTED_BYTES)? {
                 self.held.start = entry.index + 1;
                 let entry = match entry.kind {
                     EntryKind::Normal => {

@@ -273,6 +273,17 @@ impl<L: LogView> RaftCore<L> {
         self.apply_queue.is_full()
     }
 
+    /// Limits how many committed entries the state machine may have at once. Entries that a larger
+    /// window releases are returned for the next [`RaftInput::Applied`].
+    pub fn set_apply_window(&mut self, entries: u64) {
+        self.apply_queue.window = Some(entries);
+    }
+
+    /// Forgets the last [`RaftInput::SnapshotMade`]. Raft asks for a new snapshot when it needs one.
+    pub fn withdraw_snapshot(&mut self) {
+        self.raw.mut_store().withdraw();
+    }
+
     /// The last entry or snapshot that the state machine may apply.
     pub fn handed_out(&self) -> Index {
         self.handed_out

@@ -108,6 +108,17 @@ impl PeerMessage {
         self.0.get_entries().len()
     }
 
+    /// The size of each entry's data, in bytes.
+    pub fn entry_sizes(&self) -> impl Iterator<Item = usize> {
+        self.0.get_entries().iter().map(|entry| entry.data.len())
+    }
+
+    /// Keeps only the first `count` entries. To Raft, this looks as if a second message with the
+    /// other entries had been lost.
+    pub fn truncate_entries(&mut self, count: usize) {
+        self.0.mut_entries().truncate(count);
+    }
+
     /// The kind of the message, for logs and metrics.
     pub fn kind(&self) -> &'static str {
         match self.0.get_msg_type() {

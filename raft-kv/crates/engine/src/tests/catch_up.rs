@@ -23,7 +23,7 @@ impl SlowTransfer {
             .keep_at_most(20)
             .keep_after_snapshot(200);
         cluster.members.get_mut(&leader).unwrap().engine.flushes.retention = retention;
-        cluster.process(leader, vec![EngineInput::DiskSpace(DiskSpace::Ample)]);
+        cluster.process(leader, vec![measured(3 << 30, 1 << 30)]);
 
         let mut transfer = Self { cluster, leader, receiver, index: 0 };
         transfer.write(50);
@@ -64,7 +64,7 @@ fn the_log_is_kept_for_a_snapshot_transfer_until_disk_space_is_limited() {
     transfer.write(150);
     assert_eq!((transfer.keeps_log(), transfer.problem()), (true, None));
 
-    transfer.input(EngineInput::DiskSpace(DiskSpace::Limited));
+    transfer.input(measured(2 << 30, 1 << 30));
     assert!(!transfer.keeps_log());
     assert_eq!(transfer.problem(), Some(CatchUpProblem::LogDiscarded));
 }

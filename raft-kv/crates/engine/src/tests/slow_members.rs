@@ -160,8 +160,7 @@ fn a_learner_gets_no_vote_while_it_is_unfit() {
         cluster.run_for(Duration::from_secs(3));
         cluster.roles()[3] == MemberRole::Voter
     };
-    let full_disk: Fault =
-        |cluster, id| cluster.process(id, vec![EngineInput::DiskSpace(DiskSpace::Low)]);
+    let full_disk: Fault = |cluster, id| cluster.process(id, vec![measured(1 << 29, 1 << 30)]);
     let all = || [full_disk, TestCluster::hold_apply].map(is_promoted);
     assert_eq!(all(), [false; 2]);
     assert!(is_promoted(|_, _| {}));

@@ -25,7 +25,7 @@ use crate::command::proposal::ProposalResult;
 use crate::history::authors::{AuthorReader, EntryAuthors};
 use crate::history::gaps::{Gap, Gaps};
 use crate::history::points;
-use crate::history::retention_record::RetentionRecord;
+use crate::history::retention_record::{DiskShare, RetentionRecord};
 use crate::job::record::{Job, LargeRevision, StagedRevision, Work};
 use crate::job::unstaged_view::is_staged;
 use crate::kv::versions::version_at;
@@ -34,6 +34,7 @@ use crate::lease::LeaseChange;
 use crate::limits::RECENT_CHANGES_BYTES;
 use crate::mutation;
 use crate::quota::active_alarms::ActiveAlarms;
+use crate::quota::disk_limit::DiskLimit;
 use crate::quota::live_usage::LiveUsage;
 use crate::sizes::change_size;
 use crate::tables::format::{
@@ -143,7 +144,7 @@ pub struct AppliedState {
     /// The limits on the history.
     pub retention: Retention,
     /// See [`RetentionRecord::disk_share`].
-    pub disk_share: Option<u64>,
+    pub disk_share: DiskShare,
     /// The cluster version.
     pub cluster_version: ClusterVersion,
     /// The running job, if any.
@@ -197,6 +198,7 @@ pub struct CurrentEntry {
     pub index: raft_kv_types::Index,
     pub term: Term,
     pub authors: EntryAuthors,
+    pub disk_limit: DiskLimit,
 }
 
 /// The command that is being executed. It is reset after each one.
@@ -369,9 +371,8 @@ impl<'a> ApplyBatch<'a> {
         self.note_changed(EventKind::Put, &key, before.as_ref());
         self.bytes += change_size(key.len(), value.len());
         let lease_before = before.as_ref().map_or(0, |before| before.lease);
-        let replaced = before.as_ref().map(VersionRecord::value_len);
-        let len_before = replaced.unwrap_or(0);
-        self.state.used.put(&key, replaced, value.len())?;
+        let len_before = before.as_ref().map_or(0, VersionRecord::value_len);
+        self.state.used.change(&key, before.as_ref(), Some(&stored))?;
         if (lease_before, len_before) != (lease, value.len()) {
             if lease_before != 0 {
                 lease::release(&mut self.overlay, lease_before, &key, len_before)?;
@@ -405,7 +406,7 @@ impl<'a> ApplyBatch<'a> {
             let deleted = self.next();
             points::note_delete(&mut self.overlay, pin, &key, &before, deleted)?;
         }
-        self.state.used.delete(&key, before.value_len())?;
+        self.state.used.change(&key, Some(&before), None)?;
         if before.lease != 0 {
             self.overlay.remove(Table::Attached, attached_key(before.lease, &key));
             lease::release(&mut self.overlay, before.lease, &key, before.value_len())?;

@@ -18,7 +18,7 @@ use crate::kv::txn;
 #[cfg(any(test, feature = "test-hooks"))]
 use crate::members::next_version;
 use crate::members::{self, incarnations, upgrade};
-use crate::quota::alarm;
+use crate::quota::{alarm, disk};
 use crate::tables::Table;
 use crate::tables::format::meta;
 use crate::{auth, kv, lease, quota, trust};
@@ -36,11 +36,12 @@ pub fn apply_entry(batch: &mut ApplyBatch, entry: CommittedEntry) -> Result<(), 
         CommittedPayload::Proposals(data) if data.is_empty() => return Ok(()),
         CommittedPayload::Proposals(data) => data,
     };
-    let EntryData { proposals, time } = EntryData::from_bytes(data)
+    let EntryData { proposals, time, disk_limit } = EntryData::from_bytes(data)
         .unwrap_or_else(|error| panic!("entry {index} does not contain valid proposals: {error}"));
 
     batch.entry.authors.begin(time);
     batch.entry.term = term;
+    batch.entry.disk_limit = disk_limit;
     for proposal in proposals {
         let outcome = apply_proposal(batch, &proposal)?;
         let is_step = matches!(proposal.command, Command::ContinueJob) && outcome.result.is_ok();
@@ -121,7 +122,7 @@ fn apply_repeatable(
 ) -> Result<CommandResponse, ApplyError> {
     validate_repeatable(command)?;
     let response = apply_command(batch, command)?;
-    idempotency::check_response(&response)?;
+    idempotency::check_response(batch, command, &response)?;
     Ok(response)
 }
 
@@ -260,6 +261,7 @@ pub fn apply_command(
     if alarm::needs_space(command) {
         quota::check(batch, command)?;
     }
+    disk::check(batch, command)?;
     Ok(response)
 }
 

@@ -15,9 +15,11 @@ use raft_kv_types::{IdempotencyKey, Revision, wire_struct};
 
 use super::batch::ApplyBatch;
 use super::error::ApplyError;
-use crate::command::CommandResponse;
-use crate::limits::{MAX_RETRY_CLIENTS, MAX_RETRY_RESPONSE_BYTES};
-use crate::tables::format::{load, meta, tagged};
+use super::packed_response::PackedResponse;
+use crate::command::{Command, CommandResponse};
+use crate::limits::{LOW_DISK_RETRY_RESPONSE_BYTES, MAX_RETRY_CLIENTS, MAX_RETRY_RESPONSE_BYTES};
+use crate::quota::alarm;
+use crate::tables::format::{damaged, load, meta, tagged};
 use crate::tables::{StateView, Table};
 
 /// The revision right after a request, and the response.
@@ -31,7 +33,7 @@ struct StoredResponse {
     /// The position in the order of use.
     used: u64,
     revision: Revision,
-    result: Result<CommandResponse, Rejection>,
+    result: Result<PackedResponse, Rejection>,
 }
 wire_struct!(StoredResponse { seq, owner, used, revision, result });
 
@@ -64,7 +66,12 @@ pub fn repeated(
         Some(stored) if stored.owner != owner => {
             Some((batch.state.revision, Err(Rejection::Auth(AuthRejection::Denied))))
         }
-        Some(stored) if stored.seq == key.seq => Some((stored.revision, stored.result)),
+        Some(stored) if stored.seq == key.seq => {
+            let result = stored.result.map(PackedResponse::unpack).transpose();
+            let result =
+                result.ok_or_else(|| damaged(Table::Retries, "a response is incomplete"))?;
+            Some((stored.revision, result))
+        }
         Some(stored) if stored.seq > key.seq => {
             let overtaken = Rejection::RequestSuperseded { seq: key.seq, newest: stored.seq };
             Some((batch.state.revision, Err(overtaken)))
@@ -80,15 +87,30 @@ pub fn is_repeated(view: &dyn StateView, key: IdempotencyKey) -> Result<bool, St
 }
 
 /// Rejects a response that is too large to be stored.
-pub fn check_response(response: &CommandResponse) -> Result<(), ApplyError> {
-    if response.to_bytes().len() > MAX_RETRY_RESPONSE_BYTES {
-        let why = format!(
-            "the response exceeds {MAX_RETRY_RESPONSE_BYTES} bytes and can't be stored for \
-             retries; request less data, or send the request without a retry ID"
-        );
-        return Err(Rejection::invalid("retry ID", why).into());
+pub fn check_response(
+    batch: &ApplyBatch,
+    command: &Command,
+    response: &CommandResponse,
+) -> Result<(), ApplyError> {
+    // Only these responses contain keys and values. The others are small.
+    if !matches!(command, Command::Put(_) | Command::Delete(_) | Command::Txn(_)) {
+        return Ok(());
     }
-    Ok(())
+
+    // Deletes are still accepted on a nearly full disk, but their responses must not fill it.
+    let (max_bytes, condition) = match alarm::is_disk_low(batch) && !alarm::is_essential(command) {
+        true => (LOW_DISK_RETRY_RESPONSE_BYTES, " while a disk is nearly full"),
+        false => (MAX_RETRY_RESPONSE_BYTES, ""),
+    };
+    if PackedResponse::pack(response).encoded_len() <= max_bytes {
+        return Ok(());
+    }
+
+    let why = format!(
+        "the response exceeds {max_bytes} bytes and can't be stored for retries{condition}; request \
+         less data, or send the request without a retry ID"
+    );
+    Err(Rejection::invalid("retry ID", why).into())
 }
 
 /// Stores the result of an executed request, and removes the least recently used client if there
@@ -116,7 +138,7 @@ pub fn keep(
         owner,
         used: counter.used,
         revision,
-        result: result.clone(),
+        result: result.as_ref().map(PackedResponse::pack).map_err(Rejection::clone),
     };
     batch.overlay.put(Table::Retries, client_key(key.client), &stored);
     batch.overlay.put(Table::Retries, used_key(counter.used), &key.client);

@@ -9,6 +9,7 @@ pub(crate) mod error;
 pub(crate) mod idempotency;
 pub(crate) mod limited_view;
 pub(crate) mod overlay;
+mod packed_response;
 pub(crate) mod request_budget;
 pub(crate) mod space_check;
 

@@ -16,6 +16,7 @@ use raft_kv_types::{
     wire_enum,
 };
 
+use crate::history::retention_record::DiskShare;
 use crate::limits::TXN_OP_OVERHEAD_BYTES;
 
 /// A command that changes the state machine. It has the same result on every member. The tags are
@@ -152,15 +153,14 @@ pub enum RetentionChange {
         /// The time since its last such command was applied, or else since it began to lead.
         elapsed: Duration,
     },
-    /// Sets how many bytes the disks can spare for a history whose size is not chosen; `None` for
-    /// enough. Proposed by the leader.
-    DiskShare(Option<u64>),
+    /// Sets how much disk space the voters can spare for the history. Proposed by the leader.
+    DiskShare(DiskShare),
 }
 wire_enum!(RetentionChange {
     1 => Set(retention),
     2 => Options { member, retention },
     3 => Enforce { term, elapsed as micros },
-    4 => DiskShare(bytes),
+    4 => DiskShare(share),
 });
 
 /// The response of the state machine to a [`Command`].

@@ -9,6 +9,7 @@ use raft_kv_types::error::Rejection;
 use raft_kv_types::{Annotation, Caller, IdempotencyKey, NodeId, RequestId, Revision, wire_struct};
 
 use super::{Command, CommandResponse};
+use crate::quota::disk_limit::DiskLimit;
 
 /// The sender of a command. The default is a member itself, with all permissions.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -104,20 +105,29 @@ pub struct EntryData {
     pub proposals: Vec<Proposal>,
     /// The leader's time, in milliseconds since 1970.
     pub time: i64,
+    /// How much the voters' disks had room for when the leader proposed the entry.
+    pub disk_limit: DiskLimit,
 }
 
 impl EntryData {
-    /// Encodes the proposals, followed by the time.
+    /// Creates the data of an entry whose commands are not limited by disk space.
+    pub fn new(proposals: Vec<Proposal>, time: i64) -> Self {
+        Self { proposals, time, disk_limit: DiskLimit::default() }
+    }
+
+    /// Encodes the proposals, followed by the other fields.
     pub fn to_bytes(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(128 * self.proposals.len());
         self.proposals.encode(&mut out);
         self.time.encode(&mut out);
+        self.disk_limit.encode(&mut out);
         out.freeze()
     }
 
     /// Decodes the data of an entry. The first entry of a leader has none, which is an error here.
     pub fn from_bytes(bytes: Bytes) -> Result<Self, Malformed> {
-        Wire::from_bytes(bytes).map(|(proposals, time)| Self { proposals, time })
+        let (proposals, (time, disk_limit)) = Wire::from_bytes(bytes)?;
+        Ok(Self { proposals, time, disk_limit })
     }
 }
 

@@ -4,6 +4,10 @@
 //! it. So the size of the history after any revision takes one read. The limit is enforced while
 //! entries are applied, so no writer can outrun it.
 //!
+//! **Oversized revisions.** A single revision, typically a mass delete, can exceed the limit by
+//! itself. It is also the revision that someone is most likely to roll back. So the limit on the size
+//! spares it for [`OVERSIZED_REVISION_AGE`], unless there is [`DiskPressure`].
+//!
 //! **Age.** The times of revisions are not used, because a wrong system clock must not delete
 //! history early. Leaders report the time that has passed on their monotonic clocks, and the state
 //! adds it up. A restart or another leader only loses the time since the last report.
@@ -12,18 +16,19 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_kv_types::error::StorageFailure;
-use raft_kv_types::{HistoryUsage, Retention, Revision, wire_struct};
+use raft_kv_types::{HistoryBytes, HistoryUsage, Retention, Revision, wire_struct};
 
 use super::compact::compact_to;
 use super::gaps::Gaps;
 use super::points::pins;
-use super::retention_record::RetentionRecord;
+use super::retention_record::{DiskPressure, DiskShare, RetentionRecord};
 use crate::apply::batch::{AppliedState, ApplyBatch};
 use crate::apply::error::ApplyError;
 use crate::command::{CommandResponse, RetentionChange};
+use crate::limits::OVERSIZED_REVISION_AGE;
 use crate::members;
 use crate::quota::live_usage::LiveUsage;
-use crate::tables::format::{LogRecord, load, load_meta, log_key, meta};
+use crate::tables::format::{LogRecord, load, load_meta, log_key, meta, split_log};
 use crate::tables::{StateView, Table};
 
 /// The size is checked whenever the history has grown by this fraction of its limit.
@@ -42,6 +47,22 @@ struct RevisionAge {
     age: Duration,
 }
 wire_struct!(RevisionAge { revision, age as micros });
+
+/// A record of the log that alone exceeds the limit on the size.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct Oversized {
+    /// The last revision before the record.
+    previous: Revision,
+    /// The last revision in the record.
+    last: Revision,
+    bytes: u64,
+    /// How long the record has existed at least.
+    age: Duration,
+    /// Whether the leader has yet to report the time. Its first report does not count, because part
+    /// of that time passed before the record was made.
+    is_new: bool,
+}
+wire_struct!(Oversized { previous, last, bytes, age as micros, is_new });
 
 /// Returns the known ages, the oldest revision first.
 fn ages(view: &dyn StateView) -> Result<Vec<RevisionAge>, StorageFailure> {
@@ -67,7 +88,7 @@ pub fn change(
         // Another leader may have reported the same time.
         RetentionChange::Enforce { term: measured, .. } if *measured != batch.entry.term => {}
         RetentionChange::Enforce { elapsed, .. } => add_time(batch, *elapsed)?,
-        RetentionChange::DiskShare(bytes) => record.disk_share = *bytes,
+        RetentionChange::DiskShare(share) => record.disk_share = *share,
     }
     record.is_chosen |= matches!(change, RetentionChange::Set(_) | RetentionChange::Options { .. });
     if !matches!(change, RetentionChange::Enforce { .. }) {
@@ -75,12 +96,24 @@ pub fn change(
         batch.state.disk_share = record.disk_share;
         batch.overlay.put(Table::Meta, meta::RETENTION, &record);
     }
+
+    note_oversized(batch)?;
     let target = History::of(batch).oldest_to_keep()?;
     compact_beyond(batch, target);
     Ok(CommandResponse::Done)
 }
 
 fn add_time(batch: &mut ApplyBatch, elapsed: Duration) -> Result<(), StorageFailure> {
+    let mut oversized = History::of(batch).oversized()?;
+    if !oversized.is_empty() {
+        for record in &mut oversized {
+            if !std::mem::take(&mut record.is_new) {
+                record.age = record.age.saturating_add(elapsed);
+            }
+        }
+        batch.overlay.put(Table::Meta, meta::OVERSIZED, &oversized);
+    }
+
     let Some(max_age) = batch.state.retention.age else { return Ok(()) };
     let mut ages = ages(batch.view())?;
     ages.retain(|known| known.revision > batch.state.compacted);
@@ -98,12 +131,32 @@ fn add_time(batch: &mut ApplyBatch, elapsed: Duration) -> Result<(), StorageFail
 /// Enforces the limit on the size after an entry. `before` is [`LiveUsage::history`] before it.
 pub fn limit_size(batch: &mut ApplyBatch, before: u64) -> Result<(), StorageFailure> {
     let Some(max_bytes) = History::of(batch).max_bytes else { return Ok(()) };
-    let step = max_bytes / SIZE_STEPS;
+    let step = (max_bytes / SIZE_STEPS).max(1);
     if before / step == batch.state.used.history / step {
         return Ok(());
     }
-    let target = History::of(batch).oldest_within(max_bytes)?;
+
+    note_oversized(batch)?;
+    let target = History::of(batch).oldest_by_size()?;
     compact_beyond(batch, target);
+    Ok(())
+}
+
+/// Starts the clock for a record that has just been written or has outgrown a new limit. Such a
+/// record fills the limit by itself, so no older record is within the limit.
+fn note_oversized(batch: &mut ApplyBatch) -> Result<(), StorageFailure> {
+    let history = History::of(batch);
+    let Some(max_bytes) = history.max_bytes else { return Ok(()) };
+    let previous = history.oldest_within(max_bytes)?;
+    let Some((key, _)) = history.record_after(previous)? else { return Ok(()) };
+    let (last, _) = split_log(&key)?;
+    let bytes = history.bytes_after(previous)?.saturating_sub(history.bytes_after(last)?);
+
+    let mut oversized = history.oversized()?;
+    if bytes > max_bytes && oversized.last().is_none_or(|known| known.last < last) {
+        oversized.push(Oversized { previous, last, bytes, age: Duration::ZERO, is_new: true });
+        batch.overlay.put(Table::Meta, meta::OVERSIZED, &oversized);
+    }
     Ok(())
 }
 
@@ -128,8 +181,12 @@ pub fn history_usage(view: &dyn StateView) -> Result<HistoryUsage, StorageFailur
 
 /// Whether the leader should report that `elapsed` has passed since its last report.
 pub fn is_time_report_due(view: &dyn StateView, elapsed: Duration) -> Result<bool, StorageFailure> {
-    let History { retention, revision, compacted, .. } = History::load(view)?;
-    let interval = retention.age.map(|age| (age / REPORTS_PER_AGE).min(LONGEST_REPORT_INTERVAL));
+    let history = History::load(view)?;
+    let History { retention, revision, compacted, .. } = history;
+    let oversized_age = (!history.oversized()?.is_empty()).then_some(OVERSIZED_REVISION_AGE);
+    let shortest_age = retention.age.into_iter().chain(oversized_age).min();
+
+    let interval = shortest_age.map(|age| (age / REPORTS_PER_AGE).min(LONGEST_REPORT_INTERVAL));
     // The first revision has no changes.
     Ok(revision > compacted.max(1) && interval.is_some_and(|interval| elapsed >= interval))
 }
@@ -149,6 +206,13 @@ pub fn is_compaction_due(view: &dyn StateView) -> Result<bool, StorageFailure> {
     Ok(history.oldest_to_keep()? > compacted.max(1))
 }
 
+/// The limit on the size of the history, in bytes. The disks do not lower a limit that an operator
+/// has chosen.
+fn size_limit(retention: Retention, quota: Option<u64>, disk_share: DiskShare) -> Option<u64> {
+    let for_disks = disk_share.bytes.filter(|_| retention.bytes == HistoryBytes::Auto);
+    retention.max_bytes(quota).into_iter().chain(for_disks).min()
+}
+
 /// The history in one state.
 #[derive(Clone, Copy)]
 struct History<'a> {
@@ -156,6 +220,7 @@ struct History<'a> {
     retention: Retention,
     /// The limit on its size with the current quota and disks.
     max_bytes: Option<u64>,
+    pressure: DiskPressure,
     revision: Revision,
     compacted: Revision,
     /// See [`LiveUsage::history`].
@@ -166,8 +231,16 @@ impl<'a> History<'a> {
     fn of(batch: &'a ApplyBatch) -> Self {
         let AppliedState { retention, quota, disk_share, revision, compacted, used, .. } =
             batch.state;
-        let max_bytes = retention.max_bytes(quota.into_iter().chain(disk_share).min());
-        Self { view: batch.view(), retention, max_bytes, revision, compacted, total: used.history }
+        let max_bytes = size_limit(retention, quota, disk_share);
+        Self {
+            view: batch.view(),
+            retention,
+            max_bytes,
+            pressure: disk_share.pressure,
+            revision,
+            compacted,
+            total: used.history,
+        }
     }
 
     fn load(view: &'a dyn StateView) -> Result<Self, StorageFailure> {
@@ -176,7 +249,8 @@ impl<'a> History<'a> {
         Ok(Self {
             view,
             retention,
-            max_bytes: retention.max_bytes(quota.into_iter().chain(disk_share).min()),
+            max_bytes: size_limit(retention, quota, disk_share),
+            pressure: disk_share.pressure,
             revision: load_meta(view, meta::REVISION)?,
             compacted: load_meta(view, meta::COMPACTED)?,
             total: load_meta::<LiveUsage>(view, meta::USED)?.history,
@@ -185,10 +259,7 @@ impl<'a> History<'a> {
 
     /// The revision up to which the limits ask for a compaction. It may already be compacted.
     fn oldest_to_keep(&self) -> Result<Revision, StorageFailure> {
-        let mut oldest = self.compacted;
-        if let Some(max_bytes) = self.max_bytes {
-            oldest = self.oldest_within(max_bytes)?;
-        }
+        let mut oldest = self.oldest_by_size()?;
         if let Some(count) = self.retention.revisions {
             oldest = oldest.max(Gaps::load(self.view)?.count_back(self.revision, count));
         }
@@ -200,9 +271,34 @@ impl<'a> History<'a> {
         Ok(oldest)
     }
 
-    /// The revision up to which the limit on the size asks for a compaction. A record is only given
-    /// up when the newer ones nearly fill the limit. So the largest revision stays readable as long
-    /// as any other.
+    /// The revision up to which the limit on the size asks for a compaction.
+    fn oldest_by_size(&self) -> Result<Revision, StorageFailure> {
+        let Some(max_bytes) = self.max_bytes else { return Ok(self.compacted) };
+        let mut oldest = self.oldest_within(max_bytes)?;
+
+        for Oversized { previous, last, age, .. } in self.oversized()? {
+            let is_due = self.pressure == DiskPressure::Low || age >= OVERSIZED_REVISION_AGE;
+            if is_due {
+                oldest = oldest.max(last);
+            } else if self.pressure == DiskPressure::None {
+                return Ok(oldest.min(previous).max(self.compacted));
+            }
+        }
+        Ok(oldest)
+    }
+
+    /// The oversized records that are not compacted, oldest first. A record no longer counts if the
+    /// limit has been raised above its size.
+    fn oversized(&self) -> Result<Vec<Oversized>, StorageFailure> {
+        let mut records: Vec<Oversized> =
+            load(self.view, Table::Meta, meta::OVERSIZED)?.unwrap_or_default();
+        let max_bytes = self.max_bytes.unwrap_or(u64::MAX);
+        records.retain(|record| record.last > self.compacted && record.bytes > max_bytes);
+        Ok(records)
+    }
+
+    /// The last revision before the newest records that together nearly fill `max_bytes`. The oldest
+    /// of these records may reach beyond the limit.
     fn oldest_within(&self, max_bytes: u64) -> Result<Revision, StorageFailure> {
         let keep = max_bytes - max_bytes / SIZE_STEPS;
         let mut enough = self.compacted.max(0);

@@ -3,10 +3,35 @@
 use std::collections::BTreeMap;
 
 use raft_kv_types::error::StorageFailure;
-use raft_kv_types::{Retention, wire_struct};
+use raft_kv_types::{Retention, wire_enum, wire_struct};
 
 use crate::tables::format::{load, meta};
 use crate::tables::{StateView, Table};
+
+/// How much disk space the voters can spare for the history.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct DiskShare {
+    /// The limit on the history in bytes, unless an operator has chosen its size. `None` if all
+    /// disks are large enough.
+    pub bytes: Option<u64>,
+    /// The state of the fullest disk.
+    pub pressure: DiskPressure,
+}
+wire_struct!(DiskShare { bytes, pressure });
+
+/// How urgently disk space is needed. This determines how long a revision is kept that alone exceeds
+/// the limit on the history.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub enum DiskPressure {
+    /// The revision is kept for [`OVERSIZED_REVISION_AGE`](crate::limits::OVERSIZED_REVISION_AGE).
+    #[default]
+    None,
+    /// Writes will soon be rejected. The revision is also compacted once newer ones fill the limit.
+    Short,
+    /// Writes are rejected. The revision is compacted at once.
+    Low,
+}
+wire_enum!(DiskPressure { 1 => None, 2 => Short, 3 => Low });
 
 /// The stored setting.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -18,7 +43,7 @@ pub struct RetentionRecord {
     /// What the options of members asked for at their last start, by their names.
     pub options: BTreeMap<String, Retention>,
     /// See [`RetentionChange::DiskShare`](crate::RetentionChange::DiskShare).
-    pub disk_share: Option<u64>,
+    pub disk_share: DiskShare,
 }
 wire_struct!(RetentionRecord { retention, is_chosen, options, disk_share });
 

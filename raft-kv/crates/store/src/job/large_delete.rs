@@ -10,13 +10,17 @@ use super::record::{DeleteTarget, StagedRevision, Work};
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
 use crate::apply::request_budget::RequestBudget;
-use crate::command::{Command, CommandResponse, may_take_steps};
+use crate::command::{CommandResponse, may_take_steps};
 use crate::kv::versions::{Versions, is_deleted, versions};
 use crate::limits::APPLY_STEP_BYTES;
-use crate::sizes::{change_size, disk_size};
+use crate::quota::disk::{self, DiskUse};
+use crate::sizes::{change_size, disk_size, max_disk_size};
 use crate::tables::StateView;
 use crate::tables::format::VersionRecord;
 use crate::{kv, lease};
+
+/// A step measures this many times as many keys as it would delete, because that is much faster.
+const MEASURED_KEYS_FACTOR: usize = 16;
 
 impl DeleteTarget {
     /// Its keys from `place` on, or all for an empty one.
@@ -77,19 +81,6 @@ pub fn is_large(batch: &ApplyBatch, request: &DeleteRequest) -> Result<bool, Sto
     Ok(StepKeys::read(batch, &target, &Bytes::new())?.next.is_some())
 }
 
-/// What a delete that may run as a job writes to the disk, in bytes; 0 for other commands.
-pub fn disk_growth(view: &dyn StateView, command: &Command) -> Result<u64, StorageFailure> {
-    let target = match command {
-        Command::Delete(request) if may_take_steps(request) => {
-            DeleteTarget::Range(request.range.clone())
-        }
-        Command::LeaseRevoke { id } => DeleteTarget::Lease(*id),
-        _ => return Ok(0),
-    };
-    let size = |(key, version): (Bytes, VersionRecord)| disk_size(key.len(), version.value_len());
-    target.keys(view, &Bytes::new()).map(|pair| pair.map(size)).sum()
-}
-
 /// Starts a delete that [is large](is_large), unless it exceeds the limits of its caller.
 pub fn start(
     batch: &mut ApplyBatch,
@@ -99,8 +90,42 @@ pub fn start(
         let mut budget = RequestBudget::for_steps(true);
         kv::search_deletes(batch.view(), request, &mut budget, &mut |_, _| {})?;
     }
-    let target = DeleteTarget::Range(request.range.clone());
-    batch.start_job(Work::Delete { target, next_key: Bytes::new() })
+
+    // If there is room to delete every key in the store, the range need not be measured.
+    let used = batch.state.used;
+    let surely_fits = max_disk_size(used.keys, used.bytes) <= disk::room(batch, DiskUse::Delete);
+    let (range, next_key) = (request.range.clone(), Bytes::new());
+    batch.start_job(match surely_fits {
+        true => Work::Delete { target: DeleteTarget::Range(range), next_key },
+        false => Work::MeasureDelete { range, next_key, disk_bytes: 0 },
+    })
+}
+
+/// Adds what deleting the next keys will write to `disk_bytes`, and returns the remaining work. After
+/// the last key, rejects the delete unless the disks have room for it.
+pub fn measure_step(
+    batch: &ApplyBatch,
+    range: KeyRange,
+    next_key: &Bytes,
+    mut disk_bytes: u64,
+) -> Result<Work, ApplyError> {
+    let target = DeleteTarget::Range(range.clone());
+    let max_keys = batch.options.step_keys.saturating_mul(MEASURED_KEYS_FACTOR);
+    let mut key_bytes = 0;
+
+    for (count, pair) in target.keys(batch.view(), next_key).enumerate() {
+        let (key, version) = pair?;
+        if count >= max_keys || key_bytes >= APPLY_STEP_BYTES {
+            return Ok(Work::MeasureDelete { range, next_key: key, disk_bytes });
+        }
+        key_bytes += key.len();
+        if target.deletes(&key, &version) {
+            disk_bytes += disk_size(key.len(), version.value_len());
+        }
+    }
+
+    disk::check_room(batch, DiskUse::Delete, disk_bytes)?;
+    Ok(Work::Delete { target, next_key: Bytes::new() })
 }
 
 /// Deletes the next keys. Returns the response if they were the last ones.

@@ -37,6 +37,13 @@ pub enum Work {
         target: DeleteTarget,
         next_key: Bytes,
     },
+    /// Precedes a delete that may be too large for the disks. Adds up what deleting the keys of
+    /// `range` will write, continuing with `next_key`.
+    MeasureDelete {
+        range: KeyRange,
+        next_key: Bytes,
+        disk_bytes: u64,
+    },
     /// Records which keys changed after the revision `at` and up to `until`, so that a rollback
     /// point can be created at `at`. Continues with the key `next_record` of [`Table::Log`].
     CreatePoint {
@@ -49,6 +56,7 @@ wire_enum!(Work {
     1 => Rollback(rollback),
     2 => Delete { target, next_key },
     3 => CreatePoint { at, until, next_record },
+    4 => MeasureDelete { range, next_key, disk_bytes },
 });
 
 /// The keys that a job deletes.
@@ -87,8 +95,10 @@ pub struct RollbackPlan {
     pub bytes: u64,
     /// By how many bytes the live keys and values will grow; negative if they will shrink.
     pub growth: i64,
+    /// How many bytes the rollback will write to the disk.
+    pub disk_bytes: u64,
 }
-wire_struct!(RollbackPlan { keys, bytes, growth });
+wire_struct!(RollbackPlan { keys, bytes, growth, disk_bytes });
 
 impl Rollback {
     /// Whether the rollback reverts changes to `key`, provided that the key has no lease.
@@ -123,8 +133,10 @@ pub struct UsageChange {
     pub bytes: i64,
     pub keys: i64,
     pub history: u64,
+    pub written: u64,
+    pub leased: i64,
 }
-wire_struct!(UsageChange { bytes, keys, history });
+wire_struct!(UsageChange { bytes, keys, history, written, leased });
 
 /// A summary of a revision that has too many events to hold in memory.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -204,8 +216,23 @@ impl Job {
 
     /// The part of the quota that is reserved for the job, in bytes.
     pub fn reserved_bytes(&self) -> u64 {
-        let planned = self.rollback().filter(|_| self.staged.is_some());
-        planned.map_or(0, |rollback| rollback.plan.growth.max(0).unsigned_abs())
+        self.accepted_plan().growth.max(0).unsigned_abs()
+    }
+
+    /// The disk space that is reserved for the job, in bytes, including what it has already staged.
+    pub fn reserved_disk_bytes(&self) -> u64 {
+        self.accepted_plan().disk_bytes
+    }
+
+    /// The plan of a rollback that has passed its checks; empty for any other job.
+    fn accepted_plan(&self) -> RollbackPlan {
+        let accepted = self.rollback().filter(|_| self.staged.is_some());
+        accepted.map(|rollback| rollback.plan).unwrap_or_default()
+    }
+
+    /// What the staged changes will add to the store's usage.
+    pub fn staged_usage(&self) -> UsageChange {
+        self.staged.as_ref().map(|staged| staged.usage).unwrap_or_default()
     }
 
     /// The revisions that the job treats as rollback points, each with its prefix.
@@ -220,7 +247,7 @@ impl Job {
                 [*target].into_iter().chain(undo_point).map(|pin| (pin, prefix.clone())).collect()
             }
             Work::CreatePoint { at, .. } => vec![(*at, Bytes::new())],
-            Work::Delete { .. } => Vec::new(),
+            Work::Delete { .. } | Work::MeasureDelete { .. } => Vec::new(),
         }
     }
 

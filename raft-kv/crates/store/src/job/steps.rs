@@ -3,7 +3,7 @@
 use raft_kv_types::error::StorageFailure;
 
 use super::large_delete;
-use super::record::{Job, Work};
+use super::record::{Job, StagedRevision, Work};
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
 use crate::command::{Command, CommandResponse};
@@ -20,6 +20,12 @@ pub fn execute(
     let response = match (&mut job.work, &job.proposal.command) {
         (Work::Delete { target, next_key }, _) => {
             return large_delete::step(batch, target, next_key, &mut job.staged);
+        }
+        (Work::MeasureDelete { range, next_key, disk_bytes }, _) => {
+            // Taking the next revision blocks other writes, so the keys stay as they were measured.
+            job.staged = Some(StagedRevision::new(batch.next()));
+            job.work = large_delete::measure_step(batch, range.clone(), next_key, *disk_bytes)?;
+            None
         }
         (Work::Rollback(rollback), Command::Point(change)) => {
             points::rollback_step(batch, change, rollback, &mut job.staged)?

@@ -12,8 +12,9 @@ use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
 use crate::command::CommandResponse;
 use crate::job::record::{DeleteTarget, Work};
-use crate::lease::{LeaseChange, attached, attached_versions, exists, held};
+use crate::lease::{LeaseChange, attached, attached_versions, exists};
 use crate::limits::{APPLY_STEP_BYTES, LEASE_KEY_BYTES, MAX_EXPIRY_BYTES, MIN_LEASE_TTL};
+use crate::quota::disk::{self, DiskUse};
 use crate::tables::Table;
 use crate::tables::format::{LeaseRecord, lease_key, load};
 
@@ -31,20 +32,31 @@ pub fn grant(batch: &mut ApplyBatch, id: LeaseId, ttl: i64) -> Result<CommandRes
 
 /// Revokes a lease and deletes its keys.
 pub fn revoke(batch: &mut ApplyBatch, id: LeaseId) -> Result<CommandResponse, ApplyError> {
-    if !exists(batch.view(), id)? {
-        return Err(Rejection::LeaseNotFound { id }.into());
-    }
-    if is_large(batch, id)? {
+    let size = size_of(batch, id)?.ok_or(Rejection::LeaseNotFound { id })?;
+    check_disk(batch, size)?;
+
+    if is_large(batch, id, size)? {
         return end_in_steps(batch, id);
     }
     end(batch, id)?;
     Ok(CommandResponse::Done)
 }
 
-/// Whether a lease has more keys than one step of a job deletes.
-fn is_large(batch: &ApplyBatch, id: LeaseId) -> Result<bool, StorageFailure> {
+/// The [size](crate::lease::held) of a lease in bytes, if the lease exists.
+fn size_of(batch: &ApplyBatch, id: LeaseId) -> Result<Option<u64>, StorageFailure> {
+    Ok(load::<LeaseRecord>(batch.view(), Table::Lease, &lease_key(id))?.map(|record| record.held))
+}
+
+/// Checks that the disks have room to delete the keys of a lease with this `size`. That room was
+/// reserved when the keys were written, but another program may have taken it since.
+fn check_disk(batch: &ApplyBatch, size: u64) -> Result<(), Rejection> {
+    // Both numbers are upper bounds, so no key has to be read.
+    disk::check_room(batch, DiskUse::Delete, size.min(batch.state.used.leased))
+}
+
+/// Whether a lease with this `size` has more keys than one step of a job deletes.
+fn is_large(batch: &ApplyBatch, id: LeaseId, size: u64) -> Result<bool, StorageFailure> {
     let step_keys = batch.options.step_keys;
-    let size = held(batch.view(), id)?;
 
     // Each key adds at least `LEASE_KEY_BYTES`, so the keys of most leases need not be counted.
     if size <= (step_keys * LEASE_KEY_BYTES) as u64 {
@@ -69,8 +81,8 @@ fn check_term(batch: &ApplyBatch, decided: Term) -> Result<(), ApplyError> {
 }
 
 /// Ends the leases that the leader of term `decided` found expired, as far as their keys fit into
-/// one batch. The first large lease then starts a [job](crate::job), unless one is running. The
-/// leader proposes the remaining leases again.
+/// one batch and onto the disks. The first large lease then starts a [job](crate::job), unless one
+/// is running. The leader proposes the remaining leases again.
 pub fn expire(
     batch: &mut ApplyBatch,
     ids: &[LeaseId],
@@ -84,13 +96,14 @@ pub fn expire(
         if batch.state.is_out_of_revisions() {
             break;
         }
-        if is_large(batch, id)? {
-            first_large.get_or_insert(id);
+        let size = size_of(batch, id)?.filter(|size| check_disk(batch, *size).is_ok());
+        let Some(size) = size else { continue };
+        if is_large(batch, id, size)? {
+            first_large.get_or_insert((id, size));
             continue;
         }
 
-        let record = load::<LeaseRecord>(batch.view(), Table::Lease, &lease_key(id))?;
-        let Some(rest) = record.and_then(|record| left.checked_sub(record.held)) else { continue };
+        let Some(rest) = left.checked_sub(size) else { continue };
         left = rest;
 
         // As in etcd, each lease that has keys ends in a revision of its own.
@@ -99,7 +112,10 @@ pub fn expire(
     }
 
     match first_large {
-        Some(id) if batch.state.job.is_none() => end_in_steps(batch, id),
+        // The smaller leases may have used up its room.
+        Some((id, size)) if batch.state.job.is_none() && check_disk(batch, size).is_ok() => {
+            end_in_steps(batch, id)
+        }
         _ => Ok(CommandResponse::Done),
     }
 }

@@ -191,7 +191,7 @@ fn admit_keys(
     for (key, record) in step {
         let stored: VersionRecord = decode(Table::Live, record)?;
         check_key(&key, stored.value_len(), has_reserved_keys)?;
-        batch.state.used.put(&key, None, stored.value_len())?;
+        batch.state.used.change(&key, None, Some(&stored))?;
         if lease::exists(batch.view(), stored.lease)? {
             lease::hold(&mut batch.overlay, stored.lease, &key, stored.value_len())?;
             batch.overlay.write(
@@ -201,7 +201,9 @@ fn admit_keys(
             );
         } else if stored.lease != 0 {
             // etcd also keeps a key whose lease is missing.
-            batch.overlay.put(Table::Live, key, &VersionRecord { lease: 0, ..stored });
+            let detached = VersionRecord { lease: 0, ..stored.clone() };
+            batch.state.used.change(&key, Some(&stored), Some(&detached))?;
+            batch.overlay.put(Table::Live, key, &detached);
         }
     }
     Ok(next)

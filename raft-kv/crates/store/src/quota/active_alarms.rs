@@ -16,6 +16,12 @@ pub fn alarms(view: &dyn StateView) -> Result<Vec<(NodeId, AlarmKind)>, StorageF
     Ok(load(view, Table::Members, KEY)?.unwrap_or_default())
 }
 
+/// Returns the members that have an alarm for low disk space.
+pub fn low_disks(view: &dyn StateView) -> Result<Vec<NodeId>, StorageFailure> {
+    let alarms = alarms(view)?.into_iter();
+    Ok(alarms.filter(|(_, kind)| *kind == AlarmKind::DiskLow).map(|(id, _)| id).collect())
+}
+
 /// Whether an alarm forbids commands that need space.
 pub fn is_space_low(view: &dyn StateView) -> Result<bool, StorageFailure> {
     let applied: SnapshotMeta = load_meta(view, meta::APPLIED)?;

@@ -2,7 +2,7 @@
 //!
 //! While space is low, commands that need space are rejected, and those that free space are
 //! accepted. Space is low while an operator has activated the `NOSPACE` alarm, as in etcd, or while
-//! the disk of a voter is nearly full. Members activate and deactivate the alarm for their disk
+//! the disk of a voter is nearly full. The leader activates and deactivates the alarms for disks
 //! automatically. The two alarms are independent.
 //!
 //! While a member's state is corrupt, commands and linearizable reads of keys are rejected. Alarms
@@ -82,12 +82,9 @@ pub fn check(batch: &mut ApplyBatch, command: &Command) -> Result<(), ApplyError
     }
 }
 
-/// Rejects a rollback that increases the size of the state while disk space is low.
-pub fn check_growth(batch: &ApplyBatch) -> Result<(), ApplyError> {
-    match batch.cache.alarms.is_some_and(|raised| raised.disk_low) {
-        true => Err(Rejection::AlarmActive { kind: AlarmKind::DiskLow }.into()),
-        false => Ok(()),
-    }
+/// Whether a voter has an alarm for low disk space. [`check`] must have been called before.
+pub fn is_disk_low(batch: &ApplyBatch) -> bool {
+    batch.cache.alarms.is_some_and(|raised| raised.disk_low)
 }
 
 /// Whether the command may use space that later commands do not free automatically. [Essential
@@ -95,9 +92,19 @@ pub fn check_growth(batch: &ApplyBatch) -> Result<(), ApplyError> {
 pub fn needs_space(command: &Command) -> bool {
     match command {
         Command::Put(request) => is_ordinary(request),
-        Command::Txn(request) => puts(request) && !records_claims(request),
+        Command::Txn(request) => has_put(request, is_ordinary) && !records_claims(request),
         _ => command.rules().may_need_space,
     }
+}
+
+/// Whether the command writes keys that keep an orchestrator running, and is therefore accepted even
+/// while space is low.
+pub fn is_essential(command: &Command) -> bool {
+    let has_any_put = match command {
+        Command::Txn(request) => has_put(request, |_| true),
+        other => matches!(other, Command::Put(_)),
+    };
+    has_any_put && !needs_space(command)
 }
 
 /// Whether the transaction stores the tasks that a worker names after a restore. They run already,
@@ -112,11 +119,11 @@ fn is_ordinary(request: &PutRequest) -> bool {
     !KeyFamily::of(&request.key).is_some_and(|family| family.is_essential())
 }
 
-/// Whether the transaction contains a put of an ordinary key in any branch.
-fn puts(request: &Txn) -> bool {
+/// Whether any branch of the transaction contains a put that `matches`.
+fn has_put(request: &Txn, matches: fn(&PutRequest) -> bool) -> bool {
     request.success.iter().chain(&request.failure).any(|op| match op {
-        TxnOp::Put(request) => is_ordinary(request),
-        TxnOp::Txn(nested) => puts(nested),
+        TxnOp::Put(request) => matches(request),
+        TxnOp::Txn(nested) => has_put(nested, matches),
         TxnOp::Range(_) | TxnOp::Delete(_) => false,
     })
 }

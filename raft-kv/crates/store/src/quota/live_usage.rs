@@ -10,7 +10,8 @@ use raft_kv_types::{KeyRange, Usage, wire_struct};
 use crate::job::record::UsageChange;
 use crate::kv::versions::versions;
 use crate::limits::HISTORY_CHANGE_BYTES;
-use crate::tables::format::{damaged, load_meta, meta};
+use crate::sizes::disk_size;
+use crate::tables::format::{VersionRecord, damaged, load_meta, meta};
 use crate::tables::{StateView, Table};
 
 /// The size of the live keys.
@@ -24,8 +25,12 @@ pub struct LiveUsage {
     pub peak: u64,
     /// The size of all history that there has ever been, in bytes. Compaction does not reduce it.
     pub history: u64,
+    /// See [`DiskUsage::written`](crate::DiskUsage::written).
+    pub written: u64,
+    /// See [`DiskUsage::leased`](crate::DiskUsage::leased).
+    pub leased: u64,
 }
-wire_struct!(LiveUsage { bytes, keys, peak, history });
+wire_struct!(LiveUsage { bytes, keys, peak, history, written, leased });
 
 impl LiveUsage {
     /// Returns the usage together with the quota.
@@ -33,29 +38,30 @@ impl LiveUsage {
         Usage { bytes: self.bytes, keys: self.keys, quota }
     }
 
-    /// Counts a write of `key`. `before` is the size of its previous value, if it existed, and
-    /// `after` that of the new one.
-    pub fn put(
+    /// Counts the change of `key` from the version `before` to the version `after`. `None` means
+    /// that the key does not exist.
+    pub fn change(
         &mut self,
         key: &[u8],
-        before: Option<usize>,
-        after: usize,
+        before: Option<&VersionRecord>,
+        after: Option<&VersionRecord>,
     ) -> Result<(), StorageFailure> {
-        match before {
-            Some(before) => self.bytes = less(self.bytes, before)?,
-            None => {
-                self.keys += 1;
-                self.bytes += key.len() as u64;
-            }
+        let expiry_bytes = |version: &VersionRecord| match version.lease {
+            0 => 0,
+            _ => disk_size(key.len(), version.value_len()),
+        };
+        if let Some(before) = before {
+            self.keys = less(self.keys, 1)?;
+            self.bytes = less(self.bytes, (key.len() + before.value_len()) as u64)?;
+            self.leased = less(self.leased, expiry_bytes(before))?;
         }
-        self.bytes += after as u64;
-        Ok(())
-    }
+        if let Some(after) = after {
+            self.keys += 1;
+            self.bytes += (key.len() + after.value_len()) as u64;
+            self.leased += expiry_bytes(after);
+        }
 
-    /// Counts the deletion of `key`. `value` is the size of its value.
-    pub fn delete(&mut self, key: &[u8], value: usize) -> Result<(), StorageFailure> {
-        self.keys = less(self.keys, 1)?;
-        self.bytes = less(self.bytes, key.len() + value)?;
+        self.written += written_size(key, before, after);
         Ok(())
     }
 
@@ -71,6 +77,8 @@ impl LiveUsage {
             bytes: self.bytes.saturating_add_signed(change.bytes),
             keys: self.keys.saturating_add_signed(change.keys),
             history: self.history + change.history,
+            written: self.written + change.written,
+            leased: self.leased.saturating_add_signed(change.leased),
             ..self
         }
     }
@@ -81,6 +89,8 @@ impl LiveUsage {
             bytes: self.bytes as i64 - earlier.bytes as i64,
             keys: self.keys as i64 - earlier.keys as i64,
             history: self.history - earlier.history,
+            written: self.written - earlier.written,
+            leased: self.leased as i64 - earlier.leased as i64,
         }
     }
 
@@ -95,8 +105,19 @@ impl LiveUsage {
     }
 }
 
-fn less(from: u64, by: usize) -> Result<u64, StorageFailure> {
-    let rest = from.checked_sub(by as u64);
+/// What the change of `key` from the version `before` to the version `after` writes to the disk, in
+/// bytes.
+pub fn written_size(
+    key: &[u8],
+    before: Option<&VersionRecord>,
+    after: Option<&VersionRecord>,
+) -> u64 {
+    let value_len = |version: Option<&VersionRecord>| version.map_or(0, VersionRecord::value_len);
+    disk_size(key.len(), value_len(before)) + value_len(after) as u64
+}
+
+fn less(from: u64, by: u64) -> Result<u64, StorageFailure> {
+    let rest = from.checked_sub(by);
     rest.ok_or_else(|| {
         damaged(Table::Meta, "the stored size of the live keys is smaller than a single key")
     })

@@ -4,12 +4,15 @@
 //! accepted, even if the usage already exceeds the quota. So writes work again as soon as enough
 //! keys have been deleted.
 
+use raft_kv_types::AlarmKind;
 use raft_kv_types::error::Rejection;
 
 use super::alarm;
+use super::disk::{self, DiskUse};
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
 use crate::command::{Command, CommandResponse};
+use crate::job::record::RollbackPlan;
 use crate::mutation;
 use crate::tables::Table;
 use crate::tables::format::meta;
@@ -39,18 +42,21 @@ pub fn check(batch: &ApplyBatch, command: &Command) -> Result<(), ApplyError> {
     if over { Err(Rejection::QuotaExceeded { live: before, quota }.into()) } else { Ok(()) }
 }
 
-/// Rejects a rollback that would add `growth` bytes to the usage if that exceeds the quota, or if
-/// disk space is low. [`alarm::check`] has passed.
-pub fn check_rollback(batch: &ApplyBatch, growth: i64) -> Result<(), ApplyError> {
-    if growth <= 0 {
-        return Ok(());
+/// Rejects a rollback that would exceed the quota, or for which the disks have no room.
+/// [`alarm::check`] has passed.
+pub fn check_rollback(batch: &ApplyBatch, plan: RollbackPlan) -> Result<(), ApplyError> {
+    if plan.growth <= 0 {
+        return Ok(disk::check_room(batch, DiskUse::Delete, plan.disk_bytes)?);
     }
 
     let live = batch.state.used.bytes;
-    match batch.state.quota {
-        Some(quota) if live.saturating_add_signed(growth) > quota => {
-            Err(Rejection::QuotaExceeded { live, quota }.into())
-        }
-        _ => alarm::check_growth(batch),
+    if let Some(quota) = batch.state.quota
+        && live.saturating_add_signed(plan.growth) > quota
+    {
+        return Err(Rejection::QuotaExceeded { live, quota }.into());
     }
+    if alarm::is_disk_low(batch) {
+        return Err(Rejection::AlarmActive { kind: AlarmKind::DiskLow }.into());
+    }
+    Ok(disk::check_room(batch, DiskUse::Growth, plan.disk_bytes)?)
 }

@@ -64,6 +64,8 @@ meta_keys! {
     RETENTION: Settings = b"retention";
     /// The ages of some revisions; absent until a leader first reports the time.
     REVISION_AGES: History = b"ages";
+    /// The revisions that alone exceed the limit on the history; absent until there is one.
+    OVERSIZED: History = b"oversized";
     /// The epoch of the cluster, which each restore and recovery increases; absent in the first
     /// one.
     EPOCH: Membership = b"epoch";
@@ -470,7 +472,7 @@ pub fn changed_key(pin: Revision, key: &[u8]) -> Bytes {
 
 /// The key of any record in [`Table::Changed`] that is about `key` and the rollback point at `pin`.
 pub fn segment_key(tag: u8, pin: Revision, key: &[u8]) -> Bytes {
-    [&[tag], &pin.to_be_bytes()[..], key].concat().into()
+    [&[tag], &ordered(pin)[..], key].concat().into()
 }
 
 /// Splits a key of [`Table::Past`] into the escaped key and the revision.

@@ -15,7 +15,11 @@ use crate::tables::{Pairs, StateBatch, StateStore, StateView, Table};
 
 /// The tables.
 #[derive(Clone, Default, Debug)]
-struct Maps([CowMap<Bytes>; Table::ALL.len()]);
+struct Maps {
+    tables: [CowMap<Bytes>; Table::ALL.len()],
+    /// The size of all keys and values.
+    bytes: usize,
+}
 
 #[derive(Default, Debug)]
 struct Inner {
@@ -47,6 +51,11 @@ impl MemoryStore {
             }
         }
         inner.unflushed.clear();
+    }
+
+    /// The size of all records, in bytes.
+    pub fn bytes(&self) -> u64 {
+        self.0.lock().maps.bytes as u64
     }
 
     /// The number of batches that a crash could lose.
@@ -81,21 +90,28 @@ impl MemoryStore {
 
 impl Maps {
     fn set(&mut self, table: Table, key: Bytes, value: Option<Bytes>) -> Option<Bytes> {
-        let map = &mut self.0[table as usize];
-        match value {
+        let map = &mut self.tables[table as usize];
+        let key_bytes = key.len();
+        let size =
+            |value: &Option<Bytes>| value.as_ref().map_or(0, |value| key_bytes + value.len());
+
+        self.bytes += size(&value);
+        let before = match value {
             Some(value) => map.insert(key, value),
             None => map.remove(&key),
-        }
+        };
+        self.bytes -= size(&before);
+        before
     }
 }
 
 impl StateView for Maps {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StorageFailure> {
-        Ok(self.0[table as usize].get(key).cloned())
+        Ok(self.tables[table as usize].get(key).cloned())
     }
 
     fn scan<'a>(&'a self, table: Table, from: &[u8], to: Option<&[u8]>) -> Pairs<'a> {
-        let pairs = self.0[table as usize].range(from, to);
+        let pairs = self.tables[table as usize].range(from, to);
         Box::new(pairs.map(|(key, value)| Ok((key.clone(), value.clone()))))
     }
 }

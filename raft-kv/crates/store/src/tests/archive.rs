@@ -14,8 +14,8 @@ use crate::archive::{
 use crate::limits::{MAX_JOURNAL_BYTES, MIN_LEASE_TTL};
 
 fn journaled() -> (Bench, Journal) {
-    let (Bench { machine, term }, journal) = (Bench::new(), Journal::default());
-    (Bench { machine: machine.with_journal(journal.clone()), term }, journal)
+    let (Bench { machine, term, .. }, journal) = (Bench::new(), Journal::default());
+    (Bench::with_machine(machine.with_journal(journal.clone()), term), journal)
 }
 
 /// The changes after the entry `since`, as an archiver reads them.

@@ -498,8 +498,9 @@ fn command(action: &Action, revision: Revision) -> Command {
 
 /// Applies each entry, collects the garbage if its flag is set, and compares with the model.
 fn run(entries: &[(Vec<(Action, u8)>, bool)]) {
-    let Bench { machine, term } = Bench::new();
-    let (mut bench, mut model) = (Bench { machine: machine.with_steps(2), term }, Model::default());
+    let Bench { machine, term, .. } = Bench::new();
+    let (mut bench, mut model) =
+        (Bench::with_machine(machine.with_steps(2), term), Model::default());
     model.states.insert(1, Values::new());
     for (actions, collects) in entries {
         let (mut now, mut compacted) = (bench.machine.revision(), bench.machine.compacted());

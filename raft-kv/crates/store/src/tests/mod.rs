@@ -4,6 +4,7 @@ mod alarms;
 mod archive;
 mod cluster_versions;
 mod costs;
+mod disk_space;
 mod epoch;
 mod etcd_semantics;
 mod import;
@@ -59,7 +60,7 @@ fn txn(success: Vec<TxnOp>) -> Command {
 impl Bench {
     /// A member with this state, whose clients do not send the commands.
     fn open(store: MemoryStore) -> Self {
-        Self { machine: StateMachine::open(store).unwrap().unwrap(), term: 1 }
+        Self::with_machine(StateMachine::open(store).unwrap().unwrap(), 1)
     }
 
     fn trust(&mut self, change: TrustChange) -> Result<CommandResponse, Rejection> {

@@ -30,7 +30,7 @@ impl Bench {
     ) -> Result<CommandResponse, Rejection> {
         let request = RequestId { member, ..RequestId::default() };
         let proposals = vec![Proposal { request, ..Command::Trust(change).into() }];
-        let data = EntryData { proposals, time: self.next_time() }.to_bytes();
+        let data = EntryData::new(proposals, self.next_time()).to_bytes();
         self.payload(CommittedPayload::Proposals(data)).outcomes.remove(0).result
     }
 

@@ -50,7 +50,7 @@ pub fn restored(bench: Bench, plan: &RestoreOptions) -> (Bench, RestoreResult) {
     let restored = StateMachine::restore(&store, plan).unwrap().unwrap();
     let machine = StateMachine::open(store).unwrap().unwrap();
     assert_eq!(machine.applied(), restored.applied);
-    (Bench { machine, term: restored.applied.term }, restored)
+    (Bench::with_machine(machine, restored.applied.term), restored)
 }
 
 /// Nodes that the copy had revoked stay revoked. Members of the original cluster and nodes that

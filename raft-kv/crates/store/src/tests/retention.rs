@@ -11,6 +11,10 @@ fn set(retention: Retention) -> Command {
     Command::Retention(RetentionChange::Set(retention))
 }
 
+fn share(bytes: Option<u64>, pressure: DiskPressure) -> Command {
+    Command::Retention(RetentionChange::DiskShare(DiskShare { bytes, pressure }))
+}
+
 fn passed(term: Term, seconds: u64) -> Command {
     Command::Retention(RetentionChange::Enforce { term, elapsed: Duration::from_secs(seconds) })
 }
@@ -76,22 +80,58 @@ fn members_compact_alike_however_they_group_entries() {
     assert_eq!((at_once.hash(), usage(&at_once)), (one_by_one.hash(), usage(&one_by_one)));
 }
 
-#[test]
-fn a_revision_larger_than_the_limit_stays_until_others_fill_it() {
+/// A history whose last revision alone exceeds the limit, and the revision before that one.
+fn after_oversized_delete(pressure: DiskPressure) -> (Bench, Revision) {
     let mut bench = Bench::new();
-    bench.ask(set(Retention::default().bytes(HistoryBytes::AtMost(MIN_HISTORY_BYTES)))).unwrap();
+    bench.ask(set(Retention::UNLIMITED.bytes(HistoryBytes::AtMost(MIN_HISTORY_BYTES)))).unwrap();
+    bench.ask(share(None, pressure)).unwrap();
     for key in 0..10 {
         bench.ask(put_bytes(&format!("large{key}"), MIB)).unwrap();
     }
-    bench.ask(Command::Delete(DeleteRequest::new(KeyRange::prefix("large")))).unwrap();
-    let before = bench.machine.revision() - 1;
+    let before = bench.machine.revision();
+    bench.ask(Command::Delete(DeleteRequest::prefix("large"))).unwrap();
+    (bench, before)
+}
+
+#[test]
+fn an_oversized_revision_is_kept_for_an_hour_with_or_without_writes() {
+    for writes in [0, 20] {
+        let (mut bench, before) = after_oversized_delete(DiskPressure::None);
+        for _ in 0..writes {
+            bench.ask(put_bytes("k", MIB)).unwrap();
+        }
+        let minute = Duration::from_secs(60);
+        assert!(bench.view(|view| read::is_time_report_due(view, minute)).unwrap());
+
+        // The time in the first report may have passed before the delete.
+        for seconds in [100_000, 3599] {
+            bench.ask(passed(1, seconds)).unwrap();
+            assert!(bench.get("large0", before).is_some() && !is_due(&bench));
+        }
+        bench.ask(passed(1, 1)).unwrap();
+        assert!(bench.machine.compacted() > before);
+    }
+}
+
+#[test]
+fn on_a_short_disk_an_oversized_revision_stays_until_others_fill_the_limit() {
+    let (mut bench, before) = after_oversized_delete(DiskPressure::Short);
     for _ in 0..8 {
         bench.ask(put_bytes("k", MIB)).unwrap();
-        bench.collect_all();
         assert!(bench.get("large0", before).is_some() && !is_due(&bench));
     }
     bench.ask(put_bytes("k", MIB)).unwrap();
     assert!(bench.machine.compacted() > before);
+}
+
+#[test]
+fn a_low_disk_frees_an_oversized_revision_without_further_writes() {
+    let (mut low_before, _) = after_oversized_delete(DiskPressure::Low);
+    assert_eq!(stored_value_bytes(&mut low_before), 0);
+
+    let (mut low_later, _) = after_oversized_delete(DiskPressure::None);
+    low_later.ask(share(None, DiskPressure::Low)).unwrap();
+    assert_eq!(stored_value_bytes(&mut low_later), 0);
 }
 
 #[test]
@@ -121,17 +161,16 @@ fn points_keep_more_and_are_reported() {
 #[test]
 fn only_a_size_that_was_not_chosen_follows_the_disk() {
     let mut bench = Bench::new();
-    let share = |bytes| Command::Retention(RetentionChange::DiskShare(bytes));
     for _ in 0..24 {
         bench.ask(put_bytes("k", MIB / 2)).unwrap();
     }
     bench.ask(set(Retention::UNLIMITED)).unwrap();
-    bench.ask(share(Some(0))).unwrap();
+    bench.ask(share(Some(MIN_HISTORY_BYTES), DiskPressure::Short)).unwrap();
     assert_eq!(bench.machine.compacted(), -1);
     bench.reopen();
     bench.ask(set(Retention::default())).unwrap();
     assert!(usage(&bench).bytes <= MIN_HISTORY_BYTES);
-    bench.ask(share(None)).unwrap();
+    bench.ask(share(None, DiskPressure::None)).unwrap();
     assert_eq!(usage(&bench).max_bytes, Some(crate::limits::MAX_AUTO_HISTORY_BYTES));
 }
 

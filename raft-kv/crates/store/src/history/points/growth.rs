@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use raft_kv_types::error::StorageFailure;
-use raft_kv_types::{KeyRange, PointChange, Revision};
+use raft_kv_types::{KeyRange, PointChange, Revision, SecretRollback};
 
 use super::compare::{VersionPair, next_rewritten, rewritten};
 use super::records::{known, pin_exists, rolled_back};
@@ -11,49 +11,47 @@ use crate::apply::error::ApplyError;
 use crate::apply::limited_view::read_limited;
 use crate::apply::request_budget::too_many_changes;
 use crate::history::key_history::{ChangedKeys, Revisions};
+use crate::job::record::RollbackPlan;
 use crate::limits::{
     APPLY_STEP_KEYS, MAX_CLIENT_CHANGED_KEYS, SKIPPED_KEYS_PER_READ, VALUE_READ_BYTES,
 };
-use crate::sizes::disk_size;
+use crate::quota::live_usage::written_size;
+use crate::sizes::change_size;
 use crate::tables::StateView;
 use crate::tables::format::VersionRecord;
 
-/// Returns the increase of the live keys and values in bytes; negative if they would shrink. 0 if
-/// `change` is not a rollback or its point does not exist.
+impl RollbackPlan {
+    /// Adds a key that has changed since the rollback's target.
+    pub(super) fn add(&mut self, key: &[u8], versions: &VersionPair, secrets: SecretRollback) {
+        self.keys += 1;
+        self.bytes += change_size(key.len(), versions.value_bytes()) as u64;
+        if versions.is_rolled_back() && !secrets.keeps(key) {
+            self.growth += versions.growth(key);
+            self.disk_bytes += written_size(key, versions.now.as_ref(), versions.then.as_ref());
+        }
+    }
+}
+
+/// Returns what the first pass of a rollback would find. The plan is empty if `change` is not a
+/// rollback, or if its point does not exist.
 ///
 /// Reads only records, not values, and holds the keys of one step at a time. The cost is
 /// proportional to the changes since the point.
-pub fn growth(view: &dyn StateView, change: &PointChange) -> Result<i64, StorageFailure> {
-    sum_over_changes(view, change, |key, versions| versions.growth(key))
-}
-
-/// Like [`growth`], for what a rollback writes to the disk.
-pub fn disk_growth(view: &dyn StateView, change: &PointChange) -> Result<i64, StorageFailure> {
-    sum_over_changes(view, change, |key, VersionPair { then, now, .. }| {
-        let len = |version: Option<VersionRecord>| version.map_or(0, |it| it.value_len());
-        disk_size(key.len(), len(now)) as i64 + len(then) as i64
-    })
-}
-
-/// Adds up the `size` of each key that a rollback would change.
-fn sum_over_changes(
+pub fn plan_rollback(
     view: &dyn StateView,
     change: &PointChange,
-    size: impl Fn(&[u8], VersionPair) -> i64,
-) -> Result<i64, StorageFailure> {
-    let PointChange::Rollback { point: name, prefix, secrets, .. } = change else { return Ok(0) };
-    let Some((pin, range)) = rolled_back(view, name, prefix.as_ref())? else { return Ok(0) };
-    let mut changed = ChangedSince::new(view, pin, &range, None)?;
+) -> Result<RollbackPlan, StorageFailure> {
+    let mut plan = RollbackPlan::default();
+    let PointChange::Rollback { point, prefix, secrets, .. } = change else { return Ok(plan) };
+    let Some((pin, range)) = rolled_back(view, point, prefix.as_ref())? else { return Ok(plan) };
 
-    let mut sum = 0;
+    let mut changed = ChangedSince::new(view, pin, &range, None)?;
     while let Some(found) = next_rewritten(view, &mut changed, APPLY_STEP_KEYS, pin)? {
         for (key, versions) in found {
-            if versions.is_rolled_back() && !secrets.keeps(&key) {
-                sum += size(&key, versions);
-            }
+            plan.add(&key, &versions, *secrets);
         }
     }
-    Ok(sum)
+    Ok(plan)
 }
 
 /// Rejects a rollback that is too large for a client that is not an administrator, because other

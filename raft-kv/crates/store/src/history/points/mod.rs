@@ -22,7 +22,7 @@ mod stolen_secrets;
 pub use change::{change, remove_after, remove_all, validate, validate_prefix};
 pub use compare::{VersionPair, differing};
 pub use edit::{create_step, release_pin};
-pub use growth::{check_client_point, check_client_rollback, disk_growth, growth};
+pub use growth::{check_client_point, check_client_rollback, plan_rollback};
 pub use kept_changes::{KeptChange, keep, kept_changes};
 pub use records::{
     Pins, check_client_limit, known, list, pin_exists, pinned, pins, point, rolled_back, schedules,

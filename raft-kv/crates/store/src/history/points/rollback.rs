@@ -5,7 +5,7 @@
 //! adds a point for the state before it, with which it can be undone for seven days.
 //!
 //! A rollback is a [job](crate::job) that makes two passes over the changed keys. The first pass
-//! only counts them, to check the quota and to choose the revision. The second pass restores them.
+//! only counts them, to check the space and to choose the revision. The second pass restores them.
 //! A small rollback completes both passes in its first step.
 
 use bytes::Bytes;
@@ -90,18 +90,14 @@ fn plan_next_keys(
 ) -> Result<Option<StagedRevision>, ApplyError> {
     let StepKeys { keys, has_more } = StepKeys::read(batch, rollback, Pass::Plan)?;
     for (key, versions) in keys {
-        rollback.plan.keys += 1;
-        rollback.plan.bytes += change_size(key.len(), versions.value_bytes()) as u64;
-        if versions.is_rolled_back() && !rollback.secrets.keeps(&key) {
-            rollback.plan.growth += versions.growth(&key);
-        }
+        rollback.plan.add(&key, &versions, rollback.secrets);
         rollback.last_key = key;
     }
     if has_more {
         return Ok(None);
     }
 
-    quota::check_rollback(batch, rollback.plan.growth)?;
+    quota::check_rollback(batch, rollback.plan)?;
     rollback.last_key = Bytes::new();
 
     // The keys that are restored from now on must be recorded as changed since the undo point.

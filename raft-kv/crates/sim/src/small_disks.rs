@@ -1,0 +1,332 @@
+//! Clients fill a cluster whose members have small disks of different sizes. The keys are then
+//! deleted, or their leases expire. In between, members may crash, one may return after missing the
+//! writes, and a rollback may try to bring back more data than fits.
+//!
+//! No member may stop or overfill its disk, and writes must resume without any further help. The
+//! scenario has a cluster of its own, because the clients of other runs write only a few keys.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::time::Duration;
+
+use raft_kv_consensus::log::LogOptions;
+use raft_kv_engine::flush_schedule::LogRetention;
+use raft_kv_engine::request::{NodeRequest, NodeResponse};
+use raft_kv_store::{Command, read};
+use raft_kv_types::error::{Error, Rejection};
+use raft_kv_types::{DeleteRequest, KeyRange, LeaseId, PointChange, PutRequest, Txn, TxnOp};
+use rand::Rng;
+use rand_chacha::ChaCha8Rng;
+
+use crate::HostId;
+use crate::checks::{CheckResult, Violation, violation};
+use crate::cluster::{Cluster, ClusterEvent, ClusterOptions};
+use crate::member::StopReason;
+use crate::scheduler::{pick, stream};
+
+const CHECK: &str = "data never fills a disk, and deleting it frees space";
+
+const HOSTS: usize = 3;
+/// The sizes of the disks, as multiples of the reserve.
+const DISK_RESERVES: Range<f64> = 3.0..7.0;
+/// The number of puts that are sent at once.
+const WRITERS: usize = 4;
+/// As in production, the largest entry just fits into a segment of the log.
+const MAX_VALUE_BYTES: usize = 800;
+const LEASE_TTL: i64 = 10;
+/// The time within which anything that the scenario waits for must happen.
+const GIVE_UP: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+/// The pause before a request is repeated.
+const PAUSE: Duration = Duration::from_millis(300);
+/// The interval at which the disks and the responses are checked.
+const STEP: Duration = Duration::from_millis(5);
+
+type Response = Result<NodeResponse, Error>;
+
+/// Runs the scenario with the disks, the keys and the events that `seed` selects.
+pub(crate) fn check(seed: u64) -> CheckResult {
+    let mut scenario = Scenario::new(seed)?;
+    match scenario.random.random_range(0..4) {
+        0 => scenario.fill().and_then(|()| scenario.delete_all())?,
+        1 => scenario.fill_with_leases()?,
+        2 => scenario.roll_back_too_much()?,
+        _ => scenario.fill_without_a_member()?,
+    }
+    scenario.repeat("writes did not resume", Command::Put(PutRequest::new("probe", "")))
+}
+
+struct Scenario {
+    cluster: Cluster,
+    random: ChaCha8Rng,
+    value_bytes: usize,
+    /// The number of keys that clients have tried to write.
+    keys: usize,
+    /// The leases to which new keys are attached in turn.
+    leases: Vec<LeaseId>,
+    /// The probability that a member crashes before a request.
+    crash_rate: f64,
+}
+
+impl Scenario {
+    fn new(seed: u64) -> Result<Self, Violation> {
+        let mut random = stream(seed, "small disks");
+        let usual = ClusterOptions::default();
+        let options = ClusterOptions {
+            log: LogOptions { segment_bytes: 4096, ..usual.log },
+            log_retention: LogRetention::default().flush_bytes(random.random_range(4000..40_000)),
+            step_keys: random.random_range(2..8),
+            ..usual
+        };
+        let mut scenario = Self {
+            cluster: Cluster::new(seed, options),
+            value_bytes: pick(&mut random, &[200, 500, MAX_VALUE_BYTES])
+                .expect("the list is not empty"),
+            keys: 0,
+            leases: Vec::new(),
+            crash_rate: if random.random_bool(0.5) { 0.02 } else { 0.0 },
+            random,
+        };
+        scenario.wait_for("the cluster did not form", Cluster::is_complete)?;
+
+        for host in 0..HOSTS {
+            let reserves = scenario.random.random_range(DISK_RESERVES);
+            let bytes = scenario.cluster.disk_reserve() as f64 * reserves;
+            scenario.cluster.set_disk_bytes(host, bytes as u64);
+        }
+        // Each member has to measure its new disk, and to store the final configuration.
+        scenario.run_for(REQUEST_TIMEOUT)?;
+        Ok(scenario)
+    }
+
+    fn fill_with_leases(&mut self) -> CheckResult {
+        self.leases = (1..=self.random.random_range(1..4)).collect();
+        for id in self.leases.clone() {
+            self.repeat("a lease was not granted", Command::LeaseGrant { id, ttl: LEASE_TTL })?;
+        }
+        self.fill()?;
+        self.wait_for("the leases did not expire", |cluster| {
+            cluster.hosts()[0].read(read::leases).is_empty()
+        })
+    }
+
+    /// The point keeps the deleted keys, so the rollback would have to store them a second time.
+    fn roll_back_too_much(&mut self) -> CheckResult {
+        let free = self.cluster.hosts().iter().map(|host| host.free()).min().unwrap_or_default();
+        let room = (free - self.cluster.disk_reserve()) as usize;
+        self.value_bytes = MAX_VALUE_BYTES;
+        while self.keys * self.value_bytes < room / 2 {
+            self.write()?;
+        }
+
+        let (name, author) = ("point".to_owned(), "operator".to_owned());
+        let create = PointChange::Create {
+            name: name.clone(),
+            comment: String::new(),
+            author: author.clone(),
+            at: None,
+            expires: None,
+            now: 1,
+        };
+        self.ask(Command::Point(create))?.ok();
+        self.delete_all()?;
+        self.fill()?;
+        let secrets = Default::default();
+        let rollback = PointChange::Rollback { point: name, prefix: None, author, now: 2, secrets };
+        self.ask(Command::Point(rollback))?.ok();
+
+        self.crash_rate = 0.0;
+        self.wait_for("the rollback did not end", |cluster| {
+            is_settled(cluster) && !cluster.has_job(0)
+        })?;
+        for point in self.cluster.hosts()[0].read(read::points) {
+            let remove = PointChange::Remove { name: point.name };
+            self.repeat("a point was not removed", Command::Point(remove))?;
+        }
+        self.delete_all()
+    }
+
+    /// A member that is stopped does not limit the writes, so it may have no room for them later.
+    fn fill_without_a_member(&mut self) -> CheckResult {
+        let absent = self.random.random_range(0..HOSTS);
+        let id = self.cluster.hosts()[absent].id();
+        self.crash_rate = 0.0;
+        self.cluster.crash(absent, false);
+        self.run_for(REQUEST_TIMEOUT)?;
+
+        // With large disks, the others keep their logs. Otherwise, the member needs a snapshot.
+        if self.random.random_bool(0.5) {
+            let others = (0..HOSTS).filter(|host| *host != absent);
+            others.for_each(|host| self.cluster.set_disk_bytes(host, u64::MAX));
+            self.value_bytes = MAX_VALUE_BYTES;
+            while ((self.keys * self.value_bytes) as u64) < self.cluster.hosts()[absent].free() {
+                self.write()?;
+            }
+        } else {
+            self.fill()?;
+        }
+
+        self.cluster.restart(absent, Duration::ZERO);
+        self.run_for(2 * REQUEST_TIMEOUT)?;
+        self.wait_for("a member without room was not reported", |cluster| {
+            let Some(leader) = cluster.leader().map(|host| &cluster.hosts()[host]) else {
+                return false;
+            };
+            is_settled(cluster)
+                || leader.read(read::low_disks).contains(&id)
+                || leader
+                    .engine()
+                    .is_some_and(|engine| engine.catch_up_problems().contains_key(&id))
+        })?;
+
+        self.cluster.set_disk_bytes(absent, u64::MAX);
+        self.wait_for("a member did not resume on a larger disk", is_settled)?;
+        self.delete_all()
+    }
+
+    /// Writes until the cluster has rejected several rounds of puts in a row.
+    fn fill(&mut self) -> CheckResult {
+        let deadline = self.cluster.now() + 10 * GIVE_UP;
+        let mut rejected_rounds = 0;
+        while rejected_rounds < 3 {
+            if self.cluster.now() > deadline {
+                return violation(CHECK, "puts were neither accepted nor rejected".to_owned());
+            }
+            if self.write()?.iter().any(|response| matches!(response, Err(Error::Rejected(_)))) {
+                rejected_rounds += 1;
+                self.run_for(PAUSE)?;
+            } else {
+                rejected_rounds = 0;
+            }
+        }
+        Ok(())
+    }
+
+    /// Puts a few new keys, and renews the leases.
+    fn write(&mut self) -> Result<Vec<Response>, Violation> {
+        let put = |number: usize| {
+            let lease = number.checked_rem(self.leases.len()).map_or(0, |at| self.leases[at]);
+            let request = PutRequest::new(key(number), vec![7; self.value_bytes]);
+            NodeRequest::from(Command::Put(PutRequest { lease, ..request }))
+        };
+        let renewals = self.leases.iter().map(|&id| NodeRequest::Lease { id, renew: true });
+        let requests = (self.keys..self.keys + WRITERS).map(put).chain(renewals).collect();
+
+        self.keys += WRITERS;
+        self.ask_all(requests)
+    }
+
+    /// Deletes all keys with one request. As the guide advises, a request for which there is no room
+    /// is split.
+    fn delete_all(&mut self) -> CheckResult {
+        let in_transactions = self.random.random_bool(0.3);
+        let (mut first, mut count) = (0, self.keys);
+        let mut deadline = self.cluster.now() + GIVE_UP;
+
+        while first < self.keys {
+            let delete = DeleteRequest::new(KeyRange::span(key(first), key(first + count)));
+            let command = match in_transactions {
+                true => Command::Txn(Txn::new().then([TxnOp::Delete(delete)])),
+                false => Command::Delete(delete),
+            };
+            match self.ask(command)? {
+                Ok(_) => (first, deadline) = (first + count, self.cluster.now() + GIVE_UP),
+                Err(error) if self.cluster.now() > deadline => {
+                    return violation(CHECK, format!("{count} keys cannot be deleted: {error}"));
+                }
+                Err(Error::Rejected(Rejection::NoDiskRoom { .. })) => count = count.div_ceil(2),
+                Err(_) => {}
+            }
+            self.run_for(PAUSE)?;
+        }
+        Ok(())
+    }
+
+    /// Sends a command until it succeeds.
+    fn repeat(&mut self, failure: &str, command: Command) -> CheckResult {
+        let deadline = self.cluster.now() + GIVE_UP;
+        loop {
+            match self.ask(command.clone())? {
+                Ok(_) | Err(Error::Rejected(Rejection::LeaseExists { .. })) => return Ok(()),
+                Err(_) if self.cluster.now() < deadline => self.run_for(PAUSE)?,
+                Err(error) => return violation(CHECK, format!("{failure}: {error}")),
+            };
+        }
+    }
+
+    fn ask(&mut self, command: Command) -> Result<Response, Violation> {
+        Ok(self.ask_all(vec![command.into()])?.remove(0))
+    }
+
+    /// Sends the requests to a random member, and waits for all responses. A member may crash first.
+    fn ask_all(&mut self, requests: Vec<NodeRequest>) -> Result<Vec<Response>, Violation> {
+        if self.cluster.running_hosts().len() == HOSTS && self.random.random_bool(self.crash_rate) {
+            let host = self.running_host();
+            self.cluster.crash(host, self.random.random());
+            self.cluster.restart(host, PAUSE);
+            // A member that misses many writes can need a snapshot, which is a scenario of its own.
+            self.run_for(2 * PAUSE)?;
+        }
+
+        let host = self.running_host();
+        let send = |request| self.cluster.ask(host, request, REQUEST_TIMEOUT);
+        let tickets: Vec<_> = requests.into_iter().filter_map(send).collect();
+        let mut responses = BTreeMap::new();
+        while responses.len() < tickets.len() {
+            for event in self.run_for(STEP)? {
+                if let ClusterEvent::Response(_, ticket, response) = event
+                    && tickets.contains(&ticket)
+                {
+                    responses.insert(ticket, response);
+                }
+            }
+        }
+        Ok(responses.into_values().collect())
+    }
+
+    fn running_host(&mut self) -> HostId {
+        pick(&mut self.random, &self.cluster.running_hosts()).expect("most members are running")
+    }
+
+    fn wait_for(&mut self, failure: &str, is_done: impl Fn(&Cluster) -> bool) -> CheckResult {
+        let deadline = self.cluster.now() + GIVE_UP;
+        while !is_done(&self.cluster) {
+            if self.cluster.now() > deadline {
+                return violation(CHECK, format!("{failure} within {GIVE_UP:?}"));
+            }
+            self.run_for(PAUSE)?;
+        }
+        Ok(())
+    }
+
+    /// Runs the cluster, and returns what has happened. Fails if a disk becomes full.
+    fn run_for(&mut self, time: Duration) -> Result<Vec<ClusterEvent>, Violation> {
+        let mut happened = Vec::new();
+        for _ in 0..time.as_millis() / STEP.as_millis() {
+            self.cluster.run_for(STEP, &mut happened);
+            if let Some(host) = self.cluster.hosts().iter().position(|host| host.free() == 0) {
+                return Err(Violation::new(CHECK, format!("the disk of m{host} is full")));
+            }
+        }
+
+        for event in &happened {
+            if let ClusterEvent::Stopped(host, why) = event
+                && *why != StopReason::Crashed
+            {
+                return Err(Violation::new(CHECK, format!("m{host} has stopped: {why:?}")));
+            }
+        }
+        Ok(happened)
+    }
+}
+
+/// Whether all members run, and have applied the whole log of a leader.
+fn is_settled(cluster: &Cluster) -> bool {
+    let end = cluster.leader().and_then(|leader| cluster.hosts()[leader].log_end());
+    let applied = || cluster.hosts().iter().map(|host| host.applied().map(|at| at.index));
+    end.is_some_and(|end| applied().all(|index| index == Some(end.index)))
+}
+
+fn key(number: usize) -> String {
+    format!("key/{number:06}")
+}

@@ -1,0 +1,46 @@
+//! What the state machine and the leader tell each other about disk space. [`disk`](super::disk)
+//! explains how it is used.
+
+use raft_kv_types::wire_struct;
+
+/// The values of [`DiskUsage::written`] up to which all voters have room. By default, there is no
+/// limit.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct DiskLimit {
+    /// The limit for commands that add data.
+    pub growth: u64,
+    /// The limit for commands that delete data. It is higher, because they may use part of the
+    /// reserve: a delete takes space until the history is compacted.
+    pub deletes: u64,
+    /// The limit for the writes that keep an orchestrator running, which is the highest.
+    pub essential: u64,
+}
+wire_struct!(DiskLimit { growth, deletes, essential });
+
+impl Default for DiskLimit {
+    fn default() -> Self {
+        Self { growth: u64::MAX, deletes: u64::MAX, essential: u64::MAX }
+    }
+}
+
+impl DiskLimit {
+    /// Returns the highest limit that satisfies both limits.
+    #[must_use]
+    pub fn min(self, other: Self) -> Self {
+        Self {
+            growth: self.growth.min(other.growth),
+            deletes: self.deletes.min(other.deletes),
+            essential: self.essential.min(other.essential),
+        }
+    }
+}
+
+/// What a state has written to the disk, and what it will have to write. The sizes are estimates in
+/// bytes, before compression. They include the staged changes of a running job.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct DiskUsage {
+    /// What all changes of keys have ever written. It does not decrease when space is freed.
+    pub written: u64,
+    /// What the expiry of all leases will write.
+    pub leased: u64,
+}

@@ -1,0 +1,36 @@
+//! The background tasks that watch this member's disk. The engine's `disk` module decides what
+//! follows from the free space.
+
+use std::sync::Arc;
+
+use crate::limits::DISK_CHECK_INTERVAL;
+use crate::member::context::MemberContext;
+use crate::member::health::background_tasks::{NextRound, RoundResult};
+use crate::member::health::task_health::TaskError;
+
+impl MemberContext {
+    /// A round of the background task that tells the engine how much disk space is available.
+    pub(crate) async fn measure_disk(self: Arc<Self>) -> RoundResult {
+        // A file system that hangs must not block other tasks.
+        let measured = tokio::task::spawn_blocking(move || {
+            let measurement = self.disk.measure_for(self.runtime.state());
+            self.runtime.disk_measured(measurement.as_ref().ok().copied());
+            measurement
+        });
+
+        let measurement = measured.await.expect("the check does not panic").map_err(|error| {
+            TaskError::Other(format!("the free disk space can't be read: {error}"))
+        })?;
+        Ok(NextRound::after(measurement.interval()))
+    }
+
+    /// A round of the background task that fails while the disk hangs.
+    pub(crate) async fn check_log_writes(&self) -> RoundResult {
+        if self.runtime.is_log_stalled() {
+            return Err(TaskError::Other(
+                "the disk does not complete a write of the log; check the disk".into(),
+            ));
+        }
+        Ok(NextRound::after(DISK_CHECK_INTERVAL))
+    }
+}

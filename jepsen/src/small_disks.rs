@@ -1,15 +1,15 @@
 //! The suite `small-disks`: clients fill the real, small volumes of three members again and again. It
 //! needs root and an optimized binary.
 //!
-//! It fails if a member exits, or if writes do not resume soon after the keys are gone. Nobody
-//! compacts the history by hand. The simulator tests the same decisions with many more seeds, but it
-//! does not model RocksDB's files.
+//! It fails if a member exits, or if writes do not resume soon after the keys are gone. The
+//! simulator tests the same decisions with many more seeds, but it does not model RocksDB's files.
 
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use raft_kv::history::{NewPoint, Retention};
+use raft_kv::history::{HistoryBytes, NewPoint, Retention};
 use raft_kv::{Client, DeleteRequest, Error, KeyRange, LeaseId, PutRequest, Rejection, Txn, TxnOp};
 use tokio::task::block_in_place;
 use tokio::time::sleep;
@@ -30,8 +30,10 @@ const SERVING: usize = 0;
 const FULLEST: usize = 2;
 
 /// Small values are stored with their keys, and large values in blob files.
-const SMALL: Values = Values { bytes: 500, per_txn: 128 };
-const LARGE: Values = Values { bytes: 100_000, per_txn: 10 };
+const SMALL: Values = Values { bytes: 500, per_txn: 128, key };
+const LARGE: Values = Values { bytes: 100_000, per_txn: 10, key };
+/// Removing the old versions of these values writes as much as it frees.
+const UPDATES: Values = Values { bytes: 1, per_txn: 128, key: recurring_key };
 /// The number of transactions that are sent at once.
 const WRITERS: usize = 8;
 
@@ -48,6 +50,8 @@ const PAUSE: Duration = Duration::from_millis(250);
 struct Values {
     bytes: usize,
     per_txn: usize,
+    /// Returns the key for the put with this number.
+    key: fn(usize) -> String,
 }
 
 /// Runs the suite in `dir`, and returns the verdict.
@@ -99,7 +103,23 @@ impl Run {
         for leases in [1, 100] {
             self.expire(leases).await?;
         }
-        Ok(())
+        self.compact_unlimited_history().await
+    }
+
+    /// As under `raft-kv etcd`, the history fills the disks until an operator compacts it.
+    async fn compact_unlimited_history(&mut self) -> Result<(), String> {
+        let unlimited = Retention::default().bytes(HistoryBytes::Unlimited);
+        self.client.retention_set(unlimited).await.map_err(text)?;
+        self.fill(UPDATES, &[]).await?;
+
+        let revision = self.client.info().await.map_err(text)?.0.revision;
+        self.client.compact(revision, false).await.map_err(text)?;
+        self.await_writes().await?;
+
+        let is_freed = async |client: &Client| {
+            client.info().await.is_ok_and(|(_, info)| info.disk_free > DISK_BYTES / 4)
+        };
+        self.wait_for("the history's space to be freed", PATIENCE, is_freed).await
     }
 
     /// The rollback is sent to a member that has room for it, but another member has none.
@@ -172,7 +192,8 @@ impl Run {
         let summary =
             format!("the disks took {} MiB in values of {} bytes", bytes / MIB, values.bytes);
         self.log(&summary);
-        let expected = if leases.is_empty() { DISK_BYTES / 3 } else { DISK_BYTES / 6 };
+        let counts_twice = !leases.is_empty() || values.bytes == UPDATES.bytes;
+        let expected = if counts_twice { DISK_BYTES / 6 } else { DISK_BYTES / 3 };
         if bytes >= expected { Ok(()) } else { Err(format!("{summary}, which is too little")) }
     }
 
@@ -193,17 +214,18 @@ impl Run {
             let mut value = vec![0_u8; values.bytes];
             rand::fill(&mut value[..]);
             let lease = number.checked_rem(leases.len()).map_or(0, |at| leases[at]);
-            TxnOp::Put(PutRequest { lease, ..PutRequest::new(key(number), value) })
+            TxnOp::Put(PutRequest { lease, ..PutRequest::new((values.key)(number), value) })
         };
         let firsts = (self.keys..).step_by(values.per_txn).take(WRITERS);
         let txns = firsts.map(|first| Txn::new().then((first..first + values.per_txn).map(put)));
         let results = join_all(txns.map(|txn| self.client.txn(txn))).await;
         self.keys += WRITERS * values.per_txn;
 
+        let put_bytes = (values.key)(0).len() + values.bytes;
         let mut accepted = 0;
         for result in results {
             match result {
-                Ok(_) => accepted += (values.bytes * values.per_txn) as u64,
+                Ok(_) => accepted += (put_bytes * values.per_txn) as u64,
                 Err(Error::Rejected(
                     Rejection::AlarmActive { .. } | Rejection::NoDiskRoom { .. },
                 )) => {}
@@ -232,6 +254,10 @@ impl Run {
                     count = count.div_ceil(2);
                     sleep(PAUSE).await;
                 }
+                // A large delete continues after its request has timed out.
+                Err(Error::Unknown(_) | Error::NotDone(_)) if Instant::now() < deadline => {
+                    sleep(PAUSE).await;
+                }
                 Err(error) => return Err(format!("a delete of {count} keys failed: {error}")),
             }
         }
@@ -239,7 +265,7 @@ impl Run {
         self.await_writes().await
     }
 
-    /// Waits until writes resume, now that the store is empty.
+    /// Waits until writes resume, now that the data is gone.
     async fn await_writes(&mut self) -> Result<(), String> {
         let began = Instant::now();
         let accepts = async |client: &Client| client.put("probe", "").await.is_ok();
@@ -290,6 +316,13 @@ impl Run {
 
 fn key(number: usize) -> String {
     format!("/registry/events/default/{number:09}")
+}
+
+/// One of 20,000 incompressible keys of about 1,000 bytes.
+fn recurring_key(number: usize) -> String {
+    let hasher = BuildHasherDefault::<DefaultHasher>::default();
+    let part = |position| format!("{:016x}", hasher.hash_one((number % 20_000, position)));
+    (0..62).map(part).collect()
 }
 
 fn text(error: Error) -> String {

@@ -2,8 +2,9 @@
 //!
 //! The bytes come from the hard-linked files of a checkpoint. Memory use is therefore limited to a
 //! few blocks, and the copy is consistent however slow the reader is. The files are removed when
-//! the reader is dropped.
+//! the reader is dropped, or when the member needs their space.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -16,9 +17,11 @@ use raft_kv_rocks::check::{is_data_file, verify_files};
 use raft_kv_rocks::checkpoint::inspect_checkpoint;
 use raft_kv_rocks::state::StateDb;
 use raft_kv_types::codec::Wire;
-use raft_kv_types::error::{Error, NotDone, StorageFailure};
+use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure};
 use raft_kv_types::time::from_millis;
 use raft_kv_types::{ClusterId, NodeId, SealingKeys};
+use tokio::runtime::Handle;
+use tokio::sync::{mpsc, watch};
 use zeroize::Zeroizing;
 
 use super::contents::{KEYS, STATE};
@@ -26,6 +29,7 @@ use super::secrets::keyed_content;
 use crate::limits::MAX_STATE_COPIES;
 use crate::member::clock::now_millis;
 use crate::member::context::MemberContext;
+use crate::member::disk::disk_monitor::{DiskMonitor, DiskStatus};
 use crate::member::disk::files::{failed, make_folder, unless_missing};
 
 /// Block size of the tar format. Headers have this size, and files are padded to a multiple of it.
@@ -196,6 +200,81 @@ impl StateCopy {
     /// The folder of its checkpoint.
     pub(crate) fn folder(&self) -> &Path {
         &self.folder.path
+    }
+
+    /// Sends the blocks that `produce` makes of this copy to a reader, followed by the error if there
+    /// is one. Returns whether all blocks were sent. This blocks while the reader is behind.
+    pub(crate) fn stream<T>(
+        self,
+        disk: &DiskMonitor,
+        blocks: &mpsc::Sender<Result<T, Error>>,
+        produce: impl FnOnce(&Self, &mut dyn FnMut(T) -> io::Result<()>) -> Result<(), Error>,
+    ) -> bool {
+        let mut checks = disk.subscribe();
+        let mut cancellation = None;
+        let mut emit = |block| {
+            // A writer may still try to complete its format, but nothing must follow a lost block.
+            if cancellation.is_none() {
+                cancellation =
+                    Handle::current().block_on(self.send(block, blocks, &mut checks)).err();
+            }
+            cancellation.as_ref().map_or(Ok(()), |_| Err(io::ErrorKind::BrokenPipe.into()))
+        };
+        let produced = produce(&self, &mut emit);
+
+        // The space must be freed even if the reader never takes the error.
+        drop(self);
+        let Some(error) = cancellation.or(produced.err()) else { return true };
+        let _ = blocks.blocking_send(Err(error));
+        false
+    }
+
+    /// Waits until the reader has room for a block, and keeps an eye on the disk in the meantime.
+    async fn send<T>(
+        &self,
+        block: T,
+        blocks: &mpsc::Sender<Result<T, Error>>,
+        checks: &mut watch::Receiver<Option<DiskStatus>>,
+    ) -> Result<(), Error> {
+        loop {
+            tokio::select! {
+                Ok(()) = checks.changed() => {
+                    let disk = checks.borrow().unwrap_or_default();
+                    self.check_held_space(disk)?;
+                }
+                permit = blocks.reserve() => {
+                    permit.map_err(|_| Error::NotDone(NotDone::Deadline))?.send(Ok(block));
+                    return Ok(());
+                }
+            }
+        }
+    }
+
+    /// RocksDB's own compactions replace files that this copy keeps on the disk. Fails if that is about
+    /// to stop writes. A copy that holds few such files may continue even on a low disk.
+    fn check_held_space(&self, disk: DiskStatus) -> Result<(), Error> {
+        let margin = disk.reserve / 4;
+        if disk.free >= disk.reserve.saturating_add(margin) {
+            return Ok(());
+        }
+
+        let (dir, current) =
+            self.state.data_files().map_err(|failed| Error::Stopped(failed.to_string()))?;
+        let current = BTreeSet::from_iter(current);
+        let files = self.files.iter().map(|(name, bytes)| (dir.join(name), bytes));
+        let replaced = files.filter(|(path, _)| is_data_file(path) && !current.contains(path));
+        let held_bytes: u64 = replaced.map(|(_, bytes)| bytes).sum();
+        if held_bytes <= margin {
+            return Ok(());
+        }
+
+        tracing::warn!(
+            held_bytes,
+            "cancelling a backup that holds old files on a nearly full disk"
+        );
+        let why = "it was cancelled because it held old files on the member's nearly full disk; free \
+                   some space or download it faster, then try again";
+        Err(Rejection::invalid("backup", why).into())
     }
 
     fn add_keys(&mut self, keys: &SealingKeys) {

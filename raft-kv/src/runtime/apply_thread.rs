@@ -26,12 +26,14 @@ use raft_kv_types::{
 use tokio::sync::watch;
 
 use super::audit_lines::AuditLines;
+use super::collection_credit::CollectionCredit;
 use super::own_kind::OwnKind;
 use super::snapshots::{CheckpointStore, IncomingSnapshot};
 use super::threads::{
     ApplyThreadMessage, RaftThreadMessage, RaftThreadSender, drain, spawn, stopped,
 };
 use super::watch_registry::WatchRegistry;
+use crate::limits::LOW_DISK_CHECK_INTERVAL;
 
 /// The most messages taken at once.
 const MAX_MESSAGES: usize = 256;
@@ -187,6 +189,7 @@ pub(super) struct ApplyStage {
     pub(super) incoming: Arc<IncomingSnapshot>,
     pub(super) back: RaftThreadSender,
     pub(super) collected: watch::Sender<Revision>,
+    pub(super) collection_credit: Arc<CollectionCredit>,
     /// The index that identifies the running job.
     pub(super) job: watch::Sender<Option<Index>>,
     pub(super) auth: watch::Sender<u64>,
@@ -209,9 +212,15 @@ pub(super) struct ApplyStage {
 impl ApplyStage {
     /// The apply thread.
     pub(super) fn run(stage: &Mutex<Self>, inbox: &Receiver<ApplyThreadMessage>) {
+        let credit = stage.lock().collection_credit.clone();
         let mut more_to_collect = true;
         let ended = loop {
-            let until = Instant::now() + if more_to_collect { Duration::ZERO } else { IDLE };
+            let pause = match more_to_collect {
+                true if credit.is_used_up() => LOW_DISK_CHECK_INTERVAL,
+                true => Duration::ZERO,
+                false => IDLE,
+            };
+            let until = Instant::now() + pause;
             let Some(arrived) = drain(inbox, until, MAX_MESSAGES) else { break Ok(()) };
             match stage.lock().handle(arrived) {
                 Ok(Some(more)) => more_to_collect = more,
@@ -268,7 +277,7 @@ impl ApplyStage {
         // A member that is never idle must remove old versions, too.
         let steps = (self.uncollected_changes / CHANGES_PER_COLLECTION).min(MAX_COLLECTIONS);
         for _ in 0..steps {
-            if !self.collect()? {
+            if !self.collect()? || self.collection_credit.is_used_up() {
                 break;
             }
             self.report_step();
@@ -415,7 +424,13 @@ impl ApplyStage {
 
     /// Removes some versions that a compaction has made obsolete. Returns whether there are more.
     fn collect(&mut self) -> Result<bool, StorageFailure> {
+        if self.applier.has_garbage() && self.collection_credit.is_used_up() {
+            return Ok(true);
+        }
+
+        let unflushed = self.state.unflushed_bytes();
         let more = self.applier.collect()?;
+        self.collection_credit.spend(self.state.unflushed_bytes().saturating_sub(unflushed));
         self.uncollected_changes =
             if more { self.uncollected_changes.saturating_sub(CHANGES_PER_COLLECTION) } else { 0 };
 

@@ -8,6 +8,7 @@
 mod apply_thread;
 mod audit_lines;
 mod client_probe;
+mod collection_credit;
 mod durations;
 mod history_searcher;
 mod log_thread;
@@ -102,6 +103,7 @@ pub struct NodeRuntime {
     durations: StageDurations,
     pub(crate) counts: Arc<EventCounts>,
     collected: watch::Receiver<Revision>,
+    collection_credit: Arc<collection_credit::CollectionCredit>,
     job: watch::Receiver<Option<raft_kv_types::Index>>,
     auth: watch::Receiver<u64>,
     auth_enabled: Arc<AtomicBool>,
@@ -189,6 +191,8 @@ impl NodeRuntime {
         let (leadership_sender, leadership) = watch::channel(*engine.leadership());
         let (ended_sender, ended) = watch::channel(None);
         let (collected_sender, collected) = watch::channel(0);
+        let collection_credit = Arc::new(collection_credit::CollectionCredit::default());
+        collection_credit.renew(disk);
         let stale = Arc::new(OnceLock::new());
         let has_found_damage = Arc::new(AtomicBool::new(false));
         let log_stats = Arc::new(Mutex::new(LogStats::default()));
@@ -209,6 +213,7 @@ impl NodeRuntime {
             incoming: incoming.clone(),
             back: to_raft.clone(),
             collected: collected_sender,
+            collection_credit: collection_credit.clone(),
             job: job_sender,
             auth: auth_sender,
             auth_enabled: auth_enabled.clone(),
@@ -275,6 +280,7 @@ impl NodeRuntime {
             durations,
             counts,
             collected,
+            collection_credit,
             job,
             auth,
             auth_enabled,
@@ -538,6 +544,7 @@ impl NodeRuntime {
 
     /// Passes a measurement of the disk to the engine; `None` if the disk cannot be measured.
     pub fn disk_measured(&self, measurement: Option<DiskMeasurement>) {
+        self.collection_credit.renew(measurement);
         let _ = self.to_raft.send(RaftThreadMessage::Input(EngineInput::DiskMeasured(measurement)));
     }
 

@@ -271,3 +271,32 @@ async fn a_paused_member_sends_an_outdated_etcd_snapshot_only_without_a_quorum()
     assert!(header.revision < deleted);
     end([c]).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn a_stalled_download_is_cancelled_if_it_holds_old_files_on_a_low_disk() {
+    let dir = tempfile::tempdir().unwrap();
+    let free = Arc::new(AtomicU64::new(1 << 40));
+    let nodes = cluster_of([with_free_space(config(dir.path(), "a"), &free)]).await;
+    let client = nodes[0].client();
+    let has_copy = || dir.path().join("a/copies/0").exists();
+    for key in ["k/1", "k/2", "k/3", "k/4"] {
+        client.put(key, vec![7; 1 << 20]).await.unwrap();
+    }
+    let (_, mut snapshot) = nodes[0].local().snapshot().await.unwrap();
+
+    let deleted = client.delete_with(DeleteRequest::prefix("k/")).await.unwrap().0.revision;
+    client.compact(deleted, true).await.unwrap();
+    nodes[0].service().member.runtime.state().rewrite(raft_kv_store::Table::Values).unwrap();
+    assert!(has_copy(), "there is still enough space");
+
+    free.store(9 << 20, Ordering::Relaxed);
+    until("the files are released", async || !has_copy()).await;
+    let error = loop {
+        if let Err(error) = snapshot.next().await.expect("the snapshot ends with an error") {
+            break error;
+        }
+    };
+    assert!(error.to_string().contains("nearly full disk"), "{error}");
+    shut_down(nodes).await;
+}

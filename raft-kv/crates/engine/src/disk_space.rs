@@ -8,7 +8,7 @@ use raft_kv_types::NodeId;
 use raft_kv_types::error::StorageFailure;
 
 use crate::apply::ApplyReport;
-use crate::disk::{DiskMeasurement, DiskOutlook, DiskReport, DiskSpace};
+use crate::disk::{DiskMeasurement, DiskOutlook, DiskReport};
 use crate::engine::{Engine, EngineOutput};
 use crate::wire::PeerFrame;
 
@@ -45,8 +45,7 @@ impl<L: LogView> Engine<L> {
 
         // The log gives up the entries for which there is no longer room, without waiting for a flush.
         self.flushes.low_disk_bytes = self.disk.low_log_bytes();
-        let has_lost_ample_space = before == DiskSpace::Ample && self.disk.space < before;
-        if self.disk.is_low() || has_lost_ample_space {
+        if self.disk.is_low() || self.disk.space < before {
             self.truncate_log(now, false, out)?;
         }
         Ok(())
@@ -88,9 +87,9 @@ impl<L: LogView> Engine<L> {
     fn report_disk(&mut self, now: Duration, out: &mut EngineOutput<L::Write>) {
         let Some(measurement) = self.disk.measurement else { return };
         let (space, written) = (self.disk.space, self.disk.usage.written);
-        let (is_paused, applied) = (self.disk.pause(now).is_some(), self.applied.index);
-        let report = DiskReport { measurement, space, is_paused, applied, written };
-        self.disk_reports.receive(now, self.me, report, written);
+        let (is_paused, last_index) = (self.disk.pause(now).is_some(), self.core.last_index());
+        let report = DiskReport { measurement, space, is_paused, last_index, written };
+        self.handle_disk_report(now, self.me, report);
 
         let is_voter = self.applied.conf.votes(self.me);
         let leader = self.leadership.leader.filter(|leader| *leader != self.me);
@@ -98,21 +97,9 @@ impl<L: LogView> Engine<L> {
         out.frames.extend(successors.chain(leader).map(|to| (to, PeerFrame::Disk(report))));
     }
 
-    pub(crate) fn handle_disk_report(
-        &mut self,
-        now: Duration,
-        from: NodeId,
-        mut report: DiskReport,
-    ) {
-        let written = self.disk.usage.written;
-
-        // A member that needs a snapshot will never write the entries that it has missed, and checks
-        // for itself whether the snapshot fits.
-        let needs_snapshot = report.applied < self.core.log().first_index() - 1;
-        if needs_snapshot {
-            report.written = written;
-        }
-        self.disk_reports.receive(now, from, report, written);
+    pub(crate) fn handle_disk_report(&mut self, now: Duration, from: NodeId, report: DiskReport) {
+        let (written, first_index) = (self.disk.usage.written, self.core.log().first_index());
+        self.disk_reports.receive(now, from, report, written, first_index);
     }
 
     /// Takes disk space for as many entries of a message from the leader as fit, and drops the rest.

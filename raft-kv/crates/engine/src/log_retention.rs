@@ -101,7 +101,9 @@ impl<L: LogView> Engine<L> {
         let for_absent = flushed.saturating_sub(keep).max(beyond(quota));
 
         // Each start reads the whole log, so it is long only while a member is behind.
-        let mut unneeded = for_absent.max(beyond(USUAL_KEPT_LOG_BYTES));
+        let is_short = self.disk.space <= DiskSpace::Short;
+        let usual_bytes = if is_short { MIN_KEPT_LOG_BYTES } else { USUAL_KEPT_LOG_BYTES };
+        let mut unneeded = for_absent.max(beyond(usual_bytes));
         let mut slowest_voter = flushed;
         for (id, progress) in self.core.status().progress {
             // Followers that respond get more: they may be catching up from a snapshot, and would

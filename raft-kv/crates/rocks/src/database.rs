@@ -106,6 +106,11 @@ impl StateOptions {
         Self { compaction_bytes, level_bytes, write_buffer_bytes, file_bytes, ..self }
     }
 
+    /// The size of a full blob file, in bytes.
+    pub(crate) fn blob_file_bytes(&self) -> u64 {
+        self.level_bytes / 4
+    }
+
     /// The size of this table's first level after level 0, in bytes. RocksDB merges the two levels
     /// at the latest when level 0 is just as large.
     pub(crate) fn base_level_bytes(&self, table: Table) -> u64 {
@@ -222,8 +227,7 @@ impl DatabaseSetup {
         options.set_block_based_table_factory(&blocks);
         if table == Table::Values {
             options.set_enable_blob_files(true);
-            options.set_blob_file_size(self.options.level_bytes / 4);
-            options.set_blob_compaction_readahead_size(1 << 20);
+            options.set_blob_file_size(self.options.blob_file_bytes());
             // A file moves to the next level unchanged only if both have the same compression.
             options.set_compression_type(DBCompressionType::None);
             // A value counts as garbage only once its removal is compacted. Without this, that

@@ -262,24 +262,33 @@ impl StateDb {
     /// files. The largest compactions merge all files on level 0 with the next level.
     pub fn compaction_bytes(&self) -> Result<[u64; Table::ALL.len()], StorageFailure> {
         let database = self.shared.database();
-        let files = database.db().live_files();
-        let files = files.map_err(|error| failed(&database.folder, "listing its files", &error))?;
+        let db = database.db();
 
-        let of_table = |table: Table| {
-            let (mut level_zero, mut below) = (0, 0);
-            for file in files.iter().filter(|file| file.column_family_name == table.name()) {
-                let sum = if file.level == 0 { &mut level_zero } else { &mut below };
-                *sum += file.size as u64;
-            }
-            level_zero + below.min(self.shared.setup.options.base_level_bytes(table))
-        };
-        Ok(Table::ALL.map(of_table))
+        let mut estimates = [0; Table::ALL.len()];
+        for table in Table::ALL {
+            // A list of the files would be more precise, but it copies two keys for each file.
+            let stats = db.property_value_cf(family(db, table), properties::LEVELSTATS);
+            let stats = stats.map_err(|error| failed(&database.folder, "measuring", &error))?;
+            let mut levels = stats.iter().flat_map(|stats| level_bytes(stats));
+
+            let level_zero = levels.next().unwrap_or(0);
+            let next_level = self.shared.setup.options.base_level_bytes(table).min(levels.sum());
+            estimates[table as usize] = level_zero + next_level;
+        }
+        Ok(estimates)
     }
 
     /// The size of the writes that are not flushed yet, in bytes.
     pub fn unflushed_bytes(&self) -> u64 {
         self.shared.current.lock().unflushed_bytes() as u64
     }
+}
+
+/// Parses the size of each level from the property `rocksdb.levelstats`. After a header, each line has
+/// a level, its number of files, and its size in MiB (`HandleLevelStats` in `db/internal_stats.cc`).
+fn level_bytes(stats: &str) -> impl Iterator<Item = u64> {
+    let sizes = stats.lines().filter_map(|line| line.split_whitespace().nth(2)?.parse().ok());
+    sizes.map(|mebibytes: u64| mebibytes << 20)
 }
 
 /// The keys of one file, which [`StateDb::reclaim`] compacts.

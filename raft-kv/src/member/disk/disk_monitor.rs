@@ -3,12 +3,12 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use parking_lot::Mutex;
 use raft_kv_consensus::log::LogOptions;
 use raft_kv_engine::disk::DiskMeasurement;
 use raft_kv_engine::flush_schedule::LogRetention;
 use raft_kv_rocks::state::{StateDb, StateOptions};
 use raft_kv_types::error::Rejection;
+use tokio::sync::watch;
 
 use crate::limits::{DISK_SHARES, MIN_KEPT_LOG_BYTES};
 use crate::member::config::{FreeSpace, Tuning};
@@ -26,7 +26,7 @@ pub(crate) struct DiskMonitor {
     reserve: u64,
     least: u64,
     /// The result of the last check.
-    last: Mutex<Option<DiskStatus>>,
+    last: watch::Sender<Option<DiskStatus>>,
 }
 
 /// The result of one check, in bytes.
@@ -69,13 +69,18 @@ impl DiskMonitor {
             source: tuning.free_space.clone(),
             reserve: tuning.disk_reserve_bytes,
             least: tuning.log_segment_bytes.saturating_mul(2),
-            last: Mutex::default(),
+            last: watch::Sender::new(None),
         }
     }
 
     /// The result of the last check.
     pub(crate) fn last(&self) -> Option<DiskStatus> {
-        *self.last.lock()
+        *self.last.borrow()
+    }
+
+    /// Returns a receiver that is notified of each check.
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Option<DiskStatus>> {
+        self.last.subscribe()
     }
 
     /// Measures the disk together with what `state` is about to write to it. This may block.
@@ -122,7 +127,7 @@ impl DiskMonitor {
             share: total / DISK_SHARES,
             log_bytes: log_files.filter_map(|file| Some(file.ok()?.metadata().ok()?.len())).sum(),
         };
-        *self.last.lock() = Some(status);
+        self.last.send_replace(Some(status));
         Ok(status)
     }
 }

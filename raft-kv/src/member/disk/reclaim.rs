@@ -103,14 +103,15 @@ impl ReclaimTask {
     }
 
     /// Begins or continues a compaction of all tables, if one is needed and has room. Returns whether
-    /// it has done so.
+    /// the next step should follow immediately.
     async fn compact_tables(&mut self, state: &StateDb, disk: DiskOutlook) -> Result<bool, Error> {
         let sizes = self.member.read(StateSizes::read)?;
         let compaction_bytes = blocking(state, StateDb::compaction_bytes).await?;
+        let kept_at_most = if sizes.is_collected { sizes.needed } else { u64::MAX };
 
         // A write that fails would stop the member. The steps that fit make room for the others.
         let fits = |step: &ReclaimStep| {
-            compaction_bytes[step.table as usize].min(sizes.needed) < disk.spare_bytes
+            compaction_bytes[step.table as usize].min(kept_at_most) < disk.spare_bytes
         };
         if let Some(step) = self.steps.iter().position(fits).and_then(|at| self.steps.remove(at)) {
             return blocking(state, move |state| state.reclaim(&step)).await.map(|()| true);
@@ -130,8 +131,8 @@ impl ReclaimTask {
         }
 
         self.steps = blocking(state, StateDb::reclaim_steps).await?.into();
-        self.compacted = Some(sizes);
-        Ok(true)
+        // While old versions are being removed, one compaction follows the other, but with a pause.
+        Ok(self.compacted.insert(sizes).is_collected)
     }
 }
 

@@ -1,7 +1,7 @@
 //! Streams the content of a backup to a client: over QUIC as one request with many responses, in
 //! the same process over a channel. Only a few blocks are in memory, however slow the client is.
 
-use std::io::Write;
+use std::io::{self, Write};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -64,7 +64,7 @@ impl Service {
             let member = self.member.clone();
             let runtime = tokio::runtime::Handle::current();
             tokio::task::spawn_blocking(move || {
-                if send(&copy, &blocks) && key_created.is_some() {
+                if copy.stream(&member.disk, &blocks, write_blocks) && key_created.is_some() {
                     runtime.block_on(record_backup(&member, root));
                 }
             });
@@ -148,17 +148,15 @@ async fn record_backup(member: &MemberContext, root: RootDigest) {
     }
 }
 
-/// Returns whether all blocks were sent.
-fn send(copy: &StateCopy, blocks: &mpsc::Sender<Result<Bytes, Error>>) -> bool {
-    let gone = || std::io::Error::new(std::io::ErrorKind::BrokenPipe, "the reader has gone");
-    let emit = |block| blocks.blocking_send(Ok(block)).map_err(|_| gone());
+fn write_blocks(
+    copy: &StateCopy,
+    emit: &mut dyn FnMut(Bytes) -> io::Result<()>,
+) -> Result<(), Error> {
     let mut out = BlockWriter { block: BytesMut::with_capacity(BLOCK), size: BLOCK, emit };
-    let Err(error) = copy.write(&mut out).and_then(|()| out.flush()) else { return true };
-
-    let why = format!("failed to read the backup: {error}; request a new backup");
-    // If the reader was dropped, this fails and is ignored.
-    let _ = blocks.blocking_send(Err(Error::NotDone(NotDone::Unreachable(why))));
-    false
+    copy.write(&mut out).and_then(|()| out.flush()).map_err(|error| {
+        let why = format!("failed to read the backup: {error}; request a new backup");
+        Error::NotDone(NotDone::Unreachable(why))
+    })
 }
 
 /// Handles a request for a backup.

@@ -78,11 +78,13 @@ impl Service {
             let (keyring, disk) = (self.member.keyring.clone(), self.member.disk.clone());
             let (blocks, received) = mpsc::channel(READ_AHEAD);
             tokio::task::spawn_blocking(move || {
-                if let Err(error) = send(&copy, &keyring, &disk, &blocks) {
-                    let why = format!("failed to make the snapshot: {error}");
-                    // If the reader was dropped, this fails and is ignored.
-                    let _ = blocks.blocking_send(Err(Error::NotDone(NotDone::Unreachable(why))));
-                }
+                let may_continue = |sorted_bytes| match blocks.is_closed() {
+                    true => Err(Error::NotDone(NotDone::Deadline)),
+                    false => check_room_to_sort(&disk, sorted_bytes),
+                };
+                copy.stream(&disk, &blocks, |copy, emit| {
+                    write_blocks(copy, &keyring, may_continue, emit).map_err(for_client)
+                })
             });
             Ok((header, Snapshot(received)))
         };
@@ -111,18 +113,23 @@ impl Service {
     }
 }
 
-fn send(
+fn for_client(error: StartError) -> Error {
+    match error {
+        StartError::Rejected(rejection) => rejection.into(),
+        other => {
+            Error::NotDone(NotDone::Unreachable(format!("failed to make the snapshot: {other}")))
+        }
+    }
+}
+
+fn write_blocks(
     copy: &StateCopy,
     keyring: &Keyring,
-    disk: &DiskMonitor,
-    blocks: &mpsc::Sender<Result<SnapshotBlock, Error>>,
+    may_continue: impl Fn(u64) -> Result<(), Error>,
+    emit: &mut dyn FnMut(SnapshotBlock) -> io::Result<()>,
 ) -> Result<(), StartError> {
     inspect_checkpoint(copy.folder(), |view| {
         let scratch = copy.folder().join("sorted");
-        let may_continue = |sorted_bytes| match blocks.is_closed() {
-            true => Err(Error::NotDone(NotDone::Deadline)),
-            false => check_room_to_sort(disk, sorted_bytes),
-        };
         let export =
             Export::prepare(view, Some(keyring), &scratch, outlives_cluster, may_continue)?;
 
@@ -130,9 +137,7 @@ fn send(
         let mut remaining = layout.bytes();
         let emit = |bytes: Bytes| {
             remaining = remaining.saturating_sub(bytes.len() as u64);
-            blocks
-                .blocking_send(Ok(SnapshotBlock { bytes, remaining }))
-                .map_err(|_| io::ErrorKind::BrokenPipe.into())
+            emit(SnapshotBlock { bytes, remaining })
         };
         let mut out = BlockWriter { block: BytesMut::new(), size: Snapshot::BLOCK_BYTES, emit };
         export.write(Some((&mut out, layout))).map(drop)

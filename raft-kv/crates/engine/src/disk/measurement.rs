@@ -5,7 +5,7 @@
 //! | Available space | Consequence |
 //! |---|---|
 //! | 3 reserves | The log keeps no extra entries for members that catch up from a snapshot. |
-//! | 2 reserves | The history shrinks. |
+//! | 2 reserves | The history shrinks, and the log keeps fewer entries that no member lacks. |
 //! | 1 reserve | The alarm rejects writes that need space. |
 //! | [`growth_floor`](DiskMeasurement::growth_floor) | They are rejected even if the alarm is not yet active. |
 //! | [`delete_floor`](DiskMeasurement::delete_floor) | Only a trickle of deletes is accepted. |
@@ -62,6 +62,19 @@ impl DiskMeasurement {
         if can_fill_quickly { LOW_DISK_CHECK_INTERVAL } else { DISK_CHECK_INTERVAL }
     }
 
+    /// How many bytes the removal of old versions may write until the next measurement. It leaves
+    /// room for the compaction that then frees their space.
+    pub fn collection_credit(&self) -> u64 {
+        if self.available < self.pause_floor() {
+            return 0;
+        }
+
+        // Removing large values writes very little, so even a trickle can free a lot of space.
+        let trickle = self.reserve.div_ceil(4 * TRICKLE_FRACTION);
+        let floor = self.change_floor().saturating_add(self.compaction_bytes);
+        (self.available.saturating_sub(floor) / 4).max(trickle)
+    }
+
     /// Below this, a single entry or a new log segment could fill the disk.
     pub(crate) fn pause_floor(&self) -> u64 {
         (self.reserve / 4).min(MAX_PAUSE_FLOOR_BYTES)
@@ -110,11 +123,12 @@ pub struct DiskReport {
     pub(crate) measurement: DiskMeasurement,
     pub(crate) space: DiskSpace,
     pub(crate) is_paused: bool,
-    /// The member's last applied entry, and what its state had written up to that entry.
-    pub(crate) applied: Index,
+    /// The last entry in the member's log.
+    pub(crate) last_index: Index,
+    /// The counter of written bytes in the member's applied state.
     pub(crate) written: u64,
 }
-wire_report!(DiskReport { measurement, space, is_paused, applied, written });
+wire_report!(DiskReport { measurement, space, is_paused, last_index, written });
 
 impl DiskReport {
     /// The limit up to which the member has room. `written` is the receiver's own counter.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raft_kv_store::{Command, DiskLimit, DiskShare, RetentionChange};
-use raft_kv_types::{AlarmKind, AlarmRequest, ConfState, NodeId};
+use raft_kv_types::{AlarmKind, AlarmRequest, ConfState, Index, NodeId};
 
 use super::measurement::{DiskReport, DiskSpace};
 use crate::limits::{DISK_ALARM_TIMEOUT, DISK_REPORT_LIFETIME};
@@ -29,6 +29,9 @@ pub(crate) struct DiskReports {
 struct ReceivedReport {
     at: Duration,
     is_low: bool,
+    /// A member that needs a snapshot stores no entries, and checks for itself whether the snapshot
+    /// fits. Like a stopped member, it therefore limits nothing.
+    needs_snapshot: bool,
     limit: DiskLimit,
     share: DiskShare,
 }
@@ -39,17 +42,20 @@ impl DiskReports {
         Self { alarms, share, ..Self::default() }
     }
 
-    /// Takes a member's report. `written` is the receiver's own counter of written bytes.
+    /// Takes a member's report. `written` is the receiver's own counter of written bytes, and
+    /// `first_index` is the first entry in its own log.
     pub(crate) fn receive(
         &mut self,
         now: Duration,
         from: NodeId,
         report: DiskReport,
         written: u64,
+        first_index: Index,
     ) {
+        let needs_snapshot = report.last_index < first_index - 1;
         let is_low = report.space == DiskSpace::Low;
         let (limit, share) = (report.limit(written), report.share());
-        self.latest.insert(from, ReceivedReport { at: now, is_low, limit, share });
+        self.latest.insert(from, ReceivedReport { at: now, is_low, needs_snapshot, limit, share });
         self.latest.retain(|_, report| now < report.at + DISK_ALARM_TIMEOUT);
         self.has_news = true;
     }
@@ -100,7 +106,8 @@ impl DiskReports {
     /// leader first gives the member time to report.
     fn alarm_change(&self, id: NodeId, time_as_leader: Duration) -> Option<AlarmRequest> {
         let is_known = self.latest.contains_key(&id) || time_as_leader >= DISK_ALARM_TIMEOUT;
-        match (self.alarms.contains(&id), self.is_low(id)) {
+        let is_low = self.limiting(id).is_some_and(|report| report.is_low);
+        match (self.alarms.contains(&id), is_low) {
             (false, true) => Some(AlarmRequest::Activate(id, AlarmKind::DiskLow)),
             (true, false) if is_known => Some(AlarmRequest::Deactivate(id, AlarmKind::DiskLow)),
             _ => None,
@@ -109,6 +116,32 @@ impl DiskReports {
 
     /// The disk of a learner limits nothing, because no write waits for a learner.
     fn of_voters(&self, conf: &ConfState) -> impl Iterator<Item = &ReceivedReport> {
-        conf.voters.iter().filter_map(|id| self.latest.get(id))
+        conf.voters.iter().filter_map(|id| self.limiting(*id))
+    }
+
+    fn limiting(&self, id: NodeId) -> Option<&ReceivedReport> {
+        self.latest.get(&id).filter(|report| !report.needs_snapshot)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_voter_blocks_writes_unless_it_needs_a_snapshot() {
+        let (voter, now) = (NodeId(2), Duration::ZERO);
+        let conf = ConfState { voters: [voter].into(), ..ConfState::default() };
+        let full = DiskReport { space: DiskSpace::Low, last_index: 5, ..DiskReport::default() };
+        let mut reports = DiskReports::default();
+
+        reports.receive(now, voter, full, 0, 7);
+        assert_eq!(reports.limit(now, &conf), DiskLimit::default());
+        assert_eq!(reports.due_commands(now, &conf, now), []);
+
+        reports.receive(now, voter, full, 0, 6);
+        assert_eq!(reports.limit(now, &conf).growth, 0);
+        let alarm = Command::Alarm(AlarmRequest::Activate(voter, AlarmKind::DiskLow));
+        assert!(reports.due_commands(now, &conf, now).contains(&alarm));
     }
 }

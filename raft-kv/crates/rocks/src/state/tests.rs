@@ -640,3 +640,16 @@ async fn a_failure_is_noticed_at_once_and_later() {
     noticed.await.unwrap();
     state.wait_for_failure().await;
 }
+
+#[test]
+fn a_compaction_needs_room_for_the_files_of_its_table() {
+    let (_dir, state) = new_state();
+    let noise = (0..1_u64 << 18).flat_map(|at| (2 * at + 1).wrapping_pow(15).to_le_bytes());
+    let write = (Table::Live, Bytes::from("key"), Some(Bytes::from_iter(noise)));
+    state.write(StateBatch { writes: vec![write] }).unwrap();
+    state.flush().unwrap();
+
+    let estimates = state.compaction_bytes().unwrap();
+    assert_eq!(estimates[Table::Live as usize], 2 << 20);
+    assert_eq!(estimates[Table::Past as usize], 0);
+}

@@ -285,7 +285,7 @@ impl StateDb {
 }
 
 /// Parses the size of each level from the property `rocksdb.levelstats`. After a header, each line has
-/// a level, its number of files, and its size in MiB (`HandleLevelStats` in `db/internal_stats.cc`).
+/// a level, its number of files, and its size in MiB (see RocksDB's function HandleLevelStats).
 fn level_bytes(stats: &str) -> impl Iterator<Item = u64> {
     let sizes = stats.lines().filter_map(|line| line.split_whitespace().nth(2)?.parse().ok());
     sizes.map(|mebibytes: u64| mebibytes << 20)

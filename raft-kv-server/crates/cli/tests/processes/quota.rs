@@ -187,7 +187,7 @@ fn a_small_disk_serves_a_hot_key_and_recovers() {
             }
         });
         member.cli(&["del", "big/", "--prefix"]).assert_success();
-        member.cli(&["compact", &member.revision().to_string()]).assert_success();
+        // The disk is low, so the member compacts its history automatically.
         wait_until("the space is free", || {
             member.cli(&["status"]).json()["state_bytes"].as_u64() < Some(32 << 20)
         });

@@ -10,6 +10,7 @@ pub use raft_kv_engine::limits::*;
 pub use raft_kv_formats::limits::*;
 pub use raft_kv_orchestration::limits::*;
 pub use raft_kv_rocks::limits::*;
+pub use raft_kv_types::footprint::Footprint;
 
 // Keys, values and requests
 

@@ -58,7 +58,7 @@ pub const KNOWN_DIFFERENCES: &[KnownDifference] = &[
     },
     KnownDifference {
         name: LARGEST_VALUE,
-        difference: "raft-kv rejects a put as too large if its value exceeds 1,504 \
+        difference: "raft-kv rejects a put as too large if its value exceeds 1,528 \
                      KiB. etcd accepts it unless the whole request is larger than 1.5 MiB",
         reason: "raft-kv limits keys and values separately, so that the largest key and the \
                  largest value fit into one request. Such a put is not sent to etcd",

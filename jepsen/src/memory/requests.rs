@@ -12,8 +12,8 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use http_body_util::{BodyExt, Full};
 use raft_kv::history::NewPoint;
 use raft_kv::limits::{
-    DELETE_KEY_BYTES, MAX_DELETE_BYTES, MAX_KEY_BYTES, MAX_RESPONSE_BYTES, MAX_TXN_OPS,
-    MAX_WATCHERS, RESPONSE_KEY_BYTES, ROLLBACK_TIMEOUT, WATCHER_KEY_BYTES,
+    Footprint, MAX_DELETE_BYTES, MAX_KEY_BYTES, MAX_RESPONSE_BYTES, MAX_TXN_OPS, MAX_WATCHERS,
+    ROLLBACK_TIMEOUT, WATCHER_KEY_BYTES,
 };
 use raft_kv::{Client, Error, KeyRange, PutRequest, RangeRequest, Revision, Txn, TxnOp};
 use raft_kv_grpc::etcdserverpb::kv_client::KvClient;
@@ -143,7 +143,7 @@ impl Requests {
     /// Requests the largest responses that can't be sent while they are read: with the most bytes,
     /// and with the most keys.
     pub async fn read_largest_responses(&self) -> Result<(), String> {
-        let most_keys = MAX_RESPONSE_BYTES / (key(SMALL, 0).len() + RESPONSE_KEY_BYTES);
+        let most_keys = MAX_RESPONSE_BYTES / Footprint::Read.of(key(SMALL, 0).len(), 0);
         let most_bytes = span(LARGE, 0..LARGE_PER_RESPONSE);
         let sorted = |keys| pb::RangeRequest {
             sort_order: SortOrder::Descend.into(),
@@ -222,7 +222,7 @@ impl Requests {
 
     /// Deletes the most keys and the most bytes that a transaction may.
     pub async fn delete_in_one_batch(&self) -> Result<(), String> {
-        let most_keys = MAX_DELETE_BYTES / (key(SMALL, 0).len() + SMALL_BYTES + DELETE_KEY_BYTES);
+        let most_keys = MAX_DELETE_BYTES / Footprint::Change.of(key(SMALL, 0).len(), SMALL_BYTES);
         let delete = |number: usize| {
             let (prefix, keys) = if number.is_multiple_of(2) {
                 (SMALL, most_keys)

@@ -319,11 +319,9 @@ pub fn kept_keys(keys: Vec<raft_kv::backups::KeptKey>) -> Vec<raft_kv_grpc::raft
     keys.into_iter().map(message).collect()
 }
 
-/// The approximate encoded size of key-value pairs.
+/// The memory that key-value pairs take in a response, in bytes.
 pub(super) fn kvs_bytes<'a>(kvs: impl IntoIterator<Item = &'a KeyValue>) -> usize {
-    /// The size of a pair without its key and value.
-    const KEY_OVERHEAD: usize = 48;
-    kvs.into_iter().map(|kv| kv.key.len() + kv.value.len() + KEY_OVERHEAD).sum()
+    kvs.into_iter().map(KeyValue::footprint).sum()
 }
 
 #[cfg(test)]

@@ -115,7 +115,7 @@ async fn a_delete_or_rollback_that_could_fill_the_disk_of_another_member_is_reje
     let client = nodes[0].client();
     client.point_create("empty", NewPoint::default()).await.unwrap();
     for prefix in ["k/a", "k/b"] {
-        let puts = (0..100).map(|n| TxnOp::put(format!("{prefix}{n:010000}"), ""));
+        let puts = (0..125).map(|n| TxnOp::put(format!("{prefix}{n:08000}"), ""));
         client.txn(Txn::new().then(puts)).await.unwrap();
     }
 
@@ -255,7 +255,7 @@ async fn a_paused_member_sends_an_outdated_etcd_snapshot_only_without_a_quorum()
 
     // Deletes of a long key that does not exist take space only in the log.
     free.store(200_000, Ordering::Relaxed);
-    let long_delete = || DeleteRequest::key(vec![7; 30_000]);
+    let long_delete = || DeleteRequest::key(vec![7; crate::limits::MAX_KEY_BYTES]);
     until("the member has paused", async || {
         paused.delete_with(long_delete()).await.err() == Some(Error::NotDone(NotDone::DiskFull))
     })

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use raft_kv::auth::AuthRejection;
 use raft_kv::kv::RevisionEvents;
-use raft_kv::{Error, Event, Header, KeyRange, KeyValue, Rejection, WatchBatch, WatchRequest};
+use raft_kv::{Error, Event, Header, KeyRange, Rejection, WatchBatch, WatchRequest};
 use raft_kv_grpc::etcdserverpb::watch_create_request::FilterType;
 use raft_kv_grpc::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use raft_kv_grpc::mvccpb;
@@ -15,8 +15,6 @@ use crate::etcd::convert;
 
 /// The watch ID of responses that concern no watcher, or all of them.
 pub(super) const NO_WATCHER: i64 = -1;
-/// Encoded size of an event without its key and value, in bytes.
-const EVENT_OVERHEAD: usize = 48;
 pub(super) const DUPLICATE: &str = "mvcc: duplicate watch ID provided on the WatchStream";
 /// etcd's error for a negative start revision.
 pub(super) const NEGATIVE: &str = "etcdserver: mvcc: required revision has been compacted";
@@ -39,10 +37,9 @@ pub(super) fn request(create: &WatchCreateRequest) -> WatchRequest {
     }
 }
 
-/// The approximate encoded size of events.
+/// The memory that events take in a response, in bytes.
 pub(super) fn event_bytes(events: &[Event]) -> usize {
-    let of = |kv: &KeyValue| kv.key.len() + kv.value.len() + EVENT_OVERHEAD;
-    events.iter().map(|event| of(&event.kv) + event.prev.as_ref().map_or(0, of)).sum()
+    events.iter().map(|event| event.kv.footprint() + convert::kvs_bytes(&event.prev)).sum()
 }
 
 /// The budget that a batch needs, in bytes.

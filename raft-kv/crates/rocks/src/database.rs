@@ -59,7 +59,7 @@ fn compaction_trigger(table: Table) -> i32 {
 fn partition_bytes(table: Table) -> usize {
     match table {
         // These are mostly read in order.
-        Table::Past | Table::Log | Table::Attached | Table::Changed => 2 * MAX_KEY_BYTES,
+        Table::Past | Table::Log | Table::Attached | Table::Changed => 8 * MAX_KEY_BYTES,
         _ => 16 * 1024,
     }
 }

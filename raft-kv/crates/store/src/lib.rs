@@ -40,6 +40,7 @@ pub mod auth;
 #[cfg(any(test, feature = "test-hooks"))]
 pub mod bench;
 mod command;
+mod disk_size;
 mod history;
 mod job;
 mod kv;
@@ -50,7 +51,6 @@ mod members;
 pub mod mutation;
 mod quota;
 pub mod read;
-mod sizes;
 pub mod tables;
 #[cfg(test)]
 mod tests;

@@ -1,5 +1,6 @@
 //! The limits that this crate enforces, and those of the crates below it.
 
+use raft_kv_types::footprint::Footprint;
 pub use raft_kv_types::limits::*;
 
 // Keys, values and requests
@@ -22,16 +23,10 @@ pub const MAX_TXN_READ_KEYS: u64 = 10_000;
 /// Amount of value data that is charged as one additional key in the limits on reads, in bytes.
 pub const VALUE_READ_BYTES: usize = 4 * 1024;
 /// Maximum amount of data that a transaction, an undo, or a delete that returns previous values may
-/// delete or replace, in bytes. This includes the keys, the values, and an overhead per key of
-/// [`DELETE_KEY_BYTES`], or [`KEY_WEIGHT`] times the length of a long key. All of this data is held
-/// in memory at once. Other deletes have no limit.
+/// delete or replace, in bytes. Each deleted key counts with its value, [`CHANGE_KEY_COPIES`] times
+/// its length, and [`CHANGE_OVERHEAD_BYTES`]. All of this data is held in memory at once. Other
+/// deletes have no limit.
 pub const MAX_DELETE_BYTES: usize = 32 * 1024 * 1024;
-/// Memory that deleting a key needs besides the key and its value, in bytes: records in four tables
-/// and an event.
-pub const DELETE_KEY_BYTES: usize = 2048;
-/// Number of times that the bytes of a key count toward the size of a batch. A key is in records of
-/// several tables and in their indexes, and a value is stored once.
-pub const KEY_WEIGHT: usize = 8;
 /// Amount that a range in a transaction is charged for each key that the same transaction has
 /// already deleted, in bytes. The range has to skip these keys one by one.
 pub const SKIPPED_KEY_BYTES: usize = 32;
@@ -68,12 +63,9 @@ pub const LOW_DISK_RETRY_RESPONSE_BYTES: usize = 1024;
 pub const MAX_LEASE_TTL: i64 = 9_000_000_000;
 /// Shortest time to live of a lease, in seconds. A shorter TTL is raised to this value.
 pub const MIN_LEASE_TTL: i64 = 2;
-/// Maximum size to which a user that is not an administrator can grow a lease, in bytes: keys,
-/// values and [`LEASE_KEY_BYTES`] for each key, or [`KEY_WEIGHT`] times a long key. All writes wait
-/// while the keys of a lease are deleted.
-pub const MAX_CLIENT_LEASE_BYTES: usize = 8 * 1024 * 1024;
-/// Amount that each key adds to the size of its lease besides the key and its value, in bytes.
-pub const LEASE_KEY_BYTES: usize = 512;
+/// Maximum size to which a user that is not an administrator can grow a lease, in bytes. Each key
+/// counts with its value, [`CHANGE_KEY_COPIES`] times its length, and [`CHANGE_OVERHEAD_BYTES`].
+pub const MAX_CLIENT_LEASE_BYTES: usize = 32 * 1024 * 1024;
 /// Maximum total size of the leases that one log entry expires, in bytes. A large lease, which
 /// ends in several steps, does not count.
 pub const MAX_EXPIRY_BYTES: usize = 8 * 1024 * 1024;
@@ -252,7 +244,7 @@ const _: () = {
     assert!(APPLY_STEP_BYTES <= MAX_EXPIRY_BYTES);
     assert!(MAX_SCHEDULE_KEEP as usize <= MAX_POINTS && MAX_DIFF_PAGE_BYTES < MAX_RESPONSE_BYTES);
     assert!(
-        APPLY_STEP_BYTES > KEY_WEIGHT * MAX_KEY_BYTES + 2 * MAX_VALUE_BYTES
+        APPLY_STEP_BYTES > Footprint::Change.of(MAX_KEY_BYTES, 2 * MAX_VALUE_BYTES)
             && MAX_POINT_NAME_BYTES < MAX_KEY_BYTES
     );
 };

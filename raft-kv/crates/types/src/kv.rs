@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use crate::footprint::Footprint;
 use crate::{LeaseId, Revision, wire_enum, wire_report, wire_struct};
 
 /// A key and its value at one revision.
@@ -24,6 +25,13 @@ pub struct KeyValue {
     pub lease: LeaseId,
 }
 wire_struct!(KeyValue { key, create_revision, mod_revision, version, value, lease });
+
+impl KeyValue {
+    /// Returns the memory that this key and its value take in a response or an event, in bytes.
+    pub fn footprint(&self) -> usize {
+        Footprint::Read.of(self.key.len(), self.value.len())
+    }
+}
 
 /// A [`KeyValue`] whose key and value are borrowed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

@@ -3,6 +3,7 @@
 //! | Module | Holds |
 //! |---|---|
 //! | `kv`, `requests`, `tree`, [`validate`] | keys and the requests for them, with builders and limits |
+//! | [`footprint`] | the memory that a key and its value take |
 //! | `history`, `points` | authors, differences, undo and rollback points |
 //! | `state_class` | the classes of state, and what each operation does with them |
 //! | `auth`, `trust`, `sealing` | users, the certificate authority, and data keys |
@@ -34,6 +35,7 @@ pub mod backoff;
 pub mod codec;
 pub mod crash;
 pub mod error;
+pub mod footprint;
 pub mod histogram;
 mod history;
 mod kv;

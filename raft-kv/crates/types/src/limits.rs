@@ -5,7 +5,7 @@ use std::time::Duration;
 // Keys, values and requests
 
 /// Maximum length of a key, in bytes.
-pub const MAX_KEY_BYTES: usize = 32 * 1024;
+pub const MAX_KEY_BYTES: usize = 8 * 1024;
 /// Maximum size of a value, in bytes.
 pub const MAX_VALUE_BYTES: usize = 1024 * 1024 + 512 * 1024 - MAX_KEY_BYTES;
 /// Maximum size of an encoded request, in bytes.
@@ -16,6 +16,12 @@ pub const MAX_TXN_OPS: usize = 128;
 /// Maximum number of operations in each list of a transaction in the member's own process, and the
 /// highest `--max-txn-ops`.
 pub const MAX_STORE_TXN_OPS: usize = 32 * 1024;
+/// Memory that changing a key takes in addition to the copies of the key and its value, in bytes.
+/// It covers the records in four tables and an event.
+pub const CHANGE_OVERHEAD_BYTES: usize = 2048;
+/// Number of times that a key's length counts toward the size of a change. The key is copied into
+/// the records and indexes of several tables, whereas its value is stored once.
+pub const CHANGE_KEY_COPIES: usize = 8;
 
 // Ranges and watches
 
@@ -23,10 +29,10 @@ pub const MAX_STORE_TXN_OPS: usize = 32 * 1024;
 pub const MAX_RANGE_BYTES: usize = 64 * 1024 * 1024;
 /// Maximum size of a response that cannot be streamed, in bytes. This applies to sorted or filtered
 /// ranges, transactions, previous values, and the keys of a lease. Each key is charged an
-/// additional [`RESPONSE_KEY_BYTES`].
+/// additional [`READ_OVERHEAD_BYTES`].
 pub const MAX_RESPONSE_BYTES: usize = 16 * 1024 * 1024;
-/// Memory that a key in a response needs besides the key and its value, in bytes.
-pub const RESPONSE_KEY_BYTES: usize = 128;
+/// Memory that a key in a response or an event takes in addition to the key and its value, in bytes.
+pub const READ_OVERHEAD_BYTES: usize = 128;
 /// Default timeout of a request. A member adds twice the amount by which its election timeout
 /// exceeds the default.
 pub const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(7);

@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::footprint::Footprint;
 use raft_kv_types::time::to_millis;
 use raft_kv_types::{
     ClusterVersion, Event, EventKind, KeyValue, LeaseId, NodeId, Retention, Revision,
@@ -36,7 +37,6 @@ use crate::mutation;
 use crate::quota::active_alarms::ActiveAlarms;
 use crate::quota::disk_limit::DiskLimit;
 use crate::quota::live_usage::LiveUsage;
-use crate::sizes::change_size;
 use crate::tables::format::{
     ChangeRecord, LogRecord, StoredValue, SupersededVersion, VersionRecord, attached_key,
     changed_key, damaged, load, load_meta, log_key, logged_changes, meta, past_key, value_key,
@@ -369,7 +369,7 @@ impl<'a> ApplyBatch<'a> {
             value: StoredValue::place(&value),
         };
         self.note_changed(EventKind::Put, &key, before.as_ref());
-        self.bytes += change_size(key.len(), value.len());
+        self.bytes += Footprint::Change.of(key.len(), value.len());
         let lease_before = before.as_ref().map_or(0, |before| before.lease);
         let len_before = before.as_ref().map_or(0, VersionRecord::value_len);
         self.state.used.change(&key, before.as_ref(), Some(&stored))?;
@@ -429,7 +429,7 @@ impl<'a> ApplyBatch<'a> {
         assert!(before.mod_revision < end, "a key changes at most once in a revision");
         let past = SupersededVersion { end, stored: before };
         self.overlay.put(Table::Past, past_key(key, past.stored.mod_revision), &past);
-        self.bytes += change_size(key.len(), past.stored.value_len());
+        self.bytes += Footprint::Change.of(key.len(), past.stored.value_len());
 
         if let StoredValue::Separate(_) = past.stored.value {
             // More than the hub keeps would only be dropped. Watchers then read from the history.

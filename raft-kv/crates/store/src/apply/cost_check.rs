@@ -21,7 +21,7 @@ use crate::job::record::Job;
 use crate::kv::txn;
 use crate::kv::versions::version_at;
 use crate::limits::{
-    LEASE_KEY_BYTES, MAX_DELETE_SKIPPED_KEYS, MAX_TXN_READ_KEYS, MAX_TXN_SKIPPED_KEYS,
+    CHANGE_OVERHEAD_BYTES, MAX_DELETE_SKIPPED_KEYS, MAX_TXN_READ_KEYS, MAX_TXN_SKIPPED_KEYS,
     SKIPPED_KEYS_PER_READ,
 };
 use crate::tables::format::{load_meta, meta};
@@ -178,7 +178,7 @@ fn measure(
             for key in lease::attached(view, *id, b"") {
                 key?;
             }
-            return Ok(lease::held(view, *id)? / LEASE_KEY_BYTES as u64);
+            return Ok(lease::held(view, *id)? / CHANGE_OVERHEAD_BYTES as u64);
         }
         _ => {}
     }

@@ -5,14 +5,14 @@
 
 use raft_kv_types::KeyRange;
 use raft_kv_types::error::Rejection;
+use raft_kv_types::footprint::Footprint;
 
 use super::error::ApplyError;
 use super::limited_view::read_limited;
 use crate::limits::{
-    DELETE_KEY_BYTES, MAX_CLIENT_CHANGED_KEYS, MAX_DELETE_BYTES, MAX_RESPONSE_BYTES,
+    CHANGE_OVERHEAD_BYTES, MAX_CLIENT_CHANGED_KEYS, MAX_DELETE_BYTES, MAX_RESPONSE_BYTES,
     MAX_TXN_READ_KEYS, SKIPPED_KEY_BYTES, VALUE_READ_BYTES,
 };
-use crate::sizes::{delete_size, response_size};
 use crate::tables::StateView;
 
 /// The remaining limits of one request, in bytes unless noted otherwise.
@@ -74,15 +74,17 @@ impl RequestBudget {
 
     /// Deducts a key that a range returns, with the lengths of the key and of its value.
     pub fn take(&mut self, key: usize, value: usize) -> Result<(), Rejection> {
-        let size = response_size(key, value);
+        let size = Footprint::Read.of(key, value);
         self.ranges = self.ranges.checked_sub(size).ok_or_else(|| self.too_large())?;
         Ok(())
     }
 
     /// Deducts the previous version of a changed key that the response contains.
     pub fn take_previous(&mut self, key: usize, value: usize) -> Result<(), Rejection> {
-        self.previous =
-            self.previous.checked_sub(response_size(key, value)).ok_or_else(|| self.too_large())?;
+        self.previous = self
+            .previous
+            .checked_sub(Footprint::Read.of(key, value))
+            .ok_or_else(|| self.too_large())?;
         Ok(())
     }
 
@@ -97,7 +99,7 @@ impl RequestBudget {
         self.deleted += 1;
         self.deleted_parts += (value / VALUE_READ_BYTES) as u64;
         self.take_changes(1, value)?;
-        self.take_deleted(delete_size(key, value))
+        self.take_deleted(Footprint::Change.of(key, value))
     }
 
     /// Deducts a value that a put replaces. Every member reads it for watchers.
@@ -120,7 +122,7 @@ impl RequestBudget {
         let why = || {
             format!(
                 "it contains more than {MAX_DELETE_BYTES} bytes, counting at least \
-                 {DELETE_KEY_BYTES} extra bytes per key; delete it in parts, or outside a \
+                 {CHANGE_OVERHEAD_BYTES} extra bytes per key; delete it in parts, or outside a \
                  transaction and without previous values"
             )
         };
@@ -215,7 +217,7 @@ mod tests {
         }
         let all = KeyRange::all();
         let searches =
-            (MAX_DELETE_BYTES - many * (DELETE_KEY_BYTES + 1)) / (many * SKIPPED_KEY_BYTES);
+            (MAX_DELETE_BYTES - many * Footprint::Change.of(1, 0)) / (many * SKIPPED_KEY_BYTES);
         for _ in 0..searches {
             budget.take_search(&all).unwrap();
         }

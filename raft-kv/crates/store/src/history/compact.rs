@@ -17,7 +17,7 @@ use super::points::{KeptChange, Pins, forget_delete, keep, needs_sweep, pinned, 
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
 use crate::command::CommandResponse;
-use crate::sizes::ends_compaction_step;
+use crate::history::step_size::StepSize;
 use crate::tables::format::{
     ChangeRecord, LogRecord, damaged, load_meta, log_key, meta, past_key, split_log, value_key,
 };
@@ -95,11 +95,11 @@ fn collect_revisions(
     let start: CompactionProgress = load_meta(view, meta::COLLECTED)?;
     let mut progress = start.clone();
     let mut batch = StateBatch { writes: Vec::new() };
-    let mut key_bytes = 0;
+    let mut size = StepSize::default();
     let mut more = false;
 
     for pair in view.scan(Table::Log, &log_key(start.revision, start.part), None) {
-        if ends_compaction_step(batch.writes.len(), key_bytes) {
+        if size.is_full(batch.writes.len()) {
             more = true;
             break;
         }
@@ -120,11 +120,11 @@ fn collect_revisions(
             return Err(damaged(Table::Meta, why));
         };
         for (changed, change) in remaining {
-            if ends_compaction_step(batch.writes.len(), key_bytes) {
+            if size.is_full(batch.writes.len()) {
                 break;
             }
             collect_change(view, pins, &record, *changed, change, &mut batch)?;
-            key_bytes += change.key.len();
+            size.add(&change.key);
             done += 1;
         }
 

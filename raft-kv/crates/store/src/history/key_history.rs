@@ -9,6 +9,7 @@ use std::time::SystemTime;
 use bytes::Bytes;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::footprint::Footprint;
 use raft_kv_types::time::from_millis;
 use raft_kv_types::{
     Attribution, HistoryPage, HistoryRequest, KeptKey, KeyChange, KeyFamily, KeyValue, Revision,
@@ -23,9 +24,6 @@ use crate::kv::versions::{last_change, version_at, version_made};
 use crate::limits::{MAX_DIFF_PAGE_BYTES, MAX_DIFF_STEPS, VALUE_READ_BYTES};
 use crate::tables::format::{LogRecord, VersionRecord, load_meta, log_key, meta};
 use crate::tables::{StateView, Table};
-
-/// The size of a change in a page besides its texts, keys and values, in bytes.
-const CHANGE_OVERHEAD: usize = 192;
 
 /// The number of changes in a record that take as long to decode as a key takes to read.
 pub const CHANGES_PER_READ: u64 = 16;
@@ -166,18 +164,17 @@ impl PageBuilder {
     }
 
     pub fn push(&mut self, change: KeyChange) {
-        let size =
-            |kv: &Option<KeyValue>| kv.as_ref().map_or(0, |kv| kv.key.len() + kv.value.len());
+        let size = |kv: &Option<KeyValue>| kv.as_ref().map_or(0, KeyValue::footprint);
         let texts = change.by.as_ref().map_or(0, |Attribution { author, .. }| {
             author.user.len() + author.name.len() + author.reason.len() + author.on_behalf_of.len()
         });
         self.bytes +=
-            CHANGE_OVERHEAD + change.key.len() + size(&change.old) + size(&change.new) + texts;
+            Footprint::Read.of(change.key.len(), 0) + size(&change.old) + size(&change.new) + texts;
         self.changes.push(change);
     }
 
     pub fn push_kept(&mut self, kept: KeptKey) {
-        self.bytes += CHANGE_OVERHEAD + kept.key.len();
+        self.bytes += Footprint::Read.of(kept.key.len(), 0);
         self.kept.push(kept);
     }
 }

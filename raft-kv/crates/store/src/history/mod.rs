@@ -11,6 +11,7 @@ pub(crate) mod points;
 pub(crate) mod raise_revision;
 pub(crate) mod retention;
 pub(crate) mod retention_record;
+pub(crate) mod step_size;
 pub(crate) mod undo;
 
 pub use events::{EventBatch, KeyRecord, Place, history, records};

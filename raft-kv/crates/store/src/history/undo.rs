@@ -5,6 +5,7 @@
 
 use bytes::Bytes;
 use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::footprint::Footprint;
 use raft_kv_types::{
     DESIRED_PREFIX, Effect, KeptCounts, KeptKey, KeyChange, Operation, Revision, UndoPreview,
     UndoRequest, readable, validate,
@@ -19,10 +20,9 @@ use crate::apply::request_budget::too_many_changes;
 use crate::command::CommandResponse;
 use crate::kv::versions::{last_change, version_at};
 use crate::limits::{
-    DELETE_KEY_BYTES, MAX_CLIENT_CHANGED_KEYS, MAX_DELETE_BYTES, VALUE_READ_BYTES,
+    CHANGE_OVERHEAD_BYTES, MAX_CLIENT_CHANGED_KEYS, MAX_DELETE_BYTES, VALUE_READ_BYTES,
 };
 use crate::mutation;
-use crate::sizes::delete_size;
 use crate::tables::StateView;
 
 /// The most changes of a revision that an undo searches.
@@ -185,7 +185,7 @@ impl UndoBudget {
             return Err(too_many_keys().into());
         }
 
-        self.bytes += delete_size(key_bytes, value_bytes);
+        self.bytes += Footprint::Change.of(key_bytes, value_bytes);
         if self.bytes > MAX_DELETE_BYTES {
             return Err(too_large().into());
         }
@@ -202,7 +202,7 @@ fn too_many_keys() -> Rejection {
 fn too_large() -> Rejection {
     let why = format!(
         "its keys and values exceed {MAX_DELETE_BYTES} bytes, counting at least \
-         {DELETE_KEY_BYTES} extra bytes per key; undo it in parts, by prefix, or \
+         {CHANGE_OVERHEAD_BYTES} extra bytes per key; undo it in parts, by prefix, or \
          {ROLL_BACK_INSTEAD}"
     );
     Rejection::invalid("revision", why)

@@ -4,6 +4,7 @@
 
 use bytes::Bytes;
 use raft_kv_types::error::StorageFailure;
+use raft_kv_types::footprint::Footprint;
 use raft_kv_types::{DeleteRequest, DeleteResponse, KeyRange};
 
 use super::record::{DeleteTarget, StagedRevision, Work};
@@ -11,10 +12,10 @@ use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
 use crate::apply::request_budget::RequestBudget;
 use crate::command::{CommandResponse, may_take_steps};
+use crate::disk_size::{disk_size, max_disk_size};
 use crate::kv::versions::{Versions, is_deleted, versions};
 use crate::limits::APPLY_STEP_BYTES;
 use crate::quota::disk::{self, DiskUse};
-use crate::sizes::{change_size, disk_size, max_disk_size};
 use crate::tables::StateView;
 use crate::tables::format::VersionRecord;
 use crate::{kv, lease};
@@ -65,7 +66,7 @@ impl StepKeys {
             }
 
             // The values are not read here, but a watcher may get all of a step's values at once.
-            bytes += change_size(key.len(), version.value_len());
+            bytes += Footprint::Change.of(key.len(), version.value_len());
             keys.push((key, version));
         }
         Ok(Self { keys, next: None })

@@ -9,6 +9,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::footprint::Footprint;
 use raft_kv_types::{
     KeyCollector, KeyRange, KeyValue, KeyValueRef, RangeRequest, RangeResponse, Revision,
     SortOrder, SortTarget,
@@ -20,7 +21,6 @@ use crate::apply::error::ApplyError;
 use crate::apply::limited_view::record_cost;
 use crate::apply::request_budget::RequestBudget;
 use crate::history::points::pin_exists;
-use crate::sizes::response_size;
 use crate::tables::format::{
     BorrowedValue, StoredValue, VersionRecord, borrow_version, separate_value,
 };
@@ -187,7 +187,7 @@ pub fn collect<K: KeyCollector>(
             }
         };
 
-        bytes = bytes.saturating_add(response_size(key.len(), value.len()));
+        bytes = bytes.saturating_add(Footprint::Read.of(key.len(), value.len()));
         if bytes > budget.ranges() {
             return Err(budget.too_large().into());
         }
@@ -237,7 +237,7 @@ pub fn page(
         }
         let value = if request.keys_only { Bytes::new() } else { stored.value(view, &key)? };
         let kv = KeyValue { value, ..stored.without_value(key) };
-        taken += response_size(kv.key.len(), kv.value.len());
+        taken += Footprint::Read.of(kv.key.len(), kv.value.len());
         kvs.push(kv);
     }
     Ok((kvs, false))
@@ -310,7 +310,7 @@ impl<'a> RangeCollector<'a> {
     fn size(&self, one: &Candidate) -> usize {
         let valued = !self.request.keys_only || self.request.sort_target == SortTarget::Value;
         let value = if valued { one.stored.value_len() } else { 0 };
-        response_size(one.key.len(), value)
+        Footprint::Read.of(one.key.len(), value)
     }
 
     fn offer(

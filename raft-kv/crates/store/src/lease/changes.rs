@@ -13,7 +13,7 @@ use crate::apply::error::ApplyError;
 use crate::command::CommandResponse;
 use crate::job::record::{DeleteTarget, Work};
 use crate::lease::{LeaseChange, attached, attached_versions, exists};
-use crate::limits::{APPLY_STEP_BYTES, LEASE_KEY_BYTES, MAX_EXPIRY_BYTES, MIN_LEASE_TTL};
+use crate::limits::{APPLY_STEP_BYTES, CHANGE_OVERHEAD_BYTES, MAX_EXPIRY_BYTES, MIN_LEASE_TTL};
 use crate::quota::disk::{self, DiskUse};
 use crate::tables::Table;
 use crate::tables::format::{LeaseRecord, lease_key, load};
@@ -58,8 +58,8 @@ fn check_disk(batch: &ApplyBatch, size: u64) -> Result<(), Rejection> {
 fn is_large(batch: &ApplyBatch, id: LeaseId, size: u64) -> Result<bool, StorageFailure> {
     let step_keys = batch.options.step_keys;
 
-    // Each key adds at least `LEASE_KEY_BYTES`, so the keys of most leases need not be counted.
-    if size <= (step_keys * LEASE_KEY_BYTES) as u64 {
+    // Each key adds at least `CHANGE_OVERHEAD_BYTES`, so the keys of most leases need not be counted.
+    if size <= (step_keys * CHANGE_OVERHEAD_BYTES) as u64 {
         return Ok(false);
     }
     let mut keys = attached(batch.view(), id, b"").take(step_keys + 1);

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::footprint::Footprint;
 use raft_kv_types::{KeyRange, LeaseId, NodeId, Revision};
 
 use crate::apply::batch::ApplyBatch;
@@ -12,8 +13,7 @@ use crate::auth::KeyRangeSet;
 use crate::history;
 use crate::job::record::{Job, Work};
 use crate::kv::versions::{Versions, version_at};
-use crate::limits::{LEASE_KEY_BYTES, MAX_CLIENT_LEASE_BYTES};
-use crate::sizes::leased_size;
+use crate::limits::{CHANGE_OVERHEAD_BYTES, MAX_CLIENT_LEASE_BYTES};
 use crate::tables::format::{
     LeaseRecord, attached_key, damaged, decode, from_lease_key, lease_key, load, load_meta, meta,
 };
@@ -185,8 +185,8 @@ pub fn check_lease_size(
     {
         let why = format!(
             "its keys would exceed {MAX_CLIENT_LEASE_BYTES} bytes, counting at least \
-             {LEASE_KEY_BYTES} extra bytes per key, so its expiry would block other writes; \
-             attach the key to another lease"
+             {CHANGE_OVERHEAD_BYTES} extra bytes per key, which is the limit for users that are \
+             not administrators; attach the key to another lease"
         );
         return Err(Rejection::invalid("lease", why).into());
     }
@@ -215,7 +215,12 @@ fn records<T>(
         .collect()
 }
 
-/// The sum of the [sizes](leased_size) of a lease's keys, in bytes; 0 for an unknown lease.
+/// What a key adds to the size of its lease: the memory that deleting it takes, in bytes.
+fn leased_size(key_len: usize, value_len: usize) -> u64 {
+    Footprint::Change.of(key_len, value_len) as u64
+}
+
+/// The sum of the [`Footprint`]s of a lease's keys, in bytes; 0 for an unknown lease.
 pub fn held(view: &dyn StateView, id: LeaseId) -> Result<u64, StorageFailure> {
     Ok(load::<LeaseRecord>(view, Table::Lease, &lease_key(id))?.map_or(0, |record| record.held))
 }

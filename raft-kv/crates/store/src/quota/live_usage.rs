@@ -7,10 +7,10 @@
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{KeyRange, Usage, wire_struct};
 
+use crate::disk_size::disk_size;
 use crate::job::record::UsageChange;
 use crate::kv::versions::versions;
 use crate::limits::HISTORY_CHANGE_BYTES;
-use crate::sizes::disk_size;
 use crate::tables::format::{VersionRecord, damaged, load_meta, meta};
 use crate::tables::{StateView, Table};
 

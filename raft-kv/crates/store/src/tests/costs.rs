@@ -344,13 +344,14 @@ fn a_user_attaches_few_keys_to_a_lease() {
     let bench = &mut Bench::new();
     let user = plain_user(bench);
     bench.ask(Command::LeaseGrant { id: 1, ttl: 60 }).unwrap();
-    let value = Bytes::from(vec![0; MAX_CLIENT_LEASE_BYTES / 8]);
+    const FITTING: u64 = 31;
+    let value = Bytes::from(vec![0; MAX_CLIENT_LEASE_BYTES / (FITTING as usize + 1)]);
     let put = |number| {
         Command::Put(PutRequest { lease: 1, ..PutRequest::new(key(number), value.clone()) })
     };
     let accepted =
-        (0..8).take_while(|number| bench.ask(by_caller(user.clone(), put(*number))).is_ok());
-    assert_eq!(accepted.count(), 7);
-    bench.ask(put(7)).unwrap();
+        (0..=FITTING).take_while(|number| bench.ask(by_caller(user.clone(), put(*number))).is_ok());
+    assert_eq!(accepted.count() as u64, FITTING);
+    bench.ask(put(FITTING)).unwrap();
     bench.ask(by_caller(user, put(0))).expect("the lease does not grow");
 }

@@ -1,9 +1,11 @@
 //! Deletes and ends of leases that run in steps. The model in `points.rs` also crashes within them.
 
+use raft_kv_types::footprint::Footprint;
+
 use super::*;
 use crate::auth::KeyRangeSet;
 use crate::limits::{
-    APPLY_STEP_BYTES, APPLY_STEP_KEYS, KEY_WEIGHT, MAX_EXPIRY_BYTES, MAX_KEY_BYTES, MAX_TXN_OPS,
+    APPLY_STEP_BYTES, APPLY_STEP_KEYS, MAX_EXPIRY_BYTES, MAX_KEY_BYTES, MAX_TXN_OPS,
 };
 
 const LEASE: LeaseId = 7;
@@ -76,7 +78,7 @@ fn no_batch_has_all_keys_and_readers_see_all_or_none() {
 /// These keys would fit into two steps, and into a transaction, if each counted only once.
 #[test]
 fn long_keys_count_several_times() {
-    let per_step = APPLY_STEP_BYTES / (KEY_WEIGHT * MAX_KEY_BYTES);
+    let per_step = APPLY_STEP_BYTES / Footprint::Change.of(MAX_KEY_BYTES, 0) + 1;
     let mut bench = Bench::new();
     for at in 0..9 * per_step {
         bench.put(&format!("{at:03}{}", "k".repeat(MAX_KEY_BYTES - 3)), "").unwrap();
@@ -93,7 +95,7 @@ fn long_keys_count_several_times() {
 
 #[test]
 fn few_leases_with_long_keys_expire_together() {
-    let per_entry = MAX_EXPIRY_BYTES / (KEY_WEIGHT * MAX_KEY_BYTES);
+    let per_entry = MAX_EXPIRY_BYTES / Footprint::Change.of(MAX_KEY_BYTES, 0);
     let ids = Vec::from_iter(1..=per_entry as LeaseId + 1);
     let mut bench = Bench::new();
     for &id in &ids {

@@ -1,6 +1,8 @@
 //! Every limit: a request at the limit is accepted, and one above it is rejected without any
 //! change.
 
+use raft_kv_types::footprint::Footprint;
+
 use super::*;
 use crate::limits::*;
 
@@ -210,7 +212,7 @@ fn large_responses_are_rejected() {
 #[test]
 fn a_delete_in_one_batch_is_limited_in_size() {
     let bench = &mut Bench::new();
-    let most = MAX_DELETE_BYTES / (DELETE_KEY_BYTES + 6);
+    let most = MAX_DELETE_BYTES / Footprint::Change.of(6, 0);
     let ops = |from: usize, to: usize| {
         let op = |at: usize| TxnOp::put(bytes(&format!("{at:06}")), "");
         txn((from..to).map(op).collect())
@@ -266,7 +268,9 @@ fn a_lease_tracks_the_size_of_its_keys() {
         let (key, value) = (bytes(key), bytes(value));
         Command::Put(PutRequest { key, value, ignore_lease: true, ..Default::default() })
     };
-    let key = |bytes: usize| LEASE_KEY_BYTES + bytes;
+    // The size of a key of one byte, given its total length with the value.
+    let key = |bytes: usize| Footprint::Change.of(1, bytes - 1);
+
     let steps = [
         (on("a", "123", 1), key(4), 0),
         (on("a", "1", 1), key(2), 0),

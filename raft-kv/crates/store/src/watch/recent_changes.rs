@@ -76,6 +76,5 @@ pub(super) fn change_bytes(change: &RevisionEvents) -> usize {
 }
 
 fn event_bytes(event: &Event) -> usize {
-    let of = |kv: &KeyValue| kv.key.len() + kv.value.len() + 96;
-    of(&event.kv) + event.prev.as_ref().map_or(0, of)
+    event.kv.footprint() + event.prev.as_ref().map_or(0, KeyValue::footprint)
 }

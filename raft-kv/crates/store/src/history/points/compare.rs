@@ -5,12 +5,12 @@
 
 use bytes::Bytes;
 use raft_kv_types::error::StorageFailure;
+use raft_kv_types::footprint::Footprint;
 use raft_kv_types::{Effect, Operation, Revision, StateClass};
 
 use crate::kv::versions::{SortedLookup, superseded_at, version_at};
 use crate::limits::APPLY_STEP_BYTES;
 use crate::mutation;
-use crate::sizes::change_size;
 use crate::tables::StateView;
 use crate::tables::format::VersionRecord;
 
@@ -106,7 +106,7 @@ pub fn next_rewritten(
     for key in changed {
         let key = key?;
         let is_full = keys.len() >= step_keys || bytes >= APPLY_STEP_BYTES;
-        bytes += change_size(key.len(), 0);
+        bytes += Footprint::Change.of(key.len(), 0);
         keys.push(key);
         if is_full {
             break;

@@ -6,6 +6,7 @@
 
 use bytes::Bytes;
 use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::footprint::Footprint;
 use raft_kv_types::time::from_millis;
 use raft_kv_types::{
     KeyRange, PointChange, PointChangeResponse, PointOrigin, Revision, RollbackPoint,
@@ -19,7 +20,6 @@ use crate::command::CommandResponse;
 use crate::job::record::Work;
 use crate::kv::range::check_revision;
 use crate::limits::{APPLY_STEP_BYTES, MAX_ALL_UNDO_POINTS, MAX_POINTS, MAX_UNDO_POINTS};
-use crate::sizes::change_size;
 use crate::tables::Table;
 use crate::tables::format::{changed_key, log_key, logged_changes};
 
@@ -71,7 +71,7 @@ pub fn create_step(
             break;
         }
         for (_, change) in logged.iter().filter(|(revision, _)| changed.contains(revision)) {
-            bytes += change_size(change.key.len(), 0);
+            bytes += Footprint::Change.of(change.key.len(), 0);
             found.push(changed_key(at, &change.key));
         }
     }

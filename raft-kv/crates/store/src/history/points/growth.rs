@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use raft_kv_types::error::StorageFailure;
+use raft_kv_types::footprint::Footprint;
 use raft_kv_types::{KeyRange, PointChange, Revision, SecretRollback};
 
 use super::compare::{VersionPair, next_rewritten, rewritten};
@@ -16,7 +17,6 @@ use crate::limits::{
     APPLY_STEP_KEYS, MAX_CLIENT_CHANGED_KEYS, SKIPPED_KEYS_PER_READ, VALUE_READ_BYTES,
 };
 use crate::quota::live_usage::written_size;
-use crate::sizes::change_size;
 use crate::tables::StateView;
 use crate::tables::format::VersionRecord;
 
@@ -24,7 +24,7 @@ impl RollbackPlan {
     /// Adds a key that has changed since the rollback's target.
     pub(super) fn add(&mut self, key: &[u8], versions: &VersionPair, secrets: SecretRollback) {
         self.keys += 1;
-        self.bytes += change_size(key.len(), versions.value_bytes()) as u64;
+        self.bytes += Footprint::Change.of(key.len(), versions.value_bytes()) as u64;
         if versions.is_rolled_back() && !secrets.keeps(key) {
             self.growth += versions.growth(key);
             self.disk_bytes += written_size(key, versions.now.as_ref(), versions.then.as_ref());

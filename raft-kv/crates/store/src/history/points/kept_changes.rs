@@ -10,8 +10,8 @@ use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{Attribution, Revision, wire_struct};
 
 use super::records::{Pins, period};
+use crate::history::step_size::StepSize;
 use crate::kv::versions::superseded_at;
-use crate::sizes::ends_compaction_step;
 use crate::tables::format::{decode, past_key, split_past, unescape};
 use crate::tables::{StateView, Table};
 
@@ -108,15 +108,15 @@ pub(super) fn remove_step(
 ) -> Result<Option<Writes>, StorageFailure> {
     let Some(from) = view.get(Table::Changed, REMOVAL)? else { return Ok(None) };
     let mut writes = Vec::new();
-    let mut key_bytes = 0;
+    let mut step = StepSize::default();
     let mut next = None;
     for (count, pair) in view.scan(Table::Changed, &from, Some(&[TAG + 1])).enumerate() {
         let (record, _) = pair?;
-        if ends_compaction_step(count, key_bytes) {
+        if step.is_full(count) {
             next = Some(record);
             break;
         }
-        key_bytes += record.len();
+        step.add(&record);
         if pins.newest_of(&unescape(&split_past(&record.slice(1..))?.0)?).is_none() {
             writes.push((Table::Changed, record, None));
         }

@@ -10,6 +10,7 @@
 
 use bytes::Bytes;
 use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::footprint::Footprint;
 use raft_kv_types::time::from_millis;
 use raft_kv_types::{
     KeyRange, PointChange, PointChangeResponse, PointOrigin, Revision, RollbackPoint,
@@ -26,7 +27,6 @@ use crate::apply::error::ApplyError;
 use crate::command::CommandResponse;
 use crate::job::record::{Rollback, RollbackPlan, StagedRevision, Work};
 use crate::limits::{APPLY_STEP_BYTES, RESTORE_STEP_KEYS, UNDO_POINT_LIFETIME};
-use crate::sizes::change_size;
 use crate::{mutation, quota, trust};
 
 /// Checks a rollback, and starts its job.
@@ -210,7 +210,7 @@ impl StepKeys {
                     return Ok(Self { keys, has_more: true });
                 }
                 let loaded_bytes = if pass == Pass::Restore { versions.value_bytes() } else { 0 };
-                bytes += change_size(key.len(), loaded_bytes);
+                bytes += Footprint::Change.of(key.len(), loaded_bytes);
                 keys.push((key, versions));
             }
         }

@@ -27,8 +27,8 @@ use super::compare::rewritten;
 use super::kept_changes::{self, Writes};
 use super::records::{Pins, period, pinned, pins};
 use crate::apply::overlay::Overlay;
+use crate::history::step_size::StepSize;
 use crate::kv::versions::{last_change, superseded_at};
-use crate::sizes::ends_compaction_step;
 use crate::tables::format::{
     CHANGED_TAG, StoredValue, VersionRecord, changed_key, damaged, decode, from_ordered, load,
     ordered, segment_key, value_key,
@@ -277,16 +277,16 @@ pub fn sweep(
     let records = spans.flat_map(|(from, to)| view.scan(Table::Changed, from, Some(to)));
 
     let mut writes = Vec::new();
-    let mut key_bytes = 0;
+    let mut step = StepSize::default();
     for (count, pair) in records.enumerate() {
-        if ends_compaction_step(writes.len().max(count), key_bytes) {
+        if step.is_full(writes.len().max(count)) {
             writes.push((Table::Changed, mark, Some(swept.to_bytes())));
             return Ok(Some((StateBatch { writes }, true)));
         }
 
         let (record, _) = pair?;
         let key = &record[HEAD_BYTES..];
-        key_bytes += key.len();
+        step.add(key);
         let own = points.of(key);
         // A point for a prefix, or a running rollback, may still keep the key at this revision.
         if !own.contains(&segment) {

@@ -117,7 +117,7 @@ fn changes_of(batch: &WatchBatch) -> &[RevisionEvents] {
 /// A hub at the revision `head`, a watcher that is behind its ring, and the history that it asks
 /// for.
 fn behind(head: Revision) -> (HubTest, WatcherId, HistoryRange) {
-    let mut world = HubTest::new(300);
+    let mut world = HubTest::new(400);
     let id = world.watch(KeyRange::key("a"), 0);
     world.fill(2..=head, "a");
     let WatchPoll::Read(range) = world.hub.poll(id, EVERYTHING) else {
@@ -173,7 +173,7 @@ fn events_and_watchers_keep_no_message_in_memory() {
 
 #[test]
 fn unmatched_events_cause_no_reads() {
-    let mut world = HubTest::new(300);
+    let mut world = HubTest::new(400);
     let id = world.watch(KeyRange::key("a"), 0);
     assert!(world.fill(2..=100, "b").is_empty());
     world.compacted = 90;
@@ -263,7 +263,7 @@ fn an_empty_key_is_the_smallest_key_as_in_etcd() {
 
 #[test]
 fn a_compaction_is_reported_once_and_ends_the_watch() {
-    let mut world = HubTest::new(300);
+    let mut world = HubTest::new(400);
     world.fill(2..=20, "a");
     world.compacted = 10;
     world.hub.compacted(10);
@@ -368,7 +368,7 @@ fn etcd_15271_a_snapshot_repeats_and_skips_nothing() {
 /// etcd #20221: a watcher with a future start got older events and progress notices.
 #[test]
 fn etcd_20221_a_future_watcher_gets_nothing_older() {
-    let mut world = HubTest::new(300);
+    let mut world = HubTest::new(400);
     let id = world.watch(KeyRange::key("a"), 10);
     assert!(world.fill(2..=8, "a").is_empty());
     assert_eq!(world.hub.progress(id), None);
@@ -389,7 +389,7 @@ fn etcd_20221_a_future_watcher_gets_nothing_older() {
 /// etcd #15220: a progress notification overtook events that had not been delivered yet.
 #[test]
 fn etcd_15220_progress_never_overtakes_events() {
-    let mut world = HubTest::new(300);
+    let mut world = HubTest::new(400);
     let id = world.watch(KeyRange::key("a"), 0);
     assert_eq!(world.hub.progress(id), Some(1));
     world.fill(2..=20, "a");

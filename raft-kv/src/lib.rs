@@ -202,7 +202,9 @@ pub mod locks {
 /// What a member reports about itself, and what it measures.
 pub mod monitoring {
     pub use crate::member::health::metrics::MemberMetrics;
+    pub use crate::member::memory_shares::MemoryShare;
     pub use crate::runtime::{EventCounts, StageDurations};
+    pub use crate::service::memory_use::MemoryUse;
     pub use raft_kv_engine::pending_requests::ProposalCounts;
     pub use raft_kv_formats::info::{BackgroundFailure, Follower, Info, ScrubStatus};
     pub use raft_kv_net::PeerTraffic;
@@ -251,7 +253,8 @@ pub mod tls {
 pub mod serving {
     pub use raft_kv_net::bind_tcp;
     pub use raft_kv_net::{
-        BudgetShare, FairBudget, FairQueue, KnownSources, Turn, log_panic, run_handshake, source_of,
+        BudgetShare, ConnectionMemory, FairBudget, FairQueue, KnownSources, MemoryPool,
+        ResponseQueue, Turn, log_panic, run_handshake, source_of,
     };
     pub use raft_kv_types::log_limit::LogLimit;
     pub use raft_kv_types::{CaResponse, EnrollRequest, ReadmitRequest};

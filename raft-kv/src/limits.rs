@@ -21,8 +21,8 @@ pub const MAX_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 
 // Ranges and watches
 
-/// Maximum number of watchers on a node with the default memory. One caller can have half of them.
-/// Every [`WATCHER_KEY_BYTES`] of a watcher's range count as another watcher.
+/// Maximum number of watchers on a node. The limit is lower with less than 4 GiB of memory. One
+/// caller can have half of them. Every [`WATCHER_KEY_BYTES`] of a watcher's range count as another watcher.
 pub const MAX_WATCHERS: usize = 200_000;
 /// Size of the part of a watcher's key and range end that counts as one more watcher, in bytes.
 pub const WATCHER_KEY_BYTES: usize = 1024;
@@ -175,16 +175,10 @@ pub const LOG_FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum size of a request for a certificate on the client port, in bytes.
 pub const MAX_CERTIFICATE_REQUEST_BYTES: usize = 16 * 1024;
-/// Maximum number of connections for enrollment on the client port; fewer with little memory. The
-/// oldest one makes way for a new one.
-pub const MAX_ENROLLMENT_CONNECTIONS: usize = 512;
 /// For how long a connection for enrollment on the client port can wait with its request.
 pub const ENROLLMENT_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of connections that one worker can have to the client port of a member.
 pub const MAX_CONNECTIONS_PER_WORKER: usize = 32;
-/// Maximum size of the requests in progress of all workers, in bytes. Workers do not use the budget
-/// of other clients.
-pub const MAX_WORKER_REQUEST_BYTES: usize = 128 * 1024 * 1024;
 /// Size up to which a request may overtake larger requests that are waiting, in bytes.
 pub const SMALL_REQUEST_BYTES: usize = 16 * 1024;
 /// Maximum size of the larger writes that one node replicates at a time, in bytes. One caller can
@@ -196,7 +190,10 @@ pub const MAX_STATE_COPIES: usize = 4;
 
 // The etcd API
 
-/// Maximum number of client connections to one node's etcd API. It is lower with less than 1 GiB of
+/// Memory that a connection to the etcd API is charged, in bytes. It covers the buffers of TLS and
+/// HTTP.
+pub const CLIENT_CONNECTION_BYTES: usize = 48 * 1024;
+/// Maximum number of client connections to one node's etcd API. It is lower with less than 4 GiB of
 /// memory, or if the process may not open enough files. One address can use half of them, and so can
 /// all workers together.
 pub const MAX_CLIENT_CONNECTIONS: usize = 16 * 1024;
@@ -208,10 +205,6 @@ pub const MAX_UNACCEPTED_CLIENTS: i32 = 4096;
 /// If connections run out, clients that have sent no request for this long since they connected are
 /// disconnected.
 pub const UNUSED_CLIENT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum number of TLS handshakes of the etcd API that are served at the same time; further
-/// handshakes wait. One address can use half of them. A separate pool of the same size serves this
-/// machine, and addresses from which a valid certificate was used.
-pub const MAX_CLIENT_HANDSHAKES: usize = 256;
 /// A TLS handshake of the etcd API that takes longer than this can continue, but no longer counts
 /// as being served.
 pub const CLIENT_HANDSHAKE_TURN: Duration = Duration::from_millis(100);
@@ -241,28 +234,18 @@ pub const MAX_JSON_VALUES: usize = 64 * 1024;
 pub const MAX_REQUEST_ITEMS: usize = 32 * 1024;
 /// Memory that each of them needs besides its content, in bytes.
 pub const REQUEST_ITEM_BYTES: usize = 512;
-/// Maximum size of the large responses and watch events that are being sent on each of a node's two
-/// ports, in bytes. One caller can use half of it, and one connection of the etcd API a quarter.
-pub const MAX_PENDING_RESPONSE_BYTES: usize = 512 * 1024 * 1024;
+/// The items of one request are charged at most one of this many parts of the memory for requests,
+/// so that the largest request fits into one caller's share.
+pub const MAX_ITEM_PARTS: usize = 6;
 /// Capacity that a page of tasks, objects or history takes before it is read, in bytes.
 pub const RESERVED_PAGE_BYTES: usize = 2 * 1024 * 1024;
-/// Response capacity that is reserved for a change to tasks or objects, and for an update for a
-/// worker, in bytes. Workers have a separate budget.
+/// Memory that is reserved for the response to a change of tasks or objects, in bytes.
 pub const RESERVED_CHANGE_BYTES: usize = 1024 * 1024;
-/// Size up to which a response never waits for larger responses, in bytes. Small responses have a
-/// separate budget, which is a quarter as large.
-pub const SMALL_RESPONSE_BYTES: usize = 64 * 1024;
-/// Responses up to this size never wait, in bytes. The maximum number of streams limits their
-/// total.
-pub const UNCOUNTED_RESPONSE_BYTES: usize = 4 * 1024;
 /// How long a large response that cannot be requested again waits for capacity before it is
 /// dropped, if such responses already wait for a quarter of it.
 pub const RESPONSE_CAPACITY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long such a response waits if its memory was reserved before the write.
 pub const RESERVED_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// While others wait for capacity, a response is aborted if its client has not read any of it for
-/// this long.
-pub const RESPONSE_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Shortest and longest interval of progress notifications to idle watches.
 pub const WATCH_PROGRESS_INTERVALS: (Duration, Duration) =
     (Duration::from_millis(100), Duration::from_secs(365 * 24 * 3600));
@@ -287,10 +270,6 @@ pub const JOIN_FAILURE_DECAY_PER_SOURCE: Duration = Duration::from_secs(3);
 pub const MAX_JOIN_FAILURES: u32 = 200;
 /// After each such interval, one of the failed joins from all addresses is forgotten.
 pub const JOIN_FAILURE_DECAY: Duration = Duration::from_millis(100);
-/// Maximum number of requests from the network that one node processes at the same time; further
-/// ones wait. One caller can use half of them. Established
-/// watches do not count, since [`MAX_WATCHERS`] limits them.
-pub const MAX_CONCURRENT_REQUESTS: usize = 8192;
 
 // Snapshots between members
 
@@ -316,16 +295,12 @@ pub const SCRUB_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Overhead that each waiting request is charged in addition to its content, in bytes.
 pub const WAITING_REQUEST_BYTES: usize = 2 * 1024;
-/// Maximum size of the writes that wait for a rollback or a large delete on one member, in bytes.
-/// Each write is charged its size plus `OPEN_REQUEST_BYTES`. A single caller can use about half of
-/// this budget.
-pub const MAX_BLOCKED_WRITE_BYTES: usize = 64 * 1024 * 1024;
-/// How long a write that exceeds this budget may wait before it fails.
+/// How long a write may wait for a rollback or a large delete if the memory for such writes is used
+/// up.
 pub const BLOCKED_WRITE_GRACE: Duration = Duration::from_secs(1);
 /// Maximum size of received frames that wait for the Raft thread, in bytes.
 pub const MAX_INBOX_BYTES: usize = 32 * 1024 * 1024;
-/// Default memory of a member, in bytes. With less, the limits for requests and responses in
-/// progress shrink.
+/// Default memory of a member, in bytes.
 pub const DEFAULT_MEMORY_BYTES: u64 = 4 * 1024 * 1024 * 1024;
 /// Minimum memory of a member, in bytes.
 pub const MIN_MEMORY_BYTES: u64 = 256 * 1024 * 1024;
@@ -340,13 +315,8 @@ const _: () = {
     // Two callers that use all they can leave at least an eighth of a budget to the next one. That
     // is enough for the largest request.
     assert!(MAX_REQUEST_BYTES + WAITING_REQUEST_BYTES <= MAX_WAITING_BYTES / 8);
-    assert!(MAX_JSON_REQUEST_BYTES <= MAX_OPEN_REQUEST_BYTES / 8);
-    assert!(MAX_CLIENT_MESSAGE_BYTES <= MAX_WORKER_REQUEST_BYTES / 8);
     assert!(MAX_WAITING_REQUESTS * WAITING_REQUEST_BYTES <= MAX_WAITING_BYTES);
-    assert!(
-        SMALL_RESPONSE_BYTES < WATCH_BATCH_BYTES
-            && MAX_RANGE_BYTES < MAX_PENDING_RESPONSE_BYTES / 2
-    );
+    assert!(SMALL_RESPONSE_BYTES < WATCH_BATCH_BYTES);
     // A response that waits for those of stalled clients gets its turn in time.
     assert!(RESPONSE_STALL_TIMEOUT.as_millis() < DEFAULT_REQUEST_TIMEOUT.as_millis());
     // A received snapshot and the copy for a backup can be open besides the database in use.

@@ -2,8 +2,6 @@
 
 use std::fmt;
 
-use raft_kv::limits::MAX_PENDING_RESPONSE_BYTES;
-
 use super::idle::{IDLE_CPU, IDLE_WRITES};
 use super::many_keys::{CATCH_UP, FAILOVER, RESIDENT, RESTART, WRITTEN};
 use super::metric::Metric;
@@ -143,7 +141,7 @@ pub fn targets(report: &Report) -> Vec<Target> {
         }
     }
     if let Some(most) = answers_in_memory(report) {
-        let limit = AtMost((MAX_PENDING_RESPONSE_BYTES >> 20) as f64);
+        let limit = AtMost(512.0);
         let what = "range of 10,000: maximum memory increase of a member, MB".to_owned();
         targets.push(alone(what, limit, vec![most]));
     }

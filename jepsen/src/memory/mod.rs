@@ -1,10 +1,11 @@
 //! The suite `memory`: three members with the least memory hold several times as much data, and get
 //! each kind of request at its largest. It needs an optimized binary.
 //!
-//! It fails if the peak of a member exceeds its setting, if a request fails, if a watcher misses an
+//! It fails if the peak of a member exceeds 90 % of its setting, if a request fails, if a watcher misses an
 //! event, or if a small write times out while no large delete or rollback runs. Unlike the other
 //! suites it records no history, which would be larger than the data.
 
+mod crowd;
 mod mirror;
 mod objects;
 mod requests;
@@ -15,6 +16,7 @@ use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use futures_util::future::try_join_all;
+use raft_kv::Revision;
 use raft_kv::limits::MIN_MEMORY_BYTES;
 use tokio::task::block_in_place;
 use tokio::time::{sleep, timeout};
@@ -35,6 +37,13 @@ const SERVING: usize = 0;
 const KILLED: usize = 1;
 const BEHIND: usize = 2;
 
+/// The most memory that a member may use, in bytes. The rest of its limit is a safety margin.
+const MAX_PEAK_BYTES: u64 = MIN_MEMORY_BYTES / 10 * 9;
+
+/// How long a member catches up before it is cut off.
+const UNTIL_CUT_OFF: Duration = Duration::from_millis(700);
+/// How long the member is cut off. It campaigns several times meanwhile.
+const CUT_OFF: Duration = Duration::from_secs(6);
 /// The number of watchers that resume before a large delete.
 const RESUMING_WATCHERS: usize = 8;
 /// How long a large delete runs before a member is killed.
@@ -58,7 +67,10 @@ pub async fn run(binary: &Path, dir: &Path) -> Result<Vec<Verdict>, String> {
         Mirror::start(&requests, Protocol::Quic, LARGE),
     ];
 
-    run.fill(&requests).await?;
+    run.step("300 flushes of large values", requests.flush_often()).await?;
+    let before_large_values = run.fill(&requests).await?;
+    run.overload(&requests, before_large_values).await?;
+    run.cut_off_with_backlog(&requests).await?;
     run.read(&requests).await?;
     run.orchestrate(&requests).await?;
     run.write(&requests).await?;
@@ -92,18 +104,44 @@ struct Peak {
 }
 
 impl Run {
-    async fn fill(&mut self, requests: &Requests) -> Result<(), String> {
+    /// Writes the data, and returns the revision before the first large value.
+    async fn fill(&mut self, requests: &Requests) -> Result<Revision, String> {
         // If the killed member leads, a write in progress has an unknown outcome.
         self.small_writes.expect_pause(true);
         self.kill(BEHIND)?;
         self.pausing_step("a kill", requests.await_member(SERVING)).await?;
 
         self.step("put small values", requests.put_small_values()).await?;
+        let revision = requests.revision().await?;
         self.step("put large values", requests.put_large_values()).await?;
         self.step("put long keys that begin alike", requests.put_long_keys()).await?;
 
         block_in_place(|| self.cluster.restart(&[BEHIND]))?;
-        self.step("a member catches up", requests.await_member(BEHIND)).await
+        self.step("a member catches up", requests.await_member(BEHIND)).await?;
+        Ok(revision)
+    }
+
+    async fn overload(&mut self, requests: &Requests, since: Revision) -> Result<(), String> {
+        let callers = block_in_place(|| crowd::issue_certificates(&self.cluster, SERVING))?;
+        self.step("several callers on both ports", requests.overload(&callers, since)).await?;
+        self.step("the callers are gone", requests.await_member(SERVING)).await
+    }
+
+    /// Lets a member lose contact with the others while it is far behind them.
+    async fn cut_off_with_backlog(&mut self, requests: &Requests) -> Result<(), String> {
+        self.small_writes.expect_pause(true);
+        self.cluster.pause(BEHIND)?;
+        self.pausing_step("a pause", requests.await_member(SERVING)).await?;
+        self.step("a member misses writes", requests.put_backlog()).await?;
+
+        self.cluster.resume(BEHIND)?;
+        sleep(UNTIL_CUT_OFF).await;
+        self.small_writes.expect_pause(true);
+        [SERVING, KILLED].into_iter().try_for_each(|member| self.cluster.pause(member))?;
+        sleep(CUT_OFF).await;
+        [SERVING, KILLED].into_iter().try_for_each(|member| self.cluster.resume(member))?;
+
+        self.pausing_step("it is cut off with its backlog", requests.await_member(BEHIND)).await
     }
 
     async fn read(&mut self, requests: &Requests) -> Result<(), String> {
@@ -215,10 +253,10 @@ impl Run {
             format!("{member} had {} MiB during \"{step}\"", bytes >> 20)
         };
         let highest = self.peaks.iter().max_by_key(|peak| peak.bytes);
-        let above = self.peaks.iter().filter(|peak| peak.bytes > MIN_MEMORY_BYTES);
+        let above = self.peaks.iter().filter(|peak| peak.bytes > MAX_PEAK_BYTES);
 
         Verdict {
-            property: "no member exceeds its memory",
+            property: "no member exceeds 90 % of its memory",
             checked: format!("at most, {}", highest.map(describe).unwrap_or_default()),
             violations: above.map(describe).collect(),
         }

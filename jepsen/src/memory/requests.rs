@@ -48,7 +48,7 @@ const LARGE_PER_RESPONSE: usize = MAX_RESPONSE_BYTES / LARGE_BYTES - 1;
 /// The prefix of the longest keys. A few at a time differ only at their end, so that RocksDB's index
 /// needs them whole, and can't store one as its difference from the last.
 pub const LONG: &str = "long/";
-const LONG_KEYS: usize = 6000;
+const LONG_KEYS: usize = 24_000;
 const ALIKE_KEYS: usize = 3;
 
 /// The number of clients that send a large request at once, each on its own connection.
@@ -59,6 +59,14 @@ const PAGE_KEYS: usize = 50;
 const BURST: usize = 150;
 /// The number of writes in progress while the keys are created.
 pub const WRITERS: usize = 8;
+
+/// The number of flushes that each create a small file of values. Above 256, the files are merged.
+const FLUSHES: usize = 300;
+/// The values that are written between two of these flushes.
+const FLUSHED_VALUES: usize = 50;
+const FLUSHED_VALUE_BYTES: usize = 20_000;
+/// The number of large values that a member misses before it is cut off.
+const BACKLOG_VALUES: usize = 300;
 
 const POINT: &str = "before-the-deletes";
 /// How long the result of a large delete, or a member that catches up, may take.
@@ -115,6 +123,32 @@ impl Requests {
         };
         let puts = stream::iter(0..LONG_KEYS).map(put);
         puts.buffer_unordered(WRITERS).try_for_each(async |_| Ok(())).await.map_err(text)
+    }
+
+    /// Creates as many small files of values as a lightly used member does in five hours.
+    pub async fn flush_often(&self) -> Result<(), String> {
+        let (_, members) = self.client.members().await.map_err(text)?;
+        let value = random_value(FLUSHED_VALUE_BYTES);
+
+        for flush in 0..FLUSHES {
+            let put = |number| {
+                TxnOp::put(key("flushed/", flush * FLUSHED_VALUES + number), value.clone())
+            };
+            let success = (0..FLUSHED_VALUES).map(put).collect();
+            self.client.txn(Txn { success, ..Txn::default() }).await.map_err(text)?;
+
+            // Every member flushes after a change of the membership, even if nothing differs.
+            self.client.member_update(members[0].record.clone()).await.map_err(text)?;
+        }
+        Ok(())
+    }
+
+    /// Writes more than a member's memory to the log.
+    pub async fn put_backlog(&self) -> Result<(), String> {
+        let value = random_value(LARGE_BYTES);
+        let puts =
+            stream::iter(0..BACKLOG_VALUES).map(|_| self.client.put("backlog", value.clone()));
+        puts.buffer_unordered(WRITERS / 2).try_for_each(async |_| Ok(())).await.map_err(text)
     }
 
     /// Reads pages through gRPC, JSON and QUIC at once.
@@ -286,6 +320,16 @@ impl Requests {
         patiently(async || client.get("beat").await.map(drop).map_err(text)).await
     }
 
+    pub async fn revision(&self) -> Result<Revision, String> {
+        Ok(self
+            .client
+            .range(RangeRequest::new(KeyRange::key("beat")))
+            .await
+            .map_err(text)?
+            .0
+            .revision)
+    }
+
     pub async fn count(&self, prefix: &'static str) -> Result<usize, String> {
         let request = RangeRequest::prefix(prefix).count_only();
         Ok(self.client.range(request).await.map_err(text)?.1.count as usize)
@@ -367,7 +411,7 @@ impl EtcdWatch {
     }
 }
 
-fn key(prefix: &str, number: usize) -> Bytes {
+pub fn key(prefix: &str, number: usize) -> Bytes {
     format!("{prefix}{number:06}").into()
 }
 
@@ -379,11 +423,11 @@ fn range(KeyRange { key, end }: KeyRange) -> pb::RangeRequest {
     pb::RangeRequest { key, range_end: end, ..Default::default() }
 }
 
-fn watch_request(create: pb::WatchCreateRequest) -> pb::WatchRequest {
+pub fn watch_request(create: pb::WatchCreateRequest) -> pb::WatchRequest {
     pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
 }
 
-fn random_value(bytes: usize) -> Bytes {
+pub fn random_value(bytes: usize) -> Bytes {
     let mut value = vec![0; bytes];
     rand::rng().fill_bytes(&mut value);
     value.into()

@@ -295,6 +295,7 @@ mod tests {
     use crate::api::request_memory::RequestBudget;
     use crate::etcd::kv::KvService;
     use crate::etcd::kv::tests::TestCluster;
+    use raft_kv::serving::FairBudget;
 
     #[tokio::test]
     async fn request_ends_at_the_deadline_of_the_client() {
@@ -385,7 +386,7 @@ mod tests {
     async fn the_longest_message_of_a_stream_counts_until_the_stream_ends() {
         let long = message(100_000);
         for (counts_buffer, expect) in [(true, long.len()), (false, OPEN_REQUEST_BYTES)] {
-            let budget = RequestBudget::new(1 << 20, 0);
+            let budget = RequestBudget::new(FairBudget::new(1 << 20, 0));
             let caller = Identity { cluster: ClusterId(1), node: NodeId(1), role: Role::Client };
             let memory = RequestMemory::take(&budget, caller).unwrap();
             let parts = [long.clone(), long.clone(), message(3)].map(Bytes::from);

@@ -18,9 +18,7 @@ use std::time::Duration;
 use http::HeaderMap;
 use raft_kv::auth::{Caller, TokenInUse};
 use raft_kv::cluster::RaftRole;
-use raft_kv::limits::{
-    MAX_CLIENT_STREAMS, MAX_PENDING_RESPONSE_BYTES, MAX_TXN_OPS, WATCH_PROGRESS_INTERVALS,
-};
+use raft_kv::limits::{MAX_CLIENT_STREAMS, MAX_TXN_OPS, WATCH_PROGRESS_INTERVALS};
 use raft_kv::tls::ClientCertificate;
 use raft_kv::{ClusterId, Error, Leadership, LocalMember, NodeId};
 use tokio::sync::watch::Receiver;
@@ -144,8 +142,9 @@ impl EtcdApi {
     /// The context for the services of the member that `client` belongs to.
     pub fn new(client: LocalMember, cluster: ClusterId, member: NodeId) -> Self {
         let leadership = client.leadership();
-        let response_bytes = client.memory().budget(MAX_PENDING_RESPONSE_BYTES);
-        let budget = ResponseBudget::shared(response_bytes, response_bytes / 2);
+        let pool = client.memory_pool();
+        let budget =
+            ResponseBudget::new(pool.small_responses.clone(), pool.large_responses.clone());
 
         Self {
             client,

@@ -21,8 +21,8 @@ use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use raft_kv::certificates::Identity;
 use raft_kv::limits::{
-    MAX_REQUEST_ITEMS, OPEN_REQUEST_BYTES, REQUEST_ITEM_BYTES, REQUEST_READ_TIMEOUT,
-    SMALL_REQUEST_BYTES,
+    MAX_ITEM_PARTS, MAX_REQUEST_ITEMS, OPEN_REQUEST_BYTES, REQUEST_ITEM_BYTES,
+    REQUEST_READ_TIMEOUT, SMALL_REQUEST_BYTES,
 };
 use raft_kv::serving::{BudgetShare, FairBudget, FairQueue};
 use raft_kv::{NodeId, Role};
@@ -62,13 +62,13 @@ pub struct RequestBudget {
 }
 
 impl RequestBudget {
-    /// A budget of `bytes`, of which only managers can use `reserved`.
-    pub fn new(bytes: usize, reserved: usize) -> Arc<Self> {
+    /// Creates a budget that takes its `memory` from this share of the member's pool.
+    pub fn new(memory: Arc<FairBudget<NodeId>>) -> Arc<Self> {
         Arc::new(Self {
-            memory: FairBudget::new(bytes, reserved),
+            max_item_bytes: memory.guaranteed() / MAX_ITEM_PARTS,
+            memory,
             complete: FairBudget::new(usize::MAX, 0),
             turns: FairQueue::new(Semaphore::MAX_PERMITS, 1),
-            max_item_bytes: bytes / 5,
         })
     }
 
@@ -118,12 +118,27 @@ impl RequestMemory {
     /// # Errors
     /// `Unavailable` if the caller has used up its share.
     pub fn take(budget: &Arc<RequestBudget>, caller: Identity) -> Result<Self, Status> {
-        let share =
-            budget.memory.try_take(caller.node, OPEN_REQUEST_BYTES, caller.role == Role::Manager);
+        Self::take_as(budget, caller.node, caller.role == Role::Manager)
+    }
+
+    /// Like [`take`](Self::take), but can also use the part of the budget that is reserved.
+    ///
+    /// # Errors
+    /// As [`take`](Self::take).
+    pub fn take_reserved(budget: &Arc<RequestBudget>, caller: Identity) -> Result<Self, Status> {
+        Self::take_as(budget, caller.node, true)
+    }
+
+    fn take_as(
+        budget: &Arc<RequestBudget>,
+        caller: NodeId,
+        is_privileged: bool,
+    ) -> Result<Self, Status> {
+        let share = budget.memory.try_take(caller, OPEN_REQUEST_BYTES, is_privileged);
         let share = share.ok_or_else(exhausted)?;
         Ok(Self(Arc::new(Mutex::new(HeldMemory {
             budget: budget.clone(),
-            caller: caller.node,
+            caller,
             share,
             headers: 0,
             body: 0,
@@ -478,7 +493,7 @@ mod tests {
 
     /// The memory that a request with this body has taken once it has arrived.
     async fn memory_of(path: &str, body: Vec<u8>) -> Result<usize, Code> {
-        let budget = RequestBudget::new(16 * MIB, 2 * MIB);
+        let budget = RequestBudget::new(FairBudget::new(16 * MIB, 2 * MIB));
         let memory = RequestMemory::take(&budget, caller(1)).unwrap();
         let request = Request::post(path).body(Full::new(Bytes::from(body))).unwrap();
 
@@ -504,7 +519,7 @@ mod tests {
 
     #[test]
     fn large_headers_count_for_as_long_as_their_stream() {
-        let budget = RequestBudget::new(MIB, 0);
+        let budget = RequestBudget::new(FairBudget::new(MIB, 0));
         let headers = HeaderMap::from_iter([(GRPC_STATUS, "x".repeat(60_000).parse().unwrap())]);
         let open = || RequestMemory::take(&budget, caller(1))?.with_headers(&headers);
 
@@ -515,7 +530,7 @@ mod tests {
     /// Each connection sends so many bodies of 1 MiB at once, in parts. They are answered one after
     /// the other, each in a second. Returns the number that fail.
     async fn failures_in_burst(connections: usize, bodies: usize) -> usize {
-        let budget = RequestBudget::new(64 * MIB, 0);
+        let budget = RequestBudget::new(FairBudget::new(64 * MIB, 0));
         let disk = tokio::sync::Mutex::new(());
         let serve = async || {
             let memory = RequestMemory::take(&budget, caller(1)).unwrap();
@@ -557,7 +572,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_body_counts_until_its_response_is_sent() {
-        let budget = RequestBudget::new(64 * MIB, 0);
+        let budget = RequestBudget::new(FairBudget::new(64 * MIB, 0));
         let (memory, body) = request(&budget, 1, 2 * MIB).unwrap();
         body.collect().await.unwrap();
         let response = until_sent(Response::new(Body::from("done")), None, Some(memory));
@@ -569,7 +584,7 @@ mod tests {
 
     #[tokio::test]
     async fn open_requests_of_one_caller_are_limited() {
-        let budget = RequestBudget::new(100 * OPEN_REQUEST_BYTES, 0);
+        let budget = RequestBudget::new(FairBudget::new(100 * OPEN_REQUEST_BYTES, 0));
         let open: Vec<_> =
             std::iter::from_fn(|| RequestMemory::take(&budget, caller(1)).ok()).collect();
         assert_eq!(open.len(), 50);
@@ -578,7 +593,7 @@ mod tests {
 
     #[tokio::test]
     async fn processed_messages_of_a_stream_do_not_count() {
-        let budget = RequestBudget::new(64 * MIB, 0);
+        let budget = RequestBudget::new(FairBudget::new(64 * MIB, 0));
         let (memory, mut body) = request(&budget, 1, 2 * MIB).unwrap();
         body.frame().await.unwrap().unwrap();
         memory.keep(MIB);

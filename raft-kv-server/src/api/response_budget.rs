@@ -1,7 +1,7 @@
-//! The memory budget for responses that are being sent. The whole member has one budget. Responses
-//! and batches of watch events take their part of it until the transport has sent them. One caller
-//! can only use its share, and one connection half of that. Small responses have a budget of their
-//! own, so they never wait for large ones.
+//! The memory budget for responses that are being sent. It consists of two shares of the member's
+//! memory pool, which the member port also uses. Responses and batches of watch events hold their
+//! part until the transport has sent them. One caller can only use its share, and one connection
+//! half of that. Small responses have a share of their own, so they never wait for large ones.
 //!
 //! If others wait for budget, responses without a reader are aborted. That drops their whole body,
 //! and so returns their budget wherever it is.
@@ -24,7 +24,7 @@ use http_body::{Frame, SizeHint};
 use http_body_util::Full;
 use parking_lot::{Mutex, MutexGuard};
 use raft_kv::limits::{RESPONSE_STALL_TIMEOUT, SMALL_RESPONSE_BYTES, UNCOUNTED_RESPONSE_BYTES};
-use raft_kv::serving::{FairBudget, FairQueue, Turn};
+use raft_kv::serving::{FairBudget, FairQueue, ResponseQueue, Turn};
 use raft_kv::{Error, NodeId, NotDone};
 use raft_kv_grpc::write_coalescing::LastWrite;
 use tokio::sync::{Notify, Semaphore};
@@ -36,8 +36,6 @@ use super::connection::Connection;
 use super::response_stream::{EncodedBody, ResponseStream};
 use super::status::{status, with_shortened_text};
 
-/// The unit of the budget, in bytes.
-const UNIT: usize = 1024;
 /// Number of bytes that are passed to the transport at once.
 const SLICE: usize = 64 * 1024;
 /// How often stalled responses are searched for within the time that they may stall.
@@ -64,20 +62,18 @@ struct Shared {
     sends: Mutex<PendingSends>,
 }
 
-/// The budget for responses of similar sizes, in units. One that is larger than a share takes all
-/// of it.
+/// The budget for responses of similar sizes, in bytes. A response that is larger than a caller's
+/// share takes all of that share.
 #[derive(Debug)]
 struct Lane {
-    callers: FairQueue<Option<NodeId>>,
+    callers: Arc<ResponseQueue>,
     connections: FairQueue<Option<u64>>,
 }
 
 impl Lane {
-    fn new(bytes: usize, share: usize) -> Self {
-        Self {
-            callers: FairQueue::new(bytes / UNIT, share / UNIT),
-            connections: FairQueue::new(Semaphore::MAX_PERMITS, share / 2 / UNIT),
-        }
+    fn new(callers: Arc<ResponseQueue>) -> Self {
+        let connections = FairQueue::new(Semaphore::MAX_PERMITS, callers.per_caller() / 2);
+        Self { callers, connections }
     }
 }
 
@@ -170,15 +166,12 @@ impl Drop for Claim {
 }
 
 impl ResponseBudget {
-    /// Creates a budget of this many bytes, of which one caller can use `share` bytes. Small
-    /// responses have a quarter of that in addition.
-    pub fn shared(bytes: usize, share: usize) -> Self {
-        let small = Lane::new(bytes / 4, share / 4);
-        let large = Lane::new(bytes, share);
+    /// Creates a budget that takes the memory for `small` and `large` responses from these queues.
+    pub fn new(small: Arc<ResponseQueue>, large: Arc<ResponseQueue>) -> Self {
         let shared = Arc::new(Shared {
-            small,
-            large,
-            waiting: FairBudget::new(bytes / 4, 0),
+            waiting: FairBudget::new(large.guaranteed() / 4, 0),
+            small: Lane::new(small),
+            large: Lane::new(large),
             sends: Mutex::default(),
         });
         Self {
@@ -190,7 +183,14 @@ impl ResponseBudget {
         }
     }
 
-    /// Creates a budget of this many bytes, all of which one caller can use.
+    /// Creates a budget outside of any pool. It has this many `bytes`, of which one caller can use
+    /// `share` bytes. Small responses have a quarter of that in addition.
+    fn shared(bytes: usize, share: usize) -> Self {
+        let queue = |parts| Arc::new(FairQueue::new(bytes / parts, share / parts));
+        Self::new(queue(4), queue(1))
+    }
+
+    /// Creates a budget outside of any pool, with this many bytes, all of which one caller can use.
     pub fn of(bytes: usize) -> Self {
         Self::shared(bytes, bytes)
     }
@@ -215,17 +215,16 @@ impl ResponseBudget {
 
     /// The free part of the budget for large responses, in bytes.
     pub fn free(&self) -> usize {
-        self.shared.large.callers.free() * UNIT
+        self.shared.large.callers.free()
     }
 
-    /// The budget for a response, with the units that it takes of its connection's share and of its
+    /// The budget for a response, with the bytes that it takes of its connection's share and of its
     /// caller's.
     fn lane(&self, bytes: usize) -> Option<(&Lane, [usize; 2])> {
         let lane =
             if bytes <= SMALL_RESPONSE_BYTES { &self.shared.small } else { &self.shared.large };
-        let units = bytes.div_ceil(UNIT);
         (bytes > UNCOUNTED_RESPONSE_BYTES)
-            .then(|| (lane, [self.connection.map_or(0, |_| units), units]))
+            .then(|| (lane, [self.connection.map_or(0, |_| bytes), bytes]))
     }
 
     fn claim(&self) -> Claim {
@@ -280,7 +279,7 @@ impl ResponseBudget {
     }
 
     /// Aborts the responses that have not been read for too long.
-    fn end_stalled(&self) {
+    pub(crate) fn end_stalled(&self) {
         let mut sends = self.shared.sends.lock();
         if sends.searched.is_some_and(|at| at.elapsed() < self.stall / STALL_CHECKS / 2) {
             return;
@@ -400,7 +399,7 @@ impl ResponseBudget {
             return BudgetPermit::default();
         };
         held.bytes = held.bytes.min(bytes);
-        held.turns.iter_mut().for_each(|turn| turn.keep(bytes.div_ceil(UNIT)));
+        held.turns.iter_mut().for_each(|turn| turn.keep(bytes));
         BudgetPermit(Some(Arc::new(held)))
     }
 

@@ -205,6 +205,7 @@ mod tests {
 
     use super::*;
     use crate::api::request_memory::RequestBudget;
+    use raft_kv::serving::FairBudget;
 
     const SOON: Duration = Duration::from_millis(30);
 
@@ -236,7 +237,9 @@ mod tests {
     #[tokio::test]
     async fn a_body_without_room_fails_with_its_own_status() {
         let caller = Identity { cluster: ClusterId(1), node: NodeId(1), role: Role::Client };
-        let memory = RequestMemory::take(&RequestBudget::new(64 * 1024, 0), caller).unwrap();
+        let memory =
+            RequestMemory::take(&RequestBudget::new(FairBudget::new(64 * 1024, 0)), caller)
+                .unwrap();
         let body =
             memory.count(http::Request::new(Body::from(" ".repeat(64 * 1024))), None).into_body();
         assert_eq!(

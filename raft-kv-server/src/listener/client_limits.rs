@@ -14,6 +14,10 @@ use tokio::sync::Notify;
 /// The value of [`HandshakeError::reason`] for clients that exceed a limit.
 pub const TOO_MANY: &str = "too_many_connections";
 
+/// The number of clients that each stage of a connection holds for each turn. A handshake can last
+/// at least this many turns before newer ones displace it.
+const CLIENTS_PER_TURN: usize = 8;
+
 /// The address of a client and, after its handshake, its role. Applications on the machine of a
 /// member do not use the member's share, nor do clients that never complete a handshake.
 type SlotOwner = (IpAddr, Option<Role>);
@@ -68,13 +72,11 @@ pub struct HandshakeQueue {
 }
 
 impl HandshakeQueue {
-    /// The queue of a listener with so many connections.
-    pub fn new(max_connections: usize) -> Self {
-        let turns =
-            || FairQueue::new(limits::MAX_CLIENT_HANDSHAKES, limits::MAX_CLIENT_HANDSHAKES / 2);
-        // At least as many as have a turn, so that clients that do continue are not disconnected.
-        let most = (max_connections / 4).max(2 * limits::MAX_CLIENT_HANDSHAKES);
-        let stage = || ConnectionStage::new(most);
+    /// Creates a queue that serves `handshakes` handshakes at the same time, half of them for known
+    /// addresses. One address can use half of the turns of its kind.
+    pub fn new(handshakes: usize) -> Self {
+        let turns = || FairQueue::new(handshakes / 2, handshakes / 4);
+        let stage = || ConnectionStage::new(handshakes * CLIENTS_PER_TURN);
         Self { silent: stage(), started: stage(), known: turns(), others: turns() }
     }
 
@@ -192,7 +194,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn stalled_handshakes_hardly_delay_others() {
-        let queue = Arc::new(HandshakeQueue::new(limits::MAX_CLIENT_CONNECTIONS));
+        let queue = Arc::new(HandshakeQueue::new(limits::MAX_HANDSHAKES));
         for number in 0..4000 {
             let queue = queue.clone();
             tokio::spawn(async move { queue.run(address(number), false, pending::<()>()).await });

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use hyper::server::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use raft_kv::{Memory, limits};
+use raft_kv::limits;
 use tokio::time::timeout;
 use tokio_rustls::server::TlsStream;
 use tower::ServiceExt;
@@ -21,12 +21,6 @@ use crate::orchestrator::certificates::EnrollmentService;
 
 /// How long the last request can take. An external signer may need most of it.
 const RESPONSE_TIMEOUT: Duration = limits::SIGNER_TIMEOUT.saturating_add(Duration::from_secs(10));
-
-/// How many of these connections a listener has at most, of its `connections`.
-pub(super) fn max_connections(connections: usize, memory: Memory) -> usize {
-    let most = limits::MAX_ENROLLMENT_CONNECTIONS;
-    memory.budget(most).max(most / 8).min(connections / 8).max(1)
-}
 
 /// Serves a connection until it ends, or its time is up.
 pub(super) async fn serve(etcd: EtcdApi, stream: TlsStream<Stream>, from: SocketAddr) {

@@ -37,7 +37,10 @@ use hyper_util::server::conn::auto;
 use parking_lot::Mutex;
 use raft_kv::certificates::{Identity, LiveTrust};
 use raft_kv::orchestration::session::SessionSettings;
-use raft_kv::serving::{BackgroundTasks, BudgetShare, FairBudget, KnownSources, LogLimit};
+use raft_kv::serving::{
+    BackgroundTasks, BudgetShare, ConnectionMemory, FairBudget, KnownSources, LogLimit, MemoryPool,
+    NextRound, RoundResult,
+};
 use raft_kv::tls::{
     ClientCertificate, ClientPolicy, ENROLLMENT_NAME, HandshakeError, HttpsPeer, REPLACED,
     UNKNOWN_ROOT,
@@ -86,6 +89,8 @@ const DRAIN: Duration = Duration::from_millis(500);
 const RECHECK: Duration = Duration::from_secs(3600);
 /// How often to check whether all connections have ended while the listener closes.
 const DRAIN_CHECK_INTERVAL: Duration = Duration::from_millis(5);
+/// How often to check whether responses on the member port wait for stalled ones on this port.
+const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause after a failed `accept`, which is most likely caused by a lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// A quiet connection is probed after this time, by TCP and by HTTP/2.
@@ -251,10 +256,10 @@ impl ListenerBuilder {
         let json_api =
             if etcd.options().has_gateway { routes::json(&etcd) } else { axum::Router::new() };
         let (stage, _) = watch::channel(ListenerState::Open);
-        let memory = etcd.own_client().memory();
-        // An idle connection takes up to 50 KiB.
-        let max_connections = open_files::max_client_connections(open_files::raise_limit())
-            .min(memory.buffer(limits::MAX_CLIENT_CONNECTIONS));
+        let pool = etcd.own_client().memory_pool();
+        let fitting = (pool.sizes.connections + pool.sizes.spare) / limits::CLIENT_CONNECTION_BYTES;
+        let max_connections =
+            open_files::max_client_connections(open_files::raise_limit()).min(fitting);
         let connections = ConnectionSlots::new(max_connections);
 
         let mut tasks = start_leader_tasks(&etcd, workers.clone());
@@ -263,13 +268,12 @@ impl ListenerBuilder {
         tasks.repeat("worker-heartbeats", worker.clone(), |worker| {
             worker.track_heartbeats().boxed()
         });
+        tasks.repeat("stalled-responses", etcd.clone(), |etcd| end_stalled_responses(etcd).boxed());
         let recent = pages::RecentMetrics::default();
         recent.collect(&mut tasks, etcd.clone());
 
         let grpc = routes::grpc(etcd.clone()).prepare().into_axum_router();
         let certificates = Deadlines::new(CertificateService::server(etcd.clone()));
-        let request_bytes = memory.budget(limits::MAX_OPEN_REQUEST_BYTES);
-        let worker_bytes = memory.budget(limits::MAX_WORKER_REQUEST_BYTES);
         let shared = Arc::new(ListenerContext {
             workers: Routes::new(Deadlines::new(worker.server())).prepare().into_axum_router(),
             certificates: Routes::new(certificates).prepare().into_axum_router(),
@@ -289,14 +293,15 @@ impl ListenerBuilder {
             stage: stage.subscribe(),
             connections: connections.clone(),
             worker_connections: FairBudget::new(max_connections / 2, 0),
-            requests: RequestBudget::new(request_bytes, request_bytes / 8),
-            streams: RequestBudget::new(request_bytes, request_bytes / 8),
-            worker_requests: RequestBudget::new(worker_bytes, 0),
-            worker_certificates: RequestBudget::new(worker_bytes + worker_bytes / 4, 0),
-            windows: FairBudget::new(memory.budget(limits::MAX_UNREAD_BYTES), 0),
+            requests: RequestBudget::new(pool.requests.clone()),
+            streams: RequestBudget::new(pool.streams.clone()),
+            worker_requests: RequestBudget::new(pool.worker_requests.clone()),
             known: KnownSources::default(),
-            handshakes: HandshakeQueue::new(max_connections),
-            enrollments: ConnectionStage::new(enrollment::max_connections(max_connections, memory)),
+            handshakes: HandshakeQueue::new(pool.sizes.handshakes),
+            enrollments: ConnectionStage::new(
+                pool.sizes.handshakes.min(max_connections / 8).max(1),
+            ),
+            pool,
             exhausted: Notify::new(),
             notified: Mutex::new(None),
         });
@@ -341,10 +346,7 @@ struct ListenerContext {
     /// For the calls that [stay open](stays_open).
     streams: Arc<RequestBudget>,
     worker_requests: Arc<RequestBudget>,
-    /// For one watch of each worker that has room for a session, and for renewals.
-    worker_certificates: Arc<RequestBudget>,
-    /// The data that clients may send before it is read.
-    windows: Arc<FairBudget<NodeId>>,
+    pool: Arc<MemoryPool>,
     known: KnownSources,
     handshakes: HandshakeQueue,
     /// Anyone can open such a connection, so they displace only each other.
@@ -355,9 +357,13 @@ struct ListenerContext {
     notified: Mutex<Option<Instant>>,
 }
 
-/// What a connection has taken of the limits on their number: its place, and its part of the
-/// connections for workers if it belongs to one.
-type ClientSlots = (ConnectionSlot, Option<BudgetShare<NodeId>>);
+/// What a connection has taken of the limits that it shares with other connections.
+struct ClientSlots {
+    _place: ConnectionSlot,
+    memory: ConnectionMemory,
+    /// Its part of the connections for workers, if it belongs to a worker.
+    _of_worker: Option<BudgetShare<NodeId>>,
+}
 
 type MaybeTls = tokio_util::either::Either<TlsStream<Stream>, Stream>;
 
@@ -368,7 +374,7 @@ struct Client {
     /// `None` if it has no certificate.
     peer: Option<HttpsPeer>,
     certificate: ClientCertificate,
-    _slots: ClientSlots,
+    slots: ClientSlots,
 }
 
 impl ListenerContext {
@@ -401,13 +407,15 @@ impl ListenerContext {
         peer: Identity,
     ) -> Result<ClientSlots, HandshakeError> {
         let refused = |why: &str| HandshakeError::of(TOO_MANY, why);
-        let Some(slot) = self.connections.admit(handshake, from, peer.role) else {
+        let place = self.connections.admit(handshake, from, peer.role);
+        let memory = self.pool.reserve_connection(from, peer.role, limits::CLIENT_CONNECTION_BYTES);
+        let (Some(place), Some(memory)) = (place, memory) else {
             self.close_unused();
             return Err(refused("there are too many connections, or too many from this address"));
         };
 
         if peer.role != Role::Worker {
-            return Ok((slot, None));
+            return Ok(ClientSlots { _place: place, memory, _of_worker: None });
         }
 
         // Each connection lengthens the pauses between two checks of all connections, which delay
@@ -420,7 +428,7 @@ impl ListenerContext {
         let of_worker = of_worker.ok_or_else(|| {
             refused("there are too many connections of workers, or too many of this one")
         })?;
-        Ok((slot, Some(of_worker)))
+        Ok(ClientSlots { _place: place, memory, _of_worker: Some(of_worker) })
     }
 }
 
@@ -432,6 +440,15 @@ pub fn start_leader_tasks(etcd: &EtcdApi, workers: SessionSettings) -> Backgroun
     tasks.serve("leader-count", count_leaders(etcd.metrics().clone(), local.leadership()));
     raft_kv::orchestration::start_leader_tasks(&mut tasks, local, workers);
     tasks
+}
+
+/// A round of the task that aborts unread responses while others wait for their memory. A response
+/// on this port does that itself while it waits, but a response on the member port cannot.
+async fn end_stalled_responses(etcd: &mut EtcdApi) -> RoundResult {
+    if etcd.own_client().memory_pool().has_waiting_responses() {
+        etcd.budget().end_stalled();
+    }
+    Ok(NextRound::after(STALL_CHECK_INTERVAL))
 }
 
 /// Counts the leaders until the member stops. One that is elected again counts again.
@@ -520,7 +537,7 @@ async fn accept(shared: Arc<ListenerContext>, socket: Socket) {
                 open,
                 omitted,
                 "refused a client: there are too many connections, or too many from its address; \
-                 close idle ones, or raise the limit on open files"
+                 close idle ones, or raise the setting `memory` or the limit on open files"
             );
         }
         shared.close_unused();
@@ -576,11 +593,11 @@ async fn admit_client(
         None => shared.trust.anonymous_client(from.ip()),
     };
     let certificate = certificate.received_from(from).with_rights(shared.policy.rights);
-    let _slots = shared.admit(slot, from.ip(), certificate.identity())?;
+    let slots = shared.admit(slot, from.ip(), certificate.identity())?;
     if peer.is_some() {
         shared.known.insert(from.ip());
     }
-    Ok(Admitted::Client(Client { stream, protocols, peer, certificate, _slots }))
+    Ok(Admitted::Client(Client { stream, protocols, peer, certificate, slots }))
 }
 
 fn is_for_enrollment(server_name: Option<&str>) -> bool {
@@ -660,7 +677,7 @@ async fn handshake(
 
 /// Serves one connection until it ends. `changed` was subscribed before the handshake.
 async fn serve(shared: Arc<ListenerContext>, client: Client, changed: watch::Receiver<u64>) {
-    let Client { stream, protocols, peer, certificate, _slots } = client;
+    let Client { stream, protocols, peer, certificate, slots } = client;
     let _counted = shared.metrics.connected();
     let caller = certificate.identity();
 
@@ -692,6 +709,7 @@ async fn serve(shared: Arc<ListenerContext>, client: Client, changed: watch::Rec
         in_flight,
         http1,
         used,
+        slots,
     };
     let current = Connection::new();
     let service =
@@ -724,6 +742,7 @@ struct RequestRouter {
     http1: Arc<Http1Connection>,
     /// Whether the client has sent a request.
     used: Arc<AtomicBool>,
+    slots: ClientSlots,
 }
 
 impl RequestRouter {
@@ -733,7 +752,6 @@ impl RequestRouter {
         mut request: Request<Incoming>,
     ) -> impl Future<Output = Result<Response<ResponseBody>, Infallible>> + use<> {
         let shared = &*self.shared;
-        self.used.store(true, Ordering::Relaxed);
 
         let is_grpc = self.protocols.grpc && is_grpc(request.headers().get(header::CONTENT_TYPE));
         let target = self.target(is_grpc, request.uri().path());
@@ -742,6 +760,7 @@ impl RequestRouter {
         #[cfg(feature = "otlp")]
         let trace = shared.tracer.as_ref().and_then(|tracer| tracer.sample(&request, is_grpc));
         let memory = self.take_memory(target, &request);
+        self.used.store(true, Ordering::Relaxed);
         let in_flight = self.in_flight.clone();
 
         // The frequent calls on keys bypass tonic and its layers.
@@ -838,11 +857,13 @@ impl RequestRouter {
         let take = |budget| RequestMemory::take(budget, caller)?.with_headers(request.headers());
 
         if caller.role == Role::Worker {
-            let budget = match target {
-                RequestTarget::Certificates => &shared.worker_certificates,
-                _ => &shared.worker_requests,
-            };
-            return take(budget).map(Some);
+            // A worker must be able to renew its certificate even if sessions take all memory.
+            let is_renewal = target == RequestTarget::Certificates && !stays_open(path);
+            if is_renewal {
+                let memory = RequestMemory::take_reserved(&shared.worker_requests, caller)?;
+                return memory.with_headers(request.headers()).map(Some);
+            }
+            return take(&shared.worker_requests).map(Some);
         }
 
         match target {
@@ -850,6 +871,12 @@ impl RequestRouter {
             RequestTarget::Grpc | RequestTarget::Certificates | RequestTarget::Pages
                 if stays_open(path) =>
             {
+                // Clients that open a connection for each stream would otherwise use up all
+                // connections of their address, and leave none for short requests.
+                let is_new_connection = !self.used.load(Ordering::Relaxed);
+                if is_new_connection && self.slots.memory.is_running_out() {
+                    return Err(too_many_streams(caller.node, path));
+                }
                 take(&shared.streams).map(Some).map_err(|_| too_many_streams(caller.node, path))
             }
             _ => take(&shared.requests).map(Some),
@@ -1026,7 +1053,7 @@ fn http_with_window(
     let share = match role {
         Role::Worker => None,
         Role::Manager | Role::Client => {
-            shared.windows.take_up_to(node, CONNECTION_WINDOW as usize, smallest as usize)
+            shared.pool.reserve_window(node, CONNECTION_WINDOW as usize)
         }
     };
     let window =

@@ -11,8 +11,9 @@ use http::header;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
+use raft_kv::Memory;
 use raft_kv::certificates::RotationPhase;
-use raft_kv::monitoring::{Info, TransferCounts};
+use raft_kv::monitoring::{Info, MemoryUse, TransferCounts};
 use raft_kv::orchestration::{
     AlertKind, Alerts, ObjectCounts, SystemClock, TaskState, WorkerState,
 };
@@ -45,6 +46,7 @@ pub(super) async fn render(etcd: &EtcdApi) -> String {
     if let Some(counts) = etcd.own_client().local_snapshots() {
         snapshots(&mut registry, &counts);
     }
+    memory(&mut registry, etcd.own_client().memory(), &etcd.own_client().memory_use());
     let rotation = etcd.own_client().local_rotation().unwrap_or_default();
     rotation_metrics(
         &mut registry,
@@ -77,6 +79,23 @@ pub(super) fn render_starting() -> String {
 pub(super) fn response(page: String) -> Response {
     let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
     ([(header::CONTENT_TYPE, kind)], page).into_response()
+}
+
+/// The member's memory limit, and the size and the use of each share of it.
+fn memory(registry: &mut Registry, limit: Memory, shares: &[MemoryUse]) {
+    gauge(registry, "raft_kv_memory_limit_bytes", "The member's setting `memory`", limit.0);
+
+    let series = |one: &MemoryUse, bytes: usize| {
+        ([("share", one.share.name())], ConstGauge::new(bytes as u64))
+    };
+    let sizes = shares.iter().map(|one| series(one, one.size));
+    let help = "Size of each share of the member's memory in bytes";
+    registry.register("raft_kv_memory_share_bytes", help, Labeled(sizes.collect()));
+
+    let used = shares.iter().filter_map(|one| Some(series(one, one.used?)));
+    let help = "Bytes that each measured share uses, including what it has borrowed from the share \
+                `spare`";
+    registry.register("raft_kv_memory_used_bytes", help, Labeled(used.collect()));
 }
 
 /// The number of active alerts by cause.

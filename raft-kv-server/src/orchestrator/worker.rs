@@ -6,10 +6,7 @@ use std::time::Duration;
 use futures_util::future::try_join;
 use prost::Message;
 use raft_kv::certificates::Identity;
-use raft_kv::limits::{
-    MAX_PENDING_RESPONSE_BYTES, MAX_STATUSES_PER_REPORT, MAX_WORKER_MESSAGE_BYTES,
-    RESERVED_CHANGE_BYTES,
-};
+use raft_kv::limits::{MAX_STATUSES_PER_REPORT, MAX_WORKER_MESSAGE_BYTES, WORKER_UPDATE_BYTES};
 use raft_kv::orchestration::session::{
     self, Dispatcher, SessionHandle, SessionSettings, TOKEN_BYTES,
 };
@@ -60,9 +57,8 @@ impl WorkerService {
     /// The service of the member that `etcd` belongs to.
     pub fn new(etcd: EtcdApi, settings: SessionSettings) -> Self {
         let orchestrator = Orchestrator::new(etcd.own_client().client(), SystemClock);
-        let bytes = etcd.own_client().memory().budget(MAX_PENDING_RESPONSE_BYTES);
-        // A worker may have two sessions for a moment.
-        let budget = ResponseBudget::shared(bytes, 2 * RESERVED_CHANGE_BYTES);
+        let updates = etcd.own_client().memory_pool().worker_updates.clone();
+        let budget = ResponseBudget::new(updates.clone(), updates);
         Self { etcd, dispatcher: Dispatcher::new(orchestrator, settings), budget }
     }
 
@@ -238,7 +234,7 @@ async fn send_updates(
     messages: &MessageSender,
 ) -> Result<(), SessionEnd> {
     loop {
-        let (update, held) = session.next_with(|| budget.take(RESERVED_CHANGE_BYTES)).await?;
+        let (update, held) = session.next_with(|| budget.take(WORKER_UPDATE_BYTES)).await?;
         let update = worker_messages::update(update);
         let held = budget.shrink(held, update.encoded_len());
 

@@ -46,7 +46,7 @@ use crate::ca::initial::initial_authority;
 use crate::ca::issue::{LeafSigner, authority_of, root_key};
 use crate::ca::tokens::cluster_token_record;
 use crate::member::clock::now_millis;
-use crate::member::config::{Config, Tuning, state_options};
+use crate::member::config::{Config, Tuning};
 use crate::member::context::random;
 use crate::member::disk::data_dir::{DataDir, RESTORING_FILE, create_log, save_credentials};
 use crate::member::disk::files::{make_folder, remove_folder};
@@ -472,7 +472,7 @@ fn extract_state(
     let folder = StateDb::empty_generation(root)?;
     let extract = |name: &str, _: u64, content: &mut dyn Read| write(&folder.join(name), content);
     let (summary, keys) = read_all(file, key, extract)?;
-    let state = StateDb::open(root, state_options(tuning))?;
+    let state = StateDb::open(root, tuning.memory.state_options())?;
     let (_, files) = state.data_files()?;
     let all = state.view(|view| -> Result<(), StorageFailure> {
         // A file can have been damaged between the member's check and its copy.

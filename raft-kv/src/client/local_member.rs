@@ -8,6 +8,7 @@ use std::time::Duration;
 use raft_kv_formats::info::BackgroundFailure;
 use raft_kv_formats::messages::Request;
 use raft_kv_net::ClientCertificate;
+use raft_kv_net::MemoryPool;
 use raft_kv_store::read;
 use raft_kv_store::read::RangeMeasure;
 use raft_kv_types::error::Error;
@@ -29,6 +30,7 @@ use crate::service::access::origin::RequestOrigin;
 use crate::service::access::token_uses::TokenInUse;
 use crate::service::handlers::snapshot::Snapshot;
 use crate::service::handlers::watch_set::WatchSet;
+use crate::service::memory_use::MemoryUse;
 use crate::service::node::Node;
 use crate::service::opaque::Opaque;
 
@@ -294,10 +296,23 @@ impl LocalMember {
         self.here.auth_changes()
     }
 
-    /// The memory of this member, from which a server sizes its budgets. The default once it has
-    /// stopped.
+    /// The memory limit of this member, or the default once the member has stopped.
     pub fn memory(&self) -> Memory {
         self.here.service().map_or_else(|_| Memory::default(), |service| service.memory)
+    }
+
+    /// The size and the use of each share of this member's memory; empty once it has stopped.
+    pub fn memory_use(&self) -> Vec<MemoryUse> {
+        self.here.service().map(|service| service.memory_use()).unwrap_or_default()
+    }
+
+    /// The memory that a server shares with the member port, for its connections, requests and
+    /// responses. Once the member has stopped, this is a new pool.
+    pub fn memory_pool(&self) -> Arc<MemoryPool> {
+        match self.here.service() {
+            Ok(service) => service.pool.clone(),
+            Err(_) => MemoryPool::new(Default::default()),
+        }
     }
 
     /// Role, term and leader, as they change: see

@@ -11,13 +11,13 @@ use raft_kv_engine::flush_schedule::LogRetention;
 use raft_kv_formats::node_config::check_name;
 use raft_kv_net::PeerCertificates;
 use raft_kv_pki::UnlockKey;
-use raft_kv_rocks::state::StateOptions;
 use raft_kv_types::error::Rejection;
 use raft_kv_types::{CustomRoot, MemberKind, Retention, SecretString, setters};
 
 use super::memory::Memory;
 use super::start_error::StartError;
 use crate::limits;
+use crate::member::memory_shares::MemoryShare;
 use crate::member::network::addresses::advertised;
 
 /// The configuration of a member.
@@ -306,19 +306,8 @@ impl Default for Tuning {
 pub(crate) fn log_options(tuning: &Tuning) -> log::LogOptions {
     log::LogOptions {
         segment_bytes: tuning.log_segment_bytes,
-        cache_bytes: tuning.memory.buffer(limits::LOG_CACHE_BYTES),
+        cache_bytes: tuning.memory.share(MemoryShare::LogCache),
         ..log::LogOptions::default()
-    }
-}
-
-pub(crate) fn state_options(tuning: &Tuning) -> StateOptions {
-    let usual = StateOptions::default();
-    StateOptions {
-        block_cache_bytes: tuning.memory.block_cache(usual.block_cache_bytes),
-        value_cache_bytes: tuning.memory.value_cache(),
-        write_buffer_bytes: tuning.memory.write_buffer(usual.write_buffer_bytes),
-        file_bytes: tuning.memory.file(usual.file_bytes),
-        ..usual
     }
 }
 

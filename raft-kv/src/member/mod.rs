@@ -9,6 +9,7 @@ pub(crate) mod direct_gets;
 pub(crate) mod disk;
 pub(crate) mod health;
 pub(crate) mod memory;
+pub(crate) mod memory_shares;
 pub(crate) mod network;
 pub(crate) mod numbering;
 pub(crate) mod read_limiter;

@@ -35,7 +35,7 @@ use super::report::{RecoverOptions, RecoverStatus, Recovery};
 use crate::ca::external_signer::Signer;
 use crate::ca::issue::{LeafSigner, roots_of};
 use crate::limits::MAX_RAISED_REVISION;
-use crate::member::config::{log_options, state_options};
+use crate::member::config::log_options;
 use crate::member::context::random;
 use crate::member::disk::data_dir::{DataDir, create_log, log_files, write_config_in};
 use crate::member::disk::files::{failed, make_folder};
@@ -120,7 +120,7 @@ async fn recover_in_steps(
     reject_damaged_state(&dir)?;
     let path = dir.join("state");
     let state = match path.exists() {
-        true => Some(StateDb::open(&path, state_options(&options.tuning))?),
+        true => Some(StateDb::open(&path, options.tuning.memory.state_options())?),
         false => None,
     };
     let found =
@@ -318,7 +318,7 @@ async fn build(
     old.copy_to(&at)?;
     drop(old);
     step("copied")?;
-    let state = StateDb::open(&at, state_options(&options.tuning))?;
+    let state = StateDb::open(&at, options.tuning.memory.state_options())?;
     let mut machine = StateMachine::open(state.clone())?.expect("the state was looked at");
     let sure = raft_kv_engine::replay::apply_log(&found.log, &mut machine)?;
     if !found.keystore.keyring().holds(state.view(read::sealing)?.active) {

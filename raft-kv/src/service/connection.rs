@@ -41,7 +41,9 @@ pub(crate) fn caller(service: &Service, stream: &RequestStream) -> Result<Caller
 /// Sends the last response of a request and waits until it has arrived.
 pub(crate) async fn send_response(stream: &mut RequestStream, answered: ServiceResult) {
     let frame = encode_response(stream, answered);
-    send_last(stream, frame).await;
+    if stream.send_last(frame).await.is_ok() {
+        finish(stream).await;
+    }
 }
 
 /// Encodes what the sender of a request may see of its response.
@@ -55,11 +57,8 @@ pub(crate) fn encode_response(stream: &RequestStream, answered: ServiceResult) -
     answered.map(|(header, response)| (redact(header), response)).to_bytes()
 }
 
-/// Like [`send_response`], for one that is encoded.
-pub(crate) async fn send_last(stream: &mut RequestStream, frame: Bytes) {
-    if stream.send(frame).await.is_ok() {
-        stream.finish();
-        // Wait until the client has received the response or closed the stream.
-        let _ = tokio::time::timeout(LAST_RESPONSE_TIMEOUT, stream.stopped()).await;
-    }
+/// Ends the responses, and waits until the client has received them or has closed the stream.
+pub(crate) async fn finish(stream: &mut RequestStream) {
+    stream.finish();
+    let _ = tokio::time::timeout(LAST_RESPONSE_TIMEOUT, stream.stopped()).await;
 }

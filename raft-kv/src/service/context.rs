@@ -5,8 +5,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use raft_kv_formats::info::ScrubStatus;
-use raft_kv_net::FairQueue;
-use raft_kv_types::NodeId;
+use raft_kv_net::MemoryPool;
 use raft_kv_types::error::{Error, Rejection};
 
 use crate::backup::state_copy::StateCopies;
@@ -27,6 +26,8 @@ pub(crate) struct Service {
     pub(crate) member: Arc<MemberContext>,
     pub(crate) ca: Arc<Ca>,
     pub(crate) memory: Memory,
+    /// The part of the memory that is for the clients of both ports.
+    pub(crate) pool: Arc<MemoryPool>,
     /// Set if members can join without a token.
     pub(crate) peers: Option<Peers>,
     /// The size of the requests in progress.
@@ -36,8 +37,6 @@ pub(crate) struct Service {
     /// The writes that wait for a rollback or a large delete.
     pub(crate) blocked_writes: BlockedWrites,
     pub(crate) responses: Arc<ResponseMemory>,
-    /// The bytes of the large responses that are being sent over QUIC.
-    pub(crate) unsent: FairQueue<Option<NodeId>>,
     pub(crate) access: AccessControl,
     pub(crate) audit: Arc<AuditLog>,
     pub(crate) costly_writes: CostlyWrites,

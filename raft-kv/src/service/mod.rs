@@ -6,6 +6,7 @@ pub(crate) mod context;
 pub(crate) mod dispatch;
 mod exit_guard;
 pub(crate) mod handlers;
+pub(crate) mod memory_use;
 pub(crate) mod node;
 pub(crate) mod opaque;
 pub(crate) mod server;

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use raft_kv_consensus::log;
 use raft_kv_formats::info::ScrubStatus;
 use raft_kv_formats::node_config::NodeConfig;
-use raft_kv_net::{Endpoint, FairQueue, LiveTrust};
+use raft_kv_net::{Endpoint, LiveTrust};
 use raft_kv_pki::{Credentials, UnlockKey};
 use raft_kv_rocks::state::StateDb;
 use raft_kv_store::StateStore;
@@ -20,13 +20,13 @@ use tokio::sync::watch;
 
 use super::context::Service;
 use super::exit_guard::ExitGuard;
-use crate::limits;
-use crate::member::config::{Tuning, state_options};
+use crate::member::config::Tuning;
 use crate::member::disk::data_dir::{DataDir, read_config_from};
 use crate::member::disk::keystore::Keystore;
 use crate::member::health::background_tasks::BackgroundTasks;
 use crate::member::start_error::StartError;
 use crate::recovery::damage;
+use crate::service::server::RequestsInProgress;
 
 /// How long a clean shutdown waits for responses to reach their clients.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
@@ -40,7 +40,7 @@ pub struct Node {
     pub(super) service: Arc<Service>,
     pub(super) endpoint: Endpoint,
     /// The external requests that are being served.
-    pub(super) served: Arc<FairQueue<Option<NodeId>>>,
+    pub(super) served: RequestsInProgress,
     pub(super) dir: DataDir,
     pub(super) client_listener: Mutex<Option<TcpListener>>,
     /// The last field, so that the others have released the state when it is dropped.
@@ -149,7 +149,7 @@ impl Node {
         let path = self.data_dir().to_path_buf();
         let _ = self.shutdown().await;
         let dir = DataDir::open(&path, false)?;
-        let state = StateDb::open(&dir.join("state"), state_options(&Tuning::default()))?;
+        let state = StateDb::open(&dir.join("state"), Tuning::default().memory.state_options())?;
         // Data may have arrived just before the end. Then it must be kept.
         let has_data = state.view(raft_kv_store::read::holds_state)?;
         drop(state);
@@ -170,7 +170,7 @@ impl Node {
     pub async fn shutdown(mut self) -> Result<(), Error> {
         let stopped = self.service.member.runtime.stop().await;
         // Clients that have not received their response by then get a connection error.
-        wait_for(DRAIN_TIMEOUT, || self.served.free() >= limits::MAX_CONCURRENT_REQUESTS).await;
+        wait_for(DRAIN_TIMEOUT, || self.served.is_idle()).await;
         self.endpoint.close().await;
         self.tasks.stop().await;
         // The socket stays open for a short time. Reject all connections on it and release the

@@ -3,23 +3,26 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
-use bytes::Bytes;
 use raft_kv_formats::messages::policy::Effect;
 use raft_kv_formats::messages::{Request, Response, ServiceResult};
 use raft_kv_net::{
-    AcceptedConnection, ClientConn, Endpoint, FairQueue, JoinConn, PeerNet, PeerProver,
-    RequestStream, Turn,
+    AcceptedConnection, ClientConn, Endpoint, JoinConn, PeerNet, PeerProver, RequestStream,
 };
 use raft_kv_pki::TlsSessionId;
+use raft_kv_store::{Command, count_parts};
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{AuthRejection, Error, Rejection};
-use raft_kv_types::{CaRequest, Caller, NodeId, WatchBatch, WatchRequest};
+use raft_kv_types::{CaRequest, Caller, WatchBatch, WatchRequest};
 
-use super::connection::{caller, encode_response, origin, send_last, send_response, sender};
+use super::connection::{caller, encode_response, finish, origin, send_response, sender};
 use super::context::Service;
 use crate::ca::enroll::Port;
-use crate::limits::{DEFAULT_REQUEST_TIMEOUT, SMALL_RESPONSE_BYTES, WATCH_BATCH_BYTES};
+use crate::limits::{
+    DEFAULT_REQUEST_TIMEOUT, MAX_ITEM_PARTS, REQUEST_ITEM_BYTES, UNCOUNTED_RESPONSE_BYTES,
+    WATCH_BATCH_BYTES,
+};
 use crate::member::network::receive_snapshot::receive_snapshot;
 use crate::service::access::origin::{RequestOrigin, Reservation};
 use crate::service::handlers::backup;
@@ -27,6 +30,31 @@ use crate::service::handlers::join::{RequestedMember, join, join_as_peer, rejoin
 use crate::service::handlers::peers::prove_to_peer;
 use crate::service::handlers::renewals::{follow, renew};
 use crate::service::start::gate::wait_for_voters;
+
+/// Counts the requests with a single response that are being served, so that a shutdown can wait
+/// for them.
+#[derive(Clone, Default)]
+pub(crate) struct RequestsInProgress(Arc<AtomicUsize>);
+
+/// Counts as one of the [`RequestsInProgress`] until it is dropped.
+struct InProgress(RequestsInProgress);
+
+impl RequestsInProgress {
+    pub(crate) fn is_idle(&self) -> bool {
+        self.0.load(Ordering::Relaxed) == 0
+    }
+
+    fn begin(&self) -> InProgress {
+        self.0.fetch_add(1, Ordering::Relaxed);
+        InProgress(self.clone())
+    }
+}
+
+impl Drop for InProgress {
+    fn drop(&mut self) {
+        self.0.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
 
 /// Accepts connections until the endpoint is closed.
 #[expect(
@@ -37,7 +65,7 @@ pub(crate) async fn accept(
     service: Arc<Service>,
     endpoint: Endpoint,
     peers: PeerNet,
-    turns: Arc<FairQueue<Option<NodeId>>>,
+    served: RequestsInProgress,
 ) {
     while let Some(accepted) = endpoint.accept().await {
         let service = service.clone();
@@ -47,7 +75,7 @@ pub(crate) async fn accept(
                 drop(tokio::spawn(receive_snapshot(service.member.clone(), connection)))
             }
             AcceptedConnection::Client(connection) => {
-                drop(tokio::spawn(serve_client(service, connection, turns.clone())))
+                drop(tokio::spawn(serve_client(service, connection, served.clone())))
             }
             AcceptedConnection::Join(connection) => {
                 drop(tokio::spawn(serve_joiner(service, connection)))
@@ -56,27 +84,22 @@ pub(crate) async fn accept(
     }
 }
 
-async fn serve_client(
-    service: Arc<Service>,
-    connection: ClientConn,
-    turns: Arc<FairQueue<Option<NodeId>>>,
-) {
+async fn serve_client(service: Arc<Service>, connection: ClientConn, served: RequestsInProgress) {
     while let Some(stream) = connection.next_stream().await {
-        let turn = turns.turn(stream.identity.map(|peer| peer.node), 1).await;
         #[expect(
             clippy::disallowed_methods,
             reason = "the task serves one request, and a failure ends its stream"
         )]
-        tokio::spawn(serve_request(service.clone(), stream, turn));
+        tokio::spawn(serve_request(service.clone(), stream, served.begin()));
     }
 }
 
-async fn serve_request(service: Arc<Service>, mut stream: RequestStream, served: Turn) {
+async fn serve_request(service: Arc<Service>, mut stream: RequestStream, served: InProgress) {
     let Some(call) = receive_request(&service, &mut stream).await else { return };
 
     // Keeps the connection of a rejoining member open until it has the response.
     let mut rejoining = None;
-    // A stream gives up its turn, because it can last for ever.
+    // A shutdown does not wait for a stream, because the stream can last forever.
     let answered = match call {
         Ok(Request::Watch { request, with_authors }) => {
             drop(served);
@@ -110,8 +133,10 @@ async fn serve_request(service: Arc<Service>, mut stream: RequestStream, served:
             service.audit.record(&sender(&service, &stream), call, rejoined).await
         }
         Ok(call) => {
-            let (frame, _unsent) = respond(&service, &stream, call).await;
-            return send_last(&mut stream, frame).await;
+            if respond(&service, &mut stream, call).await.is_ok() {
+                finish(&mut stream).await;
+            }
+            return;
         }
         Err(error) => Err(error),
     };
@@ -126,8 +151,24 @@ async fn receive_request(
 ) -> Option<Result<Request, Error>> {
     let frame = stream.recv().await.transpose()?;
     let checked = async {
-        let call = Request::from_bytes(frame?)
+        let frame = frame?;
+        let frame_bytes = frame.len();
+        let call = Request::from_bytes(frame)
             .map_err(|error| Rejection::Malformed { what: error.what.into() })?;
+
+        match &call {
+            Request::ReadTxn(txn) | Request::Command { command: Command::Txn(txn), .. } => {
+                raft_kv_store::validate_txn_within(txn, crate::limits::MAX_TXN_OPS)?;
+                // Decoded operations take much more memory than encoded ones. With the upper bound,
+                // the largest transaction still fits into one caller's share.
+                let most = service.pool.sizes.requests / MAX_ITEM_PARTS;
+                stream.charge(frame_bytes + (count_parts(txn) * REQUEST_ITEM_BYTES).min(most))?;
+            }
+            Request::Watch { .. } | Request::Trust(CaRequest::Watch) | Request::Backup { .. } => {
+                stream.keep_open()?;
+            }
+            _ => {}
+        }
 
         // The port is open during the replay, because members need it to find a quorum.
         if service.member.check_replayed().is_err() && call.policy().waits_for_replay {
@@ -138,33 +179,32 @@ async fn receive_request(
     Some(checked.await)
 }
 
-/// Returns the encoded response to a request, and the memory that it may use until it is sent.
+/// Serves a request with a single response, and sends that response.
 async fn respond(
     service: &Service,
-    stream: &RequestStream,
+    stream: &mut RequestStream,
     call: Request,
-) -> (Bytes, Option<Turn>) {
-    let node = stream.identity.map(|peer| peer.node);
+) -> Result<(), Error> {
     let is_read = call.policy().effect == Effect::Read;
-    let reservation = (!is_read).then(Arc::default);
-    let attempt = |call| carry_out(service, stream, call, reservation.clone());
-
     let again = is_read.then(|| call.clone());
-    let frame = encode_response(stream, attempt(call).await);
+    let reservation = (!is_read).then(Arc::default);
+    let frame =
+        encode_response(stream, carry_out(service, stream, call, reservation.clone()).await);
+
+    // A write cannot be repeated, so its response keeps `reservation` while it waits for memory.
     let bytes = frame.len();
-    if bytes <= SMALL_RESPONSE_BYTES {
-        return (frame, None);
-    }
-    if let Some(turn) = service.unsent.try_turn(node, bytes) {
-        return (frame, Some(turn));
+    let Some(call) = again.filter(|_| bytes > UNCOUNTED_RESPONSE_BYTES) else {
+        return stream.send_last(frame).await;
+    };
+    if let Some(turn) = stream.try_reserve(bytes) {
+        return stream.send_reserved(frame, turn).await;
     }
 
-    // The response to a write keeps its reservation while it waits. A read holds nothing, and is
-    // done again.
-    let Some(call) = again else { return (frame, Some(service.unsent.turn(node, bytes).await)) };
+    // A read holds nothing while it waits, and is then executed again.
     drop(frame);
-    let turn = service.unsent.turn(node, bytes).await;
-    (encode_response(stream, Box::pin(attempt(call)).await), Some(turn))
+    let turn = stream.reserve(bytes).await;
+    let frame = encode_response(stream, Box::pin(carry_out(service, stream, call, None)).await);
+    stream.send_reserved(frame, turn).await
 }
 
 /// Serves a request with a single response, as for a client in this process.
@@ -178,11 +218,6 @@ async fn carry_out(
         Ok(RequestOrigin { reservation: reservation.clone(), ..origin(service, stream)? })
     };
     let origin = current_origin()?;
-    if let Request::ReadTxn(txn)
-    | Request::Command { command: raft_kv_store::Command::Txn(txn), .. } = &call
-    {
-        raft_kv_store::validate_txn_within(txn, crate::limits::MAX_TXN_OPS)?;
-    }
 
     let timeout = service.member.runtime.request_timeout();
     let repeat = matches!(origin.caller, Caller::User { .. }).then(|| call.clone());
@@ -226,7 +261,6 @@ async fn serve_watch(
     let stopped = stream.stopped();
     let lagging = service.member.freshness.lagging();
     tokio::pin!(stopped, lagging);
-    let node = stream.identity.map(|peer| peer.node);
     // The memory for a batch that was put back.
     let mut reserved = None;
 
@@ -259,17 +293,18 @@ async fn serve_watch(
 
         let frame = answered.to_bytes();
         drop(answered);
-        let mut unsent = reserved.take();
-        if frame.len() > SMALL_RESPONSE_BYTES && unsent.is_none() {
-            let bytes = frame.len();
-            unsent = service.unsent.try_turn(node, bytes);
-            if unsent.is_none() && watch.put_back() {
+        let bytes = frame.len();
+        let sent = match reserved.take().or_else(|| stream.try_reserve(bytes)) {
+            Some(turn) => stream.send_reserved(frame, turn).await,
+            None if bytes > UNCOUNTED_RESPONSE_BYTES && watch.put_back() => {
+                // The batch is read again after the wait, and may have grown by then.
                 drop(frame);
-                reserved = Some(service.unsent.turn(node, bytes.max(WATCH_BATCH_BYTES)).await);
+                reserved = Some(stream.reserve(bytes.max(WATCH_BATCH_BYTES)).await);
                 continue;
             }
-        }
-        if stream.send(frame).await.is_err() {
+            None => stream.send(frame).await,
+        };
+        if sent.is_err() {
             return;
         }
     }

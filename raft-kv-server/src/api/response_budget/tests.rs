@@ -13,7 +13,7 @@ async fn permit_is_held_until_the_last_clone_is_dropped() {
     let budget = ResponseBudget::of(MIB);
     assert!(!budget.take(4 * KIB).await.is_some(), "small responses are not counted");
     let held = budget.take(100 * KIB + 1).await;
-    assert_eq!(budget.free(), MIB - 101 * KIB);
+    assert_eq!(budget.free(), MIB - 100 * KIB - 1);
     let held = budget.shrink(held, 10 * KIB);
     assert_eq!(budget.free(), MIB - 10 * KIB);
     let clone = held.clone();

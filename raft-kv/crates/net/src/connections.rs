@@ -7,16 +7,14 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 use quinn::VarInt;
 use raft_kv_pki::{ConnectionPurpose, Identity, TlsSessionId};
+use raft_kv_types::NodeId;
 use raft_kv_types::error::{Error, NotDone, Rejection};
-use raft_kv_types::{NodeId, Role};
 use tokio::sync::watch;
 
 use crate::access::Access;
-use crate::fair_share::{BudgetShare, FairBudget};
-use crate::handshakes::source_of;
-use crate::limits;
-use crate::limits::OPEN_REQUEST_BYTES;
+use crate::fair_share::BudgetShare;
 use crate::live_trust::LiveTrust;
+use crate::memory_pool::ConnectionMemory;
 use crate::refusal::refuse;
 use crate::tls::VerifiedPeer;
 
@@ -26,6 +24,8 @@ pub(crate) const CLOSE_DONE: u32 = 0;
 pub(crate) const CLOSE_BUSY: u32 = 2;
 /// Application close code: this member has no state yet, so it admits no requests.
 pub(crate) const CLOSE_NO_STATE: u32 = 3;
+/// Stream reset code: the request was not read, because its sender has used up its memory.
+pub(crate) const RESET_NO_MEMORY: u32 = 1;
 /// The label of the value that both ends derive for [`TlsSessionId`].
 const SESSION_LABEL: &[u8] = b"EXPORTER-raft-kv-token-proof";
 
@@ -42,47 +42,24 @@ pub struct ConnectionInfo {
     pub remote: SocketAddr,
 }
 
-/// The address of a peer, and whether it is a member. Clients on the machine of a member do not use
-/// the member's share.
-type SlotOwner = (IpAddr, bool);
-
-/// Limits the number of accepted connections.
-pub(crate) struct ConnectionSlots {
-    /// For members and clients.
-    clients: Arc<FairBudget<SlotOwner>>,
-    joining: Arc<FairBudget<SlotOwner>>,
-}
-
-impl ConnectionSlots {
-    pub(crate) fn new() -> Self {
-        Self {
-            clients: FairBudget::new(limits::MAX_CONNECTIONS, limits::RESERVED_MEMBER_CONNECTIONS),
-            joining: FairBudget::new(limits::MAX_JOIN_CONNECTIONS, 0),
-        }
-    }
-
-    /// Takes a place for a connection from this address. A joining node has no role.
-    pub(crate) fn try_take(
-        &self,
-        from: IpAddr,
-        role: Option<Role>,
-    ) -> Option<BudgetShare<SlotOwner>> {
-        // Operators on a member's machine use its certificate as well.
-        let is_member = role.is_some_and(Role::is_member);
-        let slots = if role.is_some() { &self.clients } else { &self.joining };
-        slots.try_take((source_of(from), is_member), 1, is_member)
-    }
+/// The limit that an accepted connection counts toward, until this value is dropped.
+#[derive(Debug)]
+pub(crate) enum ConnectionSlot {
+    /// A connection of a joining node. Only a small number of them are allowed.
+    Joining { _place: BudgetShare<IpAddr> },
+    /// A connection on which a client or a member sends requests.
+    Client { _memory: ConnectionMemory },
+    /// A connection for Raft messages or snapshots. It is never refused, because the cluster
+    /// depends on it, and only members can open it.
+    Replication,
 }
 
 /// What an accepted connection has taken of the limits that it shares with others.
 #[derive(Debug)]
 pub(crate) struct ConnectionShares {
-    /// Its place among the connections of its kind.
-    pub(crate) _slot: BudgetShare<SlotOwner>,
+    pub(crate) _slot: ConnectionSlot,
     /// Its receive window. `None` if it has the smallest one, or if it belongs to a member.
     pub(crate) _window: Option<BudgetShare<NodeId>>,
-    /// The memory for requests that are received.
-    pub(crate) requests: Arc<FairBudget<NodeId>>,
 }
 
 /// A registered connection. It is closed when the last reference is dropped.
@@ -96,7 +73,7 @@ pub(crate) struct RegisteredConnection {
     access: Mutex<Option<Access>>,
     registry: Weak<Mutex<ConnectionRegistry>>,
     number: u64,
-    shares: Option<ConnectionShares>,
+    _shares: Option<ConnectionShares>,
 }
 
 impl RegisteredConnection {
@@ -154,25 +131,6 @@ impl RegisteredConnection {
         TlsSessionId(id)
     }
 
-    /// Reserves memory for a request of `bytes` bytes, before it is received. Small requests need
-    /// none, because their number is limited.
-    ///
-    /// # Errors
-    /// [`NotDone::LimitReached`].
-    pub(crate) fn reserve(&self, bytes: usize) -> Result<Option<BudgetShare<NodeId>>, Error> {
-        let (Some(shares), Some(peer)) = (&self.shares, self.identity()) else { return Ok(None) };
-        if bytes <= OPEN_REQUEST_BYTES {
-            return Ok(None);
-        }
-        let reserved = shares.requests.try_take(peer.node, bytes, peer.role == Role::Manager);
-        match reserved {
-            Some(reserved) => Ok(Some(reserved)),
-            None => {
-                Err(Error::NotDone(NotDone::limit_reached("unfinished requests of this member")))
-            }
-        }
-    }
-
     /// Closes the connection and sends the reason to the peer.
     pub(crate) fn refuse(&self, rejection: &Rejection) {
         refuse(&self.quic, rejection);
@@ -226,7 +184,7 @@ pub(crate) fn register(
         access: Mutex::default(),
         registry: Arc::downgrade(registry),
         number,
-        shares,
+        _shares: shares,
     });
     all.open.insert(number, Arc::downgrade(&connection));
     connection
@@ -240,21 +198,5 @@ impl PeerConn {
     /// The identity in the member's verified certificate.
     pub fn identity(&self) -> Identity {
         self.0.identity().expect("only joining nodes are unverified")
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn clients_do_not_lock_out_a_member_on_the_same_machine() {
-        let (slots, address) = (ConnectionSlots::new(), |last: u8| IpAddr::from([10, 0, 0, last]));
-        let mut used = Vec::new();
-        for last in 1..=20 {
-            used.extend(std::iter::from_fn(|| slots.try_take(address(last), Some(Role::Client))));
-        }
-        assert_eq!(used.len(), limits::MAX_CONNECTIONS - limits::RESERVED_MEMBER_CONNECTIONS);
-        assert!(slots.try_take(address(1), Some(Role::Manager)).is_some());
     }
 }

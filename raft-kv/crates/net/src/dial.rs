@@ -23,6 +23,7 @@ use tokio::time::Instant;
 
 use crate::access::Access;
 use crate::admission::Denial;
+use crate::connections::RESET_NO_MEMORY;
 use crate::connections::{
     CLOSE_BUSY, CLOSE_DONE, CLOSE_NO_STATE, ConnectionRegistry, RegisteredConnection, register,
 };
@@ -31,6 +32,7 @@ use crate::frame::{FrameError, FrameReader, write_frames};
 use crate::limits;
 use crate::live_trust::LiveTrust;
 use crate::refusal::refusal_of;
+use crate::request::too_many_requests;
 use crate::tls::{VerifiedPeer, alert_rejection, client_config};
 
 /// How long one address of a peer may take to respond before the next one is tried.
@@ -558,11 +560,17 @@ impl ResponseStream {
     ///
     /// # Errors
     /// [`Error::Unknown`] if the connection failed or the server gave up, [`Error::Rejected`] if
-    /// the server closed the connection with a rejection.
+    /// the server closed the connection with a rejection, and [`Error::NotDone`] if it had no memory
+    /// for the request.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Error> {
         self.recv.next().await.map_err(|error| match (error, refusal_of(&self.connection.quic)) {
             (FrameError::Lost(quinn::ReadError::ConnectionLost(_)), Some(rejection)) => {
                 rejection.into()
+            }
+            (FrameError::Lost(quinn::ReadError::Reset(code)), _)
+                if code == RESET_NO_MEMORY.into() =>
+            {
+                too_many_requests()
             }
             _ => Error::Unknown(Unknown::ConnectionLost),
         })

@@ -23,12 +23,13 @@ use crate::bind::bind_udp;
 use crate::bulk::BulkConn;
 use crate::congestion::CongestionControl;
 use crate::connections::{
-    CLOSE_BUSY, CLOSE_DONE, ConnectionInfo, ConnectionRegistry, ConnectionShares, ConnectionSlots,
+    CLOSE_BUSY, CLOSE_DONE, ConnectionInfo, ConnectionRegistry, ConnectionShares, ConnectionSlot,
     PeerConn, RegisteredConnection, register, turn_away,
 };
 use crate::fair_share::{BudgetShare, FairBudget};
 use crate::handshakes::{KnownSources, run_handshake, source_of};
 use crate::live_trust::LiveTrust;
+use crate::memory_pool::{MemoryPool, PoolSizes};
 use crate::request::{ClientConn, JoinConn};
 use crate::task_panics::TaskPanics;
 use crate::tls::VerifiedPeer;
@@ -120,11 +121,11 @@ impl Endpoint {
     /// # Errors
     /// [`Rejection::Invalid`] if the address is in use or does not belong to this machine.
     pub fn bind(listen: SocketAddr, live: LiveTrust) -> Result<Self, Error> {
-        Self::bind_with(listen, live, &Handle::current(), |full| full)
+        Self::bind_with(listen, live, &Handle::current(), MemoryPool::new(PoolSizes::default()))
     }
 
     /// Like [`bind`](Self::bind). The tasks of the socket, and those of connections for Raft
-    /// messages, run on `peer_runtime`. `budget` can lower the limits on the memory for clients.
+    /// messages, run on `peer_runtime`. Clients and their requests use the memory in `pool`.
     ///
     /// # Errors
     /// Those of [`bind`](Self::bind).
@@ -132,9 +133,9 @@ impl Endpoint {
         listen: SocketAddr,
         live: LiveTrust,
         peer_runtime: &Handle,
-        budget: impl Fn(usize) -> usize,
+        pool: Arc<MemoryPool>,
     ) -> Result<Self, Error> {
-        let request_bytes = budget(limits::MAX_OPEN_REQUEST_BYTES);
+        let handshakes = pool.sizes.handshakes;
         let runtime = Handle::current();
         let _on_peer_runtime = peer_runtime.enter();
         let mut server = tls::server_config(live.clone());
@@ -164,10 +165,9 @@ impl Endpoint {
             live: live.clone(),
             registry: registry.clone(),
             accepted: sender,
-            handshakes: FairBudget::new(limits::MAX_HANDSHAKES, limits::RESERVED_HANDSHAKES),
-            slots: ConnectionSlots::new(),
-            windows: FairBudget::new(budget(limits::MAX_UNREAD_BYTES), 0),
-            requests: FairBudget::new(request_bytes, request_bytes / 8),
+            handshakes: FairBudget::new(handshakes, handshakes / limits::RESERVED_HANDSHAKE_PARTS),
+            joining: FairBudget::new((2 * handshakes).min(limits::MAX_JOIN_CONNECTIONS), 0),
+            pool,
             known: KnownSources::default(),
         };
         let listening = listen_on(quinn.clone(), Arc::new(listener));
@@ -394,20 +394,20 @@ struct ConnectionAcceptor {
     accepted: mpsc::Sender<AcceptedConnection>,
     /// Handshakes that are being served.
     handshakes: Arc<FairBudget<IpAddr>>,
-    slots: ConnectionSlots,
-    /// The receive windows of clients.
-    windows: Arc<FairBudget<NodeId>>,
-    /// The memory for requests that are received.
-    requests: Arc<FairBudget<NodeId>>,
+    /// The connections of joining nodes.
+    joining: Arc<FairBudget<IpAddr>>,
+    pool: Arc<MemoryPool>,
     known: KnownSources,
 }
 
 async fn listen_on(quinn: quinn::Endpoint, listener: Arc<ConnectionAcceptor>) {
     static IGNORED: LogLimit = LogLimit::new();
+    let max_unvalidated = listener.handshakes.guaranteed() / limits::RESERVED_HANDSHAKE_PARTS;
+
     while let Some(incoming) = quinn.accept().await {
         // Under load, clients must prove that they own their address before a handshake is started.
         // Otherwise a single sender could use up the share of any address.
-        let busy = listener.handshakes.used() >= limits::MAX_UNVALIDATED_HANDSHAKES;
+        let busy = listener.handshakes.used() >= max_unvalidated;
         if busy && !incoming.remote_address_validated() {
             let _ = incoming.retry();
             continue;
@@ -481,16 +481,16 @@ impl ConnectionAcceptor {
         };
 
         let role = peer.as_ref().map(|peer| peer.identity().role);
-        let Some(slot) = self.slots.try_take(from, role) else {
+        let Some(slot) = self.take_slot(from, purpose, role) else {
             if let Some(omitted) = REFUSED.admit() {
                 let kind = role.map_or("joining node", Role::as_str);
-                tracing::warn!(%from, omitted, "refused a {kind}: there are too many connections");
+                tracing::warn!(%from, omitted, "refused a {kind}: there are too many connections; \
+                                                close idle ones, or raise the setting `memory`");
             }
             return connection.close(VarInt::from_u32(CLOSE_BUSY), b"");
         };
         let (window, share) = self.receive_window(peer.as_ref());
-        let shares =
-            ConnectionShares { _slot: slot, _window: share, requests: self.requests.clone() };
+        let shares = ConnectionShares { _slot: slot, _window: share };
         let connection =
             register(&self.registry, connection, peer, purpose, Some(shares), Vec::new());
 
@@ -513,7 +513,9 @@ impl ConnectionAcceptor {
         let accepted = match purpose {
             ConnectionPurpose::Peer => AcceptedConnection::Peer(PeerConn(connection)),
             ConnectionPurpose::Bulk => AcceptedConnection::Bulk(BulkConn(connection)),
-            ConnectionPurpose::Client => AcceptedConnection::Client(ClientConn(connection)),
+            ConnectionPurpose::Client => {
+                AcceptedConnection::Client(ClientConn { connection, pool: self.pool.clone() })
+            }
             ConnectionPurpose::Join => {
                 #[expect(
                     clippy::disallowed_methods,
@@ -523,10 +525,34 @@ impl ConnectionAcceptor {
                     connection.quic.clone(),
                     limits::MAX_JOIN_CONNECTION_TIME,
                 ));
-                AcceptedConnection::Join(JoinConn { connection, from: remote })
+                AcceptedConnection::Join(JoinConn {
+                    connection,
+                    from: remote,
+                    pool: self.pool.clone(),
+                })
             }
         };
         let _ = self.accepted.send(accepted).await;
+    }
+
+    /// Counts a new connection toward its limit. A joining node has no `role`. Returns `None` if
+    /// the limit has been reached.
+    fn take_slot(
+        &self,
+        from: IpAddr,
+        purpose: ConnectionPurpose,
+        role: Option<Role>,
+    ) -> Option<ConnectionSlot> {
+        let Some(role) = role else {
+            let place = self.joining.try_take(source_of(from), 1, false)?;
+            return Some(ConnectionSlot::Joining { _place: place });
+        };
+        if matches!(purpose, ConnectionPurpose::Peer | ConnectionPurpose::Bulk) {
+            return Some(ConnectionSlot::Replication);
+        }
+
+        let memory = self.pool.reserve_connection(from, role, limits::QUIC_CONNECTION_BYTES)?;
+        Some(ConnectionSlot::Client { _memory: memory })
     }
 
     /// The receive window of a new connection, in bytes, and its part of the budget. A peer can
@@ -538,7 +564,7 @@ impl ConnectionAcceptor {
         match peer.map(VerifiedPeer::identity) {
             Some(peer) if peer.role.is_member() => (largest, None),
             Some(peer) if peer.role == Role::Client => {
-                let share = self.windows.take_up_to(peer.node, largest, smallest);
+                let share = self.pool.reserve_window(peer.node, largest);
                 (share.as_ref().map_or(smallest, BudgetShare::amount), share)
             }
             _ => (smallest, None),

@@ -6,10 +6,13 @@
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::hash::Hash;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::spare_memory::{Borrower, Loan};
 
 /// A limited amount of something: connections, watchers, or bytes of memory.
 ///
@@ -27,12 +30,27 @@ pub struct FairBudget<K> {
 struct UsedBudget<K> {
     total: usize,
     by_caller: HashMap<K, usize>,
+    /// The spare memory that has been added to the budget.
+    loan: Loan,
+}
+
+impl<K> UsedBudget<K> {
+    /// The amount that is still free within `limit`, or that can be borrowed.
+    fn free(&self, limit: usize) -> usize {
+        limit.saturating_add(self.loan.bytes() + self.loan.available()).saturating_sub(self.total)
+    }
 }
 
 impl<K: Copy + Eq + Hash> FairBudget<K> {
     /// Creates a budget, of which `reserved` can only be used by privileged callers.
     pub fn new(total: usize, reserved: usize) -> Arc<Self> {
-        let used = UsedBudget { total: 0, by_caller: HashMap::new() };
+        Self::borrowing(total, reserved, Borrower::default())
+    }
+
+    /// Like [`new`](Self::new), for a budget that borrows spare memory once `total` is used up.
+    pub(crate) fn borrowing(total: usize, reserved: usize, borrower: Borrower) -> Arc<Self> {
+        let loan = Loan::new(Arc::new(borrower));
+        let used = UsedBudget { total: 0, by_caller: HashMap::new(), loan };
         Arc::new(Self { total, reserved, used: Mutex::new(used) })
     }
 
@@ -60,14 +78,24 @@ impl<K: Copy + Eq + Hash> FairBudget<K> {
             .find_map(|amount| self.try_take(caller, amount, false))
     }
 
+    /// The amount that the budget has without borrowing.
+    pub fn guaranteed(&self) -> usize {
+        self.total
+    }
+
     /// The amount that a caller holds.
     pub fn used_by(&self, caller: K) -> usize {
         self.used.lock().by_caller.get(&caller).copied().unwrap_or(0)
     }
 
-    /// The used part.
+    /// The used part, including borrowed memory.
     pub fn used(&self) -> usize {
         self.used.lock().total
+    }
+
+    /// The part of the guaranteed amount that a caller may use.
+    fn limit(&self, privileged: bool) -> usize {
+        if privileged { self.total } else { self.total - self.reserved }
     }
 }
 
@@ -86,6 +114,13 @@ impl<K: Copy + Eq + Hash> BudgetShare<K> {
         self.amount
     }
 
+    /// Whether the caller holds so much that it will soon be refused.
+    pub fn is_running_out(&self) -> bool {
+        let used = self.budget.used.lock();
+        let held = used.by_caller.get(&self.caller).copied().unwrap_or(0);
+        held > used.free(self.budget.limit(self.privileged)) / 3 * 2
+    }
+
     /// Changes the size of this part. Returns false and changes nothing if the caller would then
     /// hold more than was free before.
     pub fn resize(&mut self, amount: usize) -> bool {
@@ -99,16 +134,23 @@ impl<K: Copy + Eq + Hash> BudgetShare<K> {
         }
         let budget = &*self.budget;
         let used = &mut *budget.used.lock();
+        let limit = budget.limit(self.privileged);
+        let free = used.free(limit);
         let entry = used.by_caller.entry(self.caller);
         let held = if let Entry::Occupied(held) = &entry { *held.get() } else { 0 };
+        let new_total = (used.total - self.amount).saturating_add(amount);
+
         if amount > self.amount {
-            let total = if self.privileged { budget.total } else { budget.total - budget.reserved };
-            let free = total.saturating_sub(used.total);
-            if held.saturating_add(amount - self.amount) > part(free) {
+            let is_fair = held.saturating_add(amount - self.amount) <= part(free);
+            if !is_fair || !used.loan.grow_to(new_total.saturating_sub(limit)) {
                 return false;
             }
+        } else {
+            // The loan is repaid only as far as the reserved part stays free.
+            used.loan.shrink_to(new_total.saturating_sub(budget.limit(false)));
         }
-        used.total = used.total - self.amount + amount;
+
+        used.total = new_total;
         match (entry, held - self.amount + amount) {
             (Entry::Occupied(held), 0) => {
                 held.remove();
@@ -136,7 +178,11 @@ impl<K: Copy + Eq + Hash> Drop for BudgetShare<K> {
 #[derive(Debug)]
 pub struct FairQueue<K> {
     all: Arc<Semaphore>,
+    total: usize,
     per_caller: usize,
+    borrower: Arc<Borrower>,
+    /// The number of calls that are waiting for turns.
+    waiting: AtomicUsize,
     /// The turns that each caller can still take. The entry of a caller without turns is unused.
     callers: Mutex<HashMap<K, Weak<Semaphore>>>,
 }
@@ -146,9 +192,19 @@ impl<K: Copy + Eq + Hash> FairQueue<K> {
     ///
     /// If turns are short, a caller can have all of them. Otherwise leave some to the others.
     pub fn new(total: usize, per_caller: usize) -> Self {
+        Self::borrowing(total, per_caller, Borrower::default())
+    }
+
+    /// Like [`new`](Self::new), for a queue with one turn for each byte. It borrows spare memory if
+    /// that saves a caller from waiting. A caller that does wait gets the queue's own turns, in
+    /// order of arrival.
+    pub(crate) fn borrowing(total: usize, per_caller: usize, borrower: Borrower) -> Self {
         Self {
             all: Arc::new(Semaphore::new(total)),
+            total,
             per_caller,
+            borrower: Arc::new(borrower),
+            waiting: AtomicUsize::new(0),
             callers: Mutex::new(HashMap::new()),
         }
     }
@@ -156,24 +212,61 @@ impl<K: Copy + Eq + Hash> FairQueue<K> {
     /// Waits for this many turns at once; if a caller can't have so many, for as many as it can
     /// have. Cancel safe.
     pub async fn turn(&self, caller: K, turns: usize) -> Turn {
+        if let Some(turn) = self.try_turn(caller, turns) {
+            return turn;
+        }
+
+        let _waiting = Waiting::begin(&self.waiting);
         let open = "the semaphores are never closed";
         let turns = self.at_most(turns);
         let of_caller = self.turns_of(caller).acquire_many_owned(turns).await.expect(open);
-        let of_all = self.all.clone().acquire_many_owned(turns).await.expect(open);
-        Turn { of_caller, of_all }
+        if let Some(of_all) = self.try_common_turns(turns) {
+            return Turn { of_caller, of_all };
+        }
+
+        let own_turns = turns.min(u32::try_from(self.total).unwrap_or(u32::MAX));
+        let of_all = self.all.clone().acquire_many_owned(own_turns).await.expect(open);
+        Turn { of_caller, of_all: CommonTurns::Own(of_all) }
     }
 
     /// Like [`turn`](Self::turn), but returns `None` instead of waiting.
     pub fn try_turn(&self, caller: K, turns: usize) -> Option<Turn> {
         let turns = self.at_most(turns);
         let of_caller = self.turns_of(caller).try_acquire_many_owned(turns).ok()?;
-        let of_all = self.all.clone().try_acquire_many_owned(turns).ok()?;
-        Some(Turn { of_caller, of_all })
+        Some(Turn { of_caller, of_all: self.try_common_turns(turns)? })
     }
 
-    /// The number of turns that are free.
+    /// The number of turns that the queue has without borrowing.
+    pub fn guaranteed(&self) -> usize {
+        self.total
+    }
+
+    /// The number of turns that one caller can have at the same time.
+    pub fn per_caller(&self) -> usize {
+        self.per_caller
+    }
+
+    /// The number of the queue's own turns that are free.
     pub fn free(&self) -> usize {
         self.all.available_permits()
+    }
+
+    /// The number of turns that are taken, including borrowed ones.
+    pub fn used(&self) -> usize {
+        self.total - self.free() + self.borrower.borrowed()
+    }
+
+    /// Whether any caller is waiting for turns.
+    pub fn is_contended(&self) -> bool {
+        self.waiting.load(Ordering::Relaxed) > 0
+    }
+
+    fn try_common_turns(&self, turns: u32) -> Option<CommonTurns> {
+        if let Ok(own) = self.all.clone().try_acquire_many_owned(turns) {
+            return Some(CommonTurns::Own(own));
+        }
+        let mut loan = Loan::new(self.borrower.clone());
+        loan.grow_to(turns as usize).then_some(CommonTurns::Borrowed(loan))
     }
 
     fn at_most(&self, turns: usize) -> u32 {
@@ -201,15 +294,44 @@ impl<K: Copy + Eq + Hash> FairQueue<K> {
 #[derive(Debug)]
 pub struct Turn {
     of_caller: OwnedSemaphorePermit,
-    of_all: OwnedSemaphorePermit,
+    of_all: CommonTurns,
+}
+
+/// The turns that a caller has taken from those that all callers share.
+#[derive(Debug)]
+enum CommonTurns {
+    Own(OwnedSemaphorePermit),
+    Borrowed(Loan),
 }
 
 impl Turn {
     /// Ends all but `turns` of these turns.
     pub fn keep(&mut self, turns: usize) {
-        for held in [&mut self.of_caller, &mut self.of_all] {
+        let shrink = |held: &mut OwnedSemaphorePermit| {
             drop(held.split(held.num_permits().saturating_sub(turns)));
+        };
+
+        shrink(&mut self.of_caller);
+        match &mut self.of_all {
+            CommonTurns::Own(held) => shrink(held),
+            CommonTurns::Borrowed(loan) => loan.shrink_to(turns),
         }
+    }
+}
+
+/// Counts a call as waiting, until it gets its turn or is cancelled.
+struct Waiting<'a>(&'a AtomicUsize);
+
+impl<'a> Waiting<'a> {
+    fn begin(count: &'a AtomicUsize) -> Self {
+        count.fetch_add(1, Ordering::Relaxed);
+        Self(count)
+    }
+}
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 

@@ -44,7 +44,7 @@ impl FrameReader {
 
     /// Returns the length of the next frame, before most of it is read; `None` if the stream ended
     /// after a complete frame. Cancel safe.
-    pub(crate) async fn next_len(&mut self) -> Result<Option<usize>, FrameError> {
+    async fn next_len(&mut self) -> Result<Option<usize>, FrameError> {
         loop {
             if let Some(head) = self.buffer.first_chunk::<4>() {
                 let len = u32::from_le_bytes(*head) as usize;
@@ -88,12 +88,17 @@ pub(crate) async fn write_frames(
 }
 
 /// The frames, each after its length.
-pub(crate) fn framed(frames: impl IntoIterator<Item = Bytes>) -> Vec<Bytes> {
+fn framed(frames: impl IntoIterator<Item = Bytes>) -> Vec<Bytes> {
     let mut chunks = Vec::new();
     for frame in frames {
-        let len = u32::try_from(frame.len()).expect("frames are bounded far below 4 GiB");
-        chunks.push(Bytes::copy_from_slice(&len.to_le_bytes()));
+        chunks.push(length_prefix(&frame));
         chunks.push(frame);
     }
     chunks
+}
+
+/// The bytes that precede `frame` on a stream.
+pub(crate) fn length_prefix(frame: &[u8]) -> Bytes {
+    let len = u32::try_from(frame.len()).expect("frames are bounded far below 4 GiB");
+    Bytes::copy_from_slice(&len.to_le_bytes())
 }

@@ -13,6 +13,7 @@
 //! | `peers`, `outbox`, `peer_addresses`, `peer_traffic`, `process_probe` | frames between members |
 //! | `bulk`, `transfer_progress` | the transfer of snapshots |
 //! | `fair_share`, `failure_limiter` | shares of resources, and limits on failed attempts |
+//! | `memory_pool`, `spare_memory` | the memory for the clients of both ports |
 //! | `task_panics` | the report of a task that has panicked |
 //! | [`limits`] | this crate's limits |
 //!
@@ -47,6 +48,7 @@ mod handshakes;
 mod https;
 pub mod limits;
 mod live_trust;
+mod memory_pool;
 mod outbox;
 mod peer_addresses;
 mod peer_proof;
@@ -56,6 +58,7 @@ mod process_probe;
 mod public_https;
 mod refusal;
 mod request;
+mod spare_memory;
 mod task_panics;
 mod tls;
 mod tls_credentials;
@@ -75,6 +78,7 @@ pub use fair_share::{BudgetShare, FairBudget, FairQueue, Turn};
 pub use handshakes::{KnownSources, run_handshake, source_of};
 pub use https::{HandshakeError, HttpsPeer, REPLACED, UNKNOWN_ROOT};
 pub use live_trust::{LiveTrust, SeenCertificate};
+pub use memory_pool::{ConnectionMemory, MemoryPool, PoolSizes, ResponseQueue};
 pub use peer_proof::{KeyPairFiles, PeerCertificates, PeerProver};
 pub use peer_traffic::PeerTraffic;
 pub use peers::{FramePriority, PeerEvent, PeerNet};

@@ -6,30 +6,34 @@ pub use raft_kv_pki::limits::*;
 
 // Requests in progress
 
-/// Maximum size of the requests in progress on each of a node's two ports, in bytes. Each request
-/// is charged the part of its body that has arrived, but at least [`OPEN_REQUEST_BYTES`]. A single
-/// caller can use half of this budget. On the client port, watches and other open streams have a
-/// separate budget of the same size.
-pub const MAX_OPEN_REQUEST_BYTES: usize = 512 * 1024 * 1024;
-/// Memory that each request in progress needs besides a large body, in bytes.
+/// Memory that a request in progress is charged at least, in bytes. A larger request is charged its
+/// size.
 pub const OPEN_REQUEST_BYTES: usize = 8 * 1024;
-/// Maximum size of the data that clients may send before one of a node's two ports reads it, in
-/// bytes. One caller can use half of it. Beyond it, each connection has the smallest window,
-/// [`UNVERIFIED_WINDOW_BYTES`].
-pub const MAX_UNREAD_BYTES: usize = 512 * 1024 * 1024;
+/// Memory that a request over QUIC is charged in addition while parts of it are missing, in bytes.
+/// QUIC's reassembly buffer can waste this much on a single stream.
+pub const REASSEMBLY_BYTES: usize = 32 * 1024;
+/// Size up to which a response never waits for larger responses, in bytes. Small responses have a
+/// separate share of the memory.
+pub const SMALL_RESPONSE_BYTES: usize = 64 * 1024;
+/// Size up to which a response is covered by the memory of its request, in bytes. Such a response
+/// never waits.
+pub const UNCOUNTED_RESPONSE_BYTES: usize = 4 * 1024;
+/// Memory that is reserved for an update before it is built and sent to a worker, in bytes.
+pub const WORKER_UPDATE_BYTES: usize = 1024 * 1024;
+/// While other responses wait for memory, a response is aborted if its client has not read any of
+/// it for this long.
+pub const RESPONSE_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for receiving a complete request, or a complete message of a request stream, from the
 /// network.
 pub const REQUEST_READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 // Connections between nodes
 
-/// Maximum number of connections to one node with a certificate. One address can use half of them.
-pub const MAX_CONNECTIONS: usize = 8192;
-/// Number of these connections that only members can use, and operators with a member's
-/// certificate.
-pub const RESERVED_MEMBER_CONNECTIONS: usize = 256;
-/// Maximum number of connections to one node from joining nodes, which have no certificate. One
-/// address can use half of them.
+/// Memory that a client's connection to the member port is charged, in bytes. It covers QUIC's
+/// state, the tables for [`MAX_STREAMS_PER_CONNECTION`] streams, and the smallest receive window.
+pub const QUIC_CONNECTION_BYTES: usize = 256 * 1024;
+/// Maximum number of connections to one node from joining nodes, which have no certificate. The
+/// limit is lower with little memory. One address can use half of them.
 pub const MAX_JOIN_CONNECTIONS: usize = 512;
 /// Longest duration of a connection from a joining node.
 pub const MAX_JOIN_CONNECTION_TIME: Duration = Duration::from_secs(30);
@@ -37,14 +41,14 @@ pub const MAX_JOIN_CONNECTION_TIME: Duration = Duration::from_secs(30);
 pub const MAX_KNOWN_SOURCES: usize = 4096;
 /// Maximum number of clients whose failed joins, or whose wrong passwords, are remembered.
 pub const MAX_FAILING_CLIENTS: usize = 4096;
-/// Maximum number of TLS handshakes on one node that are served at the same time. One address can
-/// use half of them. Further clients have to send their first packet again.
+/// Maximum number of QUIC handshakes that one node serves at the same time. The limit is lower with
+/// less than 4 GiB of memory. One address can use half of them, and further clients have to send
+/// their first packet again.
 pub const MAX_HANDSHAKES: usize = 512;
-/// Number of these handshakes that are reserved for this machine, and for addresses where a valid
-/// certificate was used.
-pub const RESERVED_HANDSHAKES: usize = 64;
-/// Number of handshakes at which clients must prove that they receive packets at their address.
-pub const MAX_UNVALIDATED_HANDSHAKES: usize = 64;
+/// One of this many handshakes is reserved for this machine, and for addresses where a valid
+/// certificate was used. Once as many are in progress, clients must also prove that they receive
+/// packets at their address.
+pub const RESERVED_HANDSHAKE_PARTS: usize = 8;
 /// A handshake that takes longer than this can continue, but no longer counts as being served.
 pub const HANDSHAKE_TURN: Duration = Duration::from_secs(1);
 /// Maximum number of streams that a peer may open on one connection.
@@ -114,8 +118,7 @@ pub const MAX_PEER_OUTBOX_BYTES: usize = 16 * 1024 * 1024;
 
 const _: () = {
     assert!(MAX_FRAME_BYTES < MAX_PEER_OUTBOX_BYTES);
-    assert!(MAX_REQUEST_FRAME_BYTES <= MAX_OPEN_REQUEST_BYTES / 8);
-    assert!(VERIFIED_WINDOW_BYTES as usize <= MAX_UNREAD_BYTES / 8);
+    assert!(UNCOUNTED_RESPONSE_BYTES < OPEN_REQUEST_BYTES);
     assert!(MAX_CSR_BYTES < MAX_JOIN_FRAME_BYTES);
     assert!(MAX_JOIN_FRAME_BYTES < UNVERIFIED_WINDOW_BYTES as usize);
     assert!(STREAM_WINDOW_BYTES <= VERIFIED_WINDOW_BYTES);
@@ -124,8 +127,5 @@ const _: () = {
     assert!(KEEP_ALIVE.as_millis() * 3 < SILENCE_TIMEOUT.as_millis() * 2);
     assert!(SILENCE_TIMEOUT.as_millis() * 2 < IDLE_TIMEOUT.as_millis());
     assert!(NEXT_ENDPOINT_DELAY.as_millis() * 5 < HANDSHAKE_TIMEOUT.as_millis());
-    assert!(MAX_UNVALIDATED_HANDSHAKES + RESERVED_HANDSHAKES < MAX_HANDSHAKES);
-    assert!(RESERVED_MEMBER_CONNECTIONS > 8 * MAX_MEMBERS + 4 * MAX_REPLICAS);
-    assert!(RESERVED_MEMBER_CONNECTIONS < MAX_CONNECTIONS);
     assert!(HANDSHAKE_TURN.as_millis() < HANDSHAKE_TIMEOUT.as_millis());
 };

@@ -143,22 +143,20 @@ async fn dial_client(
     dial(server, credentials, ConnectionPurpose::Client).await
 }
 
+/// After this request, [`echo`] keeps the stream open until the client closes it.
+const STAY_OPEN: &str = "stay open";
+
 async fn echo(mut stream: RequestStream) {
-    loop {
-        let answer = match stream.recv().await {
-            Ok(Some(request)) => {
-                let who = stream.identity.map_or("nobody".into(), |who| who.node.to_string());
-                [who.as_bytes(), b":", &request].concat().into()
-            }
-            Ok(None) => return,
-            Err(error) => {
-                let _ = stream.send(Bytes::from(error.to_string())).await;
-                return;
-            }
-        };
-        if stream.send(answer).await.is_err() {
-            return;
-        }
+    let request = match stream.recv().await {
+        Ok(Some(request)) => request,
+        Ok(None) => return,
+        Err(error) => return drop(stream.send(error.to_string().into()).await),
+    };
+
+    let who = stream.identity.map_or("nobody".into(), |who| who.node.to_string());
+    let sent = stream.send([who.as_bytes(), b":", &request].concat().into()).await;
+    if sent.is_ok() && request == STAY_OPEN {
+        stream.stopped().await;
     }
 }
 

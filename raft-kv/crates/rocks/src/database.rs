@@ -139,7 +139,7 @@ impl Default for StateOptions {
 /// replacement does not double the cache.
 pub(crate) struct DatabaseSetup {
     pub(crate) options: StateOptions,
-    cache: Cache,
+    pub(crate) cache: Cache,
 }
 
 impl DatabaseSetup {

@@ -282,6 +282,17 @@ impl StateDb {
     pub fn unflushed_bytes(&self) -> u64 {
         self.shared.current.lock().unflushed_bytes() as u64
     }
+
+    /// The memory that RocksDB's block cache is using, in bytes.
+    pub fn block_cache_bytes(&self) -> usize {
+        self.shared.setup.cache.get_usage()
+    }
+
+    /// The memory that the cache of large values is using, in bytes.
+    pub fn value_cache_bytes(&self) -> usize {
+        let cache = self.shared.current.lock().values.clone();
+        cache.bytes()
+    }
 }
 
 /// Parses the size of each level from the property `rocksdb.levelstats`. After a header, each line has

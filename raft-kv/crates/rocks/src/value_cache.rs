@@ -34,6 +34,11 @@ impl ValueCache {
         Self(Cache::with_weighter(bytes / USUAL_VALUE_BYTES + 1, bytes as u64, BySize))
     }
 
+    /// The size of the cached values, in bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        self.0.weight() as usize
+    }
+
     /// Follows a batch whose records have their own memory, which the cache then shares.
     pub(crate) fn write(&self, batch: &StateBatch) {
         for (_, record, value) in batch.writes.iter().filter(|write| write.0 == Table::Values) {

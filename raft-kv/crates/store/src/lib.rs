@@ -65,7 +65,7 @@ pub use command::FutureValue;
 pub use command::field_limits::member as validate_member;
 pub use command::proposal::{EntryData, Origin, Proposal, ProposalResult};
 pub use command::validate::{validate, validate_repeatable, validate_txn, validate_txn_within};
-pub use command::{Command, CommandResponse, RetentionChange};
+pub use command::{Command, CommandResponse, RetentionChange, count_parts};
 pub use history::retention_record::{DiskPressure, DiskShare};
 pub use job::record::{JobStatus, LargeRevision};
 pub use kv::count_cache;

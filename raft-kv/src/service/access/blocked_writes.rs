@@ -11,7 +11,7 @@ use raft_kv_types::NodeId;
 use raft_kv_types::error::{Error, NotDone};
 
 use super::origin::RequestOrigin;
-use crate::limits::{BLOCKED_WRITE_GRACE, MAX_BLOCKED_WRITE_BYTES, OPEN_REQUEST_BYTES};
+use crate::limits::{BLOCKED_WRITE_GRACE, OPEN_REQUEST_BYTES};
 use crate::member::context::MemberContext;
 use crate::member::memory::Memory;
 
@@ -21,7 +21,7 @@ pub(crate) struct BlockedWrites {
 
 impl BlockedWrites {
     pub(crate) fn new(memory: Memory) -> Self {
-        let bytes = memory.budget(MAX_BLOCKED_WRITE_BYTES);
+        let bytes = memory.blocked_write_bytes();
         Self { budget: FairBudget::new(bytes, bytes / 8) }
     }
 

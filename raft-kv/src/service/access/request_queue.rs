@@ -11,9 +11,7 @@ use raft_kv_types::error::Error;
 use tokio::sync::Semaphore;
 
 use super::origin::RequestOrigin;
-use crate::limits::{
-    MAX_LARGE_WRITE_BYTES, MAX_WAITING_BYTES, SMALL_REQUEST_BYTES, WAITING_REQUEST_BYTES,
-};
+use crate::limits::{MAX_LARGE_WRITE_BYTES, SMALL_REQUEST_BYTES, WAITING_REQUEST_BYTES};
 use crate::member::memory::Memory;
 
 /// How often the first request of a line looks for room.
@@ -34,8 +32,8 @@ pub(crate) struct RequestQueue {
 
 impl RequestQueue {
     pub(crate) fn new(memory: Memory) -> Self {
-        let waiting = memory.buffer(MAX_WAITING_BYTES);
-        let large = memory.buffer(MAX_LARGE_WRITE_BYTES);
+        let waiting = memory.proposal_bytes();
+        let large = (waiting / 4).min(MAX_LARGE_WRITE_BYTES);
         Self {
             budget: FairBudget::new(waiting, waiting / 8),
             lines: FairQueue::new(Semaphore::MAX_PERMITS, 1),

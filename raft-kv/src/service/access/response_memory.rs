@@ -4,34 +4,28 @@
 //! enough, it waits for the memory of the largest response and begins again. Whether a request is
 //! rejected never depends on the memory of its member, only how long it waits.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use raft_kv_net::{FairQueue, Turn};
-use raft_kv_types::NodeId;
+use raft_kv_net::{MemoryPool, ResponseQueue, Turn};
 use raft_kv_types::error::{Error, Rejection};
 
 use super::origin::RequestOrigin;
-use crate::limits::{MAX_PENDING_RESPONSE_BYTES, MAX_RANGE_BYTES, MAX_RESPONSE_BYTES};
+use crate::limits::MAX_RESPONSE_BYTES;
 use crate::member::memory::Memory;
-
-/// A queue with one turn for each byte of responses. Even the smallest member has room for the
-/// largest one.
-pub(crate) fn response_queue(memory: Memory) -> FairQueue<Option<NodeId>> {
-    let bytes = memory.budget(MAX_PENDING_RESPONSE_BYTES);
-    FairQueue::new(bytes.max(MAX_RESPONSE_BYTES), (bytes / 2).max(MAX_RESPONSE_BYTES))
-}
 
 /// The memory for the responses that are being built.
 pub(crate) struct ResponseMemory {
-    bytes: FairQueue<Option<NodeId>>,
+    bytes: Arc<ResponseQueue>,
     /// How much a request may read without a reservation, in bytes. The number of concurrent reads
     /// limits their sum.
     pub(crate) unreserved_bytes: usize,
 }
 
 impl ResponseMemory {
-    pub(crate) fn new(memory: Memory) -> Self {
-        Self { bytes: response_queue(memory), unreserved_bytes: memory.budget(MAX_RANGE_BYTES) }
+    pub(crate) fn new(memory: Memory, pool: &MemoryPool) -> Self {
+        let bytes = pool.response_building.clone();
+        Self { bytes, unreserved_bytes: memory.unreserved_read_bytes() }
     }
 
     /// Waits until `bytes` are free, or as many as the largest response has.

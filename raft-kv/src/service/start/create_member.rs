@@ -22,7 +22,7 @@ use crate::ca::issue::LeafSigner;
 use crate::ca::readmit::ReadmissionToken;
 use crate::ca::tokens::cluster_token_record;
 use crate::member::client_endpoint::ClientEndpoint;
-use crate::member::config::{Config, Tuning, log_options, state_options, validate_config};
+use crate::member::config::{Config, Tuning, log_options, validate_config};
 use crate::member::context::random;
 use crate::member::disk::data_dir::{DataDir, create_log, log_files, save_credentials};
 use crate::member::disk::disk_monitor::DiskMonitor;
@@ -84,7 +84,7 @@ impl NewCluster {
 
         // Up to here, nothing was written.
         dir.begin_data()?;
-        let state = StateDb::open(&dir.join("state"), state_options(&config.tuning))?;
+        let state = StateDb::open(&dir.join("state"), config.tuning.memory.state_options())?;
         StateMachine::create(&state, &genesis)?;
         Ok(Self { state, keyring, identity, credentials })
     }
@@ -264,7 +264,7 @@ fn open_disk(
 
     // A background task reports a disk that can't be measured.
     let monitor = DiskMonitor::new(dir.path(), tuning);
-    let mut options = state_options(tuning);
+    let mut options = tuning.memory.state_options();
     let mut log_options = log_options(tuning);
     let mut log_retention = tuning.memory.limit_log(tuning.log_retention);
     if let Ok(disk) = monitor.measure() {
@@ -297,7 +297,7 @@ fn open_disk(
     };
     let folder = dir.path().to_path_buf();
     let watches = tuning.memory.watch_capacity();
-    let max_leases = tuning.memory.buffer(crate::limits::MAX_LEASES);
+    let max_leases = tuning.memory.max_leases();
     let disk = monitor.measure_for(&state).ok();
     Ok(RuntimeParts {
         identity,

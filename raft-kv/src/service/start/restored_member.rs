@@ -10,7 +10,7 @@ use raft_kv_types::MemberRecord;
 
 use crate::ca::external_signer::Signer;
 use crate::ca::issue::{LeafSigner, roots_of};
-use crate::member::config::{Tuning, state_options};
+use crate::member::config::Tuning;
 use crate::member::disk::data_dir::DataDir;
 use crate::member::disk::keystore::Keystore;
 use crate::member::start_error::StartError;
@@ -26,7 +26,7 @@ pub(crate) async fn complete(
 ) -> Result<(), StartError> {
     check_name(&node.name)?;
     check_listen_addr(node.listen_addr)?;
-    let state = StateDb::open(&dir.join("state"), state_options(tuning))?;
+    let state = StateDb::open(&dir.join("state"), tuning.memory.state_options())?;
     let empty = || {
         StartError::data_dir(
             dir.path(),

@@ -8,7 +8,7 @@ use futures_util::FutureExt;
 use parking_lot::Mutex;
 use raft_kv_formats::messages::Joined;
 use raft_kv_formats::node_config::NodeConfig;
-use raft_kv_net::{Endpoint, FairQueue, LiveTrust, PeerNet, PeerProver};
+use raft_kv_net::{Endpoint, LiveTrust, MemoryPool, PeerNet, PeerProver};
 use raft_kv_pki::{self as pki, ClusterToken, Credentials, MemberToken, NodeKey};
 use raft_kv_remote::find_cluster::connect_with_token;
 use raft_kv_rocks::state::StateDb;
@@ -62,14 +62,14 @@ use crate::service::access::auth::AccessControl;
 use crate::service::access::blocked_writes::BlockedWrites;
 use crate::service::access::costly_writes::CostlyWrites;
 use crate::service::access::request_queue::RequestQueue;
-use crate::service::access::response_memory::{ResponseMemory, response_queue};
+use crate::service::access::response_memory::ResponseMemory;
 use crate::service::context::Service;
 use crate::service::exit_guard::ExitGuard;
 use crate::service::handlers::point_space::PointSpaceTask;
 use crate::service::handlers::retention::RetentionTask;
 use crate::service::handlers::{quota, rollback_points};
 use crate::service::node::Node;
-use crate::service::server;
+use crate::service::server::{self, RequestsInProgress};
 
 /// The frames and other events of connections that can wait for the Raft loop.
 const MAX_QUEUED_PEER_EVENTS: usize = 1024;
@@ -426,9 +426,13 @@ impl Node {
         // The network, and on it the threads of Raft.
         let state = parts.state.clone();
         let peer_runtime = PeerRuntime::start()?;
-        let budget = |full| tuning.memory.budget(full);
-        let endpoint =
-            Endpoint::bind_with(node.listen_addr, trust.clone(), peer_runtime.handle(), budget)?;
+        let pool = MemoryPool::new(tuning.memory.pool_sizes());
+        let endpoint = Endpoint::bind_with(
+            node.listen_addr,
+            trust.clone(),
+            peer_runtime.handle(),
+            pool.clone(),
+        )?;
         admit_by_state(&trust, &state);
         let (events, incoming) = mpsc::channel(MAX_QUEUED_PEER_EVENTS);
         let peers = PeerNet::new(endpoint.clone(), events);
@@ -472,16 +476,12 @@ impl Node {
             differing_members: Mutex::default(),
             controllers: Mutex::default(),
         });
-        let service = Arc::new(new_service(&member, signer, admitted, &dir, &tuning)?);
+        let service = Arc::new(new_service(&member, signer, admitted, pool, &dir, &tuning)?);
         transport.connect(&member);
         warn_of_missing_signer(&service, &state);
 
-        // Some requests are never completed, so one node can't have all turns.
-        let served =
-            FairQueue::new(limits::MAX_CONCURRENT_REQUESTS, limits::MAX_CONCURRENT_REQUESTS / 2);
-        let served = Arc::new(served);
-
         // The background tasks.
+        let served = RequestsInProgress::default();
         let mut tasks = BackgroundTasks::new(member.tasks.clone());
         let path = dir.path().to_path_buf();
         let frames = forward_frames(Arc::downgrade(&member), incoming);
@@ -621,6 +621,7 @@ fn new_service(
     member: &Arc<MemberContext>,
     external_signer: Option<Signer>,
     peers: Option<Peers>,
+    pool: Arc<MemoryPool>,
     dir: &DataDir,
     tuning: &Tuning,
 ) -> Result<Service, StartError> {
@@ -632,7 +633,7 @@ fn new_service(
         origin: raft_kv_store::Origin::default(),
     });
     let audit = Arc::new(AuditLog::new(member.clone()));
-    let responses = Arc::new(ResponseMemory::new(tuning.memory));
+    let responses = Arc::new(ResponseMemory::new(tuning.memory, &pool));
     Ok(Service {
         member: member.clone(),
         ca,
@@ -645,7 +646,7 @@ fn new_service(
         audit,
         costly_writes: CostlyWrites::new(member.clone(), responses.clone()),
         responses,
-        unsent: response_queue(tuning.memory),
+        pool,
         state_copies: StateCopies::new(dir.join("copies"))?,
         scrub_status: Arc::default(),
     })

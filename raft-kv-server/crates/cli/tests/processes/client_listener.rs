@@ -37,6 +37,9 @@ use crate::process::{
     tls_config_for, wait_for, wait_until,
 };
 
+/// The memory for the responses of a fixture, in bytes.
+const RESPONSE_BUDGET_BYTES: usize = 512 * 1024 * 1024;
+
 const CLUSTER: ClusterId = ClusterId(0xc1);
 const DAY: Duration = Duration::from_secs(86400);
 
@@ -83,8 +86,8 @@ impl ListenerFixture {
         let authority = TestAuthority::new();
         let trust = LiveTrust::new(authority.node(1, Role::Manager)).unwrap();
         let listener = node.client_listener().unwrap();
-        let budget = ResponseBudget::of(limits::MAX_PENDING_RESPONSE_BYTES)
-            .with_stall(Duration::from_millis(100));
+        let budget =
+            ResponseBudget::of(RESPONSE_BUDGET_BYTES).with_stall(Duration::from_millis(100));
         let etcd =
             EtcdApi::new(node.local(), node.cluster(), node.id()).with_budget(budget.clone());
         let listener = ClientListener::builder(&node)
@@ -280,7 +283,7 @@ fn many_clients_can_connect_at_once() {
         // Half of these clients send nothing, the others stop after their first message.
         let hello = client_hello(&own);
         let mut stalled = Vec::new();
-        for number in 0..limits::MAX_CLIENT_HANDSHAKES {
+        for number in 0..limits::MAX_HANDSHAKES / 2 {
             let mut stream = StdStream::connect(addr).unwrap();
             if number % 2 == 0 {
                 stream.write_all(&hello).unwrap();
@@ -760,7 +763,7 @@ fn unread_watch_is_closed_if_others_wait_for_memory() {
         for _ in 0..EVENTS {
             fixture.node.client().put("big", vec![b'x'; limits::MAX_VALUE_BYTES]).await.unwrap();
         }
-        drop(fixture.budget.take(limits::MAX_PENDING_RESPONSE_BYTES).await);
+        drop(fixture.budget.take(RESPONSE_BUDGET_BYTES).await);
         let mut received = 0;
         while watch.next().await.is_ok() {
             received += 1;

@@ -2,10 +2,12 @@
 //! from the same address.
 
 use std::net::Ipv4Addr;
+use std::sync::Arc;
 
 use raft_kv_pki::TLS_NAME;
 use raft_kv_pki::tls::{DialVerifier, ExpectedServer};
 use tokio::net::UdpSocket;
+use tokio::runtime::Handle;
 
 use super::*;
 use crate::tls::client_config;
@@ -38,6 +40,107 @@ async fn start_muting_relay(server: SocketAddr) -> SocketAddr {
     addr
 }
 
+/// Opens a client connection on which the test can break the protocol.
+async fn connect_raw(server: &Endpoint, own: &Credentials) -> quinn::Connection {
+    let verifier = DialVerifier::new(ExpectedServer::member(own).unwrap());
+    let config = client_config(ConnectionPurpose::Client, Some(own), verifier).unwrap();
+
+    let client = quinn::Endpoint::client((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+    client.connect_with(config, server.local_addr(), TLS_NAME).unwrap().await.unwrap()
+}
+
+/// Returns a CA, its member 1, and that member's pool with these `sizes`.
+fn member_with_pool(sizes: PoolSizes) -> (TestCa, Endpoint, Arc<MemoryPool>) {
+    let ours = TestCa::new(CLUSTER);
+    let trust = LiveTrust::new(ours.node(1, Role::Manager)).unwrap();
+    let pool = MemoryPool::new(sizes);
+    let listen = (Ipv4Addr::LOCALHOST, 0).into();
+    let server = Endpoint::bind_with(listen, trust, &Handle::current(), pool.clone()).unwrap();
+    (ours, server, pool)
+}
+
+async fn accept_client(server: &Endpoint) -> ClientConn {
+    match server.accept().await {
+        Some(AcceptedConnection::Client(client)) => client,
+        other => panic!("not a client: {other:?}"),
+    }
+}
+
+#[test]
+fn idle_connections_are_limited_by_memory_and_leave_room_for_members() {
+    run(async {
+        let connections = 16 * limits::QUIC_CONNECTION_BYTES;
+        let (ours, server, _) = member_with_pool(PoolSizes { connections, ..Default::default() });
+        let server = serve_echo(server);
+
+        let mut idle = Vec::new();
+        while let Ok(connection) = dial_client(&server, &ours.node(2, Role::Client)).await {
+            idle.push(connection);
+            assert!(idle.len() <= 16, "the connections are not limited");
+        }
+
+        dial_client(&server, &ours.node(3, Role::Manager)).await.unwrap();
+        dial(&server, &ours.node(3, Role::Manager), ConnectionPurpose::Peer).await.unwrap();
+    });
+}
+
+#[test]
+fn data_after_a_request_is_discarded() {
+    run(async {
+        let (ours, server, _) = member_with_pool(PoolSizes::default());
+        let client = connect_raw(&server, &ours.node(2, Role::Client)).await;
+        let (mut send, _responses) = client.open_bi().await.unwrap();
+        send.write_all(b"\x02\0\0\0hi, and more").await.unwrap();
+
+        let mut stream = accept_client(&server).await.next_stream().await.unwrap();
+        assert_eq!(stream.recv().await, Ok(Some("hi".into())));
+        assert!(send.stopped().await.unwrap().is_some(), "the server accepts further data");
+    });
+}
+
+#[test]
+fn requests_beyond_the_share_of_a_client_are_refused() {
+    run(async {
+        let requests = 16 * limits::OPEN_REQUEST_BYTES;
+        let (ours, server, _) = member_with_pool(PoolSizes { requests, ..Default::default() });
+        let client = dial_client(&server, &ours.node(2, Role::Client)).await.unwrap();
+        let mut sent = Vec::new();
+        for _ in 0..16 {
+            sent.push(client.open_stream("unanswered".into()).await.unwrap());
+        }
+
+        let accepted = accept_client(&server).await;
+        tokio::spawn(async move {
+            let mut open = Vec::new();
+            while let Some(stream) = accepted.next_stream().await {
+                open.push(stream);
+            }
+        });
+        assert_eq!(sent.pop().unwrap().next().await, Err(crate::request::too_many_requests()));
+    });
+}
+
+/// QUIC keeps a response after `send` has returned, until the client acknowledges it.
+#[test]
+fn a_response_holds_its_memory_until_it_has_arrived() {
+    run(async {
+        const RESPONSE_BYTES: usize = 100_000;
+        let (ours, server, pool) = member_with_pool(PoolSizes::default());
+        let client = dial_client(&server, &ours.node(2, Role::Client)).await.unwrap();
+        let mut responses = client.open_stream("request".into()).await.unwrap();
+        let mut stream = accept_client(&server).await.next_stream().await.unwrap();
+
+        // The test has a single thread, so no packet is sent before the assertion.
+        stream.send(vec![0; RESPONSE_BYTES].into()).await.unwrap();
+        assert!(pool.large_responses.used() >= RESPONSE_BYTES);
+
+        assert_eq!(responses.next().await.unwrap().unwrap().len(), RESPONSE_BYTES);
+        while pool.large_responses.used() > 0 {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    });
+}
+
 #[test]
 fn unfinished_handshakes_do_not_block_others() {
     run(async {
@@ -46,7 +149,7 @@ fn unfinished_handshakes_do_not_block_others() {
         let flood = quinn::Endpoint::client((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
         let mut unfinished = Vec::new();
         // As many as are served at the same time for one address.
-        for number in 0..limits::MAX_HANDSHAKES / 2 {
+        for number in 0..PoolSizes::default().handshakes / 2 {
             let verifier = DialVerifier::new(ExpectedServer::Pinned(ours.root.digest()));
             let config = client_config(ConnectionPurpose::Join, None, verifier).unwrap();
             unfinished.push(flood.connect_with(config, relay, TLS_NAME).unwrap());
@@ -64,14 +167,9 @@ fn unfinished_handshakes_do_not_block_others() {
 fn unfinished_requests_leave_memory_for_others() {
     run(async {
         let (ours, server) = echo_server();
-        let own = ours.node(2, Role::Client);
-        let verifier = DialVerifier::new(ExpectedServer::member(&own).unwrap());
-        let config = client_config(ConnectionPurpose::Client, Some(&own), verifier).unwrap();
-        let flood = quinn::Endpoint::client((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
-        let flood =
-            flood.connect_with(config, server.local_addr(), TLS_NAME).unwrap().await.unwrap();
+        let flood = connect_raw(&server, &ours.node(2, Role::Client)).await;
         let (mut unfinished, mut responses) = (Vec::new(), tokio::task::JoinSet::new());
-        for _ in 0..=limits::MAX_OPEN_REQUEST_BYTES / 2 / limits::MAX_REQUEST_FRAME_BYTES {
+        for _ in 0..=PoolSizes::default().requests / 2 / limits::MAX_REQUEST_FRAME_BYTES {
             let (mut send, mut recv) = flood.open_bi().await.unwrap();
             send.write_all(&(limits::MAX_REQUEST_FRAME_BYTES as u32).to_le_bytes()).await.unwrap();
             unfinished.push(send);
@@ -98,7 +196,7 @@ fn joining_nodes_do_not_use_up_the_connections_of_others() {
             }
         };
         assert!(refused.contains("too many connections"), "{refused}");
-        assert_eq!(joining.len(), limits::MAX_JOIN_CONNECTIONS / 2);
+        assert_eq!(joining.len(), PoolSizes::default().handshakes);
         dial_client(&server, &ours.node(3, Role::Client)).await.unwrap();
     });
 }

@@ -374,8 +374,13 @@ fn only_connections_for_raft_messages_use_their_runtime() {
             NodeStanding::Known(who.role)
         });
         let one = serve_echo(
-            Endpoint::bind_with(([127, 0, 0, 1], 0).into(), trust, peers.handle(), |full| full)
-                .unwrap(),
+            Endpoint::bind_with(
+                ([127, 0, 0, 1], 0).into(),
+                trust,
+                peers.handle(),
+                MemoryPool::new(PoolSizes::default()),
+            )
+            .unwrap(),
         );
         let two = ours.manager(2);
         for (purpose, expect) in

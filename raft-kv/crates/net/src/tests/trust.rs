@@ -513,7 +513,7 @@ fn a_closed_listener_is_reported_as_unreachable() {
     run(async {
         let (ours, server) = echo_server();
         let client = dial_client(&server, &ours.node(2, Role::Client)).await.unwrap();
-        let mut open = client.open_stream("a".into()).await.unwrap();
+        let mut open = client.open_stream(STAY_OPEN.into()).await.unwrap();
         open.next().await.unwrap();
         server.close().await;
         assert!(matches!(open.next().await, Err(Error::Unknown(_))));

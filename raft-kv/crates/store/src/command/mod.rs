@@ -227,7 +227,7 @@ impl Command {
 }
 
 /// Counts the comparisons and operations of a transaction, including those in nested transactions.
-fn count_parts(txn: &Txn) -> usize {
+pub fn count_parts(txn: &Txn) -> usize {
     let operations = txn.success.iter().chain(&txn.failure).map(|operation| match operation {
         TxnOp::Txn(nested) => 1 + count_parts(nested),
         TxnOp::Range(_) | TxnOp::Put(_) | TxnOp::Delete(_) => 1,

@@ -11,7 +11,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use raft_kv_orchestration::session::{Dispatcher, SessionSettings};
+use raft_kv_orchestration::session::{Dispatcher, SessionOpening, SessionSettings};
 use raft_kv_orchestration::{
     AlertKind, Alerts, Change, Clock, Fence, KeyValueStore, Object, ObjectBy, ObjectKey,
     Orchestrator, Page, Reported, Task, TaskBy, TaskState, TaskStatus, WatchStream, WorkerState,
@@ -288,7 +288,10 @@ fn exercise(keys: &TestStore, orch: &Orch) {
     let alerts = Alerts::new(keys.clone(), StoppedClock);
     let _ = (done(alerts.all()), done(alerts.raise(AlertKind::NoCapacity, "s", "again")));
     // A session waits for data that it cannot read, and sends the rest.
-    let opened = done(Dispatcher::new(orch.clone(), SessionSettings::default()).open(NODE, None));
+    let opened = done(
+        Dispatcher::new(orch.clone(), SessionSettings::default())
+            .open(SessionOpening::new(NODE, "worker")),
+    );
     if let Ok(mut session) = opened {
         let _ = run(session.next());
     }
@@ -339,7 +342,10 @@ fn token(bytes: &[u8]) {
     let (_, orch) = filled();
     let dispatcher = Dispatcher::new(orch, SessionSettings::default());
     for node in [NODE, NodeId(6)] {
-        let opened = done(dispatcher.open(node, Some(Bytes::copy_from_slice(bytes))));
+        let opened =
+            done(dispatcher.open(
+                SessionOpening::new(node, "worker").resume(Some(Bytes::copy_from_slice(bytes))),
+            ));
         let mut session = opened.expect("a session opens with any token");
         let update = run(session.next())
             .expect("the first update is ready at once")
@@ -374,7 +380,9 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let listed =
         done(orch.tasks(TaskBy::Worker(NODE), Page::first(1))).expect("the store responds");
     seeds.push([&[1][..], &listed.next.expect("there is another page")].concat());
-    let opened = done(Dispatcher::new(orch, SessionSettings::default()).open(NODE, None));
+    let opened = done(
+        Dispatcher::new(orch, SessionSettings::default()).open(SessionOpening::new(NODE, "worker")),
+    );
     let update =
         run(opened.expect("the store responds").next()).expect("the first update is ready at once");
     seeds.push([&[2][..], &update.expect("the store responds").results_in].concat());

@@ -16,9 +16,13 @@ const (
 	maxDescriptionBytes = 128 << 10
 	maxStatusTextBytes  = 4 << 10
 	maxIDBytes          = 256
+	maxProblemBytes     = 512
+	// closeTimeout is how long Close waits for the cluster.
+	closeTimeout = 5 * time.Second
 )
 
-// ErrSessionTaken means that another process uses the certificate of this worker.
+// ErrSessionTaken means that another process uses the certificate of this worker, and that the
+// cluster can't tell the two apart. This happens if a running virtual machine is cloned.
 var ErrSessionTaken = errors.New("another worker has opened a session with the certificate of " +
 	"this node; one of them must enroll again")
 
@@ -37,7 +41,8 @@ type Changes struct {
 	// managers don't know. Report what has become of each: Failed, if it has ended with that process.
 	Inherited []string
 	// Removed has the IDs of started tasks that no longer belong to this worker. Their logs can be
-	// deleted.
+	// deleted. If a manager uses an ID again, the new task is started by later changes, once you have
+	// reported the end of the removed task.
 	Removed []string
 	// Lost says that no member has responded for so long that this worker will soon be down, and its
 	// tasks replaced. Stop those that must never run twice, and report them as Failed; let the
@@ -67,6 +72,8 @@ type Status struct {
 type Agent struct {
 	node        *node
 	description []byte
+	// instance tells this process from others with the same certificate.
+	instance uint64
 	// changed wakes Next, and reported the session.
 	changed, reported signal
 	// wasLockedOut says that Next has returned the current lockout.
@@ -78,7 +85,7 @@ type Agent struct {
 	// hasNews says that Next has not seen these tasks and objects, and isCurrent that the session
 	// was not lost since they arrived.
 	hasNews, isCurrent bool
-	started            startedTasks
+	started            *startedTasks
 	// unacknowledged has the newest status of each task that no member has confirmed.
 	unacknowledged map[string]*pb.WorkerTaskStatus
 	// member is the one with the session, and endSession ends that.
@@ -88,8 +95,15 @@ type Agent struct {
 	// to lose.
 	lostAt time.Time
 	isLost bool
-	// ended says why there will be no more sessions.
-	ended error
+	// hadSession says whether this process has ever had a session.
+	hadSession bool
+	// ownProblem and diskProblem say why this worker can't run tasks.
+	ownProblem, diskProblem error
+	// isClosing says that the session is to be closed once all reports are stored.
+	isClosing bool
+	// ended says why there will be no more sessions. hasEnded is closed when it is set.
+	ended    error
+	hasEnded chan struct{}
 }
 
 // StartAgent starts a worker. If config.Dir has no certificate, it enrolls, and waits for that
@@ -113,6 +127,8 @@ func StartAgent(ctx context.Context, config Config, description []byte) (*Agent,
 	a := &Agent{
 		node:           n,
 		description:    description,
+		instance:       instanceOf(n.lock.Path()),
+		hasEnded:       make(chan struct{}),
 		changed:        newSignal(),
 		reported:       newSignal(),
 		tasks:          map[string]*AssignedTask{},
@@ -122,7 +138,7 @@ func StartAgent(ctx context.Context, config Config, description []byte) (*Agent,
 		endSession:     func(error) {},
 	}
 	// The earlier process may have been cut off for some time already.
-	for _, task := range started {
+	for _, task := range started.byID {
 		if task.mayRun() {
 			a.lostAt = time.Now().Add(defaultHeartbeat)
 		}
@@ -131,8 +147,59 @@ func StartAgent(ctx context.Context, config Config, description []byte) (*Agent,
 	return a, nil
 }
 
-// Close ends the session. Call [Agent.Flush] first, if the last reports matter.
-func (a *Agent) Close() { a.node.close() }
+// Close shuts the worker down cleanly. It takes no more tasks, rejects those that it has not started,
+// sends the remaining reports, and releases its session for its next process.
+//
+// It waits at most five seconds for the cluster. If no member responds, the session times out.
+func (a *Agent) Close() {
+	a.mu.Lock()
+	a.ownProblem, a.isClosing = errors.New("it is shutting down"), true
+	hasSession := a.member != ""
+
+	// Otherwise these tasks would wait until this worker is down.
+	for id, task := range a.tasks {
+		if task.Desired == Running && task.Reported < Starting && a.started.byID[id] == nil {
+			a.enqueue(&pb.WorkerTaskStatus{
+				Id: id, Created: task.Created, State: Rejected, Error: "its worker has shut down",
+			})
+		}
+	}
+	a.reported.send()
+	a.mu.Unlock()
+
+	// A process without a session has nothing to release, and must not delay its own exit.
+	if hasSession {
+		select {
+		case <-a.hasEnded:
+		case <-time.After(closeTimeout):
+			a.node.log.Warn("no member has confirmed the shutdown; the session will time out")
+		}
+	}
+	a.node.close()
+}
+
+// SetProblem tells the managers why this worker can't run tasks, or with nil that it can again. While
+// it has a problem, the worker is unhealthy: it keeps its tasks, but gets no new ones.
+//
+// The agent reports a full or hung disk automatically. Use this method for anything else, such as a
+// container runtime that is down, and before you stop the tasks for a shutdown.
+func (a *Agent) SetProblem(problem error) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	a.ownProblem = problem
+	a.reported.send()
+}
+
+// describe returns what the managers should know about this worker. The caller holds the lock.
+func (a *Agent) describe() *pb.WorkerDescription {
+	description := &pb.WorkerDescription{Description: a.description}
+	for _, problem := range []error{a.diskProblem, a.ownProblem} {
+		if problem != nil {
+			description.Problem = truncate(problem.Error(), maxProblemBytes)
+		}
+	}
+	return description
+}
 
 // ID is the ID by which managers assign tasks to this worker. It changes if the worker enrolls
 // again.
@@ -212,32 +279,16 @@ func (a *Agent) takeChanges() (changes Changes, found bool) {
 	case a.isLost:
 		a.isLost, changes.Lost = false, true
 	case a.hasNews && a.isCurrent:
-		a.hasNews = false
 		for _, id := range a.started.decide(&changes, a.tasks) {
-			a.enqueue(&pb.WorkerTaskStatus{Id: id, State: Shutdown})
+			a.enqueue(&pb.WorkerTaskStatus{Id: id, Created: a.tasks[id].Created, State: Shutdown})
 		}
+		a.hasNews = a.started.hasReleased()
 	default:
 		return Changes{}, false
 	}
 
 	changes.Tasks, changes.Objects = maps.Clone(a.tasks), maps.Clone(a.objects)
 	return changes, true
-}
-
-// record writes the new tasks to disk. If it can't, they are rejected, and the others go on.
-func (a *Agent) record(changes Changes) Changes {
-	if len(changes.Start) == 0 {
-		return changes
-	}
-
-	if err := writeStartedTasks(a.node.dir, a.claims()); err != nil {
-		a.node.log.Error("new tasks are rejected, because they can't be recorded", "error", err)
-		for _, task := range changes.Start {
-			a.Report(task.Id, Status{State: Rejected, Err: err})
-		}
-		changes.Start = nil
-	}
-	return changes
 }
 
 func (a *Agent) claims() []*pb.WorkerClaim {
@@ -264,14 +315,19 @@ func (a *Agent) Report(id string, status Status) {
 
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	a.started.reported(id, status.State)
-	a.enqueue(message)
+	if a.started.report(message) {
+		a.enqueue(message)
+	} else if a.started.hasReleased() {
+		a.hasNews = true
+		a.changed.send()
+	}
 }
 
 // enqueue is called with the lock.
 func (a *Agent) enqueue(status *pb.WorkerTaskStatus) {
 	// Two goroutines may report in the wrong order.
-	if a.unacknowledged[status.Id].GetState() <= status.State {
+	waiting := a.unacknowledged[status.Id]
+	if waiting.GetCreated() != status.Created || waiting.GetState() <= status.State {
 		a.unacknowledged[status.Id] = status
 		a.reported.send()
 	}

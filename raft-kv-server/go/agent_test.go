@@ -1,12 +1,15 @@
 package raftkv_test
 
 import (
+	"crypto/tls"
 	"errors"
+	"io"
 	"os"
 	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"raft-kv.example/raftkv"
 	pb "raft-kv.example/raftkv/raftkvpb"
@@ -108,9 +111,9 @@ func TestALostSessionIsReportedAndResumed(t *testing.T) {
 	until(t, agent, starts)
 }
 
-func TestAWorkerLearnsThatItWasCopiedOrRemoved(t *testing.T) {
+func TestACopyOfAWorkerWaitsUntilTheOriginalHasClosed(t *testing.T) {
 	c := startCluster(t, 1)
-	config := c.config("worker", "worker")
+	client, config := c.connect("manager"), c.config("worker", "worker")
 	original, _ := c.startAgent(config)
 
 	twin := config
@@ -119,21 +122,90 @@ func TestAWorkerLearnsThatItWasCopiedOrRemoved(t *testing.T) {
 	copied := must(raftkv.StartAgent(within(t), twin, nil))(t)
 	defer copied.Close()
 
-	ends := make(chan error, 2)
-	for _, agent := range []*raftkv.Agent{original, copied} {
-		ctx := within(t)
-		go func() {
-			var err error
-			for err == nil {
-				_, err = agent.Next(ctx)
-			}
-			ends <- err
-		}()
-	}
-	expectError(t, <-ends, raftkv.ErrSessionTaken)
+	eventually(t, "an alert names both processes", func() bool {
+		list := must(pb.NewAlertsClient(client).List(within(t), &pb.ListAlertsRequest{}))(t)
+		return slices.ContainsFunc(list.Alerts, func(alert *pb.AlertRecord) bool {
+			return alert.Cause == pb.AlertCause_ALERT_DUPLICATE_WORKER
+		})
+	})
+	createTask(t, client, raftkv.NewTask("job", 1, original.ID(), nil))
+	until(t, original, starts)
 
-	c.cli("node", "rm", original.ID())
-	if err := <-ends; !errors.Is(err, raftkv.ErrSessionTaken) { // both may have given up at once
-		expectError(t, err, raftkv.ErrRemoved)
+	original.Close()
+	must(copied.Next(within(t)))(t)
+}
+
+func TestAWorkerThatCannotRecordTasksIsUnhealthyUntilItCan(t *testing.T) {
+	c := startCluster(t, 1)
+	client, config := c.connect("manager"), c.config("worker", "worker")
+	agent, _ := c.startAgent(config)
+	stored := func() *raftkv.Worker {
+		return must(pb.NewTasksClient(client).GetNode(within(t), &pb.GetNodeRequest{Id: agent.ID()}))(t).Node
 	}
+
+	// A file can't replace a directory.
+	journal := filepath.Join(config.Dir, "started")
+	check(t, os.Mkdir(journal, 0o700))
+	id := createTask(t, client, raftkv.NewTask("job", 1, agent.ID(), nil))
+	until(t, agent, func(changes raftkv.Changes) bool { return len(changes.Tasks) > 0 && !starts(changes) })
+	check(t, agent.Flush(within(t)))
+
+	if state := storedTask(t, client, id).Status.State; state != raftkv.Rejected {
+		t.Errorf("the task is %v", state)
+	}
+	if worker := stored(); raftkv.TakesTasks(worker) || !strings.Contains(worker.Problem, journal) {
+		t.Errorf("the worker is %v", worker)
+	}
+
+	check(t, os.Remove(journal))
+	eventually(t, "it takes tasks again", func() bool { return raftkv.TakesTasks(stored()) })
+	agent.Close()
+	if raftkv.TakesTasks(stored()) {
+		t.Error("it takes tasks after it has closed")
+	}
+}
+
+func TestAnAdministratorAdmitsCallsAndRemovesAWorker(t *testing.T) {
+	c := startCluster(t, 1)
+	admin := must(raftkv.Connect(within(t), c.config("admin", "client", "--admin")))(t)
+	defer admin.Close()
+
+	config := c.config("worker", "worker")
+	token, _, err := admin.CreateToken(within(t), raftkv.WorkerToken, time.Minute)
+	check(t, err)
+	config.Token = token
+	agent, _ := c.startAgent(config)
+
+	isAdmin := func(peer raftkv.Peer) bool { return peer == raftkv.Peer{ID: admin.ID(), Role: "client"} }
+	isWorker := func(peer raftkv.Peer) bool { return peer == raftkv.Peer{ID: agent.ID(), Role: "worker"} }
+	check(t, handshake(t, admin.TLSConfig(isWorker), agent.TLSConfig(isAdmin)))
+	if handshake(t, c.connect("other").TLSConfig(isWorker), agent.TLSConfig(isAdmin)) == nil {
+		t.Error("the worker has accepted another client")
+	}
+	anyone := func(raftkv.Peer) bool { return true }
+	if handshake(t, startCluster(t, 1).connect("stranger").TLSConfig(anyone), agent.TLSConfig(anyone)) == nil {
+		t.Error("nodes of different clusters have accepted each other")
+	}
+
+	check(t, admin.RemoveNode(within(t), agent.ID()))
+	for ctx := within(t); err == nil; {
+		_, err = agent.Next(ctx)
+	}
+	expectError(t, err, raftkv.ErrRemoved)
+}
+
+// handshake connects a client to a server, and returns the server's error.
+func handshake(t *testing.T, client, server *tls.Config) error {
+	listener := must(tls.Listen("tcp", "127.0.0.1:0", server))(t)
+	defer listener.Close()
+	go func() {
+		if conn, err := tls.Dial("tcp", listener.Addr().String(), client); err == nil {
+			io.Copy(io.Discard, conn)
+			conn.Close()
+		}
+	}()
+
+	conn := must(listener.Accept())(t)
+	defer conn.Close()
+	return conn.(*tls.Conn).HandshakeContext(within(t))
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -74,6 +75,28 @@ func (c *Client) Member() string {
 		return current.endpoint
 	}
 	return ""
+}
+
+// CreateToken creates a join token for a [WorkerToken] or another kind of node, like `raft-kv token
+// create`. The token is valid for ttl, or for a day if ttl is 0. It returns the secret token, and the
+// ID with which it can be revoked. The client must be an administrator.
+func (c *Client) CreateToken(ctx context.Context, kind TokenKind, ttl time.Duration) (token, id string, err error) {
+	if ttl < 0 {
+		return "", "", rejected("the lifetime of a token must not be negative")
+	}
+
+	// Rounding down could turn a short lifetime into the default.
+	seconds := uint64(math.Ceil(ttl.Seconds()))
+	request := &pb.CreateJoinTokenRequest{Kind: kind, TtlSeconds: seconds}
+	created, err := pb.NewTasksClient(c).CreateJoinToken(ctx, request)
+	return created.GetToken(), created.GetId(), err
+}
+
+// RemoveNode revokes the certificate of a worker or a client, like `raft-kv node rm`. A worker then
+// becomes down, and its record is deleted. The client must be an administrator.
+func (c *Client) RemoveNode(ctx context.Context, id string) error {
+	_, err := pb.NewTasksClient(c).RemoveNode(ctx, &pb.RemoveNodeRequest{Id: id})
+	return err
 }
 
 // Invoke implements [grpc.ClientConnInterface].

@@ -87,15 +87,28 @@ func (l *Leader) HasLostWorker(task *Task) bool {
 // that [TakesTasks], counting what it has yielded. It has no end, unless there is no such worker.
 func (l *Leader) Placements() iter.Seq[string] {
 	return func(yield func(string) bool) {
-		byLoad := map[int][]string{}
-		l.cache.mu.RLock()
-		for id, worker := range l.cache.workers.items {
-			if TakesTasks(worker) {
-				byLoad[l.cache.load[id]] = append(byLoad[l.cache.load[id]], id)
-			}
-		}
-		l.cache.mu.RUnlock()
+		byLoad, _ := l.availableWorkers()
+		leastLoaded(byLoad)(yield)
+	}
+}
 
+// availableWorkers returns the IDs of the workers that take tasks by their load, and their number.
+func (l *Leader) availableWorkers() (byLoad map[int][]string, count int) {
+	l.cache.mu.RLock()
+	defer l.cache.mu.RUnlock()
+
+	byLoad = map[int][]string{}
+	for id, worker := range l.cache.workers.items {
+		if TakesTasks(worker) {
+			byLoad[l.cache.load[id]] = append(byLoad[l.cache.load[id]], id)
+			count++
+		}
+	}
+	return byLoad, count
+}
+
+func leastLoaded(byLoad map[int][]string) iter.Seq[string] {
+	return func(yield func(string) bool) {
 		// Each round adds one task to all workers that have no more than this load.
 		var round []string
 		for load := 0; len(byLoad) > 0; load++ {
@@ -104,6 +117,31 @@ func (l *Leader) Placements() iter.Seq[string] {
 				if !yield(id) {
 					return
 				}
+			}
+		}
+	}
+}
+
+// PlaceSlots yields each of a service's slots with the ID of a worker for its new task. It is like
+// [Leader.Placements], but a retry avoids the worker on which its slot last failed, if another worker
+// takes tasks. It yields nothing if no worker does.
+func (l *Leader) PlaceSlots(service string, slots []uint64) iter.Seq2[uint64, string] {
+	return func(yield func(uint64, string) bool) {
+		byLoad, count := l.availableWorkers()
+		next, stop := iter.Pull(leastLoaded(byLoad))
+		defer stop()
+
+		for _, slot := range slots {
+			l.cache.mu.RLock()
+			avoided := l.cache.lastFailures[slotKey{service, slot}].worker
+			l.cache.mu.RUnlock()
+
+			worker, found := next()
+			for count > 1 && worker == avoided {
+				worker, found = next()
+			}
+			if !found || !yield(slot, worker) {
+				return
 			}
 		}
 	}

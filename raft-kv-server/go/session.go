@@ -18,8 +18,8 @@ const (
 	maxStatusesPerReport = 100
 	maxClaims            = 1000
 	// maxTakenSessions is how many sessions in a row are taken at once if another worker has the same
-	// certificate. A single one can be taken by an earlier request, which a slow member has carried
-	// out late.
+	// certificate and instance. A single one can be taken by an earlier request, which a slow member
+	// has carried out late.
 	maxTakenSessions = 5
 	// maxSlowness limits the factor of the time to respond. If one member after the other is late,
 	// the cause may be the network or the load.
@@ -31,8 +31,11 @@ var (
 	errLate     = errors.New("the member has not responded in time")
 	errTaken    = errors.New("a newer session was opened")
 	errRestored = errors.New("the cluster was restored; naming this worker's tasks")
-	errReturn   = errors.New("the preferred member serves again")
-	errMistake  = errors.New("the members reject a message of this worker; check that the " +
+	errInUse    = errors.New("another process has this worker's session; waiting until it has closed " +
+		"the session or missed its heartbeats")
+	errClosed  = errors.New("the agent is closed")
+	errReturn  = errors.New("the preferred member serves again")
+	errMistake = errors.New("the members reject a message of this worker; check that the " +
 		"versions are compatible")
 )
 
@@ -73,8 +76,8 @@ func (a *Agent) keepSession() {
 
 		pause := min(pauses.NextBackOff(), randomUpTo(all.longestPause()))
 		switch {
-		case a.node.ctx.Err() != nil:
-			a.end(errors.New("the agent is closed"))
+		case a.node.ctx.Err() != nil || errors.Is(err, errClosed):
+			a.end(errClosed)
 			return
 		case errors.Is(err, errMistake):
 			a.end(err)
@@ -84,6 +87,12 @@ func (a *Agent) keepSession() {
 				a.end(ErrSessionTaken)
 				return
 			}
+		case errors.Is(err, errInUse):
+			if !hasWarned {
+				a.node.log.Warn(err.Error())
+				hasWarned = true
+			}
+			a.postponeLoss()
 		case errors.Is(err, errRestored):
 			a.node.log.Info(err.Error())
 			all.mustClaim, pause = true, 0 // scheduling waits for this worker
@@ -109,7 +118,18 @@ func (a *Agent) end(why error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	a.ended = why
+	close(a.hasEnded)
 	a.changed.send()
+}
+
+// postponeLoss is called when another process has the session. The worker is then ready, so the tasks
+// that this process has inherited are not being replaced.
+func (a *Agent) postponeLoss() {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if !a.hadSession && !a.lostAt.IsZero() {
+		a.lostAt = time.Now().Add(defaultHeartbeat)
+	}
 }
 
 // session is one stream to one member.
@@ -132,6 +152,9 @@ type session struct {
 	// report is the one that awaits its acknowledgement.
 	report  *pb.WorkerReport
 	reports uint64
+	// problem is the one that the member has last been told about.
+	problem      string
+	hasSentClose bool
 }
 
 // run waits for a connection, and returns why the session on it has ended.
@@ -167,7 +190,7 @@ func (s *session) run() error {
 		case <-s.ctx.Done():
 			return context.Cause(s.ctx)
 		}
-		s.sendReport()
+		s.sendNews()
 	}
 }
 
@@ -203,10 +226,7 @@ func (s *session) awaitPreferred(interval time.Duration) {
 }
 
 func (s *session) open() {
-	open := &pb.WorkerOpen{
-		Resume:      s.token,
-		Description: &pb.WorkerDescription{Description: s.agent.description},
-	}
+	open := &pb.WorkerOpen{Resume: s.token, Instance: s.agent.instance}
 	if s.mustClaim {
 		claims := s.agent.claims()
 		open.Claims = &pb.WorkerClaims{Tasks: claims[:min(len(claims), maxClaims)]}
@@ -214,7 +234,10 @@ func (s *session) open() {
 
 	s.agent.mu.Lock()
 	s.agent.endSession = s.end
+	open.Description = s.agent.describe()
 	s.agent.mu.Unlock()
+
+	s.problem = open.Description.Problem
 	s.ask(&pb.WorkerSays{Says: &pb.WorkerSays_Open{Open: open}})
 }
 
@@ -244,14 +267,15 @@ func (s *session) send(message *pb.WorkerSays) {
 	}
 }
 
-// sendReport sends the waiting statuses. One report is in flight at a time.
-func (s *session) sendReport() {
-	if !s.isOpen || s.report != nil {
+// sendNews sends what the member does not know yet: a problem, statuses, or the shutdown.
+func (s *session) sendNews() {
+	if !s.isOpen || s.hasSentClose {
 		return
 	}
 
 	var statuses []*pb.WorkerTaskStatus
 	s.agent.mu.Lock()
+	description, isClosing := s.agent.describe(), s.agent.isClosing
 	for _, status := range s.agent.unacknowledged {
 		if statuses = append(statuses, status); len(statuses) == maxStatusesPerReport {
 			break
@@ -259,10 +283,22 @@ func (s *session) sendReport() {
 	}
 	s.agent.mu.Unlock()
 
-	if len(statuses) > 0 {
+	// A problem goes first, so that the tasks that it makes fail are retried on other workers.
+	if description.Problem != s.problem {
+		s.problem = description.Problem
+		s.send(&pb.WorkerSays{Says: &pb.WorkerSays_Describe{Describe: description}})
+	}
+
+	switch {
+	case s.report != nil:
+		// One report is in flight at a time.
+	case len(statuses) > 0:
 		s.reports++
 		s.report = &pb.WorkerReport{Number: s.reports, Statuses: statuses}
 		s.send(&pb.WorkerSays{Says: &pb.WorkerSays_Report{Report: s.report}})
+	case isClosing:
+		s.hasSentClose = true
+		s.send(&pb.WorkerSays{Says: &pb.WorkerSays_Close{Close: &pb.WorkerClose{}}})
 	}
 }
 
@@ -299,7 +335,7 @@ func (s *session) takeBeat(beat *pb.WorkerBeat) {
 		s.scheduleHeartbeat()
 	}
 
-	s.agent.member = s.member.endpoint
+	s.agent.member, s.agent.hadSession = s.member.endpoint, true
 	if len(s.asked) > 0 {
 		s.agent.lostAt = s.asked[0].Add(time.Duration(beat.LostAfter) * time.Millisecond)
 		s.asked = s.asked[1:]
@@ -380,6 +416,10 @@ func whyEnded(why pb.WorkerEndedWhy) error {
 		return errMistake
 	case pb.WorkerEndedWhy_WORKER_ENDED_RESTORED:
 		return errRestored
+	case pb.WorkerEndedWhy_WORKER_ENDED_IN_USE:
+		return errInUse
+	case pb.WorkerEndedWhy_WORKER_ENDED_CLOSED:
+		return errClosed
 	default:
 		return fmt.Errorf("the member has ended it with %v", why)
 	}

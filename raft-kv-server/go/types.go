@@ -21,6 +21,19 @@ type (
 	Change = pb.Change
 	// TaskState is the observed or the desired state of a task. It never goes back.
 	TaskState = pb.TaskState
+	// TokenKind says what a node that enrolls with a join token becomes.
+	TokenKind = pb.JoinTokenKind
+)
+
+// The kinds of join tokens.
+const (
+	WorkerToken = pb.JoinTokenKind_JOIN_TOKEN_KIND_WORKER
+	// OrchestratorToken is for a manager, which passes it to [Connect].
+	OrchestratorToken = pb.JoinTokenKind_JOIN_TOKEN_KIND_ORCHESTRATOR
+	// ClientToken is for a client that uses only keys, leases and watches.
+	ClientToken = pb.JoinTokenKind_JOIN_TOKEN_KIND_CLIENT
+	// MemberToken is for a raft-kv server.
+	MemberToken = pb.JoinTokenKind_JOIN_TOKEN_KIND_MEMBER
 )
 
 // The states of a task, in their order. A worker reports those from Accepted to Rejected.

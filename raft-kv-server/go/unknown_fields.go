@@ -2,14 +2,16 @@ package raftkv
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/json"
 	"errors"
 	"reflect"
+	"slices"
 	"strings"
 )
 
-var errUnknownFields = errors.New("a list that has changed has fields of a newer manager, which " +
-	"would be lost; upgrade this one")
+var errUnknownFields = errors.New("the change would lose a field that a newer manager has stored; " +
+	"upgrade this manager, or use `raft-kv state update`")
 
 // encodeSpec encodes spec, with those fields of the stored one that S does not have.
 func encodeSpec[S any](spec S, stored []byte) ([]byte, error) {
@@ -22,21 +24,36 @@ func encodeSpec[S any](spec S, stored []byte) ([]byte, error) {
 	}
 
 	// What a round trip through S drops is what S does not know.
-	var before S
-	if err := json.Unmarshal(stored, &before); err != nil {
-		return nil, err
-	}
-	known, err := json.Marshal(before)
+	known, err := roundTrip[S](stored)
 	if err != nil {
 		return nil, err
 	}
-
-	fresh := parseJSON(encoded)
-	kept, err := keepUnknown(parseJSON(stored), parseJSON(known), fresh)
-	if err != nil || !kept {
-		return encoded, err
+	plain, merged := parseJSON(encoded), parseJSON(encoded)
+	if !merge(parseJSON(stored), known, merged) {
+		return nil, errUnknownFields
 	}
-	return json.Marshal(fresh)
+	if reflect.DeepEqual(merged, plain) {
+		return encoded, nil
+	}
+
+	// Keeping a field must not bring back something that the caller has removed.
+	if encoded, err = json.Marshal(merged); err != nil {
+		return nil, err
+	}
+	if read, err := roundTrip[S](encoded); err != nil || !reflect.DeepEqual(read, plain) {
+		return nil, errUnknownFields
+	}
+	return encoded, nil
+}
+
+// roundTrip returns the part of a JSON text that S can represent.
+func roundTrip[S any](text []byte) (any, error) {
+	var spec S
+	if err := json.Unmarshal(text, &spec); err != nil {
+		return nil, err
+	}
+	encoded, err := json.Marshal(spec)
+	return parseJSON(encoded), err
 }
 
 // parseJSON takes valid JSON. Large numbers keep their digits.
@@ -47,52 +64,102 @@ func parseJSON(text []byte) (value any) {
 	return value
 }
 
-// keepUnknown adds to fresh the fields of stored that known lacks, and reports whether there were
-// any.
-func keepUnknown(stored, known, fresh any) (kept bool, err error) {
-	switch stored := stored.(type) {
-	case map[string]any:
-		known, _ := known.(map[string]any)
-		fresh, _ := fresh.(map[string]any)
-		if known == nil || fresh == nil {
-			return false, nil // the caller has replaced it as a whole
-		}
-		return keepInObject(stored, known, fresh)
+// merge adds to fresh what stored has beyond the known part of it. It returns false if some of that
+// has no place. The Rust crate has the same rules, and its testdata/unknown_fields.json tests both.
+func merge(stored, known, fresh any) bool {
+	if !haveSameShape(stored, known) {
+		return true
+	}
+	if !haveSameShape(known, fresh) {
+		// The value was replaced by one of another type, such as null.
+		return !hasUnknownFields(stored, known)
+	}
 
-	case []any:
-		known, _ := known.([]any)
-		if len(known) != len(stored) {
-			return false, nil
-		}
-		// Only in an unchanged list is it certain which item is which.
-		items, isUnchanged := known, reflect.DeepEqual(known, fresh)
-		if isUnchanged {
-			items = fresh.([]any)
-		}
-		for at := range stored {
-			found, err := keepUnknown(stored[at], known[at], items[at])
-			if err != nil || (found && !isUnchanged) {
-				return false, errUnknownFields
-			}
-			kept = kept || found
+	if stored, isList := stored.([]any); isList {
+		return mergeList(stored, known.([]any), fresh.([]any))
+	}
+	for name, value := range stored.(map[string]any) {
+		if !mergeField(name, value, known.(map[string]any), fresh.(map[string]any)) {
+			return false
 		}
 	}
-	return kept, nil
+	return true
 }
 
-func keepInObject(stored, known, fresh map[string]any) (kept bool, err error) {
-	for name, value := range stored {
-		if knownName, isKnown := fieldLike(known, name); isKnown {
-			found, err := keepUnknown(value, known[knownName], fresh[knownName])
-			if err != nil {
-				return false, err
-			}
-			kept = kept || found
-		} else if _, isSet := fieldLike(fresh, name); !isSet {
-			fresh[name], kept = value, true
+// mergeList recognizes an item only if it is unchanged.
+func mergeList(stored, known, fresh []any) bool {
+	for at := range min(len(stored), len(known)) {
+		if !hasUnknownFields(stored[at], known[at]) {
+			continue
+		}
+
+		// An item that has been completed no longer matches, so equal items each get their own fields.
+		isSame := func(item any) bool { return reflect.DeepEqual(item, known[at]) }
+		found := at
+		if at >= len(fresh) || !isSame(fresh[at]) {
+			found = slices.IndexFunc(fresh, isSame)
+		}
+		if found < 0 || !merge(stored[at], known[at], fresh[found]) {
+			return false
 		}
 	}
-	return kept, nil
+	return true
+}
+
+// mergeField is like merge, for one field of an object.
+func mergeField(name string, stored any, known, fresh map[string]any) bool {
+	knownName, isKnown := fieldLike(known, name)
+	freshName, isSet := fieldLike(fresh, cmp.Or(knownName, name))
+
+	switch {
+	case isKnown && isSet:
+		return merge(stored, known[knownName], fresh[freshName])
+	case isSet:
+		// The type left out an object whose known fields were all empty, and one has been set since.
+		return merge(stored, map[string]any{}, fresh[freshName])
+	case !isKnown:
+		fresh[name] = stored
+	case hasUnknownFields(stored, known[knownName]):
+		// The type now leaves the object out, or the caller has removed it. encodeSpec finds out which.
+		fresh[knownName] = map[string]any{}
+		return merge(stored, known[knownName], fresh[knownName])
+	}
+	return true
+}
+
+// hasUnknownFields reports whether stored has any field beyond the known part of it.
+func hasUnknownFields(stored, known any) bool {
+	if !haveSameShape(stored, known) {
+		return false
+	}
+
+	if stored, isList := stored.([]any); isList {
+		known := known.([]any)
+		for at := range min(len(stored), len(known)) {
+			if hasUnknownFields(stored[at], known[at]) {
+				return true
+			}
+		}
+		return false
+	}
+
+	fields := known.(map[string]any)
+	for name, value := range stored.(map[string]any) {
+		knownName, isKnown := fieldLike(fields, name)
+		if !isKnown || hasUnknownFields(value, fields[knownName]) {
+			return true
+		}
+	}
+	return false
+}
+
+// haveSameShape reports whether both values are objects, or both are lists.
+func haveSameShape(a, b any) bool {
+	switch a.(type) {
+	case map[string]any, []any:
+		return reflect.TypeOf(a) == reflect.TypeOf(b)
+	}
+	return false
 }
 
 // fieldLike finds a field as encoding/json does, which ignores the case.

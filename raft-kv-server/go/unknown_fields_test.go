@@ -1,33 +1,49 @@
 package raftkv
 
-import "testing"
+import (
+	"encoding/json"
+	"errors"
+	"os"
+	"reflect"
+	"testing"
+)
+
+// The Rust test of the same table declares the same types.
+type (
+	serviceSpec struct {
+		Image     string               `json:"image"`
+		Resources resources            `json:"resources,omitzero"`
+		Limits    *resources           `json:"limits,omitempty"`
+		Sidecars  []resources          `json:"sidecars,omitempty"`
+		Zones     map[string]resources `json:"zones,omitempty"`
+	}
+	resources struct {
+		CPU int `json:"cpu,omitzero"`
+	}
+)
 
 func TestUnknownFieldsAreKeptOrTheUpdateIsRefused(t *testing.T) {
-	type port struct{ Number int }
-	type spec struct {
-		Image string
-		Env   map[string]string `json:",omitempty"`
-		Ports []port            `json:",omitempty"`
+	table, err := os.ReadFile("../../raft-kv/crates/orchestration/testdata/unknown_fields.json")
+	var cases []struct {
+		Case             string
+		Stored, Expected json.RawMessage
+		New              serviceSpec
+	}
+	if err := errors.Join(err, json.Unmarshal(table, &cases)); err != nil {
+		t.Fatal(err)
 	}
 
-	for _, test := range []struct {
-		stored   string
-		fresh    spec
-		expected string
-	}{
-		{`{"Image":"a","ID":9007199254740993}`, spec{Image: "b"}, `{"ID":9007199254740993,"Image":"b"}`},
-		{`{"image":"a"}`, spec{Image: "b"}, `{"Image":"b"}`},
-		{`{"Env":{"a":"1","b":"2"}}`, spec{Env: map[string]string{"a": "1"}}, `{"Image":"","Env":{"a":"1"}}`},
-		{`{"Ports":[{"Number":1,"UDP":true}]}`, spec{Ports: []port{{1}}}, `{"Image":"","Ports":[{"Number":1,"UDP":true}]}`},
-		{`{"Ports":[{"Number":1}]}`, spec{Ports: []port{{2}}}, `{"Image":"","Ports":[{"Number":2}]}`},
-		{`{"Ports":[{"Number":1,"UDP":true}]}`, spec{Ports: []port{{2}, {1}}}, errUnknownFields.Error()},
-	} {
-		encoded, err := encodeSpec(test.fresh, []byte(test.stored))
-		if err != nil {
-			encoded = []byte(err.Error())
+	for _, test := range cases {
+		encoded, err := encodeSpec(test.New, test.Stored)
+		if !reflect.DeepEqual(parseJSON(encoded), parseJSON(test.Expected)) {
+			t.Errorf("%s: got %s (%v), not %s", test.Case, encoded, err, test.Expected)
 		}
-		if string(encoded) != test.expected {
-			t.Errorf("%s became %s, not %s", test.stored, encoded, test.expected)
-		}
+	}
+}
+
+func TestAFieldInAnotherCaseIsKnown(t *testing.T) {
+	encoded, err := encodeSpec(serviceSpec{Image: "b"}, []byte(`{"IMAGE":"a"}`))
+	if string(encoded) != `{"image":"b"}` {
+		t.Errorf("got %s (%v)", encoded, err)
 	}
 }

@@ -76,12 +76,12 @@ pub use leader_tasks::start_leader_tasks;
 use raft_kv_formats::messages::call;
 pub use raft_kv_orchestration::{
     Alert, AlertKind, Alerts, Availability, CLAIM_LABEL, Cache, CachedState, Change, ChangeStep,
-    ChangeStream, Changed, ChangedItem, Claim, Clock, Controller, ControllerStatus, Fence,
-    FollowTarget, Index, KeyValueStore, Kind, Labels, LeaderContext, ListPage, Listing, Next,
-    Object, ObjectBy, ObjectCounts, ObjectKey, Orchestrator, Page, Replicas, Reported,
-    SlotFailures, Task, TaskBy, TaskState, TaskStatus, Transaction, Typed, Unreadable, WatchStream,
-    Worker, WorkerState, describe, is_index_key, object_name, run_while_leader, session,
-    spec_digest,
+    ChangeStream, Changed, ChangedItem, Claim, Clock, Controller, ControllerStatus, Departure,
+    Fence, FollowTarget, Index, KeyValueStore, Kind, Labels, LeaderContext, ListPage, Listing,
+    Next, Object, ObjectBy, ObjectCounts, ObjectKey, Orchestrator, Page, Replicas, Reported,
+    SlotFailures, Task, TaskBy, TaskReport, TaskState, TaskStatus, Transaction, Typed, Unreadable,
+    WatchStream, Worker, WorkerDescription, WorkerState, describe, is_index_key, object_name,
+    run_while_leader, session, spec_digest,
 };
 use raft_kv_store::Command;
 use raft_kv_types::error::{Error, Rejection};
@@ -101,6 +101,7 @@ use raft_kv_remote::outgoing::unexpected;
 ///
 /// - `state()`: the [`CachedState`] when the call began;
 /// - `placements()`: the least loaded worker for each new task;
+/// - `place_slots()`: the same, but a retry avoids the worker on which its slot last failed;
 /// - `fence()`: the [`Fence`], for writes that do not use the orchestrator.
 ///
 /// ```no_run
@@ -111,7 +112,7 @@ use raft_kv_remote::outgoing::unexpected;
 ///     let tasks = leader.state().tasks_of(&id);
 ///     let empty = (1..=3).filter(|slot| tasks.iter().all(|task| task.slot != *slot));
 ///     let start = |(slot, to)| Change::CreateTask(Task::new(&id, slot, "nginx").assigned(to), None);
-///     leader.apply_all(empty.zip(leader.placements()).map(start).collect()).await?;
+///     leader.apply_all(leader.place_slots(&id, empty).map(start).collect()).await?;
 ///     Ok(Next::Idle)
 /// }
 /// ```

@@ -3,7 +3,8 @@
 //! workers is paused and killed.
 //!
 //! In [`WITH_OUTAGES`], a few, most and all hosts then fall silent together, and return one by one.
-//! To the managers, a paused host is one that the network has cut off.
+//! To the managers, a paused host is one that the network has cut off. Finally, some workers cannot
+//! write to their disks, and most of the fleet is retired.
 //!
 //! In [`IN_GO`], the members are plain servers. Two managers in Go are their clients, and are killed
 //! in turn. Every other host has workers in Go.
@@ -152,7 +153,54 @@ impl Fleet {
             self.outage(*hosts, *time).await?;
             self.settle().await?;
         }
+
+        if !outages.is_empty() {
+            self.deploy_with_full_disks(2).await?;
+            self.retire_all_but(2).await?;
+        }
         Ok(())
+    }
+
+    /// Deploys a new service while the workers of the first `hosts` cannot record any task. They
+    /// have the least load, so they would get every retry if they stayed ready.
+    async fn deploy_with_full_disks(&mut self, hosts: usize) -> Result<(), String> {
+        let journals = Vec::from_iter((0..hosts * WORKERS_PER_HOST).map(|number| {
+            let name = format!("w{}-{}", number / WORKERS_PER_HOST, number % WORKERS_PER_HOST);
+            self.run.directory.dir().join(name).join("started")
+        }));
+        for journal in &journals {
+            // A file cannot replace a directory. Workers that have never had a task have no journal.
+            let _ = std::fs::remove_file(journal);
+            std::fs::create_dir(journal).map_err(|error| error.to_string())?;
+        }
+
+        self.deploy("late", "v0", WORKERS as u64, None).await?;
+        self.complete().await?;
+
+        journals.iter().try_for_each(std::fs::remove_dir).map_err(|error| error.to_string())?;
+        self.await_ready(WORKERS).await
+    }
+
+    /// Kills all but the first `kept` hosts, and revokes the certificates of their workers. This must
+    /// not count as an outage: their tasks have to be replaced, and their records deleted.
+    async fn retire_all_but(&mut self, kept: usize) -> Result<(), String> {
+        let store = Orchestrator::new(self.client.clone(), SystemClock);
+        let workers = store.workers(Page::all()).await.map_err(|error| error.to_string())?.items;
+
+        for host in (kept..HOSTS).rev() {
+            self.hosts[host].kill();
+            self.read_hosts()?;
+            self.hosts.pop();
+            self.record_now(FleetChange::Kill { host });
+
+            let prefix = format!("w{host}-");
+            for worker in workers.iter().filter(|worker| worker.name.starts_with(&prefix)) {
+                self.client.node_remove(worker.id).await.map_err(|error| error.to_string())?;
+            }
+        }
+
+        self.complete().await?;
+        self.await_ready(kept * WORKERS_PER_HOST).await
     }
 
     /// Silences the first `hosts` for `time`, with an election towards its end, and lets them
@@ -176,15 +224,16 @@ impl Fleet {
             host.signal(Signal::CONT)?;
             sleep(HEARTBEAT / 2).await;
         }
-        self.all_ready().await
+        self.await_ready(WORKERS).await
     }
 
-    async fn all_ready(&mut self) -> Result<(), String> {
+    /// Waits until there are exactly this many `workers`, and all of them are ready.
+    async fn await_ready(&mut self, workers: usize) -> Result<(), String> {
         let began = Instant::now();
         let store = Orchestrator::new(self.client.clone(), SystemClock);
         loop {
             let counts = store.counts().await.map(|counts| counts.workers);
-            if counts == Ok([(WorkerState::Ready, WORKERS as u64)].into()) {
+            if counts == Ok([(WorkerState::Ready, workers as u64)].into()) {
                 return Ok(());
             }
             self.wait(began, &format!("not all workers are ready: {counts:?}")).await?;

@@ -64,7 +64,7 @@ impl Worker {
 
     /// Reports the state of a task, and returns whether it was accepted.
     pub async fn report(&mut self, id: &str, state: TaskState) -> Result<bool, Error> {
-        let statuses = vec![status(id.to_owned(), state.into())];
+        let statuses = vec![status((id.to_owned(), state.into()).into())];
         let result = |says| match says {
             manager_says::Says::Acknowledged(done) => {
                 Some(done.reported == [i32::from(WorkerReported::Taken)])

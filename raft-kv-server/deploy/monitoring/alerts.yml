@@ -231,7 +231,7 @@ groups:
 
       - alert: RaftKvWorkers
         # There are alerts of their own for the other causes.
-        expr: max by (job, namespace, cause) (raft_kv_alerts{cause=~"node-down|workers-unreachable|no-capacity"}) > 0
+        expr: max by (job, namespace, cause) (raft_kv_alerts{cause=~"node-down|workers-unreachable|worker-unhealthy|duplicate-worker|no-capacity"}) > 0
         for: 1m
         labels:
           severity: warning

@@ -20,22 +20,28 @@ from connection import connect
 processes = {}
 # The same tasks, as this worker names them to a cluster that was restored from a backup.
 claims = {}
+# Tells this process from any other that uses the same certificate.
+INSTANCE = random.getrandbits(64)
 
 
 def run(tasks):
     """Starts and stops processes as `tasks` says. Returns the statuses that the managers don't have yet."""
     for id, process in list(processes.items()):
-        if process and (id not in tasks or tasks[id].desired > states.TASK_RUNNING):
+        # A manager may have deleted the task, and used its ID again.
+        is_gone = id not in tasks or tasks[id].created != claims[id].created
+        if process and (is_gone or tasks[id].desired > states.TASK_RUNNING):
             process.kill()
             process.wait()
-        if id not in tasks:
+        if is_gone:
             del processes[id], claims[id]
     statuses = []
     for task in tasks.values():
         # A task runs at most once, so one that ran before this worker's start is not started again.
         if task.id not in processes and task.reported < states.TASK_STARTING and task.desired == states.TASK_RUNNING:
             digest = hashlib.sha256(task.spec).hexdigest()
-            claims[task.id] = pb.WorkerClaim(id=task.id, service=task.service, slot=task.slot, spec_digest=digest)
+            claims[task.id] = pb.WorkerClaim(
+                id=task.id, created=task.created, service=task.service, slot=task.slot, spec_digest=digest
+            )
             try:
                 processes[task.id] = subprocess.Popen(shlex.split(task.spec.decode()))
                 processes[task.id].began = time.monotonic()
@@ -55,7 +61,7 @@ def run(tasks):
         if state > task.reported:
             # If the report is lost, the next session brings the stored state, and it is repeated.
             task.reported = state
-            statuses.append(pb.WorkerTaskStatus(id=task.id, state=state))
+            statuses.append(pb.WorkerTaskStatus(id=task.id, created=task.created, state=state))
     return statuses
 
 
@@ -64,7 +70,7 @@ def work(channel):
     interval = 0
     outgoing, incoming = queue.SimpleQueue(), queue.SimpleQueue()
     description, started = pb.WorkerDescription(), pb.WorkerClaims(tasks=claims.values())
-    outgoing.put(pb.WorkerSays(open=pb.WorkerOpen(description=description, claims=started)))
+    outgoing.put(pb.WorkerSays(open=pb.WorkerOpen(description=description, claims=started, instance=INSTANCE)))
 
     def receive():
         try:

@@ -221,6 +221,8 @@ const (
 	NodePresence_NODE_DOWN NodePresence = 2
 	// Give it no new tasks, but leave those that it has.
 	NodePresence_NODE_UNREACHABLE NodePresence = 3
+	// It is connected, but cannot run tasks. Give it no new tasks, but leave those that it has.
+	NodePresence_NODE_UNHEALTHY NodePresence = 4
 )
 
 // Enum value maps for NodePresence.
@@ -230,12 +232,14 @@ var (
 		1: "NODE_READY",
 		2: "NODE_DOWN",
 		3: "NODE_UNREACHABLE",
+		4: "NODE_UNHEALTHY",
 	}
 	NodePresence_value = map[string]int32{
 		"NODE_UNKNOWN":     0,
 		"NODE_READY":       1,
 		"NODE_DOWN":        2,
 		"NODE_UNREACHABLE": 3,
+		"NODE_UNHEALTHY":   4,
 	}
 )
 
@@ -266,6 +270,65 @@ func (NodePresence) EnumDescriptor() ([]byte, []int) {
 	return file_orchestration_proto_rawDescGZIP(), []int{3}
 }
 
+// What a node that enrolls with a token becomes.
+type JoinTokenKind int32
+
+const (
+	JoinTokenKind_JOIN_TOKEN_KIND_UNSPECIFIED JoinTokenKind = 0
+	JoinTokenKind_JOIN_TOKEN_KIND_WORKER      JoinTokenKind = 1
+	// A client that can also change tasks and state, and read secrets.
+	JoinTokenKind_JOIN_TOKEN_KIND_ORCHESTRATOR JoinTokenKind = 2
+	// A client for keys, leases and watches.
+	JoinTokenKind_JOIN_TOKEN_KIND_CLIENT JoinTokenKind = 3
+	// A member of the cluster.
+	JoinTokenKind_JOIN_TOKEN_KIND_MEMBER JoinTokenKind = 4
+)
+
+// Enum value maps for JoinTokenKind.
+var (
+	JoinTokenKind_name = map[int32]string{
+		0: "JOIN_TOKEN_KIND_UNSPECIFIED",
+		1: "JOIN_TOKEN_KIND_WORKER",
+		2: "JOIN_TOKEN_KIND_ORCHESTRATOR",
+		3: "JOIN_TOKEN_KIND_CLIENT",
+		4: "JOIN_TOKEN_KIND_MEMBER",
+	}
+	JoinTokenKind_value = map[string]int32{
+		"JOIN_TOKEN_KIND_UNSPECIFIED":  0,
+		"JOIN_TOKEN_KIND_WORKER":       1,
+		"JOIN_TOKEN_KIND_ORCHESTRATOR": 2,
+		"JOIN_TOKEN_KIND_CLIENT":       3,
+		"JOIN_TOKEN_KIND_MEMBER":       4,
+	}
+)
+
+func (x JoinTokenKind) Enum() *JoinTokenKind {
+	p := new(JoinTokenKind)
+	*p = x
+	return p
+}
+
+func (x JoinTokenKind) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (JoinTokenKind) Descriptor() protoreflect.EnumDescriptor {
+	return file_orchestration_proto_enumTypes[4].Descriptor()
+}
+
+func (JoinTokenKind) Type() protoreflect.EnumType {
+	return &file_orchestration_proto_enumTypes[4]
+}
+
+func (x JoinTokenKind) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use JoinTokenKind.Descriptor instead.
+func (JoinTokenKind) EnumDescriptor() ([]byte, []int) {
+	return file_orchestration_proto_rawDescGZIP(), []int{4}
+}
+
 type AlertCause int32
 
 const (
@@ -290,6 +353,10 @@ const (
 	AlertCause_ALERT_INDEX_CONFLICT AlertCause = 14
 	// The root was replaced after the last backup.
 	AlertCause_ALERT_BACKUP_OUTDATED AlertCause = 15
+	// A worker is connected, but reports that it cannot run tasks.
+	AlertCause_ALERT_WORKER_UNHEALTHY AlertCause = 16
+	// Two running processes use the certificate of the same worker.
+	AlertCause_ALERT_DUPLICATE_WORKER AlertCause = 17
 )
 
 // Enum value maps for AlertCause.
@@ -311,6 +378,8 @@ var (
 		13: "ALERT_WORKERS_UNREACHABLE",
 		14: "ALERT_INDEX_CONFLICT",
 		15: "ALERT_BACKUP_OUTDATED",
+		16: "ALERT_WORKER_UNHEALTHY",
+		17: "ALERT_DUPLICATE_WORKER",
 	}
 	AlertCause_value = map[string]int32{
 		"ALERT_NO_CAPACITY":             0,
@@ -329,6 +398,8 @@ var (
 		"ALERT_WORKERS_UNREACHABLE":     13,
 		"ALERT_INDEX_CONFLICT":          14,
 		"ALERT_BACKUP_OUTDATED":         15,
+		"ALERT_WORKER_UNHEALTHY":        16,
+		"ALERT_DUPLICATE_WORKER":        17,
 	}
 )
 
@@ -343,11 +414,11 @@ func (x AlertCause) String() string {
 }
 
 func (AlertCause) Descriptor() protoreflect.EnumDescriptor {
-	return file_orchestration_proto_enumTypes[4].Descriptor()
+	return file_orchestration_proto_enumTypes[5].Descriptor()
 }
 
 func (AlertCause) Type() protoreflect.EnumType {
-	return &file_orchestration_proto_enumTypes[4]
+	return &file_orchestration_proto_enumTypes[5]
 }
 
 func (x AlertCause) Number() protoreflect.EnumNumber {
@@ -356,7 +427,7 @@ func (x AlertCause) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use AlertCause.Descriptor instead.
 func (AlertCause) EnumDescriptor() ([]byte, []int) {
-	return file_orchestration_proto_rawDescGZIP(), []int{4}
+	return file_orchestration_proto_rawDescGZIP(), []int{5}
 }
 
 type StateRef struct {
@@ -2638,15 +2709,17 @@ func (x *TrimTasksResponse) GetRemoved() uint64 {
 }
 
 type NodeInfo struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	Name          string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
-	Labels        map[string]string      `protobuf:"bytes,3,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	Availability  NodeAvailability       `protobuf:"varint,4,opt,name=availability,proto3,enum=raftkv.NodeAvailability" json:"availability,omitempty"`
-	Description   []byte                 `protobuf:"bytes,5,opt,name=description,proto3" json:"description,omitempty"`
-	State         NodePresence           `protobuf:"varint,6,opt,name=state,proto3,enum=raftkv.NodePresence" json:"state,omitempty"`
-	Since         uint64                 `protobuf:"varint,7,opt,name=since,proto3" json:"since,omitempty"`
-	Version       int64                  `protobuf:"varint,8,opt,name=version,proto3" json:"version,omitempty"`
+	state        protoimpl.MessageState `protogen:"open.v1"`
+	Id           string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	Name         string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	Labels       map[string]string      `protobuf:"bytes,3,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	Availability NodeAvailability       `protobuf:"varint,4,opt,name=availability,proto3,enum=raftkv.NodeAvailability" json:"availability,omitempty"`
+	Description  []byte                 `protobuf:"bytes,5,opt,name=description,proto3" json:"description,omitempty"`
+	State        NodePresence           `protobuf:"varint,6,opt,name=state,proto3,enum=raftkv.NodePresence" json:"state,omitempty"`
+	Since        uint64                 `protobuf:"varint,7,opt,name=since,proto3" json:"since,omitempty"`
+	Version      int64                  `protobuf:"varint,8,opt,name=version,proto3" json:"version,omitempty"`
+	// Why the worker cannot run tasks; empty if no reason is known.
+	Problem       string `protobuf:"bytes,9,opt,name=problem,proto3" json:"problem,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2737,6 +2810,182 @@ func (x *NodeInfo) GetVersion() int64 {
 	return 0
 }
 
+func (x *NodeInfo) GetProblem() string {
+	if x != nil {
+		return x.Problem
+	}
+	return ""
+}
+
+type CreateJoinTokenRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Kind  JoinTokenKind          `protobuf:"varint,1,opt,name=kind,proto3,enum=raftkv.JoinTokenKind" json:"kind,omitempty"`
+	// How long the token is valid; 0 for the default of one day.
+	TtlSeconds uint64 `protobuf:"varint,2,opt,name=ttl_seconds,json=ttlSeconds,proto3" json:"ttl_seconds,omitempty"`
+	// How many nodes can use the token; 0 for any number.
+	Uses uint64 `protobuf:"varint,3,opt,name=uses,proto3" json:"uses,omitempty"`
+	// A description for `raft-kv token ls`.
+	Label         string `protobuf:"bytes,4,opt,name=label,proto3" json:"label,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CreateJoinTokenRequest) Reset() {
+	*x = CreateJoinTokenRequest{}
+	mi := &file_orchestration_proto_msgTypes[35]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CreateJoinTokenRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CreateJoinTokenRequest) ProtoMessage() {}
+
+func (x *CreateJoinTokenRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_orchestration_proto_msgTypes[35]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CreateJoinTokenRequest.ProtoReflect.Descriptor instead.
+func (*CreateJoinTokenRequest) Descriptor() ([]byte, []int) {
+	return file_orchestration_proto_rawDescGZIP(), []int{35}
+}
+
+func (x *CreateJoinTokenRequest) GetKind() JoinTokenKind {
+	if x != nil {
+		return x.Kind
+	}
+	return JoinTokenKind_JOIN_TOKEN_KIND_UNSPECIFIED
+}
+
+func (x *CreateJoinTokenRequest) GetTtlSeconds() uint64 {
+	if x != nil {
+		return x.TtlSeconds
+	}
+	return 0
+}
+
+func (x *CreateJoinTokenRequest) GetUses() uint64 {
+	if x != nil {
+		return x.Uses
+	}
+	return 0
+}
+
+func (x *CreateJoinTokenRequest) GetLabel() string {
+	if x != nil {
+		return x.Label
+	}
+	return ""
+}
+
+type CreateJoinTokenResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The ID with which the token can be revoked.
+	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	// The token itself, which is a secret. It cannot be read again.
+	Token         string `protobuf:"bytes,2,opt,name=token,proto3" json:"token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CreateJoinTokenResponse) Reset() {
+	*x = CreateJoinTokenResponse{}
+	mi := &file_orchestration_proto_msgTypes[36]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CreateJoinTokenResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CreateJoinTokenResponse) ProtoMessage() {}
+
+func (x *CreateJoinTokenResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_orchestration_proto_msgTypes[36]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CreateJoinTokenResponse.ProtoReflect.Descriptor instead.
+func (*CreateJoinTokenResponse) Descriptor() ([]byte, []int) {
+	return file_orchestration_proto_rawDescGZIP(), []int{36}
+}
+
+func (x *CreateJoinTokenResponse) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *CreateJoinTokenResponse) GetToken() string {
+	if x != nil {
+		return x.Token
+	}
+	return ""
+}
+
+type RemoveNodeRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RemoveNodeRequest) Reset() {
+	*x = RemoveNodeRequest{}
+	mi := &file_orchestration_proto_msgTypes[37]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RemoveNodeRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RemoveNodeRequest) ProtoMessage() {}
+
+func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_orchestration_proto_msgTypes[37]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RemoveNodeRequest.ProtoReflect.Descriptor instead.
+func (*RemoveNodeRequest) Descriptor() ([]byte, []int) {
+	return file_orchestration_proto_rawDescGZIP(), []int{37}
+}
+
+func (x *RemoveNodeRequest) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
 type GetNodeRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
@@ -2746,7 +2995,7 @@ type GetNodeRequest struct {
 
 func (x *GetNodeRequest) Reset() {
 	*x = GetNodeRequest{}
-	mi := &file_orchestration_proto_msgTypes[35]
+	mi := &file_orchestration_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2758,7 +3007,7 @@ func (x *GetNodeRequest) String() string {
 func (*GetNodeRequest) ProtoMessage() {}
 
 func (x *GetNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_orchestration_proto_msgTypes[35]
+	mi := &file_orchestration_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2771,7 +3020,7 @@ func (x *GetNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetNodeRequest.ProtoReflect.Descriptor instead.
 func (*GetNodeRequest) Descriptor() ([]byte, []int) {
-	return file_orchestration_proto_rawDescGZIP(), []int{35}
+	return file_orchestration_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *GetNodeRequest) GetId() string {
@@ -2790,7 +3039,7 @@ type NodeResponse struct {
 
 func (x *NodeResponse) Reset() {
 	*x = NodeResponse{}
-	mi := &file_orchestration_proto_msgTypes[36]
+	mi := &file_orchestration_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2802,7 +3051,7 @@ func (x *NodeResponse) String() string {
 func (*NodeResponse) ProtoMessage() {}
 
 func (x *NodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_orchestration_proto_msgTypes[36]
+	mi := &file_orchestration_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2815,7 +3064,7 @@ func (x *NodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeResponse.ProtoReflect.Descriptor instead.
 func (*NodeResponse) Descriptor() ([]byte, []int) {
-	return file_orchestration_proto_rawDescGZIP(), []int{36}
+	return file_orchestration_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *NodeResponse) GetNode() *NodeInfo {
@@ -2835,7 +3084,7 @@ type ListNodesRequest struct {
 
 func (x *ListNodesRequest) Reset() {
 	*x = ListNodesRequest{}
-	mi := &file_orchestration_proto_msgTypes[37]
+	mi := &file_orchestration_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2847,7 +3096,7 @@ func (x *ListNodesRequest) String() string {
 func (*ListNodesRequest) ProtoMessage() {}
 
 func (x *ListNodesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_orchestration_proto_msgTypes[37]
+	mi := &file_orchestration_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2860,7 +3109,7 @@ func (x *ListNodesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNodesRequest.ProtoReflect.Descriptor instead.
 func (*ListNodesRequest) Descriptor() ([]byte, []int) {
-	return file_orchestration_proto_rawDescGZIP(), []int{37}
+	return file_orchestration_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *ListNodesRequest) GetAfter() []byte {
@@ -2888,7 +3137,7 @@ type ListNodesResponse struct {
 
 func (x *ListNodesResponse) Reset() {
 	*x = ListNodesResponse{}
-	mi := &file_orchestration_proto_msgTypes[38]
+	mi := &file_orchestration_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2900,7 +3149,7 @@ func (x *ListNodesResponse) String() string {
 func (*ListNodesResponse) ProtoMessage() {}
 
 func (x *ListNodesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_orchestration_proto_msgTypes[38]
+	mi := &file_orchestration_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2913,7 +3162,7 @@ func (x *ListNodesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNodesResponse.ProtoReflect.Descriptor instead.
 func (*ListNodesResponse) Descriptor() ([]byte, []int) {
-	return file_orchestration_proto_rawDescGZIP(), []int{38}
+	return file_orchestration_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *ListNodesResponse) GetNodes() []*NodeInfo {
@@ -2946,7 +3195,7 @@ type WatchNodesRequest struct {
 
 func (x *WatchNodesRequest) Reset() {
 	*x = WatchNodesRequest{}
-	mi := &file_orchestration_proto_msgTypes[39]
+	mi := &file_orchestration_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2958,7 +3207,7 @@ func (x *WatchNodesRequest) String() string {
 func (*WatchNodesRequest) ProtoMessage() {}
 
 func (x *WatchNodesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_orchestration_proto_msgTypes[39]
+	mi := &file_orchestration_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2971,7 +3220,7 @@ func (x *WatchNodesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchNodesRequest.ProtoReflect.Descriptor instead.
 func (*WatchNodesRequest) Descriptor() ([]byte, []int) {
-	return file_orchestration_proto_rawDescGZIP(), []int{39}
+	return file_orchestration_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *WatchNodesRequest) GetAfterRevision() int64 {
@@ -2993,7 +3242,7 @@ type NodesChanged struct {
 
 func (x *NodesChanged) Reset() {
 	*x = NodesChanged{}
-	mi := &file_orchestration_proto_msgTypes[40]
+	mi := &file_orchestration_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3005,7 +3254,7 @@ func (x *NodesChanged) String() string {
 func (*NodesChanged) ProtoMessage() {}
 
 func (x *NodesChanged) ProtoReflect() protoreflect.Message {
-	mi := &file_orchestration_proto_msgTypes[40]
+	mi := &file_orchestration_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3018,7 +3267,7 @@ func (x *NodesChanged) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodesChanged.ProtoReflect.Descriptor instead.
 func (*NodesChanged) Descriptor() ([]byte, []int) {
-	return file_orchestration_proto_rawDescGZIP(), []int{40}
+	return file_orchestration_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *NodesChanged) GetRevision() int64 {
@@ -3060,7 +3309,7 @@ type UpdateNodeRequest struct {
 
 func (x *UpdateNodeRequest) Reset() {
 	*x = UpdateNodeRequest{}
-	mi := &file_orchestration_proto_msgTypes[41]
+	mi := &file_orchestration_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3072,7 +3321,7 @@ func (x *UpdateNodeRequest) String() string {
 func (*UpdateNodeRequest) ProtoMessage() {}
 
 func (x *UpdateNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_orchestration_proto_msgTypes[41]
+	mi := &file_orchestration_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3085,7 +3334,7 @@ func (x *UpdateNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateNodeRequest.ProtoReflect.Descriptor instead.
 func (*UpdateNodeRequest) Descriptor() ([]byte, []int) {
-	return file_orchestration_proto_rawDescGZIP(), []int{41}
+	return file_orchestration_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *UpdateNodeRequest) GetNode() *NodeInfo {
@@ -3120,7 +3369,7 @@ type SetNodeDownRequest struct {
 
 func (x *SetNodeDownRequest) Reset() {
 	*x = SetNodeDownRequest{}
-	mi := &file_orchestration_proto_msgTypes[42]
+	mi := &file_orchestration_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3132,7 +3381,7 @@ func (x *SetNodeDownRequest) String() string {
 func (*SetNodeDownRequest) ProtoMessage() {}
 
 func (x *SetNodeDownRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_orchestration_proto_msgTypes[42]
+	mi := &file_orchestration_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3145,7 +3394,7 @@ func (x *SetNodeDownRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetNodeDownRequest.ProtoReflect.Descriptor instead.
 func (*SetNodeDownRequest) Descriptor() ([]byte, []int) {
-	return file_orchestration_proto_rawDescGZIP(), []int{42}
+	return file_orchestration_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *SetNodeDownRequest) GetId() string {
@@ -3180,7 +3429,7 @@ type DeleteNodeRequest struct {
 
 func (x *DeleteNodeRequest) Reset() {
 	*x = DeleteNodeRequest{}
-	mi := &file_orchestration_proto_msgTypes[43]
+	mi := &file_orchestration_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3192,7 +3441,7 @@ func (x *DeleteNodeRequest) String() string {
 func (*DeleteNodeRequest) ProtoMessage() {}
 
 func (x *DeleteNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_orchestration_proto_msgTypes[43]
+	mi := &file_orchestration_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3205,7 +3454,7 @@ func (x *DeleteNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteNodeRequest.ProtoReflect.Descriptor instead.
 func (*DeleteNodeRequest) Descriptor() ([]byte, []int) {
-	return file_orchestration_proto_rawDescGZIP(), []int{43}
+	return file_orchestration_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *DeleteNodeRequest) GetId() string {
@@ -3248,7 +3497,7 @@ type Change struct {
 
 func (x *Change) Reset() {
 	*x = Change{}
-	mi := &file_orchestration_proto_msgTypes[44]
+	mi := &file_orchestration_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3260,7 +3509,7 @@ func (x *Change) String() string {
 func (*Change) ProtoMessage() {}
 
 func (x *Change) ProtoReflect() protoreflect.Message {
-	mi := &file_orchestration_proto_msgTypes[44]
+	mi := &file_orchestration_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3273,7 +3522,7 @@ func (x *Change) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Change.ProtoReflect.Descriptor instead.
 func (*Change) Descriptor() ([]byte, []int) {
-	return file_orchestration_proto_rawDescGZIP(), []int{44}
+	return file_orchestration_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *Change) GetChange() isChange_Change {
@@ -3423,7 +3672,7 @@ type ApplyRequest struct {
 
 func (x *ApplyRequest) Reset() {
 	*x = ApplyRequest{}
-	mi := &file_orchestration_proto_msgTypes[45]
+	mi := &file_orchestration_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3435,7 +3684,7 @@ func (x *ApplyRequest) String() string {
 func (*ApplyRequest) ProtoMessage() {}
 
 func (x *ApplyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_orchestration_proto_msgTypes[45]
+	mi := &file_orchestration_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3448,7 +3697,7 @@ func (x *ApplyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyRequest.ProtoReflect.Descriptor instead.
 func (*ApplyRequest) Descriptor() ([]byte, []int) {
-	return file_orchestration_proto_rawDescGZIP(), []int{45}
+	return file_orchestration_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *ApplyRequest) GetChanges() []*Change {
@@ -3494,7 +3743,7 @@ type Changed struct {
 
 func (x *Changed) Reset() {
 	*x = Changed{}
-	mi := &file_orchestration_proto_msgTypes[46]
+	mi := &file_orchestration_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3506,7 +3755,7 @@ func (x *Changed) String() string {
 func (*Changed) ProtoMessage() {}
 
 func (x *Changed) ProtoReflect() protoreflect.Message {
-	mi := &file_orchestration_proto_msgTypes[46]
+	mi := &file_orchestration_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3519,7 +3768,7 @@ func (x *Changed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Changed.ProtoReflect.Descriptor instead.
 func (*Changed) Descriptor() ([]byte, []int) {
-	return file_orchestration_proto_rawDescGZIP(), []int{46}
+	return file_orchestration_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *Changed) GetChanged() isChanged_Changed {
@@ -3574,7 +3823,7 @@ type ApplyResponse struct {
 
 func (x *ApplyResponse) Reset() {
 	*x = ApplyResponse{}
-	mi := &file_orchestration_proto_msgTypes[47]
+	mi := &file_orchestration_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3586,7 +3835,7 @@ func (x *ApplyResponse) String() string {
 func (*ApplyResponse) ProtoMessage() {}
 
 func (x *ApplyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_orchestration_proto_msgTypes[47]
+	mi := &file_orchestration_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3599,7 +3848,7 @@ func (x *ApplyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyResponse.ProtoReflect.Descriptor instead.
 func (*ApplyResponse) Descriptor() ([]byte, []int) {
-	return file_orchestration_proto_rawDescGZIP(), []int{47}
+	return file_orchestration_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *ApplyResponse) GetRevision() int64 {
@@ -3633,7 +3882,7 @@ type AlertRecord struct {
 
 func (x *AlertRecord) Reset() {
 	*x = AlertRecord{}
-	mi := &file_orchestration_proto_msgTypes[48]
+	mi := &file_orchestration_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3645,7 +3894,7 @@ func (x *AlertRecord) String() string {
 func (*AlertRecord) ProtoMessage() {}
 
 func (x *AlertRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_orchestration_proto_msgTypes[48]
+	mi := &file_orchestration_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3658,7 +3907,7 @@ func (x *AlertRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AlertRecord.ProtoReflect.Descriptor instead.
 func (*AlertRecord) Descriptor() ([]byte, []int) {
-	return file_orchestration_proto_rawDescGZIP(), []int{48}
+	return file_orchestration_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *AlertRecord) GetCause() AlertCause {
@@ -3723,7 +3972,7 @@ type RaiseAlertRequest struct {
 
 func (x *RaiseAlertRequest) Reset() {
 	*x = RaiseAlertRequest{}
-	mi := &file_orchestration_proto_msgTypes[49]
+	mi := &file_orchestration_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3735,7 +3984,7 @@ func (x *RaiseAlertRequest) String() string {
 func (*RaiseAlertRequest) ProtoMessage() {}
 
 func (x *RaiseAlertRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_orchestration_proto_msgTypes[49]
+	mi := &file_orchestration_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3748,7 +3997,7 @@ func (x *RaiseAlertRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseAlertRequest.ProtoReflect.Descriptor instead.
 func (*RaiseAlertRequest) Descriptor() ([]byte, []int) {
-	return file_orchestration_proto_rawDescGZIP(), []int{49}
+	return file_orchestration_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *RaiseAlertRequest) GetCause() AlertCause {
@@ -3798,7 +4047,7 @@ type EndAlertRequest struct {
 
 func (x *EndAlertRequest) Reset() {
 	*x = EndAlertRequest{}
-	mi := &file_orchestration_proto_msgTypes[50]
+	mi := &file_orchestration_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3810,7 +4059,7 @@ func (x *EndAlertRequest) String() string {
 func (*EndAlertRequest) ProtoMessage() {}
 
 func (x *EndAlertRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_orchestration_proto_msgTypes[50]
+	mi := &file_orchestration_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3823,7 +4072,7 @@ func (x *EndAlertRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndAlertRequest.ProtoReflect.Descriptor instead.
 func (*EndAlertRequest) Descriptor() ([]byte, []int) {
-	return file_orchestration_proto_rawDescGZIP(), []int{50}
+	return file_orchestration_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *EndAlertRequest) GetCause() AlertCause {
@@ -3864,7 +4113,7 @@ type ListAlertsRequest struct {
 
 func (x *ListAlertsRequest) Reset() {
 	*x = ListAlertsRequest{}
-	mi := &file_orchestration_proto_msgTypes[51]
+	mi := &file_orchestration_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3876,7 +4125,7 @@ func (x *ListAlertsRequest) String() string {
 func (*ListAlertsRequest) ProtoMessage() {}
 
 func (x *ListAlertsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_orchestration_proto_msgTypes[51]
+	mi := &file_orchestration_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3889,7 +4138,7 @@ func (x *ListAlertsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListAlertsRequest.ProtoReflect.Descriptor instead.
 func (*ListAlertsRequest) Descriptor() ([]byte, []int) {
-	return file_orchestration_proto_rawDescGZIP(), []int{51}
+	return file_orchestration_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *ListAlertsRequest) GetAll() bool {
@@ -3908,7 +4157,7 @@ type ListAlertsResponse struct {
 
 func (x *ListAlertsResponse) Reset() {
 	*x = ListAlertsResponse{}
-	mi := &file_orchestration_proto_msgTypes[52]
+	mi := &file_orchestration_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3920,7 +4169,7 @@ func (x *ListAlertsResponse) String() string {
 func (*ListAlertsResponse) ProtoMessage() {}
 
 func (x *ListAlertsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_orchestration_proto_msgTypes[52]
+	mi := &file_orchestration_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3933,7 +4182,7 @@ func (x *ListAlertsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListAlertsResponse.ProtoReflect.Descriptor instead.
 func (*ListAlertsResponse) Descriptor() ([]byte, []int) {
-	return file_orchestration_proto_rawDescGZIP(), []int{52}
+	return file_orchestration_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *ListAlertsResponse) GetAlerts() []*AlertRecord {
@@ -4133,7 +4382,7 @@ const file_orchestration_proto_rawDesc = "" +
 	"\n" +
 	"fence_name\x18\x05 \x01(\tR\tfenceName\"-\n" +
 	"\x11TrimTasksResponse\x12\x18\n" +
-	"\aremoved\x18\x01 \x01(\x04R\aremoved\"\xdb\x02\n" +
+	"\aremoved\x18\x01 \x01(\x04R\aremoved\"\xf5\x02\n" +
 	"\bNodeInfo\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x124\n" +
@@ -4142,10 +4391,22 @@ const file_orchestration_proto_rawDesc = "" +
 	"\vdescription\x18\x05 \x01(\fR\vdescription\x12*\n" +
 	"\x05state\x18\x06 \x01(\x0e2\x14.raftkv.NodePresenceR\x05state\x12\x14\n" +
 	"\x05since\x18\a \x01(\x04R\x05since\x12\x18\n" +
-	"\aversion\x18\b \x01(\x03R\aversion\x1a9\n" +
+	"\aversion\x18\b \x01(\x03R\aversion\x12\x18\n" +
+	"\aproblem\x18\t \x01(\tR\aproblem\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\" \n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x8e\x01\n" +
+	"\x16CreateJoinTokenRequest\x12)\n" +
+	"\x04kind\x18\x01 \x01(\x0e2\x15.raftkv.JoinTokenKindR\x04kind\x12\x1f\n" +
+	"\vttl_seconds\x18\x02 \x01(\x04R\n" +
+	"ttlSeconds\x12\x12\n" +
+	"\x04uses\x18\x03 \x01(\x04R\x04uses\x12\x14\n" +
+	"\x05label\x18\x04 \x01(\tR\x05label\"?\n" +
+	"\x17CreateJoinTokenResponse\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\x12\x14\n" +
+	"\x05token\x18\x02 \x01(\tR\x05token\"#\n" +
+	"\x11RemoveNodeRequest\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\" \n" +
 	"\x0eGetNodeRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\"4\n" +
 	"\fNodeResponse\x12$\n" +
@@ -4257,13 +4518,20 @@ const file_orchestration_proto_rawDesc = "" +
 	"\n" +
 	"NODE_PAUSE\x10\x01\x12\x0e\n" +
 	"\n" +
-	"NODE_DRAIN\x10\x02*U\n" +
+	"NODE_DRAIN\x10\x02*i\n" +
 	"\fNodePresence\x12\x10\n" +
 	"\fNODE_UNKNOWN\x10\x00\x12\x0e\n" +
 	"\n" +
 	"NODE_READY\x10\x01\x12\r\n" +
 	"\tNODE_DOWN\x10\x02\x12\x14\n" +
-	"\x10NODE_UNREACHABLE\x10\x03*\xbb\x03\n" +
+	"\x10NODE_UNREACHABLE\x10\x03\x12\x12\n" +
+	"\x0eNODE_UNHEALTHY\x10\x04*\xa6\x01\n" +
+	"\rJoinTokenKind\x12\x1f\n" +
+	"\x1bJOIN_TOKEN_KIND_UNSPECIFIED\x10\x00\x12\x1a\n" +
+	"\x16JOIN_TOKEN_KIND_WORKER\x10\x01\x12 \n" +
+	"\x1cJOIN_TOKEN_KIND_ORCHESTRATOR\x10\x02\x12\x1a\n" +
+	"\x16JOIN_TOKEN_KIND_CLIENT\x10\x03\x12\x1a\n" +
+	"\x16JOIN_TOKEN_KIND_MEMBER\x10\x04*\xf3\x03\n" +
 	"\n" +
 	"AlertCause\x12\x15\n" +
 	"\x11ALERT_NO_CAPACITY\x10\x00\x12\x13\n" +
@@ -4282,7 +4550,9 @@ const file_orchestration_proto_rawDesc = "" +
 	"\x10ALERT_CRASH_LOOP\x10\f\x12\x1d\n" +
 	"\x19ALERT_WORKERS_UNREACHABLE\x10\r\x12\x18\n" +
 	"\x14ALERT_INDEX_CONFLICT\x10\x0e\x12\x19\n" +
-	"\x15ALERT_BACKUP_OUTDATED\x10\x0f2\xbc\x05\n" +
+	"\x15ALERT_BACKUP_OUTDATED\x10\x0f\x12\x1a\n" +
+	"\x16ALERT_WORKER_UNHEALTHY\x10\x10\x12\x1a\n" +
+	"\x16ALERT_DUPLICATE_WORKER\x10\x112\xbc\x05\n" +
 	"\x05State\x12=\n" +
 	"\x06Create\x12\x1b.raftkv.CreateObjectRequest\x1a\x16.raftkv.ObjectResponse\x12=\n" +
 	"\x06Update\x12\x1b.raftkv.UpdateObjectRequest\x1a\x16.raftkv.ObjectResponse\x12<\n" +
@@ -4294,7 +4564,7 @@ const file_orchestration_proto_rawDesc = "" +
 	"\vRemoveIndex\x12\x1a.raftkv.RemoveIndexRequest\x1a\x15.raftkv.StateResponse\x124\n" +
 	"\x05Apply\x12\x14.raftkv.ApplyRequest\x1a\x15.raftkv.ApplyResponse\x12B\n" +
 	"\fAcquireFence\x12\x1b.raftkv.AcquireFenceRequest\x1a\x15.raftkv.StateResponse\x12>\n" +
-	"\x05Watch\x12\x1b.raftkv.WatchObjectsRequest\x1a\x16.raftkv.ObjectsChanged0\x012\xa1\a\n" +
+	"\x05Watch\x12\x1b.raftkv.WatchObjectsRequest\x1a\x16.raftkv.ObjectsChanged0\x012\xb5\b\n" +
 	"\x05Tasks\x129\n" +
 	"\x06Create\x12\x19.raftkv.CreateTaskRequest\x1a\x14.raftkv.TaskResponse\x129\n" +
 	"\x06Assign\x12\x19.raftkv.AssignTaskRequest\x1a\x14.raftkv.TaskResponse\x12=\n" +
@@ -4314,7 +4584,10 @@ const file_orchestration_proto_rawDesc = "" +
 	"UpdateNode\x12\x19.raftkv.UpdateNodeRequest\x1a\x14.raftkv.NodeResponse\x12?\n" +
 	"\vSetNodeDown\x12\x1a.raftkv.SetNodeDownRequest\x1a\x14.raftkv.NodeResponse\x12>\n" +
 	"\n" +
-	"DeleteNode\x12\x19.raftkv.DeleteNodeRequest\x1a\x15.raftkv.StateResponse2\xb9\x01\n" +
+	"DeleteNode\x12\x19.raftkv.DeleteNodeRequest\x1a\x15.raftkv.StateResponse\x12R\n" +
+	"\x0fCreateJoinToken\x12\x1e.raftkv.CreateJoinTokenRequest\x1a\x1f.raftkv.CreateJoinTokenResponse\x12>\n" +
+	"\n" +
+	"RemoveNode\x12\x19.raftkv.RemoveNodeRequest\x1a\x15.raftkv.StateResponse2\xb9\x01\n" +
 	"\x06Alerts\x129\n" +
 	"\x05Raise\x12\x19.raftkv.RaiseAlertRequest\x1a\x15.raftkv.StateResponse\x125\n" +
 	"\x03End\x12\x17.raftkv.EndAlertRequest\x1a\x15.raftkv.StateResponse\x12=\n" +
@@ -4332,186 +4605,195 @@ func file_orchestration_proto_rawDescGZIP() []byte {
 	return file_orchestration_proto_rawDescData
 }
 
-var file_orchestration_proto_enumTypes = make([]protoimpl.EnumInfo, 5)
-var file_orchestration_proto_msgTypes = make([]protoimpl.MessageInfo, 56)
+var file_orchestration_proto_enumTypes = make([]protoimpl.EnumInfo, 6)
+var file_orchestration_proto_msgTypes = make([]protoimpl.MessageInfo, 59)
 var file_orchestration_proto_goTypes = []any{
-	(Unreadable)(0),                // 0: raftkv.Unreadable
-	(TaskState)(0),                 // 1: raftkv.TaskState
-	(NodeAvailability)(0),          // 2: raftkv.NodeAvailability
-	(NodePresence)(0),              // 3: raftkv.NodePresence
-	(AlertCause)(0),                // 4: raftkv.AlertCause
-	(*StateRef)(nil),               // 5: raftkv.StateRef
-	(*StateObject)(nil),            // 6: raftkv.StateObject
-	(*AcquireFenceRequest)(nil),    // 7: raftkv.AcquireFenceRequest
-	(*CreateObjectRequest)(nil),    // 8: raftkv.CreateObjectRequest
-	(*UpdateObjectRequest)(nil),    // 9: raftkv.UpdateObjectRequest
-	(*DeleteObjectRequest)(nil),    // 10: raftkv.DeleteObjectRequest
-	(*SetObjectStatusRequest)(nil), // 11: raftkv.SetObjectStatusRequest
-	(*GetObjectRequest)(nil),       // 12: raftkv.GetObjectRequest
-	(*ObjectResponse)(nil),         // 13: raftkv.ObjectResponse
-	(*StateResponse)(nil),          // 14: raftkv.StateResponse
-	(*AddIndexRequest)(nil),        // 15: raftkv.AddIndexRequest
-	(*AddIndexResponse)(nil),       // 16: raftkv.AddIndexResponse
-	(*RemoveIndexRequest)(nil),     // 17: raftkv.RemoveIndexRequest
-	(*ListObjectsRequest)(nil),     // 18: raftkv.ListObjectsRequest
-	(*StateLabel)(nil),             // 19: raftkv.StateLabel
-	(*ListObjectsResponse)(nil),    // 20: raftkv.ListObjectsResponse
-	(*WatchObjectsRequest)(nil),    // 21: raftkv.WatchObjectsRequest
-	(*ObjectsChanged)(nil),         // 22: raftkv.ObjectsChanged
-	(*TaskStatus)(nil),             // 23: raftkv.TaskStatus
-	(*TaskRecord)(nil),             // 24: raftkv.TaskRecord
-	(*CreateTaskRequest)(nil),      // 25: raftkv.CreateTaskRequest
-	(*AssignTaskRequest)(nil),      // 26: raftkv.AssignTaskRequest
-	(*SetDesiredRequest)(nil),      // 27: raftkv.SetDesiredRequest
-	(*SetTaskStatusRequest)(nil),   // 28: raftkv.SetTaskStatusRequest
-	(*DeleteTaskRequest)(nil),      // 29: raftkv.DeleteTaskRequest
-	(*GetTaskRequest)(nil),         // 30: raftkv.GetTaskRequest
-	(*TaskResponse)(nil),           // 31: raftkv.TaskResponse
-	(*ListTasksRequest)(nil),       // 32: raftkv.ListTasksRequest
-	(*TaskSlot)(nil),               // 33: raftkv.TaskSlot
-	(*ListTasksResponse)(nil),      // 34: raftkv.ListTasksResponse
-	(*WatchTasksRequest)(nil),      // 35: raftkv.WatchTasksRequest
-	(*TasksChanged)(nil),           // 36: raftkv.TasksChanged
-	(*TrimTasksRequest)(nil),       // 37: raftkv.TrimTasksRequest
-	(*TrimTasksResponse)(nil),      // 38: raftkv.TrimTasksResponse
-	(*NodeInfo)(nil),               // 39: raftkv.NodeInfo
-	(*GetNodeRequest)(nil),         // 40: raftkv.GetNodeRequest
-	(*NodeResponse)(nil),           // 41: raftkv.NodeResponse
-	(*ListNodesRequest)(nil),       // 42: raftkv.ListNodesRequest
-	(*ListNodesResponse)(nil),      // 43: raftkv.ListNodesResponse
-	(*WatchNodesRequest)(nil),      // 44: raftkv.WatchNodesRequest
-	(*NodesChanged)(nil),           // 45: raftkv.NodesChanged
-	(*UpdateNodeRequest)(nil),      // 46: raftkv.UpdateNodeRequest
-	(*SetNodeDownRequest)(nil),     // 47: raftkv.SetNodeDownRequest
-	(*DeleteNodeRequest)(nil),      // 48: raftkv.DeleteNodeRequest
-	(*Change)(nil),                 // 49: raftkv.Change
-	(*ApplyRequest)(nil),           // 50: raftkv.ApplyRequest
-	(*Changed)(nil),                // 51: raftkv.Changed
-	(*ApplyResponse)(nil),          // 52: raftkv.ApplyResponse
-	(*AlertRecord)(nil),            // 53: raftkv.AlertRecord
-	(*RaiseAlertRequest)(nil),      // 54: raftkv.RaiseAlertRequest
-	(*EndAlertRequest)(nil),        // 55: raftkv.EndAlertRequest
-	(*ListAlertsRequest)(nil),      // 56: raftkv.ListAlertsRequest
-	(*ListAlertsResponse)(nil),     // 57: raftkv.ListAlertsResponse
-	nil,                            // 58: raftkv.StateObject.LabelsEntry
-	nil,                            // 59: raftkv.TaskRecord.LabelsEntry
-	nil,                            // 60: raftkv.NodeInfo.LabelsEntry
+	(Unreadable)(0),                 // 0: raftkv.Unreadable
+	(TaskState)(0),                  // 1: raftkv.TaskState
+	(NodeAvailability)(0),           // 2: raftkv.NodeAvailability
+	(NodePresence)(0),               // 3: raftkv.NodePresence
+	(JoinTokenKind)(0),              // 4: raftkv.JoinTokenKind
+	(AlertCause)(0),                 // 5: raftkv.AlertCause
+	(*StateRef)(nil),                // 6: raftkv.StateRef
+	(*StateObject)(nil),             // 7: raftkv.StateObject
+	(*AcquireFenceRequest)(nil),     // 8: raftkv.AcquireFenceRequest
+	(*CreateObjectRequest)(nil),     // 9: raftkv.CreateObjectRequest
+	(*UpdateObjectRequest)(nil),     // 10: raftkv.UpdateObjectRequest
+	(*DeleteObjectRequest)(nil),     // 11: raftkv.DeleteObjectRequest
+	(*SetObjectStatusRequest)(nil),  // 12: raftkv.SetObjectStatusRequest
+	(*GetObjectRequest)(nil),        // 13: raftkv.GetObjectRequest
+	(*ObjectResponse)(nil),          // 14: raftkv.ObjectResponse
+	(*StateResponse)(nil),           // 15: raftkv.StateResponse
+	(*AddIndexRequest)(nil),         // 16: raftkv.AddIndexRequest
+	(*AddIndexResponse)(nil),        // 17: raftkv.AddIndexResponse
+	(*RemoveIndexRequest)(nil),      // 18: raftkv.RemoveIndexRequest
+	(*ListObjectsRequest)(nil),      // 19: raftkv.ListObjectsRequest
+	(*StateLabel)(nil),              // 20: raftkv.StateLabel
+	(*ListObjectsResponse)(nil),     // 21: raftkv.ListObjectsResponse
+	(*WatchObjectsRequest)(nil),     // 22: raftkv.WatchObjectsRequest
+	(*ObjectsChanged)(nil),          // 23: raftkv.ObjectsChanged
+	(*TaskStatus)(nil),              // 24: raftkv.TaskStatus
+	(*TaskRecord)(nil),              // 25: raftkv.TaskRecord
+	(*CreateTaskRequest)(nil),       // 26: raftkv.CreateTaskRequest
+	(*AssignTaskRequest)(nil),       // 27: raftkv.AssignTaskRequest
+	(*SetDesiredRequest)(nil),       // 28: raftkv.SetDesiredRequest
+	(*SetTaskStatusRequest)(nil),    // 29: raftkv.SetTaskStatusRequest
+	(*DeleteTaskRequest)(nil),       // 30: raftkv.DeleteTaskRequest
+	(*GetTaskRequest)(nil),          // 31: raftkv.GetTaskRequest
+	(*TaskResponse)(nil),            // 32: raftkv.TaskResponse
+	(*ListTasksRequest)(nil),        // 33: raftkv.ListTasksRequest
+	(*TaskSlot)(nil),                // 34: raftkv.TaskSlot
+	(*ListTasksResponse)(nil),       // 35: raftkv.ListTasksResponse
+	(*WatchTasksRequest)(nil),       // 36: raftkv.WatchTasksRequest
+	(*TasksChanged)(nil),            // 37: raftkv.TasksChanged
+	(*TrimTasksRequest)(nil),        // 38: raftkv.TrimTasksRequest
+	(*TrimTasksResponse)(nil),       // 39: raftkv.TrimTasksResponse
+	(*NodeInfo)(nil),                // 40: raftkv.NodeInfo
+	(*CreateJoinTokenRequest)(nil),  // 41: raftkv.CreateJoinTokenRequest
+	(*CreateJoinTokenResponse)(nil), // 42: raftkv.CreateJoinTokenResponse
+	(*RemoveNodeRequest)(nil),       // 43: raftkv.RemoveNodeRequest
+	(*GetNodeRequest)(nil),          // 44: raftkv.GetNodeRequest
+	(*NodeResponse)(nil),            // 45: raftkv.NodeResponse
+	(*ListNodesRequest)(nil),        // 46: raftkv.ListNodesRequest
+	(*ListNodesResponse)(nil),       // 47: raftkv.ListNodesResponse
+	(*WatchNodesRequest)(nil),       // 48: raftkv.WatchNodesRequest
+	(*NodesChanged)(nil),            // 49: raftkv.NodesChanged
+	(*UpdateNodeRequest)(nil),       // 50: raftkv.UpdateNodeRequest
+	(*SetNodeDownRequest)(nil),      // 51: raftkv.SetNodeDownRequest
+	(*DeleteNodeRequest)(nil),       // 52: raftkv.DeleteNodeRequest
+	(*Change)(nil),                  // 53: raftkv.Change
+	(*ApplyRequest)(nil),            // 54: raftkv.ApplyRequest
+	(*Changed)(nil),                 // 55: raftkv.Changed
+	(*ApplyResponse)(nil),           // 56: raftkv.ApplyResponse
+	(*AlertRecord)(nil),             // 57: raftkv.AlertRecord
+	(*RaiseAlertRequest)(nil),       // 58: raftkv.RaiseAlertRequest
+	(*EndAlertRequest)(nil),         // 59: raftkv.EndAlertRequest
+	(*ListAlertsRequest)(nil),       // 60: raftkv.ListAlertsRequest
+	(*ListAlertsResponse)(nil),      // 61: raftkv.ListAlertsResponse
+	nil,                             // 62: raftkv.StateObject.LabelsEntry
+	nil,                             // 63: raftkv.TaskRecord.LabelsEntry
+	nil,                             // 64: raftkv.NodeInfo.LabelsEntry
 }
 var file_orchestration_proto_depIdxs = []int32{
-	5,  // 0: raftkv.StateObject.key:type_name -> raftkv.StateRef
-	58, // 1: raftkv.StateObject.labels:type_name -> raftkv.StateObject.LabelsEntry
-	5,  // 2: raftkv.StateObject.refs:type_name -> raftkv.StateRef
+	6,  // 0: raftkv.StateObject.key:type_name -> raftkv.StateRef
+	62, // 1: raftkv.StateObject.labels:type_name -> raftkv.StateObject.LabelsEntry
+	6,  // 2: raftkv.StateObject.refs:type_name -> raftkv.StateRef
 	0,  // 3: raftkv.StateObject.unreadable:type_name -> raftkv.Unreadable
-	6,  // 4: raftkv.CreateObjectRequest.object:type_name -> raftkv.StateObject
-	6,  // 5: raftkv.UpdateObjectRequest.object:type_name -> raftkv.StateObject
-	5,  // 6: raftkv.DeleteObjectRequest.key:type_name -> raftkv.StateRef
-	5,  // 7: raftkv.SetObjectStatusRequest.key:type_name -> raftkv.StateRef
-	6,  // 8: raftkv.ObjectResponse.object:type_name -> raftkv.StateObject
-	19, // 9: raftkv.ListObjectsRequest.label:type_name -> raftkv.StateLabel
-	5,  // 10: raftkv.ListObjectsRequest.refers_to:type_name -> raftkv.StateRef
-	19, // 11: raftkv.ListObjectsRequest.index:type_name -> raftkv.StateLabel
-	6,  // 12: raftkv.ListObjectsResponse.objects:type_name -> raftkv.StateObject
-	6,  // 13: raftkv.ObjectsChanged.objects:type_name -> raftkv.StateObject
-	5,  // 14: raftkv.ObjectsChanged.removed:type_name -> raftkv.StateRef
+	7,  // 4: raftkv.CreateObjectRequest.object:type_name -> raftkv.StateObject
+	7,  // 5: raftkv.UpdateObjectRequest.object:type_name -> raftkv.StateObject
+	6,  // 6: raftkv.DeleteObjectRequest.key:type_name -> raftkv.StateRef
+	6,  // 7: raftkv.SetObjectStatusRequest.key:type_name -> raftkv.StateRef
+	7,  // 8: raftkv.ObjectResponse.object:type_name -> raftkv.StateObject
+	20, // 9: raftkv.ListObjectsRequest.label:type_name -> raftkv.StateLabel
+	6,  // 10: raftkv.ListObjectsRequest.refers_to:type_name -> raftkv.StateRef
+	20, // 11: raftkv.ListObjectsRequest.index:type_name -> raftkv.StateLabel
+	7,  // 12: raftkv.ListObjectsResponse.objects:type_name -> raftkv.StateObject
+	7,  // 13: raftkv.ObjectsChanged.objects:type_name -> raftkv.StateObject
+	6,  // 14: raftkv.ObjectsChanged.removed:type_name -> raftkv.StateRef
 	1,  // 15: raftkv.TaskStatus.state:type_name -> raftkv.TaskState
-	59, // 16: raftkv.TaskRecord.labels:type_name -> raftkv.TaskRecord.LabelsEntry
-	5,  // 17: raftkv.TaskRecord.refs:type_name -> raftkv.StateRef
+	63, // 16: raftkv.TaskRecord.labels:type_name -> raftkv.TaskRecord.LabelsEntry
+	6,  // 17: raftkv.TaskRecord.refs:type_name -> raftkv.StateRef
 	1,  // 18: raftkv.TaskRecord.desired:type_name -> raftkv.TaskState
-	23, // 19: raftkv.TaskRecord.status:type_name -> raftkv.TaskStatus
-	24, // 20: raftkv.CreateTaskRequest.task:type_name -> raftkv.TaskRecord
+	24, // 19: raftkv.TaskRecord.status:type_name -> raftkv.TaskStatus
+	25, // 20: raftkv.CreateTaskRequest.task:type_name -> raftkv.TaskRecord
 	1,  // 21: raftkv.SetDesiredRequest.desired:type_name -> raftkv.TaskState
-	23, // 22: raftkv.SetTaskStatusRequest.status:type_name -> raftkv.TaskStatus
-	24, // 23: raftkv.TaskResponse.task:type_name -> raftkv.TaskRecord
-	33, // 24: raftkv.ListTasksRequest.slot:type_name -> raftkv.TaskSlot
+	24, // 22: raftkv.SetTaskStatusRequest.status:type_name -> raftkv.TaskStatus
+	25, // 23: raftkv.TaskResponse.task:type_name -> raftkv.TaskRecord
+	34, // 24: raftkv.ListTasksRequest.slot:type_name -> raftkv.TaskSlot
 	1,  // 25: raftkv.ListTasksRequest.desired:type_name -> raftkv.TaskState
-	19, // 26: raftkv.ListTasksRequest.label:type_name -> raftkv.StateLabel
-	24, // 27: raftkv.ListTasksResponse.tasks:type_name -> raftkv.TaskRecord
-	24, // 28: raftkv.TasksChanged.tasks:type_name -> raftkv.TaskRecord
-	60, // 29: raftkv.NodeInfo.labels:type_name -> raftkv.NodeInfo.LabelsEntry
+	20, // 26: raftkv.ListTasksRequest.label:type_name -> raftkv.StateLabel
+	25, // 27: raftkv.ListTasksResponse.tasks:type_name -> raftkv.TaskRecord
+	25, // 28: raftkv.TasksChanged.tasks:type_name -> raftkv.TaskRecord
+	64, // 29: raftkv.NodeInfo.labels:type_name -> raftkv.NodeInfo.LabelsEntry
 	2,  // 30: raftkv.NodeInfo.availability:type_name -> raftkv.NodeAvailability
 	3,  // 31: raftkv.NodeInfo.state:type_name -> raftkv.NodePresence
-	39, // 32: raftkv.NodeResponse.node:type_name -> raftkv.NodeInfo
-	39, // 33: raftkv.ListNodesResponse.nodes:type_name -> raftkv.NodeInfo
-	39, // 34: raftkv.NodesChanged.nodes:type_name -> raftkv.NodeInfo
-	39, // 35: raftkv.UpdateNodeRequest.node:type_name -> raftkv.NodeInfo
-	6,  // 36: raftkv.Change.create:type_name -> raftkv.StateObject
-	6,  // 37: raftkv.Change.update:type_name -> raftkv.StateObject
-	10, // 38: raftkv.Change.delete:type_name -> raftkv.DeleteObjectRequest
-	25, // 39: raftkv.Change.create_task:type_name -> raftkv.CreateTaskRequest
-	26, // 40: raftkv.Change.assign:type_name -> raftkv.AssignTaskRequest
-	27, // 41: raftkv.Change.set_desired:type_name -> raftkv.SetDesiredRequest
-	24, // 42: raftkv.Change.adopt:type_name -> raftkv.TaskRecord
-	49, // 43: raftkv.ApplyRequest.changes:type_name -> raftkv.Change
-	6,  // 44: raftkv.Changed.object:type_name -> raftkv.StateObject
-	24, // 45: raftkv.Changed.task:type_name -> raftkv.TaskRecord
-	51, // 46: raftkv.ApplyResponse.changed:type_name -> raftkv.Changed
-	4,  // 47: raftkv.AlertRecord.cause:type_name -> raftkv.AlertCause
-	4,  // 48: raftkv.RaiseAlertRequest.cause:type_name -> raftkv.AlertCause
-	4,  // 49: raftkv.EndAlertRequest.cause:type_name -> raftkv.AlertCause
-	53, // 50: raftkv.ListAlertsResponse.alerts:type_name -> raftkv.AlertRecord
-	8,  // 51: raftkv.State.Create:input_type -> raftkv.CreateObjectRequest
-	9,  // 52: raftkv.State.Update:input_type -> raftkv.UpdateObjectRequest
-	10, // 53: raftkv.State.Delete:input_type -> raftkv.DeleteObjectRequest
-	11, // 54: raftkv.State.SetStatus:input_type -> raftkv.SetObjectStatusRequest
-	12, // 55: raftkv.State.Get:input_type -> raftkv.GetObjectRequest
-	18, // 56: raftkv.State.List:input_type -> raftkv.ListObjectsRequest
-	15, // 57: raftkv.State.AddIndex:input_type -> raftkv.AddIndexRequest
-	17, // 58: raftkv.State.RemoveIndex:input_type -> raftkv.RemoveIndexRequest
-	50, // 59: raftkv.State.Apply:input_type -> raftkv.ApplyRequest
-	7,  // 60: raftkv.State.AcquireFence:input_type -> raftkv.AcquireFenceRequest
-	21, // 61: raftkv.State.Watch:input_type -> raftkv.WatchObjectsRequest
-	25, // 62: raftkv.Tasks.Create:input_type -> raftkv.CreateTaskRequest
-	26, // 63: raftkv.Tasks.Assign:input_type -> raftkv.AssignTaskRequest
-	27, // 64: raftkv.Tasks.SetDesired:input_type -> raftkv.SetDesiredRequest
-	28, // 65: raftkv.Tasks.SetStatus:input_type -> raftkv.SetTaskStatusRequest
-	29, // 66: raftkv.Tasks.Delete:input_type -> raftkv.DeleteTaskRequest
-	30, // 67: raftkv.Tasks.Get:input_type -> raftkv.GetTaskRequest
-	32, // 68: raftkv.Tasks.List:input_type -> raftkv.ListTasksRequest
-	35, // 69: raftkv.Tasks.Watch:input_type -> raftkv.WatchTasksRequest
-	37, // 70: raftkv.Tasks.Trim:input_type -> raftkv.TrimTasksRequest
-	40, // 71: raftkv.Tasks.GetNode:input_type -> raftkv.GetNodeRequest
-	42, // 72: raftkv.Tasks.ListNodes:input_type -> raftkv.ListNodesRequest
-	44, // 73: raftkv.Tasks.WatchNodes:input_type -> raftkv.WatchNodesRequest
-	46, // 74: raftkv.Tasks.UpdateNode:input_type -> raftkv.UpdateNodeRequest
-	47, // 75: raftkv.Tasks.SetNodeDown:input_type -> raftkv.SetNodeDownRequest
-	48, // 76: raftkv.Tasks.DeleteNode:input_type -> raftkv.DeleteNodeRequest
-	54, // 77: raftkv.Alerts.Raise:input_type -> raftkv.RaiseAlertRequest
-	55, // 78: raftkv.Alerts.End:input_type -> raftkv.EndAlertRequest
-	56, // 79: raftkv.Alerts.List:input_type -> raftkv.ListAlertsRequest
-	13, // 80: raftkv.State.Create:output_type -> raftkv.ObjectResponse
-	13, // 81: raftkv.State.Update:output_type -> raftkv.ObjectResponse
-	14, // 82: raftkv.State.Delete:output_type -> raftkv.StateResponse
-	14, // 83: raftkv.State.SetStatus:output_type -> raftkv.StateResponse
-	13, // 84: raftkv.State.Get:output_type -> raftkv.ObjectResponse
-	20, // 85: raftkv.State.List:output_type -> raftkv.ListObjectsResponse
-	16, // 86: raftkv.State.AddIndex:output_type -> raftkv.AddIndexResponse
-	14, // 87: raftkv.State.RemoveIndex:output_type -> raftkv.StateResponse
-	52, // 88: raftkv.State.Apply:output_type -> raftkv.ApplyResponse
-	14, // 89: raftkv.State.AcquireFence:output_type -> raftkv.StateResponse
-	22, // 90: raftkv.State.Watch:output_type -> raftkv.ObjectsChanged
-	31, // 91: raftkv.Tasks.Create:output_type -> raftkv.TaskResponse
-	31, // 92: raftkv.Tasks.Assign:output_type -> raftkv.TaskResponse
-	31, // 93: raftkv.Tasks.SetDesired:output_type -> raftkv.TaskResponse
-	14, // 94: raftkv.Tasks.SetStatus:output_type -> raftkv.StateResponse
-	14, // 95: raftkv.Tasks.Delete:output_type -> raftkv.StateResponse
-	31, // 96: raftkv.Tasks.Get:output_type -> raftkv.TaskResponse
-	34, // 97: raftkv.Tasks.List:output_type -> raftkv.ListTasksResponse
-	36, // 98: raftkv.Tasks.Watch:output_type -> raftkv.TasksChanged
-	38, // 99: raftkv.Tasks.Trim:output_type -> raftkv.TrimTasksResponse
-	41, // 100: raftkv.Tasks.GetNode:output_type -> raftkv.NodeResponse
-	43, // 101: raftkv.Tasks.ListNodes:output_type -> raftkv.ListNodesResponse
-	45, // 102: raftkv.Tasks.WatchNodes:output_type -> raftkv.NodesChanged
-	41, // 103: raftkv.Tasks.UpdateNode:output_type -> raftkv.NodeResponse
-	41, // 104: raftkv.Tasks.SetNodeDown:output_type -> raftkv.NodeResponse
-	14, // 105: raftkv.Tasks.DeleteNode:output_type -> raftkv.StateResponse
-	14, // 106: raftkv.Alerts.Raise:output_type -> raftkv.StateResponse
-	14, // 107: raftkv.Alerts.End:output_type -> raftkv.StateResponse
-	57, // 108: raftkv.Alerts.List:output_type -> raftkv.ListAlertsResponse
-	80, // [80:109] is the sub-list for method output_type
-	51, // [51:80] is the sub-list for method input_type
-	51, // [51:51] is the sub-list for extension type_name
-	51, // [51:51] is the sub-list for extension extendee
-	0,  // [0:51] is the sub-list for field type_name
+	4,  // 32: raftkv.CreateJoinTokenRequest.kind:type_name -> raftkv.JoinTokenKind
+	40, // 33: raftkv.NodeResponse.node:type_name -> raftkv.NodeInfo
+	40, // 34: raftkv.ListNodesResponse.nodes:type_name -> raftkv.NodeInfo
+	40, // 35: raftkv.NodesChanged.nodes:type_name -> raftkv.NodeInfo
+	40, // 36: raftkv.UpdateNodeRequest.node:type_name -> raftkv.NodeInfo
+	7,  // 37: raftkv.Change.create:type_name -> raftkv.StateObject
+	7,  // 38: raftkv.Change.update:type_name -> raftkv.StateObject
+	11, // 39: raftkv.Change.delete:type_name -> raftkv.DeleteObjectRequest
+	26, // 40: raftkv.Change.create_task:type_name -> raftkv.CreateTaskRequest
+	27, // 41: raftkv.Change.assign:type_name -> raftkv.AssignTaskRequest
+	28, // 42: raftkv.Change.set_desired:type_name -> raftkv.SetDesiredRequest
+	25, // 43: raftkv.Change.adopt:type_name -> raftkv.TaskRecord
+	53, // 44: raftkv.ApplyRequest.changes:type_name -> raftkv.Change
+	7,  // 45: raftkv.Changed.object:type_name -> raftkv.StateObject
+	25, // 46: raftkv.Changed.task:type_name -> raftkv.TaskRecord
+	55, // 47: raftkv.ApplyResponse.changed:type_name -> raftkv.Changed
+	5,  // 48: raftkv.AlertRecord.cause:type_name -> raftkv.AlertCause
+	5,  // 49: raftkv.RaiseAlertRequest.cause:type_name -> raftkv.AlertCause
+	5,  // 50: raftkv.EndAlertRequest.cause:type_name -> raftkv.AlertCause
+	57, // 51: raftkv.ListAlertsResponse.alerts:type_name -> raftkv.AlertRecord
+	9,  // 52: raftkv.State.Create:input_type -> raftkv.CreateObjectRequest
+	10, // 53: raftkv.State.Update:input_type -> raftkv.UpdateObjectRequest
+	11, // 54: raftkv.State.Delete:input_type -> raftkv.DeleteObjectRequest
+	12, // 55: raftkv.State.SetStatus:input_type -> raftkv.SetObjectStatusRequest
+	13, // 56: raftkv.State.Get:input_type -> raftkv.GetObjectRequest
+	19, // 57: raftkv.State.List:input_type -> raftkv.ListObjectsRequest
+	16, // 58: raftkv.State.AddIndex:input_type -> raftkv.AddIndexRequest
+	18, // 59: raftkv.State.RemoveIndex:input_type -> raftkv.RemoveIndexRequest
+	54, // 60: raftkv.State.Apply:input_type -> raftkv.ApplyRequest
+	8,  // 61: raftkv.State.AcquireFence:input_type -> raftkv.AcquireFenceRequest
+	22, // 62: raftkv.State.Watch:input_type -> raftkv.WatchObjectsRequest
+	26, // 63: raftkv.Tasks.Create:input_type -> raftkv.CreateTaskRequest
+	27, // 64: raftkv.Tasks.Assign:input_type -> raftkv.AssignTaskRequest
+	28, // 65: raftkv.Tasks.SetDesired:input_type -> raftkv.SetDesiredRequest
+	29, // 66: raftkv.Tasks.SetStatus:input_type -> raftkv.SetTaskStatusRequest
+	30, // 67: raftkv.Tasks.Delete:input_type -> raftkv.DeleteTaskRequest
+	31, // 68: raftkv.Tasks.Get:input_type -> raftkv.GetTaskRequest
+	33, // 69: raftkv.Tasks.List:input_type -> raftkv.ListTasksRequest
+	36, // 70: raftkv.Tasks.Watch:input_type -> raftkv.WatchTasksRequest
+	38, // 71: raftkv.Tasks.Trim:input_type -> raftkv.TrimTasksRequest
+	44, // 72: raftkv.Tasks.GetNode:input_type -> raftkv.GetNodeRequest
+	46, // 73: raftkv.Tasks.ListNodes:input_type -> raftkv.ListNodesRequest
+	48, // 74: raftkv.Tasks.WatchNodes:input_type -> raftkv.WatchNodesRequest
+	50, // 75: raftkv.Tasks.UpdateNode:input_type -> raftkv.UpdateNodeRequest
+	51, // 76: raftkv.Tasks.SetNodeDown:input_type -> raftkv.SetNodeDownRequest
+	52, // 77: raftkv.Tasks.DeleteNode:input_type -> raftkv.DeleteNodeRequest
+	41, // 78: raftkv.Tasks.CreateJoinToken:input_type -> raftkv.CreateJoinTokenRequest
+	43, // 79: raftkv.Tasks.RemoveNode:input_type -> raftkv.RemoveNodeRequest
+	58, // 80: raftkv.Alerts.Raise:input_type -> raftkv.RaiseAlertRequest
+	59, // 81: raftkv.Alerts.End:input_type -> raftkv.EndAlertRequest
+	60, // 82: raftkv.Alerts.List:input_type -> raftkv.ListAlertsRequest
+	14, // 83: raftkv.State.Create:output_type -> raftkv.ObjectResponse
+	14, // 84: raftkv.State.Update:output_type -> raftkv.ObjectResponse
+	15, // 85: raftkv.State.Delete:output_type -> raftkv.StateResponse
+	15, // 86: raftkv.State.SetStatus:output_type -> raftkv.StateResponse
+	14, // 87: raftkv.State.Get:output_type -> raftkv.ObjectResponse
+	21, // 88: raftkv.State.List:output_type -> raftkv.ListObjectsResponse
+	17, // 89: raftkv.State.AddIndex:output_type -> raftkv.AddIndexResponse
+	15, // 90: raftkv.State.RemoveIndex:output_type -> raftkv.StateResponse
+	56, // 91: raftkv.State.Apply:output_type -> raftkv.ApplyResponse
+	15, // 92: raftkv.State.AcquireFence:output_type -> raftkv.StateResponse
+	23, // 93: raftkv.State.Watch:output_type -> raftkv.ObjectsChanged
+	32, // 94: raftkv.Tasks.Create:output_type -> raftkv.TaskResponse
+	32, // 95: raftkv.Tasks.Assign:output_type -> raftkv.TaskResponse
+	32, // 96: raftkv.Tasks.SetDesired:output_type -> raftkv.TaskResponse
+	15, // 97: raftkv.Tasks.SetStatus:output_type -> raftkv.StateResponse
+	15, // 98: raftkv.Tasks.Delete:output_type -> raftkv.StateResponse
+	32, // 99: raftkv.Tasks.Get:output_type -> raftkv.TaskResponse
+	35, // 100: raftkv.Tasks.List:output_type -> raftkv.ListTasksResponse
+	37, // 101: raftkv.Tasks.Watch:output_type -> raftkv.TasksChanged
+	39, // 102: raftkv.Tasks.Trim:output_type -> raftkv.TrimTasksResponse
+	45, // 103: raftkv.Tasks.GetNode:output_type -> raftkv.NodeResponse
+	47, // 104: raftkv.Tasks.ListNodes:output_type -> raftkv.ListNodesResponse
+	49, // 105: raftkv.Tasks.WatchNodes:output_type -> raftkv.NodesChanged
+	45, // 106: raftkv.Tasks.UpdateNode:output_type -> raftkv.NodeResponse
+	45, // 107: raftkv.Tasks.SetNodeDown:output_type -> raftkv.NodeResponse
+	15, // 108: raftkv.Tasks.DeleteNode:output_type -> raftkv.StateResponse
+	42, // 109: raftkv.Tasks.CreateJoinToken:output_type -> raftkv.CreateJoinTokenResponse
+	15, // 110: raftkv.Tasks.RemoveNode:output_type -> raftkv.StateResponse
+	15, // 111: raftkv.Alerts.Raise:output_type -> raftkv.StateResponse
+	15, // 112: raftkv.Alerts.End:output_type -> raftkv.StateResponse
+	61, // 113: raftkv.Alerts.List:output_type -> raftkv.ListAlertsResponse
+	83, // [83:114] is the sub-list for method output_type
+	52, // [52:83] is the sub-list for method input_type
+	52, // [52:52] is the sub-list for extension type_name
+	52, // [52:52] is the sub-list for extension extendee
+	0,  // [0:52] is the sub-list for field type_name
 }
 
 func init() { file_orchestration_proto_init() }
@@ -4528,7 +4810,7 @@ func file_orchestration_proto_init() {
 		(*ListTasksRequest_Desired)(nil),
 		(*ListTasksRequest_Label)(nil),
 	}
-	file_orchestration_proto_msgTypes[44].OneofWrappers = []any{
+	file_orchestration_proto_msgTypes[47].OneofWrappers = []any{
 		(*Change_Create)(nil),
 		(*Change_Update)(nil),
 		(*Change_Delete)(nil),
@@ -4538,7 +4820,7 @@ func file_orchestration_proto_init() {
 		(*Change_DeleteTask)(nil),
 		(*Change_Adopt)(nil),
 	}
-	file_orchestration_proto_msgTypes[46].OneofWrappers = []any{
+	file_orchestration_proto_msgTypes[49].OneofWrappers = []any{
 		(*Changed_Object)(nil),
 		(*Changed_Task)(nil),
 	}
@@ -4547,8 +4829,8 @@ func file_orchestration_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_orchestration_proto_rawDesc), len(file_orchestration_proto_rawDesc)),
-			NumEnums:      5,
-			NumMessages:   56,
+			NumEnums:      6,
+			NumMessages:   59,
 			NumExtensions: 0,
 			NumServices:   3,
 		},

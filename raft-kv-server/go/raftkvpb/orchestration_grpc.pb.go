@@ -534,21 +534,23 @@ var State_ServiceDesc = grpc.ServiceDesc{
 }
 
 const (
-	Tasks_Create_FullMethodName      = "/raftkv.Tasks/Create"
-	Tasks_Assign_FullMethodName      = "/raftkv.Tasks/Assign"
-	Tasks_SetDesired_FullMethodName  = "/raftkv.Tasks/SetDesired"
-	Tasks_SetStatus_FullMethodName   = "/raftkv.Tasks/SetStatus"
-	Tasks_Delete_FullMethodName      = "/raftkv.Tasks/Delete"
-	Tasks_Get_FullMethodName         = "/raftkv.Tasks/Get"
-	Tasks_List_FullMethodName        = "/raftkv.Tasks/List"
-	Tasks_Watch_FullMethodName       = "/raftkv.Tasks/Watch"
-	Tasks_Trim_FullMethodName        = "/raftkv.Tasks/Trim"
-	Tasks_GetNode_FullMethodName     = "/raftkv.Tasks/GetNode"
-	Tasks_ListNodes_FullMethodName   = "/raftkv.Tasks/ListNodes"
-	Tasks_WatchNodes_FullMethodName  = "/raftkv.Tasks/WatchNodes"
-	Tasks_UpdateNode_FullMethodName  = "/raftkv.Tasks/UpdateNode"
-	Tasks_SetNodeDown_FullMethodName = "/raftkv.Tasks/SetNodeDown"
-	Tasks_DeleteNode_FullMethodName  = "/raftkv.Tasks/DeleteNode"
+	Tasks_Create_FullMethodName          = "/raftkv.Tasks/Create"
+	Tasks_Assign_FullMethodName          = "/raftkv.Tasks/Assign"
+	Tasks_SetDesired_FullMethodName      = "/raftkv.Tasks/SetDesired"
+	Tasks_SetStatus_FullMethodName       = "/raftkv.Tasks/SetStatus"
+	Tasks_Delete_FullMethodName          = "/raftkv.Tasks/Delete"
+	Tasks_Get_FullMethodName             = "/raftkv.Tasks/Get"
+	Tasks_List_FullMethodName            = "/raftkv.Tasks/List"
+	Tasks_Watch_FullMethodName           = "/raftkv.Tasks/Watch"
+	Tasks_Trim_FullMethodName            = "/raftkv.Tasks/Trim"
+	Tasks_GetNode_FullMethodName         = "/raftkv.Tasks/GetNode"
+	Tasks_ListNodes_FullMethodName       = "/raftkv.Tasks/ListNodes"
+	Tasks_WatchNodes_FullMethodName      = "/raftkv.Tasks/WatchNodes"
+	Tasks_UpdateNode_FullMethodName      = "/raftkv.Tasks/UpdateNode"
+	Tasks_SetNodeDown_FullMethodName     = "/raftkv.Tasks/SetNodeDown"
+	Tasks_DeleteNode_FullMethodName      = "/raftkv.Tasks/DeleteNode"
+	Tasks_CreateJoinToken_FullMethodName = "/raftkv.Tasks/CreateJoinToken"
+	Tasks_RemoveNode_FullMethodName      = "/raftkv.Tasks/RemoveNode"
 )
 
 // TasksClient is the client API for Tasks service.
@@ -587,6 +589,10 @@ type TasksClient interface {
 	SetNodeDown(ctx context.Context, in *SetNodeDownRequest, opts ...grpc.CallOption) (*NodeResponse, error)
 	// Deletes the record of a node that has no active task.
 	DeleteNode(ctx context.Context, in *DeleteNodeRequest, opts ...grpc.CallOption) (*StateResponse, error)
+	// Creates a join token, like `raft-kv token create`. The caller must be an administrator.
+	CreateJoinToken(ctx context.Context, in *CreateJoinTokenRequest, opts ...grpc.CallOption) (*CreateJoinTokenResponse, error)
+	// Revokes the certificate of a worker or client, like `raft-kv node rm`. The caller must be an administrator.
+	RemoveNode(ctx context.Context, in *RemoveNodeRequest, opts ...grpc.CallOption) (*StateResponse, error)
 }
 
 type tasksClient struct {
@@ -765,6 +771,26 @@ func (c *tasksClient) DeleteNode(ctx context.Context, in *DeleteNodeRequest, opt
 	return out, nil
 }
 
+func (c *tasksClient) CreateJoinToken(ctx context.Context, in *CreateJoinTokenRequest, opts ...grpc.CallOption) (*CreateJoinTokenResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(CreateJoinTokenResponse)
+	err := c.cc.Invoke(ctx, Tasks_CreateJoinToken_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *tasksClient) RemoveNode(ctx context.Context, in *RemoveNodeRequest, opts ...grpc.CallOption) (*StateResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(StateResponse)
+	err := c.cc.Invoke(ctx, Tasks_RemoveNode_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // TasksServer is the server API for Tasks service.
 // All implementations must embed UnimplementedTasksServer
 // for forward compatibility.
@@ -801,6 +827,10 @@ type TasksServer interface {
 	SetNodeDown(context.Context, *SetNodeDownRequest) (*NodeResponse, error)
 	// Deletes the record of a node that has no active task.
 	DeleteNode(context.Context, *DeleteNodeRequest) (*StateResponse, error)
+	// Creates a join token, like `raft-kv token create`. The caller must be an administrator.
+	CreateJoinToken(context.Context, *CreateJoinTokenRequest) (*CreateJoinTokenResponse, error)
+	// Revokes the certificate of a worker or client, like `raft-kv node rm`. The caller must be an administrator.
+	RemoveNode(context.Context, *RemoveNodeRequest) (*StateResponse, error)
 	mustEmbedUnimplementedTasksServer()
 }
 
@@ -855,6 +885,12 @@ func (UnimplementedTasksServer) SetNodeDown(context.Context, *SetNodeDownRequest
 }
 func (UnimplementedTasksServer) DeleteNode(context.Context, *DeleteNodeRequest) (*StateResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method DeleteNode not implemented")
+}
+func (UnimplementedTasksServer) CreateJoinToken(context.Context, *CreateJoinTokenRequest) (*CreateJoinTokenResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method CreateJoinToken not implemented")
+}
+func (UnimplementedTasksServer) RemoveNode(context.Context, *RemoveNodeRequest) (*StateResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method RemoveNode not implemented")
 }
 func (UnimplementedTasksServer) mustEmbedUnimplementedTasksServer() {}
 func (UnimplementedTasksServer) testEmbeddedByValue()               {}
@@ -1133,6 +1169,42 @@ func _Tasks_DeleteNode_Handler(srv interface{}, ctx context.Context, dec func(in
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Tasks_CreateJoinToken_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(CreateJoinTokenRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(TasksServer).CreateJoinToken(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Tasks_CreateJoinToken_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(TasksServer).CreateJoinToken(ctx, req.(*CreateJoinTokenRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Tasks_RemoveNode_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RemoveNodeRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(TasksServer).RemoveNode(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Tasks_RemoveNode_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(TasksServer).RemoveNode(ctx, req.(*RemoveNodeRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Tasks_ServiceDesc is the grpc.ServiceDesc for Tasks service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -1191,6 +1263,14 @@ var Tasks_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "DeleteNode",
 			Handler:    _Tasks_DeleteNode_Handler,
+		},
+		{
+			MethodName: "CreateJoinToken",
+			Handler:    _Tasks_CreateJoinToken_Handler,
+		},
+		{
+			MethodName: "RemoveNode",
+			Handler:    _Tasks_RemoveNode_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

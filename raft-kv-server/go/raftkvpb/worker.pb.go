@@ -87,6 +87,10 @@ const (
 	WorkerEndedWhy_WORKER_ENDED_SILENT WorkerEndedWhy = 3
 	// The cluster was restored from a backup. Let all tasks run, and open a new session with `claims`.
 	WorkerEndedWhy_WORKER_ENDED_RESTORED WorkerEndedWhy = 4
+	// Another process has this worker's session, and has not missed its heartbeats yet. Try again after a pause.
+	WorkerEndedWhy_WORKER_ENDED_IN_USE WorkerEndedWhy = 5
+	// The response to `close`.
+	WorkerEndedWhy_WORKER_ENDED_CLOSED WorkerEndedWhy = 6
 )
 
 // Enum value maps for WorkerEndedWhy.
@@ -97,6 +101,8 @@ var (
 		2: "WORKER_ENDED_MISTAKE",
 		3: "WORKER_ENDED_SILENT",
 		4: "WORKER_ENDED_RESTORED",
+		5: "WORKER_ENDED_IN_USE",
+		6: "WORKER_ENDED_CLOSED",
 	}
 	WorkerEndedWhy_value = map[string]int32{
 		"WORKER_ENDED_AGAIN":    0,
@@ -104,6 +110,8 @@ var (
 		"WORKER_ENDED_MISTAKE":  2,
 		"WORKER_ENDED_SILENT":   3,
 		"WORKER_ENDED_RESTORED": 4,
+		"WORKER_ENDED_IN_USE":   5,
+		"WORKER_ENDED_CLOSED":   6,
 	}
 )
 
@@ -143,6 +151,7 @@ type WorkerSays struct {
 	//	*WorkerSays_Heartbeat
 	//	*WorkerSays_Report
 	//	*WorkerSays_Describe
+	//	*WorkerSays_Close
 	Says          isWorkerSays_Says `protobuf_oneof:"says"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -221,6 +230,15 @@ func (x *WorkerSays) GetDescribe() *WorkerDescription {
 	return nil
 }
 
+func (x *WorkerSays) GetClose() *WorkerClose {
+	if x != nil {
+		if x, ok := x.Says.(*WorkerSays_Close); ok {
+			return x.Close
+		}
+	}
+	return nil
+}
+
 type isWorkerSays_Says interface {
 	isWorkerSays_Says()
 }
@@ -241,6 +259,10 @@ type WorkerSays_Describe struct {
 	Describe *WorkerDescription `protobuf:"bytes,4,opt,name=describe,proto3,oneof"`
 }
 
+type WorkerSays_Close struct {
+	Close *WorkerClose `protobuf:"bytes,5,opt,name=close,proto3,oneof"`
+}
+
 func (*WorkerSays_Open) isWorkerSays_Says() {}
 
 func (*WorkerSays_Heartbeat) isWorkerSays_Says() {}
@@ -249,14 +271,19 @@ func (*WorkerSays_Report) isWorkerSays_Says() {}
 
 func (*WorkerSays_Describe) isWorkerSays_Says() {}
 
+func (*WorkerSays_Close) isWorkerSays_Says() {}
+
 type WorkerOpen struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The token of the last update that the worker applied; empty for none.
 	Resume []byte `protobuf:"bytes,1,opt,name=resume,proto3" json:"resume,omitempty"`
-	// Stored if it is set.
+	// Stored before the session begins.
 	Description *WorkerDescription `protobuf:"bytes,2,opt,name=description,proto3" json:"description,omitempty"`
 	// Required after WORKER_ENDED_RESTORED, and otherwise ignored.
-	Claims        *WorkerClaims `protobuf:"bytes,3,opt,name=claims,proto3" json:"claims,omitempty"`
+	Claims *WorkerClaims `protobuf:"bytes,3,opt,name=claims,proto3" json:"claims,omitempty"`
+	// Distinguishes this process from any other process with the same certificate. Choose a random number at startup, and
+	// use it for all sessions.
+	Instance      uint64 `protobuf:"fixed64,4,opt,name=instance,proto3" json:"instance,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -312,6 +339,50 @@ func (x *WorkerOpen) GetClaims() *WorkerClaims {
 	return nil
 }
 
+func (x *WorkerOpen) GetInstance() uint64 {
+	if x != nil {
+		return x.Instance
+	}
+	return 0
+}
+
+// The worker is shutting down. It gets no new tasks, and its next process can open a session at once.
+type WorkerClose struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *WorkerClose) Reset() {
+	*x = WorkerClose{}
+	mi := &file_worker_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WorkerClose) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WorkerClose) ProtoMessage() {}
+
+func (x *WorkerClose) ProtoReflect() protoreflect.Message {
+	mi := &file_worker_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WorkerClose.ProtoReflect.Descriptor instead.
+func (*WorkerClose) Descriptor() ([]byte, []int) {
+	return file_worker_proto_rawDescGZIP(), []int{2}
+}
+
 // The tasks that a worker has started, and that were not removed since; at most 1,000.
 type WorkerClaims struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -322,7 +393,7 @@ type WorkerClaims struct {
 
 func (x *WorkerClaims) Reset() {
 	*x = WorkerClaims{}
-	mi := &file_worker_proto_msgTypes[2]
+	mi := &file_worker_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -334,7 +405,7 @@ func (x *WorkerClaims) String() string {
 func (*WorkerClaims) ProtoMessage() {}
 
 func (x *WorkerClaims) ProtoReflect() protoreflect.Message {
-	mi := &file_worker_proto_msgTypes[2]
+	mi := &file_worker_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -347,7 +418,7 @@ func (x *WorkerClaims) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WorkerClaims.ProtoReflect.Descriptor instead.
 func (*WorkerClaims) Descriptor() ([]byte, []int) {
-	return file_worker_proto_rawDescGZIP(), []int{2}
+	return file_worker_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *WorkerClaims) GetTasks() []*WorkerClaim {
@@ -365,14 +436,16 @@ type WorkerClaim struct {
 	// The SHA-256 digest of the spec with which it was started, in lowercase hexadecimal digits.
 	SpecDigest string `protobuf:"bytes,4,opt,name=spec_digest,json=specDigest,proto3" json:"spec_digest,omitempty"`
 	// The last state that the worker has reported; TASK_ASSIGNED for none.
-	State         TaskState `protobuf:"varint,5,opt,name=state,proto3,enum=raftkv.TaskState" json:"state,omitempty"`
+	State TaskState `protobuf:"varint,5,opt,name=state,proto3,enum=raftkv.TaskState" json:"state,omitempty"`
+	// The `created` of the task.
+	Created       uint64 `protobuf:"varint,6,opt,name=created,proto3" json:"created,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *WorkerClaim) Reset() {
 	*x = WorkerClaim{}
-	mi := &file_worker_proto_msgTypes[3]
+	mi := &file_worker_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -384,7 +457,7 @@ func (x *WorkerClaim) String() string {
 func (*WorkerClaim) ProtoMessage() {}
 
 func (x *WorkerClaim) ProtoReflect() protoreflect.Message {
-	mi := &file_worker_proto_msgTypes[3]
+	mi := &file_worker_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -397,7 +470,7 @@ func (x *WorkerClaim) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WorkerClaim.ProtoReflect.Descriptor instead.
 func (*WorkerClaim) Descriptor() ([]byte, []int) {
-	return file_worker_proto_rawDescGZIP(), []int{3}
+	return file_worker_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *WorkerClaim) GetId() string {
@@ -435,6 +508,13 @@ func (x *WorkerClaim) GetState() TaskState {
 	return TaskState_TASK_NEW
 }
 
+func (x *WorkerClaim) GetCreated() uint64 {
+	if x != nil {
+		return x.Created
+	}
+	return 0
+}
+
 type WorkerHeartbeat struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -443,7 +523,7 @@ type WorkerHeartbeat struct {
 
 func (x *WorkerHeartbeat) Reset() {
 	*x = WorkerHeartbeat{}
-	mi := &file_worker_proto_msgTypes[4]
+	mi := &file_worker_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -455,7 +535,7 @@ func (x *WorkerHeartbeat) String() string {
 func (*WorkerHeartbeat) ProtoMessage() {}
 
 func (x *WorkerHeartbeat) ProtoReflect() protoreflect.Message {
-	mi := &file_worker_proto_msgTypes[4]
+	mi := &file_worker_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -468,21 +548,23 @@ func (x *WorkerHeartbeat) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WorkerHeartbeat.ProtoReflect.Descriptor instead.
 func (*WorkerHeartbeat) Descriptor() ([]byte, []int) {
-	return file_worker_proto_rawDescGZIP(), []int{4}
+	return file_worker_proto_rawDescGZIP(), []int{5}
 }
 
 // A worker has the name with which it has enrolled, and cannot choose another one.
 type WorkerDescription struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Platform, resources and labels of the machine, in the orchestrator's own format.
-	Description   []byte `protobuf:"bytes,2,opt,name=description,proto3" json:"description,omitempty"`
+	Description []byte `protobuf:"bytes,2,opt,name=description,proto3" json:"description,omitempty"`
+	// Why the worker cannot run tasks; empty if it can. Text beyond 512 bytes is truncated.
+	Problem       string `protobuf:"bytes,3,opt,name=problem,proto3" json:"problem,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *WorkerDescription) Reset() {
 	*x = WorkerDescription{}
-	mi := &file_worker_proto_msgTypes[5]
+	mi := &file_worker_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -494,7 +576,7 @@ func (x *WorkerDescription) String() string {
 func (*WorkerDescription) ProtoMessage() {}
 
 func (x *WorkerDescription) ProtoReflect() protoreflect.Message {
-	mi := &file_worker_proto_msgTypes[5]
+	mi := &file_worker_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -507,7 +589,7 @@ func (x *WorkerDescription) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WorkerDescription.ProtoReflect.Descriptor instead.
 func (*WorkerDescription) Descriptor() ([]byte, []int) {
-	return file_worker_proto_rawDescGZIP(), []int{5}
+	return file_worker_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *WorkerDescription) GetDescription() []byte {
@@ -515,6 +597,13 @@ func (x *WorkerDescription) GetDescription() []byte {
 		return x.Description
 	}
 	return nil
+}
+
+func (x *WorkerDescription) GetProblem() string {
+	if x != nil {
+		return x.Problem
+	}
+	return ""
 }
 
 type WorkerReport struct {
@@ -528,7 +617,7 @@ type WorkerReport struct {
 
 func (x *WorkerReport) Reset() {
 	*x = WorkerReport{}
-	mi := &file_worker_proto_msgTypes[6]
+	mi := &file_worker_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -540,7 +629,7 @@ func (x *WorkerReport) String() string {
 func (*WorkerReport) ProtoMessage() {}
 
 func (x *WorkerReport) ProtoReflect() protoreflect.Message {
-	mi := &file_worker_proto_msgTypes[6]
+	mi := &file_worker_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -553,7 +642,7 @@ func (x *WorkerReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WorkerReport.ProtoReflect.Descriptor instead.
 func (*WorkerReport) Descriptor() ([]byte, []int) {
-	return file_worker_proto_rawDescGZIP(), []int{6}
+	return file_worker_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *WorkerReport) GetNumber() uint64 {
@@ -575,17 +664,19 @@ type WorkerTaskStatus struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Id    string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	// From TASK_ACCEPTED to TASK_REJECTED.
-	State         TaskState `protobuf:"varint,2,opt,name=state,proto3,enum=raftkv.TaskState" json:"state,omitempty"`
-	Message       string    `protobuf:"bytes,3,opt,name=message,proto3" json:"message,omitempty"`
-	Error         string    `protobuf:"bytes,4,opt,name=error,proto3" json:"error,omitempty"`
-	ExitCode      *uint32   `protobuf:"varint,5,opt,name=exit_code,json=exitCode,proto3,oneof" json:"exit_code,omitempty"`
+	State    TaskState `protobuf:"varint,2,opt,name=state,proto3,enum=raftkv.TaskState" json:"state,omitempty"`
+	Message  string    `protobuf:"bytes,3,opt,name=message,proto3" json:"message,omitempty"`
+	Error    string    `protobuf:"bytes,4,opt,name=error,proto3" json:"error,omitempty"`
+	ExitCode *uint32   `protobuf:"varint,5,opt,name=exit_code,json=exitCode,proto3,oneof" json:"exit_code,omitempty"`
+	// The `created` of the task. Unless it is 0, the status is not applied to a later task with the same ID.
+	Created       uint64 `protobuf:"varint,6,opt,name=created,proto3" json:"created,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *WorkerTaskStatus) Reset() {
 	*x = WorkerTaskStatus{}
-	mi := &file_worker_proto_msgTypes[7]
+	mi := &file_worker_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -597,7 +688,7 @@ func (x *WorkerTaskStatus) String() string {
 func (*WorkerTaskStatus) ProtoMessage() {}
 
 func (x *WorkerTaskStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_worker_proto_msgTypes[7]
+	mi := &file_worker_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -610,7 +701,7 @@ func (x *WorkerTaskStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WorkerTaskStatus.ProtoReflect.Descriptor instead.
 func (*WorkerTaskStatus) Descriptor() ([]byte, []int) {
-	return file_worker_proto_rawDescGZIP(), []int{7}
+	return file_worker_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *WorkerTaskStatus) GetId() string {
@@ -648,6 +739,13 @@ func (x *WorkerTaskStatus) GetExitCode() uint32 {
 	return 0
 }
 
+func (x *WorkerTaskStatus) GetCreated() uint64 {
+	if x != nil {
+		return x.Created
+	}
+	return 0
+}
+
 type ManagerSays struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Types that are valid to be assigned to Says:
@@ -663,7 +761,7 @@ type ManagerSays struct {
 
 func (x *ManagerSays) Reset() {
 	*x = ManagerSays{}
-	mi := &file_worker_proto_msgTypes[8]
+	mi := &file_worker_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -675,7 +773,7 @@ func (x *ManagerSays) String() string {
 func (*ManagerSays) ProtoMessage() {}
 
 func (x *ManagerSays) ProtoReflect() protoreflect.Message {
-	mi := &file_worker_proto_msgTypes[8]
+	mi := &file_worker_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -688,7 +786,7 @@ func (x *ManagerSays) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ManagerSays.ProtoReflect.Descriptor instead.
 func (*ManagerSays) Descriptor() ([]byte, []int) {
-	return file_worker_proto_rawDescGZIP(), []int{8}
+	return file_worker_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *ManagerSays) GetSays() isManagerSays_Says {
@@ -776,7 +874,7 @@ type WorkerBeat struct {
 
 func (x *WorkerBeat) Reset() {
 	*x = WorkerBeat{}
-	mi := &file_worker_proto_msgTypes[9]
+	mi := &file_worker_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -788,7 +886,7 @@ func (x *WorkerBeat) String() string {
 func (*WorkerBeat) ProtoMessage() {}
 
 func (x *WorkerBeat) ProtoReflect() protoreflect.Message {
-	mi := &file_worker_proto_msgTypes[9]
+	mi := &file_worker_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -801,7 +899,7 @@ func (x *WorkerBeat) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WorkerBeat.ProtoReflect.Descriptor instead.
 func (*WorkerBeat) Descriptor() ([]byte, []int) {
-	return file_worker_proto_rawDescGZIP(), []int{9}
+	return file_worker_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *WorkerBeat) GetMilliseconds() uint32 {
@@ -829,7 +927,7 @@ type WorkerAcknowledged struct {
 
 func (x *WorkerAcknowledged) Reset() {
 	*x = WorkerAcknowledged{}
-	mi := &file_worker_proto_msgTypes[10]
+	mi := &file_worker_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -841,7 +939,7 @@ func (x *WorkerAcknowledged) String() string {
 func (*WorkerAcknowledged) ProtoMessage() {}
 
 func (x *WorkerAcknowledged) ProtoReflect() protoreflect.Message {
-	mi := &file_worker_proto_msgTypes[10]
+	mi := &file_worker_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -854,7 +952,7 @@ func (x *WorkerAcknowledged) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WorkerAcknowledged.ProtoReflect.Descriptor instead.
 func (*WorkerAcknowledged) Descriptor() ([]byte, []int) {
-	return file_worker_proto_rawDescGZIP(), []int{10}
+	return file_worker_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *WorkerAcknowledged) GetNumber() uint64 {
@@ -881,7 +979,7 @@ type WorkerEnded struct {
 
 func (x *WorkerEnded) Reset() {
 	*x = WorkerEnded{}
-	mi := &file_worker_proto_msgTypes[11]
+	mi := &file_worker_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -893,7 +991,7 @@ func (x *WorkerEnded) String() string {
 func (*WorkerEnded) ProtoMessage() {}
 
 func (x *WorkerEnded) ProtoReflect() protoreflect.Message {
-	mi := &file_worker_proto_msgTypes[11]
+	mi := &file_worker_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -906,7 +1004,7 @@ func (x *WorkerEnded) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WorkerEnded.ProtoReflect.Descriptor instead.
 func (*WorkerEnded) Descriptor() ([]byte, []int) {
-	return file_worker_proto_rawDescGZIP(), []int{11}
+	return file_worker_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *WorkerEnded) GetWhy() WorkerEndedWhy {
@@ -934,7 +1032,7 @@ type WorkerUpdate struct {
 
 func (x *WorkerUpdate) Reset() {
 	*x = WorkerUpdate{}
-	mi := &file_worker_proto_msgTypes[12]
+	mi := &file_worker_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -946,7 +1044,7 @@ func (x *WorkerUpdate) String() string {
 func (*WorkerUpdate) ProtoMessage() {}
 
 func (x *WorkerUpdate) ProtoReflect() protoreflect.Message {
-	mi := &file_worker_proto_msgTypes[12]
+	mi := &file_worker_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -959,7 +1057,7 @@ func (x *WorkerUpdate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WorkerUpdate.ProtoReflect.Descriptor instead.
 func (*WorkerUpdate) Descriptor() ([]byte, []int) {
-	return file_worker_proto_rawDescGZIP(), []int{12}
+	return file_worker_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *WorkerUpdate) GetAppliesTo() []byte {
@@ -1020,15 +1118,17 @@ type WorkerTask struct {
 	Spec    []byte                 `protobuf:"bytes,5,opt,name=spec,proto3" json:"spec,omitempty"`
 	Desired TaskState              `protobuf:"varint,6,opt,name=desired,proto3,enum=raftkv.TaskState" json:"desired,omitempty"`
 	// The last state that this node reported and that was stored when the update was created.
-	Reported      TaskState    `protobuf:"varint,7,opt,name=reported,proto3,enum=raftkv.TaskState" json:"reported,omitempty"`
-	Refs          []*WorkerRef `protobuf:"bytes,8,rep,name=refs,proto3" json:"refs,omitempty"`
+	Reported TaskState    `protobuf:"varint,7,opt,name=reported,proto3,enum=raftkv.TaskState" json:"reported,omitempty"`
+	Refs     []*WorkerRef `protobuf:"bytes,8,rep,name=refs,proto3" json:"refs,omitempty"`
+	// When the task was created, in milliseconds since 1970. If this differs, a known ID stands for a new task.
+	Created       uint64 `protobuf:"varint,9,opt,name=created,proto3" json:"created,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *WorkerTask) Reset() {
 	*x = WorkerTask{}
-	mi := &file_worker_proto_msgTypes[13]
+	mi := &file_worker_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1040,7 +1140,7 @@ func (x *WorkerTask) String() string {
 func (*WorkerTask) ProtoMessage() {}
 
 func (x *WorkerTask) ProtoReflect() protoreflect.Message {
-	mi := &file_worker_proto_msgTypes[13]
+	mi := &file_worker_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1053,7 +1153,7 @@ func (x *WorkerTask) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WorkerTask.ProtoReflect.Descriptor instead.
 func (*WorkerTask) Descriptor() ([]byte, []int) {
-	return file_worker_proto_rawDescGZIP(), []int{13}
+	return file_worker_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *WorkerTask) GetId() string {
@@ -1112,6 +1212,13 @@ func (x *WorkerTask) GetRefs() []*WorkerRef {
 	return nil
 }
 
+func (x *WorkerTask) GetCreated() uint64 {
+	if x != nil {
+		return x.Created
+	}
+	return 0
+}
+
 type WorkerRef struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Kind          string                 `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
@@ -1122,7 +1229,7 @@ type WorkerRef struct {
 
 func (x *WorkerRef) Reset() {
 	*x = WorkerRef{}
-	mi := &file_worker_proto_msgTypes[14]
+	mi := &file_worker_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1134,7 +1241,7 @@ func (x *WorkerRef) String() string {
 func (*WorkerRef) ProtoMessage() {}
 
 func (x *WorkerRef) ProtoReflect() protoreflect.Message {
-	mi := &file_worker_proto_msgTypes[14]
+	mi := &file_worker_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1147,7 +1254,7 @@ func (x *WorkerRef) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WorkerRef.ProtoReflect.Descriptor instead.
 func (*WorkerRef) Descriptor() ([]byte, []int) {
-	return file_worker_proto_rawDescGZIP(), []int{14}
+	return file_worker_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *WorkerRef) GetKind() string {
@@ -1175,7 +1282,7 @@ type WorkerObject struct {
 
 func (x *WorkerObject) Reset() {
 	*x = WorkerObject{}
-	mi := &file_worker_proto_msgTypes[15]
+	mi := &file_worker_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1187,7 +1294,7 @@ func (x *WorkerObject) String() string {
 func (*WorkerObject) ProtoMessage() {}
 
 func (x *WorkerObject) ProtoReflect() protoreflect.Message {
-	mi := &file_worker_proto_msgTypes[15]
+	mi := &file_worker_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1200,7 +1307,7 @@ func (x *WorkerObject) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WorkerObject.ProtoReflect.Descriptor instead.
 func (*WorkerObject) Descriptor() ([]byte, []int) {
-	return file_worker_proto_rawDescGZIP(), []int{15}
+	return file_worker_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *WorkerObject) GetRef() *WorkerRef {
@@ -1228,40 +1335,46 @@ var File_worker_proto protoreflect.FileDescriptor
 
 const file_worker_proto_rawDesc = "" +
 	"\n" +
-	"\fworker.proto\x12\x06raftkv\x1a\x13orchestration.proto\"\xe0\x01\n" +
+	"\fworker.proto\x12\x06raftkv\x1a\x13orchestration.proto\"\x8d\x02\n" +
 	"\n" +
 	"WorkerSays\x12(\n" +
 	"\x04open\x18\x01 \x01(\v2\x12.raftkv.WorkerOpenH\x00R\x04open\x127\n" +
 	"\theartbeat\x18\x02 \x01(\v2\x17.raftkv.WorkerHeartbeatH\x00R\theartbeat\x12.\n" +
 	"\x06report\x18\x03 \x01(\v2\x14.raftkv.WorkerReportH\x00R\x06report\x127\n" +
-	"\bdescribe\x18\x04 \x01(\v2\x19.raftkv.WorkerDescriptionH\x00R\bdescribeB\x06\n" +
-	"\x04says\"\x8f\x01\n" +
+	"\bdescribe\x18\x04 \x01(\v2\x19.raftkv.WorkerDescriptionH\x00R\bdescribe\x12+\n" +
+	"\x05close\x18\x05 \x01(\v2\x13.raftkv.WorkerCloseH\x00R\x05closeB\x06\n" +
+	"\x04says\"\xab\x01\n" +
 	"\n" +
 	"WorkerOpen\x12\x16\n" +
 	"\x06resume\x18\x01 \x01(\fR\x06resume\x12;\n" +
 	"\vdescription\x18\x02 \x01(\v2\x19.raftkv.WorkerDescriptionR\vdescription\x12,\n" +
-	"\x06claims\x18\x03 \x01(\v2\x14.raftkv.WorkerClaimsR\x06claims\"9\n" +
+	"\x06claims\x18\x03 \x01(\v2\x14.raftkv.WorkerClaimsR\x06claims\x12\x1a\n" +
+	"\binstance\x18\x04 \x01(\x06R\binstance\"\r\n" +
+	"\vWorkerClose\"9\n" +
 	"\fWorkerClaims\x12)\n" +
-	"\x05tasks\x18\x01 \x03(\v2\x13.raftkv.WorkerClaimR\x05tasks\"\x95\x01\n" +
+	"\x05tasks\x18\x01 \x03(\v2\x13.raftkv.WorkerClaimR\x05tasks\"\xaf\x01\n" +
 	"\vWorkerClaim\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x18\n" +
 	"\aservice\x18\x02 \x01(\tR\aservice\x12\x12\n" +
 	"\x04slot\x18\x03 \x01(\x04R\x04slot\x12\x1f\n" +
 	"\vspec_digest\x18\x04 \x01(\tR\n" +
 	"specDigest\x12'\n" +
-	"\x05state\x18\x05 \x01(\x0e2\x11.raftkv.TaskStateR\x05state\"\x11\n" +
-	"\x0fWorkerHeartbeat\"5\n" +
+	"\x05state\x18\x05 \x01(\x0e2\x11.raftkv.TaskStateR\x05state\x12\x18\n" +
+	"\acreated\x18\x06 \x01(\x04R\acreated\"\x11\n" +
+	"\x0fWorkerHeartbeat\"O\n" +
 	"\x11WorkerDescription\x12 \n" +
-	"\vdescription\x18\x02 \x01(\fR\vdescription\"\\\n" +
+	"\vdescription\x18\x02 \x01(\fR\vdescription\x12\x18\n" +
+	"\aproblem\x18\x03 \x01(\tR\aproblem\"\\\n" +
 	"\fWorkerReport\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\x124\n" +
-	"\bstatuses\x18\x02 \x03(\v2\x18.raftkv.WorkerTaskStatusR\bstatuses\"\xab\x01\n" +
+	"\bstatuses\x18\x02 \x03(\v2\x18.raftkv.WorkerTaskStatusR\bstatuses\"\xc5\x01\n" +
 	"\x10WorkerTaskStatus\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12'\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x11.raftkv.TaskStateR\x05state\x12\x18\n" +
 	"\amessage\x18\x03 \x01(\tR\amessage\x12\x14\n" +
 	"\x05error\x18\x04 \x01(\tR\x05error\x12 \n" +
-	"\texit_code\x18\x05 \x01(\rH\x00R\bexitCode\x88\x01\x01B\f\n" +
+	"\texit_code\x18\x05 \x01(\rH\x00R\bexitCode\x88\x01\x01\x12\x18\n" +
+	"\acreated\x18\x06 \x01(\x04R\acreatedB\f\n" +
 	"\n" +
 	"_exit_code\"\xde\x01\n" +
 	"\vManagerSays\x12.\n" +
@@ -1289,7 +1402,7 @@ const file_worker_proto_rawDesc = "" +
 	"\x05tasks\x18\x04 \x03(\v2\x12.raftkv.WorkerTaskR\x05tasks\x12\x18\n" +
 	"\aremoved\x18\x05 \x03(\tR\aremoved\x12.\n" +
 	"\aobjects\x18\x06 \x03(\v2\x14.raftkv.WorkerObjectR\aobjects\x12:\n" +
-	"\x0fremoved_objects\x18\a \x03(\v2\x11.raftkv.WorkerRefR\x0eremovedObjects\"\xd4\x02\n" +
+	"\x0fremoved_objects\x18\a \x03(\v2\x11.raftkv.WorkerRefR\x0eremovedObjects\"\xee\x02\n" +
 	"\n" +
 	"WorkerTask\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x18\n" +
@@ -1299,7 +1412,8 @@ const file_worker_proto_rawDesc = "" +
 	"\x04spec\x18\x05 \x01(\fR\x04spec\x12+\n" +
 	"\adesired\x18\x06 \x01(\x0e2\x11.raftkv.TaskStateR\adesired\x12-\n" +
 	"\breported\x18\a \x01(\x0e2\x11.raftkv.TaskStateR\breported\x12%\n" +
-	"\x04refs\x18\b \x03(\v2\x11.raftkv.WorkerRefR\x04refs\x1a9\n" +
+	"\x04refs\x18\b \x03(\v2\x11.raftkv.WorkerRefR\x04refs\x12\x18\n" +
+	"\acreated\x18\t \x01(\x04R\acreated\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"/\n" +
@@ -1313,13 +1427,15 @@ const file_worker_proto_rawDesc = "" +
 	"\x0eWorkerReported\x12\x19\n" +
 	"\x15WORKER_REPORTED_TAKEN\x10\x00\x12\x17\n" +
 	"\x13WORKER_REPORTED_OLD\x10\x01\x12\x1d\n" +
-	"\x19WORKER_REPORTED_NOT_YOURS\x10\x02*\x8e\x01\n" +
+	"\x19WORKER_REPORTED_NOT_YOURS\x10\x02*\xc0\x01\n" +
 	"\x0eWorkerEndedWhy\x12\x16\n" +
 	"\x12WORKER_ENDED_AGAIN\x10\x00\x12\x16\n" +
 	"\x12WORKER_ENDED_TAKEN\x10\x01\x12\x18\n" +
 	"\x14WORKER_ENDED_MISTAKE\x10\x02\x12\x17\n" +
 	"\x13WORKER_ENDED_SILENT\x10\x03\x12\x19\n" +
-	"\x15WORKER_ENDED_RESTORED\x10\x042B\n" +
+	"\x15WORKER_ENDED_RESTORED\x10\x04\x12\x17\n" +
+	"\x13WORKER_ENDED_IN_USE\x10\x05\x12\x17\n" +
+	"\x13WORKER_ENDED_CLOSED\x10\x062B\n" +
 	"\x06Worker\x128\n" +
 	"\aSession\x12\x12.raftkv.WorkerSays\x1a\x13.raftkv.ManagerSays\"\x00(\x010\x01B!Z\x1fraft-kv.example/raftkv/raftkvpbb\x06proto3"
 
@@ -1336,61 +1452,63 @@ func file_worker_proto_rawDescGZIP() []byte {
 }
 
 var file_worker_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_worker_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
+var file_worker_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
 var file_worker_proto_goTypes = []any{
 	(WorkerReported)(0),        // 0: raftkv.WorkerReported
 	(WorkerEndedWhy)(0),        // 1: raftkv.WorkerEndedWhy
 	(*WorkerSays)(nil),         // 2: raftkv.WorkerSays
 	(*WorkerOpen)(nil),         // 3: raftkv.WorkerOpen
-	(*WorkerClaims)(nil),       // 4: raftkv.WorkerClaims
-	(*WorkerClaim)(nil),        // 5: raftkv.WorkerClaim
-	(*WorkerHeartbeat)(nil),    // 6: raftkv.WorkerHeartbeat
-	(*WorkerDescription)(nil),  // 7: raftkv.WorkerDescription
-	(*WorkerReport)(nil),       // 8: raftkv.WorkerReport
-	(*WorkerTaskStatus)(nil),   // 9: raftkv.WorkerTaskStatus
-	(*ManagerSays)(nil),        // 10: raftkv.ManagerSays
-	(*WorkerBeat)(nil),         // 11: raftkv.WorkerBeat
-	(*WorkerAcknowledged)(nil), // 12: raftkv.WorkerAcknowledged
-	(*WorkerEnded)(nil),        // 13: raftkv.WorkerEnded
-	(*WorkerUpdate)(nil),       // 14: raftkv.WorkerUpdate
-	(*WorkerTask)(nil),         // 15: raftkv.WorkerTask
-	(*WorkerRef)(nil),          // 16: raftkv.WorkerRef
-	(*WorkerObject)(nil),       // 17: raftkv.WorkerObject
-	nil,                        // 18: raftkv.WorkerTask.LabelsEntry
-	(TaskState)(0),             // 19: raftkv.TaskState
+	(*WorkerClose)(nil),        // 4: raftkv.WorkerClose
+	(*WorkerClaims)(nil),       // 5: raftkv.WorkerClaims
+	(*WorkerClaim)(nil),        // 6: raftkv.WorkerClaim
+	(*WorkerHeartbeat)(nil),    // 7: raftkv.WorkerHeartbeat
+	(*WorkerDescription)(nil),  // 8: raftkv.WorkerDescription
+	(*WorkerReport)(nil),       // 9: raftkv.WorkerReport
+	(*WorkerTaskStatus)(nil),   // 10: raftkv.WorkerTaskStatus
+	(*ManagerSays)(nil),        // 11: raftkv.ManagerSays
+	(*WorkerBeat)(nil),         // 12: raftkv.WorkerBeat
+	(*WorkerAcknowledged)(nil), // 13: raftkv.WorkerAcknowledged
+	(*WorkerEnded)(nil),        // 14: raftkv.WorkerEnded
+	(*WorkerUpdate)(nil),       // 15: raftkv.WorkerUpdate
+	(*WorkerTask)(nil),         // 16: raftkv.WorkerTask
+	(*WorkerRef)(nil),          // 17: raftkv.WorkerRef
+	(*WorkerObject)(nil),       // 18: raftkv.WorkerObject
+	nil,                        // 19: raftkv.WorkerTask.LabelsEntry
+	(TaskState)(0),             // 20: raftkv.TaskState
 }
 var file_worker_proto_depIdxs = []int32{
 	3,  // 0: raftkv.WorkerSays.open:type_name -> raftkv.WorkerOpen
-	6,  // 1: raftkv.WorkerSays.heartbeat:type_name -> raftkv.WorkerHeartbeat
-	8,  // 2: raftkv.WorkerSays.report:type_name -> raftkv.WorkerReport
-	7,  // 3: raftkv.WorkerSays.describe:type_name -> raftkv.WorkerDescription
-	7,  // 4: raftkv.WorkerOpen.description:type_name -> raftkv.WorkerDescription
-	4,  // 5: raftkv.WorkerOpen.claims:type_name -> raftkv.WorkerClaims
-	5,  // 6: raftkv.WorkerClaims.tasks:type_name -> raftkv.WorkerClaim
-	19, // 7: raftkv.WorkerClaim.state:type_name -> raftkv.TaskState
-	9,  // 8: raftkv.WorkerReport.statuses:type_name -> raftkv.WorkerTaskStatus
-	19, // 9: raftkv.WorkerTaskStatus.state:type_name -> raftkv.TaskState
-	14, // 10: raftkv.ManagerSays.update:type_name -> raftkv.WorkerUpdate
-	11, // 11: raftkv.ManagerSays.beat:type_name -> raftkv.WorkerBeat
-	12, // 12: raftkv.ManagerSays.acknowledged:type_name -> raftkv.WorkerAcknowledged
-	13, // 13: raftkv.ManagerSays.ended:type_name -> raftkv.WorkerEnded
-	0,  // 14: raftkv.WorkerAcknowledged.reported:type_name -> raftkv.WorkerReported
-	1,  // 15: raftkv.WorkerEnded.why:type_name -> raftkv.WorkerEndedWhy
-	15, // 16: raftkv.WorkerUpdate.tasks:type_name -> raftkv.WorkerTask
-	17, // 17: raftkv.WorkerUpdate.objects:type_name -> raftkv.WorkerObject
-	16, // 18: raftkv.WorkerUpdate.removed_objects:type_name -> raftkv.WorkerRef
-	18, // 19: raftkv.WorkerTask.labels:type_name -> raftkv.WorkerTask.LabelsEntry
-	19, // 20: raftkv.WorkerTask.desired:type_name -> raftkv.TaskState
-	19, // 21: raftkv.WorkerTask.reported:type_name -> raftkv.TaskState
-	16, // 22: raftkv.WorkerTask.refs:type_name -> raftkv.WorkerRef
-	16, // 23: raftkv.WorkerObject.ref:type_name -> raftkv.WorkerRef
-	2,  // 24: raftkv.Worker.Session:input_type -> raftkv.WorkerSays
-	10, // 25: raftkv.Worker.Session:output_type -> raftkv.ManagerSays
-	25, // [25:26] is the sub-list for method output_type
-	24, // [24:25] is the sub-list for method input_type
-	24, // [24:24] is the sub-list for extension type_name
-	24, // [24:24] is the sub-list for extension extendee
-	0,  // [0:24] is the sub-list for field type_name
+	7,  // 1: raftkv.WorkerSays.heartbeat:type_name -> raftkv.WorkerHeartbeat
+	9,  // 2: raftkv.WorkerSays.report:type_name -> raftkv.WorkerReport
+	8,  // 3: raftkv.WorkerSays.describe:type_name -> raftkv.WorkerDescription
+	4,  // 4: raftkv.WorkerSays.close:type_name -> raftkv.WorkerClose
+	8,  // 5: raftkv.WorkerOpen.description:type_name -> raftkv.WorkerDescription
+	5,  // 6: raftkv.WorkerOpen.claims:type_name -> raftkv.WorkerClaims
+	6,  // 7: raftkv.WorkerClaims.tasks:type_name -> raftkv.WorkerClaim
+	20, // 8: raftkv.WorkerClaim.state:type_name -> raftkv.TaskState
+	10, // 9: raftkv.WorkerReport.statuses:type_name -> raftkv.WorkerTaskStatus
+	20, // 10: raftkv.WorkerTaskStatus.state:type_name -> raftkv.TaskState
+	15, // 11: raftkv.ManagerSays.update:type_name -> raftkv.WorkerUpdate
+	12, // 12: raftkv.ManagerSays.beat:type_name -> raftkv.WorkerBeat
+	13, // 13: raftkv.ManagerSays.acknowledged:type_name -> raftkv.WorkerAcknowledged
+	14, // 14: raftkv.ManagerSays.ended:type_name -> raftkv.WorkerEnded
+	0,  // 15: raftkv.WorkerAcknowledged.reported:type_name -> raftkv.WorkerReported
+	1,  // 16: raftkv.WorkerEnded.why:type_name -> raftkv.WorkerEndedWhy
+	16, // 17: raftkv.WorkerUpdate.tasks:type_name -> raftkv.WorkerTask
+	18, // 18: raftkv.WorkerUpdate.objects:type_name -> raftkv.WorkerObject
+	17, // 19: raftkv.WorkerUpdate.removed_objects:type_name -> raftkv.WorkerRef
+	19, // 20: raftkv.WorkerTask.labels:type_name -> raftkv.WorkerTask.LabelsEntry
+	20, // 21: raftkv.WorkerTask.desired:type_name -> raftkv.TaskState
+	20, // 22: raftkv.WorkerTask.reported:type_name -> raftkv.TaskState
+	17, // 23: raftkv.WorkerTask.refs:type_name -> raftkv.WorkerRef
+	17, // 24: raftkv.WorkerObject.ref:type_name -> raftkv.WorkerRef
+	2,  // 25: raftkv.Worker.Session:input_type -> raftkv.WorkerSays
+	11, // 26: raftkv.Worker.Session:output_type -> raftkv.ManagerSays
+	26, // [26:27] is the sub-list for method output_type
+	25, // [25:26] is the sub-list for method input_type
+	25, // [25:25] is the sub-list for extension type_name
+	25, // [25:25] is the sub-list for extension extendee
+	0,  // [0:25] is the sub-list for field type_name
 }
 
 func init() { file_worker_proto_init() }
@@ -1404,9 +1522,10 @@ func file_worker_proto_init() {
 		(*WorkerSays_Heartbeat)(nil),
 		(*WorkerSays_Report)(nil),
 		(*WorkerSays_Describe)(nil),
+		(*WorkerSays_Close)(nil),
 	}
-	file_worker_proto_msgTypes[7].OneofWrappers = []any{}
-	file_worker_proto_msgTypes[8].OneofWrappers = []any{
+	file_worker_proto_msgTypes[8].OneofWrappers = []any{}
+	file_worker_proto_msgTypes[9].OneofWrappers = []any{
 		(*ManagerSays_Update)(nil),
 		(*ManagerSays_Beat)(nil),
 		(*ManagerSays_Acknowledged)(nil),
@@ -1418,7 +1537,7 @@ func file_worker_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_worker_proto_rawDesc), len(file_worker_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   17,
+			NumMessages:   18,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -222,6 +222,8 @@ pub fn tasks<T: Tasks>(tasks: &Arc<T>) -> Vec<Route> {
         ("raftkv/node/update", one_response!(tasks.update_node)),
         ("raftkv/node/down", one_response!(tasks.set_node_down)),
         ("raftkv/node/delete", one_response!(tasks.delete_node)),
+        ("raftkv/node/remove", one_response!(tasks.remove_node)),
+        ("raftkv/token/create", one_response!(tasks.create_join_token)),
     ]
 }
 

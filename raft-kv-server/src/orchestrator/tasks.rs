@@ -1,20 +1,24 @@
 //! The Tasks service: an orchestrator's tasks and nodes. The module `orchestration` of the crate
 //! `raft-kv` enforces the rules.
 
-use raft_kv::Rejection;
-use raft_kv::limits::RESERVED_PAGE_BYTES;
+use std::time::Duration;
+
+use raft_kv::certificates::IssuedFor;
+use raft_kv::limits::{JOIN_TOKEN_VALIDITY, RESERVED_PAGE_BYTES};
 use raft_kv::orchestration::{Change, Changed, FollowTarget, Task, TaskBy, Worker};
+use raft_kv::{Rejection, Role};
 use raft_kv_grpc::orchestration_messages as messages;
 use raft_kv_grpc::raftkv::list_tasks_request::By;
 use raft_kv_grpc::raftkv::tasks_server::Tasks;
 use raft_kv_grpc::raftkv::{
-    AssignTaskRequest, CreateTaskRequest, DeleteNodeRequest, DeleteTaskRequest, GetNodeRequest,
-    GetTaskRequest, ListNodesRequest, ListNodesResponse, ListTasksRequest, ListTasksResponse,
-    NodeResponse, NodesChanged, SetDesiredRequest, SetNodeDownRequest, SetTaskStatusRequest,
+    AssignTaskRequest, CreateJoinTokenRequest, CreateJoinTokenResponse, CreateTaskRequest,
+    DeleteNodeRequest, DeleteTaskRequest, GetNodeRequest, GetTaskRequest, JoinTokenKind,
+    ListNodesRequest, ListNodesResponse, ListTasksRequest, ListTasksResponse, NodeResponse,
+    NodesChanged, RemoveNodeRequest, SetDesiredRequest, SetNodeDownRequest, SetTaskStatusRequest,
     StateResponse, TaskResponse, TasksChanged, TrimTasksRequest, TrimTasksResponse,
     UpdateNodeRequest, WatchNodesRequest, WatchTasksRequest,
 };
-use tonic::Request;
+use tonic::{Request, Response};
 
 use super::service::{self, rejected, status};
 use crate::api::response_stream::ResponseStream;
@@ -182,5 +186,40 @@ impl Tasks for EtcdApi {
         let id = messages::to_node(&request.into_inner().id).map_err(rejected)?;
         orchestrator.delete_worker(id).await.map_err(status)?;
         Ok(reserved.respond(StateResponse {}))
+    }
+
+    async fn create_join_token(
+        &self,
+        request: Request<CreateJoinTokenRequest>,
+    ) -> RpcResult<CreateJoinTokenResponse> {
+        // Unlike tasks, tokens are changed with the caller's own permissions.
+        let caller = self.client_of(&request)?;
+        let request = request.into_inner();
+        let (role, issued_for) = match request.kind() {
+            JoinTokenKind::Worker => (Role::Worker, IssuedFor::Anyone),
+            JoinTokenKind::Orchestrator => (Role::Client, IssuedFor::Orchestrator),
+            JoinTokenKind::Client => (Role::Client, IssuedFor::Anyone),
+            JoinTokenKind::Member => (Role::Manager, IssuedFor::Anyone),
+            JoinTokenKind::Unspecified => {
+                let why = "it is missing or unknown; say what kind of node the token is for";
+                return Err(rejected(Rejection::invalid("kind", why)));
+            }
+        };
+        let ttl = match request.ttl_seconds {
+            0 => JOIN_TOKEN_VALIDITY,
+            seconds => Duration::from_secs(seconds),
+        };
+
+        let created =
+            caller.token_create(role, issued_for, &request.label, Some(ttl), Some(request.uses));
+        let (id, token) = created.await.map_err(status)?;
+        Ok(Response::new(CreateJoinTokenResponse { id, token }))
+    }
+
+    async fn remove_node(&self, request: Request<RemoveNodeRequest>) -> RpcResult<StateResponse> {
+        let caller = self.client_of(&request)?;
+        let id = messages::to_node(&request.into_inner().id).map_err(rejected)?;
+        caller.node_remove(id).await.map_err(status)?;
+        Ok(Response::new(StateResponse {}))
     }
 }

@@ -1,6 +1,7 @@
 //! The sessions of workers over gRPC. A worker is identified only by its certificate. The errors
 //! that it receives reveal nothing about other nodes or the cluster.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures_util::future::try_join;
@@ -8,9 +9,9 @@ use prost::Message;
 use raft_kv::certificates::Identity;
 use raft_kv::limits::{MAX_STATUSES_PER_REPORT, MAX_WORKER_MESSAGE_BYTES, WORKER_UPDATE_BYTES};
 use raft_kv::orchestration::session::{
-    self, Dispatcher, SessionHandle, SessionSettings, TOKEN_BYTES,
+    self, Dispatcher, SessionHandle, SessionOpening, SessionSettings, TOKEN_BYTES,
 };
-use raft_kv::orchestration::{Orchestrator, SystemClock};
+use raft_kv::orchestration::{self, Orchestrator, SystemClock};
 use raft_kv::serving::{LogLimit, NextRound, RoundResult};
 use raft_kv::tls::ClientCertificate;
 use raft_kv::{Client, Error, NodeId, NotDone, Rejection, Role};
@@ -93,7 +94,9 @@ impl Worker for WorkerService {
         &self,
         request: Request<Streaming<WorkerSays>>,
     ) -> RpcResult<Self::SessionStream> {
-        let identity = request.extensions().get().map(ClientCertificate::identity);
+        let certificate = request.extensions().get::<ClientCertificate>();
+        let address = certificate.and_then(ClientCertificate::remote_addr);
+        let identity = certificate.map(ClientCertificate::identity);
         let Some(Identity { node, .. }) = identity.filter(|identity| identity.role == Role::Worker)
         else {
             return Err(permission_denied());
@@ -105,7 +108,7 @@ impl Worker for WorkerService {
             clippy::disallowed_methods,
             reason = "the task serves one request, and a failure ends its stream"
         )]
-        tokio::spawn(serve(service, node, request.into_inner(), messages));
+        tokio::spawn(serve(service, node, address, request.into_inner(), messages));
         Ok(response)
     }
 }
@@ -114,13 +117,14 @@ impl Worker for WorkerService {
 async fn serve(
     service: WorkerService,
     node: NodeId,
+    address: Option<SocketAddr>,
     requests: Streaming<WorkerSays>,
     messages: MessageSender,
 ) {
     let again = Err(SessionEnd::Why(WorkerEndedWhy::WorkerEndedAgain));
     let ended = if service.etcd.has_leader() {
         tokio::select! {
-            ended = run_session(&service, node, requests, &messages) => ended,
+            ended = run_session(&service, node, address, requests, &messages) => ended,
             _ = service.etcd.own_client().lagging() => again,
             // A session that is still being opened must not replace the worker's next one.
             () = messages.closed() => Ok(()),
@@ -177,6 +181,7 @@ impl From<Status> for SessionEnd {
 async fn run_session(
     WorkerService { etcd, dispatcher, budget }: &WorkerService,
     node: NodeId,
+    address: Option<SocketAddr>,
     mut requests: Streaming<WorkerSays>,
     messages: &MessageSender,
 ) -> Result<(), SessionEnd> {
@@ -187,28 +192,28 @@ async fn run_session(
         Ok(_) => return Err(mistake()),
         Err(_) => return Err(SessionEnd::Why(WorkerEndedWhy::WorkerEndedSilent)),
     };
-    let WorkerOpen { resume, description, claims } = open;
+    let WorkerOpen { resume, description, claims, instance } = open;
     // A worker must not choose its name: an operator who removes it by name might hit another node.
     let name = etcd.own_client().node_name(node)?;
+    let opening = SessionOpening::new(node, "")
+        .description(to_description(&name, description.unwrap_or_default()))
+        .instance(instance)
+        .address(address.map(|address| address.to_string()).unwrap_or_default())
+        // An invalid token is treated like no token.
+        .resume(Some(resume).filter(|token| token.len() == TOKEN_BYTES));
 
     if Box::pin(dispatcher.awaits_claims(node)).await? {
         let claims = claims.ok_or(SessionEnd::Why(WorkerEndedWhy::WorkerEndedRestored))?;
         let claims = worker_messages::to_claims(claims).ok_or_else(mistake)?;
-        let WorkerDescription { description } = description.clone().unwrap_or_default();
-        Box::pin(dispatcher.accept_claims(node, name.clone(), description, claims)).await?;
+        Box::pin(dispatcher.accept_claims(&opening, claims)).await?;
     } else {
         // They would stay in memory for the whole session.
         drop(claims);
     }
 
-    // An invalid token is treated like no token.
-    let resume = Some(resume).filter(|token| token.len() == TOKEN_BYTES);
     // Rare operations are boxed, so that idle sessions need no memory for them.
-    let session = Box::pin(dispatcher.open(node, resume)).await?;
+    let session = Box::pin(dispatcher.open(opening)).await?;
     let voice = session.handle();
-    if let Some(WorkerDescription { description }) = description {
-        Box::pin(voice.describe(name.clone(), description)).await?;
-    }
     let settings = voice.settings();
     let beat = settings.next_heartbeat(u64::from(node.0 as u32));
     if !send(messages, beat_of(&voice, beat)).await {
@@ -226,6 +231,10 @@ async fn run_session(
             Err(SessionEnd::Why(WorkerEndedWhy::WorkerEndedAgain))
         }
     }
+}
+
+fn to_description(name: &str, message: WorkerDescription) -> orchestration::WorkerDescription {
+    orchestration::WorkerDescription::new(name, message.description).problem(message.problem)
 }
 
 async fn send_updates(
@@ -285,9 +294,13 @@ async fn answer_requests(
                 _ = reports.send(report) => continue,
                 ended = Box::pin(keep_beating(voice, settings.heartbeat, messages)) => return ended,
             },
-            Some(Says::Describe(WorkerDescription { description })) => {
-                Box::pin(voice.describe(name.to_owned(), description)).await?;
+            Some(Says::Describe(description)) => {
+                Box::pin(voice.describe(to_description(name, description))).await?;
                 continue;
+            }
+            Some(Says::Close(_)) => {
+                Box::pin(voice.close()).await?;
+                return Err(SessionEnd::Why(WorkerEndedWhy::WorkerEndedClosed));
             }
             Some(Says::Open(_)) | None => {
                 return Err(SessionEnd::Why(WorkerEndedWhy::WorkerEndedMistake));

@@ -97,6 +97,16 @@ impl LocalMember {
         Ok(record.ok_or(Rejection::NodeRemoved)?.name)
     }
 
+    /// Whether the certificate of `node` has been revoked, according to this member's own state.
+    ///
+    /// # Errors
+    /// The errors that any read can return.
+    pub(crate) fn is_node_removed(&self, node: NodeId) -> Result<bool, Error> {
+        let member = &self.here.service()?.member;
+        let standing = member.read(|view| raft_kv_store::read::standing(view, node))?;
+        Ok(standing == raft_kv_types::NodeStanding::Removed)
+    }
+
     /// Follows the roots and the managers for the node that has presented `certificate`. It learns
     /// of the managers only if one of its `endpoints` is an address of this member.
     ///

@@ -19,8 +19,8 @@ use super::crash_loops::CrashLoops;
 use crate::certificates::CaStatus;
 use crate::cluster::Member;
 use crate::limits::{
-    MAX_ALERT_TEXT_BYTES, MAX_ALERTS, MAX_SEPARATE_NODE_ALERTS, MEMBER_LAG_ENTRIES,
-    TASK_ROUND_TIMEOUT,
+    DUPLICATE_ALERT_LIFETIME, MAX_ALERT_TEXT_BYTES, MAX_ALERTS, MAX_SEPARATE_NODE_ALERTS,
+    MEMBER_LAG_ENTRIES, TASK_ROUND_TIMEOUT,
 };
 use crate::member::health::alerts::{ALERTS_TASK, task_alert};
 use crate::monitoring::{BackgroundFailure, Follower, Info};
@@ -28,7 +28,7 @@ use crate::quota::Usage;
 use crate::{Error, LocalMember, NodeId, NotDone};
 
 /// The kinds of alerts that are raised here. The orchestrator raises all others.
-const KINDS: [AlertKind; 15] = [
+const KINDS: [AlertKind; 17] = [
     AlertKind::NodeDown,
     AlertKind::WorkersUnreachable,
     AlertKind::MemberDown,
@@ -44,6 +44,8 @@ const KINDS: [AlertKind; 15] = [
     AlertKind::CrashLoop,
     AlertKind::IndexConflict,
     AlertKind::BackupOutdated,
+    AlertKind::WorkerUnhealthy,
+    AlertKind::DuplicateWorker,
 ];
 /// A follower counts as not responding only if it was inactive at the beginning and at the end of
 /// this time: the leader resets this information regularly.
@@ -95,6 +97,7 @@ impl AlertReconciler {
     ) -> Result<(), Error> {
         let orchestrator = Orchestrator::new(self.leader.client(), SystemClock);
         let mut active = worker_alerts(&orchestrator.worker_states().await?.items);
+        active.extend(self.duplicate_worker_alerts().await?);
         active
             .extend(first_few(AlertKind::CrashLoop, self.crash_loops.check(&orchestrator).await?));
         active.extend(self.cluster_alerts().await?);
@@ -114,6 +117,20 @@ impl AlertReconciler {
             alerts.retain(|alert| alert.ended.is_none());
         });
         stored
+    }
+
+    /// The alerts about duplicate workers that still apply. The member that refuses a duplicate
+    /// raises its alert repeatedly. The leader only ends the alert, because that member may fail.
+    async fn duplicate_worker_alerts(&self) -> Result<ActiveAlerts, Error> {
+        let stored = Alerts::new(self.leader.client(), SystemClock).all().await?;
+        let still_applies = |alert: &Alert| {
+            let age = alert.last.elapsed().unwrap_or_default();
+            alert.kind == AlertKind::DuplicateWorker
+                && alert.ended.is_none()
+                && age < DUPLICATE_ALERT_LIFETIME
+        };
+        let recent = stored.into_iter().filter(still_applies);
+        Ok(recent.map(|alert| ((alert.kind, alert.subject), alert.text)).collect())
     }
 
     /// All alerts except those about workers.
@@ -287,11 +304,24 @@ fn worker_alerts(workers: &[Worker]) -> ActiveAlerts {
         let text = format!("node {} has stopped sending heartbeats", named(&node.name, node.id));
         (node.id.to_string(), text)
     };
-    let down = workers.iter().filter(|node| node.state == WorkerState::Down).map(about).collect();
+    let is_lost = |node: &&Worker| node.state == WorkerState::Down && !node.is_removed();
+    let down = workers.iter().filter(is_lost).map(about).collect();
     let summary = "nodes are down; `raft-kv worker ls` lists them";
     let mut active = combine(AlertKind::NodeDown, down, "nodes", summary);
 
-    if is_outage(workers.iter().map(|node| node.state)) {
+    // A worker that has shut down needs attention only if it stays away until it is down.
+    let is_unhealthy =
+        |node: &&Worker| node.state == WorkerState::Unhealthy && node.departure.is_none();
+    let explain = |node: &Worker| {
+        let text =
+            format!("worker {} cannot run tasks: {}", named(&node.name, node.id), node.problem);
+        (node.id.to_string(), text)
+    };
+    let unhealthy = workers.iter().filter(is_unhealthy).map(explain).collect();
+    let summary = "workers cannot run tasks; `raft-kv worker ls` says why";
+    active.extend(combine(AlertKind::WorkerUnhealthy, unhealthy, "workers", summary));
+
+    if is_outage(workers) {
         let text = "most workers are unreachable, which suggests a network failure, so their \
                     tasks are not replaced; if they are really lost, run `raft-kv worker down \
                     --all-unreachable`";

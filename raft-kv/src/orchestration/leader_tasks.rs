@@ -121,7 +121,9 @@ impl WorkerMonitor {
                     let fence =
                         acquire_store_fence::<Client>(local, term, SystemTime::now()).await?;
                     let orchestrator = Orchestrator::new(local.client(), SystemClock).fenced(fence);
+                    let member = local.clone();
                     NodeMonitor::new(orchestrator, settings.clone())
+                        .with_removal_check(move |node| member.is_node_removed(node))
                 }
             };
             let stepped = monitor.step().await;

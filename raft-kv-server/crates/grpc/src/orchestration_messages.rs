@@ -231,6 +231,7 @@ pub fn node(node: Worker) -> NodeInfo {
     let state = match node.state {
         WorkerState::Unknown => NodePresence::NodeUnknown,
         WorkerState::Ready => NodePresence::NodeReady,
+        WorkerState::Unhealthy => NodePresence::NodeUnhealthy,
         WorkerState::Unreachable => NodePresence::NodeUnreachable,
         WorkerState::Down => NodePresence::NodeDown,
     };
@@ -242,6 +243,7 @@ pub fn node(node: Worker) -> NodeInfo {
         description: node.description,
         state: state.into(),
         since: time(node.since),
+        problem: node.problem,
         version: node.version,
     }
 }
@@ -271,6 +273,8 @@ pub fn to_node_record(node: Option<NodeInfo>) -> Read<Worker> {
         description: node.description,
         state: WorkerState::Unknown,
         since: to_time(node.since),
+        problem: node.problem,
+        departure: None,
         version: node.version,
     })
 }
@@ -380,6 +384,8 @@ pub fn to_cause(cause: i32) -> Read<AlertKind> {
         Ok(AlertCause::AlertWorkersUnreachable) => AlertKind::WorkersUnreachable,
         Ok(AlertCause::AlertIndexConflict) => AlertKind::IndexConflict,
         Ok(AlertCause::AlertBackupOutdated) => AlertKind::BackupOutdated,
+        Ok(AlertCause::AlertWorkerUnhealthy) => AlertKind::WorkerUnhealthy,
+        Ok(AlertCause::AlertDuplicateWorker) => AlertKind::DuplicateWorker,
         Err(_) => return Err(Rejection::invalid("cause", format!("unknown value {cause}"))),
     })
 }
@@ -403,6 +409,8 @@ pub fn cause(kind: AlertKind) -> AlertCause {
         AlertKind::WorkersUnreachable => AlertCause::AlertWorkersUnreachable,
         AlertKind::IndexConflict => AlertCause::AlertIndexConflict,
         AlertKind::BackupOutdated => AlertCause::AlertBackupOutdated,
+        AlertKind::WorkerUnhealthy => AlertCause::AlertWorkerUnhealthy,
+        AlertKind::DuplicateWorker => AlertCause::AlertDuplicateWorker,
     }
 }
 

@@ -1,11 +1,18 @@
 //! The tasks that a worker has started, and what it must do after an update.
 //!
 //! A task that is recorded here must never be started again. It stays until the managers remove it.
+//!
+//! A task is identified by its ID together with its creation time, because a manager may use an ID
+//! again. The program knows tasks only by their IDs. A new task is therefore held back until the
+//! program has reported the end of the previous task with that ID.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::SystemTime;
 
 use raft_kv_orchestration::session::AssignedTask;
-use raft_kv_orchestration::{CLAIM_LABEL, Claim, ObjectKey, TaskState, spec_digest};
+use raft_kv_orchestration::{
+    CLAIM_LABEL, Claim, ObjectKey, TaskReport, TaskState, TaskStatus, spec_digest,
+};
 
 /// What has changed for a worker, and what it must do.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -19,7 +26,9 @@ pub struct Changes {
     /// managers don't know. Report what has become of each: `Failed`, if it has ended with that
     /// process.
     pub inherited: Vec<String>,
-    /// IDs of tasks that no longer belong to this node. Their logs can be deleted.
+    /// IDs of tasks that no longer belong to this node. Their logs can be deleted. If a manager uses
+    /// an ID again, the new task is started by later changes, once you have reported the end of the
+    /// removed task.
     pub removed: Vec<String>,
     /// IDs of all new and changed tasks, for example to prepare those that are not to run yet.
     pub tasks: Vec<String>,
@@ -35,7 +44,18 @@ pub struct Changes {
 
 /// See the module documentation.
 #[derive(Debug, Default)]
-pub struct StartedTasks(BTreeMap<String, StartedTask>);
+pub struct StartedTasks {
+    started: BTreeMap<String, StartedTask>,
+    /// The creation time of each task that the program has been told about, started or not.
+    known: BTreeMap<String, SystemTime>,
+    /// The IDs of removed tasks whose end the program has not reported yet.
+    stopping: BTreeSet<String>,
+    /// The IDs of tasks that wait for a previous task with the same ID.
+    held_back: BTreeSet<String>,
+}
+
+/// A program that never reports the end of removed tasks must not run out of memory.
+const MAX_STOPPING: usize = 10_000;
 
 #[derive(Debug)]
 struct StartedTask {
@@ -56,6 +76,7 @@ impl StartedTask {
         let claimed = task.labels.iter().find(|(name, _)| name == CLAIM_LABEL);
         let claim = Claim {
             id: task.id.clone(),
+            created: Some(task.created),
             service: task.service.clone(),
             slot: task.slot,
             spec_digest: claimed.map_or_else(|| spec_digest(&task.spec), |(_, it)| it.clone()),
@@ -73,21 +94,74 @@ impl StartedTasks {
     /// Those of an earlier process.
     pub fn inherit(claims: Vec<Claim>) -> Self {
         let entry = |claim: Claim| (claim.id.clone(), StartedTask { claim, told: Told::Nothing });
-        Self(claims.into_iter().map(entry).collect())
+        Self { started: claims.into_iter().map(entry).collect(), ..Self::default() }
     }
 
     /// All of them, those that have not ended first.
     pub fn claims(&self) -> Vec<Claim> {
-        let mut all = Vec::from_iter(self.0.values().map(|task| task.claim.clone()));
+        let mut all = Vec::from_iter(self.started.values().map(|task| task.claim.clone()));
         all.sort_by_key(|claim| claim.state.is_final());
         all
     }
 
-    /// Notes a state that this worker has reported.
-    pub fn reported(&mut self, id: &str, state: TaskState) {
-        if let Some(task) = self.0.get_mut(id).filter(|_| state < TaskState::Remove) {
+    /// Notes a status that the program has reported, and returns the report for the managers. There
+    /// is none if they have removed the task.
+    pub fn report(&mut self, id: String, status: TaskStatus) -> Option<TaskReport> {
+        if self.stopping.contains(&id) {
+            if status.state.is_final() {
+                self.stopping.remove(&id);
+            }
+            return None;
+        }
+
+        self.advance(&id, status.state);
+        let started = self.started.get(&id).and_then(|task| task.claim.created);
+        let created = started.or_else(|| self.known.get(&id).copied());
+        Some(TaskReport { id, created, status })
+    }
+
+    /// Whether the program has been told to start this task, or to find out what has become of it.
+    pub fn contains(&self, id: &str) -> bool {
+        self.started.contains_key(id)
+    }
+
+    /// Whether the program has been told about this very task, not just about its ID.
+    pub fn knows(&self, task: &AssignedTask) -> bool {
+        self.known.get(&task.id) == Some(&task.created)
+    }
+
+    /// Whether a task that was held back can be started now, so that [`decide`](Self::decide) is due.
+    pub fn has_released(&self) -> bool {
+        !self.held_back.is_subset(&self.stopping)
+    }
+
+    fn advance(&mut self, id: &str, state: TaskState) {
+        if let Some(task) = self.started.get_mut(id).filter(|_| state < TaskState::Remove) {
             task.claim.state = task.claim.state.max(state);
         }
+    }
+
+    /// Lists the tasks that are gone, or whose ID now stands for another task, in `changes`.
+    fn remove_missing(&mut self, changes: &mut Changes, tasks: &BTreeMap<String, AssignedTask>) {
+        let exists = |id: &String, created: Option<SystemTime>| {
+            tasks.get(id).is_some_and(|task| created.is_none_or(|it| it == task.created))
+        };
+        let started = self.started.iter().map(|(id, task)| (id, task.claim.created));
+        let known = self.known.iter().map(|(id, created)| (id, Some(*created)));
+        let missing = started.chain(known).filter(|(id, created)| !exists(id, *created));
+        let missing = BTreeSet::from_iter(missing.map(|(id, _)| id.clone()));
+
+        for id in &missing {
+            self.known.remove(id);
+            let Some(task) = self.started.remove(id) else { continue };
+            if task.may_run() {
+                changes.stop.push(id.clone());
+            }
+            if !task.claim.state.is_final() && self.stopping.len() < MAX_STOPPING {
+                self.stopping.insert(id.clone());
+            }
+        }
+        changes.removed = Vec::from_iter(missing);
     }
 
     /// Adds to `changes` what the program must do, now that the worker has these `tasks`. Returns
@@ -97,30 +171,36 @@ impl StartedTasks {
         changes: &mut Changes,
         tasks: &BTreeMap<String, AssignedTask>,
     ) -> Vec<String> {
-        if changes.complete {
-            changes.removed =
-                self.0.keys().filter(|id| !tasks.contains_key(*id)).cloned().collect();
-        }
-        for id in changes.removed.iter().filter(|id| !tasks.contains_key(*id)) {
-            if self.0.remove(id).is_some_and(|task| task.may_run()) {
-                changes.stop.push(id.clone());
+        self.remove_missing(changes, tasks);
+
+        // No ID is both removed and started in the same changes, so their order does not matter.
+        let mut changed = std::mem::take(&mut self.held_back);
+        changed.extend(changes.tasks.drain(..));
+        for id in changed.into_iter().filter(|id| tasks.contains_key(id)) {
+            if self.stopping.contains(&id) || changes.removed.binary_search(&id).is_ok() {
+                self.held_back.insert(id);
+            } else {
+                changes.tasks.push(id);
             }
         }
 
         let mut unwanted = Vec::new();
         for task in changes.tasks.iter().filter_map(|id| tasks.get(id)) {
             let id = &task.id;
+            self.known.insert(id.clone(), task.created);
             if has_begun(task) {
                 // The record of the earlier process may be lost.
-                self.0.entry(id.clone()).or_insert_with(|| StartedTask::of(task, Told::Nothing));
-                self.reported(id, task.reported);
+                self.started
+                    .entry(id.clone())
+                    .or_insert_with(|| StartedTask::of(task, Told::Nothing));
+                self.advance(id, task.reported);
             }
 
             let is_wanted = task.desired <= TaskState::Running;
             let is_open = !task.reported.is_final();
-            match self.0.get_mut(id) {
+            match self.started.get_mut(id) {
                 None if is_open && task.desired == TaskState::Running => {
-                    self.0.insert(id.clone(), StartedTask::of(task, Told::ItRuns));
+                    self.started.insert(id.clone(), StartedTask::of(task, Told::ItRuns));
                     changes.start.push(id.clone());
                 }
                 None if is_open && !is_wanted => unwanted.push(id.clone()),
@@ -186,6 +266,28 @@ mod tests {
         assert_eq!(after(started, Some((Shutdown, Orphaned))), "stop");
         assert_eq!(after(started, None), "nothing");
         assert_eq!(started.claims(), []);
+    }
+
+    #[test]
+    fn a_reused_id_starts_a_new_task_once_the_previous_one_has_ended() {
+        let started = &mut StartedTasks::default();
+        after(started, Some((Running, Assigned)));
+
+        let created = SystemTime::UNIX_EPOCH + std::time::Duration::from_secs(1);
+        let task = Task::new("web", 1, "another spec").id("t");
+        let task = AssignedTask { created, desired: Running, reported: Assigned, ..task.into() };
+        let tasks = BTreeMap::from([("t".to_owned(), task)]);
+        let mut changes = Changes { tasks: vec!["t".into()], ..Changes::default() };
+        started.decide(&mut changes, &tasks);
+        assert_eq!((changes.stop.len(), changes.start.len()), (1, 0));
+        assert!(!started.has_released());
+
+        assert_eq!(started.report("t".into(), Shutdown.into()), None, "it is for the old task");
+        assert!(started.has_released());
+        let mut changes = Changes::default();
+        started.decide(&mut changes, &tasks);
+        assert_eq!(changes.start, ["t"]);
+        assert_eq!(started.report("t".into(), Running.into()).unwrap().created, Some(created));
     }
 
     #[test]

@@ -17,10 +17,11 @@ use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use raft_kv_orchestration::limits::{
     DEFAULT_HEARTBEAT, MANAGER_TIMEOUT_PERCENT, MAX_CLAIMS, MAX_DESCRIPTION_BYTES,
-    MAX_ORCHESTRATION_NAME_BYTES, MAX_RECONNECT_PAUSE_PERCENT, MAX_STATUSES_PER_REPORT,
+    MAX_ORCHESTRATION_NAME_BYTES, MAX_PROBLEM_BYTES, MAX_RECONNECT_PAUSE_PERCENT,
+    MAX_STATUSES_PER_REPORT,
 };
 use raft_kv_orchestration::session::{AssignedTask, RequiredObject, SessionUpdate};
-use raft_kv_orchestration::{Claim, ObjectKey, TaskState, TaskStatus, mutation};
+use raft_kv_orchestration::{Claim, ObjectKey, TaskReport, TaskState, TaskStatus, mutation};
 use raft_kv_pki::endpoints::connect_first;
 use raft_kv_pki::tls::{manager_tls_config, tls_failure};
 use raft_kv_pki::{Credentials, TLS_NAME};
@@ -42,8 +43,8 @@ use crate::raftkv::manager_says::Says as ManagerMessage;
 use crate::raftkv::worker_client::WorkerClient as Stub;
 use crate::raftkv::worker_says::Says;
 use crate::raftkv::{
-    ManagerSays, WorkerDescription, WorkerEndedWhy, WorkerHeartbeat, WorkerOpen, WorkerReport,
-    WorkerSays,
+    ManagerSays, WorkerClose, WorkerDescription, WorkerEndedWhy, WorkerHeartbeat, WorkerOpen,
+    WorkerReport, WorkerSays,
 };
 pub use crate::started_tasks::Changes;
 use crate::started_tasks::StartedTasks;
@@ -59,7 +60,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 const MAX_SLOWNESS: u32 = 8;
 /// After this many heartbeat intervals at another endpoint, the worker tries its first one again.
 const RETURN_INTERVALS: std::ops::Range<f64> = 5.0..15.0;
-/// Another worker has the same certificate if this many sessions in a row are taken at once. A
+/// Another worker has the same certificate and instance if this many sessions in a row are taken at once. A
 /// single one can be taken by an earlier request of this worker, which a slow manager has carried
 /// out late.
 const MAX_TAKEN_SESSIONS: u32 = 5;
@@ -96,6 +97,12 @@ pub struct WorkerClient {
     /// Whether a restored cluster has asked for the started tasks.
     must_claim: bool,
     description: WorkerDescription,
+    /// See [`set_instance`](Self::set_instance).
+    instance: u64,
+    /// Whether this process has ever had a session.
+    had_session: bool,
+    /// Whether the session is to be closed once all reports are stored.
+    is_closing: bool,
     token: Bytes,
     tasks: BTreeMap<String, AssignedTask>,
     objects: BTreeMap<ObjectKey, RequiredObject>,
@@ -135,7 +142,8 @@ pub enum Link {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Ended {
-    /// Another worker with the same certificate has opened a session.
+    /// Another worker with the same certificate keeps taking the session, and the managers cannot
+    /// tell the two apart. This happens if a running virtual machine is cloned.
     #[error(
         "another worker opened a session with the certificate of this node; one of them must join \
          again"
@@ -146,6 +154,9 @@ pub enum Ended {
         "the managers rejected a message of this worker; check that the versions are compatible"
     )]
     Mistake,
+    /// This worker has closed its session.
+    #[error("this worker has closed its session")]
+    Closed,
 }
 
 /// Reports the status of tasks. Clones belong to the same worker.
@@ -155,7 +166,7 @@ pub struct Reporter(Arc<PendingReports>);
 #[derive(Debug, Default)]
 struct PendingReports {
     /// The newest status of each task that no manager has acknowledged.
-    statuses: Mutex<BTreeMap<String, TaskStatus>>,
+    statuses: Mutex<BTreeMap<String, TaskReport>>,
     more: Notify,
     /// They outlast the reports, for a cluster that has lost these in a restore.
     started: Mutex<StartedTasks>,
@@ -179,8 +190,8 @@ impl Reporter {
             );
         }
         status.truncate();
-        self.0.started.lock().reported(&id, status.state);
-        self.0.statuses.lock().insert(id, status);
+        let report = self.0.started.lock().report(id, status);
+        self.0.statuses.lock().extend(report.map(|report| (report.id.clone(), report)));
         self.0.more.notify_one();
     }
 
@@ -208,6 +219,9 @@ struct SessionConnection {
     /// Whether a whole update has arrived.
     has_updated: bool,
     unacknowledged: Option<SentReport>,
+    /// The problem that the manager has last been told about.
+    problem: String,
+    has_sent_close: bool,
 }
 
 impl SessionConnection {
@@ -225,11 +239,13 @@ impl SessionConnection {
         self.asked.get_or_insert_with(Instant::now);
         self.unanswered.push_back(Instant::now());
 
-        let heartbeat = WorkerSays { says: Some(Says::Heartbeat(WorkerHeartbeat {})) };
-        match self.outgoing.try_send(heartbeat) {
-            Ok(()) => SessionEvent::Nothing,
-            Err(_) => SessionEvent::Disconnected,
-        }
+        let is_sent = self.send(Says::Heartbeat(WorkerHeartbeat {}));
+        if is_sent { SessionEvent::Nothing } else { SessionEvent::Disconnected }
+    }
+
+    /// Sends a message. Returns whether the session is intact.
+    fn send(&self, says: Says) -> bool {
+        self.outgoing.try_send(WorkerSays { says: Some(says) }).is_ok()
     }
 }
 
@@ -262,8 +278,7 @@ enum Leaving {
 #[derive(Debug)]
 struct SentReport {
     number: u64,
-    /// By the ID of the task.
-    statuses: Vec<(String, TaskStatus)>,
+    statuses: Vec<TaskReport>,
 }
 
 enum SessionEvent {
@@ -321,6 +336,7 @@ impl SessionRequest {
         })?;
 
         let (outgoing, receiver) = mpsc::channel(16);
+        let problem = open.description.as_ref().map(|it| it.problem.clone()).unwrap_or_default();
         let open = WorkerSays { says: Some(Says::Open(open.clone())) };
         outgoing.try_send(open).expect("space for the first message");
         let sent = Instant::now();
@@ -360,6 +376,8 @@ impl SessionRequest {
             leaving: None,
             has_updated: false,
             unacknowledged: None,
+            problem,
+            has_sent_close: false,
         };
         Ok((connection, first))
     }
@@ -396,7 +414,10 @@ impl WorkerClient {
             refusals: 0,
             has_warned: false,
             must_claim: false,
-            description: WorkerDescription { description },
+            description: WorkerDescription { description, problem: String::new() },
+            instance: rand::random(),
+            had_session: false,
+            is_closing: false,
             token: Bytes::new(),
             tasks: BTreeMap::new(),
             objects: BTreeMap::new(),
@@ -432,6 +453,48 @@ impl WorkerClient {
         let may_run = started.iter().any(|task| !task.state.is_final());
         self.lost_at = may_run.then(|| Instant::now() + DEFAULT_HEARTBEAT);
         *self.reporter.0.started.lock() = StartedTasks::inherit(started);
+    }
+
+    /// Whether the task with this ID in [`tasks`](Self::tasks) is still the one that the last
+    /// [changes](Self::next) referred to.
+    pub fn is_unchanged(&self, id: &str) -> bool {
+        self.tasks.get(id).is_some_and(|task| self.reporter.0.started.lock().knows(task))
+    }
+
+    /// Replaces the random number by which managers tell this process from others with the same
+    /// certificate. A process that is certain that its predecessor has exited can use the same
+    /// number, and then need not wait for that session to time out.
+    pub fn set_instance(&mut self, instance: u64) {
+        self.instance = instance;
+    }
+
+    /// Tells the managers why this worker cannot run tasks, or that it can if `problem` is empty.
+    /// They learn of this before any status that is reported later.
+    pub fn set_problem(&mut self, problem: &str) {
+        // The managers keep no more than this.
+        self.description.problem = problem.chars().take(MAX_PROBLEM_BYTES).collect();
+    }
+
+    /// Shuts the worker down: takes no more tasks, sends the remaining reports, and closes the
+    /// session. This waits for as long as no manager responds.
+    pub async fn close(&mut self) {
+        self.set_problem("it is shutting down");
+        self.is_closing = true;
+
+        // Otherwise these tasks would wait until this worker is down.
+        let is_waiting = |task: &&AssignedTask| {
+            task.desired == TaskState::Running
+                && task.reported < TaskState::Starting
+                && !self.reporter.0.started.lock().contains(&task.id)
+        };
+        let status = TaskStatus::from(TaskState::Rejected).error("its worker has shut down");
+        for task in self.tasks.values().filter(is_waiting) {
+            let (id, created) = (task.id.clone(), Some(task.created));
+            let report = TaskReport { id: id.clone(), created, status: status.clone() };
+            self.reporter.0.statuses.lock().insert(id, report);
+        }
+
+        self.keep_alive().await;
     }
 
     /// The objects that the tasks refer to.
@@ -494,7 +557,7 @@ impl WorkerClient {
             if std::mem::take(&mut self.is_lost) {
                 return Ok(Changes { lost: true, ..Changes::default() });
             }
-            if std::mem::take(&mut self.has_news) {
+            if std::mem::take(&mut self.has_news) || self.has_released_task() {
                 return Ok(self.take_changes());
             }
             self.step().await?;
@@ -544,6 +607,13 @@ impl WorkerClient {
         Ok(())
     }
 
+    /// Whether a task that was held back is due, and the state that it belongs to is current.
+    fn has_released_task(&self) -> bool {
+        let is_current = self.connection.as_ref().is_some_and(|connection| connection.has_updated)
+            && self.changes == Changes::default();
+        is_current && self.reporter.0.started.lock().has_released()
+    }
+
     fn take_changes(&mut self) -> Changes {
         let mut changes = std::mem::take(&mut self.changes);
         let unwanted = self.reporter.0.started.lock().decide(&mut changes, &self.tasks);
@@ -584,6 +654,7 @@ impl WorkerClient {
             resume: self.token.clone(),
             description: Some(self.description.clone()),
             claims: self.must_claim.then(claims),
+            instance: self.instance,
         };
         let request = SessionRequest {
             tls: self.tls.clone(),
@@ -616,8 +687,8 @@ impl WorkerClient {
 
         let Some(report) = connection.unacknowledged else { return };
         let mut waiting = self.reporter.0.statuses.lock();
-        for (id, status) in report.statuses {
-            waiting.entry(id).or_insert(status);
+        for status in report.statuses {
+            waiting.entry(status.id.clone()).or_insert(status);
         }
     }
 
@@ -629,6 +700,12 @@ impl WorkerClient {
         let mut event = SessionEvent::Nothing;
         match result {
             Ok((_, ManagerMessage::Ended(_))) | Err(_) if self.has_lasting_session() => {}
+            // The connection is not shared, so that a copy of a worker does not renew its certificate.
+            Ok((_, ManagerMessage::Ended(ended)))
+                if ended.why() == WorkerEndedWhy::WorkerEndedInUse =>
+            {
+                self.wait_for_other_process();
+            }
             Ok((connection, first)) => {
                 self.disconnect();
                 self.link.send_replace(Link::Open(connection.channel.clone()));
@@ -659,6 +736,21 @@ impl WorkerClient {
         event
     }
 
+    /// Handles the refusal of a session because another process has it.
+    fn wait_for_other_process(&mut self) {
+        if !std::mem::replace(&mut self.has_warned, true) {
+            tracing::warn!(
+                "another process has this worker's session; waiting until it has closed the \
+                 session or missed its heartbeats"
+            );
+        }
+
+        // The worker is ready, so the tasks that this process has inherited are not being replaced.
+        if !self.had_session && self.lost_at.is_some() {
+            self.lost_at = Some(Instant::now() + DEFAULT_HEARTBEAT);
+        }
+    }
+
     /// Waits for the next event of the session and processes it.
     async fn next_event(&mut self) -> SessionEvent {
         let response_timeout = self.response_timeout();
@@ -668,6 +760,14 @@ impl WorkerClient {
             return self.opened(result);
         };
 
+        // A problem goes first, so that the tasks that it makes fail are retried on other workers.
+        if connection.problem != self.description.problem {
+            connection.problem.clone_from(&self.description.problem);
+            if !connection.send(Says::Describe(self.description.clone())) {
+                return SessionEvent::Disconnected;
+            }
+        }
+
         // One report is in flight at a time.
         if connection.unacknowledged.is_none()
             && !send_reports(connection, &self.reporter, &mut self.number)
@@ -675,6 +775,12 @@ impl WorkerClient {
             return SessionEvent::Disconnected;
         }
         let can_report = connection.unacknowledged.is_none();
+        if self.is_closing && can_report && !connection.has_sent_close {
+            connection.has_sent_close = true;
+            if !connection.send(Says::Close(WorkerClose {})) {
+                return SessionEvent::Disconnected;
+            }
+        }
         let deadline = connection.response_deadline(response_timeout);
 
         tokio::select! {
@@ -724,6 +830,7 @@ impl WorkerClient {
                     self.lost_at = sent.checked_add(Duration::from_millis(beat.lost_after));
                 }
                 self.must_claim = false;
+                self.had_session = true;
                 if connection.opened.elapsed() >= self.beat {
                     self.taken = 0;
                 }
@@ -762,9 +869,10 @@ impl WorkerClient {
                     self.restart_backoff(PAUSE);
                     SessionEvent::Nothing
                 }
-                WorkerEndedWhy::WorkerEndedAgain | WorkerEndedWhy::WorkerEndedSilent => {
-                    SessionEvent::Disconnected
-                }
+                WorkerEndedWhy::WorkerEndedClosed => SessionEvent::Ended(Ended::Closed),
+                WorkerEndedWhy::WorkerEndedAgain
+                | WorkerEndedWhy::WorkerEndedSilent
+                | WorkerEndedWhy::WorkerEndedInUse => SessionEvent::Disconnected,
             },
             ManagerMessage::Update(update) => match worker_messages::to_update(update) {
                 Some(update) => {
@@ -824,16 +932,12 @@ fn send_reports(connection: &mut SessionConnection, reporter: &Reporter, number:
         return true;
     }
     let ids: Vec<String> = waiting.keys().take(MAX_STATUSES_PER_REPORT).cloned().collect();
-    let statuses: Vec<(String, TaskStatus)> =
-        ids.iter().filter_map(|id| waiting.remove_entry(id)).collect();
+    let statuses = Vec::from_iter(ids.iter().filter_map(|id| waiting.remove(id)));
     *number += 1;
-    let sent = statuses
-        .iter()
-        .map(|(id, status)| worker_messages::status(id.clone(), status.clone()))
-        .collect();
+    let sent = statuses.iter().cloned().map(worker_messages::status).collect();
     let report = WorkerReport { number: *number, statuses: sent };
     connection.unacknowledged = Some(SentReport { number: *number, statuses });
-    connection.outgoing.try_send(WorkerSays { says: Some(Says::Report(report)) }).is_ok()
+    connection.send(Says::Report(report))
 }
 
 /// Opens a gRPC channel to the client listener of a manager with `credentials`. It connects again
@@ -948,6 +1052,6 @@ mod tests {
         reporter.report("a", status(TaskState::Failed));
         reporter.report("b", status(TaskState::Pending));
         assert_eq!(reporter.waiting(), 1);
-        assert_eq!(reporter.0.statuses.lock()["a"].error.len(), MAX_STATUS_TEXT_BYTES);
+        assert_eq!(reporter.0.statuses.lock()["a"].status.error.len(), MAX_STATUS_TEXT_BYTES);
     }
 }

@@ -1,7 +1,9 @@
 //! Converts between the messages of `worker.proto` and the types of the crate `raft-kv`.
 
+use std::time::SystemTime;
+
 use raft_kv_orchestration::session::{AssignedTask, RequiredObject, SessionUpdate};
-use raft_kv_orchestration::{Claim, ObjectKey, Reported, TaskState, TaskStatus};
+use raft_kv_orchestration::{Claim, ObjectKey, Reported, TaskReport, TaskState, TaskStatus};
 use raft_kv_types::error::{Error, Rejection};
 
 use crate::orchestration_messages as messages;
@@ -47,6 +49,7 @@ fn to_reference(key: WorkerRef) -> ObjectKey {
 fn task(task: AssignedTask) -> WorkerTask {
     WorkerTask {
         id: task.id,
+        created: messages::time(task.created),
         service: task.service,
         slot: task.slot,
         labels: task.labels.into_iter().collect(),
@@ -62,6 +65,7 @@ fn to_task(task: WorkerTask) -> Option<AssignedTask> {
     labels.sort_unstable();
     Some(AssignedTask {
         id: task.id,
+        created: messages::to_time(task.created),
         labels,
         desired: messages::to_state(task.desired).ok()?,
         reported: messages::to_state(task.reported).ok()?,
@@ -80,10 +84,16 @@ fn to_object(object: WorkerObject) -> Option<RequiredObject> {
 
 /// Reads a status from a worker. Returns `None` if the state is unknown or a worker may not report
 /// it.
-pub fn to_status(status: WorkerTaskStatus) -> Option<(String, TaskStatus)> {
-    let WorkerTaskStatus { id, state, message, error, exit_code } = status;
+pub fn to_status(status: WorkerTaskStatus) -> Option<TaskReport> {
+    let WorkerTaskStatus { id, state, message, error, exit_code, created } = status;
     let state = messages::to_state(state).ok()?;
-    is_reportable(state).then_some((id, TaskStatus { message, error, exit_code, ..state.into() }))
+    let status = TaskStatus { message, error, exit_code, ..state.into() };
+    is_reportable(state).then_some(TaskReport { id, created: to_creation_time(created), status })
+}
+
+/// Reads the creation time of a task, which a worker may leave out.
+fn to_creation_time(millis: u64) -> Option<SystemTime> {
+    (millis != 0).then(|| messages::to_time(millis))
 }
 
 /// Whether a worker can report this state.
@@ -92,15 +102,17 @@ pub(crate) fn is_reportable(state: TaskState) -> bool {
 }
 
 /// A status as a message.
-pub fn status(id: String, status: TaskStatus) -> WorkerTaskStatus {
+pub fn status(TaskReport { id, created, status }: TaskReport) -> WorkerTaskStatus {
     let TaskStatus { state, message, error, exit_code, at: _ } = status;
-    WorkerTaskStatus { id, state: messages::state(state), message, error, exit_code }
+    let created = created.map_or(0, messages::time);
+    WorkerTaskStatus { id, state: messages::state(state), message, error, exit_code, created }
 }
 
 /// Claims as a message.
 pub fn claims(claims: impl IntoIterator<Item = Claim>) -> WorkerClaims {
-    let message = |Claim { id, service, slot, spec_digest, state }| WorkerClaim {
+    let message = |Claim { id, created, service, slot, spec_digest, state }| WorkerClaim {
         id,
+        created: created.map_or(0, messages::time),
         service,
         slot,
         spec_digest,
@@ -111,8 +123,16 @@ pub fn claims(claims: impl IntoIterator<Item = Claim>) -> WorkerClaims {
 
 /// Reads claims. Returns `None` if one has an unknown state.
 pub fn to_claims(claims: WorkerClaims) -> Option<Vec<Claim>> {
-    let read = |WorkerClaim { id, service, slot, spec_digest, state }| {
-        Some(Claim { id, service, slot, spec_digest, state: messages::to_state(state).ok()? })
+    let read = |WorkerClaim { id, created, service, slot, spec_digest, state }| {
+        let created = to_creation_time(created);
+        Some(Claim {
+            id,
+            created,
+            service,
+            slot,
+            spec_digest,
+            state: messages::to_state(state).ok()?,
+        })
     };
     claims.tasks.into_iter().map(read).collect()
 }
@@ -130,6 +150,7 @@ pub fn reported(reported: Reported) -> WorkerReported {
 pub fn why(error: &Error) -> WorkerEndedWhy {
     match error {
         Error::Rejected(Rejection::SessionReplaced) => WorkerEndedWhy::WorkerEndedTaken,
+        Error::Rejected(Rejection::InUse { .. }) => WorkerEndedWhy::WorkerEndedInUse,
         Error::Rejected(Rejection::Invalid { .. }) => WorkerEndedWhy::WorkerEndedMistake,
         _ => WorkerEndedWhy::WorkerEndedAgain,
     }

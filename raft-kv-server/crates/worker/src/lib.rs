@@ -33,6 +33,7 @@ mod renewer;
 use std::collections::BTreeMap;
 use std::fs::{File, TryLockError};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
@@ -46,12 +47,13 @@ use raft_kv_pki::{Credentials, read_credentials_in, write_credentials};
 pub use raft_kv_types::NodeId;
 use raft_kv_types::backoff::Backoff;
 pub use raft_kv_types::error::Error as ClusterError;
-use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::error::Rejection;
 use tokio::sync::watch;
-use tokio::task::{JoinHandle, JoinSet};
+use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
 use crate::enrollment::{check_role, enroll, join_token, manager_addrs};
+use crate::journal::{Journal, JournalEvent};
 use crate::renewer::{Renewer, Standing};
 
 /// Pause before the managers are contacted again during a start. It doubles up to
@@ -61,6 +63,8 @@ const MAX_RETRY_PAUSE: Duration = Duration::from_secs(10);
 /// After this many failed attempts in a row, a rejected certificate is no longer taken for a
 /// passing fault.
 const MAX_REJECTIONS: u32 = 3;
+/// How long [`Agent::close`] waits for the managers.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The settings of a worker. The same ones work for its first start and for all later ones.
 #[derive(Clone)]
@@ -180,11 +184,13 @@ impl From<Rejection> for Error {
 /// A running worker.
 pub struct Agent {
     id: NodeId,
-    dir: PathBuf,
     _lock: File,
     session: WorkerClient,
     /// Changes that wait until their new tasks are in the journal. They outlive a cancelled call.
-    recording: Option<(Changes, JoinHandle<Result<(), StorageFailure>>)>,
+    recording: Option<Changes>,
+    journal: Journal,
+    /// Why the program cannot run tasks, if it has said so.
+    own_problem: Option<String>,
     /// What the session uses.
     credentials: Credentials,
     /// The task that renews the certificate in time, and follows rotations of the root.
@@ -215,6 +221,9 @@ impl Agent {
         let mut session = WorkerClient::new(given.clone(), &credentials, description)
             .map_err(Error::Connection)?;
         session.inherit(journal::read(&dir)?);
+        if let Some(instance) = instance_of(&lock) {
+            session.set_instance(instance);
+        }
 
         let renewer = Renewer::new(&dir, credentials.clone(), given.clone())?;
         let standing = renewer.subscribe();
@@ -224,10 +233,11 @@ impl Agent {
 
         let mut agent = Self {
             id,
-            dir,
             _lock: lock,
             session,
             recording: None,
+            journal: Journal::new(&dir),
+            own_problem: None,
             credentials,
             renewer: task,
             standing,
@@ -243,7 +253,7 @@ impl Agent {
     /// and run the tasks elsewhere. Cancel safe.
     ///
     /// # Errors
-    /// [`Error::Ended`] if another worker uses the same certificate; [`Error::Cluster`] if this
+    /// [`Error::Ended`] if no further session is possible; [`Error::Cluster`] if this
     /// worker was removed, or its certificate has expired; [`Error::LockedOut`], once each time
     /// that it happens.
     pub async fn next(&mut self) -> Result<Changes, Error> {
@@ -258,6 +268,10 @@ impl Agent {
                     self.follow_renewal()?;
                     continue;
                 }
+                event = self.journal.next_event() => {
+                    self.follow_journal(event);
+                    continue;
+                }
                 // The tasks can keep running for as long as the certificate is valid.
                 Some(Err(error)) = self.renewer.join_next() => {
                     tracing::error!(%error, "certificate renewal has stopped; restart the worker");
@@ -268,38 +282,84 @@ impl Agent {
                 return Ok(changes);
             }
 
-            let (dir, started) = (self.dir.clone(), self.session.started());
-            let write = tokio::task::spawn_blocking(move || journal::write(&dir, started));
-            self.recording = Some((changes, write));
+            if self.journal.problem().is_some() {
+                return Ok(self.reject_unrecorded(changes));
+            }
+            self.journal.begin_write(self.session.started());
+            self.recording = Some(changes);
         }
     }
 
-    /// Waits until the journal has the new tasks, if any. If it can't be written, they are rejected,
-    /// and the running ones go on.
+    /// Waits until the journal contains the new tasks, if there are any, and returns their changes.
     async fn recorded(&mut self) -> Result<Option<Changes>, Ended> {
-        let Some((changes, write)) = &mut self.recording else { return Ok(None) };
-        let written = tokio::select! {
+        if self.recording.is_none() {
+            return Ok(None);
+        }
+        tokio::select! {
             biased;
-            written = write => written.map_err(|error| error.to_string()),
+            event = self.journal.next_event() => self.follow_journal(event),
             // A slow disk must not make this worker down.
             ended = self.session.keep_alive() => return Err(ended),
-        };
-        let written = written.and_then(|written| written.map_err(|error| error.to_string()));
-
-        let mut changes = std::mem::take(changes);
-        self.recording = None;
-        for ids in [&mut changes.start, &mut changes.inherited, &mut changes.tasks] {
-            ids.retain(|id| self.tasks().contains_key(id));
         }
 
-        if let Err(why) = written {
-            tracing::error!(why, "new tasks are rejected, because they can't be recorded");
-            let status = TaskStatus::from(TaskState::Rejected).error(why);
+        // Tasks may have been deleted during the write, and their IDs may have been used again.
+        let mut changes = self.recording.take().unwrap_or_default();
+        for ids in [&mut changes.start, &mut changes.inherited, &mut changes.tasks] {
+            ids.retain(|id| self.session.is_unchanged(id));
+        }
+        Ok(Some(self.reject_unrecorded(changes)))
+    }
+
+    /// Rejects the new tasks in `changes` if the journal cannot be written. Running tasks continue.
+    fn reject_unrecorded(&self, mut changes: Changes) -> Changes {
+        if let Some(problem) = self.journal.problem() {
+            tracing::error!(problem, "new tasks are rejected, because they cannot be recorded");
+            let status = TaskStatus::from(TaskState::Rejected).error(problem);
             for id in changes.start.drain(..) {
                 self.reporter().report(id, status.clone());
             }
         }
-        Ok(Some(changes))
+        changes
+    }
+
+    fn follow_journal(&mut self, event: JournalEvent) {
+        match event {
+            JournalEvent::Outcome => self.announce_problem(),
+            JournalEvent::RetryDue => self.journal.begin_write(self.session.started()),
+        }
+    }
+
+    fn announce_problem(&mut self) {
+        let problem = self.own_problem.as_deref().or(self.journal.problem());
+        self.session.set_problem(problem.unwrap_or_default());
+    }
+
+    /// Tells the managers why this worker cannot run tasks, or with `None` that it can again. While
+    /// it has a problem, the worker is `unhealthy`: it keeps its tasks, but gets no new ones.
+    ///
+    /// The agent reports a full or hung disk automatically. Use this method for anything else, such
+    /// as a container runtime that is down, and before you stop the tasks for a shutdown.
+    pub fn set_problem(&mut self, problem: Option<&str>) {
+        self.own_problem = problem.map(str::to_owned);
+        self.announce_problem();
+    }
+
+    /// Shuts the worker down cleanly. It takes no more tasks, rejects those that it has not started,
+    /// sends the remaining reports, and releases its session for its next process.
+    ///
+    /// This waits at most five seconds for the managers. If none responds, the session times out,
+    /// just as it does if the agent is dropped.
+    pub async fn close(mut self) {
+        let status = TaskStatus::from(TaskState::Rejected).error("its worker has shut down");
+        for id in self.recording.take().unwrap_or_default().start {
+            self.reporter().report(id, status.clone());
+        }
+
+        // A process without a session has nothing to release, and must not delay its own exit.
+        let has_session = self.manager().is_some();
+        if has_session && tokio::time::timeout(CLOSE_TIMEOUT, self.session.close()).await.is_err() {
+            tracing::warn!("no manager has confirmed the shutdown; the session will time out");
+        }
     }
 
     fn follow_renewal(&mut self) -> Result<(), Error> {
@@ -388,6 +448,17 @@ impl Agent {
         let credentials = self.standing.borrow().credentials.clone();
         async move { channel(&client_addr, &credentials).await.map_err(Error::Connection) }
     }
+}
+
+/// Identifies a worker's directory, by its `lock` file, during the current boot of this machine.
+///
+/// The lock proves that any earlier process with the same result has exited, so a worker that
+/// restarts after a crash regains its session at once. A copy of the directory, or of the whole
+/// disk on another machine, gets a different result. Returns `None` on systems without a boot ID.
+fn instance_of(lock: &File) -> Option<u64> {
+    let boot = std::fs::read("/proc/sys/kernel/random/boot_id").ok()?;
+    let file = lock.metadata().ok()?;
+    Some(BuildHasherDefault::<DefaultHasher>::default().hash_one((boot, file.dev(), file.ino())))
 }
 
 impl std::fmt::Debug for Agent {

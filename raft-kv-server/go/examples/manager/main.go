@@ -86,12 +86,16 @@ func (s scheduler) adopt(ctx context.Context) error {
 
 // removeLost deletes the tasks that no longer fill a slot.
 func (s scheduler) removeLost(ctx context.Context) error {
-	filled := map[uint64]bool{}
-	return deleteTasks(ctx, s.leader, s.id, func(task *raftkv.Task) bool {
-		isLost := filled[task.Slot] || s.isLost(task)
-		filled[task.Slot] = filled[task.Slot] || !isLost
-		return isLost
-	})
+	// After a restore, a slot can have two tasks. The later one has replaced the other.
+	kept := map[uint64]string{}
+	for _, task := range s.leader.TasksOf(s.id) {
+		if !s.isLost(task) {
+			kept[task.Slot] = task.Id
+		}
+	}
+
+	isLost := func(task *raftkv.Task) bool { return kept[task.Slot] != task.Id }
+	return deleteTasks(ctx, s.leader, s.id, isLost)
 }
 
 func (s scheduler) isLost(task *raftkv.Task) bool {
@@ -123,14 +127,15 @@ func (s scheduler) fillSlots(ctx context.Context) error {
 		filled[task.Slot] = true
 	}
 
+	var empty []uint64
+	for slot := uint64(1); slot <= s.Replicas && len(empty) < maxNewTasks; slot++ {
+		if !filled[slot] {
+			empty = append(empty, slot)
+		}
+	}
+
 	var changes []*raftkv.Change
-	slot := uint64(0)
-	for worker := range s.leader.Placements() {
-		for slot++; filled[slot]; slot++ {
-		}
-		if slot > s.Replicas || len(changes) == maxNewTasks {
-			break
-		}
+	for slot, worker := range s.leader.PlaceSlots(s.id, empty) {
 		changes = append(changes, raftkv.CreateTask(s.newTask(slot, worker)))
 	}
 	return s.leader.Apply(ctx, changes...)

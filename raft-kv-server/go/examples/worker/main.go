@@ -65,8 +65,10 @@ func execute(ctx context.Context, command string, onRunning func()) raftkv.Statu
 func work(ctx context.Context, agent *raftkv.Agent) error {
 	var processes sync.WaitGroup
 	defer processes.Wait()
-	ctx, stopAll := context.WithCancel(ctx)
+	running, stopAll := context.WithCancel(context.Background())
 	defer stopAll()
+	// This is deferred last, so it runs first: the stopped tasks must be replaced on other workers.
+	defer agent.SetProblem(errors.New("it is shutting down"))
 
 	stops := map[string]context.CancelFunc{}
 	for {
@@ -92,7 +94,7 @@ func work(ctx context.Context, agent *raftkv.Agent) error {
 			delete(stops, id)
 		}
 		for _, task := range changes.Start {
-			ctx, stop := context.WithCancel(ctx)
+			ctx, stop := context.WithCancel(running)
 			stops[task.Id] = stop
 			processes.Go(func() {
 				defer stop()
@@ -114,15 +116,12 @@ func run(name string, endpoints []string) error {
 	if err != nil {
 		return err
 	}
-	defer agent.Close()
+	defer agent.Close() // this also sends the last reports
 
 	if err := work(ctx, agent); ctx.Err() == nil {
 		return err
 	}
-	// The managers learn at once that the tasks have ended.
-	deadline, cancel := context.WithTimeout(context.Background(), 5*time.Second)
-	defer cancel()
-	return agent.Flush(deadline)
+	return nil
 }
 
 func main() {

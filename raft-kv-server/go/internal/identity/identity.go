@@ -122,12 +122,35 @@ func (id *Identity) IsIssuedBy(digest []byte) bool {
 	return false
 }
 
+// Certificate is what the node presents in a handshake.
+func (id *Identity) Certificate() *tls.Certificate {
+	return &tls.Certificate{Certificate: DER(id.Chain), PrivateKey: id.Key}
+}
+
+// VerifyPeer accepts any node of the same cluster, and returns its ID and role.
+func (id *Identity) VerifyPeer(chain []*x509.Certificate) (node, role string, err error) {
+	options := x509.VerifyOptions{
+		Roots:         pool(id.signingCertificates()...),
+		Intermediates: pool(chain[1:]...),
+		// Only the certificates of members are also marked for servers.
+		KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth},
+	}
+	if _, err := chain[0].Verify(options); err != nil {
+		return "", "", err
+	}
+	if only(chain[0].Subject.Organization) != only(id.Chain[0].Subject.Organization) {
+		return "", "", errors.New("the peer belongs to another cluster")
+	}
+
+	peer := Identity{Chain: chain}
+	return peer.Node(), peer.Role(), nil
+}
+
 // TLS is the configuration for the client port of a member.
 func (id *Identity) TLS() *tls.Config {
-	own := &tls.Certificate{Certificate: DER(id.Chain), PrivateKey: id.Key}
 	config := newTLS(memberName, id.verify)
 	config.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
-		return own, nil
+		return id.Certificate(), nil
 	}
 	return config
 }

@@ -60,6 +60,9 @@ pub struct ApplyReport {
     pub members: Option<Vec<Member>>,
     /// The kinds of the members, if `members` is set.
     pub kinds: MemberKinds,
+    /// Whether the cluster is still waiting for members before it serves clients, if `members` is
+    /// set.
+    pub is_forming: bool,
     /// Members that no other member will accept soon, if the members or the trusted certificates
     /// changed: see [`raft_kv_store::read::stranded`].
     pub stranded: Option<raft_kv_store::read::StrandedMembers>,
@@ -181,6 +184,7 @@ impl<S: StateStore> Applier<S> {
             all_leases: Some(leases?),
             members: Some(members?),
             kinds: self.store.view(raft_kv_store::read::kinds)?,
+            is_forming: self.store.view(raft_kv_store::read::forming)?.is_some(),
             stranded: Some(self.store.view(raft_kv_store::read::stranded)?),
             incarnations: Some(self.store.view(raft_kv_store::read::incarnations)?),
             auth: Some(self.auth()?),
@@ -297,6 +301,7 @@ impl<S: StateStore> Applier<S> {
         if applied.members_changed {
             report.members = Some(self.store.view(raft_kv_store::read::members)?);
             report.kinds = self.store.view(raft_kv_store::read::kinds)?;
+            report.is_forming = self.store.view(raft_kv_store::read::forming)?.is_some();
         }
         if applied.members_changed || applied.trust_changed {
             report.stranded = Some(self.store.view(raft_kv_store::read::stranded)?);

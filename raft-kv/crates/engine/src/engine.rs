@@ -215,6 +215,8 @@ pub struct Engine<L: LogView> {
     pub(crate) transfers: Vec<PendingTransfer>,
     pub(crate) leases: LeaseTimers,
     pub(crate) max_leases: usize,
+    /// Whether a new, restored or converted cluster is still waiting for its other members.
+    pub(crate) is_forming: bool,
     pub(crate) lease_clock: LeaseClock,
     pub(crate) lease_handover: LeaseHandover,
     pub(crate) members: Vec<Member>,
@@ -295,6 +297,7 @@ impl<L: LogView> Engine<L> {
             transfers: Vec::new(),
             leases,
             max_leases: crate::limits::MAX_LEASES,
+            is_forming: start.is_forming,
             lease_clock: LeaseClock::default(),
             lease_handover: LeaseHandover::default(),
             members: start.members.unwrap_or_default(),
@@ -444,8 +447,11 @@ impl<L: LogView> Engine<L> {
         let pause = self.lease_clock.apply_pause(now, self.applied.index, self.core.last_index());
         let pause = pause.max(self.job.write_pause(now).unwrap_or_default());
         let is_stalled = pause.max(self.health.client_delay(now)) > self.election_timeout / 2;
-        self.lease_clock
-            .advance(now, self.has_applied_own_term() && !self.core.is_cut_off() && !is_stalled);
+
+        // A restored cluster has a leader long before it accepts its first client.
+        let serves_clients =
+            self.has_applied_own_term() && !self.core.is_cut_off() && !self.is_forming;
+        self.lease_clock.advance(now, serves_clients && !is_stalled);
     }
 
     fn handle_input(

@@ -353,6 +353,7 @@ impl<L: LogView> Engine<L> {
             self.stranded = stranded;
         }
         if let Some(members) = report.members {
+            self.is_forming = report.is_forming;
             self.members_changed(members, report.kinds, out);
         }
         if report.erase_to > self.erase_to {

@@ -11,16 +11,18 @@
 //! prove it either, so tasks that are only named count for [`CLAIM_PERIOD`].
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::SystemTime;
 
 use bytes::Bytes;
 use raft_kv_types::error::{Error, Rejection};
+use raft_kv_types::limits::MAX_CLOCK_DIFFERENCE;
 use raft_kv_types::{NodeId, Revision};
 
 use crate::commit_state::OnUnknown;
 use crate::fence::restore_record;
 use crate::limits::{CLAIM_PERIOD, MAX_CLAIMS, MAX_ORCHESTRATION_READ_KEYS};
 use crate::store::{Clock, KeyValueStore};
-use crate::types::{CLAIM_LABEL, Task, TaskState, TaskStatus, Worker, WorkerState, spec_digest};
+use crate::types::{CLAIM_LABEL, Task, TaskState, TaskStatus, Worker, spec_digest};
 use crate::{
     CachedState, Change, Orchestrator, Page, TaskBy, Transaction, layout, rules, task_records,
 };
@@ -37,6 +39,8 @@ const DIGEST_LEN: usize = 64;
 pub struct Claim {
     /// The task's ID.
     pub id: String,
+    /// When the task was created; `None` if the worker does not distinguish tasks with the same ID.
+    pub created: Option<SystemTime>,
     /// The ID of its service.
     pub service: String,
     /// Its slot.
@@ -62,6 +66,11 @@ impl Claim {
             return Err(Rejection::invalid("claim", "a node can't report its state"));
         }
         Ok(())
+    }
+
+    /// Whether the claim is for this `task`, rather than for a later task with the same ID.
+    fn is_for(&self, task: &Task) -> bool {
+        self.created.is_none_or(|created| created == task.created)
     }
 
     fn describes(&self, task: &Task) -> bool {
@@ -96,12 +105,13 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         claims.iter().try_for_each(Claim::check)?;
 
         let stored = self.tasks_without_specs(node).await?;
-        let states = BTreeMap::from_iter(stored.iter().map(|task| (&task.id, task.status.state)));
+        let by_id = BTreeMap::from_iter(stored.iter().map(|task| (&task.id, task)));
         let named = BTreeSet::from_iter(claims.iter().map(|claim| &claim.id));
-        let (known, mut unknown): (Vec<_>, Vec<_>) =
-            claims.iter().partition(|claim| states.contains_key(&claim.id));
+        let is_stored =
+            |claim: &&Claim| by_id.get(&claim.id).is_some_and(|task| claim.is_for(task));
+        let (known, mut unknown): (Vec<_>, Vec<_>) = claims.iter().partition(is_stored);
 
-        let newer = known.into_iter().filter(|claim| claim.state > states[&claim.id]);
+        let newer = known.into_iter().filter(|claim| claim.state > by_id[&claim.id].status.state);
         let report = |claim: &Claim| (claim.id.clone(), TaskStatus::new(claim.state, self.now()));
         self.report(node, newer.map(report).collect()).await?;
 
@@ -165,7 +175,9 @@ impl<S: KeyValueStore, C: Clock> Transaction<'_, S, C> {
                     Some(other) => self.has_claimed(other, restore).await?,
                     None => false,
                 };
-                if is_confirmed || stored.version >= restore || !claim.describes(&stored) {
+                // If the record is this worker's own, its ID has been used again since the backup.
+                let is_plausible = stored.node == Some(node) || claim.describes(&stored);
+                if is_confirmed || stored.version >= restore || !is_plausible {
                     continue;
                 }
                 task_records::delete(&mut self.builder, &claim.id).await?;
@@ -177,7 +189,10 @@ impl<S: KeyValueStore, C: Clock> Transaction<'_, S, C> {
                 .node(node)
                 .labels(vec![(CLAIM_LABEL.into(), claim.spec_digest.clone())])
                 .status(TaskStatus::new(claim.state, now));
-            task_records::create(&mut self.builder, task, None, now).await?;
+            // The record keeps the time of creation, by which the worker recognizes its task.
+            let is_possible = |created: &SystemTime| *created < now + MAX_CLOCK_DIFFERENCE;
+            let created = claim.created.filter(is_possible).unwrap_or(now);
+            task_records::create(&mut self.builder, task, None, created).await?;
         }
 
         // With this key, the store accepts the transaction even if it lacks space.
@@ -201,62 +216,28 @@ impl<S: KeyValueStore, C: Clock> Transaction<'_, S, C> {
 }
 
 impl CachedState {
-    /// The changes that settle the [claimed](Task::is_claimed) ones among the `tasks` of a service,
-    /// as [`tasks_of`](Self::tasks_of) returns them. Make these before you decide anything else.
-    /// There are none, except after a restore.
+    /// Returns the changes that adopt the [claimed](Task::is_claimed) tasks among the `tasks` of a
+    /// service. Apply these changes before you decide anything else. There are none, except after a
+    /// restore.
     ///
     /// `wanted` returns the task that you would create in a slot, or `None` if you would not place
-    /// it on this worker. Ignore the worker's state: it has only just returned.
+    /// it on this worker. Ignore the worker's state, because it has only just returned. A claim is
+    /// adopted if it has the wanted spec. Otherwise it stays without a spec, and you should replace
+    /// it like a task of an earlier release.
     ///
-    /// - If a ready worker has confirmed the stored task of a slot, the slot's claims are deleted.
-    ///   The same holds if that task is complete, and no claim has the wanted spec.
-    /// - Otherwise one claim stays, and the older records of the slot are deleted.
-    /// - That claim is adopted if it has the wanted spec. If not, it stays without a spec. Replace
-    ///   it like any task of another release.
+    /// Afterwards, a slot can contain both an adopted task and the task that it had replaced. Only
+    /// your scheduler knows whether a slot may have several tasks, so it has to remove duplicates.
+    /// Keep the task that was created last.
     pub fn resolve_claims(
         &self,
         tasks: &[&Task],
         wanted: impl Fn(u64, &Worker) -> Option<Task>,
     ) -> Vec<Change> {
-        let slots = tasks.chunk_by(|one, next| one.slot == next.slot);
-        let claimed = slots.filter(|slot| slot.iter().any(|task| is_open_claim(task)));
-        claimed.flat_map(|slot| self.resolve_slot(slot, &wanted)).collect()
-    }
-
-    fn resolve_slot(
-        &self,
-        slot: &[&Task],
-        wanted: &impl Fn(u64, &Worker) -> Option<Task>,
-    ) -> Vec<Change> {
-        let worker_of = |task: &Task| self.worker(task.node?);
-        let adoption = |claim: &Task| {
-            let task = wanted(claim.slot, worker_of(claim)?)?;
+        let adoption = |claim: &&Task| {
+            let task = wanted(claim.slot, self.worker(claim.node?)?)?;
             claim.claims_spec(&task.spec).then(|| Change::Adopt(task.id(&claim.id)))
         };
-        let delete = |task: &Task| Change::DeleteTask(task.id.clone());
-
-        let claims = Vec::from_iter(slot.iter().copied().filter(|task| is_open_claim(task)));
-        let rank = |claim: &&Task| (!claim.has_ended(), adoption(claim).is_some());
-        let Some(best) = claims.iter().copied().max_by_key(rank) else { return Vec::new() };
-
-        // A later record is the manager's own replacement.
-        let is_older = |task: &&Task| !task.is_claimed() && task.version < best.version;
-        let is_confirmed = |task: &Task| {
-            !task.has_ended()
-                && task.desired <= TaskState::Running
-                && worker_of(task).is_some_and(|worker| worker.state == WorkerState::Ready)
-        };
-        let older = Vec::from_iter(slot.iter().copied().filter(is_older));
-        // Without its record, the job would run again.
-        let last = older.iter().max_by_key(|task| task.created);
-        let is_done = last.is_some_and(|task| task.status.state == TaskState::Complete);
-        let adopted = adoption(best);
-        if older.iter().copied().any(is_confirmed) || (is_done && adopted.is_none()) {
-            return claims.into_iter().map(delete).collect();
-        }
-
-        let rivals = claims.iter().copied().filter(|claim| claim.id != best.id);
-        older.into_iter().chain(rivals).map(delete).chain(adopted).collect()
+        tasks.iter().filter(|task| is_open_claim(task)).filter_map(adoption).collect()
     }
 }
 

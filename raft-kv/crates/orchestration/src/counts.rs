@@ -129,13 +129,13 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         Ok(counts)
     }
 
-    /// Returns the ready ones.
+    /// Returns the connected ones.
     async fn count_workers(&self, counts: &mut ObjectCounts) -> Result<BTreeSet<NodeId>, Error> {
         let mut ready = BTreeSet::new();
         let workers = page::scan(self.store(), layout::nodes(), counts.revision, |_, kvs| {
             for worker in kvs.iter().flat_map(node_of) {
                 *counts.workers.entry(worker.state).or_default() += 1;
-                ready.extend((worker.state == WorkerState::Ready).then_some(worker.id));
+                ready.extend(worker.state.is_connected().then_some(worker.id));
             }
         });
         workers.await?;

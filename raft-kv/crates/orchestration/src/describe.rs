@@ -65,6 +65,7 @@ pub fn describe(kv: &KeyValue) -> Option<String> {
                 "description": content(&worker.description),
                 "state": worker.state.as_str(),
                 "since": to_millis(worker.since),
+                "problem": worker.problem,
             })
         }
         KeyFamily::Alert => {

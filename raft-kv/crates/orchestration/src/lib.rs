@@ -94,10 +94,10 @@ pub use store::{Clock, KeyValueStore, WatchStream};
 pub use stored::node_of;
 pub use stored::{object_of, secret_keys};
 pub use task_records::task_with_status;
-pub use tasks::Reported;
+pub use tasks::{Reported, TaskReport};
 pub use transaction::Transaction;
 pub use typed::{Kind, Listing, Typed};
 pub use types::{
-    Availability, CLAIM_LABEL, Labels, Object, ObjectKey, SlotFailures, Task, TaskState,
-    TaskStatus, Worker, WorkerState, spec_digest,
+    Availability, CLAIM_LABEL, Departure, Labels, Object, ObjectKey, SlotFailures, Task, TaskState,
+    TaskStatus, Worker, WorkerDescription, WorkerState, spec_digest,
 };

@@ -39,6 +39,15 @@ pub const CLAIM_PERIOD: Duration = Duration::from_secs(24 * 3600);
 pub const MAX_WORKER_MESSAGE_BYTES: usize = 1024 * 1024;
 /// Maximum size of a node's description, in bytes.
 pub const MAX_DESCRIPTION_BYTES: usize = 128 * 1024;
+/// Maximum length of the problem that a worker reports, in bytes. Longer text is truncated.
+pub const MAX_PROBLEM_BYTES: usize = 512;
+/// While a second process keeps using a worker's certificate, the alert about it is raised again at
+/// this interval.
+pub const DUPLICATE_ALERT_INTERVAL: Duration = Duration::from_secs(20);
+/// The alert about a duplicate worker ends once it has not been raised for this long.
+pub const DUPLICATE_ALERT_LIFETIME: Duration = Duration::from_secs(60);
+/// Maximum number of slots for which a cache remembers the worker on which they last failed.
+pub const MAX_REMEMBERED_FAILURES: usize = 10_000;
 /// Length of a generated task ID, in letters and digits.
 pub const TASK_ID_LEN: usize = 25;
 /// Maximum number of conditions in one batch of changes of tasks and state. Each change needs one

@@ -223,3 +223,10 @@ pub fn description(name: &str, description: &[u8]) -> Result<(), Rejection> {
     }
     bytes("description", description.len(), MAX_DESCRIPTION_BYTES)
 }
+
+/// Shortens the problem that a worker reports to one line, because tables and alerts show it.
+pub fn printable_problem(problem: &str) -> String {
+    let fits = |end: &usize| problem.is_char_boundary(*end);
+    let end = (0..=problem.len().min(crate::limits::MAX_PROBLEM_BYTES)).rfind(fits).unwrap_or(0);
+    problem[..end].replace(char::is_control, " ")
+}

@@ -11,7 +11,8 @@ use raft_kv_types::{KeyValue, NodeId, readable, wire_struct};
 
 use crate::layout;
 use crate::types::{
-    Availability, Labels, Object, ObjectKey, Task, TaskState, TaskStatus, Worker, WorkerState,
+    Availability, Departure, Labels, Object, ObjectKey, Task, TaskState, TaskStatus, Worker,
+    WorkerState,
 };
 
 /// The store's `stolen_secrets` reads the fields up to the spec, too.
@@ -50,8 +51,12 @@ struct StoredNode {
     description: Bytes,
     state: WorkerState,
     since: SystemTime,
+    problem: String,
+    departure: Option<Departure>,
 }
-wire_struct!(StoredNode { id, name, labels, availability, description, state, since as millis });
+wire_struct!(StoredNode {
+    id, name, labels, availability, description, state, since as millis, problem, departure
+});
 
 pub(crate) fn read<T: Wire>(kv: &KeyValue) -> Result<T, Error> {
     T::from_bytes(kv.value.clone()).map_err(|error| {
@@ -142,7 +147,17 @@ pub fn task_bytes(task: &Task) -> Bytes {
 /// # Errors
 /// [`Rejection::Malformed`] if the value was not written by this software.
 pub fn node_of(kv: &KeyValue) -> Result<Worker, Error> {
-    let StoredNode { id, name, labels, availability, description, state, since } = read(kv)?;
+    let StoredNode {
+        id,
+        name,
+        labels,
+        availability,
+        description,
+        state,
+        since,
+        problem,
+        departure,
+    } = read(kv)?;
     at(kv, &layout::node(id))?;
     Ok(Worker {
         id,
@@ -152,11 +167,25 @@ pub fn node_of(kv: &KeyValue) -> Result<Worker, Error> {
         description,
         state,
         since,
+        problem,
+        departure,
         version: kv.mod_revision,
     })
 }
 
 pub fn node_bytes(record: &Worker) -> Bytes {
-    let Worker { id, name, labels, availability, description, state, since, .. } = record.clone();
-    StoredNode { id, name, labels, availability, description, state, since }.to_bytes()
+    let Worker {
+        id,
+        name,
+        labels,
+        availability,
+        description,
+        state,
+        since,
+        problem,
+        departure,
+        ..
+    } = record.clone();
+    StoredNode { id, name, labels, availability, description, state, since, problem, departure }
+        .to_bytes()
 }

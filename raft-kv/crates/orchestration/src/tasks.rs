@@ -1,6 +1,7 @@
 //! Tasks, as orchestrators store and list them, and the status reports of their nodes.
 
 use std::collections::BTreeMap;
+use std::time::SystemTime;
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
@@ -34,15 +35,30 @@ pub enum Reported {
     NotAssigned,
 }
 
-/// A node's status report for one task.
+/// A worker's report of the status of one task.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct TaskReport {
+    /// The task's ID.
+    pub id: String,
+    /// When the task was created. If this is set, the report is not applied to a later task with the
+    /// same ID.
+    pub created: Option<SystemTime>,
+    /// The reported status.
+    pub status: TaskStatus,
+}
+
+impl From<(String, TaskStatus)> for TaskReport {
+    fn from((id, status): (String, TaskStatus)) -> Self {
+        Self { id, created: None, status }
+    }
+}
+
+/// A [`TaskReport`] with its sender.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NodeReport {
     /// The node that sends the report.
     pub node: NodeId,
-    /// The task's ID.
-    pub id: String,
-    /// The reported status.
-    pub status: TaskStatus,
+    pub report: TaskReport,
 }
 
 impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
@@ -134,7 +150,7 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         for (_, status) in &mut all {
             rules::reported(status)?;
         }
-        let of_node = |(id, status)| NodeReport { node, id, status };
+        let of_node = |report| NodeReport { node, report: TaskReport::from(report) };
         self.report_of_many(&all.into_iter().map(of_node).collect::<Vec<_>>()).await
     }
 
@@ -203,16 +219,19 @@ async fn add_reports<S: KeyValueStore>(
 ) -> Result<Vec<Reported>, Error> {
     // An invalid ID can't be a key, and the store would reject it with another error.
     let is_valid = |id: &str| rules::check_name("task ID", id).is_ok();
-    let ids = reports.iter().map(|report| report.id.as_str()).filter(|id| is_valid(id));
+    let ids = reports.iter().map(|sent| sent.report.id.as_str()).filter(|id| is_valid(id));
     let keys = ids.flat_map(|id| [layout::task(id), layout::task_status(id)]).collect();
     txn.fetch(keys).await?;
 
     let mut answers = Vec::with_capacity(reports.len());
     // A task can have several reports, and each must follow the one before it.
     let mut newest: BTreeMap<&str, TaskStatus> = BTreeMap::new();
-    for NodeReport { node, id, status } in reports {
+    for NodeReport { node, report: TaskReport { id, created, status } } in reports {
         let task = if is_valid(id) { read(txn, id).await? } else { None };
-        let Some(task) = task.filter(|task| task.node == Some(*node)) else {
+        let is_meant = |task: &Task| {
+            task.node == Some(*node) && created.is_none_or(|created| created == task.created)
+        };
+        let Some(task) = task.filter(is_meant) else {
             answers.push(Reported::NotAssigned);
             continue;
         };

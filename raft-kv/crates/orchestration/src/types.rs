@@ -425,13 +425,16 @@ impl Availability {
     }
 }
 
-/// Whether a node is connected.
+/// Whether a worker is connected, and can run tasks.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum WorkerState {
     /// The node has never connected.
     Unknown,
-    /// The node sends heartbeats.
+    /// The node sends heartbeats, and can run tasks.
     Ready,
+    /// The node sends heartbeats, but reports a [problem](Worker::problem). Give it no new tasks,
+    /// but leave those that it has.
+    Unhealthy,
     /// The node's heartbeats have stopped. Give it no new tasks, but leave those that it has: they
     /// probably still run.
     Unreachable,
@@ -439,20 +442,67 @@ pub enum WorkerState {
     /// tasks.
     Down,
 }
-wire_enum!(WorkerState { 0 => Unknown, 1 => Ready, 2 => Down, 3 => Unreachable });
+wire_enum!(WorkerState { 0 => Unknown, 1 => Ready, 2 => Down, 3 => Unreachable, 4 => Unhealthy });
 
 impl WorkerState {
     /// All states.
-    pub const ALL: [Self; 4] = [Self::Ready, Self::Unreachable, Self::Down, Self::Unknown];
+    pub const ALL: [Self; 5] =
+        [Self::Ready, Self::Unhealthy, Self::Unreachable, Self::Down, Self::Unknown];
 
     /// The lowercase name.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Unknown => "unknown",
             Self::Ready => "ready",
+            Self::Unhealthy => "unhealthy",
             Self::Unreachable => "unreachable",
             Self::Down => "down",
         }
+    }
+
+    /// Whether a worker in this state has a session, so that its reports are current.
+    pub fn is_connected(self) -> bool {
+        matches!(self, Self::Ready | Self::Unhealthy)
+    }
+}
+
+/// Why a worker has left on purpose.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum Departure {
+    /// The worker has closed its session. It may return, for example after an upgrade.
+    Closed,
+    /// The worker's certificate has been revoked, so it can never return.
+    Removed,
+}
+wire_enum!(Departure { 0 => Closed, 1 => Removed });
+
+/// What a worker reports about itself.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct WorkerDescription {
+    /// The worker's name.
+    pub name: String,
+    /// The machine's platform and resources, in the orchestrator's own format.
+    pub description: Bytes,
+    /// Why the worker cannot run tasks; empty if it can. Text beyond
+    /// [`MAX_PROBLEM_BYTES`](crate::limits::MAX_PROBLEM_BYTES) is truncated.
+    pub problem: String,
+}
+
+raft_kv_types::setters!(WorkerDescription { problem: impl Into<String> });
+
+impl WorkerDescription {
+    /// The description of a worker that can run tasks.
+    pub fn new(name: impl Into<String>, description: impl Into<Bytes>) -> Self {
+        Self { name: name.into(), description: description.into(), problem: String::new() }
+    }
+
+    /// Whether the record of a worker already says all of this.
+    pub(crate) fn matches(&self, worker: &Worker) -> bool {
+        (&self.name, &self.description, &self.problem)
+            == (&worker.name, &worker.description, &worker.problem)
+            && worker.departure.is_none()
     }
 }
 
@@ -473,6 +523,10 @@ pub struct Worker {
     pub state: WorkerState,
     /// Time of the last change of `state`.
     pub since: SystemTime,
+    /// Why the worker cannot run tasks, for people; empty if no reason is known.
+    pub problem: String,
+    /// Set if the worker has left on purpose.
+    pub departure: Option<Departure>,
     /// The revision of the last change. Not part of the stored value.
     pub version: Revision,
 }
@@ -488,7 +542,30 @@ impl Worker {
             description: Bytes::new(),
             state: WorkerState::Unknown,
             since: SystemTime::UNIX_EPOCH,
+            problem: String::new(),
+            departure: None,
             version: 0,
         }
+    }
+
+    /// Whether the worker's certificate has been revoked.
+    pub fn is_removed(&self) -> bool {
+        self.departure == Some(Departure::Removed)
+    }
+
+    /// Whether the worker may fall silent without anything being wrong, because it has been drained,
+    /// shut down or removed.
+    pub(crate) fn is_silence_expected(&self) -> bool {
+        self.availability == Availability::Drain || self.departure.is_some()
+    }
+
+    /// Makes a connected worker ready or unhealthy, depending on whether it has a problem.
+    pub(crate) fn with_health(self) -> Self {
+        let state = match (self.state.is_connected(), self.problem.is_empty()) {
+            (true, true) => WorkerState::Ready,
+            (true, false) => WorkerState::Unhealthy,
+            (false, _) => self.state,
+        };
+        Self { state, ..self }
     }
 }

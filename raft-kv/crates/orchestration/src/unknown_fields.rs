@@ -1,10 +1,12 @@
 //! Keeps the fields of a stored spec that a manager's type lacks, because a newer manager has
 //! written them.
 
+use std::mem::discriminant;
+
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 /// The spec to store for `new`, in the place of `stored`. That is `stored` itself only if the JSON
 /// is equal: indexes see the stored fields, and not the defaults and former names of a type.
@@ -27,7 +29,9 @@ pub(crate) fn encode<K: Serialize + DeserializeOwned>(
     let known = as_known(&old);
     let mut merged = new.clone();
     let keeps_all = merge(&old, known.as_ref().unwrap_or(&new), &mut merged);
-    if keeps_all && merged == old {
+    // The merge can also result in the stored JSON because it has restored a removed entry.
+    let is_unchanged = new == old || known.as_ref().is_none_or(|known| *known == new);
+    if keeps_all && merged == old && is_unchanged {
         return Ok(stored.clone());
     }
     if keeps_all && merged == new {
@@ -55,15 +59,11 @@ pub(crate) fn encode<K: Serialize + DeserializeOwned>(
 }
 
 /// Adds to `new` what `old` has beyond the `known` part of it. Returns `false` if some of that has
-/// no place.
+/// no place. The Go module has the same rules, and `testdata/unknown_fields.json` tests both.
 fn merge(old: &Value, known: &Value, new: &mut Value) -> bool {
     match (old, known, new) {
         (Value::Object(old), Value::Object(known), Value::Object(new)) => {
-            old.iter().all(|(name, old)| match (known.get(name), new.get_mut(name)) {
-                (Some(known), Some(new)) => merge(old, known, new),
-                (None, None) => new.insert(name.clone(), old.clone()).is_none(),
-                _ => true,
-            })
+            old.iter().all(|(name, old)| merge_field(name, old, known.get(name), new))
         }
         // An item is recognized only if it is unchanged.
         (Value::Array(old), Value::Array(known), Value::Array(new)) => {
@@ -74,12 +74,43 @@ fn merge(old: &Value, known: &Value, new: &mut Value) -> bool {
                 if let Some(new) = new.iter_mut().find(|new| *new == known && same.is_some()) {
                     return merge(old, known, new);
                 }
-                let mut completed = known.clone();
-                merge(old, known, &mut completed) && completed == *known
+                !has_unknown_fields(old, known)
             })
         }
-        _ => true,
+        // The value was replaced by one of another type, such as null.
+        (old, known, _) => !has_unknown_fields(old, known),
     }
+}
+
+/// Like [`merge`], for the field `name` of an object.
+fn merge_field(
+    name: &str,
+    old: &Value,
+    known: Option<&Value>,
+    new: &mut Map<String, Value>,
+) -> bool {
+    let empty = || Value::Object(Map::new());
+    match (known, new.get_mut(name)) {
+        (Some(known), Some(new)) => merge(old, known, new),
+        (None, None) => new.insert(name.to_owned(), old.clone()).is_none(),
+        // The type left out an object whose known fields were all empty, and one has been set since.
+        (None, Some(new)) => !old.is_object() || merge(old, &empty(), new),
+        // The reverse. If the caller has removed the field instead, the result is not read back as
+        // the caller's value, and the change is refused.
+        (Some(known), None) if has_unknown_fields(old, known) => {
+            merge(old, known, new.entry(name).or_insert_with(empty))
+        }
+        (Some(_), None) => true,
+    }
+}
+
+/// Whether `old` has any field beyond the `known` part of it.
+fn has_unknown_fields(old: &Value, known: &Value) -> bool {
+    let is_container = |value: &Value| value.is_object() || value.is_array();
+    let has_same_shape = is_container(old) && discriminant(old) == discriminant(known);
+
+    let mut completed = known.clone();
+    has_same_shape && !(merge(old, known, &mut completed) && completed == *known)
 }
 
 /// Whether the fields that both have are equal.
@@ -112,6 +143,8 @@ fn without_zeros(json: &Value) -> Value {
 mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
+    use serde::Deserialize as _;
+
     use super::*;
 
     #[derive(Serialize, serde::Deserialize)]
@@ -131,16 +164,47 @@ mod tests {
         assert_eq!(encoded.map(|json| parse(&json)), expected.map(|json| parse(json.as_bytes())));
     }
 
+    /// The type in the table of cases. The Go test declares the same one.
+    #[derive(Default, Serialize, serde::Deserialize)]
+    #[serde(default)]
+    struct Service {
+        image: String,
+        #[serde(skip_serializing_if = "Resources::is_empty")]
+        resources: Resources,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        limits: Option<Resources>,
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        sidecars: Vec<Resources>,
+        #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+        zones: BTreeMap<String, Resources>,
+    }
+
+    #[derive(Default, Serialize, serde::Deserialize)]
+    struct Resources {
+        #[serde(skip_serializing_if = "Option::is_none")]
+        cpu: Option<u8>,
+    }
+
+    impl Resources {
+        fn is_empty(&self) -> bool {
+            self.cpu.is_none()
+        }
+    }
+
     #[test]
     fn an_unknown_field_is_kept_or_the_change_is_refused() {
-        check(r#"{"n":1,"x":7}"#, r#"{"n":2}"#, Some(r#"{"n":2,"x":7}"#));
-        let with_item = r#"{"n":1,"list":[{"n":1,"x":7}]}"#;
-        check(
-            with_item,
-            r#"{"n":1,"list":[{"n":2},{"n":1}]}"#,
-            Some(r#"{"n":1,"list":[{"n":2},{"n":1,"x":7}]}"#),
-        );
-        check(with_item, r#"{"n":1,"list":[{"n":2}]}"#, None);
+        let cases = include_str!("../testdata/unknown_fields.json");
+        for case in serde_json::from_str::<Vec<Value>>(cases).unwrap() {
+            let new = Service::deserialize(&case["new"]).unwrap();
+            let encoded = encode(&new, &case["stored"].to_string().into());
+
+            let result = encoded.map_or(Value::Null, |json| serde_json::from_slice(&json).unwrap());
+            assert_eq!(result, case["expected"], "{}", case["case"]);
+        }
+    }
+
+    #[test]
+    fn a_spec_that_cannot_be_decoded_keeps_its_other_fields() {
         check(r#"{"n":"wrong","x":7}"#, r#"{"n":2}"#, Some(r#"{"n":2,"x":7}"#));
     }
 

@@ -12,7 +12,7 @@ use crate::store::{Clock, KeyValueStore};
 use crate::stored::{node_bytes, node_of};
 use crate::transaction::Transaction;
 use crate::txn_builder::TxnBuilder;
-use crate::types::{Labels, Worker, WorkerState};
+use crate::types::{Departure, Labels, Worker, WorkerDescription, WorkerState};
 use crate::{layout, page, rules, task_records};
 
 /// Maximum number of workers whose state one transaction changes. It reads two keys of each.
@@ -91,13 +91,37 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         name: String,
         description: Bytes,
     ) -> Result<Worker, Error> {
-        rules::description(&name, &description)?;
+        self.store_description(id, &WorkerDescription::new(name, description)).await
+    }
+
+    /// Like [`describe_worker`](Self::describe_worker), with the worker's problem.
+    pub(crate) async fn store_description(
+        &self,
+        id: NodeId,
+        reported: &WorkerDescription,
+    ) -> Result<Worker, Error> {
+        rules::description(&reported.name, &reported.description)?;
         self.change_worker(id, |before| {
             let before =
                 before.unwrap_or_else(|| Worker { since: self.now(), ..Worker::new(id, "") });
-            Ok(Worker { name: name.clone(), description: description.clone(), ..before })
+            let WorkerDescription { name, description, problem } = reported.clone();
+            let problem = rules::printable_problem(&problem);
+            Ok(Worker { name, description, problem, departure: None, ..before })
         })
         .await
+    }
+
+    /// Records that a worker has left on purpose.
+    pub(crate) async fn store_departure(&self, id: NodeId, why: Departure) -> Result<(), Error> {
+        let problem = match why {
+            Departure::Closed => "it has shut down",
+            Departure::Removed => "it has been removed from the cluster",
+        };
+        let change = |before: Option<Worker>| {
+            let before = before.ok_or_else(|| not_there(id))?;
+            Ok(Worker { problem: problem.into(), departure: Some(why), ..before })
+        };
+        self.change_worker(id, change).await.map(drop)
     }
 
     /// Sets whether a worker is connected. Writes nothing if the state is unchanged.
@@ -113,14 +137,14 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     /// outage](crate::session::is_outage). Managers then replace its tasks, which may still run.
     ///
     /// # Errors
-    /// [`Rejection::Invalid`] if the worker is ready, [`Rejection::ObjectNotFound`], and errors of
+    /// [`Rejection::Invalid`] if the worker is connected, [`Rejection::ObjectNotFound`], and errors of
     /// the store.
     pub async fn declare_worker_down(&self, id: NodeId) -> Result<Worker, Error> {
         self.change_worker(id, |before| {
             let before = before.ok_or_else(|| not_there(id))?;
             match before.state {
-                WorkerState::Ready => {
-                    let why = format!("{id} is ready, not down; to move its tasks, drain it");
+                WorkerState::Ready | WorkerState::Unhealthy => {
+                    let why = format!("{id} is connected, not down; to move its tasks, drain it");
                     Err(Rejection::invalid("worker", why))
                 }
                 WorkerState::Down => Ok(before),
@@ -149,13 +173,13 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
                 let Some(worker) = tx.worker(*id).await? else { continue };
                 let is_due = match from {
                     Some(from) => {
-                        worker.state == from
+                        is_in_state(&worker, from)
                             && tx.builder.get_unchanged(&layout::alive(*id)).await?.is_none()
                     }
-                    None => worker.state != to,
+                    None => !is_in_state(&worker, to),
                 };
                 if is_due {
-                    let changed = Worker { state: to, since: self.now(), ..worker };
+                    let changed = Worker { state: to, since: self.now(), ..worker }.with_health();
                     tx.builder.put(layout::node(*id), node_bytes(&changed));
                 }
             }
@@ -167,8 +191,8 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     /// Deletes a worker's record.
     ///
     /// # Errors
-    /// [`Rejection::InUse`] while it has tasks that have not ended, [`Rejection::ObjectNotFound`],
-    /// and errors of the store.
+    /// [`Rejection::Invalid`] while the worker is connected, [`Rejection::InUse`] while it has tasks
+    /// that have not ended, [`Rejection::ObjectNotFound`], and errors of the store.
     pub async fn delete_worker(&self, id: NodeId) -> Result<(), Error> {
         self.run(OnUnknown::Fail, async |tx| delete(&mut tx.builder, id).await).await.map(drop)
     }
@@ -183,7 +207,12 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         }
         let plan = self.run(OnUnknown::Fail, async |tx| {
             let before = tx.worker(id).await?;
-            let after = change(before.clone())?;
+            let changed = change(before.clone())?;
+            let mut after = changed.clone().with_health();
+            if after.state != changed.state {
+                after.since = self.now();
+            }
+
             let is_changed = before.as_ref() != Some(&after);
             if is_changed {
                 tx.builder.put(layout::node(id), node_bytes(&after));
@@ -198,6 +227,14 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
 async fn delete<S: KeyValueStore>(txn: &mut TxnBuilder<'_, S>, id: NodeId) -> Result<(), Error> {
     let key = layout::node(id);
     txn.get_unchanged(&key).await?.ok_or_else(|| not_there(id))?;
+    if txn.get_unchanged(&layout::alive(id)).await?.is_some() {
+        let why = format!(
+            "{id} is connected; stop it and wait until it is unreachable, or revoke its \
+             certificate with `raft-kv node rm`"
+        );
+        return Err(Rejection::invalid("worker", why).into());
+    }
+
     let (keys, more) = txn.list_unchanged(layout::tasks_of_node(id), MAX_NODE_TASK_SCAN).await?;
     let tasks: Vec<String> = keys.iter().filter_map(|key| layout::last_part(key)).collect();
     txn.fetch(tasks.iter().flat_map(|id| [layout::task(id), layout::task_status(id)]).collect())
@@ -215,6 +252,11 @@ async fn delete<S: KeyValueStore>(txn: &mut TxnBuilder<'_, S>, id: NodeId) -> Re
     txn.remove(key);
     txn.remove(layout::claims_accepted(id));
     Ok(())
+}
+
+/// Compares only the connection, so an unhealthy worker counts as ready.
+fn is_in_state(worker: &Worker, state: WorkerState) -> bool {
+    worker.state == state || (worker.state.is_connected() && state.is_connected())
 }
 
 fn what(id: NodeId) -> String {

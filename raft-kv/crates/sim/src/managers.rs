@@ -8,7 +8,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use raft_kv_orchestration::session::{AssignedTask, Dispatcher, SessionSettings, monitor_nodes};
+use raft_kv_orchestration::session::{
+    AssignedTask, Dispatcher, SessionOpening, SessionSettings, monitor_nodes,
+};
 use raft_kv_orchestration::{
     Change, Clock, Fence, KeyValueStore, Object, ObjectKey, Orchestrator, Page, Task, TaskBy,
     TaskState, TaskStatus, WorkerState, acquire_store_fence,
@@ -137,7 +139,7 @@ impl Manager {
         dispatcher: &Dispatcher<MemberStore, ProgramClock>,
         node: NodeId,
     ) -> Result<(), Error> {
-        let mut session = dispatcher.open(node, None).await?;
+        let mut session = dispatcher.open(SessionOpening::new(node, "worker")).await?;
         let handle = session.handle();
         let mut tasks = Vec::<AssignedTask>::new();
         while self.chance(25) > 0 && self.wait(0).await {

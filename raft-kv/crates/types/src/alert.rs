@@ -39,6 +39,10 @@ pub enum AlertKind {
     IndexConflict,
     /// The root was replaced after the last backup.
     BackupOutdated,
+    /// A worker is connected, but reports that it cannot run tasks.
+    WorkerUnhealthy,
+    /// Two running processes use the certificate of the same worker.
+    DuplicateWorker,
 }
 wire_enum!(AlertKind {
     0 => NoCapacity, 1 => NodeDown, 2 => MemberLagging, 3 => CertificateExpires, 4 => DiskLow,
@@ -46,12 +50,12 @@ wire_enum!(AlertKind {
     9 => PointsNearLimit, 10 => DataDiffers,
     11 => ControllerFailing, 12 => CrashLoop, 13 => WorkersUnreachable,
     14 => IndexConflict,
-    15 => BackupOutdated,
+    15 => BackupOutdated, 16 => WorkerUnhealthy, 17 => DuplicateWorker,
 });
 
 impl AlertKind {
     /// All kinds.
-    pub const ALL: [Self; 16] = [
+    pub const ALL: [Self; 18] = [
         Self::NoCapacity,
         Self::NodeDown,
         Self::MemberLagging,
@@ -68,6 +72,8 @@ impl AlertKind {
         Self::WorkersUnreachable,
         Self::IndexConflict,
         Self::BackupOutdated,
+        Self::WorkerUnhealthy,
+        Self::DuplicateWorker,
     ];
 
     /// The name on command lines.
@@ -89,6 +95,8 @@ impl AlertKind {
             Self::WorkersUnreachable => "workers-unreachable",
             Self::IndexConflict => "index-conflict",
             Self::BackupOutdated => "backup-outdated",
+            Self::WorkerUnhealthy => "worker-unhealthy",
+            Self::DuplicateWorker => "duplicate-worker",
         }
     }
 }

@@ -2,6 +2,7 @@
 //! manager or a worker, deploys one replica at a time, and rolls back a deployment that fails to
 //! start.
 
+use std::cmp::Reverse;
 use std::time::Duration;
 
 use raft_kv::orchestration::{
@@ -117,12 +118,14 @@ async fn roll_back_failed_release(
 async fn remove_lost_tasks<'a>(
     leader: &Leader,
     service: &Service,
-    tasks: Vec<&'a Task>,
+    mut tasks: Vec<&'a Task>,
 ) -> Result<Vec<&'a Task>, Error> {
+    // After a restore, a slot can have two tasks. The later one has replaced the other.
+    tasks.sort_by_key(|task| (task.slot, Reverse(task.created)));
+
     let mut kept: Vec<&Task> = Vec::new();
     let mut lost = Vec::new();
     for task in tasks {
-        // The tasks of a service come ordered by slot.
         let is_second_in_slot = kept.last().is_some_and(|last| last.slot == task.slot);
         if is_second_in_slot || is_lost(leader, service, task) {
             lost.push(task);
@@ -179,7 +182,7 @@ async fn fill_empty_slots(
     let empty_slots = (1..=service.spec.replicas).filter(is_empty);
 
     let mut changes = Vec::new();
-    for (slot, worker) in empty_slots.zip(leader.placements()).take(MAX_NEW_TASKS) {
+    for (slot, worker) in leader.place_slots(&service.id, empty_slots).take(MAX_NEW_TASKS) {
         let task = Task::new(&service.id, slot, service.spec.image.clone()).assigned(worker);
         changes.push(Change::CreateTask(task, None));
     }

@@ -80,6 +80,8 @@ pub struct Deploy {
 enum Mode {
     #[default]
     Replicated,
+    /// One task on each matching node. As in SwarmKit, all of these tasks are in slot 0.
+    Global,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -283,15 +285,28 @@ impl Options {
         };
         let run =
             Run { command, environment: self.environment.into_iter().filter_map(value).collect() };
-        let replicas = self.deploy.replicas;
+        let replicas = if self.deploy.mode == Mode::Global { 0 } else { self.deploy.replicas };
         Service { project: String::new(), run, deploy: self.deploy, point: String::new() }
             .scaled(replicas)
     }
 }
 
 impl Service {
+    /// Whether the service has one task on each matching node.
+    pub fn is_global(&self) -> bool {
+        self.deploy.mode == Mode::Global
+    }
+
+    /// Whether tasks of the service can be in this slot.
+    pub fn has_slot(&self, slot: u64) -> bool {
+        if self.is_global() { slot == 0 } else { (1..=self.deploy.replicas).contains(&slot) }
+    }
+
     /// The service with another number of tasks.
     pub fn scaled(mut self, replicas: u64) -> Result<Self, String> {
+        if self.is_global() && replicas > 0 {
+            return Err("a global service has one task on each node, and cannot be scaled".into());
+        }
         if replicas > MAX_REPLICAS {
             return Err(format!("{replicas} replicas are too many; the limit is {MAX_REPLICAS}"));
         }

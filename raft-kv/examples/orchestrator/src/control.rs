@@ -16,8 +16,7 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use raft_kv::orchestration::{
-    Alert, Availability, Clock, ObjectBy, Page, SystemClock, Task, TaskBy, TaskState, Typed,
-    Worker, WorkerState,
+    Alert, Availability, Clock, ObjectBy, Page, SystemClock, Task, TaskBy, TaskState, Typed, Worker,
 };
 use raft_kv::{Error, LocalMember, NodeId, Rejection, Role};
 use serde::{Deserialize, Serialize};
@@ -205,7 +204,7 @@ async fn services(store: &Store) -> Result<Value, Error> {
             "service": name,
             "project": service.project,
             "running": tasks.iter().filter(runs).count(),
-            "replicas": service.deploy.replicas,
+            "replicas": if service.is_global() { json!("global") } else { json!(service.deploy.replicas) },
             "command": service.run.command.join(" "),
         })
     };
@@ -256,12 +255,7 @@ async fn ps(store: &Store) -> Result<Value, Error> {
 }
 
 fn node_value(node: &Worker) -> Value {
-    let state = match node.state {
-        WorkerState::Unknown => "unknown",
-        WorkerState::Ready => "ready",
-        WorkerState::Unreachable => "unreachable",
-        WorkerState::Down => "down",
-    };
+    let state = node.state.as_str();
     let availability = match node.availability {
         Availability::Active => "active",
         Availability::Pause => "pause",

@@ -112,7 +112,7 @@ async fn reconcile(leader: Leader, id: String) -> Result<Next, Error> {
         state::roll_back(
             &leader,
             &service.spec.project,
-            Some(service.spec.point),
+            Some(service.spec.point.clone()),
             Some(&service.name),
         )
         .await?;
@@ -123,6 +123,8 @@ async fn reconcile(leader: Leader, id: String) -> Result<Next, Error> {
         let text = format!("a task of {} does not fit on any node", service.name);
         leader.alerts().keep_active(AlertKind::NoCapacity, &id, &text).await?;
     }
-    let otherwise = if decision.no_room.is_empty() { Next::Settled } else { Next::Idle };
+    // A global service is never settled, because each new worker needs one of its tasks.
+    let is_settled = decision.no_room.is_empty() && !service.spec.is_global();
+    let otherwise = if is_settled { Next::Settled } else { Next::Idle };
     Ok(decision.next_delay.map_or(otherwise, Next::After))
 }

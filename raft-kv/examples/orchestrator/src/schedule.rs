@@ -60,7 +60,9 @@ impl ClusterState {
     /// What matters for the service `id`, which has no spec if it was deleted.
     pub fn of(state: &CachedState, id: &str, service: Option<Service>) -> Self {
         let tasks = state.tasks_of(id);
-        let nodes: Vec<_> = match tasks.iter().any(|task| is_wanted(task) && task.node.is_none()) {
+        let needs_all_nodes = service.as_ref().is_some_and(Service::is_global)
+            || tasks.iter().any(|task| is_wanted(task) && task.node.is_none());
+        let nodes: Vec<_> = match needs_all_nodes {
             true => state.workers().collect(),
             false => tasks.iter().filter_map(|task| state.worker(task.node?)).collect(),
         };
@@ -75,11 +77,12 @@ impl ClusterState {
     /// Returns all actions that are due at `now`.
     pub fn decide(&self, now: SystemTime) -> Decision {
         let mut decision = Decision::default();
-        let mut slots: BTreeMap<(&str, u64), Vec<&Task>> = BTreeMap::new();
+        let mut slots: BTreeMap<(&str, Position), Vec<&Task>> = BTreeMap::new();
         for task in self.tasks.values() {
-            match self.services.get(&task.service) {
-                Some(service) if (1..=service.deploy.replicas).contains(&task.slot) => {
-                    slots.entry((&task.service, task.slot)).or_default().push(task);
+            let service = self.services.get(&task.service);
+            match (service, service.and_then(|service| self.position(service, task))) {
+                (_, Some(position)) => {
+                    slots.entry((&task.service, position)).or_default().push(task);
                 }
                 // The slot does not exist any more. A task that may still be running must be
                 // stopped first.
@@ -87,54 +90,108 @@ impl ClusterState {
                     decision.changes.push(Change::DeleteTask(task.id.clone()));
                 }
                 // Its service may be newer than the backup from which the cluster was restored.
-                None if task.is_claimed() => {}
+                (None, _) if task.is_claimed() => {}
                 _ => decision.end(task, TaskState::Remove),
             }
         }
         for (name, service) in &self.services {
             let run = task_spec(service);
-            let rows = (1..=service.deploy.replicas).map(|number| {
-                Slot::of(
-                    number,
-                    slots.remove(&(name, number)).unwrap_or_default(),
-                    &run,
-                    &self.nodes,
-                )
+            let rows = self.positions(service).into_iter().map(|position| {
+                let tasks = slots.remove(&(name, position)).unwrap_or_default();
+                if service.is_global() {
+                    trim_history(&tasks, kept_tasks(service), &mut decision);
+                }
+                let is_fillable = match position {
+                    Position::Replica(_) => true,
+                    Position::Node(id) => {
+                        self.nodes.get(&id).is_some_and(|node| fits(service, node))
+                    }
+                };
+                Slot { is_fillable, ..Slot::of(position, tasks, &run, &self.nodes) }
             });
-            update_service((name, service, &run), rows.collect(), now, &mut decision);
+            let rows = rows.collect();
+            update_service((name, service, &run), rows, now, &mut decision);
             self.place(name, service, &mut decision);
         }
         decision
     }
 
+    /// All positions in which a service can have a task.
+    fn positions(&self, service: &Service) -> Vec<Position> {
+        if service.is_global() {
+            self.nodes.keys().copied().map(Position::Node).collect()
+        } else {
+            (1..=service.deploy.replicas).map(Position::Replica).collect()
+        }
+    }
+
+    /// The position of a task; `None` if its service no longer has that position.
+    fn position(&self, service: &Service, task: &Task) -> Option<Position> {
+        if !service.has_slot(task.slot) {
+            return None;
+        }
+        if service.is_global() {
+            return task.node.filter(|node| self.nodes.contains_key(node)).map(Position::Node);
+        }
+        Some(Position::Replica(task.slot))
+    }
+
     /// Assigns each task without a node to a matching node. It chooses the node with the fewest
-    /// tasks of the same service, and then with the fewest tasks in total.
+    /// tasks of the same service, and then with the fewest tasks in total. A retry avoids the node
+    /// on which its slot last failed, if there is another one.
     fn place(&self, id: &str, service: &Service, decision: &mut Decision) {
         let tasks = self.tasks.values().filter(|task| task.service == id && is_wanted(task));
         let mut same = BTreeMap::<NodeId, usize>::new();
         for node in tasks.clone().filter_map(|task| task.node) {
             *same.entry(node).or_default() += 1;
         }
-        let fits = |node: &&Worker| node.state == WorkerState::Ready && may_run_on(service, node);
         let weight = |Worker { id, .. }: &Worker| {
             (*same.get(id).unwrap_or(&0), *self.loads.get(id).unwrap_or(&0), *id)
         };
-        let mut nodes = BTreeSet::from_iter(self.nodes.values().filter(fits).map(weight));
+        let eligible = self.nodes.values().filter(|node| fits(service, node));
+        let mut nodes = BTreeSet::from_iter(eligible.map(weight));
+
+        let mut failed = Vec::from_iter(
+            self.tasks.values().filter(|task| task.service == id && task.has_failed()),
+        );
+        failed.sort_by_key(|task| task.created);
+        let last_failures = BTreeMap::from_iter(failed.iter().map(|task| (task.slot, task.node)));
+
         for task in tasks.filter(|task| task.node.is_none() && task.slot <= service.deploy.replicas)
         {
-            let Some((same, load, node)) = nodes.pop_first() else {
+            let avoided = last_failures.get(&task.slot).copied().flatten();
+            let other = nodes.iter().find(|(.., node)| Some(*node) != avoided);
+            let Some(&(same, load, node)) = other.or(nodes.first()) else {
                 return decision.no_room.extend([id.to_owned()]);
             };
+            nodes.remove(&(same, load, node));
             nodes.insert((same + 1, load + 1, node));
             decision.changes.push(Change::Assign { id: task.id.clone(), node });
         }
     }
 }
 
-/// The tasks of one slot of a service, grouped by their role.
+/// A place in which a service has one task at a time.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Position {
+    /// The slot with this number, for a replicated service.
+    Replica(u64),
+    /// This node, for a global service.
+    Node(NodeId),
+}
+
+impl Default for Position {
+    fn default() -> Self {
+        Self::Replica(0)
+    }
+}
+
+/// The tasks in one position of a service, grouped by their role.
 #[derive(Default)]
 struct Slot<'a> {
-    number: u64,
+    position: Position,
+    /// Whether a new task could run here.
+    is_fillable: bool,
     /// Active tasks with the current spec; those in the most advanced state first.
     current: Vec<&'a Task>,
     /// Active tasks with an old spec.
@@ -151,12 +208,12 @@ struct Slot<'a> {
 
 impl<'a> Slot<'a> {
     fn of(
-        number: u64,
+        position: Position,
         tasks: Vec<&'a Task>,
         run: &Bytes,
         nodes: &BTreeMap<NodeId, Worker>,
     ) -> Self {
-        let mut slot = Self { number, ..Self::default() };
+        let mut slot = Self { position, ..Self::default() };
         for task in tasks {
             let node =
                 task.node.map(|id| nodes.get(&id).filter(|node| node.state != WorkerState::Down));
@@ -178,8 +235,9 @@ impl<'a> Slot<'a> {
                 () => slot.old.push(task),
             }
         }
-        slot.current.sort_by_key(|task| Reverse(task.status.state));
-        slot.ended.sort_by_key(|task| (task.status.at, task.created));
+        // After a restore, a slot can have two running tasks. The later one has replaced the other.
+        slot.current.sort_by_key(|task| Reverse((task.status.state, task.created)));
+        slot.ended.sort_by_key(|task| (task.created, task.status.at));
         slot
     }
 
@@ -203,7 +261,8 @@ impl<'a> Slot<'a> {
     /// a bad update does not spread.
     fn under_way(&self, update: &UpdateConfig, now: SystemTime) -> bool {
         let failed = self.failed().next().is_some();
-        !self.runs_for(update.monitor.saturating_add(update.delay), now)
+        self.is_fillable
+            && !self.runs_for(update.monitor.saturating_add(update.delay), now)
             && (self.old.is_empty() || !self.current.is_empty() || failed)
             && !(failed && update.failure_action == FailureAction::Continue)
     }
@@ -250,11 +309,14 @@ fn update_service(
         decision.roll_back = Some(name.to_owned());
         return;
     }
-    let create = |slot| {
-        let kept = restart
-            .max_attempts
-            .map_or(HISTORY, |most| HISTORY.max(most.saturating_add(2) as usize));
-        Change::CreateTask(new_task(name, slot, run, now), Some(kept.min(MAX_HISTORY)))
+    let create = |position| match position {
+        Position::Replica(slot) => {
+            Change::CreateTask(new_task(name, slot, run, now), Some(kept_tasks(service)))
+        }
+        // The store trims the history of a whole slot, so `trim_history` does that for each node.
+        Position::Node(node) => {
+            Change::CreateTask(Task::new(name, 0, run.clone()).assigned(node), None)
+        }
     };
     let delays = slots.iter().flat_map(|slot| {
         let running = slot.current.first().filter(|task| task.status.state == TaskState::Running);
@@ -268,7 +330,7 @@ fn update_service(
         // If two tasks have the current spec, one of them is stopped.
         let spare = slot.current.iter().skip(1);
         slot.lost.iter().chain(spare).for_each(|task| decision.end(task, TaskState::Shutdown));
-        let empty = slot.current.is_empty() && slot.may_start(restart, now);
+        let empty = slot.current.is_empty() && slot.is_fillable && slot.may_start(restart, now);
         // A task that has never had a node serves nobody, so it is not replaced step by step.
         let unplaced = slot.old.extract_if(.., |task| task.node.is_none());
         unplaced.for_each(|task| decision.end(task, TaskState::Shutdown));
@@ -277,7 +339,7 @@ fn update_service(
             // The update of the slot is complete, so the old tasks can be stopped.
             slot.old.iter().for_each(|task| decision.end(task, TaskState::Shutdown));
         } else if empty && slot.old.is_empty() && !slot.ending {
-            decision.changes.push(create(slot.number));
+            decision.changes.push(create(slot.position));
         } else if empty
             && !slot.old.is_empty()
             && (update.parallelism == 0 || changing - counted < update.parallelism)
@@ -287,7 +349,7 @@ fn update_service(
                 Order::StopFirst => {
                     slot.old.iter().for_each(|task| decision.end(task, TaskState::Shutdown))
                 }
-                Order::StartFirst => decision.changes.push(create(slot.number)),
+                Order::StartFirst => decision.changes.push(create(slot.position)),
             }
         }
     }
@@ -295,8 +357,29 @@ fn update_service(
 
 /// The task that the service `id` would have in a slot on this node, if any.
 pub fn wanted_task(id: &str, service: &Service, slot: u64, node: &Worker) -> Option<Task> {
-    let fits = (1..=service.deploy.replicas).contains(&slot) && may_run_on(service, node);
-    fits.then(|| Task::new(id, slot, task_spec(service)))
+    let is_wanted = service.has_slot(slot) && may_run_on(service, node);
+    is_wanted.then(|| Task::new(id, slot, task_spec(service)))
+}
+
+/// The number of finished tasks that are kept in each position of a service.
+fn kept_tasks(service: &Service) -> usize {
+    let attempts = service.deploy.restart_policy.max_attempts;
+    let needed = attempts.map_or(0, |most| most.saturating_add(2) as usize);
+    needed.clamp(HISTORY, MAX_HISTORY)
+}
+
+/// Deletes the finished ones among `tasks`, except for the newest `kept`.
+fn trim_history(tasks: &[&Task], kept: usize, decision: &mut Decision) {
+    let mut ended = Vec::from_iter(tasks.iter().filter(|task| task.has_ended()));
+    ended.sort_by_key(|task| Reverse(task.created));
+    decision
+        .changes
+        .extend(ended.iter().skip(kept).map(|task| Change::DeleteTask(task.id.clone())));
+}
+
+/// Whether a new task of the service can be placed on this node now.
+fn fits(service: &Service, node: &Worker) -> bool {
+    node.state == WorkerState::Ready && may_run_on(service, node)
 }
 
 fn may_run_on(service: &Service, node: &Worker) -> bool {

@@ -1,10 +1,12 @@
 //! A worker: it has its own certificate, a session with any available manager, and the tasks
 //! assigned to it. It knows the managers' addresses and its tasks, and nothing else of the cluster.
 
+use std::collections::BTreeSet;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
+use std::pin::pin;
 
-use raft_kv_worker::{Agent, Changes, Config, Error};
+use raft_kv_worker::{Agent, Changes, Config, Error, TaskState};
 use tokio::sync::mpsc::unbounded_channel;
 
 use crate::process::TaskProcesses;
@@ -25,14 +27,8 @@ pub struct WorkerArgs {
 
 /// Runs a worker until SIGTERM or SIGINT.
 pub async fn run(args: WorkerArgs, data_dir: PathBuf) -> Result<(), BoxError> {
-    tokio::select! {
-        ended = run_session(args, &data_dir) => ended,
-        () = shutdown_signal()? => Ok(()),
-    }
-}
-
-async fn run_session(args: WorkerArgs, data_dir: &Path) -> Result<(), BoxError> {
-    let name = args.name.unwrap_or_else(|| name_of(data_dir));
+    let mut stop = pin!(shutdown_signal()?);
+    let name = args.name.unwrap_or_else(|| name_of(&data_dir));
     let tasks = std::path::absolute(data_dir.join("tasks"))?;
     // The description tells users where the logs are.
     let mut config =
@@ -43,10 +39,14 @@ async fn run_session(args: WorkerArgs, data_dir: &Path) -> Result<(), BoxError> 
     }
 
     // This comes first, because it fails if another worker uses the directory.
-    let mut agent = Agent::start(config).await?;
+    let mut agent = tokio::select! {
+        started = Agent::start(config) => started?,
+        () = &mut stop => return Ok(()),
+    };
     let (reports, mut pending_reports) = unbounded_channel();
     let mut processes = TaskProcesses::open(&tasks, reports)?;
     let reporter = agent.reporter();
+    let mut running = BTreeSet::new();
     raft_kv::logging::print(format!(
         "{}\n",
         serde_json::json!({ "event": "working", "name": name })
@@ -55,12 +55,30 @@ async fn run_session(args: WorkerArgs, data_dir: &Path) -> Result<(), BoxError> 
         tokio::select! {
             changes = agent.next() => match changes {
                 Err(error @ Error::LockedOut(_)) => tracing::error!(%error, "waiting for a readmission"),
-                changes => apply_changes(&mut processes, &agent, &changes?),
+                changes => {
+                    let changes = changes?;
+                    running.extend(changes.start.iter().cloned());
+                    apply_changes(&mut processes, &agent, &changes);
+                }
             },
             // The report is repeated on new connections until a manager has stored it.
-            Some((id, status)) = pending_reports.recv() => reporter.report(id, status),
+            Some((id, status)) = pending_reports.recv() => {
+                if status.state.is_final() {
+                    running.remove(&id);
+                }
+                reporter.report(id, status);
+            }
+            () = &mut stop => break,
         }
     }
+
+    // This kills the tasks. They are reported, so that the managers replace them at once.
+    drop(processes);
+    for id in &running {
+        reporter.report(id, TaskState::Shutdown);
+    }
+    agent.close().await;
+    Ok(())
 }
 
 /// Carries out the managers' orders.

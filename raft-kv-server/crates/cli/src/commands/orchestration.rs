@@ -633,7 +633,7 @@ async fn unreachable_workers(orchestrator: &ClusterOrchestrator) -> Result<Vec<W
     Ok(workers)
 }
 
-/// The workers with these names or IDs. Fails if one is ready, before any of them is changed.
+/// The workers with these names or IDs. Fails if one is connected, before any of them is changed.
 async fn silent_workers(
     orchestrator: &ClusterOrchestrator,
     given: &[String],
@@ -641,9 +641,9 @@ async fn silent_workers(
     let mut workers = Vec::new();
     for name in given {
         let worker = find_worker(orchestrator, name).await?;
-        if worker.state == WorkerState::Ready {
+        if worker.state.is_connected() {
             return Err(Failure::rejected(format!(
-                "worker {name} is ready; to move its tasks, run `raft-kv worker set {name} \
+                "worker {name} is connected; to move its tasks, run `raft-kv worker set {name} \
                  --availability drain`"
             )));
         }
@@ -714,6 +714,7 @@ struct WorkerJson<'a> {
     name: &'a str,
     state: &'a str,
     since: i64,
+    problem: &'a str,
     availability: &'a str,
     labels: BTreeMap<&'a str, &'a str>,
     #[serde(flatten)]
@@ -732,6 +733,7 @@ fn node_json(node: &Worker) -> WorkerJson<'_> {
         name,
         state,
         since: to_millis(since),
+        problem: &node.problem,
         availability,
         labels,
         description,
@@ -747,9 +749,10 @@ fn nodes_text(nodes: &[Worker]) -> Text {
             node.state.as_str().to_owned(),
             node.availability.as_str().to_owned(),
             labels_text(node.labels.clone()),
+            node.problem.clone(),
         ]
     };
-    table(["ID", "NAME", "STATUS", "AVAILABILITY", "LABELS"], nodes.iter().map(row))
+    table(["ID", "NAME", "STATUS", "AVAILABILITY", "LABELS", "PROBLEM"], nodes.iter().map(row))
 }
 
 /// The stored alerts, and those that the leader keeps in memory.

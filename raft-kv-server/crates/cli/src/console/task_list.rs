@@ -24,7 +24,7 @@ pub fn shown_state(task: &Task, worker: Option<&Worker>) -> &'static str {
         _ if task.status.state.is_final() => task.status.state.as_str(),
         Some(WorkerState::Down) => "lost",
         Some(WorkerState::Unreachable | WorkerState::Unknown) => "unreachable",
-        Some(WorkerState::Ready) | None => task.status.state.as_str(),
+        Some(WorkerState::Ready | WorkerState::Unhealthy) | None => task.status.state.as_str(),
     }
 }
 
@@ -37,9 +37,7 @@ pub fn why_not_running(task: &Task, worker: Option<&Worker>) -> Option<String> {
             Some(code) => format!("it exited with code {code}"),
             None => "it has ended".into(),
         },
-        (_, Some(worker)) if worker.state != WorkerState::Ready => {
-            "its worker is not connected".into()
-        }
+        (_, Some(worker)) if !worker.state.is_connected() => "its worker is not connected".into(),
         (TaskState::Running, _) => return None,
         _ if task.desired != TaskState::Running => {
             format!("its desired state is {}", task.desired.as_str())

@@ -72,7 +72,7 @@ fn overview_content(state: &Orchestration, fields: &Fields) -> Markup {
         let running = of_worker.get(&Some(worker.id)).copied().unwrap_or_default();
         [
             worker_link(Some(worker)),
-            status(worker.state.as_str()),
+            html! { (status(worker.state.as_str())) " " span.dim { (text(&worker.problem)) } },
             text(worker.availability.as_str()),
             if state.has_all_tasks { text(running) } else { text("-") },
         ]
@@ -228,6 +228,9 @@ async fn worker_content(console: &Console, fields: &Fields) -> Result<Markup, Fa
             dl.facts {
                 div { dt { "Status" } dd { (status(worker.state.as_str())) } }
                 div { dt { "Since" } dd { (time(worker.since)) } }
+                @if !worker.problem.is_empty() {
+                    div { dt { "Problem" } dd { (text(&worker.problem)) } }
+                }
                 div { dt { "Availability" } dd { (worker.availability.as_str()) } }
                 div { dt { "Tasks running" } dd { (running(state, tasks.iter().copied())) } }
             }

@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use raft_kv::certificates::{NewRotation, credentials_of};
 use raft_kv::orchestration::session::SessionSettings;
-use raft_kv::orchestration::{Orchestrator, SystemClock, Task};
+use raft_kv::orchestration::{Orchestrator, SystemClock, Task, WorkerState};
 use raft_kv::tls::{ENROLLMENT_NAME, TLS_NAME};
 use raft_kv::{Role, testing};
 use raft_kv_grpc::worker_client::{channel, connect};
 use raft_kv_pki::tls::enrollment_tls_config;
 use raft_kv_server::listener::{ClientListener, caller};
-use raft_kv_worker::{Agent, Config, Ended, Error, TaskState};
+use raft_kv_worker::{Agent, Config, Error, TaskState};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinSet;
@@ -145,17 +145,60 @@ async fn a_worker_outlives_the_manager_that_it_was_given() {
     let refused = Agent::start(config).await.unwrap_err().to_string();
     assert!(refused.contains("another process uses"), "{refused}");
 
-    // A second worker with a copy of the files finds it, too. One of the two must give up.
+    // A copy of the files finds that manager, too, but gets the session only after the original.
     let copy = tempfile::tempdir().unwrap();
     test_kit::copy(dir.path(), copy.path());
     let mut twin = Agent::start(Config::new(copy.path(), "one").manager(entry)).await.unwrap();
-    let fight = async {
-        tokio::select! {
-            error = failure(&mut agent) => error,
-            error = failure(&mut twin) => error,
+    assert!(tokio::time::timeout(Duration::from_secs(3), twin.next()).await.is_err());
+    agent.close().await;
+    work_until("the copy has the session", &mut twin, |twin| twin.manager().is_some()).await;
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_worker_whose_journal_fails_or_hangs_is_unhealthy_until_it_recovers() {
+    let manager = Runtime::new().unwrap();
+    let first = manager.block_on(FirstMember::new(SessionSettings::default()));
+    let dir = tempfile::tempdir().unwrap();
+    let token = manager.block_on(first.node.client().join_token(Role::Worker)).unwrap();
+    let config = Config::new(dir.path(), "one").manager(first.entry()).token(token);
+
+    let worker = Builder::new_multi_thread().max_blocking_threads(1).enable_all().build().unwrap();
+    let mut agent = worker.block_on(Agent::start(config)).unwrap();
+    let id = agent.id();
+    let add_task = || manager.block_on(first.orch.create_task(Task::new("web", 1, "").node(id)));
+    let stored = || manager.block_on(first.orch.worker(id)).unwrap();
+    let mut await_state = |state: WorkerState| {
+        let began = std::time::Instant::now();
+        while stored().is_none_or(|record| record.state != state) {
+            assert!(began.elapsed() < Duration::from_secs(60), "not {state:?}: {:?}", stored());
+            let next =
+                async { tokio::time::timeout(Duration::from_millis(50), agent.next()).await };
+            let changes = worker.block_on(next).ok().transpose().unwrap();
+            assert!(changes.is_none_or(|changes| changes.start.is_empty()));
         }
+        stored().unwrap().problem
     };
-    assert!(matches!(with_deadline("one of them ends", fight).await, Error::Ended(Ended::Taken)));
+    await_state(WorkerState::Ready);
+
+    // A file cannot replace a directory.
+    let journal = dir.path().join("started");
+    std::fs::create_dir(&journal).unwrap();
+    add_task().unwrap();
+    assert!(await_state(WorkerState::Unhealthy).contains("cannot be written"));
+    std::fs::remove_dir(&journal).unwrap();
+    await_state(WorkerState::Ready);
+
+    // The journal's write waits for this thread.
+    let (release, blocked) = std::sync::mpsc::channel::<()>();
+    worker.spawn_blocking(move || blocked.recv());
+    add_task().unwrap();
+    assert!(await_state(WorkerState::Unhealthy).contains("takes more than"));
+    drop(release);
+    await_state(WorkerState::Ready);
+
+    worker.block_on(agent.close());
+    assert_eq!(stored().unwrap().problem, "it has shut down");
 }
 
 #[test]

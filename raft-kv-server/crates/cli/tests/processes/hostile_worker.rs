@@ -15,7 +15,7 @@ use http_body::Frame;
 use http_body_util::{BodyExt, Full, StreamBody};
 use prost::Message;
 use raft_kv::certificates::IssuedFor;
-use raft_kv::orchestration::session::{Dispatcher, SessionSettings};
+use raft_kv::orchestration::session::{Dispatcher, SessionOpening, SessionSettings};
 use raft_kv::orchestration::{Task, TaskState, TaskStatus};
 use raft_kv::{Config, Credentials, KeyRange, Node, NodeId, PutRequest, RangeRequest, Role};
 use raft_kv_grpc::raftkv::manager_says::Says as FromManager;
@@ -75,7 +75,15 @@ impl HostileWorkerFixture {
             .await
             .unwrap();
         let dispatcher = Dispatcher::new(orch.clone(), SessionSettings::default());
-        let token = dispatcher.open(other, None).await.unwrap().next().await.unwrap().results_in;
+        let description = raft_kv::orchestration::WorkerDescription::new("victim-of-it", "kept");
+        let token = dispatcher
+            .open(SessionOpening::new(other, "victim-of-it").description(description))
+            .await
+            .unwrap()
+            .next()
+            .await
+            .unwrap()
+            .results_in;
         Self { first, own, id, other, token }
     }
 
@@ -385,7 +393,10 @@ fn encode_message(says: Says) -> Vec<u8> {
 fn session_cases(fixture: &HostileWorkerFixture) -> Vec<(&'static str, Vec<u8>)> {
     let open =
         |resume: Bytes| encode_message(Says::Open(WorkerOpen { resume, ..Default::default() }));
-    let description = |bytes: usize| WorkerDescription { description: vec![1; bytes].into() };
+    let description = |bytes: usize| WorkerDescription {
+        description: vec![1; bytes].into(),
+        ..Default::default()
+    };
     let status = |id: &str, state| WorkerTaskStatus {
         id: id.into(),
         state,

@@ -61,6 +61,20 @@ fn a_new_leader_renews_no_lease_before_it_has_applied_the_entries_of_the_old_one
     assert_eq!(renew_now(&mut cluster, new), None);
 }
 
+#[test]
+fn a_lease_does_not_expire_while_the_cluster_is_forming() {
+    let mut cluster = TestCluster::new(1);
+    let grant = Command::LeaseGrant { id: LEASE, ttl: TTL.as_secs() as i64 };
+    cluster.ask(NodeId(1), grant.into()).unwrap();
+
+    let member = cluster.members.get_mut(&NodeId(1)).unwrap();
+    raft_kv_store::await_members(member.applier.store(), 2).unwrap();
+    member.restart();
+
+    cluster.run_for(5 * TTL);
+    cluster.ask(NodeId(1), RENEWAL).unwrap();
+}
+
 /// Whether the lease can be renewed after `pause`, and then expires in time.
 fn survives(size: u64, pause: fn(&mut TestCluster)) -> bool {
     let mut cluster = stalled(size);

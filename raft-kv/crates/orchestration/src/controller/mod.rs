@@ -110,6 +110,17 @@ impl<S, C> Leader<S, C> {
         rest.inspect(|_| _ = self.placed.fetch_add(1, Ordering::Relaxed))
     }
 
+    /// Chooses a worker for a new task in each of a service's `slots`. This is like
+    /// [`placements`](Self::placements), but a retry avoids the worker on which its slot last
+    /// failed, if another worker is available. There are no results if no worker is available.
+    pub fn place_slots(
+        &self,
+        service: &str,
+        slots: impl IntoIterator<Item = u64>,
+    ) -> impl Iterator<Item = (u64, NodeId)> {
+        self.state.place_slots(service, slots, self.placements())
+    }
+
     /// The fence, for writes that do not use the orchestrator.
     pub fn fence(&self) -> &Fence {
         &self.fence

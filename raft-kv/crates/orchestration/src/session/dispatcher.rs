@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
 
-use bytes::Bytes;
 use parking_lot::Mutex;
 #[cfg(doc)]
 use raft_kv_types::error::Rejection;
@@ -13,10 +12,11 @@ use raft_kv_types::{EventKind, KeyValue, NodeId, RangeRequest, WatchBatch, Watch
 
 use super::dispatcher_state::{DispatcherInner, SESSION_COST, SessionRecord};
 use super::opening_queue::OpeningQueue;
+use super::ownership::Refusals;
 use super::presence::Presence;
 use super::registry::{SessionId, SessionRegistry, TaskChange};
 use super::report_queue::ReportQueue;
-use super::types::SessionSettings;
+use super::types::{SessionOpening, SessionSettings};
 use super::worker_session::Session;
 use super::worker_state::WorkerView;
 use super::write_limiter::WriteLimiter;
@@ -61,6 +61,7 @@ impl<S: KeyValueStore, C: Clock> Dispatcher<S, C> {
             last_restore: OnceLock::new(),
             updates: tokio::sync::Semaphore::new(MAX_UPDATES),
             openings: OpeningQueue::default(),
+            refusals: Refusals::default(),
         }))
     }
 
@@ -84,64 +85,69 @@ impl<S: KeyValueStore, C: Clock> Dispatcher<S, C> {
         Ok(restore > 0 && !self.0.orchestrator.has_claimed(node, restore).await?)
     }
 
-    /// Makes the records of a restored cluster follow the tasks that `node` has. Does nothing
-    /// unless its claims are [awaited](Self::awaits_claims). The name and the description are those
-    /// of the worker's record.
+    /// Makes the records of a restored cluster follow the tasks that a worker has. Does nothing
+    /// unless its claims are [awaited](Self::awaits_claims).
     ///
     /// # Errors
     /// [`Rejection::Invalid`] for a malformed claim or too many, [`NotDone::LimitReached`] if the
     /// node has written too much, and errors of the store. The call can be repeated.
     pub async fn accept_claims(
         &self,
-        node: NodeId,
-        name: String,
-        description: Bytes,
+        opening: &SessionOpening,
         claims: Vec<Claim>,
     ) -> Result<(), Error> {
+        let (node, description) = (opening.node, &opening.description);
         let DispatcherInner { orchestrator, openings, writes, .. } = &*self.0;
         let _turn = openings.turn(node).await;
         if !self.awaits_claims(node).await? {
             return Ok(());
         }
-        let cost = SESSION_COST + description.len() + claims.len() * CLAIM_COST;
+        let cost = SESSION_COST + description.description.len() + claims.len() * CLAIM_COST;
         if writes.admit(node, cost, orchestrator.clock().now()).is_err() {
             return Err(Error::NotDone(NotDone::limit_reached("claims of this worker")));
         }
 
         // Managers end the tasks of a worker that has no record, or is down.
-        let worker = orchestrator.describe_worker(node, name, description).await?;
+        let worker = orchestrator.store_description(node, description).await?;
         if worker.state == WorkerState::Down {
             orchestrator.set_worker_state(node, WorkerState::Unreachable).await?;
         }
         orchestrator.accept_claims(node, self.0.last_restore().await?, claims).await
     }
 
-    /// Opens a session for `node`, whose identity the caller has verified. `resume` is the worker's
-    /// last token: the session then continues from that state. If the token is invalid or its
-    /// revision was compacted, the session starts with the complete state. An existing session of
-    /// the node ends, on any member.
+    /// Opens a session. An existing session of the same process ends, on any member.
     ///
     /// # Errors
-    /// [`Rejection::TooManySessions`], [`NotDone::LimitReached`] if the node has written too much,
-    /// and errors of the store.
-    pub async fn open(&self, node: NodeId, resume: Option<Bytes>) -> Result<Session<S, C>, Error> {
-        let inner = &self.0;
+    /// [`Rejection::InUse`] if another process has the worker's session,
+    /// [`Rejection::TooManySessions`], [`Rejection::Invalid`] for the description,
+    /// [`NotDone::LimitReached`] if the node has written too much, and errors of the store.
+    pub async fn open(&self, opening: SessionOpening) -> Result<Session<S, C>, Error> {
+        let (inner, node) = (&self.0, opening.node);
         let _turn = inner.openings.turn(node).await;
-        let clock = inner.orchestrator.clock();
-        let id: SessionId = [inner.id, clock.random()];
+
+        // This comes first, because a process that is refused must not disturb the owner.
+        let stored = inner.stored_session(node).await?;
+        inner.check_owner(&stored, &opening).await?;
+
+        let id: SessionId = [inner.id, inner.orchestrator.clock().random()];
         let sealer = inner.sealer().await?;
         let signal = inner.registry.add(node, id, inner.settings.max_sessions)?;
         // From here on, dropping the session also removes it from the registry, for example after
         // an error.
         let mut session = Session::new(inner.clone(), sealer.clone(), node, id, signal);
-        if inner.orchestrator.worker(node).await?.is_none() {
-            inner.orchestrator.describe_worker(node, String::new(), Bytes::new()).await?;
+
+        // The description is stored before the session, which is what makes the worker ready. Only
+        // the first description of a worker must never be delayed by the write limit.
+        match inner.orchestrator.worker(node).await? {
+            None => drop(inner.orchestrator.store_description(node, &opening.description).await?),
+            Some(worker) if opening.description.matches(&worker) => {}
+            Some(_) => session.handle().describe(opening.description.clone()).await?,
         }
-        inner.take_over(node, id).await?;
+        inner.take_over(&stored, &opening, id).await?;
         // The opening counts as a heartbeat.
         session.slow_down(inner.presence.heard(node).await?);
 
-        let position = resume.and_then(|token| Some((sealer.open(node, &token)?, token)));
+        let position = opening.resume.and_then(|token| Some((sealer.open(node, &token)?, token)));
         if let Some((position, token)) = position.filter(|(position, _)| position.base > 0) {
             match WorkerView::at(inner.orchestrator.store(), node, position).await {
                 Ok(held) => session.has(position, token, held),
@@ -253,7 +259,7 @@ impl<S: KeyValueStore, C: Clock> Dispatcher<S, C> {
         let node = layout::node_with_session(&kv.key)?;
         let record = SessionRecord::of(kv);
 
-        if let Some(SessionRecord { dispatcher, number }) = record {
+        if let Some(SessionRecord { dispatcher, number, .. }) = record {
             registry.recorded(node, [dispatcher, number], kv.mod_revision);
             if dispatcher == *id {
                 presence.recorded(node, kv.lease, kv.mod_revision);

@@ -8,18 +8,32 @@ use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::{Compare, KeyValue, NodeId, RangeRequest, Revision, Txn, TxnOp, wire_struct};
 
 use super::opening_queue::OpeningQueue;
+use super::ownership::{Owner, Refusals};
 use super::presence::Presence;
 use super::registry::{SessionId, SessionRegistry};
 use super::report_queue::ReportQueue;
 use super::token::{SyncPosition, TokenSealer};
-use super::types::SessionSettings;
+use super::types::{SessionOpening, SessionSettings};
 use super::write_limiter::WriteLimiter;
+use crate::limits::{MEMBER_LEASE_HEARTBEATS, MISSED_HEARTBEATS};
 use crate::store::{Clock, KeyValueStore};
-use crate::{Orchestrator, fence, layout};
+use crate::{AlertKind, Alerts, Orchestrator, fence, layout};
 
 /// What the record of a new session costs in the [`WriteLimiter`]. This is much more than its size,
 /// because each one is a revision that all members receive.
 pub(super) const SESSION_COST: usize = 64 * 1024;
+
+/// Silence is counted in ticks, and a record takes time to delete. The record of a dead process can
+/// therefore outlast its timeout, but not by this many heartbeat intervals.
+const TIMEOUT_MARGIN_HEARTBEATS: u32 = 2;
+
+/// The key that marks a node as connected, as it was read.
+#[derive(Default)]
+pub(super) struct StoredSession {
+    /// The revision of its last change; 0 if it does not exist.
+    revision: Revision,
+    record: Option<SessionRecord>,
+}
 
 /// What the sessions of one member share.
 #[derive(Debug)]
@@ -39,30 +53,94 @@ pub(super) struct DispatcherInner<S, C> {
     /// them.
     pub updates: tokio::sync::Semaphore,
     pub openings: OpeningQueue,
+    pub refusals: Refusals,
 }
 
 impl<S: KeyValueStore, C: Clock> DispatcherInner<S, C> {
-    /// Marks the node as connected through a new session, which ends all others. Writes nothing if
-    /// the node's last session was on this member and is still recorded: the registry has ended it.
-    pub async fn take_over(&self, node: NodeId, id: SessionId) -> Result<(), Error> {
-        let request = RangeRequest::key(layout::alive(node)).keys_only();
+    /// Reads the key that marks a node as connected.
+    pub async fn stored_session(&self, node: NodeId) -> Result<StoredSession, Error> {
+        let request = RangeRequest::key(layout::alive(node));
         let (_, found) = self.orchestrator.store().range(request).await?;
-        let stored = found.kvs.first().map(|kv| kv.mod_revision);
+        let Some(kv) = found.kvs.first() else { return Ok(StoredSession::default()) };
 
-        let revision = match stored.filter(|revision| self.presence.has(node, *revision)) {
-            Some(revision) => revision,
-            None => {
-                if self.writes.admit(node, SESSION_COST, self.orchestrator.clock().now()).is_err() {
-                    return Err(Error::NotDone(NotDone::limit_reached(
-                        "new sessions of this worker",
-                    )));
-                }
-                let record = SessionRecord { dispatcher: id[0], number: id[1] };
-                self.presence.arrive(node, record.to_bytes()).await?
-            }
+        // A record from a backup says nothing about the process that is running now.
+        let is_current = kv.mod_revision > self.last_restore().await?;
+        let record = SessionRecord::of(kv).filter(|_| is_current);
+        Ok(StoredSession { revision: kv.mod_revision, record })
+    }
+
+    /// Fails if the `stored` session belongs to another process than the one that sent `opening`.
+    pub async fn check_owner(
+        &self,
+        stored: &StoredSession,
+        opening: &SessionOpening,
+    ) -> Result<(), Error> {
+        let Some(SessionRecord { dispatcher, owner: Some(owner), .. }) = &stored.record else {
+            return Ok(());
         };
+        if owner.instance == opening.instance {
+            return Ok(());
+        }
+
+        // If the owner's member has failed as well, the record lasts as long as that member's lease.
+        let is_here = *dispatcher == self.id;
+        let heartbeats = if is_here { MISSED_HEARTBEATS } else { MEMBER_LEASE_HEARTBEATS };
+        let interval = self.settings.heartbeat * self.presence.last_slowdown();
+        let timeout = interval * (heartbeats + TIMEOUT_MARGIN_HEARTBEATS);
+
+        let SessionOpening { node, description, address, .. } = opening;
+        let (store, clock) = (self.orchestrator.store(), self.orchestrator.clock());
+        if self.refusals.record(*node, owner, clock.uptime(), timeout) {
+            let text = format!(
+                "two processes use the certificate of worker {}: {} has the session, and {address} \
+                 is refused; stop one of them, and enroll it again with an empty directory",
+                description.name, owner.address
+            );
+            let alerts = Alerts::new(store.clone(), clock.clone());
+            alerts.raise(AlertKind::DuplicateWorker, &node.to_string(), &text).await?;
+        }
+
+        let what = format!("the session of worker {}", description.name);
+        Err(Rejection::InUse { what, by: format!("another process at {}", owner.address) }.into())
+    }
+
+    /// Marks the node as connected through a new session, which replaces the `stored` one. Writes
+    /// nothing if that session was on this member and has the same owner: the registry has ended it.
+    pub async fn take_over(
+        &self,
+        stored: &StoredSession,
+        opening: &SessionOpening,
+        id: SessionId,
+    ) -> Result<(), Error> {
+        let node = opening.node;
+        let is_owned = stored.record.as_ref().is_some_and(|record| record.owner.is_some());
+
+        let revision = if is_owned && self.presence.has(node, stored.revision) {
+            stored.revision
+        } else {
+            if self.writes.admit(node, SESSION_COST, self.orchestrator.clock().now()).is_err() {
+                return Err(Error::NotDone(NotDone::limit_reached("new sessions of this worker")));
+            }
+            let owner = Owner { instance: opening.instance, address: opening.address.clone() };
+            let record = SessionRecord { dispatcher: id[0], number: id[1], owner: Some(owner) };
+            self.presence.arrive(node, record.to_bytes(), stored.revision).await?
+        };
+
         self.registry.recorded(node, id, revision);
         Ok(())
+    }
+
+    /// Lets any process open the node's next session. The record stays until the heartbeats time
+    /// out, so that a worker that restarts has its usual time before it is down.
+    pub async fn release(&self, node: NodeId, id: SessionId) -> Result<(), Error> {
+        let stored = self.stored_session(node).await?;
+        if !self.presence.has(node, stored.revision) {
+            return Err(Rejection::SessionReplaced.into());
+        }
+
+        self.orchestrator.store_departure(node, crate::Departure::Closed).await?;
+        let record = SessionRecord { dispatcher: id[0], number: id[1], owner: None };
+        self.presence.arrive(node, record.to_bytes(), stored.revision).await.map(drop)
     }
 
     pub async fn last_restore(&self) -> Result<Revision, Error> {
@@ -102,8 +180,10 @@ pub(super) struct SessionRecord {
     /// The two parts of the [`SessionId`].
     pub dispatcher: u64,
     pub number: u64,
+    /// `None` once the worker has closed the session, so that any process may open the next one.
+    pub owner: Option<Owner>,
 }
-wire_struct!(SessionRecord { dispatcher, number });
+wire_struct!(SessionRecord { dispatcher, number, owner });
 
 impl SessionRecord {
     pub fn of(kv: &KeyValue) -> Option<Self> {

@@ -14,6 +14,7 @@ mod dispatcher;
 mod dispatcher_state;
 mod node_monitor;
 mod opening_queue;
+mod ownership;
 mod presence;
 mod registry;
 mod report_queue;
@@ -29,7 +30,7 @@ pub(crate) mod tests;
 pub use dispatcher::Dispatcher;
 pub use node_monitor::{NodeMonitor, is_outage, monitor_nodes};
 pub use token::TOKEN_BYTES;
-pub use types::{AssignedTask, RequiredObject, SessionSettings, SessionUpdate};
+pub use types::{AssignedTask, RequiredObject, SessionOpening, SessionSettings, SessionUpdate};
 pub use worker_session::{Session, SessionHandle};
 
 pub use crate::layout::node_with_session;

@@ -23,7 +23,7 @@ use super::types::SessionSettings;
 use crate::limits::MIN_OUTAGE_WORKERS;
 use crate::store::{Clock, KeyValueStore, WatchStream};
 use crate::stored::node_of;
-use crate::types::{Task, TaskState, TaskStatus, Worker, WorkerState};
+use crate::types::{Departure, Task, TaskState, TaskStatus, Worker, WorkerState};
 use crate::workers::MAX_STATE_CHANGES;
 use crate::{Orchestrator, Page, TaskBy, layout};
 
@@ -34,20 +34,27 @@ const PAGE: usize = 500;
 /// meantime.
 const RECONNECT_TIMEOUTS: u32 = 2;
 
-/// Whether so many of the workers with these `states` are unreachable that the network is more
-/// likely at fault than they are: at least [`MIN_OUTAGE_WORKERS`], and over half of those that are
-/// not down. No worker becomes down by itself then.
-pub fn is_outage(states: impl IntoIterator<Item = WorkerState>) -> bool {
+/// Whether so many of these `workers` are unreachable that the network is more likely at fault than
+/// they are: at least [`MIN_OUTAGE_WORKERS`], and over half of those that are not down. None of them
+/// is then marked as down automatically.
+///
+/// Workers that have been drained, shut down or removed are expected to fall silent, so their
+/// silence does not count.
+pub fn is_outage<'a>(workers: impl IntoIterator<Item = &'a Worker>) -> bool {
     let (mut unreachable, mut others) = (0, 0);
-    for state in states {
-        match state {
+    for worker in workers {
+        match worker.state {
+            WorkerState::Unreachable if worker.is_silence_expected() => {}
             WorkerState::Unreachable => unreachable += 1,
-            WorkerState::Ready | WorkerState::Unknown => others += 1,
+            WorkerState::Ready | WorkerState::Unhealthy | WorkerState::Unknown => others += 1,
             WorkerState::Down => {}
         }
     }
     unreachable >= MIN_OUTAGE_WORKERS && unreachable > others
 }
+
+/// Says whether a node's certificate has been revoked.
+type RemovalCheck = Box<dyn Fn(NodeId) -> Result<bool, Error> + Send + Sync>;
 
 /// Keeps the [`WorkerState`] of all workers current. Tasks on a worker that is down for longer than
 /// [`SessionSettings::orphan_after`] become [`Orphaned`](TaskState::Orphaned). Their desired state
@@ -81,11 +88,12 @@ pub struct NodeMonitor<S: KeyValueStore, C> {
     changed: BTreeSet<NodeId>,
     /// Set if the fields above are up to date with it.
     sources: Option<Sources<S>>,
+    is_removed: RemovalCheck,
 }
 
 struct StoredWorker {
-    state: WorkerState,
-    since: SystemTime,
+    /// The record without its texts, which may not fit into memory together.
+    record: Worker,
     /// The monitor's age from which the worker's silence counts. It has no meaning while the worker
     /// is connected.
     silent_from: Duration,
@@ -112,7 +120,18 @@ impl<S: KeyValueStore, C: Clock> NodeMonitor<S, C> {
             connected: BTreeSet::new(),
             changed: BTreeSet::new(),
             sources: None,
+            is_removed: Box::new(|_| Ok(false)),
         }
+    }
+
+    /// Lets the monitor find out whether a silent worker's certificate has been revoked. Such a
+    /// worker becomes down even during an outage, and its record is then deleted.
+    #[must_use]
+    pub fn with_removal_check(
+        self,
+        is_removed: impl Fn(NodeId) -> Result<bool, Error> + Send + Sync + 'static,
+    ) -> Self {
+        Self { is_removed: Box::new(is_removed), ..self }
     }
 
     /// Handles the next changes, or waits for [`SessionSettings::tick`]. After a step that has
@@ -135,6 +154,7 @@ impl<S: KeyValueStore, C: Clock> NodeMonitor<S, C> {
             () = &mut sources.tick => {
                 sources.tick = self.next_tick();
                 self.age += self.settings.tick;
+                self.store_removals().await?;
                 self.store_timeouts().await?;
                 self.orphan_tasks().await?;
                 self.sources = Some(sources);
@@ -209,11 +229,14 @@ impl<S: KeyValueStore, C: Clock> NodeMonitor<S, C> {
         Ok(())
     }
 
-    fn take_worker(&mut self, &Worker { id, state, since, .. }: &Worker) {
+    fn take_worker(&mut self, worker: &Worker) {
+        let Worker { id, availability, state, since, departure, .. } = *worker;
+        let record = Worker { availability, state, since, departure, ..Worker::new(id, "") };
+
         // A worker that is no longer down has been heard of.
-        let known = self.workers.get(&id).filter(|known| known.state != WorkerState::Down);
+        let known = self.workers.get(&id).filter(|known| known.record.state != WorkerState::Down);
         let silent_from = known.map_or(self.age_rounded_up(), |worker| worker.silent_from);
-        self.workers.insert(id, StoredWorker { state, since, silent_from, is_orphaned: false });
+        self.workers.insert(id, StoredWorker { record, silent_from, is_orphaned: false });
         self.changed.insert(id);
     }
 
@@ -223,7 +246,7 @@ impl<S: KeyValueStore, C: Clock> NodeMonitor<S, C> {
         let (mut arrived, mut gone) = (Vec::new(), Vec::new());
         for id in std::mem::take(&mut self.changed) {
             let Some(worker) = self.workers.get(&id) else { continue };
-            match (self.connected.contains(&id), worker.state == WorkerState::Ready) {
+            match (self.connected.contains(&id), worker.record.state.is_connected()) {
                 (true, false) => arrived.push(id),
                 (false, true) => gone.push(id),
                 _ => {}
@@ -234,6 +257,18 @@ impl<S: KeyValueStore, C: Clock> NodeMonitor<S, C> {
         self.store(&gone, Some(WorkerState::Ready), WorkerState::Unreachable).await
     }
 
+    /// Marks the silent workers whose certificate has been revoked.
+    async fn store_removals(&mut self) -> Result<(), Error> {
+        for (id, worker) in &self.workers {
+            let is_candidate = !self.connected.contains(id) && !worker.record.is_removed();
+            if is_candidate && (self.is_removed)(*id)? {
+                let stored = self.orchestrator.store_departure(*id, Departure::Removed).await;
+                stored.or_else(ignore_missing)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Moves the workers that have been silent for too long to their next state.
     async fn store_timeouts(&mut self) -> Result<(), Error> {
         let settings = self.fleet_settings();
@@ -242,11 +277,13 @@ impl<S: KeyValueStore, C: Clock> NodeMonitor<S, C> {
         let unseen = self.silent_for(WorkerState::Unknown, settings.ttl());
         self.store(&unseen, Some(WorkerState::Unknown), WorkerState::Unreachable).await?;
 
-        if is_outage(self.workers.values().map(|worker| worker.state)) {
-            // When the network is back, the last workers to reconnect have their whole time.
+        if is_outage(self.workers.values().map(|worker| &worker.record)) {
+            // Restarting the timers keeps these workers from becoming down. When the network is
+            // back, the last workers to reconnect also have their whole time.
             let now = self.age_rounded_up();
-            self.workers.values_mut().for_each(|worker| worker.silent_from = now);
-            return Ok(());
+            let unexpected =
+                self.workers.values_mut().filter(|it| !it.record.is_silence_expected());
+            unexpected.for_each(|worker| worker.silent_from = now);
         }
 
         // An election also renews the lease of a lost member. Until that ends, its workers count as
@@ -267,7 +304,7 @@ impl<S: KeyValueStore, C: Clock> NodeMonitor<S, C> {
     /// The workers in `state` that have had no session for `time`.
     fn silent_for(&self, state: WorkerState, time: Duration) -> Vec<NodeId> {
         let is_due = |(id, worker): &(&NodeId, &StoredWorker)| {
-            worker.state == state
+            worker.record.state == state
                 && self.age >= worker.silent_from + time
                 && !self.connected.contains(id)
         };
@@ -289,23 +326,40 @@ impl<S: KeyValueStore, C: Clock> NodeMonitor<S, C> {
         }
     }
 
-    /// Gives up the tasks of workers that are down for too long.
+    /// Gives up the tasks of workers that are down for too long, and deletes removed workers.
     async fn orphan_tasks(&mut self) -> Result<(), Error> {
-        if self.age < self.fleet_settings().ttl() * RECONNECT_TIMEOUTS {
+        let session_timeout = self.fleet_settings().ttl();
+        if self.age < session_timeout * RECONNECT_TIMEOUTS {
             return Ok(());
         }
 
         let now = self.orchestrator.clock().now();
         for (id, worker) in &mut self.workers {
-            let is_overdue = worker.state == WorkerState::Down
-                && now.duration_since(worker.since).unwrap_or_default()
-                    >= self.settings.orphan_after;
-            if is_overdue && !worker.is_orphaned && !self.connected.contains(id) {
-                orphan_tasks_of(&self.orchestrator, *id, now).await?;
-                worker.is_orphaned = true;
+            // A removed worker cannot return. It stays just long enough for schedulers to see that
+            // it is down.
+            let is_removed = worker.record.is_removed();
+            let patience = if is_removed { session_timeout } else { self.settings.orphan_after };
+            let is_overdue = worker.record.state == WorkerState::Down
+                && now.duration_since(worker.record.since).unwrap_or_default() >= patience;
+            if !is_overdue || worker.is_orphaned || self.connected.contains(id) {
+                continue;
             }
+
+            orphan_tasks_of(&self.orchestrator, *id, now).await?;
+            worker.is_orphaned = !is_removed || try_delete(&self.orchestrator, *id).await?;
         }
         Ok(())
+    }
+}
+
+/// Deletes a worker's record. Returns false if the worker still has tasks that prevent this.
+async fn try_delete<S: KeyValueStore, C: Clock>(
+    orchestrator: &Orchestrator<S, C>,
+    worker: NodeId,
+) -> Result<bool, Error> {
+    match orchestrator.delete_worker(worker).await {
+        Err(Error::Rejected(Rejection::InUse { .. })) => Ok(false),
+        deleted => deleted.or_else(ignore_missing).map(|()| true),
     }
 }
 
@@ -339,7 +393,7 @@ async fn orphan<S: KeyValueStore, C: Clock>(
     orchestrator.set_task_status(&task.id, status).await
 }
 
-/// Ignores errors about tasks that were deleted or have ended in the meantime.
+/// Ignores errors about tasks or workers that were deleted or have ended in the meantime.
 fn ignore_missing(error: Error) -> Result<(), Error> {
     match error {
         Error::Rejected(Rejection::ObjectNotFound { .. } | Rejection::InvalidTaskChange { .. }) => {

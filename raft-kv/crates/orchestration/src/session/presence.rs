@@ -16,7 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::try_join;
 use parking_lot::Mutex;
-use raft_kv_types::error::{Error, Rejection};
+use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::{
     Compare, DeleteRequest, LeaseId, NodeId, PutRequest, RangeRequest, Revision, Txn, TxnOp,
 };
@@ -130,23 +130,35 @@ impl<S: KeyValueStore, C: Clock> Presence<S, C> {
         state.workers.get(&node).is_some_and(|it| it.is_present() && it.written == revision)
     }
 
-    /// Writes `record` for the worker, in place of any other. Returns its revision.
+    /// Writes `record` for the worker, in place of the one from the revision `replaced`, which is 0
+    /// if there was none. Returns the revision of the new record.
     ///
     /// # Errors
-    /// Errors of the store.
-    pub async fn arrive(&self, node: NodeId, record: Bytes) -> Result<Revision, Error> {
+    /// [`NotDone::Busy`] if the record has changed in the meantime, and errors of the store.
+    pub async fn arrive(
+        &self,
+        node: NodeId,
+        record: Bytes,
+        replaced: Revision,
+    ) -> Result<Revision, Error> {
         let slowdown = self.slowdown().await?;
-        match self.write(node, record.clone(), slowdown).await {
+        match self.write(node, record.clone(), replaced, slowdown).await {
             // It has ended since its last renewal, for example because an operator revoked it.
             Err(Error::Rejected(Rejection::LeaseNotFound { id })) => {
                 self.lease_ended(id);
-                self.write(node, record, slowdown).await
+                self.write(node, record, replaced, slowdown).await
             }
             written => written,
         }
     }
 
-    async fn write(&self, node: NodeId, record: Bytes, slowdown: u32) -> Result<Revision, Error> {
+    async fn write(
+        &self,
+        node: NodeId,
+        record: Bytes,
+        replaced: Revision,
+        slowdown: u32,
+    ) -> Result<Revision, Error> {
         let lease = self.lease(slowdown).await?;
         // From here on, the changes of the key are noted, also those that overtake the response.
         {
@@ -156,7 +168,14 @@ impl<S: KeyValueStore, C: Clock> Presence<S, C> {
         }
 
         let put = PutRequest::new(layout::alive(node), record).with_lease(lease);
-        let (header, _) = self.store.txn(Txn::new().then([TxnOp::Put(put)])).await?;
+        // A record that has been deleted since has the revision 0, and may be replaced as well.
+        let is_not_newer = Compare::mod_revision(layout::alive(node)).is_less_than(replaced + 1);
+        let txn = Txn::new().when([is_not_newer]).then([TxnOp::Put(put)]);
+        let (header, response) = self.store.txn(txn).await?;
+        if !response.succeeded {
+            return Err(Error::NotDone(NotDone::Busy));
+        }
+
         self.recorded(node, lease, header.revision);
         Ok(header.revision)
     }

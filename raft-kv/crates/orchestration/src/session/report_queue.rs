@@ -19,8 +19,7 @@ use tokio::sync::{Semaphore, oneshot};
 use crate::limits::{MAX_PIPELINED_TXNS, MAX_REPORTS_PER_TXN, MIN_REPORT_INTERVAL};
 use crate::store::{Clock, KeyValueStore};
 use crate::tasks::NodeReport;
-use crate::types::TaskStatus;
-use crate::{Orchestrator, Reported, rules};
+use crate::{Orchestrator, Reported, TaskReport, rules};
 
 type ReportResults = Result<Vec<Reported>, Error>;
 
@@ -52,14 +51,14 @@ impl ReportQueue {
         &self,
         orchestrator: &Orchestrator<S, C>,
         node: NodeId,
-        mut reports: Vec<(String, TaskStatus)>,
+        mut reports: Vec<TaskReport>,
     ) -> ReportResults {
         // Reject invalid reports before they are queued, because an error would affect the whole
         // batch.
-        for (_, status) in &mut reports {
+        for TaskReport { status, .. } in &mut reports {
             rules::reported(status)?;
         }
-        let reports = reports.into_iter().map(|(id, status)| NodeReport { node, id, status });
+        let reports = reports.into_iter().map(|report| NodeReport { node, report });
         let reports: Arc<Vec<NodeReport>> = Arc::new(reports.collect());
         loop {
             let (answer, answered) = oneshot::channel();

@@ -1,21 +1,56 @@
 //! The updates that a worker receives, and the limits of sessions.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use raft_kv_types::setters;
+use raft_kv_types::{NodeId, setters};
 
 use crate::limits::{
     DEFAULT_HEARTBEAT, HEARTBEAT_JITTER_PERCENT, MAX_HEARTBEAT_SLOWDOWN, MAX_SMALL_FLEET_WORKERS,
     MIN_DOWN_AFTER_HEARTBEATS, MISSED_HEARTBEATS,
 };
-use crate::types::{Labels, Object, ObjectKey, Task, TaskState};
+use crate::types::{Labels, Object, ObjectKey, Task, TaskState, WorkerDescription};
 
-/// A task as its node sees it, without information about its creation or revisions.
+/// A worker's request for a session.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct SessionOpening {
+    /// The worker, whose identity the server has verified.
+    pub node: NodeId,
+    /// It is stored before the session begins, so that no scheduler sees the worker without it.
+    pub description: WorkerDescription,
+    /// A number that distinguishes the worker's process from any other process with the same
+    /// certificate. A process uses the same number for all of its sessions.
+    pub instance: u64,
+    /// The address from which the worker connects, for alerts.
+    pub address: String,
+    /// The worker's last token. The session continues from that state, unless the token is invalid
+    /// or its revision has been compacted. Otherwise it starts with the complete state.
+    pub resume: Option<Bytes>,
+}
+
+setters!(SessionOpening {
+    description: WorkerDescription,
+    instance: u64,
+    address: impl Into<String>,
+    resume: impl Into<Option<Bytes>>,
+});
+
+impl SessionOpening {
+    /// The request of a healthy worker with this name, an empty description and no token.
+    pub fn new(node: NodeId, name: impl Into<String>) -> Self {
+        let description = WorkerDescription::new(name, Bytes::new());
+        Self { node, description, instance: 0, address: String::new(), resume: None }
+    }
+}
+
+/// A task as its node sees it. It contains no revisions, which would reveal how busy the cluster is.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AssignedTask {
-    /// Unique and never reused.
+    /// Unique among the tasks that exist at the same time.
     pub id: String,
+    /// When the task was created. This distinguishes it from a deleted task with the same ID.
+    pub created: SystemTime,
     /// The ID of the task's service.
     pub service: String,
     /// Number of the service's slot that the task fills.
@@ -38,8 +73,8 @@ pub struct AssignedTask {
 
 impl From<Task> for AssignedTask {
     fn from(task: Task) -> Self {
-        let Task { id, service, slot, labels, refs, spec, desired, status, .. } = task;
-        Self { id, service, slot, labels, spec, desired, reported: status.state, refs }
+        let Task { id, created, service, slot, labels, refs, spec, desired, status, .. } = task;
+        Self { id, created, service, slot, labels, spec, desired, reported: status.state, refs }
     }
 }
 

@@ -17,8 +17,7 @@ use super::types::{SessionSettings, SessionUpdate};
 use super::worker_state::WorkerView;
 use crate::limits::{LOST_NOTICE_HEARTBEATS, MAX_STATUSES_PER_REPORT};
 use crate::store::{Clock, KeyValueStore};
-use crate::types::TaskStatus;
-use crate::{Reported, rules};
+use crate::{Reported, TaskReport, WorkerDescription, rules};
 
 /// What the stored status of a task costs in the
 /// [`WriteLimiter`](super::write_limiter::WriteLimiter) besides its texts.
@@ -62,8 +61,8 @@ struct SessionContext<S: KeyValueStore, C: Clock> {
     signal: watch::Receiver<SessionSignal>,
     /// Set once the session is open. It does not change, so that a growing fleet rewrites nothing.
     slowdown: OnceLock<u32>,
-    /// The newest name and description, until they are stored.
-    description: Mutex<Option<(String, Bytes)>>,
+    /// The newest description, until it is stored.
+    description: Mutex<Option<WorkerDescription>>,
 }
 
 impl<S: KeyValueStore, C: Clock> Drop for Session<S, C> {
@@ -302,9 +301,10 @@ impl<S: KeyValueStore, C: Clock> SessionHandle<S, C> {
     /// exceeded, and errors of the store.
     pub async fn report(
         &self,
-        mut reports: Vec<(String, TaskStatus)>,
+        reports: Vec<impl Into<TaskReport>>,
     ) -> Result<Vec<Reported>, Error> {
         self.still_newest()?;
+        let mut reports = Vec::from_iter(reports.into_iter().map(Into::into));
         if reports.len() > MAX_STATUSES_PER_REPORT {
             let why = format!("it has more than {MAX_STATUSES_PER_REPORT} statuses");
             return Err(Rejection::invalid("report", why).into());
@@ -315,12 +315,12 @@ impl<S: KeyValueStore, C: Clock> SessionHandle<S, C> {
 
         let DispatcherInner { orchestrator, reports: gathered, writes, .. } = &*self.0.inner;
         let now = orchestrator.clock().now();
-        for (_, status) in &mut reports {
+        for TaskReport { status, .. } in &mut reports {
             status.truncate();
             status.at = now;
         }
 
-        let size = |(id, status): &(String, TaskStatus)| {
+        let size = |TaskReport { id, status, .. }: &TaskReport| {
             STATUS_COST + id.len() + status.message.len() + status.error.len()
         };
         let size = reports.iter().map(size).sum();
@@ -331,29 +331,43 @@ impl<S: KeyValueStore, C: Clock> SessionHandle<S, C> {
         gathered.report(orchestrator, self.0.node, reports).await
     }
 
-    /// Stores the node's name and description, if they have changed. If the worker has written too
-    /// much, the newest ones are stored with a later heartbeat.
+    /// Stores the worker's description, if it has changed. If the worker has written too much, the
+    /// newest description is stored with a later heartbeat.
     ///
     /// # Errors
     /// As [`report`](Self::report).
-    pub async fn describe(&self, name: String, description: Bytes) -> Result<(), Error> {
+    pub async fn describe(&self, description: WorkerDescription) -> Result<(), Error> {
         self.still_newest()?;
-        rules::description(&name, &description)?;
-        *self.0.description.lock() = Some((name, description));
+        rules::description(&description.name, &description.description)?;
+        let problem = rules::printable_problem(&description.problem);
+        *self.0.description.lock() = Some(WorkerDescription { problem, ..description });
         self.store_description().await
+    }
+
+    /// Records that the worker has shut down. It then gets no new tasks, and another process can
+    /// open its next session at once.
+    ///
+    /// # Errors
+    /// [`Rejection::SessionReplaced`], and errors of the store.
+    pub async fn close(&self) -> Result<(), Error> {
+        self.still_newest()?;
+        self.0.inner.release(self.0.node, self.0.id).await
     }
 
     async fn store_description(&self) -> Result<(), Error> {
         let SessionContext { inner, node, description, .. } = &*self.0;
         let newest = {
             let waiting = description.lock();
-            let Some((name, description)) = &*waiting else { return Ok(()) };
-            let size = name.len() + description.len();
+            let Some(WorkerDescription { name, description, problem }) = &*waiting else {
+                return Ok(());
+            };
+            let size = name.len() + description.len() + problem.len();
             let admitted = inner.writes.admit(*node, size, inner.orchestrator.clock().now());
             if admitted.is_ok() { waiting.clone() } else { None }
         };
         let Some(newest) = newest else { return Ok(()) };
-        inner.orchestrator.describe_worker(*node, newest.0.clone(), newest.1.clone()).await?;
+
+        inner.orchestrator.store_description(*node, &newest).await?;
         // Only now, because the call may fail or be cancelled.
         description.lock().take_if(|waiting| *waiting == newest);
         Ok(())

@@ -40,6 +40,7 @@ impl Restored {
     fn claim(&self, node: u64, claims: &[(&str, u64, &str, TaskState)]) {
         let claims = claims.iter().map(|(id, slot, spec, state)| Claim {
             id: (*id).into(),
+            created: None,
             service: "web".into(),
             slot: *slot,
             spec_digest: spec_digest(spec.as_bytes()),
@@ -92,17 +93,15 @@ fn records_follow_what_their_worker_has() {
 }
 
 #[test]
-fn only_a_matching_claim_on_a_fitting_worker_is_adopted_and_no_confirmed_task_gives_way() {
-    let cluster = Restored::with_slots(4);
-    cluster.claim(1, &[("old4", 4, "run", Running)]);
+fn only_a_matching_claim_on_a_fitting_worker_is_adopted() {
+    let cluster = Restored::with_slots(0);
     cluster.claim(2, &[("same", 1, "run", Running), ("other", 2, "run:2", Running)]);
-    cluster.claim(3, &[("unfit", 3, "run", Running), ("rival", 4, "run", Running)]);
+    cluster.claim(3, &[("unfit", 3, "run", Running)]);
 
     let expected = [
         "same on 2 running with secret",
         "other on 2 running claimed",
         "unfit on 3 running claimed",
-        "old4 on 1 running",
     ];
     for _ in 0..2 {
         cluster.resolve();
@@ -114,13 +113,34 @@ fn only_a_matching_claim_on_a_fitting_worker_is_adopted_and_no_confirmed_task_gi
 }
 
 #[test]
-fn a_complete_task_gives_way_only_to_a_claim_that_is_adopted() {
-    let cluster = Restored::with_slots(2);
-    cluster.claim(1, &[("old1", 1, "run", Complete), ("old2", 2, "run", Complete)]);
-    cluster.claim(2, &[("other", 1, "run:2", Complete), ("same", 2, "run", Running)]);
+fn tasks_that_share_a_slot_are_all_adopted() {
+    let cluster = Restored::with_slots(1);
+    cluster.claim(1, &[("old1", 1, "run", Running), ("a", 1, "run", Running)]);
+    cluster.claim(2, &[("b", 1, "run", Running)]);
 
     cluster.resolve();
-    assert_eq!(cluster.tasks(), ["old1 on 1 complete", "same on 2 running with secret"]);
+    let expected =
+        ["a on 1 running with secret", "b on 2 running with secret", "old1 on 1 running"];
+    assert_eq!(cluster.tasks(), expected);
+}
+
+#[test]
+fn a_claim_replaces_the_record_of_an_earlier_task_with_the_same_id() {
+    let cluster = Restored::with_slots(1);
+    let earlier = run(cluster.orch.task("old1")).unwrap().unwrap();
+    let created = earlier.created + std::time::Duration::from_secs(60);
+    let claim = Claim {
+        id: earlier.id,
+        created: Some(created),
+        service: "web".into(),
+        slot: 1,
+        spec_digest: spec_digest(b"run:2"),
+        state: Running,
+    };
+
+    run(cluster.orch.accept_claims(NodeId(1), cluster.revision, vec![claim])).unwrap();
+    assert_eq!(cluster.tasks(), ["old1 on 1 running claimed"]);
+    assert_eq!(run(cluster.orch.task("old1")).unwrap().unwrap().created, created);
 }
 
 #[test]

@@ -5,7 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_kv_orchestration::session::{Dispatcher, SessionSettings, SessionUpdate, monitor_nodes};
+use raft_kv_orchestration::session::{
+    Dispatcher, SessionOpening, SessionSettings, SessionUpdate, monitor_nodes,
+};
 use raft_kv_orchestration::{
     Cache, Change, Clock, Controller, FollowTarget, Kind, Leader, LeaderContext, Next, Object,
     ObjectKey, Orchestrator, Page, Reported, Task, TaskBy, TaskState, TaskStatus, WorkerState,
@@ -172,7 +174,10 @@ async fn serve(
         }
         _ => return,
     };
-    let Ok(mut session) = dispatcher.open(node, resume).await else { return };
+    let Ok(mut session) = dispatcher.open(SessionOpening::new(node, "worker").resume(resume)).await
+    else {
+        return;
+    };
     let speaker = session.handle();
     loop {
         tokio::select! {

@@ -177,7 +177,7 @@ fn unsupported_values_are_rejected() {
         ("{command: [sleep, 5]}", "services.a.command: it must be a string or a list of strings"),
         ("{command: '${TAG'}", "write $$"),
         ("{command: x, image: '${RELEASE:?set it}'}", "the variable RELEASE is required: set it"),
-        ("{command: x, deploy: {mode: global}}", "replicated"),
+        ("{command: x, deploy: {mode: global-job}}", "replicated"),
         ("{command: x, deploy: {replicas: 10001}}", "too many"),
         ("{command: x, deploy: {replicas: $TAG}}", "services.a.deploy.replicas: invalid digit"),
         ("{command: x, deploy: {restart_policy: {condition: never}}}", "never"),

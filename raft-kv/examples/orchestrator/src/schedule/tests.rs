@@ -378,3 +378,32 @@ fn deployments_without_a_fitting_node_leave_no_task_waiting() {
         2
     );
 }
+
+#[test]
+fn a_global_service_has_one_task_on_each_matching_node() {
+    let mut simulation = Simulation::new();
+    let placement = "placement: {constraints: [node.labels.disk == ssd]}";
+    let service =
+        |command| format!("{{a: {{command: {command}, deploy: {{mode: global, {placement}}}}}}}");
+    simulation.deploy(&service("x"));
+    assert_eq!(simulation.places(), "0@1 0@3");
+
+    simulation.known.nodes.insert(NodeId(4), node(4, &[("disk", "ssd")]));
+    simulation.node(1).availability = Availability::Drain;
+    assert_eq!(simulation.settle().places(), "0@3 0@4");
+
+    simulation.deploy(&service("newer")).steps(30, 1000);
+    let is_new = |task: &&Task| String::from_utf8_lossy(&task.spec).contains("newer");
+    assert_eq!(simulation.places(), "0@3 0@4");
+    assert!(simulation.running().iter().all(is_new));
+}
+
+#[test]
+fn a_retry_avoids_the_node_on_which_its_slot_has_failed() {
+    let mut simulation = Simulation::new();
+    simulation.deploy("{a: {command: x, deploy: {replicas: 3}}}");
+    assert_eq!(simulation.places(), "1@1 2@2 3@3");
+
+    simulation.fail("t001", TaskState::Rejected).after(60_000);
+    assert_eq!(simulation.places(), "1@2 2@2 3@3");
+}

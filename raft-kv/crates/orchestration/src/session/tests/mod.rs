@@ -20,7 +20,10 @@ use super::{
     AssignedTask, Dispatcher, RequiredObject, Session, SessionSettings, SessionUpdate,
     monitor_nodes,
 };
-use crate::types::{Object, ObjectKey, Task, TaskState, TaskStatus, WorkerState};
+use crate::session::SessionOpening;
+use crate::types::{
+    Object, ObjectKey, Task, TaskState, TaskStatus, WorkerDescription, WorkerState,
+};
 use crate::{Orchestrator, Reported};
 
 type Orch = Orchestrator<TestStore, TestClock>;
@@ -233,7 +236,7 @@ async fn reopen(orch: &Orch, worker: &TestWorker) -> Result<Opened, String> {
     let dispatcher = Dispatcher::new(orch.clone(), small());
     // Retry if the store fails.
     for _ in 0..100 {
-        match dispatcher.open(NODE, worker.resume()).await {
+        match dispatcher.open(SessionOpening::new(NODE, "worker").resume(worker.resume())).await {
             Ok(open) => return Ok(open),
             Err(Error::NotDone(_)) => {}
             Err(error) => return Err(error.to_string()),
@@ -363,20 +366,22 @@ async fn a_session_resumed_on_any_member_sends_only_changes() {
         give(&orch, &format!("t{number:02}"), NODE, &[]).await;
     }
     let mut worker = TestWorker::default();
-    let mut session = member(&orch).open(NODE, None).await.unwrap();
+    let mut session = member(&orch).open(SessionOpening::new(NODE, "worker")).await.unwrap();
     worker.catch_up(&mut session).await.unwrap();
     assert_eq!((worker.whole, worker.sent), (1, 50));
     drop(session);
     orch.set_desired("t07", TaskState::Shutdown).await.unwrap();
     let other = member(&orch);
-    let mut session = other.open(NODE, worker.resume()).await.unwrap();
+    let mut session =
+        other.open(SessionOpening::new(NODE, "worker").resume(worker.resume())).await.unwrap();
     worker.catch_up(&mut session).await.unwrap();
     assert_eq!((worker.whole, worker.sent), (1, 51));
     drop(session);
     world.compact();
     orch.delete_task("t08").await.unwrap();
     world.compact();
-    let mut session = other.open(NODE, worker.resume()).await.unwrap();
+    let mut session =
+        other.open(SessionOpening::new(NODE, "worker").resume(worker.resume())).await.unwrap();
     worker.catch_up(&mut session).await.unwrap();
     assert_eq!(
         (worker.whole, worker.tasks.len()),
@@ -392,7 +397,7 @@ async fn many_sessions_take_turns_to_send_their_changes() {
     tokio::spawn(dispatcher.watch().await.unwrap());
     let mut sessions = Vec::new();
     for node in (1..=40).map(NodeId) {
-        let mut session = dispatcher.open(node, None).await.unwrap();
+        let mut session = dispatcher.open(SessionOpening::new(node, "worker")).await.unwrap();
         session.next().await.unwrap();
         give(&orch, &node.to_string(), node, &[]).await;
         sessions.push(session);
@@ -410,11 +415,24 @@ async fn foreign_tokens_start_with_the_complete_state() {
     give(&orch, "mine", NODE, &[]).await;
     give(&orch, "theirs", NODES[1], &[]).await;
     let dispatcher = member(&orch);
-    let foreign = dispatcher.open(NODES[1], None).await.unwrap().next().await.unwrap().results_in;
+    let foreign = dispatcher
+        .open(SessionOpening::new(NODES[1], "worker"))
+        .await
+        .unwrap()
+        .next()
+        .await
+        .unwrap()
+        .results_in;
     for token in
         [foreign, Bytes::from_static(b"x"), Bytes::from(vec![0; 5000]), Bytes::from(vec![7; 44])]
     {
-        let update = dispatcher.open(NODE, Some(token)).await.unwrap().next().await.unwrap();
+        let update = dispatcher
+            .open(SessionOpening::new(NODE, "worker").resume(Some(token)))
+            .await
+            .unwrap()
+            .next()
+            .await
+            .unwrap();
         assert!(update.applies_to.is_empty());
         assert_eq!(update.tasks.iter().map(|task| &task.id).collect::<Vec<_>>(), ["mine"]);
     }
@@ -429,7 +447,7 @@ async fn changes_are_batched_and_idle_sessions_get_new_tokens() {
     let running = dispatcher.clone();
     let task = tokio::spawn(async move { running.run().await });
     let mut worker = TestWorker::default();
-    let mut session = dispatcher.open(NODE, None).await.unwrap();
+    let mut session = dispatcher.open(SessionOpening::new(NODE, "worker")).await.unwrap();
     worker.catch_up(&mut session).await.unwrap();
     assert_eq!(worker.objects.len(), 1);
     let change = async {
@@ -459,14 +477,17 @@ async fn a_newer_session_on_another_member_takes_over() {
     let (one, two) = (member(&orch), member(&orch));
     let running = one.clone();
     let task = tokio::spawn(async move { running.run().await });
-    let mut old = one.open(NODE, None).await.unwrap();
+    let mut old = one.open(SessionOpening::new(NODE, "worker")).await.unwrap();
     old.next().await.unwrap();
     let (ended, new) = tokio::join!(old.next(), async {
         tokio::time::sleep(Duration::from_millis(5)).await;
-        two.open(NODE, None).await.unwrap()
+        two.open(SessionOpening::new(NODE, "worker")).await.unwrap()
     });
     assert_eq!(ended.map(drop), Err(Rejection::SessionReplaced.into()));
-    assert_eq!(old.handle().report(vec![]).await.map(drop), Err(Rejection::SessionReplaced.into()));
+    assert_eq!(
+        old.handle().report(Vec::<crate::TaskReport>::new()).await.map(drop),
+        Err(Rejection::SessionReplaced.into())
+    );
     assert!(new.handle().heartbeat().await.is_ok());
     task.abort();
 }
@@ -476,7 +497,7 @@ async fn a_node_can_report_only_its_own_tasks() {
     let (_, orch) = orchestrator();
     give(&orch, "mine", NODE, &[]).await;
     give(&orch, "theirs", NODES[1], &[]).await;
-    let session = member(&orch).open(NODE, None).await.unwrap();
+    let session = member(&orch).open(SessionOpening::new(NODE, "worker")).await.unwrap();
     let report = |ids: &[&str]| {
         ids.iter().map(|id| ((*id).to_owned(), status(TaskState::Running))).collect()
     };
@@ -490,12 +511,21 @@ async fn a_node_can_report_only_its_own_tasks() {
     assert!(
         session
             .handle()
-            .describe(String::new(), vec![0; crate::limits::MAX_DESCRIPTION_BYTES + 1].into())
+            .describe(WorkerDescription::new(
+                String::new(),
+                vec![0; crate::limits::MAX_DESCRIPTION_BYTES + 1]
+            ))
             .await
             .is_err()
     );
-    assert!(session.handle().describe("a\u{1b}[2J\nb".into(), Bytes::new()).await.is_err());
-    session.handle().describe("rack7".into(), "linux".into()).await.unwrap();
+    assert!(
+        session
+            .handle()
+            .describe(WorkerDescription::new("a\u{1b}[2J\nb", Bytes::new()))
+            .await
+            .is_err()
+    );
+    session.handle().describe(WorkerDescription::new("rack7", "linux")).await.unwrap();
     assert_eq!(orch.worker(NODE).await.unwrap().unwrap().name, "rack7");
 }
 
@@ -503,7 +533,7 @@ async fn a_node_can_report_only_its_own_tasks() {
 async fn a_status_has_the_time_at_which_a_member_first_heard_of_its_state() {
     let (world, orch) = orchestrator();
     give(&orch, "a", NODE, &[]).await;
-    let session = member(&orch).open(NODE, None).await.unwrap();
+    let session = member(&orch).open(SessionOpening::new(NODE, "worker")).await.unwrap();
     let now = crate::store::Clock::now(orch.clock());
     let ahead = TaskStatus::new(TaskState::Failed, now + Duration::from_secs(600));
 
@@ -524,7 +554,7 @@ async fn opening_a_session_reads_only_the_nodes_own_tasks() {
     }
     let dispatcher = member(&orch);
     tokio::spawn(dispatcher.watch().await.unwrap());
-    let mut session = dispatcher.open(NODE, None).await.unwrap();
+    let mut session = dispatcher.open(SessionOpening::new(NODE, "worker")).await.unwrap();
     world.read();
     assert_eq!(session.next().await.unwrap().tasks.len(), 10);
     assert!(world.read() <= 40, "only the node's own tasks are read");
@@ -541,7 +571,7 @@ async fn node_states_are_recorded_and_lost_tasks_orphaned() {
     let (world, orch) = orchestrator();
     give(&orch, "a", NODE, &[]).await;
     let settings = SessionSettings { orphan_after: Duration::from_secs(30), ..Default::default() };
-    member(&orch).open(NODE, None).await.unwrap();
+    member(&orch).open(SessionOpening::new(NODE, "worker")).await.unwrap();
     let duty = tokio::spawn(monitor_nodes(orch.clone(), settings));
     let until = async |state| {
         for _ in 0..1000 {
@@ -561,7 +591,7 @@ async fn node_states_are_recorded_and_lost_tasks_orphaned() {
     tokio::time::sleep(Duration::from_secs(20)).await;
     let task = orch.task("a").await.unwrap().unwrap();
     assert_eq!((task.status.state, task.desired), (TaskState::Orphaned, TaskState::Shutdown));
-    member(&orch).open(NODE, None).await.unwrap();
+    member(&orch).open(SessionOpening::new(NODE, "worker")).await.unwrap();
     until(WorkerState::Ready).await;
     duty.abort();
 }
@@ -571,7 +601,7 @@ async fn a_new_monitor_lets_workers_reconnect_before_it_orphans_tasks() {
     let (world, orch) = orchestrator();
     for (id, node) in [("returns", NODE), ("lost", NODES[1])] {
         give(&orch, id, node, &[]).await;
-        drop(member(&orch).open(node, None).await.unwrap());
+        drop(member(&orch).open(SessionOpening::new(node, "worker")).await.unwrap());
         orch.set_worker_state(node, WorkerState::Down).await.unwrap();
     }
     world.expire_leases();
@@ -580,7 +610,7 @@ async fn a_new_monitor_lets_workers_reconnect_before_it_orphans_tasks() {
     tokio::time::sleep(2 * settings.orphan_after).await;
     let duty = tokio::spawn(monitor_nodes(orch.clone(), settings.clone()));
     tokio::time::sleep(settings.ttl()).await;
-    let _session = member(&orch).open(NODE, None).await.unwrap();
+    let _session = member(&orch).open(SessionOpening::new(NODE, "worker")).await.unwrap();
     tokio::time::sleep(2 * settings.ttl()).await;
     for (id, state) in [("returns", TaskState::Assigned), ("lost", TaskState::Orphaned)] {
         assert_eq!(orch.task(id).await.unwrap().unwrap().status.state, state, "{id}");
@@ -624,7 +654,7 @@ async fn an_object_that_returns_is_sent_at_once() {
     let running = dispatcher.clone();
     let task = tokio::spawn(async move { running.run().await });
     let mut worker = TestWorker::default();
-    let mut session = dispatcher.open(NODE, None).await.unwrap();
+    let mut session = dispatcher.open(SessionOpening::new(NODE, "worker")).await.unwrap();
     worker.catch_up(&mut session).await.unwrap();
     for exists in [true, false, true] {
         let change = async {
@@ -645,7 +675,7 @@ async fn an_object_that_returns_is_sent_at_once() {
 #[tokio::test(start_paused = true)]
 async fn a_worker_that_died_before_any_monitor_saw_it_is_reported() {
     let (world, orch) = orchestrator();
-    let _session = member(&orch).open(NODE, None).await.unwrap();
+    let _session = member(&orch).open(SessionOpening::new(NODE, "worker")).await.unwrap();
     world.expire_leases();
     let duty = tokio::spawn(monitor_nodes(orch.clone(), SessionSettings::default()));
     tokio::time::sleep(3 * SessionSettings::default().ttl()).await;
@@ -657,11 +687,11 @@ async fn a_worker_that_died_before_any_monitor_saw_it_is_reported() {
 async fn a_worker_cannot_fill_the_history() {
     let (world, orch) = orchestrator();
     give(&orch, "a", NODE, &[]).await;
-    let session = member(&orch).open(NODE, None).await.unwrap();
+    let session = member(&orch).open(SessionOpening::new(NODE, "worker")).await.unwrap();
     let (worker, before) = (session.handle(), world.revision());
     let description = |number: u64| Bytes::from(format!("{number:062000}"));
     for number in 0..500 {
-        worker.describe("rack7".into(), description(number)).await.unwrap();
+        worker.describe(WorkerDescription::new("rack7", description(number))).await.unwrap();
     }
     let written = world.revision() - before;
     assert!((2..=40).contains(&written), "{written} revisions for 500 descriptions");
@@ -672,7 +702,7 @@ async fn a_worker_cannot_fill_the_history() {
     }
     assert_eq!(orch.worker(NODE).await.unwrap().unwrap().description, description(499));
     assert_eq!(world.revision() - before, written + 1);
-    worker.describe("rack7".into(), description(499)).await.unwrap();
+    worker.describe(WorkerDescription::new("rack7", description(499))).await.unwrap();
     assert_eq!(
         world.revision() - before,
         written + 1,
@@ -697,10 +727,10 @@ async fn a_worker_cannot_fill_the_history() {
 async fn a_reconnecting_worker_writes_little() {
     let (world, orch) = orchestrator();
     let members = [(); 2].map(|()| member(&orch));
-    let mut last = members[0].open(NODE, None).await.unwrap();
+    let mut last = members[0].open(SessionOpening::new(NODE, "worker")).await.unwrap();
     let before = world.revision();
     for _ in 0..200 {
-        let next = members[0].open(NODE, None).await.unwrap();
+        let next = members[0].open(SessionOpening::new(NODE, "worker")).await.unwrap();
         assert_eq!(last.next().await.map(drop), Err(Rejection::SessionReplaced.into()));
         last = next;
     }
@@ -708,7 +738,7 @@ async fn a_reconnecting_worker_writes_little() {
     // The worker alternates between the members.
     let mut rejected = 0;
     for number in 0..200 {
-        match members[number % 2].open(NODE, None).await {
+        match members[number % 2].open(SessionOpening::new(NODE, "worker")).await {
             Ok(session) => last = session,
             Err(Error::NotDone(_)) => rejected += 1,
             Err(error) => panic!("{error}"),
@@ -719,7 +749,10 @@ async fn a_reconnecting_worker_writes_little() {
     drop(last);
     tokio::time::sleep(Duration::from_secs(10)).await;
     for member in &members {
-        assert!(member.open(NODE, None).await.is_ok(), "the worker can connect again soon");
+        assert!(
+            member.open(SessionOpening::new(NODE, "worker")).await.is_ok(),
+            "the worker can connect again soon"
+        );
     }
 }
 
@@ -754,8 +787,10 @@ async fn large_items_are_spread_over_pages_steps_and_updates() {
         assert_eq!(ids.len(), COUNT);
     }
 
-    let mut session =
-        Dispatcher::new(orch.clone(), SessionSettings::default()).open(NODE, None).await.unwrap();
+    let mut session = Dispatcher::new(orch.clone(), SessionSettings::default())
+        .open(SessionOpening::new(NODE, "worker"))
+        .await
+        .unwrap();
     let mut worker = TestWorker::default();
     while worker.tasks.len() + worker.objects.len() < 2 * COUNT {
         let update = session.next().await.unwrap();

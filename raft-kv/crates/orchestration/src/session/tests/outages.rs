@@ -9,10 +9,10 @@ use tokio::task::JoinSet;
 
 use super::test_store::{TestClock, TestStore};
 use super::{Orch, orchestrator};
-use crate::Page;
-use crate::session::{Dispatcher, SessionSettings, monitor_nodes};
+use crate::session::{Dispatcher, NodeMonitor, SessionOpening, SessionSettings, monitor_nodes};
 use crate::store::KeyValueStore;
-use crate::types::WorkerState;
+use crate::types::{Availability, Task, Worker, WorkerState};
+use crate::{Alerts, Page};
 
 /// One member, its monitor, and workers that send heartbeats. All have the default settings.
 struct Fleet {
@@ -56,7 +56,11 @@ impl Fleet {
 
     async fn connect(&mut self, workers: Range<u64>) {
         for number in workers {
-            let session = self.dispatcher.open(NodeId(number + 1), None).await.unwrap();
+            let session = self
+                .dispatcher
+                .open(SessionOpening::new(NodeId(number + 1), "worker"))
+                .await
+                .unwrap();
             let beats = async move {
                 while let Ok(interval) = session.handle().heartbeat().await {
                     tokio::time::sleep(interval).await;
@@ -70,6 +74,12 @@ impl Fleet {
     async fn cut_off(&mut self, workers: Range<u64>) {
         self.workers.retain(|number, _| !workers.contains(number));
         wait(18).await;
+    }
+
+    /// The texts of all alerts.
+    async fn alerts(&self) -> String {
+        let alerts = Alerts::new(self.store.clone(), self.orch.clock().clone());
+        alerts.all().await.unwrap().into_iter().map(|alert| alert.text).collect()
     }
 
     /// The numbers of workers that are ready, unreachable and down.
@@ -90,6 +100,88 @@ async fn silent_workers_become_down_unless_they_are_most_and_at_least_three() {
         wait(30).await;
         assert_eq!(fleet.states().await, [all - silent, silent - down, down], "{silent} of {all}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn drained_workers_are_no_evidence_of_an_outage() {
+    let mut fleet = Fleet::of(5).await;
+    for id in (1..=3).map(NodeId) {
+        let worker = fleet.orch.worker(id).await.unwrap().unwrap();
+        let drained = Worker { availability: Availability::Drain, ..worker };
+        fleet.orch.update_worker(drained).await.unwrap();
+    }
+
+    fleet.cut_off(0..4).await;
+    wait(30).await;
+    assert_eq!(fleet.states().await, [1, 0, 4]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_removed_worker_becomes_down_during_an_outage_and_is_then_deleted() {
+    let mut fleet = Fleet::of(5).await;
+    let monitor = NodeMonitor::new(fleet.orch.clone(), SessionSettings::default());
+    let mut monitor = monitor.with_removal_check(|node| Ok(node == NodeId(1)));
+    fleet.monitor = running(async move {
+        loop {
+            monitor.step().await.unwrap();
+        }
+    });
+    let task = fleet.orch.create_task(Task::new("web", 1, "").node(NodeId(1))).await.unwrap();
+    let refusal = fleet.orch.delete_worker(NodeId(2)).await.unwrap_err();
+    assert!(refusal.to_string().contains("is connected"), "{refusal}");
+    wait(30).await;
+
+    fleet.cut_off(0..5).await;
+    wait(28).await;
+    assert_eq!(fleet.states().await, [0, 4, 1]);
+
+    wait(30).await;
+    assert_eq!(fleet.states().await, [0, 4, 0]);
+    assert!(fleet.orch.task(&task.id).await.unwrap().unwrap().has_ended());
+}
+
+/// The request of the first worker's process with this number.
+fn process(instance: u64) -> SessionOpening {
+    SessionOpening::new(NodeId(1), "worker").instance(instance).address(format!("host-{instance}"))
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restarted_worker_regains_its_session_before_it_is_down() {
+    // After a crash, the instance is the same. After a power cut, it is not.
+    for (instance, is_at_once) in [(0, true), (1, false)] {
+        let mut fleet = Fleet::of(1).await;
+        fleet.workers.clear();
+
+        let mut refusals = 0;
+        while fleet.dispatcher.open(process(instance)).await.is_err() {
+            refusals += 1;
+            wait(2).await;
+            assert_eq!(fleet.states().await[2], 0, "it is down after {refusals} refusals");
+        }
+        assert_eq!(refusals == 0, is_at_once);
+        assert_eq!(fleet.alerts().await, "");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_second_process_is_refused_and_reported_until_the_first_one_closes() {
+    let fleet = Fleet::of(0).await;
+    let owner = fleet.dispatcher.open(process(1)).await.unwrap();
+    let other_member = Dispatcher::new(fleet.orch.clone(), SessionSettings::default());
+
+    for _ in 0..25 {
+        let refusal = other_member.open(process(2)).await.err().unwrap();
+        assert!(refusal.to_string().contains("host-1"), "{refusal}");
+        owner.handle().heartbeat().await.unwrap();
+        wait(2).await;
+    }
+    let alerts = fleet.alerts().await;
+    assert!(alerts.contains("host-1") && alerts.contains("host-2"), "{alerts}");
+
+    owner.handle().close().await.unwrap();
+    assert_eq!(fleet.states().await, [0, 0, 0], "a closed worker is unhealthy");
+    let _successor = other_member.open(process(2)).await.unwrap();
+    assert_eq!(fleet.states().await, [1, 0, 0]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -143,7 +235,7 @@ async fn an_operator_can_declare_a_worker_down_unless_it_is_ready() {
 #[tokio::test(start_paused = true)]
 async fn heartbeats_need_the_store_only_when_the_lease_is_in_doubt() {
     let mut fleet = Fleet::of(0).await;
-    let session = fleet.dispatcher.open(NodeId(1), None).await.unwrap();
+    let session = fleet.dispatcher.open(SessionOpening::new(NodeId(1), "worker")).await.unwrap();
     wait(1).await;
 
     // The member is cut off. It answers while its lease is sure to last for three more intervals.
@@ -168,7 +260,8 @@ async fn a_session_whose_record_is_gone_ends_and_the_next_one_restores_it() {
     let delete_all = Txn::new().then([TxnOp::Delete(DeleteRequest::prefix("_rk/"))]);
     for is_lease_over in [false, true] {
         let mut fleet = Fleet::of(0).await;
-        let session = fleet.dispatcher.open(NodeId(1), None).await.unwrap();
+        let session =
+            fleet.dispatcher.open(SessionOpening::new(NodeId(1), "worker")).await.unwrap();
         match is_lease_over {
             true => fleet.store.expire_leases(),
             false => drop(fleet.store.txn(delete_all.clone()).await.unwrap()),
@@ -185,7 +278,7 @@ async fn a_session_whose_record_is_gone_ends_and_the_next_one_restores_it() {
 #[tokio::test(start_paused = true)]
 async fn a_paused_member_does_not_take_its_workers_for_silent() {
     let fleet = Fleet::of(0).await;
-    let session = fleet.dispatcher.open(NodeId(1), None).await.unwrap();
+    let session = fleet.dispatcher.open(SessionOpening::new(NodeId(1), "worker")).await.unwrap();
     wait(1).await;
 
     // No task runs while the time advances.
@@ -203,7 +296,7 @@ async fn a_worker_that_has_moved_keeps_its_new_record() {
 
     // The first member does not learn of the move before it finds the worker silent.
     fleet.store.delay_watches(Duration::from_secs(60));
-    let _session = other.open(NodeId(1), None).await.unwrap();
+    let _session = other.open(SessionOpening::new(NodeId(1), "worker")).await.unwrap();
     let revision = fleet.store.revision();
     wait(30).await;
     assert_eq!(fleet.store.revision(), revision);

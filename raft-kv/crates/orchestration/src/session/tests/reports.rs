@@ -5,6 +5,7 @@ use raft_kv_types::{Txn, TxnOp};
 use tokio::task::JoinHandle;
 
 use super::*;
+use crate::session::SessionOpening;
 use crate::store::KeyValueStore;
 
 const TIME: Duration = Duration::from_millis(5);
@@ -16,7 +17,7 @@ async fn sessions(count: u64) -> (TestStore, Orch, Vec<Opened>) {
     let mut opened = Vec::new();
     for number in 1..=count {
         give(&orch, &format!("t{number:03}"), NodeId(number), &[]).await;
-        opened.push(dispatcher.open(NodeId(number), None).await.unwrap());
+        opened.push(dispatcher.open(SessionOpening::new(NodeId(number), "worker")).await.unwrap());
     }
     world.take_time(TIME);
     (world, orch, opened)

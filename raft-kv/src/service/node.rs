@@ -26,7 +26,7 @@ use crate::member::disk::keystore::Keystore;
 use crate::member::health::background_tasks::BackgroundTasks;
 use crate::member::start_error::StartError;
 use crate::recovery::damage;
-use crate::service::server::RequestsInProgress;
+use crate::service::requests_in_progress::RequestsInProgress;
 
 /// How long a clean shutdown waits for responses to reach their clients.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);

@@ -3,7 +3,6 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use raft_kv_formats::messages::policy::Effect;
 use raft_kv_formats::messages::{Request, Response, ServiceResult};
@@ -18,6 +17,7 @@ use raft_kv_types::{CaRequest, Caller, WatchBatch, WatchRequest};
 
 use super::connection::{caller, encode_response, finish, origin, send_response, sender};
 use super::context::Service;
+use super::requests_in_progress::{InProgress, RequestsInProgress};
 use crate::ca::enroll::Port;
 use crate::limits::{
     DEFAULT_REQUEST_TIMEOUT, MAX_ITEM_PARTS, REQUEST_ITEM_BYTES, UNCOUNTED_RESPONSE_BYTES,
@@ -30,31 +30,6 @@ use crate::service::handlers::join::{RequestedMember, join, join_as_peer, rejoin
 use crate::service::handlers::peers::prove_to_peer;
 use crate::service::handlers::renewals::{follow, renew};
 use crate::service::start::gate::wait_for_voters;
-
-/// Counts the requests with a single response that are being served, so that a shutdown can wait
-/// for them.
-#[derive(Clone, Default)]
-pub(crate) struct RequestsInProgress(Arc<AtomicUsize>);
-
-/// Counts as one of the [`RequestsInProgress`] until it is dropped.
-struct InProgress(RequestsInProgress);
-
-impl RequestsInProgress {
-    pub(crate) fn is_idle(&self) -> bool {
-        self.0.load(Ordering::Relaxed) == 0
-    }
-
-    fn begin(&self) -> InProgress {
-        self.0.fetch_add(1, Ordering::Relaxed);
-        InProgress(self.clone())
-    }
-}
-
-impl Drop for InProgress {
-    fn drop(&mut self) {
-        self.0.0.fetch_sub(1, Ordering::Relaxed);
-    }
-}
 
 /// Accepts connections until the endpoint is closed.
 #[expect(

@@ -69,7 +69,8 @@ use crate::service::handlers::point_space::PointSpaceTask;
 use crate::service::handlers::retention::RetentionTask;
 use crate::service::handlers::{quota, rollback_points};
 use crate::service::node::Node;
-use crate::service::server::{self, RequestsInProgress};
+use crate::service::requests_in_progress::RequestsInProgress;
+use crate::service::server;
 
 /// The frames and other events of connections that can wait for the Raft loop.
 const MAX_QUEUED_PEER_EVENTS: usize = 1024;

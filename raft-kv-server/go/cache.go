@@ -67,25 +67,10 @@ type cache struct {
 
 	byService, byWorker index
 	// load is the number of each worker's tasks that have not ended, and are not to be stopped.
-	load map[string]int
-	// lastFailures has the last task that failed in each slot. This outlasts the task, which a
-	// scheduler may delete before it creates the replacement.
-	lastFailures map[slotKey]failedTask
+	load     map[string]int
+	failures failureHistory
 	// statuses has those that the leader has written. No watch sends them by themselves.
 	statuses map[ObjectKey][]byte
-}
-
-// maxRememberedFailures is the number of slots for which the cache remembers their last failure.
-const maxRememberedFailures = 10_000
-
-type slotKey struct {
-	service string
-	slot    uint64
-}
-
-type failedTask struct {
-	created uint64
-	worker  string
 }
 
 // index has sets of tasks by ID.
@@ -113,12 +98,11 @@ type listener interface {
 
 func newCache(kinds []string, listener listener) *cache {
 	c := &cache{
-		objects:      map[string]*table[pb.StateObject]{},
-		byService:    index{},
-		byWorker:     index{},
-		load:         map[string]int{},
-		lastFailures: map[slotKey]failedTask{},
-		statuses:     map[ObjectKey][]byte{},
+		objects:   map[string]*table[pb.StateObject]{},
+		byService: index{},
+		byWorker:  index{},
+		load:      map[string]int{},
+		statuses:  map[ObjectKey][]byte{},
 	}
 
 	for _, kind := range kinds {
@@ -157,22 +141,7 @@ func (c *cache) reindex(old, fresh *Task) {
 		if isActive(fresh) {
 			c.load[fresh.Node]++
 		}
-		if state := fresh.Status.GetState(); state == Failed || state == Rejected {
-			c.rememberFailure(fresh)
-		}
-	}
-}
-
-func (c *cache) rememberFailure(task *Task) {
-	if len(c.lastFailures) >= maxRememberedFailures {
-		// Most entries are long outdated by now. Forgetting a recent one costs one more retry.
-		clear(c.lastFailures)
-	}
-
-	// When the cache is loaded, the tasks of a slot arrive in any order.
-	key := slotKey{task.Service, task.Slot}
-	if task.Created >= c.lastFailures[key].created {
-		c.lastFailures[key] = failedTask{task.Created, task.Node}
+		c.failures.record(fresh)
 	}
 }
 

@@ -92,8 +92,8 @@ func (l *Leader) Placements() iter.Seq[string] {
 	}
 }
 
-// availableWorkers returns the IDs of the workers that take tasks by their load, and their number.
-func (l *Leader) availableWorkers() (byLoad map[int][]string, count int) {
+// availableWorkers returns the IDs of the workers that take tasks by their load, and as a list.
+func (l *Leader) availableWorkers() (byLoad map[int][]string, all []string) {
 	l.cache.mu.RLock()
 	defer l.cache.mu.RUnlock()
 
@@ -101,10 +101,10 @@ func (l *Leader) availableWorkers() (byLoad map[int][]string, count int) {
 	for id, worker := range l.cache.workers.items {
 		if TakesTasks(worker) {
 			byLoad[l.cache.load[id]] = append(byLoad[l.cache.load[id]], id)
-			count++
+			all = append(all, id)
 		}
 	}
-	return byLoad, count
+	return byLoad, all
 }
 
 func leastLoaded(byLoad map[int][]string) iter.Seq[string] {
@@ -123,24 +123,27 @@ func leastLoaded(byLoad map[int][]string) iter.Seq[string] {
 }
 
 // PlaceSlots yields each of a service's slots with the ID of a worker for its new task. It is like
-// [Leader.Placements], but a retry avoids the worker on which its slot last failed, if another worker
-// takes tasks. It yields nothing if no worker does.
+// [Leader.Placements], but a retry avoids the workers on which its slot has failed within the last
+// hour. If it has failed on all of them, they take turns. It yields nothing if no worker takes tasks.
 func (l *Leader) PlaceSlots(service string, slots []uint64) iter.Seq2[uint64, string] {
 	return func(yield func(uint64, string) bool) {
-		byLoad, count := l.availableWorkers()
-		next, stop := iter.Pull(leastLoaded(byLoad))
+		byLoad, available := l.availableWorkers()
+		if len(available) == 0 {
+			return
+		}
+		pull, stop := iter.Pull(leastLoaded(byLoad))
 		defer stop()
+		next := func() string {
+			worker, _ := pull() // the sequence has no end
+			return worker
+		}
 
 		for _, slot := range slots {
 			l.cache.mu.RLock()
-			avoided := l.cache.lastFailures[slotKey{service, slot}].worker
+			worker := l.cache.failures.choose(service, slot, available, next)
 			l.cache.mu.RUnlock()
 
-			worker, found := next()
-			for count > 1 && worker == avoided {
-				worker, found = next()
-			}
-			if !found || !yield(slot, worker) {
+			if !yield(slot, worker) {
 				return
 			}
 		}

@@ -101,7 +101,7 @@ use raft_kv_remote::outgoing::unexpected;
 ///
 /// - `state()`: the [`CachedState`] when the call began;
 /// - `placements()`: the least loaded worker for each new task;
-/// - `place_slots()`: the same, but a retry avoids the worker on which its slot last failed;
+/// - `place_slots()`: the same, but a retry avoids the workers on which its slot has failed;
 /// - `fence()`: the [`Fence`], for writes that do not use the orchestrator.
 ///
 /// ```no_run

@@ -282,7 +282,7 @@ impl Ca {
         let issued_for = self.check_issued_for(role, issued_for)?;
         let created = SystemTime::now();
         let too_long =
-            || Rejection::invalid("ttl", format!("{ttl} s is too long; use 0 for no limit"));
+            || Rejection::invalid("ttl", format!("{ttl} s is too long; choose a shorter lifetime"));
         let expires = match ttl {
             0 => None,
             _ => Some(created.checked_add(Duration::from_secs(ttl)).ok_or_else(too_long)?),

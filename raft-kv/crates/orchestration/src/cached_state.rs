@@ -140,18 +140,20 @@ impl CachedState {
         })
     }
 
-    /// Pairs each of a service's `slots` with the next of the `workers`, but skips the worker on
-    /// which the slot last failed, unless no other worker is available.
+    /// Pairs each of a service's `slots` with the next of the `workers`, but avoids those on which
+    /// the slot has failed shortly before `now`.
     pub(crate) fn place_slots(
         &self,
         service: &str,
         slots: impl IntoIterator<Item = u64>,
         mut workers: impl Iterator<Item = NodeId>,
+        now: std::time::SystemTime,
     ) -> impl Iterator<Item = (u64, NodeId)> {
-        let has_choice = self.tasks.available.len() > 1;
         slots.into_iter().map_while(move |slot| {
-            let avoided = self.tasks.last_failure(service, slot).filter(|_| has_choice);
-            Some((slot, workers.find(|worker| Some(*worker) != avoided)?))
+            let available = self.tasks.available.iter().map(|(_, worker)| *worker);
+            let worker =
+                self.tasks.failures.choose((service, slot), now, available, &mut workers)?;
+            Some((slot, worker))
         })
     }
 

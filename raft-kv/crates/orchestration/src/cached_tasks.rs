@@ -2,13 +2,12 @@
 //! worker.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::SystemTime;
 
 use bytes::Bytes;
 use raft_kv_types::NodeId;
 use slab::Slab;
 
-use crate::limits::MAX_REMEMBERED_FAILURES;
+use crate::failure_history::FailureHistory;
 use crate::types::{Task, TaskState, TaskStatus};
 
 /// Each task is stored once. The indexes have its place in `all`.
@@ -22,9 +21,8 @@ pub struct CachedTasks {
     loads: BTreeMap<NodeId, usize>,
     /// The workers that accept new tasks, each after its load.
     pub available: BTreeSet<(usize, NodeId)>,
-    /// For each service and slot, the creation time and the worker of the last task that failed.
-    /// This outlasts the task, which a scheduler may delete before it creates the replacement.
-    last_failures: BTreeMap<(String, u64), (SystemTime, NodeId)>,
+    /// These outlast the failed tasks, which a scheduler may delete before it replaces them.
+    pub failures: FailureHistory,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -100,9 +98,7 @@ impl CachedTasks {
         let before = loaded_by(task);
         task.status = status.unwrap_or(TaskStatus::new(TaskState::New, task.created));
         let after = loaded_by(task);
-        if task.has_failed() {
-            self.remember_failure(place);
-        }
+        self.failures.record(task);
         if before != after {
             self.add_load(before, -1);
             self.add_load(after, 1);
@@ -124,26 +120,6 @@ impl CachedTasks {
         }
         self.add_load(loaded_by(&task), -1);
         Some(task)
-    }
-
-    /// The worker on which a slot has last failed.
-    pub fn last_failure(&self, service: &str, slot: u64) -> Option<NodeId> {
-        self.last_failures.get(&(service.to_owned(), slot)).map(|(_, worker)| *worker)
-    }
-
-    fn remember_failure(&mut self, place: usize) {
-        let Task { service, slot, node: Some(worker), created, .. } = &self.all[place] else {
-            return;
-        };
-        if self.last_failures.len() >= MAX_REMEMBERED_FAILURES {
-            // Most entries are long outdated by now. Forgetting a recent one costs one more retry.
-            self.last_failures.clear();
-        }
-
-        // When the cache is loaded, the tasks of a slot arrive in the order of their IDs.
-        let failure = (*created, *worker);
-        let last = self.last_failures.entry((service.clone(), *slot)).or_insert(failure);
-        *last = failure.max(*last);
     }
 
     fn add_load(&mut self, worker: Option<NodeId>, tasks: isize) {

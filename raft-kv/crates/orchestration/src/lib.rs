@@ -42,6 +42,7 @@ mod commit_state;
 mod controller;
 mod counts;
 mod describe;
+mod failure_history;
 mod failures;
 mod fence;
 mod index;

@@ -46,7 +46,9 @@ pub const MAX_PROBLEM_BYTES: usize = 512;
 pub const DUPLICATE_ALERT_INTERVAL: Duration = Duration::from_secs(20);
 /// The alert about a duplicate worker ends once it has not been raised for this long.
 pub const DUPLICATE_ALERT_LIFETIME: Duration = Duration::from_secs(60);
-/// Maximum number of slots for which a cache remembers the worker on which they last failed.
+/// For this long after a task has failed, retries of its slot avoid the same worker.
+pub const FAILURE_MEMORY: Duration = Duration::from_secs(3600);
+/// Maximum number of task failures that a cache remembers for the placement of retries.
 pub const MAX_REMEMBERED_FAILURES: usize = 10_000;
 /// Length of a generated task ID, in letters and digits.
 pub const TASK_ID_LEN: usize = 25;

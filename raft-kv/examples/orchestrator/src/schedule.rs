@@ -137,8 +137,8 @@ impl ClusterState {
     }
 
     /// Assigns each task without a node to a matching node. It chooses the node with the fewest
-    /// tasks of the same service, and then with the fewest tasks in total. A retry avoids the node
-    /// on which its slot last failed, if there is another one.
+    /// tasks of the same service, and then with the fewest tasks in total. A retry avoids the nodes
+    /// on which the tasks in the history of its slot have failed, if there is another one.
     fn place(&self, id: &str, service: &Service, decision: &mut Decision) {
         let tasks = self.tasks.values().filter(|task| task.service == id && is_wanted(task));
         let mut same = BTreeMap::<NodeId, usize>::new();
@@ -155,13 +155,16 @@ impl ClusterState {
             self.tasks.values().filter(|task| task.service == id && task.has_failed()),
         );
         failed.sort_by_key(|task| task.created);
-        let last_failures = BTreeMap::from_iter(failed.iter().map(|task| (task.slot, task.node)));
+        let last_failures =
+            BTreeMap::from_iter(failed.iter().map(|task| ((task.slot, task.node), task.created)));
 
         for task in tasks.filter(|task| task.node.is_none() && task.slot <= service.deploy.replicas)
         {
-            let avoided = last_failures.get(&task.slot).copied().flatten();
-            let other = nodes.iter().find(|(.., node)| Some(*node) != avoided);
-            let Some(&(same, load, node)) = other.or(nodes.first()) else {
+            let last_failure =
+                |(.., node): &&(_, _, NodeId)| last_failures.get(&(task.slot, Some(*node)));
+            let untried = nodes.iter().find(|node| last_failure(node).is_none());
+            let chosen = untried.or_else(|| nodes.iter().min_by_key(last_failure));
+            let Some(&(same, load, node)) = chosen else {
                 return decision.no_room.extend([id.to_owned()]);
             };
             nodes.remove(&(same, load, node));

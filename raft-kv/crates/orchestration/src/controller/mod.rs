@@ -111,14 +111,19 @@ impl<S, C> Leader<S, C> {
     }
 
     /// Chooses a worker for a new task in each of a service's `slots`. This is like
-    /// [`placements`](Self::placements), but a retry avoids the worker on which its slot last
-    /// failed, if another worker is available. There are no results if no worker is available.
+    /// [`placements`](Self::placements), but a retry avoids the workers on which its slot has
+    /// failed within the last hour. If it has failed on all of them, they take turns. There are no
+    /// results if no worker is available.
     pub fn place_slots(
         &self,
         service: &str,
         slots: impl IntoIterator<Item = u64>,
-    ) -> impl Iterator<Item = (u64, NodeId)> {
-        self.state.place_slots(service, slots, self.placements())
+    ) -> impl Iterator<Item = (u64, NodeId)>
+    where
+        S: KeyValueStore,
+        C: Clock,
+    {
+        self.state.place_slots(service, slots, self.placements(), self.clock().now())
     }
 
     /// The fence, for writes that do not use the orchestrator.

@@ -1,0 +1,85 @@
+//! Remembers on which workers the tasks of each slot have failed, so that retries can avoid them.
+//!
+//! A broken worker has the least load, because its tasks fail. Remembering only the last failure
+//! would not be enough: the retries would alternate between two such workers.
+
+use std::collections::BTreeMap;
+use std::time::SystemTime;
+
+use raft_kv_types::NodeId;
+
+use crate::limits::{FAILURE_MEMORY, MAX_REMEMBERED_FAILURES};
+use crate::types::Task;
+
+/// The time of the last failure for each service, slot and worker.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct FailureHistory(BTreeMap<(String, u64, NodeId), SystemTime>);
+
+impl FailureHistory {
+    /// Remembers a task if it has failed.
+    pub fn record(&mut self, task: &Task) {
+        let Some(worker) = task.node.filter(|_| task.has_failed()) else { return };
+        if self.0.len() >= MAX_REMEMBERED_FAILURES {
+            // Most entries are long outdated by now. Forgetting a recent one costs one more retry.
+            self.0.clear();
+        }
+
+        // When the cache is loaded, the tasks of a slot arrive in the order of their IDs.
+        let failed = task.status.at;
+        let last = self.0.entry((task.service.clone(), task.slot, worker)).or_insert(failed);
+        *last = failed.max(*last);
+    }
+
+    /// Chooses a worker for a slot: the next one of `by_load` on which the slot has not failed
+    /// recently. If it has failed on all `available` workers, this is the one on which that was
+    /// longest ago. `by_load` must yield every available worker again and again.
+    pub fn choose(
+        &self,
+        (service, slot): (&str, u64),
+        now: SystemTime,
+        available: impl Iterator<Item = NodeId>,
+        by_load: &mut impl Iterator<Item = NodeId>,
+    ) -> Option<NodeId> {
+        let key = |worker| (service.to_owned(), slot, NodeId(worker));
+        let is_recent =
+            |at: SystemTime| now.duration_since(at).unwrap_or_default() < FAILURE_MEMORY;
+        let of_slot = self.0.range(key(0)..=key(u64::MAX)).map(|((.., worker), at)| (*worker, *at));
+        let failures = BTreeMap::from_iter(of_slot.filter(|(_, at)| is_recent(*at)));
+
+        let mut tried = Vec::new();
+        for worker in available {
+            match failures.get(&worker) {
+                Some(failed) => tried.push((*failed, worker)),
+                None => return by_load.find(|worker| !failures.contains_key(worker)),
+            }
+        }
+        tried.into_iter().min().map(|(_, worker)| worker)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::types::{TaskState, TaskStatus};
+
+    #[test]
+    fn retries_try_every_worker_before_they_return_to_one() {
+        let mut history = FailureHistory::default();
+        let mut now = SystemTime::UNIX_EPOCH;
+        let mut fail_after = |pause| {
+            now += pause;
+            let workers = (1..=3).map(NodeId);
+            let worker = history.choose(("web", 1), now, workers.clone(), &mut workers.cycle());
+
+            let mut task = Task::new("web", 1, "").node(worker.unwrap());
+            task.status = TaskStatus::new(TaskState::Rejected, now);
+            history.record(&task);
+            worker.unwrap().0
+        };
+
+        assert_eq!([(); 4].map(|()| fail_after(Duration::from_secs(1))), [1, 2, 3, 1]);
+        assert_eq!(fail_after(FAILURE_MEMORY), 1, "old failures no longer count");
+    }
+}

@@ -837,7 +837,8 @@ fn a_removal_must_leave_a_majority_with_accepted_certificates() {
 
 /// The measurement of a large disk with this many bytes available.
 fn measured<P>(available: u64, reserve: u64) -> EngineInput<P> {
-    let disk = DiskMeasurement { available, reserve, compaction_bytes: 0, history_share: u64::MAX };
+    let disk =
+        DiskMeasurement { available, reserve, history_share: u64::MAX, ..Default::default() };
     EngineInput::DiskMeasured(Some(disk))
 }
 

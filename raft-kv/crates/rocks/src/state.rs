@@ -258,26 +258,6 @@ impl StateDb {
         self.shared.check(&database)
     }
 
-    /// Estimates for each table how many bytes its next compaction may write before it deletes the old
-    /// files. The largest compactions merge all files on level 0 with the next level.
-    pub fn compaction_bytes(&self) -> Result<[u64; Table::ALL.len()], StorageFailure> {
-        let database = self.shared.database();
-        let db = database.db();
-
-        let mut estimates = [0; Table::ALL.len()];
-        for table in Table::ALL {
-            // A list of the files would be more precise, but it copies two keys for each file.
-            let stats = db.property_value_cf(family(db, table), properties::LEVELSTATS);
-            let stats = stats.map_err(|error| failed(&database.folder, "measuring", &error))?;
-            let mut levels = stats.iter().flat_map(|stats| level_bytes(stats));
-
-            let level_zero = levels.next().unwrap_or(0);
-            let next_level = self.shared.setup.options.base_level_bytes(table).min(levels.sum());
-            estimates[table as usize] = level_zero + next_level;
-        }
-        Ok(estimates)
-    }
-
     /// The size of the writes that are not flushed yet, in bytes.
     pub fn unflushed_bytes(&self) -> u64 {
         self.shared.current.lock().unflushed_bytes() as u64
@@ -293,13 +273,6 @@ impl StateDb {
         let cache = self.shared.current.lock().values.clone();
         cache.bytes()
     }
-}
-
-/// Parses the size of each level from the property `rocksdb.levelstats`. After a header, each line has
-/// a level, its number of files, and its size in MiB (see RocksDB's function HandleLevelStats).
-fn level_bytes(stats: &str) -> impl Iterator<Item = u64> {
-    let sizes = stats.lines().filter_map(|line| line.split_whitespace().nth(2)?.parse().ok());
-    sizes.map(|mebibytes: u64| mebibytes << 20)
 }
 
 /// The keys of one file, which [`StateDb::reclaim`] compacts.

@@ -47,7 +47,7 @@ impl Host {
 
     pub(crate) fn measure_disk(&self, reserve: u64) -> DiskMeasurement {
         let history_share = self.disk_bytes / DISK_SHARES;
-        DiskMeasurement { available: self.free(), reserve, compaction_bytes: 0, history_share }
+        DiskMeasurement { available: self.free(), reserve, history_share, ..Default::default() }
     }
 }
 

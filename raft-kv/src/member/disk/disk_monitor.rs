@@ -85,15 +85,22 @@ impl DiskMonitor {
 
     /// Measures the disk together with what `state` is about to write to it. This may block.
     pub(crate) fn measure_for(&self, state: &StateDb) -> io::Result<DiskMeasurement> {
-        let by_table = state.compaction_bytes().map_err(io::Error::other)?;
-        let compaction_bytes = by_table.into_iter().max().unwrap_or(0);
+        let by_table = state.compaction_space().map_err(io::Error::other)?;
+        let compaction_bytes = by_table.iter().map(|table| table.bytes).max().unwrap_or(0);
+        let compaction_backlog = by_table.iter().map(|table| table.backlog).max().unwrap_or(0);
 
         // In this order, a flush in between is counted twice rather than not at all.
         let unflushed = state.unflushed_bytes();
         let DiskStatus { free, reserve, share, .. } = self.measure()?;
 
         let available = free.saturating_sub(unflushed);
-        Ok(DiskMeasurement { available, reserve, compaction_bytes, history_share: share })
+        Ok(DiskMeasurement {
+            available,
+            reserve,
+            compaction_bytes,
+            compaction_backlog,
+            history_share: share,
+        })
     }
 
     /// Checks whether `bytes` more fit without using the reserve that the log needs. Reads the file

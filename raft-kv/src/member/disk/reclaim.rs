@@ -106,12 +106,12 @@ impl ReclaimTask {
     /// the next step should follow immediately.
     async fn compact_tables(&mut self, state: &StateDb, disk: DiskOutlook) -> Result<bool, Error> {
         let sizes = self.member.read(StateSizes::read)?;
-        let compaction_bytes = blocking(state, StateDb::compaction_bytes).await?;
+        let needed = blocking(state, StateDb::compaction_space).await?;
         let kept_at_most = if sizes.is_collected { sizes.needed } else { u64::MAX };
 
         // A write that fails would stop the member. The steps that fit make room for the others.
         let fits = |step: &ReclaimStep| {
-            compaction_bytes[step.table as usize].min(kept_at_most) < disk.spare_bytes
+            needed[step.table as usize].bytes.min(kept_at_most) < disk.spare_bytes
         };
         if let Some(step) = self.steps.iter().position(fits).and_then(|at| self.steps.remove(at)) {
             return blocking(state, move |state| state.reclaim(&step)).await.map(|()| true);

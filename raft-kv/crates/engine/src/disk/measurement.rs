@@ -26,6 +26,11 @@ use crate::limits::{
 /// is enough to release locks, and slow enough for RocksDB to free the space again.
 const TRICKLE_FRACTION: u64 = 4096;
 
+/// The removal of old versions leaves this multiple of RocksDB's backlog free. If it could use all of
+/// the space, RocksDB would stay behind, and spend its time on rewriting the same files instead of
+/// freeing space.
+const BACKLOG_WEIGHT: u64 = 4;
+
 /// The result of measuring a member's disk. All sizes are in bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct DiskMeasurement {
@@ -35,10 +40,18 @@ pub struct DiskMeasurement {
     pub reserve: u64,
     /// The space that the next compaction of RocksDB may need until it deletes its old files.
     pub compaction_bytes: u64,
+    /// The part of that space that is needed only because RocksDB has fallen behind the writes.
+    pub compaction_backlog: u64,
     /// The part of the disk that the history may use.
     pub history_share: u64,
 }
-wire_report!(DiskMeasurement { available, reserve, compaction_bytes, history_share });
+wire_report!(DiskMeasurement {
+    available,
+    reserve,
+    compaction_bytes,
+    compaction_backlog,
+    history_share
+});
 
 /// How much space a member's disk has, compared with its reserve.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
@@ -71,7 +84,9 @@ impl DiskMeasurement {
 
         // Removing large values writes very little, so even a trickle can free a lot of space.
         let trickle = self.reserve.div_ceil(4 * TRICKLE_FRACTION);
-        let floor = self.change_floor().saturating_add(self.compaction_bytes);
+        let for_backlog = self.compaction_backlog.saturating_mul(BACKLOG_WEIGHT);
+        let for_compactions = self.compaction_bytes.saturating_add(for_backlog);
+        let floor = self.change_floor().saturating_add(for_compactions);
         (self.available.saturating_sub(floor) / 4).max(trickle)
     }
 

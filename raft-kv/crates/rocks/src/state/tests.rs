@@ -649,7 +649,7 @@ fn a_compaction_needs_room_for_the_files_of_its_table() {
     state.write(StateBatch { writes: vec![write] }).unwrap();
     state.flush().unwrap();
 
-    let estimates = state.compaction_bytes().unwrap();
-    assert_eq!(estimates[Table::Live as usize], 2 << 20);
-    assert_eq!(estimates[Table::Past as usize], 0);
+    let estimates = state.compaction_space().unwrap();
+    assert_eq!(estimates[Table::Live as usize].bytes, 2 << 20);
+    assert_eq!(estimates[Table::Past as usize].bytes, 0);
 }

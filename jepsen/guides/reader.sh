@@ -113,7 +113,7 @@ machine() {
         ip address add 10.0.0.$1/24 dev eth0; ip link set eth0 up; ip link set lo up
         useradd --system --user-group raft-kv; useradd --user-group reader
         chown reader /run/home; mkdir -p /etc/raft-kv /etc/systemd/system"
-    cp "$packaging/raft-kv.service" "$dir/etc/systemd/system"
+    cp "$packaging"/*.service "$dir/etc/systemd/system"
     echo "name = \"node$1\"" >"$dir/etc/raft-kv/raft-kv.toml"
 }
 
@@ -181,6 +181,8 @@ for program in "$1" $(which etcd etcdctl etcdutl); do
     mount --bind "$program" "/run/bin/${program##*/}"
 done
 mount -t tmpfs none /mnt
+mkdir /mnt/backup
+mount -t tmpfs none /mnt/backup
 ip link add switch up type bridge
 split "$docs/get-started/install.md"
 split "$page"

@@ -147,8 +147,8 @@ func StartAgent(ctx context.Context, config Config, description []byte) (*Agent,
 	return a, nil
 }
 
-// Close shuts the worker down cleanly. It takes no more tasks, rejects those that it has not started,
-// sends the remaining reports, and releases its session for its next process.
+// Close shuts the worker down cleanly. It takes no more tasks, rejects the tasks that it has not
+// started, sends the remaining reports, and releases its session for its next process.
 //
 // It waits at most five seconds for the cluster. If no member responds, the session times out.
 func (a *Agent) Close() {

@@ -106,7 +106,7 @@ func (c Controller) campaign(ctx context.Context, client *Client, onLead func())
 	// The lease must also end if a call of Reconcile never returns.
 	context.AfterFunc(ctx, session.Orphan)
 
-	// `raft-kv status` shows the value as the place where the controller runs.
+	// `raft-kv status -v` shows the value as the place where the controller runs.
 	election := concurrency.NewElection(session, c.Name)
 	elected := make(chan error, 1)
 	// A cancelled campaign withdraws, and waits for a connection to do so, without a time limit.

@@ -152,7 +152,7 @@ type session struct {
 	// report is the one that awaits its acknowledgement.
 	report  *pb.WorkerReport
 	reports uint64
-	// problem is the one that the member has last been told about.
+	// problem is the problem that was last reported to the member.
 	problem      string
 	hasSentClose bool
 }

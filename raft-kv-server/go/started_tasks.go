@@ -152,7 +152,7 @@ func (s *startedTasks) removeMissing(changes *Changes, tasks map[string]*Assigne
 }
 
 // decide adds to changes what the program must do, now that the worker has these tasks. It returns
-// those that are to end, and were never started.
+// the tasks that should stop but were never started.
 func (s *startedTasks) decide(changes *Changes, tasks map[string]*AssignedTask) (unwanted []string) {
 	s.removeMissing(changes, tasks)
 	s.known, s.heldBack = map[string]uint64{}, nil

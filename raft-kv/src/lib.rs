@@ -110,7 +110,7 @@ pub mod backups {
     pub use crate::backup::etcd_snapshot::{EtcdSnapshot, EtcdSummary, is_etcd_snapshot};
     pub use crate::backup::export::{ExportSummary, export_backup};
     pub use crate::backup::incremental::{ArchiveEnd, RestoreTo};
-    pub use crate::backup::location::Location;
+    pub use crate::backup::location::{BackupStream, Location};
     #[cfg(feature = "cloud-storage")]
     pub use crate::backup::object::ObjectLocation;
     pub use crate::backup::restore::{RestorePlan, RestoredCluster, restore_backup};
@@ -126,7 +126,7 @@ pub mod backups {
     pub use object_store;
     pub use raft_kv_formats::messages::{BackupInfo, KeyedContent};
     pub use raft_kv_pki::BackupKey;
-    pub use raft_kv_types::{KeptCounts, KeptKey};
+    pub use raft_kv_types::{BackupStatus, KeptCounts, KeptKey};
 }
 
 /// Certificates and their files, join tokens, CA rotations and autolock.
@@ -167,7 +167,7 @@ pub mod config {
     pub use crate::member::network::addresses::check_advertised;
     pub use crate::service::node::stored_config;
     pub use raft_kv_engine::flush_schedule::LogRetention;
-    pub use raft_kv_formats::node_config::{NodeConfig, check_addr, check_name};
+    pub use raft_kv_formats::node_config::{AddrSource, NodeConfig, check_addr, check_name};
     pub use raft_kv_net::{KeyPairFiles, PeerCertificates};
 }
 
@@ -251,11 +251,11 @@ pub mod tls {
 /// connections, limits for handshakes and log lines, the stages of a request for traces, sockets in
 /// the data directory, the certificates of other nodes, and background tasks whose failures are reported.
 pub mod serving {
-    pub use raft_kv_net::bind_tcp;
     pub use raft_kv_net::{
         BudgetShare, ConnectionMemory, FairBudget, FairQueue, KnownSources, MemoryPool,
         ResponseQueue, Turn, log_panic, run_handshake, source_of,
     };
+    pub use raft_kv_net::{bind_error, bind_tcp};
     pub use raft_kv_types::log_limit::LogLimit;
     pub use raft_kv_types::{CaResponse, EnrollRequest, ReadmitRequest};
 

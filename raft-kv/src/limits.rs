@@ -322,3 +322,10 @@ const _: () = {
     // A received snapshot and the copy for a backup can be open besides the database in use.
     assert!(3 * MAX_DATABASE_FILES as usize + MAX_PROBE_CONNECTIONS <= RESERVED_FILES);
 };
+
+/// The cluster raises the alert `backup-overdue` if an archiver has made no progress for this
+/// multiple of its interval (`--every`).
+pub const ARCHIVER_REPORTS_UNTIL_OVERDUE: u32 = 12;
+
+/// The shortest time without progress after which an archiver is overdue, however short its interval.
+pub const MIN_ARCHIVER_OVERDUE_TIME: Duration = Duration::from_secs(30);

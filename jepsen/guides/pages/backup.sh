@@ -8,21 +8,22 @@ exits 1 on 1 'sudo raft-kv backup create plain.rkb'
 follow 1 'backup key'
 prints valid follow 2 'verify nightly.rkb'
 
-follow 1 'install -d'
-block '[Service]' >/run/host1/etc/systemd/system/raft-kv-archive.service
+follow 1 'install -d -o raft-kv /mnt'
 inline 1 'sudo systemctl enable --now raft-kv-archive'
+eventually prints 'archived continuously' follow 1 'sudo raft-kv status | grep'
 eventually on 1 'sudo raft-kv backup verify /mnt/backup --key-file backup.key'
 on 1 'sudo raft-kv put later yes'
 # The archive begins at a whole second.
 sleep 1
 time=$(date -u +%FT%T.%3NZ)
 on 1 'sudo raft-kv put later no'
-eventually follow 1 'verify /mnt/backup' "s/2026-[^ ]*/$time/"
+eventually follow 1 'verify /mnt/backup' "s/2026-[^ ]*/$time --data-dir \/mnt\/backup\/restored/"
 on 1 'sudo systemctl stop raft-kv-archive'
+inline 1 'sudo raft-kv backup retire-archiver'
 skip 's3://' 'the step "backups in object storage" has a server for it'
 
 lose 1 2 3
-follow 2 'restore nightly.rkb'
+follow 2 'backup restore -'
 for n in 1 3; do on $n 'sudo systemctl start raft-kv'; done
 eventually has_voters 3
 eventually follow 1 'status health'
@@ -31,8 +32,8 @@ prints hello on 1 "$etcdctl --user root:first get greeting"
 prints hidden on 1 'sudo raft-kv state show secret db'
 
 lose 1 2 3
-exits 1 follow 1 'restore nightly.rkb' '/backup restore/s/$/ --new-secrets --token-file token/'
-follow 1 'restore nightly.rkb' '/backup restore/s/$/ --new-secrets/; /systemctl start/d'
+exits 1 follow 1 'backup restore -' '/backup restore/s/$/ --new-secrets --token-file \/etc\/raft-kv\/token/'
+follow 1 'backup restore -' '/backup restore/s/$/ --new-secrets/; /systemctl start/d'
 sed -i /^join/d /run/host1/etc/raft-kv/raft-kv.toml
 on 1 'rm token; sudo systemctl start raft-kv'
 eventually inline 1 'sudo raft-kv token rotate cluster --out token'

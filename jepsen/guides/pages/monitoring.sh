@@ -1,6 +1,5 @@
 install_cluster
 prints 'linearizable_read ok' follow 1 readyz
-skip 'git clone' 'it needs the internet; the step "Prometheus" uses the mixin'
 follow 1 '-p warning'
 
 on 1 'sudo mkdir /etc/prometheus'

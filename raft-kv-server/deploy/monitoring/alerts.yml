@@ -1,11 +1,93 @@
-# Alerts of Prometheus for what etcd does not have. Load them together with the alerts of etcd's
-# mixin, which also watch raft-kv: missing members and leaders, slow disks, networks and requests.
-# docs/src/operate/monitoring.md describes both.
+# Prometheus alerting rules for raft-kv. They need only the metrics of the members, and no other rules.
+# See docs/src/operate/monitoring.md.
+#
+# Some metrics have the same names as in etcd. Rules that use them also require a metric of raft-kv,
+# so that they ignore any etcd clusters that the same Prometheus scrapes.
 #
 # The labels `job` and `namespace` identify a cluster. `runbook` is the page that says what to do.
 groups:
   - name: raft-kv
     rules:
+      - alert: RaftKvNoLeader
+        # Unlike most metrics, these two also exist while a member waits to join or to be unlocked.
+        expr: etcd_server_has_leader == 0 and raft_kv_log_lost_lines_total
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: A member has no leader, so it cannot serve writes.
+          description: >-
+            {{ $labels.instance }} has had no leader for a minute. Either a majority of the members is
+            down, or this member is locked or cut off from them. `raft-kv status` shows which.
+          runbook: docs/src/operate/troubleshooting.md#find-the-missing-members
+
+      - alert: RaftKvMemberDown
+        expr: max by (job, namespace) (raft_kv_alerts{cause="member-down"}) > 0
+        for: 3m
+        labels:
+          severity: critical
+        annotations:
+          summary: A member does not respond to the leader.
+          description: >-
+            The cluster {{ $labels.job }} tolerates fewer failures until the member is back.
+            `raft-kv status` names it.
+          runbook: docs/src/operate/troubleshooting.md#find-the-missing-members
+
+      - alert: RaftKvMemberUnreachable
+        # This also fires if all members are down, so that none of them can report the others.
+        expr: up == 0 and on (job, namespace) last_over_time(raft_kv_log_lost_lines_total[7d])
+        for: 3m
+        labels:
+          severity: critical
+        annotations:
+          summary: Prometheus cannot reach a member.
+          description: >-
+            {{ $labels.instance }} is down, or its metrics port is unreachable. Run
+            `systemctl status raft-kv` on its machine.
+          runbook: docs/src/operate/troubleshooting.md#a-member-has-stopped
+
+      - alert: RaftKvLeaderChangesOften
+        expr: max by (job, namespace) (changes(raft_kv_raft_term[15m])) >= 4
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: The cluster keeps electing new leaders.
+          description: >-
+            The cluster {{ $labels.job }} has held {{ $value }} elections within 15 minutes. Check the
+            members for slow disks, CPU starvation and packet loss.
+          runbook: docs/src/operate/troubleshooting.md#a-member-is-slow-or-behind
+
+      - alert: RaftKvDiskSlow
+        expr: >-
+          histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket[5m])) > 0.5
+          and raft_kv_epoch
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: A member's disk has a high latency.
+          description: >-
+            The 99th percentile of the fsync latency on {{ $labels.instance }} is
+            {{ $value | humanizeDuration }}.
+          runbook: docs/src/operate/troubleshooting.md#a-member-is-slow-or-behind
+
+      - alert: RaftKvRequestsFail
+        # The other codes report mistakes of the clients.
+        expr: >-
+          sum by (job, namespace) (rate(grpc_server_handled_total{grpc_code=~"Unknown|ResourceExhausted|Internal|Unavailable|DataLoss|DeadlineExceeded"}[5m]))
+          / sum by (job, namespace) (rate(grpc_server_handled_total[5m])) > 0.05
+          and on (job, namespace) raft_kv_epoch
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: Many requests fail.
+          description: >-
+            {{ $value | humanizePercentage }} of the gRPC requests to the cluster {{ $labels.job }} fail
+            or time out.
+          runbook: docs/src/operate/troubleshooting.md#writes-fail
+
       - alert: RaftKvDiskLow
         expr: raft_kv_disk_free_bytes and raft_kv_disk_low == 1
         labels:
@@ -209,6 +291,30 @@ groups:
             `raft-kv alert ls` names the service of the cluster {{ $labels.job }}, and its last error.
           runbook: docs/src/orchestrate/services.md#alerts
 
+      - alert: RaftKvBackupOverdue
+        expr: max by (job, namespace) (raft_kv_alerts{cause="backup-overdue"}) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: The archiver has stopped or keeps failing, so changes are not being backed up.
+          description: >-
+            `raft-kv status` shows the time of the last backup of the cluster {{ $labels.job }}, and the
+            archiver's error if it has reported one.
+          runbook: docs/src/operate/backup.md#monitor-your-backups
+
+      - alert: RaftKvNoRecentBackup
+        # Adjust the two days if you take backups less often than daily.
+        expr: time() - max by (job, namespace) (raft_kv_last_backup_timestamp_seconds) > 2 * 24 * 3600
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: The cluster has no recent backup.
+          description: >-
+            The cluster {{ $labels.job }} has not been backed up within the last two days.
+          runbook: docs/src/operate/backup.md#monitor-your-backups
+
       - alert: RaftKvBackupOutdated
         expr: max by (job, namespace) (raft_kv_alerts{cause="backup-outdated"}) > 0
         labels:
@@ -241,41 +347,3 @@ groups:
             The cluster {{ $labels.job }} has {{ $value }} alerts with the cause
             `{{ $labels.cause }}`. `raft-kv alert ls` shows them.
           runbook: docs/src/orchestrate/services.md#alerts
-
-  # These metrics are in the file that `raft-kv backup archive --metrics-file` writes.
-  - name: raft-kv-archive
-    rules:
-      - alert: RaftKvArchiveStopped
-        expr: time() - node_textfile_mtime_seconds{file=~"(.*/)?raft-kv[^/]*"} > 600
-        labels:
-          severity: critical
-        annotations:
-          summary: The archiver does not run, so changes are not backed up.
-          description: >-
-            The archiver on {{ $labels.instance }} has not updated {{ $labels.file }} for
-            {{ $value | humanizeDuration }}. Start it again.
-          runbook: docs/src/operate/backup.md#monitor-the-archive
-
-      - alert: RaftKvArchiveFails
-        expr: increase(raft_kv_archive_failures_total[5m]) > 0
-        for: 10m
-        labels:
-          severity: critical
-        annotations:
-          summary: The archiver fails, so changes are not backed up.
-          description: >-
-            The archiver on {{ $labels.instance }} has failed {{ $value | humanize }} times within 5
-            minutes. Its log says why.
-          runbook: docs/src/operate/backup.md#monitor-the-archive
-
-      - alert: RaftKvArchiveBehind
-        expr: raft_kv_archive_behind_seconds > 60
-        for: 10m
-        labels:
-          severity: warning
-        annotations:
-          summary: The archiver is too slow.
-          description: >-
-            The archive on {{ $labels.instance }} lacks the changes of the last
-            {{ $value | humanizeDuration }}. Check the disk or file system with the archive.
-          runbook: docs/src/operate/backup.md#monitor-the-archive

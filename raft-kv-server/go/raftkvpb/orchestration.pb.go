@@ -219,9 +219,9 @@ const (
 	NodePresence_NODE_READY   NodePresence = 1
 	// Replace its tasks.
 	NodePresence_NODE_DOWN NodePresence = 2
-	// Give it no new tasks, but leave those that it has.
+	// Give it no new tasks, but leave its current tasks.
 	NodePresence_NODE_UNREACHABLE NodePresence = 3
-	// It is connected, but cannot run tasks. Give it no new tasks, but leave those that it has.
+	// It is connected, but cannot run tasks. Give it no new tasks, but leave its current tasks.
 	NodePresence_NODE_UNHEALTHY NodePresence = 4
 )
 
@@ -357,6 +357,8 @@ const (
 	AlertCause_ALERT_WORKER_UNHEALTHY AlertCause = 16
 	// Two running processes use the certificate of the same worker.
 	AlertCause_ALERT_DUPLICATE_WORKER AlertCause = 17
+	// An archiver has stopped, keeps failing, or has fallen behind.
+	AlertCause_ALERT_BACKUP_OVERDUE AlertCause = 18
 )
 
 // Enum value maps for AlertCause.
@@ -380,6 +382,7 @@ var (
 		15: "ALERT_BACKUP_OUTDATED",
 		16: "ALERT_WORKER_UNHEALTHY",
 		17: "ALERT_DUPLICATE_WORKER",
+		18: "ALERT_BACKUP_OVERDUE",
 	}
 	AlertCause_value = map[string]int32{
 		"ALERT_NO_CAPACITY":             0,
@@ -400,6 +403,7 @@ var (
 		"ALERT_BACKUP_OUTDATED":         15,
 		"ALERT_WORKER_UNHEALTHY":        16,
 		"ALERT_DUPLICATE_WORKER":        17,
+		"ALERT_BACKUP_OVERDUE":          18,
 	}
 )
 
@@ -4531,7 +4535,7 @@ const file_orchestration_proto_rawDesc = "" +
 	"\x16JOIN_TOKEN_KIND_WORKER\x10\x01\x12 \n" +
 	"\x1cJOIN_TOKEN_KIND_ORCHESTRATOR\x10\x02\x12\x1a\n" +
 	"\x16JOIN_TOKEN_KIND_CLIENT\x10\x03\x12\x1a\n" +
-	"\x16JOIN_TOKEN_KIND_MEMBER\x10\x04*\xf3\x03\n" +
+	"\x16JOIN_TOKEN_KIND_MEMBER\x10\x04*\x8d\x04\n" +
 	"\n" +
 	"AlertCause\x12\x15\n" +
 	"\x11ALERT_NO_CAPACITY\x10\x00\x12\x13\n" +
@@ -4552,7 +4556,8 @@ const file_orchestration_proto_rawDesc = "" +
 	"\x14ALERT_INDEX_CONFLICT\x10\x0e\x12\x19\n" +
 	"\x15ALERT_BACKUP_OUTDATED\x10\x0f\x12\x1a\n" +
 	"\x16ALERT_WORKER_UNHEALTHY\x10\x10\x12\x1a\n" +
-	"\x16ALERT_DUPLICATE_WORKER\x10\x112\xbc\x05\n" +
+	"\x16ALERT_DUPLICATE_WORKER\x10\x11\x12\x18\n" +
+	"\x14ALERT_BACKUP_OVERDUE\x10\x122\xbc\x05\n" +
 	"\x05State\x12=\n" +
 	"\x06Create\x12\x1b.raftkv.CreateObjectRequest\x1a\x16.raftkv.ObjectResponse\x12=\n" +
 	"\x06Update\x12\x1b.raftkv.UpdateObjectRequest\x1a\x16.raftkv.ObjectResponse\x12<\n" +

@@ -184,6 +184,9 @@ fn member(registry: &mut Registry, info: &Info) {
     let help = "Number of log entries applied";
     gauge(registry, "etcd_server_proposals_applied_total", help, info.applied);
     storage(registry, info);
+    let help = "Time of the data in the last backup, in seconds since 1970; 0 if there is none";
+    let last_backup = info.backups.last.map_or(0, to_seconds);
+    gauge(registry, "raft_kv_last_backup_timestamp_seconds", help, last_backup);
     let help = "The current revision";
     gauge(registry, "etcd_debugging_mvcc_current_revision", help, info.revision);
     let help = "The oldest readable revision";

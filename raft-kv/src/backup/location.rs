@@ -1,10 +1,12 @@
-//! Where a backup or an archive is: in the file system, or in object storage. All methods that read
-//! or change something block.
+//! Where a backup or an archive is: in the file system, in object storage, or at the other end of a
+//! pipe. All methods that read or change something block.
 
 use std::fmt;
 use std::fs::{self, File};
 use std::io::{self, BufReader, Read};
+use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use raft_kv_types::error::{Rejection, StorageFailure};
 
@@ -29,7 +31,34 @@ pub enum Location {
     /// feature `cloud-storage`.
     #[cfg(feature = "cloud-storage")]
     Object(ObjectLocation),
+    /// A pipe or another open file, which carries a single full backup.
+    Stream(BackupStream),
 }
+
+/// An open file that a backup is written to or read from sequentially, such as standard output.
+///
+/// A stream can be used for only one operation. If writing a backup fails, the stream may already
+/// have received part of it; verifying or restoring such a backup fails.
+#[derive(Clone, Debug)]
+pub struct BackupStream {
+    name: String,
+    pub(crate) file: Arc<File>,
+}
+
+impl BackupStream {
+    /// Wraps `file`. Messages refer to it by `name`.
+    pub fn new(name: impl Into<String>, file: impl Into<OwnedFd>) -> Self {
+        Self { name: name.into(), file: Arc::new(file.into().into()) }
+    }
+}
+
+impl PartialEq for BackupStream {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.file, &other.file)
+    }
+}
+
+impl Eq for BackupStream {}
 
 impl<P: AsRef<Path> + ?Sized> From<&P> for Location {
     fn from(path: &P) -> Self {
@@ -49,6 +78,7 @@ impl fmt::Display for Location {
             Self::Path(path) => path.display().fmt(f),
             #[cfg(feature = "cloud-storage")]
             Self::Object(object) => object.fmt(f),
+            Self::Stream(stream) => f.write_str(&stream.name),
         }
     }
 }
@@ -63,11 +93,12 @@ impl Location {
             Self::Path(path) => Ok(path.is_dir()),
             #[cfg(feature = "cloud-storage")]
             Self::Object(object) => Ok(!blocking(move || object.exists()).await?),
+            Self::Stream(_) => Ok(false),
         }
     }
 
     pub(crate) fn is_in_object_storage(&self) -> bool {
-        !matches!(self, Self::Path(_))
+        !matches!(self, Self::Path(_) | Self::Stream(_))
     }
 
     /// The file with this name in the folder.
@@ -76,6 +107,8 @@ impl Location {
             Self::Path(path) => Self::Path(path.join(name)),
             #[cfg(feature = "cloud-storage")]
             Self::Object(object) => Self::Object(object.join(name)),
+            // Every operation on a folder then fails.
+            Self::Stream(_) => self.clone(),
         }
     }
 
@@ -98,6 +131,9 @@ impl Location {
             },
             #[cfg(feature = "cloud-storage")]
             Self::Object(object) => Ok(Box::new(object.open()?)),
+            Self::Stream(stream) => {
+                Ok(Box::new(BufReader::with_capacity(READ_BYTES, stream.file.clone())))
+            }
         }
     }
 
@@ -112,6 +148,7 @@ impl Location {
             }
             #[cfg(feature = "cloud-storage")]
             Self::Object(object) => object.list(),
+            Self::Stream(_) => Err(self.not_an_archive()),
         }
     }
 
@@ -127,7 +164,13 @@ impl Location {
             }
             #[cfg(feature = "cloud-storage")]
             Self::Object(object) => object.remove(names),
+            Self::Stream(_) => Err(self.not_an_archive()),
         }
+    }
+
+    /// The error for a stream that is used as an archive.
+    pub(crate) fn not_an_archive(&self) -> StartError {
+        invalid_backup(self, "an archive consists of many files; name a directory instead")
     }
 }
 

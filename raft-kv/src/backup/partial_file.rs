@@ -1,4 +1,4 @@
-//! Writes a backup to a file or an object. Until the backup is complete and durable, the file is
+//! Writes a backup to a file, an object or a stream. Until the backup is complete and durable, the file is
 //! named `NAME.part`, and the object does not exist.
 
 use std::fs::{self, File, Permissions, TryLockError};
@@ -13,7 +13,7 @@ use raft_kv_formats::messages::BackupInfo;
 use raft_kv_pki::BackupKey;
 use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure};
 
-use super::location::{Location, sync_parent};
+use super::location::{BackupStream, Location, sync_parent};
 #[cfg(feature = "cloud-storage")]
 use super::object::{ObjectLocation, Upload};
 use super::summary::BackupSummary;
@@ -75,6 +75,7 @@ pub(crate) fn exists(file: &Location) -> Result<bool, StartError> {
         Location::Path(path) => Ok(fs::symlink_metadata(path).is_ok()),
         #[cfg(feature = "cloud-storage")]
         Location::Object(object) => object.exists(),
+        Location::Stream(_) => Ok(false),
     }
 }
 
@@ -92,6 +93,8 @@ enum Target {
     /// The upload begins when the name and the size are known.
     #[cfg(feature = "cloud-storage")]
     Object(ObjectLocation, Option<Box<Upload>>),
+    /// The bytes go directly to the reader, which recognizes an incomplete backup by its missing end.
+    Stream(BackupStream),
 }
 
 impl PartialFile {
@@ -116,17 +119,19 @@ impl PartialFile {
             Location::Path(path) => Target::File(path.clone(), TemporaryFile::create(&path)?),
             #[cfg(feature = "cloud-storage")]
             Location::Object(object) => Target::Object(object, None),
+            Location::Stream(stream) => Target::Stream(stream),
         };
         Ok(Self { target, force })
     }
 
     /// The open file, for content that is not a backup. The caller must sync it. `None` for an
-    /// object.
+    /// object or a stream.
     pub(crate) fn file(&self) -> Option<&File> {
         match &self.target {
             Target::File(_, temporary) => Some(&temporary.open),
             #[cfg(feature = "cloud-storage")]
             Target::Object(..) => None,
+            Target::Stream(_) => None,
         }
     }
 
@@ -135,6 +140,7 @@ impl PartialFile {
             Target::File(path, _) => path.into(),
             #[cfg(feature = "cloud-storage")]
             Target::Object(object, _) => Location::Object(object.clone()),
+            Target::Stream(stream) => Location::Stream(stream.clone()),
         }
     }
 
@@ -145,7 +151,6 @@ impl PartialFile {
             (Target::File(path, _), Location::Path(new)) => *path = new,
             #[cfg(feature = "cloud-storage")]
             (Target::Object(object, _), Location::Object(new)) => *object = new,
-            #[cfg(feature = "cloud-storage")]
             _ => unreachable!("the new name is in the same folder"),
         }
         self
@@ -176,6 +181,14 @@ impl PartialFile {
                 open.sync_all().map_err(failed(path.as_path(), "syncing it"))?;
                 summary
             }
+            Target::Stream(stream) => {
+                let summary = seal(&*stream.file, &file, info, key, blocks)?;
+                // The stream may have been redirected to a file. A pipe cannot be synced.
+                if stream.file.metadata().is_ok_and(|found| found.is_file()) {
+                    stream.file.sync_all().map_err(failed(&file, "syncing it"))?;
+                }
+                summary
+            }
         };
         Ok((self, summary))
     }
@@ -190,6 +203,7 @@ impl PartialFile {
             Target::File(path, temporary) => temporary.rename(&path),
             #[cfg(feature = "cloud-storage")]
             Target::Object(_, upload) => upload.expect("it was written").finish(),
+            Target::Stream(_) => Ok(()),
         }
     }
 }

@@ -2,7 +2,7 @@
 //! address unless the restore was given one. `service/start/restored_member.rs` completes it at its
 //! first start.
 
-use raft_kv_formats::node_config::{NodeConfig, check_addr, check_name};
+use raft_kv_formats::node_config::{AddrSource, NodeConfig, check_addr, check_name};
 use raft_kv_types::error::Rejection;
 use raft_kv_types::{ClusterId, MemberRecord, NodeId};
 
@@ -42,7 +42,10 @@ pub(crate) fn node_config(
         name: config.name.clone(),
         listen_addr: config.listen_addr,
         advertise_addr: config.advertise_addr.clone().unwrap_or_default(),
-        is_addr_set: false,
+        addr_source: match config.advertise_addr {
+            Some(_) => AddrSource::Assigned,
+            None => AddrSource::Detected,
+        },
         client: config
             .client_addr
             .map(|listen| (listen, config.advertise_client_addr.clone().unwrap_or_default())),

@@ -23,7 +23,10 @@ pub fn verify_backup(
     key: Option<&BackupKey>,
 ) -> Result<BackupSummary, StartError> {
     let file = &file.into();
-    if open_backup(file, key)?.info().since > 0 {
+
+    // A stream can be opened only once, so it has to contain a full backup.
+    let can_reopen = !matches!(file, Location::Stream(_));
+    if can_reopen && open_backup(file, key)?.info().since > 0 {
         let mut reader = ChangesReader::open(file, key)?;
         while reader.next()?.is_some() {}
         return reader.finish();

@@ -9,11 +9,28 @@ use raft_kv_remote::find_cluster::{FoundServer, connect_with_token, find_cluster
 use raft_kv_types::SecretString;
 use raft_kv_types::error::Error;
 
+use crate::member::config::Readmission;
+
 /// How long to wait for a member that accepts or rejects a certificate.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The token that a member was started with. If the other members do not accept its certificate, it
-/// gets another one, and keeps its ID and data.
+/// Where a member finds its token, and the members to present it to.
+pub(crate) struct ReadmissionSettings {
+    pub(crate) readmission: Readmission,
+    pub(crate) endpoints: Vec<String>,
+}
+
+impl ReadmissionSettings {
+    /// The member's token at this moment, if it has one.
+    pub(crate) fn token(&self) -> Option<ReadmissionToken> {
+        let text = self.readmission.token()?;
+        Some(ReadmissionToken { text, endpoints: self.endpoints.clone() })
+    }
+}
+
+/// A member's token. If the other members do not accept its certificate, it gets another one, and
+/// keeps its ID and data.
+#[derive(PartialEq, Eq)]
 pub(crate) struct ReadmissionToken {
     pub(crate) text: SecretString,
     /// The addresses of other members.

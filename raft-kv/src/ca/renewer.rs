@@ -25,7 +25,7 @@ use tokio::time::Instant;
 use super::awaited_nodes::AwaitedNodes;
 use super::external_signer::Signer;
 use super::issue::{Ca, CertificateSpec, LeafSigner, roots_of};
-use super::readmit::ReadmissionToken;
+use super::readmit::{ReadmissionSettings, ReadmissionToken};
 use crate::limits::{MAX_NODE_ERROR_BYTES, MAX_VERIFIED_NODES_PER_CHANGE};
 use crate::member::clock::now_seconds;
 use crate::member::config::Tuning;
@@ -51,7 +51,9 @@ const WARN_PAUSE: Duration = Duration::from_secs(3600);
 pub(crate) struct MemberRenewer {
     ca: Arc<Ca>,
     endpoint: Endpoint,
-    token: Option<ReadmissionToken>,
+    readmission: Option<ReadmissionSettings>,
+    /// The token with which the last attempt at a readmission has failed.
+    rejected_token: Option<ReadmissionToken>,
     /// The current leaf certificate.
     leaf: Vec<u8>,
     /// When it is to be renewed.
@@ -94,11 +96,16 @@ impl RetrySchedule {
 }
 
 impl MemberRenewer {
-    pub(crate) fn new(ca: Arc<Ca>, endpoint: Endpoint, token: Option<ReadmissionToken>) -> Self {
+    pub(crate) fn new(
+        ca: Arc<Ca>,
+        endpoint: Endpoint,
+        readmission: Option<ReadmissionSettings>,
+    ) -> Self {
         Self {
             ca,
             endpoint,
-            token,
+            readmission,
+            rejected_token: None,
             leaf: Vec::new(),
             due: SystemTime::UNIX_EPOCH,
             renewals: RetrySchedule::new(FIRST_PAUSE),
@@ -120,12 +127,13 @@ impl MemberRenewer {
 
         self.replace_invalid().await;
         self.is_caught_up = self.is_caught_up || self.ca.member.catches_up().await;
-        let pause = if self.is_caught_up {
-            self.check().await?
-        } else {
+
+        // A running member can be excluded too, if it is cut off during a rotation.
+        let has_leader = self.ca.member.runtime.current_leadership().leader.is_some();
+        if !self.is_caught_up || !has_leader {
             self.return_to_cluster().await;
-            CATCH_UP_PAUSE
-        };
+        }
+        let pause = if self.is_caught_up { self.check().await? } else { CATCH_UP_PAUSE };
 
         match &self.failure {
             Some(error) => Err(error.clone().into()),
@@ -135,7 +143,15 @@ impl MemberRenewer {
 
     /// Uses the token of a member that does not get an up-to-date state.
     async fn return_to_cluster(&mut self) {
-        let (Some(token), member) = (&self.token, &self.ca.member) else { return };
+        let Some(token) = self.readmission.as_ref().and_then(ReadmissionSettings::token) else {
+            return;
+        };
+        let member = self.ca.member.clone();
+
+        // An operator who has just provided a new token should not have to wait for the backoff.
+        if self.rejected_token.take_if(|rejected| *rejected != token).is_some() {
+            self.readmissions = RetrySchedule::new(FIRST_READMISSION_PAUSE);
+        }
         if self.readmissions.is_pausing() {
             return;
         }
@@ -150,7 +166,7 @@ impl MemberRenewer {
             return member.runtime.fail(Error::Stopped(why.into()));
         }
 
-        match self.return_with_token().await {
+        match self.return_with_token(&token).await {
             Ok(()) => {
                 self.readmissions = RetrySchedule::new(FIRST_READMISSION_PAUSE);
                 self.failure.take_if(|_| is_valid_now(&member.trust.credentials()));
@@ -162,6 +178,7 @@ impl MemberRenewer {
                      get a new certificate with its token; retrying"
                 );
                 self.readmissions.failed();
+                self.rejected_token = Some(token);
                 self.failure = Some(error);
             }
         }
@@ -170,8 +187,8 @@ impl MemberRenewer {
     /// Requests a new certificate with the token, if the other members do not accept the present
     /// one: it was issued while a clock was wrong, or the root was replaced while this member was
     /// off.
-    async fn return_with_token(&self) -> Result<(), Error> {
-        let (Some(token), member) = (&self.token, &self.ca.member) else { return Ok(()) };
+    async fn return_with_token(&mut self, token: &ReadmissionToken) -> Result<(), Error> {
+        let member = &self.ca.member;
         let old = member.trust.credentials();
         if !token.is_needed(&old).await {
             return Ok(());
@@ -183,6 +200,9 @@ impl MemberRenewer {
         let replaced_roots = replaced_roots(&known, &new);
         self.apply_credentials(Credentials { replaced_roots, ..new })?;
         tracing::info!("this member was readmitted with a new certificate");
+
+        // The state still lists the old roots, which must not replace the roots that were just received.
+        self.is_caught_up = false;
         Ok(())
     }
 

@@ -239,6 +239,11 @@ impl Ca {
         Ok(())
     }
 
+    /// Lets the rotation `id` complete without the nodes that are still pending.
+    pub(crate) async fn stop_waiting(&self, id: u64) -> Result<(), Error> {
+        self.propose_trust(TrustChange::StopWaiting { id, now: now_seconds() }).await
+    }
+
     /// Aborts a CA rotation and returns to the active root.
     pub(crate) async fn abort_rotation(&self) -> Result<(), Error> {
         let now = now_seconds();

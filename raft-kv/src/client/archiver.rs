@@ -22,6 +22,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep, timeout};
 
 use super::backup::write_full;
 use super::backup_changes::Target;
+use super::backup_reports::ArchiverReporter;
 use super::client::Client;
 use super::watch::Watch;
 use crate::backup::archive::catalog::{ArchiveFile, Catalog};
@@ -66,7 +67,7 @@ struct PendingRevision {
 }
 
 /// What an archiver has achieved. It outlasts failures.
-struct ArchiveProgress {
+struct ArchiveProgress<'a> {
     /// Whether the archiver has had a file to continue. Failures are retried from then on.
     has_begun: bool,
     /// The last revision in a file, and the last one that the cluster is known to have.
@@ -75,9 +76,10 @@ struct ArchiveProgress {
     /// The files have all changes that were acknowledged before this time, or else the archiver
     /// started then.
     complete_at: Instant,
+    reporter: &'a ArchiverReporter,
 }
 
-impl ArchiveProgress {
+impl ArchiveProgress<'_> {
     /// Notes that the archiver has a file to continue, which ends at the revision `archived`.
     fn continue_after(&mut self, archived: Revision, cluster_revision: Revision) {
         self.has_begun = true;
@@ -114,6 +116,10 @@ impl Client {
     /// [`backup`](Self::backup). Later failures of the disk, the object storage or the cluster are
     /// reported as events and retried indefinitely.
     ///
+    /// The archiver reports its progress to the cluster. From then on, the cluster raises the alert
+    /// `backup-overdue` whenever the reports stop, until you call
+    /// [`retire_archiver`](Self::retire_archiver).
+    ///
     /// ```no_run
     /// # async fn example(client: raft_kv::Client) -> Result<(), raft_kv::StartError> {
     /// use std::path::Path;
@@ -144,8 +150,39 @@ impl Client {
         stop: impl Future<Output = ()>,
         mut on_event: impl FnMut(&ArchiveEvent),
     ) -> Result<(), StartError> {
+        let reporter = ArchiverReporter::new(plan);
+        let on_event = |event: &ArchiveEvent| {
+            match event {
+                ArchiveEvent::Failed { why } => reporter.note_failure(why),
+                ArchiveEvent::Full { .. } => reporter.set_full_backup_failure(None),
+                _ => {}
+            }
+            on_event(event);
+        };
+
+        let archiving = self.archive_with_retries(folder.into(), plan, stop, &reporter, on_event);
+        let result = tokio::select! {
+            result = archiving => result,
+            never = reporter.run(self) => never,
+        };
+
+        if let Err(error) = &result {
+            reporter.note_failure(&error.to_string());
+        }
+        reporter.finish(self).await;
+        result
+    }
+
+    /// Archives until it is stopped, or until a failure occurs that a retry cannot cure.
+    async fn archive_with_retries(
+        &self,
+        folder: Location,
+        plan: &ArchivePlan,
+        stop: impl Future<Output = ()>,
+        reporter: &ArchiverReporter,
+        mut on_event: impl FnMut(&ArchiveEvent),
+    ) -> Result<(), StartError> {
         let mut stop = std::pin::pin!(stop);
-        let folder = folder.into();
         self.check_archive_plan(&folder, plan).await?;
 
         let mut archive = ArchiveFolder::open(folder)?;
@@ -155,6 +192,7 @@ impl Client {
             archived: 0,
             revision: 0,
             complete_at: Instant::now(),
+            reporter,
         };
 
         loop {
@@ -211,7 +249,7 @@ impl Client {
         &self,
         archive: &mut ArchiveFolder,
         plan: &ArchivePlan,
-        progress: &mut ArchiveProgress,
+        progress: &mut ArchiveProgress<'_>,
         mut stop: Pin<&mut S>,
         on_event: &mut impl FnMut(&ArchiveEvent),
     ) -> Result<(), StartError> {
@@ -311,7 +349,7 @@ impl Client {
         archive: &mut ArchiveFolder,
         plan: &ArchivePlan,
         (cluster, tail): (ClusterId, &mut ArchiveTail),
-        progress: &mut ArchiveProgress,
+        progress: &mut ArchiveProgress<'_>,
         mut stop: Pin<&mut S>,
         on_event: &mut impl FnMut(&ArchiveEvent),
     ) -> Result<StopReason, StartError> {
@@ -365,7 +403,9 @@ impl Client {
                             session.look().await?;
                         }
                         Err(error) => {
-                            session.report_failure(format!("the full backup failed: {error}"));
+                            let why = format!("the full backup failed: {error}");
+                            session.progress.reporter.set_full_backup_failure(Some(&why));
+                            session.report_failure(why);
                             earliest_full = Instant::now() + LONGEST_PAUSE;
                         }
                     }
@@ -447,13 +487,13 @@ fn retry_or_give_up(
 }
 
 /// The state of the archiver while it follows the changes.
-struct ArchiveSession<'a, F> {
+struct ArchiveSession<'a, 'r, F> {
     client: &'a Client,
     cluster: ClusterId,
     archive: &'a mut ArchiveFolder,
     plan: &'a ArchivePlan,
     tail: &'a mut ArchiveTail,
-    progress: &'a mut ArchiveProgress,
+    progress: &'a mut ArchiveProgress<'r>,
     assembler: RevisionAssembler,
     waiting: PendingChanges,
     /// The state at which the next file ends, unless it gets too large. No waiting revision is
@@ -466,7 +506,7 @@ struct ArchiveSession<'a, F> {
     on_event: &'a mut F,
 }
 
-impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, F> {
+impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, '_, F> {
     /// The last revision that has arrived.
     fn last_revision(&self) -> Revision {
         self.waiting.revisions.last().map_or(self.tail.entry.to.revision, |last| last.revision)
@@ -575,6 +615,7 @@ impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, F> {
             self.archive.record_alive(last, key).await?;
         }
         self.progress.complete_at = target.requested;
+        self.progress.reporter.note_progress(target.time, key.and(Some(target.root)));
 
         if let Some(full) = reached_full {
             self.archive.name_full(full, (FullReason::Due, key), self.on_event).await?;

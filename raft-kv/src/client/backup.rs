@@ -2,6 +2,8 @@
 
 use bytes::Bytes;
 use raft_kv_pki::BackupKey;
+use raft_kv_types::BackupReport;
+use raft_kv_types::time::to_millis;
 use tokio::sync::mpsc;
 
 use super::backup_content::BackupContent;
@@ -17,8 +19,9 @@ use crate::member::start_error::StartError;
 const QUEUED_BLOCKS: usize = 4;
 
 impl Client {
-    /// Writes a backup of the cluster to a file with mode 0600, or to an object. It includes every
-    /// write that was acknowledged before the call.
+    /// Writes a backup of the cluster to a file with mode 0600, to an object, or to a stream. It
+    /// includes every write that was acknowledged before the call. The cluster then records the
+    /// backup in [`Info::backups`](crate::monitoring::Info::backups).
     ///
     /// With a key the backup is encrypted and includes the data keys, so that a restored cluster
     /// keeps its root CA. Every backup requires an administrator. An existing file is replaced only
@@ -57,10 +60,17 @@ impl Client {
         let encryption = encryption.into();
         let key = encryption.key();
         let part = create(file.into(), key, force).await?;
+
+        // If a rotation completes in between, the backup counts as outdated, which is the safe error.
+        let root = self.active_root().await?;
         let content = self.backup_stream(key).await?;
         encryption.check(content.info.needs_key)?;
         let (part, summary) = write_full(part, content, key).await?;
         blocking(|| part.finish()).await?;
+
+        let time = to_millis(summary.info.made);
+        self.report_backup(BackupReport::Completed { time, root: key.and(Some(root)), due: None })
+            .await;
         Ok(summary)
     }
 }

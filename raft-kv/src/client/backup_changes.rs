@@ -10,7 +10,7 @@ use raft_kv_pki::BackupKey;
 use raft_kv_store::archive::{PageReader, Position, RecordChanges, needs_data_keys};
 use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::time::from_millis;
-use raft_kv_types::{ClusterId, Header, Index, Revision, SealingKeys};
+use raft_kv_types::{ClusterId, Header, Index, Revision, RootDigest, SealingKeys};
 use tokio::time::Instant;
 
 use super::client::Client;
@@ -38,6 +38,8 @@ pub(super) struct Target {
     is_approximate: bool,
     keys: Option<SealingKeys>,
     pub(super) needs_key: KeyedContent,
+    /// The root that is active in it, or was until shortly before.
+    pub(super) root: RootDigest,
 }
 
 impl Client {
@@ -68,6 +70,12 @@ impl Client {
         Ok(self.send(call::ArchivedRecords { page, key_created: None }).await?.1.needs_key)
     }
 
+    /// The root that is active now. Unlike the status of a member, this is never out of date.
+    pub(super) async fn active_root(&self) -> Result<RootDigest, Error> {
+        let page = PageReader::new(Index::MAX).request;
+        Ok(self.send(call::ArchivedRecords { page, key_created: None }).await?.1.root)
+    }
+
     /// The time on which this machine and a member agree, in milliseconds since 1970.
     pub(super) async fn agreed_time(&self) -> Result<i64, StartError> {
         let page = PageReader::new(Index::MAX).request;
@@ -86,7 +94,7 @@ impl Client {
         while reader.attempts <= MAX_ATTEMPTS {
             let key_created = key.filter(|_| reader.request.from.is_none()).map(BackupKey::created);
             let before = now_millis();
-            let (header, ArchivedRecords { page, keys, time, needs_key }) = self
+            let (header, ArchivedRecords { page, keys, time, needs_key, root }) = self
                 .send(call::ArchivedRecords { page: reader.request.clone(), key_created })
                 .await?;
             let position = page.position;
@@ -104,6 +112,7 @@ impl Client {
                     is_approximate,
                     keys,
                     needs_key,
+                    root,
                 });
             }
         }

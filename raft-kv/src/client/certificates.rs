@@ -109,6 +109,16 @@ impl Client {
         self.ca_request(CaRequest::PurgePlan { purge, root }).await
     }
 
+    /// Lets a CA rotation complete without the nodes that are still pending, as if its deadline had
+    /// passed. `id` is the [number of the rotation](crate::certificates::CaRotation::id).
+    ///
+    /// # Errors
+    /// [`Rejection::Invalid`] if this rotation is not in progress, and the errors of any
+    /// [write](Self#errors). If cancelled, it may still take effect.
+    pub async fn ca_stop_waiting(&self, id: u64) -> Result<Header, Error> {
+        self.change(CaRequest::StopWaiting(id)).await
+    }
+
     /// Aborts a CA rotation and returns to the active root.
     ///
     /// # Errors

@@ -5,6 +5,7 @@ mod auth;
 mod backup;
 mod backup_changes;
 mod backup_content;
+mod backup_reports;
 mod certificates;
 #[allow(clippy::module_inception)]
 mod client;

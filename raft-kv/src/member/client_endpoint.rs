@@ -3,7 +3,7 @@
 use std::net::{SocketAddr, TcpListener};
 
 use raft_kv_formats::node_config::{NodeConfig, check_client_url};
-use raft_kv_net::bind_tcp;
+use raft_kv_net::{bind_error, bind_tcp};
 use raft_kv_types::error::Rejection;
 
 use super::config::{Config, Overrides};
@@ -103,19 +103,7 @@ impl ClientEndpoint {
 }
 
 fn client_listen_error(addr: SocketAddr, error: &std::io::Error) -> StartError {
-    let why = match error.kind() {
-        std::io::ErrorKind::AddrInUse => {
-            "it is in use by another process; stop that process, or choose another address"
-                .to_owned()
-        }
-        std::io::ErrorKind::AddrNotAvailable => {
-            "this machine does not have this address; choose one of its own, or 0.0.0.0 for all"
-                .to_owned()
-        }
-        _ => format!("{error}; choose another address"),
-    };
-    let why = format!("{why}, with --etcd-addr IP:PORT (`--etcd-addr off` disables the etcd API)");
-    StartError::Rejected(Rejection::invalid(format!("etcd address {addr}"), why))
+    bind_error(format!("--etcd-addr {addr}"), error).into()
 }
 
 #[cfg(test)]

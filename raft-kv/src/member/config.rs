@@ -13,6 +13,7 @@ use raft_kv_net::PeerCertificates;
 use raft_kv_pki::UnlockKey;
 use raft_kv_types::error::Rejection;
 use raft_kv_types::{CustomRoot, MemberKind, Retention, SecretString, setters};
+use zeroize::Zeroizing;
 
 use super::memory::Memory;
 use super::start_error::StartError;
@@ -73,6 +74,9 @@ pub struct Config {
     /// When the member is started again, they are used like [`Overrides::readmission`] and
     /// [`Overrides::endpoints`].
     pub join: Option<ClusterToJoin>,
+    /// The token with which the member gets a new certificate if the cluster stops trusting its
+    /// current one. The default is the token in [`join`](Self::join).
+    pub readmission: Option<Readmission>,
     /// Lets members join without a token, as in etcd. Not stored: set it at each start.
     pub peers: Option<Peers>,
     /// Forbids a new member to create a cluster, or to take part in that. Set it once the cluster
@@ -96,6 +100,7 @@ setters!(Config {
     client_url: impl Into<Option<String>>,
     hide_addresses: bool,
     peers: impl Into<Option<Peers>>,
+    readmission: impl Into<Option<Readmission>>,
     custom_root: impl Into<Option<CustomRoot>>,
     external_signer: impl Into<Option<ExternalSigner>>,
     no_create: bool,
@@ -124,6 +129,7 @@ impl Config {
             custom_root: None,
             external_signer: None,
             join: None,
+            readmission: None,
             peers: None,
             no_create: false,
             unlock_key: None,
@@ -406,17 +412,37 @@ pub struct ClusterToJoin {
 
 /// How a member whose certificate is no longer trusted gets a new one.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
-pub struct Readmission {
-    /// A join token for managers, or the cluster token.
-    pub token: SecretString,
+pub struct Readmission(TokenSource);
+
+#[derive(Clone, Debug)]
+enum TokenSource {
+    Text(SecretString),
+    File(PathBuf),
 }
 
 impl Readmission {
     /// Requests a certificate with a join token for managers or the cluster token, from
     /// [`Overrides::endpoints`] or else from the last known members.
     pub fn new(token: impl Into<String>) -> Self {
-        Self { token: SecretString(token.into()) }
+        Self(TokenSource::Text(SecretString(token.into())))
+    }
+
+    /// Like [`new`](Self::new), with the token in the first line of a regular file. The file is read
+    /// whenever the token is needed, so it can be created or replaced while the member runs.
+    pub fn from_file(file: impl Into<PathBuf>) -> Self {
+        Self(TokenSource::File(file.into()))
+    }
+
+    /// The current token, or `None` if its file cannot be read. Operators often delete the file once
+    /// the member has joined.
+    pub(crate) fn token(&self) -> Option<SecretString> {
+        match &self.0 {
+            TokenSource::Text(token) => Some(token.clone()),
+            TokenSource::File(file) => {
+                let text = Zeroizing::new(std::fs::read_to_string(file).ok()?);
+                Some(SecretString(text.lines().next()?.to_owned()))
+            }
+        }
     }
 }
 

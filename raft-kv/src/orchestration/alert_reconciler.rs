@@ -16,6 +16,7 @@ use raft_kv_orchestration::{Alert, AlertKind, Alerts, Fence, Orchestrator, Worke
 
 use super::SystemClock;
 use super::crash_loops::CrashLoops;
+use crate::backups::BackupStatus;
 use crate::certificates::CaStatus;
 use crate::cluster::Member;
 use crate::limits::{
@@ -28,7 +29,7 @@ use crate::quota::Usage;
 use crate::{Error, LocalMember, NodeId, NotDone};
 
 /// The kinds of alerts that are raised here. The orchestrator raises all others.
-const KINDS: [AlertKind; 17] = [
+const KINDS: [AlertKind; 18] = [
     AlertKind::NodeDown,
     AlertKind::WorkersUnreachable,
     AlertKind::MemberDown,
@@ -46,6 +47,7 @@ const KINDS: [AlertKind; 17] = [
     AlertKind::BackupOutdated,
     AlertKind::WorkerUnhealthy,
     AlertKind::DuplicateWorker,
+    AlertKind::BackupOverdue,
 ];
 /// A follower counts as not responding only if it was inactive at the beginning and at the end of
 /// this time: the leader resets this information regularly.
@@ -154,6 +156,7 @@ impl AlertReconciler {
         active.extend(self.controller_alerts()?);
         active.extend(self.index_alerts().await?);
         active.extend(self.data_alerts(&members));
+        active.extend(overdue_backup(&info.backups, SystemTime::now()));
 
         let status = self.leader.ca_status().await?;
         active.extend(expiring_certificates(&status));
@@ -390,6 +393,24 @@ fn quota_alert(usage: Usage) -> ActiveAlerts {
         usage.bytes
     );
     ActiveAlerts::from([((AlertKind::QuotaNearlyReached, "cluster".to_owned()), text)])
+}
+
+/// An alert if the archiver has not reported in time. Its text contains no age, because every change
+/// of a stored alert is a write.
+fn overdue_backup(
+    backups: &BackupStatus,
+    now: SystemTime,
+) -> Option<((AlertKind, String), String)> {
+    let text = match &backups.problem {
+        Some(problem) => format!(
+            "the archiver is failing: {problem}. If you no longer use an archiver, run `raft-kv \
+             backup retire-archiver`"
+        ),
+        None => "the archiver has stopped or fallen behind, so changes are not being backed up; \
+                 check its log, or run `raft-kv backup retire-archiver` if you no longer use one"
+            .to_owned(),
+    };
+    backups.is_overdue(now).then(|| ((AlertKind::BackupOverdue, "cluster".to_owned()), text))
 }
 
 /// Certificates with less than a fifth of their validity left, which should have been renewed. An

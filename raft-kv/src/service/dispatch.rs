@@ -240,6 +240,7 @@ impl Service {
             ArchivedRecords { page, key_created } => {
                 self.archived_records(origin, page, key_created, timeout).await
             }
+            RecordBackup(report) => self.record_backup(origin, report, timeout).await,
 
             // Users, certificates and secrets
             Auth(change) => access.auth_change(origin, change, timeout).await,

@@ -12,11 +12,13 @@ use crate::workspace::run;
 const FILES: &[(&str, &str)] = &[
     ("raft-kv", "usr/bin/raft-kv"),
     ("raft-kv.service", "usr/lib/systemd/system/raft-kv.service"),
+    ("raft-kv-archive.service", "usr/lib/systemd/system/raft-kv-archive.service"),
     ("raft-kv.toml", "usr/share/raft-kv/raft-kv.toml"),
     ("LICENSE", "usr/share/doc/raft-kv/copyright"),
     ("THIRD-PARTY-LICENSES", "usr/share/doc/raft-kv/THIRD-PARTY-LICENSES"),
     ("docs", "usr/share/doc/raft-kv/docs"),
-    ("monitoring", "usr/share/doc/raft-kv/monitoring"),
+    // Minimal systems do not install anything below /usr/share/doc.
+    ("monitoring", "usr/share/raft-kv/monitoring"),
     ("completions/raft-kv.bash", "usr/share/bash-completion/completions/raft-kv"),
     ("completions/_raft-kv", "usr/share/zsh/vendor-completions/_raft-kv"),
     ("completions/raft-kv.fish", "usr/share/fish/vendor_completions.d/raft-kv.fish"),
@@ -47,6 +49,7 @@ pub fn collect(
         "docs",
         "raft-kv-server/deploy/monitoring",
         "raft-kv-server/deploy/packaging/raft-kv.service",
+        "raft-kv-server/deploy/packaging/raft-kv-archive.service",
         "raft-kv-server/deploy/packaging/raft-kv.toml",
     ] {
         copy(&release.workspace.root.join(source), &directory)?;

@@ -163,17 +163,23 @@ fn run_service(system: &System, scratch: &Path) -> Result<(), String> {
     system.shell("raft-kv put greeting hello && raft-kv get greeting | grep hello")?;
     system.shell("setpriv --reuid 65534 --clear-groups raft-kv status 2>&1 | grep 'use `sudo`'")?;
     member.stop()?.success()?;
+    system.shell("raft-kv config check | grep /etc/raft-kv/raft-kv.toml")?;
+    system.shell("timeout 20 raft-kv start 2>&1 | grep 'sudo -u raft-kv'")?;
     if !is_reported(&notify, "STOPPING=1") {
         return Err("the member did not report that it stops".to_owned());
     }
     fs::remove_file(&path).map_err(files::at(&path))
 }
 
-/// Whether the next message for the service manager contains `state`.
+/// Whether one of the waiting messages for the service manager contains `state`.
 fn is_reported(notify: &UnixDatagram, state: &str) -> bool {
     let mut message = [0; 256];
-    let length = notify.recv(&mut message).unwrap_or(0);
-    String::from_utf8_lossy(&message[..length]).lines().any(|line| line == state)
+    while let Ok(length) = notify.recv(&mut message) {
+        if String::from_utf8_lossy(&message[..length]).lines().any(|line| line == state) {
+            return true;
+        }
+    }
+    false
 }
 
 /// Runs containers of the image.

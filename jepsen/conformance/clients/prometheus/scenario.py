@@ -30,8 +30,8 @@ ENDPOINTS = os.environ["ENDPOINTS"].split(",")
 CA, CERT, KEY = (os.environ[name] for name in ("CA", "CERT", "KEY"))
 # What Grafana inserts into the expressions of dashboards.
 VARIABLES = {"$job": "etcd", "$cluster": "etcd", "$instance": ".+", "$__rate_interval": "10s"}
-# Metrics that current releases of etcd do not have either, and those from outside the cluster.
-ELSEWHERE = re.compile("etcd_http_|etcd_debugging_mvcc_db_total|raft_kv_archive_|node_textfile_")
+# Metrics that current releases of etcd do not have either.
+ELSEWHERE = re.compile("etcd_http_|etcd_debugging_mvcc_db_total")
 
 # Alerts that depend on the speed of this machine, or extrapolate what it does.
 SPEED = re.compile("Slow|Durations|Overloaded|FillsUp")
@@ -128,6 +128,8 @@ def main(query):
     print(f"ok {len(wanted)} expressions")
 
     def difference(*expected):
+        # This cluster is never backed up.
+        expected = ("RaftKvNoRecentBackup", *expected)
         active = {alert["labels"]["alertname"] for alert in query("alerts")["alerts"]}
         return {name for name in active if not SPEED.search(name)} ^ set(expected)
 
@@ -135,7 +137,8 @@ def main(query):
     done.set()
     user.join()
     os.kill(int(os.environ["KILL"]), signal.SIGKILL)
-    until("only the alert for the killed member", lambda: difference("etcdMembersDown"))
+    member_down = ("etcdMembersDown", "RaftKvMemberDown", "RaftKvMemberUnreachable")
+    until("only the alerts for the killed member", lambda: difference(*member_down))
     print("ok alerts")
 
 

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use raft_kv::certificates::UnlockKey;
 use raft_kv::config::{KeyPairFiles, PeerCertificates, Peers};
 use raft_kv::repair::{RecoverOptions, RecoverStatus, recover_from_quorum_loss};
+use raft_kv::serving::bind_error;
 use raft_kv::tls::{ClientPolicy, ExternalRights, TlsVersion};
 use raft_kv_server::api::ApiOptions;
 use raft_kv_server::listener::socket::{ListenUrl, Socket};
@@ -20,11 +21,7 @@ use crate::settings::check;
 
 /// Listens on the URLs of one of etcd's options.
 pub fn bind(option: &str, urls: &[ListenUrl]) -> Result<Vec<Socket>, Failure> {
-    let failed = |url, error| {
-        Failure::rejected(format!(
-            "--{option}: {url} can't be used: {error}; choose another address"
-        ))
-    };
+    let failed = |url, error| Failure::from(bind_error(format!("--{option} {url}"), &error));
     urls.iter().map(|url| url.bind().map_err(|error| failed(url, error))).collect()
 }
 

@@ -20,8 +20,10 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::service::interceptor::{InterceptedService, Interceptor};
 use tonic::transport::Channel;
 
-use crate::args::{ConnectArgs, DATA_DIR_VARIABLE, DEFAULT_DATA_DIR, parse_endpoints};
+use crate::args::{ConnectArgs, DATA_DIR_VARIABLE, parse_endpoints};
 use crate::failure::{Failure, Kind};
+use crate::installed::{DEFAULT_DATA_DIR, default_data_dir};
+use crate::member_key;
 use crate::output::text::relative_time;
 
 /// How long a command that changes nothing waits for a leader. This is longer than most elections.
@@ -35,7 +37,7 @@ const PAUSE: Duration = Duration::from_millis(200);
 /// The members to connect to, and the certificate to present.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ConnectionPlan {
-    /// Members, as `HOST:PORT`. If empty, the member on this machine.
+    /// Members, as `HOST:PORT`. If empty, the members that the data directory lists.
     endpoints: Vec<String>,
     identity: ClientIdentity,
 }
@@ -52,7 +54,7 @@ enum ClientIdentity {
 /// Connects to the cluster according to the options and the environment.
 pub async fn connect(args: &ConnectArgs) -> Result<Client, Failure> {
     let plan = plan(args)?;
-    wait_for_cluster(args.timeout, async || connect_with(&plan).await).await
+    wait_for_cluster(&plan, args.timeout, async || connect_with(&plan).await).await
 }
 
 /// Like [`connect`], for requests that a member also serves without a leader. If there is still
@@ -92,7 +94,7 @@ pub async fn connect_each(
     endpoints: &[String],
 ) -> Result<Vec<MemberResponse>, Failure> {
     let ConnectionPlan { identity, .. } = plan(args)?;
-    let (credentials, _) = load_credentials(&identity)?;
+    let credentials = load_credentials(&identity)?;
     let limit = args.timeout.unwrap_or(MEMBER_TIMEOUT);
     let connect = |endpoint: String| {
         let credentials = credentials.clone();
@@ -147,7 +149,7 @@ pub async fn connect_for_long(args: &ConnectArgs) -> Result<Client, Failure> {
         Some(folder) => Ok(Client::connect_renewing(&plan.endpoints, &folder).await?),
         None => connect_with(&plan).await,
     };
-    let client = wait_for_cluster(args.timeout, connect).await?;
+    let client = wait_for_cluster(&plan, args.timeout, connect).await?;
     // Later requests have as much time as the first one.
     Ok(match args.timeout {
         Some(timeout) => client.with_timeout(timeout).with_leader_timeout(timeout),
@@ -221,7 +223,7 @@ pub fn channel_to<'a>(
     urls: impl IntoIterator<Item = &'a str>,
 ) -> Result<Channel, Failure> {
     let ConnectionPlan { identity, .. } = plan(args)?;
-    let (credentials, _) = load_credentials(&identity)?;
+    let credentials = load_credentials(&identity)?;
     let urls: Vec<_> = urls.into_iter().filter(|url| !url.is_empty()).collect();
     manager_channel(&urls, &credentials).map_err(Failure::rejected)
 }
@@ -230,6 +232,7 @@ pub fn channel_to<'a>(
 /// until a member responds, and waits until it knows a leader. The rest of the timeout is for the
 /// request.
 async fn wait_for_cluster(
+    plan: &ConnectionPlan,
     timeout: Option<Duration>,
     connect: impl AsyncFn() -> Result<Client, Failure>,
 ) -> Result<Client, Failure> {
@@ -238,10 +241,12 @@ async fn wait_for_cluster(
     };
     let deadline = Instant::now() + timeout.min(MAX_TIMEOUT);
     let client = loop {
+        // A member that has only just been started may not have written its files yet.
+        let is_starting = matches!(&plan.identity, ClientIdentity::Member(dir) if is_vacant(dir));
+        let is_temporary = |failure: &Failure| is_starting || failure.kind == Kind::NotDone;
+
         match timeout_at(deadline, connect()).await {
-            Ok(Err(failure))
-                if failure.kind == Kind::NotDone && Instant::now() + PAUSE < deadline =>
-            {
+            Ok(Err(failure)) if is_temporary(&failure) && Instant::now() + PAUSE < deadline => {
                 sleep(PAUSE).await;
             }
             Ok(connected) => break connected?,
@@ -271,13 +276,23 @@ async fn wait_for_cluster(
     Ok(client.with_timeout(left).with_leader_timeout(left))
 }
 
+/// Whether it is certain that `data_dir` holds no member. This is not so if it cannot be read.
+fn is_vacant(data_dir: &Path) -> bool {
+    !is_denied(data_dir) && !raft_kv::config::holds_member(data_dir)
+}
+
+fn is_denied(dir: &Path) -> bool {
+    std::fs::read_dir(dir).is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied)
+}
+
 async fn connect_with(plan: &ConnectionPlan) -> Result<Client, Failure> {
     let ConnectionPlan { endpoints, identity } = plan;
-    let (credentials, address) = load_credentials(identity)?;
-    let mut endpoints = endpoints.clone();
-    if endpoints.is_empty() {
-        endpoints.extend(address);
-    }
+    let credentials = load_credentials(identity)?;
+    let endpoints = match identity {
+        ClientIdentity::Member(data_dir) if endpoints.is_empty() => members_in(data_dir)?,
+        _ => endpoints.clone(),
+    };
+
     let connect = async |credentials: Credentials| {
         Client::connect_reloading(&endpoints, credentials, reloader(identity.clone())).await
     };
@@ -285,7 +300,7 @@ async fn connect_with(plan: &ConnectionPlan) -> Result<Client, Failure> {
         // During a CA rotation, the files can be newer or older than what the member uses.
         Err(Error::Rejected(why)) if why.needs_new_credentials() => {
             sleep(PAUSE).await;
-            connect(load_credentials(identity)?.0).await
+            connect(load_credentials(identity)?).await
         }
         connected => connected,
     };
@@ -298,7 +313,7 @@ async fn connect_with(plan: &ConnectionPlan) -> Result<Client, Failure> {
 fn reloader(identity: ClientIdentity) -> impl Fn() -> Option<Credentials> {
     let failures = AtomicU64::new(0);
     move || match read_identity(&identity) {
-        Ok((credentials, _)) => {
+        Ok(credentials) => {
             failures.store(0, Ordering::Relaxed);
             Some(credentials)
         }
@@ -315,34 +330,33 @@ fn reloader(identity: ClientIdentity) -> impl Fn() -> Option<Credentials> {
     }
 }
 
-/// The certificate and key to present, and the address of the member on this machine. Warns if the
-/// certificate expires soon.
-fn load_credentials(identity: &ClientIdentity) -> Result<(Credentials, Option<String>), Failure> {
-    let (credentials, address) = read_identity(identity)?;
+/// The addresses of the member in `data_dir` and of the other members that it knows. Its own address
+/// comes first, so the others are used only if it does not respond.
+fn members_in(data_dir: &Path) -> Result<Vec<String>, Failure> {
+    let node = raft_kv::config::stored_config(data_dir)?;
+    Ok(node.others(&[node.local_addr().to_string()]))
+}
+
+/// The certificate and key to present. Warns if the certificate expires soon.
+fn load_credentials(identity: &ClientIdentity) -> Result<Credentials, Failure> {
+    let credentials = read_identity(identity)?;
     if matches!(identity, ClientIdentity::Files { .. }) {
         warn_before_expiry(&credentials);
     }
-    Ok((credentials, address))
+    Ok(credentials)
 }
 
-fn read_identity(identity: &ClientIdentity) -> Result<(Credentials, Option<String>), Failure> {
+fn read_identity(identity: &ClientIdentity) -> Result<Credentials, Failure> {
     match identity {
-        ClientIdentity::Files { cacert, cert, key } => {
-            Ok((read_credentials(cacert, cert, key)?, None))
-        }
+        ClientIdentity::Files { cacert, cert, key } => Ok(read_credentials(cacert, cert, key)?),
+        ClientIdentity::Member(data_dir) if is_denied(data_dir) => Err(Failure::rejected(format!(
+            "rejected: this user can't read the certificate of the member in {}; use `sudo`, or a \
+             client certificate (--cert-dir and --endpoints)",
+            data_dir.display()
+        ))),
         ClientIdentity::Member(data_dir) => {
-            let is_denied = |error: io::Error| error.kind() == io::ErrorKind::PermissionDenied;
-            if std::fs::read_dir(data_dir).is_err_and(is_denied) {
-                let dir = data_dir.display();
-                let why = format!(
-                    "rejected: this user can't read the certificate of the member in {dir}; use \
-                     `sudo`, or a client certificate (--cert-dir and --endpoints)"
-                );
-                return Err(Failure::rejected(why));
-            }
-            let unlock = crate::secret::read_unlock_key(None)?;
-            let (credentials, address) = credentials_unlocked(data_dir, unlock.as_ref())?;
-            Ok((credentials, Some(address)))
+            let unlock = member_key::unlock_key()?;
+            Ok(credentials_unlocked(data_dir, unlock.as_ref())?.0)
         }
     }
 }
@@ -354,9 +368,10 @@ pub fn member_dir(args: &ConnectArgs) -> Option<PathBuf> {
 
 fn plan(args: &ConnectArgs) -> Result<ConnectionPlan, Failure> {
     // An empty directory is that of a package, in which no member was started.
-    let is_used = std::fs::read_dir(DEFAULT_DATA_DIR).map(|mut entries| entries.next().is_some());
+    let usual = default_data_dir();
+    let is_used = std::fs::read_dir(&usual).map(|mut entries| entries.next().is_some());
     let has_member = is_used.unwrap_or_else(|error| error.kind() != io::ErrorKind::NotFound);
-    let default = has_member.then(|| PathBuf::from(DEFAULT_DATA_DIR));
+    let default = has_member.then_some(usual);
     plan_from(args, |name| std::env::var_os(name), default.or_else(dir_in_place_of_etcd))
 }
 

@@ -6,11 +6,12 @@
 //! | `args` | every command and option as a type, without behavior |
 //! | `run` | from the parsed command line to its command, and from the result to the exit code |
 //! | `commands` | one file for each family of commands |
-//! | `serve`, `self_restart`, `signals` | `start`: the process of a member |
+//! | `serve`, `self_restart`, `service_status`, `signals` | `start`: the process of a member |
 //! | `settings` | the settings of a member from options, the environment and a file |
+//! | `installed` | the configuration file and the data directory of the packaged service |
 //! | `etcd_command` | `raft-kv etcd`, which takes the options of etcd |
 //! | `console` | the web console |
-//! | `connect`, `secret`, `bytes_arg` | input: the connection, tokens and keys, and bytes in arguments |
+//! | `connect`, `member_key`, `secret`, `bytes_arg` | input: the connection, tokens and keys, and bytes in arguments |
 //! | `output` | text, tables, JSON and progress |
 //! | [`failure`] | errors and their exit codes |
 //!
@@ -34,11 +35,14 @@ mod connect;
 mod console;
 mod etcd_command;
 pub mod failure;
+mod installed;
+mod member_key;
 mod output;
 mod run;
 mod secret;
 mod self_restart;
 mod serve;
+mod service_status;
 mod settings;
 mod signals;
 mod terminal_text;

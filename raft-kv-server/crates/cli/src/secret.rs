@@ -46,10 +46,14 @@ impl Secret {
         variable(self.variable).or_else(|| variable(&self.file_variable())).is_some()
     }
 
+    /// The file that contains the secret: the `given` file, or else the file that the environment names.
+    pub fn file(&self, given: Option<&Path>) -> Option<PathBuf> {
+        given.map(Path::to_owned).or_else(|| variable(&self.file_variable()).map(PathBuf::from))
+    }
+
     /// The secret in `file`, or as the environment says if no file is given.
     pub fn read(&self, file: Option<&Path>) -> Result<Option<Zeroizing<String>>, Failure> {
-        let from_environment = || variable(&self.file_variable()).map(PathBuf::from);
-        if let Some(file) = file.map(Path::to_owned).or_else(from_environment) {
+        if let Some(file) = self.file(file) {
             return self.read_file(&file).map(Some);
         }
         let Some(text) = variable(self.variable) else { return Ok(None) };

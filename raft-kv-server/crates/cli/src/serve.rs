@@ -12,6 +12,8 @@ use raft_kv::cluster::{MemberKind, RaftRole};
 use raft_kv::config::{Overrides, Readmission, UnlockMode, holds_member};
 use raft_kv::limits::{MAX_NAME_BYTES, WATCH_PROGRESS_INTERVALS};
 use raft_kv::orchestration::session::SessionSettings;
+use raft_kv::repair::StorageFailure;
+use raft_kv::serving::{bind_error, bind_tcp};
 use raft_kv::tls::ClientPolicy;
 use raft_kv::{ClusterId, Config, Memory, Node, NodeId, Tuning};
 use raft_kv_server::api::EtcdApi;
@@ -25,6 +27,7 @@ use serde::Serialize;
 
 use crate::args::{ListenArgs, Settings, SignerArgs};
 use crate::failure::{Failure, Kind};
+use crate::installed::reject_root_in;
 use crate::output::Output;
 use crate::output::json::Summary;
 use crate::output::printed_commands::{data_dir_option, join_command, steps_to_add};
@@ -32,7 +35,7 @@ use crate::output::text::size;
 use crate::secret::{JOIN_TOKEN, read_join_token, read_unlock_key};
 use crate::settings::{check, variables};
 use crate::signals::{Signals, ignore_hangups};
-use crate::{compat, self_restart};
+use crate::{compat, self_restart, service_status};
 
 /// The exit code after a second signal. As after a crash, nothing is flushed.
 const EXIT_IMMEDIATELY: i32 = 130;
@@ -41,9 +44,25 @@ const DATA_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Opens the member in the data directory. If there is none, a new member creates a cluster or
 /// joins one. Then runs the member.
-pub async fn start(mut settings: Settings, output: &mut Output) -> Result<(), Failure> {
+pub async fn start(settings: Settings, output: &mut Output) -> Result<(), Failure> {
+    let Err(mut failure) = run(settings, output).await else { return Ok(()) };
+
+    // This exit code tells a supervisor that a restart may succeed, as it will once there is space.
+    if StorageFailure::is_disk_full(&failure.message) {
+        failure.kind = Kind::NotDone;
+    }
+    service_status::show(&failure.message);
+    Err(failure)
+}
+
+async fn run(mut settings: Settings, output: &mut Output) -> Result<(), Failure> {
     output.never_wait();
     variables::log_unknown();
+
+    // Containers of etcd commonly run as root on a volume of another user.
+    if !settings.compat.is_on() {
+        reject_root_in(&settings.data_dir)?;
+    }
 
     // Reading files can block. Until signals are watched, they end the process.
     let client_tls = check::client_tls(&settings)?;
@@ -101,7 +120,7 @@ async fn start_new_member(
 ) -> Result<Option<Node>, Failure> {
     check::new_cluster(settings).map_err(Failure::usage)?;
     if !settings.join.is_empty() {
-        monitoring.set_reason("the member is joining a cluster, or waits for one to join");
+        report_waiting(monitoring, "the member is joining a cluster, or waits for one to join");
     }
 
     let config = new_member(settings)?.unlock_key(unlock_key);
@@ -121,6 +140,7 @@ async fn open_member(
     compat::force_new_cluster(settings, unlock_key.clone()).await?;
 
     let data_dir = &settings.data_dir;
+    service_status::show("the member is opening its data, and looking for the other members");
     let unlocking = unlocking(data_dir, unlock_key, monitoring, output)?;
     let overrides = overrides(settings)?.unlocking(unlocking);
     let opened = signals.until_signal(Node::open(data_dir, overrides, tuning(settings))).await;
@@ -149,7 +169,7 @@ fn report_ready(
         print_join_command(node, output)?;
     }
 
-    notify_systemd(NotifyState::Ready);
+    service_status::notify(NotifyState::Ready);
     Ok(())
 }
 
@@ -158,7 +178,8 @@ fn report_ready(
 async fn convert(settings: &mut Settings, monitoring: &MonitoringListener) -> Result<(), Failure> {
     let is_alone = settings.compat.force_new_cluster == Some(true);
     if holds_etcd(&settings.data_dir) {
-        monitoring.set_reason(
+        report_waiting(
+            monitoring,
             "the member converts the data of etcd, or waits for the others to compare it",
         );
         convert_etcd_directory(new_member(settings)?, is_alone).await?;
@@ -186,12 +207,10 @@ async fn warn_of_ignored_settings(node: &Node, settings: &Settings) {
     }
 }
 
-/// Tells systemd whether the member serves requests (`Type=notify`). Does nothing if the process
-/// was started in another way.
-fn notify_systemd(state: NotifyState<'_>) {
-    if let Err(error) = sd_notify::notify(&[state]) {
-        tracing::warn!(%error, "failed to notify systemd");
-    }
+/// Tells probes and systemd why the member does not serve requests yet.
+fn report_waiting(monitoring: &MonitoringListener, why: &'static str) {
+    monitoring.set_reason(why);
+    service_status::show(why);
 }
 
 /// The configuration of a new member.
@@ -201,6 +220,7 @@ pub fn new_member(settings: &Settings) -> Result<Config, Failure> {
         .client_url(settings.compat.advertise_client_url.clone())
         .hide_addresses(settings.hide_addresses)
         .no_create(settings.no_create)
+        .readmission(readmission_from_file(settings))
         .kind(check::kind(settings).map_err(Failure::usage)?)
         .tuning(tuning(settings));
     if let Some(peers) = compat::peers(settings) {
@@ -278,13 +298,16 @@ fn overrides(settings: &Settings) -> Result<Overrides, Failure> {
 
 /// The token that an existing member uses if the cluster no longer trusts its certificate.
 fn readmission(settings: &Settings) -> Option<Readmission> {
-    // Standard input is empty after a restart. Before it, the cluster has accepted the certificate.
+    if let Some(readmission) = readmission_from_file(settings) {
+        return Some(readmission);
+    }
+
+    // A pipe is empty after a restart. Before it, the cluster has accepted the certificate.
     if self_restart::restarts() > 0 {
         return None;
     }
     match JOIN_TOKEN.read(settings.token_file.as_deref()) {
         Ok(token) => token.map(|token| Readmission::new(token.as_str())),
-        // The file may have been deleted after the member has joined.
         Err(failure) => {
             tracing::info!(
                 "{failure}; a member needs it only while its certificate is not trusted"
@@ -292,6 +315,13 @@ fn readmission(settings: &Settings) -> Option<Readmission> {
             None
         }
     }
+}
+
+/// The member's token file, unless it is a pipe, which can be read only once.
+fn readmission_from_file(settings: &Settings) -> Option<Readmission> {
+    let file = JOIN_TOKEN.file(settings.token_file.as_deref())?;
+    let can_reread = file != Path::new("-") && (file.is_file() || !file.exists());
+    can_reread.then(|| Readmission::from_file(file))
 }
 
 /// The unlock key, if the member may need it.
@@ -321,7 +351,7 @@ fn unlocking(
     }
     // Other errors of the data directory are reported when it is opened.
     if is_locked(data_dir).unwrap_or(false) {
-        monitoring.set_reason("the member is locked and waits for its unlock key");
+        report_waiting(monitoring, "the member is locked and waits for its unlock key");
         let option = data_dir_option(data_dir);
         output.print(
             || Summary::Locked { event: "locked", data_dir: data_dir.display().to_string() },
@@ -338,13 +368,9 @@ fn open_monitoring(
 ) -> Result<MonitoringListener, Failure> {
     let mut sockets = compat::bind("listen-metrics-urls", &settings.compat.metrics_urls)?;
     if let Some(addr) = settings.monitoring.metrics_addr {
-        let socket = raft_kv::serving::bind_tcp(addr)
-            .and_then(|bound| Socket::tcp(bound, settings.monitoring.metrics_tls));
-        sockets.push(socket.map_err(|error| {
-            Failure::rejected(format!(
-                "--metrics-addr {addr} can't be used: {error}; choose another address"
-            ))
-        })?);
+        let socket =
+            bind_tcp(addr).and_then(|bound| Socket::tcp(bound, settings.monitoring.metrics_tls));
+        sockets.push(socket.map_err(|error| bind_error(format!("--metrics-addr {addr}"), &error))?);
     }
     MonitoringListener::open(sockets, policy).map_err(|error| {
         Failure::new(Kind::Stopped, format!("failed to open the listener for metrics: {error}"))
@@ -456,7 +482,7 @@ async fn serve(
         return Err(Failure::new(Kind::Stopped, why));
     }
 
-    notify_systemd(NotifyState::Stopping);
+    service_status::notify(NotifyState::Stopping);
     tracing::info!(
         "stopping: transferring leadership and flushing; a second signal stops immediately"
     );
@@ -480,6 +506,7 @@ async fn wait_for_end(
         tokio::select! {
             error = node.stopped() => Some(error.to_string()),
             () = signals.next() => None,
+            never = service_status::follow(node) => never,
         }
     });
 

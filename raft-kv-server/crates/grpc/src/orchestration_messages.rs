@@ -386,6 +386,7 @@ pub fn to_cause(cause: i32) -> Read<AlertKind> {
         Ok(AlertCause::AlertBackupOutdated) => AlertKind::BackupOutdated,
         Ok(AlertCause::AlertWorkerUnhealthy) => AlertKind::WorkerUnhealthy,
         Ok(AlertCause::AlertDuplicateWorker) => AlertKind::DuplicateWorker,
+        Ok(AlertCause::AlertBackupOverdue) => AlertKind::BackupOverdue,
         Err(_) => return Err(Rejection::invalid("cause", format!("unknown value {cause}"))),
     })
 }
@@ -411,6 +412,7 @@ pub fn cause(kind: AlertKind) -> AlertCause {
         AlertKind::BackupOutdated => AlertCause::AlertBackupOutdated,
         AlertKind::WorkerUnhealthy => AlertCause::AlertWorkerUnhealthy,
         AlertKind::DuplicateWorker => AlertCause::AlertDuplicateWorker,
+        AlertKind::BackupOverdue => AlertCause::AlertBackupOverdue,
     }
 }
 

@@ -455,7 +455,7 @@ impl WorkerClient {
         *self.reporter.0.started.lock() = StartedTasks::inherit(started);
     }
 
-    /// Whether the task with this ID in [`tasks`](Self::tasks) is still the one that the last
+    /// Whether the task with this ID in [`tasks`](Self::tasks) is still the same task that the last
     /// [changes](Self::next) referred to.
     pub fn is_unchanged(&self, id: &str) -> bool {
         self.tasks.get(id).is_some_and(|task| self.reporter.0.started.lock().knows(task))

@@ -344,8 +344,8 @@ impl Agent {
         self.announce_problem();
     }
 
-    /// Shuts the worker down cleanly. It takes no more tasks, rejects those that it has not started,
-    /// sends the remaining reports, and releases its session for its next process.
+    /// Shuts the worker down cleanly. It takes no more tasks, rejects the tasks that it has not
+    /// started, sends the remaining reports, and releases its session for its next process.
     ///
     /// This waits at most five seconds for the managers. If none responds, the session times out,
     /// just as it does if the agent is dropped.

@@ -270,39 +270,106 @@ tests:
           - labels: ALERTS{alertname="RaftKvWorkers", alertstate="firing", job="x", cause="node-down", severity="warning"}
             value: 1
 
-  - name: the archiver has stopped
+  - name: the archiver is overdue
     interval: 1m
     input_series:
-      - {series: 'node_textfile_mtime_seconds{instance="a", file="/textfile/raft-kv.prom"}', values: 0x20}
-      - {series: 'node_textfile_mtime_seconds{instance="b", file="raft-kv.prom"}', values: 0+60x20}
-      - {series: 'node_textfile_mtime_seconds{instance="b", file="/textfile/other.prom"}', values: 0x20}
+      - {series: 'raft_kv_alerts{job="a", cause="backup-overdue"}', values: 1x10}
+      - {series: 'raft_kv_alerts{job="b", cause="backup-overdue"}', values: 0x10}
     promql_expr_test:
-      - expr: ALERTS
-        eval_time: 15m
-        exp_samples:
-          - labels: ALERTS{alertname="RaftKvArchiveStopped", alertstate="firing", instance="a", file="/textfile/raft-kv.prom", severity="critical"}
-            value: 1
-
-  - name: the archiver fails
-    interval: 1m
-    input_series:
-      - {series: 'raft_kv_archive_failures_total{instance="a"}', values: 0+2x30}
-      - {series: 'raft_kv_archive_failures_total{instance="b"}', values: 0x5 9x25}
-    promql_expr_test:
-      - expr: ALERTS
-        eval_time: 20m
-        exp_samples:
-          - labels: ALERTS{alertname="RaftKvArchiveFails", alertstate="firing", instance="a", severity="critical"}
-            value: 1
-
-  - name: the archiver is too slow
-    interval: 1m
-    input_series:
-      - {series: 'raft_kv_archive_behind_seconds{instance="a"}', values: 61x20}
-      - {series: 'raft_kv_archive_behind_seconds{instance="b"}', values: 60x20}
-    promql_expr_test:
-      - expr: ALERTS
+      - expr: ALERTS{alertstate="firing"}
         eval_time: 10m
         exp_samples:
-          - labels: ALERTS{alertname="RaftKvArchiveBehind", alertstate="firing", instance="a", severity="warning"}
+          - labels: ALERTS{alertname="RaftKvBackupOverdue", alertstate="firing", job="a", severity="critical"}
+            value: 1
+
+  - name: the last backup is old
+    interval: 1m
+    input_series:
+      - {series: 'raft_kv_last_backup_timestamp_seconds{job="a"}', values: 0x3000}
+      - {series: 'raft_kv_last_backup_timestamp_seconds{job="b"}', values: 86400x3000}
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 50h
+        exp_samples:
+          - labels: ALERTS{alertname="RaftKvNoRecentBackup", alertstate="firing", job="a", severity="warning"}
+            value: 1
+
+  - name: a member has no leader, and so does an etcd
+    interval: 1m
+    input_series:
+      - {series: 'etcd_server_has_leader{instance="a"}', values: 0x10}
+      - {series: 'raft_kv_log_lost_lines_total{instance="a"}', values: 0x10}
+      - {series: 'etcd_server_has_leader{instance="b"}', values: 0x10}
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 10m
+        exp_samples:
+          - labels: ALERTS{alertname="RaftKvNoLeader", alertstate="firing", instance="a", severity="critical"}
+            value: 1
+
+  - name: the leader misses a member
+    interval: 1m
+    input_series:
+      - {series: 'raft_kv_alerts{job="a", cause="member-down"}', values: 1x10}
+      - {series: 'raft_kv_alerts{job="b", cause="member-down"}', values: 0x10}
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 10m
+        exp_samples:
+          - labels: ALERTS{alertname="RaftKvMemberDown", alertstate="firing", job="a", severity="critical"}
+            value: 1
+
+  - name: all members are down, and so is another program
+    interval: 1m
+    input_series:
+      - {series: 'up{job="a", instance="1"}', values: 1 1 0x30}
+      - {series: 'raft_kv_log_lost_lines_total{job="a", instance="1"}', values: 0 0}
+      - {series: 'up{job="b", instance="2"}', values: 0x32}
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 30m
+        exp_samples:
+          - labels: ALERTS{alertname="RaftKvMemberUnreachable", alertstate="firing", job="a", instance="1", severity="critical"}
+            value: 1
+
+  - name: the leader changes often
+    interval: 1m
+    input_series:
+      - {series: 'raft_kv_raft_term{job="a"}', values: 1+1x20}
+      - {series: 'raft_kv_raft_term{job="b"}', values: 1x10 9x10}
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 20m
+        exp_samples:
+          - labels: ALERTS{alertname="RaftKvLeaderChangesOften", alertstate="firing", job="a", severity="warning"}
+            value: 1
+
+  - name: a disk is slow
+    interval: 1m
+    input_series:
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{instance="a", le="1"}', values: 0x20}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{instance="a", le="+Inf"}', values: 0+9x20}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{instance="b", le="0.1"}', values: 0+9x20}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{instance="b", le="+Inf"}', values: 0+9x20}
+      - {series: 'raft_kv_epoch{instance="a"}', values: 1x20}
+      - {series: 'raft_kv_epoch{instance="b"}', values: 1x20}
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 20m
+        exp_samples:
+          - labels: ALERTS{alertname="RaftKvDiskSlow", alertstate="firing", instance="a", severity="warning"}
+            value: 1
+
+  - name: requests fail
+    interval: 1m
+    input_series:
+      - {series: 'grpc_server_handled_total{job="a", grpc_code="Unavailable"}', values: 0+9x20}
+      - {series: 'grpc_server_handled_total{job="b", grpc_code="NotFound"}', values: 0+9x20}
+      - {series: 'raft_kv_epoch{job="a"}', values: 1x20}
+      - {series: 'raft_kv_epoch{job="b"}', values: 1x20}
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 20m
+        exp_samples:
+          - labels: ALERTS{alertname="RaftKvRequestsFail", alertstate="firing", job="a", severity="warning"}
             value: 1

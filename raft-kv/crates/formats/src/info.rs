@@ -5,7 +5,7 @@ use std::time::SystemTime;
 use raft_kv_orchestration::ObjectCounts;
 use raft_kv_types::time::serialize_seconds;
 use raft_kv_types::{
-    CatchUpProblem, ClusterId, ClusterVersion, Index, MemberKind, NodeId, Revision,
+    BackupStatus, CatchUpProblem, ClusterId, ClusterVersion, Index, MemberKind, NodeId, Revision,
     RollbackProgress, Term, TransferCounts, Usage, wire_report,
 };
 use serde::Serialize;
@@ -86,6 +86,8 @@ pub struct Info {
     pub memory: u64,
     /// The rollback that is running, if any, as far as this member has applied it.
     pub rollback: Option<RollbackProgress>,
+    /// The cluster's backups, as far as this member has applied their reports.
+    pub backups: BackupStatus,
 }
 wire_report!(Info + Default {
     cluster,
@@ -122,6 +124,7 @@ wire_report!(Info + Default {
     kind,
     memory,
     rollback,
+    backups,
 });
 
 /// A background task of a member that fails again and again, or makes no progress.

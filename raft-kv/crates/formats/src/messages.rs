@@ -1,5 +1,5 @@
-//! Requests and responses between clients and members. Callers in the process and over QUIC use the
-//! same types.
+//! The requests and responses between clients and members. In-process callers and QUIC clients use
+//! the same types.
 
 pub mod policy;
 mod requests;
@@ -126,9 +126,11 @@ mod tests {
         let unused = [12, 24, 33, 34, 41, 43, 44, 45];
         let mut all = tags(0, &requests);
         all.sort_unstable();
-        assert_eq!(all, Vec::from_iter((1..=52).filter(|tag| !unused.contains(tag))));
+        assert_eq!(all, Vec::from_iter((1..=53).filter(|tag| !unused.contains(tag))));
         requests.retain(|request| matches!(request, Request::Trust(_)));
-        assert_eq!(tags(1, &requests), Vec::from_iter((1..=9).chain(12..=16).chain(30..=36)));
+        let mut trust = tags(1, &requests);
+        trust.sort_unstable();
+        assert_eq!(trust, Vec::from_iter((1..=10).chain(12..=16).chain(30..=36)));
     }
 
     /// Other tests send the samples, so a new request is tested as soon as it is added there.

@@ -29,9 +29,8 @@ pub struct NodeConfig {
     pub listen_addr: SocketAddr,
     /// The address (`host:port`) that other members connect to.
     pub advertise_addr: String,
-    /// Whether that address was set when the member started last. Otherwise it is the default, or
-    /// the cluster has recorded it since.
-    pub is_addr_set: bool,
+    /// Where that address comes from.
+    pub addr_source: AddrSource,
     /// The listen address of the etcd API, and its advertised `host:port`.
     pub client: Option<(SocketAddr, String)>,
     /// IDs and addresses of the members as last recorded by the cluster, used until the state
@@ -44,6 +43,32 @@ pub struct NodeConfig {
     /// Whether it was restored without the old secrets, so that it takes no cluster token from its
     /// settings.
     pub distrusts_token: bool,
+}
+
+/// Where a member's advertised address comes from. This decides whether it outlasts a restart.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AddrSource {
+    /// The member has detected the address, and does so again at every start.
+    Detected,
+    /// The address was a setting of the last start. It is kept only if the member is restarted
+    /// without any settings for its addresses.
+    Setting,
+    /// An operator has assigned the address with `member update` or during a restore. It is kept
+    /// until the listen address changes.
+    Assigned,
+}
+
+impl AddrSource {
+    const ALL: [Self; 3] = [Self::Detected, Self::Setting, Self::Assigned];
+
+    /// The name in the file `node`.
+    fn as_str(self) -> &'static str {
+        match self {
+            Self::Detected => "detected",
+            Self::Setting => "setting",
+            Self::Assigned => "assigned",
+        }
+    }
 }
 
 impl NodeConfig {
@@ -60,15 +85,18 @@ impl NodeConfig {
         let addr = self.recorded_addr().filter(|addr| Some(*addr) != before.as_ref()).cloned();
         if let Some(addr) = addr.filter(|addr| *addr != self.advertise_addr) {
             self.advertise_addr = addr;
-            self.is_addr_set = false;
+            self.addr_source = AddrSource::Assigned;
         }
     }
 
-    /// Whether a member that starts without an advertised address gets the default: it listens at
-    /// another address, or the address was set before. Without a listen address, it keeps both.
-    pub fn has_default_addr(&self, listen: Option<SocketAddr>) -> bool {
-        self.advertise_addr.is_empty()
-            || listen.is_some_and(|listen| self.is_addr_set || listen != self.listen_addr)
+    /// Whether the member keeps its advertised address if it is restarted without one. `listen` is the
+    /// listen address that it is restarted with, if any.
+    pub fn remembers_addr(&self, listen: Option<SocketAddr>) -> bool {
+        match self.addr_source {
+            AddrSource::Detected => false,
+            AddrSource::Setting => listen.is_none(),
+            AddrSource::Assigned => listen.is_none_or(|listen| listen == self.listen_addr),
+        }
     }
 
     /// The given addresses of other members, and those that this one knows.
@@ -101,9 +129,7 @@ pub fn format(node: &NodeConfig) -> String {
         "format = {FORMAT}\ncluster = {}\nnode = {}\nname = {}\nlisten = {}\nadvertise = {}\n",
         node.cluster, node.node, node.name, node.listen_addr, node.advertise_addr
     );
-    if node.is_addr_set {
-        text.push_str("set = advertise\n");
-    }
+    text.push_str(&format!("source = {}\n", node.addr_source.as_str()));
     if node.is_provisional {
         text.push_str("provisional = yes\n");
     }
@@ -173,13 +199,16 @@ pub fn parse(text: &str) -> Result<NodeConfig, String> {
         let (id, addr) = value.split_once(' ').ok_or_else(|| bad("member"))?;
         members.push((id.parse().map_err(|_| bad("member"))?, addr.to_owned()));
     }
+    let source_name = field("source")?;
+    let addr_source = AddrSource::ALL.into_iter().find(|source| source.as_str() == source_name);
+
     let node = NodeConfig {
         cluster: field("cluster")?.parse().map_err(|_| bad("cluster"))?,
         node: field("node")?.parse().map_err(|_| bad("node"))?,
         name: field("name")?.to_owned(),
         listen_addr: field("listen")?.parse().map_err(|_| bad("listen"))?,
         advertise_addr: field("advertise")?.to_owned(),
-        is_addr_set: all().any(|(key, _)| key == "set"),
+        addr_source: addr_source.ok_or_else(|| bad("source"))?,
         client: client.transpose()?,
         is_provisional: all().any(|(key, _)| key == "provisional"),
         distrusts_token: all().any(|(key, _)| key == "distrusts"),
@@ -252,7 +281,7 @@ mod tests {
             name: "m1".into(),
             listen_addr: "127.0.0.1:2380".parse().unwrap(),
             advertise_addr: "host:2380".into(),
-            is_addr_set: true,
+            addr_source: AddrSource::Setting,
             client: Some(("0.0.0.0:2379".parse().unwrap(), "host:2379".into())),
             members: vec![(NodeId(9), "host:2380".into()), (NodeId(10), "other:1".into())],
         }
@@ -261,7 +290,7 @@ mod tests {
     #[test]
     fn node_file_round_trip() {
         assert_eq!(parse(&format(&sample())).unwrap(), sample());
-        let without = NodeConfig { client: None, is_addr_set: false, ..sample() };
+        let without = NodeConfig { client: None, addr_source: AddrSource::Detected, ..sample() };
         assert_eq!(parse(&format(&without)).unwrap(), without);
     }
 
@@ -276,10 +305,25 @@ mod tests {
         node.set_members(members("host:2380"));
         assert!(!node.is_announced() && node.advertise_addr == "new:2380");
         node.set_members(members("new:2380"));
-        assert!(node.is_announced() && node.is_addr_set);
+        assert!(node.is_announced() && node.addr_source == AddrSource::Setting);
         // `member update` has changed it.
         node.set_members(members("updated:2380"));
-        assert!(node.is_announced() && node.advertise_addr == "updated:2380" && !node.is_addr_set);
+        assert!(node.is_announced() && node.advertise_addr == "updated:2380");
+        assert_eq!(node.addr_source, AddrSource::Assigned);
+    }
+
+    #[test]
+    fn only_an_explicit_address_is_remembered() {
+        let same = Some(sample().listen_addr);
+        let other = Some("127.0.0.1:2480".parse().unwrap());
+        for (addr_source, expected) in [
+            (AddrSource::Detected, [false, false, false]),
+            (AddrSource::Setting, [true, false, false]),
+            (AddrSource::Assigned, [true, true, false]),
+        ] {
+            let node = NodeConfig { addr_source, ..sample() };
+            assert_eq!([None, same, other].map(|listen| node.remembers_addr(listen)), expected);
+        }
     }
 
     #[test]

@@ -5,6 +5,7 @@ use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
 use std::os::fd::OwnedFd;
 
+use raft_kv_types::error::{Error, NotDone, Rejection};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, listen, socket_with, sockopt};
 
 /// The system lowers it to its own limit.
@@ -26,6 +27,26 @@ pub fn bind_tcp(addr: SocketAddr) -> io::Result<TcpListener> {
     bind(&socket, &SocketAddr::from((Ipv6Addr::UNSPECIFIED, addr.port())))?;
     listen(&socket, BACKLOG)?;
     Ok(socket.into())
+}
+
+/// Explains why a socket cannot be bound. `setting` names the setting and its value.
+///
+/// If the machine does not have the address, the result is [`Error::NotDone`], because DHCP or a VPN
+/// may still provide it. Any other failure is [`Error::Rejected`].
+pub fn bind_error(setting: String, error: &io::Error) -> Error {
+    let why = match error.kind() {
+        io::ErrorKind::AddrNotAvailable => {
+            return Error::NotDone(NotDone::Unreachable(format!(
+                "{setting}: this machine does not have this address; wait for the network to come \
+                 up, or choose one of its own addresses, or 0.0.0.0 for all"
+            )));
+        }
+        io::ErrorKind::AddrInUse => {
+            "it is in use by another process; stop that process, or choose another port".to_owned()
+        }
+        _ => format!("{error}; choose another address"),
+    };
+    Rejection::invalid(setting, why).into()
 }
 
 pub(crate) fn bind_udp(addr: SocketAddr) -> io::Result<UdpSocket> {

@@ -1,9 +1,9 @@
-//! One UDP socket, which a node uses to listen and to connect.
+//! The single UDP socket that a node uses both to listen and to connect.
 //!
-//! A connecting peer is untrusted until [`VerifiedPeer::accept`] succeeds. Until then its
-//! connection can't open streams, uses a bounded amount of memory, and counts against a limit and a
-//! deadline. Handshakes, joining nodes and peers with a certificate have separate limits, so that
-//! peers without a certificate can't use up the connections of the others.
+//! A connecting peer is untrusted until [`VerifiedPeer::accept`] succeeds. Until then, its
+//! connection cannot open streams, uses a bounded amount of memory, and is subject to a limit and a
+//! deadline. Handshakes, joining nodes and authenticated peers have separate limits, so that peers
+//! without a certificate cannot use up the connections that authenticated peers need.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Weak};
@@ -12,14 +12,14 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quinn::{AckFrequencyConfig, IdleTimeout, TransportConfig, VarInt};
 use raft_kv_pki::ConnectionPurpose;
-use raft_kv_types::error::{Error, Rejection};
+use raft_kv_types::error::Error;
 use raft_kv_types::log_limit::LogLimit;
 use raft_kv_types::{NodeId, Role};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinHandle;
 
-use crate::bind::bind_udp;
+use crate::bind::{bind_error, bind_udp};
 use crate::bulk::BulkConn;
 use crate::congestion::CongestionControl;
 use crate::connections::{
@@ -37,7 +37,7 @@ use crate::{limits, tls};
 
 /// Sent by the listener on the first stream after it has admitted the peer.
 pub(crate) const ADMITTED: u8 = 1;
-/// How long a closed endpoint keeps telling its peers so.
+/// How long a closing endpoint waits for its peers to be notified.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An accepted connection whose peer was verified.
@@ -53,9 +53,9 @@ pub enum AcceptedConnection {
     Join(JoinConn),
 }
 
-/// The length of the first connection ID of a connection for Raft messages, in bytes. All others
-/// use quinn's default of 20. So the listener knows what the connection is for before its
-/// handshake.
+/// The length in bytes of the initial connection ID on a connection for Raft messages. All other
+/// connections use quinn's default of 20, which lets the listener recognize Raft connections before
+/// the handshake.
 pub(crate) const PEER_CONNECTION_ID_BYTES: usize = 16;
 
 struct EndpointInner {
@@ -94,23 +94,11 @@ impl WeakEndpoint {
 /// Checks whether [`Endpoint::bind`] can listen on `listen`.
 ///
 /// # Errors
-/// Those of [`Endpoint::bind`].
-pub fn check_listen_addr(listen: SocketAddr) -> Result<(), Rejection> {
-    bind_udp(listen).map(drop).map_err(|error| listen_rejection(listen, &error))
-}
-
-fn listen_rejection(listen: SocketAddr, error: &std::io::Error) -> Rejection {
-    let why = match error.kind() {
-        std::io::ErrorKind::AddrInUse => {
-            "it is in use by another process; stop that process, or choose another port".into()
-        }
-        std::io::ErrorKind::AddrNotAvailable => {
-            "this machine does not have this address; choose one of its own, or 0.0.0.0 for all"
-                .into()
-        }
-        _ => error.to_string(),
-    };
-    Rejection::invalid(format!("listen address {listen}"), why)
+/// The same as for [`Endpoint::bind`].
+pub fn check_listen_addr(listen: SocketAddr) -> Result<(), Error> {
+    bind_udp(listen)
+        .map(drop)
+        .map_err(|error| bind_error(format!("listen address {listen}"), &error))
 }
 
 impl Endpoint {
@@ -119,16 +107,16 @@ impl Endpoint {
     /// runtime.
     ///
     /// # Errors
-    /// [`Rejection::Invalid`] if the address is in use or does not belong to this machine.
+    /// See [`bind_error`].
     pub fn bind(listen: SocketAddr, live: LiveTrust) -> Result<Self, Error> {
         Self::bind_with(listen, live, &Handle::current(), MemoryPool::new(PoolSizes::default()))
     }
 
-    /// Like [`bind`](Self::bind). The tasks of the socket, and those of connections for Raft
-    /// messages, run on `peer_runtime`. Clients and their requests use the memory in `pool`.
+    /// Like [`bind`](Self::bind), but runs the socket's tasks and the Raft connections on
+    /// `peer_runtime`, and charges clients and their requests to `pool`.
     ///
     /// # Errors
-    /// Those of [`bind`](Self::bind).
+    /// The same as for [`bind`](Self::bind).
     pub fn bind_with(
         listen: SocketAddr,
         live: LiveTrust,
@@ -138,11 +126,13 @@ impl Endpoint {
         let handshakes = pool.sizes.handshakes;
         let runtime = Handle::current();
         let _on_peer_runtime = peer_runtime.enter();
+
         let mut server = tls::server_config(live.clone());
         server.transport_config(Arc::new(incoming_transport()));
         server.max_incoming(limits::MAX_HANDSHAKES);
         server.incoming_buffer_size(u64::from(limits::UNVERIFIED_WINDOW_BYTES));
         server.incoming_buffer_size_total(u64::from(limits::UNVERIFIED_WINDOW_BYTES) * 64);
+
         let quinn_runtime = Arc::new(quinn::TokioRuntime);
         let open = |socket| {
             quinn::Endpoint::new(stateless_reset_config(&live), Some(server), socket, quinn_runtime)
@@ -154,7 +144,10 @@ impl Endpoint {
             )?;
             Ok(socket)
         });
-        let quinn = socket.and_then(open).map_err(|error| listen_rejection(listen, &error))?;
+        let quinn = socket
+            .and_then(open)
+            .map_err(|error| bind_error(format!("listen address {listen}"), &error))?;
+
         let (sender, accepted) = mpsc::channel(limits::ACCEPT_QUEUE);
         let registry = Arc::new(Mutex::new(ConnectionRegistry::default()));
         let peer_callers = Arc::new(Mutex::new(Vec::new()));
@@ -171,6 +164,7 @@ impl Endpoint {
             known: KnownSources::default(),
         };
         let listening = listen_on(quinn.clone(), Arc::new(listener));
+
         let accepted = tokio::sync::Mutex::new(accepted);
         let peer_runtime = peer_runtime.clone();
         let inner = EndpointInner {
@@ -182,19 +176,22 @@ impl Endpoint {
             panics: TaskPanics::default(),
             peer_callers,
         };
+
         let endpoint = Self { inner: Arc::new(inner) };
         endpoint.start_task("handshakes", listening);
         Ok(endpoint)
     }
 
-    /// The first few addresses from which a connection for Raft messages was attempted. Members
-    /// keep dialing one that they have lost, from the address at which they listen. Anyone can
-    /// forge such an attempt.
+    /// Returns the first few addresses that have attempted a Raft connection to this node.
+    ///
+    /// Members keep dialing a peer that they have lost, and they dial from their listening address,
+    /// so these addresses may belong to members. However, anyone can forge such an attempt.
     pub fn peer_callers(&self) -> Vec<SocketAddr> {
         self.inner.peer_callers.lock().clone()
     }
 
-    /// Starts a task on [`peer_runtime`](Self::peer_runtime) that the node can't work without.
+    /// Starts a task that is essential to the node on [`peer_runtime`](Self::peer_runtime). If it
+    /// panics, [`panicked_task`](Self::panicked_task) reports it.
     #[expect(clippy::disallowed_methods, reason = "the guard reports a panic to the member")]
     pub fn start_task(
         &self,
@@ -220,7 +217,7 @@ impl Endpoint {
         self.inner.accepted.lock().await.recv().await
     }
 
-    /// The runtime of the connections for Raft messages.
+    /// Returns the runtime on which the Raft connections run.
     pub fn peer_runtime(&self) -> &Handle {
         &self.inner.peer_runtime
     }
@@ -240,24 +237,25 @@ impl Endpoint {
         self.registered().iter().map(|connection| connection.info.clone()).collect()
     }
 
-    /// Closes connections whose peer is no longer trusted or no longer admitted, except those for
-    /// which `keep` returns true. Returns the number of closed connections.
+    /// Closes every connection whose peer is no longer trusted or admitted, unless `keep` returns
+    /// true for it. Returns the number of closed connections.
     pub fn recheck(&self, keep: impl Fn(&ConnectionInfo) -> bool) -> usize {
-        let mut ended = 0;
+        let mut closed = 0;
         for connection in self.registered() {
             if keep(&connection.info) {
                 continue;
             }
             if let Err(why) = connection.check_again(&self.inner.live) {
                 turn_away(&connection.quic, &why);
-                ended += 1;
+                closed += 1;
             }
         }
-        ended
+        closed
     }
 
-    /// How long to pause after work for all connections, also those of other listeners. When a
-    /// whole fleet enrolls or renews, such work then takes a fixed share of the time.
+    /// Returns how long to pause after a pass over all connections, including the connections of
+    /// other listeners. The pause grows with their number, so that these passes take a fixed share
+    /// of the time even when a whole fleet enrolls or renews.
     pub fn pause_after_pass(&self) -> Duration {
         let connections = self.inner.registry.lock().open.len() + self.inner.live.subscribers();
         Duration::from_micros(300) * connections as u32
@@ -276,8 +274,8 @@ impl Endpoint {
         self.inner.registry.lock().open.values().filter_map(Weak::upgrade).collect()
     }
 
-    /// Closes all connections and the listener, and waits up to a second until the peers are
-    /// notified. The port is free a moment after this endpoint and its connections are dropped.
+    /// Closes all connections and the listener, and waits up to a second for the peers to be
+    /// notified. The port becomes free shortly after this endpoint and its connections are dropped.
     pub async fn close(&self) {
         self.inner.quinn.close(VarInt::from_u32(CLOSE_DONE), b"");
         if tokio::time::timeout(CLOSE_TIMEOUT, self.inner.quinn.wait_idle()).await.is_err()
@@ -287,12 +285,13 @@ impl Endpoint {
         }
     }
 
-    /// Moves the remaining connections to another port. If the first packet of a connection closes
-    /// it, quinn 0.11 keeps it and the socket until the idle timeout.
+    /// Moves the remaining connections to another port, in order to free the listening port. If a
+    /// connection is closed by its first packet, quinn 0.11 keeps both the connection and the
+    /// socket until the idle timeout.
     fn leave_port(&self) -> std::io::Result<()> {
         let mut any_port = self.local_addr();
         any_port.set_port(0);
-        // Twice, because quinn also keeps the previous socket.
+        // Rebind twice, because quinn also keeps the previous socket.
         (0..2).try_for_each(|_| self.inner.quinn.rebind(std::net::UdpSocket::bind(any_port)?))
     }
 
@@ -316,12 +315,14 @@ impl std::fmt::Debug for Endpoint {
 /// derived from the node's private key, so that no other node can reset its connections.
 fn stateless_reset_config(live: &LiveTrust) -> quinn::EndpointConfig {
     use aws_lc_rs::hmac;
-    let own = hmac::Key::new(hmac::HMAC_SHA256, &live.credentials().key);
-    let reset = hmac::sign(&own, b"raft-kv stateless reset");
+
+    let node_key = hmac::Key::new(hmac::HMAC_SHA256, &live.credentials().key);
+    let reset = hmac::sign(&node_key, b"raft-kv stateless reset");
     let reset = hmac::Key::new(hmac::HMAC_SHA256, reset.as_ref());
+
     let mut config = quinn::EndpointConfig::new(Arc::new(reset));
-    // The default generator recognizes its connection IDs by a key that it draws at each start. It
-    // would not send resets for connections of the previous run.
+    // The default generator recognizes its connection IDs with a key that it generates at each
+    // start, so it would not send resets for connections from before the restart.
     config.cid_generator(|| Box::new(RandomIds));
     config
 }
@@ -342,11 +343,13 @@ impl quinn::ConnectionIdGenerator for RandomIds {
     }
 }
 
+/// Returns the transport settings that incoming and outgoing connections have in common.
 fn transport() -> TransportConfig {
     let mut transport = TransportConfig::default();
     let idle = IdleTimeout::try_from(limits::IDLE_TIMEOUT).expect("the timeout is in range");
     let mut acks = AckFrequencyConfig::default();
     acks.ack_eliciting_threshold(VarInt::from_u32(limits::PACKETS_PER_ACK - 1));
+
     transport
         .ack_frequency_config(Some(acks))
         .congestion_controller_factory(Arc::new(CongestionControl))
@@ -380,8 +383,8 @@ pub(crate) fn outgoing_transport() -> TransportConfig {
     transport
 }
 
-/// The number of handshakes at the same time on the runtime of the connections for Raft messages.
-/// Anyone can start one there, so further ones run elsewhere.
+/// The maximum number of concurrent handshakes on the runtime for Raft connections. Anyone can
+/// start such a handshake, so any further handshakes run on the main runtime.
 const MAX_PEER_HANDSHAKES: usize = 2 * limits::MAX_MEMBERS;
 
 struct ConnectionAcceptor {
@@ -400,6 +403,8 @@ struct ConnectionAcceptor {
     known: KnownSources,
 }
 
+/// Starts a handshake for each incoming connection that the limits allow, until the endpoint
+/// closes.
 async fn listen_on(quinn: quinn::Endpoint, listener: Arc<ConnectionAcceptor>) {
     static IGNORED: LogLimit = LogLimit::new();
     let max_unvalidated = listener.handshakes.guaranteed() / limits::RESERVED_HANDSHAKE_PARTS;
@@ -412,23 +417,27 @@ async fn listen_on(quinn: quinn::Endpoint, listener: Arc<ConnectionAcceptor>) {
             let _ = incoming.retry();
             continue;
         }
+
         let from = incoming.remote_address().ip();
         let is_known = listener.known.contains(from, incoming.local_ip());
-        let Some(turn) = listener.handshakes.try_take(source_of(from), 1, is_known) else {
+        let Some(handshake_slot) = listener.handshakes.try_take(source_of(from), 1, is_known)
+        else {
             if let Some(omitted) = IGNORED.admit() {
                 tracing::warn!(%from, omitted, "delayed a connection: too many handshakes are in \
                                                 progress");
             }
-            // The client sends its first packet again, several times within its timeout.
+            // The client will retransmit its first packet several times before it times out.
             incoming.ignore();
             continue;
         };
-        listener.clone().start_handshake(incoming, turn);
+
+        listener.clone().start_handshake(incoming, handshake_slot);
     }
 }
 
 impl ConnectionAcceptor {
-    /// Starts a task for a new connection. The connection stays on the runtime where this happens.
+    /// Spawns the handshake of a new connection. quinn keeps a connection on the runtime that was
+    /// current when it was accepted, so this function also chooses the runtime.
     fn start_handshake(self: Arc<Self>, incoming: quinn::Incoming, turn: BudgetShare<IpAddr>) {
         let is_for_peers = incoming.orig_dst_cid().len() == PEER_CONNECTION_ID_BYTES;
         if is_for_peers {
@@ -439,13 +448,16 @@ impl ConnectionAcceptor {
                 callers.push(from);
             }
         }
+
         let peer_handshake =
             if is_for_peers { self.peer_handshakes.clone().try_acquire_owned().ok() } else { None };
         let runtime = self.runtime.clone();
         let _runtime = peer_handshake.is_none().then(|| runtime.enter());
+
         let remote = incoming.remote_address();
         let Ok(connecting) = incoming.accept() else { return };
-        // Subscribed before the handshake, so that no change during the handshake is missed.
+        // Subscribe before the handshake, so that no change of trust during the handshake is
+        // missed.
         let changed = self.live.changed();
         #[expect(
             clippy::disallowed_methods,
@@ -555,9 +567,9 @@ impl ConnectionAcceptor {
         Some(ConnectionSlot::Client { _memory: memory })
     }
 
-    /// The receive window of a new connection, in bytes, and its part of the budget. A peer can
-    /// fill the window without completing any request. Those of clients are therefore limited
-    /// together.
+    /// Returns the receive window for a new connection, in bytes, and the share of the budget that
+    /// covers it. A peer can fill its window without ever completing a request, so the windows of
+    /// all clients share one budget.
     fn receive_window(&self, peer: Option<&VerifiedPeer>) -> (usize, Option<BudgetShare<NodeId>>) {
         let largest = limits::VERIFIED_WINDOW_BYTES as usize;
         let smallest = limits::UNVERIFIED_WINDOW_BYTES as usize;
@@ -589,14 +601,15 @@ async fn close_after(connection: quinn::Connection, time: Duration) {
 
 /// Lets an admitted peer open streams, with a receive window of `window` bytes for all of them.
 fn open_limits(connection: &RegisteredConnection, window: usize) {
-    let (uni, bi) = match connection.info.purpose {
+    let (uni_streams, bidi_streams) = match connection.info.purpose {
         ConnectionPurpose::Peer => (2, 0),
         ConnectionPurpose::Bulk => (0, 1),
         ConnectionPurpose::Client => (0, limits::MAX_STREAMS_PER_CONNECTION),
         ConnectionPurpose::Join => (0, 1),
     };
-    let window = u32::try_from(window).expect("it is at most that of a member");
+
+    let window = u32::try_from(window).expect("no window is larger than a member's window");
     connection.quic.set_receive_window(VarInt::from_u32(window));
-    connection.quic.set_max_concurrent_uni_streams(VarInt::from_u32(uni));
-    connection.quic.set_max_concurrent_bi_streams(VarInt::from_u32(bi));
+    connection.quic.set_max_concurrent_uni_streams(VarInt::from_u32(uni_streams));
+    connection.quic.set_max_concurrent_bi_streams(VarInt::from_u32(bidi_streams));
 }

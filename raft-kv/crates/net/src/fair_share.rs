@@ -297,7 +297,7 @@ pub struct Turn {
     of_all: CommonTurns,
 }
 
-/// The turns that a caller has taken from those that all callers share.
+/// The turns that a caller has taken from the shared pool.
 #[derive(Debug)]
 enum CommonTurns {
     Own(OwnedSemaphorePermit),

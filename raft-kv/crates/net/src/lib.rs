@@ -65,7 +65,7 @@ mod tls_credentials;
 mod transfer_progress;
 
 pub use access::Access;
-pub use bind::bind_tcp;
+pub use bind::{bind_error, bind_tcp};
 pub use bulk::{BulkConn, BulkError, BulkIncoming, FileOperation, TransferDecoder};
 pub use client_certificate::ClientCertificate;
 pub use client_policy::{ClientPolicy, ExternalRights, TlsVersion};

@@ -84,7 +84,7 @@ pub struct MemoryPool {
     /// The data that clients may send before it is read. This share does not borrow, because a
     /// connection keeps its window even while it is idle.
     pub windows: Arc<FairBudget<NodeId>>,
-    /// The requests in progress, except for those of workers.
+    /// The requests in progress, except for workers' requests.
     pub requests: Arc<FairBudget<NodeId>>,
     /// Watch streams and other calls that stay open for as long as their client likes.
     pub streams: Arc<FairBudget<NodeId>>,

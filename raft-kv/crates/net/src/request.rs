@@ -280,7 +280,7 @@ impl RequestStream {
     /// Like [`send`](Self::send), with the memory that was [reserved](Self::reserve) for `frame`.
     ///
     /// # Errors
-    /// Those of [`send`](Self::send).
+    /// The same errors as [`send`](Self::send).
     pub async fn send_reserved(&mut self, frame: Bytes, mut turn: Turn) -> Result<(), Error> {
         turn.keep(frame.len() + SENT_FRAME_OVERHEAD_BYTES);
         self.write(frame, turn).await
@@ -290,7 +290,7 @@ impl RequestStream {
     /// request, and so never waits for other responses.
     ///
     /// # Errors
-    /// Those of [`send`](Self::send).
+    /// The same errors as [`send`](Self::send).
     pub async fn send_last(&mut self, frame: Bytes) -> Result<(), Error> {
         if frame.len() > UNCOUNTED_RESPONSE_BYTES {
             return self.send(frame).await;

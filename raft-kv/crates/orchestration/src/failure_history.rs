@@ -31,8 +31,8 @@ impl FailureHistory {
     }
 
     /// Chooses a worker for a slot: the next one of `by_load` on which the slot has not failed
-    /// recently. If it has failed on all `available` workers, this is the one on which that was
-    /// longest ago. `by_load` must yield every available worker again and again.
+    /// recently. If it has failed on all `available` workers, this is the worker with the oldest
+    /// failure. `by_load` must yield every available worker again and again.
     pub fn choose(
         &self,
         (service, slot): (&str, u64),
@@ -40,6 +40,10 @@ impl FailureHistory {
         available: impl Iterator<Item = NodeId>,
         by_load: &mut impl Iterator<Item = NodeId>,
     ) -> Option<NodeId> {
+        if self.0.is_empty() {
+            return by_load.next();
+        }
+
         let key = |worker| (service.to_owned(), slot, NodeId(worker));
         let is_recent =
             |at: SystemTime| now.duration_since(at).unwrap_or_default() < FAILURE_MEMORY;

@@ -433,9 +433,9 @@ pub enum WorkerState {
     /// The node sends heartbeats, and can run tasks.
     Ready,
     /// The node sends heartbeats, but reports a [problem](Worker::problem). Give it no new tasks,
-    /// but leave those that it has.
+    /// but leave its current tasks.
     Unhealthy,
-    /// The node's heartbeats have stopped. Give it no new tasks, but leave those that it has: they
+    /// The node's heartbeats have stopped. Give it no new tasks, but leave its current tasks: they
     /// probably still run.
     Unreachable,
     /// The node has been unreachable for too long, or an operator has declared it down. Replace its

@@ -248,3 +248,6 @@ const _: () = {
             && MAX_POINT_NAME_BYTES < MAX_KEY_BYTES
     );
 };
+
+/// The longest error message of an archiver that the cluster stores, in bytes.
+pub const MAX_BACKUP_PROBLEM_BYTES: usize = 512;

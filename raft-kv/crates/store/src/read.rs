@@ -6,9 +6,9 @@
 use bytes::Bytes;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{
-    ClusterId, ClusterVersion, ConfChange, DiffPage, DiffRequest, HistoryPage, HistoryRequest,
-    Index, KeyCollector, KeyRange, KeyValue, LeaseId, Member, MemberRecord, NodeId, RangeRequest,
-    RangeResponse, Revision, RevisionEvents, RootDigest, RotationPhase, SnapshotMeta, StateHash,
+    BackupStatus, ClusterId, ClusterVersion, ConfChange, DiffPage, DiffRequest, HistoryPage,
+    HistoryRequest, Index, KeyCollector, KeyRange, KeyValue, LeaseId, Member, MemberRecord, NodeId,
+    RangeRequest, RangeResponse, Revision, RevisionEvents, RotationPhase, SnapshotMeta, StateHash,
     TreePage, TreeRequest, Txn, TxnResponse, UndoPreview, UndoRequest,
 };
 
@@ -50,9 +50,8 @@ pub use crate::members::kinds::kinds;
 pub use crate::quota::active_alarms::{alarms, check_read, is_space_low, low_disks};
 pub use crate::quota::alarm::needs_space;
 pub use crate::quota::live_usage::{recount, usage};
-use crate::tables::format::StoredValue;
 pub use crate::tables::format::separate_value;
-use crate::tables::format::{load, load_meta, meta};
+use crate::tables::format::{StoredValue, load, load_meta, meta};
 use crate::tables::{StateView, Table};
 pub use crate::trust::{
     had_other_members, node, nodes, predecessors, purge_plan, revocation, revoked_members,
@@ -60,9 +59,9 @@ pub use crate::trust::{
 };
 use crate::{history, members, trust};
 
-/// Returns the root that was active in the last backup with a key, if there was one.
-pub fn backup_root(view: &dyn StateView) -> Result<Option<RootDigest>, StorageFailure> {
-    load(view, Table::Meta, meta::BACKUP_ROOT)
+/// Returns what has been reported about the cluster's backups.
+pub fn backup_status(view: &dyn StateView) -> Result<BackupStatus, StorageFailure> {
+    Ok(load(view, Table::Meta, meta::BACKUPS)?.unwrap_or_default())
 }
 
 /// Returns the last entry that may contain secrets sealed with a retired data key; 0 if there was

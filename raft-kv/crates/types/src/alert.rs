@@ -43,6 +43,8 @@ pub enum AlertKind {
     WorkerUnhealthy,
     /// Two running processes use the certificate of the same worker.
     DuplicateWorker,
+    /// An archiver has stopped, keeps failing, or has fallen behind.
+    BackupOverdue,
 }
 wire_enum!(AlertKind {
     0 => NoCapacity, 1 => NodeDown, 2 => MemberLagging, 3 => CertificateExpires, 4 => DiskLow,
@@ -50,12 +52,12 @@ wire_enum!(AlertKind {
     9 => PointsNearLimit, 10 => DataDiffers,
     11 => ControllerFailing, 12 => CrashLoop, 13 => WorkersUnreachable,
     14 => IndexConflict,
-    15 => BackupOutdated, 16 => WorkerUnhealthy, 17 => DuplicateWorker,
+    15 => BackupOutdated, 16 => WorkerUnhealthy, 17 => DuplicateWorker, 18 => BackupOverdue,
 });
 
 impl AlertKind {
     /// All kinds.
-    pub const ALL: [Self; 18] = [
+    pub const ALL: [Self; 19] = [
         Self::NoCapacity,
         Self::NodeDown,
         Self::MemberLagging,
@@ -74,6 +76,7 @@ impl AlertKind {
         Self::BackupOutdated,
         Self::WorkerUnhealthy,
         Self::DuplicateWorker,
+        Self::BackupOverdue,
     ];
 
     /// The name on command lines.
@@ -97,6 +100,7 @@ impl AlertKind {
             Self::BackupOutdated => "backup-outdated",
             Self::WorkerUnhealthy => "worker-unhealthy",
             Self::DuplicateWorker => "duplicate-worker",
+            Self::BackupOverdue => "backup-overdue",
         }
     }
 }

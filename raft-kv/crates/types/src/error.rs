@@ -972,9 +972,7 @@ impl StorageFailure {
     /// Creates an error for an I/O error on `file` during `action`.
     pub fn io(file: impl Into<String>, action: &str, error: &std::io::Error) -> Self {
         let next = match error.kind() {
-            std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded => {
-                "the disk is full: free some space, then restart this member"
-            }
+            std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded => DISK_FULL,
             std::io::ErrorKind::PermissionDenied => {
                 "start this member as the owner of its data directory; if other users own some of \
                  the files, correct that with `chown -R`"
@@ -996,6 +994,15 @@ impl StorageFailure {
         }
     }
 
+    /// Whether the error with this `message` was caused by a full disk. A failure reaches the program
+    /// as text, because RocksDB reports its causes only in that form.
+    pub fn is_disk_full(message: &str) -> bool {
+        // The other two are the operating system's words for ENOSPC and EDQUOT.
+        [DISK_FULL, "No space left on device", "Disk quota exceeded"]
+            .iter()
+            .any(|words| message.contains(words))
+    }
+
     /// Ends a read that has exceeded its limit. The view that set the limit recognizes that by
     /// itself, so this error reaches no user.
     pub fn read_abandoned() -> Self {
@@ -1009,6 +1016,8 @@ impl StorageFailure {
     }
 }
 
+/// What to do about a full disk.
+const DISK_FULL: &str = "the disk is full: free some space, then try again";
 /// What to do about damaged data.
 const DAMAGED: &str = "the data of this member is damaged; restart it to fetch the data from the \
                        other members. If they reject it, run `raft-kv member rm`, empty its data \

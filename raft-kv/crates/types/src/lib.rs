@@ -8,7 +8,7 @@
 //! | `state_class` | the classes of state, and what each operation does with them |
 //! | `auth`, `trust`, `sealing` | users, the certificate authority, and data keys |
 //! | `member`, `member_kind`, `leadership`, `log`, `transfer` | members, and Raft's entries and configurations |
-//! | `quota`, `retention`, `alert` | limits on space, and alerts |
+//! | `quota`, `retention`, `alert`, `backup_status` | limits on space, alerts, and the record of backups |
 //! | [`error`] | errors, grouped by what the caller should do next |
 //! | [`codec`], [`time`] | the binary format of frames, entries and records, and times as numbers |
 //! | [`histogram`], [`log_limit`], [`rate_limiter`] | counters and limits for frequent events |
@@ -32,6 +32,7 @@ use bytes::Bytes;
 mod alert;
 mod auth;
 pub mod backoff;
+mod backup_status;
 pub mod codec;
 pub mod crash;
 pub mod error;
@@ -64,6 +65,7 @@ pub mod validate;
 
 pub use alert::*;
 pub use auth::*;
+pub use backup_status::*;
 pub use history::*;
 pub use kv::*;
 pub use leadership::*;

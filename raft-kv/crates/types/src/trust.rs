@@ -518,6 +518,13 @@ pub enum TrustChange {
         /// The number of the rotation.
         id: u64,
     },
+    /// Moves the deadline of a rotation forward to the present.
+    StopWaiting {
+        /// The number of the rotation.
+        id: u64,
+        /// The time at the proposer.
+        now: i64,
+    },
     /// Reverts a rotation to the active root.
     Abort {
         /// When it settles without the pending nodes.
@@ -682,6 +689,7 @@ wire_enum!(TrustChange {
     3 => Abort { deadline, now },
     4 => Settle { id, tokens, now },
     5 => Issue { node, renewal, now },
+    6 => StopWaiting { id, now },
     7 => Failed { id, error },
     8 => TokenCreate { id, token, now },
     9 => TokenRotate { id, secret, now },
@@ -750,6 +758,8 @@ pub enum CaRequest {
         /// Whether the key of the old root was stolen.
         stolen: bool,
     },
+    /// Lets the rotation with this number complete without the nodes that are still pending.
+    StopWaiting(u64),
     /// Aborts the rotation and returns to the active root.
     Abort,
     /// Lists the join tokens without their secrets.
@@ -821,6 +831,7 @@ wire_enum!(CaRequest {
     7 => TokenRevoke(id),
     8 => Token(id),
     9 => NodeRemove(id),
+    10 => StopWaiting(id),
     12 => NodeReadmit(id),
     13 => Renew { request },
     14 => Watch,

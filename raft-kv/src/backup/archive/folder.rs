@@ -8,7 +8,8 @@
 //! them agree on which files are obsolete.
 
 use std::fs::{DirBuilder, File, TryLockError};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::io::ErrorKind;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -111,6 +112,28 @@ fn lock_folder(folder: &Path) -> Result<File, StartError> {
     }
 }
 
+/// Fails if `folder` no longer leads to the directory in which `lock` was taken. After its file system
+/// has been unmounted, for example, the path leads to the empty directory below the mount point.
+fn check_lock(folder: &Location, lock: &File) -> Result<(), StartError> {
+    let Location::Path(path) = folder else { return Ok(()) };
+    let identity = |file: std::fs::Metadata| (file.dev(), file.ino());
+
+    let is_replaced = match (path.join(LOCK).metadata(), lock.metadata()) {
+        (Ok(current), Ok(locked)) => identity(current) != identity(locked),
+        (Err(error), _) => error.kind() == ErrorKind::NotFound,
+        // Other errors may be temporary. The access that follows reports them, and is retried.
+        (Ok(_), Err(_)) => false,
+    };
+    if is_replaced {
+        let why = format!(
+            "{LOCK} has disappeared, so the directory may have been unmounted or replaced; check \
+             the directory, then start the archiver again"
+        );
+        return Err(refused(folder, why));
+    }
+    Ok(())
+}
+
 impl ArchiveFolder {
     /// Takes the archive into use. Call [`reload`](Self::reload) next.
     pub(crate) fn open(folder: Location) -> Result<Self, StartError> {
@@ -118,6 +141,7 @@ impl ArchiveFolder {
             Location::Path(path) => Some(Arc::new(Mutex::new(Some(lock_folder(path)?)))),
             #[cfg(feature = "cloud-storage")]
             Location::Object(_) => None,
+            Location::Stream(_) => return Err(folder.not_an_archive()),
         };
         Ok(Self {
             folder,
@@ -132,16 +156,21 @@ impl ArchiveFolder {
         })
     }
 
-    /// Changes files on another thread, unless this value is dropped first.
-    async fn change<T: Send + 'static>(
+    /// Runs `access` on another thread, provided that this archiver still holds the lock.
+    async fn with_lock<T: Send + 'static>(
         &self,
-        change: impl FnOnce(&Location) -> Result<T, StartError> + Send + 'static,
+        access: impl FnOnce(&Location) -> Result<T, StartError> + Send + 'static,
     ) -> Result<T, StartError> {
         let folder = self.folder.clone();
         let lock = self.lock.clone();
-        blocking(move || match lock.as_ref().map(|lock| lock.lock()) {
-            Some(lock) if lock.is_none() => Err(refused(folder, "the archiver has stopped")),
-            _held => change(&folder),
+        blocking(move || {
+            let guard = lock.as_ref().map(|lock| lock.lock());
+            match guard.as_deref() {
+                Some(Some(file)) => check_lock(&folder, file)?,
+                Some(None) => return Err(refused(folder, "the archiver has stopped")),
+                None => {}
+            }
+            access(&folder)
         })
         .await
     }
@@ -158,8 +187,7 @@ impl ArchiveFolder {
 
     /// Reads the list of files again.
     pub(crate) async fn reload(&mut self) -> Result<(), StartError> {
-        let folder = self.folder.clone();
-        let listed = blocking(move || Catalog::read(&folder)).await?;
+        let listed = self.with_lock(Catalog::read).await?;
         if listed.last() < self.catalog.last() {
             // The changes of files that were removed are archived again, with their own times.
             self.dated = 0;
@@ -236,7 +264,7 @@ impl ArchiveFolder {
     ) -> Result<(), StartError> {
         self.dated = self.dated.max(to_millis(last.made));
         let key = key.cloned();
-        self.change(move |folder| {
+        self.with_lock(move |folder| {
             alive::write(create_partial_file(folder, ALIVE)?, last, None, key.as_ref())
         })
         .await
@@ -249,7 +277,7 @@ impl ArchiveFolder {
         key: Option<&BackupKey>,
     ) -> Result<(), StartError> {
         let key = key.cloned();
-        self.change(move |folder| {
+        self.with_lock(move |folder| {
             // Without a recorded end, the archive is empty, or a restore needs a decision anyway.
             let Listing { end: Ok(last), ended, .. } = Listing::read(folder, key.as_ref())? else {
                 return Ok(());
@@ -294,8 +322,9 @@ impl ArchiveFolder {
     ) -> Result<(), StartError> {
         let info = BackupInfo { follows: tail.digest.clone(), ..info };
         let owned = key.cloned();
-        let (entry, backup) =
-            self.change(move |folder| write_changes(folder, info, owned.as_ref(), blocks)).await?;
+        let (entry, backup) = self
+            .with_lock(move |folder| write_changes(folder, info, owned.as_ref(), blocks))
+            .await?;
         self.catalog.add(entry);
         *tail = ArchiveTail { entry, digest: backup.digest.clone() };
         self.record_alive(BackupInfo { follows: tail.digest.clone(), ..backup.info.clone() }, key)
@@ -358,7 +387,7 @@ impl ArchiveFolder {
 
     async fn remove(&mut self, entries: Vec<ArchiveFile>) -> Result<(), StartError> {
         let names: Vec<String> = entries.iter().map(|entry| entry.name()).collect();
-        self.change(move |folder| folder.remove(&names)).await?;
+        self.with_lock(move |folder| folder.remove(&names)).await?;
         entries.into_iter().for_each(|entry| self.catalog.remove(entry));
         Ok(())
     }
@@ -381,7 +410,7 @@ impl ArchiveFolder {
             // removed.
             self.record_alive(BackupInfo { revision: 1, index: 0, ..last.clone() }, key).await?;
         }
-        self.change(|_| part.finish()).await?;
+        self.with_lock(|_| part.finish()).await?;
         raft_kv_types::crash_point!(ArchiveFullNamed);
         self.catalog.add(entry);
         if reason == FullReason::First {
@@ -433,9 +462,9 @@ pub(crate) fn create_partial_file(
 ) -> Result<PartialFile, StartError> {
     PartialFile::create(folder.join(name), true).map_err(|error| match error {
         StartError::Rejected(rejection) => {
-            let next =
-                "free some disk space, or check the directory; the archiver retries automatically"
-                    .into();
+            let next = "check the directory's permissions and free space; the archiver retries \
+                        automatically"
+                .into();
             StorageFailure {
                 file: folder.to_string(),
                 why: rejection.to_string(),
@@ -485,6 +514,22 @@ mod tests {
         }));
         assert!(ended.is_err());
         assert!(Catalog::read(&folder.path().into()).unwrap().is_empty());
+    }
+
+    #[tokio::test]
+    async fn an_archiver_does_not_write_to_a_directory_that_has_replaced_its_own() {
+        let parent = tempfile::tempdir().unwrap();
+        let path = parent.path().join("archive");
+        let mut archive = ArchiveFolder::open(path.as_path().into()).unwrap();
+
+        // To the archiver, this looks like an unmounted file system.
+        std::fs::rename(&path, parent.path().join("elsewhere")).unwrap();
+        std::fs::create_dir(&path).unwrap();
+
+        let error = archive.record_alive(BackupInfo::default(), None).await.unwrap_err();
+        assert!(error.to_string().contains("unmounted"), "{error}");
+        assert!(archive.reload().await.is_err());
+        assert_eq!(std::fs::read_dir(&path).unwrap().count(), 0);
     }
 
     /// Whether a write that still waits for a thread is cancelled when the archiver is dropped.

@@ -59,6 +59,10 @@ async fn wait(dir: &Path) -> Result<Keystore, StartError> {
         let handed = async {
             let mut text = zeroize::Zeroizing::new(String::new());
             (&mut stream).take(MAX_TEXT).read_to_string(&mut text).await.ok()?;
+            // An archiver keeps asking for the key, which is not a failed attempt to unlock.
+            if *text == SHOW {
+                return None;
+            }
             let keystore = text
                 .parse::<UnlockKey>()
                 .map_err(StartError::from)

@@ -6,36 +6,55 @@ use raft_kv_formats::node_config::check_addr;
 use raft_kv_pki::endpoints::resolve;
 use raft_kv_types::error::{Error, NotDone, Rejection};
 
-/// The address for other members: the advertised one, the listen address, or the only address of
-/// the machine.
-pub(crate) fn advertised(listen: SocketAddr, advertise: Option<&str>) -> Result<String, Rejection> {
-    if let Some(addr) = advertise {
-        return check_advertised(addr);
+/// The address for other members: the advertised one, or else the detected one.
+pub(crate) fn advertised(listen: SocketAddr, advertise: Option<&str>) -> Result<String, Error> {
+    match advertise {
+        Some(addr) => Ok(check_advertised(addr)?),
+        None => detect_addr(listen),
     }
+}
+
+/// The address at which others reach a member that listens on `listen`: that address itself, or the
+/// only address of the machine.
+///
+/// # Errors
+/// [`Error::NotDone`] if the machine has no address yet, and [`Error::Rejected`] if it has several.
+pub(crate) fn detect_addr(listen: SocketAddr) -> Result<String, Error> {
     if !listen.ip().is_unspecified() {
         return Ok(listen.to_string());
     }
+
     let mut addresses = machine_addresses();
     if listen.is_ipv4() && addresses.iter().any(IpAddr::is_ipv4) {
         addresses.retain(IpAddr::is_ipv4);
     }
-    if let [only] = addresses[..] {
-        return Ok(SocketAddr::new(only, listen.port()).to_string());
-    }
 
-    let found: Vec<String> = addresses.iter().map(ToString::to_string).collect();
-    let why = if found.is_empty() {
-        "this machine has no address that others can connect to".to_owned()
-    } else {
-        format!("this machine has several addresses: {}", found.join(", "))
-    };
-    Err(Rejection::invalid(
-        "advertise address",
-        format!(
-            "it can't be derived from the listen address {listen}, because {why}; set it with \
-             --advertise-addr HOST:PORT"
-        ),
-    ))
+    match addresses[..] {
+        [only] => Ok(SocketAddr::new(only, listen.port()).to_string()),
+        [] => Err(Error::NotDone(NotDone::Unreachable(
+            "this machine has no address that others can connect to; wait for the network to come \
+             up, or set --advertise-addr HOST:PORT"
+                .into(),
+        ))),
+        _ => {
+            let found: Vec<String> = addresses.iter().map(ToString::to_string).collect();
+            let why = format!(
+                "it can't be derived from the listen address {listen}, because this machine has \
+                 several addresses: {}; set it with --advertise-addr HOST:PORT",
+                found.join(", ")
+            );
+            Err(Rejection::invalid("advertise address", why).into())
+        }
+    }
+}
+
+/// Whether `addr`, which was detected at an earlier start, can still lead to this member. A host name
+/// is assumed to do so, because DNS often lags behind a restart.
+pub(crate) fn is_still_own(listen: SocketAddr, addr: &str) -> bool {
+    match addr.parse() {
+        Ok(addr) => is_own(listen, &machine_addresses(), addr),
+        Err(_) => !addr.is_empty(),
+    }
 }
 
 /// The advertised address of the etcd API: the configured one, the listen address, or the host of

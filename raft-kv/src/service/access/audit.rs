@@ -15,8 +15,8 @@ use raft_kv_store::audit::auth_action;
 use raft_kv_types::error::{AuthRejection, Error};
 use raft_kv_types::log_limit::LogLimit;
 use raft_kv_types::{
-    AlarmRequest, AuthQuery, CLUSTER_TOKEN_ID, CaRequest, CaResponse, Caller, HistoryBytes,
-    IssuedFor, MemberKind, NodeId, PointChange, QuotaRequest, Retention, Role,
+    AlarmRequest, AuthQuery, BackupReport, CLUSTER_TOKEN_ID, CaRequest, CaResponse, Caller,
+    HistoryBytes, IssuedFor, MemberKind, NodeId, PointChange, QuotaRequest, Retention, Role,
 };
 use tracing::Level;
 
@@ -354,6 +354,10 @@ impl AuditLog {
                 }
             },
             Request::HashKv(_) => ("hash-kv", none()),
+            Request::RecordBackup(BackupReport::ArchiverRetired) => {
+                ("backup-retire-archiver", none())
+            }
+            Request::RecordBackup(_) => ("backup-report", none()),
             Request::ResetFence(key) => ("reset-fence", raft_kv_types::readable(key)),
             Request::Quota(QuotaRequest::Show) => ("quota-show", none()),
             Request::Quota(QuotaRequest::Set(bytes)) => {
@@ -400,6 +404,7 @@ impl AuditLog {
             CaRequest::Purge(purge) => ("purge", purge.remove.join(", ")),
             CaRequest::PurgePlan { .. } => ("purge-plan", none()),
             CaRequest::Abort => ("ca-abort", none()),
+            CaRequest::StopWaiting(_) => ("ca-stop-waiting", none()),
             CaRequest::Tokens => ("token-ls", none()),
             CaRequest::TokenCreate { role, issued_for, .. } => {
                 ("token-create", owner(issued_for, role.as_str(), ""))

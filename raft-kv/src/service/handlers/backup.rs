@@ -13,15 +13,14 @@ use raft_kv_formats::messages::{
 use raft_kv_net::RequestStream;
 use raft_kv_store::archive::{Page, PageRequest};
 use raft_kv_store::{Command, StateView};
-use raft_kv_types::RootDigest;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, Rejection};
+use raft_kv_types::{BackupReport, RootDigest};
 use tokio::sync::mpsc;
 
 use crate::backup::secrets::keyed_content;
 use crate::backup::state_copy::{StateCopy, all_keys};
 use crate::member::clock::now_millis;
-use crate::member::context::MemberContext;
 use crate::member::read_limiter::read_large;
 use crate::service::access::origin::RequestOrigin;
 use crate::service::connection::{origin, send_response};
@@ -55,19 +54,13 @@ impl Service {
             self.access.admit(&origin, &request, timeout).await?;
             audit.authorized();
             self.member.barrier(timeout).await?;
-            let root = self.active_root()?;
             let copy =
                 self.state_copies.copy(&self.member, origin.node, key_created.is_some()).await?;
             self.check_backup_key(key_created)?;
             let info = copy.info.clone();
             let (blocks, sent) = mpsc::channel(AHEAD);
             let member = self.member.clone();
-            let runtime = tokio::runtime::Handle::current();
-            tokio::task::spawn_blocking(move || {
-                if copy.stream(&member.disk, &blocks, write_blocks) && key_created.is_some() {
-                    runtime.block_on(record_backup(&member, root));
-                }
-            });
+            tokio::task::spawn_blocking(move || copy.stream(&member.disk, &blocks, write_blocks));
             Ok((info, sent))
         };
         let started = started.await;
@@ -114,10 +107,6 @@ impl Service {
         if keys.as_ref().is_some_and(|keys| keys.keys.iter().all(|key| key.id != sealing.active)) {
             return Err(Error::NotDone(NotDone::Busy));
         }
-        // An archive follows a rotation without a new full backup.
-        if keys.is_some() {
-            record_backup(&self.member, root).await;
-        }
         Ok((
             self.member.header(page.position.revision),
             Response::ArchivedRecords(ArchivedRecords {
@@ -125,28 +114,26 @@ impl Service {
                 keys,
                 needs_key,
                 time: now_millis(),
+                root,
             }),
         ))
+    }
+
+    /// Serves a [`Request::RecordBackup`].
+    pub(crate) async fn record_backup(
+        &self,
+        origin: &RequestOrigin,
+        report: BackupReport,
+        timeout: Duration,
+    ) -> ServiceResult {
+        let command = Command::RecordBackup(report);
+        let (header, _) = origin.propose(&self.member, command, timeout).await?;
+        Ok((header, Response::Done))
     }
 }
 
 /// The description of a backup and its blocks.
 pub(crate) type StartedBackup = (BackupInfo, BlockReceiver);
-
-/// Records which root the last backup has, unless that is known. A failure does not fail the backup:
-/// the alert `backup-outdated` then stays.
-async fn record_backup(member: &MemberContext, root: RootDigest) {
-    let record = async {
-        if member.read(raft_kv_store::read::backup_root)? != Some(root) {
-            let timeout = member.runtime.request_timeout();
-            member.propose(Command::RecordBackup { root }, timeout).await?;
-        }
-        Ok::<_, Error>(())
-    };
-    if let Err(error) = record.await {
-        tracing::warn!(%error, "failed to record that a backup was made");
-    }
-}
 
 fn write_blocks(
     copy: &StateCopy,

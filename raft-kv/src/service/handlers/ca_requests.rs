@@ -35,6 +35,10 @@ impl Service {
                 ca.rotate(new, deadline, stolen).await?;
                 CaResponse::Done
             }
+            CaRequest::StopWaiting(id) => {
+                ca.stop_waiting(id).await?;
+                CaResponse::Done
+            }
             CaRequest::Abort => {
                 ca.abort_rotation().await?;
                 CaResponse::Done
@@ -95,7 +99,7 @@ impl Service {
             nodes,
             pending,
             renewing: self.member.renewals.watching_nodes(),
-            backup_root: self.member.read(raft_kv_store::read::backup_root)?,
+            backup_root: self.member.read(raft_kv_store::read::backup_status)?.root,
             trust_revision: trusted.trust_revision,
             roots: trusted.roots.iter().map(|authority| authority.published()).collect(),
             digests: trusted.roots.iter().map(|root| root.digest).collect(),

@@ -63,6 +63,7 @@ pub(crate) async fn info(
         background_failures: member.tasks.failures(),
         memory: memory.0,
         rollback: member.read(read::running_rollback)?,
+        backups: member.read(read::backup_status)?,
     };
     Ok((member.header(revision), Response::Info(Box::new(info))))
 }

@@ -9,12 +9,15 @@ use raft_kv_formats::backup::BlockWriter;
 use raft_kv_formats::messages::Request;
 use raft_kv_pki::Keyring;
 use raft_kv_rocks::checkpoint::inspect_checkpoint;
-use raft_kv_types::Header;
+use raft_kv_store::Command;
 use raft_kv_types::error::{Error, NotDone, Rejection};
+use raft_kv_types::time::to_millis;
+use raft_kv_types::{BackupReport, Header};
 use tokio::sync::mpsc;
 
 use crate::backup::export::{Export, outlives_cluster};
 use crate::backup::state_copy::StateCopy;
+use crate::member::context::MemberContext;
 use crate::member::disk::disk_monitor::DiskMonitor;
 use crate::member::start_error::StartError;
 use crate::service::access::origin::RequestOrigin;
@@ -54,6 +57,17 @@ impl Snapshot {
     }
 }
 
+/// Records a snapshot as the cluster's last backup. etcd's clients do not report whether they have
+/// stored it, so it counts as soon as it has been sent.
+async fn record_snapshot(member: &MemberContext, time: i64) {
+    let report = BackupReport::Completed { time, root: None, due: None };
+    let timeout = member.runtime.request_timeout();
+
+    if let Err(error) = member.propose(Command::RecordBackup(report), timeout).await {
+        tracing::warn!(%error, "failed to record the snapshot as the cluster's last backup");
+    }
+}
+
 impl Service {
     /// Starts to send a snapshot. The caller must be an administrator.
     pub(crate) async fn snapshot_as(
@@ -77,14 +91,23 @@ impl Service {
             let header = self.member.header(copy.info.revision);
             let (keyring, disk) = (self.member.keyring.clone(), self.member.disk.clone());
             let (blocks, received) = mpsc::channel(READ_AHEAD);
+            let member = self.member.clone();
+            let runtime = tokio::runtime::Handle::current();
             tokio::task::spawn_blocking(move || {
+                let time = to_millis(copy.info.made);
                 let may_continue = |sorted_bytes| match blocks.is_closed() {
                     true => Err(Error::NotDone(NotDone::Deadline)),
                     false => check_room_to_sort(&disk, sorted_bytes),
                 };
-                copy.stream(&disk, &blocks, |copy, emit| {
+                let is_complete = copy.stream(&disk, &blocks, |copy, emit| {
                     write_blocks(copy, &keyring, may_continue, emit).map_err(for_client)
-                })
+                });
+
+                // The client must not wait for the record, which needs a quorum.
+                drop(blocks);
+                if is_complete {
+                    runtime.block_on(record_snapshot(&member, time));
+                }
             });
             Ok((header, Snapshot(received)))
         };

@@ -6,7 +6,7 @@ use raft_kv_consensus::log;
 use raft_kv_consensus::log::{OpenedLog, RaftLog};
 use raft_kv_engine::engine::EngineIdentity;
 use raft_kv_formats::messages::{JoinRequest, Joined, call};
-use raft_kv_formats::node_config::NodeConfig;
+use raft_kv_formats::node_config::{AddrSource, NodeConfig};
 use raft_kv_net::{ConnectionPurpose, MemberConnection, check_listen_addr};
 use raft_kv_pki::limits::JOIN_TIMEOUT;
 use raft_kv_pki::{ClusterToken, Credentials, Keyring, NodeKey, Prover};
@@ -38,8 +38,7 @@ pub(crate) struct NewMember {
     pub(crate) config: Config,
     /// Its advertised address.
     pub(crate) addr: String,
-    /// See [`NodeConfig::is_addr_set`].
-    pub(crate) is_addr_set: bool,
+    pub(crate) addr_source: AddrSource,
     pub(crate) client_endpoint: ClientEndpoint,
     pub(crate) signer: Option<Signer>,
     pub(crate) dir: DataDir,
@@ -119,8 +118,11 @@ impl NewMember {
         dir.ensure_vacant()?;
         check_listen_addr(config.listen_addr)?;
 
-        let is_addr_set = config.advertise_addr.is_some();
-        Ok(Self { config, addr, is_addr_set, client_endpoint, signer, dir })
+        let addr_source = match config.advertise_addr {
+            Some(_) => AddrSource::Setting,
+            None => AddrSource::Detected,
+        };
+        Ok(Self { config, addr, addr_source, client_endpoint, signer, dir })
     }
 
     /// Asks the cluster that `connecting` leads to, and that accepts `prover`, to add this member.
@@ -155,7 +157,7 @@ impl NewMember {
             name: self.config.name.clone(),
             listen_addr: self.config.listen_addr,
             advertise_addr: self.addr.clone(),
-            is_addr_set: self.is_addr_set,
+            addr_source: self.addr_source,
             client: self.client_endpoint.addresses.clone(),
             members: vec![(node, self.addr.clone())],
             is_provisional: false,

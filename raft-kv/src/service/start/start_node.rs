@@ -7,7 +7,7 @@ use std::sync::atomic::AtomicBool;
 use futures_util::FutureExt;
 use parking_lot::Mutex;
 use raft_kv_formats::messages::Joined;
-use raft_kv_formats::node_config::NodeConfig;
+use raft_kv_formats::node_config::{AddrSource, NodeConfig};
 use raft_kv_net::{Endpoint, LiveTrust, MemoryPool, PeerNet, PeerProver};
 use raft_kv_pki::{self as pki, ClusterToken, Credentials, MemberToken, NodeKey};
 use raft_kv_remote::find_cluster::connect_with_token;
@@ -25,7 +25,7 @@ use crate::backup::state_copy::StateCopies;
 use crate::ca::external_signer::Signer;
 use crate::ca::issue::Ca;
 use crate::ca::join_rate_limit::JoinRateLimiter;
-use crate::ca::readmit::ReadmissionToken;
+use crate::ca::readmit::ReadmissionSettings;
 use crate::ca::renewer::{MemberRenewer, renew_invalid, replaced_roots};
 use crate::ca::unknown_peer::UnknownPeers;
 use crate::limits;
@@ -45,7 +45,7 @@ use crate::member::health::background_tasks::{
 use crate::member::health::freshness::Freshness;
 use crate::member::health::leader_log::LeaderLogger;
 use crate::member::health::task_health::TaskError;
-use crate::member::network::addresses::advertised;
+use crate::member::network::addresses::{check_advertised, detect_addr, is_still_own};
 use crate::member::network::compare_data::{CompareTask, HASH_TIMEOUT};
 use crate::member::network::find_members::find_members;
 use crate::member::network::membership::AddressUpdater;
@@ -93,6 +93,7 @@ struct Startup {
 impl Startup {
     fn of_new_member(new: NewMember, readmission: Option<Readmission>) -> Self {
         let NewMember { config, client_endpoint, signer, dir, .. } = new;
+        let readmission = config.readmission.or(readmission);
         let Config { tuning, peers, hide_addresses, .. } = config;
         let list = MemberList::default();
         let joined_through = Vec::new();
@@ -173,7 +174,7 @@ impl Node {
             client_url: config.client_url,
             hide_addresses: config.hide_addresses,
             endpoints: endpoints.unwrap_or_default(),
-            readmission: token.map(|token| Readmission { token }),
+            readmission: config.readmission.or(token.map(|token| Readmission::new(&*token.0))),
             external_signer: config.external_signer,
             peers: config.peers,
             unlocking: config.unlock_key.map_or(UnlockMode::Fail, UnlockMode::Key),
@@ -220,15 +221,17 @@ impl Node {
         let readmission = Readmission::new(token);
         let token: MemberToken = token.parse()?;
 
-        let is_addr_set = config.advertise_addr.is_some();
-        if !is_addr_set {
+        let is_detected = config.advertise_addr.is_none();
+        if is_detected {
             // With a cluster token, the member's position in the list matters.
             let wait = matches!(token, MemberToken::Cluster(_));
             config.advertise_addr = find_own_endpoint(config.listen_addr, endpoints, wait).await?;
         }
 
         let mut new = NewMember::prepare(config)?;
-        new.is_addr_set = is_addr_set;
+        if is_detected {
+            new.addr_source = AddrSource::Detected;
+        }
         new.client_endpoint.close();
         let (joined, cluster_token) = match token {
             MemberToken::Join(token) => (Some(join_cluster(&new, &token, endpoints).await?), None),
@@ -389,10 +392,11 @@ impl Node {
         // The disk. If it is damaged, the member rejoins here, under a new ID.
         let credentials = keystore.load()?;
         check_identity(&dir, &node, &credentials)?;
-        let token = readmission.map(|Readmission { token: text }| ReadmissionToken {
-            text,
+        let readmission = readmission.map(|readmission| ReadmissionSettings {
+            readmission,
             endpoints: node.others(&endpoints),
         });
+        let token = readmission.as_ref().and_then(ReadmissionSettings::token);
         let (parts, node, keystore) =
             open_parts(&dir, node, &tuning, credentials, keystore, &endpoints, token.as_ref())
                 .await?;
@@ -495,7 +499,7 @@ impl Node {
         tasks.serve("member-connections", async {
             panic!("the task {} has panicked", panicked.await)
         });
-        let renewer = MemberRenewer::new(service.ca.clone(), endpoint.clone(), token);
+        let renewer = MemberRenewer::new(service.ca.clone(), endpoint.clone(), readmission);
         tasks.repeat("certificates", renewer, |renewer| renewer.round().boxed());
         let recorded = node.members.iter().map(|(_, addr)| addr);
         let addresses = recorded.chain(&member.listed).chain(&joined_through).cloned().collect();
@@ -521,23 +525,43 @@ impl Node {
 
 /// Applies the addresses that a member is restarted with.
 async fn update_addresses(node: &mut NodeConfig, overrides: &Overrides) -> Result<(), StartError> {
-    let has_default_addr = node.has_default_addr(overrides.listen_addr);
-    if let Some(listen_addr) = overrides.listen_addr {
-        node.listen_addr = listen_addr;
-    }
+    let remembers_addr = node.remembers_addr(overrides.listen_addr);
+    let listen_before = node.listen_addr;
+    node.listen_addr = overrides.listen_addr.unwrap_or(listen_before);
 
     if let Some(addr) = &overrides.advertise_addr {
-        node.advertise_addr = advertised(node.listen_addr, Some(addr))?;
-        node.is_addr_set = true;
-        // The address is announced, even if it is the one that the cluster last had.
-        let own = node.node;
-        node.members.retain(|(id, _)| *id != own);
-    } else if has_default_addr {
-        let found = find_own_endpoint(node.listen_addr, &overrides.endpoints, false).await?;
-        node.advertise_addr = advertised(node.listen_addr, found.as_deref())?;
-        node.is_addr_set = false;
+        announce(node, check_advertised(addr)?, AddrSource::Setting);
+        return Ok(());
+    }
+    if remembers_addr {
+        return Ok(());
+    }
+
+    // The last address stays if it still works, even if the machine has gained others since.
+    let is_last_usable = node.addr_source == AddrSource::Detected
+        && node.listen_addr == listen_before
+        && is_still_own(node.listen_addr, &node.advertise_addr);
+    let addr = match find_own_endpoint(node.listen_addr, &overrides.endpoints, false).await? {
+        Some(listed) => listed,
+        None if is_last_usable => return Ok(()),
+        None => detect_addr(node.listen_addr)?,
+    };
+
+    if addr == node.advertise_addr {
+        node.addr_source = AddrSource::Detected;
+    } else {
+        announce(node, addr, AddrSource::Detected);
     }
     Ok(())
+}
+
+/// Makes the member advertise `addr`, and tell the cluster about it whatever the cluster has recorded.
+fn announce(node: &mut NodeConfig, addr: String, source: AddrSource) {
+    node.advertise_addr = addr;
+    node.addr_source = source;
+
+    let own = node.node;
+    node.members.retain(|(id, _)| *id != own);
 }
 
 /// Warns if this member can't sign certificates.

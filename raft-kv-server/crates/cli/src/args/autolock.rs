@@ -4,7 +4,8 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 
-use super::{ConnectArgs, DATA_DIR_VARIABLE, DEFAULT_DATA_DIR, SecretOutputArgs};
+use super::{ConnectArgs, DATA_DIR_VARIABLE, SecretOutputArgs};
+use crate::installed::default_data_dir;
 
 #[derive(Args, Debug)]
 pub struct AutolockArgs {
@@ -32,7 +33,7 @@ pub enum AutolockCommand {
 #[derive(Args, Debug)]
 pub struct UnlockArgs {
     /// Data directory of the member that is waiting for the unlock key
-    #[arg(long, value_name = "DIR", default_value = DEFAULT_DATA_DIR)]
+    #[arg(long, value_name = "DIR", default_value_os_t = default_data_dir())]
     #[arg(env = DATA_DIR_VARIABLE, hide_env_values = true)]
     pub data_dir: PathBuf,
     /// File with the unlock key, or `-` for standard input [env: RAFT_KV_UNLOCK_KEY, the key

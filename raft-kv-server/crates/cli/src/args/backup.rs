@@ -6,10 +6,8 @@ use std::time::{Duration, SystemTime};
 use clap::{Args, Subcommand};
 use raft_kv::Revision;
 
-use super::{
-    ConnectArgs, DATA_DIR_VARIABLE, DEFAULT_DATA_DIR, ListenArgs, SignerArgs, parse_period,
-    parse_size,
-};
+use super::{ConnectArgs, DATA_DIR_VARIABLE, ListenArgs, SignerArgs, parse_period, parse_size};
+use crate::installed::default_data_dir;
 
 #[derive(Args, Debug)]
 pub struct BackupArgs {
@@ -24,6 +22,9 @@ pub enum BackupCommand {
     /// Continuously archive the cluster as full backups and the changes between them, until
     /// interrupted
     Archive(BackupArchiveArgs),
+    /// Tell the cluster that you have stopped its archiver permanently, which ends the alert
+    /// backup-overdue
+    RetireArchiver(ConnectArgs),
     /// Verify a backup or an archive offline, and show what it contains
     Verify(BackupVerifyArgs),
     /// Create the data directory of a new cluster from a backup, an archive or an etcd snapshot.
@@ -34,14 +35,14 @@ pub enum BackupCommand {
     Export(BackupExportArgs),
     /// Create an encryption key for backups
     Key {
-        /// File to write the key to; must not exist
+        /// File to write the key to, which must not exist, or `-` for standard output
         file: PathBuf,
     },
 }
 
 #[derive(Args, Debug)]
 pub struct BackupCreateArgs {
-    /// File to write the backup to, or a URL such as s3://BUCKET/NAME, gs://… or az://…; a URL
+    /// File to write the backup to, `-` for standard output, or a URL such as s3://BUCKET/NAME, gs://… or az://…; a URL
     /// requires a key
     pub file: PathBuf,
     /// File with the encryption key, as created by `raft-kv backup key`, or `-` for standard input
@@ -75,9 +76,6 @@ pub struct BackupArchiveArgs {
     /// restored from the archive
     #[arg(long)]
     pub allow_loss: bool,
-    /// File to write metrics about the archive to, for the Prometheus node exporter
-    #[arg(long, value_name = "FILE")]
-    pub metrics_file: Option<PathBuf>,
     #[command(flatten)]
     pub connect: ConnectArgs,
 }
@@ -102,8 +100,8 @@ pub struct ArchiveScheduleArgs {
 
 #[derive(Args, Debug)]
 pub struct BackupVerifyArgs {
-    /// Backup file, snapshot file of `etcdctl snapshot save`, archive directory, or the URL of a
-    /// backup or an archive in object storage
+    /// Backup file, snapshot file of `etcdctl snapshot save`, archive directory, the URL of a
+    /// backup or an archive in object storage, or `-` to read a backup from standard input
     pub file: PathBuf,
     /// File with the encryption key of the backup, or `-` for standard input [env:
     /// RAFT_KV_BACKUP_KEY, the key itself]
@@ -113,11 +111,11 @@ pub struct BackupVerifyArgs {
 
 #[derive(Args, Debug)]
 pub struct BackupRestoreArgs {
-    /// Backup file, snapshot file of `etcdctl snapshot save`, archive directory, or the URL of a
-    /// backup or an archive in object storage
+    /// Backup file, snapshot file of `etcdctl snapshot save`, archive directory, the URL of a
+    /// backup or an archive in object storage, or `-` to read a backup from standard input
     pub file: PathBuf,
     /// Data directory of the new member; must be empty or missing
-    #[arg(long, value_name = "DIR", default_value = DEFAULT_DATA_DIR)]
+    #[arg(long, value_name = "DIR", default_value_os_t = default_data_dir())]
     #[arg(env = DATA_DIR_VARIABLE, hide_env_values = true)]
     pub data_dir: PathBuf,
     /// File with the encryption key of the backup, or `-` for standard input [env:

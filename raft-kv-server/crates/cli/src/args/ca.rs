@@ -22,7 +22,7 @@ pub enum CaCommand {
     Rotate(Box<RotateArgs>),
     /// Show the trusted roots, the progress of a rotation, and every node with a certificate
     Status {
-        /// Print a line for each change until no rotation is in progress
+        /// Show the progress until no rotation is in progress
         #[arg(long)]
         watch: bool,
     },
@@ -51,8 +51,8 @@ pub struct RotateArgs {
     pub ca_key: Option<PathBuf>,
     /// How long to wait for nodes to renew their certificates. Nodes that miss the deadline can use
     /// their old certificates until they expire. With --stolen, the rotation waits only for
-    /// connected nodes, and excludes every node that misses the deadline [default: 30s, and 1s more
-    /// for every 20 nodes]
+    /// connected nodes, and excludes every node that misses the deadline [default: wait for the
+    /// nodes that renew automatically, for at most 30s and 1s more for every 20 nodes]
     #[arg(long, value_name = "TIME", value_parser = parse_period)]
     pub deadline: Option<Duration>,
     #[command(flatten)]
@@ -61,6 +61,9 @@ pub struct RotateArgs {
     /// instead of printing it
     #[arg(long, value_name = "FILE", requires = "stolen")]
     pub out: Option<PathBuf>,
+    /// Replace the file of --out if it exists
+    #[arg(long, requires = "out")]
+    pub force: bool,
     /// Confirm the rotation. This is required with --stolen, and if some nodes do not renew their
     /// certificates automatically. In these cases, the command otherwise only shows what it would
     /// do

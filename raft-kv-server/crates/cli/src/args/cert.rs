@@ -26,6 +26,9 @@ pub enum CertCommand {
         /// archive
         #[arg(long, value_name = "DIR")]
         out: PathBuf,
+        /// Replace the files if the directory already contains a private key
+        #[arg(long)]
+        force: bool,
     },
     /// Renew the certificate of a client or a worker, and replace its three files atomically. For a
     /// worker, --endpoints lists the members' client addresses (port 2379)

@@ -47,7 +47,10 @@ const KNOWN_ELSEWHERE: [(&[&str], &str); 27] = [
         &["snapshot", "save", "restore"],
         "`raft-kv backup create`, `verify` and `restore` do the same as snapshots in etcd",
     ),
-    (&["limits", "limit", "usage", "quota show"], "`raft-kv status` shows the usage and the quota"),
+    (
+        &["limits", "limit", "usage", "quota show"],
+        "`raft-kv status --verbose` shows the usage and the quota",
+    ),
     (&["delete"], "`raft-kv del` deletes keys"),
     (&["set"], "`raft-kv put` writes a key"),
     (&["kv"], "`raft-kv get`, `put`, `del` and `watch` need no `kv`"),
@@ -217,7 +220,8 @@ mod tests {
         for (words, tip) in KNOWN_ELSEWHERE {
             assert!(!words.iter().any(|words| exists(words)), "{words:?}");
             for code in tip.split('`').filter_map(|part| part.strip_prefix("raft-kv ")) {
-                assert!(exists(code), "{code}");
+                let command = code.split(" --").next().unwrap();
+                assert!(exists(command), "{code}");
             }
         }
     }

@@ -7,9 +7,7 @@ use clap::{Arg, Args, Command};
 
 use super::parse_duration;
 
-/// The data directory of the member on this machine, if no other one is given.
-pub const DEFAULT_DATA_DIR: &str = "/var/lib/raft-kv";
-/// The environment variable with another one.
+/// The environment variable with the data directory of the member on this machine.
 pub const DATA_DIR_VARIABLE: &str = "RAFT_KV_DATA_DIR";
 
 /// How to reach the cluster: endpoints with a client certificate, or the data directory of a member
@@ -34,7 +32,7 @@ pub struct ConnectArgs {
     #[arg(long = "key", global = true, value_name = "FILE")]
     pub client_key: Option<PathBuf>,
     /// Data directory of a member on this machine, used instead of the client's files [env:
-    /// RAFT_KV_DATA_DIR] [default: /var/lib/raft-kv, if it exists]
+    /// RAFT_KV_DATA_DIR] [default: the service's data directory, if it exists]
     #[arg(long, global = true, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
     /// Total timeout for connecting, waiting for a leader and receiving the response [default: wait

@@ -102,7 +102,7 @@ pub enum Command {
     Check(CheckArgs),
     /// Check whether the member on this machine is ready, for probes; exits with 3 if it is not
     Ready(ReadyArgs),
-    /// Show the status of the cluster, or check each member
+    /// Show whether the cluster is healthy, or check each member
     Status(StatusArgs),
     /// Show the cluster, its keys and their history in a browser
     Console(ConsoleArgs),
@@ -151,7 +151,8 @@ pub enum Command {
     Worker(WorkerArgs),
     /// List and clear alerts
     Alert(AlertArgs),
-    /// Set the storage quota, and show or set the history retention; `status` shows the quota
+    /// Set the storage quota, and show or set the history retention; `status --verbose` shows
+    /// the quota
     Quota(QuotaArgs),
     /// Create, verify and restore backups of the cluster
     Backup(BackupArgs),

@@ -7,8 +7,9 @@ use clap::{ArgAction, Args};
 #[cfg(feature = "otlp")]
 use raft_kv_server::telemetry::traces::TraceEndpoint;
 
+use super::DATA_DIR_VARIABLE;
 use super::start::parse_socket_addr;
-use super::{DATA_DIR_VARIABLE, DEFAULT_DATA_DIR};
+use crate::installed::default_data_dir;
 
 /// The listener for probes and metrics, whose clients need no certificate.
 #[derive(Args, Debug, Clone)]
@@ -33,7 +34,7 @@ pub struct MonitoringArgs {
 #[derive(Args, Debug)]
 pub struct ReadyArgs {
     /// Data directory of the member
-    #[arg(long, value_name = "DIR", env = DATA_DIR_VARIABLE, hide_env_values = true, default_value = DEFAULT_DATA_DIR)]
+    #[arg(long, value_name = "DIR", env = DATA_DIR_VARIABLE, hide_env_values = true, default_value_os_t = default_data_dir())]
     pub data_dir: PathBuf,
 }
 

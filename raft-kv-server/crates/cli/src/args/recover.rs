@@ -4,12 +4,13 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use super::{CompromiseArgs, DATA_DIR_VARIABLE, DEFAULT_DATA_DIR, SignerArgs};
+use super::{CompromiseArgs, DATA_DIR_VARIABLE, SignerArgs};
+use crate::installed::default_data_dir;
 
 #[derive(Args, Debug)]
 pub struct RecoverArgs {
     /// Data directory of the surviving member, which must be stopped
-    #[arg(long, value_name = "DIR", default_value = DEFAULT_DATA_DIR)]
+    #[arg(long, value_name = "DIR", default_value_os_t = default_data_dir())]
     #[arg(env = DATA_DIR_VARIABLE, hide_env_values = true)]
     pub data_dir: PathBuf,
     /// Perform the recovery; without this option, only show what would happen

@@ -29,14 +29,16 @@ use tracing_subscriber::EnvFilter;
 
 use super::compat::CompatArgs;
 use super::{
-    DEFAULT_DATA_DIR, MonitoringArgs, TraceArgs, parse_duration, parse_endpoint, parse_period,
-    parse_retention, parse_size,
+    MonitoringArgs, TraceArgs, parse_duration, parse_endpoint, parse_period, parse_retention,
+    parse_size,
 };
+use crate::installed::DEFAULT_DATA_DIR;
 
 #[derive(Args, Debug)]
 #[command(after_help = SETTINGS_HELP)]
 pub struct StartArgs {
-    /// Configuration file (TOML) [env: RAFT_KV_CONFIG]
+    /// Configuration file (TOML) [env: RAFT_KV_CONFIG] [default: /etc/raft-kv/raft-kv.toml, unless
+    /// --data-dir names another directory than that file does]
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
     #[command(flatten)]

@@ -6,6 +6,9 @@ use super::ConnectArgs;
 
 #[derive(Args, Debug)]
 pub struct StatusArgs {
+    /// Also show IDs, revisions, sizes, versions and other details
+    #[arg(long, short)]
+    pub verbose: bool,
     #[command(flatten)]
     pub connect: ConnectArgs,
     #[command(subcommand)]

@@ -11,10 +11,12 @@ use super::{ConnectArgs, IssuedForArgs, parse_period};
 /// Where a command writes the secret that it creates or shows.
 #[derive(Args, Debug)]
 pub struct SecretOutputArgs {
-    /// File to write the token or key to, readable only by you; an existing file is replaced
-    /// [default: standard output]
+    /// File to write the token or key to, readable only by you [default: standard output]
     #[arg(long, value_name = "FILE")]
     pub out: Option<PathBuf>,
+    /// Replace the file if it exists
+    #[arg(long, requires = "out")]
+    pub force: bool,
 }
 
 #[derive(Args, Debug)]

@@ -27,7 +27,7 @@ pub async fn run(args: &AutolockArgs, output: &mut Output) -> Result<(), Failure
 }
 
 async fn turn_on(args: &UnlockKeyArgs, output: &mut Output) -> Result<(), Failure> {
-    let secret_output = SecretOutput::open(args.to.out.as_deref())?;
+    let secret_output = SecretOutput::from_args(&args.to)?;
     print(connect(&args.connect).await?.autolock(true).await?, secret_output, output)?;
     output.advise(
         "The cluster token and join tokens for members are now only valid together with the unlock \
@@ -74,7 +74,7 @@ async fn unlock(args: &UnlockArgs, output: &mut Output) -> Result<(), Failure> {
 }
 
 async fn show_key(args: &UnlockKeyArgs, output: &mut Output) -> Result<(), Failure> {
-    let secret_output = SecretOutput::open(args.to.out.as_deref())?;
+    let secret_output = SecretOutput::from_args(&args.to)?;
     let connected = connect(&args.connect).await;
     // The member's certificate is locked with the key that is asked for.
     if let (Err(_), Some(dir)) = (&connected, member_dir(&args.connect))
@@ -95,7 +95,7 @@ async fn show_key(args: &UnlockKeyArgs, output: &mut Output) -> Result<(), Failu
 }
 
 async fn rotate_key(args: &UnlockKeyArgs, output: &mut Output) -> Result<(), Failure> {
-    let secret_output = SecretOutput::open(args.to.out.as_deref())?;
+    let secret_output = SecretOutput::from_args(&args.to)?;
     print(connect(&args.connect).await?.rotate_unlock_key().await?, secret_output, output)?;
     output.advise("The unlock key was replaced.");
     Ok(())

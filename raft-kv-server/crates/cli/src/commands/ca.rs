@@ -1,17 +1,25 @@
 //! `ca`: shows the cluster's root certificates and starts their rotation. All decisions are made by
 //! the cluster.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
-use raft_kv::certificates::{CaStatus, NewRotation, RootDigest, read_custom_root};
+use raft_kv::certificates::{
+    CLUSTER_TOKEN_ID, CaStatus, NewRotation, RootDigest, read_custom_root,
+};
 use raft_kv::{Client, Credentials};
 use serde::Serialize;
 
-use super::ca_status::{RotationFollower, UnattendedNodes, status_json, status_text};
+use super::ca_status::{
+    RotationFollower, UnattendedNodes, first_names, nodes_left_behind, status_json, status_text,
+};
 use super::compromise;
 use crate::args::{CaArgs, CaCommand, ConnectArgs, RotateArgs};
 use crate::connect::connect_for_long;
 use crate::failure::Failure;
 use crate::output::Output;
+use crate::output::text::count;
+use crate::terminal_text::escape_hidden;
 
 pub async fn run(args: &CaArgs, output: &mut Output) -> Result<(), Failure> {
     let connect = &args.connect;
@@ -21,10 +29,10 @@ pub async fn run(args: &CaArgs, output: &mut Output) -> Result<(), Failure> {
         CaCommand::Rotate(args) => rotate(connect, client, args, output).await,
         CaCommand::Abort { detach } => {
             client.ca_abort().await?;
-            RotationFollower::new(connect, client).run(!detach, output).await
+            RotationFollower::new(connect, client).run(!detach, output).await.map(drop)
         }
         CaCommand::Status { watch: true } => {
-            RotationFollower::new(connect, client).run(true, output).await
+            RotationFollower::new(connect, client).run(true, output).await.map(drop)
         }
         CaCommand::Status { watch: false } => {
             let status = client.ca_status().await?;
@@ -54,32 +62,70 @@ async fn rotate(
     }
 
     let before = client.ca_status().await?;
-    if !args.yes {
-        let unattended = UnattendedNodes::find(connect, &client, &before).await?;
-        if !unattended.is_empty() {
-            let plan = CaJson::Plan { phase: "planned", unattended: &unattended };
-            output.print(|| plan, || unattended.text(false))?;
-            return Err(Failure::rejected("nothing was changed; add --yes to rotate the root"));
-        }
+    let unattended = UnattendedNodes::find(connect, &client, &before).await?;
+    if !args.yes && !unattended.is_empty() {
+        let plan = CaJson::Plan { phase: "planned", unattended: &unattended };
+        output.print(|| plan, || unattended.text(false))?;
+        return Err(Failure::rejected("nothing was changed; add --yes to rotate the root"));
     }
+    let join_tokens =
+        client.tokens().await?.iter().filter(|(id, _)| id != CLUSTER_TOKEN_ID).count();
+
+    // An explicit deadline gives the operator time to renew certificates by hand. With a cross
+    // certificate, a node that misses the rotation may have to enroll again, so it gets the full time.
+    let waits_for_all = args.deadline.is_some() || args.cross_cert.is_some();
+    let skipped = if waits_for_all { BTreeSet::new() } else { unattended.ids() };
 
     client.ca_rotate(NewRotation::default().root(custom_root).deadline(args.deadline)).await?;
-    RotationFollower::after(connect, client, &before).run(!args.detach, output).await?;
+    let follower = RotationFollower::after(connect, client, &before).without_waiting_for(skipped);
+    let after = follower.run(!args.detach, output).await?;
 
-    if args.cross_cert.is_some() {
-        output.advise(
-            "nodes that were offline during this rotation must join or enroll again with a new \
-             token, unless the cross certificate was issued by the old signing certificate",
-        );
-    }
-    if before.backup_root.is_some() {
-        let when = if args.detach { "when the rotation has settled" } else { "now" };
-        output.advise(&format!(
-            "create a new backup {when}: nodes with the new root don't trust a cluster that is \
-             restored from an older backup"
+    let steps = remaining_steps(args, &after, join_tokens);
+    output.advise(&match (after.rotation.is_some(), &steps[..]) {
+        (false, []) => "Nothing is left to do.".to_owned(),
+        (false, _) => format!("Left to do:\n- {}", steps.join("\n- ")),
+        (true, _) => {
+            let watch = "Wait for the rotation with `raft-kv ca status --watch`.".to_owned();
+            format!("Left to do:\n- {}", [vec![watch], steps].concat().join("\n- "))
+        }
+    });
+    Ok(())
+}
+
+/// What the operator has to do after a rotation that has led to the status `after`.
+fn remaining_steps(args: &RotateArgs, after: &CaStatus, join_tokens: usize) -> Vec<String> {
+    let mut steps = Vec::new();
+
+    let left_behind = nodes_left_behind(after);
+    if after.rotation.is_none() && !left_behind.is_empty() {
+        steps.push(format!(
+            "These nodes need a new certificate before their old one expires: {}. Start them, or \
+             run `raft-kv cert renew` for them.",
+            escape_hidden(&first_names(&left_behind))
         ));
     }
-    Ok(())
+    if args.cross_cert.is_some() {
+        steps.push(
+            "Let nodes that were offline join or enroll again with a new token, unless the cross \
+             certificate was issued by the old signing certificate."
+                .to_owned(),
+        );
+    }
+    if join_tokens > 0 {
+        steps.push(format!(
+            "Replace {}, which identified the old root; see `raft-kv token ls` and `raft-kv token \
+             rotate`.",
+            count(join_tokens as u64, "join token")
+        ));
+    }
+    if after.backup_root.is_some() {
+        steps.push(
+            "Create a new backup unless an archiver is running, because nodes with the new root do \
+             not trust a cluster that is restored from an older backup."
+                .to_owned(),
+        );
+    }
+    steps
 }
 
 #[derive(Serialize)]

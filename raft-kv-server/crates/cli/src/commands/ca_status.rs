@@ -14,7 +14,7 @@ use crate::args::ConnectArgs;
 use crate::connect::{connect_for_long, connect_members};
 use crate::failure::{Failure, Kind};
 use crate::output::Output;
-use crate::output::progress::Progress;
+use crate::output::progress::ProgressGroup;
 use crate::output::text::{date, short_digest};
 
 /// How long the members may take to replace the data key.
@@ -25,6 +25,10 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(150);
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long requests are retried while the cluster does not respond.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+
+const STOLEN_ROOT_WAITS: &str = "The rotation begins once a majority of the voters has the new data \
+                                 key. If this takes long, start the missing members, or name them \
+                                 with --remove.";
 
 /// Maximum number of nodes that a line names.
 const SHOWN_NAMES: usize = 10;
@@ -63,9 +67,8 @@ impl UnattendedNodes {
 
     /// All nodes with a valid certificate.
     fn of(status: &CaStatus) -> Self {
-        let is_valid = |node: &&CertifiedNode| {
-            node.expires.is_none_or(|expires| expires > status.now) && !status.is_excluded(node)
-        };
+        let is_valid =
+            |node: &&CertifiedNode| !has_expired(status, node) && !status.is_excluded(node);
         let unattended = |node: &CertifiedNode| {
             let CertifiedNode { id, role, expires, .. } = *node;
             UnattendedNode {
@@ -84,6 +87,10 @@ impl UnattendedNodes {
         self
     }
 
+    pub(super) fn ids(&self) -> BTreeSet<NodeId> {
+        self.0.iter().map(|node| node.id).collect()
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -93,7 +100,7 @@ impl UnattendedNodes {
             return String::new();
         }
         let mut text =
-            "These nodes are stopped, or do not renew their certificates by themselves. "
+            "These nodes are stopped, or do not renew their certificates automatically. "
                 .to_owned();
         text.push_str(match stolen {
             true => {
@@ -119,7 +126,23 @@ pub(super) struct RotationFollower<'a> {
     replaced: Option<RootDigest>,
     /// The nodes that earlier rotations have excluded; `None` before the first request.
     excluded: Option<Vec<String>>,
+    /// The nodes that are not expected to renew their certificates.
+    unattended: BTreeSet<NodeId>,
     shown: Option<RotationProgress>,
+}
+
+/// How many nodes of one kind have a new certificate.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+struct GroupProgress {
+    total: usize,
+    /// The names of the nodes that do not have one yet.
+    pending: Vec<String>,
+}
+
+impl GroupProgress {
+    fn ready(&self) -> usize {
+        self.total - self.pending.len()
+    }
 }
 
 /// The state of a rotation. A line is printed whenever it changes.
@@ -133,6 +156,11 @@ struct RotationProgress {
     excluded: Vec<String>,
     nodes: usize,
     blocked: bool,
+    #[serde(skip)]
+    members: GroupProgress,
+    /// Clients and workers.
+    #[serde(skip)]
+    others: GroupProgress,
 }
 
 impl RotationProgress {
@@ -147,6 +175,8 @@ impl RotationProgress {
         };
         let excluded = named(&|node| status.is_excluded(node));
         let nodes = status.nodes.len();
+        let [members, others] = progress_by_role(status);
+
         match &status.rotation {
             None => {
                 let phase = match target {
@@ -155,12 +185,30 @@ impl RotationProgress {
                     Some(_) => "settled",
                     None => "stable",
                 };
-                Self { phase, target: active_root, pending, excluded, nodes, blocked: false }
+                Self {
+                    phase,
+                    target: active_root,
+                    pending,
+                    excluded,
+                    nodes,
+                    blocked: false,
+                    members,
+                    others,
+                }
             }
             Some(rotation) => {
                 let phase = if rotation.aborting { "aborting" } else { rotation.phase.as_str() };
                 let blocked = status.is_blocked();
-                Self { phase, target: rotation.target, pending, excluded, nodes, blocked }
+                Self {
+                    phase,
+                    target: rotation.target,
+                    pending,
+                    excluded,
+                    nodes,
+                    blocked,
+                    members,
+                    others,
+                }
             }
         }
     }
@@ -170,6 +218,46 @@ impl RotationProgress {
         self.nodes.saturating_sub(self.pending.len())
     }
 
+    /// Whether the nodes are being moved to another root at the moment.
+    fn is_moving(&self) -> bool {
+        !matches!(self.phase, "waiting" | "stable" | "settled" | "aborted")
+    }
+
+    fn show_in(&self, bars: &mut ProgressGroup) {
+        let groups = [("members", &self.members), ("other nodes", &self.others)];
+        for (position, (label, group)) in groups.into_iter().enumerate() {
+            let note = match &group.pending[..] {
+                [] => String::new(),
+                names => format!("waiting for {}", first_names(names)),
+            };
+            if group.total > 0 {
+                bars.show(position, label, (group.ready(), group.total), &note);
+            }
+        }
+    }
+
+    /// The line for a person who follows a rotation.
+    fn sentence(&self) -> String {
+        let root = short_digest(&self.target);
+        let Self { members, others, .. } = self;
+        let mut ready = format!("{} of {} members", members.ready(), members.total);
+        if others.total > 0 {
+            ready += &format!(" and {} of {} other nodes", others.ready(), others.total);
+        }
+
+        match self.phase {
+            "waiting" => STOLEN_ROOT_WAITS.to_owned(),
+            "stable" => format!("No rotation is in progress. The root is {root}."),
+            "aborted" => format!("The rotation was aborted. The root is still {root}."),
+            "settled" => format!("The root has been replaced by {root}; {ready} have moved to it."),
+            _ => match &[members.pending.clone(), others.pending.clone()].concat()[..] {
+                [] => format!("{ready} have moved"),
+                names => format!("{ready} have moved; waiting for {}", first_names(names)),
+            },
+        }
+    }
+
+    /// The first line of `ca status`.
     fn text(&self) -> String {
         let root = short_digest(&self.target);
         let list = |what: &str, names: &[String]| match names {
@@ -177,11 +265,7 @@ impl RotationProgress {
             names => format!("; {what}: {}", first_names(names)),
         };
         match self.phase {
-            "waiting" => format!(
-                "waiting    root {root} was stolen; its rotation begins when a majority of the \
-                 voters has the new data key. If this persists, start the missing members, or \
-                 name them with --remove\n"
-            ),
+            "waiting" => format!("waiting    root {root} was stolen. {STOLEN_ROOT_WAITS}\n"),
             "stable" => format!("stable     root {root}\n"),
             phase @ ("settled" | "aborted") => {
                 let kept =
@@ -206,7 +290,15 @@ impl RotationProgress {
 
 impl<'a> RotationFollower<'a> {
     pub(super) fn new(connect: &'a ConnectArgs, client: Client) -> Self {
-        Self { connect, client, target: None, replaced: None, excluded: None, shown: None }
+        Self {
+            connect,
+            client,
+            target: None,
+            replaced: None,
+            excluded: None,
+            unattended: BTreeSet::new(),
+            shown: None,
+        }
     }
 
     /// Follows a rotation that was started after the status `before`.
@@ -215,36 +307,35 @@ impl<'a> RotationFollower<'a> {
         Self { excluded, replaced: before.digests.first().copied(), ..Self::new(connect, client) }
     }
 
-    pub(super) async fn run(mut self, wait: bool, output: &mut Output) -> Result<(), Failure> {
+    /// Lets the rotation complete as soon as only these nodes are pending.
+    pub(super) fn without_waiting_for(self, unattended: BTreeSet<NodeId>) -> Self {
+        Self { unattended, ..self }
+    }
+
+    /// Shows the progress until the rotation has ended, or only once without `wait`. Returns the last
+    /// status.
+    pub(super) async fn run(
+        mut self,
+        wait: bool,
+        output: &mut Output,
+    ) -> Result<CaStatus, Failure> {
         let mut aborting = false;
         let started = Instant::now();
-        let mut bar = Progress::new(output.json());
+        let mut bars = ProgressGroup::on_terminal(output.json()).filter(|_| wait);
+
         loop {
             let status = self.status().await?;
             if let Some(rotation) = &status.rotation {
                 self.target = Some(rotation.target);
                 aborting = rotation.aborting;
             }
+
             // The whole rotation may have passed between two requests.
-            let new_root = status
-                .digests
-                .first()
-                .copied()
-                .filter(|root| self.replaced.is_some_and(|old| old != *root));
+            let active_root = status.digests.first().copied();
+            let new_root = active_root.filter(|root| self.replaced.is_some_and(|old| old != *root));
             let progress = RotationProgress::of(&status, new_root.or(self.target));
-            let excluded_before = self.excluded.get_or_insert_with(|| progress.excluded.clone());
-            let excluded = progress.excluded.iter().filter(|name| !excluded_before.contains(name));
-            let excluded: Vec<_> = excluded.cloned().collect();
-            // A fleet gets a line for each tenth.
-            let step = |it: &RotationProgress| {
-                (it.phase, it.target, it.blocked, 10 * it.ready() / it.nodes.max(1))
-            };
-            let is_minor = progress.pending.len() > SHOWN_NAMES
-                && self.shown.as_ref().map(step) == Some(step(&progress));
-            if self.shown.as_ref() != Some(&progress) && !is_minor {
-                bar.clear();
-                output.print(|| &progress, || progress.text())?;
-            }
+            self.show(&progress, bars.as_mut(), output)?;
+
             if progress.blocked && wait {
                 return Err(Failure::new(Kind::NotDone, blocked_error(&progress)));
             }
@@ -259,15 +350,64 @@ impl<'a> RotationFollower<'a> {
                            trusted roots";
                 return Err(Failure::rejected(why));
             }
+
+            let excluded_before = self.excluded.get_or_insert_with(|| progress.excluded.clone());
+            let excluded = progress.excluded.iter().filter(|name| !excluded_before.contains(name));
+            let excluded: Vec<_> = excluded.cloned().collect();
             if !excluded.is_empty() && !status.rotation_requested {
                 return Err(Failure::new(Kind::Incomplete, excluded_error(&excluded)));
             }
+
             if (status.rotation.is_none() && !status.rotation_requested) || !wait {
-                return Ok(());
+                return Ok(status);
             }
-            bar.count(progress.phase, progress.ready() as u64, Some(progress.nodes as u64));
+            self.skip_unattended(&status).await;
             self.shown = Some(progress);
             tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Updates the bars on a terminal, or else prints a line if there is news.
+    fn show(
+        &self,
+        progress: &RotationProgress,
+        bars: Option<&mut ProgressGroup>,
+        output: &mut Output,
+    ) -> Result<(), Failure> {
+        match bars {
+            Some(bars) if progress.is_moving() => {
+                progress.show_in(bars);
+                return Ok(());
+            }
+            Some(bars) => bars.clear(),
+            None => {}
+        }
+
+        // A fleet gets a line for each tenth.
+        let step = |it: &RotationProgress| {
+            (it.phase, it.target, it.blocked, 10 * it.ready() / it.nodes.max(1))
+        };
+        let is_news = self.shown.as_ref().is_none_or(|shown| {
+            let is_minor = progress.pending.len() > SHOWN_NAMES && step(shown) == step(progress);
+            let has_changed = match output.json() {
+                true => shown != progress,
+                false => shown.sentence() != progress.sentence(),
+            };
+            has_changed && !is_minor
+        });
+        if is_news { output.print(|| progress, || progress.sentence()) } else { Ok(()) }
+    }
+
+    /// Ends the wait if none of the pending nodes is going to renew its certificate.
+    async fn skip_unattended(&self, status: &CaStatus) {
+        let Some(rotation) = &status.rotation else { return };
+        let is_ours = !rotation.aborting && !rotation.stolen && status.now < rotation.deadline;
+        let is_pointless = !status.pending.is_empty()
+            && status.pending.iter().all(|id| self.unattended.contains(id));
+
+        if is_ours && is_pointless {
+            // After a failure, the next round tries again, and the deadline still applies.
+            let _ = self.client.ca_stop_waiting(rotation.id).await;
         }
     }
 
@@ -294,8 +434,41 @@ impl<'a> RotationFollower<'a> {
     }
 }
 
+/// The progress of the members, and of all other nodes. Expired certificates do not count.
+fn progress_by_role(status: &CaStatus) -> [GroupProgress; 2] {
+    let pending: BTreeSet<NodeId> = status.pending.iter().copied().collect();
+    let [mut members, mut others] = [GroupProgress::default(), GroupProgress::default()];
+
+    for node in status.nodes.iter().filter(|node| !has_expired(status, node)) {
+        let is_pending = match status.rotation {
+            Some(_) => pending.contains(&node.id),
+            None => status.digests.first() != Some(&node.root_in_use()),
+        };
+        let group = if node.role.is_member() { &mut members } else { &mut others };
+        group.total += 1;
+        group.pending.extend(is_pending.then(|| node_name(node)));
+    }
+    [members, others]
+}
+
+/// The names of the nodes that still use a certificate from a replaced root.
+pub(super) fn nodes_left_behind(status: &CaStatus) -> Vec<String> {
+    let is_behind = |node: &&CertifiedNode| {
+        status.replaced.contains(&node.root_in_use()) && !has_expired(status, node)
+    };
+    status.nodes.iter().filter(is_behind).map(node_name).collect()
+}
+
+fn has_expired(status: &CaStatus, node: &CertifiedNode) -> bool {
+    node.expires.is_some_and(|expires| expires <= status.now)
+}
+
+fn node_name(node: &CertifiedNode) -> String {
+    if node.name.is_empty() { node.id.to_string() } else { node.name.clone() }
+}
+
 /// The beginning of a list that may have a whole fleet.
-fn first_names(names: &[String]) -> String {
+pub(super) fn first_names(names: &[String]) -> String {
     match names.split_at_checked(SHOWN_NAMES) {
         Some((first, rest)) if !rest.is_empty() => {
             format!("{} and {} more", first.join(", "), rest.len())
@@ -493,6 +666,10 @@ mod tests {
             lines[4],
             "node       build (client 0000000000000002)  issuer 010101010101, not verified yet, until \
              2026-01-01  PENDING  no key"
+        );
+        assert_eq!(
+            RotationProgress::of(&status(), None).sentence(),
+            "1 of 1 members and 0 of 1 other nodes have moved; waiting for build"
         );
         let json = to_json(status_json(&status()));
         assert_eq!(json["nodes"][1]["pending"], true);

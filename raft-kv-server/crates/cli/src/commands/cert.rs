@@ -24,7 +24,7 @@ use crate::failure::{Failure, Kind};
 use crate::output::Output;
 use crate::output::json::Summary;
 use crate::output::printed_commands::shell_word;
-use crate::output::secret_output::SecretOutput;
+use crate::output::secret_output::{Overwrite, SecretOutput};
 use crate::output::text::date;
 use crate::secret::JOIN_TOKEN;
 
@@ -34,7 +34,8 @@ const MAX_REJECTIONS: u32 = 6;
 
 pub async fn run(args: &CertArgs, output: &mut Output) -> Result<(), Failure> {
     match &args.command {
-        CertCommand::Issue { name, issued_for, out } => {
+        CertCommand::Issue { name, issued_for, out, force } => {
+            Overwrite::if_forced(*force).check(&out.join("key.pem"))?;
             issue(&args.connect, name, to_issued_for(issued_for), out, output).await
         }
         CertCommand::Renew { watch, token_file } => {
@@ -58,7 +59,7 @@ async fn issue(
         true if io::stdout().is_terminal() => {
             return Err(Failure::usage("`--out -` prints a tar archive; add `| tar -x -C DIR`"));
         }
-        true => SecretOutput::open(None).map(|_| None)?,
+        true => SecretOutput::open(None, Overwrite::Refuse).map(|_| None)?,
         false => Some(create_directory(out)?),
     };
     let key = NodeKey::generate();

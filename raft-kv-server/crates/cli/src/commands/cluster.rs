@@ -20,13 +20,18 @@ pub async fn status(args: &StatusArgs, output: &mut Output) -> Result<(), Failur
     let ask = async || client.info().await.map(|(_, info)| info);
     let info = info_after_election(args.connect.timeout, ask).await?;
     let overview = Overview::load(&args.connect, &client, &info).await;
-    output.print(
-        || overview.json(info_json(&info)),
-        || {
-            fields([info_rows(&info, overview.role(&info)), overview.rows(&info)].concat())
-                + overview.members_text()
-        },
-    )
+
+    let text = || {
+        if !args.verbose {
+            return overview.summary(&info, overview.members_table());
+        }
+        let details =
+            [info_rows(&info, overview.role(&info)), overview.detail_rows(&info)].concat();
+        overview.summary(&info, overview.detailed_members_table())
+            + "\n".to_owned()
+            + fields(details)
+    };
+    output.print(|| overview.json(&info, info_json(&info)), text)
 }
 
 #[derive(Serialize)]
@@ -268,6 +273,7 @@ mod tests {
              "log_syncs":5,"proposals":6,"live_bytes":30,"live_keys":2,"quota":100,"disk_free":5000,"disk_low":[],
              "certificate_expires_soon":false,"log_first":4,"epoch":2,"background_failures":[],
              "cluster_version":0,"supported_version":0,"memory":268435456,"rollback":null,
+             "backups":{"last":null,"due":null,"problem":null},
              "scrub":{"rounds":1,"ended":1767225600,"bytes":9,"problems":0},
              "snapshots":{"made":1,"sent_bytes":9,"received_bytes":0,"reused_bytes":0,"receiving":[],
              "sending":[{"member":"000000000000000b","bytes":8,"done":2,"percent":25,"rate":1}]}}"#;

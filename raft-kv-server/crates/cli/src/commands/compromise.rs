@@ -16,7 +16,7 @@ use crate::args::{CompromiseArgs, ConnectArgs, RotateArgs};
 use crate::connect::connect_for_long;
 use crate::failure::{Failure, Kind};
 use crate::output::Output;
-use crate::output::secret_output::SecretOutput;
+use crate::output::secret_output::{Overwrite, SecretOutput};
 use crate::output::text::{count, timestamp};
 
 const SHOWN_TASKS: usize = 50;
@@ -73,7 +73,7 @@ pub(super) async fn run(
 
     // Fail before the purge if the new unlock key could not be delivered.
     let key_output = if plan.autolock {
-        SecretOutput::open(args.out.as_deref())?
+        SecretOutput::open(args.out.as_deref(), Overwrite::if_forced(args.force))?
     } else {
         SecretOutput::default()
     };
@@ -88,7 +88,7 @@ pub(super) async fn run(
     let rotated = match RotationFollower::after(connect, client, &before).run(true, output).await {
         // After an incomplete rotation, the root is replaced, although nodes are excluded.
         Err(failure) if failure.kind != Kind::Incomplete => return Err(failure),
-        rotated => rotated,
+        rotated => rotated.map(drop),
     };
     if report.autolock {
         replace_unlock_key(connect, key_output, output).await?;

@@ -4,6 +4,7 @@ use serde::Serialize;
 
 use crate::args::{ConfigArgs, ConfigCommand, ListenArgs, Settings};
 use crate::failure::Failure;
+use crate::installed;
 use crate::output::Output;
 use crate::output::json::{self, Summary};
 use crate::output::text::{Text, table};
@@ -15,11 +16,19 @@ pub fn run(args: &ConfigArgs, output: &mut Output) -> Result<(), Failure> {
     let loaded = settings::load(given.config.as_deref())?;
     match args.command {
         ConfigCommand::Check(_) => {
-            let problems = loaded.check();
+            let mut problems = loaded.check();
+            if loaded.file.as_deref().is_some_and(installed::is_service_config) {
+problems.extend(loaded.values.iter().filter_map(unreadable_file));
+}
             if !problems.is_empty() {
                 return Err(invalid_settings(&problems));
             }
-            output.print(|| json::field("valid", true), || "valid".to_owned())
+            let file = loaded.file.as_deref().map(|file| file.display().to_string());
+            let text = || match &file {
+                Some(file) => format!("valid, including {file}"),
+                None => "valid; no configuration file was read".to_owned(),
+            };
+            output.print(|| CheckJson { valid: true, file: file.as_deref() }, text)
         }
         ConfigCommand::Show(_) => {
             let mut values = loaded.values.clone();
@@ -29,11 +38,27 @@ pub fn run(args: &ConfigArgs, output: &mut Output) -> Result<(), Failure> {
     }
 }
 
+/// The problem with a setting that names a file which the service cannot read. The other checks miss
+/// this, because an administrator runs them as root.
+fn unreadable_file(SettingValue { name, value, .. }: &SettingValue) -> Option<String> {
+    let path = value.as_ref().filter(|_| name.ends_with("-file"))?;
+    let remedy = format!("run `sudo chown {} {path}`", installed::SERVICE_USER);
+
+    installed::is_unreadable_for_service(path.as_ref())
+        .then(|| format!("{name}: the service cannot read {path}; {remedy}"))
+}
+
+#[derive(Serialize)]
+struct CheckJson<'a> {
+    valid: bool,
+    file: Option<&'a str>,
+}
+
 /// Replaces default values by those that the member remembers and would use.
 fn add_remembered(values: &mut [SettingValue], settings: &Settings) {
     let Ok(stored) = raft_kv::config::stored_config(&settings.data_dir) else { return };
     let ListenArgs { listen_addr, etcd_addr, .. } = settings.listen;
-    let has_default_addr = stored.has_default_addr(listen_addr);
+    let remembers_addr = stored.remembers_addr(listen_addr);
     let (stored_etcd_addr, advertised) = match stored.client {
         Some((listen, advertised)) => (listen.to_string(), Some(advertised)),
         None => ("off".to_owned(), None),
@@ -41,7 +66,7 @@ fn add_remembered(values: &mut [SettingValue], settings: &Settings) {
     let remembered = [
         ("name", Some(stored.name)),
         ("listen-addr", Some(stored.listen_addr.to_string()).filter(|_| listen_addr.is_none())),
-        ("advertise-addr", Some(stored.advertise_addr).filter(|_| !has_default_addr)),
+        ("advertise-addr", Some(stored.advertise_addr).filter(|_| remembers_addr)),
         ("etcd-addr", Some(stored_etcd_addr).filter(|_| etcd_addr.is_none())),
         ("advertise-etcd-addr", advertised.filter(|_| etcd_addr.is_none())),
     ];

@@ -29,4 +29,5 @@ pub mod rollback;
 pub mod rollback_target;
 pub mod token;
 pub mod txn;
+mod verdict;
 pub mod watch;

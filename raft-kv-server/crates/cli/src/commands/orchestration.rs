@@ -122,7 +122,7 @@ async fn list_objects(
 
     if objects.is_empty() && label.is_none() {
         output.advise(&format!(
-            "# no object has the kind {kind:?}; `raft-kv status` lists the kinds"
+            "# no object has the kind {kind:?}; `raft-kv status --verbose` lists the kinds"
         ));
     }
     output

@@ -1,20 +1,19 @@
-//! The part of `status` about the whole cluster: the members and their lag, a rotation of the root,
-//! rollback points, and the number of objects, tasks and nodes. A worker gets only information
-//! about itself.
+//! The part of `status` about the whole cluster: the members and their lag, alerts, backups, a rotation
+//! of the root, rollback points, and the number of objects, tasks and nodes.
 //!
 //! A part is omitted if the caller may not read it. One without a response in time is shown as
 //! unknown.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use raft_kv::certificates::{CaStatus, CertifiedNode};
 use raft_kv::cluster::{ClusterVersion, Member};
 use raft_kv::history::HistoryUsage;
 use raft_kv::monitoring::{BackgroundFailure, Follower, Info};
 use raft_kv::orchestration::{
-    Alert, AlertKind, FleetStatus, KnownController, ObjectCounts, ObjectKey, Orchestrator,
-    Replicas, SystemClock, WorkerState,
+    Alert, FleetStatus, KnownController, ObjectCounts, ObjectKey, Orchestrator, Replicas,
+    SystemClock, WorkerState,
 };
 use raft_kv::unix_time::to_seconds;
 use raft_kv::{Client, Error, NodeId};
@@ -23,10 +22,12 @@ use serde::Serialize;
 use crate::args::ConnectArgs;
 use crate::commands::member;
 use crate::commands::orchestration::all_alerts;
+use crate::commands::verdict::Verdict;
 use crate::connect::ask_members;
 use crate::failure::Failure;
+use crate::output::backups::backups_text;
 use crate::output::retention::{HistoryUsageJson, history_json, history_text};
-use crate::output::text::{Text, count, date, table, timestamp};
+use crate::output::text::{Text, count, date, fields, relative_time, table, timestamp};
 use crate::output::{MembersStatus, role_word};
 
 /// Timeout of each part.
@@ -34,6 +35,8 @@ const PART_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The most services that are named because they lack tasks.
 const SHOWN_SERVICES: usize = 5;
+/// The most alerts that are listed.
+const SHOWN_ALERTS: usize = 10;
 
 /// Information about the whole cluster; a part that is not available is `None` or empty.
 pub struct Overview {
@@ -44,9 +47,8 @@ pub struct Overview {
     history: Option<HistoryUsage>,
     points: Option<usize>,
     fleet: Option<Fleet>,
-    alerts: Option<usize>,
-    /// The texts of the active alerts about objects.
-    failing_objects: Vec<String>,
+    /// The active alerts.
+    alerts: Option<Vec<Alert>>,
     /// The parts that can't be read, although there is a leader and the caller may read them. Each
     /// has its name, and the command that reads it alone.
     unknown: Vec<(&'static str, &'static str)>,
@@ -58,6 +60,8 @@ pub struct Overview {
 struct OverviewJson<'a, I> {
     #[serde(flatten)]
     info: I,
+    #[serde(flatten)]
+    verdict: Verdict,
     members: Option<Vec<MemberLagJson<'a>>>,
     stale: bool,
     rotation: Option<RotationJson>,
@@ -133,9 +137,23 @@ impl Fleet {
         Ok(Self { status, incomplete })
     }
 
-    fn rows(&self) -> Vec<(&'static str, String)> {
+    /// The numbers of objects, tasks and workers, and the controllers that are running.
+    fn detail_rows(&self) -> Vec<(&'static str, String)> {
+        let running = self.status.controllers.iter().filter_map(|controller| {
+            Some(("controller", format!("{} on {}", controller.name, controller.runs_on.as_ref()?)))
+        });
+        count_rows(&self.status.counts).into_iter().chain(running).collect()
+    }
+
+    fn stopped_controllers(&self) -> impl Iterator<Item = &str> {
+        let stopped = self.status.controllers.iter().filter(|it| it.runs_on.is_none());
+        stopped.map(|controller| controller.name.as_str())
+    }
+
+    /// What may need an operator's attention.
+    fn notable_rows(&self) -> Vec<(&'static str, String)> {
         let FleetStatus { counts, controllers, .. } = &self.status;
-        let mut rows = count_rows(counts);
+        let mut rows = Vec::new();
 
         if counts.missing_tasks() > 0 {
             let describe = |(name, Replicas { running, wanted }): &(String, Replicas)| {
@@ -153,10 +171,9 @@ impl Fleet {
             rows.push(("claimed", format!("{tasks} from after a backup, not adopted; {list}")));
         }
 
-        for KnownController { name, runs_on, .. } in controllers {
-            let place = runs_on.as_ref().map_or("is NOT RUNNING".into(), |it| format!("on {it}"));
-            rows.push(("controller", format!("{name} {place}")));
-        }
+        rows.extend(
+            self.stopped_controllers().map(|name| ("controller", format!("{name} is NOT RUNNING"))),
+        );
         if controllers.is_empty() && counts.missing_tasks() > 0 {
             rows.push(("controller", "NONE has run yet".into()));
         }
@@ -214,26 +231,15 @@ impl Overview {
             alerts.is_err().then_some(("alerts", "alert ls")),
         ];
         let (members, stale, infos) = members.unwrap_or_default();
-        let alerts = alerts.unwrap_or_default();
+        let mut alerts = alerts.unwrap_or_default();
+        alerts.iter_mut().for_each(|all| all.retain(|alert| alert.ended.is_none()));
+
         // Only the leader knows the progress of the others.
         let leads = infos.iter().find(|info| info.leader == Some(info.member));
         let followers = leads.map(|info| info.followers.clone()).unwrap_or_default();
         let failures =
             |info: &Info| (info.member, (info.name.clone(), info.background_failures.clone()));
-        let is_about_object = |alert: &&Alert| {
-            alert.ended.is_none()
-                && matches!(
-                    alert.kind,
-                    AlertKind::ControllerFailing | AlertKind::CrashLoop | AlertKind::IndexConflict
-                )
-        };
         Self {
-            failing_objects: alerts
-                .iter()
-                .flatten()
-                .filter(is_about_object)
-                .map(|alert| alert.text.clone())
-                .collect(),
             failures: infos.iter().chain([info]).map(failures).collect(),
             status: MembersStatus { leader: info.leader, responses: Some(infos), stale },
             followers: followers.into_iter().map(|follower| (follower.member, follower)).collect(),
@@ -242,7 +248,7 @@ impl Overview {
             points: points.unwrap_or_default().map(|(_, list)| list.points.len()),
             fleet: fleet.unwrap_or_default(),
             unknown: parts.into_iter().flatten().collect(),
-            alerts: alerts.map(|all| all.iter().filter(|alert| alert.ended.is_none()).count()),
+            alerts,
             members,
         }
     }
@@ -259,7 +265,7 @@ impl Overview {
     }
 
     /// The JSON of the cluster, together with that of the contacted member.
-    pub fn json<'a>(&'a self, info: impl Serialize) -> impl Serialize {
+    pub fn json<'a>(&'a self, info: &Info, info_json: impl Serialize) -> impl Serialize {
         let member = |member: &'a Member| {
             let follower = self.followers.get(&member.record.id);
             MemberLagJson {
@@ -281,7 +287,8 @@ impl Overview {
             }
         };
         OverviewJson {
-            info,
+            info: info_json,
+            verdict: self.verdict(info),
             members: (!self.members.is_empty()).then(|| self.members.iter().map(member).collect()),
             stale: self.status.stale,
             rotation: self.trust.as_ref().and_then(|trust| {
@@ -292,77 +299,141 @@ impl Overview {
             }),
             history: self.history.as_ref().map(history_json),
             points: self.points,
-            alerts: self.alerts,
+            alerts: self.alerts.as_ref().map(Vec::len),
             unknown: self.unknown.iter().map(|(name, _)| *name).collect(),
             counts: self.fleet.as_ref().map(|fleet| CountsJson::of(&fleet.status)),
         }
     }
 
-    /// The same as text, beginning with the version of the member.
-    pub fn rows(&self, info: &Info) -> Vec<(&'static str, String)> {
-        let cluster = version_text(info.cluster_version, info.supported_version);
-        let mut rows = vec![("version", format!("{}, cluster version {cluster}", info.version))];
-        if let Some(trust) = &self.trust {
-            let rotation = match &trust.rotation {
-                None => "none".to_owned(),
-                Some(it) => format!("{}, {} nodes pending", it.phase.as_str(), trust.pending.len()),
-            };
-            rows.push(("rotation", rotation));
+    fn verdict(&self, info: &Info) -> Verdict {
+        let stopped = self.fleet.iter().flat_map(Fleet::stopped_controllers);
+        let mut problems: Vec<String> =
+            stopped.map(|name| format!("the controller {name} is not running")).collect();
+
+        // Without these parts, a problem could go unnoticed.
+        let essential =
+            self.unknown.iter().filter(|(part, _)| ["members", "alerts"].contains(part));
+        problems.extend(essential.map(|(part, _)| format!("the {part} cannot be read")));
+
+        let alerts = self.alerts.as_deref().unwrap_or_default();
+        Verdict::new(info, (&self.members, &self.status), alerts, problems)
+    }
+
+    /// The verdict, the table of `members`, the alerts, the last backup, and anything unusual.
+    pub fn summary(&self, info: &Info, members: Text) -> Text {
+        let mut text = Text::from(format!("{}\n\n", self.verdict(info)));
+        if !self.members.is_empty() {
+            text += members + self.status.notes(&self.members) + "\n".to_owned();
         }
-        rows.extend(self.history.map(|usage| ("history", history_text(&usage))));
-        rows.extend(self.points.map(|points| ("points", points.to_string())));
-        rows.extend(info.rollback.iter().map(|rollback| ("rollback", rollback.to_string())));
-        if let Some(alerts) = self.alerts.filter(|alerts| *alerts > 0) {
-            rows.push(("alerts", format!("{alerts} ACTIVE; `raft-kv alert ls` lists them")));
+
+        let mut rows = self.alert_rows();
+        rows.push(("last backup", backups_text(&info.backups, SystemTime::now())));
+        rows.extend(self.notable_rows(info));
+        text + fields(rows)
+    }
+
+    fn alert_rows(&self) -> Vec<(&'static str, String)> {
+        let Some(alerts) = &self.alerts else { return Vec::new() };
+        if alerts.is_empty() {
+            return vec![("alerts", "none".to_owned())];
         }
-        rows.extend(self.failing_objects.iter().map(|text| ("objects", text.clone())));
-        rows.extend(
-            self.unknown
-                .iter()
-                .map(|(name, command)| (*name, format!("unknown; try `raft-kv {command}`"))),
-        );
-        for (member, failures) in self.failures.values() {
-            rows.extend(failures.iter().map(|BackgroundFailure { task, why, since, .. }| {
-                (
-                    "background",
-                    format!("{task} on {member} is FAILING since {}: {why}", timestamp(*since)),
-                )
-            }));
+
+        let describe = |alert: &Alert| {
+            let raised = relative_time(alert.first, SystemTime::now());
+            ("alert", format!("{}, raised {raised}: {}", alert.kind.as_str(), alert.text))
+        };
+        let mut rows: Vec<_> = alerts.iter().take(SHOWN_ALERTS).map(describe).collect();
+        if alerts.len() > SHOWN_ALERTS {
+            let more = alerts.len() - SHOWN_ALERTS;
+            rows.push(("alerts", format!("{more} more; `raft-kv alert ls` lists them all")));
         }
-        rows.extend(self.fleet.iter().flat_map(Fleet::rows));
         rows
     }
 
-    /// The table of the members; empty if they are not known.
-    pub fn members_text(&self) -> Text {
-        if self.members.is_empty() {
-            return Text::default();
+    /// Operations that are in progress, and problems for which there may be no alert.
+    fn notable_rows(&self, info: &Info) -> Vec<(&'static str, String)> {
+        let mut rows = Vec::new();
+        if let Some(trust) = self.trust.as_ref().filter(|trust| trust.rotation.is_some()) {
+            let pending = count(trust.pending.len() as u64, "node");
+            rows.push(("rotation", format!("in progress, waiting for {pending}")));
         }
-        let entries = |count: Option<u64>| {
-            count.map_or_else(|| "-".to_owned(), |count| format!("{count} entries"))
+        rows.extend(info.rollback.iter().map(|rollback| ("rollback", rollback.to_string())));
+
+        for (member, failures) in self.failures.values() {
+            for BackgroundFailure { task, why, since, .. } in failures {
+                let since = timestamp(*since);
+                rows.push((
+                    "background",
+                    format!("{task} on {member} is FAILING since {since}: {why}"),
+                ));
+            }
+        }
+        rows.extend(self.fleet.iter().flat_map(Fleet::notable_rows));
+
+        for (part, command) in &self.unknown {
+            rows.push((part, format!("unknown; try `raft-kv {command}`")));
+        }
+        rows
+    }
+
+    /// The details of the cluster that only `--verbose` shows.
+    pub fn detail_rows(&self, info: &Info) -> Vec<(&'static str, String)> {
+        let cluster = version_text(info.cluster_version, info.supported_version);
+        let mut rows = vec![("version", format!("{}, cluster version {cluster}", info.version))];
+
+        rows.extend(self.history.map(|usage| ("history", history_text(&usage))));
+        rows.extend(self.points.map(|points| ("points", points.to_string())));
+        rows.extend(self.fleet.iter().flat_map(Fleet::detail_rows));
+        rows
+    }
+
+    /// The members' names, states and replication lag.
+    pub fn members_table(&self) -> Text {
+        let row = |member: &Member| {
+            let record = &member.record;
+            [
+                record.name.clone(),
+                record.addr.clone(),
+                self.status.text(member),
+                self.lag_text(member),
+            ]
         };
+        table(["NAME", "ADDRESS", "STATUS", "LAG"], self.members_by_name().map(row))
+    }
+
+    /// Like [`members_table`](Self::members_table), with more columns.
+    pub fn detailed_members_table(&self) -> Text {
         let row = |member: &Member| {
             let id = member.record.id;
-            let follower = self.followers.get(&id).filter(|_| Some(id) != self.status.leader);
-            let lag = entries(follower.map(|follower| follower.lag));
-            let backlog = entries(self.apply_backlog(id));
             let expires = self.node(id).and_then(|node| node.expires);
-            let certificate = expires.map_or_else(|| "-".to_owned(), date);
             [
                 id.to_string(),
                 member.record.name.clone(),
+                member.record.addr.clone(),
                 self.status.text(member),
-                lag,
-                backlog,
-                certificate,
+                self.lag_text(member),
+                entries_text(self.apply_backlog(id)),
+                expires.map_or_else(|| "-".to_owned(), date),
             ]
         };
-        let members = table(
-            ["ID", "NAME", "STATUS", "LAG", "APPLY BACKLOG", "CERTIFICATE UNTIL"],
-            self.members.iter().map(row),
-        );
-        Text::from("\n".to_owned()) + members + self.status.notes(&self.members)
+        let header =
+            ["ID", "NAME", "ADDRESS", "STATUS", "LAG", "APPLY BACKLOG", "CERTIFICATE UNTIL"];
+        table(header, self.members_by_name().map(row))
     }
+
+    fn members_by_name(&self) -> impl Iterator<Item = &Member> {
+        let mut members = Vec::from_iter(&self.members);
+        members.sort_by_key(|member| &member.record.name);
+        members.into_iter()
+    }
+
+    fn lag_text(&self, member: &Member) -> String {
+        entries_text(self.followers.get(&member.record.id).map(|follower| follower.lag))
+    }
+}
+
+fn entries_text(count: Option<u64>) -> String {
+    count.map_or_else(|| "-".to_owned(), |count| format!("{count} entries"))
 }
 
 fn version_text(cluster: ClusterVersion, supported: ClusterVersion) -> String {

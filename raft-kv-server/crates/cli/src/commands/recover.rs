@@ -15,6 +15,7 @@ use serde::Serialize;
 use super::compromise;
 use crate::args::{CompromiseArgs, RecoverArgs};
 use crate::failure::Failure;
+use crate::installed::reject_root_in;
 use crate::output::printed_commands::data_dir_option;
 use crate::output::text::closed_fences;
 use crate::output::{Output, role_word};
@@ -22,6 +23,10 @@ use crate::secret::read_unlock_key;
 use crate::settings::check::signer;
 
 pub async fn run(args: RecoverArgs, output: &mut Output) -> Result<(), Failure> {
+    if args.yes {
+        reject_root_in(&args.data_dir)?;
+    }
+
     let options = RecoverOptions::default()
         .unlock(read_unlock_key(args.unlock_key_file.as_deref())?)
         .external_signer(signer(&args.signer)?)

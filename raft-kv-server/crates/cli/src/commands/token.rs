@@ -10,7 +10,7 @@ use raft_kv::unix_time::to_seconds;
 use raft_kv::{Client, Role};
 use serde::Serialize;
 
-use crate::args::{ConnectArgs, TokenArgs, TokenCommand, TokenRole};
+use crate::args::{ConnectArgs, SecretOutputArgs, TokenArgs, TokenCommand, TokenRole};
 use crate::commands::cert::to_issued_for;
 use crate::commands::member::join_endpoints;
 use crate::commands::node::role_text;
@@ -19,19 +19,19 @@ use crate::failure::Failure;
 use crate::output::Output;
 use crate::output::json::{self, Summary};
 use crate::output::printed_commands::{enroll_command, join_command};
-use crate::output::secret_output::SecretOutput;
+use crate::output::secret_output::{Overwrite, SecretOutput};
 use crate::output::text::{Text, relative_time, table};
 use crate::secret::JOIN_TOKEN;
 
 pub async fn run(args: &TokenArgs, output: &mut Output) -> Result<(), Failure> {
     match &args.command {
-        TokenCommand::Generate { to } => generate(SecretOutput::open(to.out.as_deref())?, output),
+        TokenCommand::Generate { to } => generate(SecretOutput::from_args(to)?, output),
         TokenCommand::Ls { connection } => {
             let tokens = connect(connection).await?.tokens().await?;
             output.print(|| tokens_json(&tokens), || tokens_text(&tokens, SystemTime::now()))
         }
         TokenCommand::Create { role, issued_for, label, expires, uses, to, connection } => {
-            let secret_output = SecretOutput::open(to.out.as_deref())?;
+            let secret_output = SecretOutput::from_args(to)?;
             let role = role_of(*role);
             let issued_for = to_issued_for(issued_for);
 
@@ -43,7 +43,7 @@ pub async fn run(args: &TokenArgs, output: &mut Output) -> Result<(), Failure> {
             add(connection, token_file.as_deref(), output).await
         }
         TokenCommand::Rotate { token, to, connection } => {
-            rotate(connection, token, to.out.as_deref(), output).await
+            rotate(connection, token, to, output).await
         }
         TokenCommand::Revoke { token, connection } => revoke(connection, token, output).await,
     }
@@ -73,11 +73,20 @@ async fn add(
 async fn rotate(
     connection: &ConnectArgs,
     token: &str,
-    out: Option<&Path>,
+    to: &SecretOutputArgs,
     output: &mut Output,
 ) -> Result<(), Failure> {
+    // Updating a member's token file is what this command is for, and makes the old token useless.
+    let holds_cluster_token = |file: &&Path| {
+        file.is_file()
+            && JOIN_TOKEN.read_file(file).is_ok_and(|old| old.parse::<ClusterToken>().is_ok())
+    };
+    let token_file =
+        to.out.as_deref().filter(|_| token == CLUSTER_TOKEN_ID).filter(holds_cluster_token);
+
     // Fail before the rotation if the new token could not be delivered.
-    let secret_output = SecretOutput::open(out)?;
+    let overwrite = Overwrite::if_forced(to.force || token_file.is_some());
+    let secret_output = SecretOutput::open(to.out.as_deref(), overwrite)?;
 
     let client = connect(connection).await?;
     let role = if token == CLUSTER_TOKEN_ID {
@@ -86,7 +95,12 @@ async fn rotate(
         role_of_token(&client, token).await?
     };
     let (id, text) = client.token_rotate(token).await?;
-    print_token(&client, &id, role, &text, secret_output, output).await
+    print_token(&client, &id, role, &text, secret_output, output).await?;
+
+    if let Some(file) = token_file {
+        output.advise(&format!("The old cluster token in {} has been replaced.", file.display()));
+    }
+    Ok(())
 }
 
 async fn revoke(connection: &ConnectArgs, token: &str, output: &mut Output) -> Result<(), Failure> {

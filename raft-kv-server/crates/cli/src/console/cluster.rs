@@ -1,6 +1,6 @@
 //! The page *Cluster*: members, their lag, disks and certificates, and the active alerts.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use axum::response::Response;
 use maud::{Markup, html};
@@ -16,6 +16,7 @@ use crate::commands::member;
 use crate::commands::orchestration::{all_alerts, name_subjects};
 use crate::failure::Failure;
 use crate::output::MembersStatus;
+use crate::output::backups::backups_text;
 use crate::output::text::size;
 
 /// How long the page waits for the alerts.
@@ -58,6 +59,7 @@ async fn content(console: &Console) -> Result<Markup, Failure> {
                 ("Revision", info.revision.to_string()),
                 ("Keys", info.usage.keys.to_string()),
                 ("Live data", format!("{}{quota}", size(info.usage.bytes))),
+                ("Last backup", backups_text(&info.backups, SystemTime::now())),
             ]))
             h2 { "Alerts" }
             (alerts_table(alerts))

@@ -1,6 +1,7 @@
 //! The output of commands on standard output: text or JSON. Each result is written completely,
 //! exactly once, and flushed. Bytes that are not UTF-8 are marked as such.
 
+pub mod backups;
 pub mod json;
 pub mod kept_keys;
 pub mod printed_commands;
@@ -36,20 +37,34 @@ pub struct Output {
     json: bool,
     /// Whether it is a terminal with colors, and `NO_COLOR` is not set.
     has_colors: bool,
-    /// `None` after [`never_wait`](Self::never_wait).
-    out: Option<io::StdoutLock<'static>>,
+    destination: Destination,
+}
+
+/// Where results are written.
+enum Destination {
+    StandardOutput(io::StdoutLock<'static>),
+    /// See [`Output::never_wait`].
+    Queue,
+    /// See [`Output::use_standard_error`].
+    StandardError,
 }
 
 impl Output {
     pub fn new(json: bool) -> Self {
         let out = io::stdout().lock();
-        Self { json, has_colors: AutoStream::choice(&out) != ColorChoice::Never, out: Some(out) }
+        let has_colors = AutoStream::choice(&out) != ColorChoice::Never;
+        Self { json, has_colors, destination: Destination::StandardOutput(out) }
     }
 
     /// For a service, whose output only reports on its work: like its log, the output is lost if it
     /// can't be written.
     pub fn never_wait(&mut self) {
-        self.out = None;
+        self.destination = Destination::Queue;
+    }
+
+    /// For a command that uses standard output for a backup.
+    pub fn use_standard_error(&mut self) {
+        self.destination = Destination::StandardError;
     }
 
     /// Whether the format is JSON.
@@ -99,10 +114,19 @@ impl Output {
 
     /// Writes bytes as they are, and flushes them.
     pub fn write_bytes(&mut self, bytes: &[u8]) -> Result<(), Failure> {
-        let Some(out) = &mut self.out else {
-            logging::print(bytes);
-            return Ok(());
+        let out = match &mut self.destination {
+            Destination::StandardOutput(out) => out,
+            Destination::Queue => {
+                logging::print(bytes);
+                return Ok(());
+            }
+            Destination::StandardError => {
+                logging::eprint(String::from_utf8_lossy(bytes).into_owned());
+                logging::flush();
+                return Ok(());
+            }
         };
+
         // On a terminal, a warning comes before the result.
         if out.is_terminal() {
             logging::flush();
@@ -274,6 +298,15 @@ pub struct MembersStatus {
 impl MembersStatus {
     pub fn responds(&self, member: &Member) -> Option<bool> {
         Some(self.responses.as_ref()?.iter().any(|info| info.member == member.record.id))
+    }
+
+    /// Whether a member that has been started responds neither to this command nor to the leader.
+    pub fn is_down(&self, member: &Member) -> bool {
+        let followers = self.leader_info().map_or(&[][..], |leader| &leader.followers);
+        let is_heard_by_leader =
+            followers.iter().any(|follower| follower.member == member.record.id && follower.active);
+
+        self.responds(member) == Some(false) && !is_heard_by_leader && !member.record.is_announced()
     }
 
     /// The version of a member that responds.

@@ -4,7 +4,8 @@ use std::path::{Path, PathBuf};
 
 use raft_kv::Role;
 
-use crate::args::{ConnectArgs, DEFAULT_DATA_DIR};
+use crate::args::ConnectArgs;
+use crate::installed::default_data_dir;
 
 /// Quotes a word for a shell if necessary.
 pub fn shell_word(word: &str) -> String {
@@ -18,10 +19,10 @@ pub fn shell_word(word: &str) -> String {
 
 /// The option for a data directory; empty for the usual directory.
 pub fn data_dir_option(data_dir: &Path) -> String {
-    match data_dir.to_string_lossy() {
-        usual if usual == DEFAULT_DATA_DIR => String::new(),
-        other => format!(" --data-dir {}", shell_word(&other)),
+    if data_dir == default_data_dir() {
+        return String::new();
     }
+    format!(" --data-dir {}", shell_word(&data_dir.to_string_lossy()))
 }
 
 /// The connection options of this command, for one that is run in the same place.

@@ -6,7 +6,9 @@ use std::io::IsTerminal;
 use std::path::Path;
 use std::time::Duration;
 
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
+
+use crate::terminal_text::escape_hidden;
 
 /// Commands that are faster show no progress.
 const QUIET_TIME: Duration = Duration::from_secs(1);
@@ -37,11 +39,6 @@ impl Progress {
     /// Shows a stage whose progress is unknown, with the time so far.
     pub fn wait(&mut self, stage: &str) {
         self.draw("{msg:8} {elapsed}", stage, 0, None);
-    }
-
-    /// Removes the line from the terminal.
-    pub fn clear(&mut self) {
-        self.bar = None;
     }
 
     /// Shows on a terminal how `work` proceeds.
@@ -91,6 +88,49 @@ impl Progress {
             state.set_pos(done.min(total.filter(|total| *total > 0).unwrap_or(done)));
         });
         bar.set_message(message.to_owned());
+    }
+}
+
+/// Several progress bars below each other. Dropping this value removes them.
+pub struct ProgressGroup {
+    all: MultiProgress,
+    bars: Vec<ProgressBar>,
+}
+
+impl ProgressGroup {
+    /// Returns `None` if the caller asked for JSON, or if standard error is not a terminal.
+    pub fn on_terminal(json: bool) -> Option<Self> {
+        let is_shown = !json && std::io::stderr().is_terminal();
+        is_shown.then(|| Self { all: MultiProgress::new(), bars: Vec::new() })
+    }
+
+    /// Shows in the bar at `position` that `done` of `total` items are finished, followed by `note`.
+    pub fn show(
+        &mut self,
+        position: usize,
+        label: &str,
+        (done, total): (usize, usize),
+        note: &str,
+    ) {
+        while self.bars.len() <= position {
+            let style =
+                ProgressStyle::with_template("{prefix:11} [{bar:30}] {pos} of {len}  {wide_msg}");
+            let style = style.expect("it is a constant").progress_chars("#.");
+            self.bars.push(self.all.add(ProgressBar::no_length().with_style(style)));
+        }
+
+        let bar = &self.bars[position];
+        bar.update(|state| {
+            state.set_len(total as u64);
+            state.set_pos(done as u64);
+        });
+        bar.set_prefix(label.to_owned());
+        bar.set_message(escape_hidden(note));
+    }
+
+    /// Removes the bars from the terminal.
+    pub fn clear(&mut self) {
+        self.bars.clear();
     }
 }
 

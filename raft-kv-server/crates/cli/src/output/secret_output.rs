@@ -7,11 +7,40 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
+use crate::args::SecretOutputArgs;
 use crate::failure::{Failure, Kind};
 
 /// The destination of a secret; standard output by default.
 #[derive(Default)]
 pub struct SecretOutput(Option<PartialFile>);
+
+/// What happens if the file for a secret already exists.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Overwrite {
+    /// The command fails, because the file may be the only copy of another secret.
+    Refuse,
+    /// The file is replaced.
+    Allow,
+}
+
+impl Overwrite {
+    /// What the option `--force` asks for.
+    pub fn if_forced(force: bool) -> Self {
+        if force { Self::Allow } else { Self::Refuse }
+    }
+
+    /// Fails if `file` exists and may not be replaced.
+    pub fn check(self, file: &Path) -> Result<(), Failure> {
+        if self == Self::Allow || fs::symlink_metadata(file).is_err() {
+            return Ok(());
+        }
+        Err(Failure::rejected(format!(
+            "rejected: {} already exists, and may hold a secret that is still needed; choose \
+             another name with --out, or replace it with --force",
+            file.display()
+        )))
+    }
+}
 
 /// A file under its temporary name, which is removed on drop.
 struct PartialFile {
@@ -23,11 +52,19 @@ struct PartialFile {
 impl SecretOutput {
     /// Prepares the file `out`, or checks standard output if no file is given. Commands call this
     /// before they connect, so that no secret is created that they cannot deliver.
-    pub fn open(out: Option<&Path>) -> Result<Self, Failure> {
-        match out {
-            Some(path) => PartialFile::create(path).map(|file| Self(Some(file))),
-            None => check_standard_output().map(|()| Self::default()),
-        }
+    pub fn open(out: Option<&Path>, overwrite: Overwrite) -> Result<Self, Failure> {
+        let Some(path) = out.filter(|path| *path != Path::new("-")) else {
+            return check_standard_output().map(|()| Self::default());
+        };
+
+        let file = PartialFile::create(path)?;
+        overwrite.check(path)?;
+        Ok(Self(Some(file)))
+    }
+
+    /// Like [`open`](Self::open), with the usual options.
+    pub fn from_args(args: &SecretOutputArgs) -> Result<Self, Failure> {
+        Self::open(args.out.as_deref(), Overwrite::if_forced(args.force))
     }
 
     /// Writes the secret to the file. Returns `false` if there is none, and the caller has to print
@@ -108,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn secret_file_is_private_from_the_start_and_replaces_an_existing_one() {
+    fn secret_file_is_private_from_the_start_and_replaces_an_existing_one_only_on_request() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("token");
         fs::write(&path, "old").unwrap();
@@ -116,7 +153,10 @@ mod tests {
         let reader = File::open(&path).unwrap();
         let names = || fs::read_dir(folder.path()).unwrap().count();
 
-        let output = SecretOutput::open(Some(&path)).unwrap();
+        let refusal = SecretOutput::open(Some(&path), Overwrite::Refuse).err().unwrap();
+        assert!(refusal.message.contains("--force"), "{refusal}");
+
+        let output = SecretOutput::open(Some(&path), Overwrite::Allow).unwrap();
         assert_eq!(mode(&output.0.as_ref().unwrap().partial), 0o600);
         drop(output);
         assert_eq!(
@@ -125,7 +165,7 @@ mod tests {
             "nothing was written"
         );
 
-        assert!(SecretOutput::open(Some(&path)).unwrap().write("new").unwrap());
+        assert!(SecretOutput::open(Some(&path), Overwrite::Allow).unwrap().write("new").unwrap());
         assert_eq!((fs::read_to_string(&path).unwrap().as_str(), names()), ("new\n", 1));
         assert_eq!(mode(&path), 0o600);
         assert_eq!(
@@ -143,7 +183,7 @@ mod tests {
         for path in
             [folder.path(), &link, Path::new("/dev/null"), &folder.path().join("missing/token")]
         {
-            let failure = SecretOutput::open(Some(path)).err().unwrap();
+            let failure = SecretOutput::open(Some(path), Overwrite::Allow).err().unwrap();
             assert!(failure.message.contains(path.to_str().unwrap()), "{failure}");
         }
     }

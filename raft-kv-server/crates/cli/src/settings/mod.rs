@@ -23,6 +23,7 @@ use self::options::{check_words, name_of, settings_command};
 use self::variables::Environment;
 use crate::args::{Cli, Settings};
 use crate::failure::Failure;
+use crate::installed;
 
 /// Where the value of a setting comes from.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -61,6 +62,8 @@ pub struct LoadedSettings {
     settings: Settings,
     /// All settings, for people.
     pub values: Vec<SettingValue>,
+    /// The configuration file that was read, if any.
+    pub file: Option<PathBuf>,
     /// What is wrong in the environment and in the configuration file. The settings lack these
     /// values.
     problems: Vec<String>,
@@ -91,10 +94,24 @@ pub fn invalid_settings(problems: &[String]) -> Failure {
 type GivenValues = BTreeMap<String, (Vec<OsString>, Source)>;
 
 /// The settings for this process, which runs `start` or `config` with the configuration file
-/// `file`.
+/// `file`. The default is the file in `RAFT_KV_CONFIG`, or else the [installed] one.
 pub fn load(file: Option<&Path>) -> Result<LoadedSettings, Failure> {
     let words: Vec<OsString> = std::env::args_os().collect();
-    load_from(&words, file, &|name| std::env::var_os(name))
+    let environment = |name: &str| std::env::var_os(name);
+    let loaded = load_from(&words, file, &environment)?;
+
+    // In place of etcd, a member has only the options that etcd had.
+    if loaded.file.is_some() || loaded.settings.compat.is_on() {
+        return Ok(loaded);
+    }
+
+    let is_given =
+        |value: &SettingValue| value.name == "data-dir" && value.source != Source::Default;
+    let given_dir = loaded.values.iter().any(is_given).then_some(&*loaded.settings.data_dir);
+    match installed::config_for(given_dir) {
+        Some(file) => load_from(&words, Some(file), &environment),
+        None => Ok(loaded),
+    }
 }
 
 /// The settings for this command line, and the environment of this process.
@@ -141,7 +158,7 @@ fn load_from(
     }
     let visible = known.get_arguments().filter(|arg| !arg.is_hide_set());
     let values = visible.map(|arg| setting_value(arg, options, &given, &set)).collect();
-    Ok(LoadedSettings { settings, values, problems })
+    Ok(LoadedSettings { settings, values, file, problems })
 }
 
 /// Makes the given values the default values of the commands that have settings as options.

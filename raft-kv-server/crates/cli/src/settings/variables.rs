@@ -18,7 +18,7 @@ const PREFIX: &str = "RAFT_KV_";
 /// Names the configuration file.
 pub const CONFIG: &str = "RAFT_KV_CONFIG";
 /// Used by tests and tools of this repository.
-const DEVELOPMENT: [&str; 2] = ["RAFT_KV_CACHE", "RAFT_KV_TEST_SMALL_DISK"];
+const DEVELOPMENT: [&str; 2] = ["RAFT_KV_CACHE", "RAFT_KV_TEST_NAMESPACE_DIR"];
 
 /// The environment variable of a setting.
 fn variable_of(setting: &str) -> String {

@@ -6,15 +6,16 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
+use raft_kv::config::stored_config;
 use raft_kv_types::crash::VARIABLE;
 use serde_json::{Value, json};
 
 use crate::client_files::ClientFiles;
+use crate::namespaces::with_small_disk;
 use crate::process::{
     CommandOutput, LIMIT, Member, Process, cli_on, command_on, free_address, one_member, path_str,
-    raft_kv, run, spawn, text_field,
+    raft_kv, run, spawn, text_field, wait_until,
 };
-use crate::small_disk::with_small_disk;
 
 /// The command `backup archive`, connected through `member`.
 pub fn archive(folder: &Path, member: &Member, more: &[&str]) -> Command {
@@ -159,12 +160,12 @@ fn archive_survives_killed_members_and_archiver() {
     let second = first.add_member("two", folder.path());
     let mut third = first.add_member("three", folder.path());
     let mut written = ExpectedKeys(Vec::new());
-    let page = folder.path().join("archive.prom");
     written.put(&first, "a", "0");
-    // The archiver first uses a member that is killed later, then another one.
-    let endpoints = [&third.addr[..], &second.addr].join(",");
-    let more = ["--endpoints", &endpoints, "--metrics-file", path_str(&page)];
-    let mut running = spawn(archive(&dir, &second, &more));
+    // The archiver's own member is killed later, so it has to find the others.
+    wait_until("the member has stored the addresses of the others", || {
+        stored_config(&third.data_dir).unwrap().members.len() == 3
+    });
+    let mut running = spawn(archive(&dir, &third, &[]));
     let begun = wait_for_event(&mut running, |event| event["event"] == "full");
     let from = begun["backup"]["revision"].as_i64().unwrap();
     let one = written.put(&first, "a", "1");
@@ -174,10 +175,8 @@ fn archive_survives_killed_members_and_archiver() {
     wait_until_archived(&mut running, two);
     running.kill();
     let three = written.put(&first, "a", "3");
-    let mut running = spawn(archive(&dir, &second, &more));
+    let mut running = spawn(archive(&dir, &third, &[]));
     wait_until_archived(&mut running, three);
-    let text_of_page = fs::read_to_string(&page).unwrap();
-    assert!(text_of_page.contains("raft_kv_archive_archived_revision"), "{text_of_page}");
     // On SIGTERM the archiver completes its current file.
     let four = written.put(&first, "c", "4");
     wait_for_event(&mut running, |event| {

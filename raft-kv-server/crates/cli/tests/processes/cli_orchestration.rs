@@ -129,6 +129,8 @@ fn info_depends_on_the_role() {
     let members = seen["members"].as_array().unwrap();
     assert!(members.iter().any(|member| member["certificate_expires"] == ends), "{seen}");
     let text = one.cli_text(&["status"]);
+    assert!(text.stdout.starts_with("healthy: 2 members, led by one\n"), "{text:?}");
+    let text = one.cli_text(&["status", "--verbose"]);
     assert!(text.stdout.contains("2 service") && text.stdout.contains("leader"), "{text:?}");
     two.running.kill();
 }

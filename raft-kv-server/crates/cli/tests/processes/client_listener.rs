@@ -572,7 +572,7 @@ fn port_in_use_is_reported_before_data_is_created() {
     let folder = tempfile::tempdir().unwrap();
     let data = folder.path().join("one");
     cli_on(&data, &["start", "--listen-addr", &free_address(), "--etcd-addr", &addr])
-        .assert_fails(1, &[&format!("etcd address {addr}"), "in use", "--etcd-addr"]);
+        .assert_fails(1, &[&format!("--etcd-addr {addr}"), "in use"]);
     assert!(!data.exists());
 }
 

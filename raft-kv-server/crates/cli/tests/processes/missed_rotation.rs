@@ -12,7 +12,7 @@ use crate::client_files::ClientFiles;
 use crate::custom_root::CustomRoot;
 use crate::process::{
     CommandOutput, Member, Process, cli_on, cluster_of, command_on, free_address, metric, metrics,
-    new_member, path_str, spawn, text_field, token_file, wait_for, wait_for_failure,
+    new_member, one_member, path_str, spawn, text_field, token_file, wait_for, wait_for_failure,
     wait_for_success, wait_until,
 };
 
@@ -156,6 +156,49 @@ fn offline_nodes_are_readmitted_after_a_compromise() {
         wait_for("the member has all keys", || has_key(&again, key));
     }
     again.cli(&["put", "after", "1"]).json();
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_running_member_returns_when_its_token_file_is_replaced() {
+    let (folder, members) = cluster_of(2);
+    let file = token_file(folder.path(), &members[0].token());
+    let mut start = new_member("three", &["--join", &members[0].addr]);
+    start.args(["--token-file", &file]);
+    let mut third = Member::start_command(start, &folder.path().join("three")).unwrap();
+    members[0].wait_for_voters(3);
+
+    third.running.pause().unwrap();
+    members[0].put("k", "v");
+    let rotated = members[0].cli(&["ca", "rotate", "--stolen", "--yes", "--deadline", "3s"]);
+    rotated.assert_fails(7, &["three"]);
+    third.running.signal(test_kit::Signal::CONT).unwrap();
+
+    members[0].cli(&["node", "readmit", "three"]).assert_success();
+    let create = ["token", "create", "manager", "--out", &file];
+    members[0].cli(&create).assert_fails(1, &["already exists", "--force"]);
+    members[0].cli(&[&create[..], &["--force"]].concat()).assert_success();
+
+    let written = members[0].put("after", "1");
+    wait_until("the member has caught up", || {
+        let status = cli_on(&third.data_dir, &["status", "--endpoints", &third.addr]);
+        status.code == Some(0) && status.json()["revision"].as_i64() >= Some(written)
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_rotation_does_not_wait_for_nodes_that_are_known_to_be_stopped() {
+    let (folder, member) = one_member();
+    OfflineNode::enroll(&member, "client", "laptop", folder.path());
+
+    let rotated = member.cli_text(&["ca", "rotate", "--yes"]);
+    rotated.assert_success();
+    assert!(rotated.stdout.contains("1 of 1 members and 0 of 1 other nodes have moved to it"));
+    assert!(rotated.stderr.contains("expire: laptop"), "{rotated:?}");
+
+    let log = member.running.stop().unwrap().stderr;
+    assert!(log.contains("ca-stop-waiting"), "{log}");
 }
 
 #[test]

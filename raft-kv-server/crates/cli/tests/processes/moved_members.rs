@@ -1,8 +1,10 @@
 //! Members that are started at a new address, and `member update`.
 
 use std::fs;
+use std::process::Command;
 
-use crate::process::{Member, cluster_of, free_address, one_member, path_str, wait_until};
+use crate::namespaces::with_own_network;
+use crate::process::{Member, cluster_of, free_address, one_member, path_str, run, wait_until};
 
 /// The address of `member` in the list that `other` returns.
 fn recorded_addr(other: &Member, member: &Member) -> String {
@@ -70,4 +72,42 @@ fn address_that_is_removed_from_the_file_has_its_default_again() {
     });
     one.stop();
     assert_eq!(start("").addr, "127.0.0.4:9");
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_detected_address_is_detected_again_and_a_missing_one_is_temporary() {
+    let name = "moved_members::a_detected_address_is_detected_again_and_a_missing_one_is_temporary";
+    with_own_network(name, || {
+        let ip = |words: &str| {
+            let mut command = Command::new("ip");
+            command.args(words.split(' '));
+            run(command, &[]).assert_success();
+        };
+        let folder = tempfile::tempdir().unwrap();
+        let start = |words: &[&str]| Member::start(&[&["start"], words].concat(), folder.path());
+        ip("link set lo up");
+
+        // Exit code 3 makes systemd try again.
+        start(&[]).unwrap_err().assert_fails(3, &["no address"]);
+        for option in ["--listen-addr", "--etcd-addr", "--metrics-addr"] {
+            let options = ["--advertise-addr", "10.7.0.1:2380", option, "10.7.0.1:2390"];
+            start(&options).unwrap_err().assert_fails(3, &["does not have this address"]);
+        }
+
+        ip("address add 10.7.0.1/32 dev lo");
+        start(&[]).unwrap().stop();
+        ip("address del 10.7.0.1/32 dev lo");
+        ip("address add 10.8.0.1/32 dev lo");
+        let member = start(&[]).unwrap();
+        assert_eq!(member.etcd_url, "https://10.8.0.1:2379");
+        wait_until("the new address is recorded", || {
+            recorded_addr(&member, &member) == "10.8.0.1:2380"
+        });
+        member.stop();
+
+        // An additional address, such as Docker's bridge, does not replace one that still works.
+        ip("address add 172.17.0.1/32 dev lo");
+        assert_eq!(start(&[]).unwrap().addr, "10.8.0.1:2380");
+    });
 }

@@ -6,8 +6,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use crate::etcdctl::Etcdctl;
+use crate::namespaces::with_small_disk;
 use crate::process::{Member, one_member, run, wait_until};
-use crate::small_disk::with_small_disk;
 
 #[test]
 #[ignore = "needs etcd"]
@@ -231,9 +231,9 @@ fn check_full_disk(disk: &Path) {
         .running
         .stop()
         .unwrap()
-        .assert_fails(5, &["state", "No space left on device", "free some space"]);
+        .assert_fails(3, &["state", "No space left on device", "free some space"]);
     let ended = Member::start(&["start"], &data_dir).expect_err("nothing can be written");
-    ended.assert_fails(5, &["No space left on device", "free some space"]);
+    ended.assert_fails(3, &["No space left on device", "free some space"]);
     filler.remove();
     let member = Member::restart(&data_dir);
     // The alarm returns from the log for a moment.

@@ -59,7 +59,6 @@ fn same_settings_start_a_member_again() {
         ("scrub-interval", "1h", "flag"),
         ("listen-addr", listen.as_str(), "environment"),
         ("scrub-rate", "8MiB", "file"),
-        ("advertise-addr", listen.as_str(), "remembered"),
         ("worker-heartbeat", "5s", "default"),
     ];
     check(with_settings(&["config", "show"]), &expect);

@@ -7,21 +7,21 @@ use tracing::Level;
 /// What a request does to the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Effect {
-    /// It changes nothing.
+    /// The request changes nothing.
     Read,
-    /// It changes something, but a repeat has no further effect.
+    /// The request is idempotent: it changes something, but repeating it has no further effect.
     RepeatableWrite,
-    /// It must not be sent twice. After a lost response its outcome is unknown.
+    /// The request must not be sent twice. If its response is lost, its outcome is unknown.
     Write,
 }
 
-/// The state that a request is authorized on.
+/// The state against which a request is authorized.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum AuthorizeOn {
-    /// This member's current state. The request is authorized again when it is applied, or it
-    /// returns no data of keys.
+    /// This member's current state. This is sufficient if the request is authorized again when it
+    /// is applied, or if it returns no key data.
     Current,
-    /// A state that includes every write acknowledged before.
+    /// A state that includes every previously acknowledged write.
     UpToDate,
     /// The view that serves the request.
     Served,
@@ -40,31 +40,31 @@ pub enum ServedBy {
 
 /// The policy of a request.
 pub struct RequestPolicy<'a> {
-    /// Decides whether a client may send it again.
+    /// Determines whether a client may retry the request.
     pub effect: Effect,
-    /// The permission that its caller needs, whatever API it uses. Here it is decided which
-    /// requests need an administrator.
+    /// The permission that the caller needs, regardless of the API that it uses. This field
+    /// determines which requests require an administrator.
     pub permission: AccessRequest<'a>,
     /// The state on which the permission is checked.
     pub authorize_on: AuthorizeOn,
-    /// The role with the fewest rights that may send it.
+    /// The least privileged role that may send the request.
     pub role: Role,
-    /// Whether it needs the current certificate of its node, because it grants access or reveals a
-    /// secret.
+    /// Whether the caller must use its node's newest certificate, because the request grants access
+    /// or reveals a secret.
     pub current_certificate: bool,
-    /// The code that serves it.
+    /// The code that serves the request.
     pub served_by: ServedBy,
-    /// The level of its line in the audit log, if it has one. All requests that need an
-    /// administrator have one: at the level `info` if they change something, grant access or reveal
-    /// a secret.
+    /// The level at which the request is written to the audit log, if at all. Every request that
+    /// requires an administrator is logged, at the level `info` if it changes something, grants
+    /// access or reveals a secret.
     pub audit: Option<Level>,
     /// Whether a member that has just joined holds the request until it has received its state.
     pub waits_for_state: bool,
     /// Whether a member that has just restarted holds the request until it has replayed its log.
     /// This is false for requests that members need to find each other and form a quorum.
     pub waits_for_replay: bool,
-    /// Whether a new cluster serves it only when enough members vote: it changes something, but not
-    /// the members or the tokens that admit them.
+    /// Whether a new cluster holds the request until it has enough voters. This applies to every
+    /// change except changes to the members and to the tokens that admit them.
     pub needs_voters: bool,
 }
 
@@ -104,7 +104,7 @@ pub(super) fn write(permission: AccessRequest<'_>, authorize_on: AuthorizeOn) ->
 }
 
 impl RequestPolicy<'_> {
-    /// The handler decides how a member without a state responds.
+    /// Lets the handler decide how a member without a state responds.
     pub(super) fn served_without_state(self) -> Self {
         Self { waits_for_state: false, ..self }
     }
@@ -114,7 +114,8 @@ impl RequestPolicy<'_> {
         Self { waits_for_replay: false, ..self.served_without_state() }
     }
 
-    /// A restored cluster may need a token before its members can join.
+    /// Serves the request before the cluster has enough voters, because a restored cluster may need
+    /// a token before its members can join.
     pub(super) fn admits_members(self) -> Self {
         Self { needs_voters: false, ..self }
     }
@@ -209,6 +210,7 @@ mod tests {
         ("Tree", Allowed::All),
         ("Backup", Allowed::Admins),
         ("ArchivedRecords", Allowed::Admins),
+        ("RecordBackup", Allowed::Admins),
         ("Quota(Show", Allowed::Users),
         ("Quota(Set", Allowed::Admins),
         ("HistoryLimits(None", Allowed::Users),

@@ -12,12 +12,12 @@ use raft_kv_store::auth::AccessRequest::{
     self, Admin, Everything, LeaseKeys, LeaseRenewal, Named, Open,
 };
 use raft_kv_types::{
-    AlarmKind, AlarmRequest, Alert, AuthChange, AuthQuery, AuthQueryResponse, CaRequest,
-    CaResponse, DiffPage, DiffRequest, EnrollRequest, HistoryPage, HistoryRequest, HistoryUsage,
-    IdempotencyKey, IssuedFor, LeaseId, LeaseStatus, Member, MemberKind, MemberRecord, NodeId,
-    PointList, QuotaRequest, RangeRequest, RangeResponse, ReadmitRequest, Retention, Revision,
-    Role, SecretBytes, SecretString, StateHash, TreePage, TreeRequest, Txn, TxnResponse,
-    UndoPreview, UndoRequest, Unreadable, Usage, WatchRequest, wire_enum, wire_struct,
+    AlarmKind, AlarmRequest, Alert, AuthChange, AuthQuery, AuthQueryResponse, BackupReport,
+    CaRequest, CaResponse, DiffPage, DiffRequest, EnrollRequest, HistoryPage, HistoryRequest,
+    HistoryUsage, IdempotencyKey, IssuedFor, LeaseId, LeaseStatus, Member, MemberKind,
+    MemberRecord, NodeId, PointList, QuotaRequest, RangeRequest, RangeResponse, ReadmitRequest,
+    Retention, Revision, Role, SecretBytes, SecretString, StateHash, TreePage, TreeRequest, Txn,
+    TxnResponse, UndoPreview, UndoRequest, Unreadable, Usage, WatchRequest, wire_enum, wire_struct,
 };
 use tracing::Level;
 
@@ -217,6 +217,11 @@ requests! {
     50 => MemberAdd { addr: String, is_learner: bool } -> Vec<Member> = write(Admin, UpToDate);
     /// Removes the fence with this key.
     51 => ResetFence(key: Bytes) -> () = write(Admin, UpToDate);
+    /// Reports a backup. An archiver does so every few seconds, which is too often for the audit log.
+    53 => RecordBackup(report: BackupReport) -> () = match report {
+        BackupReport::ArchiverRetired => repeatable_write(Admin, Current),
+        _ => repeatable_write(Admin, Current).audit(Level::DEBUG),
+    };
 }
 
 fn auth_policy(query: &AuthQuery) -> RequestPolicy<'_> {
@@ -239,6 +244,7 @@ fn ca_policy(request: &CaRequest) -> RequestPolicy<'_> {
         CaRequest::FindMember(_) => read(Admin, UpToDate).role(Role::Manager).served_at_startup(),
         CaRequest::Rotate { .. }
         | CaRequest::Abort
+        | CaRequest::StopWaiting(_)
         | CaRequest::TokenRevoke(_)
         | CaRequest::NodeRemove(_)
         | CaRequest::NodeReadmit(_)

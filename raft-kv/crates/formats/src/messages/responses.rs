@@ -168,8 +168,10 @@ pub struct ArchivedRecords {
     pub time: i64,
     /// What of their state needs these keys.
     pub needs_key: KeyedContent,
+    /// The root that was active when the records were read, or shortly before.
+    pub root: raft_kv_types::RootDigest,
 }
-wire_struct!(ArchivedRecords { page, keys, time, needs_key });
+wire_struct!(ArchivedRecords { page, keys, time, needs_key, root });
 
 /// What only an encrypted backup can restore, besides the root.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]

@@ -46,6 +46,7 @@ pub fn sample_requests(other: NodeId, secret: &str) -> Vec<Request> {
         CaRequest::Status,
         CaRequest::Rotate { new: None, deadline: 0, stolen: true },
         CaRequest::Abort,
+        CaRequest::StopWaiting(1),
         CaRequest::Tokens,
         CaRequest::TokenCreate {
             role: Role::Manager,
@@ -161,6 +162,7 @@ pub fn sample_requests(other: NodeId, secret: &str) -> Vec<Request> {
         },
         Request::MemberAdd { addr: "127.0.0.1:9".into(), is_learner: true },
         Request::ResetFence("_rk/f/none".into()),
+        Request::RecordBackup(raft_kv_types::BackupReport::ArchiverRetired),
     ]);
     all
 }

@@ -556,10 +556,12 @@ fn an_unusable_listen_address_is_explained() {
             Endpoint::bind(server.local_addr(), live.clone()),
             "it is in use by another process",
         );
-        refused_bind(
-            Endpoint::bind("192.0.2.1:0".parse().unwrap(), live),
-            "does not have this address",
-        );
+
+        // DHCP or a VPN may still provide the address, so this error is worth a retry.
+        let foreign = Endpoint::bind("192.0.2.1:0".parse().unwrap(), live);
+        let Err(Error::NotDone(why)) = foreign else { panic!("{foreign:?}") };
+        assert!(why.to_string().contains("does not have this address"), "{why}");
+
         let client = ours.node(3, Role::Client);
         refused(
             MemberConnection::connect(&[], &client, ConnectionPurpose::Client).await,

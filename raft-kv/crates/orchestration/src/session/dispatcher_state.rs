@@ -69,7 +69,7 @@ impl<S: KeyValueStore, C: Clock> DispatcherInner<S, C> {
         Ok(StoredSession { revision: kv.mod_revision, record })
     }
 
-    /// Fails if the `stored` session belongs to another process than the one that sent `opening`.
+    /// Fails if the `stored` session does not belong to the process that sent `opening`.
     pub async fn check_owner(
         &self,
         stored: &StoredSession,

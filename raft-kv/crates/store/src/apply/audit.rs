@@ -127,6 +127,7 @@ fn trust_action(
         TrustChange::Rotate { authority, .. } => {
             ("ca-rotate", format!("root {}", authority.digest))
         }
+        TrustChange::StopWaiting { .. } => ("ca-stop-waiting", String::new()),
         TrustChange::Abort { .. } => ("ca-abort", String::new()),
         TrustChange::Settle { .. } => {
             ("ca-settle", format!("root {}", trust::trusted(view)?.active_root().digest))

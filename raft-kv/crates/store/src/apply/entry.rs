@@ -312,8 +312,9 @@ fn execute(batch: &mut ApplyBatch, command: &Command) -> Result<CommandResponse,
         Command::Auth(change) => auth::change(batch, change),
         Command::Alarm(request) => alarm::change(batch, request),
         Command::Quota { bytes } => Ok(quota::set(batch, *bytes)),
-        Command::RecordBackup { root } => {
-            batch.overlay.put(Table::Meta, meta::BACKUP_ROOT, root);
+        Command::RecordBackup(report) => {
+            let status = crate::read::backup_status(batch.view())?.after(report);
+            batch.overlay.put(Table::Meta, meta::BACKUPS, &status);
             Ok(CommandResponse::Done)
         }
         Command::Retention(change) => retention::change(batch, change),

@@ -47,6 +47,8 @@ pub fn is_archived(table: Table, key: &[u8]) -> bool {
         Table::Attached => false,
         // Places in the log, which a restored cluster does not have.
         Table::Meta if key == meta::APPLIED || key == meta::ERASE_TO => false,
+        // Otherwise, each report of an archiver would be a change that it has to archive.
+        Table::Meta if key == meta::BACKUPS => false,
         _ => is_archived_class(class_of(table, key)),
     }
 }

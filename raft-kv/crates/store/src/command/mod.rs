@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use raft_kv_types::codec::Wire;
 use raft_kv_types::{
-    AlarmRequest, AuthChange, ClusterVersion, DeleteRequest, DeleteResponse, Incarnation, LeaseId,
-    Member, MemberRecord, NodeId, PointChange, PointChangeResponse, PutRequest, PutResponse,
-    Retention, Revision, RootDigest, Term, TrustChange, Txn, TxnOp, TxnResponse, UndoRequest,
-    wire_enum,
+    AlarmRequest, AuthChange, BackupReport, ClusterVersion, DeleteRequest, DeleteResponse,
+    Incarnation, LeaseId, Member, MemberRecord, NodeId, PointChange, PointChangeResponse,
+    PutRequest, PutResponse, Retention, Revision, Term, TrustChange, Txn, TxnOp, TxnResponse,
+    UndoRequest, wire_enum,
 };
 
 use crate::history::retention_record::DiskShare;
@@ -86,11 +86,8 @@ pub enum Command {
         /// Its key.
         key: bytes::Bytes,
     },
-    /// Records that a backup with the cluster's keys was made.
-    RecordBackup {
-        /// The root that was active in it.
-        root: RootDigest,
-    },
+    /// Records that a backup was made, or that an archiver has failed.
+    RecordBackup(BackupReport),
     /// Records the current incarnation of a member. Proposed by the leader; see `incarnations`.
     RecordIncarnation {
         /// The member.
@@ -128,7 +125,7 @@ wire_enum!(Command {
     21 => RecordIncarnation { id, incarnation }, 22 => RaiseClusterVersion { to, counted },
     23 => Undo(request), 24 => Retention(change),
     28 => SessionLeaseGrant { id, ttl },
-    29 => ResetFence { key }, 30 => RecordBackup { root }, 31 => ContinueJob,
+    29 => ResetFence { key }, 30 => RecordBackup(report), 31 => ContinueJob,
     #[cfg(any(test, feature = "test-hooks"))]
     255 => FutureCommand { mark },
 });

@@ -58,7 +58,7 @@ impl Command {
             }
             Self::Retention(_)
             | Self::Quota { .. }
-            | Self::RecordBackup { .. }
+            | Self::RecordBackup(_)
             | Self::MemberUpdate(_)
             | Self::Trust(_)
             | Self::Auth(_)

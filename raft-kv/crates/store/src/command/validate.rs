@@ -5,15 +5,18 @@
 //! one changes the meaning of the log.
 
 use raft_kv_types::error::Rejection;
-use raft_kv_types::{Annotation, Caller, CompareTarget, KeyRange, LeaseId, Txn, TxnOp};
+use raft_kv_types::{
+    Annotation, BackupReport, Caller, CompareTarget, KeyRange, LeaseId, Txn, TxnOp,
+};
 
 use super::field_limits::{member, text};
 use super::proposal::Origin;
 use crate::command::{Command, RetentionChange};
 use crate::kv::txn_conflicts::check_overlaps;
 use crate::limits::{
-    MAX_AUTH_NAME_BYTES, MAX_LEASE_TTL, MAX_LEASES_PER_EXPIRY, MAX_REASON_BYTES, MAX_REQUEST_BYTES,
-    MAX_STORE_TXN_OPS, MAX_TXN_DEPTH, MAX_TXN_RANGES, MIN_LEASE_TTL,
+    MAX_AUTH_NAME_BYTES, MAX_BACKUP_PROBLEM_BYTES, MAX_LEASE_TTL, MAX_LEASES_PER_EXPIRY,
+    MAX_REASON_BYTES, MAX_REQUEST_BYTES, MAX_STORE_TXN_OPS, MAX_TXN_DEPTH, MAX_TXN_RANGES,
+    MIN_LEASE_TTL,
 };
 
 /// The overhead of an operation in a transaction, in bytes, besides its keys and values.
@@ -55,9 +58,12 @@ pub fn validate(command: &Command) -> Result<(), Rejection> {
         }
         #[cfg(any(test, feature = "test-hooks"))]
         Command::FutureCommand { .. } => Ok(()),
+        Command::RecordBackup(BackupReport::ArchiverFailed { problem }) => {
+            text("archiver's error", problem, MAX_BACKUP_PROBLEM_BYTES)
+        }
         // Unknown leases and revisions are detected when the command is executed.
         Command::Compact { .. }
-        | Command::RecordBackup { .. }
+        | Command::RecordBackup(_)
         | Command::LeaseRevoke { .. }
         | Command::LeaseExpire { .. }
         | Command::Alarm(_)

@@ -143,7 +143,7 @@ fn replace_cluster(batch: &mut ApplyBatch, plan: &RestoreOptions) -> Result<(), 
     );
     batch.overlay.put(Table::Meta, bytes::Bytes::from_static(meta::CLUSTER), &plan.cluster);
     // A backup does not contain its own record.
-    batch.overlay.remove(Table::Meta, meta::BACKUP_ROOT);
+    batch.overlay.remove(Table::Meta, meta::BACKUPS);
     epoch::advance(batch)?;
     let members: BTreeSet<NodeId> =
         read::members(batch.view())?.iter().map(|it| it.record.id).collect();

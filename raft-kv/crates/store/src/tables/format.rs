@@ -69,8 +69,8 @@ meta_keys! {
     /// The epoch of the cluster, which each restore and recovery increases; absent in the first
     /// one.
     EPOCH: Membership = b"epoch";
-    /// The root that was active in the last backup with a key; absent if this cluster has made none.
-    BACKUP_ROOT: Membership = b"backup";
+    /// The [status of the backups](raft_kv_types::BackupStatus); absent until one is reported.
+    BACKUPS: Membership = b"backups";
     /// The number of voters with which a new cluster begins to accept changes; absent since then.
     FORMING: Membership = b"forming";
     /// The last entry that may contain secrets sealed with a retired data key; absent if there was

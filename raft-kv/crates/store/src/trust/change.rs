@@ -37,6 +37,7 @@ pub fn change(batch: &mut ApplyBatch, change: &TrustChange) -> Result<CommandRes
             rotation::rotate(batch, *id, authority, *deadline, *stolen, *now)
         }
         TrustChange::Reissue { id } => rotation::reissue(batch, *id),
+        TrustChange::StopWaiting { id, now } => rotation::stop_waiting(batch, *id, *now),
         TrustChange::Abort { deadline, now } => rotation::abort(batch, *deadline, *now),
         TrustChange::Settle { id, tokens, now } => rotation::settle(batch, *id, tokens, *now),
         TrustChange::Issue { node, renewal, now } => nodes::issue(batch, node, *renewal, *now),

@@ -188,6 +188,20 @@ pub(super) fn reissue(batch: &mut ApplyBatch, id: u64) -> Result<(), ApplyError>
     Ok(())
 }
 
+/// Moves the deadline of the rotation `id` forward to `now`. The rotation still needs a quorum of
+/// members with new certificates.
+pub(super) fn stop_waiting(batch: &mut ApplyBatch, id: u64, now: i64) -> Result<(), ApplyError> {
+    let mut trusted = trusted(batch.view())?;
+    let rotation = rotation_in_progress(&mut trusted)?;
+    if rotation.id != id {
+        return Err(reject("it has been aborted or replaced by another rotation"));
+    }
+
+    rotation.deadline = rotation.deadline.min(from_seconds(now));
+    put_trusted(batch, trusted);
+    Ok(())
+}
+
 /// Turns the rotation around: the root that was active before becomes its target. Nodes that have a
 /// certificate of the new root must migrate back.
 pub(super) fn abort(batch: &mut ApplyBatch, deadline: i64, now: i64) -> Result<(), ApplyError> {

@@ -120,6 +120,7 @@ pub(super) fn secrets_of(change: &TrustChange) -> Vec<&SealedSecret> {
         TrustChange::ObjectKey { key, .. } => vec![key],
         TrustChange::Unlock { key, .. } => key.iter().collect(),
         TrustChange::Reissue { .. }
+        | TrustChange::StopWaiting { .. }
         | TrustChange::Abort { .. }
         | TrustChange::Issue { .. }
         | TrustChange::VerifiedCertificates { .. }

@@ -1,27 +1,23 @@
-//! `backup archive`, and `backup verify` of an archive: options, output and the metrics file. The
+//! `backup archive`, and `backup verify` of an archive: options and output. The
 //! crate `raft-kv` decides what is archived and when.
-
-use std::fmt::Display;
-use std::path::Path;
 
 use raft_kv::Revision;
 use raft_kv::backups::{
     ArchiveEvent, ArchivePlan, ArchiveStatus, ArchiveSummary, BackupKey, BackupSummary, FullReason,
     Location, verify_archive,
 };
-use raft_kv::unix_time::to_seconds;
 use serde::Serialize;
-use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
 use super::location::location;
 use super::summary::{changes_text, verdict};
-use crate::args::{ArchiveScheduleArgs, BackupArchiveArgs};
-use crate::connect::connect_for_long;
+use crate::args::{ArchiveScheduleArgs, BackupArchiveArgs, ConnectArgs};
+use crate::connect::{connect, connect_for_long, member_dir};
 use crate::failure::Failure;
-use crate::output::Output;
+use crate::member_key;
 use crate::output::progress::{Measure, Progress};
 use crate::output::text::{Text, count, fields, size, timestamp};
+use crate::output::{Output, json};
 use crate::secret::read_backup_key;
 use crate::signals::Signals;
 
@@ -33,32 +29,34 @@ pub async fn run(args: &BackupArchiveArgs, output: &mut Output) -> Result<(), Fa
         .allow_loss(args.allow_loss);
     let folder = location(&args.dir)?;
     let mut signals = Signals::new()?;
-    let mut metrics = ArchiveMetrics::default();
+
+    let member_dir = member_dir(&args.connect);
+    if let Some(dir) = &member_dir
+        && signals.until_signal(member_key::wait_for_key(dir)).await.is_none()
+    {
+        return Ok(());
+    }
     let client = connect_for_long(&args.connect).await?;
+
     output.never_wait();
-    let (page, pages) = watch::channel(String::new());
     let report = move |event: &ArchiveEvent| {
         log(event, plan);
-        metrics.note(event);
-        page.send_replace(metrics.page());
         output.print(|| event_json(event), || event_text(event)).expect("it only adds to a queue");
     };
     let archive = client.archive(folder, plan, signals.next(), report);
-    let (archived, ()) = tokio::join!(archive, write_metrics(args.metrics_file.as_deref(), pages));
-    Ok(archived?)
+
+    let Some(dir) = &member_dir else { return Ok(archive.await?) };
+    tokio::select! {
+        archived = archive => Ok(archived?),
+        never = member_key::follow_key(dir) => never,
+    }
 }
 
-/// Keeps the latest page in `file`. Archiving does not wait for its disk.
-async fn write_metrics(file: Option<&Path>, mut pages: watch::Receiver<String>) {
-    let Some(file) = file else { return };
-    while pages.changed().await.is_ok() {
-        let path = file.to_owned();
-        let page = pages.borrow_and_update().clone();
-        let written = spawn_blocking(move || write_metrics_file(&path, &page)).await;
-        if let Err(error) = written.expect("writing a file does not panic") {
-            tracing::warn!(file = %file.display(), %error, "failed to write the metrics file");
-        }
-    }
+/// `raft-kv backup retire-archiver`.
+pub async fn retire(connection: &ConnectArgs, output: &mut Output) -> Result<(), Failure> {
+    connect(connection).await?.retire_archiver().await?;
+    let text = "the cluster no longer expects an archiver to run, until one reports to it again";
+    output.print(|| json::field("retired", true), || text.to_owned())
 }
 
 fn plan(args: &ArchiveScheduleArgs, key: Option<BackupKey>) -> ArchivePlan {
@@ -87,74 +85,6 @@ fn log(event: &ArchiveEvent, plan: &ArchivePlan) {
         }
         _ => {}
     }
-}
-
-/// The values in the metrics file.
-#[derive(Default)]
-struct ArchiveMetrics {
-    status: Option<ArchiveStatus>,
-    changes: u64,
-    fulls: u64,
-    gaps: u64,
-    failures: u64,
-    bytes: u64,
-    closed: i64,
-}
-
-impl ArchiveMetrics {
-    fn note(&mut self, event: &ArchiveEvent) {
-        match event {
-            ArchiveEvent::Full { backup, .. } | ArchiveEvent::Changes { backup, .. } => {
-                let full = matches!(event, ArchiveEvent::Full { .. });
-                self.fulls += u64::from(full);
-                self.changes += u64::from(!full);
-                self.bytes += backup.file_bytes;
-                self.closed = to_seconds(backup.info.made);
-            }
-            ArchiveEvent::Gap { .. } => self.gaps += 1,
-            ArchiveEvent::Failed { .. } => self.failures += 1,
-            ArchiveEvent::Status(status) => self.status = Some(*status),
-            ArchiveEvent::Removed { .. } => {}
-        }
-    }
-
-    fn page(&self) -> String {
-        let (archived, revision, behind) = self.status.map_or((0, 0, 0.0), |status| {
-            (status.archived, status.revision, status.lag.as_secs_f64())
-        });
-        let mut page = String::new();
-        let mut add = |name: &str, help: &str, value: &dyn Display| {
-            let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
-            let name = format!("raft_kv_archive_{name}");
-            page.push_str(&format!("# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}\n"));
-        };
-        add("archived_revision", "Last archived revision.", &archived);
-        add("cluster_revision", "Current revision of the cluster.", &revision);
-        add("behind_seconds", "Time since the archive last had all changes, in seconds.", &behind);
-        add(
-            "last_file_seconds",
-            "Time at which the last file was closed, in seconds since 1970.",
-            &self.closed,
-        );
-        add("changes_files_total", "Number of files with changes written.", &self.changes);
-        add("full_backups_total", "Number of full backups written.", &self.fulls);
-        add("written_bytes_total", "Size of all files written, in bytes.", &self.bytes);
-        add(
-            "gaps_total",
-            "Number of gaps: changes that were compacted too early, or whose files were removed.",
-            &self.gaps,
-        );
-        add("failures_total", "Number of failures that were followed by a retry.", &self.failures);
-        page
-    }
-}
-
-/// Replaces the file atomically, so that nothing reads half a page.
-fn write_metrics_file(file: &Path, page: &str) -> std::io::Result<()> {
-    let mut part = file.as_os_str().to_owned();
-    part.push(".part");
-    std::fs::write(&part, page)?;
-    std::fs::rename(&part, file)
 }
 
 fn reason(reason: FullReason) -> &'static str {

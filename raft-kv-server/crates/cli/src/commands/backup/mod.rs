@@ -11,7 +11,7 @@ mod summary;
 use std::path::Path;
 
 use raft_kv::backups::{
-    BackupKey, Encryption, RestorePlan, RestoreTo, RestoredCluster, is_etcd_snapshot,
+    BackupKey, Encryption, Location, RestorePlan, RestoreTo, RestoredCluster, is_etcd_snapshot,
     restore_backup, verify_backup,
 };
 use raft_kv::certificates::{ClusterToken, read_custom_root};
@@ -20,14 +20,16 @@ use raft_kv::tls::write_private;
 use tokio::task::spawn_blocking;
 use zeroize::Zeroizing;
 
-use self::location::location;
+use self::location::{destination, source};
 use self::summary::{RestoredJson, how_to_start, summary_text};
 use crate::args::{
     BackupArgs, BackupCommand, BackupCreateArgs, BackupRestoreArgs, BackupVerifyArgs,
 };
 use crate::connect::connect;
 use crate::failure::Failure;
+use crate::installed::reject_root_in;
 use crate::output::progress::{Measure, Progress};
+use crate::output::secret_output::{Overwrite, SecretOutput};
 use crate::output::text::{closed_fences, timestamp};
 use crate::output::{Output, json};
 use crate::secret::{JOIN_TOKEN, read_backup_key};
@@ -37,6 +39,7 @@ pub async fn run(args: BackupArgs, output: &mut Output) -> Result<(), Failure> {
     match args.command {
         BackupCommand::Create(args) => create(&args, output).await,
         BackupCommand::Archive(args) => archive::run(&args, output).await,
+        BackupCommand::RetireArchiver(connection) => archive::retire(&connection, output).await,
         BackupCommand::Verify(args) => verify(args, output).await,
         BackupCommand::Restore(args) => run_restore(*args, output).await,
         BackupCommand::Export(args) => etcd_format::export(&args, output).await,
@@ -49,6 +52,12 @@ fn file_error(file: &Path, why: impl std::fmt::Display) -> Failure {
 }
 
 fn key(file: &Path, output: &mut Output) -> Result<(), Failure> {
+    if file == Path::new("-") {
+        SecretOutput::open(None, Overwrite::Refuse)?;
+        let text = Zeroizing::new(BackupKey::generate().to_text());
+        return output.print(|| json::field("key", text.as_str()), || text.to_string());
+    }
+
     if std::fs::symlink_metadata(file).is_ok() {
         return Err(file_error(
             file,
@@ -72,20 +81,25 @@ fn key(file: &Path, output: &mut Output) -> Result<(), Failure> {
 
 async fn create(args: &BackupCreateArgs, output: &mut Output) -> Result<(), Failure> {
     let key = read_backup_key(args.key_file.as_deref())?;
-    let file = location(&args.file)?;
+    let file = destination(&args.file)?;
     let client = connect(&args.connect).await?;
     let encryption = Encryption::new(key.as_ref(), args.allow_loss);
     let create = client.backup(&file, encryption, args.force);
     let summary = Progress::new(output.json()).during("backup", Measure::Written, create).await?;
+
+    // Nothing but the backup may go to standard output.
+    if matches!(file, Location::Stream(_)) {
+        output.use_standard_error();
+    }
     output.print(|| &summary, || summary_text(&file, &summary))
 }
 
 async fn verify(args: BackupVerifyArgs, output: &mut Output) -> Result<(), Failure> {
+    let file = source(&args.file, args.key_file.as_deref())?;
     let key = read_backup_key(args.key_file.as_deref())?;
     if is_etcd_snapshot(&args.file) {
         return etcd_format::verify(&args.file, key, output).await;
     }
-    let file = location(&args.file)?;
     let measure = Measure::reading(&args.file);
     if file.is_folder().await? {
         return archive::verify(file, measure, key, output).await;
@@ -99,6 +113,8 @@ async fn verify(args: BackupVerifyArgs, output: &mut Output) -> Result<(), Failu
 }
 
 async fn run_restore(args: BackupRestoreArgs, output: &mut Output) -> Result<(), Failure> {
+    reject_root_in(&args.data_dir)?;
+    let backup = source(&args.file, args.key_file.as_deref())?;
     let plan = RestorePlan::default().key(read_backup_key(args.key_file.as_deref())?);
     let to = match args.to {
         Some(Moment::Time { at }) => RestoreTo::Time(at),
@@ -132,7 +148,7 @@ async fn run_restore(args: BackupRestoreArgs, output: &mut Output) -> Result<(),
     if is_etcd_snapshot(&args.file) {
         return etcd_format::restore(config, &args.file, &plan, output).await;
     }
-    let restore = restore_backup(config, location(&args.file)?, &plan);
+    let restore = restore_backup(config, backup, &plan);
     let made = Progress::new(output.json()).during("restore", Measure::Written, restore).await?;
     output.print(
         || RestoredJson { made: &made, data_dir: args.data_dir.display().to_string() },

@@ -1,0 +1,112 @@
+//! The service that the packages install. Commands use its configuration file by default, so that they
+//! act on the same member, and they take care not to leave files that it cannot read.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use toml::de::DeTable;
+
+use crate::failure::Failure;
+
+/// The data directory of a member whose settings name no other one.
+pub const DEFAULT_DATA_DIR: &str = "/var/lib/raft-kv";
+const INSTALLED_CONFIG: &str = "/etc/raft-kv/raft-kv.toml";
+/// The user under which the service runs.
+pub const SERVICE_USER: &str = "raft-kv";
+
+/// The data directory of the member on this machine, for a command that is not given one.
+pub fn default_data_dir() -> PathBuf {
+    data_dir_of(Path::new(INSTALLED_CONFIG))
+}
+
+/// The installed file, if it exists and applies to a member with the `given` data directory. A member
+/// with another directory is an additional one, which must not inherit the service's addresses.
+pub fn config_for(given: Option<&Path>) -> Option<&'static Path> {
+    let file = Path::new(INSTALLED_CONFIG);
+    applies(file, given).then_some(file)
+}
+
+fn applies(file: &Path, given: Option<&Path>) -> bool {
+    // Only a file that is certainly missing is skipped. Any other error is reported when it is read.
+    let is_missing = file.try_exists().is_ok_and(|exists| !exists);
+    !is_missing && given.is_none_or(|given| is_same_dir(given, &data_dir_of(file)))
+}
+
+/// Reads only the setting `data-dir`, even if the file has errors elsewhere.
+fn data_dir_of(config: &Path) -> PathBuf {
+    let text = std::fs::read_to_string(config).unwrap_or_default();
+    let (table, _errors) = DeTable::parse_recoverable(&text);
+
+    let setting = table.get_ref().get("data-dir").and_then(|value| value.get_ref().as_str());
+    setting.unwrap_or(DEFAULT_DATA_DIR).into()
+}
+
+fn is_same_dir(one: &Path, other: &Path) -> bool {
+    let resolve = |dir: &Path| dir.canonicalize().unwrap_or_else(|_| dir.to_owned());
+    resolve(one) == resolve(other)
+}
+
+/// Refuses to write as root into a data directory that belongs to another user. The new files would be
+/// private to root, so the service could not start any more.
+pub fn reject_root_in(data_dir: &Path) -> Result<(), Failure> {
+    // Other errors of the directory are reported when it is opened.
+    let owner = data_dir.metadata().map_or(0, |found| found.uid());
+    if owner == 0 || !rustix::process::geteuid().is_root() {
+        return Ok(());
+    }
+
+    let user = user_name(owner).unwrap_or_else(|| format!("'#{owner}'"));
+    Err(Failure::rejected(format!(
+        "rejected: {} belongs to the user {user}, who could not read files that root writes there; \
+         run this command with `sudo -u {user}`",
+        data_dir.display()
+    )))
+}
+
+/// Whether `config` is the configuration file of the service.
+pub fn is_service_config(config: &Path) -> bool {
+    config == Path::new(INSTALLED_CONFIG)
+        && local_users().iter().any(|(name, _)| name == SERVICE_USER)
+}
+
+/// Whether only a user other than the service's may read the file at `path`.
+pub fn is_unreadable_for_service(path: &Path) -> bool {
+    const READABLE_BY_GROUP_OR_OTHERS: u32 = 0o044;
+
+    path.metadata().is_ok_and(|file| {
+        let is_private = file.mode() & READABLE_BY_GROUP_OR_OTHERS == 0;
+        is_private && user_name(file.uid()).as_deref() != Some(SERVICE_USER)
+    })
+}
+
+fn user_name(uid: u32) -> Option<String> {
+    local_users().into_iter().find_map(|(name, id)| (id == uid).then_some(name))
+}
+
+/// The name and ID of each local user. Each line of /etc/passwd begins with `NAME:PASSWORD:UID:`.
+fn local_users() -> Vec<(String, u32)> {
+    let parse = |line: &str| {
+        let mut fields = line.split(':');
+        Some((fields.next()?.to_owned(), fields.nth(1)?.parse().ok()?))
+    };
+    std::fs::read_to_string("/etc/passwd").unwrap_or_default().lines().filter_map(parse).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_file_applies_only_to_its_own_data_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("raft-kv.toml");
+        assert!(!applies(&file, None));
+        assert_eq!(data_dir_of(&file), Path::new(DEFAULT_DATA_DIR));
+
+        // An error in another line must not send commands to the default directory.
+        std::fs::write(&file, "data-dir = \"/srv/raft-kv\"\nname = no quotes\n").unwrap();
+        assert_eq!(data_dir_of(&file), Path::new("/srv/raft-kv"));
+        assert!(applies(&file, None) && applies(&file, Some(Path::new("/srv/raft-kv/"))));
+        assert!(!applies(&file, Some(Path::new("other"))));
+    }
+}

@@ -1,0 +1,150 @@
+//! Tells the cluster about completed backups, and about the health of an archiver.
+//!
+//! An archiver promises with each report to send another one within a certain time. The leader raises
+//! the alert `backup-overdue` if it does not, so the alert does not depend on the archiver's machine.
+
+use std::time::Duration;
+
+use raft_kv_formats::messages::call;
+use raft_kv_store::limits::MAX_BACKUP_PROBLEM_BYTES;
+use raft_kv_types::error::Error;
+use raft_kv_types::{BackupReport, Header, RootDigest};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use super::client::Client;
+use crate::backup::archive::plan::ArchivePlan;
+use crate::limits::{ARCHIVER_REPORTS_UNTIL_OVERDUE, MIN_ARCHIVER_OVERDUE_TIME};
+use crate::text::shortened;
+
+/// How long an archiver that is about to exit waits for its last report.
+const LAST_REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl Client {
+    /// Tells the cluster that its archiver has been stopped permanently, which ends the alert
+    /// `backup-overdue`. If an archiver is still running or is started later, the cluster monitors
+    /// it again. Requires an administrator.
+    ///
+    /// # Errors
+    /// The errors of any [write](Self#errors). If cancelled, it may still take effect.
+    pub async fn retire_archiver(&self) -> Result<Header, Error> {
+        Ok(self.send(call::RecordBackup(BackupReport::ArchiverRetired)).await?.0)
+    }
+
+    /// Sends a report. A failure is only logged, because it does not affect the backup itself.
+    pub(super) async fn report_backup(&self, report: BackupReport) {
+        if let Err(error) = self.send(call::RecordBackup(report)).await {
+            tracing::warn!(%error, "failed to report the status of the backups to the cluster");
+        }
+    }
+}
+
+/// Collects what an archiver achieves, and reports it at a limited rate.
+pub(super) struct ArchiverReporter {
+    overdue_after: Duration,
+    news: watch::Sender<News>,
+}
+
+/// What has happened since the last report.
+#[derive(Default)]
+struct News {
+    progress: Option<BackupReport>,
+    failure: Option<String>,
+    /// Why the last full backup has failed. This outlasts reports, because the attempts can be far
+    /// apart, and changes are still archived between them.
+    full_backup_failure: Option<String>,
+}
+
+impl News {
+    /// Takes the next report. Failures come first, so an archiver that keeps failing becomes overdue
+    /// even if part of its work succeeds.
+    fn take_report(&mut self) -> Option<BackupReport> {
+        let Some(why) = self.failure.take().or_else(|| self.full_backup_failure.clone()) else {
+            return self.progress.take();
+        };
+
+        let problem = shortened(&why, MAX_BACKUP_PROBLEM_BYTES).replace(char::is_control, " ");
+        Some(BackupReport::ArchiverFailed { problem })
+    }
+}
+
+impl ArchiverReporter {
+    pub(super) fn new(plan: &ArchivePlan) -> Self {
+        let overdue_after = plan.every.saturating_mul(ARCHIVER_REPORTS_UNTIL_OVERDUE);
+        let overdue_after = overdue_after.max(MIN_ARCHIVER_OVERDUE_TIME);
+        Self { overdue_after, news: watch::Sender::default() }
+    }
+
+    /// Notes that the archive contains every change up to `time`, in milliseconds since 1970. `root` is
+    /// the root that a restore would bring back, if it is known.
+    pub(super) fn note_progress(&self, time: i64, root: Option<RootDigest>) {
+        let overdue_after = i64::try_from(self.overdue_after.as_millis()).unwrap_or(i64::MAX);
+        let due = Some(time.saturating_add(overdue_after));
+        let report = BackupReport::Completed { time, root, due };
+        self.news.send_modify(|news| news.progress = Some(report));
+    }
+
+    pub(super) fn note_failure(&self, why: &str) {
+        self.news.send_modify(|news| news.failure = Some(why.to_owned()));
+    }
+
+    /// Notes why a full backup has failed, or with `None` that one has succeeded.
+    pub(super) fn set_full_backup_failure(&self, why: Option<&str>) {
+        self.news.send_modify(|news| news.full_backup_failure = why.map(str::to_owned));
+    }
+
+    /// Sends reports until it is cancelled.
+    pub(super) async fn run(&self, client: &Client) -> ! {
+        let mut changes = self.news.subscribe();
+        loop {
+            match self.take_report() {
+                Some(report) => {
+                    client.report_backup(report).await;
+                    sleep(self.overdue_after / ARCHIVER_REPORTS_UNTIL_OVERDUE).await;
+                }
+                None => changes.changed().await.expect("this value owns the sender"),
+            }
+        }
+    }
+
+    /// Sends the last report of an archiver that is about to exit.
+    pub(super) async fn finish(&self, client: &Client) {
+        if let Some(report) = self.take_report() {
+            // The archiver may be exiting precisely because it cannot reach the cluster.
+            let _ = timeout(LAST_REPORT_TIMEOUT, client.send(call::RecordBackup(report))).await;
+        }
+    }
+
+    fn take_report(&self) -> Option<BackupReport> {
+        let mut report = None;
+        self.news.send_if_modified(|news| {
+            report = news.take_report();
+            // Taking the news must not wake up the task that has taken it.
+            false
+        });
+        report
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn progress_is_withheld_while_full_backups_fail() {
+        let reporter = ArchiverReporter::new(&ArchivePlan::default());
+        let failed = |problem: &str| Some(BackupReport::ArchiverFailed { problem: problem.into() });
+        let progress = BackupReport::Completed { time: 1000, root: None, due: Some(121_000) };
+
+        reporter.note_progress(1000, None);
+        reporter.note_failure("two\nlines");
+        reporter.set_full_backup_failure(Some("no space"));
+        for expected in ["two lines", "no space", "no space"] {
+            assert_eq!(reporter.take_report(), failed(expected));
+        }
+
+        reporter.set_full_backup_failure(None);
+        assert_eq!(reporter.take_report(), Some(progress));
+        assert_eq!(reporter.take_report(), None);
+    }
+}

@@ -1,12 +1,13 @@
-//! Problems that a check reports: what is wrong, where, and how serious it is.
+//! The findings of a check for corruption: what is wrong, where it is, and how serious it is.
 
 use std::io;
 use std::path::Path;
 
 use raft_kv_types::error::StorageFailure;
 
-/// Called before each read with its length. If it returns false, the whole check ends: nothing more
-/// is read, and nothing is reported about files that were not read completely.
+/// A callback that paces a check. It is called before each read with the number of bytes, and may
+/// sleep. If it returns `false`, the check is cancelled and reports nothing about files that it has
+/// not read completely.
 pub type ReadThrottle<'a> = &'a mut dyn FnMut(u64) -> bool;
 
 /// Why a file was not read completely.
@@ -27,11 +28,12 @@ impl From<io::Error> for CheckAborted {
 /// The severity of a problem.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Severity {
-    /// No data is lost: a file is left over, or not as it should be.
+    /// No data is lost. For example, a file has been left over.
     Note,
     /// Another copy on this disk is intact. The next start repairs the file.
     Spare,
-    /// Unknown: the process may not read the file, or has too few resources to open it.
+    /// The file could not be checked, because the process lacks the permission or the resources to
+    /// open it.
     Unseen,
     /// The data is lost on this disk.
     Damage,
@@ -51,7 +53,7 @@ pub struct Problem {
 }
 
 impl Problem {
-    /// A problem that means lost data.
+    /// Creates a problem that has caused data loss.
     pub fn damage(
         file: &Path,
         offset: impl Into<Option<u64>>,
@@ -66,12 +68,12 @@ impl Problem {
         }
     }
 
-    /// A problem without consequences.
+    /// Creates a harmless problem.
     pub fn note(file: &Path, description: impl Into<String>) -> Self {
         Self { severity: Severity::Note, ..Self::damage(file, None, description) }
     }
 
-    /// A problem for which there is another copy.
+    /// Creates a problem that can be repaired from another copy on the same disk.
     pub fn spare(
         file: &Path,
         offset: impl Into<Option<u64>>,
@@ -80,12 +82,14 @@ impl Problem {
         Self { severity: Severity::Spare, ..Self::damage(file, offset, description) }
     }
 
-    /// A problem with a file that can't be read.
+    /// Creates a problem for a file that cannot be read. Its severity depends on whether `error`
+    /// points to the disk or to this process.
     pub fn unreadable(file: &Path, error: &io::Error) -> Self {
         let description = match error.kind() {
             io::ErrorKind::NotFound => "it is missing".to_owned(),
             _ => format!("it can't be read: {error}"),
         };
+
         let severity = if is_about_process(error) { Severity::Unseen } else { Severity::Damage };
         Self { severity, ..Self::damage(file, None, description) }
     }
@@ -97,6 +101,7 @@ impl From<Problem> for StorageFailure {
             Some(offset) => format!("at offset {offset}: {}", problem.description),
             None => problem.description,
         };
+
         match problem.severity {
             Severity::Unseen => Self {
                 file: problem.file,

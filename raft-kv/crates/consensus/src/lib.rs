@@ -13,8 +13,8 @@
 //!   outputs.
 //! - A vote or an acknowledgement is sent only after the log has proven that it is on disk.
 //! - A message from a peer is validated before Raft sees it.
-//! - A log that has lost a promise does not open. Damage is never mistaken for an interrupted
-//!   write.
+//! - A log that has lost an acknowledged entry or vote refuses to open. Corruption is never
+//!   mistaken for an interrupted write.
 //!
 //! # Sources
 //! - *The paper*: Diego Ongaro and John Ousterhout, [In Search of an Understandable Consensus
@@ -22,8 +22,8 @@
 //! - *The thesis*: Diego Ongaro, [Consensus: Bridging Theory and
 //!   Practice](https://github.com/ongardie/dissertation), Stanford, 2014.
 //!
-//! Comments in all crates cite them by these names. Elections, replication and the commit rule are
-//! those of the paper, §5, as implemented by [TiKV's port](https://github.com/tikv/raft-rs) of
+//! Comments in all crates cite them by these names. Elections, replication and the commit rule
+//! follow §5 of the paper, as implemented by [TiKV's port](https://github.com/tikv/raft-rs) of
 //! etcd's Raft library.
 //!
 //! # What it must not know

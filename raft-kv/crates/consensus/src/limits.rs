@@ -1,4 +1,4 @@
-//! The limits that this crate enforces, and those of the crates below it.
+//! The limits that this crate enforces. The limits of its dependencies are re-exported.
 
 pub use raft_kv_types::limits::*;
 
@@ -19,7 +19,7 @@ pub const MAX_ENTRY_BYTES: usize = MAX_REQUEST_BYTES + MAX_ENTRY_BATCH_BYTES + 6
 pub const MAX_APPEND_BYTES: u64 = 256 * 1024;
 /// Maximum number of unacknowledged append messages to one follower.
 pub const MAX_INFLIGHT_APPENDS: usize = 64;
-/// A follower that lacks more entries than this is catching up, in bytes.
+/// The replication lag beyond which a follower counts as catching up, in bytes.
 pub const MAX_NEAR_FOLLOWER_BYTES: usize = 8 * 1024 * 1024;
 /// Maximum number of unacknowledged append messages to a follower that is catching up.
 pub const MAX_CATCH_UP_APPENDS: usize = 8;

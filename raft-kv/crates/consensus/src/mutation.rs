@@ -1,4 +1,4 @@
-//! The deliberate bugs of this crate and of those below it. Each proves that a checker can fail.
+//! Deliberate bugs for mutation testing. Each of them proves that one of the checkers can fail.
 
 pub use raft_kv_types::mutation::*;
 

@@ -4,7 +4,10 @@ use std::io::ErrorKind;
 
 use super::{File, Files};
 
-/// Runs the tests. `make` returns a new empty directory each time. Panics if a rule is broken.
+/// Runs the tests. `make` must return a new, empty directory each time it is called.
+///
+/// # Panics
+/// If the implementation violates the contract of [`Files`].
 pub fn files_conformance<F: Files>(mut make: impl FnMut() -> F) {
     created_files_are_zeros(&make());
     reads_and_writes_are_positioned(&make());
@@ -43,23 +46,27 @@ fn reads_and_writes_are_positioned<F: Files>(files: &F) {
     file.write_at(1000, &[2; 10]).expect("writes");
     file.write_at(1999, &[3]).expect("writes");
     file.write_at(0, &[]).expect("writes nothing");
+
     let mut expected = vec![0; 2000];
     expected[500..1100].fill(1);
     expected[1000..1010].fill(2);
     expected[1999] = 3;
     assert_eq!(content(&file), expected);
+
     let second = files.open("a").expect("opens a second time");
     assert_eq!(content(&second), expected, "writes are seen before any sync, by every handle");
     second.write_at(3, &[9]).expect("writes");
     second.sync().expect("syncs");
     expected[3] = 9;
     assert_eq!(content(&file), expected);
+
     let mut middle = [0; 4];
     file.read_at(998, &mut middle).expect("reads");
     assert_eq!(middle, [1, 1, 2, 2]);
     let mut beyond = [0; 10];
     let error = file.read_at(1995, &mut beyond).expect_err("never less than asked for");
     assert_eq!(error.kind(), ErrorKind::UnexpectedEof);
+
     file.write_at(1998, &[4; 4]).expect("a write past the end grows the file");
     assert_eq!(file.len().expect("has a length"), 2002);
 }

@@ -1,9 +1,9 @@
-//! Files in a real directory: positioned reads and writes, `fdatasync`, and an `fsync` of the
-//! directory.
+//! Implements [`Files`] on a real directory, with positioned reads and writes, `fdatasync` for
+//! files, and `fsync` for the directory.
 //!
-//! A name never leads out of the directory. A file is never readable by other users. A sync is
-//! reported only if the kernel reported it. Every descriptor is closed on exec, because the
-//! standard library always sets `O_CLOEXEC`.
+//! File names cannot escape from the directory, and files are never readable by other users. A sync
+//! succeeds only if the kernel has confirmed it. Child processes inherit no descriptors, because
+//! the standard library always sets `O_CLOEXEC`.
 
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use std::{fs, io};
 
 use super::{File, Files};
 
-/// Zero bytes written at once when a file is created.
+/// The block of zeros with which a new file is filled.
 static ZEROS: [u8; 64 * 1024] = [0; 64 * 1024];
 
 /// A flat directory on a real disk.
@@ -24,8 +24,8 @@ pub struct FolderFiles {
 }
 
 impl FolderFiles {
-    /// Opens the directory at `path`. If it is missing, creates it for this user only (mode 0700)
-    /// and syncs its parent.
+    /// Opens the directory at `path`. If the directory is missing, it is created with mode 0700,
+    /// and its parent is synced.
     pub fn open(path: impl Into<PathBuf>) -> io::Result<Self> {
         let path = path.into();
         if !path.exists() {
@@ -36,6 +36,7 @@ impl FolderFiles {
             };
             fs::File::open(parent)?.sync_all()?;
         }
+
         let folder = fs::File::open(&path)?;
         if !folder.metadata()?.is_dir() {
             return Err(io::Error::new(io::ErrorKind::NotADirectory, "it is not a directory"));
@@ -48,7 +49,7 @@ impl FolderFiles {
         Self { _lock: Some(lock), ..self }
     }
 
-    fn place(&self, name: &str) -> PathBuf {
+    fn path_of(&self, name: &str) -> PathBuf {
         assert!(
             !name.is_empty() && !name.contains('/') && name != "." && name != "..",
             "a file name must not lead out of the directory: {name:?}"
@@ -74,20 +75,20 @@ impl Files for FolderFiles {
     }
 
     fn open(&self, name: &str) -> io::Result<FolderFile> {
-        let file = fs::OpenOptions::new().read(true).write(true).open(self.place(name))?;
+        let file = fs::OpenOptions::new().read(true).write(true).open(self.path_of(name))?;
         Ok(FolderFile { file })
     }
 
     fn create(&self, name: &str, len: u64) -> io::Result<FolderFile> {
-        let place = self.place(name);
         let file = fs::OpenOptions::new()
             .read(true)
             .write(true)
             .create_new(true)
             .mode(0o600)
-            .open(place)?;
-        // The bytes are written, not only allocated. A sync into space that was never written must
-        // also update the file system's metadata, which costs as much again as the data.
+            .open(self.path_of(name))?;
+
+        // The zeros are really written, rather than just allocated. Otherwise, each later sync
+        // would also have to update the file system's metadata, which doubles its latency.
         let mut at = 0;
         while at < len {
             let step = (len - at).min(ZEROS.len() as u64);
@@ -98,11 +99,11 @@ impl Files for FolderFiles {
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        fs::rename(self.place(from), self.place(to))
+        fs::rename(self.path_of(from), self.path_of(to))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        fs::remove_file(self.place(name))
+        fs::remove_file(self.path_of(name))
     }
 
     fn sync_folder(&self) -> io::Result<()> {

@@ -1,6 +1,6 @@
-//! The files below the Raft log. There are two implementations: a real directory ([`FolderFiles`]),
-//! and the simulator's disk. The latter loses what was not synced, tears writes, fails, fills up
-//! and flips bits. Both pass [`files_conformance`].
+//! The file system interface of the Raft log. It has two implementations: a real directory
+//! ([`FolderFiles`]), and the simulator's disk, which loses unsynced data, tears writes, fails,
+//! fills up and flips bits. Both pass [`files_conformance`].
 
 use std::io;
 
@@ -19,12 +19,12 @@ pub trait Files: Send + Sync + 'static {
     /// An open file.
     type File: File + 'static;
 
-    /// The names of all files, in any order.
+    /// Returns the names of all files, in any order.
     fn list(&self) -> io::Result<Vec<String>>;
     /// Opens an existing file for reading and writing.
     fn open(&self, name: &str) -> io::Result<Self::File>;
-    /// Creates a file of `len` zero bytes that are allocated and written, not sparse. Fails if the
-    /// file exists. Content and name survive a crash after [`File::sync`] and
+    /// Creates a file that consists of `len` zero bytes and is not sparse. Fails if the file
+    /// exists. The content is durable after [`File::sync`], and the name after
     /// [`sync_folder`](Self::sync_folder).
     fn create(&self, name: &str, len: u64) -> io::Result<Self::File>;
     /// Renames a file, replacing the target.
@@ -33,20 +33,21 @@ pub trait Files: Send + Sync + 'static {
     fn remove(&self, name: &str) -> io::Result<()>;
     /// Makes earlier calls of `create`, `rename` and `remove` survive a crash.
     fn sync_folder(&self) -> io::Result<()>;
-    /// The directory's name for messages.
+    /// Returns the directory's name, for use in error messages.
     fn describe(&self) -> String;
 }
 
-/// An open file. One file may have several open handles, of which one writes.
+/// An open file. A file may have several open handles, but only one of them writes.
 #[allow(clippy::len_without_is_empty)] // Nobody asks whether a file is empty.
 pub trait File: Send + Sync {
-    /// Its length in bytes.
+    /// Returns the file's length in bytes.
     fn len(&self) -> io::Result<u64>;
     /// Reads exactly `buf.len()` bytes at `offset`.
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<()>;
     /// Writes all of `bytes` at `offset`.
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
-    /// Makes writes so far survive a crash (`fdatasync`). After an error the caller must not write
-    /// again, and must stop the process.
+    /// Makes all previous writes durable (`fdatasync`). If this fails, the caller must stop writing
+    /// and exit, because the kernel may have dropped the dirty pages, so that a retry would falsely
+    /// succeed.
     fn sync(&self) -> io::Result<()>;
 }

@@ -1,11 +1,12 @@
-//! A simulated disk: a page cache over synced content, in sectors, driven by one seed.
+//! A simulated disk, which consists of a page cache on top of durable sectors.
 //!
-//! A crash loses what was not synced: each changed sector and each changed file name is kept or
-//! lost independently. On request, syncs fail and then leave pages that look clean and are lost, as
-//! on ext4. The disk can run full, flip bits, and return to an old image.
+//! A crash can lose anything that was not synced: each changed sector and each changed file name is
+//! kept or lost independently. A test can also make syncs fail, which leaves pages that look clean
+//! but are not durable, as on ext4. In addition, the disk can fill up, flip bits, and revert to an
+//! old image.
 //!
-//! It must never lose synced data unless a test requests that. All randomness must come from its
-//! seed.
+//! The disk must never lose synced data unless a test asks for it. All randomness must come from
+//! its seed, so that every run can be reproduced.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,7 +23,7 @@ pub const SECTOR_BYTES: usize = 512;
 
 type Sector = [u8; SECTOR_BYTES];
 
-/// Operations, and faults that had an effect, since the disk was created.
+/// Counts the operations on a disk, and the faults that have had an effect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct DiskCounts {
     /// Writes, syncs, creates, renames and removes.
@@ -56,7 +57,7 @@ pub struct DiskImage {
     names: BTreeMap<String, u64>,
 }
 
-/// A simulated disk with one flat directory. Clones are handles of the same disk.
+/// A simulated disk with one flat directory. All clones are handles to the same disk.
 #[derive(Clone)]
 pub struct SimDisk {
     disk: Arc<Mutex<DiskState>>,
@@ -69,16 +70,16 @@ struct DiskState {
     inodes: BTreeMap<u64, Inode>,
     next_inode: u64,
     names: BTreeMap<String, u64>,
-    /// Changes of names since the last sync of the directory, and the names at that sync.
+    /// The directory changes since its last sync, and the names that it contained at that sync.
     pending: Vec<NameChange>,
     synced_names: BTreeMap<String, u64>,
     incarnation: u64,
     space: u64,
     fail_syncs: u32,
     fail_writes: u32,
-    /// Syncs succeed, but nothing becomes durable.
+    /// If set, syncs succeed, but nothing becomes durable.
     lies: bool,
-    /// Operations until the power fails; `None` for never.
+    /// The number of operations until the power fails, or `None` if no failure is scheduled.
     power: Option<u64>,
     counts: DiskCounts,
 }
@@ -86,7 +87,7 @@ struct DiskState {
 #[derive(Clone)]
 struct Inode {
     content: Vec<u8>,
-    /// The synced content of sectors that were written since.
+    /// The durable content of the sectors that have been written since their last sync.
     dirty: BTreeMap<u64, Box<Sector>>,
     /// The synced content of sectors whose sync failed. They look clean, but a crash loses them.
     lost: BTreeMap<u64, Box<Sector>>,
@@ -130,8 +131,8 @@ impl SimDisk {
         SimDisk { disk: Arc::clone(&self.disk), incarnation: disk.incarnation }
     }
 
-    /// Simulates the end of the process without a power failure. Existing handles become invalid,
-    /// and all content stays as it was seen. Nothing is synced by this.
+    /// Simulates a process exit without a power failure. Existing handles become invalid. The page
+    /// cache keeps its content, but nothing is synced.
     ///
     /// Returns the handle for the next run.
     pub fn restart(&self) -> SimDisk {
@@ -142,8 +143,9 @@ impl SimDisk {
         SimDisk { disk: Arc::clone(&self.disk), incarnation: disk.incarnation }
     }
 
-    /// After `operations` more changes or syncs, every operation fails until
-    /// [`crash`](Self::crash). A disk that has lost power already stays off.
+    /// Schedules a power failure after `operations` more changes or syncs. From then on, every
+    /// operation fails until [`crash`](Self::crash) is called. If the disk has already lost power,
+    /// it stays off.
     pub fn cut_power_after(&self, operations: u64) {
         if !self.is_off() {
             self.disk.lock().power = Some(operations);
@@ -161,8 +163,8 @@ impl SimDisk {
         self.disk.lock().fail_writes = count;
     }
 
-    /// With `lies`, syncs succeed from now on, but nothing becomes durable. When this is turned off
-    /// again, everything written so far becomes durable.
+    /// Makes the disk lie about syncs: they succeed, but nothing becomes durable. When this is
+    /// turned off again, everything written so far becomes durable.
     pub fn lie(&self, lies: bool) {
         let mut disk = self.disk.lock();
         if disk.lies && !lies {
@@ -206,6 +208,7 @@ impl SimDisk {
         if picked.is_empty() {
             return None;
         }
+
         let at = disk.random.random_range(0..picked.len());
         let (name, inode) = &picked[at];
         let len = disk.inodes[inode].content.len() as u64;
@@ -228,6 +231,7 @@ impl SimDisk {
         let inode = disk.inodes.get_mut(&inode).expect("a name has a file");
         let at = offset as usize;
         inode.content[at..at + bytes.len()].copy_from_slice(bytes);
+
         let sectors = at / SECTOR_BYTES..=(at + bytes.len().max(1) - 1) / SECTOR_BYTES;
         for sector in sectors {
             inode.dirty.remove(&(sector as u64));
@@ -235,7 +239,7 @@ impl SimDisk {
         }
     }
 
-    /// Copies the whole disk as it is seen now.
+    /// Copies the whole disk, including unsynced data.
     pub fn image(&self) -> DiskImage {
         let disk = self.disk.lock();
         DiskImage { inodes: disk.inodes.clone(), names: disk.names.clone() }
@@ -262,9 +266,11 @@ impl SimDisk {
             disk.inodes.get_mut(&id).expect("the file was just added").settle();
             disk.names.insert(name.clone(), id);
         }
+
         disk.pending.clear();
         disk.synced_names = disk.names.clone();
         disk.forget_removed();
+
         disk.incarnation += 1;
         disk.power = None;
         disk.counts.restored += 1;
@@ -281,6 +287,7 @@ impl SimDisk {
         self.disk.lock().power == Some(0)
     }
 
+    /// Runs an operation, unless the power is off or this handle belongs to an earlier run.
     fn alive<R>(&self, run: impl FnOnce(&mut DiskState) -> io::Result<R>) -> io::Result<R> {
         let mut disk = self.disk.lock();
         if self.incarnation != disk.incarnation || disk.power == Some(0) {
@@ -289,6 +296,7 @@ impl SimDisk {
         run(&mut disk)
     }
 
+    /// Like [`alive`](Self::alive), for an operation that counts toward a scheduled power failure.
     fn change<R>(&self, run: impl FnOnce(&mut DiskState) -> io::Result<R>) -> io::Result<R> {
         self.alive(|disk| {
             disk.counts.operations += 1;
@@ -326,6 +334,8 @@ impl DiskState {
         let byte = (bit / 8) as usize;
         let mask = 1 << (bit % 8);
         inode.content[byte] ^= mask;
+
+        // The damage must outlast a crash, so it also applies to the sector's durable content.
         let sector = (byte / SECTOR_BYTES) as u64;
         for old in [inode.dirty.get_mut(&sector), inode.lost.get_mut(&sector)].into_iter().flatten()
         {
@@ -338,28 +348,33 @@ impl DiskState {
         self.lies = false;
         self.incarnation += 1;
         self.power = None;
+
         self.crash_names();
         self.forget_removed();
+
         let Self { inodes, random, counts, .. } = self;
         for inode in inodes.values_mut() {
             inode.crash(random, counts);
         }
     }
 
-    /// Keeps either a prefix of the changes, as a journal would, or any subset.
+    /// Keeps either a prefix of the directory changes, as a journaling file system would, or a
+    /// random subset.
     fn crash_names(&mut self) {
         let pending = std::mem::take(&mut self.pending);
         let mut names = std::mem::take(&mut self.synced_names);
-        let prefix = self.random.random_bool(0.5);
+        let is_journaled = self.random.random_bool(0.5);
         let cut = self.random.random_range(0..=pending.len());
-        for (place, change) in pending.iter().enumerate() {
-            let keep = if prefix { place < cut } else { self.random.random_bool(0.5) };
+
+        for (position, change) in pending.iter().enumerate() {
+            let keep = if is_journaled { position < cut } else { self.random.random_bool(0.5) };
             if keep {
                 change.apply(&mut names);
             } else {
                 self.counts.names_lost += 1;
             }
         }
+
         self.synced_names = names.clone();
         self.names = names;
     }
@@ -414,6 +429,7 @@ impl Inode {
         if bytes.is_empty() {
             return;
         }
+
         let end = offset + bytes.len();
         for sector in (offset / SECTOR_BYTES) as u64..=((end - 1) / SECTOR_BYTES) as u64 {
             if !self.dirty.contains_key(&sector) {
@@ -421,6 +437,7 @@ impl Inode {
                 self.dirty.insert(sector, synced);
             }
         }
+
         if self.content.len() < end {
             self.content.resize(end, 0);
         }
@@ -439,6 +456,7 @@ impl Inode {
         let outcome = random.next_u32() % 4;
         let mut kept = 0;
         let mut lost = 0;
+
         for (sector, synced) in std::mem::take(&mut self.dirty) {
             let keep = match outcome {
                 0 => true,
@@ -452,13 +470,17 @@ impl Inode {
                 self.put_back(sector, &synced);
             }
         }
+
         for (sector, synced) in std::mem::take(&mut self.lost) {
             lost += 1;
             self.put_back(sector, &synced);
         }
+
         counts.sectors_kept += kept;
         counts.sectors_lost += lost;
         counts.torn += u64::from(kept > 0 && lost > 0);
+
+        // An unsynced append can also lose the file's new length.
         if self.synced_len < self.content.len() && outcome != 0 {
             let grown = (self.content.len() - self.synced_len) / SECTOR_BYTES;
             let kept = random.random_range(0..=grown) * SECTOR_BYTES;
@@ -499,6 +521,7 @@ impl Files for SimDisk {
                 disk.counts.full += 1;
                 return Err(io::ErrorKind::StorageFull.into());
             }
+
             let inode = disk.add(vec![0; len as usize]);
             disk.names.insert(name.to_owned(), inode);
             disk.pending.push(NameChange::Create(name.to_owned(), inode));
@@ -577,12 +600,14 @@ impl File for SimFile {
                 disk.counts.writes_failed += 1;
                 return Err(io::Error::other("simulated I/O error in a write"));
             }
+
             let len = disk.inodes[&self.inode].content.len();
             let grown = (offset as usize + bytes.len()).saturating_sub(len) as u64;
             if grown > 0 && disk.used() + grown > disk.space {
                 disk.counts.full += 1;
                 return Err(io::ErrorKind::StorageFull.into());
             }
+
             disk.inodes
                 .get_mut(&self.inode)
                 .expect("an open file exists")
@@ -594,6 +619,7 @@ impl File for SimFile {
     fn sync(&self) -> io::Result<()> {
         self.disk.change(|disk| {
             let inode = disk.inodes.get_mut(&self.inode).expect("an open file exists");
+
             if disk.fail_syncs > 0 {
                 disk.fail_syncs -= 1;
                 disk.counts.syncs_failed += 1;
@@ -601,6 +627,7 @@ impl File for SimFile {
                 inode.lost.extend(failed);
                 return Err(io::Error::other("simulated I/O error in a sync"));
             }
+
             if !disk.lies {
                 inode.dirty.clear();
                 inode.synced_len = inode.content.len();

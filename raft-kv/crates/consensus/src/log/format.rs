@@ -1,8 +1,8 @@
-//! The encoding of segments, records and the marker. See the tables in
+//! The binary encoding of segments, records and the marker. The byte layouts are documented in
 //! `docs/src/internals/disk-format.md`.
 //!
-//! Bytes from a disk never cause a panic. A record with a wrong checksum, salt or length is never
-//! accepted.
+//! Decoding never panics, whatever the disk returns. A record with a wrong checksum, salt or length
+//! is always rejected.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use raft_kv_types::codec::{Malformed, Reader, Wire, malformed};
@@ -12,19 +12,19 @@ use raft_kv_types::{
 
 /// The version of the whole format. Other versions are rejected.
 pub const VERSION: u32 = 2;
-/// Bytes before the first record of a segment.
+/// The size of a segment's header, which precedes its first record.
 pub const SEGMENT_HEADER_BYTES: usize = 64;
-/// Bytes before a record's payload.
+/// The size of a record's header, which precedes its payload.
 pub const RECORD_HEADER_BYTES: usize = 32;
-/// Records start at multiples of this.
+/// Records are padded to a multiple of this many bytes.
 pub const RECORD_ALIGN: usize = 8;
 /// Length of the marker's file: two slots, each in its own page.
 pub const MARKER_BYTES: u64 = 8192;
 /// The distance between the marker's slots.
 pub const MARKER_SLOT_BYTES: u64 = 4096;
-/// The offset of the marker's second copy within its slot, in another sector than the first.
+/// The offset of the marker's second copy within its slot. The two copies are in different sectors.
 pub const MARKER_COPY_OFFSET: u64 = 2048;
-/// The used bytes of a slot.
+/// The size of one encoded copy of the marker.
 pub const MARKER_USED_BYTES: usize = 112;
 
 const SEGMENT_MAGIC: &[u8; 8] = b"RKVSEGMT";
@@ -57,7 +57,7 @@ pub struct SegmentHeader {
     pub length: u64,
 }
 
-/// Why a header or a slot is not accepted.
+/// Why a segment header or a marker slot was rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum BadHeader {
     /// The magic number or the checksum is wrong.
@@ -66,11 +66,12 @@ pub enum BadHeader {
     Other(u32),
 }
 
-/// Returns the salt of a segment. Every use of a file has a different salt, so earlier content of
-/// the file is never accepted.
+/// Returns the salt for the checksums in a segment. Segment files are reused, and each use has a
+/// different salt, so that stale records in a file fail their checksums.
 pub fn salt(identity: LogIdentity, sequence: u64, incarnation: u64) -> u64 {
     let mut state = 0_u64;
     for word in [identity.cluster.0, identity.node.0, sequence, incarnation] {
+        // This is one step of SplitMix64 (Steele, Lea and Flood, OOPSLA 2014).
         state = (state ^ word).wrapping_add(0x9e37_79b9_7f4a_7c15);
         state = (state ^ (state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         state = (state ^ (state >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -91,6 +92,7 @@ impl SegmentHeader {
         out.put_u64_le(self.salt);
         out.put_u64_le(self.length);
         out.put_u32_le(0);
+
         let checksum = crc32c::crc32c(&out);
         out.put_u32_le(checksum);
         out
@@ -98,6 +100,8 @@ impl SegmentHeader {
 
     pub fn decode(bytes: &[u8]) -> Result<Self, BadHeader> {
         let mut input = checked(bytes, SEGMENT_HEADER_BYTES, SEGMENT_MAGIC)?;
+
+        // Skip the reserved field after the version.
         input.advance(4);
         Ok(Self {
             identity: LogIdentity {
@@ -119,6 +123,7 @@ fn checked<'a>(bytes: &'a [u8], len: usize, magic: &[u8; 8]) -> Result<&'a [u8],
     if !body.starts_with(magic) || crc32c::crc32c(body) != checksum.get_u32_le() {
         return Err(BadHeader::Damaged);
     }
+
     let mut rest = &body[magic.len()..];
     match rest.get_u32_le() {
         VERSION => Ok(rest),
@@ -126,18 +131,20 @@ fn checked<'a>(bytes: &'a [u8], len: usize, magic: &[u8; 8]) -> Result<&'a [u8],
     }
 }
 
-/// The marker: everything that was acknowledged up to the time it was written.
+/// The marker records what this member had acknowledged when the marker was written. It is stored
+/// apart from the log, so it reveals if the end of the log has been lost.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Marker {
+    /// The number of times that the marker has been written. Its parity selects the slot.
     pub counter: u64,
     pub identity: LogIdentity,
     pub term: Term,
     pub vote: NodeId,
-    /// The last entry. In a log without entries, the boundary.
+    /// The last acknowledged entry, or the log's boundary if the log is empty.
     pub acked: LogPosition,
-    /// The segment and the position at which the last acknowledged record ends. Positions do not
-    /// count seals.
+    /// The segment in which the last acknowledged record ends.
     pub sequence: u64,
+    /// The position in that segment at which the record ends, not counting the sectors' seals.
     pub offset: u64,
     /// The checksum of that record.
     pub chain: u32,
@@ -149,8 +156,9 @@ impl Marker {
         (counter % 2) * MARKER_SLOT_BYTES
     }
 
-    /// Returns the content of a slot: the marker twice. Damage to one copy must not make the older
-    /// slot count. A damaged end of the log could then be mistaken for one that a crash cut off.
+    /// Returns the content of a slot, which is two copies of the marker. With only one copy, a
+    /// single damaged sector would make the older slot count, and a damaged end of the log could
+    /// then be mistaken for a write that a crash has interrupted.
     pub fn two_copies(&self) -> BytesMut {
         let one = self.encode();
         let mut out = BytesMut::with_capacity(MARKER_COPY_OFFSET as usize + one.len());
@@ -165,6 +173,7 @@ impl Marker {
         out.put_slice(MARKER_MAGIC);
         out.put_u32_le(VERSION);
         out.put_u32_le(self.chain);
+
         for word in [
             self.counter,
             self.identity.cluster.0,
@@ -178,6 +187,7 @@ impl Marker {
         ] {
             out.put_u64_le(word);
         }
+
         out.put_bytes(0, MARKER_USED_BYTES - 4 - out.len());
         let checksum = crc32c::crc32c(&out);
         out.put_u32_le(checksum);
@@ -207,7 +217,7 @@ impl Marker {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum RecordKind {
-    /// The first record of each segment: the values that hold before it ([`SegmentStart`]).
+    /// The first record of each segment. It contains a [`SegmentStart`].
     Start = 1,
     /// An entry. It replaces all entries from its index on.
     Entry = 2,
@@ -235,7 +245,8 @@ impl RecordKind {
     }
 }
 
-/// The values that hold at the start of a segment, so that earlier segments can be removed.
+/// The state of the log at the start of a segment. Repeating it there allows earlier segments to be
+/// removed.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct SegmentStart {
     pub hard: HardState,
@@ -245,7 +256,8 @@ pub struct SegmentStart {
 }
 wire_struct!(SegmentStart { hard, boundary, last_term, last_index });
 
-/// A record that passed all checks, except the one against the previous record.
+/// A record with a valid checksum. The reader still has to check that it follows the previous
+/// record.
 #[derive(Clone, Debug)]
 pub struct LogRecord {
     pub kind: RecordKind,
@@ -258,13 +270,13 @@ pub struct LogRecord {
 }
 
 impl LogRecord {
-    /// The bytes that the record takes, including padding.
+    /// Returns the encoded size of the record in bytes, including padding.
     pub fn size(&self) -> usize {
         record_size(self.payload.len())
     }
 }
 
-/// The bytes that a record with a payload of this length takes.
+/// Returns the encoded size of a record whose payload has this length.
 pub fn record_size(payload: usize) -> usize {
     (RECORD_HEADER_BYTES + payload).next_multiple_of(RECORD_ALIGN)
 }
@@ -281,6 +293,8 @@ pub fn put_record(
     let len: usize = payload.iter().map(|part| part.len()).sum();
     let start = out.len();
     out.reserve(record_size(len));
+
+    // The first field is a placeholder for the checksum, which covers everything after it.
     out.put_u32_le(0);
     out.put_u32_le(previous);
     out.put_u32_le(u32::try_from(len).expect("records are bounded far below 4 GiB"));
@@ -288,10 +302,12 @@ pub fn put_record(
     out.put_bytes(0, 3);
     out.put_u64_le(term);
     out.put_u64_le(index);
+
     for part in payload {
         out.put_slice(part);
     }
     out.put_bytes(0, record_size(len) - (out.len() - start));
+
     let checksum = checksum(salt, &out[start + 4..]);
     out[start..start + 4].copy_from_slice(&checksum.to_le_bytes());
     checksum
@@ -311,20 +327,22 @@ pub fn take_record(bytes: &Bytes, at: usize, salt: u64) -> Option<LogRecord> {
     header.advance(3);
     let term = header.get_u64_le();
     let index = header.get_u64_le();
+
     let end = at.checked_add(record_size(len))?;
     let whole = bytes.get(at..end)?;
     if checksum(salt, &whole[4..]) != stored {
         return None;
     }
+
     let payload = bytes.slice(at + RECORD_HEADER_BYTES..at + RECORD_HEADER_BYTES + len);
     Some(LogRecord { kind, term, index, payload, checksum: stored, previous })
 }
 
-/// Bytes before the context and data in an entry's payload: the kind, and the length of the
-/// context.
+/// The size of the prefix of an entry's payload, which contains the entry's kind and the length of
+/// its context.
 pub const ENTRY_PREFIX_BYTES: usize = 5;
 
-/// The start of an entry's payload. Context and data follow.
+/// Encodes the prefix of an entry's payload. The entry's context and data follow it.
 pub fn entry_prefix(entry: &Entry) -> [u8; ENTRY_PREFIX_BYTES] {
     let len = u32::try_from(entry.context.len())
         .expect("entries are bounded far below 4 GiB")
@@ -343,6 +361,7 @@ pub fn entry(record: &LogRecord) -> Result<Entry, Malformed> {
     let context = Bytes::decode(&mut input)?;
     let rest = input.remaining();
     let data = input.take(rest, "an entry is cut short")?;
+
     if record.index == 0 || record.term == 0 {
         return malformed("an entry has index or term 0");
     }

@@ -1,7 +1,8 @@
-//! Reads a log without changing it: no incarnation begins, and nothing is synced, reused or
-//! repaired. This is for tools that show an operator what a member has before anything is decided.
+//! Reads a log without modifying it. Unlike opening a log, this does not start a new incarnation,
+//! and does not sync, recycle or repair anything. It is meant for tools that show an operator what
+//! a member's disk contains.
 //!
-//! The data may come from the page cache only, so it must never be the reason for a promise to a
+//! The data that is read may exist only in the page cache, so it must never be acknowledged to a
 //! peer.
 
 use raft_kv_types::error::StorageFailure;
@@ -16,7 +17,7 @@ use crate::files::Files;
 use crate::limits::RECOVERY_READ_BYTES;
 use crate::raft::{LogView, committed_entry};
 
-/// The content of a log, by the same rules as [`RaftLog::open`].
+/// The content of a log, interpreted by the same rules as in [`RaftLog::open`].
 pub struct LogInspection<F: Files> {
     /// `None` if the state is ahead of the log.
     log: Option<RaftLog<F>>,
@@ -50,8 +51,9 @@ impl<F: Files> std::fmt::Debug for LogInspection<F> {
 }
 
 impl<F: Files> RaftLog<F> {
-    /// The end of the records. The sectors after it may be old, or belong to a write that a crash
-    /// interrupted, which is no damage. A changed byte before it is damage.
+    /// Returns the position at which the log's records end. Any changed byte before this position
+    /// is corruption. The sectors after it may contain stale data or part of an interrupted write,
+    /// which is harmless.
     ///
     /// # Errors
     /// The log is damaged, unreadable, of another version, or ends before its marker.
@@ -61,6 +63,7 @@ impl<F: Files> RaftLog<F> {
             .map_err(|e| StorageFailure::io(files.describe(), "listing the directory", &e))?;
         let (_, marker) = read_marker(files)?;
         let found = replay(files, &LogOptions::default(), &marker, &names)?;
+
         match found.tail {
             Some(tail) if found.reached => Ok(LogOffset {
                 file: segment_name(tail.sequence),
@@ -87,35 +90,41 @@ impl<F: Files> RaftLog<F> {
         let names = list(&shared)?;
         let (_, marker) = read_marker(&shared.files)?;
         check_identity(&shared.files, MARKER, marker.identity, identity)?;
+
         let mut found = replay(&shared.files, &options, &marker, &names)?;
         merge_marker(&shared, &marker, &mut found)?;
-        let plan = decide(&shared, &found, state)?;
+        let decision = decide(&shared, &found, state)?;
+
         let at_state = LogPosition { term: state.term, index: state.index };
         let mut hard = found.hard;
         hard.commit = hard.commit.max(state.index);
         hard.term = hard.term.max(state.term);
-        let whole = matches!(plan, OpenDecision::Keep | OpenDecision::Incomplete)
+
+        let continues_state = matches!(decision, OpenDecision::Keep | OpenDecision::Incomplete)
             && found.slots.len() as u64 + found.boundary.index >= state.index;
-        let last = if whole { found.end } else { at_state };
-        let log = found.tail.filter(|_| whole).map(|tail| {
+        let last = if continues_state { found.end } else { at_state };
+        let log = found.tail.filter(|_| continues_state).map(|tail| {
             Self::found(shared.clone(), options, identity, marker.counter + 1, found, tail)
         });
+
         let acknowledged = marker.acked;
-        let incomplete = plan == OpenDecision::Incomplete;
+        let incomplete = decision == OpenDecision::Incomplete;
         Ok(LogInspection { log, state: state.index, hard, acknowledged, last, incomplete })
     }
 }
 
 impl<F: Files> LogInspection<F> {
-    /// Stands for a log that can't be read: there are no entries after the state.
+    /// Creates the result for a log that cannot be read, as if it contained no entries after the
+    /// state.
     pub fn given_up(state: &SnapshotMeta) -> Self {
         let last = LogPosition { term: state.term, index: state.index };
         let hard = HardState { term: state.term, commit: state.index, ..HardState::default() };
         Self { log: None, state: state.index, hard, acknowledged: last, last, incomplete: false }
     }
 
-    /// Returns entries after the state in ascending order, beginning with `from`. Returns at least
-    /// one, and then as many as fit into `max_bytes`; none at the end.
+    /// Returns the entries that start at index `from`, which must be after the state. The result
+    /// contains as many entries as fit into `max_bytes`, but at least one. It is empty at the end
+    /// of the log.
     ///
     /// # Errors
     /// An entry is damaged or can't be read.
@@ -129,8 +138,8 @@ impl<F: Files> LogInspection<F> {
         }
     }
 
-    /// Returns the next [`entries`](Self::entries) as if they were committed. `conf` is the
-    /// configuration before them, and becomes the one after them.
+    /// Returns the next [`entries`](Self::entries) as if they were committed. `conf` must be the
+    /// configuration before these entries, and is updated to the configuration after them.
     ///
     /// # Errors
     /// An entry is damaged or can't be read.

@@ -1,14 +1,16 @@
-//! The durable Raft log: what this member has promised, on disk, and the proof that it is there.
+//! The durable Raft log, which stores this member's entries and votes and proves that they are on
+//! disk.
 //!
-//! [`RaftLog`] belongs to consensus. It keeps the index and the newest entries in memory, and turns
-//! changes into [`LogWrite`]s. [`LogWriter`] runs beside it or on a thread of its own. It writes
-//! them, and creates a [`Durable`] after the syncs. The two share only one number.
+//! The log has two halves. [`RaftLog`] belongs to the Raft thread. It keeps an index and the newest
+//! entries in memory, and encodes changes as [`LogWrite`]s. [`LogWriter`] can run on the same
+//! thread or on another one. It performs these writes, and returns a [`Durable`] once they are
+//! synced. Apart from the files, the halves share only the number of the last durable write.
 //!
-//! A `Durable` is never created for something that a crash could lose. A log that has lost
-//! something acknowledged is never opened as if it were complete. Nothing is written after a failed
-//! write or sync. The manual's page *Disk format* gives the reasons.
+//! A `Durable` is never created for data that a crash could lose. A log that has lost acknowledged
+//! data is never opened as if it were complete. Nothing is written after a write or sync has
+//! failed. The *Disk format* page of the documentation explains the design.
 //!
-//! What must be on disk, and when, is in the thesis, §3.8.
+//! §3.8 of the thesis specifies what must be on disk, and when.
 
 mod format;
 mod inspect;
@@ -38,7 +40,7 @@ pub use writer::{Durable, LogWriter};
 use crate::files::Files;
 use crate::limits;
 
-/// Sizes that tests and the simulator reduce.
+/// The sizes of the log's files and cache. Tests and the simulator use small values.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LogOptions {
     /// Size of a segment file in bytes, at least 4096. A record that does not fit gets a larger
@@ -67,16 +69,16 @@ pub struct LogStats {
     pub fsyncs: u64,
     /// Bytes written to segments and the marker.
     pub bytes: u64,
-    /// Groups written. Each had one sync for each segment that it touched.
+    /// The number of write batches. A batch needs one sync for each segment that it touches.
     pub batches: u64,
-    /// Writes in these groups.
+    /// The number of writes in these batches.
     pub writes: u64,
-    /// Segments made ready. Their syncs are not counted above.
+    /// The number of segments that were prepared for use. Their syncs are not counted above.
     pub prepared: u64,
 }
 
-/// What the log and its writer share: the files, and the number of the last durable write. The
-/// number tells the log what it may drop from memory.
+/// The state that the log and its writer share: the files, and the number of the last durable
+/// write. That number tells the log which entries it may evict from memory.
 #[derive(Debug)]
 struct LogShared<F> {
     files: F,

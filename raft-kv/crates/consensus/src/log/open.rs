@@ -1,7 +1,8 @@
-//! Creates and opens logs. This is the only place that decides whether this member may continue.
+//! Creates and opens logs. This is the only place that decides whether a member's log is complete
+//! enough for the member to keep voting.
 //!
-//! The result depends on the chain of records and on the last entry in the flushed state. A missing
-//! state counts as index 0.
+//! The decision depends on how far the chain of valid records extends, and on the last entry in the
+//! flushed state. A missing state counts as index 0.
 //!
 //! | chain of records | flushed state | result |
 //! |---|---|---|
@@ -38,13 +39,13 @@ use crate::mutation;
 /// The result of [`RaftLog::open`].
 #[allow(clippy::large_enum_variant)] // Made once for each start of a process.
 pub enum OpenedLog<F: Files> {
-    /// Everything that was acknowledged is there.
+    /// The log contains everything that this member has acknowledged.
     Ready {
-        /// The part for consensus.
+        /// The half that belongs to the Raft thread.
         log: RaftLog<F>,
-        /// The part for the thread that writes.
+        /// The half that performs the writes.
         writer: LogWriter<F>,
-        /// Whether the log was restarted after the state, because the state was ahead of it.
+        /// Whether the log's entries were discarded because the state was ahead of them.
         restarted: bool,
     },
     /// The log ends before the last entry or vote that this member acknowledged. The member must
@@ -88,7 +89,7 @@ impl<F: Files> std::fmt::Debug for OpenedLog<F> {
 }
 
 impl<F: Files> RaftLog<F> {
-    /// The owner of the log in `files`. `None` if there is no log, or if its creation was
+    /// Returns the owner of the log in `files`, or `None` if there is no log or its creation was
     /// interrupted.
     pub fn find(files: &F) -> Result<Option<LogIdentity>, StorageFailure> {
         let names = files
@@ -100,10 +101,12 @@ impl<F: Files> RaftLog<F> {
         read_marker(files).map(|(_, marker)| Some(marker.identity))
     }
 
-    /// Creates a log that begins after `boundary`, and makes it durable. The boundary is index 1,
-    /// term 1 for a new cluster, and index 0 for a member that joins and waits for a snapshot.
-    /// Removes what an interrupted attempt left. Panics if there is a log already: see
-    /// [`find`](Self::find).
+    /// Creates a durable log that begins after `boundary`, and removes the leftovers of any
+    /// interrupted attempt. For a new cluster, the boundary is index 1 in term 1. For a member that
+    /// joins and waits for a snapshot, it is index 0.
+    ///
+    /// # Panics
+    /// If a log already exists; use [`find`](Self::find) to check.
     pub fn create(
         files: F,
         options: LogOptions,
@@ -114,32 +117,36 @@ impl<F: Files> RaftLog<F> {
         let shared = LogShared::new(files);
         let names = list(&shared)?;
         assert!(!names.iter().any(|name| name == MARKER), "a log must not replace another one");
-        for name in
-            names.iter().filter(|name| *name == MARKER_NEW || segment_sequence(name).is_some())
-        {
+
+        let is_leftover = |name: &&String| *name == MARKER_NEW || segment_sequence(name).is_some();
+        for name in names.iter().filter(is_leftover) {
             shared.files.remove(name).map_err(|e| shared.failed(name, "removing it", &e))?;
         }
-        // Synced before the names are used again. Otherwise a crash could bring a removed file back
-        // in place of the new one.
+        // The directory is synced before the names are reused. Otherwise, a crash could bring back
+        // a removed file in place of the new one.
         shared.files.sync_folder().map_err(|e| shared.failed("", "syncing the directory", &e))?;
+
         let failed = |action: &str, e: &std::io::Error| shared.failed(MARKER_NEW, action, e);
         let marker =
             shared.files.create(MARKER_NEW, MARKER_BYTES).map_err(|e| failed("creating it", &e))?;
         marker.sync().map_err(|e| failed("syncing it", &e))?;
+
         let pool = SegmentPool::new(Arc::clone(&shared), options, identity, 1, &names)?;
         let mut writer =
             LogWriter::new(Arc::clone(&shared), options, identity, pool, None, (marker, 0));
         let mut log = Self::fresh(Arc::clone(&shared), options, identity, 1, 0, hard, boundary);
         log.begin(&mut writer, None)?;
+
         // The marker's name makes the directory a log, so it comes last.
         shared.files.rename(MARKER_NEW, MARKER).map_err(|e| failed("renaming it", &e))?;
         shared.files.sync_folder().map_err(|e| shared.failed("", "syncing the directory", &e))?;
         Ok((log, writer))
     }
 
-    /// Opens a log that [`create`](Self::create) made. `state` is the last entry in the flushed
-    /// state. The module's source has a table of the
-    /// results. This writes to the log, unless the result is [`OpenedLog::Incomplete`] or an error.
+    /// Opens a log that was made by [`create`](Self::create). `state` is the last entry in the
+    /// flushed state. The table at the top of this file lists the possible results.
+    ///
+    /// This writes to the log, unless the result is [`OpenedLog::Incomplete`] or an error.
     pub fn open(
         files: F,
         options: LogOptions,
@@ -150,31 +157,37 @@ impl<F: Files> RaftLog<F> {
         let names = list(&shared)?;
         let (marker_file, marker) = read_marker(&shared.files)?;
         check_identity(&shared.files, MARKER, marker.identity, identity)?;
+
         let mut found = replay(&shared.files, &options, &marker, &names)?;
         if mutation!(IgnoreMarker) && found.tail.is_some() {
             found.reached = true;
         }
         merge_marker(&shared, &marker, &mut found)?;
+
         let state = state.unwrap_or_default();
-        let plan = decide(&shared, &found, &state)?;
-        if plan == OpenDecision::Incomplete {
+        let decision = decide(&shared, &found, &state)?;
+        if decision == OpenDecision::Incomplete {
             return Ok(OpenedLog::Incomplete { marker: marker.acked, end: found.end });
         }
+
         // Everything in the state is committed, even if the commit index did not reach the disk.
         found.hard.commit = found.hard.commit.max(state.index);
+
         let incarnation = marker.counter + 1;
         let present: Vec<u64> = names.iter().filter_map(|name| segment_sequence(name)).collect();
         let tail = found.tail.expect("a log that reaches its marker has an end");
         let restart = raised(found.hard, &state);
         let pool = SegmentPool::new(Arc::clone(&shared), options, identity, incarnation, &names)?;
         let mut log = Self::found(Arc::clone(&shared), options, identity, incarnation, found, tail);
+
         let (current, pool) = log.settle(&marker, pool, &present)?;
         let marker = (marker_file, marker.counter);
         let mut writer = LogWriter::new(shared, options, identity, pool, Some(current), marker);
-        log.begin(&mut writer, (plan == OpenDecision::Restart).then_some((restart, state)))?;
-        Ok(OpenedLog::Ready { log, writer, restarted: plan != OpenDecision::Keep })
+        log.begin(&mut writer, (decision == OpenDecision::Restart).then_some((restart, state)))?;
+        Ok(OpenedLog::Ready { log, writer, restarted: decision != OpenDecision::Keep })
     }
 
+    /// Creates the in-memory half of a log without entries.
     fn fresh(
         shared: Arc<LogShared<F>>,
         options: LogOptions,
@@ -196,7 +209,7 @@ impl<F: Files> RaftLog<F> {
             slots: VecDeque::new(),
             cache: VecDeque::new(),
             cache_bytes: 0,
-            // Marked as full, so that the first record begins a segment.
+            // A tail of length 0 counts as full, so the first record starts a new segment.
             tail: LogTail { sequence: last_sequence, offset: 0, length: 0, salt: 0, chain: 0 },
             oldest: last_sequence + 1,
             begun: VecDeque::new(),
@@ -204,6 +217,7 @@ impl<F: Files> RaftLog<F> {
         }
     }
 
+    /// Creates the in-memory half of a log from the records that were replayed.
     pub(super) fn found(
         shared: Arc<LogShared<F>>,
         options: LogOptions,
@@ -224,8 +238,9 @@ impl<F: Files> RaftLog<F> {
         log
     }
 
-    /// Syncs what may have been read only from the page cache, then releases segments that are not
-    /// needed any more. Returns the segment to write next.
+    /// Syncs the segments that were written after the marker, because their content may exist only
+    /// in the page cache. Then releases the segments that are no longer needed, and returns the
+    /// segment to continue.
     fn settle(
         &self,
         marker: &Marker,
@@ -241,8 +256,10 @@ impl<F: Files> RaftLog<F> {
                 .map_err(|e| self.shared.failed(&name, "opening it", &e))?;
             file.sync().map_err(|e| self.shared.failed(&name, "syncing it", &e))?;
         }
+
         let LogTail { sequence, offset, length, salt, .. } = self.tail;
         let current = pool.resume(sequence, length, salt, offset)?;
+
         // A crash may have interrupted an erasure of released segments, so they are not reused.
         let released: Vec<u64> =
             present.iter().copied().filter(|sequence| *sequence < self.oldest).collect();
@@ -253,8 +270,9 @@ impl<F: Files> RaftLog<F> {
         Ok((current, pool))
     }
 
-    /// The first write of each incarnation. From here on the chain differs from any that a crash
-    /// cut off.
+    /// Writes the first record of a new incarnation. From this record on, the chain of checksums
+    /// differs from any chain that a crash has cut off, so the remains of such a chain cannot be
+    /// mistaken for valid records.
     fn begin(
         &mut self,
         writer: &mut LogWriter<F>,
@@ -264,9 +282,11 @@ impl<F: Files> RaftLog<F> {
         let last = self.last();
         let incarnation = self.incarnation.to_bytes();
         self.append(&mut chunks, RecordKind::Opened, (last.term, last.index), &[&incarnation]);
+
         if self.hard != self.recorded {
             self.append_hard(&mut chunks);
         }
+
         let mut write = self.finish(0, chunks, 0..0);
         if let Some((hard, meta)) = restart {
             use crate::raft::LogView;
@@ -276,6 +296,7 @@ impl<F: Files> RaftLog<F> {
             write.free = more.free;
             write.erase = more.erase;
         }
+
         writer.write(write).map(|_| ())
     }
 }
@@ -287,9 +308,8 @@ pub(super) fn list<F: Files>(shared: &LogShared<F>) -> Result<Vec<String>, Stora
     Ok(names)
 }
 
-/// Sets vote and term to the higher of those in the log and in the marker. The log of a healthy
-/// member is never behind the marker here. The log of a member that restarts after its state may
-/// be.
+/// Raises the replayed term and vote to the values in the marker. Normally the log is at least as
+/// new as the marker, but a log that is about to be restarted after the state may be older.
 pub(super) fn merge_marker<F: Files>(
     shared: &LogShared<F>,
     marker: &Marker,
@@ -309,8 +329,9 @@ pub(super) fn merge_marker<F: Files>(
         }
         hard.vote = marker.vote;
     }
-    // The crash came between an entry and the hard state of its term. It is treated as if the
-    // member had only heard of that term.
+
+    // If the crash came between an entry and the hard state of its term, proceed as if the member
+    // had learned of that term without voting in it.
     if found.end.term > hard.term {
         hard.term = found.end.term;
         hard.vote = NodeId(0);
@@ -320,12 +341,15 @@ pub(super) fn merge_marker<F: Files>(
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum OpenDecision {
+    /// The log continues the state, and is used as it is.
     Keep,
-    // Write a snapshot record at the end of the chain.
+    /// The state is ahead of the log, so a snapshot record replaces the log's entries.
     Restart,
+    /// The log has lost acknowledged records.
     Incomplete,
 }
 
+/// Implements the table at the top of this file.
 pub(super) fn decide<F: Files>(
     shared: &LogShared<F>,
     found: &ReplayedLog,
@@ -335,6 +359,7 @@ pub(super) fn decide<F: Files>(
     if !found.reached {
         return Ok(OpenDecision::Incomplete);
     }
+
     let damaged = |why: String| Err(StorageFailure::damaged(shared.files.describe(), why));
     if state.index < boundary.index {
         return damaged(format!(
@@ -344,12 +369,14 @@ pub(super) fn decide<F: Files>(
             boundary.index + 1
         ));
     }
+
     if state.index > found.end.index {
         return Ok(OpenDecision::Restart);
     }
+
     let term = match state.index - boundary.index {
         0 => boundary.term,
-        place => found.slots[place as usize - 1].term,
+        distance => found.slots[distance as usize - 1].term,
     };
     if state.term == term {
         return Ok(OpenDecision::Keep);
@@ -361,8 +388,10 @@ pub(super) fn decide<F: Files>(
             state.index, state.term
         ));
     }
-    // The state applies what a quorum has, possibly before this disk has it. So the log's entry at
-    // this index, and all entries after it, can never be committed.
+
+    // Entries are applied once a quorum has them, which can be before this disk has them. The
+    // state's entry is therefore the committed one, and the log's entries from this index on can
+    // never be committed.
     Ok(OpenDecision::Restart)
 }
 

@@ -1,9 +1,13 @@
-//! Reads a log back. Follows the chain of records from the oldest segment to its end.
+//! Replays a log by following its chain of records from the oldest segment to the end. It never
+//! writes.
 //!
-//! It never writes. A chain that breaks before the marker with valid records after the break is
-//! damaged. A chain that simply ends there is a log that has lost its end. After the marker, a
-//! write may have been interrupted and is ignored: its sectors are old or new. A sector that is
-//! neither is damaged, and may have held acknowledged records.
+//! How a break in the chain is interpreted depends on where it is:
+//!
+//! - Before the marker, with valid records after it: the log is corrupt.
+//! - Before the marker, with nothing after it: the log has lost its end.
+//! - After the marker: a write was interrupted, and is ignored. Each of its sectors must be either
+//!   entirely old or entirely new. Any other sector is corrupt, and may have held acknowledged
+//!   records.
 
 use std::collections::VecDeque;
 
@@ -18,27 +22,28 @@ use super::format::{
     take_record,
 };
 use super::sectors::SectorTag;
-use super::segments::{MARKER, header, other, segment_name, segment_sequence};
+use super::segments::{MARKER, header, segment_name, segment_sequence, unsupported_version};
 use super::view::{BegunSegment, EntrySlot, LogTail, detach};
 use super::{LogOptions, path, sectors};
 use crate::files::{File, Files};
 use crate::limits::MAX_RAFT_NUMBER;
 
-/// The content of the chain of records.
+/// The result of replaying a log.
 pub struct ReplayedLog {
     pub hard: HardState,
     /// The hard state in the last record of the chain.
     pub recorded: HardState,
     pub boundary: SnapshotMeta,
-    /// Entries from `boundary.index + 1` on.
+    /// The locations of the entries, starting at index `boundary.index + 1`.
     pub slots: VecDeque<EntrySlot>,
-    /// The newest entries.
+    /// The newest entries, for the cache.
     pub entries: VecDeque<Entry>,
     pub begun: VecDeque<BegunSegment>,
     /// The position of the next record. `None` if there was no segment.
     pub tail: Option<LogTail>,
     /// Whether the chain reaches the marker.
     pub reached: bool,
+    /// The last entry in the log.
     pub end: LogPosition,
 }
 
@@ -51,6 +56,7 @@ pub fn read_marker<F: Files>(files: &F) -> Result<(F::File, Marker), StorageFail
         _ => StorageFailure::io(path(files, MARKER), "opening it", &e),
     })?;
     let len = file.len().map_err(|e| StorageFailure::io(path(files, MARKER), "reading it", &e))?;
+
     let mut best: Option<Marker> = None;
     for offset in [0, MARKER_COPY_OFFSET, MARKER_SLOT_BYTES, MARKER_SLOT_BYTES + MARKER_COPY_OFFSET]
     {
@@ -65,9 +71,12 @@ pub fn read_marker<F: Files>(files: &F) -> Result<(F::File, Marker), StorageFail
                 best = Some(marker)
             }
             Ok(_) | Err(BadHeader::Damaged) => {}
-            Err(BadHeader::Other(version)) => return Err(other(files, MARKER, version)),
+            Err(BadHeader::Other(version)) => {
+                return Err(unsupported_version(files, MARKER, version));
+            }
         }
     }
+
     match best {
         Some(marker) => Ok((file, marker)),
         None => Err(StorageFailure::damaged(path(files, MARKER), "none of its copies is valid")),
@@ -96,16 +105,18 @@ fn read_segment<F: Files>(
     let len = file.len().map_err(failed)?;
     let mut bytes = BytesMut::zeroed(len as usize);
     file.read_at(0, &mut bytes).map_err(failed)?;
+
     let header = header(files, sequence, &bytes, Some(identity))?;
     if header.length != len {
         let why = format!("it has {len} bytes, but its header says {}", header.length);
         return Err(StorageFailure::damaged(path(files, &name), why));
     }
+
     let (bytes, tags) = sectors::open(bytes);
     Ok(SegmentContent { sequence, salt: header.salt, length: len, bytes: bytes.freeze(), tags })
 }
 
-/// Follows the chain.
+/// Replays the segments among the files with these `names`, and checks them against `marker`.
 pub fn replay<F: Files>(
     files: &F,
     options: &LogOptions,
@@ -114,50 +125,59 @@ pub fn replay<F: Files>(
 ) -> Result<ReplayedLog, StorageFailure> {
     let present: Vec<u64> = names.iter().filter_map(|name| segment_sequence(name)).collect();
     let mut sequence = marker.sequence;
-    // If the older segments have a gap, those before the gap were being released when a crash came.
+    // Find the oldest segment. If there is a gap, the segments before it were being released during
+    // a crash, and are no longer part of the log.
     while sequence > 0 && present.contains(&(sequence - 1)) {
         sequence -= 1;
     }
+
     let mut state = ReplayState::new(options.cache_bytes);
     let mut reached = false;
     let mut stop = (sequence, SEGMENT_HEADER_BYTES);
     while present.contains(&sequence) {
         let segment = match read_segment(files, sequence, marker.identity) {
             Ok(segment) => segment,
-            // The segment was made ready and never used, or it holds nothing that was acknowledged.
+            // After the marker, an unreadable segment was merely prepared, or holds nothing
+            // acknowledged.
             Err(_) if reached => break,
             Err(failed) => return Err(failed),
         };
-        let (at, hit) = state.follow(files, &segment, marker, reached)?;
-        reached |= hit;
+
+        let (at, has_passed_marker) = state.follow(files, &segment, marker, reached)?;
+        reached |= has_passed_marker;
         stop = (sequence, at);
+
         if reached && at > SEGMENT_HEADER_BYTES {
             reject_damaged_end(files, &segment, at)?;
         }
+
         if at == SEGMENT_HEADER_BYTES || (sequence == marker.sequence && !reached) {
             break;
         }
         sequence += 1;
     }
+
     if !reached {
         reject_damage(files, marker, &present, stop)?;
     }
+
     let finished = state.finish(reached);
     finished.map_err(|why| StorageFailure::damaged(path(files, &segment_name(stop.0)), why))
 }
 
-/// Checks the end of the records at `at`, after the marker. An interrupted write leaves old
-/// sectors, or sectors of this incarnation. Fails if a sector before the first old one is neither,
-/// because it may have held acknowledged records.
+/// Checks the sectors from position `at`, where the records end after the marker. An interrupted
+/// write leaves only old sectors and sectors of this incarnation. If a corrupt sector comes before
+/// the first old one, this fails, because that sector may have held acknowledged records.
 fn reject_damaged_end<F: Files>(
     files: &F,
     segment: &SegmentContent,
     at: usize,
 ) -> Result<(), StorageFailure> {
-    // The sector with the end of the last record has the tag of the incarnation. The record that
-    // names the incarnation may have been truncated.
+    // The incarnation's tag is taken from the sector in which the last record ends, because the
+    // record that names the incarnation may have been truncated.
     let first = (at - 1) / sectors::SECTOR_DATA_BYTES;
     let own = segment.tags[first];
+
     match segment.tags.iter().enumerate().skip(first).find(|(_, tag)| tag.is_none() || **tag != own)
     {
         Some((sector, None)) => {
@@ -169,7 +189,8 @@ fn reject_damaged_end<F: Files>(
     }
 }
 
-/// The chain broke before the marker. Fails if there are valid records after the break.
+/// Examines a chain that ends before the marker, and fails if there are valid records after the
+/// break.
 fn reject_damage<F: Files>(
     files: &F,
     marker: &Marker,
@@ -181,42 +202,47 @@ fn reject_damage<F: Files>(
         let end =
             if later == marker.sequence { marker.offset as usize } else { segment.bytes.len() };
         let from = if later == sequence { at } else { SEGMENT_HEADER_BYTES };
-        let mut place = from;
-        while place < end.min(segment.bytes.len()) {
-            if take_record(&segment.bytes, place, segment.salt).is_some() {
-                let [from, place] = [from, place].map(|at| sectors::file_offset(at as u64));
+
+        let mut position = from;
+        while position < end.min(segment.bytes.len()) {
+            if take_record(&segment.bytes, position, segment.salt).is_some() {
+                let [from, position] = [from, position].map(|at| sectors::file_offset(at as u64));
                 let why = format!(
                     "the record at offset {from} is damaged or missing, but a later one at offset \
-                     {place} is valid"
+                     {position} is valid"
                 );
                 return Err(StorageFailure::damaged(path(files, &segment_name(later)), why));
             }
-            place += RECORD_ALIGN;
+            position += RECORD_ALIGN;
         }
     }
     Ok(())
 }
 
-/// Checks terms and indexes, because counting on from an unbounded number could overflow. The bound
-/// is higher than the one for messages from peers, from which this member may have counted on.
+/// Rejects terms and indexes that are so high that incrementing them could overflow. The bound is
+/// higher than the bound for messages from peers, because this member may have counted up from a
+/// number that it accepted.
 fn check_numbers(numbers: &[u64]) -> Result<(), &'static str> {
-    let reached = numbers.iter().all(|number| *number <= 2 * MAX_RAFT_NUMBER);
-    if reached { Ok(()) } else { Err("an impossibly high term or index") }
+    let are_plausible = numbers.iter().all(|number| *number <= 2 * MAX_RAFT_NUMBER);
+    if are_plausible { Ok(()) } else { Err("an impossibly high term or index") }
 }
 
+/// The log as it is rebuilt, record by record.
 struct ReplayState {
     started: bool,
     hard: HardState,
     boundary: SnapshotMeta,
-    /// The index of the first slot, and the last entry according to the chain. Entries between the
-    /// boundary and the first slot are in released segments.
+    /// The index of the first slot. Any entries between the boundary and this index are in segments
+    /// that have been released.
     first: Index,
+    /// The last entry according to the records so far.
     last: LogPosition,
     slots: VecDeque<EntrySlot>,
     entries: VecDeque<Entry>,
     entries_bytes: usize,
     cache_bytes: usize,
     begun: VecDeque<BegunSegment>,
+    /// The checksum of the last record.
     chain: u32,
     tail: Option<LogTail>,
 }
@@ -239,8 +265,9 @@ impl ReplayState {
         }
     }
 
-    /// Follows the chain through one segment. Returns the position of its end there, and whether it
-    /// passed the marker.
+    /// Follows the chain through one segment. `reached` says whether an earlier segment contained
+    /// the marker's position. Returns the position at which the chain ends, and whether this
+    /// segment contains it.
     fn follow<F: Files>(
         &mut self,
         files: &F,
@@ -249,14 +276,15 @@ impl ReplayState {
         reached: bool,
     ) -> Result<(usize, bool), StorageFailure> {
         let mut at = SEGMENT_HEADER_BYTES;
-        let mut hit = false;
+        let mut has_passed_marker = false;
         while let Some(record) = take_record(&segment.bytes, at, segment.salt) {
-            let first = at == SEGMENT_HEADER_BYTES;
+            let is_first = at == SEGMENT_HEADER_BYTES;
             if self.started && record.previous != self.chain {
                 break;
             }
-            if let Err(why) = self.apply(&record, segment.sequence, at, first) {
-                // The records are valid but make no sense: another program wrote them.
+            if let Err(why) = self.apply(&record, segment.sequence, at, is_first) {
+                // The checksums are valid but the content is not, so another program must have
+                // written it.
                 let why =
                     format!("the record at offset {}: {why}", sectors::file_offset(at as u64));
                 return Err(StorageFailure::damaged(
@@ -264,6 +292,7 @@ impl ReplayState {
                     why,
                 ));
             }
+
             at += record.size();
             self.chain = record.checksum;
             self.tail = Some(LogTail {
@@ -273,9 +302,10 @@ impl ReplayState {
                 salt: segment.salt,
                 chain: self.chain,
             });
-            if !reached && segment.sequence == marker.sequence && at as u64 >= marker.offset && !hit
-            {
-                hit = true;
+
+            let is_at_marker = segment.sequence == marker.sequence && at as u64 >= marker.offset;
+            if is_at_marker && !reached && !has_passed_marker {
+                has_passed_marker = true;
                 if (at as u64, self.chain) != (marker.offset, marker.chain) {
                     let at = sectors::file_offset(at as u64);
                     let why = format!(
@@ -288,7 +318,7 @@ impl ReplayState {
                 }
             }
         }
-        Ok((at, hit))
+        Ok((at, has_passed_marker))
     }
 
     fn apply(
@@ -296,13 +326,14 @@ impl ReplayState {
         record: &LogRecord,
         sequence: u64,
         at: usize,
-        first: bool,
+        is_first: bool,
     ) -> Result<(), &'static str> {
         let bad = |malformed: Malformed| malformed.what;
         let payload = record.payload.clone();
-        if first != (record.kind == RecordKind::Start) {
+        if is_first != (record.kind == RecordKind::Start) {
             return Err("a start record must be the first record of a segment, and only that");
         }
+
         check_numbers(&[record.term, record.index])?;
         match record.kind {
             RecordKind::Start => {
@@ -354,6 +385,7 @@ impl ReplayState {
         let boundary = &start.boundary;
         check_numbers(&[hard.term, hard.commit, boundary.term, boundary.index])?;
         check_numbers(&[start.last_term, start.last_index])?;
+
         let last = LogPosition { term: start.last_term, index: start.last_index };
         if self.started {
             if (self.hard, &self.boundary, self.last) != (start.hard, &start.boundary, last) {
@@ -361,9 +393,11 @@ impl ReplayState {
             }
             return Ok(());
         }
+
         if last.index < start.boundary.index {
             return Err("a segment starts with a last entry before the boundary");
         }
+
         self.started = true;
         self.hard = start.hard;
         self.boundary = start.boundary;
@@ -377,15 +411,19 @@ impl ReplayState {
             return Err("an entry's index does not follow the previous one");
         }
         self.last = LogPosition { term: entry.term, index: entry.index };
+
+        // An entry replaces any earlier entries from its index on (the paper, §5.3).
         let kept = entry.index.saturating_sub(self.first) as usize;
         self.slots.truncate(kept);
         self.first = self.first.min(entry.index);
         while self.entries.back().is_some_and(|last| last.index >= entry.index) {
             self.entries_bytes -= self.entries.pop_back().expect("not empty").size();
         }
+
         self.slots.push_back(slot);
         self.entries_bytes += entry.size();
         self.entries.push_back(entry);
+
         while self.entries_bytes > self.cache_bytes {
             self.entries_bytes -= self.entries.pop_front().expect("bytes are in entries").size();
         }
@@ -397,6 +435,7 @@ impl ReplayState {
             self.slots.pop_front();
             self.first += 1;
         }
+
         while self.entries.front().is_some_and(|first| first.index <= meta.index) {
             self.entries_bytes -= self.entries.pop_front().expect("not empty").size();
         }
@@ -408,14 +447,16 @@ impl ReplayState {
             .slots
             .back()
             .map_or(self.last, |slot| LogPosition { term: slot.term, ..self.last });
-        // If the log ends before its marker, the lost part may hold the truncation that explains a
-        // gap.
+
+        // A gap is an error only in a complete log. Otherwise, the lost part may have contained the
+        // truncation that explains it.
         let expected = self.boundary.index + 1;
-        let gap =
+        let has_gap =
             if self.slots.is_empty() { last.index >= expected } else { self.first != expected };
-        if gap && reached && self.tail.is_some() {
+        if has_gap && reached && self.tail.is_some() {
             return Err("entries between the boundary and the first one are missing");
         }
+
         let recorded = self.hard;
         self.hard.commit =
             self.hard.commit.clamp(self.boundary.index, last.index.max(self.boundary.index));

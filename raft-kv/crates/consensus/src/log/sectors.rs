@@ -1,10 +1,10 @@
-//! The sectors of a segment. Each has a seal, which shows that the sector is complete and which
-//! incarnation wrote it.
+//! The sectors of a segment. Each sector ends with a *seal*, which proves that the sector is intact
+//! and identifies the incarnation that wrote it.
 //!
-//! A disk writes a sector completely or not at all. So an interrupted write leaves old sectors
-//! among new ones, all with valid seals. An invalid seal means damage. This distinguishes an
-//! interrupted write from an acknowledged one that is damaged, without writing a second file for
-//! each group.
+//! A disk writes a sector atomically, so an interrupted write leaves a mixture of old and new
+//! sectors that all have valid seals. An invalid seal therefore means corruption. This tells an
+//! interrupted write from a corrupted, acknowledged one without syncing a second file for every
+//! batch.
 //!
 //! Everywhere else, positions in a segment do not count seals. Only this module converts them to
 //! offsets in the file.
@@ -15,13 +15,14 @@ use bytes::BytesMut;
 
 use crate::files::File;
 
-/// Bytes of a sector.
+/// The size of a sector.
 const SECTOR_BYTES: usize = 512;
-/// Bytes of the log in each sector.
+/// The number of bytes of log data in each sector.
 pub const SECTOR_DATA_BYTES: usize = SECTOR_BYTES - SEAL_BYTES;
-/// Bytes of a seal: the tag, and a checksum of the tag, the sector's number and its bytes.
+/// The size of a seal, which consists of the tag and a checksum. The checksum covers the sector's
+/// number, its data and the tag.
 const SEAL_BYTES: usize = 8;
-/// Bytes of sectors written at once into a new file.
+/// The size of each write when a new file is filled with empty sectors.
 const CLEAR_BYTES: usize = 64 * 1024;
 
 /// Identifies the incarnation of a member that wrote a sector, and the use of the file.
@@ -36,13 +37,13 @@ pub fn tag(salt: u64, incarnation: u64) -> SectorTag {
         .max(NO_INCARNATION + 1)
 }
 
-/// The offset in the file of the position `at`.
+/// Converts a position in the log data to an offset in the file.
 pub fn file_offset(at: u64) -> u64 {
     let capacity = SECTOR_DATA_BYTES as u64;
     at / capacity * SECTOR_BYTES as u64 + at % capacity
 }
 
-/// The bytes of the log that fit into a file of this length.
+/// Returns how many bytes of log data fit into a file of this length.
 pub fn capacity(length: u64) -> u64 {
     length / SECTOR_BYTES as u64 * SECTOR_DATA_BYTES as u64
 }
@@ -63,8 +64,8 @@ pub fn clear<T: File>(file: &T, length: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// Removes the seals from the bytes of a whole file. Returns the log in it, and the tag of each
-/// sector; `None` if the seal is invalid.
+/// Removes the seals from the content of a whole file. Returns the log data, and each sector's tag,
+/// which is `None` if its seal is invalid.
 pub fn open(bytes: BytesMut) -> (BytesMut, Vec<Option<SectorTag>>) {
     let tags = bytes
         .chunks(SECTOR_BYTES)
@@ -84,12 +85,13 @@ pub fn read<T: File>(file: &T, at: u64, len: usize) -> io::Result<BytesMut> {
     Ok(close_gaps(bytes, at as usize % SECTOR_DATA_BYTES))
 }
 
-/// Closes the gaps that the seals leave. `partial` is the offset of the first byte within its
-/// sector.
+/// Removes the seals from `bytes`, and moves the data together. `partial` is the offset of the
+/// first byte within its sector.
 fn close_gaps(mut bytes: BytesMut, partial: usize) -> BytesMut {
     let mut from = 0;
     let mut to = 0;
     let mut left = SECTOR_DATA_BYTES - partial;
+
     while from < bytes.len() {
         let len = left.min(bytes.len() - from);
         bytes.copy_within(from..from + len, to);
@@ -97,6 +99,7 @@ fn close_gaps(mut bytes: BytesMut, partial: usize) -> BytesMut {
         to += len;
         left = SECTOR_DATA_BYTES;
     }
+
     bytes.truncate(to);
     bytes
 }
@@ -111,20 +114,21 @@ fn seal(sectors: &mut [u8], first: u64, tag: SectorTag) {
 
 fn unseal(sector: &[u8], number: u64) -> Option<SectorTag> {
     let (body, sum) = sector.split_at_checked(SECTOR_BYTES - 4)?;
-    let whole = sum == checksum(body, number).to_le_bytes();
-    whole.then(|| u32::from_le_bytes(body[SECTOR_DATA_BYTES..].try_into().expect("four bytes")))
+    let is_intact = sum == checksum(body, number).to_le_bytes();
+    is_intact.then(|| u32::from_le_bytes(body[SECTOR_DATA_BYTES..].try_into().expect("four bytes")))
 }
 
+/// The sector's number is included, so that a write that lands in the wrong place is detected.
 fn checksum(body: &[u8], number: u64) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&number.to_le_bytes()), body)
 }
 
-/// The end of a segment that is being written.
+/// Appends data to a segment, and seals its sectors.
 pub struct SegmentAppender<T> {
     file: T,
     tag: SectorTag,
     at: u64,
-    /// The start of the sector in which the end is. It is written again with the next bytes.
+    /// The data in the last, partly filled sector. The next append rewrites this sector.
     partial: Vec<u8>,
 }
 
@@ -141,8 +145,8 @@ impl<T: File> SegmentAppender<T> {
         self.at
     }
 
-    /// Appends `bytes`, at least one, in a single write. Returns the number of bytes written to
-    /// disk.
+    /// Appends `bytes`, which must not be empty, with a single write. Returns the number of bytes
+    /// that were written to disk, including seals and padding.
     pub fn append(&mut self, bytes: &[u8]) -> io::Result<usize> {
         debug_assert!(!bytes.is_empty());
         let first = self.at / SECTOR_DATA_BYTES as u64;
@@ -150,6 +154,7 @@ impl<T: File> SegmentAppender<T> {
             (self.partial.len() + bytes.len()).div_ceil(SECTOR_DATA_BYTES) * SECTOR_BYTES,
         );
         sectors.extend_from_slice(&self.partial);
+
         let mut rest = bytes;
         while !rest.is_empty() {
             let (part, more) =
@@ -158,9 +163,11 @@ impl<T: File> SegmentAppender<T> {
             sectors.resize(sectors.len().next_multiple_of(SECTOR_BYTES), 0);
             rest = more;
         }
+
         seal(&mut sectors, first, self.tag);
         self.file.write_at(first * SECTOR_BYTES as u64, &sectors)?;
         self.at += bytes.len() as u64;
+
         let partial = self.at as usize % SECTOR_DATA_BYTES;
         match bytes.len().checked_sub(partial) {
             Some(before) => {

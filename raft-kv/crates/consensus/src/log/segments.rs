@@ -1,8 +1,8 @@
-//! Segment files: created ahead of use, reused, and removed.
+//! Creates segment files in advance, recycles them, and removes them.
 //!
-//! A segment gets its final name only after its header is synced. Records are written only after
-//! the name is synced. A segment must not be reused before the truncation that releases it is on
-//! disk; the caller must ensure this.
+//! A segment gets its final name only after its header is synced, and receives records only after
+//! that name is synced. The caller must not release a segment for reuse until the truncation that
+//! made it obsolete is durable.
 
 use std::sync::Arc;
 
@@ -15,9 +15,9 @@ use crate::files::{File, Files};
 
 /// The name of the marker.
 pub const MARKER: &str = "marker";
-/// The name of the marker until the log is complete.
+/// The marker's temporary name while a log is being created.
 pub const MARKER_NEW: &str = "marker-new";
-/// The name of a new segment until it is complete.
+/// The temporary name of a segment that is being created.
 const SEGMENT_NEW: &str = "segment-new";
 
 /// The name of the segment `sequence`.
@@ -50,7 +50,7 @@ pub struct OpenSegment<T> {
     pub end: SegmentAppender<T>,
 }
 
-/// Creates segments ahead of use, and takes released ones back.
+/// Creates segments in advance, and keeps released segments for reuse.
 pub struct SegmentPool<F: Files> {
     shared: Arc<LogShared<F>>,
     options: LogOptions,
@@ -61,8 +61,8 @@ pub struct SegmentPool<F: Files> {
 }
 
 impl<F: Files> SegmentPool<F> {
-    /// Finds spare files among `names`. Removes those of a wrong size, and a segment whose creation
-    /// was interrupted.
+    /// Collects the spare files among `names`. Spare files of the wrong size are removed, and so is
+    /// a segment whose creation was interrupted.
     pub fn new(
         shared: Arc<LogShared<F>>,
         options: LogOptions,
@@ -75,9 +75,11 @@ impl<F: Files> SegmentPool<F> {
         let next_spare = found.last().map_or(1, |last| last + 1);
         let mut pool =
             Self { shared, options, identity, incarnation, spares: Vec::new(), next_spare };
+
         if names.iter().any(|name| name == SEGMENT_NEW) {
             pool.remove(SEGMENT_NEW)?;
         }
+
         for number in found {
             let name = spare_name(number);
             if pool.spares.len() < options.spare_segments
@@ -91,8 +93,8 @@ impl<F: Files> SegmentPool<F> {
         Ok(pool)
     }
 
-    /// Returns a file named for `sequence` with a synced header and `length` bytes, ready to be
-    /// written.
+    /// Creates or recycles a file of `length` bytes for the segment `sequence`. When this returns,
+    /// the segment's header and name are durable.
     pub fn prepare(
         &mut self,
         sequence: u64,
@@ -100,24 +102,28 @@ impl<F: Files> SegmentPool<F> {
     ) -> Result<OpenSegment<F::File>, StorageFailure> {
         let files = &self.shared.files;
         let recycled = if length == self.options.segment_bytes { self.spares.pop() } else { None };
-        let made = recycled.as_deref().unwrap_or(SEGMENT_NEW);
-        let failed = |action: &str, e: &std::io::Error| self.shared.failed(made, action, e);
+        let temporary_name = recycled.as_deref().unwrap_or(SEGMENT_NEW);
+        let failed =
+            |action: &str, e: &std::io::Error| self.shared.failed(temporary_name, action, e);
         let file = match &recycled {
             Some(spare) => files.open(spare).map_err(|e| failed("opening it", &e))?,
             None => {
-                let file = files.create(made, 0).map_err(|e| failed("creating it", &e))?;
+                let file =
+                    files.create(temporary_name, 0).map_err(|e| failed("creating it", &e))?;
                 sectors::clear(&file, length).map_err(|e| failed("creating it", &e))?;
                 file
             }
         };
+
         let salt = salt(self.identity, sequence, self.incarnation);
         let header = SegmentHeader { identity: self.identity, sequence, salt, length }.encode();
         let end = SegmentAppender::new(file, sectors::tag(salt, self.incarnation), 0);
         let mut end = end.map_err(|e| failed("reading it", &e))?;
         end.append(&header).map_err(|e| failed("writing its header", &e))?;
         end.sync().map_err(|e| failed("syncing it", &e))?;
+
         let name = segment_name(sequence);
-        files.rename(made, &name).map_err(|e| failed("renaming it", &e))?;
+        files.rename(temporary_name, &name).map_err(|e| failed("renaming it", &e))?;
         self.sync_folder()?;
         Ok(OpenSegment { sequence, length, end })
     }
@@ -140,7 +146,7 @@ impl<F: Files> SegmentPool<F> {
         Ok(OpenSegment { sequence, length, end })
     }
 
-    /// Takes back the segments `sequences`, which are not needed any more.
+    /// Keeps these obsolete segments as spare files, or removes them if there are enough.
     pub fn recycle(&mut self, sequences: impl Iterator<Item = u64>) -> Result<(), StorageFailure> {
         let mut changed = false;
         for sequence in sequences {
@@ -160,13 +166,14 @@ impl<F: Files> SegmentPool<F> {
                 self.remove(&name)?;
             }
         }
-        // Synced before a spare is written. Otherwise a crash could bring its old name back with a
-        // new header.
+
+        // The directory is synced before a spare file is overwritten. Otherwise, a crash could
+        // bring back the file's old name together with its new header.
         if changed { self.sync_folder() } else { Ok(()) }
     }
 
-    /// Removes the segments `sequences`, which are not needed any more, and all spare files.
-    /// Nothing stays on disk of what any of them held.
+    /// Removes these obsolete segments and all spare files, so that none of their content remains
+    /// in the log's files.
     pub fn erase(&mut self, sequences: &[u64]) -> Result<(), StorageFailure> {
         let kept = std::mem::take(&mut self.spares);
         for name in kept.into_iter().chain(sequences.iter().map(|sequence| segment_name(*sequence)))
@@ -194,7 +201,8 @@ impl<F: Files> SegmentPool<F> {
     }
 }
 
-pub fn other<F: Files>(files: &F, name: &str, version: u32) -> StorageFailure {
+/// The error for a file in a format that this build does not support.
+pub fn unsupported_version<F: Files>(files: &F, name: &str, version: u32) -> StorageFailure {
     StorageFailure {
         file: path(files, name),
         why: format!(
@@ -236,7 +244,7 @@ pub fn header<F: Files>(
     let name = segment_name(sequence);
     let header = match SegmentHeader::decode(bytes) {
         Ok(header) => header,
-        Err(BadHeader::Other(version)) => return Err(other(files, &name, version)),
+        Err(BadHeader::Other(version)) => return Err(unsupported_version(files, &name, version)),
         Err(BadHeader::Damaged) => {
             return Err(StorageFailure::damaged(
                 path(files, &name),
@@ -244,9 +252,11 @@ pub fn header<F: Files>(
             ));
         }
     };
+
     if let Some(identity) = identity {
         check_identity(files, &name, header.identity, identity)?;
     }
+
     if header.sequence != sequence {
         let why = format!("its header at offset 0 belongs to segment {}", header.sequence);
         return Err(StorageFailure::damaged(path(files, &name), why));

@@ -1,4 +1,5 @@
-//! Staged changes: what consensus hands to the part of the log that writes.
+//! A change to the log that has been encoded, but not yet written. The Raft thread passes it to the
+//! writer.
 
 use std::ops::Range;
 
@@ -24,7 +25,7 @@ pub struct LogWrite {
     pub(super) mark: Option<Marker>,
     /// Segments that are not needed any more once this write is on disk.
     pub(super) free: Range<u64>,
-    // Whether those segments are removed instead of reused.
+    /// Whether these segments must be removed instead of recycled.
     pub(super) erase: bool,
 }
 
@@ -34,7 +35,8 @@ impl LogWrite {
         self.chunks.iter().map(|chunk| chunk.bytes.len()).sum()
     }
 
-    /// Whether it removes no segments, which takes longer than a short write.
+    /// Whether this write releases no segments. Releasing them takes much longer than a small
+    /// append.
     pub fn only_appends(&self) -> bool {
         self.free.is_empty() && !self.erase
     }

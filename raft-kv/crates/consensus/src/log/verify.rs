@@ -1,8 +1,8 @@
-//! Checks the files of a log record by record, and reports the location of damage. Opening a log
-//! decides what the member may do. This check finds the damage, also in copies and bytes that
-//! opening does not need.
+//! Verifies the files of a log record by record, and reports where they are corrupt. Opening a log
+//! only decides whether the member may use it, whereas this check also examines redundant copies
+//! and unused bytes.
 //!
-//! It reads and never writes.
+//! It never writes.
 
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -32,15 +32,17 @@ pub struct LogSummary {
     pub boundary: Index,
     /// Its last entry.
     pub end: LogPosition,
-    /// The highest term that the member has promised to recognize.
+    /// The highest term that the member has recorded.
     pub term: Term,
     /// Whether the log holds everything that was acknowledged.
     pub whole: bool,
 }
 
-/// Returns the problems of the log in `dir`. Set `live` if a member is writing to it. Then only
-/// records acknowledged before the call are checked, and a problem counts only if a second check
-/// finds it too.
+/// Checks the log in `dir`, and returns its problems and, if it is stopped and readable, a summary.
+///
+/// Set `live` if a member is writing to the log. In that case, only the records that were
+/// acknowledged before the call are checked, and the caller should report a problem only if a
+/// second check finds it again.
 pub fn verify(
     dir: &Path,
     live: bool,
@@ -48,6 +50,7 @@ pub fn verify(
 ) -> Result<(Vec<Problem>, Option<LogSummary>), CheckAborted> {
     let mut problems = Vec::new();
     let Some(marker) = marker(dir, live, &mut problems)? else { return Ok((problems, None)) };
+
     let mut names = Vec::new();
     for entry in fs::read_dir(dir)? {
         let name = entry?.file_name();
@@ -55,17 +58,20 @@ pub fn verify(
     }
     names.sort();
     let present: Vec<u64> = names.iter().filter_map(|name| segment_sequence(name)).collect();
+
+    // As in a replay, any segments before a gap are no longer part of the log.
     let mut sequence = marker.sequence;
     while sequence > 0 && present.contains(&(sequence - 1)) {
         sequence -= 1;
     }
+
     let mut before = None;
     for sequence in sequence..=marker.sequence {
         let path = dir.join(segment_name(sequence));
         match read(&path, pace) {
             Ok(bytes) => before = follow(dir, sequence, bytes, &marker, before, &mut problems),
             Err(CheckAborted::Stopped) => return Err(CheckAborted::Stopped),
-            // The segment was released in the meantime: the marker has moved on.
+            // The running member has released this segment since the marker was read.
             Err(CheckAborted::Failed(error)) if live && error.kind() == io::ErrorKind::NotFound => {
                 before = None
             }
@@ -75,9 +81,11 @@ pub fn verify(
             }
         }
     }
+
     if live {
         return Ok((problems, None));
     }
+
     left_over(dir, &names, &marker, sequence, &mut problems);
     let files = ReadOnly { dir: dir.to_owned() };
     let found = match replay(&files, &LogOptions::default(), &marker, &names) {
@@ -129,6 +137,7 @@ fn marker(
             return Ok(None);
         }
     };
+
     let mut best: Option<Marker> = None;
     let mut damaged = Vec::new();
     for offset in [0, MARKER_COPY_OFFSET, MARKER_SLOT_BYTES, MARKER_SLOT_BYTES + MARKER_COPY_OFFSET]
@@ -151,6 +160,7 @@ fn marker(
             Err(BadHeader::Damaged) => damaged.push((offset, copy.iter().all(|byte| *byte == 0))),
         }
     }
+
     let Some(best) = best else {
         problems.push(Problem::damage(&path, 0, "none of its copies is valid"));
         return Ok(None);
@@ -158,14 +168,17 @@ fn marker(
     if live {
         return Ok(Some(best));
     }
-    for (offset, empty) in damaged {
-        // The second slot is written first.
-        if !(empty && best.counter == 1 && offset < MARKER_SLOT_BYTES) {
+
+    for (offset, is_blank) in damaged {
+        // The first marker goes into the second slot, so the first slot of a new log is still
+        // blank.
+        if !(is_blank && best.counter == 1 && offset < MARKER_SLOT_BYTES) {
             let description =
                 "this copy of the marker is damaged or incomplete; another copy is valid";
             problems.push(Problem::spare(&path, offset, description));
         }
     }
+
     let unused = |at: &usize| at % MARKER_COPY_OFFSET as usize >= MARKER_USED_BYTES;
     if bytes.len() as u64 != MARKER_BYTES {
         let description =
@@ -209,7 +222,7 @@ fn follow(
     let mut at = SEGMENT_HEADER_BYTES;
     let mut last_checksum = None;
     while let Some(record) = take_record(&bytes, at, header.salt) {
-        // The first record is a start record, and no other one is.
+        // A segment has exactly one start record, at its beginning.
         let is_first = at == SEGMENT_HEADER_BYTES;
         if is_first != (record.kind == RecordKind::Start) {
             break;
@@ -217,7 +230,8 @@ fn follow(
 
         match (last_checksum, before) {
             (Some(checksum), _) if record.previous != checksum => break,
-            // This segment continues a record that was not found, so the previous one ends early.
+            // This segment continues a record that was not found, so the previous segment must end
+            // too early.
             (None, Some(before)) if record.previous != before.checksum => {
                 let file = dir.join(segment_name(sequence - 1));
                 problems.push(Problem::damage(&file, before.offset, DAMAGED_OR_MISSING));
@@ -296,7 +310,7 @@ fn left_over(
     }
 }
 
-/// A directory that can't be changed.
+/// A read-only directory, which guarantees that a check cannot modify the log.
 struct ReadOnly {
     dir: PathBuf,
 }

@@ -1,8 +1,8 @@
-//! The part of the log that consensus uses: the index, the newest entries in memory, and staged
-//! changes.
+//! The half of the log that belongs to the Raft thread. It holds the index and a cache of the
+//! newest entries, and encodes changes for the writer.
 //!
-//! It never writes. Entries that are not durable are always in memory. Older entries are read back
-//! from their segment and checked against their checksum.
+//! It never writes. Entries stay in the cache at least until they are durable. Older entries are
+//! read back from their segments, and verified against their checksums.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -48,13 +48,13 @@ impl EntrySlot {
         self.offset as u64 + record_size(self.len as usize) as u64
     }
 
-    /// The same value as `Entry::size`.
+    /// Returns what [`Entry::size`] would return for this entry, without reading it.
     fn entry_size(&self) -> u64 {
         (self.len as usize - ENTRY_PREFIX_BYTES + 32) as u64
     }
 }
 
-/// A segment, and the boundary of the log when it was begun.
+/// A segment, and the log's boundary at the time when the segment was started.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct BegunSegment {
     pub sequence: u64,
@@ -73,7 +73,7 @@ pub(super) struct LogTail {
     pub chain: u32,
 }
 
-/// An entry in memory, and the number of the write that it came with.
+/// A cached entry, and the number of the write that makes it durable.
 pub(super) type CachedEntry = (u64, Entry);
 
 /// The Raft log, as consensus uses it: see [`LogView`].
@@ -87,15 +87,15 @@ pub struct RaftLog<F: Files> {
     /// index.
     pub(super) recorded: HardState,
     pub(super) boundary: SnapshotMeta,
-    /// Entries from `boundary.index + 1` on.
+    /// The locations of the entries, starting at index `boundary.index + 1`.
     pub(super) slots: VecDeque<EntrySlot>,
-    /// The newest entries, in memory, up to the last one without a gap.
+    /// The newest entries. They are contiguous, and end with the last entry of the log.
     pub(super) cache: VecDeque<CachedEntry>,
     pub(super) cache_bytes: usize,
     pub(super) tail: LogTail,
     /// The oldest segment that was not released.
     pub(super) oldest: u64,
-    /// The segments from there on.
+    /// The segments from `oldest` on.
     pub(super) begun: VecDeque<BegunSegment>,
     pub(super) readers: Mutex<BTreeMap<u64, Arc<SegmentReader<F::File>>>>,
 }
@@ -122,15 +122,15 @@ impl<F: Files> RaftLog<F> {
         self.identity
     }
 
-    /// The number of this incarnation, which lasts from this opening to the next. It is higher than
-    /// that of every earlier incarnation.
+    /// Returns the number of this incarnation. An incarnation lasts from one opening of the log to
+    /// the next, and each has a higher number than all earlier ones.
     pub fn incarnation(&self) -> u64 {
         self.incarnation
     }
 
     /// Whether this is the first opening since the log was created.
     pub fn is_first_incarnation(&self) -> bool {
-        // Its creation has written the first marker.
+        // Creating the log counts as the first incarnation, because it writes the first marker.
         self.incarnation == 2
     }
 
@@ -144,8 +144,9 @@ impl<F: Files> RaftLog<F> {
         LogPosition { term: self.slots.back().map_or(self.boundary.term, |slot| slot.term), index }
     }
 
-    /// Appends a record to `chunks`, in a new segment if the current one is full. The caller
-    /// changes `self` only afterwards, so that a new segment starts with the previous values.
+    /// Appends a record to `chunks`, and starts a new segment first if the current one is full. The
+    /// caller must apply the record's effect to `self` only afterwards, because a new segment has
+    /// to start with the state before the record.
     pub(super) fn append(
         &mut self,
         chunks: &mut Vec<Chunk>,
@@ -158,6 +159,7 @@ impl<F: Files> RaftLog<F> {
         if self.tail.offset + size > sectors::capacity(self.tail.length) {
             self.rotate(chunks, size);
         }
+
         let sequence = self.tail.sequence;
         let offset = self.tail.offset;
         if chunks.last().is_none_or(|chunk| chunk.sequence != sequence) {
@@ -168,6 +170,7 @@ impl<F: Files> RaftLog<F> {
                 bytes: BytesMut::new(),
             });
         }
+
         let chunk = chunks.last_mut().expect("just pushed");
         self.tail.chain =
             put_record(&mut chunk.bytes, self.tail.salt, self.tail.chain, kind, key, payload);
@@ -175,6 +178,7 @@ impl<F: Files> RaftLog<F> {
         EntrySlot { term: key.0, sequence, offset: offset as u32, len: len as u32 }
     }
 
+    /// Starts a new segment that has room for at least one record of `size` bytes.
     fn rotate(&mut self, chunks: &mut Vec<Chunk>, size: u64) {
         let last = self.last();
         let start = SegmentStart {
@@ -184,6 +188,7 @@ impl<F: Files> RaftLog<F> {
             last_index: last.index,
         };
         let payload = start.to_bytes();
+
         let needed = SEGMENT_HEADER_BYTES as u64 + record_size(payload.len()) as u64 + size;
         let sequence = self.tail.sequence + 1;
         self.tail = LogTail {
@@ -197,6 +202,7 @@ impl<F: Files> RaftLog<F> {
             chain: self.tail.chain,
         };
         assert!(self.tail.length < u32::MAX as u64, "offsets within a segment have 32 bits");
+
         self.begun.push_back(BegunSegment { sequence, boundary: self.boundary.index });
         self.append(chunks, RecordKind::Start, (last.term, last.index), &[&payload]);
     }
@@ -207,6 +213,8 @@ impl<F: Files> RaftLog<F> {
         self.recorded = hard;
     }
 
+    /// Turns `chunks` into the write with this `number`, together with the marker that would cover
+    /// it.
     pub(super) fn finish(&self, number: u64, chunks: Vec<Chunk>, free: Range<u64>) -> LogWrite {
         let mark = (!chunks.is_empty()).then(|| Marker {
             counter: 0,
@@ -221,6 +229,7 @@ impl<F: Files> RaftLog<F> {
         LogWrite { number, chunks, mark, free, erase: false }
     }
 
+    /// Adopts a new hard state, and asserts the two rules on which election safety rests.
     fn take_hard(&mut self, hard: HardState) {
         let same_term = hard.term == self.hard.term;
         assert!(hard.term >= self.hard.term, "the term never falls: {:?} to {hard:?}", self.hard);
@@ -250,6 +259,8 @@ impl<F: Files> RaftLog<F> {
         self.slots.truncate((index - self.boundary.index - 1) as usize);
     }
 
+    /// Evicts the oldest entries until the cache fits, but keeps every entry that is not durable
+    /// yet.
     fn evict(&mut self) {
         let durable = self.shared.durable.load(Ordering::Acquire);
         while self.cache_bytes > self.options.cache_bytes {
@@ -272,6 +283,7 @@ impl<F: Files> RaftLog<F> {
         if let Some(reader) = readers.get(&slot.sequence) {
             return Ok(Arc::clone(reader));
         }
+
         let name = segment_name(slot.sequence);
         let failed = |action: &str, e: &std::io::Error| self.shared.failed(&name, action, e);
         let file = self.shared.files.open(&name).map_err(|e| failed("opening it", &e))?;
@@ -280,7 +292,7 @@ impl<F: Files> RaftLog<F> {
         let header =
             segments::header(&self.shared.files, slot.sequence, &header, Some(self.identity))?;
         let reader = Arc::new(SegmentReader { file, salt: header.salt });
-        // A follower may read its way through thousands of segments before any is released.
+        // A lagging follower may read through thousands of segments before any of them is released.
         if readers.len() >= MAX_OPEN_READERS {
             readers.pop_first();
         }
@@ -288,7 +300,7 @@ impl<F: Files> RaftLog<F> {
         Ok(reader)
     }
 
-    /// Reads entries from `from` on, below `to`, that are next to each other in one segment.
+    /// Reads a prefix of the entries `from..to` with a single read from one segment.
     fn read_run(&self, from: Index, to: Index, out: &mut Vec<Entry>) -> Result<(), StorageFailure> {
         let first = *self.slot(from);
         let mut next = from + 1;
@@ -298,12 +310,14 @@ impl<F: Files> RaftLog<F> {
         {
             next += 1;
         }
+
         let reader = self.reader(&first)?;
         let name = segment_name(first.sequence);
         let len = (self.slot(next - 1).end() - first.offset as u64) as usize;
         let bytes = sectors::read(&reader.file, first.offset as u64, len)
             .map_err(|e| self.shared.failed(&name, "reading it", &e))?
             .freeze();
+
         for index in from..next {
             let slot = self.slot(index);
             let found = take_record(&bytes, (slot.offset - first.offset) as usize, reader.salt)
@@ -371,17 +385,21 @@ impl<F: Files> LogView for RaftLog<F> {
             self.first_index(),
             self.last().index
         );
+
         let mut end = from;
         let mut bytes = 0;
         while end < to && (end == from || bytes + self.slot(end).entry_size() <= max_bytes) {
             bytes += self.slot(end).entry_size();
             end += 1;
         }
+
+        // Older entries come from the disk, and the rest from the cache.
         let mut out = Vec::with_capacity((end - from) as usize);
         let cached = self.first_cached();
         while from + (out.len() as u64) < end.min(cached) {
             self.read_run(from + out.len() as u64, end.min(cached), &mut out)?;
         }
+
         if end > cached {
             let from = (from.max(cached) - cached) as usize;
             out.extend(
@@ -404,6 +422,7 @@ impl<F: Files> LogView for RaftLog<F> {
                 self.first_index(),
                 last.index
             );
+
             let slot = self.append(
                 &mut chunks,
                 RecordKind::Entry,
@@ -411,19 +430,22 @@ impl<F: Files> LogView for RaftLog<F> {
                 &[&entry_prefix(entry), &entry.context, &entry.data],
             );
             debug_assert_eq!(record_size(slot.len as usize) % 8, RECORD_HEADER_BYTES % 8);
+
             self.truncate_from(entry.index);
             self.slots.push_back(slot);
             self.cache_bytes += entry.size();
             self.cache.push_back((number, entry.clone()));
         }
+
         if let Some(hard) = hard {
             self.take_hard(hard);
         }
-        // After the entries: a commit index must never be on disk without the entries that it
-        // commits.
+        // The hard state follows the entries, so that a commit index is never on disk without the
+        // entries that it commits.
         if self.hard != self.recorded {
             self.append_hard(&mut chunks);
         }
+
         self.evict();
         self.finish(number, chunks, 0..0)
     }
@@ -438,14 +460,17 @@ impl<F: Files> LogView for RaftLog<F> {
             (meta.term, meta.index),
             &[&hard.to_bytes(), &meta.to_bytes()],
         );
+
         self.take_hard(hard);
         self.recorded = hard;
         self.boundary = meta.clone();
         self.slots.clear();
         self.cache.clear();
         self.cache_bytes = 0;
+
         let free = self.release();
-        // An erasure may have left entries in these files.
+        // An earlier erasure may have left old entries in these files, so they must not be
+        // recycled.
         LogWrite { erase: true, ..self.finish(number, chunks, free) }
     }
 
@@ -470,7 +495,8 @@ impl<F: Files> LogView for RaftLog<F> {
         if meta.index > self.boundary.index {
             self.truncate(&mut chunks, meta);
         }
-        // After the truncation, so that the new segment begins with this boundary.
+        // The rotation follows the truncation, so that the new segment starts with the new
+        // boundary.
         self.rotate(&mut chunks, 0);
         let free = self.release();
         LogWrite { erase: true, ..self.finish(number, chunks, free) }
@@ -485,6 +511,7 @@ impl<F: Files> RaftLog<F> {
             meta.term,
             "a truncation at an entry of another term"
         );
+
         self.append(chunks, RecordKind::Truncate, (meta.term, meta.index), &[&meta.to_bytes()]);
         let cached = self.first_cached();
         if meta.index >= cached {
@@ -492,6 +519,7 @@ impl<F: Files> RaftLog<F> {
                 self.cache_bytes -= entry.size();
             }
         }
+
         self.slots.drain(..(meta.index - self.boundary.index) as usize);
         self.boundary = meta.clone();
     }
@@ -501,6 +529,7 @@ impl<F: Files> RaftLog<F> {
         self.slots.front().map_or(self.tail.sequence, |slot| slot.sequence)
     }
 
+    /// Forgets the segments that are no longer needed, and returns their sequence numbers.
     fn release(&mut self) -> Range<u64> {
         let free = self.oldest..self.needed();
         self.oldest = free.end;
@@ -514,7 +543,7 @@ impl<F: Files> RaftLog<F> {
         free
     }
 
-    /// Adds entries found by replay, when a log is opened.
+    /// Fills the cache with the entries that were replayed when the log was opened.
     pub(super) fn keep(&mut self, entries: impl Iterator<Item = Entry>) {
         for entry in entries {
             self.cache_bytes += entry.size();

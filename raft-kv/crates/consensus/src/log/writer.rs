@@ -1,14 +1,16 @@
-//! The part of the log that writes to disk.
+//! The half of the log that writes to disk.
 //!
-//! For each group of writes there is one write and one sync for each segment it touches (nearly
-//! always one), then the proof. The marker is written when the caller has time. It is written
-//! before the proof if an incarnation or a segment begins. The proof is never created earlier.
-//! After the first error the writer rejects everything, because the content of the disk is unknown.
+//! Writes are committed in batches. A batch needs one write and one sync for each segment that it
+//! touches, which is nearly always a single segment, and only then yields a [`Durable`]. The marker
+//! is normally updated later, when the caller has time. However, if a batch starts a new
+//! incarnation or segment, the marker is written before the `Durable` is returned.
+//!
+//! After the first error, the writer rejects everything, because the content of the disk is then
+//! unknown.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use bytes::BytesMut;
 use raft_kv_types::error::StorageFailure;
 
 use super::format::{LogIdentity, Marker};
@@ -44,7 +46,8 @@ pub struct LogWriter<F: Files> {
     counter: u64,
     /// The newest marker, if it is not written yet.
     unmarked: Option<Marker>,
-    /// The segment to which the written marker points. 0 until this incarnation has written one.
+    /// The segment to which the marker on disk points, or 0 if this incarnation has not written one
+    /// yet.
     marked: u64,
     last_number: u64,
     failed: Option<StorageFailure>,
@@ -91,15 +94,20 @@ impl<F: Files> LogWriter<F> {
         self.write_all(vec![write])
     }
 
-    /// Writes all of `writes` as one group. They must be in the order in which they were staged,
-    /// without gaps. The proof covers the last write, and so all of them. After an error the writer
-    /// rejects everything with that error. Panics if `writes` is empty or out of order.
+    /// Writes and syncs `writes` as one batch. The result covers the last write, and thus all of
+    /// them.
+    ///
+    /// # Errors
+    /// A write or sync has failed, in this call or in an earlier one.
+    ///
+    /// # Panics
+    /// If `writes` is empty, or is not in the order in which it was staged.
     pub fn write_all(&mut self, writes: Vec<LogWrite>) -> Result<Durable, StorageFailure> {
         self.guarded(|writer| writer.persist(writes))
     }
 
-    /// Makes the next segment ready, if it is not. Call this when idle: a write that finds no
-    /// segment ready creates one itself, which is slow.
+    /// Prepares the next segment, unless that is already done. Call this while idle, because a
+    /// write that finds no prepared segment has to create one, which is slow.
     pub fn prepare(&mut self) -> Result<(), StorageFailure> {
         self.guarded(|writer| {
             if let (None, Some(current)) = (&writer.prepared, &writer.current) {
@@ -111,9 +119,9 @@ impl<F: Files> LogWriter<F> {
         })
     }
 
-    /// Updates the marker to everything acknowledged since it was last written. Call this about
-    /// once a second. Until then, a disk that loses an acknowledged write and returns older sectors
-    /// instead is not detected.
+    /// Updates the marker to cover everything that has been acknowledged. Call this about once a
+    /// second. Until it is called, the member cannot detect a disk that drops an acknowledged write
+    /// and returns older sectors instead.
     pub fn mark(&mut self) -> Result<(), StorageFailure> {
         self.guarded(|writer| match writer.unmarked.take() {
             Some(marker) => writer.put_marker(marker),
@@ -131,6 +139,7 @@ impl<F: Files> LogWriter<F> {
         self.stats
     }
 
+    /// Runs an operation unless an earlier one has failed, and remembers its failure.
     fn guarded<R>(
         &mut self,
         run: impl FnOnce(&mut Self) -> Result<R, StorageFailure>,
@@ -147,12 +156,14 @@ impl<F: Files> LogWriter<F> {
         let mut chunks: Vec<Chunk> = Vec::new();
         let mut free: Vec<u64> = Vec::new();
         let mut marker = None;
+
         let erases = writes.iter().any(|write| write.erase);
         if erases {
-            // The segment that is ready may be a reused file, which still contains old entries.
+            // The prepared segment may be a recycled file that still contains old entries.
             let ready = self.prepared.take().map(|ready| ready.sequence);
             self.pool.erase(ready.as_slice())?;
         }
+
         for write in writes {
             assert!(
                 write.number > self.last_number || write.number == 0,
@@ -163,20 +174,25 @@ impl<F: Files> LogWriter<F> {
             free.extend(write.free);
             write.chunks.into_iter().for_each(|chunk| merge(&mut chunks, chunk));
         }
+
         for chunk in &chunks {
             self.put_chunk(chunk)?;
         }
+
         self.unmarked = marker.or(self.unmarked.take());
-        // The marker must never point to a released segment, and an incarnation must not begin like
-        // the previous one.
+        // The marker cannot wait if the segment has changed, because it must never point to a
+        // released segment. Nor can it wait in a new incarnation, whose number is derived from the
+        // marker's counter.
         if let Some(marker) = self.unmarked.take_if(|marker| marker.sequence != self.marked) {
             self.put_marker(marker)?;
         }
+
         self.stats.writes += count;
         self.stats.batches += u64::from(!chunks.is_empty());
         let durable = Durable { number: self.last_number };
         self.shared.durable.store(durable.number, Ordering::Release);
-        // Only now, because what these segments held is replaced by what was just synced.
+
+        // Segments are released last, once the records that make them obsolete are durable.
         if erases {
             self.pool.erase(&free)?;
         } else {
@@ -189,6 +205,7 @@ impl<F: Files> LogWriter<F> {
         if self.current.as_ref().is_none_or(|current| current.sequence != chunk.sequence) {
             self.advance(chunk.sequence, chunk.length)?;
         }
+
         let current = self.current.as_mut().expect("a segment was just opened");
         assert!(
             chunk.offset == current.end.at()
@@ -196,17 +213,21 @@ impl<F: Files> LogWriter<F> {
                 && chunk.length == current.length,
             "records follow each other and stay within their segment"
         );
+
         let name = segment_name(current.sequence);
         let failed = |action: &str, e: &std::io::Error| self.shared.failed(&name, action, e);
         let bytes = current.end.append(&chunk.bytes).map_err(|e| failed("writing it", &e))?;
         if !mutation!(SkipFsync) {
             current.end.sync().map_err(|e| failed("syncing it", &e))?;
         }
+
         self.stats.fsyncs += 1;
         self.stats.bytes += bytes as u64;
         Ok(())
     }
 
+    /// Switches to the segment `sequence`. The prepared segment is used unless it has the wrong
+    /// length.
     fn advance(&mut self, sequence: u64, length: u64) -> Result<(), StorageFailure> {
         let ready = match self.prepared.take() {
             Some(ready) if ready.sequence == sequence && ready.length == length => ready,
@@ -226,11 +247,13 @@ impl<F: Files> LogWriter<F> {
         self.counter += 1;
         let marker = Marker { counter: self.counter, identity: self.identity, ..marker };
         let bytes = marker.two_copies();
+
         let failed = |action: &str, e: &std::io::Error| self.shared.failed(MARKER, action, e);
         self.marker
             .write_at(Marker::slot(marker.counter), &bytes)
             .map_err(|e| failed("writing it", &e))?;
         self.marker.sync().map_err(|e| failed("syncing it", &e))?;
+
         self.marked = marker.sequence;
         self.stats.fsyncs += 1;
         self.stats.bytes += bytes.len() as u64;
@@ -238,8 +261,7 @@ impl<F: Files> LogWriter<F> {
     }
 }
 
-/// Joins chunks of the same segment. They follow each other without a gap, so they become one
-/// write.
+/// Adds `chunk` to `chunks`. Consecutive chunks of one segment are joined into a single write.
 fn merge(chunks: &mut Vec<Chunk>, chunk: Chunk) {
     match chunks.last_mut() {
         Some(last) if last.sequence == chunk.sequence => {
@@ -248,10 +270,7 @@ fn merge(chunks: &mut Vec<Chunk>, chunk: Chunk) {
                 chunk.offset,
                 "no gap between writes"
             );
-            let mut bytes = BytesMut::with_capacity(0);
-            std::mem::swap(&mut bytes, &mut last.bytes);
-            bytes.extend_from_slice(&chunk.bytes);
-            last.bytes = bytes;
+            last.bytes.extend_from_slice(&chunk.bytes);
         }
         _ => chunks.push(chunk),
     }

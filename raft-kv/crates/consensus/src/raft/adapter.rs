@@ -1,8 +1,9 @@
-//! Raft's `Storage` on top of our [`LogView`], and conversions between Raft's types and ours.
+//! Implements the `Storage` trait of raft-rs on top of [`LogView`], and converts between its types
+//! and ours.
 //!
-//! Raft panics on a storage error that it does not expect. So the adapter keeps the error and
-//! returns a harmless value to raft. The core then discards everything that resulted from it and
-//! reports the error.
+//! raft-rs panics on any storage error that it does not expect. The adapter therefore records the
+//! error and returns a harmless value instead. The core then discards everything that has resulted
+//! from that value, and reports the error.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -20,10 +21,12 @@ pub(super) struct StorageAdapter<L> {
     initial_conf: ConfState,
     /// The snapshot that can be sent to followers.
     offered: Option<SnapshotMeta>,
-    /// The last committed entry that the core has seen, and the last membership change up to there.
+    /// The last committed entry that the core has seen.
     seen: Index,
+    /// The last membership change up to that entry.
     last_conf_change: Option<Entry>,
     failed: RefCell<Option<StorageFailure>>,
+    /// The followers that need a snapshot, but for which none was suitable.
     wanted: RefCell<BTreeSet<NodeId>>,
 }
 
@@ -84,12 +87,13 @@ impl<L: LogView> StorageAdapter<L> {
         self.failed.borrow().clone()
     }
 
-    /// Followers for which no snapshot was available since the last call, in ascending order.
+    /// Returns, in ascending order, the followers that have needed a snapshot since the last call
+    /// but did not get one.
     pub(super) fn take_wanted(&self) -> Vec<NodeId> {
         std::mem::take(&mut *self.wanted.borrow_mut()).into_iter().collect()
     }
 
-    /// Keeps the first failure and returns it.
+    /// Records `failure` unless there is an earlier one, and returns the first failure.
     pub(super) fn keep(&self, failure: StorageFailure) -> StorageFailure {
         self.failed.borrow_mut().get_or_insert(failure).clone()
     }
@@ -153,14 +157,14 @@ impl<L: LogView> Storage for StorageAdapter<L> {
     }
 
     fn snapshot(&self, request_index: Index, to: u64) -> raft::Result<eraftpb::Snapshot> {
-        // The snapshot must reach the log's first entry, or the entries after it are missing. It
-        // must also contain the receiver, or the receiver discards it.
-        let suits = |meta: &&SnapshotMeta| {
+        // The snapshot must reach up to the log's first entry, or the follower could not continue
+        // from it. It must also list the follower as a member, or the follower would discard it.
+        let is_suitable = |meta: &&SnapshotMeta| {
             meta.index >= request_index
                 && meta.index + 1 >= self.log.first_index()
                 && is_in(&meta.conf, NodeId(to))
         };
-        match self.offered.as_ref().filter(suits) {
+        match self.offered.as_ref().filter(is_suitable) {
             Some(meta) => Ok(snapshot_to_raft(meta)),
             None => {
                 self.wanted.borrow_mut().insert(NodeId(to));
@@ -247,7 +251,7 @@ pub(super) fn entry_from_raft(raw: &eraftpb::Entry) -> Entry {
             eraftpb::EntryType::EntryNormal => EntryKind::Normal,
             _ => EntryKind::Config,
         },
-        // Bytes share their buffer: no copy is made.
+        // Cloning `Bytes` shares the buffer instead of copying it.
         data: raw.data.clone(),
         context: raw.context.clone(),
     }

@@ -1,6 +1,8 @@
-//! Limits the memory for committed entries that wait for the state machine. Raft commits entries
-//! however slowly they are applied. Those beyond [`MAX_APPLY_LAG_BYTES`] stay in the log, and are
-//! read again when there is room. The same happens to entries for which the disk has no room yet.
+//! Limits the memory for committed entries that are waiting to be applied.
+//!
+//! Raft keeps committing entries however slowly they are applied. Entries beyond
+//! [`MAX_APPLY_LAG_BYTES`] are therefore held back: they stay only in the log, and are read again
+//! when there is room. Entries for which the disk has no room yet are held back in the same way.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -14,12 +16,14 @@ use crate::limits::{MAX_APPLY_LAG_BYTES, MAX_COMMITTED_BYTES};
 /// The committed entries that are not applied yet.
 #[derive(Debug, Default)]
 pub(super) struct ApplyQueue {
-    /// The index and size of each entry that the state machine has got, and the sum of the sizes.
+    /// The index and size of each entry that has been passed to the state machine.
     passed: VecDeque<(Index, usize)>,
+    /// The sum of these sizes.
     bytes: usize,
-    /// The entries after those.
+    /// The indexes of the entries that are held back.
     held: Range<Index>,
-    /// The membership changes among them. The log does not have their resulting configuration.
+    /// The membership changes among the held entries. They stay in memory, because the log does not
+    /// record the configuration that results from them.
     held_changes: VecDeque<CommittedEntry>,
     /// The most entries that the state machine may have at once, if there is such a limit.
     pub(super) window: Option<u64>,
@@ -30,7 +34,7 @@ impl ApplyQueue {
         self.bytes > MAX_APPLY_LAG_BYTES
     }
 
-    /// How many more entries the state machine may get now.
+    /// Returns how many more entries may be passed to the state machine now.
     fn room(&self) -> u64 {
         if self.is_full() {
             return 0;
@@ -46,6 +50,7 @@ impl ApplyQueue {
             }
             self.held.start = entry.index;
         }
+
         self.held.end = entry.index + 1;
         if let CommittedPayload::Config { .. } = entry.payload {
             self.held_changes.push_back(entry);
@@ -58,8 +63,8 @@ impl ApplyQueue {
         out.push(entry);
     }
 
-    /// The entries up to `applied` have left the memory. Adds held entries to `out` as far as there
-    /// is room.
+    /// Notes that the entries up to `applied` have been applied, and adds as many held entries to
+    /// `out` as now fit.
     pub(super) fn applied(
         &mut self,
         applied: Index,
@@ -68,6 +73,7 @@ impl ApplyQueue {
     ) -> Result<(), StorageFailure> {
         let done = self.passed.partition_point(|(index, _)| *index <= applied);
         self.bytes -= self.passed.drain(..done).map(|(_, size)| size).sum::<usize>();
+
         while !self.held.is_empty() && self.room() > 0 {
             let end = self.held.end.min(self.held.start.saturating_add(self.room()));
             for entry in log.entries(self.held.start, end, MAX_COMMITTED_BYTES)? {
@@ -87,7 +93,7 @@ impl ApplyQueue {
         Ok(())
     }
 
-    /// A snapshot replaces the held entries.
+    /// Discards the held entries, because a snapshot has replaced them.
     pub(super) fn skip_held(&mut self) {
         self.held = Range::default();
         self.held_changes.clear();

@@ -1,8 +1,8 @@
-//! Membership changes: whether a change fits the active configuration, and the conversion to Raft's
-//! types.
+//! Checks membership changes against the active configuration, and converts them to the types of
+//! raft-rs.
 //!
-//! Raft's own encoding of a change is written only for Raft's check of the proposal, and is never
-//! read back. A committed change is rebuilt from our [`ConfProposal`] beside it.
+//! The raft-rs encoding of a change is stored only so that raft-rs can check the proposal, and is
+//! never read back. A committed change is rebuilt from the [`ConfProposal`] in the entry's context.
 
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2};
 use raft_kv_types::codec::{Malformed, Wire, malformed};
@@ -16,13 +16,14 @@ use crate::limits::MAX_MEMBERS_AND_REPLICAS;
 
 /// Checks whether `change` can be applied to `conf`.
 pub(super) fn check(change: &ConfChange, conf: &ConfState) -> Result<(), Rejection> {
-    let unfit = |id: NodeId, why: &str| Err(Rejection::InvalidMemberChange { id, why: why.into() });
+    let invalid =
+        |id: NodeId, why: &str| Err(Rejection::InvalidMemberChange { id, why: why.into() });
     match change {
         ConfChange::AddLearner(record) | ConfChange::AddAs(record, _) if record.id == NodeId(0) => {
             Err(Rejection::invalid("member ID", "it is 0; choose a random ID"))
         }
         ConfChange::AddLearner(record) | ConfChange::AddAs(record, _) if conf.votes(record.id) => {
-            unfit(
+            invalid(
                 record.id,
                 "is a voter and can't become a learner; remove it and add it under a new ID",
             )
@@ -35,7 +36,9 @@ pub(super) fn check(change: &ConfChange, conf: &ConfState) -> Result<(), Rejecti
             Ok(())
         }
         ConfChange::Promote(id) if !is_in(conf, *id) => Err(Rejection::MemberNotFound { id: *id }),
-        ConfChange::Promote(id) if !conf.learners.contains(id) => unfit(*id, "is already a voter"),
+        ConfChange::Promote(id) if !conf.learners.contains(id) => {
+            invalid(*id, "is already a voter")
+        }
         ConfChange::Promote(_) => Ok(()),
         ConfChange::Remove(id) if !is_in(conf, *id) => Err(Rejection::MemberNotFound { id: *id }),
         ConfChange::Remove(id) if conf.voters == [*id] => Err(Rejection::MemberRequired {
@@ -55,6 +58,7 @@ pub(super) fn to_raft(change: &ConfChange) -> ConfChangeV2 {
         ConfChange::Promote(id) => (*id, ConfChangeType::AddNode),
         ConfChange::Remove(id) => (*id, ConfChangeType::RemoveNode),
     };
+
     let single =
         ConfChangeSingle { node_id: id.0, change_type: kind, ..ConfChangeSingle::default() };
     ConfChangeV2 { changes: vec![single].into(), ..ConfChangeV2::default() }
@@ -68,8 +72,9 @@ pub(super) fn from_entry(entry: &Entry) -> Result<ConfProposal, Malformed> {
     ConfProposal::from_bytes(entry.context.clone())
 }
 
-/// Converts an entry for the state machine and updates the configuration. For tools that apply
-/// entries without running consensus. As in the core, a change that does not fit has no effect.
+/// Converts an entry for the state machine, and updates `conf` if it is a membership change. This
+/// is for tools that apply entries without running Raft. As in the core, an invalid change has no
+/// effect.
 pub fn committed_entry(entry: &Entry, conf: &mut ConfState) -> Result<CommittedEntry, Malformed> {
     let payload = match entry.kind {
         EntryKind::Normal => CommittedPayload::Proposals(entry.data.clone()),
@@ -84,26 +89,27 @@ pub fn committed_entry(entry: &Entry, conf: &mut ConfState) -> Result<CommittedE
     Ok(CommittedEntry { index: entry.index, term: entry.term, payload })
 }
 
-/// Applies `change`, which fits, to `conf`.
+/// Returns `conf` after `change`, which must have passed [`check`].
 fn apply_to(change: &ConfChange, conf: &ConfState) -> ConfState {
     let mut after = conf.clone();
-    let without = |all: &mut Vec<NodeId>, id: NodeId| all.retain(|other| *other != id);
-    let with = |all: &mut Vec<NodeId>, id: NodeId| {
+    let remove = |all: &mut Vec<NodeId>, id: NodeId| all.retain(|other| *other != id);
+    let insert = |all: &mut Vec<NodeId>, id: NodeId| {
         if let Err(at) = all.binary_search(&id) {
             all.insert(at, id);
         }
     };
+
     match change {
         ConfChange::AddLearner(record) | ConfChange::AddAs(record, _) => {
-            with(&mut after.learners, record.id)
+            insert(&mut after.learners, record.id)
         }
         ConfChange::Promote(id) => {
-            without(&mut after.learners, *id);
-            with(&mut after.voters, *id);
+            remove(&mut after.learners, *id);
+            insert(&mut after.voters, *id);
         }
         ConfChange::Remove(id) => {
-            without(&mut after.learners, *id);
-            without(&mut after.voters, *id);
+            remove(&mut after.learners, *id);
+            remove(&mut after.voters, *id);
         }
     }
     after

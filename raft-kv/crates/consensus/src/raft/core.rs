@@ -1,15 +1,19 @@
-//! The step function: one input in, everything that it causes out.
+//! The Raft step function, which takes one input and returns all of its effects.
 //!
-//! A message that promises something is released only with the proof that the promise is on disk.
-//! Writes go out in order and are numbered without gaps. Raft uses a configuration before the entry
-//! that holds it is handed out. Nothing is handed out twice. A message from a peer never causes a
-//! panic, and nothing is done after a storage failure.
+//! It maintains these invariants:
 //!
-//! The algorithm is that of the crate `raft`; the [crate's documentation](crate#sources) lists the
-//! sources. Its `Ready` is a batch of things to store, send and apply, which `drain` carries out.
+//! - A vote or an acknowledgement is released only once the data that it depends on is durable.
+//! - Writes are staged in order, and are numbered without gaps.
+//! - Raft adopts a configuration before the entry that contains it is passed to the state machine.
+//! - No entry is passed to the state machine twice.
+//! - A message from a peer never causes a panic, and nothing more happens after a storage failure.
 //!
-//! A few functions change the inner state of that crate. Each of them must be listed in
-//! docs/src/internals/decisions/0005-raft-rs-internals.md.
+//! The algorithm itself is implemented by raft-rs; the [crate's documentation](crate#sources) lists
+//! the sources. raft-rs returns its work as a `Ready`, a batch of things to store, send and apply,
+//! which `drain` carries out.
+//!
+//! A few functions modify the internal state of raft-rs. Each of them must be listed in
+//! `docs/src/internals/decisions/0005-raft-rs-internals.md`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -42,12 +46,28 @@ use super::{
 };
 use crate::{limits, mutation};
 
+/// What must be on disk before a message may be sent.
+#[derive(Clone, Copy)]
+enum Barrier {
+    /// The current term and vote.
+    Vote,
+    /// Everything that has been staged.
+    AllWrites,
+}
+
+/// What happens to the files of entries that are dropped from the log.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum DroppedFiles {
+    Recycle,
+    Erase,
+}
+
 /// A write that is not on disk yet.
 struct PendingWrite {
     number: u64,
     /// The number of the last `Ready` that is on disk once this write is.
     ready: u64,
-    /// The number of ticks before it was staged.
+    /// The value of the tick counter when the write was staged.
     staged_at: usize,
     /// The write holds entries or a snapshot.
     has_entries: bool,
@@ -63,7 +83,7 @@ pub struct RaftCore<L: LogView> {
     election_timer: ElectionTimer,
     /// The number of ticks so far.
     ticks: usize,
-    /// The hard state that the log was last given.
+    /// The hard state that was last staged.
     hard: HardState,
     /// The number of the last write that was staged.
     writes: u64,
@@ -80,10 +100,10 @@ pub struct RaftCore<L: LogView> {
     applied_index: Index,
     conf: ConfState,
     last_leadership: Leadership,
-    /// An election was requested and starts when it is possible.
+    /// Whether an election has been requested. It starts as soon as that is possible.
     campaign: bool,
-    /// Set when this member was told that the leader's process has exited: the ticks without a
-    /// heartbeat at that time.
+    /// If this member has been told that the leader's process has exited: how many ticks had passed
+    /// without a heartbeat at that time.
     leader_exited: Option<usize>,
     /// As leader: the commit index that the followers were last sent.
     announced_commit: Index,
@@ -94,14 +114,15 @@ pub struct RaftCore<L: LogView> {
 }
 
 impl<L: LogView> RaftCore<L> {
-    /// Starts from what the log and the state machine have.
+    /// Creates the core from the log and the state that survived a restart.
     ///
     /// # Errors
-    /// If log and state don't match: the state must end within the log, including its boundary. (A
-    /// crash during an installation is repaired earlier.)
+    /// The log and the state do not match. The last applied entry must be in the log, or be its
+    /// boundary. A crash during the installation of a snapshot has already been repaired when the
+    /// log was opened.
     ///
     /// # Panics
-    /// If the ID is 0, or if no member can have been in the configuration.
+    /// If the ID is 0, or if the configuration is invalid.
     pub fn new(options: RaftOptions, log: L) -> Result<Self, StorageFailure> {
         let RaftOptions { id, seed, election_ticks, applied, conf } = options;
         let election_timer = ElectionTimer::new(seed, id, election_ticks);
@@ -118,9 +139,9 @@ impl<L: LogView> RaftCore<L> {
             applied,
             max_size_per_msg: limits::MAX_APPEND_BYTES,
             max_inflight_msgs: limits::MAX_INFLIGHT_APPENDS,
-            // A leader that no quorum answers steps down (thesis, §6.2).
+            // A leader steps down if it cannot reach a quorum (thesis, §6.2).
             check_quorum: true,
-            // A member that was cut off deposes no leader when it returns (thesis, §9.6).
+            // A member that returns from a partition does not disrupt the leader (thesis, §9.6).
             pre_vote: true,
             read_only_option: ReadOnlyOption::Safe,
             skip_bcast_commit: false,
@@ -216,7 +237,8 @@ impl<L: LogView> RaftCore<L> {
         Ok(out)
     }
 
-    /// As leader: gives each follower the window that fits how far it is behind.
+    /// As leader: sizes each follower's window of in-flight messages according to its replication
+    /// lag.
     fn resize_windows(&mut self) {
         if self.raw.raft.state == StateRole::Leader {
             for (_, progress) in self.raw.raft.mut_prs().iter_mut() {
@@ -225,13 +247,14 @@ impl<L: LogView> RaftCore<L> {
         }
     }
 
-    /// Stops sending a message for each commit. From now on followers learn the commit index from
-    /// the next entries, from [`RaftInput::AnnounceCommit`], or from a heartbeat.
+    /// Stops broadcasting a message for each commit. From now on, followers learn the commit index
+    /// from the next append or heartbeat, or through [`RaftInput::AnnounceCommit`].
     pub fn defer_commit_messages(&mut self) {
         self.raw.skip_bcast_commit(true);
     }
 
-    /// As leader: the commit index last sent to the followers, if the log is committed further.
+    /// As leader: returns the commit index that was last sent to the followers, if it has advanced
+    /// since.
     pub fn unannounced_commit(&self) -> Option<Index> {
         let raft = &self.raw.raft;
         let unannounced =
@@ -239,8 +262,9 @@ impl<L: LogView> RaftCore<L> {
         unannounced.then_some(self.announced_commit)
     }
 
-    /// Whether a proposal has no chance at the moment: this member is the leader and less than a
-    /// quorum responds, or it is a follower and the leader is silent. Raft needs longer to notice.
+    /// Whether a proposal cannot be committed at the moment, because this member is either a leader
+    /// that does not hear from a quorum, or a follower that does not hear from its leader. Raft
+    /// itself takes longer to notice this.
     pub fn is_cut_off(&self) -> bool {
         if self.raw.raft.state != StateRole::Leader {
             return self.silent_leader().is_some();
@@ -252,7 +276,8 @@ impl<L: LogView> RaftCore<L> {
         self.election_timer.range.start
     }
 
-    /// For how many ticks the oldest write has waited for the disk; 0 if there is none.
+    /// Returns how many ticks the oldest pending write has been waiting for the disk, or 0 if there
+    /// is none.
     pub fn sync_delay(&self) -> usize {
         self.outstanding.front().map_or(0, |write| self.ticks - write.staged_at)
     }
@@ -262,7 +287,7 @@ impl<L: LogView> RaftCore<L> {
         self.silent_ticks.get(&id).is_some_and(|silent| *silent < self.election_ticks() / 2)
     }
 
-    /// As leader: whether the other members that respond could elect one of them.
+    /// As leader: whether the other responsive members form a quorum without this member.
     pub fn others_are_quorum(&self) -> bool {
         self.conf.is_quorum(|id| id.0 != self.raw.raft.id && self.responds(id))
     }
@@ -273,8 +298,8 @@ impl<L: LogView> RaftCore<L> {
         self.apply_queue.is_full()
     }
 
-    /// Limits how many committed entries the state machine may have at once. Entries that a larger
-    /// window releases are returned for the next [`RaftInput::Applied`].
+    /// Limits the number of committed entries that may be in the state machine's queue. If the
+    /// window grows, the entries that now fit are returned for the next [`RaftInput::Applied`].
     pub fn set_apply_window(&mut self, entries: u64) {
         self.apply_queue.window = Some(entries);
     }
@@ -289,8 +314,8 @@ impl<L: LogView> RaftCore<L> {
         self.handed_out
     }
 
-    /// The number of ticks until this member has to send heartbeats, or until it checks why the
-    /// leader sends none. At least 1.
+    /// Returns how many ticks can pass before this member has to act: a leader by sending
+    /// heartbeats, and a follower by checking why none has arrived. The result is at least 1.
     pub fn quiet_ticks(&self) -> u32 {
         let raft = &self.raw.raft;
         let left = match raft.state {
@@ -415,13 +440,13 @@ impl<L: LogView> RaftCore<L> {
                 );
                 self.raw.mut_store().offer(meta);
             }
-            RaftInput::Truncate(meta) => self.truncate(&meta, false, out),
-            RaftInput::Erase(meta) => self.truncate(&meta, true, out),
+            RaftInput::Truncate(meta) => self.truncate(&meta, DroppedFiles::Recycle, out),
+            RaftInput::Erase(meta) => self.truncate(&meta, DroppedFiles::Erase, out),
         }
         Ok(false)
     }
 
-    /// Notes how far the state machine has come, and hands out entries that have waited for that.
+    /// Records the state machine's progress, and passes on the entries that were waiting for room.
     fn applied(
         &mut self,
         index: Index,
@@ -443,8 +468,8 @@ impl<L: LogView> RaftCore<L> {
         }
     }
 
-    /// Entries carry the commit index, and so do appends without entries. A peer that gets none now
-    /// gets it with the next.
+    /// Every append carries the commit index, even if it has no entries. A follower that is not
+    /// sent an append now learns the index from the next one.
     fn note_commit_announced(&mut self) {
         self.announced_commit = self.raw.raft.raft_log.committed;
     }
@@ -460,11 +485,13 @@ impl<L: LogView> RaftCore<L> {
             self.remember_commit();
         }
 
-        // A member with a long backlog lets the others go first.
+        // A member with a long apply backlog would be a slow leader, so it lets the others campaign
+        // first.
         let yields = self.apply_queue.is_full()
             && self.raw.raft.election_elapsed < 2 * self.election_ticks();
         if !leads && (yields || !self.may_campaign()) {
-            // Time passes all the same. Otherwise other members would be denied a vote for longer.
+            // The election clock must still advance, or this member would keep denying votes to the
+            // others.
             self.raw.raft.election_elapsed += 1;
             return false;
         }
@@ -499,9 +526,10 @@ impl<L: LogView> RaftCore<L> {
         Some(NodeId(raft.leader_id)).filter(|id| silent && id.0 != 0)
     }
 
-    /// Stops following a leader whose process has exited, and campaigns soon. The request for
-    /// pre-votes gives this reason. Members that miss the leader too accept it, and members that
-    /// still hear the leader reject it. So false information deposes no leader.
+    /// Stops following a leader whose process has exited, and schedules an early election. The
+    /// pre-vote request states this reason. Members that have also stopped hearing from the leader
+    /// grant it, while members that still hear from the leader reject it. A false report therefore
+    /// cannot depose a leader.
     ///
     /// This departs from Raft, in which only a timeout or a transfer starts an election. Safety
     /// does not depend on when elections start (thesis, §3.9).
@@ -510,7 +538,7 @@ impl<L: LogView> RaftCore<L> {
             return;
         }
 
-        // The possible candidates campaign in the order of their IDs, so that they split no vote.
+        // The voters campaign in the order of their IDs, to avoid a split vote.
         let me = self.raw.raft.id;
         let goes_first = |other: &&NodeId| **other != id && other.0 < me;
         let earlier_candidates = self.conf.voters.iter().filter(goes_first).count();
@@ -520,8 +548,9 @@ impl<L: LogView> RaftCore<L> {
         self.raw.raft.leader_id = raft::INVALID_ID;
     }
 
-    /// Raft panics in two cases: when it campaigns while the state machine is behind the log's
-    /// start, and when it wins with a log that is not on disk (for example by its own vote alone).
+    /// Whether it is safe to start an election. raft-rs panics if it campaigns while the state
+    /// machine is behind the start of the log, and also if it wins while part of its log is not on
+    /// disk, which a single voter can do.
     fn may_campaign(&self) -> bool {
         !self.installing() && !self.unpersisted()
     }
@@ -581,11 +610,12 @@ impl<L: LogView> RaftCore<L> {
                     self.silent_ticks.insert(sender, 0);
                     LossDetector::step_append_response(&mut self.raw, message);
                 }
-                // Raft may still decline a message, such as a response without a request. That
-                // needs no response.
+                // Raft may still decline a message, such as a response to no request. It is simply
+                // dropped.
                 _ => drop(self.raw.step(message)),
             }
-            // The next message must find a log that begins after the snapshot.
+            // The snapshot is staged now, so that the next message finds a log that begins after
+            // it.
             if kind == MessageType::MsgSnapshot {
                 self.drain(out)?;
             }
@@ -624,7 +654,8 @@ impl<L: LogView> RaftCore<L> {
         message.set_from(self.raw.raft.id);
         message.set_entries(entries.iter().map(to_raft).collect());
 
-        // A follower would forward the message. The engine does that itself, to know the outcome.
+        // raft-rs would forward a follower's proposal. The engine does that itself, so that it
+        // learns the outcome.
         let leads = self.raw.raft.state == StateRole::Leader;
         let fits = entries.iter().all(|entry| entry.len() <= limits::MAX_ENTRY_BYTES);
         if !leads || !fits || self.raw.step(message).is_err() {
@@ -645,7 +676,8 @@ impl<L: LogView> RaftCore<L> {
         if raft.state != StateRole::Leader {
             return Err(Error::NotDone(NotDone::NotLeader));
         }
-        // One change of one member at a time, so that any two quorums overlap (thesis, §4.1).
+        // Members are changed one at a time, so that the old and new quorums overlap (thesis,
+        // §4.1).
         if raft.has_pending_conf() {
             return Err(Error::NotDone(NotDone::ChangeInProgress));
         }
@@ -658,9 +690,9 @@ impl<L: LogView> RaftCore<L> {
             .map_err(|_| Error::NotDone(NotDone::Busy))
     }
 
-    /// Asks a quorum whether this member still leads, with a round of heartbeats that carry
-    /// `context`. This is the read index of the thesis, §6.4. It does not depend on clocks, unlike
-    /// a leader's lease (§6.4.1).
+    /// Confirms with a quorum that this member is still the leader, using a round of heartbeats
+    /// that carry `context`. This is the read index protocol (thesis, §6.4). Unlike a leader lease
+    /// (§6.4.1), it does not depend on clocks.
     fn read(&mut self, context: ReadContext, out: &mut RaftOutput<L::Write>) {
         // A new leader knows the commit index only once an entry of its own term is committed.
         let raft = &self.raw.raft;
@@ -700,21 +732,26 @@ impl<L: LogView> RaftCore<L> {
         }
     }
 
-    /// Drops the entries up to `meta`, which the state contains (thesis, §5.2). With `erase`, they
-    /// are also removed from the disk.
-    fn truncate(&mut self, meta: &SnapshotMeta, erase: bool, out: &mut RaftOutput<L::Write>) {
+    /// Drops the entries up to `meta`, which the flushed state already contains (thesis, §5.2).
+    fn truncate(
+        &mut self,
+        meta: &SnapshotMeta,
+        files: DroppedFiles,
+        out: &mut RaftOutput<L::Write>,
+    ) {
         let applied = self.raw.raft.raft_log.applied;
         let log = &mut self.raw.mut_store().log;
-        // Earlier truncations may have left something to erase.
-        let first = log.first_index() - u64::from(erase);
+
+        // An erasure is useful even at the boundary, because earlier truncations may have left files.
+        let first = log.first_index() - u64::from(files == DroppedFiles::Erase);
         if meta.index < first || meta.index > applied {
             return;
         }
 
         self.writes += 1;
-        out.writes.push(match erase {
-            true => log.stage_erase(self.writes, meta),
-            false => log.stage_truncate(self.writes, meta),
+        out.writes.push(match files {
+            DroppedFiles::Erase => log.stage_erase(self.writes, meta),
+            DroppedFiles::Recycle => log.stage_truncate(self.writes, meta),
         });
         self.track_write(false, false);
     }
@@ -736,7 +773,7 @@ impl<L: LogView> RaftCore<L> {
         }
     }
 
-    /// Tells Raft how far the state machine has applied. Returns whether that was new.
+    /// Tells Raft how far the state machine has applied the log. Returns whether this has advanced.
     fn report_applied(&mut self) -> bool {
         let log = &self.raw.raft.raft_log;
         // A snapshot may be installed before the log's record of it is on disk.
@@ -754,18 +791,18 @@ impl<L: LogView> RaftCore<L> {
             let mut ready = self.raw.ready();
             let number = ready.number();
 
-            // A leader's messages may go out at once. Those of a follower are promises: a vote, or
-            // the acknowledgment of entries. They wait for the disk.
-            let mut at_once = ready.take_messages();
+            // A leader's messages can be sent immediately. A follower's votes and acknowledgements
+            // are promises about its disk, so they have to wait for the sync.
+            let mut immediate = ready.take_messages();
             let mut promises = ready.take_persisted_messages();
-            // The response to a heartbeat promises nothing about the log, so a slow disk costs no
-            // election. A member whose disk hangs falls silent, so that the leader counts it as
-            // gone.
+            // A heartbeat response promises nothing about the log, so it need not wait, and a slow
+            // disk causes no election. However, a member whose disk hangs falls silent, so that the
+            // leader treats it as down.
             if self.sync_delay() < self.election_ticks() {
-                let responds = |message: &mut Message| {
+                let is_heartbeat_response = |message: &mut Message| {
                     message.get_msg_type() == MessageType::MsgHeartbeatResponse
                 };
-                at_once.extend(promises.extract_if(.., responds));
+                immediate.extend(promises.extract_if(.., is_heartbeat_response));
             }
 
             for state in ready.take_read_states() {
@@ -786,12 +823,12 @@ impl<L: LogView> RaftCore<L> {
                 self.stage(&entries, out);
             }
 
-            // Raft goes on without waiting for the disk. `durable` tells it when the write is
-            // there.
+            // Raft continues without waiting for the disk. `durable` later tells it that the write
+            // is synced.
             self.raw.advance_append_async(ready);
             self.track_ready(number);
-            self.send_when_durable(at_once, false, out);
-            self.send_when_durable(promises, true, out);
+            self.send_after(Barrier::Vote, immediate, out);
+            self.send_after(Barrier::AllWrites, promises, out);
 
             for raw in &committed {
                 self.hand_out(&entry_from_raft(raw), out)?;
@@ -809,10 +846,12 @@ impl<L: LogView> RaftCore<L> {
         hard
     }
 
-    /// Whether there is a new term or vote to write. A new commit index alone waits for the next
-    /// write, because it is soon known again after a crash. The exception is a commit index that
-    /// activates a membership change. If the leader's disk were lost then, the other members would
-    /// not know that they are enough to elect a new leader.
+    /// Whether the term or the vote has changed, and must be written.
+    ///
+    /// A new commit index alone can wait for the next write, because the leader soon repeats it
+    /// after a crash. The exception is a commit index that [activates a membership
+    /// change](Self::activates_conf_change). If it were lost together with the leader's disk, the
+    /// remaining members would not know that they form a quorum.
     fn vote_changed(&self) -> bool {
         let now = self.current_hard_state();
         (now.term, now.vote) != (self.hard.term, self.hard.vote)
@@ -868,7 +907,7 @@ impl<L: LogView> RaftCore<L> {
         });
     }
 
-    /// A `Ready` is on disk once the last write before it is.
+    /// Notes that the `Ready` with this number is durable as soon as the last staged write is.
     fn track_ready(&mut self, ready: u64) {
         match self.outstanding.back_mut() {
             Some(write) => write.ready = ready,
@@ -876,13 +915,15 @@ impl<L: LogView> RaftCore<L> {
         }
     }
 
-    /// Sends messages, or holds them back until the disk has what they rest on. A leader's entries
-    /// may be sent before its own disk has them (thesis, §10.2.1), but its term may not. After a
-    /// crash it could otherwise lead the same term again, with other entries.
-    fn send_when_durable(
+    /// Sends `messages`, or holds them back until the writes that `barrier` names are on disk.
+    ///
+    /// A leader may send entries before they are on its own disk (thesis, §10.2.1), but not before
+    /// its term is. Otherwise, it could lead the same term again after a crash, with different
+    /// entries.
+    fn send_after(
         &mut self,
+        barrier: Barrier,
         messages: Vec<Message>,
-        promise: bool,
         out: &mut RaftOutput<L::Write>,
     ) {
         if messages.is_empty() {
@@ -903,12 +944,11 @@ impl<L: LogView> RaftCore<L> {
             .map(with_reason)
             .map(|message| (NodeId(message.get_to()), PeerMessage(message)));
 
-        let rests_on = if promise {
-            self.outstanding.back_mut()
-        } else {
-            self.outstanding.iter_mut().rev().find(|write| write.has_vote)
+        let awaited_write = match barrier {
+            Barrier::AllWrites => self.outstanding.back_mut(),
+            Barrier::Vote => self.outstanding.iter_mut().rev().find(|write| write.has_vote),
         };
-        match rests_on {
+        match awaited_write {
             Some(write) if !mutation!(SendBeforeDurable) => write.messages.extend(messages),
             _ => out.messages.extend(messages),
         }
@@ -943,13 +983,12 @@ impl<L: LogView> RaftCore<L> {
         Ok(())
     }
 
-    /// Activates a committed membership change. A change that does not fit has no effect. This is
-    /// the same on every member, because all have the same configuration at this entry.
+    /// Activates a committed membership change. An invalid change has no effect. Every member
+    /// reaches the same result, because all have the same configuration at this entry.
     ///
-    /// In the thesis (§4.1), a change takes effect when it is appended. Like etcd, the crate `raft`
-    /// waits until it is committed. That is safe because a leader accepts no change while its log
-    /// has one that is not applied, and no member campaigns while it has not applied a committed
-    /// one.
+    /// In the thesis (§4.1), a change takes effect when it is appended. Like etcd, raft-rs waits
+    /// until it is committed. This is safe because a leader accepts no change while an earlier one
+    /// is unapplied, and because no member campaigns before it has applied every committed change.
     fn apply_change(&mut self, change: &ConfChange) {
         assert!(
             !self.conf.voters.is_empty(),
@@ -962,7 +1001,8 @@ impl<L: LogView> RaftCore<L> {
             }
         }
 
-        // Raft would continue to lead, and panic at the next commit.
+        // A leader that has removed itself must step down. raft-rs would keep leading, and panic at
+        // the next commit.
         if !self.raw.raft.promotable() && self.raw.raft.state != StateRole::Follower {
             let term = self.raw.raft.term;
             self.raw.raft.become_follower(term, raft::INVALID_ID);
@@ -986,7 +1026,8 @@ fn check_start<L: LogView>(log: &L, applied: Index) -> Result<HardState, Storage
         return damaged(format!("it ends with entry {last}, but entry {known} was committed"));
     }
 
-    // The commit index on disk may lag. The term is never lower than that of the last entry.
+    // The commit index on disk may lag behind, and a crash can leave the stored term below the last
+    // entry's term.
     hard.commit = hard.commit.max(applied).max(boundary.index);
     let last_term = log.term(last)?.unwrap_or(0);
     if hard.term < last_term {

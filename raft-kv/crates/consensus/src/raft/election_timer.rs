@@ -1,8 +1,8 @@
-//! Election timeouts, drawn from the member's own seed.
+//! Randomized election timeouts that depend only on the member's seed.
 //!
-//! Raft draws them from the thread's random generator at every change of role or term. The value
-//! matters only during a tick. So replacing it after every input makes runs independent of Raft's
-//! generator.
+//! raft-rs draws a timeout from the thread's random number generator whenever its role or term
+//! changes. That value is used only during a tick, so replacing it after every input makes a run
+//! deterministic.
 //!
 //! Timeouts are random so that candidates rarely split the vote (paper, §5.2).
 
@@ -13,7 +13,7 @@ use raft_kv_types::{NodeId, Term};
 
 use crate::limits::ELECTION_TICKS;
 
-/// Ticks until the first member campaigns after a leader's process has exited.
+/// The ticks until the first voter campaigns, after the leader's process has exited.
 const FIRST_CAMPAIGN: usize = 2;
 /// Ticks between the campaigns of one member and the next.
 const CAMPAIGN_INTERVAL: usize = 3;
@@ -24,6 +24,7 @@ pub(super) struct ElectionTimer {
     /// The possible timeouts, in ticks.
     pub(super) range: Range<usize>,
     timeout: usize,
+    /// The term and the role for which the timeout was drawn.
     seen: (Term, StateRole),
 }
 
@@ -41,8 +42,8 @@ impl ElectionTimer {
         new
     }
 
-    /// Draws a new timeout if the role or term has changed or an election has just started.
-    /// Replaces Raft's own timeout.
+    /// Replaces the timeout of raft-rs with our own. A new one is drawn if the role or the term has
+    /// changed, or if an election has just `begun`.
     pub(super) fn update<S: Storage>(&mut self, raw: &mut RawNode<S>, begun: bool) {
         let now = (raw.raft.term, raw.raft.state);
         if begun || now != self.seen {
@@ -52,21 +53,22 @@ impl ElectionTimer {
         raw.raft.set_randomized_election_timeout(self.timeout);
     }
 
-    /// Shortens the current timeout. Members that learn at the same time that there is no leader
-    /// campaign one after the other: `before` members go first. So each member knows about the
-    /// leader before it is asked for a vote.
+    /// Shortens the current timeout after the leader has exited. The voters learn of the exit at
+    /// about the same time, so they campaign in turn, and `before` of them go first. The first one
+    /// also waits briefly, so that the others have noticed the exit when it asks for their votes.
     pub(super) fn shorten<S: Storage>(&self, raw: &mut RawNode<S>, before: usize) {
         let wait = (FIRST_CAMPAIGN + before * CAMPAIGN_INTERVAL).min(ELECTION_TICKS / 2);
         raw.raft.election_elapsed = raw.raft.election_elapsed.max(self.timeout - wait);
     }
 
-    /// SplitMix64 (Steele, Lea, Flood 2014).
+    /// Draws the next timeout with SplitMix64 (Steele, Lea and Flood, OOPSLA 2014).
     fn draw(&mut self) {
         self.state = self.state.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.state;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         z ^= z >> 31;
+
         self.timeout = self.range.start + (z % self.range.len() as u64) as usize;
     }
 }

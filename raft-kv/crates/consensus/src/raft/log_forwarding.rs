@@ -1,11 +1,11 @@
-//! Forwards Raft's log lines to `tracing`.
+//! Forwards the log messages of raft-rs, which uses `slog`, to `tracing`.
 
 use std::fmt::{Arguments, Write};
 
 use slog::{Drain, KV, Key, Level, Logger, Never, OwnedKVList, Record, Serializer};
 
-/// A logger whose lines arrive in `tracing` under the target `raft`, one level lower than in Raft:
-/// Raft's "info" has a line for every vote.
+/// Returns a logger that writes to the `tracing` target `raft`. Messages below the level of a
+/// warning are demoted by one level, because raft-rs logs every vote as information.
 pub(super) fn logger() -> Logger {
     Logger::root(TracingDrain, slog::o!())
 }

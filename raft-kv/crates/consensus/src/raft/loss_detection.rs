@@ -35,7 +35,7 @@ impl LossDetector {
         response: Message,
     ) {
         let follower = response.from;
-        // If the log no longer reaches back to the follower, Raft has to send a snapshot.
+        // If the entries that the follower needs have been truncated, Raft has to send a snapshot.
         let first_index = raw.raft.raft_log.first_index();
         let waiting = follower_progress(raw, &response).filter(|progress| {
             awaits_acknowledgement(progress) && progress.next_idx >= first_index
@@ -45,8 +45,8 @@ impl LossDetector {
             return;
         };
 
-        // Raft must still count the response for reads and as a sign of life. In the state
-        // `Snapshot`, it does only that.
+        // Raft must still count the response toward reads and as a sign of life. In the `Snapshot`
+        // state, it does this and nothing else.
         progress_mut(raw, follower).state = ProgressState::Snapshot;
         let _ = raw.step(response);
         let progress = progress_mut(raw, follower);
@@ -72,8 +72,8 @@ impl LossDetector {
 
         let _ = raw.step(response);
         if is_probe_lost {
-            // The logs are known to match up to there. Another probe would be repeated for each
-            // empty append that is still on its way.
+            // The logs are known to match up to this index. If Raft probed again instead, it would
+            // repeat the probe for every empty append that is still in flight.
             progress_mut(raw, follower).become_replicate();
             raw.raft.send_append(follower);
         }

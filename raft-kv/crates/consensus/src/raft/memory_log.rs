@@ -1,4 +1,4 @@
-//! An in-memory raft log with a simulated disk.
+//! An in-memory Raft log for tests.
 #![allow(missing_docs)]
 
 use std::cell::Cell;
@@ -8,7 +8,7 @@ use raft_kv_types::{Entry, HardState, Index, SnapshotMeta, Term};
 
 use crate::raft::{DurabilityProof, LogView};
 
-/// What a disk holds, or what reads see.
+/// The content of a log, either on the simulated disk or as reads see it.
 #[derive(Clone, Default, Debug)]
 pub struct LogImage {
     pub hard: HardState,
@@ -161,6 +161,7 @@ impl LogView for MemLog {
     ) -> Result<Vec<Entry>, StorageFailure> {
         self.read()?;
         assert!(from >= self.first_index() && from <= to && to <= self.last_index() + 1);
+
         let mut bytes = 0;
         let at = |index: Index| (index - self.first_index()) as usize;
         let all = self.image.entries[at(from)..at(to)].iter();
@@ -169,6 +170,7 @@ impl LogView for MemLog {
             bytes += entry.size() as u64;
             first || bytes <= max_bytes
         };
+
         let entries: Vec<Entry> = all.take_while(fits).cloned().collect();
         self.largest_read.set(self.largest_read.get().max(entries.iter().map(Entry::size).sum()));
         Ok(entries)

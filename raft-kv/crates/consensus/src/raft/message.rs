@@ -1,7 +1,7 @@
 //! Messages between members and their binary encoding.
 //!
-//! Raft's own parser never reads bytes from a peer. A frame is decoded by our bounded codec, and
-//! checked by [`super::validation`] before Raft sees it.
+//! Bytes from a peer never reach the protobuf parser of raft-rs. A frame is decoded by our own
+//! bounded codec, and checked by [`super::validation`] before Raft sees it.
 
 use bytes::Bytes;
 use raft::eraftpb::{Message, MessageType};
@@ -18,7 +18,8 @@ pub struct PeerMessage(pub(super) Message);
 /// The priority of a message on the network.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum MessagePriority {
-    /// Heartbeats, votes and their responses. They are small, and a late one costs an election.
+    /// Heartbeats, votes and their responses. They are small, and delaying them can cause an
+    /// election.
     Urgent,
     /// Entries and their acknowledgements, in order.
     Entries,
@@ -46,7 +47,8 @@ impl PeerMessage {
         NodeId(self.0.get_to())
     }
 
-    /// The sender that the message claims. Only the sender verified by the transport counts.
+    /// The sender that the message names. Do not trust it; only the transport can authenticate a
+    /// sender.
     pub fn from(&self) -> NodeId {
         NodeId(self.0.get_from())
     }
@@ -76,7 +78,7 @@ impl PeerMessage {
         }
     }
 
-    /// Whether it is a heartbeat or the response to one. Losing it costs only time.
+    /// Whether this is a heartbeat or a heartbeat response. Such a message can safely be dropped.
     pub fn is_heartbeat(&self) -> bool {
         matches!(
             self.0.get_msg_type(),
@@ -139,24 +141,28 @@ impl PeerMessage {
 
 /// Whether the entries of a message, if any, follow its index.
 ///
-/// tikv's `raft` adds entries to an empty append that is not sent yet, even if a rejection has made
-/// it go back to earlier ones. Such a message must be treated as lost. Raft then sends the entries
-/// again.
+/// raft-rs batches new entries into an empty append that has not been sent yet, even if a rejection
+/// has meanwhile moved it back to earlier entries. The resulting message is invalid, and must be
+/// treated as lost. Raft then sends the entries again.
 pub(super) fn is_continuous(message: &Message) -> bool {
     let first = message.get_entries().first();
     first.is_none_or(|first| first.index == message.index + 1)
 }
 
-/// Splits a message so that each part fits a frame. Raft merges appends to a peer without a limit.
+/// Splits an append so that each part fits into a frame, because raft-rs batches appends without
+/// any limit.
 pub(super) fn split(mut message: Message) -> Vec<Message> {
     if message.get_msg_type() != MessageType::MsgAppend {
         return vec![message];
     }
+
     let mut parts = Vec::new();
     let entries: Vec<_> = message.take_entries().into();
     let mut part = message.clone();
     let mut bytes = 0;
+
     for entry in entries {
+        // This must match `Entry::size`.
         let size = (entry.data.len() + entry.context.len() + 32) as u64;
         if !part.get_entries().is_empty() && bytes + size > MAX_APPEND_BYTES {
             let last = &part.get_entries()[part.get_entries().len() - 1];
@@ -169,11 +175,12 @@ pub(super) fn split(mut message: Message) -> Vec<Message> {
         bytes += size;
         part.mut_entries().push(entry);
     }
+
     parts.push(part);
     parts
 }
 
-/// The kinds that members send to each other. A tag never changes its meaning.
+/// The wire tag of each message type that members exchange. A tag must never change its meaning.
 const KINDS: [(u8, MessageType); 10] = [
     (1, MessageType::MsgAppend),
     (2, MessageType::MsgAppendResponse),
@@ -195,6 +202,7 @@ impl Wire for PeerMessage {
             .find(|(_, kind)| *kind == message.get_msg_type())
             .expect("raft returns only messages that members send each other");
         tag.encode(out);
+
         for number in [
             message.get_from(),
             message.get_to(),
@@ -209,6 +217,7 @@ impl Wire for PeerMessage {
         }
         message.get_reject().encode(out);
         message.context.encode(out);
+
         let entries = message.get_entries();
         (entries.len() as u32).encode(out);
         for entry in entries {
@@ -222,6 +231,7 @@ impl Wire for PeerMessage {
         let Some((_, kind)) = KINDS.iter().find(|(known, _)| *known == tag) else {
             return malformed("unknown kind of peer message");
         };
+
         let mut message = Message::default();
         message.set_msg_type(*kind);
         message.set_from(u64::decode(input)?);
@@ -234,6 +244,7 @@ impl Wire for PeerMessage {
         message.set_reject_hint(u64::decode(input)?);
         message.set_reject(bool::decode(input)?);
         message.set_context(Bytes::decode(input)?);
+
         let entries = Vec::<Entry>::decode(input)?;
         message.set_entries(entries.into_iter().map(entry_to_raft).collect::<Vec<_>>().into());
         match Option::<SnapshotMeta>::decode(input)? {

@@ -1,9 +1,9 @@
-//! Consensus: a pure step function around tikv's `RawNode`. It has no I/O, no clock and no
+//! A pure step function around the `RawNode` of raft-rs. It performs no I/O, and has no clock or
 //! randomness of its own.
 //!
-//! [`RaftCore`] takes one [`RaftInput`] at a time and returns everything that it causes. A message
-//! from a peer passes [`validation`] first. A promise to a peer is sent only after the log's
-//! [`DurabilityProof`] that it is on disk.
+//! [`RaftCore`] takes one [`RaftInput`] at a time, and returns all of its effects. Messages from
+//! peers must pass [`validation`] first. A vote or an acknowledgement is sent only after the log
+//! has provided a [`DurabilityProof`] for it.
 
 mod adapter;
 mod apply_queue;

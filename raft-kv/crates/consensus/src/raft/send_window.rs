@@ -1,9 +1,10 @@
-//! Limits the bytes that a leader has sent to a follower without an acknowledgment. The follower
-//! holds them in memory until they are on its disk.
+//! Limits the unacknowledged bytes that a leader has in flight to a follower, because the follower
+//! has to hold them in memory until they are on its disk.
 //!
-//! Raft limits only the number of messages. Many small ones keep the latency low, but as many large
-//! ones exceed a small member's memory. So a follower has the whole window only while everything
-//! that it lacks is small. One that is further behind gets full messages, and needs few at a time.
+//! raft-rs limits only the number of messages. Allowing many small messages keeps the latency low,
+//! but the same number of large messages would exceed a small member's memory. A follower therefore
+//! gets the full window only while its replication lag is small. A follower that is further behind
+//! receives full-sized messages, and needs only a few of them at a time.
 
 use std::collections::VecDeque;
 
@@ -16,9 +17,9 @@ use crate::limits::{
 /// The sizes of the newest entries of the log.
 #[derive(Debug)]
 pub(super) struct SendWindow {
-    /// The entries after this one have at most [`MAX_NEAR_FOLLOWER_BYTES`].
+    /// The entries after this index take at most [`MAX_NEAR_FOLLOWER_BYTES`] in total.
     near: Index,
-    /// Those entries in groups of about one message: the last index, and the size.
+    /// The last index and the size of each group of these entries. A group fills about one message.
     groups: VecDeque<(Index, usize)>,
     bytes: usize,
 }
@@ -29,8 +30,8 @@ impl SendWindow {
         Self { near: last, groups: VecDeque::new(), bytes: 0 }
     }
 
-    /// Notes entries that were added to the log. Those that they replace still count, which only
-    /// makes a window smaller.
+    /// Records entries that were appended to the log. Any entries that they replace keep counting,
+    /// which is harmless because it only makes a window smaller.
     pub(super) fn appended(&mut self, entries: &[Entry]) {
         let Some(last) = entries.last() else { return };
         let bytes: usize = entries.iter().map(Entry::size).sum();
@@ -50,7 +51,8 @@ impl SendWindow {
         }
     }
 
-    /// The number of unacknowledged messages for a follower that has the log up to `matched`.
+    /// Returns how many messages may be in flight to a follower that has acknowledged the log up to
+    /// `matched`.
     pub(super) fn messages(&self, matched: Index) -> usize {
         if matched >= self.near { MAX_INFLIGHT_APPENDS } else { MAX_CATCH_UP_APPENDS }
     }

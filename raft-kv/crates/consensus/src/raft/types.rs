@@ -1,4 +1,4 @@
-//! The inputs and outputs of the core. Values only.
+//! The inputs and outputs of the core. These are plain values without behavior.
 
 use std::collections::BTreeMap;
 
@@ -32,9 +32,9 @@ pub struct RaftOptions {
 pub enum RaftInput<P> {
     /// `limits::TICK` has passed.
     Tick,
-    /// Messages, each with the peer that the transport has verified as its sender. A message for
-    /// which [`is_snapshot`](PeerMessage::is_snapshot) holds is passed in only after its files are
-    /// in place.
+    /// Messages from peers, each with the sender that the transport has authenticated. A [snapshot
+    /// message](PeerMessage::is_snapshot) may be passed in only after the snapshot's files are in
+    /// place.
     Messages(Vec<(NodeId, PeerMessage)>),
     /// Proposals. Each becomes one normal entry, all in one append. They are accepted or rejected
     /// as a whole.
@@ -49,7 +49,7 @@ pub enum RaftInput<P> {
     },
     /// Asks for the index at which a linearizable read may be answered.
     Read {
-        /// Must be unique forever, also between retries of one read.
+        /// Identifies this attempt. It must never be reused, not even for a retry of the same read.
         context: ReadContext,
     },
     /// The write with the proof's number, and all writes before it, are on disk.
@@ -63,11 +63,12 @@ pub enum RaftInput<P> {
         /// The new leader. If absent, the most caught-up voter that responds.
         to: Option<NodeId>,
     },
-    /// Start an election now instead of after a timeout. For a cluster of one member at its start.
+    /// Start an election now instead of after a timeout. A single-member cluster does this at
+    /// startup.
     Campaign,
     /// A message to this peer was lost.
     Unreachable(NodeId),
-    /// The process of this peer has exited, as its host reports: the response to
+    /// This peer's host has reported that the peer's process has exited. This is the response to
     /// [`RaftOutput::silent_leader`].
     ProcessExited(NodeId),
     /// The transfer of a snapshot's files ended.
@@ -79,15 +80,15 @@ pub enum RaftInput<P> {
     },
     /// There is a checkpoint that can be sent to followers.
     SnapshotMade(SnapshotMeta),
-    /// Cuts the log: entries up to here are covered by flushed state and may be dropped. Ignored
-    /// beyond the applied index.
+    /// Drop the entries up to this position, which the flushed state covers. This is ignored if the
+    /// position is beyond the applied index.
     Truncate(SnapshotMeta),
     /// As `Truncate`, but the entries must also be erased from the disk.
     Erase(SnapshotMeta),
 }
 
-/// Everything that one input caused. It may be carried out in any order, except that `writes` stay
-/// in order.
+/// All effects of one input. The caller may carry them out in any order, but must keep `writes` in
+/// order.
 #[derive(Debug)]
 pub struct RaftOutput<W> {
     /// Messages that may be sent at once.
@@ -112,9 +113,9 @@ pub struct RaftOutput<W> {
     pub rejected_reads: Vec<ReadContext>,
     /// Messages that failed validation, for metrics and logs.
     pub invalid_messages: Vec<(NodeId, super::MessageRejection)>,
-    /// Set when any part of it has changed.
+    /// The new leadership, if any part of it has changed.
     pub leadership: Option<Leadership>,
-    /// The leader was not heard from for [`crate::limits::LEADER_PROBE_TICKS`]. Its process may
+    /// The leader, if it has been silent for [`crate::limits::LEADER_PROBE_TICKS`]. Its process may
     /// have exited.
     pub silent_leader: Option<NodeId>,
 }
@@ -147,12 +148,12 @@ pub struct RejectedConfChange {
     pub reason: Error,
 }
 
-/// Identifies one attempt at a linearizable read, forever.
+/// Uniquely identifies one attempt at a linearizable read.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct ReadContext {
     /// The node that reads.
     pub node: NodeId,
-    /// Random for each run of the node's process.
+    /// A random number that differs each time the node's process starts.
     pub boot: u64,
     /// Counts the attempts of that run.
     pub counter: u64,
@@ -169,7 +170,7 @@ impl ReadContext {
     }
 }
 
-/// The core's state, for people, metrics and decisions of the leader.
+/// A snapshot of the core's state, for operators, metrics and the leader's decisions.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RaftStatus {
     /// This member.
@@ -185,8 +186,8 @@ pub struct RaftStatus {
     /// As leader: the commit index of one election timeout ago, or of the first tick of its term if
     /// that is more recent. Otherwise it equals `commit`.
     pub earlier_commit: Index,
-    /// The highest index in [`RaftOutput::committed`] or [`RaftOutput::install`] so far, or that
-    /// only waits for room in the queue of the state machine.
+    /// The highest index that has been passed to the state machine, or is only waiting for room in
+    /// its queue.
     pub handed_out: Index,
     /// The highest index that the state machine has confirmed.
     pub applied: Index,

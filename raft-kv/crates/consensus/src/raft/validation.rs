@@ -1,9 +1,9 @@
 //! Validates messages from peers before Raft sees them.
 //!
-//! Raft trusts its peers. It panics on a commit index beyond its log, on a term of 0, on a snapshot
-//! with an invalid configuration, and more. A faulty peer must never stop another member. So every
-//! message passes this function, which handles all inputs. Each rule names the failure that it
-//! prevents. Every message that a correct member sends must pass.
+//! raft-rs trusts its peers. For example, it panics on a commit index beyond its log, on a term of
+//! 0, and on a snapshot with an invalid configuration. Because a faulty peer must never be able to
+//! stop another member, every message is validated here first, and each rule names the failure that
+//! it prevents. Every message from a correct member must pass.
 
 use raft::eraftpb::{Message, MessageType};
 use raft::{CAMPAIGN_TRANSFER, StateRole};
@@ -28,7 +28,7 @@ pub(super) fn reports_leader_exit(message: &Message) -> bool {
 /// Why a message was rejected.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, thiserror::Error)]
 pub enum MessageRejection {
-    /// The message names another sender than the one that the connection belongs to.
+    /// The sender in the message differs from the authenticated peer of the connection.
     #[error("the message names another node as its sender")]
     FalseSender,
     /// The message is addressed to another member.
@@ -47,7 +47,7 @@ pub enum MessageRejection {
     /// change.
     #[error("the entries of the message are not a part of a valid log")]
     BadEntries,
-    /// No member can have made this snapshot.
+    /// No correct member could have created this snapshot.
     #[error("the snapshot in the message cannot have come from a member")]
     BadSnapshot,
     /// The message refers to entries that this log does not have. Either the sender is faulty, or
@@ -60,8 +60,8 @@ pub enum MessageRejection {
     /// A response from a node that is not a member. A member that was just removed may send one.
     #[error("the response comes from a node that is not a member")]
     NotAMember,
-    /// The message comes at the wrong time. Correct members send such messages when the network
-    /// delays them.
+    /// The message cannot be processed at the moment. This also happens to messages from correct
+    /// members if the network delays them.
     #[error("the message comes at the wrong time")]
     NotNow,
 }
@@ -129,10 +129,12 @@ fn check_addressing(
         MessageRejection::FalseSender,
     )?;
     ensure(message.get_to() == view.id.0, MessageRejection::WrongReceiver)?;
-    // Raft treats a message of term 0 as one of its own. It also adds to numbers without checking
-    // for overflow.
+
+    // raft-rs treats a message with term 0 as a local one. It also increments terms and indexes
+    // without checking for overflow.
     let term = message.get_term();
     ensure((1..=MAX_RAFT_NUMBER).contains(&term), MessageRejection::OutOfRange)?;
+
     let numbers = [
         message.get_index(),
         message.get_log_term(),
@@ -147,32 +149,34 @@ fn check_addressing(
 fn check_fields(message: &Message) -> Result<(), MessageRejection> {
     use MessageType::*;
     let kind = message.get_msg_type();
-    let votes = matches!(
+    let is_about_votes = matches!(
         kind,
         MsgRequestVote | MsgRequestPreVote | MsgRequestVoteResponse | MsgRequestPreVoteResponse
     );
-    let context = message.get_context().len();
-    let plain = message.get_request_snapshot() == 0
+
+    let context_len = message.get_context().len();
+    let has_only_own_fields = message.get_request_snapshot() == 0
         && message.get_priority() == 0
         && message.get_deprecated_priority() == 0
         && (kind == MsgAppend || message.get_entries().is_empty())
         && (kind == MsgSnapshot || !message.has_snapshot())
-        && (votes || message.get_commit_term() == 0)
+        && (is_about_votes || message.get_commit_term() == 0)
         && (kind == MsgAppendResponse || message.get_reject_hint() == 0)
         && match kind {
-            MsgHeartbeat | MsgHeartbeatResponse => context <= MAX_PEER_CONTEXT_BYTES,
-            MsgRequestPreVote => context == 0 || reports_leader_exit(message),
-            MsgRequestVote => context == 0 || message.get_context() == CAMPAIGN_TRANSFER,
-            _ => context == 0,
+            MsgHeartbeat | MsgHeartbeatResponse => context_len <= MAX_PEER_CONTEXT_BYTES,
+            MsgRequestPreVote => context_len == 0 || reports_leader_exit(message),
+            MsgRequestVote => context_len == 0 || message.get_context() == CAMPAIGN_TRANSFER,
+            _ => context_len == 0,
         };
-    ensure(plain, MessageRejection::Inconsistent)
+    ensure(has_only_own_fields, MessageRejection::Inconsistent)
 }
 
-/// The term is 0 exactly if the index is 0.
+/// Whether `index` and `term` can identify an entry. Either both are 0, or neither is.
 fn is_log_position(index: Index, term: Term) -> bool {
     (index == 0) == (term == 0)
 }
 
+/// Checks a message that only a leader sends. A term has at most one leader.
 fn from_leader(message: &Message, view: &ValidationContext<'_>) -> Result<(), MessageRejection> {
     let same_term = message.get_term() == view.term;
     let other_leads = view.leader != 0 && view.leader != message.get_from();
@@ -186,6 +190,7 @@ fn append(message: &Message, view: &ValidationContext<'_>) -> Result<(), Message
         is_log_position(index, log_term) && log_term <= message.get_term(),
         MessageRejection::Inconsistent,
     )?;
+
     let mut expected = index;
     let mut term = log_term.max(1);
     for raw in message.get_entries() {
@@ -195,6 +200,7 @@ fn append(message: &Message, view: &ValidationContext<'_>) -> Result<(), Message
             && raw.data.len() + raw.context.len() <= MAX_ENTRY_BYTES;
         ensure(in_order && !raw.get_sync_log(), MessageRejection::BadEntries)?;
         term = raw.get_term();
+
         match raw.get_entry_type() {
             raft::eraftpb::EntryType::EntryNormal => {}
             raft::eraftpb::EntryType::EntryConfChangeV2 => {
@@ -204,11 +210,15 @@ fn append(message: &Message, view: &ValidationContext<'_>) -> Result<(), Message
             raft::eraftpb::EntryType::EntryConfChange => return Err(MessageRejection::BadEntries),
         }
     }
+
     from_leader(message, view)?;
-    // A member without a configuration must not append entries: a later promotion in them would
-    // make it its own majority. Its first configuration comes with a snapshot. An append that does
-    // not fit its empty log passes, so that the leader learns its position.
+
+    // A member without a configuration must not append entries, because a later promotion among
+    // them would make it a majority on its own. It gets its first configuration from a snapshot. An
+    // append that does not match its empty log is let through, so that the rejection tells the
+    // leader its position.
     ensure(!view.unconfigured || index > view.last_index, MessageRejection::NotNow)?;
+
     // A committed entry must not be contradicted.
     if message.get_term() >= view.term {
         for raw in message.get_entries() {
@@ -229,35 +239,40 @@ fn heartbeat(message: &Message, view: &ValidationContext<'_>) -> Result<(), Mess
         MessageRejection::Inconsistent,
     )?;
     from_leader(message, view)?;
-    // A leader sends only a commit index that this member has acknowledged. Raft panics on a higher
-    // one.
-    let current = message.get_term() >= view.term;
-    ensure(!current || message.get_commit() <= view.last_index, MessageRejection::BeyondLog)
+
+    // A leader never sends a commit index above what this member has acknowledged. raft-rs panics
+    // if the index is beyond its log.
+    let is_current = message.get_term() >= view.term;
+    ensure(!is_current || message.get_commit() <= view.last_index, MessageRejection::BeyondLog)
 }
 
 fn snapshot(message: &Message, view: &ValidationContext<'_>) -> Result<(), MessageRejection> {
     let raw = message.get_snapshot();
     let index = raw.get_metadata().get_index();
     let term = raw.get_metadata().get_term();
+
     ensure(
         message.get_index() == 0 && message.get_log_term() == 0,
         MessageRejection::Inconsistent,
     )?;
-    let possible = (1..=MAX_RAFT_NUMBER).contains(&index)
+
+    let is_possible = (1..=MAX_RAFT_NUMBER).contains(&index)
         && (1..=message.get_term()).contains(&term)
         && raw.get_data().is_empty();
-    ensure(possible, MessageRejection::BadSnapshot)?;
-    // Raft stops on a configuration that it can't use, and assumes that this member is part of it.
+    ensure(is_possible, MessageRejection::BadSnapshot)?;
+
+    // raft-rs panics on an invalid configuration, and assumes that this member is part of it.
     let conf = conf_from_raft(raw.get_metadata().get_conf_state());
     ensure(is_sound(&conf) && is_in(&conf, view.id), MessageRejection::BadSnapshot)?;
     from_leader(message, view)?;
+
     // A committed entry must not be contradicted.
     let contradicts =
         index <= view.committed && (view.term_at)(index).is_some_and(|known| known != term);
     ensure(!contradicts, MessageRejection::BadSnapshot)
 }
 
-/// Whether a member can have been in this configuration.
+/// Whether `conf` is a configuration that a correct cluster could have had.
 pub(super) fn is_sound(conf: &ConfState) -> bool {
     let ascending = |ids: &[NodeId]| {
         ids.first().is_none_or(|first| first.0 != 0) && ids.windows(2).all(|pair| pair[0] < pair[1])
@@ -273,25 +288,27 @@ fn vote(message: &Message) -> Result<(), MessageRejection> {
     let log_term = message.get_log_term();
     let commit = message.get_commit();
     let commit_term = message.get_commit_term();
+
     // A candidate campaigns for a term above all terms in its log.
-    let possible = is_log_position(index, log_term)
+    let is_possible = is_log_position(index, log_term)
         && is_log_position(commit, commit_term)
         && log_term < message.get_term()
         && commit <= index
         && commit_term <= log_term
         && !message.get_reject();
-    ensure(possible, MessageRejection::Inconsistent)
+    ensure(is_possible, MessageRejection::Inconsistent)
 }
 
 fn vote_response(message: &Message, view: &ValidationContext<'_>) -> Result<(), MessageRejection> {
     member(message, view)?;
-    let possible = is_log_position(message.get_commit(), message.get_commit_term())
+    let is_possible = is_log_position(message.get_commit(), message.get_commit_term())
         && message.get_commit_term() <= message.get_term()
         && message.get_index() == 0
         && message.get_log_term() == 0;
-    ensure(possible, MessageRejection::Inconsistent)?;
-    // Raft asserts that a new leader has its whole log on disk. Our own requests for votes are sent
-    // only then, so no member can grant a vote earlier.
+    ensure(is_possible, MessageRejection::Inconsistent)?;
+
+    // raft-rs asserts that a new leader's whole log is on disk. This member requests votes only
+    // when that is the case, so no correct member can grant one earlier.
     ensure(message.get_reject() || !view.unpersisted, MessageRejection::NotNow)
 }
 
@@ -300,17 +317,18 @@ fn append_response(
     view: &ValidationContext<'_>,
 ) -> Result<(), MessageRejection> {
     member(message, view)?;
-    // The index counts for the commit index, and for where the next append starts.
-    let counts = view.role == StateRole::Leader && message.get_term() == view.term;
-    ensure(!counts || message.get_index() <= view.last_index, MessageRejection::BeyondLog)
+    // The index determines the commit index and the start of the next append, so it must be within
+    // the log.
+    let is_used = view.role == StateRole::Leader && message.get_term() == view.term;
+    ensure(!is_used || message.get_index() <= view.last_index, MessageRejection::BeyondLog)
 }
 
 fn timeout_now(message: &Message, view: &ValidationContext<'_>) -> Result<(), MessageRejection> {
     let empty =
         message.get_index() == 0 && message.get_log_term() == 0 && message.get_commit() == 0;
     ensure(empty && !message.get_reject(), MessageRejection::Inconsistent)?;
-    // This message starts an election without any protection against disruption, so only the leader
-    // may send it.
+
+    // This message starts an election without a pre-vote, so only the current leader may send it.
     let from_leader = view.role == StateRole::Follower
         && message.get_term() == view.term
         && message.get_from() == view.leader;

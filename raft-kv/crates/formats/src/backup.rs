@@ -1,9 +1,9 @@
-//! The format of backup files. A file has a header and parts of bounded size, each compressed,
-//! checksummed and optionally encrypted. The last part contains the checksum of the whole content.
-//! The manual's page *Disk format* describes the format byte by byte.
+//! The format of backup files. A file consists of a header and a sequence of bounded parts, each of
+//! which is compressed, checksummed and optionally encrypted. The last part contains the checksum
+//! of the whole content. The manual's page *Disk format* describes the format byte by byte.
 //!
-//! Memory use is limited to one part, whatever sizes a file claims. The reader returns only bytes
-//! whose part was checked, and succeeds only if the whole file is intact.
+//! Memory use is limited to one part, regardless of the sizes that a file claims. The reader
+//! returns bytes only after verifying their part, and succeeds only if the whole file is intact.
 
 use aws_lc_rs::digest::SHA256;
 use bytes::Bytes;
@@ -20,7 +20,7 @@ pub use writer::{BackupWriter, BlockWriter};
 
 const MAGIC: &[u8; 8] = b"RKVBACKU";
 const VERSION: u32 = 1;
-/// Maximum content of a part in bytes. Only the last one is shorter.
+/// The maximum content of a part, in bytes. Only the last content part can be shorter.
 const PART: usize = 256 * 1024;
 /// Size of a part's header in bytes.
 const FRAME: usize = 16;
@@ -28,15 +28,19 @@ const FRAME: usize = 16;
 const TAG: usize = 16;
 /// Maximum length of the file header.
 const MAX_HEAD: usize = 64 * 1024;
+
+// The kinds of parts.
 const CONTENT: u8 = 1;
 const END: u8 = 2;
+
+// The encodings of a part's body.
 const PLAIN: u8 = 0;
 const LZ4: u8 = 1;
 
 /// The header of a file.
 struct FileHeader {
     info: BackupInfo,
-    /// Salt and check value of the key; empty if the file is not encrypted.
+    /// The salt and the check value of the key. Both are empty if the file is not encrypted.
     salt: Bytes,
     check: Bytes,
 }
@@ -50,31 +54,36 @@ struct FileTrailer {
 }
 wire_struct!(FileTrailer { content, parts, digest });
 
+/// Encodes the start of a file: magic number, version, length, header and checksum.
 fn head_bytes(head: &FileHeader) -> Vec<u8> {
     let head = head.to_bytes();
     let len = u32::try_from(head.len()).expect("headers are short");
     let mut bytes = [MAGIC, &VERSION.to_le_bytes()[..], &len.to_le_bytes(), &head].concat();
+
     let sum = crc32c::crc32c(&bytes);
     bytes.extend(sum.to_le_bytes());
     bytes
 }
 
-/// The header of a part, without its checksum.
+/// Encodes the header of a part, without its checksum.
 fn frame_of(stored: usize, plain: usize, kind: u8, form: u8) -> [u8; FRAME - 4] {
     let mut frame = [0; FRAME - 4];
+
     frame[..4].copy_from_slice(&u32::try_from(stored).expect("parts are bounded").to_le_bytes());
     frame[4..8].copy_from_slice(&u32::try_from(plain).expect("parts are bounded").to_le_bytes());
     frame[8] = kind;
     frame[9] = form;
+
     frame
 }
 
+/// Returns the CRC32C of a part. It covers the part's number, so reordered parts are detected.
 fn checksum(number: u64, frame: &[u8], body: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c_append(crc32c::crc32c(&number.to_le_bytes()), frame), body)
 }
 
-/// The data that authenticated encryption binds a part to: the file header, the part's number and
-/// the part's header except the stored length.
+/// Returns the associated data for a part's authenticated encryption: the digest of the file
+/// header, the part's number, and the part's header without the stored length.
 fn about(head: &[u8], number: u64, frame: &[u8]) -> Vec<u8> {
     [head, &number.to_le_bytes(), &frame[4..]].concat()
 }

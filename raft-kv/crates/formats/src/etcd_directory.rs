@@ -1,35 +1,36 @@
-//! Chooses the data directory with which a stopped cluster of etcd continues.
+//! Chooses the data directory from which a stopped etcd cluster continues.
 //!
-//! **Property:** its database has every write that etcd has acknowledged. Such a write is in the
-//! logs of a majority. So it is enough that the logs with later writes, together with those that
-//! are lost, are fewer than a majority. A member that may be a learner counts only against that.
+//! **Property:** the chosen database contains every write that etcd has acknowledged. Every such
+//! write is in the logs of a majority. It is therefore enough that the logs with later writes and
+//! the lost logs together are fewer than a majority. A member that may be a learner is only ever
+//! counted in the pessimistic direction.
 
 use bytes::Bytes;
 use raft_kv_types::{Revision, wire_struct};
 
-/// What a member tells the others about its data directory of etcd.
+/// What a member tells the other members about its etcd data directory.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct EtcdDirectory {
     /// The sorted addresses of all members.
     pub members: Vec<String>,
-    /// The ID of the cluster whose log they share. A directory that was restored or ran alone has
-    /// none.
+    /// The ID of the cluster whose log the members share; `None` if the directory was restored or
+    /// ran alone.
     pub cluster: Option<u64>,
     /// The last entry of the log that the database contains.
     pub applied: u64,
-    /// No later entry of the log changes anything.
+    /// The index after which no log entry changes anything.
     pub last_write: u64,
     /// The revision of the database.
     pub revision: Revision,
-    /// Its digest, which is exact if there is no `cluster`.
+    /// The digest of the database, which is exact if `cluster` is `None`.
     pub digest: Bytes,
-    /// Whether it was restored for several members, and etcd has never run on it.
+    /// Whether the directory was restored for several members and etcd has never run on it.
     pub is_restored: bool,
-    /// Whether its database says that its member has no vote. That can be outdated.
+    /// Whether the database lists this member as a learner. This can be outdated.
     pub is_learner: bool,
-    /// Whether its member has converted it.
+    /// Whether the member has converted the directory.
     pub is_converted: bool,
-    /// Whether its member has put it aside.
+    /// Whether the member has moved the directory aside.
     pub is_put_aside: bool,
 }
 wire_struct!(EtcdDirectory {
@@ -45,8 +46,9 @@ wire_struct!(EtcdDirectory {
     is_put_aside
 });
 
-/// Whether these directories are a majority, and were all restored. None of the others can have a
-/// write that etcd has acknowledged since, so a conversion needs no others.
+/// Returns whether these directories form a majority and were all restored. In that case, no other
+/// member can have a write that etcd has acknowledged since the restore, so the conversion can
+/// proceed without the others.
 pub fn is_restored_majority(found: &[(&str, &EtcdDirectory)]) -> bool {
     let is_enough = |directory: &EtcdDirectory| 2 * found.len() > directory.members.len();
     found.iter().all(|(_, directory)| directory.is_restored && is_enough(directory))
@@ -56,15 +58,16 @@ pub fn is_restored_majority(found: &[(&str, &EtcdDirectory)]) -> bool {
 /// members that have one, in the order of their addresses.
 ///
 /// # Errors
-/// Why none is certain to be complete.
+/// Explains why no directory is certain to be complete.
 pub fn choose_directory<'a>(found: &[(&'a str, &EtcdDirectory)]) -> Result<&'a str, String> {
-    // A restored member that comes late does not take over a conversion.
+    // A restored member that arrives late must not take over a conversion.
     let rank = |directory: &EtcdDirectory| (directory.applied, directory.is_converted);
     let newest = found.iter().rev().max_by_key(|(_, directory)| rank(directory));
     let &(chosen, newest) = newest.ok_or("no member has data")?;
+
     for (addr, other) in found {
         if other.members != newest.members {
-            let [own, others] = [newest, other].map(|it| it.members.join(", "));
+            let [own, others] = [newest, other].map(|directory| directory.members.join(", "));
             return Err(format!("{chosen} has the members {own}, but {addr} has {others}"));
         }
         if other.cluster != newest.cluster {
@@ -72,6 +75,7 @@ pub fn choose_directory<'a>(found: &[(&'a str, &EtcdDirectory)]) -> Result<&'a s
                 "{chosen} and {addr} are from different clusters, or only one of them was restored"
             ));
         }
+
         let is_behind = newest.cluster.is_some()
             && other.applied < newest.applied
             && other.revision <= newest.revision;
@@ -83,14 +87,17 @@ pub fn choose_directory<'a>(found: &[(&'a str, &EtcdDirectory)]) -> Result<&'a s
             ));
         }
     }
+
     let is_complete = match newest.cluster {
         Some(_) => {
             let covered = found.iter().filter(|(_, other)| other.last_write <= newest.applied);
-            let (learners, voters): (Vec<&_>, Vec<&_>) = covered.partition(|(_, it)| it.is_learner);
+            let (learners, voters): (Vec<&_>, Vec<&_>) =
+                covered.partition(|(_, directory)| directory.is_learner);
             2 * voters.len() + learners.len() >= newest.members.len()
         }
         None => found.iter().all(|(_, other)| other.last_write <= other.applied),
     };
+
     if !is_complete {
         let cause = if found.len() < newest.members.len() {
             "a directory is empty"
@@ -103,6 +110,7 @@ pub fn choose_directory<'a>(found: &[(&'a str, &EtcdDirectory)]) -> Result<&'a s
              key just before you stop it"
         ));
     }
+
     Ok(chosen)
 }
 

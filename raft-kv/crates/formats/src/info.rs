@@ -17,47 +17,48 @@ pub struct Info {
     pub cluster: ClusterId,
     /// The responding member.
     pub member: NodeId,
-    /// Its name.
+    /// The member's name.
     pub name: String,
-    /// Its advertised address.
+    /// The member's advertised address.
     pub addr: String,
     /// The current leader, if this member knows one.
     pub leader: Option<NodeId>,
-    /// Its Raft term.
+    /// The member's Raft term.
     pub term: Term,
-    /// Whether it has no vote: it is a learner or a read replica.
+    /// Whether the member is a non-voter: a learner or a read replica.
     pub learner: bool,
-    /// The last log entry it knows to be committed.
+    /// The last log entry that the member knows to be committed.
     pub committed: Index,
-    /// The last log entry applied to its state.
+    /// The last log entry that the member has applied.
     pub applied: Index,
-    /// Its current revision.
+    /// The member's current revision.
     pub revision: Revision,
     /// The oldest revision that can be read, or 0 if nothing was compacted.
     pub compacted: Revision,
-    /// Size of its state on disk in bytes.
+    /// The size of the member's state on disk, in bytes.
     pub state_bytes: u64,
-    /// Size of its Raft log on disk in bytes.
+    /// The size of the member's Raft log on disk, in bytes.
     pub log_bytes: u64,
     /// The version of `raft-kv`.
     pub version: String,
     /// SHA-256 of the active root certificate, in hexadecimal.
     pub root_digest: String,
-    /// When its own certificate expires.
+    /// When the member's own certificate expires.
     #[serde(serialize_with = "serialize_seconds")]
     pub certificate_expires: SystemTime,
     /// Number of open watches.
     pub watchers: u64,
     /// Number of syncs of the Raft log since the member started.
     pub log_syncs: u64,
-    /// Number of requests that were proposed since then.
+    /// Number of requests proposed since the member started.
     pub proposals: u64,
-    /// Whether renewal of its certificate is overdue: less than a fifth of its lifetime is left.
+    /// Whether renewal of the member's certificate is overdue, which means that less than a fifth
+    /// of its lifetime is left.
     pub certificate_expires_soon: bool,
     /// Size of the live keys and values, and the quota.
     #[serde(flatten)]
     pub usage: Usage,
-    /// Free bytes on the disk with its data directory; 0 if unknown.
+    /// Free bytes on the disk that holds the data directory; 0 if unknown.
     pub disk_free: u64,
     /// Members with low disk space, as this member knows them.
     pub disk_low: Vec<NodeId>,
@@ -66,23 +67,25 @@ pub struct Info {
     pub snapshots: TransferCounts,
     /// Progress of the scrub.
     pub scrub: ScrubStatus,
-    /// The first entry in its log. Members that need an older one get a snapshot.
+    /// The first entry in the member's log. A follower that needs an older entry receives a
+    /// snapshot instead.
     pub log_first: Index,
     /// The cluster's epoch: it starts at 1 and each recovery or restore increases it by one.
     pub epoch: u64,
     /// The progress of the other members if this member leads; empty otherwise.
     #[serde(skip)]
     pub followers: Vec<Follower>,
-    /// Its background tasks that are failing.
+    /// The member's failing background tasks.
     pub background_failures: Vec<BackgroundFailure>,
     /// The cluster version, which every member's build supports.
     pub cluster_version: ClusterVersion,
-    /// The highest cluster version that its build supports.
+    /// The highest cluster version that this member's build supports.
     pub supported_version: ClusterVersion,
-    /// Its kind; `None` for an ordinary voter.
+    /// The member's kind; `None` for an ordinary voter.
     #[serde(skip)]
     pub kind: Option<MemberKind>,
-    /// The memory that it may use, in bytes: its setting, or the default on its machine.
+    /// The memory that the member may use, in bytes: either its setting or the default for its
+    /// machine.
     pub memory: u64,
     /// The rollback that is running, if any, as far as this member has applied it.
     pub rollback: Option<RollbackProgress>,
@@ -127,7 +130,7 @@ wire_report!(Info + Default {
     backups,
 });
 
-/// A background task of a member that fails again and again, or makes no progress.
+/// A background task that keeps failing or makes no progress.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct BackgroundFailure {
     /// The name of the task.
@@ -140,14 +143,14 @@ pub struct BackgroundFailure {
 }
 wire_report!(BackgroundFailure + Default { task, why, since as seconds });
 
-/// What only the leader knows of the orchestrator.
+/// Information about the orchestrator that only the leader has.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct LeaderReport {
     /// The leader's name.
     pub name: String,
-    /// The names of the controllers in its process.
+    /// The names of the controllers that run in the leader's process.
     pub controllers: Vec<String>,
-    /// What it has counted last, if anything.
+    /// The most recent object counts, if there are any yet.
     pub counts: Option<ObjectCounts>,
 }
 wire_report!(LeaderReport { name, controllers, counts });
@@ -157,11 +160,11 @@ wire_report!(LeaderReport { name, controllers, counts });
 pub struct Follower {
     /// The member.
     pub member: NodeId,
-    /// Committed entries that it may not have yet.
+    /// The number of committed entries that the member may not have yet.
     pub lag: u64,
-    /// Whether it responded recently.
+    /// Whether the member has responded recently.
     pub active: bool,
-    /// Why it will not catch up unless something changes.
+    /// Why the member cannot catch up without intervention.
     pub problem: Option<CatchUpProblem>,
 }
 wire_report!(Follower { member, lag, active, problem });
@@ -176,7 +179,7 @@ pub struct ScrubStatus {
     pub ended: Option<SystemTime>,
     /// Bytes read in the last round.
     pub bytes: u64,
-    /// Damaged places found since the member started.
+    /// The number of damaged locations found since the member started.
     pub problems: u64,
 }
 wire_report!(ScrubStatus { rounds, ended as seconds_or_zero, bytes, problems });

@@ -1,4 +1,5 @@
-//! What a member reads from untrusted bytes, besides the log and the frames of its peers.
+//! The formats that a member decodes from untrusted bytes, apart from the Raft log and the frames
+//! from its peers.
 //!
 //! | Module | Holds |
 //! |---|---|
@@ -15,7 +16,8 @@
 //! - A backup that was changed or cut short is rejected.
 //!
 //! # What it must not know
-//! How a request is served or sent, RocksDB, and where a backup is stored.
+//! This crate knows nothing about RocksDB, how a request is sent or served, or where a backup is
+//! stored.
 
 #[allow(missing_docs)]
 pub mod backup;

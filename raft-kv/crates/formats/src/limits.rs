@@ -1,4 +1,4 @@
-//! The limits of the crates below this one.
+//! The limits of this crate's dependencies.
 
 pub use raft_kv_net::limits::*;
 pub use raft_kv_store::limits::*;

@@ -19,13 +19,13 @@ const CHECKSUM: &str = "checksum = ";
 /// The identity and configuration of a member, as stored in its data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeConfig {
-    /// Its cluster.
+    /// The member's cluster.
     pub cluster: ClusterId,
-    /// Its ID.
+    /// The member's ID.
     pub node: NodeId,
-    /// Its readable name.
+    /// The member's human-readable name.
     pub name: String,
-    /// The address it listens on.
+    /// The address that the member listens on.
     pub listen_addr: SocketAddr,
     /// The address (`host:port`) that other members connect to.
     pub advertise_addr: String,
@@ -33,22 +33,22 @@ pub struct NodeConfig {
     pub addr_source: AddrSource,
     /// The listen address of the etcd API, and its advertised `host:port`.
     pub client: Option<(SocketAddr, String)>,
-    /// IDs and addresses of the members as last recorded by the cluster, used until the state
-    /// provides them. If this member's own address differs from `advertise_addr`, the member has
-    /// not announced that one yet.
+    /// The IDs and addresses of the members as last recorded by the cluster. They are used until
+    /// the state provides them. If this member's own entry differs from `advertise_addr`, the
+    /// member has not announced its new address yet.
     pub members: Vec<(NodeId, String)>,
-    /// Whether a restore has made it, and it has not started yet. Its first start decides on its
-    /// name and its advertised addresses, which can be empty until then.
+    /// Whether the member was created by a restore and has not started yet. Its name and advertised
+    /// addresses are set at its first start, and may be empty until then.
     pub is_provisional: bool,
-    /// Whether it was restored without the old secrets, so that it takes no cluster token from its
-    /// settings.
+    /// Whether the member was restored without the old secrets. If so, it does not adopt the
+    /// cluster token from its settings.
     pub distrusts_token: bool,
 }
 
 /// Where a member's advertised address comes from. This decides whether it outlasts a restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AddrSource {
-    /// The member has detected the address, and does so again at every start.
+    /// The member detected the address, and detects it again at every start.
     Detected,
     /// The address was a setting of the last start. It is kept only if the member is restarted
     /// without any settings for its addresses.
@@ -77,11 +77,12 @@ impl NodeConfig {
         self.recorded_addr() == Some(&self.advertise_addr)
     }
 
-    /// Replaces the members. If the cluster has recorded another address for this one, this member
-    /// advertises it from now on.
+    /// Replaces the member list. If the cluster has recorded a different address for this member,
+    /// the member advertises that address from now on.
     pub fn set_members(&mut self, members: Vec<(NodeId, String)>) {
         let before = self.recorded_addr().cloned();
         self.members = members;
+
         let addr = self.recorded_addr().filter(|addr| Some(*addr) != before.as_ref()).cloned();
         if let Some(addr) = addr.filter(|addr| *addr != self.advertise_addr) {
             self.advertise_addr = addr;
@@ -99,7 +100,7 @@ impl NodeConfig {
         }
     }
 
-    /// The given addresses of other members, and those that this one knows.
+    /// Returns the `given` addresses, followed by the known addresses of the other members.
     pub fn others(&self, given: &[String]) -> Vec<String> {
         let is_other =
             |(id, addr): &&(NodeId, String)| *id != self.node && *addr != self.advertise_addr;
@@ -111,8 +112,8 @@ impl NodeConfig {
         self.members.iter().find(|(id, _)| *id == self.node).map(|(_, addr)| addr)
     }
 
-    /// The address at which processes on the same machine reach the member, even if the advertised
-    /// one is wrong.
+    /// Returns the address at which processes on the same machine can reach the member, even if its
+    /// advertised address is wrong.
     pub fn local_addr(&self) -> SocketAddr {
         let ip = match self.listen_addr.ip() {
             ip if !ip.is_unspecified() => ip,
@@ -130,6 +131,7 @@ pub fn format(node: &NodeConfig) -> String {
         node.cluster, node.node, node.name, node.listen_addr, node.advertise_addr
     );
     text.push_str(&format!("source = {}\n", node.addr_source.as_str()));
+
     if node.is_provisional {
         text.push_str("provisional = yes\n");
     }
@@ -142,12 +144,13 @@ pub fn format(node: &NodeConfig) -> String {
     for (id, addr) in &node.members {
         text.push_str(&format!("member = {id} {addr}\n"));
     }
+
     let checksum = crc32c::crc32c(text.as_bytes());
     text.push_str(&format!("{CHECKSUM}{checksum:08x}\n"));
     text
 }
 
-/// Whether the file is undamaged, in the format of this version or of a newer one.
+/// Returns whether the file is undamaged, in either this version's format or a newer format.
 pub fn is_node_file_intact(bytes: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(bytes) else { return false };
     match text.rfind(CHECKSUM) {
@@ -163,23 +166,29 @@ pub fn is_node_file_intact(bytes: &[u8]) -> bool {
 
 fn verify_checksum(text: &str) -> Result<(), String> {
     let Some(at) = text.rfind(CHECKSUM) else { return Ok(()) };
-    let right = format!("{CHECKSUM}{:08x}\n", crc32c::crc32c(&text.as_bytes()[..at]));
-    if text[at..] == right { Ok(()) } else { Err(format!("its file `node` is damaged; {DAMAGED}")) }
+    let expected = format!("{CHECKSUM}{:08x}\n", crc32c::crc32c(&text.as_bytes()[..at]));
+    if text[at..] == expected {
+        Ok(())
+    } else {
+        Err(format!("its file `node` is damaged; {DAMAGED}"))
+    }
 }
 
 /// Decodes the file.
 ///
 /// # Errors
-/// The problem and its solution.
+/// Describes the problem and how to resolve it.
 pub fn parse(text: &str) -> Result<NodeConfig, String> {
     verify_checksum(text)?;
-    let all = || text.lines().filter_map(|line| line.split_once(" = "));
+
+    let fields = || text.lines().filter_map(|line| line.split_once(" = "));
     let field = |name: &str| {
-        all()
+        fields()
             .find(|(key, _)| *key == name)
             .map(|(_, value)| value)
             .ok_or(format!("its file `node` has no `{name}`; {DAMAGED}"))
     };
+
     let format: u32 = field("format")?
         .parse()
         .map_err(|_| format!("its file `node` has no number for `format`; {DAMAGED}"))?;
@@ -189,29 +198,32 @@ pub fn parse(text: &str) -> Result<NodeConfig, String> {
              {FORMAT}; start it with the newer version"
         ));
     }
-    let bad = |name: &str| format!("its file `node` has a `{name}` that can't be read; {DAMAGED}");
-    let client = all().find(|(key, _)| *key == "client").map(|(_, value)| {
-        let (listen, advertise) = value.split_once(' ').ok_or_else(|| bad("client"))?;
-        Ok::<_, String>((listen.parse().map_err(|_| bad("client"))?, advertise.to_owned()))
+
+    let unreadable =
+        |name: &str| format!("its file `node` has a `{name}` that can't be read; {DAMAGED}");
+    let client = fields().find(|(key, _)| *key == "client").map(|(_, value)| {
+        let (listen, advertise) = value.split_once(' ').ok_or_else(|| unreadable("client"))?;
+        Ok::<_, String>((listen.parse().map_err(|_| unreadable("client"))?, advertise.to_owned()))
     });
     let mut members = Vec::new();
-    for (_, value) in all().filter(|(key, _)| *key == "member") {
-        let (id, addr) = value.split_once(' ').ok_or_else(|| bad("member"))?;
-        members.push((id.parse().map_err(|_| bad("member"))?, addr.to_owned()));
+    for (_, value) in fields().filter(|(key, _)| *key == "member") {
+        let (id, addr) = value.split_once(' ').ok_or_else(|| unreadable("member"))?;
+        members.push((id.parse().map_err(|_| unreadable("member"))?, addr.to_owned()));
     }
+
     let source_name = field("source")?;
     let addr_source = AddrSource::ALL.into_iter().find(|source| source.as_str() == source_name);
 
     let node = NodeConfig {
-        cluster: field("cluster")?.parse().map_err(|_| bad("cluster"))?,
-        node: field("node")?.parse().map_err(|_| bad("node"))?,
+        cluster: field("cluster")?.parse().map_err(|_| unreadable("cluster"))?,
+        node: field("node")?.parse().map_err(|_| unreadable("node"))?,
         name: field("name")?.to_owned(),
-        listen_addr: field("listen")?.parse().map_err(|_| bad("listen"))?,
+        listen_addr: field("listen")?.parse().map_err(|_| unreadable("listen"))?,
         advertise_addr: field("advertise")?.to_owned(),
-        addr_source: addr_source.ok_or_else(|| bad("source"))?,
+        addr_source: addr_source.ok_or_else(|| unreadable("source"))?,
         client: client.transpose()?,
-        is_provisional: all().any(|(key, _)| key == "provisional"),
-        distrusts_token: all().any(|(key, _)| key == "distrusts"),
+        is_provisional: fields().any(|(key, _)| key == "provisional"),
+        distrusts_token: fields().any(|(key, _)| key == "distrusts"),
         members,
     };
     field("checksum").map(|_| node)

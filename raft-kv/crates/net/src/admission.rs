@@ -61,8 +61,9 @@ impl Denial {
         matches!(self, Self::Removed | Self::WrongRole | Self::ReplacedKey)
     }
 
-    /// Whether a moment is likely to be enough for a node to obtain the access `needed`. A snapshot
-    /// can take hours, so a client should try another member at once.
+    /// Returns whether the node is likely to obtain the `needed` access if it waits briefly. A
+    /// member without a state may be receiving a snapshot, which can take hours, so a client should
+    /// try another member immediately.
     fn may_end_soon(self, needed: Access) -> bool {
         match self {
             Self::UnknownNode | Self::UnknownKey => true,
@@ -120,8 +121,8 @@ impl LiveTrust {
         }
     }
 
-    /// The part of [`admit`](Self::admit) that can reject a node during its handshake, before its
-    /// connection takes any resources.
+    /// Applies the part of [`admit`](Self::admit) that can reject a node during its handshake,
+    /// before its connection consumes any resources.
     pub(crate) fn screen(&self, identity: &Identity) -> Result<(), Denial> {
         match self.check_standing(identity) {
             Err(denial) if denial.is_final() => Err(denial),

@@ -8,18 +8,19 @@ use std::os::fd::OwnedFd;
 use raft_kv_types::error::{Error, NotDone, Rejection};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, listen, socket_with, sockopt};
 
-/// The system lowers it to its own limit.
+/// The length of the queue of pending TCP connections. The kernel lowers this value to its own
+/// limit.
 const BACKLOG: i32 = i32::MAX;
 
 /// Listens for TCP connections.
 ///
 /// # Errors
-/// That of the system, if the address can't be used.
+/// Returns the operating system's error if the address cannot be bound.
 pub fn bind_tcp(addr: SocketAddr) -> io::Result<TcpListener> {
     if !addr.ip().is_unspecified() {
         return TcpListener::bind(addr);
     }
-    let Some(socket) = for_both_families(SocketType::STREAM) else {
+    let Some(socket) = dual_stack_socket(SocketType::STREAM) else {
         return TcpListener::bind((Ipv4Addr::UNSPECIFIED, addr.port()));
     };
 
@@ -49,11 +50,12 @@ pub fn bind_error(setting: String, error: &io::Error) -> Error {
     Rejection::invalid(setting, why).into()
 }
 
+/// Binds a UDP socket, which serves both IPv4 and IPv6 if `addr` is unspecified.
 pub(crate) fn bind_udp(addr: SocketAddr) -> io::Result<UdpSocket> {
     if !addr.ip().is_unspecified() {
         return UdpSocket::bind(addr);
     }
-    let Some(socket) = for_both_families(SocketType::DGRAM) else {
+    let Some(socket) = dual_stack_socket(SocketType::DGRAM) else {
         return UdpSocket::bind((Ipv4Addr::UNSPECIFIED, addr.port()));
     };
 
@@ -61,8 +63,8 @@ pub(crate) fn bind_udp(addr: SocketAddr) -> io::Result<UdpSocket> {
     Ok(socket.into())
 }
 
-/// `None` if the system has no IPv6.
-fn for_both_families(kind: SocketType) -> Option<OwnedFd> {
+/// Creates a dual-stack socket, or returns `None` if the system does not support IPv6.
+fn dual_stack_socket(kind: SocketType) -> Option<OwnedFd> {
     let socket = socket_with(AddressFamily::INET6, kind, SocketFlags::CLOEXEC, None).ok()?;
     sockopt::set_ipv6_v6only(&socket, false).ok()?;
     Some(socket)

@@ -1,5 +1,5 @@
-//! Transfers a directory of files (a snapshot) from one member to another. It uses a connection of
-//! its own, so that it never delays heartbeats.
+//! Transfers a directory of files (a snapshot) from one member to another. The transfer uses a
+//! dedicated connection, so that it never delays heartbeats.
 //!
 //! All frames use one stream, in this order:
 //!
@@ -11,8 +11,8 @@
 //!    file number, offset and data.
 //! 4. The receiver responds after all files are verified and synced.
 //!
-//! The sender skips data only if its own file has the same SHA-256, whichever copy the receiver's
-//! data came from. The receiver never reports unverified data as complete.
+//! The sender skips existing data only if its own file has the same SHA-256, so it does not matter
+//! which member originally sent that data. The receiver never reports unverified data as complete.
 
 mod decoder;
 mod receive;
@@ -62,6 +62,7 @@ impl From<Rejection> for BulkError {
     }
 }
 
+/// The first frame of a transfer: the caller's header, the number of files and their total size.
 struct TransferHeader {
     header: Bytes,
     files: u32,
@@ -88,6 +89,7 @@ enum ReceiverMessage {
 }
 wire_enum!(ReceiverMessage { 0 => Existing(part), 1 => Start, 2 => Finished(result) });
 
+/// The frame that precedes the chunks of a file.
 struct FileHeader {
     name: String,
     len: u64,
@@ -102,9 +104,12 @@ struct FileTrailer {
 }
 wire_struct!(FileTrailer { digest });
 
+/// Returns the CRC32C of a chunk. It covers the file number and the offset, so that a chunk that is
+/// intact but in the wrong position is detected too.
 fn checksum(file: u32, offset: u64, data: &[u8]) -> u32 {
-    let place = crc32c::crc32c_append(crc32c::crc32c(&file.to_le_bytes()), &offset.to_le_bytes());
-    crc32c::crc32c_append(place, data)
+    let position_crc =
+        crc32c::crc32c_append(crc32c::crc32c(&file.to_le_bytes()), &offset.to_le_bytes());
+    crc32c::crc32c_append(position_crc, data)
 }
 
 fn malformed(what: impl Into<String>) -> BulkError {
@@ -129,12 +134,14 @@ fn hash_file(file: &mut impl std::io::Read, mut len: u64) -> std::io::Result<Con
     let mut context = Context::new(&SHA256);
     let mut buffer =
         vec![0; HASH_BUFFER_BYTES.min(usize::try_from(len).unwrap_or(HASH_BUFFER_BYTES))];
+
     while len > 0 {
-        let most = buffer.len().min(usize::try_from(len).unwrap_or(usize::MAX));
-        file.read_exact(&mut buffer[..most])?;
-        context.update(&buffer[..most]);
-        len -= most as u64;
+        let read_len = buffer.len().min(usize::try_from(len).unwrap_or(usize::MAX));
+        file.read_exact(&mut buffer[..read_len])?;
+        context.update(&buffer[..read_len]);
+        len -= read_len as u64;
     }
+
     Ok(context)
 }
 
@@ -151,9 +158,13 @@ fn is_plain_name(name: &str) -> bool {
         && name.chars().all(allowed)
 }
 
+/// Reads the next frame, and fails if the peer stalls or closes the stream.
 async fn next(frames: &mut FrameReader) -> Result<Bytes, BulkError> {
-    let late = Error::NotDone(NotDone::Deadline);
-    match tokio::time::timeout(SNAPSHOT_STALL_TIMEOUT, frames.next()).await.map_err(|_| late)? {
+    let timed_out = Error::NotDone(NotDone::Deadline);
+    match tokio::time::timeout(SNAPSHOT_STALL_TIMEOUT, frames.next())
+        .await
+        .map_err(|_| timed_out)?
+    {
         Ok(Some(frame)) => Ok(frame),
         Ok(None) | Err(FrameError::Lost(_)) => Err(connection_lost()),
         Err(FrameError::Truncated) => Err(malformed("a frame is truncated")),
@@ -169,11 +180,13 @@ async fn read<T: Wire>(frames: &mut FrameReader) -> Result<T, BulkError> {
 #[cfg(test)]
 pub(crate) fn transfer_frames(name: &str, from: u64, content: &[u8]) -> Vec<Bytes> {
     let head = TransferHeader { header: Bytes::new(), files: 1, bytes: content.len() as u64 };
+
     let file = FileHeader { name: name.into(), len: content.len() as u64, from };
     let sent = &content[usize::try_from(from).unwrap()..];
     let sum = checksum(0, from, sent).to_le_bytes();
     let end = FileTrailer {
         digest: digest(&hash_file(&mut &content[..], content.len() as u64).unwrap()),
     };
+
     vec![head.to_bytes(), file.to_bytes(), [&sum, sent].concat().into(), end.to_bytes()]
 }

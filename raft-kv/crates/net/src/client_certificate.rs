@@ -1,6 +1,8 @@
-//! The certificate that a client presented on an open connection. For one of the cluster, the
-//! cluster's record of the node says what it allows. One of the client CA names a user. A client
-//! without any counts as one of the client CA without a name.
+//! The certificate that a client presented on an open connection.
+//!
+//! If the cluster issued the certificate, the cluster's record of the node determines what the
+//! client may do. A certificate from the client CA identifies a user. A client without a
+//! certificate is treated like a client-CA certificate that has no common name.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
@@ -23,7 +25,8 @@ pub struct ClientCertificate {
 }
 
 impl ClientCertificate {
-    /// The certificate with this identity and public key, which must have been verified.
+    /// Creates a cluster certificate from its identity and public key, which must have been
+    /// verified.
     pub fn new(identity: Identity, key: KeyDigest) -> Self {
         Self {
             identity,
@@ -35,38 +38,38 @@ impl ClientCertificate {
         }
     }
 
-    /// The certificate `leaf` (DER), which must have been verified.
+    /// Parses the DER-encoded certificate `leaf`, which must have been verified.
     ///
     /// # Errors
-    /// [`Rejection::CertificateRejected`] if it is not that of a node.
+    /// [`Rejection::CertificateRejected`] if it is not a node certificate.
     pub fn from_leaf(leaf: &[u8]) -> Result<Self, Rejection> {
         Ok(Self::new(Identity::from_cert(leaf)?, key_digest_of(leaf)?))
     }
 
-    /// A certificate of the client CA with this common name, which is empty if it has none. Limits
-    /// apply to `identity`, which is no node of the cluster.
+    /// Creates a client-CA certificate with this common name, which may be empty. `identity` is not
+    /// a node of the cluster; it only serves as the key for per-client limits.
     pub fn of_client_ca(identity: Identity, common_name: Arc<str>) -> Self {
         Self { common_name: Some(common_name), ..Self::new(identity, KeyDigest::default()) }
     }
 
-    /// The same certificate with other rights. They do not apply to one of the cluster.
+    /// Sets the rights of an external client. They have no effect on a cluster certificate.
     #[must_use]
     pub fn with_rights(self, rights: ExternalRights) -> Self {
         Self { rights, ..self }
     }
 
-    /// The rights of a certificate that is not one of the cluster.
+    /// Returns the rights that apply if the cluster did not issue this certificate.
     pub fn rights(&self) -> ExternalRights {
         self.rights
     }
 
-    /// The same certificate, with the address of the client that presented it.
+    /// Records the address of the client that presented the certificate.
     #[must_use]
     pub fn received_from(self, remote: SocketAddr) -> Self {
         Self { remote: Some(remote), ..self }
     }
 
-    /// Address of the client; `None` if it is not known. Only for this node's log and limits.
+    /// Returns the client's address, if known. Use it only for this node's log and limits.
     pub fn remote_addr(&self) -> Option<SocketAddr> {
         self.remote
     }
@@ -76,20 +79,20 @@ impl ClientCertificate {
         self.identity
     }
 
-    /// The digest of the public key in a certificate of the cluster; `None` for one of the client
-    /// CA.
+    /// Returns the digest of the public key of a cluster certificate, or `None` for a client-CA
+    /// certificate.
     pub fn key(&self) -> Option<KeyDigest> {
         self.common_name.is_none().then_some(self.key)
     }
 
-    /// The common name in a certificate of the client CA, empty if it has none. `None` for a
-    /// certificate of the cluster.
+    /// Returns the common name of a client-CA certificate, which may be empty, or `None` for a
+    /// cluster certificate.
     pub fn common_name(&self) -> Option<&Arc<str>> {
         self.common_name.as_ref()
     }
 
-    /// The rights of the certificate, once they were read from the record of the node. They never
-    /// change, so they are read only once for each connection.
+    /// Returns the cache for the certificate's rights, which come from the node's record. They
+    /// never change, so they are read only once per connection.
     pub fn issued_for(&self) -> &OnceLock<IssuedFor> {
         &self.issued_for
     }

@@ -1,6 +1,6 @@
-//! What the listener for etcd clients demands of them, and what it grants those without a
-//! certificate of the cluster. The default is strict. Connections between members never depend on
-//! it.
+//! What the etcd listener requires of its clients, and which rights it grants to clients that have
+//! no cluster certificate. The default policy is strict. It never affects connections between
+//! members.
 
 use std::ops::RangeInclusive;
 
@@ -8,16 +8,17 @@ use raft_kv_pki::tls::provider;
 use raft_kv_types::error::Rejection;
 use rustls::SupportedCipherSuite;
 
-/// The rights of a client that has no certificate of the cluster.
+/// The rights of a client that has no cluster certificate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum ExternalRights {
-    /// It never administers the cluster without a login. Its common name is its user, unless that
-    /// has the role root.
+    /// The client must log in to administer the cluster. The certificate's common name identifies
+    /// its user, unless that user has the root role.
     #[default]
     Limited,
-    /// As in etcd: it may do everything while authentication is disabled.
+    /// As in etcd, the client may do everything while authentication is disabled.
     Etcd {
-        /// Whether its common name is its user, as with etcd's `--client-cert-auth`.
+        /// Whether the certificate's common name identifies the user, as with etcd's
+        /// `--client-cert-auth`.
         name_is_user: bool,
     },
 }
@@ -34,11 +35,12 @@ pub enum TlsVersion {
 /// The rules for the clients of a listener. By default, they need TLS 1.3 and a certificate.
 #[derive(Clone, Debug)]
 pub struct ClientPolicy {
-    /// Whether a TLS handshake needs a certificate. If not, only certificates of the cluster count.
+    /// Whether a TLS handshake requires a client certificate. If it does not, only cluster
+    /// certificates are taken into account.
     pub requires_certificate: bool,
-    /// The rights of clients with a certificate of the client CA, or with none.
+    /// The rights of clients that present a client-CA certificate or no certificate at all.
     pub rights: ExternalRights,
-    /// Never empty.
+    /// The enabled cipher suites. This list is never empty.
     pub(crate) cipher_suites: Vec<SupportedCipherSuite>,
 }
 
@@ -50,8 +52,8 @@ impl Default for ClientPolicy {
 }
 
 impl ClientPolicy {
-    /// The default with other versions of TLS. Unless `cipher_suites` is empty, TLS 1.2 uses only
-    /// the suites with these names, as Go writes them.
+    /// Returns the default policy with a different range of TLS versions. If `cipher_suites` is not
+    /// empty, TLS 1.2 is restricted to the listed suites, which are named as in Go's crypto/tls.
     ///
     /// # Errors
     /// [`Rejection::Invalid`] if no cipher suite is left.
@@ -61,11 +63,12 @@ impl ClientPolicy {
     ) -> Result<Self, Rejection> {
         let is_listed = |suite: &SupportedCipherSuite| {
             let name = suite.suite().as_str().unwrap_or_default();
-            // Go also has the names of ChaCha20 without the hash.
+            // Go also accepts the ChaCha20 suites without the hash suffix.
             cipher_suites
                 .iter()
                 .any(|listed| name == listed || name.strip_suffix("_SHA256") == Some(listed))
         };
+
         let mut suites = provider().cipher_suites.clone();
         suites.retain(|suite| match suite.tls13() {
             Some(_) => versions.contains(&TlsVersion::V13),
@@ -74,11 +77,13 @@ impl ClientPolicy {
                     && (cipher_suites.is_empty() || is_listed(suite))
             }
         });
+
         if suites.is_empty() {
             let why = "no cipher suite is left; allow TLS 1.3, or a suite with ECDHE and AES-GCM \
                        or ChaCha20";
             return Err(Rejection::invalid("TLS settings", why));
         }
+
         Ok(Self {
             requires_certificate: true,
             rights: ExternalRights::Limited,

@@ -26,7 +26,7 @@ pub(crate) const CLOSE_BUSY: u32 = 2;
 pub(crate) const CLOSE_NO_STATE: u32 = 3;
 /// Stream reset code: the request was not read, because its sender has used up its memory.
 pub(crate) const RESET_NO_MEMORY: u32 = 1;
-/// The label of the value that both ends derive for [`TlsSessionId`].
+/// The TLS exporter label with which both ends derive the [`TlsSessionId`].
 const SESSION_LABEL: &[u8] = b"EXPORTER-raft-kv-token-proof";
 
 /// An open connection, as [`Endpoint::connections`](crate::Endpoint::connections) lists it.
@@ -54,11 +54,12 @@ pub(crate) enum ConnectionSlot {
     Replication,
 }
 
-/// What an accepted connection has taken of the limits that it shares with others.
+/// The shares of common limits that an accepted connection holds.
 #[derive(Debug)]
 pub(crate) struct ConnectionShares {
     pub(crate) _slot: ConnectionSlot,
-    /// Its receive window. `None` if it has the smallest one, or if it belongs to a member.
+    /// The memory for its receive window. `None` if the connection has the minimum window or
+    /// belongs to a member.
     pub(crate) _window: Option<BudgetShare<NodeId>>,
 }
 
@@ -105,7 +106,8 @@ impl RegisteredConnection {
         let access = admitted.map_err(|denial| live.explain(denial, &peer.identity()))?;
         *self.access.lock() = Some(access);
 
-        // A check of all open connections has skipped this one until now.
+        // Sweeps over the open connections skipped this connection while it was waiting for
+        // admission, so check it now if the trust has changed in the meantime.
         match trust_changes.has_changed() {
             Ok(false) => Ok(()),
             _ => self.check_again(live),
@@ -113,7 +115,7 @@ impl RegisteredConnection {
     }
 
     /// Checks that the peer of an open connection is still trusted and admitted, and updates its
-    /// access. A connection that still waits for its admission passes.
+    /// access. A connection that is still waiting for admission passes.
     pub(crate) fn check_again(&self, live: &LiveTrust) -> Result<(), Error> {
         let (Some(peer), Some(_)) = (&self.info.peer, self.access()) else { return Ok(()) };
 
@@ -125,7 +127,7 @@ impl RegisteredConnection {
 
     /// The ID of the TLS session.
     pub(crate) fn session_id(&self) -> TlsSessionId {
-        // If the session has failed, this random value stays, and no proof is valid.
+        // If the export fails, the ID keeps this random value, so that no proof is valid.
         let mut id: [u8; 32] = rand::random();
         let _ = self.quic.export_keying_material(&mut id, SESSION_LABEL, b"");
         TlsSessionId(id)
@@ -174,9 +176,11 @@ pub(crate) fn register(
 ) -> Arc<RegisteredConnection> {
     let remote = connection.remote_address();
     let info = ConnectionInfo { peer, purpose, outgoing: shares.is_none(), remote };
-    let mut all = registry.lock();
-    let number = all.next;
-    all.next += 1;
+
+    let mut entries = registry.lock();
+    let number = entries.next;
+    entries.next += 1;
+
     let connection = Arc::new(RegisteredConnection {
         quic: connection,
         info,
@@ -186,7 +190,8 @@ pub(crate) fn register(
         number,
         _shares: shares,
     });
-    all.open.insert(number, Arc::downgrade(&connection));
+
+    entries.open.insert(number, Arc::downgrade(&connection));
     connection
 }
 

@@ -4,8 +4,8 @@
 //! A connection is returned only after the listener has confirmed the admission. This way a
 //! rejection is reported as such, and not as a broken stream later.
 //!
-//! Only the rejection of a verified manager keeps its type. Every other one becomes
-//! [`Rejection::HandshakeFailed`], so that no caller can act on the word of a stranger.
+//! A rejection keeps its type only if a verified manager sent it. Any other rejection becomes
+//! [`Rejection::HandshakeFailed`], so that no caller acts on the word of a stranger.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -37,14 +37,14 @@ use crate::tls::{VerifiedPeer, alert_rejection, client_config};
 
 /// How long one address of a peer may take to respond before the next one is tried.
 pub(crate) const NEXT_ADDRESS_DELAY: Duration = Duration::from_secs(1);
-/// QUIC error code of the TLS alert 0.
+/// The QUIC error code that corresponds to TLS alert 0 (RFC 9001, section 4.8).
 const CRYPTO_ERROR: u64 = 0x100;
 /// How often [`MemberConnection::silence`] checks the connection.
 const SILENCE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// How often [`close_after_pause`] reads the clock.
 const PAUSE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The error for an address that stays silent. UDP gives no reason.
+/// Returns the error for an address that does not respond. UDP gives no indication of the cause.
 pub(crate) fn no_response() -> Error {
     unreachable(
         "there is no response; if the member is running, allow UDP to this port in both \
@@ -56,7 +56,7 @@ fn unreachable(why: impl Into<String>) -> Error {
     Error::NotDone(NotDone::Unreachable(why.into()))
 }
 
-/// What the TLS alert says that has closed a connection, if there was one.
+/// Translates the TLS alert that closed a connection, if there was one.
 fn alert_in(error: &ConnectionError) -> Option<Rejection> {
     let code = match error {
         ConnectionError::ConnectionClosed(close) => close.error_code,
@@ -66,7 +66,7 @@ fn alert_in(error: &ConnectionError) -> Option<Rejection> {
     alert_rejection(u64::from(code).checked_sub(CRYPTO_ERROR)?)
 }
 
-/// A rejection that no verified manager has sent.
+/// Converts a rejection that did not come from a verified manager.
 fn unverified(rejection: Rejection) -> Error {
     let why = match rejection {
         Rejection::CertificateRejected { why } => why,
@@ -75,6 +75,7 @@ fn unverified(rejection: Rejection) -> Error {
     Rejection::HandshakeFailed { why }.into()
 }
 
+/// Explains why a connection attempt failed.
 fn failed(error: &ConnectionError, verifier: &DialVerifier) -> Error {
     if let Some(rejection) = verifier.rejection() {
         return unverified(rejection);
@@ -83,6 +84,7 @@ fn failed(error: &ConnectionError, verifier: &DialVerifier) -> Error {
         return Rejection::HandshakeFailed { why: format!("an unverified server says: {why}") }
             .into();
     }
+
     match error {
         ConnectionError::TimedOut => no_response(),
         ConnectionError::ApplicationClosed(close)
@@ -103,12 +105,13 @@ fn failed(error: &ConnectionError, verifier: &DialVerifier) -> Error {
         ConnectionError::ApplicationClosed(_) => {
             unreachable("the server has closed the connection")
         }
-        // It can contain the reason that the peer has given.
+        // The text can contain a reason supplied by the peer, so it is sanitized.
         other => unreachable(one_line(&other.to_string())),
     }
 }
 
-/// An attempt to connect: purpose, own credentials, and the verifier for the listener.
+/// A connection attempt, with this side's credentials and the verifier for the server's
+/// certificate.
 struct DialAttempt<'a> {
     purpose: ConnectionPurpose,
     credentials: Option<&'a Credentials>,
@@ -119,15 +122,16 @@ struct DialAttempt<'a> {
 }
 
 impl DialAttempt<'_> {
-    /// Why the listener has closed a connection after the handshake, instead of admitting this
+    /// Explains why the listener closed a connection after the handshake instead of admitting this
     /// side.
     fn not_admitted(&self, connection: &quinn::Connection, error: &ConnectionError) -> Error {
         let has_expired =
             self.credentials.is_some_and(|own| own.check_date(SystemTime::now(), "").is_err());
+
         match (refusal_of(connection), alert_in(error)) {
             (Some(rejection), _) if self.is_trusted_manager(connection) => rejection.into(),
             (Some(rejection), _) => unverified(rejection),
-            // An alert can be forged, but the own clock confirms this one.
+            // An alert can be forged, but in this case the local clock confirms it.
             (None, Some(alert)) if has_expired => alert.into(),
             (None, _) => failed(error, &self.verifier),
         }
@@ -136,8 +140,8 @@ impl DialAttempt<'_> {
     fn is_trusted_manager(&self, connection: &quinn::Connection) -> bool {
         let peer = VerifiedPeer::outgoing(connection).ok().filter(|_| self.verifier.verifies());
         peer.is_some_and(|peer| {
-            // A manager that is only unknown counts, because a member that was offline has missed
-            // joins and renewals.
+            // A manager that is merely unknown is trusted here, because a member that was offline
+            // has missed joins and renewals.
             let is_revoked = |live: &LiveTrust| {
                 live.admit(peer.leaf(), Access::Replication, SystemTime::now())
                     .is_err_and(Denial::is_final)
@@ -146,6 +150,7 @@ impl DialAttempt<'_> {
         })
     }
 
+    /// Connects to `addr`, and waits until the listener has confirmed the admission.
     async fn to(
         &self,
         quinn: &quinn::Endpoint,
@@ -157,20 +162,23 @@ impl DialAttempt<'_> {
             let id = || quinn::ConnectionId::new(&rand::random::<[u8; PEER_CONNECTION_ID_BYTES]>());
             config.initial_dst_cid_provider(Arc::new(id));
         }
-        let all = async {
+
+        let handshake = async {
             let connecting = quinn
                 .connect_with(config, addr, TLS_NAME)
                 .map_err(|error| unreachable(error.to_string()))?;
             let connection = connecting.await.map_err(|error| failed(&error, &self.verifier))?;
+
             let lost = |error: ConnectionError| self.not_admitted(&connection, &error);
-            let mut word = connection.accept_uni().await.map_err(lost)?;
-            match word.read_to_end(1).await {
-                Ok(word) if word == [ADMITTED] => {}
+            let mut confirmation = connection.accept_uni().await.map_err(lost)?;
+            match confirmation.read_to_end(1).await {
+                Ok(confirmation) if confirmation == [ADMITTED] => {}
                 Err(quinn::ReadToEndError::Read(quinn::ReadError::ConnectionLost(error))) => {
                     return Err(lost(error));
                 }
                 _ => return Err(unreachable("the server uses an incompatible protocol version")),
             }
+
             let peer = self
                 .verifier
                 .verifies()
@@ -178,6 +186,7 @@ impl DialAttempt<'_> {
                 .transpose()?;
             let leaf =
                 self.credentials.and_then(|own| own.chain.first()).cloned().unwrap_or_default();
+
             #[expect(
                 clippy::disallowed_methods,
                 reason = "the task is a timer that ends with its connection"
@@ -185,19 +194,22 @@ impl DialAttempt<'_> {
             tokio::spawn(close_after_pause(connection.clone()));
             Ok(register(self.registry, connection, peer, self.purpose, None, leaf))
         };
+
         tokio::select! {
-            // After a pause of this process, both may be ready. The connection is then dead.
+            // If this process was paused, both branches may be ready, but the connection is dead by
+            // then.
             biased;
             () = tokio::time::sleep(limits::HANDSHAKE_TIMEOUT) => Err(no_response()),
-            connected = all => connected,
+            connected = handshake => connected,
         }
     }
 }
 
-/// Closes a connection if this process has stood still until the other end has given it up.
+/// Closes a connection if this process was paused for so long that the peer has timed it out.
 ///
-/// QUIC does not notice that. It finds an acknowledgement in the socket, takes the pause for a round
-/// trip, and raises its idle timeout to about three times the pause (RFC 9000, section 10.1).
+/// QUIC does not notice this. It finds an old acknowledgement in the socket, mistakes the pause for
+/// a round trip, and raises its idle timeout to about three times the pause (RFC 9000, section
+/// 10.1).
 async fn close_after_pause(connection: quinn::Connection) {
     let mut last_check = Instant::now();
     while tokio::time::timeout(PAUSE_CHECK_INTERVAL, connection.closed()).await.is_err() {
@@ -211,7 +223,7 @@ async fn close_after_pause(connection: quinn::Connection) {
 
 impl Endpoint {
     /// Connects to the member at `addr` (`host:port`). If `node` is given, the member must have
-    /// this ID. It must be admitted here, like a member that connects to this one.
+    /// this ID. It must pass the same admission check as a member that connects to this node.
     pub(crate) async fn dial(
         &self,
         purpose: ConnectionPurpose,
@@ -246,8 +258,8 @@ impl Endpoint {
         self.dial_unadmitted(ConnectionPurpose::Client, addr, node).await.map(drop)
     }
 
-    /// Becomes one of the [callers](Self::peer_callers) of the server at `addr`, whether it is
-    /// admitted or not.
+    /// Connects as a peer to the server at `addr`, so that this member appears among that server's
+    /// [callers](Self::peer_callers) even if it is not admitted.
     pub async fn call_as_peer(&self, addr: &str) {
         let _ = self.dial_unadmitted(ConnectionPurpose::Peer, addr, None).await;
     }
@@ -264,14 +276,16 @@ impl Endpoint {
         if node.is_some_and(|node| self.live().is_removed(node)) {
             return Err(unreachable("that node was removed from the cluster"));
         }
-        let mut found = resolve(addr).await?;
-        found.retain(|found| self.local_addr().is_ipv6() || found.is_ipv4());
-        let found = &found;
+
+        let mut addrs = resolve(addr).await?;
+        addrs.retain(|addrs| self.local_addr().is_ipv6() || addrs.is_ipv4());
+        let addrs = &addrs;
         let trust = &trust;
-        let connect = |at: usize| async move {
+
+        let connect = |index: usize| async move {
             let verifier = DialVerifier::new(trust.expect_member(node));
-            // Without a certificate, the connection does not depend on whether the member knows
-            // this one's key.
+            // A join connection presents no certificate, so it succeeds even if the other member
+            // does not know this member's key.
             let credentials = (purpose != ConnectionPurpose::Join).then_some(&trust.credentials);
             let dial = DialAttempt {
                 purpose,
@@ -280,7 +294,8 @@ impl Endpoint {
                 registry: self.registry(),
                 live: Some(self.live()),
             };
-            let connection = dial.to(self.quinn(), found[at]).await?;
+            let connection = dial.to(self.quinn(), addrs[index]).await?;
+
             // Don't send anything to a removed member, whichever address it has.
             let removed =
                 connection.identity().is_some_and(|peer| self.live().is_removed(peer.node));
@@ -289,15 +304,17 @@ impl Endpoint {
             }
             Ok(connection)
         };
-        // A peer keeps only the newest connection from this node. So a second one is opened only if
-        // the first has probably failed.
+
+        // A peer keeps only the newest connection from this node, so a second connection is opened
+        // only if the first has probably failed.
         let delay = match purpose {
             ConnectionPurpose::Peer => NEXT_ADDRESS_DELAY,
             _ => limits::NEXT_ENDPOINT_DELAY,
         };
         let no_address =
             || unreachable("the name has no address that the listening socket can reach");
-        connect_first(found.len(), delay, connect)
+
+        connect_first(addrs.len(), delay, connect)
             .await
             .map_err(|mut errors| errors.pop().unwrap_or_else(no_address))
     }
@@ -327,7 +344,7 @@ pub struct MemberConnection {
     _registry: Arc<Mutex<ConnectionRegistry>>,
 }
 
-/// The number of packets at the last check, and when it had changed.
+/// The number of packets received as of the last check, and when that number last changed.
 #[derive(Debug)]
 struct ReceivedPackets {
     count: u64,
@@ -344,8 +361,9 @@ impl MemberConnection {
         Self { connection, endpoint: endpoint.to_owned(), received, _registry: registry.clone() }
     }
 
-    /// Connects to the first of `endpoints` (`host:port`) that admits this client, without
-    /// listening. Endpoints that do not respond soon delay the others only for a moment.
+    /// Connects to the first of `endpoints` (`host:port`) that admits this client, without opening
+    /// a listening socket. An unresponsive endpoint delays the attempt on the next endpoint only
+    /// briefly.
     ///
     /// # Errors
     /// [`Error::Rejected`] if the credentials are rejected or the member that responds is not
@@ -370,8 +388,8 @@ impl MemberConnection {
     }
 
     /// Connects without a certificate to the server at `endpoint`, which can be anyone. Both ends
-    /// must [prove](raft_kv_pki::JoinSecret::prove) on this connection that they know a token before
-    /// they use what the other one says. Never send a secret on it.
+    /// must [prove](raft_kv_pki::JoinSecret::prove) on this connection that they know a token
+    /// before either trusts what the other sends. Never send a secret over this connection.
     ///
     /// # Errors
     /// [`NotDone::Unreachable`] if there is no response.
@@ -380,6 +398,8 @@ impl MemberConnection {
         Self::to_endpoint(endpoint, ConnectionPurpose::Join, None, &expect, &Arc::default()).await
     }
 
+    /// Connects to the first of `endpoints` that admits this client, or reports why each of them
+    /// failed.
     async fn first(
         endpoints: &[String],
         purpose: ConnectionPurpose,
@@ -393,15 +413,18 @@ impl MemberConnection {
             )
             .into());
         }
+
         let expect = &expect;
         let registry = &Arc::default();
-        let connect =
-            |at: usize| Self::to_endpoint(&endpoints[at], purpose, credentials, expect, registry);
+        let connect = |index: usize| {
+            Self::to_endpoint(&endpoints[index], purpose, credentials, expect, registry)
+        };
         let connected = connect_first(endpoints.len(), limits::NEXT_ENDPOINT_DELAY, connect).await;
         let errors = match connected {
             Ok(connection) => return Ok(connection),
             Err(errors) => errors,
         };
+
         let reason = |(endpoint, error): (&String, &Error)| match error {
             Error::NotDone(why) => format!("{endpoint}: {why}"),
             error => format!("{endpoint}: {error}"),
@@ -411,7 +434,8 @@ impl MemberConnection {
             "no endpoint could be reached ({}); members listen on UDP, by default on port 2380",
             reasons.join("; ")
         );
-        // A manager's reason comes before a failed handshake.
+
+        // Prefer a manager's rejection to a failed handshake, because it says more.
         let rejections = errors.into_iter().filter(|error| matches!(error, Error::Rejected(_)));
         let refused = rejections.min_by_key(Error::is_transient);
         Err(refused.unwrap_or_else(|| unreachable(why)))
@@ -425,15 +449,16 @@ impl MemberConnection {
         expect: &impl Fn() -> Result<ExpectedServer, Rejection>,
         registry: &Arc<Mutex<ConnectionRegistry>>,
     ) -> Result<Self, Error> {
-        let found = &resolve(endpoint).await?;
-        let connect = |at: usize| async move {
+        let addrs = &resolve(endpoint).await?;
+        let connect = |index: usize| async move {
             let verifier = DialVerifier::new(expect()?);
             let dial = DialAttempt { purpose, credentials, verifier, registry, live: None };
-            let quinn = quinn::Endpoint::client(any_port(found[at]))
+            let quinn = quinn::Endpoint::client(any_port(addrs[index]))
                 .map_err(|error| unreachable(error.to_string()))?;
-            dial.to(&quinn, found[at]).await
+            dial.to(&quinn, addrs[index]).await
         };
-        match connect_first(found.len(), limits::NEXT_ENDPOINT_DELAY, connect).await {
+
+        match connect_first(addrs.len(), limits::NEXT_ENDPOINT_DELAY, connect).await {
             Ok(connection) => Ok(Self::new(connection, endpoint, registry)),
             Err(mut errors) => Err(errors.pop().expect("a name has at least one address")),
         }
@@ -444,9 +469,9 @@ impl MemberConnection {
         self.connection.session_id()
     }
 
-    /// The node that the server's certificate names, and its key. On an
-    /// [unverified](Self::unverified) connection, the handshake has only shown that the server owns
-    /// this key.
+    /// Returns the node ID and the key in the server's certificate. On an
+    /// [unverified](Self::unverified) connection, the handshake has proved only that the server
+    /// owns this key.
     pub fn server_key(&self) -> Option<(NodeId, KeyDigest)> {
         VerifiedPeer::outgoing(&self.connection.quic)
             .ok()
@@ -459,13 +484,14 @@ impl MemberConnection {
         self.connection.access()
     }
 
-    /// The endpoint that responded, as it was given.
+    /// Returns the endpoint that responded, spelled as the caller gave it.
     pub fn endpoint(&self) -> &str {
         &self.endpoint
     }
 
-    /// Completes when the member has sent nothing for [`limits::SILENCE_TIMEOUT`], although it has
-    /// to acknowledge keep-alive packets. Its process hangs, or the network is broken. Cancel safe.
+    /// Completes when the member has sent nothing for [`limits::SILENCE_TIMEOUT`]. A healthy member
+    /// acknowledges keep-alive packets, so silence means that its process hangs or the network is
+    /// broken. Cancel safe.
     pub async fn silence(&self) {
         while !self.is_silent() {
             tokio::time::sleep(SILENCE_CHECK_INTERVAL).await;
@@ -481,12 +507,12 @@ impl MemberConnection {
         received.changed.elapsed() >= limits::SILENCE_TIMEOUT
     }
 
-    /// Whether the connection has ended, so that the next call would fail.
+    /// Returns whether the connection is closed, in which case the next call would fail.
     pub fn is_closed(&self) -> bool {
         self.connection.quic.close_reason().is_some()
     }
 
-    /// The rejection with which the member has closed the connection, if it has.
+    /// Returns the rejection with which the member closed the connection, if any.
     pub fn refusal(&self) -> Option<Rejection> {
         refusal_of(&self.connection.quic)
     }
@@ -514,6 +540,7 @@ impl MemberConnection {
             let max = limits::MAX_REQUEST_FRAME_BYTES as u64;
             return Err(Rejection::RequestTooLarge { len, max }.into());
         }
+
         let not_sent = |error: &ConnectionError| match self.refusal() {
             Some(rejection) => Error::Rejected(rejection),
             None => {
@@ -524,6 +551,7 @@ impl MemberConnection {
             self.connection.quic.open_bi().await.map_err(|error| not_sent(&error))?;
         let recv = FrameReader::new(recv, limits::MAX_RESPONSE_FRAME_BYTES);
         let mut stream = ResponseStream { send, recv, connection: self.connection.clone() };
+
         // The server never processes a truncated frame, so a failure here means that nothing was
         // done.
         match write_frames(&mut stream.send, [request]).await {
@@ -536,6 +564,7 @@ impl MemberConnection {
     }
 }
 
+/// Returns a wildcard address with an ephemeral port, in the same address family as `to`.
 pub(crate) fn any_port(to: SocketAddr) -> SocketAddr {
     match to {
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
@@ -551,7 +580,7 @@ pub struct ResponseStream {
 }
 
 impl ResponseStream {
-    /// Ends the request: no more frames follow.
+    /// Closes the sending side of the stream, which tells the server that no more frames follow.
     pub fn finish(&mut self) {
         let _ = self.send.finish();
     }

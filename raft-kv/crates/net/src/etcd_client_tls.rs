@@ -1,9 +1,9 @@
-//! What the listener for etcd clients uses in addition to the cluster's own certificates, as etcd
-//! does: a CA of the operator, whose certificates name users, and the server certificate that these
-//! clients trust.
+//! The TLS material that the etcd listener uses in addition to the cluster's own certificates. As
+//! in etcd, it consists of an operator's client CA, whose certificates identify users, and a server
+//! certificate that those clients trust.
 //!
-//! A certificate of this CA never stands for a node of the cluster, even if it looks like one of a
-//! node.
+//! A certificate from the client CA never represents a node of the cluster, even if it looks like a
+//! node certificate.
 
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -23,16 +23,16 @@ use x509_parser::prelude::{FromDer, X509Certificate, X509Version};
 #[derive(Clone, Default)]
 pub struct EtcdClientTls {
     clients: Option<Arc<dyn ClientCertVerifier>>,
-    /// A verifier for each client CA, and when the CA is valid. Verifiers ignore the dates of a
-    /// root.
+    /// A verifier for each client CA, with that CA's validity period. The period is checked
+    /// separately, because rustls ignores the dates of a root certificate.
     client_cas: Vec<(Arc<dyn ClientCertVerifier>, RangeInclusive<SystemTime>)>,
-    /// How many certificates in the file are not those of a CA.
+    /// The number of certificates in the file that are not CA certificates.
     ignored_certificates: usize,
     server: Option<Arc<CertifiedKey>>,
 }
 
 impl fmt::Debug for EtcdClientTls {
-    /// Shows what there is, never the key.
+    /// Shows which parts are configured, but never the key.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let clients = self.clients.is_some();
         let server = self.server.is_some();
@@ -51,7 +51,8 @@ fn certificates_in(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, Rejection
     }
 }
 
-/// Why rustls rejects a certificate that Go, and so etcd, accepts.
+/// Explains why rustls rejects `leaf`, if it is a kind of certificate that Go, and therefore etcd,
+/// accepts.
 pub(crate) fn unusable_leaf(leaf: &[u8]) -> Option<&'static str> {
     let (_, cert) = X509Certificate::from_der(leaf).ok()?;
     if cert.version() == X509Version::V1 {
@@ -60,19 +61,21 @@ pub(crate) fn unusable_leaf(leaf: &[u8]) -> Option<&'static str> {
              makes it version 3: `openssl x509 -req … -extfile <(echo basicConstraints=CA:FALSE)`",
         );
     }
+
     cert.is_ca().then_some(
         "is a CA certificate; issue a certificate with the extension \
                     basicConstraints=CA:FALSE",
     )
 }
 
-/// Version 1 has no extension that marks a CA, so only a self-signed certificate counts as one.
+/// Returns whether `cert` is an X.509 version 1 root. Version 1 has no extension that marks a CA,
+/// so only a self-signed certificate is treated as a CA.
 fn is_root_of_version_1(cert: &[u8]) -> bool {
     X509Certificate::from_der(cert)
         .is_ok_and(|(_, cert)| cert.version() == X509Version::V1 && cert.subject() == cert.issuer())
 }
 
-/// The CAs in a file (DER), and the number of its other certificates.
+/// Returns the CA certificates in a PEM file as DER, and the number of other certificates in it.
 pub(crate) fn certificate_authorities(pem: &[u8]) -> Result<(Vec<Vec<u8>>, usize), Rejection> {
     let certificates = certificates_in(pem)?;
     let mut roots: Vec<Vec<u8>> = Vec::new();
@@ -81,16 +84,18 @@ pub(crate) fn certificate_authorities(pem: &[u8]) -> Result<(Vec<Vec<u8>>, usize
             roots.push(cert.to_vec());
         }
     }
+
     if roots.is_empty() {
         return Err(bad_certificate(
             "there is no CA in the file, only certificates that may not sign others",
         ));
     }
+
     let others = certificates.len() - roots.len();
     Ok((roots, others))
 }
 
-/// A chain with its private key (both PEM).
+/// Parses a certificate chain and its private key (both PEM), and checks that they match.
 pub(crate) fn certified_key(chain: &[u8], key: &[u8]) -> Result<CertifiedKey, Rejection> {
     let chain = certificates_in(chain)?;
     let key = PrivateKeyDer::from_pem_slice(key).map_err(|_| {
@@ -105,29 +110,32 @@ pub(crate) fn certified_key(chain: &[u8], key: &[u8]) -> Result<CertifiedKey, Re
 }
 
 impl EtcdClientTls {
-    /// Also admits clients with a certificate from one of these CAs (PEM). Other certificates are
-    /// ignored. Verifiers accept any root as a CA, so the owner of one could sign certificates for
-    /// every user.
+    /// Additionally admits clients whose certificate was issued by one of the CAs in `pem`.
+    ///
+    /// Certificates in `pem` that are not CA certificates are ignored. rustls treats every root as
+    /// a CA, so the owner of such a certificate could otherwise sign certificates for any user.
     ///
     /// # Errors
     /// [`Rejection::CertificateRejected`] if a certificate can't be read, or if there is no CA.
     pub fn with_client_ca(self, pem: &[u8]) -> Result<Self, Rejection> {
         let (roots, ignored_certificates) = certificate_authorities(pem)?;
         let (clients, _) = verifiers(&root_store(&roots)?)?;
+
         let mut client_cas = Vec::new();
         for root in &roots {
             let (from, until) = certificate_validity(root)?;
             client_cas.push((verifiers(&root_store(std::slice::from_ref(root))?)?.0, from..=until));
         }
+
         Ok(Self { clients: Some(clients), client_cas, ignored_certificates, ..self })
     }
 
-    /// How many certificates in the file of client CAs are not those of a CA.
+    /// Returns the number of certificates in the client CA file that are not CA certificates.
     pub fn ignored_certificates(&self) -> usize {
         self.ignored_certificates
     }
 
-    /// How many of the client CAs are not valid at `now`.
+    /// Returns the number of client CAs that are not valid at `now`.
     pub fn invalid_client_cas(&self, now: SystemTime) -> usize {
         self.client_cas.iter().filter(|(_, valid)| !valid.contains(&now)).count()
     }
@@ -145,14 +153,14 @@ impl EtcdClientTls {
     /// Checks that the server certificate is valid at `now`, if there is one.
     ///
     /// # Errors
-    /// [`Rejection::CertificateRejected`] with the date.
+    /// [`Rejection::CertificateRejected`], with a message that contains the relevant date.
     pub fn check_server_date(&self, now: SystemTime) -> Result<(), Rejection> {
         let Some(server) = &self.server else { return Ok(()) };
         let chain = server.cert.iter().map(|cert| cert.to_vec()).collect();
         Credentials { chain, ..Credentials::default() }.check_date(now, "replace it")
     }
 
-    /// The verifier of the client CA for a certificate that does not look like one of a node.
+    /// Returns the client CA's verifier, unless `leaf` looks like a node certificate.
     pub(crate) fn verifier_for(
         &self,
         leaf: &CertificateDer<'_>,

@@ -1,8 +1,8 @@
-//! Limits how often clients may fail, for example with a wrong password: each client, and all
-//! together.
+//! Limits how often clients may fail, for example by sending a wrong password. There is one limit
+//! per client and one for all clients together.
 //!
-//! The limit applies only to clients with recent failures, so an attacker can't lock out others.
-//! Memory is bounded for any number of clients.
+//! Only clients with recent failures are ever delayed, so an attacker cannot lock out anyone else.
+//! Memory use is bounded regardless of the number of clients.
 
 use std::time::{Duration, Instant};
 
@@ -19,7 +19,7 @@ pub struct FailureLimit {
     pub decay: Duration,
 }
 
-/// The recent failures of clients, which `K` tells apart.
+/// The recent failures of clients, which are identified by a key of type `K`.
 #[derive(Debug)]
 pub struct FailureLimiter<K> {
     per_client: FailureLimit,
@@ -35,24 +35,28 @@ impl<K: Clone + Ord> FailureLimiter<K> {
         Self { per_client, in_all, clients, all: RateLimiter::new(in_all.decay * in_all.max, 1) }
     }
 
-    /// The time that a client must wait before its next attempt, in whole seconds; `None` if it may
-    /// try now.
+    /// Returns how long a client must wait before its next attempt, rounded up to whole seconds, or
+    /// `None` if it may try now.
     pub fn wait(&self, client: &K, now: Instant) -> Option<Duration> {
         let own = self.clients.wait(client, self.per_client.decay, now);
         let wait = own.max(self.all.wait(&(), self.in_all.decay, now));
         let seconds = u64::try_from(wait.as_millis().div_ceil(1000)).unwrap_or(u64::MAX);
-        (!wait.is_zero() && !self.clients.debt(client, now).is_zero())
-            .then(|| Duration::from_secs(seconds))
+
+        let has_failed_recently = !self.clients.debt(client, now).is_zero();
+        (!wait.is_zero() && has_failed_recently).then(|| Duration::from_secs(seconds))
     }
 
-    /// Counts a failure. Failures beyond the limit cost nothing, so that the waiting time is
+    /// Records a failure. Failures beyond the limit are not charged, so that the wait stays
     /// bounded.
     pub fn failed(&self, client: K, now: Instant) {
-        let own = self.per_client.decay;
-        let shared = self.in_all.decay;
-        self.all.charge((), shared.saturating_sub(self.all.wait(&(), shared, now)), now);
-        let cost = own.saturating_sub(self.clients.wait(&client, own, now));
-        self.clients.charge(client, cost, now);
+        let shared_decay = self.in_all.decay;
+        let shared_cost = shared_decay.saturating_sub(self.all.wait(&(), shared_decay, now));
+        self.all.charge((), shared_cost, now);
+
+        let client_decay = self.per_client.decay;
+        let client_cost =
+            client_decay.saturating_sub(self.clients.wait(&client, client_decay, now));
+        self.clients.charge(client, client_cost, now);
     }
 }
 

@@ -1,7 +1,8 @@
-//! Shares limited resources among callers, so that none can use up what the others need.
+//! Shares limited resources among callers, so that no caller can starve the others.
 //!
-//! [`FairBudget`] rejects what exceeds the share of a caller, and [`FairQueue`] lets callers wait.
-//! Both tell callers apart by a key: the node of their certificate or, without one, their address.
+//! [`FairBudget`] rejects a request that exceeds the caller's share, whereas [`FairQueue`] makes
+//! the caller wait. Both identify a caller by a key, which is the node in its certificate or, if it
+//! has no certificate, its address.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -14,11 +15,12 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::spare_memory::{Borrower, Loan};
 
-/// A limited amount of something: connections, watchers, or bytes of memory.
+/// A limited amount of a resource, such as connections, watchers or bytes of memory.
 ///
-/// A caller can hold as much as is still free. One caller can thus use half of the total, the next
-/// one half of the rest, and so on, and a new caller always gets something. There is no fixed limit
-/// for a caller, because many clients can share a certificate or an address.
+/// A caller may hold as much as is still free. The first caller can therefore use half of the
+/// total, the second half of the remainder, and so on, which always leaves something for a new
+/// caller. There is no fixed limit per caller, because many clients may share a certificate or an
+/// address.
 #[derive(Debug)]
 pub struct FairBudget<K> {
     total: usize,
@@ -54,8 +56,8 @@ impl<K: Copy + Eq + Hash> FairBudget<K> {
         Arc::new(Self { total, reserved, used: Mutex::new(used) })
     }
 
-    /// Takes a part of the budget. Returns `None` if the caller would then hold more than was free
-    /// before.
+    /// Takes `amount` from the budget. Returns `None` if the caller would then hold more than was
+    /// free before this call.
     pub fn try_take(
         self: &Arc<Self>,
         caller: K,
@@ -66,7 +68,8 @@ impl<K: Copy + Eq + Hash> FairBudget<K> {
         share.resize(amount).then_some(share)
     }
 
-    /// Takes `most` or, if that is too much, half of it, a quarter and so on, but at least `least`.
+    /// Takes `most` if possible. Otherwise it tries half of that, a quarter and so on, down to
+    /// `least`.
     pub fn take_up_to(
         self: &Arc<Self>,
         caller: K,
@@ -78,7 +81,7 @@ impl<K: Copy + Eq + Hash> FairBudget<K> {
             .find_map(|amount| self.try_take(caller, amount, false))
     }
 
-    /// The amount that the budget has without borrowing.
+    /// Returns the size of the budget, excluding borrowed memory.
     pub fn guaranteed(&self) -> usize {
         self.total
     }
@@ -88,7 +91,7 @@ impl<K: Copy + Eq + Hash> FairBudget<K> {
         self.used.lock().by_caller.get(&caller).copied().unwrap_or(0)
     }
 
-    /// The used part, including borrowed memory.
+    /// Returns the amount in use, including borrowed memory.
     pub fn used(&self) -> usize {
         self.used.lock().total
     }
@@ -99,7 +102,7 @@ impl<K: Copy + Eq + Hash> FairBudget<K> {
     }
 }
 
-/// A part of a [`FairBudget`]. It is returned when this value is dropped.
+/// A share of a [`FairBudget`], which is released when this value is dropped.
 #[derive(Debug)]
 pub struct BudgetShare<K: Copy + Eq + Hash> {
     budget: Arc<FairBudget<K>>,
@@ -109,7 +112,7 @@ pub struct BudgetShare<K: Copy + Eq + Hash> {
 }
 
 impl<K: Copy + Eq + Hash> BudgetShare<K> {
-    /// The size of this part.
+    /// Returns the size of this share.
     pub fn amount(&self) -> usize {
         self.amount
     }
@@ -121,21 +124,24 @@ impl<K: Copy + Eq + Hash> BudgetShare<K> {
         held > used.free(self.budget.limit(self.privileged)) / 3 * 2
     }
 
-    /// Changes the size of this part. Returns false and changes nothing if the caller would then
-    /// hold more than was free before.
+    /// Changes the size of this share. Returns false and changes nothing if the caller would then
+    /// hold more than was free before this call.
     pub fn resize(&mut self, amount: usize) -> bool {
         self.resize_within(amount, |free| free)
     }
 
-    /// Like [`resize`](Self::resize), but the caller may only hold the `part` of what was free.
+    /// Like [`resize`](Self::resize), but with a stricter limit: `part` receives the free amount
+    /// and returns how much the caller may hold.
     pub fn resize_within(&mut self, amount: usize, part: impl FnOnce(usize) -> usize) -> bool {
         if amount == self.amount {
             return true;
         }
+
         let budget = &*self.budget;
         let used = &mut *budget.used.lock();
         let limit = budget.limit(self.privileged);
         let free = used.free(limit);
+
         let entry = used.by_caller.entry(self.caller);
         let held = if let Entry::Occupied(held) = &entry { *held.get() } else { 0 };
         let new_total = (used.total - self.amount).saturating_add(amount);
@@ -146,7 +152,7 @@ impl<K: Copy + Eq + Hash> BudgetShare<K> {
                 return false;
             }
         } else {
-            // The loan is repaid only as far as the reserved part stays free.
+            // Keep enough of the loan that the reserved part remains free.
             used.loan.shrink_to(new_total.saturating_sub(budget.limit(false)));
         }
 
@@ -170,11 +176,11 @@ impl<K: Copy + Eq + Hash> Drop for BudgetShare<K> {
     }
 }
 
-/// A limited number of turns, for which callers wait.
+/// A limited number of concurrent turns, for which callers wait.
 ///
-/// Each caller waits in a queue of its own, and enters the common queue only with as many turns as
-/// it may have at the same time. However many turns one caller wants, another one waits for its
-/// first turn only until the next one ends.
+/// Each caller first waits in its own queue, and enters the shared queue with no more turns than it
+/// may hold at once. As a result, no matter how many turns one caller requests, it cannot build up
+/// a backlog in front of another caller's first turn.
 #[derive(Debug)]
 pub struct FairQueue<K> {
     all: Arc<Semaphore>,
@@ -183,21 +189,22 @@ pub struct FairQueue<K> {
     borrower: Arc<Borrower>,
     /// The number of calls that are waiting for turns.
     waiting: AtomicUsize,
-    /// The turns that each caller can still take. The entry of a caller without turns is unused.
+    /// The turns that each caller can still take. An entry is stale once its caller holds no turns.
     callers: Mutex<HashMap<K, Weak<Semaphore>>>,
 }
 
 impl<K: Copy + Eq + Hash> FairQueue<K> {
-    /// Creates a queue with `total` turns at the same time, and `per_caller` for each caller.
+    /// Creates a queue with `total` concurrent turns, of which each caller may hold `per_caller`.
     ///
-    /// If turns are short, a caller can have all of them. Otherwise leave some to the others.
+    /// If turns are brief, `per_caller` can equal `total`. Otherwise, leave some turns for other
+    /// callers.
     pub fn new(total: usize, per_caller: usize) -> Self {
         Self::borrowing(total, per_caller, Borrower::default())
     }
 
-    /// Like [`new`](Self::new), for a queue with one turn for each byte. It borrows spare memory if
-    /// that saves a caller from waiting. A caller that does wait gets the queue's own turns, in
-    /// order of arrival.
+    /// Like [`new`](Self::new), for a queue in which each turn stands for one byte. The queue
+    /// borrows spare memory whenever that saves a caller from waiting. Callers that do wait receive
+    /// the queue's own turns in order of arrival.
     pub(crate) fn borrowing(total: usize, per_caller: usize, borrower: Borrower) -> Self {
         Self {
             all: Arc::new(Semaphore::new(total)),
@@ -209,23 +216,23 @@ impl<K: Copy + Eq + Hash> FairQueue<K> {
         }
     }
 
-    /// Waits for this many turns at once; if a caller can't have so many, for as many as it can
-    /// have. Cancel safe.
+    /// Waits until it can take `turns` turns at once. A request above the per-caller limit is
+    /// reduced to that limit. Cancel safe.
     pub async fn turn(&self, caller: K, turns: usize) -> Turn {
         if let Some(turn) = self.try_turn(caller, turns) {
             return turn;
         }
 
         let _waiting = Waiting::begin(&self.waiting);
-        let open = "the semaphores are never closed";
+        let never_closed = "the semaphores are never closed";
         let turns = self.at_most(turns);
-        let of_caller = self.turns_of(caller).acquire_many_owned(turns).await.expect(open);
+        let of_caller = self.turns_of(caller).acquire_many_owned(turns).await.expect(never_closed);
         if let Some(of_all) = self.try_common_turns(turns) {
             return Turn { of_caller, of_all };
         }
 
         let own_turns = turns.min(u32::try_from(self.total).unwrap_or(u32::MAX));
-        let of_all = self.all.clone().acquire_many_owned(own_turns).await.expect(open);
+        let of_all = self.all.clone().acquire_many_owned(own_turns).await.expect(never_closed);
         Turn { of_caller, of_all: CommonTurns::Own(of_all) }
     }
 
@@ -278,19 +285,21 @@ impl<K: Copy + Eq + Hash> FairQueue<K> {
         if let Some(turns) = callers.get(&caller).and_then(Weak::upgrade) {
             return turns;
         }
+
         if callers.len() == callers.capacity() {
             callers.retain(|_, turns| turns.strong_count() > 0);
-            // Twice the callers that are left, so that this search is rare.
-            let left = callers.len();
-            callers.reserve(left + 1);
+            // Double the capacity for the remaining callers, so that this sweep is rare.
+            let remaining = callers.len();
+            callers.reserve(remaining + 1);
         }
+
         let turns = Arc::new(Semaphore::new(self.per_caller));
         callers.insert(caller, Arc::downgrade(&turns));
         turns
     }
 }
 
-/// One or several turns of a [`FairQueue`]. They end when this value is dropped.
+/// One or more turns of a [`FairQueue`], which are released when this value is dropped.
 #[derive(Debug)]
 pub struct Turn {
     of_caller: OwnedSemaphorePermit,
@@ -305,7 +314,7 @@ enum CommonTurns {
 }
 
 impl Turn {
-    /// Ends all but `turns` of these turns.
+    /// Keeps `turns` of these turns and releases the rest.
     pub fn keep(&mut self, turns: usize) {
         let shrink = |held: &mut OwnedSemaphorePermit| {
             drop(held.split(held.num_permits().saturating_sub(turns)));

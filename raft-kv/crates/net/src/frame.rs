@@ -37,6 +37,7 @@ impl FrameReader {
             // The buffer is not empty, so the end of the stream is an error.
             self.read().await?;
         }
+
         let mut frame = self.buffer.split_to(4 + len);
         let _ = frame.split_to(4);
         Ok(Some(frame.freeze()))
@@ -59,7 +60,8 @@ impl FrameReader {
         }
     }
 
-    /// Reads what has arrived. Returns false if the stream ended after a complete frame.
+    /// Appends the available data to the buffer. Returns false if the stream ended after a complete
+    /// frame.
     async fn read(&mut self) -> Result<bool, FrameError> {
         let mut chunks: [Bytes; 32] = std::array::from_fn(|_| Bytes::new());
         match self.stream.read_chunks(&mut chunks).await {
@@ -87,7 +89,7 @@ pub(crate) async fn write_frames(
     stream.write_all_chunks(&mut framed(frames)).await
 }
 
-/// The frames, each after its length.
+/// Puts a length prefix in front of each frame.
 fn framed(frames: impl IntoIterator<Item = Bytes>) -> Vec<Bytes> {
     let mut chunks = Vec::new();
     for frame in frames {

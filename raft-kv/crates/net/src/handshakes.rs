@@ -1,5 +1,5 @@
-//! Which addresses connections come from, and how long the handshake of one may keep others
-//! waiting.
+//! Tracks which addresses connections come from, and limits how long one handshake can delay
+//! others.
 
 use std::collections::HashSet;
 use std::net::{IpAddr, Ipv6Addr};
@@ -10,8 +10,8 @@ use parking_lot::Mutex;
 
 use crate::limits::MAX_KNOWN_SOURCES;
 
-/// The address that limits for `from` apply to. The owner of an IPv6 address usually has its whole
-/// /64 network.
+/// Returns the key under which the per-address limits count `from`. IPv6 addresses are grouped by
+/// /64 network, because the owner of one address usually controls the whole network.
 pub fn source_of(from: IpAddr) -> IpAddr {
     match from.to_canonical() {
         IpAddr::V6(address) => IpAddr::V6(Ipv6Addr::from_bits(address.to_bits() & !0 << 64)),
@@ -19,8 +19,8 @@ pub fn source_of(from: IpAddr) -> IpAddr {
     }
 }
 
-/// Addresses where a valid certificate was used. Their connections are privileged before they have
-/// presented a certificate again.
+/// Addresses from which a valid certificate has been presented. New connections from these
+/// addresses are privileged even before they have presented a certificate.
 #[derive(Debug, Default)]
 pub struct KnownSources(Mutex<HashSet<IpAddr>>);
 
@@ -29,22 +29,23 @@ impl KnownSources {
     pub fn insert(&self, from: IpAddr) {
         let mut known = self.0.lock();
         if known.len() >= MAX_KNOWN_SOURCES {
-            // Those that are still in use are soon added again.
+            // Addresses that are still in use will soon be added again.
             known.clear();
         }
         known.insert(source_of(from));
     }
 
-    /// Whether a connection from `from` to the local address `to` is privileged. Those of this
-    /// machine always are.
+    /// Returns whether a connection from `from` to the local address `to` is privileged.
+    /// Connections from this machine always are.
     pub fn contains(&self, from: IpAddr, to: Option<IpAddr>) -> bool {
         to.is_some_and(|to| to.to_canonical() == from.to_canonical())
             || self.0.lock().contains(&source_of(from))
     }
 }
 
-/// Runs a handshake, which `turn` allowed to start. After `turn_time`, `turn` is dropped, so that
-/// the next one can start although this client is slow. Returns `None` after `timeout`.
+/// Runs a handshake while holding `turn`, the permit that allowed it to start. The permit is
+/// released after `turn_time`, so that a slow client does not hold up the next handshake. Returns
+/// `None` after `timeout`.
 pub async fn run_handshake<T>(
     turn: impl Sized,
     turn_time: Duration,
@@ -52,9 +53,10 @@ pub async fn run_handshake<T>(
     handshake: impl Future<Output = T>,
 ) -> Option<T> {
     let mut handshake = pin!(handshake);
-    if let Ok(ended) = tokio::time::timeout(turn_time, handshake.as_mut()).await {
-        return Some(ended);
+    if let Ok(outcome) = tokio::time::timeout(turn_time, handshake.as_mut()).await {
+        return Some(outcome);
     }
+
     drop(turn);
     tokio::time::timeout(timeout.saturating_sub(turn_time), handshake).await.ok()
 }

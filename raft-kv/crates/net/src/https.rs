@@ -1,10 +1,10 @@
 //! TLS over TCP for clients that speak HTTP: which clients may connect, and which may stay
 //! connected.
 //!
-//! The same certificates, roots and rules apply as for QUIC, and each handshake uses the current
-//! ones. Sessions are never resumed. Unless the [`ClientPolicy`] needs no certificate, a client is
-//! admitted only if its cluster and role are valid and its node has not been removed, or if it has
-//! a certificate of the client CA.
+//! The same certificates, roots and rules apply as for QUIC, and each handshake uses their current
+//! values. Sessions are never resumed. If the [`ClientPolicy`] requires a certificate, a client is
+//! admitted in two cases: it presents a cluster certificate with a valid cluster ID and role whose
+//! node has not been removed, or it presents a certificate from the client CA.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -46,13 +46,13 @@ pub struct HttpsPeer {
 }
 
 impl HttpsPeer {
-    /// The node that the certificate was issued to. For a certificate of the client CA, the ID
-    /// stands for its common name, and no node has it.
+    /// Returns the node that the certificate was issued to. For a client-CA certificate, the ID is
+    /// derived from the common name and does not belong to any node.
     pub fn identity(&self) -> Identity {
         self.certificate.identity()
     }
 
-    /// The certificate, for the permissions of the client's requests.
+    /// Returns the certificate, which determines the permissions of the client's requests.
     pub fn certificate(&self) -> &ClientCertificate {
         &self.certificate
     }
@@ -89,7 +89,7 @@ pub struct HandshakeError {
     /// `other_cluster`, `role`, `removed`, `unknown`, `replaced`, `no_state`, `certificate`,
     /// `version`, `not_tls`, `broken_off`.
     pub reason: &'static str,
-    /// The reason as text for people.
+    /// A human-readable explanation.
     pub why: String,
 }
 
@@ -102,7 +102,7 @@ impl fmt::Display for HandshakeError {
 impl std::error::Error for HandshakeError {}
 
 impl HandshakeError {
-    /// An error with this label for metrics, and this text.
+    /// Creates an error from its metrics label and its explanation.
     pub fn of(reason: &'static str, why: impl Into<String>) -> Self {
         Self { reason, why: why.into() }
     }
@@ -145,7 +145,7 @@ impl HandshakeError {
     }
 }
 
-/// For the listener of the etcd API.
+/// TLS for the etcd listener.
 impl LiveTrust {
     /// Returns the TLS configuration for an HTTP listener. It stays valid when the credentials are
     /// replaced with [`swap`](Self::swap). `alpn` lists the supported protocols, the preferred one
@@ -162,28 +162,30 @@ impl LiveTrust {
         ))
     }
 
-    /// Returns the TLS configuration for clients that ask for
-    /// [`ENROLLMENT_NAME`](raft_kv_pki::ENROLLMENT_NAME). It asks for no certificate, so serve nothing
-    /// but enrollment with it. The server's chain ends with the roots, one of which a token pins.
+    /// Returns the TLS configuration for clients that request the server name
+    /// [`ENROLLMENT_NAME`](raft_kv_pki::ENROLLMENT_NAME). It does not ask for a client certificate,
+    /// so it must serve nothing but enrollment. The server's chain ends with the root certificates,
+    /// one of which is pinned by the client's token.
     pub fn enrollment_config(&self, policy: &ClientPolicy) -> Arc<rustls::ServerConfig> {
         let (resolver, suites) = (EnrollmentServerTls(self.clone()), policy.cipher_suites.clone());
         Arc::new(listener_config(Arc::new(NoClientAuth), resolver, &[b"h2"], suites))
     }
 
-    /// What stands for the certificate of a client that has none. Clients at one address share
-    /// their limits.
+    /// Returns a stand-in certificate for a client that presented none. Anonymous clients at the
+    /// same address share their limits.
     pub fn anonymous_client(&self, from: IpAddr) -> ClientCertificate {
         let node = id_of("", &KeyDigest::of(source_of(from).to_string().as_bytes()));
         let identity = Identity { cluster: self.identity().cluster, node, role: Role::Client };
         ClientCertificate::of_client_ca(identity, "".into())
     }
 
-    /// Returns the client of a connection that has completed a handshake with the
-    /// [`https_config`](Self::https_config) of the same `policy`; `None` if it has no certificate
-    /// that counts.
+    /// Identifies the client on a connection that has completed a handshake with the
+    /// [`https_config`](Self::https_config) for the same `policy`. Returns `None` if the client
+    /// presented no certificate that the policy takes into account.
     ///
     /// # Errors
-    /// [`HandshakeError`] if a required certificate is missing. The handshake does not allow this.
+    /// [`HandshakeError`] if a required certificate is missing, which the handshake should have
+    /// prevented.
     pub fn https_peer(
         &self,
         connection: &rustls::ServerConnection,
@@ -193,15 +195,18 @@ impl LiveTrust {
         if !policy.requires_certificate && !chain.first().is_some_and(is_of_node) {
             return Ok(None);
         }
+
         let chain: Arc<[_]> = chain.iter().map(|cert| cert.clone().into_owned()).collect();
         let leaf =
             chain.first().ok_or(HandshakeError::of("no_certificate", "there is no certificate"))?;
-        let unfit = |rejection: Rejection| HandshakeError::of("certificate", rejection.to_string());
-        let key = key_digest_of(leaf).map_err(unfit)?;
-        let expires = certificate_validity(leaf).map_err(unfit)?.1;
+        let invalid =
+            |rejection: Rejection| HandshakeError::of("certificate", rejection.to_string());
+        let key = key_digest_of(leaf).map_err(invalid)?;
+        let expires = certificate_validity(leaf).map_err(invalid)?.1;
+
         let certificate = match Identity::from_cert(leaf) {
             Ok(identity) => ClientCertificate::new(identity, key),
-            // The handshake has admitted it, so the client CA has issued it.
+            // It is not a node certificate but passed the handshake, so the client CA issued it.
             Err(_) => {
                 let name = common_name_of(leaf).unwrap_or_default();
                 let cluster = self.identity().cluster;
@@ -210,6 +215,7 @@ impl LiveTrust {
                 ClientCertificate::of_client_ca(identity, name.into())
             }
         };
+
         Ok(Some(HttpsPeer { certificate, key, chain, expires }))
     }
 
@@ -222,6 +228,7 @@ impl LiveTrust {
         if peer.is_of_client_ca() {
             return Ok(());
         }
+
         let identity = peer.identity();
         let admitted = self.wait_admitted(peer.leaf_to_admit(), Access::Full).await;
         admitted.map_err(|denial| self.handshake_error(denial, &identity))?;
@@ -229,18 +236,19 @@ impl LiveTrust {
         Ok(())
     }
 
-    /// When `peer` must be checked again at the latest: its certificate expires then, or was
-    /// replaced a while before.
+    /// Returns the time by which `peer` must be checked again: when its certificate expires or, if
+    /// the certificate has been replaced, when the grace period is over.
     pub fn check_again_at(&self, peer: &HttpsPeer) -> SystemTime {
         if peer.is_of_client_ca() {
             return peer.expires;
         }
+
         let record = self
             .record(peer.identity().node)
             .filter(|record| record.previous_key == Some(peer.key));
-        let ends =
+        let grace_end =
             record.and_then(|record| record.replaced?.checked_add(REPLACED_CERTIFICATE_GRACE));
-        ends.map_or(peer.expires, |ends| ends.min(peer.expires))
+        grace_end.map_or(peer.expires, |grace_end| grace_end.min(peer.expires))
     }
 
     /// Whether `peer` would be admitted at time `now`. Call this for open connections whenever
@@ -250,9 +258,10 @@ impl LiveTrust {
     /// # Errors
     /// [`HandshakeError`] with the reason.
     pub fn still_admits(&self, peer: &HttpsPeer, now: SystemTime) -> Result<(), HandshakeError> {
-        let since = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or(Duration::ZERO);
-        let time = UnixTime::since_unix_epoch(since);
+        let since_epoch = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or(Duration::ZERO);
+        let time = UnixTime::since_unix_epoch(since_epoch);
         check(self, &self.current(), &peer.chain[0], &peer.chain[1..], time)?;
+
         if peer.is_of_client_ca() {
             return Ok(());
         }
@@ -272,8 +281,9 @@ impl LiveTrust {
     }
 }
 
-/// The ID to which limits apply for a client with a certificate of the client CA. It is that of the
-/// common name: a client that gets one certificate can usually get more of them, for other keys.
+/// Returns the ID under which the limits count a client with a client-CA certificate. It is derived
+/// from the common name if there is one, because a client that can obtain one certificate can
+/// usually obtain more for other keys.
 fn id_of(name: &str, key: &KeyDigest) -> NodeId {
     let owner = if name.is_empty() { *key } else { KeyDigest::of(name.as_bytes()) };
     let (first, _) = owner.0.split_first_chunk().expect("a digest is longer");
@@ -296,8 +306,8 @@ fn verify_client(
     }
 }
 
-/// Lets other certificates pass, which etcd would not have asked for. [`LiveTrust::https_peer`]
-/// ignores them.
+/// Verifies node certificates and lets all others pass, because etcd would not have asked for them.
+/// [`LiveTrust::https_peer`] ignores them afterwards.
 fn verify_if_node(
     live: &LiveTrust,
     leaf: &CertificateDer<'_>,
@@ -322,6 +332,7 @@ fn check(
     let failed = |error: &rustls::Error, why: &str| {
         HandshakeError::of(reason_of(error), format!("the client's certificate {why}"))
     };
+
     let etcd_clients = live.etcd_client_tls();
     if let Some(clients) = etcd_clients.verifier_for(leaf) {
         let verified = clients.verify_client_cert(leaf, others, now);
@@ -329,14 +340,17 @@ fn check(
             UNKNOWN_ROOT => failed(&error, "is signed by neither the client CA nor the cluster"),
             _ => failed(&error, unusable_leaf(leaf).unwrap_or(&certificate_error(&error))),
         })?;
+
         if etcd_clients.is_issued_by_valid_ca(leaf, others, now) {
             return Ok(());
         }
         let why = "the client CA has expired, or this machine's clock is wrong";
         return Err(HandshakeError::of("expired", why));
     }
+
     let verified = trust.verifier.verify_client(leaf, others, now);
     verified.map_err(|error| failed(&error, &certificate_error(&error)))?;
+
     let identity = Identity::from_cert(leaf)
         .map_err(|rejection| HandshakeError::of("certificate", rejection.to_string()))?;
     let is_predecessor = |cluster| live.is_predecessor(cluster);
@@ -344,6 +358,7 @@ fn check(
         let why = format!("{} {}: {rejection}", identity.role, identity.node);
         HandshakeError::of("other_cluster", why)
     })?;
+
     live.screen(&identity).map_err(|denial| live.handshake_error(denial, &identity))
 }
 
@@ -363,7 +378,8 @@ impl ResolvesServerCert for HttpsServerTls {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let name = hello.server_name();
         match self.0.etcd_client_tls().server_key() {
-            // Workers ask for this name. They know only the cluster's root.
+            // Workers request the name `TLS_NAME` and trust only the cluster's root, so they must
+            // receive the cluster certificate.
             Some(key) if name != Some(TLS_NAME) => Some(key.clone()),
             _ => Some(self.0.current().key_for_host(name, self.0.hides_addresses())),
         }

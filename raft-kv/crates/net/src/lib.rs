@@ -19,14 +19,14 @@
 //!
 //! # Invariants
 //! - Listening and connecting always use TLS.
-//! - No stream is read before the peer's certificate, cluster, role and ID are verified, and the
-//!   node is known not to be removed. Only a joining node has no certificate, and it has a purpose
-//!   of its own.
+//! - No stream is read until the peer's certificate, cluster, role and ID have been verified and
+//!   the node is known not to have been removed. The only exception is a joining node, which has no
+//!   certificate yet and uses a separate ALPN protocol.
 //! - Everything that a peer sends is bounded before it is stored.
 //!
 //! # What it must not know
-//! Raft, the state machine, and the meaning of frames. Callbacks of [`LiveTrust`] say which nodes
-//! are known.
+//! This crate knows nothing about Raft, the state machine or the meaning of frames. It learns which
+//! nodes are known through the callbacks of [`LiveTrust`].
 
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 

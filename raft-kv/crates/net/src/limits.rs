@@ -1,4 +1,4 @@
-//! The limits that this crate enforces, and those of the crates below it.
+//! The limits that this crate enforces, together with the limits of its dependencies.
 
 use std::time::Duration;
 

@@ -1,12 +1,15 @@
-//! Credentials, trusted roots and admitted peers of a running node. They can be replaced while the
-//! node serves requests.
+//! The credentials, trusted roots and admitted peers of a running node, all of which can be
+//! replaced while the node is serving requests.
 //!
-//! Each handshake uses the current values. A change does not affect open connections: call
-//! [`Endpoint::recheck`](crate::Endpoint::recheck) to close those that are no longer admitted.
+//! Each handshake uses the current values. A change does not affect open connections until
+//! [`Endpoint::recheck`](crate::Endpoint::recheck) is called, which closes the connections whose
+//! peer is no longer admitted.
 //!
-//! Two things can be known of a peer's certificate:
-//! - it is *verified* once a member has seen it in a handshake. A rotation waits for that;
-//! - its key is *confirmed* once the log records its use. The node's previous key then expires.
+//! The cluster tracks two facts about a peer's certificate:
+//! - The certificate is *verified* once a member has seen it in a handshake. A root rotation waits
+//!   for this.
+//! - Its key is *confirmed* once the log records that the key is in use. The node's previous key
+//!   then expires.
 //!
 //! The rules that admit a peer are in `admission.rs`.
 
@@ -33,7 +36,7 @@ type StandingLookup = Box<dyn Fn(&Identity) -> NodeStanding + Send + Sync>;
 type PredecessorCheck = Box<dyn Fn(ClusterId) -> bool + Send + Sync>;
 type RecordLookup = Box<dyn Fn(NodeId) -> Option<CertifiedNode> + Send + Sync>;
 
-/// Maximum number of verified certificates that are stored until they are collected.
+/// The maximum number of verified certificates that are buffered until they are collected.
 const MAX_SEEN_CERTIFICATES: usize = 4096;
 
 /// A certificate that was verified in a handshake.
@@ -66,13 +69,13 @@ pub struct LiveTrust {
     is_predecessor: Arc<ArcSwap<PredecessorCheck>>,
     record: Arc<ArcSwap<RecordLookup>>,
     etcd_clients: Arc<ArcSwap<EtcdClientTls>>,
-    /// Whether the listener for etcd clients keeps this member's IP addresses to itself.
+    /// Whether the etcd listener withholds the certificate that lists this member's IP addresses.
     hides_addresses: Arc<AtomicBool>,
     /// See [`TrustState::stolen_cross`](raft_kv_types::TrustState::stolen_cross).
     stolen_cross: Arc<Mutex<Vec<CertificateDer<'static>>>>,
     /// Verified certificates, collected while more than one root is trusted.
     seen: Arc<Mutex<BTreeSet<SeenCertificate>>>,
-    /// Nodes that were seen with the key of their newest certificate for the first time.
+    /// Nodes that have used the key of their newest certificate for the first time.
     new_keys: Arc<Mutex<BTreeSet<(NodeId, KeyDigest)>>>,
     pub(crate) unknown_managers: Arc<UnknownManagers>,
     changes: watch::Sender<u64>,
@@ -89,8 +92,9 @@ impl LiveTrust {
         self.trust.load().credentials.clone()
     }
 
-    /// Returns a counter that increases whenever an admitted peer may have lost its access: new
-    /// credentials, other trusted roots, or a removed node. Check open connections when it changes.
+    /// Returns a counter that increases whenever an admitted peer may have lost its access, because
+    /// the credentials or the trusted roots have changed or a node was removed. Check open
+    /// connections whenever it changes.
     pub fn changed(&self) -> watch::Receiver<u64> {
         self.changes.subscribe()
     }
@@ -100,7 +104,7 @@ impl LiveTrust {
     }
 }
 
-/// Only the member itself and its listeners need these.
+/// These methods are needed only by the member itself and by its listeners.
 impl LiveTrust {
     /// Creates the state with `credentials`. All peers with a valid certificate chain are admitted.
     ///
@@ -129,7 +133,7 @@ impl LiveTrust {
     ///
     /// # Errors
     /// [`Rejection::CertificateRejected`] if the credentials can't be used or belong to another
-    /// node or cluster. The old ones then stay in use.
+    /// node or cluster. In that case, the old credentials stay in use.
     pub fn swap(&self, credentials: Credentials) -> Result<(), Rejection> {
         let old = self.identity();
         let new = TlsCredentials::new(credentials)?;
@@ -173,15 +177,15 @@ impl LiveTrust {
         self.note_change();
     }
 
-    /// Sets the client CA and the server certificate of the listener for etcd clients. Clients
-    /// whose CA is no longer there lose their access.
+    /// Sets the client CA and the server certificate of the etcd listener. Clients whose CA has
+    /// been removed lose their access.
     pub fn set_etcd_client_tls(&self, tls: EtcdClientTls) {
         self.etcd_clients.store(Arc::new(tls));
         self.note_change();
     }
 
-    /// Shows no client the certificate with this member's IP addresses. Clients that check host
-    /// names must then connect to a name.
+    /// Stops presenting the certificate that lists this member's IP addresses. Clients that verify
+    /// host names must then connect by name.
     pub fn hide_addresses(&self) {
         self.hides_addresses.store(true, Ordering::Relaxed);
     }
@@ -191,7 +195,8 @@ impl LiveTrust {
         self.hides_addresses.load(Ordering::Relaxed)
     }
 
-    /// Sets the cross certificates that only nodes without a certificate get.
+    /// Sets the cross-signed certificates that are presented only to joining nodes, which have no
+    /// certificate yet.
     ///
     /// # Errors
     /// [`Rejection::CertificateRejected`] if one can't be read.
@@ -233,7 +238,7 @@ impl LiveTrust {
         (self.standing.load())(identity)
     }
 
-    /// Whether this is a key in the record of the node, or the one that this member uses now.
+    /// Returns whether the node's record accepts `key`, or `key` is this member's current key.
     pub fn knows_key(&self, node: NodeId, key: &KeyDigest) -> bool {
         self.is_own_key(key)
             || self.record(node).is_some_and(|record| record.accepts_key(key, SystemTime::now()))
@@ -246,13 +251,14 @@ impl LiveTrust {
         own_leaf.and_then(|leaf| raft_kv_pki::key_digest_of(leaf).ok()) == Some(*key)
     }
 
-    /// Whether a newer certificate of the node is in use.
+    /// Returns whether the node has started to use a newer certificate than the certificate with
+    /// `key`.
     pub(crate) fn is_replaced(&self, node: NodeId, key: &KeyDigest) -> bool {
         self.record(node).is_some_and(|record| record.key != *key && record.replaced.is_some())
     }
 
-    /// Records that a node was verified: the root that its certificate leads to, while more than
-    /// one root is trusted, and the first use of a new key.
+    /// Records that a node's certificate was verified. This notes the first use of a new key and,
+    /// while more than one root is trusted, the root that the certificate's chain leads to.
     pub(crate) fn record_certificate(
         &self,
         identity: &Identity,
@@ -265,12 +271,14 @@ impl LiveTrust {
         if record.as_ref().is_some_and(|record| record.is_confirmed_by(&key)) {
             self.note_new_key(node, key);
         }
+
         let trust = self.current();
-        if !trust.verifier.trusts_several()
-            || record.is_some_and(|it| it.key == key && it.verified == Some(it.issuer))
-        {
+        let is_already_verified = record
+            .is_some_and(|record| record.key == key && record.verified == Some(record.issuer));
+        if !trust.verifier.trusts_several() || is_already_verified {
             return;
         }
+
         if let Some(root) = trust.verifier.direct_root(chain) {
             let mut seen = self.seen.lock();
             if seen.len() < MAX_SEEN_CERTIFICATES {
@@ -279,7 +287,7 @@ impl LiveTrust {
         }
     }
 
-    /// Adds a key that a node uses for the first time.
+    /// Records that a node has used `key` for the first time.
     pub fn note_new_key(&self, node: NodeId, key: KeyDigest) {
         let mut new_keys = self.new_keys.lock();
         if new_keys.len() < MAX_SEEN_CERTIFICATES {

@@ -17,9 +17,9 @@ use crate::limits::{
 };
 use crate::spare_memory::Borrower;
 
-/// One of this many parts of a guaranteed share is reserved for privileged callers.
+/// The reciprocal of the fraction of a guaranteed share that is reserved for privileged callers.
 const RESERVED_PARTS: usize = 8;
-/// A single receive window takes at most one of this many parts of the share for windows.
+/// The reciprocal of the largest fraction of the share for windows that one connection may take.
 const WINDOW_PARTS: usize = 4;
 
 /// The sizes of a [`MemoryPool`]. Unless noted otherwise, each field is the guaranteed size of the
@@ -64,8 +64,8 @@ impl Default for PoolSizes {
     }
 }
 
-/// The address and the role of a connection's peer. Clients that run on a member's machine thus do
-/// not use up that member's share.
+/// The address and the role of a connection's peer. Because the role is part of the key, clients
+/// that run on a member's machine do not use up that member's share.
 type ConnectionOwner = (IpAddr, Role);
 
 /// The memory of one open connection.
@@ -103,7 +103,7 @@ pub struct MemoryPool {
 }
 
 impl MemoryPool {
-    /// Creates a pool of which nothing is used yet.
+    /// Creates an empty pool.
     pub fn new(sizes: PoolSizes) -> Arc<Self> {
         let spare = Arc::new(AtomicUsize::new(sizes.spare));
         let borrower = || Borrower::new(&spare, 0);
@@ -156,7 +156,7 @@ impl MemoryPool {
         self.windows.take_up_to(node, largest, UNVERIFIED_WINDOW_BYTES as usize)
     }
 
-    /// The share for sending a response of this many `bytes`.
+    /// Returns the share from which a response of this many `bytes` is sent.
     pub fn responses(&self, bytes: usize) -> &ResponseQueue {
         if bytes <= SMALL_RESPONSE_BYTES { &self.small_responses } else { &self.large_responses }
     }

@@ -1,5 +1,5 @@
-//! Outgoing frames for one peer, in two queues. Queueing never blocks: frames that exceed the limit
-//! are dropped.
+//! The outgoing frames for one peer, in one queue per priority. Queueing never blocks; frames that
+//! exceed the limit are dropped instead.
 
 use std::collections::VecDeque;
 
@@ -60,7 +60,7 @@ impl Outbox {
         self.state.lock().open = true;
     }
 
-    /// Whether frames are accepted, because there is a connection.
+    /// Returns whether frames are accepted, which is the case while there is a connection.
     pub(crate) fn is_open(&self) -> bool {
         self.state.lock().open
     }
@@ -68,34 +68,36 @@ impl Outbox {
     /// Stops accepting frames and drops the queued ones. Returns whether any were queued.
     pub(crate) fn close(&self) -> bool {
         let mut state = self.state.lock();
-        let waiting = state.queues.iter().any(|queue| !queue.frames.is_empty());
+        let had_frames = state.queues.iter().any(|queue| !queue.frames.is_empty());
         *state = OutboxState::default();
-        waiting
+        had_frames
     }
 
-    /// Queues `frames` and returns whether all of them fit. After the first frame that does not
-    /// fit, the later ones of the same queue are dropped too: Raft recovers from a gap faster than
-    /// from reordering.
+    /// Queues `frames` and returns whether all of them fit. Once a frame does not fit, all later
+    /// frames for the same queue are dropped too, because Raft recovers faster from a missing tail
+    /// than from a gap in the middle.
     pub(crate) fn push(&self, frames: Vec<(FramePriority, Bytes)>) -> bool {
         let mut state = self.state.lock();
         if !state.open {
             return frames.is_empty();
         }
+
         let mut added = [false; 2];
         let mut full = [false; 2];
         for (priority, frame) in frames {
-            let at = priority as usize;
-            let queue = &mut state.queues[at];
+            let index = priority as usize;
+            let queue = &mut state.queues[index];
             let fits = queue.frames.len() < MAX_PEER_OUTBOX_FRAMES
                 && queue.bytes + frame.len() <= priority.max_bytes();
-            if full[at] || !fits {
-                full[at] = true;
+            if full[index] || !fits {
+                full[index] = true;
                 continue;
             }
             queue.bytes += frame.len();
             queue.frames.push_back(frame);
-            added[at] = true;
+            added[index] = true;
         }
+
         drop(state);
         added.iter().zip(&self.filled).filter(|(added, _)| **added).for_each(|(_, filled)| {
             filled.notify_one();
@@ -105,19 +107,20 @@ impl Outbox {
 
     /// Waits for frames in a queue and takes as many as one write may contain.
     pub(crate) async fn take(&self, priority: FramePriority) -> Vec<Bytes> {
-        let at = priority as usize;
+        let index = priority as usize;
         loop {
             let batch = self.take_now(priority);
             if !batch.is_empty() {
                 return batch;
             }
-            self.filled[at].notified().await;
+            self.filled[index].notified().await;
         }
     }
 
     fn take_now(&self, priority: FramePriority) -> Vec<Bytes> {
         let mut state = self.state.lock();
         let queue = &mut state.queues[priority as usize];
+
         let mut batch = Vec::new();
         let mut bytes = 0;
         while batch.len() < BATCH_FRAMES && bytes < BATCH_BYTES {
@@ -125,6 +128,7 @@ impl Outbox {
             bytes += frame.len();
             batch.push(frame);
         }
+
         queue.bytes -= bytes;
         batch
     }

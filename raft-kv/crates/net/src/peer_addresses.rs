@@ -1,8 +1,8 @@
 //! The addresses at which a peer may be reached.
 //!
-//! The address in the cluster's records can be outdated or wrong: a member that was moved can only
-//! update it after the others have found the member. A wrong address does no harm, because a
-//! connection is used only if the peer's certificate contains the expected ID.
+//! The address in the cluster's records can be outdated or wrong, because a member that has moved
+//! can update its record only after the other members have found it. Trying a wrong address does no
+//! harm: a connection is used only if the peer's certificate contains the expected ID.
 
 use std::sync::{Arc, Weak};
 
@@ -17,10 +17,10 @@ struct KnownAddresses {
     working: Option<String>,
     /// The address in the cluster's records.
     recorded: String,
-    /// The address that the peer or another member has reported since.
+    /// An address that the peer or another member has reported since the record was written.
     reported: Option<String>,
-    /// The peer's last connection to this node. While it is open, the peer can be reached at its
-    /// source, because a node listens on the socket that it connects from.
+    /// The peer's most recent connection to this node. While it is open, the peer can be reached at
+    /// its source address, because a node listens on the same socket that it connects from.
     incoming: Weak<RegisteredConnection>,
 }
 
@@ -32,7 +32,7 @@ impl KnownAddresses {
     }
 }
 
-/// Where to connect to a peer, shared with the task that does it.
+/// The addresses of a peer, shared with the task that connects to it.
 pub(crate) struct PeerAddresses {
     known: Mutex<KnownAddresses>,
     /// Changes when there may be a new address, and when the peer connects to this node.
@@ -45,7 +45,7 @@ impl PeerAddresses {
         Self { known: Mutex::new(known), found: watch::Sender::new(()) }
     }
 
-    /// Sets the address in the cluster's records. A new one replaces an earlier report.
+    /// Sets the address from the cluster's records. A new address supersedes an earlier report.
     pub(crate) fn set_recorded(&self, addr: String) {
         let mut known = self.known.lock();
         if known.recorded != addr {
@@ -82,7 +82,7 @@ impl PeerAddresses {
         known.working.as_ref().unwrap_or(&known.recorded).clone()
     }
 
-    /// The next address to try after those in `tried`; `None` after the last one.
+    /// Returns the first address that is not in `tried`, or `None` if all have been tried.
     pub(crate) fn next(&self, tried: &[String]) -> Option<String> {
         let known = self.known.lock();
         let recorded = Some(known.recorded.clone());
@@ -91,7 +91,8 @@ impl PeerAddresses {
         all.into_iter().flatten().find(|addr| !tried.contains(addr))
     }
 
-    /// The address for other members: the one that was reported, or the one that works here.
+    /// Returns the address to pass on to other members: the reported address if there is one, and
+    /// otherwise the address that works from here.
     pub(crate) fn for_others(&self) -> String {
         let reported = self.known.lock().reported.clone();
         reported.unwrap_or_else(|| self.first())
@@ -101,12 +102,13 @@ impl PeerAddresses {
     pub(crate) async fn wait_for_next(&self, tried: &[String]) {
         let mut found = self.found.subscribe();
         while self.next(tried).is_none() {
-            // The sender is `self`.
+            // This cannot fail, because `self` owns the sender.
             let _ = found.changed().await;
         }
     }
 
-    /// Changes when it makes sense to connect without waiting.
+    /// Returns a receiver that is notified when it is worth connecting again without waiting for
+    /// the backoff.
     pub(crate) fn changes(&self) -> watch::Receiver<()> {
         self.found.subscribe()
     }

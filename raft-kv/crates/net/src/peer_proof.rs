@@ -1,9 +1,10 @@
-//! How members without a token recognize each other, as those of etcd do: by peer certificates of
-//! the operator's CA, or not at all.
+//! Lets members that have no token authenticate each other the way etcd members do: with peer
+//! certificates from the operator's CA, or not at all.
 //!
-//! A proof is a chain, and a signature of what `crypto/token_proof.rs` authenticates. So it is valid
-//! only on its own connection. It must never admit a member by itself: clients often have
-//! certificates of the same CA.
+//! A proof consists of a certificate chain and a signature over the message that
+//! `crypto/token_proof.rs` authenticates, so it is valid only on the connection for which it was
+//! made. A proof alone must never admit a member, because clients often have certificates from the
+//! same CA.
 
 use std::net::{IpAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
@@ -25,7 +26,7 @@ use zeroize::Zeroizing;
 
 use crate::etcd_client_tls::{certificate_authorities, certified_key, unusable_leaf};
 
-/// The files of a certificate with its chain, and of its private key (both PEM).
+/// The paths of a certificate chain and its private key, both in PEM format.
 #[derive(Clone, Debug)]
 #[allow(missing_docs)]
 pub struct KeyPairFiles {
@@ -38,21 +39,22 @@ pub struct KeyPairFiles {
 pub struct PeerCertificates {
     /// The file with the CAs of all members (PEM).
     pub ca: PathBuf,
-    /// What the member presents to those that connect to it. It must name its advertised host.
+    /// The certificate that the member presents when it accepts a connection. It must name the
+    /// member's advertised host.
     pub server: KeyPairFiles,
-    /// What it presents when it connects.
+    /// The certificate that the member presents when it opens a connection.
     pub client: KeyPairFiles,
-    /// Unless it is empty, other members need one of these common names.
+    /// If not empty, the certificates of other members must have one of these common names.
     pub allowed_names: Vec<String>,
-    /// Unless it is empty, the certificates of other members must be valid for one of these hosts.
+    /// If not empty, the certificates of other members must be valid for one of these hosts.
     pub allowed_hosts: Vec<String>,
-    /// Whether a member may connect from an address that its certificate does not name, as behind
-    /// NAT.
+    /// Whether a member may connect from an address that its certificate does not name, for example
+    /// from behind a NAT.
     pub allows_any_source: bool,
 }
 
 struct PeerProof {
-    /// The digest of the claim. It is all that a member without certificates sends.
+    /// The digest of the claim. A member without certificates sends nothing else.
     digest: Bytes,
     chain: Vec<Bytes>,
     signature: Bytes,
@@ -90,11 +92,12 @@ impl PeerProver {
     /// Reads the files, if there are any.
     ///
     /// # Errors
-    /// [`Rejection::Invalid`] with the file that can't be used.
+    /// [`Rejection::Invalid`], which names the file that cannot be used.
     pub fn read(certificates: Option<&PeerCertificates>) -> Result<Self, Rejection> {
         let Some(settings) = certificates else { return Ok(Self(None)) };
         let (roots, _) = certificate_authorities(&read(&settings.ca)?)
             .map_err(|why| unusable(&settings.ca, why))?;
+
         Ok(Self(Some(PeerKeys {
             settings: settings.clone(),
             roots: root_store(&roots)?,
@@ -104,27 +107,31 @@ impl PeerProver {
         })))
     }
 
-    /// Accepts a listening member whatever host its certificate names, for one of which only an
-    /// address is known.
+    /// Accepts a listening member regardless of the host in its certificate. Use this if only the
+    /// member's address is known.
     #[must_use]
     pub fn with_any_host(self) -> Self {
         Self(self.0.map(|keys| PeerKeys { checks_host: false, ..keys }))
     }
 
-    /// Whether `proof` is from a connecting node without a token. It may be invalid.
+    /// Returns whether `proof` comes from a connecting node that has no token. This does not check
+    /// that the proof is valid.
     pub fn is_from_peer(session: &TlsSessionId, proof: &Bytes) -> bool {
         Self(None).verify_node(TokenClaim::Node, session, proof).is_ok()
     }
 
-    /// `host` is that of a listening member.
+    /// Verifies the proof of `message`. `host` is the host that was dialed if the proof comes from
+    /// a listening member, and `None` if it comes from a connecting member.
     fn verify(&self, message: &[u8], proof: &Bytes, host: Option<&str>) -> Result<(), String> {
         let proof = PeerProof::from_bytes(proof.clone()).ok();
         let proof = proof.filter(|proof| proof.digest == digest(&SHA256, message).as_ref());
         let proof = proof
             .ok_or("only one of the two members has a token; give it to all of them, or to none")?;
+
         let Some(keys) = self.0.as_ref() else {
             return Ok(());
         };
+
         let owner = if host.is_some() { "its" } else { "the new member's" };
         keys.verify(message, &proof, host).map_err(|why| format!("{owner} peer certificate {why}"))
     }
@@ -135,11 +142,13 @@ impl PeerKeys {
         let chain: Vec<_> =
             proof.chain.iter().map(|cert| CertificateDer::from(&cert[..])).collect();
         let (leaf, others) = chain.split_first().ok_or("is missing; give all members one")?;
+
         let invalid = |error: webpki::Error| match unusable_leaf(leaf) {
             Some(why) => why.to_owned(),
             None => format!("is not valid with --peer-trusted-ca-file ({error})"),
         };
         let cert = EndEntityCert::try_from(leaf).map_err(invalid)?;
+
         let algorithms = provider().signature_verification_algorithms.all;
         let usage = if host.is_some() { KeyUsage::server_auth() } else { KeyUsage::client_auth() };
         cert.verify_for_usage(
@@ -152,12 +161,14 @@ impl PeerKeys {
             None,
         )
         .map_err(invalid)?;
+
         if !algorithms
             .iter()
             .any(|algorithm| cert.verify_signature(*algorithm, message, &proof.signature).is_ok())
         {
             return Err("was sent without a signature of its key".to_owned());
         }
+
         let names_host = |host: &str| {
             ServerName::try_from(host)
                 .is_ok_and(|name| cert.verify_is_valid_for_subject_name(&name).is_ok())
@@ -165,21 +176,24 @@ impl PeerKeys {
         if let Some(host) = host.filter(|host| self.checks_host && !names_host(host)) {
             return Err(format!("does not name the host {host}"));
         }
+
         let PeerCertificates { allowed_names, allowed_hosts, .. } = &self.settings;
         if !allowed_names.is_empty()
             && !common_name_of(leaf).is_some_and(|name| allowed_names.contains(&name))
         {
             return Err("has no name of --peer-cert-allowed-cn".to_owned());
         }
+
         if !allowed_hosts.is_empty() && !allowed_hosts.iter().any(|host| names_host(host)) {
             return Err("has no name of --peer-cert-allowed-hostname".to_owned());
         }
+
         Ok(())
     }
 }
 
-/// Whether a certificate names no host at all, or the one at `from`. The source is etcd's
-/// `checkCertSAN`.
+/// Returns whether a certificate either names no host at all or names the host at `from`. This
+/// follows etcd's `checkCertSAN`.
 fn allows_source(leaf: &[u8], from: IpAddr) -> Option<bool> {
     let (_, cert) = X509Certificate::from_der(leaf).ok()?;
     let mut hosts = Vec::new();
@@ -196,17 +210,20 @@ fn allows_source(leaf: &[u8], from: IpAddr) -> Option<bool> {
             _ => {}
         }
     }
+
     if hosts.is_empty() || addresses.contains(&from) {
         return Some(addresses.is_empty() || addresses.contains(&from));
     }
+
     let resolves = |host: &&str| {
-        (*host, 0).to_socket_addrs().is_ok_and(|mut all| all.any(|it| it.ip() == from))
+        (*host, 0).to_socket_addrs().is_ok_and(|mut all| all.any(|addr| addr.ip() == from))
     };
     let is_named = |name: String| {
         hosts
             .iter()
             .any(|host| *host == name || (host.starts_with("*.") && name.ends_with(&host[1..])))
     };
+
     Some(dns_lookup::lookup_addr(&from).is_ok_and(is_named) || hosts.iter().any(resolves))
 }
 
@@ -215,6 +232,7 @@ impl Prover for PeerProver {
         let message = proven(claim, session);
         let digest = Bytes::copy_from_slice(digest(&SHA256, &message).as_ref());
         let mut proof = PeerProof { digest, chain: Vec::new(), signature: Bytes::new() };
+
         if let Some(keys) = &self.0 {
             let own = if matches!(claim, TokenClaim::Member) { &keys.server } else { &keys.client };
             let schemes: Vec<SignatureScheme> =
@@ -222,9 +240,10 @@ impl Prover for PeerProver {
             let signature =
                 own.key.choose_scheme(&schemes).and_then(|signer| signer.sign(&message).ok());
             proof.chain = own.cert.iter().map(|cert| Bytes::copy_from_slice(cert)).collect();
-            // The other member reports a missing signature.
+            // If signing failed, the other member reports the missing signature.
             proof.signature = signature.unwrap_or_default().into();
         }
+
         proof.to_bytes()
     }
 
@@ -241,11 +260,13 @@ impl Prover for PeerProver {
         if self.0.as_ref().is_none_or(|keys| keys.settings.allows_any_source) {
             return Ok(());
         }
+
         let from = from.to_canonical();
         let proof = PeerProof::from_bytes(proof.clone()).ok();
         if proof.and_then(|proof| allows_source(proof.chain.first()?, from)) == Some(true) {
             return Ok(());
         }
+
         Err(format!(
             "the new member connects from {from}, which its peer certificate does not name; add \
              that address, or start all members with --peer-skip-client-san-verification"

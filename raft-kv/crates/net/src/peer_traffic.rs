@@ -1,4 +1,4 @@
-//! What a node exchanges with each peer, for its metrics.
+//! Counts a node's traffic with each peer, for the metrics.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -17,14 +17,14 @@ pub struct PeerTraffic {
     pub sent_bytes: u64,
     /// Bytes received since the start, including snapshots.
     pub received_bytes: u64,
-    /// How often frames to it were dropped, because there was no connection or too many were
-    /// queued.
+    /// How often frames to this member were dropped, because there was no connection or the queue
+    /// was full.
     pub send_failures: u64,
     /// The round-trip time, measured once a second while there is a connection.
     pub round_trip: Histogram,
 }
 
-/// What is counted when something is sent to a peer.
+/// The counters for traffic sent to one peer.
 #[derive(Debug, Default)]
 pub(crate) struct SentCounters {
     bytes: AtomicU64,
@@ -41,7 +41,7 @@ impl SentCounters {
         self.failures.fetch_add(1, Relaxed);
     }
 
-    /// The counts, together with what is known about `member` elsewhere.
+    /// Combines these counters with the other statistics for `member`.
     pub(crate) fn traffic(
         &self,
         member: NodeId,

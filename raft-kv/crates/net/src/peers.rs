@@ -39,8 +39,8 @@ const FINAL_READ_TIME: Duration = Duration::from_millis(20);
 /// Random delay of a renewal, so that members that got new certificates at the same time do not all
 /// connect at once.
 const MAX_RENEWAL_JITTER: Duration = Duration::from_millis(100);
-/// While a member has not yet learned of another's new certificate, the two may reject each other.
-/// Only longer rejections are logged.
+/// Until a member has learned of another member's new certificate, the two may reject each other. A
+/// rejection is logged only if it lasts longer than this.
 const EXPECTED_REJECTION_TIME: Duration = Duration::from_secs(3);
 /// Minimum time between two warnings about the same peer.
 const WARNING_INTERVAL: Duration = Duration::from_secs(600);
@@ -75,7 +75,7 @@ struct PeerLink {
     task: JoinHandle<()>,
 }
 
-/// The newest connection from each peer. Frames from older ones are ignored.
+/// The newest connection from each peer. Frames from older connections are ignored.
 #[derive(Default)]
 struct LatestConnections {
     newest: Mutex<BTreeMap<NodeId, LatestConnection>>,
@@ -126,9 +126,11 @@ pub struct PeerNet {
 }
 
 impl PeerNet {
-    /// Creates the network without peers on `endpoint`. Events are sent to `events`. Its capacity
-    /// limits the number of frames that wait for the node, and a full channel slows the senders
-    /// down. All tasks run on [`Endpoint::peer_runtime`].
+    /// Creates a network on `endpoint` that has no peers yet. All of its tasks run on
+    /// [`Endpoint::peer_runtime`].
+    ///
+    /// Events are sent to `events`. The channel's capacity limits the number of frames that wait
+    /// for the node, and a full channel applies backpressure to the senders.
     pub fn new(endpoint: Endpoint, events: mpsc::Sender<PeerEvent>) -> Self {
         let reports = Arc::new(UnreachablePeers::default());
         let reporter =
@@ -139,13 +141,16 @@ impl PeerNet {
         Self { inner: Arc::new(inner) }
     }
 
-    /// Sets the peers (ID and `host:port`) to keep connections to. Missing peers are disconnected
-    /// without an event, and their queued frames are dropped. If the address of a peer changes, its
-    /// connection stays open, and the new address is tried when the last one no longer works.
+    /// Sets the peers (ID and `host:port`) to keep connections to.
+    ///
+    /// A peer that is no longer listed is disconnected without an event, and its queued frames are
+    /// dropped. If a peer's address changes, its connection stays open, and the new address is
+    /// tried once the previous address stops working.
     pub fn set_peers(&self, peers: Vec<(NodeId, String)>) {
-        let own = self.inner.endpoint.live().identity().node;
+        let own_id = self.inner.endpoint.live().identity().node;
         let wanted: BTreeMap<NodeId, String> =
-            peers.into_iter().filter(|(node, _)| *node != own).collect();
+            peers.into_iter().filter(|(node, _)| *node != own_id).collect();
+
         let mut links = self.inner.links.lock();
         links.retain(|node, link| {
             let keep = wanted.contains_key(node);
@@ -154,6 +159,7 @@ impl PeerNet {
             }
             keep
         });
+
         for (node, addr) in wanted {
             match links.entry(node) {
                 Entry::Occupied(link) => link.get().addresses.set_recorded(addr),
@@ -164,11 +170,13 @@ impl PeerNet {
         }
     }
 
+    /// Starts the task that keeps a connection to `node` open.
     fn link(&self, node: NodeId, addr: String) -> PeerLink {
         let incoming = self.inner.latest.of(node);
         let addresses = Arc::new(PeerAddresses::new(addr, incoming));
         let outbox = Arc::new(Outbox::default());
         let sent = Arc::new(SentCounters::default());
+
         let sender = PeerSender {
             node,
             addresses: addresses.clone(),
@@ -178,6 +186,7 @@ impl PeerNet {
             outbox: outbox.clone(),
             sent: sent.clone(),
         };
+
         let task = self.inner.endpoint.start_task("peer-sender", run_link(sender));
         PeerLink { addresses, outbox, sent, task }
     }
@@ -189,37 +198,38 @@ impl PeerNet {
         }
     }
 
-    /// The address at which each peer was reached last, or is expected.
+    /// Returns the address at which each peer was last reached or, failing that, its recorded
+    /// address.
     pub fn addresses(&self) -> BTreeMap<NodeId, String> {
         self.inner.links.lock().iter().map(|(node, link)| (*node, link.addresses.first())).collect()
     }
 
-    /// The connected peers, with their addresses for other members.
+    /// Returns the connected peers, each with the address that other members should use for it.
     pub fn connected(&self) -> BTreeMap<NodeId, String> {
         let links = self.inner.links.lock();
         let connected = links.iter().filter(|(_, link)| link.outbox.is_open());
         connected.map(|(node, link)| (*node, link.addresses.for_others())).collect()
     }
 
-    /// What was exchanged with each peer.
+    /// Returns the traffic statistics for each peer.
     pub fn traffic(&self) -> Vec<PeerTraffic> {
         let links = self.inner.links.lock();
         let newest = self.inner.latest.newest.lock();
-        let of = |(node, link): (&NodeId, &PeerLink)| {
+        let traffic_of = |(node, link): (&NodeId, &PeerLink)| {
             let received = newest.get(node).map_or(0, |latest| latest.received);
             link.sent.traffic(*node, link.outbox.is_open(), received)
         };
-        links.iter().map(of).collect()
+        links.iter().map(traffic_of).collect()
     }
 
-    /// Counts a snapshot that was sent to a peer over a connection of its own.
+    /// Counts a snapshot that was sent to a peer over a separate connection.
     pub fn count_sent(&self, to: NodeId, bytes: u64) {
         if let Some(link) = self.inner.links.lock().get(&to) {
             link.sent.add_bytes(bytes);
         }
     }
 
-    /// Counts a snapshot that was received from a peer over a connection of its own.
+    /// Counts a snapshot that was received from a peer over a separate connection.
     pub fn count_received(&self, from: NodeId, bytes: u64) {
         self.inner.latest.newest.lock().entry(from).or_default().received += bytes;
     }
@@ -235,6 +245,7 @@ impl PeerNet {
             frames.iter().all(|(_, frame)| frame.len() <= MAX_FRAME_BYTES),
             "a frame exceeds MAX_FRAME_BYTES"
         );
+
         let links = self.inner.links.lock();
         let link = links.get(&to);
         if !link.is_some_and(|link| link.outbox.push(frames)) {
@@ -246,16 +257,18 @@ impl PeerNet {
         }
     }
 
-    /// Reads the frames of a peer's connection until it ends. Older connections from the same peer
-    /// are closed, and their frames are no longer delivered.
+    /// Reads frames from a peer's connection until it is closed. Any older connection from the same
+    /// peer is closed, and its remaining frames are not delivered.
     pub fn receive(&self, connection: PeerConn) {
         let from = connection.identity().node;
         let connection = connection.0;
         let sequence = self.inner.latest.begin(from, &connection);
-        // The peer is alive: connect to it immediately instead of waiting.
+
+        // The peer is evidently running, so connect to it without waiting for the backoff.
         if let Some(link) = self.inner.links.lock().get(&from) {
             link.addresses.set_incoming(&connection);
         }
+
         let incoming = PeerReceiver {
             from,
             sequence,
@@ -273,7 +286,8 @@ impl std::fmt::Debug for PeerNet {
     }
 }
 
-/// Delivers reports of unreachable peers. If the node is busy, each peer waits here at most once.
+/// Delivers reports of unreachable peers. While the node is busy, the reports for one peer are
+/// merged, so they cannot pile up.
 async fn report(reports: Arc<UnreachablePeers>, events: mpsc::Sender<PeerEvent>) {
     loop {
         let next = reports.unreachable.lock().pop_first();
@@ -298,9 +312,9 @@ struct PeerSender {
     sent: Arc<SentCounters>,
 }
 
-/// Warns from time to time if a peer rejects this member for longer than a change of certificates
-/// explains. This happens if the member was offline while the root was replaced, and no other
-/// message shows it.
+/// Logs a periodic warning if a peer rejects this member for longer than a certificate change can
+/// explain. This happens if the member was offline while the root was replaced, and no other
+/// message would reveal it.
 #[derive(Default)]
 struct RejectionWarning {
     since: Option<Instant>,
@@ -313,6 +327,7 @@ impl RejectionWarning {
             self.since = None;
             return;
         }
+
         let since = *self.since.get_or_insert_with(Instant::now);
         if since.elapsed() >= EXPECTED_REJECTION_TIME
             && self.warned.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL)
@@ -323,17 +338,17 @@ impl RejectionWarning {
     }
 }
 
-/// The result if nobody receives the events of a link any more. The link then ends.
+/// Signals that the receiver of a link's events is gone, so the link must stop.
 struct EventsClosed;
 
-/// Connects to the peer again and again, with pauses that grow while the attempts fail.
+/// Keeps a connection to the peer open, and reconnects with exponential backoff.
 async fn run_link(link: PeerSender) {
     let mut backoff = Backoff::new(MIN_DIAL_PAUSE, MAX_DIAL_PAUSE);
     let mut rejections = RejectionWarning::default();
     let mut address_changes = link.addresses.changes();
 
     loop {
-        // An address that changes from here on ends the pause below.
+        // An address change after this point cuts the pause below short.
         address_changes.mark_unchanged();
         let began = Instant::now();
         let Ok(was_connected) = link.connect_and_serve(&mut rejections).await else { return };
@@ -347,7 +362,7 @@ async fn run_link(link: PeerSender) {
                 return;
             }
 
-            // A connection that breaks at once counts as a failed attempt.
+            // A connection that breaks immediately counts as a failed attempt.
             if began.elapsed() > MAX_DIAL_PAUSE {
                 backoff.reset();
             }
@@ -358,8 +373,9 @@ async fn run_link(link: PeerSender) {
 }
 
 impl PeerSender {
-    /// Sends frames until the peer is lost. Returns whether it was connected at all. A connection
-    /// that is renewed after a certificate change counts as the same one, and causes no events.
+    /// Sends frames until the peer is lost, and returns whether a connection was established at
+    /// all. Renewing the connection after a certificate change does not count as a loss, and
+    /// produces no events.
     async fn connect_and_serve(
         &self,
         rejections: &mut RejectionWarning,
@@ -402,16 +418,21 @@ impl PeerSender {
     async fn connect(&self) -> Result<Arc<RegisteredConnection>, Error> {
         let mut addr = self.addresses.first();
         let mut tried = Vec::new();
+
         loop {
             tried.push(addr.clone());
+
+            // Give up on an unresponsive address early if there is another address to try.
             let next_address = async {
                 self.addresses.wait_for_next(&tried).await;
                 tokio::time::sleep(NEXT_ADDRESS_DELAY).await;
             };
+
             let connected = tokio::select! {
                 connected = self.endpoint.dial(ConnectionPurpose::Peer, &addr, Some(self.node)) => connected,
                 () = next_address => Err(no_response()),
             };
+
             match connected {
                 Ok(connection) => {
                     self.addresses.set_working(addr);
@@ -422,9 +443,9 @@ impl PeerSender {
         }
     }
 
-    /// Writes both queues until the connection ends, and returns the reason. Returns `None` if the
-    /// connection must be renewed because one side's certificate has changed; no frame is lost
-    /// then.
+    /// Writes both queues until the connection fails, and returns the reason. Returns `None` if the
+    /// connection must be renewed because one side's certificate has changed, in which case no
+    /// frame is lost.
     async fn serve(&self, connection: &RegisteredConnection) -> Option<String> {
         let stop = StopSignal::default();
         let writers = async {
@@ -434,18 +455,21 @@ impl PeerSender {
             )
         };
         tokio::pin!(writers);
-        let mut ended = tokio::select! {
+
+        let mut failure = tokio::select! {
             (urgent, append) = &mut writers => return urgent.or(append),
             why = self.measure_until_closed(connection) => Some(why.to_string()),
             () = self.renewal(connection) => None,
         };
-        if ended.is_none() {
-            // Pending writes are completed. Queued frames go over the next connection.
+
+        if failure.is_none() {
+            // Let the pending writes complete. Frames that are still queued will use the next
+            // connection.
             stop.trigger();
             let written = tokio::time::timeout(RENEWAL_WRITE_TIMEOUT, writers).await;
-            ended = written.ok().and_then(|(urgent, append)| urgent.or(append));
+            failure = written.ok().and_then(|(urgent, append)| urgent.or(append));
         }
-        ended
+        failure
     }
 
     /// Completes when this connection must be renewed: this node or the peer has a new certificate,
@@ -459,11 +483,13 @@ impl PeerSender {
             let peer = connection.info.peer.as_ref();
             peer.is_some_and(|peer| live.is_replaced(peer.identity().node, &peer.key()))
         };
-        // The sender lives as long as the endpoint.
+
+        // This cannot fail, because the sender lives as long as the endpoint.
         let _ = changes.wait_for(|_| live.leaf() != leaf || replaced() || !trusted()).await;
         if !trusted() {
             return;
         }
+
         // Not all members should reconnect at the same time.
         let jitter = rand::rng().random_range(0..MAX_RENEWAL_JITTER.as_millis() as u64);
         tokio::time::sleep(Duration::from_millis(jitter)).await;
@@ -480,6 +506,8 @@ impl PeerSender {
         }
     }
 
+    /// Writes one queue to its own stream. Returns the reason if that fails, or `None` after
+    /// `stop`.
     async fn write_queue(
         &self,
         connection: &RegisteredConnection,
@@ -491,12 +519,14 @@ impl PeerSender {
             Err(error) => return Some(error.to_string()),
         };
         let _ = stream.set_priority(if priority == FramePriority::Urgent { 1 } else { 0 });
+
         loop {
             let frames = tokio::select! {
                 biased;
                 () = stop.triggered() => break,
                 frames = self.outbox.take(priority) => frames,
             };
+
             let bytes = frames.iter().map(Bytes::len).sum::<usize>();
             if let Err(error) = write_frames(&mut stream, frames).await {
                 self.report_dropped();
@@ -504,8 +534,9 @@ impl PeerSender {
             }
             self.sent.add_bytes(bytes as u64);
         }
-        // The peer has received everything at this point. Give it time to read it before a newer
-        // connection replaces this one.
+
+        // Wait until the peer has received everything, and then give it time to read the frames
+        // before a newer connection replaces this one.
         let _ = stream.finish();
         let _ = stream.stopped().await;
         tokio::time::sleep(FINAL_READ_TIME).await;
@@ -523,7 +554,7 @@ impl StopSignal {
     }
 
     async fn triggered(&self) {
-        // The sender is `self`.
+        // This cannot fail, because `self` is the sender.
         let _ = self.0.subscribe().wait_for(|triggered| *triggered).await;
     }
 }
@@ -534,15 +565,18 @@ impl LatestConnections {
         self.newest.lock().get(&node).map(|latest| latest.connection.clone()).unwrap_or_default()
     }
 
+    /// Makes `connection` the newest connection from this peer, closes the previous connection, and
+    /// returns the new sequence number.
     fn begin(&self, from: NodeId, connection: &Arc<RegisteredConnection>) -> u64 {
         let mut newest = self.newest.lock();
         let latest = newest.entry(from).or_default();
         latest.sequence += 1;
         let sequence = latest.sequence;
-        let before = std::mem::replace(&mut latest.connection, Arc::downgrade(connection));
+        let previous = std::mem::replace(&mut latest.connection, Arc::downgrade(connection));
         drop(newest);
-        if let Some(before) = before.upgrade() {
-            before.quic.close(0u32.into(), b"replaced by a newer connection");
+
+        if let Some(previous) = previous.upgrade() {
+            previous.quic.close(0u32.into(), b"replaced by a newer connection");
         }
         sequence
     }
@@ -594,8 +628,8 @@ impl PeerReceiver {
 
     /// Delivers a frame to the node. Returns whether to continue.
     async fn deliver(&self, frame: Bytes) -> bool {
-        // Reserve the slot first: nothing may wait between the check for a newer connection and the
-        // delivery.
+        // Reserve the channel slot first, so that there is no await between the check for a newer
+        // connection and the delivery.
         let Ok(permit) = self.events.reserve().await else { return false };
         let mut newest = self.latest.newest.lock();
         match newest.get_mut(&self.from) {
@@ -604,6 +638,7 @@ impl PeerReceiver {
             }
             _ => return false,
         }
+
         let access = self.connection.access().expect("only admitted connections are read");
         permit.send(PeerEvent::Frame { from: self.from, frame, access });
         true

@@ -1,9 +1,9 @@
-//! Checks whether a process has stopped. Its machine reports this with an ICMP "port unreachable"
-//! message if no process uses the port.
+//! Checks whether a peer's process has exited. If no process is using a UDP port, the machine
+//! responds with an ICMP "port unreachable" message.
 //!
-//! This is only a hint, and a wrong result must do no harm: an attacker who can separate two
-//! members can also forge the message. The absence of a response means nothing, because many
-//! networks and firewalls drop ICMP.
+//! The result is only a hint, and a wrong result must do no harm, because an attacker who can
+//! partition two members can also forge this message. A missing response means nothing, because
+//! many networks and firewalls drop ICMP.
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -21,8 +21,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(100);
 /// Whether all addresses of `addr` (`host:port`) report that the port is closed. Takes at most 100
 /// ms for the name lookup and 100 ms for each address.
 pub async fn process_has_exited(addr: &str) -> bool {
-    let Ok(Ok(found)) = timeout(PROBE_TIMEOUT, resolve(addr)).await else { return false };
-    for to in found {
+    let Ok(Ok(addrs)) = timeout(PROBE_TIMEOUT, resolve(addr)).await else { return false };
+    for to in addrs {
         if !port_is_closed(to).await {
             return false;
         }
@@ -31,14 +31,14 @@ pub async fn process_has_exited(addr: &str) -> bool {
 }
 
 async fn port_is_closed(to: SocketAddr) -> bool {
-    let ask = async {
+    let probe = async {
         let socket = UdpSocket::bind(any_port(to)).await?;
         socket.connect(to).await?;
         // This is too short for a QUIC packet, so a running endpoint ignores it.
         socket.send(&[0]).await?;
         socket.recv(&mut [0]).await
     };
-    matches!(timeout(PROBE_TIMEOUT, ask).await, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused)
+    matches!(timeout(PROBE_TIMEOUT, probe).await, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused)
 }
 
 #[cfg(test)]

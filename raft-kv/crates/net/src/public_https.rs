@@ -13,21 +13,22 @@ use crate::https::HttpsServerTls;
 use crate::live_trust::LiveTrust;
 
 impl LiveTrust {
-    /// Returns the TLS configuration of a listener with public pages. It presents the same
-    /// certificates as the one for clients, and stays valid when they are renewed.
+    /// Returns the TLS configuration for a listener that serves public pages. It presents the same
+    /// certificates as the client listener, and stays valid when they are renewed.
     pub fn public_https_config(&self, alpn: &[&[u8]]) -> Arc<rustls::ServerConfig> {
         let mut config = rustls::ServerConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .expect("the provider supports TLS 1.3")
             .with_no_client_auth()
             .with_cert_resolver(Arc::new(HttpsServerTls(self.clone())));
+
         config.alpn_protocols = alpn.iter().map(|name| name.to_vec()).collect();
         config.send_tls13_tickets = 0;
         Arc::new(config)
     }
 
-    /// A certificate that nobody trusts, for a listener that is open before its node has one. The
-    /// key of its root is forgotten at once.
+    /// Creates a certificate that nobody trusts, for a listener that opens before its node has a
+    /// certificate. The key of the issuing root is discarded immediately.
     ///
     /// # Errors
     /// [`Rejection::CertificateRejected`] if it can't be created.
@@ -38,6 +39,7 @@ impl LiveTrust {
         let name = String::new();
         let hosts = Vec::new();
         let subject = Subject { cluster, node, role: Role::Manager, name, hosts };
+
         Self::new(RootKey::generate(cluster, now).issue_credentials(
             &subject,
             now,

@@ -82,8 +82,8 @@ pub struct JoinConn {
 }
 
 impl JoinConn {
-    /// The address at which the joining node has received the handshake. A later one could be
-    /// forged.
+    /// Returns the address at which the joining node completed the handshake. The connection's
+    /// current address could be forged.
     pub fn remote_addr(&self) -> SocketAddr {
         self.from
     }
@@ -199,8 +199,8 @@ impl RequestStream {
         Ok(Some(request.into()))
     }
 
-    /// Fills `buffer`. If that means waiting for more data, the request is charged for QUIC's
-    /// reassembly buffer, and the outer result says whether it had room for that.
+    /// Fills `buffer`. If the data has not all arrived yet, the request is charged for QUIC's
+    /// reassembly buffer, and the outer result is an error if there is no memory for that.
     async fn read_exact(
         &mut self,
         recv: &mut RecvStream,
@@ -216,8 +216,8 @@ impl RequestStream {
         Ok(read.await)
     }
 
-    /// Sets the memory that the request takes to `bytes`, or to [`OPEN_REQUEST_BYTES`] if that is
-    /// more. Call this if the decoded request is much larger than its frame.
+    /// Sets the memory charged to this request to `bytes`, with a minimum of
+    /// [`OPEN_REQUEST_BYTES`]. Call this if the decoded request is much larger than its frame.
     ///
     /// # Errors
     /// [`NotDone::LimitReached`] if the client has used up its share.
@@ -264,8 +264,9 @@ impl RequestStream {
             return self.send_reserved(frame, turn).await;
         }
 
-        // The frame stays in memory while it waits. A large one was reserved before it was built,
-        // or belongs to one of a few backups, but there can be very many small ones.
+        // The frame stays in memory while it waits. Memory for a large frame was reserved before
+        // the frame was built, or the frame belongs to one of a few backups. However, there can be
+        // very many small frames, so they are charged to the request.
         let is_small = (UNCOUNTED_RESPONSE_BYTES + 1..=SMALL_RESPONSE_BYTES).contains(&len);
         let charged = self.memory.as_ref().map_or(0, BudgetShare::amount);
         if is_small && self.charge(charged + len).is_err() {
@@ -286,8 +287,8 @@ impl RequestStream {
         self.write(frame, turn).await
     }
 
-    /// Like [`send`](Self::send), for the last response. A tiny one takes over the memory of the
-    /// request, and so never waits for other responses.
+    /// Like [`send`](Self::send), for the last response. A tiny response takes over the request's
+    /// memory, so it never waits for other responses.
     ///
     /// # Errors
     /// The same errors as [`send`](Self::send).

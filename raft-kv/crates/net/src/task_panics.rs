@@ -1,9 +1,9 @@
-//! Notices the panic of a task that nobody waits for. Otherwise only that task would end, and its
-//! owner would continue without it.
+//! Detects panics in tasks that nobody awaits. Without this, only the task would stop, and its
+//! owner would carry on without it.
 
 use tokio::sync::watch;
 
-/// The name of a task that has panicked, out of those of one owner.
+/// Records which of an owner's tasks has panicked.
 #[derive(Clone, Default)]
 pub(crate) struct TaskPanics(watch::Sender<Option<&'static str>>);
 
@@ -28,8 +28,8 @@ impl TaskPanics {
     }
 }
 
-/// Runs `task`, and logs an error with its name if it panics. This is for long tasks that belong to
-/// no member, such as those of clients.
+/// Runs `task`, and logs an error with its name if it panics. Use this for long-running tasks that
+/// do not belong to a member, such as a client's background tasks.
 pub fn log_panic<F: Future>(name: &'static str, task: F) -> impl Future<Output = F::Output> {
     TaskPanics::default().guard(name, task)
 }

@@ -47,7 +47,7 @@ impl VerifiedPeer {
         self.identity
     }
 
-    /// The certificate, for the permissions of the peer's requests.
+    /// Returns the certificate, which determines the permissions of the peer's requests.
     pub fn certificate(&self) -> &ClientCertificate {
         &self.certificate
     }
@@ -124,8 +124,8 @@ impl VerifiedPeer {
     }
 }
 
-/// TLS configuration of a listener. It is built only once, because both parts read [`LiveTrust`]
-/// in each handshake.
+/// Builds the TLS configuration of a listener. It never needs to be rebuilt, because both the
+/// verifier and the resolver consult [`LiveTrust`] in each handshake.
 pub(crate) fn listener_config(
     verifier: Arc<dyn ClientCertVerifier>,
     resolver: impl ResolvesServerCert + 'static,
@@ -156,6 +156,7 @@ pub(crate) fn server_config(live: LiveTrust) -> quinn::ServerConfig {
         is_mandatory: false,
         verify: |live, leaf, others, now| live.current().verifier.verify_client(leaf, others, now),
     };
+
     let protocols = ConnectionPurpose::ALL.map(ConnectionPurpose::alpn);
     let suites = ClientPolicy::default().cipher_suites;
     let config = listener_config(Arc::new(verifier), QuicServerTls(live), &protocols, suites);
@@ -213,8 +214,8 @@ impl ClientCertVerifier for ClientVerifier {
     verify_signatures!();
 }
 
-/// TLS configuration for connecting. Without `credentials`, only [`ConnectionPurpose::Join`] is
-/// admitted.
+/// Builds the TLS configuration for an outgoing connection. Without `credentials`, the listener
+/// admits only [`ConnectionPurpose::Join`].
 pub(crate) fn client_config(
     purpose: ConnectionPurpose,
     credentials: Option<&Credentials>,

@@ -15,11 +15,11 @@ pub(crate) struct TlsCredentials {
     pub(crate) identity: Identity,
     pub(crate) verifier: Arc<ChainVerifier>,
     pub(crate) key: Arc<CertifiedKey>,
-    /// The same key with other leaves, which contain the addresses and the host names of this
-    /// member.
+    /// The same key with additional leaf certificates, which list this member's addresses and host
+    /// names.
     host_keys: Vec<Arc<CertifiedKey>>,
-    /// The same key with the roots appended to the chain. A joining node knows only the digest of a
-    /// root.
+    /// The same key with the root certificates appended to the chain, because a joining node knows
+    /// only the digest of a root.
     pub(crate) key_for_joiners: Arc<CertifiedKey>,
 }
 
@@ -27,21 +27,25 @@ impl TlsCredentials {
     pub(crate) fn new(credentials: Credentials) -> Result<Self, Rejection> {
         let identity = credentials.check()?;
         let verifier = Arc::new(ChainVerifier::new(&credentials)?);
+
         let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(credentials.key.clone()));
         let key = provider()
             .key_provider
             .load_private_key(key)
-            .map_err(|e| bad_certificate(e.to_string()))?;
-        let (own, hosts) = credentials.split_chain();
-        let chain = certificates(own);
+            .map_err(|error| bad_certificate(error.to_string()))?;
+
+        let (own_chain, hosts) = credentials.split_chain();
+        let chain = certificates(own_chain);
         let hosts = certificates(hosts);
         let with_host = |leaf| {
             let chain = std::iter::once(leaf).chain(chain.iter().skip(1).cloned()).collect();
             Arc::new(CertifiedKey::new(chain, key.clone()))
         };
         let host_keys = hosts.into_iter().map(with_host).collect();
+
         let mut with_roots = chain.clone();
         with_roots.extend(certificates(&credentials.signing_certificates()));
+
         Ok(Self {
             identity,
             verifier,
@@ -52,14 +56,16 @@ impl TlsCredentials {
         })
     }
 
-    /// Expects a member of this node's own cluster, with the ID `node` if that is given.
+    /// Returns the expectation that a server is a member of this cluster, with the ID `node` if
+    /// given.
     pub(crate) fn expect_member(&self, node: Option<NodeId>) -> ExpectedServer {
         let cluster = self.identity.cluster;
         ExpectedServer::Member { trust: self.verifier.clone(), cluster, node, successors: false }
     }
 
-    /// The certificate for a client that checks host names. `name` is the name that it asks for;
-    /// `None` if it connects to an address. Others see no host names.
+    /// Chooses the certificate to present to a client. `name` is the server name that the client
+    /// requested, or `None` if it connected to an IP address. A client that requests none of this
+    /// member's host names receives a certificate that does not reveal them.
     pub(crate) fn key_for_host(
         &self,
         name: Option<&str>,
@@ -69,12 +75,15 @@ impl TlsCredentials {
             let leaf = key.cert.first();
             name.is_none_or(|name| leaf.is_some_and(|leaf| has_alternative_name(leaf, name)))
         };
-        // Every certificate contains the name that the cluster's own nodes ask for.
+
+        // Every certificate contains the name that the cluster's own nodes request.
         let is_for_hosts = name.map_or(!hides_addresses, |name| name != TLS_NAME);
         let mut hosts = self.host_keys.iter().filter(|_| is_for_hosts);
+
         let is_hidden = |key: &&Arc<CertifiedKey>| {
             hides_addresses && key.cert.first().is_some_and(|leaf| has_ip_address(leaf))
         };
+
         hosts.find(|key| has_name(key) && !is_hidden(key)).unwrap_or(&self.key).clone()
     }
 }

@@ -1,5 +1,5 @@
-//! Progress and rate limit of snapshot transfers. Progress is counted where the data is sent or
-//! received, and logged periodically. Only [`TransferRateLimit`] ever waits.
+//! Progress tracking and rate limiting for snapshot transfers. Progress is counted where the data
+//! is sent or received, and is logged periodically. Only [`TransferRateLimit`] ever waits.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -53,7 +53,7 @@ impl TransferRateLimit {
     }
 }
 
-/// All snapshot transfers of one member in progress, and the totals since its start.
+/// A member's snapshot transfers in progress, and its totals since it started.
 #[derive(Debug, Default)]
 pub struct SnapshotTransfers {
     sent: AtomicU64,
@@ -99,8 +99,8 @@ impl SnapshotTransfers {
     pub fn counts(&self) -> TransferCounts {
         let in_progress = self.in_progress.lock();
         let list = |wanted| {
-            let of = in_progress.values().filter(|(direction, _)| *direction == wanted);
-            of.map(|(_, counts)| counts.status()).collect()
+            let matching = in_progress.values().filter(|(direction, _)| *direction == wanted);
+            matching.map(|(_, counts)| counts.status()).collect()
         };
         TransferCounts {
             made: 0,

@@ -1,4 +1,4 @@
-//! Turns a member's response with a certificate into credentials.
+//! Converts a member's response to a certificate request into credentials.
 
 use bytes::Bytes;
 use raft_kv_types::CaResponse;
@@ -14,7 +14,8 @@ pub fn credentials_from(reply: CaResponse, key: &NodeKey) -> Result<Credentials,
     checked_credentials(key, &chain, &roots)
 }
 
-/// The credentials for `key` with a `chain` and `roots` in DER form, if they fit together.
+/// Returns the credentials for `key`, after checking that the leaf belongs to that key. `chain` and
+/// `roots` are in DER.
 pub fn checked_credentials(
     key: &NodeKey,
     chain: &[Bytes],
@@ -25,10 +26,10 @@ pub fn checked_credentials(
     Ok(credentials)
 }
 
-/// Like [`credentials_from`], for the next certificate of the node that has `old`.
+/// Like [`credentials_from`], but for the renewal of the credentials `old`.
 ///
-/// Only the ID of the node stays the same. The root changes with a rotation, and the cluster's ID
-/// with a restore. The handshake has verified that the response comes from the right cluster.
+/// Only the node's ID must stay the same: a rotation changes the root, and a restore changes the
+/// cluster's ID. The handshake has already verified that the response comes from the right cluster.
 pub fn next_credentials_from(
     reply: CaResponse,
     key: &NodeKey,

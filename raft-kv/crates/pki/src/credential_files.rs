@@ -1,11 +1,11 @@
 //! Stores credentials as files: `cacert.pem`, `cert.pem` and `key.pem`. Only the owner can read
 //! them.
 //!
-//! Credentials that are written once are three plain files. When credentials in use are replaced,
-//! the three files become symbolic links. They lead through the link `.current` to a directory with
-//! one complete set. Renaming `.current` changes all three files at once, so that no crash leaves a
-//! certificate next to the wrong key. A process that opens the files one by one during a change may
-//! still get two different sets, and reads them again.
+//! New credentials are three plain files. When credentials in use are replaced, the three files
+//! become symbolic links, which lead through the link `.current` to a directory with one complete
+//! set. Renaming `.current` switches all three files at once, so a crash cannot leave a certificate
+//! next to the wrong key. A process that opens the files during a switch may still see two
+//! different sets, in which case it reads them again.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write};
@@ -35,10 +35,11 @@ const MAX_PEM_BYTES: u64 = 1024 * 1024;
 /// [`Rejection::Invalid`] if a file can't be read, [`Rejection::CertificateRejected`] if its
 /// content is invalid.
 pub fn read_credentials(cacert: &Path, cert: &Path, key: &Path) -> Result<Credentials, Rejection> {
-    let mut reads = 1;
+    let mut attempts = 1;
     loop {
         match read_once(cacert, cert, key) {
-            Err(Rejection::CertificateRejected { .. }) if reads < MAX_READS => reads += 1,
+            // The key may not match the certificate if another process has just replaced the files.
+            Err(Rejection::CertificateRejected { .. }) if attempts < MAX_READS => attempts += 1,
             read => return read,
         }
     }
@@ -47,7 +48,7 @@ pub fn read_credentials(cacert: &Path, cert: &Path, key: &Path) -> Result<Creden
 /// Reads the credentials in `dir` under their standard names.
 ///
 /// # Errors
-/// As [`read_credentials`].
+/// The same as for [`read_credentials`].
 pub fn read_credentials_in(dir: &Path) -> Result<Credentials, Rejection> {
     let [cacert, cert, key] = CERT_FILES.map(|name| dir.join(name));
     read_credentials(&cacert, &cert, &key)
@@ -61,6 +62,7 @@ fn read_once(cacert: &Path, cert: &Path, key: &Path) -> Result<Credentials, Reje
             _ => fs::read_to_string(path).map_err(|error| why(error.to_string())),
         }
     };
+
     let files = PemFiles {
         cacert: read("cacert", cacert)?,
         cert: read("cert", cert)?,
@@ -78,23 +80,27 @@ fn read_once(cacert: &Path, cert: &Path, key: &Path) -> Result<Credentials, Reje
 /// [`StorageFailure`] naming the file.
 pub fn write_credentials(dir: &Path, credentials: &Credentials) -> Result<(), StorageFailure> {
     std::fs::create_dir_all(dir).map_err(failed(dir, "creating it"))?;
+
     for (name, content) in planned_writes(dir, credentials) {
         write_private(&dir.join(name), content.as_bytes())?;
     }
     Ok(())
 }
 
-/// The writes in their order.
+/// Returns the name and content of each file to write, in an order that keeps the credentials
+/// usable after every step.
 fn planned_writes(dir: &Path, credentials: &Credentials) -> Vec<(&'static str, String)> {
     let PemFiles { cacert, cert, key } = credentials.to_pem();
-    let before = read_credentials_in(dir).ok().filter(|before| before.key != credentials.key);
+    let previous = read_credentials_in(dir).ok().filter(|previous| previous.key != credentials.key);
+
     let mut writes = Vec::new();
-    if let Some(before) = before {
-        // The previous key is needed until the certificate is replaced.
-        let before = before.to_pem().key;
-        writes.push(("key.pem", [&key[..], &before].concat()));
+    if let Some(previous) = previous {
+        // The previous key is needed until the certificate has been replaced, so the file holds
+        // both keys for now.
+        let previous = previous.to_pem().key;
+        writes.push(("key.pem", [&key[..], &previous].concat()));
     }
-    // The key is last: if the new key is present, so are the other files.
+    // The key is written last, so that its presence shows that the other files are complete.
     writes.extend([("cacert.pem", cacert), ("cert.pem", cert), ("key.pem", key)]);
     writes
 }
@@ -109,9 +115,11 @@ pub fn replace_credentials(dir: &Path, credentials: &Credentials) -> Result<(), 
     replace_locked(dir, credentials)
 }
 
-/// Replaces the credentials `old` in the files with `new`. If the files now have a certificate with
-/// another key, another process has renewed them since. They are then kept, because that key may
-/// exist nowhere else. Returns the credentials to use from now on.
+/// Replaces the credentials `old` in the files with `new`, and returns the credentials to use from
+/// now on.
+///
+/// If the files contain a third key, another process has renewed the credentials in the meantime.
+/// The files are then kept, because that key may exist nowhere else.
 ///
 /// # Errors
 /// [`StorageFailure`] naming the file.
@@ -123,13 +131,15 @@ pub fn update_credentials(
     let _lock = lock_credentials(dir)?;
     let node =
         |credentials: &Credentials| credentials.identity().ok().map(|identity| identity.node);
+
     match read_credentials_in(dir) {
-        Ok(there) if there.key != old.key && there.key != new.key => {
-            Ok(if node(&there) == node(&new) { there } else { new })
+        Ok(on_disk) if on_disk.key != old.key && on_disk.key != new.key => {
+            Ok(if node(&on_disk) == node(&new) { on_disk } else { new })
         }
         // Another process that shares the files has already written the same credentials.
-        Ok(there)
-            if (&there.chain, &there.key, &there.roots) == (&new.chain, &new.key, &new.roots) =>
+        Ok(on_disk)
+            if (&on_disk.chain, &on_disk.key, &on_disk.roots)
+                == (&new.chain, &new.key, &new.roots) =>
         {
             Ok(new)
         }
@@ -141,19 +151,20 @@ fn replace_locked(dir: &Path, credentials: &Credentials) -> Result<(), StorageFa
     for step in replacement_steps(dir, credentials)? {
         step.apply(dir)?;
     }
+
     remove_old_sets(dir);
     Ok(())
 }
 
 /// Locks the credentials in `dir` against changes by other processes until the returned file is
-/// dropped. Waits for the lock, which is only ever held briefly.
+/// dropped. This waits for the lock, which is only ever held briefly.
 ///
 /// # Errors
 /// [`StorageFailure`] naming the directory.
 pub fn lock_credentials(dir: &Path) -> Result<File, StorageFailure> {
-    let folder = File::open(dir).map_err(failed(dir, "opening it"))?;
-    folder.lock().map_err(failed(dir, "locking it"))?;
-    Ok(folder)
+    let locked_dir = File::open(dir).map_err(failed(dir, "opening it"))?;
+    locked_dir.lock().map_err(failed(dir, "locking it"))?;
+    Ok(locked_dir)
 }
 
 /// An atomic change of the directory.
@@ -174,22 +185,25 @@ impl LinkStep {
     }
 }
 
-/// Writes the new set next to the old one, and returns the steps that activate it.
+/// Writes the new set next to the old set, and returns the steps that activate it.
 fn replacement_steps(
     dir: &Path,
     credentials: &Credentials,
 ) -> Result<Vec<LinkStep>, StorageFailure> {
     let fresh = new_set(dir)?;
     write_credentials(&dir.join(&fresh), credentials)?;
-    let linked = |name: &str| {
+
+    let is_linked = |name: &str| {
         fs::read_link(dir.join(name)).is_ok_and(|to| to == Path::new(CURRENT).join(name))
     };
+
     let mut steps = Vec::new();
-    if !CERT_FILES.iter().all(|name| linked(name)) {
-        // These are still plain files. The first set is a copy of them, so that each one can become
-        // a link without changing what readers see.
+    if !CERT_FILES.iter().all(|name| is_linked(name)) {
+        // These are still plain files. The first set is a copy of them, so that each file can
+        // become a link without changing what readers see.
         let plain: Vec<_> = CERT_FILES.iter().map(|name| fs::read(dir.join(name))).collect();
         let plain: Result<Vec<_>, io::Error> = plain.into_iter().collect();
+
         if let Ok(plain) = plain {
             let old = new_set(dir)?;
             for (name, content) in CERT_FILES.iter().zip(plain) {
@@ -197,12 +211,15 @@ fn replacement_steps(
             }
             steps.push(LinkStep::SetCurrent(old));
         } else {
+            // The files are incomplete, so there is nothing to preserve.
             steps.push(LinkStep::SetCurrent(fresh.clone()));
         }
+
         steps.extend(
-            CERT_FILES.iter().filter(|name| !linked(name)).map(|name| LinkStep::LinkFile(name)),
+            CERT_FILES.iter().filter(|name| !is_linked(name)).map(|name| LinkStep::LinkFile(name)),
         );
     }
+
     steps.push(LinkStep::SetCurrent(fresh));
     Ok(steps)
 }
@@ -219,29 +236,35 @@ fn new_set(dir: &Path) -> Result<String, StorageFailure> {
     Ok(name)
 }
 
-/// Durably replaces `name` in `dir`, whatever it was, with a link to `to`.
+/// Atomically and durably replaces `name` in `dir` with a symbolic link to `to`.
 fn relink(dir: &Path, name: &str, to: &Path) -> Result<(), StorageFailure> {
     let path = dir.join(name);
     let fresh = dir.join(format!("{SET_PREFIX}{name}.link"));
+
+    // A crash may have left the temporary link behind.
     let _ = fs::remove_file(&fresh);
     symlink(to, &fresh).map_err(failed(&fresh, "creating it"))?;
     fs::rename(&fresh, &path).map_err(failed(&path, "renaming it into place"))?;
-    let folder = File::open(dir).map_err(failed(dir, "opening it"))?;
-    folder.sync_all().map_err(failed(dir, "syncing it"))
+
+    let parent = File::open(dir).map_err(failed(dir, "opening it"))?;
+    parent.sync_all().map_err(failed(dir, "syncing it"))
 }
 
-/// Removes unused sets. The newest one besides the current set stays for processes that are still
-/// reading it. Directories that can't be removed are tried again the next time.
+/// Removes unused sets, except for the most recent, which another process may still be reading. A
+/// directory that cannot be removed is tried again next time.
 fn remove_old_sets(dir: &Path) {
     let Ok(current) = fs::read_link(dir.join(CURRENT)) else { return };
-    let age = |path: &PathBuf| fs::metadata(path).and_then(|meta| meta.modified()).ok();
-    let ours = |path: &PathBuf| {
+    let modified_at = |path: &PathBuf| fs::metadata(path).and_then(|meta| meta.modified()).ok();
+    let is_unused_set = |path: &PathBuf| {
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         name.starts_with(SET_PREFIX) && Path::new(name) != current && path.is_dir()
     };
+
     let Ok(entries) = fs::read_dir(dir) else { return };
-    let mut old: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).filter(ours).collect();
-    old.sort_by_key(age);
+    let mut old: Vec<PathBuf> =
+        entries.flatten().map(|entry| entry.path()).filter(is_unused_set).collect();
+
+    old.sort_by_key(modified_at);
     old.pop();
     for path in old {
         let _ = fs::remove_dir_all(path);
@@ -256,8 +279,9 @@ pub fn write_private(path: &Path, content: &[u8]) -> Result<(), StorageFailure> 
     let fail = |action: &'static str| {
         move |error: std::io::Error| StorageFailure::io(path.display().to_string(), action, &error)
     };
+
     let fresh = path.with_extension("new");
-    // A file left by a crash may have a different mode.
+    // A file that a crash has left behind may have a different mode.
     let _ = fs::remove_file(&fresh);
     let mut file = OpenOptions::new()
         .write(true)
@@ -265,13 +289,15 @@ pub fn write_private(path: &Path, content: &[u8]) -> Result<(), StorageFailure> 
         .mode(0o600)
         .open(&fresh)
         .map_err(fail("creating it"))?;
+
     file.write_all(content).map_err(fail("writing it"))?;
     file.sync_all().map_err(fail("syncing it"))?;
+
     fs::rename(&fresh, path).map_err(fail("renaming it into place"))?;
-    let folder = path.parent().filter(|parent| !parent.as_os_str().is_empty());
-    let folder =
-        File::open(folder.unwrap_or(Path::new("."))).map_err(fail("opening its directory"))?;
-    folder.sync_all().map_err(fail("syncing its directory"))
+    let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
+    let parent =
+        File::open(parent.unwrap_or(Path::new("."))).map_err(fail("opening its directory"))?;
+    parent.sync_all().map_err(fail("syncing its directory"))
 }
 
 #[cfg(test)]

@@ -15,5 +15,5 @@ pub const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Timeout of a handshake.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// If an endpoint has not responded after this time, the next one is tried at the same time.
+/// If an endpoint has not responded within this time, the next endpoint is tried in parallel.
 pub const NEXT_ENDPOINT_DELAY: Duration = Duration::from_millis(200);

@@ -17,11 +17,13 @@ use crate::tls::direct_root_of;
 /// The key of the next certificate.
 const NEXT_KEY: &str = "next-key.pem";
 
-/// When to renew a certificate: at a random time between 50 and 80 % of its lifetime.
+/// Returns the time at which to renew a certificate: a random point between 50 and 80 % of its
+/// lifetime.
 pub fn due(from: SystemTime, until: SystemTime) -> SystemTime {
     // The lifetime starts when the certificate is issued, which is later than its start of
     // validity. External signers may not back-date certificates.
     let from = if from + BACK_DATE < until { from + BACK_DATE } else { from };
+
     let life = until.duration_since(from).unwrap_or_default();
     from + life.mul_f64(rand::rng().random_range(0.5..0.8))
 }
@@ -36,8 +38,8 @@ pub fn renewal_time(credentials: &Credentials) -> Result<SystemTime, Rejection> 
     Ok(due(from, until))
 }
 
-/// The key for the certificate after `old`. It is in `dir` before it is returned, so a request whose
-/// response was lost can be repeated with it.
+/// Returns the key for the certificate that succeeds `old`. The key is stored in `dir` first, so
+/// that a request whose response was lost can be repeated with it.
 ///
 /// # Errors
 /// [`Error::Stopped`] if it can't be written.
@@ -47,8 +49,8 @@ pub async fn stored_next_key(dir: &Path, old: &Credentials) -> Result<NodeKey, E
     on_disk(move || next_key(&dir, &old)).await
 }
 
-/// Writes the new `credentials` for `key` to the files. Returns what these hold then, which another
-/// process may have written.
+/// Writes the new `credentials` for `key` to the files. Returns the credentials that the files then
+/// contain, which another process may have written.
 ///
 /// # Errors
 /// [`Rejection::CertificateRejected`] if the root is missing; [`Error::Stopped`] if files can't be
@@ -64,17 +66,17 @@ pub async fn store(
         return Err(Rejection::CertificateRejected { why: why.into() }.into());
     }
 
-    let folder = dir.to_path_buf();
+    let dir = dir.to_path_buf();
     let old = old.clone();
     on_disk(move || {
-        let credentials = update_credentials(&folder, &old, credentials)?;
-        forget_key(&folder, key.der())?;
+        let credentials = update_credentials(&dir, &old, credentials)?;
+        forget_key(&dir, key.der())?;
         Ok(credentials)
     })
     .await
 }
 
-/// Runs work that waits for the disk or for the lock of the files on another thread.
+/// Runs `work`, which may wait for the disk or for the lock on the files, on another thread.
 ///
 /// # Errors
 /// [`Error::Stopped`] with the failure.
@@ -87,15 +89,15 @@ pub async fn on_disk<T: Send + 'static>(
     done.map_err(|failed| Error::Stopped(failed.to_string()))
 }
 
-/// The key for the next request: one of an earlier request that may have been answered, or a new
-/// one that was written to disk.
+/// Returns the key for the next request. The key of an earlier request is reused, because the
+/// cluster may have processed that request. Otherwise, a new key is written to disk.
 fn next_key(dir: &Path, old: &Credentials) -> Result<NodeKey, StorageFailure> {
     let path = dir.join(NEXT_KEY);
-    // Processes that share the files use the same key. Whichever gets the response first, both can
-    // use it.
+    // Processes that share the files use the same key, so both can use whichever response arrives
+    // first.
     let _lock = lock_credentials(dir)?;
-    let left = key_in(&path).filter(|key| *key != old.key);
-    if let Some(key) = left.and_then(|key| NodeKey::from_der(&key).ok()) {
+    let stored = key_in(&path).filter(|key| *key != old.key);
+    if let Some(key) = stored.and_then(|key| NodeKey::from_der(&key).ok()) {
         return Ok(key);
     }
 
@@ -105,11 +107,11 @@ fn next_key(dir: &Path, old: &Credentials) -> Result<NodeKey, StorageFailure> {
     Ok(key)
 }
 
-/// Removes the file of the next key, which is now the key of the certificate.
+/// Removes the file with the next key, now that this key belongs to the current certificate.
 fn forget_key(dir: &Path, key: &[u8]) -> Result<(), StorageFailure> {
     let path = dir.join(NEXT_KEY);
     let _lock = lock_credentials(dir)?;
-    if key_in(&path).is_some_and(|left| left == key) {
+    if key_in(&path).is_some_and(|stored| stored == key) {
         // If the removal fails, the file is ignored later, because its key equals the current one.
         let _ = fs::remove_file(&path);
     }

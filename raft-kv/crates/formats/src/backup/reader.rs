@@ -17,9 +17,9 @@ use crate::messages::BackupInfo;
 /// Why a file can't be read.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum BackupError {
-    /// The file was changed: the offset and the problem.
+    /// The file was modified or truncated at this offset.
     Damaged { offset: u64, why: String },
-    /// The file is too short for a backup, or does not begin like one.
+    /// The file is too short to be a backup, or does not begin like a backup.
     NotABackup(&'static str),
     /// The file is intact as far as it was read, but this reader can't use it.
     Rejected(Rejection),
@@ -52,6 +52,7 @@ struct CountingReader<R> {
 }
 
 impl<R: Read> CountingReader<R> {
+    /// Fills `out`. `what` names the part of the file for the error message.
     fn exact(&mut self, out: &mut [u8], what: &str) -> Result<(), BackupError> {
         match self.input.read_exact(out) {
             Ok(()) => {}
@@ -81,19 +82,27 @@ pub struct BackupReader<R: Read> {
     info: BackupInfo,
     encrypted: bool,
     cipher: Option<BackupCipher>,
+    /// The digest of the file header, to which each encrypted part is bound.
     head: Vec<u8>,
+    /// The running digest of the header and the content.
     digest: Context,
+    /// The number of the next part.
     number: u64,
+    /// The bytes of content that have been decoded so far.
     content: u64,
+    /// The content of the current part.
     part: Vec<u8>,
+    /// The read position in `part`.
     at: usize,
     ended: bool,
-    /// The digest of the file, available after its end.
+    /// The digest of the whole file, which is set once its end has been read.
     whole: Bytes,
+    /// The cause of the last failed `read`, which an `io::Error` cannot carry.
     fault: Option<BackupError>,
 }
 
 impl<R: Read> BackupReader<R> {
+    /// Reads and verifies the header. `key` must be given if and only if the file is encrypted.
     pub fn new(input: R, key: Option<&BackupKey>) -> Result<Self, BackupError> {
         let mut source = CountingReader { input, offset: 0, digest: Context::new(&SHA256) };
         let mut start = [0; 16];
@@ -103,11 +112,13 @@ impl<R: Read> BackupReader<R> {
             }
             other => other,
         })?;
+
         let word =
             |at: usize| u32::from_le_bytes(start[at..at + 4].try_into().expect("four bytes"));
         if &start[..8] != MAGIC {
             return Err(BackupError::NotABackup("it is not a raft-kv backup"));
         }
+
         let len = word(12) as usize;
         if len > MAX_HEAD {
             return Err(BackupError::damaged(12, "its header is too long"));
@@ -115,6 +126,7 @@ impl<R: Read> BackupReader<R> {
         let mut head = vec![0; len];
         source.exact(&mut head, "its header")?;
         let raw = [&start[..], &head].concat();
+
         if source.word("its header")? != crc32c::crc32c(&raw) {
             return Err(BackupError::damaged(0, "the checksum of its header is wrong"));
         }
@@ -126,39 +138,38 @@ impl<R: Read> BackupReader<R> {
             );
             return Err(BackupError::Rejected(Rejection::invalid("backup", why)));
         }
+
         let FileHeader { info, salt, check } =
             FileHeader::from_bytes(head.into()).map_err(|error| {
                 BackupError::damaged(16, format!("its header can't be decoded: {}", error.what))
             })?;
+
         let encrypted = !salt.is_empty();
-        // Everyone can write a file without encryption, so its header must not turn the check off.
+        // Anyone can write an unencrypted file, so such a header must not be able to turn off the
+        // authentication that the key provides.
         if !encrypted && key.is_some() {
             let why = "the file is not encrypted, so the key does not prove where it comes from; \
                        if you trust it, omit --key-file and RAFT_KV_BACKUP_KEY";
             return Err(BackupError::Rejected(Rejection::invalid("backup", why)));
         }
         let cipher = if encrypted { Some(cipher_of(&salt, &check, key)?) } else { None };
+
         let raw = [&raw[..], &crc32c::crc32c(&raw).to_le_bytes()].concat();
         let mut digest = Context::new(&SHA256);
         digest.update(&raw);
-        let head = digest_of(&raw);
-        let part = Vec::new();
-        let at = 0;
-        let number = 0;
-        let content = 0;
-        let ended = false;
+
         Ok(Self {
             source,
             info,
             encrypted,
             cipher,
-            head,
+            head: digest_of(&raw),
             digest,
-            number,
-            content,
-            part,
-            at,
-            ended,
+            number: 0,
+            content: 0,
+            part: Vec::new(),
+            at: 0,
+            ended: false,
             whole: Bytes::new(),
             fault: None,
         })
@@ -172,17 +183,20 @@ impl<R: Read> BackupReader<R> {
         self.encrypted
     }
 
-    /// Takes the reason of a failed read.
+    /// Returns the cause of the last failed read, and clears it.
     pub fn take_error(&mut self) -> Option<BackupError> {
         self.fault.take()
     }
 
+    /// Reads, verifies and decodes the next part.
     fn next_part(&mut self) -> Result<(), BackupError> {
         let start = self.source.offset;
-        let bad = |why: &str| BackupError::damaged(start, why);
+        let damaged = |why: &str| BackupError::damaged(start, why);
+
         let mut frame = [0; FRAME];
         self.source.exact(&mut frame, "the header of a part")?;
         let (frame, sum) = frame.split_at(FRAME - 4);
+
         let word = |at: usize| {
             u32::from_le_bytes(frame[at..at + 4].try_into().expect("four bytes")) as usize
         };
@@ -191,32 +205,37 @@ impl<R: Read> BackupReader<R> {
         let kind = frame[8];
         let form = frame[9];
         if stored > PART + TAG || plain > PART {
-            return Err(bad("a part is too long"));
+            return Err(damaged("a part is too long"));
         }
+
         let mut body = vec![0; stored];
-        // If the file ends too soon, the length in the part's header may be damaged. Report its
-        // offset.
+        // If the file ends too soon, the length in the part's header may be what is damaged, so
+        // report the header's offset.
         self.source.exact(&mut body, "a part").map_err(|fault| match fault {
             BackupError::Damaged { why, .. } => BackupError::damaged(start, why),
             other => other,
         })?;
+
         if checksum(self.number, frame, &body).to_le_bytes() != *sum {
-            return Err(bad("the checksum of a part is wrong"));
+            return Err(damaged("the checksum of a part is wrong"));
         }
+
         if let Some(cipher) = &self.cipher
             && !cipher.open(self.number, &about(&self.head, self.number, frame), &mut body)
         {
-            return Err(bad("a part can't be decrypted: it was changed"));
+            return Err(damaged("a part can't be decrypted: it was changed"));
         }
+
         let body = match form {
             PLAIN => body,
             LZ4 => lz4_flex::block::decompress(&body, plain)
-                .map_err(|_| bad("a part can't be decompressed"))?,
-            _ => return Err(bad("a part has an unknown format")),
+                .map_err(|_| damaged("a part can't be decompressed"))?,
+            _ => return Err(damaged("a part has an unknown format")),
         };
         if body.len() != plain {
-            return Err(bad("a part has the wrong length"));
+            return Err(damaged("a part has the wrong length"));
         }
+
         match kind {
             CONTENT if plain > 0 => {
                 self.number += 1;
@@ -227,28 +246,32 @@ impl<R: Read> BackupReader<R> {
                 Ok(())
             }
             END => self.end(body.into(), start),
-            _ => Err(bad("a part has an unknown type")),
+            _ => Err(damaged("a part has an unknown type")),
         }
     }
 
+    /// Verifies the trailer against what has been read.
     fn end(&mut self, body: Bytes, start: u64) -> Result<(), BackupError> {
-        let bad = |why: &str| BackupError::damaged(start, why);
+        let damaged = |why: &str| BackupError::damaged(start, why);
         let end =
-            FileTrailer::from_bytes(body).map_err(|_| bad("its last part can't be decoded"))?;
+            FileTrailer::from_bytes(body).map_err(|_| damaged("its last part can't be decoded"))?;
         let digest = self.digest.clone().finish();
-        // The size of incremental backups is not known in advance.
-        let foreseen = self.info.since > 0 || self.content == self.info.bytes;
-        if (end.content, end.parts) != (self.content, self.number) || !foreseen {
-            return Err(bad("its number of parts or bytes is wrong"));
+
+        // The size of an incremental backup is not known when its header is written.
+        let has_announced_size = self.info.since > 0 || self.content == self.info.bytes;
+        if (end.content, end.parts) != (self.content, self.number) || !has_announced_size {
+            return Err(damaged("its number of parts or bytes is wrong"));
         }
         if end.digest.as_ref() != digest.as_ref() {
-            return Err(bad("the checksum of the whole content is wrong"));
+            return Err(damaged("the checksum of the whole content is wrong"));
         }
+
         self.check_end()?;
         self.ended = true;
         Ok(())
     }
 
+    /// Checks that nothing follows the trailer.
     fn check_end(&mut self) -> Result<(), BackupError> {
         self.whole = Bytes::copy_from_slice(self.source.digest.clone().finish().as_ref());
         match (&mut self.source.input).take(1).read_to_end(&mut Vec::new()) {
@@ -284,12 +307,14 @@ fn cipher_of(
     else {
         return Err(BackupError::damaged(16, "its salt has the wrong size"));
     };
-    let refused = |why: &str| BackupError::Rejected(Rejection::invalid("backup key", why));
+
+    let rejected = |why: &str| BackupError::Rejected(Rejection::invalid("backup key", why));
     let key =
-        key.ok_or_else(|| refused("the backup is encrypted; give its key with --key-file"))?;
+        key.ok_or_else(|| rejected("the backup is encrypted; give its key with --key-file"))?;
+
     let cipher = key.cipher(&salt);
     if cipher.check() != check {
-        return Err(refused("the backup was made with another key"));
+        return Err(rejected("the backup was made with another key"));
     }
     Ok(cipher)
 }
@@ -302,6 +327,7 @@ impl<R: Read> Read for BackupReader<R> {
                 return Err(io::Error::other("the backup can't be read"));
             }
         }
+
         let taken = out.len().min(self.part.len() - self.at);
         out[..taken].copy_from_slice(&self.part[self.at..self.at + taken]);
         self.at += taken;

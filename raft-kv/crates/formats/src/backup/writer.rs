@@ -28,6 +28,7 @@ pub struct BackupWriter<W: Write> {
 }
 
 impl<W: Write> BackupWriter<W> {
+    /// Writes the header to `out`. With a `key`, the content is encrypted.
     pub fn new(mut out: W, info: &BackupInfo, key: Option<&BackupKey>) -> io::Result<Self> {
         let mut head = FileHeader { info: info.clone(), salt: Bytes::new(), check: Bytes::new() };
         let cipher = key.map(|key| {
@@ -38,18 +39,25 @@ impl<W: Write> BackupWriter<W> {
             head.check = Bytes::copy_from_slice(&cipher.check());
             cipher
         });
+
         let head = head_bytes(&head);
         out.write_all(&head)?;
         let mut digest = Context::new(&SHA256);
         digest.update(&head);
-        let part = Vec::with_capacity(PART);
-        let number = 0;
-        let content = 0;
-        let written = head.len() as u64;
-        let head = digest_of(&head);
-        Ok(Self { out, part, number, cipher, head, digest, content, written })
+
+        Ok(Self {
+            out,
+            part: Vec::with_capacity(PART),
+            number: 0,
+            cipher,
+            head: digest_of(&head),
+            digest,
+            content: 0,
+            written: head.len() as u64,
+        })
     }
 
+    /// Compresses, encrypts and writes one part.
     fn put(&mut self, kind: u8, plain: &[u8]) -> io::Result<()> {
         let mut form = PLAIN;
         let mut body = Vec::new();
@@ -57,16 +65,20 @@ impl<W: Write> BackupWriter<W> {
             body = lz4_flex::block::compress(plain);
             form = LZ4;
         }
+
+        // Store the content as it is if compression does not make it smaller.
         if form == PLAIN || body.len() >= plain.len() {
             body.clear();
             body.extend_from_slice(plain);
             form = PLAIN;
         }
+
         let stored = body.len() + if self.cipher.is_some() { TAG } else { 0 };
         let frame = frame_of(stored, plain.len(), kind, form);
         if let Some(cipher) = &self.cipher {
             cipher.seal(self.number, &about(&self.head, self.number, &frame), &mut body);
         }
+
         let sum = checksum(self.number, &frame, &body);
         self.out.write_all(&frame)?;
         self.out.write_all(&sum.to_le_bytes())?;
@@ -76,14 +88,18 @@ impl<W: Write> BackupWriter<W> {
         Ok(())
     }
 
+    /// Writes the buffered content as a part.
     fn put_part(&mut self) -> io::Result<()> {
         if self.part.is_empty() {
             return Ok(());
         }
+
         let part = std::mem::take(&mut self.part);
         self.digest.update(&part);
         self.content += part.len() as u64;
         self.put(CONTENT, &part)?;
+
+        // Reuse the buffer.
         self.part = part;
         self.part.clear();
         Ok(())
@@ -115,7 +131,7 @@ impl<W: Write> Write for BackupWriter<W> {
     }
 }
 
-/// Collects the output in blocks of equal size and passes them on.
+/// Collects the output into blocks of `size` bytes and passes each block to `emit`.
 pub struct BlockWriter<F: FnMut(Bytes) -> io::Result<()>> {
     pub block: BytesMut,
     pub size: usize,

@@ -17,11 +17,11 @@ use super::schema::{
 use crate::backup::BackupError;
 use crate::limits::MAX_RAISED_REVISION;
 
-/// The length of a database is a multiple of this. That is how etcd tells whether a checksum
-/// follows.
+/// The length of a database is a multiple of this. etcd uses the remainder to tell whether a
+/// checksum follows.
 const SECTOR_BYTES: u64 = 512;
-/// The maximum size of a user or a role in bytes. Their lists need much more memory when they are
-/// decoded.
+/// The maximum encoded size of a user or a role, in bytes. Their lists take much more memory once
+/// they are decoded.
 const MAX_AUTH_RECORD_BYTES: usize = 4 * 1024 * 1024;
 
 /// An open snapshot or database. Its methods fail with [`BackupError`] if it is damaged or can't be
@@ -35,9 +35,10 @@ impl<R: Read + Seek> EtcdReader<R> {
     /// Verifies the checksum, if the file has one.
     pub fn open(mut file: R) -> Result<Self, BackupError> {
         let file_bytes = file.seek(SeekFrom::End(0)).map_err(read_failed(0))?;
-        let rest = file_bytes % SECTOR_BYTES;
-        let len = file_bytes - rest;
-        let has_checksum = rest == SHA256_BYTES as u64;
+        let remainder = file_bytes % SECTOR_BYTES;
+        let len = file_bytes - remainder;
+        let has_checksum = remainder == SHA256_BYTES as u64;
+
         if has_checksum {
             let digest = sha256(&mut file, len).map_err(read_failed(0))?;
             let mut stored = [0; SHA256_BYTES];
@@ -45,12 +46,13 @@ impl<R: Read + Seek> EtcdReader<R> {
             if digest.as_ref() != stored {
                 return Err(damaged(len, "the checksum does not match the content"));
             }
-        } else if rest != 0 {
+        } else if remainder != 0 {
             return Err(damaged(
                 file_bytes,
                 "the file is truncated, or something was appended to it",
             ));
         }
+
         Ok(Self { database: Database::open(file, len)?, has_checksum })
     }
 
@@ -87,13 +89,16 @@ impl<R: Read + Seek> EtcdReader<R> {
         Ok(members)
     }
 
-    /// The SHA-256 of the records. Unless it `is_exact`, it has only what is equal on all members
-    /// that have applied the same entries: the changes since the last compaction. Each member
-    /// removes the older ones at its own pace.
+    /// Returns the SHA-256 of the records.
+    ///
+    /// If `is_exact` is false, it covers only the changes since the last compaction. These are the
+    /// same on all members that have applied the same entries, whereas each member removes older
+    /// changes at its own pace.
     pub fn digest(&mut self, is_exact: bool) -> Result<Bytes, BackupError> {
-        let [_, begun] = COMPACTIONS;
+        let [_, scheduled] = COMPACTIONS;
         let compacted =
-            self.setting(META, begun, RevisionKey::decode)?.map_or(0, |key| key.revision);
+            self.setting(META, scheduled, RevisionKey::decode)?.map_or(0, |key| key.revision);
+
         let mut digest = Context::new(&SHA256);
         for bucket in if is_exact { &[KEYS, LEASES, ROLES, USERS, AUTH][..] } else { &[KEYS] } {
             let mut cursor = self.bucket(bucket)?;
@@ -105,6 +110,7 @@ impl<R: Read + Seek> EtcdReader<R> {
                 }
             }
         }
+
         Ok(Bytes::copy_from_slice(digest.finish().as_ref()))
     }
 
@@ -115,11 +121,13 @@ impl<R: Read + Seek> EtcdReader<R> {
         mut take: impl FnMut(EtcdRecord) -> Result<(), E>,
     ) -> Result<Result<Revision, E>, BackupError> {
         let mut revision = 1;
-        // A compaction removes the last revisions if they only deleted keys.
+        // A compaction removes the latest revisions if they only deleted keys, so the current
+        // revision may appear only here.
         for name in COMPACTIONS {
             let compaction = self.setting(META, name, RevisionKey::decode)?;
             revision = revision.max(compaction.unwrap_or_default().revision);
         }
+
         for bucket in [LEASES, ROLES, USERS, KEYS] {
             let mut cursor = self.bucket(bucket)?;
             while let Some(pair) = self.database.next(&mut cursor)? {
@@ -132,8 +140,8 @@ impl<R: Read + Seek> EtcdReader<R> {
                         let key =
                             RevisionKey::decode(&pair.key).ok_or_else(|| invalid(bucket, &pair))?;
                         revision = revision.max(key.revision);
-                        // It only raises the revision, as after
-                        // `etcdutl snapshot restore --bump-revision`.
+                        // An empty record only raises the revision. `etcdutl snapshot restore
+                        // --bump-revision` writes such records.
                         if pair.value.is_empty() {
                             continue;
                         }
@@ -145,6 +153,7 @@ impl<R: Read + Seek> EtcdReader<R> {
                 }
             }
         }
+
         Ok(Ok(revision))
     }
 
@@ -155,6 +164,7 @@ impl<R: Read + Seek> EtcdReader<R> {
         self.database.bucket(name)?.ok_or_else(missing)
     }
 
+    /// Reads and decodes a single key from one of the small buckets.
     fn setting<T>(
         &mut self,
         bucket: &str,
@@ -182,9 +192,11 @@ fn user(pair: &Pair) -> Option<EtcdRecord> {
     (pair.key == name).then_some(EtcdRecord::User { name, password_hash, roles })
 }
 
-/// Returns a role that allows the same as in etcd, with valid ranges, and each of them once.
+/// Decodes a role that permits the same as in etcd, but in which every range is valid and appears
+/// only once.
 fn role(pair: &Pair) -> Option<EtcdRecord> {
     let RoleMessage { name, permissions } = Message::decode(&*pair.value).ok()?;
+
     let mut kinds = BTreeMap::new();
     for PermissionMessage { kind, mut key, end } in permissions {
         let kind = *PERMISSION_KINDS.get(kind as usize)?;
@@ -200,12 +212,14 @@ fn role(pair: &Pair) -> Option<EtcdRecord> {
             }
         }
     }
+
     let permissions = kinds
         .into_iter()
         .map(|((key, end), kind)| Permission { kind, range: KeyRange { key, end } });
     (pair.key == name).then(|| EtcdRecord::Role { name, permissions: permissions.collect() })
 }
 
+/// Decodes and validates one version of a key, or its deletion.
 fn change(at: RevisionKey, message: &[u8]) -> Option<EtcdRecord> {
     let KeyValueMessage { key, create_revision, mod_revision, version, value, lease } =
         Message::decode(message).ok()?;
@@ -215,6 +229,7 @@ fn change(at: RevisionKey, message: &[u8]) -> Option<EtcdRecord> {
     if at.is_delete {
         return Some(EtcdRecord::Delete { key, revision: at.revision });
     }
+
     let is_valid = mod_revision == at.revision
         && (1..=mod_revision).contains(&create_revision)
         && (1..=MAX_RAISED_REVISION).contains(&version);

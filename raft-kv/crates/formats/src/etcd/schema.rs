@@ -1,4 +1,5 @@
-//! etcd's buckets and records, as in its package `schema`. Numbers in keys are big endian.
+//! etcd's buckets and records, as defined in its package server/storage/schema. Numbers in keys
+//! are big-endian.
 
 use bytes::{Buf, BufMut, Bytes};
 use prost::Message;
@@ -16,7 +17,7 @@ pub const ROLES: &str = "authRoles";
 pub const ALL_BUCKETS: [&str; 10] =
     [KEYS, META, LEASES, MEMBERS, AUTH, USERS, ROLES, "alarm", "cluster", "members_removed"];
 
-/// The keys in [`META`] of the last compaction that has ended, and of the last one that has begun.
+/// The keys in [`META`] for the last finished compaction and the last scheduled compaction.
 pub const COMPACTIONS: [&str; 2] = ["finishedCompactRev", "scheduledCompactRev"];
 /// The key in [`META`] of the last entry of the log that the database contains.
 pub const APPLIED_INDEX: &str = "consistent_index";
@@ -25,11 +26,11 @@ pub const WRITTEN_BY_RAFT_KV: &str = "writtenByRaftKv";
 /// A key in [`AUTH`].
 pub const AUTH_ENABLED: &str = "authEnabled";
 
-/// The kinds of permissions by their numbers.
+/// The kinds of permissions, indexed by their protobuf numbers.
 pub const PERMISSION_KINDS: [PermissionKind; 3] =
     [PermissionKind::Read, PermissionKind::Write, PermissionKind::ReadWrite];
 
-/// A part of the content of a snapshot.
+/// One record of a snapshot.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[allow(missing_docs)]
 pub enum EtcdRecord {
@@ -37,8 +38,8 @@ pub enum EtcdRecord {
     Lease { id: LeaseId, ttl: i64 },
     /// A role.
     Role { name: String, permissions: Vec<Permission> },
-    /// A user, with a bcrypt hash. It is `None` if the user can't have a password, and empty if
-    /// none is set.
+    /// A user. `password_hash` is a bcrypt hash; it is `None` if the user cannot have a password,
+    /// and empty if no password is set.
     User { name: String, password_hash: Option<Vec<u8>>, roles: Vec<String> },
     /// A version of a key.
     Put(KeyValue),
@@ -70,6 +71,7 @@ impl RevisionKey {
         let revision = fields.get_i64();
         let separator = fields.get_u8();
         let position = fields.get_u64();
+
         let is_delete = mark == b"t";
         let is_valid = separator == b'_'
             && (is_delete || mark.is_empty())

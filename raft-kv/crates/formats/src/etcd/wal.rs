@@ -1,8 +1,8 @@
-//! Reads the files of etcd's write-ahead log, and those with its v2 store. Their entries are never
-//! applied here.
+//! Reads etcd's write-ahead log and the snapshot files of its v2 store. The entries are only
+//! inspected, never applied. The format is defined in etcd's package server/storage/wal.
 //!
-//! A record follows its length in 8 bytes, and is padded to a multiple of 8. Zeros follow the last
-//! one.
+//! Each record is preceded by its length in 8 bytes, and is padded to a multiple of 8 bytes. The
+//! last record is followed by zeros.
 
 use std::io::{BufRead, Read};
 
@@ -22,7 +22,8 @@ const MAX_RECORD_BYTES: u64 = 256 * 1024 * 1024;
 
 /// The type of an entry that changes the members.
 const CONF_CHANGE: i32 = 1;
-/// The folder of the v2 store with the keys of users. The others belong to etcd.
+/// The directory in the v2 store that holds users' keys. The other directories are internal to
+/// etcd.
 const V2_KEYS: &str = "1";
 
 /// What the log says about its member.
@@ -34,7 +35,8 @@ pub struct WalEnd {
     pub cluster: u64,
     /// No entry after this index changes keys, leases, users or members.
     pub last_write: u64,
-    /// Whether etcd has run with it. A restore writes only the first members, in term 1.
+    /// Whether etcd has ever run with this log. A restore writes only the initial members, in term
+    /// 1.
     pub has_run: bool,
     /// The records of those members, in JSON.
     pub first_members: Vec<Bytes>,
@@ -43,7 +45,7 @@ pub struct WalEnd {
 }
 
 impl WalEnd {
-    /// What is known of a log whose entries before `first_index` are not.
+    /// Returns what can be assumed about a log whose entries before `first_index` are missing.
     pub fn before(first_index: u64) -> Self {
         Self {
             last_write: first_index.saturating_sub(1),
@@ -63,11 +65,11 @@ impl WalEnd {
             self.last_v2_write = if request.writes_key() { index } else { self.last_v2_write };
             false
         } else {
-            // That of a new leader is empty.
-            !data.is_empty() && !Request::decode(data).is_ok_and(|it| it.is_harmless())
+            // A new leader's first entry is empty.
+            !data.is_empty() && !Request::decode(data).is_ok_and(|request| request.is_harmless())
         };
 
-        // An entry replaces all that follow it.
+        // An entry overwrites any earlier entries with the same or a higher index.
         self.last_write =
             if is_write { index } else { self.last_write.min(index.saturating_sub(1)) };
     }
@@ -77,7 +79,7 @@ impl WalEnd {
 struct Record {
     #[prost(int64, tag = "1")]
     kind: i64,
-    /// Covers the data of this record and of all before it.
+    /// The CRC32C of the data in this record and in all previous records.
     #[prost(uint32, tag = "2")]
     checksum: u32,
     #[prost(bytes = "bytes", tag = "3")]
@@ -110,7 +112,7 @@ struct ConfChange {
     member: Bytes,
 }
 
-/// Those kinds of etcd's `InternalRaftRequest` that a conversion can do without. etcd 3.4 does not
+/// The kinds of etcd's `InternalRaftRequest` that a conversion can safely ignore. etcd 3.4 does not
 /// record in its database that it has applied them.
 #[derive(PartialEq, Message)]
 struct Request {
@@ -137,12 +139,14 @@ struct Request {
 }
 
 impl Request {
+    /// Returns whether the request is one of these kinds. Any other request decodes to the default.
     fn is_harmless(&self) -> bool {
         *self != Self::default()
     }
 }
 
-/// A request of the v2 API. etcd up to 3.5 also uses it for itself, for example in a health check.
+/// A request to the v2 API. Up to version 3.5, etcd also sends such requests internally, for
+/// example in a health check.
 #[derive(Message)]
 struct V2Request {
     #[prost(string, tag = "2")]
@@ -155,7 +159,7 @@ impl V2Request {
     const WRITES: [&str; 2] = ["PUT", "POST"];
     const OTHERS: [&str; 5] = ["DELETE", "QGET", "GET", "HEAD", "SYNC"];
 
-    /// It is the whole entry, or wrapped in a [`Request`].
+    /// Decodes a v2 request, which is either the whole entry or wrapped in a [`Request`].
     fn of(data: &Bytes) -> Option<Self> {
         let decode = |data: Bytes| {
             let request = Self::decode(data).ok()?;
@@ -195,12 +199,14 @@ pub fn has_v2_keys(file: Bytes) -> Option<bool> {
 /// Reads the next file of the log into `end`.
 ///
 /// # Errors
-/// It can't be read, or a record is damaged or incomplete. `end` has the records before that.
+/// Fails if the file cannot be read, or if a record is damaged or incomplete. `end` then reflects
+/// the records before that point.
 pub fn read_wal(mut file: impl BufRead, end: &mut WalEnd) -> Result<(), BackupError> {
     let mut checksum = 0;
     let mut offset = 0;
     while !file.fill_buf().map_err(read_failed(offset))?.is_empty() {
         let invalid = move || damaged(offset, "a record is damaged or incomplete");
+
         let mut length = [0; 8];
         file.read_exact(&mut length).map_err(read_failed(offset))?;
         let len = match u64::from_le_bytes(length) & LENGTH_MASK {
@@ -208,6 +214,7 @@ pub fn read_wal(mut file: impl BufRead, end: &mut WalEnd) -> Result<(), BackupEr
             len @ ..=MAX_RECORD_BYTES => len,
             _ => return Err(invalid()),
         };
+
         let mut bytes = Vec::new();
         file.by_ref()
             .take(len.next_multiple_of(8))
@@ -217,6 +224,7 @@ pub fn read_wal(mut file: impl BufRead, end: &mut WalEnd) -> Result<(), BackupEr
             .get(..len as usize)
             .and_then(|bytes| Record::decode(bytes).ok())
             .ok_or_else(invalid)?;
+
         checksum = match record.kind {
             CHECKSUM => record.checksum,
             _ => crc32c::crc32c_append(checksum, &record.data),
@@ -231,6 +239,7 @@ pub fn read_wal(mut file: impl BufRead, end: &mut WalEnd) -> Result<(), BackupEr
             ENTRY => end.append(Message::decode(record.data).map_err(|_| invalid())?),
             _ => {}
         }
+
         offset += (length.len() + bytes.len()) as u64;
     }
     Ok(())

@@ -1,7 +1,7 @@
-//! Writes a snapshot for `etcdutl snapshot restore`, which adds the members and the position in the
-//! log.
+//! Writes a snapshot for `etcdutl snapshot restore`, which adds the members and the log position.
 //!
-//! The snapshot names no storage version, because a release of etcd rejects that of a newer one.
+//! The snapshot does not specify a storage version, because each etcd release rejects the storage
+//! version of a newer release.
 
 use std::io::{self, Write};
 
@@ -15,7 +15,7 @@ use super::schema::{
     UserOptionsMessage, WRITTEN_BY_RAFT_KV,
 };
 
-/// A snapshot that is being written, from its first byte to its last.
+/// A snapshot that is written sequentially, without seeking.
 pub struct EtcdWriter<'a> {
     database: DatabaseWriter<&'a mut dyn Write>,
     layout: Option<Layout>,
@@ -23,8 +23,8 @@ pub struct EtcdWriter<'a> {
 }
 
 impl<'a> EtcdWriter<'a> {
-    /// Begins a snapshot. Its layout is the result of a first pass without an output, with records
-    /// of the same sizes.
+    /// Starts a snapshot. The layout must come from a first pass that had no output and added
+    /// records of the same sizes.
     pub fn new(out: Option<(&'a mut dyn Write, Layout)>) -> io::Result<Self> {
         let layout = out.as_ref().map(|(_, layout)| *layout);
         Ok(Self {
@@ -89,16 +89,18 @@ impl<'a> EtcdWriter<'a> {
     /// compacted.
     pub fn finish(mut self, revision: Revision, is_auth_enabled: bool) -> io::Result<Layout> {
         if self.last_change.revision < revision {
-            // `etcdutl` shows and bumps the revision of the last change. No client can watch the
-            // empty key.
+            // `etcdutl` takes the revision from the last change, so add a change to the empty key,
+            // which no client can watch.
             self.add_change(revision, &KeyValueMessage::default())?;
         }
+
         let compacted = RevisionKey { revision, ..RevisionKey::default() };
         for name in COMPACTIONS {
             self.database.put(META, name.as_bytes(), &compacted.encode())?;
         }
         self.database.put(AUTH, AUTH_ENABLED.as_bytes(), &[is_auth_enabled.into()])?;
         self.database.put(META, WRITTEN_BY_RAFT_KV.as_bytes(), &[1])?;
+
         let layout = self.database.finish()?;
         if self.layout.is_some_and(|announced| announced != layout) {
             return Err(io::Error::other("the records have changed since the first pass"));

@@ -1,5 +1,4 @@
-//! The table of all requests to a member: for each its tag, its fields, its response and its
-//! policy.
+//! The table of all requests to a member, with the tag, fields, response and policy of each.
 //!
 //! A new request needs a row here, a handler in `service/dispatch.rs` of the crate `raft-kv`, and a
 //! method of the client. A new type of response goes into `responses.rs`. Tests fail until the
@@ -29,7 +28,7 @@ use super::responses::{
 };
 use crate::info::Info;
 
-/// A request whose type names its response. The types are in [`call`].
+/// A request whose type determines the type of its response. These types are in [`call`].
 pub trait Call: Into<Request> {
     /// The content of its response, or of each response in a stream.
     type Response: FromResponse;
@@ -91,8 +90,9 @@ requests! {
     /// Reads keys.
     1 => Range(request: RangeRequest) -> RangeResponse =
         read(AccessRequest::Range(&request.range), Served).served_without_state();
-    /// Changes the store. A repeat with the same key gets the first response and is not applied
-    /// again. The reason is recorded with the author, which the member identifies.
+    /// Changes the store. A retry with the same idempotency key receives the original response and
+    /// is not applied again. The reason is recorded together with the author, whom the member
+    /// identifies.
     2 => Command { command: raft_kv_store::Command, idempotency_key: Option<IdempotencyKey>, reason: String }
         -> CommandResponse = write(AccessRequest::Command(command), Current);
     /// A transaction that only reads.
@@ -112,7 +112,7 @@ requests! {
     8 => Members -> Vec<Member> = read(Named, UpToDate).served_at_startup();
     /// Makes a learner a voter.
     9 => MemberPromote(id: NodeId) -> Vec<Member> = write(Admin, UpToDate).admits_members();
-    /// Removes a member permanently. A voter that responds is removed only with `force`.
+    /// Removes a member permanently. A voter that still responds is removed only with `force`.
     10 => MemberRemove { id: NodeId, force: bool } -> Vec<Member> = write(Admin, UpToDate).admits_members();
     /// The responding member and its view of the cluster. Works without a leader.
     11 => Info -> Box<Info> = read(Named, Current).served_at_startup();
@@ -121,13 +121,14 @@ requests! {
         -> (Vec<Bytes>, Vec<Bytes>) = write(Admin, UpToDate).current_certificate();
     /// Moves leadership to a member, or to the most up-to-date one.
     14 => MoveLeader(to: Option<NodeId>) -> () = write(Admin, UpToDate).admits_members();
-    /// Watches keys. The response is a stream, with the authors of the changes if they are wanted.
+    /// Watches keys. The response is a stream, which includes the authors of the changes if
+    /// `with_authors` is set.
     15 => Watch { request: WatchRequest, with_authors: bool } -> AuthoredBatch =
         read(AccessRequest::Watch(&request.range), Current).served_by(Connection);
     /// A new member joins the cluster with a token instead of a certificate.
     16 => Join(request: JoinRequest) -> Joined = write(Admin, Current).served_by(JoinConnection);
     /// A member that has lost its log asks to be added again under a new ID. Its certificate proves
-    /// its old ID. The fields are those of [`JoinRequest`].
+    /// its old ID. The fields mean the same as in [`JoinRequest`].
     17 => Rejoin { request: Bytes, name: String, addr: String, client_url: String } -> Joined =
         write(Admin, Current).role(Role::Manager).current_certificate().served_by(Connection).served_at_startup();
     /// Changes users, roles or permissions.
@@ -156,8 +157,9 @@ requests! {
         write(Admin, Current).served_by(JoinConnection);
     /// Lists the rollback points and schedules: only names and times, no keys.
     28 => Points -> PointList = read(Named, UpToDate);
-    /// A backup of all keys and values, as a stream. If it is to be encrypted, `key_created` is the
-    /// time of that key, and it has the data keys, which decrypt all of the cluster's secrets.
+    /// Streams a backup of all keys and values. If the backup will be encrypted, `key_created` is
+    /// the creation time of the backup key, and the backup includes the data keys that decrypt all
+    /// of the cluster's secrets.
     29 => Backup { key_created: Option<i64> } -> BackupPart = {
         let backup = read(Admin, UpToDate).audit(Level::INFO).served_by(Connection);
         if key_created.is_some() { backup.current_certificate() } else { backup }
@@ -178,23 +180,25 @@ requests! {
         None => read(Named, UpToDate),
         Some(_) => write(Admin, Current),
     };
-    /// A member that can't find the others asks for their addresses and sends those that it knows:
-    /// its own, and those of connected members. Members without a leader repeat it.
+    /// A member that cannot find the other members asks for their addresses. It also sends the
+    /// addresses that it knows: its own, and the addresses of its connected peers. Members repeat
+    /// this request for as long as they have no leader.
     35 => MemberAddresses(addresses: Vec<(NodeId, String)>) -> Vec<(NodeId, String)> =
         repeatable_write(Admin, Current).role(Role::Manager).audit(Level::DEBUG).admits_members().served_at_startup();
     /// The members in the responding member's own state, which may be outdated. Works without a
     /// leader.
     36 => LocalMembers -> Vec<Member> = read(Named, Current).served_at_startup();
-    /// A node with a cluster token asks whether the responding member's cluster knows the token.
-    /// The node can't verify the member yet, so it sends no secret, but the `proof` of
-    /// [`TokenClaim::Node`](raft_kv_pki::TokenClaim::Node). A member without data sets
+    /// A node with a cluster token asks whether the responding member's cluster accepts that token.
+    /// The node cannot verify the member yet, so instead of the secret it sends a `proof` of
+    /// [`TokenClaim::Node`](raft_kv_pki::TokenClaim::Node). A member that has no data also sets
     /// `new_member`.
     37 => FindCluster { proof: Bytes, new_member: Option<WaitingMember> } -> Response =
         read(Admin, Current).served_by(JoinConnection);
     /// The alerts that the leader keeps in memory. The handler checks the range of the stored
     /// alerts.
     38 => UnstoredAlerts -> Vec<Alert> = read(Named, Current).served_without_state();
-    /// What only the leader knows of the orchestrator. The handler checks the reserved keys.
+    /// Information about the orchestrator that only the leader has. The handler checks access to
+    /// the reserved keys.
     52 => AskLeader -> crate::info::LeaderReport = read(Named, Current).served_without_state();
     /// A page of the changes of keys. The handler checks their range.
     39 => History(request: HistoryRequest) -> HistoryPage = read(Open, Served);
@@ -211,7 +215,8 @@ requests! {
     /// Encrypts the content of the secret object `id`. The handler checks that the caller is a
     /// manager.
     48 => SealSecret { id: String, plain: SecretBytes } -> Result<SecretBytes, Unreadable> = read(Open, Served);
-    /// Decrypts it. The response is `None` if the caller is no manager, or if the key is lost.
+    /// Decrypts the content of the secret object `id`. This fails if the caller is not a manager,
+    /// or if the data key is lost.
     49 => OpenSecret { id: String, sealed: SecretBytes } -> Result<SecretBytes, Unreadable> = read(Open, Served);
     /// Announces a member that will join from `addr`.
     50 => MemberAdd { addr: String, is_learner: bool } -> Vec<Member> = write(Admin, UpToDate);
@@ -254,11 +259,11 @@ fn ca_policy(request: &CaRequest) -> RequestPolicy<'_> {
         CaRequest::TokenAdd(_) | CaRequest::TokenRotate(_) => {
             write(Admin, UpToDate).current_certificate().admits_members()
         }
-        // If the response was lost, nobody has the secret of the first token.
+        // A retry is safe: if the response was lost, nobody knows the first token's secret.
         CaRequest::TokenCreate { .. } => {
             repeatable_write(Admin, UpToDate).current_certificate().admits_members()
         }
-        // It checks the key of the certificate itself. A repeat with the same new key gets
+        // The handler checks the certificate's key itself. A retry with the same new key receives
         // another certificate for that key.
         CaRequest::Renew { .. } => {
             let renewal = repeatable_write(Open, Current).audit(Level::DEBUG);
@@ -291,15 +296,15 @@ wire_struct!(JoinRequest { secret, request, name, addr, client_url, kind, unlock
 /// A new member that waits for its cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct WaitingMember {
-    /// The proof of [`TokenClaim::Endpoints`](raft_kv_pki::TokenClaim::Endpoints), which does
-    /// not reveal them.
+    /// A proof of [`TokenClaim::Endpoints`](raft_kv_pki::TokenClaim::Endpoints), which shows that
+    /// both members have the same list without revealing it.
     pub endpoints: Bytes,
-    /// The position of its own address among its endpoints.
+    /// The position of the member's own address in its list.
     pub position: u64,
-    /// Whether it is an ordinary voter, which can be the first member of a cluster.
+    /// Whether the member is an ordinary voter, which can be the first member of a cluster.
     pub can_create: bool,
-    /// Whether it still listens for an existing cluster, or has found one. No other may be created
-    /// then.
+    /// Whether the member is still listening for an existing cluster, or has found one. While this
+    /// is set, no new cluster may be created.
     pub is_searching: bool,
 }
 wire_struct!(WaitingMember { endpoints, position, can_create, is_searching });

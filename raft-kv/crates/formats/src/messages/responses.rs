@@ -1,4 +1,4 @@
-//! The responses of a member, and how a caller gets the content that it expects.
+//! A member's responses, and how a caller extracts the content that it expects.
 
 use std::collections::BTreeMap;
 use std::time::SystemTime;
@@ -23,7 +23,7 @@ use crate::info::Info;
 
 /// The content of one kind of response.
 pub trait FromResponse: Sized {
-    /// Takes the content, or returns a response of another kind.
+    /// Extracts the content, or returns the response if it is of another kind.
     fn from_response(response: Response) -> Result<Self, Box<Response>>;
 }
 
@@ -45,7 +45,8 @@ macro_rules! responses {
         $(#[$doc:meta])*
         $tag:literal => $name:ident $(($item:ident: $item_type:ty))? $({ $($field:ident: $field_type:ty),* })?,
     )*) => {
-        /// The response to a request. The table of requests says which one gets which.
+        /// The response to a request. The table in `requests.rs` specifies the response for each
+        /// request.
         #[derive(Clone, PartialEq, Eq, Debug)]
         #[allow(missing_docs, reason = "most variants only wrap a type that has its own text")]
         pub enum Response {
@@ -81,12 +82,12 @@ responses! {
     18 => Backup(part: BackupPart),
     19 => Usage(usage: Usage),
     40 => HistoryUsage(usage: HistoryUsage),
-    /// The address of the responding member, which comes first, and those of connected members.
+    /// The address of the responding member, followed by the addresses of its connected peers.
     23 => MemberAddresses(addresses: Vec<(NodeId, String)>),
-    /// The responding member's cluster knows the token: the proof of
+    /// The responding member's cluster accepts the token. `proof` is a proof of
     /// [`TokenClaim::Member`](raft_kv_pki::TokenClaim::Member).
     24 => FoundCluster { proof: Bytes },
-    /// The responding member has no cluster either, but the same token.
+    /// The responding member has the same token, but no cluster yet either.
     25 => NoCluster { proof: Bytes, same_endpoints: bool },
     26 => Alerts(alerts: Vec<Alert>),
     41 => LeaderReport(report: crate::info::LeaderReport),
@@ -133,7 +134,7 @@ pub type ServiceResult = Result<(Header, Response), Error>;
 pub struct AuthoredBatch {
     /// The changes.
     pub batch: WatchBatch,
-    /// The author and the time of their revisions, if they were requested.
+    /// The author and the time of each revision, if they were requested.
     pub authors: BTreeMap<Revision, Attribution>,
     /// For each of these revisions that ends a gap, the last revision before that gap. Only a large
     /// rollback leaves a gap. Empty unless the authors were requested.
@@ -162,18 +163,18 @@ wire_enum!(BackupPart { 1 => Begin(info), 2 => Data(bytes) });
 pub struct ArchivedRecords {
     /// The records.
     pub page: Page,
-    /// The data encryption keys of their state, if they were requested.
+    /// The data encryption keys of the state that the records were read from, if requested.
     pub keys: Option<SealingKeys>,
     /// The member's clock, in milliseconds since 1970.
     pub time: i64,
-    /// What of their state needs these keys.
+    /// The content of that state that needs these keys.
     pub needs_key: KeyedContent,
     /// The root that was active when the records were read, or shortly before.
     pub root: raft_kv_types::RootDigest,
 }
 wire_struct!(ArchivedRecords { page, keys, time, needs_key, root });
 
-/// What only an encrypted backup can restore, besides the root.
+/// The content, apart from the root CA, that only an encrypted backup can restore.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct KeyedContent {
     /// The number of objects of the kind `secret`.
@@ -205,25 +206,25 @@ impl std::fmt::Display for KeyedContent {
 /// Description of a backup.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct BackupInfo {
-    /// The cluster it was made from.
+    /// The cluster that was backed up.
     pub cluster: ClusterId,
-    /// The member that made it.
+    /// The member that created the backup.
     pub member: NodeId,
-    /// The revision at which it is consistent.
+    /// The revision at which the backup is consistent.
     pub revision: Revision,
-    /// The index of the last log entry that it includes.
+    /// The index of the last log entry that the backup includes.
     pub index: Index,
     /// The term of that entry.
     pub term: Term,
-    /// The time at which it was made.
+    /// When the backup was created.
     #[serde(serialize_with = "serialize_seconds")]
     pub made: SystemTime,
-    /// The version of `raft-kv` that made it.
+    /// The version of `raft-kv` that created the backup.
     pub version: String,
-    /// Size of its content in bytes. The content is a tar archive of a checkpoint's files.
+    /// The size of the content in bytes. The content is a tar archive of a checkpoint's files.
     #[serde(rename = "content_bytes")]
     pub bytes: u64,
-    /// Number of state files in it.
+    /// The number of state files in the backup.
     pub files: u64,
     /// The revision that an incremental backup starts after; 0 for a full backup.
     pub since: Revision,
@@ -234,11 +235,11 @@ pub struct BackupInfo {
     /// changed.
     #[serde(skip)]
     pub is_approximate: bool,
-    /// Whether it includes the data encryption keys of the cluster's secrets.
+    /// Whether the backup includes the data encryption keys for the cluster's secrets.
     pub keys: bool,
-    /// What it can restore only if it is encrypted.
+    /// The content that can be restored only if the backup is encrypted.
     pub needs_key: KeyedContent,
-    /// In an archive: the SHA-256 of the previous file; empty elsewhere.
+    /// For a file in an archive, the SHA-256 of the previous file; otherwise empty.
     #[serde(skip)]
     pub follows: Bytes,
 }
@@ -261,12 +262,12 @@ wire_struct!(BackupInfo + Default {
 });
 
 impl BackupInfo {
-    /// Where it ends.
+    /// Returns the position at which the backup ends.
     pub fn position(&self) -> Position {
         Position { revision: self.revision, index: self.index }
     }
 
-    /// What an incremental backup starts after.
+    /// Returns the position after which an incremental backup starts.
     pub fn start(&self) -> Position {
         Position { revision: self.since, index: self.since_index }
     }
@@ -279,7 +280,7 @@ pub struct Joined {
     pub cluster: ClusterId,
     /// The permanent ID of the new member.
     pub node: NodeId,
-    /// Its certificate chain (DER), leaf first.
+    /// The new member's certificate chain (DER), leaf first.
     pub chain: Vec<Bytes>,
     /// The roots to trust (DER).
     pub roots: Vec<Bytes>,

@@ -24,6 +24,7 @@ pub fn sample_requests(other: NodeId, secret: &str) -> Vec<Request> {
     let command = Command::Put(PutRequest::new("user/key", "x"));
     let record =
         MemberRecord { id: other, name: name.clone(), addr: addr.clone(), ..Default::default() };
+
     let join = JoinRequest {
         unlock_proof: None,
         secret: secret.into(),
@@ -42,6 +43,7 @@ pub fn sample_requests(other: NodeId, secret: &str) -> Vec<Request> {
     let old = Bytes::new();
     let proof = Bytes::new();
     let readmit = ReadmitRequest { secret: secret.into(), request: request.clone(), old, proof };
+
     let trust = [
         CaRequest::Status,
         CaRequest::Rotate { new: None, deadline: 0, stolen: true },
@@ -73,6 +75,7 @@ pub fn sample_requests(other: NodeId, secret: &str) -> Vec<Request> {
         CaRequest::Purge(raft_kv_types::Purge::default().keep(vec!["no such node".into()])),
         CaRequest::PurgePlan { purge: raft_kv_types::Purge::default(), root: None },
     ];
+
     let mut all = vec![
         Request::Range(RangeRequest::new(KeyRange::all())),
         Request::Command {
@@ -118,6 +121,7 @@ pub fn sample_requests(other: NodeId, secret: &str) -> Vec<Request> {
         Request::HashKv(0),
         Request::MemberUpdate(record),
     ];
+
     all.extend(trust.map(Request::Trust));
     all.extend([
         Request::Enroll(enroll),

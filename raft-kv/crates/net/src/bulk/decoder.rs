@@ -42,8 +42,11 @@ struct FilePosition {
 pub struct TransferDecoder {
     /// Parts that the receiver already has: length and digest for each file name.
     offered: HashMap<String, (u64, Context)>,
+    /// The files that have been opened so far.
     names: HashSet<String>,
+    /// The number of files that the sender announced.
     files: u32,
+    /// Announced bytes that are not yet assigned to a file.
     left: u64,
     file: Option<FilePosition>,
 }
@@ -61,16 +64,17 @@ impl std::fmt::Debug for TransferDecoder {
 }
 
 impl TransferDecoder {
-    /// Starts a transfer of `files` files with `bytes` bytes in total. More than `max_bytes` are
-    /// rejected.
+    /// Starts a transfer of `files` files with a total size of `bytes`.
     ///
     /// # Errors
-    /// The transfer exceeds a limit.
+    /// Fails if the transfer is larger than `max_bytes` or contains more than [`MAX_BULK_FILES`]
+    /// files.
     pub fn new(files: u32, bytes: u64, max_bytes: u64) -> Result<Self, BulkError> {
         if bytes > max_bytes || files > MAX_BULK_FILES {
             let why = format!("{bytes} bytes in {files} files exceed the receiver's limit");
             return Err(Rejection::invalid("snapshot", why).into());
         }
+
         Ok(Self { offered: HashMap::new(), names: HashSet::new(), files, left: bytes, file: None })
     }
 
@@ -88,7 +92,8 @@ impl TransferDecoder {
     /// Processes the next frame.
     ///
     /// # Errors
-    /// The frame is invalid at this point. No part of the transfer may be used then.
+    /// Fails if the frame is invalid at this point. In that case, no part of the transfer may be
+    /// used.
     pub fn take(&mut self, frame: Bytes) -> Result<FileOperation, BulkError> {
         match &mut self.file {
             None => {
@@ -117,15 +122,18 @@ impl TransferDecoder {
         if !self.names.insert(name.clone()) {
             return Err(malformed("a file was sent twice"));
         }
+
         self.left = self
             .left
             .checked_sub(len)
             .ok_or_else(|| malformed("there are more bytes than announced"))?;
+
         let context = match self.offered.remove(&name) {
             _ if from == 0 => Context::new(&SHA256),
-            Some((have, context)) if have == from && from <= len => context,
+            Some((offered_len, context)) if offered_len == from && from <= len => context,
             _ => return Err(malformed("a file resumes at an offset that was not offered")),
         };
+
         self.file = Some(FilePosition { len, offset: from, context });
         Ok(FileOperation::Open { name, from })
     }
@@ -133,7 +141,7 @@ impl TransferDecoder {
     /// Returns the names of all files after the transfer is complete.
     ///
     /// # Errors
-    /// Fewer bytes arrived than were announced.
+    /// Fails if fewer bytes arrived than were announced.
     pub fn finish(self) -> Result<HashSet<String>, BulkError> {
         assert!(!self.is_open(), "the transfer is complete");
         if self.left == 0 {
@@ -145,14 +153,18 @@ impl TransferDecoder {
 }
 
 impl FilePosition {
+    /// Verifies the next chunk of file `number` and returns its data. A chunk consists of a
+    /// four-byte checksum and at least one byte of data.
     fn chunk(&mut self, number: u32, mut chunk: Bytes) -> Result<Bytes, BulkError> {
         if chunk.len() < 5 || (chunk.len() - 4) as u64 > self.len - self.offset {
             return Err(malformed("a chunk has an invalid length"));
         }
-        let sum = chunk.get_u32_le();
-        if sum != checksum(number, self.offset, &chunk) {
+
+        let expected_checksum = chunk.get_u32_le();
+        if expected_checksum != checksum(number, self.offset, &chunk) {
             return Err(malformed("the checksum of a chunk does not match"));
         }
+
         self.offset += chunk.len() as u64;
         self.context.update(&chunk);
         Ok(chunk)

@@ -1,6 +1,6 @@
-//! Receiving side of a transfer. It announces which files it already has, receives the rest, and
-//! reports success only if every file matches the sender's. It never writes outside the target
-//! directory, nor more than was announced.
+//! The receiving side of a transfer. It announces which files it already has, receives the rest,
+//! and reports success only if every file matches the sender's. It never writes outside the target
+//! directory, and never writes more than was announced.
 
 use std::collections::HashSet;
 use std::fs::{self, File, OpenOptions};
@@ -26,7 +26,7 @@ use crate::limits::{MAX_BULK_FILES, MAX_BULK_FRAME_BYTES, REQUEST_READ_TIMEOUT};
 use crate::transfer_progress::SnapshotTransfer;
 
 /// An open file and its path.
-type Open = (PathBuf, File);
+type OpenFile = (PathBuf, File);
 
 /// A connection from a member that sends one snapshot.
 #[derive(Debug)]
@@ -39,22 +39,25 @@ impl BulkConn {
     /// [`BulkError::Transfer`] if the header does not arrive in time or is invalid.
     pub async fn incoming(self) -> Result<BulkIncoming, BulkError> {
         let from = self.0.identity().expect("only joining nodes are unverified").node;
-        let begin = async {
+        let read_header = async {
             let (send, recv) = self.0.quic.accept_bi().await.map_err(|_| connection_lost())?;
             let mut frames = FrameReader::new(recv, MAX_BULK_FRAME_BYTES);
             let head: TransferHeader = read(&mut frames).await?;
             Ok::<_, BulkError>((send, frames, head))
         };
-        let late = Error::NotDone(NotDone::Deadline);
-        let (send, frames, head) = tokio::time::timeout(REQUEST_READ_TIMEOUT, begin)
+
+        let timed_out = Error::NotDone(NotDone::Deadline);
+        let (send, frames, head) = tokio::time::timeout(REQUEST_READ_TIMEOUT, read_header)
             .await
-            .map_err(|_| BulkError::from(late))??;
+            .map_err(|_| BulkError::from(timed_out))??;
+
         let TransferHeader { header, files, bytes } = head;
         Ok(BulkIncoming { from, header, bytes, files, send, frames, connection: self.0 })
     }
 }
 
-/// An announced snapshot. Decide by its header whether to receive or [`refuse`](Self::refuse) it.
+/// A snapshot that has been announced. Use its header to decide whether to receive it or to
+/// [`refuse`](Self::refuse) it.
 pub struct BulkIncoming {
     /// The member that sends the snapshot.
     pub from: NodeId,
@@ -76,10 +79,12 @@ impl std::fmt::Debug for BulkIncoming {
 }
 
 impl BulkIncoming {
-    /// Receives the files into `dir`, which is created if necessary. Files from an interrupted
-    /// transfer are reused as far as they match; all others are removed. Verifies and syncs the
-    /// files and the directory, then confirms the transfer to the sender. Rejects more than
-    /// `max_bytes` in total. Calls `whole` for each file as soon as it is complete.
+    /// Receives the files into `dir`, which is created if necessary, and confirms the transfer to
+    /// the sender once all files have been verified and synced.
+    ///
+    /// Files left over from an interrupted transfer are reused as far as they match, and any other
+    /// files are removed. A transfer larger than `max_bytes` is rejected. `on_file_complete` is
+    /// called for each file as soon as it has been synced.
     ///
     /// # Errors
     /// [`BulkError::Storage`] if a file can't be written, [`BulkError::Transfer`] for everything
@@ -90,14 +95,15 @@ impl BulkIncoming {
         dir: &Path,
         max_bytes: u64,
         transfer: &SnapshotTransfer,
-        whole: &mut (dyn FnMut(&Path) + Send),
+        on_file_complete: &mut (dyn FnMut(&Path) + Send),
     ) -> Result<(), BulkError> {
-        let received = self.receive(dir, max_bytes, transfer, whole).await;
+        let received = self.receive(dir, max_bytes, transfer, on_file_complete).await;
         let answer: Result<(), Error> = match &received {
             Ok(()) => Ok(()),
             Err(BulkError::Transfer(error)) => Err(error.clone()),
             Err(BulkError::Storage(_)) => Err(Error::Stopped("the receiver's disk failed".into())),
         };
+
         self.answer(answer).await;
         received
     }
@@ -111,6 +117,7 @@ impl BulkIncoming {
         if answer.is_err() {
             self.frames.stop();
         }
+
         let replied = async {
             write_frames(&mut self.send, [ReceiverMessage::Finished(answer).to_bytes()])
                 .await
@@ -121,6 +128,7 @@ impl BulkIncoming {
             self.connection.quic.closed().await;
             Some(())
         };
+
         let _ = tokio::time::timeout(REQUEST_READ_TIMEOUT, replied).await;
     }
 
@@ -129,21 +137,23 @@ impl BulkIncoming {
         dir: &Path,
         max_bytes: u64,
         transfer: &SnapshotTransfer,
-        whole: &mut (dyn FnMut(&Path) + Send),
+        on_file_complete: &mut (dyn FnMut(&Path) + Send),
     ) -> Result<(), BulkError> {
         let mut decoder = TransferDecoder::new(self.files, self.bytes, max_bytes)?;
         transfer.set_total(self.bytes);
         self.offer(dir, &mut decoder).await?;
+
         let mut open = None;
-        let mut due = Bytes::new();
+        let mut unwritten = Bytes::new();
         while decoder.is_open() {
-            let taken = due.len() as u64;
-            // Writes a chunk while the next one is being received. All chunks are written when the
-            // loop ends.
+            let unwritten_len = unwritten.len() as u64;
+            // Write the previous chunk while the next frame is being received. A file ends with a
+            // trailer, so no chunk remains unwritten when the loop finishes.
             let (frame, written) =
-                tokio::join!(next(&mut self.frames), write(open, mem::take(&mut due)));
+                tokio::join!(next(&mut self.frames), write(open, mem::take(&mut unwritten)));
             open = written?;
-            transfer.add_transferred(taken);
+            transfer.add_transferred(unwritten_len);
+
             match (decoder.take(frame?)?, open.take()) {
                 (FileOperation::Open { name, from }, _) => {
                     transfer.add_reused(from);
@@ -154,45 +164,48 @@ impl BulkIncoming {
                 }
                 (FileOperation::Write(bytes), Some(file)) => {
                     open = Some(file);
-                    due = bytes;
+                    unwritten = bytes;
                 }
                 (FileOperation::Close, Some((path, file))) => {
                     let synced = blocking(move || file.sync_all()).await;
                     synced.map_err(|error| storage_error(&path, "syncing it", &error))?;
-                    whole(&path);
+                    on_file_complete(&path);
                 }
                 (FileOperation::Write(_) | FileOperation::Close, None) => {
                     unreachable!("a file is always opened first")
                 }
             }
         }
+
         let names = decoder.finish()?;
-        let at = dir.to_owned();
-        Ok(blocking(move || close(&at, &names)).await?)
+        let owned_dir = dir.to_owned();
+        Ok(blocking(move || close(&owned_dir, &names)).await?)
     }
 
     /// Announces the files that `dir` already has.
     async fn offer(&mut self, dir: &Path, decoder: &mut TransferDecoder) -> Result<(), BulkError> {
-        let at = dir.to_owned();
-        for (name, len) in blocking(move || list(&at)).await? {
+        let owned_dir = dir.to_owned();
+        for (name, len) in blocking(move || list(&owned_dir)).await? {
             let path = dir.join(&name);
             // Unreadable files are not announced and will be written again.
-            let looked = blocking(move || hash_file(&mut File::open(path)?, len)).await;
-            let Ok(context) = looked else { continue };
+            let hashed = blocking(move || hash_file(&mut File::open(path)?, len)).await;
+            let Ok(context) = hashed else { continue };
+
             let part = ExistingPart { name: name.clone(), len, digest: digest(&context) };
             write_frames(&mut self.send, [ReceiverMessage::Existing(part).to_bytes()])
                 .await
                 .map_err(|_| connection_lost())?;
             decoder.offer(name, len, context);
         }
+
         write_frames(&mut self.send, [ReceiverMessage::Start.to_bytes()])
             .await
             .map_err(|_| connection_lost())
     }
 }
 
-/// Writes `bytes` to the open file and returns it.
-async fn write(open: Option<Open>, bytes: Bytes) -> Result<Option<Open>, StorageFailure> {
+/// Appends `bytes` to the open file on a blocking thread, and hands the file back.
+async fn write(open: Option<OpenFile>, bytes: Bytes) -> Result<Option<OpenFile>, StorageFailure> {
     match open {
         Some((path, mut file)) if !bytes.is_empty() => {
             let written = blocking(move || file.write_all(&bytes).map(|()| file)).await;
@@ -218,6 +231,7 @@ fn open_at(path: &Path, from: u64) -> Result<File, StorageFailure> {
 /// Creates the directory and returns the existing files with valid names and their lengths.
 fn list(dir: &Path) -> Result<Vec<(String, u64)>, StorageFailure> {
     fs::create_dir_all(dir).map_err(|error| storage_error(dir, "creating it", &error))?;
+
     let mut files = Vec::new();
     for (name, meta) in entries(dir)? {
         if meta.is_file()
@@ -228,6 +242,7 @@ fn list(dir: &Path) -> Result<Vec<(String, u64)>, StorageFailure> {
             files.push((name, meta.len()));
         }
     }
+
     files.sort();
     Ok(files)
 }
@@ -254,6 +269,7 @@ fn close(dir: &Path, names: &HashSet<String>) -> Result<(), StorageFailure> {
             fs::remove_file(&path).map_err(|error| storage_error(&path, "removing it", &error))?;
         }
     }
-    let synced = File::open(dir).and_then(|folder| folder.sync_all());
+
+    let synced = File::open(dir).and_then(|dir| dir.sync_all());
     synced.map_err(|error| storage_error(dir, "syncing it", &error))
 }

@@ -1,5 +1,5 @@
-//! Sending side of a transfer. Data that the receiver already has is skipped only if it is
-//! identical to the local file. The directory is never changed.
+//! The sending side of a transfer. Data that the receiver already has is skipped only if it is
+//! identical to the local file. The source directory is never modified.
 
 use std::collections::HashMap;
 use std::fs::{self, File};
@@ -27,10 +27,11 @@ use crate::transfer_progress::{SnapshotTransfer, TransferRateLimit};
 const SUM_BYTES: usize = 4;
 
 impl Endpoint {
-    /// Sends `header` and the files in `dir` to the member `to` at `addr` (`host:port`). `pace`
-    /// limits the rate, and `transfer` counts the progress. Returns after the receiver has verified
-    /// and synced everything. The directory must contain only files and must not change during the
-    /// transfer.
+    /// Sends `header` and the files in `dir` to the member `to` at `addr` (`host:port`), and
+    /// returns once the receiver has verified and synced everything.
+    ///
+    /// `pace` limits the transfer rate, and `transfer` tracks the progress. The directory must
+    /// contain only regular files, and must not change during the transfer.
     ///
     /// # Errors
     /// [`BulkError::Storage`] if a file can't be read, [`BulkError::Transfer`] for everything else.
@@ -42,26 +43,30 @@ impl Endpoint {
         dir: &Path,
         (pace, transfer): (&TransferRateLimit, &SnapshotTransfer),
     ) -> Result<(), BulkError> {
-        let folder = dir.to_owned();
-        let files = blocking(move || list(&folder)).await?;
+        let owned_dir = dir.to_owned();
+        let files = blocking(move || list(&owned_dir)).await?;
         let bytes = files.iter().map(|file| file.len).sum();
         transfer.set_total(bytes);
+
         let connection = self.dial(ConnectionPurpose::Bulk, addr, Some(to)).await?;
         let (mut send, recv) = connection.quic.open_bi().await.map_err(|_| connection_lost())?;
         let mut messages = FrameReader::new(recv, MAX_BULK_FRAME_BYTES);
         let _ = send.set_priority(-1);
+
         let count = u32::try_from(files.len()).expect("the number of files fits 32 bits");
         let head = TransferHeader { header, files: count, bytes };
         write_frames(&mut send, [head.to_bytes()]).await.map_err(|_| connection_lost())?;
         let Some(mut parts) = offered(&mut messages).await? else {
             return Ok(());
         };
+
         let sent = send_all(&mut send, files, &mut parts, (pace, transfer)).await;
         if let Err(error @ BulkError::Storage(_)) = sent {
             let _ = send.reset(0u32.into());
             return Err(error);
         }
         let _ = send.finish();
+
         // The receiver may have rejected the transfer. Its response contains the reason, unlike the
         // stream error.
         match read(&mut messages).await? {
@@ -98,7 +103,7 @@ struct ListedFile {
     len: u64,
 }
 
-/// The files of the directory, sorted by name.
+/// Lists the files in the directory, sorted by name.
 fn list(dir: &Path) -> Result<Vec<ListedFile>, StorageFailure> {
     let fail = |error| storage_error(dir, "listing it", &error);
     let mut files = Vec::new();
@@ -117,6 +122,7 @@ fn list(dir: &Path) -> Result<Vec<ListedFile>, StorageFailure> {
             }
         }
     }
+
     files.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(files)
 }
@@ -130,26 +136,32 @@ async fn send_all(
     for (number, ListedFile { path, name, len }) in (0u32..).zip(files) {
         let part = parts.remove(&name);
         let opened = blocking(move || FileSource::open(path, len, part)).await;
-        let mut reading = opened?;
-        let mut offset = reading.from;
+        let mut source = opened?;
+        let mut offset = source.from;
         transfer.add_reused(offset);
+
         let head = FileHeader { name, len, from: offset };
         write_frames(send, [head.to_bytes()]).await.map_err(|_| connection_lost())?;
+
         while offset < len {
-            let most = pace.chunk().min(usize::try_from(len - offset).unwrap_or(usize::MAX));
-            let (back, frame) = blocking(move || {
-                let frame = reading.next(number, offset, most);
-                (reading, frame)
+            let chunk_len = pace.chunk().min(usize::try_from(len - offset).unwrap_or(usize::MAX));
+
+            // The source moves to the blocking thread and back for each chunk.
+            let (returned_source, frame) = blocking(move || {
+                let frame = source.next(number, offset, chunk_len);
+                (source, frame)
             })
             .await;
-            reading = back;
+            source = returned_source;
             let frame = frame?;
-            pace.acquire(most).await;
+
+            pace.acquire(chunk_len).await;
             write_frames(send, [frame]).await.map_err(|_| connection_lost())?;
-            offset += most as u64;
-            transfer.add_transferred(most as u64);
+            offset += chunk_len as u64;
+            transfer.add_transferred(chunk_len as u64);
         }
-        let end = FileTrailer { digest: digest(&reading.context) };
+
+        let end = FileTrailer { digest: digest(&source.context) };
         write_frames(send, [end.to_bytes()]).await.map_err(|_| connection_lost())?;
     }
     Ok(())
@@ -164,18 +176,21 @@ struct FileSource {
 }
 
 impl FileSource {
-    /// Opens a file of `len` bytes, positioned after the `part` that the receiver already has.
+    /// Opens a file of `len` bytes. If the receiver's `part` matches the beginning of the file,
+    /// reading starts after it; otherwise it starts at offset 0.
     fn open(path: PathBuf, len: u64, part: Option<ExistingPart>) -> Result<Self, StorageFailure> {
         let mut file =
             File::open(&path).map_err(|error| storage_error(&path, "opening it", &error))?;
-        let reading = |error| storage_error(&path, "reading it", &error);
+        let read_error = |error| storage_error(&path, "reading it", &error);
+
         if let Some(part) = part.filter(|part| part.len <= len) {
-            let context = hash_file(&mut file, part.len).map_err(reading)?;
+            let context = hash_file(&mut file, part.len).map_err(read_error)?;
             if digest(&context) == part.digest {
                 return Ok(Self { path, file, context, from: part.len });
             }
-            file.rewind().map_err(reading)?;
+            file.rewind().map_err(read_error)?;
         }
+
         Ok(Self { path, file, context: Context::new(&SHA256), from: 0 })
     }
 
@@ -186,6 +201,7 @@ impl FileSource {
         self.file
             .read_exact(data)
             .map_err(|error| storage_error(&self.path, "reading it", &error))?;
+
         self.context.update(data);
         sum.copy_from_slice(&checksum(number, offset, data).to_le_bytes());
         Ok(frame.into())

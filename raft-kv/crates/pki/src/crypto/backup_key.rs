@@ -1,8 +1,8 @@
-//! The key of encrypted backups, which operators keep, and the encryption of the parts of a backup.
+//! The key for encrypted backups, and the encryption of the parts of a backup file.
 //!
-//! Each file has its own key, derived from the backup key and the file's salt, so that the number
-//! of a part can serve as its nonce. Each part is bound to its file, position and type: a missing,
-//! moved or exchanged part is detected. This module does no I/O.
+//! Each file has its own key, which is derived from the backup key and the file's salt, so a part's
+//! number can serve as its nonce. Each part is bound to its file, position and type, which reveals
+//! any part that is missing, moved or swapped. This module does no I/O.
 
 use std::fmt;
 use std::str::FromStr;
@@ -18,6 +18,7 @@ use zeroize::Zeroizing;
 use super::key_text::{key_from_text, key_to_text};
 
 const PREFIX: &str = "RAFTKV-BACKUP-1-";
+/// The length of the little-endian creation time at the start of a key.
 const TIME_BYTES: usize = 6;
 /// Length of a file's salt.
 pub const BACKUP_SALT_BYTES: usize = 32;
@@ -49,7 +50,7 @@ impl BackupKey {
         Self(key)
     }
 
-    /// When it was generated, in milliseconds since 1970. This is no secret.
+    /// The time at which the key was generated, in milliseconds since 1970. It is not secret.
     pub fn created(&self) -> i64 {
         self.0[..TIME_BYTES].iter().rev().fold(0, |time, byte| time << 8 | i64::from(*byte))
     }
@@ -59,6 +60,7 @@ impl BackupKey {
         key_to_text(PREFIX, &self.0)
     }
 
+    /// Fills `out` with key material for the purpose `what`, using HKDF (RFC 5869).
     fn derive(&self, salt: &[u8], what: &[u8], out: &mut [u8]) {
         let derived = Salt::new(HKDF_SHA256, salt).extract(self.0.as_ref());
         let derived = derived.expand(&[what], KeyLength(out.len())).and_then(|okm| okm.fill(out));
@@ -71,8 +73,10 @@ impl BackupKey {
         let mut key = Zeroizing::new([0; 32]);
         self.derive(salt, b"raft-kv backup 1 parts", key.as_mut());
         let key = UnboundKey::new(&AES_256_GCM, key.as_ref()).expect("a key has 32 bytes");
+
         let mut check = [0; BACKUP_CHECK_BYTES];
         self.derive(salt, b"raft-kv backup 1 check", &mut check);
+
         BackupCipher { key: LessSafeKey::new(key), check }
     }
 }
@@ -111,8 +115,8 @@ impl BackupCipher {
         Nonce::assume_unique_for_key(nonce)
     }
 
-    /// Encrypts part `number` in place. Use each number only once. `about` is authenticated
-    /// together with the part.
+    /// Encrypts part `number` in place. Each number may be used only once. `about` is not
+    /// encrypted, but it is authenticated together with the part.
     pub fn seal(&self, number: u64, about: &[u8], part: &mut Vec<u8>) {
         let sealed = self.key.seal_in_place_append_tag(Self::nonce(number), Aad::from(about), part);
         sealed.expect("a part is far smaller than what one call can encrypt");

@@ -1,8 +1,8 @@
 //! Custom CAs: reads a root that an operator provides, and checks it before a cluster uses it.
 //!
-//! An accepted CA must be able to sign leaves and to be replaced later, so that a cluster can
-//! always move to another one. Signatures with algorithms that this module can't verify are left to
-//! the TLS verifier, which checks a complete chain before any part of it is used.
+//! A CA is accepted only if it can sign both leaves and its own successor, so that the cluster can
+//! always move to another CA. Signatures whose algorithm this module cannot verify are left to the
+//! TLS verifier, which checks the complete chain before any part of it is used.
 
 use std::time::{Duration, SystemTime};
 
@@ -26,7 +26,8 @@ const CROSS_CLOCK_TOLERANCE: Duration = Duration::from_secs(3600);
 /// Minimum remaining validity of a cross certificate.
 const MIN_CROSS_VALIDITY: Duration = Duration::from_secs(24 * 3600);
 
-/// Accepted signature algorithms, with SHA-256 or better: RSA (PKCS #1 and PSS), ECDSA, Ed25519.
+/// The OIDs of the accepted signature algorithms, all with SHA-256 or better: RSA (PKCS #1 and
+/// PSS), ECDSA and Ed25519.
 const SIGNATURES: [&str; 8] = [
     "1.2.840.113549.1.1.11",
     "1.2.840.113549.1.1.12",
@@ -38,12 +39,13 @@ const SIGNATURES: [&str; 8] = [
     ED25519,
 ];
 const ED25519: &str = "1.3.101.112";
-/// P-256, P-384, P-521.
+/// The OIDs of the curves P-256, P-384 and P-521.
 const CURVES: [&str; 3] = ["1.2.840.10045.3.1.7", "1.3.132.0.34", "1.3.132.0.35"];
-/// Supported critical extensions: basic constraints, key usage, extended key usage.
+/// The OIDs of the supported critical extensions: basic constraints, key usage and extended key
+/// usage.
 const CRITICAL: [&str; 3] = ["2.5.29.19", "2.5.29.15", "2.5.29.37"];
 
-fn bad<T>(why: impl Into<String>) -> Result<T, Rejection> {
+fn reject<T>(why: impl Into<String>) -> Result<T, Rejection> {
     Err(Rejection::CertificateRejected { why: why.into() })
 }
 
@@ -63,6 +65,7 @@ pub fn custom_root_from_pem(
     let mut via = certificates(cert, "root")?;
     let root = via.pop().expect("never empty");
     let cross = cross.map(|text| certificates(text, "cross certificate")).transpose()?;
+
     Ok(CustomRoot {
         root,
         via,
@@ -73,20 +76,22 @@ pub fn custom_root_from_pem(
 
 fn certificates(text: &str, what: &str) -> Result<Vec<Bytes>, Rejection> {
     let blocks = pem::parse_many(text).unwrap_or_default();
+
     if blocks.iter().any(|block| block.tag().ends_with("PRIVATE KEY")) {
-        return bad(format!(
+        return reject(format!(
             "the {what} file also contains a private key; put the key into a separate file"
         ));
     }
     if blocks.is_empty() || blocks.iter().any(|block| block.tag() != "CERTIFICATE") {
-        return bad(format!("the {what} file must contain only certificates in PEM"));
+        return reject(format!("the {what} file must contain only certificates in PEM"));
     }
     if blocks.len() > MAX_INTERMEDIATES + 1 {
-        return bad(format!(
+        return reject(format!(
             "the {what} file contains more than {} certificates",
             MAX_INTERMEDIATES + 1
         ));
     }
+
     Ok(blocks.into_iter().map(|block| block.into_contents().into()).collect())
 }
 
@@ -94,16 +99,17 @@ fn private_key(text: &str) -> Result<Bytes, Rejection> {
     let blocks = pem::parse_many(text).unwrap_or_default();
     let keys: Vec<_> =
         blocks.into_iter().filter(|block| block.tag().ends_with("PRIVATE KEY")).collect();
+
     match keys.as_slice() {
         [key] if key.tag() == "PRIVATE KEY" => Ok(key.contents().to_vec().into()),
         [key] if key.tag() == "ENCRYPTED PRIVATE KEY" => {
-            bad("the key is encrypted; decrypt it with `openssl pkcs8 -in FILE -out PLAIN`")
+            reject("the key is encrypted; decrypt it with `openssl pkcs8 -in FILE -out PLAIN`")
         }
-        [_] => bad(
+        [_] => reject(
             "the key is not PKCS #8; convert it with `openssl pkcs8 -topk8 -nocrypt -in FILE -out \
              PLAIN`",
         ),
-        _ => bad("the key file must contain exactly one private key in PEM"),
+        _ => reject("the key file must contain exactly one private key in PEM"),
     }
 }
 
@@ -112,32 +118,35 @@ fn private_key(text: &str) -> Result<Bytes, Rejection> {
 /// # Errors
 /// [`Rejection::CertificateRejected`] if `der` is empty, too long, or contains anything else.
 pub fn split_certificates(der: &Bytes) -> Result<Vec<Bytes>, Rejection> {
-    let mut all = Vec::new();
+    let mut certificates = Vec::new();
     let mut rest = der.as_ref();
-    while !rest.is_empty() && all.len() < MAX_MISSED_ROTATIONS {
+
+    while !rest.is_empty() && certificates.len() < MAX_MISSED_ROTATIONS {
         let Ok((after, _)) = X509Certificate::from_der(rest) else {
-            return bad("a certificate can't be read");
+            return reject("a certificate can't be read");
         };
-        all.push(der.slice_ref(&rest[..rest.len() - after.len()]));
+        certificates.push(der.slice_ref(&rest[..rest.len() - after.len()]));
         rest = after;
     }
-    if !rest.is_empty() || all.is_empty() {
-        return bad("there is no certificate, or there are too many");
+
+    if !rest.is_empty() || certificates.is_empty() {
+        return reject("there is no certificate, or there are too many");
     }
-    Ok(all)
+    Ok(certificates)
 }
 
-/// Checks whether a cluster can use the CA `own` from `now` on; the cross certificate is checked
-/// separately. Each certificate must be a CA certificate that may sign, use strong algorithms, be
-/// valid long enough, and be issued by the next one. If there is a key, it must belong to the first
-/// certificate.
+/// Checks whether a cluster can use the CA `own` from `now` on. Each certificate must be a CA
+/// certificate that is allowed to sign, uses strong algorithms, is valid for long enough, and was
+/// issued by the next certificate. If there is a key, it must belong to the first certificate. The
+/// cross certificate is checked separately.
 ///
 /// # Errors
 /// [`Rejection::CertificateRejected`] naming the certificate, the problem and the solution.
 pub fn check_custom_root(own: &CustomRoot, now: SystemTime) -> Result<(), Rejection> {
     if own.via.len() > MAX_INTERMEDIATES {
-        return bad(format!("there are more than {MAX_INTERMEDIATES} intermediates"));
+        return reject(format!("there are more than {MAX_INTERMEDIATES} intermediates"));
     }
+
     let ders: Vec<&Bytes> = own.via.iter().chain([&own.root]).collect();
     let mut parsed = Vec::new();
     for (height, der) in ders.iter().enumerate() {
@@ -146,37 +155,44 @@ pub fn check_custom_root(own: &CustomRoot, now: SystemTime) -> Result<(), Reject
         } else {
             format!("intermediate {}", height + 1)
         };
-        let left =
+
+        let min_validity =
             if height == own.via.len() { MIN_ROOT_VALIDITY } else { MIN_INTERMEDIATE_VALIDITY };
+
         let cert = authority(der, &name)?;
-        check_dates(&cert, &name, now, left)?;
+        check_dates(&cert, &name, now, min_validity)?;
         check_path(&cert, &name, height + 1)?;
         parsed.push((name, cert));
     }
+
     for pair in parsed.windows(2) {
         let [(name, cert), (above, issuer)] = pair else { unreachable!("windows of two") };
         if cert.issuer().as_raw() != issuer.subject().as_raw() {
-            return bad(format!(
+            return reject(format!(
                 "{name} was not issued by {above}, which follows it; list the signing certificate \
                  first, then each issuer, and the root last"
             ));
         }
-        // Nodes would take such a certificate for a root, and trust the certificate after it too.
+        // Nodes would mistake such a certificate for a root, and would then trust the certificate
+        // after it too.
         if cert.subject().as_raw() == issuer.subject().as_raw() {
-            return bad(format!("{name} has the same subject as {above}; give it another CN"));
+            return reject(format!("{name} has the same subject as {above}; give it another CN"));
         }
         check_signature(cert, issuer, name)?;
     }
+
     let (name, root) = parsed.last().expect("never empty");
     if root.issuer().as_raw() != root.subject().as_raw() {
-        return bad("the last certificate is not a root; add the certificate that issued it");
+        return reject("the last certificate is not a root; add the certificate that issued it");
     }
     check_signature(root, root, name)?;
+
     let keys: std::collections::BTreeSet<_> =
         parsed.iter().map(|(_, cert)| cert.public_key().raw).collect();
     if keys.len() != parsed.len() {
-        return bad("two of its certificates have the same key");
+        return reject("two of its certificates have the same key");
     }
+
     match &own.key {
         Some(key) => RootKey::from_parts(ders[0], key).map(drop),
         None => Ok(()),
@@ -187,126 +203,139 @@ pub fn check_custom_root(own: &CustomRoot, now: SystemTime) -> Result<(), Reject
 /// time.
 fn authority<'a>(der: &'a [u8], name: &str) -> Result<X509Certificate<'a>, Rejection> {
     if der.len() > MAX_CERTIFICATE_BYTES {
-        return bad(format!("{name} is larger than {MAX_CERTIFICATE_BYTES} bytes"));
+        return reject(format!("{name} is larger than {MAX_CERTIFICATE_BYTES} bytes"));
     }
     let Ok((rest, cert)) = X509Certificate::from_der(der) else {
-        return bad(format!("{name} can't be read"));
+        return reject(format!("{name} can't be read"));
     };
     if !rest.is_empty() {
-        return bad(format!("{name} has bytes after its end"));
+        return reject(format!("{name} has bytes after its end"));
     }
+
     if !cert.is_ca() {
-        return bad(format!("{name} is not a CA certificate (basicConstraints without CA:TRUE)"));
+        return reject(format!(
+            "{name} is not a CA certificate (basicConstraints without CA:TRUE)"
+        ));
     }
+
     let unreadable = || Rejection::CertificateRejected {
         why: format!("{name} has a duplicate or unreadable extension"),
     };
     if let Some(usage) = cert.key_usage().map_err(|_| unreadable())?
         && !usage.value.key_cert_sign()
     {
-        return bad(format!("{name} may not sign certificates (keyUsage without keyCertSign)"));
+        return reject(format!("{name} may not sign certificates (keyUsage without keyCertSign)"));
     }
     if let Some(usage) = cert.extended_key_usage().map_err(|_| unreadable())?
         && !(usage.value.client_auth && usage.value.server_auth)
     {
-        return bad(format!(
+        return reject(format!(
             "{name} has an extendedKeyUsage without clientAuth and serverAuth; omit it, or include \
              both"
         ));
     }
     if cert.name_constraints().map_err(|_| unreadable())?.is_some() {
-        return bad(format!(
+        return reject(format!(
             "{name} has name constraints, which are not supported; create one without them"
         ));
     }
+
     let unknown = cert
         .extensions()
         .iter()
         .find(|ext| ext.critical && !CRITICAL.contains(&ext.oid.to_id_string().as_str()));
     if let Some(extension) = unknown {
-        return bad(format!(
+        return reject(format!(
             "{name} has the critical extension {}, which is not supported",
             extension.oid
         ));
     }
+
     check_subject(&cert, name)?;
     check_strength(&cert, name)?;
     Ok(cert)
 }
 
+/// Checks that the subject is not empty and contains each field at most once.
 fn check_subject(cert: &X509Certificate<'_>, name: &str) -> Result<(), Rejection> {
     let mut seen = std::collections::BTreeSet::new();
     for part in cert.subject().iter() {
         let kinds: Vec<String> =
             part.iter().map(|field| field.attr_type().to_id_string()).collect();
         let [kind] = kinds.as_slice() else {
-            return bad(format!(
+            return reject(format!(
                 "{name} has a subject with several fields in one part; use one field in each \
                                 part"
             ));
         };
         if !seen.insert(kind.clone()) {
-            return bad(format!(
+            return reject(format!(
                 "{name} has a subject with the field {kind} twice; use each field once"
             ));
         }
     }
+
     if seen.is_empty() {
-        return bad(format!("{name} has no subject; add one, for example a CN"));
+        return reject(format!("{name} has no subject; add one, for example a CN"));
     }
     Ok(())
 }
 
+/// Checks that the signature algorithm and the key are strong enough, and are supported by TLS.
 fn check_strength(cert: &X509Certificate<'_>, name: &str) -> Result<(), Rejection> {
     let signature = cert.signature_algorithm.algorithm.to_id_string();
     if !SIGNATURES.contains(&signature.as_str()) {
-        return bad(format!(
+        return reject(format!(
             "{name} has a weak or unknown signature algorithm ({signature}); use SHA-256 or better"
         ));
     }
+
     let parameters = cert.public_key().algorithm.parameters.as_ref();
     let curve = parameters.and_then(|it| it.as_oid().ok()).map(|curve| curve.to_id_string());
     match cert.public_key().parsed() {
         Ok(PublicKey::RSA(key)) if (2048..=8192).contains(&key.key_size()) => Ok(()),
-        Ok(PublicKey::RSA(key)) => {
-            bad(format!("{name} has an RSA key of {} bits; use 2048 to 8192 bits", key.key_size()))
-        }
+        Ok(PublicKey::RSA(key)) => reject(format!(
+            "{name} has an RSA key of {} bits; use 2048 to 8192 bits",
+            key.key_size()
+        )),
         Ok(PublicKey::EC(_)) if curve.is_some_and(|curve| CURVES.contains(&curve.as_str())) => {
             Ok(())
         }
         _ if cert.public_key().algorithm.algorithm.to_id_string() == ED25519 => Ok(()),
-        _ => bad(format!("{name} has an unsupported type of key; use P-256, P-384 or RSA")),
+        _ => reject(format!("{name} has an unsupported type of key; use P-256, P-384 or RSA")),
     }
 }
 
+/// Checks that `cert` is valid at `now`, and remains so for at least `min_validity`.
 fn check_dates(
     cert: &X509Certificate<'_>,
     name: &str,
     now: SystemTime,
-    left: Duration,
+    min_validity: Duration,
 ) -> Result<(), Rejection> {
     let at = |date: SystemTime| moment(date).unix_timestamp();
     let from = cert.validity().not_before;
     let until = cert.validity().not_after;
+
     if from.timestamp() > at(now) {
-        return bad(format!("{name} is not valid before {from}; check this machine's clock"));
+        return reject(format!("{name} is not valid before {from}; check this machine's clock"));
     }
-    if until.timestamp() < at(now + left) {
-        let days = left.as_secs() / (24 * 3600);
-        return bad(format!(
+    if until.timestamp() < at(now + min_validity) {
+        let days = min_validity.as_secs() / (24 * 3600);
+        return reject(format!(
             "{name} expires on {until}; it must be valid for at least {days} more days"
         ));
     }
     Ok(())
 }
 
-/// `below` is the minimum path length: the number of CA certificates below this one, including the
-/// cross certificate of the next root.
+/// Checks that the path length constraint allows `below` CA certificates under this certificate,
+/// including the cross certificate of the next root.
 fn check_path(cert: &X509Certificate<'_>, name: &str, below: usize) -> Result<(), Rejection> {
     let constraints =
         cert.basic_constraints().ok().flatten().and_then(|found| found.value.path_len_constraint);
     match constraints {
-        Some(length) if (length as usize) < below => bad(format!(
+        Some(length) if (length as usize) < below => reject(format!(
             "{name} has pathlen:{length}; it must be at least {below} or absent, so that it can \
              sign the next root"
         )),
@@ -322,14 +351,15 @@ fn check_signature(
     match cert.verify_signature(Some(by.public_key())) {
         // Only the TLS verifier supports this algorithm.
         Ok(()) | Err(X509Error::SignatureUnsupportedAlgorithm) => Ok(()),
-        Err(_) => bad(format!("{name} has a signature that is not from its issuer")),
+        Err(_) => reject(format!("{name} has a signature that is not from its issuer")),
     }
 }
 
-/// Checks the cross certificate `cross` for the CA certificate `signing` (DER). Returns the chain
-/// between leaves of `signing` and the root of `in_force`, the active CA. Missing intermediates of
-/// `in_force` are added. The cross certificates that lead from there to earlier roots follow, as
-/// many as the limits allow.
+/// Checks the cross certificate `cross` for the CA certificate `signing` (DER).
+///
+/// Returns the chain that connects the leaves of `signing` to the root of `in_force`, the active
+/// CA, with any missing intermediates of `in_force` added. It is followed by the cross certificates
+/// that lead on to earlier roots, as many as the limits allow.
 ///
 /// # Errors
 /// [`Rejection::CertificateRejected`] if `cross` certifies another key, does not lead to the active
@@ -340,64 +370,73 @@ pub fn check_cross_certificate(
     in_force: &CertificateAuthority,
     now: SystemTime,
 ) -> Result<Bytes, Rejection> {
-    let mut all = split_certificates(cross)?;
+    let mut chain = split_certificates(cross)?;
     let name = "the cross certificate";
-    let first = all[0].clone();
+    let first = chain[0].clone();
     let first = authority(&first, name)?;
     let signing = authority(signing, "the signing certificate")?;
+
     if first.subject().as_raw() != signing.subject().as_raw()
         || first.public_key() != signing.public_key()
     {
-        return bad(format!(
+        return reject(format!(
             "{name} does not match the signing certificate: both must have the same subject and key"
         ));
     }
+
     check_dates(&first, name, now, MIN_CROSS_VALIDITY)?;
     let latest = moment(now + CROSS_VALIDITY + CROSS_CLOCK_TOLERANCE).unix_timestamp();
     if first.validity().not_after.timestamp() > latest {
         let days = CROSS_VALIDITY.as_secs() / (24 * 3600);
-        return bad(format!("{name} is valid for too long; the maximum is {days} days"));
+        return reject(format!("{name} is valid for too long; the maximum is {days} days"));
     }
-    // Add intermediates of the active CA if the last given certificate was not issued by the root
-    // itself.
+
+    // Add the intermediates of the active CA, unless the root itself has issued the last
+    // certificate.
     let (_, root) = X509Certificate::from_der(&in_force.root).map_err(|_| unreadable())?;
     for via in &in_force.via {
-        let last = all.last().expect("never empty").clone();
+        let last = chain.last().expect("never empty").clone();
         let (_, last) = X509Certificate::from_der(&last).map_err(|_| unreadable())?;
         let (_, next) = X509Certificate::from_der(via).map_err(|_| unreadable())?;
         if last.issuer().as_raw() != root.subject().as_raw()
             && last.issuer().as_raw() == next.subject().as_raw()
         {
-            all.push(via.clone());
+            chain.push(via.clone());
         }
     }
-    for pair in all.windows(2) {
+
+    // Each certificate must be signed by the next, and the last by the active root.
+    for pair in chain.windows(2) {
         let (_, cert) = X509Certificate::from_der(&pair[0]).map_err(|_| unreadable())?;
         let (_, by) = X509Certificate::from_der(&pair[1]).map_err(|_| unreadable())?;
         check_signature(&cert, &by, name)?;
     }
     let (_, last) =
-        X509Certificate::from_der(all.last().expect("never empty")).map_err(|_| unreadable())?;
+        X509Certificate::from_der(chain.last().expect("never empty")).map_err(|_| unreadable())?;
     if last.issuer().as_raw() != root.subject().as_raw() {
-        return bad(format!("{name} does not lead to the active root"));
+        return reject(format!("{name} does not lead to the active root"));
     }
     check_signature(&last, &root, name)?;
-    let mut whole = all.concat();
-    if all.len() > MAX_INTERMEDIATES + 1 || whole.len() > MAX_CERTIFICATE_BYTES {
-        return bad(format!(
+
+    let mut encoded = chain.concat();
+    if chain.len() > MAX_INTERMEDIATES + 1 || encoded.len() > MAX_CERTIFICATE_BYTES {
+        return reject(format!(
             "{name} has more than {MAX_INTERMEDIATES} intermediates, or is larger than \
              {MAX_CERTIFICATE_BYTES} bytes with them"
         ));
     }
+
+    // These let a node that has missed several rotations verify the new chain.
     for earlier in
-        cross_certificates(in_force, now)?.into_iter().take(MAX_MISSED_ROTATIONS - all.len())
+        cross_certificates(in_force, now)?.into_iter().take(MAX_MISSED_ROTATIONS - chain.len())
     {
-        if whole.len() + earlier.len() > MAX_CERTIFICATE_BYTES {
+        if encoded.len() + earlier.len() > MAX_CERTIFICATE_BYTES {
             break;
         }
-        whole.extend_from_slice(&earlier);
+        encoded.extend_from_slice(&earlier);
     }
-    Ok(whole.into())
+
+    Ok(encoded.into())
 }
 
 /// Whether nodes that trust only the signing certificate of `active` accept the certificates of
@@ -421,7 +460,7 @@ fn cross_certificates(
     let Some(cross) = &authority.cross else { return Ok(Vec::new()) };
     let mut valid = Vec::new();
     for cert in split_certificates(cross)? {
-        // Without this one, those after it lead to no leaf.
+        // The certificates after an expired one are no longer connected to any leaf.
         if super::certificate_validity(&cert)?.1 <= now {
             break;
         }
@@ -431,7 +470,7 @@ fn cross_certificates(
 }
 
 /// Returns the certificates that follow a leaf of `authority` at the time `now`: its intermediates,
-/// and the cross certificates with which clients accept the leaf that trust only an earlier root.
+/// and the cross certificates for clients that trust only an earlier root.
 ///
 /// # Errors
 /// [`Rejection::CertificateRejected`] if a certificate can't be read.

@@ -21,7 +21,7 @@ pub struct Identity {
     pub role: Role,
 }
 
-fn bad<T>(why: impl Into<String>) -> Result<T, Rejection> {
+fn reject<T>(why: impl Into<String>) -> Result<T, Rejection> {
     Err(Rejection::CertificateRejected { why: why.into() })
 }
 
@@ -34,52 +34,60 @@ impl Identity {
     /// [`Rejection::CertificateRejected`] naming the field.
     pub fn from_cert(cert_der: &[u8]) -> Result<Self, Rejection> {
         let Ok((rest, cert)) = X509Certificate::from_der(cert_der) else {
-            return bad("it can't be read");
+            return reject("it can't be read");
         };
         if !rest.is_empty() {
-            return bad("it has bytes after its end");
+            return reject("it has bytes after its end");
         }
         if cert.is_ca() {
-            return bad("it is a CA certificate, not a node's");
+            return reject("it is a CA certificate, not a node's");
         }
+
         let subject = cert.subject();
-        let one = |mut values: Vec<&str>, field: &str| match values.len() {
+        let exactly_one = |mut values: Vec<&str>, field: &str| match values.len() {
             1 => Ok(values.remove(0).to_owned()),
-            _ => bad(format!("its subject does not have exactly one {field}")),
+            _ => reject(format!("its subject does not have exactly one {field}")),
         };
         let text = |attribute: &x509_parser::x509::AttributeTypeAndValue<'_>| {
             attribute.as_str().unwrap_or("").to_owned()
         };
+
         let serials: Vec<String> = subject.iter_by_oid(&OID_X509_SERIALNUMBER).map(text).collect();
         let names: Vec<String> = subject.iter_common_name().map(text).collect();
         let units: Vec<String> = subject.iter_organizational_unit().map(text).collect();
         let organizations: Vec<String> = subject.iter_organization().map(text).collect();
-        let name = one(names.iter().map(String::as_str).collect(), "CN")?;
-        let role = one(units.iter().map(String::as_str).collect(), "OU")?;
-        let cluster = one(organizations.iter().map(String::as_str).collect(), "O")?;
+
+        let name = exactly_one(names.iter().map(String::as_str).collect(), "CN")?;
+        let role = exactly_one(units.iter().map(String::as_str).collect(), "OU")?;
+        let cluster = exactly_one(organizations.iter().map(String::as_str).collect(), "O")?;
+
         let Some(role) = Role::parse(&role) else {
-            return bad("its OU is not a known role");
+            return reject("its OU is not a known role");
         };
         // Only clients have a name in addition to their ID.
         let (node, fields) = match role {
-            Role::Client if name.is_empty() => return bad("its CN, the client's name, is empty"),
+            Role::Client if name.is_empty() => {
+                return reject("its CN, the client's name, is empty");
+            }
             Role::Client => {
-                let serial = one(serials.iter().map(String::as_str).collect(), "serialNumber")?;
+                let serial =
+                    exactly_one(serials.iter().map(String::as_str).collect(), "serialNumber")?;
                 (hex_id(&serial, "serialNumber, the client's ID,")?, 4)
             }
             Role::Manager | Role::Worker => (hex_id(&name, "CN, the node's ID,")?, 3),
         };
+
         if subject.iter_attributes().count() != fields {
-            return bad("its subject has fields that are not allowed for its role");
+            return reject("its subject has fields that are not allowed for its role");
         }
         let cluster = ClusterId(hex_id(&cluster, "O, the cluster's ID,")?);
         Ok(Self { cluster, node: NodeId(node), role })
     }
 }
 
-/// Returns the client's name in a leaf that [`Identity::from_cert`] accepts. It is only for
-/// display: the cluster's record of the node says what the client may do. `None` for other roles
-/// and other certificates.
+/// Returns the client's name from a leaf that [`Identity::from_cert`] accepts, or `None` for other
+/// roles and certificates. The name is only for display; the cluster's record of the node
+/// determines what the client may do.
 pub fn client_name_of(cert_der: &[u8]) -> Option<String> {
     let identity = Identity::from_cert(cert_der).ok()?;
     let (_, cert) = X509Certificate::from_der(cert_der).ok()?;
@@ -87,8 +95,8 @@ pub fn client_name_of(cert_der: &[u8]) -> Option<String> {
     (identity.role == Role::Client).then(|| name.to_owned())
 }
 
-/// Returns the common name in a certificate of any CA. `None` if it has none, or several, or one
-/// that is too long for the name of a user.
+/// Returns the common name from a certificate of any CA. Returns `None` unless there is exactly
+/// one, and it is short enough to be a user name.
 pub fn common_name_of(cert_der: &[u8]) -> Option<String> {
     let (_, cert) = X509Certificate::from_der(cert_der).ok()?;
     let mut names = cert.subject().iter_common_name();
@@ -102,11 +110,13 @@ fn is_self_issued(cert_der: &[u8]) -> bool {
         .is_ok_and(|(_, cert)| cert.subject().as_raw() == cert.issuer().as_raw())
 }
 
+/// Parses an ID that is written as exactly 16 lowercase hexadecimal digits. `field` is used in the
+/// error.
 fn hex_id(text: &str, field: &str) -> Result<u64, Rejection> {
-    let plain = |c: char| c.is_ascii_digit() || ('a'..='f').contains(&c);
+    let is_lowercase_hex = |c: char| c.is_ascii_digit() || ('a'..='f').contains(&c);
     match u64::from_str_radix(text, 16) {
-        Ok(id) if id != 0 && text.len() == 16 && text.chars().all(plain) => Ok(id),
-        _ => bad(format!("its {field} is not 16 hexadecimal digits")),
+        Ok(id) if id != 0 && text.len() == 16 && text.chars().all(is_lowercase_hex) => Ok(id),
+        _ => reject(format!("its {field} is not 16 hexadecimal digits")),
     }
 }
 
@@ -125,8 +135,8 @@ pub struct Credentials {
     /// Revoked CA keys. They must not be part of any chain. They are not stored in the files,
     /// because connected nodes learn them from the cluster.
     pub revoked_keys: Vec<raft_kv_types::KeyDigest>,
-    /// On members, replaced roots: a certificate of one is accepted only if it is the newest one of
-    /// its node. They are not stored in the files.
+    /// Roots that have been replaced. A member accepts a certificate from such a root only if it is
+    /// the newest certificate of its node. They are not stored in the files.
     pub replaced_roots: Vec<Vec<u8>>,
 }
 
@@ -149,7 +159,7 @@ pub struct PemFiles {
 }
 
 impl Credentials {
-    /// The credentials of a node with this key. The certificates are in DER.
+    /// Creates the credentials of the node that owns `key`. The certificates are in DER.
     pub fn new(key: &NodeKey, chain: &[impl AsRef<[u8]>], roots: &[impl AsRef<[u8]>]) -> Self {
         let chain = chain.iter().map(|cert| cert.as_ref().to_vec()).collect();
         let roots = roots.iter().map(|root| root.as_ref().to_vec()).collect();
@@ -163,7 +173,7 @@ impl Credentials {
     pub fn identity(&self) -> Result<Identity, Rejection> {
         match self.chain.first() {
             Some(leaf) => Identity::from_cert(leaf),
-            None => bad("there is no certificate"),
+            None => reject("there is no certificate"),
         }
     }
 
@@ -184,24 +194,25 @@ impl Credentials {
         self.chain.split_at(hosts.map_or(self.chain.len(), |at| at + 1))
     }
 
-    /// Checks that the leaf is valid at `now`. `renew` is the advice in the error text for how to
-    /// get a new one.
+    /// Checks that the leaf is valid at `now`. `renew` is the advice on getting a new certificate
+    /// that goes into the error.
     ///
     /// # Errors
     /// [`Rejection::CertificateRejected`] with the date.
     #[doc(hidden)] // with advice that only this crate can give
     pub fn check_date(&self, now: SystemTime, renew: &str) -> Result<(), Rejection> {
         let Some(leaf) = self.chain.first() else {
-            return bad("there is no certificate in the file");
+            return reject("there is no certificate in the file");
         };
+
         let (from, until) = super::certificate_validity(leaf)?;
         if now >= until {
-            return bad(format!("it expired on {}; {renew}", super::moment(until).date()));
+            return reject(format!("it expired on {}; {renew}", super::moment(until).date()));
         }
         if now < from {
             let why = "this machine's clock is behind, or the issuer's clock was ahead; correct \
                        the clock, or";
-            return bad(format!(
+            return reject(format!(
                 "it is not valid before {}: {why} {renew}",
                 super::moment(from).date()
             ));
@@ -232,20 +243,22 @@ impl Credentials {
     pub fn from_pem(files: &PemFiles) -> Result<Self, Rejection> {
         let roots = certificates(&files.cacert, "cacert")?;
         let chain = certificates(&files.cert, "cert")?;
-        // While the files are replaced one by one, the key file contains the new key and the
-        // previous one.
+
+        // While the files are being replaced one by one, the key file contains both the new and the
+        // previous key.
         let keys = pem::parse_many(&files.key).unwrap_or_default();
         let key = match keys.as_slice() {
             [new, old] if [new, old].iter().all(|key| key.tag() == "PRIVATE KEY") => {
-                let belongs = |key: &&pem::Pem| {
+                let matches_leaf = |key: &&pem::Pem| {
                     let chain = chain.clone();
                     let key = key.contents().to_vec();
                     Self { chain, key, ..Self::default() }.check().is_ok()
                 };
-                [new, old].into_iter().find(belongs).unwrap_or(new).contents().to_vec()
+                [new, old].into_iter().find(matches_leaf).unwrap_or(new).contents().to_vec()
             }
             _ => Self::key_from_pem(&files.key)?,
         };
+
         let credentials = Self { chain, key, roots, ..Self::default() };
         credentials.check()?;
         Ok(credentials)
@@ -259,7 +272,7 @@ impl Credentials {
     pub fn key_from_pem(text: &str) -> Result<Vec<u8>, Rejection> {
         match pem::parse_many(text).unwrap_or_default().as_slice() {
             [key] if key.tag() == "PRIVATE KEY" => Ok(key.contents().to_vec()),
-            _ => bad("the key file must contain exactly one private key (PKCS #8 in PEM)"),
+            _ => reject("the key file must contain exactly one private key (PKCS #8 in PEM)"),
         }
     }
 
@@ -272,7 +285,7 @@ impl Credentials {
         let key = super::NodeKey::from_der(&self.key)?;
         let (_, leaf) = X509Certificate::from_der(&self.chain[0]).expect("read just above");
         if leaf.public_key().raw != key.public() {
-            return bad("the private key belongs to another certificate");
+            return reject("the private key belongs to another certificate");
         }
         Ok(identity)
     }
@@ -281,7 +294,7 @@ impl Credentials {
 fn certificates(text: &str, file: &str) -> Result<Vec<Vec<u8>>, Rejection> {
     let blocks = pem::parse_many(text).unwrap_or_default();
     if blocks.is_empty() || blocks.iter().any(|block| block.tag() != "CERTIFICATE") {
-        return bad(format!("the {file} file must contain only certificates in PEM"));
+        return reject(format!("the {file} file must contain only certificates in PEM"));
     }
     Ok(blocks.into_iter().map(pem::Pem::into_contents).collect())
 }

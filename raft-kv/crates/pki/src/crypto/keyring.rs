@@ -17,9 +17,11 @@ use zeroize::Zeroizing;
 
 use super::key_text::{key_from_text, key_to_text};
 
+/// The length of `RKS1` and the key number at the start of a sealed secret.
 const HEAD: usize = 12;
 
-/// The cryptography of a [`DataKey`], which the crate of the types does not link.
+/// The cryptographic operations of a [`DataKey`]. They are a trait because the crate that defines
+/// the type links no cryptography.
 pub trait DataKeyCipher {
     /// Generates a new data key with this number.
     fn generate(id: DataKeyId) -> Self;
@@ -43,10 +45,12 @@ impl DataKeyCipher for DataKey {
         let key =
             RandomizedNonceKey::new(&AES_256_GCM, self.key.as_ref()).expect("a key has 32 bytes");
         let head = SealedSecret::head(self.id);
+
         let mut text = Vec::with_capacity(HEAD + NONCE_LEN + plain.len() + 16);
         text.extend_from_slice(plain);
         let sealed = key.seal_in_place_append_tag(Aad::from(aad(&head, what)), &mut text);
         let nonce = sealed.expect("a secret is far smaller than what one call can encrypt");
+
         SealedSecret([&head[..], nonce.as_ref(), &text].concat().into())
     }
 
@@ -56,6 +60,7 @@ impl DataKeyCipher for DataKey {
         if head != SealedSecret::head(self.id) {
             return None;
         }
+
         let key =
             RandomizedNonceKey::new(&AES_256_GCM, self.key.as_ref()).expect("a key has 32 bytes");
         let mut text = Zeroizing::new(text.to_vec());
@@ -123,6 +128,7 @@ impl Keyring {
     pub fn open(&self, what: &str, sealed: &SealedSecret) -> Result<Vec<u8>, Rejection> {
         let wrong = |why: String| Rejection::invalid(what, why);
         let id = sealed.key().ok_or_else(|| wrong("it is not encrypted".into()))?;
+
         let ring = self.0.read();
         let key = ring.keys.iter().find(|key| key.id == id).ok_or_else(|| {
             wrong(format!(
@@ -130,6 +136,7 @@ impl Keyring {
                            again"
             ))
         })?;
+
         let plain = key.open(what, sealed);
         plain
             .map(|plain| plain.to_vec())
@@ -146,13 +153,13 @@ impl Keyring {
         self.0.read().keys.iter().any(|key| key.id == id)
     }
 
-    /// All keys, for another member or for the encrypted copy on disk.
+    /// Returns all keys, to be sent to another member or stored on disk in encrypted form.
     pub fn handed(&self) -> SealingKeys {
         let ring = self.0.read();
         SealingKeys { keys: ring.keys.clone(), active: ring.active, unlock: None }
     }
 
-    /// Replaces all keys. The new ones must already be on disk.
+    /// Replaces all keys. The new keys must already be on disk.
     pub fn take(&self, keys: SealingKeys) {
         assert!(keys.keys.iter().any(|key| key.id == keys.active), "the active key is in the ring");
         *self.0.write() = KeyringState { keys: keys.keys, active: keys.active };

@@ -24,8 +24,8 @@ use super::{
 };
 use crate::limits::{MAX_CSR_BYTES, MAX_NAME_BYTES};
 
-/// Minimum remaining validity of a leaf from an external signer. With less, it would expire before
-/// it is used.
+/// The minimum remaining validity of a leaf from an external signer. With less, the leaf might
+/// expire before it is used.
 const MIN_SIGNED_VALIDITY: Duration = Duration::from_secs(60);
 /// OID of the subject field serialNumber (X.520).
 const SERIAL_NUMBER: [u64; 4] = [2, 5, 4, 5];
@@ -73,15 +73,20 @@ pub fn request_public_key(csr_der: &[u8]) -> Result<Vec<u8>, Rejection> {
     if csr_der.len() > MAX_CSR_BYTES {
         return Err(bad("the certificate request is too large"));
     }
+
     let (rest, request) = X509CertificationRequest::from_der(csr_der)
         .map_err(|_| bad("the certificate request can't be read"))?;
     if !rest.is_empty() {
         return Err(bad("the certificate request has bytes after its end"));
     }
+
     let key = request.certification_request_info.subject_pki.raw;
+
+    // An uncompressed P-256 point has 65 bytes.
     if key.len() != P256_PREFIX.len() + 65 || !key.starts_with(&P256_PREFIX) {
         return Err(bad("the key of the certificate request is not a P-256 key"));
     }
+
     request
         .verify_signature()
         .map_err(|_| bad("the certificate request is not signed by its own key"))?;
@@ -108,14 +113,17 @@ pub fn issue(
     if !public_key.starts_with(&P256_PREFIX) {
         return Err(bad("the public key is not a P-256 key"));
     }
+
     let mut serial = [0; 16];
     random.fill_bytes(&mut serial);
-    // A serial number is positive and has no leading zero byte.
+    // A serial number must be positive and have no leading zero byte (RFC 5280, section 4.1.2.2).
     serial[0] = serial[0] & 0x7f | 0x40;
+
     let mut params = CertificateParams::default();
     params.serial_number = Some(SerialNumber::from_slice(&serial));
     params.distinguished_name = DistinguishedName::new();
     let name = &mut params.distinguished_name;
+
     if subject.role == Role::Client {
         if subject.name.is_empty() || subject.name.len() > MAX_NAME_BYTES {
             return Err(bad(
@@ -130,6 +138,7 @@ pub fn issue(
     }
     name.push(DnType::OrganizationalUnitName, subject.role.as_str());
     name.push(DnType::OrganizationName, subject.cluster.to_string());
+
     params.not_before = moment(now.checked_sub(BACK_DATE).unwrap_or(now));
     params.not_after = moment(now + validity);
     params.is_ca = IsCa::ExplicitNoCa;
@@ -140,6 +149,7 @@ pub fn issue(
         params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
     }
     params.subject_alt_names = alternative_names(&subject.hosts);
+
     let cert = params
         .signed_by(&key, &root.issuer())
         .map_err(|error| bad(&format!("it can't be issued: {error}")))?;
@@ -150,7 +160,7 @@ impl RootKey {
     /// Creates a key, and a certificate for it as [`issue`] does. The credentials trust this root.
     ///
     /// # Errors
-    /// Those of [`issue`].
+    /// The same as for [`issue`].
     pub fn issue_credentials(
         &self,
         subject: &Subject,
@@ -163,9 +173,9 @@ impl RootKey {
     }
 }
 
-/// Checks that `leaf`, issued by an external signer, has the content that [`issue`] would have
-/// produced. It may be valid from `from` to `until` at most, and must be valid at `now`. The
-/// signature itself is checked by the TLS verifier.
+/// Checks that `leaf`, which an external signer has issued, has the content that [`issue`] would
+/// have produced. It must be valid at `now`, and not before `from` or after `until`. The signature
+/// itself is checked by the TLS verifier.
 ///
 /// # Errors
 /// [`Rejection::CertificateRejected`] naming the difference.
@@ -180,6 +190,7 @@ pub fn check_external_leaf(
     if !rest.is_empty() {
         return Err(bad("it has bytes after its end"));
     }
+
     let wanted = Identity { cluster: subject.cluster, node: subject.node, role: subject.role };
     if Identity::from_cert(leaf)? != wanted
         || client_name_of(leaf).unwrap_or_default() != subject.name
@@ -189,6 +200,7 @@ pub fn check_external_leaf(
     if cert.public_key().raw != public_key {
         return Err(bad("its key differs from the requested one"));
     }
+
     let (begins, ends) = certificate_validity(leaf)?;
     if begins < floor(from) || begins > now {
         return Err(bad("its validity does not begin between the requested time and now"));
@@ -196,17 +208,19 @@ pub fn check_external_leaf(
     if ends > until || ends < (now + MIN_SIGNED_VALIDITY).min(floor(until)) {
         return Err(bad("it expires later than requested, or within a minute"));
     }
+
     check_usage(&cert, subject.role)?;
+
     let unreadable = |_| bad("it has a duplicate or unreadable extension");
     let names = cert.subject_alternative_name().map_err(unreadable)?;
     let names = names.map_or(&[][..], |names| names.value.general_names.as_slice());
-    let asked = leaf_host_names(&subject.hosts);
+    let requested = leaf_host_names(&subject.hosts);
     let found: Option<Vec<String>> = names.iter().map(plain_general_name).collect();
     match found {
         Some(found) if !found.iter().any(|name| name == TLS_NAME) => {
             Err(bad(&format!("it lacks the alternative name {TLS_NAME}")))
         }
-        Some(found) if found.iter().all(|name| asked.contains(name)) => Ok(()),
+        Some(found) if found.iter().all(|name| requested.contains(name)) => Ok(()),
         _ => Err(bad("it has an alternative name that was not requested")),
     }
 }
@@ -218,25 +232,27 @@ fn check_usage(cert: &X509Certificate<'_>, role: Role) -> Result<(), Rejection> 
     if usage.is_none_or(|usage| usage.value.flags != 1) {
         return Err(bad("its keyUsage must contain only digitalSignature"));
     }
+
     let usage = cert.extended_key_usage().map_err(unreadable)?;
     let usage = usage.ok_or_else(|| bad("it has no extendedKeyUsage"))?.value;
-    let more = usage.any
+    let has_other_purposes = usage.any
         || usage.code_signing
         || usage.email_protection
         || usage.time_stamping
         || usage.ocsp_signing
         || !usage.other.is_empty();
-    if !usage.client_auth || usage.server_auth != (role.is_member()) || more {
+    if !usage.client_auth || usage.server_auth != (role.is_member()) || has_other_purposes {
         return Err(bad(
             "its extendedKeyUsage must contain only clientAuth, and for a manager also serverAuth",
         ));
     }
-    let unknown = |ext: &X509Extension<'_>| {
+
+    let is_unknown_and_critical = |ext: &X509Extension<'_>| {
         // Basic constraints, key usage, extended key usage, subject alternative names.
         let known = ["2.5.29.19", "2.5.29.15", "2.5.29.37", "2.5.29.17"];
         ext.critical && !known.contains(&ext.oid.to_id_string().as_str())
     };
-    if cert.extensions().iter().any(unknown) {
+    if cert.extensions().iter().any(is_unknown_and_critical) {
         return Err(bad("it has a critical extension that was not requested"));
     }
     Ok(())
@@ -248,15 +264,20 @@ fn floor(at: SystemTime) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_secs(u64::try_from(at).unwrap_or(0))
 }
 
-/// Splits the hosts of a member over several certificates, because every connection reveals the
-/// server's certificate: no hosts, for other nodes of the cluster; addresses, for clients that
-/// connect to one; host names, for clients that ask for one of them.
+/// Distributes a member's hosts over three certificates, because every connection reveals the
+/// server's certificate. The first is for other nodes of the cluster and reveals no hosts, the
+/// second is for clients that connect to an IP address, and the third is for clients that ask for a
+/// host name.
 pub fn split_hosts(hosts: &[String]) -> [Vec<String>; 3] {
     let mut split = [Vec::new(), Vec::new(), Vec::new()];
     for host in hosts {
         let is_address =
             host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok() || host == "localhost";
-        let part = if is_predecessor_dns_name(host) { 0 } else { 2 - usize::from(is_address) };
+        let part = match (is_predecessor_dns_name(host), is_address) {
+            (true, _) => 0,
+            (false, true) => 1,
+            (false, false) => 2,
+        };
         split[part].push(host.clone());
     }
     split
@@ -290,17 +311,19 @@ fn plain_general_name(name: &GeneralName<'_>) -> Option<String> {
 fn alternative_names(hosts: &[String]) -> Vec<SanType> {
     let fixed = SanType::DnsName(TLS_NAME.try_into().expect("a fixed name"));
     let mut names = vec![fixed];
+
     for host in hosts {
         let bare = host.trim_start_matches('[').trim_end_matches(']');
-        let plain = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '.';
+        let is_dns_char = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '.';
         let name = if let Ok(ip) = bare.parse::<IpAddr>() {
             SanType::IpAddress(ip)
-        } else if !host.is_empty() && host.len() <= 253 && host.chars().all(plain) {
+        } else if !host.is_empty() && host.len() <= 253 && host.chars().all(is_dns_char) {
             let Ok(dns) = host.as_str().try_into() else { continue };
             SanType::DnsName(dns)
         } else {
             continue;
         };
+
         if !names.contains(&name) {
             names.push(name);
         }

@@ -1,5 +1,5 @@
-//! Proof that a node which asks to be readmitted is the one that left: a signature with the key of
-//! its old certificate.
+//! The proof that a node which asks to be readmitted is the same node that left: a signature made
+//! with the key of its old certificate.
 //!
 //! The old certificate alone proves nothing, because a stolen root key can issue one for any node.
 //! Only the CA knows which key the node had.
@@ -33,6 +33,7 @@ pub fn sign_possession_proof(key_der: &[u8], request: &[u8]) -> Result<Vec<u8>, 
         || Rejection::CertificateRejected { why: "the private key can't be read".into() };
     let key = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, key_der)
         .map_err(|_| unreadable())?;
+
     let proof = key.sign(&SystemRandom::new(), &signed(request)).map_err(|_| unreadable())?;
     Ok(proof.as_ref().to_vec())
 }
@@ -53,6 +54,7 @@ pub fn verify_possession_proof(
     if public.len() != HEAD + POINT {
         return Err(bad("the key of the old certificate is not a P-256 key"));
     }
+
     let point = UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, &public[HEAD..]);
     match point.verify(&signed(request), proof) {
         Ok(()) => Ok(KeyDigest::of(&public)),

@@ -15,13 +15,13 @@ use x509_parser::prelude::{FromDer, ParsedExtension, X509Certificate};
 
 use super::moment;
 
-/// Validity of the cross certificate that the old root issues for a new one. Programs that read
-/// their trusted roots only at their start can run for this long after a rotation. No leaf of the
-/// old root is valid longer.
+/// The validity of the cross certificate that the old root issues for a new root. A program that
+/// reads its trusted roots only at startup can keep running for this long after a rotation. No leaf
+/// of the old root is valid for longer.
 pub const CROSS_VALIDITY: Duration = Duration::from_secs(365 * 24 * 3600);
 const ROOT_VALIDITY: Duration = Duration::from_secs(20 * 365 * 24 * 3600);
-/// CA certificates are valid from 1970. If they were issued while the clock was ahead, they would
-/// otherwise not be valid when it is right again, and could not be replaced.
+/// CA certificates are valid from 1970. Otherwise, a certificate that was issued while the clock
+/// was ahead would become invalid once the clock is corrected, and could then not be replaced.
 const CA_VALID_FROM: OffsetDateTime = OffsetDateTime::UNIX_EPOCH;
 
 fn sha256(bytes: &[u8]) -> [u8; 32] {
@@ -58,18 +58,21 @@ impl RootKey {
     pub fn generate(cluster: ClusterId, now: SystemTime) -> Self {
         let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
             .expect("the system can generate keys");
+
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
-        // Each root has its own name. Otherwise verifiers would try all orders of a chain of
+        // Each root gets a unique name. Otherwise, verifiers would try every order of a chain of
         // cross-signed roots.
         let name = KeyDigest::of(&key.subject_public_key_info()).to_string();
         params.distinguished_name.push(DnType::CommonName, format!("raft-kv root {}", &name[..16]));
         params.distinguished_name.push(DnType::OrganizationName, cluster.to_string());
+
         params.not_before = CA_VALID_FROM;
         params.not_after = moment(now + ROOT_VALIDITY);
         // Cross certificates of all later roots may be between this root and a leaf.
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+
         let cert = params.self_signed(&key).expect("fixed fields are always valid");
         Self { cert: cert.der().to_vec(), key }
     }
@@ -84,6 +87,7 @@ impl RootKey {
         let key = KeyPair::try_from(key_der).map_err(|_| bad("the root's key can't be read"))?;
         let (rest, cert) =
             X509Certificate::from_der(cert_der).map_err(|_| bad("the root can't be read"))?;
+
         if !rest.is_empty() || !cert.is_ca() {
             return Err(bad("it is not a root certificate"));
         }
@@ -93,16 +97,18 @@ impl RootKey {
         if cert.subject().iter().any(|part| part.iter().count() != 1) {
             return Err(bad("the root's subject has an unsupported form"));
         }
+
         let issuer = Issuer::from_ca_cert_der(&cert_der.into(), &key);
         if issuer.is_err() {
             return Err(bad("the root has an unsupported field"));
         }
+
         Ok(Self { cert: cert_der.to_vec(), key })
     }
 
-    /// Issues a cross certificate for `other`, the certificate of another CA. Nodes that trust only
-    /// this root then accept leaves of `other`, if this certificate is in their chain (RFC 5280,
-    /// §3.2).
+    /// Issues a cross certificate for `other`, the certificate of another CA. A node that trusts
+    /// only this root accepts a leaf of `other` if the cross certificate is in its chain (RFC 5280,
+    /// section 3.2).
     ///
     /// # Errors
     /// [`Rejection::CertificateRejected`] if `other` can't be read.
@@ -113,36 +119,48 @@ impl RootKey {
         validity: Duration,
     ) -> Result<Vec<u8>, Rejection> {
         let bad = |why: String| Rejection::CertificateRejected { why };
+
         let mut params = CertificateParams::default();
         params.distinguished_name = subject_of(other)?;
         let key = SubjectPublicKeyInfo::from_der(&public_key_of(other)?)
             .map_err(|error| bad(format!("the other root's key can't be used: {error}")))?;
+
         let mut serial: [u8; 16] = rand::random();
+
+        // A serial number must be positive and have no leading zero byte.
         serial[0] = serial[0] & 0x7f | 0x40;
         params.serial_number = Some(SerialNumber::from_slice(&serial));
         params.not_before = CA_VALID_FROM;
         params.not_after = moment(now + validity);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+
         // Leaves name their issuer by this identifier, and OpenSSL compares it.
         if let Some(id) = key_identifier_of(other) {
             params.key_identifier_method = KeyIdMethod::PreSpecified(id);
         }
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         params.use_authority_key_identifier_extension = true;
+
         let cert =
             params.signed_by(&key, &self.issuer()).map_err(|error| bad(error.to_string()))?;
         let der = cert.der().to_vec();
-        // Verifiers match issuer and subject byte by byte.
-        let same = |cert: &[u8]| {
-            X509Certificate::from_der(cert).ok().map(|(_, it)| it.subject().as_raw().to_vec())
+
+        // Verifiers match the issuer and the subject byte by byte, so the copy must be exact.
+        let raw_subject = |cert: &[u8]| {
+            X509Certificate::from_der(cert)
+                .ok()
+                .map(|(_, parsed)| parsed.subject().as_raw().to_vec())
         };
-        if same(&der) != same(other) || public_key_of(&der)? != public_key_of(other)? {
+        if raw_subject(&der) != raw_subject(other) || public_key_of(&der)? != public_key_of(other)?
+        {
             return Err(bad("the new root's subject or key can't be copied exactly".into()));
         }
+
         Ok(der)
     }
 
-    /// Creates a request (CSR in DER) for a cross certificate of this CA from another one.
+    /// Creates a request (CSR in DER) that asks another CA to issue a cross certificate for this
+    /// CA.
     ///
     /// # Errors
     /// [`Rejection::CertificateRejected`] if the subject can't be copied.
@@ -188,6 +206,7 @@ fn subject_of(cert_der: &[u8]) -> Result<DistinguishedName, Rejection> {
                 .into(),
     };
     let (_, cert) = X509Certificate::from_der(cert_der).map_err(|_| bad())?;
+
     let mut name = DistinguishedName::new();
     for attribute in cert.subject().iter_attributes() {
         let oid: Vec<u64> = attribute.attr_type().iter().ok_or_else(bad)?.collect();
@@ -198,6 +217,7 @@ fn subject_of(cert_der: &[u8]) -> Result<DistinguishedName, Rejection> {
             Tag::Ia5String => DnValue::Ia5String(text.try_into().map_err(|_| bad())?),
             _ => return Err(bad()),
         };
+
         let kind = DnType::from_oid(&oid);
         if name.get(&kind).is_some() {
             return Err(bad());
@@ -240,7 +260,8 @@ pub fn certificate_serial(cert_der: &[u8]) -> Result<Vec<u8>, Rejection> {
     Ok(cert.raw_serial().to_vec())
 }
 
-/// Whether a certificate is that of a CA, which may sign others (`basicConstraints`, `keyUsage`).
+/// Whether a certificate belongs to a CA and may sign other certificates, according to its
+/// `basicConstraints` and `keyUsage`.
 ///
 /// # Errors
 /// [`Rejection::CertificateRejected`] if the certificate can't be read.

@@ -4,9 +4,9 @@
 //! secret determines the role. A four-byte checksum after the secret detects a mistyped token
 //! before anything is sent.
 //!
-//! Cluster tokens: `RAFTKV-CLUSTER-<secret>`. They are made before their cluster, so they pin no
-//! root. `token_proof.rs` shows how a node finds it. They have no checksum, because tools that know
-//! nothing of raft-kv can make them, too.
+//! Cluster tokens have the form `RAFTKV-CLUSTER-<secret>`. They are created before their cluster,
+//! so they pin no root; `token_proof.rs` explains how a node finds the root. They have no checksum,
+//! so that tools which know nothing about raft-kv can create them too.
 
 use std::fmt;
 use std::str::FromStr;
@@ -25,7 +25,7 @@ const DIGEST_CHARS: usize = 52;
 const SECRET_CHARS: usize = 40;
 const TOKEN_CHARS: usize = PREFIX.len() + 1 + VERSION.len() + 1 + DIGEST_CHARS + 1 + SECRET_CHARS;
 const ALPHABET: &[u8; 32] = b"abcdefghijklmnopqrstuvwxyz234567";
-/// How cluster tokens begin.
+/// The prefix of every cluster token.
 const CLUSTER_PREFIX: &str = "RAFTKV-CLUSTER-";
 /// The number of characters after [`CLUSTER_PREFIX`].
 const CLUSTER_CHARS: usize = 40;
@@ -79,7 +79,7 @@ impl fmt::Debug for JoinSecret {
     }
 }
 
-/// A join token. [`Display`](fmt::Display) returns its text including the secret.
+/// A join token. [`Display`](fmt::Display) prints its text, including the secret.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct JoinToken {
     /// Digest of the root certificate that the cluster must present.
@@ -111,18 +111,21 @@ impl FromStr for JoinToken {
     fn from_str(text: &str) -> Result<Self, Rejection> {
         let bad = |why: &str| Rejection::InvalidJoinToken { why: why.into() };
         let text = text.trim();
+
         let Some(rest) = text.strip_prefix(PREFIX).and_then(|rest| rest.strip_prefix('-')) else {
             return Err(bad("it does not start with RAFTKV-; `raft-kv token create` creates one"));
         };
         if text.starts_with(CLUSTER_PREFIX) {
             return Err(bad("it is a cluster token, which is only for members: `raft-kv start`"));
         }
+
         let (version, rest) = rest.split_once('-').unwrap_or((rest, ""));
         if version != VERSION {
             return Err(bad(
                 "it has another version; use a token from the same version of raft-kv",
             ));
         }
+
         if text.len() < TOKEN_CHARS {
             let why = format!("it is truncated: it has {} of {TOKEN_CHARS} characters", text.len());
             return Err(bad(&format!("{why}; copy the whole token")));
@@ -130,6 +133,7 @@ impl FromStr for JoinToken {
         if text.len() > TOKEN_CHARS {
             return Err(bad("it is too long; copy the token and nothing else"));
         }
+
         let damaged = || bad("it is damaged; copy it again");
         let (digest, tail) = rest.split_once('-').ok_or_else(damaged)?;
         let digest: [u8; 32] =
@@ -137,6 +141,7 @@ impl FromStr for JoinToken {
         let tail =
             decode(tail).filter(|tail| tail.len() == SECRET_BYTES + 4).ok_or_else(damaged)?;
         let secret = JoinSecret(tail[..SECRET_BYTES].try_into().expect("that many bytes"));
+
         let token = Self { root: RootDigest(digest), secret };
         if token.checksum() != tail[SECRET_BYTES..] {
             return Err(damaged());
@@ -145,8 +150,8 @@ impl FromStr for JoinToken {
     }
 }
 
-/// A cluster token: a secret that is made before its cluster exists, and that all members are
-/// started with. [`Display`](fmt::Display) returns its text.
+/// A cluster token: a secret that is created before its cluster exists, and with which all members
+/// are started. [`Display`](fmt::Display) prints its text.
 ///
 /// ```
 /// use raft_kv_pki::ClusterToken;
@@ -199,6 +204,7 @@ impl FromStr for ClusterToken {
             );
             return Err(bad(why));
         };
+
         if !secret.bytes().all(|letter| ALPHABET.contains(&letter)) {
             let why = format!(
                 "after {CLUSTER_PREFIX}, only the letters a to z and the digits 2 to 7 are allowed"
@@ -219,9 +225,9 @@ impl FromStr for ClusterToken {
 /// A token that members can be started with.
 #[derive(Clone, Debug)]
 pub enum MemberToken {
-    /// It pins the root of an existing cluster.
+    /// A join token, which pins the root of an existing cluster.
     Join(JoinToken),
-    /// It may be older than its cluster.
+    /// A cluster token, which may be older than its cluster.
     Cluster(ClusterToken),
 }
 
@@ -254,7 +260,8 @@ pub(super) fn encode(bytes: &[u8]) -> String {
     text
 }
 
-/// The encoding is unique: no other text decodes to the same bytes.
+/// Decodes lowercase base32. Only the canonical text is accepted, so no two texts decode to the
+/// same bytes.
 pub(super) fn decode(text: &str) -> Option<Vec<u8>> {
     BASE32_NOPAD_NOCASE.decode(text.as_bytes()).ok().filter(|bytes| encode(bytes) == text)
 }

@@ -1,13 +1,13 @@
-//! Proofs that both ends of a connection know the secret of a token. Neither of them sends it.
+//! Proofs that both ends of a connection know a token's secret, without either end sending it.
 //!
-//! A node with a cluster token does not know the cluster's root, so it can't verify the certificate
-//! of a server. Instead, the server proves that it knows the secret. The node sends the secret only
-//! after that.
+//! A node with a cluster token does not know the cluster's root, so it cannot verify a server's
+//! certificate. Instead, the server proves that it knows the secret, and only then does the node
+//! send it.
 //!
-//! Each proof is a MAC over the [`TlsSessionId`] of its connection, so it is valid only there. That
-//! excludes replayed proofs, and a man in the middle: its connections to the two ends have
-//! different IDs. Each [`TokenClaim`] has its own number, so that no proof can be sent back as the
-//! response to itself.
+//! Each proof is a MAC over the [`TlsSessionId`] of its connection, so it is valid only on that
+//! connection. This rules out replays, and also a man in the middle, whose connections to the two
+//! ends have different IDs. Each [`TokenClaim`] has its own number, so a proof cannot be reflected
+//! back as the response to itself.
 //!
 //! This is channel binding (RFC 5056), with keying material exported from TLS (RFC 8446, §7.5).
 
@@ -22,18 +22,18 @@ use super::token::JoinSecret;
 const CONTEXT: &[u8] = b"raft-kv token proof 1\0";
 
 /// A value that both ends of a TLS session derive from its keys (RFC 9266). No two sessions have
-/// the same one, even if one forwards the messages of the other.
+/// the same value, even if one session relays the messages of the other.
 #[derive(Clone, Copy)]
 pub struct TlsSessionId(pub [u8; 32]);
 
-/// What an end of the connection proves, besides that it knows the secret.
+/// What one end of a connection claims, besides knowing the secret.
 #[derive(Clone, Copy)]
 pub enum TokenClaim<'a> {
-    /// It is the connecting node.
+    /// The sender is the connecting node.
     Node,
-    /// It is the connecting node, and was started with these endpoints.
+    /// The sender is the connecting node, and was started with these endpoints.
     Endpoints(&'a [String]),
-    /// It is the listening member.
+    /// The sender is the listening member.
     Member,
 }
 
@@ -67,8 +67,8 @@ impl JoinSecret {
     }
 }
 
-/// What a member without a certificate of the cluster identifies itself with, and recognizes the
-/// others by.
+/// The means by which a member that has no certificate from the cluster yet proves its identity and
+/// recognizes the other members.
 pub trait Prover: Send + Sync {
     /// Proves `claim` on the connection with this ID.
     fn prove(&self, claim: TokenClaim<'_>, session: &TlsSessionId) -> Bytes;
@@ -76,7 +76,7 @@ pub trait Prover: Send + Sync {
     /// Checks a proof of the connecting node.
     ///
     /// # Errors
-    /// The reason, for that node.
+    /// The reason for the rejection, which is sent to that node.
     fn verify_node(
         &self,
         claim: TokenClaim<'_>,
@@ -84,11 +84,11 @@ pub trait Prover: Send + Sync {
         proof: &Bytes,
     ) -> Result<(), String>;
 
-    /// Checks that a node with this verified proof may connect `from` there. It can block, to
-    /// resolve names.
+    /// Checks that a node with this verified proof may connect from the address `from`. This may
+    /// block while it resolves names.
     ///
     /// # Errors
-    /// The reason, for that node.
+    /// The reason for the rejection, which is sent to that node.
     fn verify_source(&self, _from: std::net::IpAddr, _proof: &Bytes) -> Result<(), String> {
         Ok(())
     }
@@ -96,7 +96,7 @@ pub trait Prover: Send + Sync {
     /// Checks the proof of the member that listens at `endpoint` (`host:port`).
     ///
     /// # Errors
-    /// Why it is not trusted.
+    /// The reason why the member is not trusted.
     fn verify_member(
         &self,
         endpoint: &str,
@@ -104,7 +104,7 @@ pub trait Prover: Send + Sync {
         proof: &Bytes,
     ) -> Result<(), String>;
 
-    /// What the request to join contains.
+    /// The secret to include in the request to join.
     fn secret(&self) -> String;
 }
 

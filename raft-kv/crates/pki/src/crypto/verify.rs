@@ -1,7 +1,7 @@
 //! Rules for certificates beyond their signatures. These are pure functions. The TLS verifiers in
 //! `tls` and in the crate `net` call them and add no rules of their own.
 //!
-//! Every violated rule is a rejection, and its text never names another node.
+//! Any violation is a rejection, whose text never names another node.
 
 use raft_kv_types::error::Rejection;
 use raft_kv_types::{ClusterId, NodeId, Role};
@@ -12,8 +12,8 @@ use super::{Identity, RootDigest};
 /// The DNS name that clients expect of a manager. Nodes are identified by their IDs, never by host
 /// names.
 pub const TLS_NAME: &str = "raft-kv";
-/// The server name with which a node without a trusted certificate connects to the client port. It
-/// is in no certificate: the node verifies the server for [`TLS_NAME`].
+/// The server name with which a node that has no trusted certificate connects to the client port.
+/// It appears in no certificate; the node verifies the server against [`TLS_NAME`].
 pub const ENROLLMENT_NAME: &str = "enroll.raft-kv";
 
 /// The purpose of a connection. Each purpose has its own protocol name, so that both ends agree on
@@ -97,8 +97,8 @@ pub fn admit(
     Ok(())
 }
 
-/// Whether a connecting node accepts the listener `identity`: it must be a member, of `cluster` if
-/// given, and have the ID `node` if given.
+/// Checks whether a connecting node accepts a listener with this `identity`. The listener must be a
+/// member, and must match `cluster` and `node` if they are given.
 ///
 /// # Errors
 /// [`Rejection::CertificateRejected`] naming the violated rule.

@@ -1,5 +1,5 @@
-//! Connects to the first of several addresses that responds, as "Happy Eyeballs" (RFC 8305) does:
-//! an address that does not respond soon delays the next one only for a moment, and can still win.
+//! Connects to the first of several addresses that responds, as "Happy Eyeballs" (RFC 8305) does. A
+//! slow address delays the attempt on the next address only briefly, and can still win.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -11,8 +11,9 @@ use tokio::time::timeout;
 /// An attempt, and the position of its address.
 type Attempt<A> = (usize, Pin<Box<A>>);
 
-/// Calls `connect` with the positions from 0 to `count - 1`: with the next one after `delay`, or as
-/// soon as an attempt has failed. Returns the first connection, and drops the other attempts.
+/// Calls `connect` with the positions from 0 to `count - 1`. Each attempt starts `delay` after the
+/// previous attempt, or as soon as any attempt has failed. Returns the first connection, and drops
+/// the other attempts.
 ///
 /// # Errors
 /// The errors of all attempts, by position.
@@ -26,18 +27,20 @@ where
 {
     let mut attempts = Vec::new();
     let mut errors = Vec::new();
-    let mut begun = 0;
+    let mut started = 0;
+
     loop {
-        if begun < count {
-            attempts.push((begun, Box::pin(connect(begun))));
-            begun += 1;
+        if started < count {
+            attempts.push((started, Box::pin(connect(started))));
+            started += 1;
         }
         if attempts.is_empty() {
             errors.sort_by_key(|(position, _)| *position);
             return Err(errors.into_iter().map(|(_, error)| error).collect());
         }
+
         let ended = next_ended(&mut attempts);
-        let (position, result) = if begun < count {
+        let (position, result) = if started < count {
             match timeout(delay, ended).await {
                 Ok(ended) => ended,
                 Err(_) => continue,
@@ -45,6 +48,7 @@ where
         } else {
             ended.await
         };
+
         match result {
             Ok(connection) => return Ok(connection),
             Err(error) => errors.push((position, error)),

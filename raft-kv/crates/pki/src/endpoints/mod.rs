@@ -11,7 +11,7 @@ use raft_kv_types::error::{Error, NotDone, Rejection};
 
 use crate::limits;
 
-/// How long [`with_resolved`] waits for names.
+/// How long [`with_resolved`] waits for name resolution.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Converts `https://host:port` or `host:port` to `host:port`.
@@ -35,6 +35,7 @@ pub async fn resolve(addr: &str) -> Result<Vec<SocketAddr>, Error> {
     if addr.len() > limits::MAX_ADDR_BYTES {
         return Err(Rejection::invalid("address", "it is too long; give host:port").into());
     }
+
     let found = tokio::net::lookup_host(addr).await.map_err(|error| match error.kind() {
         ErrorKind::InvalidInput => {
             let why = format!("it can't be resolved ({error}); give host:port");
@@ -42,6 +43,7 @@ pub async fn resolve(addr: &str) -> Result<Vec<SocketAddr>, Error> {
         }
         _ => unreachable(format!("the name can't be resolved ({error})")),
     })?;
+
     let mut found: Vec<SocketAddr> = found.collect();
     found.sort_by_key(SocketAddr::is_ipv6);
     if found.is_empty() { Err(unreachable("the name has no address".into())) } else { Ok(found) }

@@ -35,7 +35,7 @@ pub fn provider() -> Arc<CryptoProvider> {
     PROVIDER.clone()
 }
 
-/// The methods of a certificate verifier that check signatures.
+/// Implements the methods of a rustls certificate verifier that check handshake signatures.
 #[macro_export]
 macro_rules! verify_signatures {
     () => {
@@ -72,9 +72,9 @@ pub struct ChainVerifier {
     /// One verifier for each root. Empty if there is only one root.
     single: Vec<(RootDigest, Arc<dyn ClientCertVerifier>)>,
     revoked_keys: Vec<KeyDigest>,
-    /// The digests of verified client chains, and when all their certificates are valid. Open
-    /// connections are checked again at each change of any node, which would otherwise cost a
-    /// signature each.
+    /// The digest of each verified client chain, and the period in which all its certificates are
+    /// valid. Open connections are checked again whenever any node changes, which would otherwise
+    /// cost one signature verification per connection.
     verified: Mutex<BTreeMap<KeyDigest, Range<SystemTime>>>,
 }
 
@@ -102,16 +102,18 @@ pub fn verifiers(roots: &Arc<RootCertStore>) -> Result<Verifiers, Rejection> {
 impl ChainVerifier {
     /// Creates a verifier for the roots and the revoked keys in `credentials`.
     pub fn new(credentials: &Credentials) -> Result<Self, Rejection> {
-        // Replaced roots are not trusted: a certificate must also have the key in its node's
-        // record. That is compared after the handshake, as for all certificates.
+        // A replaced root is not trusted by itself: the certificate must also have the key in its
+        // node's record. As for all certificates, that is checked after the handshake.
         let trusted = credentials.signing_certificates();
         let roots = [&trusted[..], &credentials.replaced_roots].concat();
         let (clients, servers) = verifiers(&root_store(&roots)?)?;
+
         let mut single = Vec::new();
         for root in trusted.iter().filter(|_| trusted.len() > 1) {
             let (clients, _) = verifiers(&root_store(std::slice::from_ref(root))?)?;
             single.push((RootDigest::of(root), clients));
         }
+
         Ok(Self {
             clients,
             servers,
@@ -126,8 +128,8 @@ impl ChainVerifier {
         !self.single.is_empty()
     }
 
-    /// Removes certificates of revoked keys from a chain. A root with such a key was introduced and
-    /// then withdrawn, but it still has a certificate signed by the trusted root.
+    /// Removes the certificates of revoked keys from a chain. Such a key belongs to a root that was
+    /// introduced and then withdrawn, but which still has a certificate signed by the trusted root.
     fn without_revoked<'a, 'b>(
         &self,
         others: &'a [CertificateDer<'b>],
@@ -154,9 +156,11 @@ impl ChainVerifier {
         if self.verified.lock().get(&digest).is_some_and(|valid| valid.contains(&time)) {
             return Ok(ClientCertVerified::assertion());
         }
+
         let proof = self.clients.verify_client_cert(leaf, &self.without_revoked(others), now)?;
         let end =
             chain().map(|cert| certificate_validity(cert).map_or(time, |(_, until)| until)).min();
+
         let mut verified = self.verified.lock();
         if verified.len() >= MAX_VERIFIED_CHAINS {
             verified.clear();
@@ -208,7 +212,7 @@ impl ChainVerifier {
     }
 }
 
-/// Returns the trusted root of `credentials` that their own leaf leads to directly, if any.
+/// Returns the trusted root to which the leaf of `credentials` leads directly, if there is one.
 ///
 /// # Errors
 /// [`Rejection::CertificateRejected`] if a root can't be read.
@@ -271,7 +275,7 @@ pub fn certificate_error(error: &rustls::Error) -> String {
         NotValidYet | NotValidYetContext { .. } => {
             "is not valid yet, or this machine's clock is wrong".into()
         }
-        // A custom root can have the name of the previous one, but another key.
+        // A custom root can have the same name as the previous root, but a different key.
         UnknownIssuer | BadSignature => {
             "is signed by an untrusted root: it belongs to another cluster, or \
                                          the cluster's root was replaced"

@@ -34,7 +34,7 @@ pub enum ExpectedServer {
     },
     /// A chain to the root that a join token pins.
     Pinned(RootDigest),
-    /// Any server. It is not trusted, and gets no secret.
+    /// Any server. It is not trusted, and no secret is sent to it.
     Unverified,
 }
 
@@ -83,14 +83,14 @@ impl DialVerifier {
     ) -> Result<(), Rejection> {
         let (trust, cluster, node) = match &self.expect {
             ExpectedServer::Member { trust, cluster, node, successors } => {
-                // A cluster that was restored from the expected one has another ID, and names the
-                // old one.
+                // A cluster that was restored from the expected cluster has a different ID, but
+                // names its predecessor.
                 let is_successor =
                     *successors && has_alternative_name(leaf, &predecessor_dns_name(*cluster));
                 (trust.clone(), Some(*cluster).filter(|_| !is_successor), *node)
             }
             ExpectedServer::Pinned(digest) => {
-                // The server sends its root, and the token has the digest of the right one.
+                // The server sends its root, and the token contains the digest of the correct root.
                 let root = pinned_root(others.iter().map(AsRef::as_ref), digest).ok_or_else(|| {
                     let why = "the server does not belong to the token's cluster, or the cluster's \
                                root was replaced since the token was created; nothing was sent \
@@ -107,7 +107,7 @@ impl DialVerifier {
         trust.verify_server(leaf, others, now).map_err(|error| {
             let why = certificate_error(&error);
             let advice = match error {
-                // A custom root can have the name of the previous one, but another key.
+                // A custom root can have the same name as the previous root, but a different key.
                 rustls::Error::InvalidCertificate(
                     CertificateError::UnknownIssuer | CertificateError::BadSignature,
                 ) if cluster.is_some() => REPLACED_ROOT_ADVICE,
@@ -159,7 +159,8 @@ pub fn enrollment_tls_config(token: &JoinToken) -> Arc<rustls::ClientConfig> {
     Arc::new(dial_config(b"h2", None, verifier).expect("only credentials can be unusable"))
 }
 
-/// The same for a manager that the roots of `credentials` lead to. It presents no certificate.
+/// Like [`manager_tls_config`], but presents no certificate, for a node whose certificate is no
+/// longer accepted.
 ///
 /// # Errors
 /// [`Rejection::CertificateRejected`] if the credentials can't be used.
@@ -170,8 +171,8 @@ pub fn readmission_tls_config(
     dial_config(b"h2", None, verifier).map(Arc::new)
 }
 
-/// Why a handshake with one of these configurations has failed. `None` if the cause was not TLS, but
-/// for example the network.
+/// Returns the reason why a handshake with one of these configurations has failed, or `None` if the
+/// cause was not TLS but, for example, the network.
 pub fn tls_failure(error: &std::io::Error) -> Option<Rejection> {
     let why = match error.get_ref()?.downcast_ref()? {
         rustls::Error::InvalidCertificate(CertificateError::Other(OtherError(cause))) => {

@@ -1,4 +1,5 @@
-//! The layout of pages. All numbers are little endian.
+//! The layout of bbolt's pages, as defined in internal/common of go.etcd.io/bbolt. All numbers
+//! are little-endian.
 //!
 //! | Part | Fields |
 //! |---|---|
@@ -40,7 +41,7 @@ pub fn is_database(mut file: impl Read) -> bool {
         && start.ends_with(&MAGIC.to_le_bytes())
 }
 
-/// Describes the database after a transaction.
+/// A meta page, which describes the database after a transaction.
 pub struct Meta {
     pub page_bytes: u32,
     /// The root page of the root bucket.
@@ -59,6 +60,7 @@ impl Meta {
         for field in [self.root, 0, NO_FREE_LIST, self.pages, self.transaction] {
             out.put_u64_le(field);
         }
+
         out.put_u64_le(fnv1a(&out));
         out
     }
@@ -68,6 +70,7 @@ impl Meta {
         if checksum != fnv1a(fields).to_le_bytes() {
             return None;
         }
+
         let magic = fields.get_u32_le();
         let version = fields.get_u32_le();
         let page_bytes = fields.get_u32_le();
@@ -77,29 +80,33 @@ impl Meta {
         let _free_list = fields.get_u64_le();
         let pages = fields.get_u64_le();
         let transaction = fields.get_u64_le();
+
         let is_valid = magic == MAGIC && version == VERSION && page_bytes >= 512;
         is_valid.then_some(Self { page_bytes, root, pages, transaction })
     }
 }
 
+/// The 64-bit FNV-1a hash, which bbolt uses as the checksum of a meta page.
 fn fnv1a(bytes: &[u8]) -> u64 {
     let add = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3);
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, add)
 }
 
-/// Hashes the first `len` bytes of the file, whose position is behind them afterwards.
+/// Hashes the first `len` bytes of the file, and leaves the file positioned just after them.
 pub fn sha256(file: &mut (impl Read + Seek), len: u64) -> io::Result<Digest> {
     const BLOCK_BYTES: u64 = 64 * 1024;
+
     file.rewind()?;
     let mut digest = Context::new(&SHA256);
     let mut block = Vec::new();
-    let mut left = len;
-    while left > 0 {
-        block.resize(left.min(BLOCK_BYTES) as usize, 0);
+    let mut remaining = len;
+    while remaining > 0 {
+        block.resize(remaining.min(BLOCK_BYTES) as usize, 0);
         file.read_exact(&mut block)?;
         digest.update(&block);
-        left -= block.len() as u64;
+        remaining -= block.len() as u64;
     }
+
     Ok(digest.finish())
 }
 

@@ -1,8 +1,8 @@
-//! The file format of bbolt, etcd's database. Each bucket is a B+ tree, and a root bucket maps
-//! names to them.
+//! The file format of bbolt, etcd's database. Each bucket is a B+ tree, and a root bucket maps the
+//! bucket names to these trees.
 //!
-//! Existing crates need a list of free pages, which etcd does not write, or hold the whole file in
-//! memory.
+//! The existing crates cannot be used: they either require a freelist, which etcd does not write,
+//! or hold the whole file in memory.
 
 mod layout;
 mod reader;

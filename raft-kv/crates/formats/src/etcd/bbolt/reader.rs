@@ -1,7 +1,7 @@
 //! Reads the buckets of a database. Only the pages from the root to the current leaf are in memory.
 //!
-//! Pages have no checksums, so no number in them is trusted. A cursor reads at most as many pages
-//! as the file has.
+//! Pages have no checksums, so no number in a page is trusted. To rule out cycles, a cursor reads
+//! at most as many pages as the file contains.
 
 use std::io::{Read, Seek, SeekFrom};
 
@@ -13,8 +13,8 @@ use super::layout::{
 };
 use crate::backup::BackupError;
 
-/// The maximum size of the pages from a root to a leaf, in bytes. A leaf has only a few large
-/// values.
+/// The maximum total size of the pages from a root to a leaf, in bytes. A valid leaf holds only a
+/// few large values, so it stays well below this.
 const MAX_PATH_BYTES: u64 = 256 * 1024 * 1024;
 
 pub struct Database<R> {
@@ -30,7 +30,7 @@ pub struct Pair {
     pub offset: u64,
 }
 
-/// A position in a bucket. The default is the end of one.
+/// A position in a bucket. The default cursor is at the end.
 #[derive(Default)]
 pub struct Cursor {
     path: Vec<Page>,
@@ -49,27 +49,33 @@ impl Cursor {
 impl<R: Read + Seek> Database<R> {
     /// Opens the database in the first `len` bytes of the file.
     pub fn open(mut file: R, len: u64) -> Result<Self, BackupError> {
-        // bbolt accepts one damaged page here, but that can lose the last transaction.
+        // bbolt tolerates one damaged meta page, but falling back to the other can lose the last
+        // transaction.
         let first = read_meta(&mut file, 0)?;
         let second = read_meta(&mut file, first.page_bytes.into())?;
         let meta = if second.transaction > first.transaction { second } else { first };
+
         if meta.pages > len / u64::from(meta.page_bytes) {
             return Err(damaged(len, "the file is truncated"));
         }
         Ok(Self { file, meta })
     }
 
-    /// Returns the beginning of a bucket, if it exists.
+    /// Returns a cursor at the start of the bucket, if it exists.
     pub fn bucket(&mut self, name: &str) -> Result<Option<Cursor>, BackupError> {
         let mut buckets = Cursor::default();
         self.descend(&mut buckets, self.meta.root, 0)?;
         let Some(Pair { mut value, offset, .. }) = self.find(buckets, name)? else {
             return Ok(None);
         };
+
         if value.len() < BUCKET_BYTES {
             return Err(damaged(offset, "the header of a bucket is too short"));
         }
+
         let mut cursor = Cursor::default();
+
+        // A root page of 0 marks an inline bucket, whose only leaf follows the header.
         match value.split_to(BUCKET_BYTES).get_u64_le() {
             0 => cursor.push(Page::new(value, offset + BUCKET_BYTES as u64)?),
             root => self.descend(&mut cursor, root, offset)?,
@@ -109,26 +115,31 @@ impl<R: Read + Seek> Database<R> {
         Ok(None)
     }
 
-    /// Adds the page `id` to the path. `named_at` is the position in the file that refers to it.
+    /// Reads the page `id` and adds it to the cursor's path. `named_at` is the file offset of the
+    /// reference to it, for error messages.
     fn descend(&mut self, cursor: &mut Cursor, id: u64, named_at: u64) -> Result<(), BackupError> {
         if id >= self.meta.pages {
             return Err(damaged(named_at, format!("page {id} does not exist")));
         }
+
         let offset = id * u64::from(self.meta.page_bytes);
         let mut header = [0; HEADER_BYTES];
         read_at(&mut self.file, offset, &mut header)?;
         if !header.starts_with(&id.to_le_bytes()) {
             return Err(damaged(offset, format!("page {id} has a wrong header")));
         }
+
         let pages = 1 + u64::from((&header[12..]).get_u32_le());
         let len = pages * u64::from(self.meta.page_bytes);
         if pages > self.meta.pages - id || len > MAX_PATH_BYTES - cursor.path_bytes {
             return Err(damaged(offset, format!("page {id} is too large")));
         }
+
         cursor.pages_read += pages;
         if cursor.pages_read > self.meta.pages {
             return Err(damaged(named_at, "a page is used more than once"));
         }
+
         let mut bytes = vec![0; len as usize];
         read_at(&mut self.file, offset, &mut bytes)?;
         let page = Page::new(bytes.into(), offset)?;
@@ -157,7 +168,7 @@ enum Element {
     Pair(Pair),
 }
 
-/// A branch or a leaf, and how far it was read.
+/// A branch or leaf page, and how far it has been read.
 struct Page {
     bytes: Bytes,
     offset: u64,
@@ -174,6 +185,7 @@ impl Page {
         let mut header = bytes.get(8..HEADER_BYTES).ok_or_else(invalid)?;
         let kind = header.get_u16_le();
         let count = usize::from(header.get_u16_le());
+
         let is_leaf = kind == LEAF_PAGE;
         let is_branch = kind == BRANCH_PAGE && count > 0;
         let next_key = HEADER_BYTES + count * ELEMENT_BYTES;
@@ -187,27 +199,32 @@ impl Page {
         if self.next_element == self.count {
             return Ok(None);
         }
+
         let start = HEADER_BYTES + self.next_element * ELEMENT_BYTES;
         self.next_element += 1;
         let mut fields = self.bytes.slice(start..start + ELEMENT_BYTES);
         if self.is_leaf {
             let _flags = fields.get_u32_le();
         }
+
         if fields.get_u32_le() as usize != self.next_key - start {
             return Err(damaged(
                 self.offset + start as u64,
                 "a key is at the wrong place in its page",
             ));
         }
+
         let key = self.take(fields.get_u32_le())?;
         if !self.is_leaf {
             return Ok(Some(Element::Child(fields.get_u64_le())));
         }
+
         let offset = self.offset + self.next_key as u64;
         let value = self.take(fields.get_u32_le())?;
         Ok(Some(Element::Pair(Pair { key, value, offset })))
     }
 
+    /// Returns the next `len` bytes of the page's keys and values.
     fn take(&mut self, len: u32) -> Result<Bytes, BackupError> {
         let start = self.next_key;
         if len as usize > self.bytes.len() - start {
@@ -216,6 +233,7 @@ impl Page {
                 "a key or value is longer than its page",
             ));
         }
+
         self.next_key += len as usize;
         Ok(self.bytes.slice(start..self.next_key))
     }

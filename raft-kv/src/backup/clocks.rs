@@ -1,5 +1,5 @@
-//! A restore to a time relies on the times in the backups. So two clocks must agree on each of
-//! them: that of the client, and that of a member. All times are in milliseconds since 1970.
+//! A point-in-time restore relies on the timestamps in the backups, so two clocks must agree on
+//! each of them: the client's and a member's. All times are in milliseconds since 1970.
 
 use std::ops::RangeInclusive;
 
@@ -11,8 +11,9 @@ use crate::limits::MAX_BACKUP_CLOCK_SKEW;
 
 const SKEW: i64 = MAX_BACKUP_CLOCK_SKEW.as_millis() as i64;
 
-/// The time of a state that a member has sent at its time `member`, while this machine's clock went
-/// through `own`. It is the earlier one, so that a backup never claims changes that it lacks.
+/// Returns the time of a state that a member sent when its clock showed `member`, while this
+/// machine's clock passed through the range `own`. The earlier time is used, so that a backup never
+/// claims changes that it lacks.
 ///
 /// # Errors
 /// The clocks differ too much.
@@ -34,7 +35,7 @@ pub(crate) fn agreed_time(own: RangeInclusive<i64>, member: i64) -> Result<i64, 
 /// Checks that backups with the time `dated` are not from the future.
 ///
 /// # Errors
-/// They are, with the advice `next`.
+/// The backups are from the future. The error includes the advice `next`.
 pub(crate) fn check_past(dated: i64, now: i64, next: &str) -> Result<(), StorageFailure> {
     if dated <= now.saturating_add(SKEW) {
         return Ok(());
@@ -45,7 +46,7 @@ pub(crate) fn check_past(dated: i64, now: i64, next: &str) -> Result<(), Storage
     ))
 }
 
-/// The warning for a revision that its leader has given the time `stamped`, if it can only have
+/// Returns a warning if a revision's leader gave it the time `stamped`, although it can only have
 /// existed at about `dated`.
 pub(crate) fn misdated(revision: Revision, stamped: i64, dated: i64) -> Option<String> {
     (stamped.abs_diff(dated) > SKEW.unsigned_abs()).then(|| {

@@ -24,7 +24,7 @@ pub(crate) const STATE: &str = "state/";
 /// Maximum size of the data keys' file.
 const MAX_KEYS_BYTES: u64 = 64 * 1024;
 
-/// Whether a file name can't lead out of its folder.
+/// Whether a file name is guaranteed to stay within its directory.
 fn is_plain_name(name: &str) -> bool {
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
     !name.is_empty() && name.len() <= 255 && !name.starts_with('.') && name.chars().all(allowed)
@@ -44,6 +44,7 @@ pub(crate) fn read_all(
     let mut opener = open_backup(file, key)?;
     let info = opener.info().clone();
     let encrypted = opener.encrypted();
+
     if info.since > 0 {
         let why = format!(
             "it is one file of an archive, with only the changes after revision {}; name the \
@@ -52,6 +53,7 @@ pub(crate) fn read_all(
         );
         return Err(Rejection::invalid(format!("backup {file}"), why).into());
     }
+
     let mut found = ContentCheck::default();
     if let Err(failed) = read_entries(&mut opener, &mut found, &mut take) {
         return Err(match (failed, opener.take_error()) {
@@ -62,6 +64,7 @@ pub(crate) fn read_all(
             }
         });
     }
+
     let totals = opener.finish().map_err(|fault| backup_error(fault, file))?;
     found
         .check(&info, totals.content)
@@ -114,6 +117,7 @@ fn read_entries<R: Read>(
         if !entry.header().entry_type().is_file() {
             return Err(BackupReadError::Content(format!("{path:?} in it is not a regular file")));
         }
+
         if path == KEYS && len <= MAX_KEYS_BYTES {
             let mut bytes = zeroize::Zeroizing::new(Vec::new());
             entry.read_to_end(&mut bytes)?;
@@ -123,17 +127,21 @@ fn read_entries<R: Read>(
             );
             continue;
         }
+
         let Some(name) = path.strip_prefix(STATE).filter(|name| is_plain_name(name)) else {
             return Err(BackupReadError::Content(format!(
                 "it contains an unexpected file {path:?}"
             )));
         };
+
         found.files += 1;
         found.current |= name == "CURRENT";
         found.manifest |= name.starts_with("MANIFEST-");
+
         let mut counted = CountedReader { inner: &mut entry, read: 0, failed: None };
         let taken = take(name, len, &mut counted);
-        // Report read errors of the backup first. An error of `take` may only be their consequence.
+        // Report read errors of the backup first, because an error from `take` may merely be their
+        // consequence.
         if let Some(error) = counted.failed {
             return Err(error.into());
         }
@@ -159,9 +167,9 @@ impl<R: Read> Read for CountedReader<'_, R> {
                 Ok(len)
             }
             Err(error) => {
-                let said = io::Error::new(error.kind(), error.to_string());
+                let copy = io::Error::new(error.kind(), error.to_string());
                 self.failed = Some(error);
-                Err(said)
+                Err(copy)
             }
         }
     }

@@ -36,7 +36,7 @@ pub struct EtcdSummary {
     pub auth_enabled: bool,
     /// Whether it has a checksum. The database in a data directory has none.
     pub has_checksum: bool,
-    /// Whether its data comes from raft-kv. Only then it can have tasks and state.
+    /// Whether its data comes from raft-kv. Only then can it contain tasks and state.
     pub from_raft_kv: bool,
 }
 
@@ -63,18 +63,21 @@ impl EtcdSnapshot {
     pub fn open(path: &Path, key: Option<&BackupKey>) -> Result<Self, StartError> {
         let location = Location::from(path);
         let rejected = |why: &str| invalid_backup(&location, why);
+
         if key.is_some() {
             return Err(rejected(
                 "it is a snapshot of etcd, and was not made with the key; if you trust the file, \
                  use it without a key",
             ));
         }
+
         let file =
             File::open(path).map_err(|error| rejected(&format!("it can't be opened: {error}")))?;
         // etcd does not run on a file system without locks, so other errors do not matter.
         if let Err(TryLockError::WouldBlock) = file.try_lock_shared() {
             return Err(rejected("etcd is using it; stop etcd first"));
         }
+
         let mut reader = EtcdReader::open(file).map_err(|error| backup_error(error, &location))?;
         let summary = summarize(&mut reader).map_err(|error| backup_error(error, &location))?;
         Ok(Self { location, reader, summary })
@@ -85,8 +88,8 @@ impl EtcdSnapshot {
         &self.summary
     }
 
-    /// Describes this database, whose log has this `end`. With `is_shared`, other members have the
-    /// same log.
+    /// Describes this database, whose log ends at `end`. `is_shared` means that other members have
+    /// the same log.
     pub(crate) fn describe(
         &mut self,
         end: &WalEnd,
@@ -179,7 +182,8 @@ pub(crate) fn members_of(database: &Path, end: &WalEnd) -> Result<Vec<EtcdMember
     Ok(members)
 }
 
-/// The files `NUMBER-INDEX.EXTENSION` of a folder of etcd, the oldest first, with their indexes.
+/// Lists the files named `NUMBER-INDEX.EXTENSION` in a directory of etcd, oldest first, with their
+/// indexes.
 fn numbered_files(folder: &Path, extension: &str) -> Result<Vec<(PathBuf, u64)>, String> {
     let index_of = |path: &Path| {
         let stem = path.file_name()?.to_str()?.strip_suffix(extension)?;
@@ -196,8 +200,8 @@ fn numbered_files(folder: &Path, extension: &str) -> Result<Vec<(PathBuf, u64)>,
     Ok(files)
 }
 
-/// Reads the write-ahead log in etcd's folder `member`. While etcd runs, its end is not exact, and
-/// an incomplete record is no error.
+/// Reads the write-ahead log in etcd's directory `member`. While etcd is running, the end is not
+/// exact, and an incomplete record is not an error.
 pub(crate) fn log_end(member: &Path, is_running: bool) -> Result<WalEnd, String> {
     let files = numbered_files(&member.join("wal"), ".wal")?;
     let (newest, _) = files.last().ok_or("it has no files")?;
@@ -208,7 +212,7 @@ pub(crate) fn log_end(member: &Path, is_running: bool) -> Result<WalEnd, String>
         let read = read_wal(BufReader::new(file), end.get_or_insert(WalEnd::before(*first_index)));
         match read {
             Ok(()) => {}
-            // etcd may no longer need this file. The next one says where it begins.
+            // etcd may no longer need this file. The next file says where it begins.
             Err(_) if path != newest => end = None,
             Err(BackupError::Io(why)) if !is_running => {
                 return Err(format!("{}: {why}", path.display()));
@@ -222,12 +226,13 @@ pub(crate) fn log_end(member: &Path, is_running: bool) -> Result<WalEnd, String>
     Ok(end.unwrap_or_default())
 }
 
-/// A warning if etcd's folder `member` has keys of the v2 API, or may have.
+/// Returns a warning if etcd's directory `member` contains, or may contain, keys of the v2 API.
 pub(crate) fn v2_warning(member: &Path, end: &WalEnd) -> Option<String> {
     let stored = numbered_files(&member.join("snap"), ".snap").ok().and_then(|mut files| {
         let Some((path, index)) = files.pop() else { return Some((false, 0)) };
         Some((has_v2_keys(fs::read(path).ok()?.into())?, index))
     });
+
     let finding = match stored {
         None => "may have keys of the v2 API: its last `.snap` file can't be read",
         Some((true, _)) => "has keys of the v2 API",

@@ -41,7 +41,7 @@ const SORTED_OPTIONS: StateOptions = StateOptions {
 };
 /// The size of the events that are read at once, in bytes.
 const PAGE_BYTES: usize = 4 * 1024 * 1024;
-/// The table of the second database. Any one without blob files will do.
+/// The table that is used in the second database. Any table without blob files will do.
 const SORTED: Table = Table::Log;
 
 /// The result of an export.
@@ -76,18 +76,21 @@ pub async fn export_backup(
     if matches!(&backup, Location::Path(path) if is_etcd_snapshot(path)) {
         return Err(invalid_backup(&backup, "it is already a snapshot of etcd; use it as it is"));
     }
+
     // No revision is raised, so the clock need not be right.
     let plan = RestorePlan::default().key(key.cloned()).raise(1);
     let files = select_files(backup, plan.to, key).await?;
+
     let snapshot = snapshot.to_owned();
     blocking(move || {
-        // Its lock also protects the folder.
+        // The lock on the partial file also protects the scratch directory.
         let partial = PartialFile::create((&snapshot).into(), force)?;
         let mut folder = snapshot.into_os_string();
         folder.push(".part.d");
         let folder = PathBuf::from(folder);
         remove_folder(&folder)?;
         make_folder(&folder)?;
+
         let written = write_snapshot(&files, &plan, &folder, &partial);
         remove_folder(&folder)?;
         let summary = written?;
@@ -106,6 +109,7 @@ fn write_snapshot(
     let Rebuilt { state, keys, .. } =
         rebuild(&folder.join("state"), &Tuning::default(), files, plan)?;
     let keyring = keys.map(|keys| Keyring::from_keys(keys.keys, keys.active)).transpose()?;
+
     let file = partial.file().expect("it was created from a path");
     state.view(|view| {
         let export =
@@ -127,8 +131,8 @@ fn write_failed(error: io::Error) -> StorageFailure {
     }
 }
 
-/// Whether a key makes sense in another cluster of raft-kv. That has another root, so no session
-/// continues.
+/// Whether a key is meaningful in another raft-kv cluster. That cluster has another root, so no
+/// session continues there.
 pub(crate) fn outlives_cluster(key: &[u8]) -> bool {
     !matches!(KeyFamily::of(key), Some(KeyFamily::Session | KeyFamily::SessionKey))
 }
@@ -183,8 +187,8 @@ impl<'a> Export<'a> {
                     continue;
                 }
                 summary.keys += 1;
-                // The keys are read in order, so their number can stand for them. Long ones would
-                // fill the memory with the indexes of this database.
+                // The keys are read in order, so their sequence number can stand in for them. Long
+                // keys would fill the memory with this database's indexes.
                 let position = [kv.mod_revision.to_be_bytes(), summary.keys.to_be_bytes()].concat();
                 let record = SortedKey { kv, omitted }.to_bytes();
                 batch.writes.push((SORTED, position.into(), Some(record)));
@@ -201,7 +205,7 @@ impl<'a> Export<'a> {
         }
     }
 
-    /// Writes the snapshot. A first call without an output finds its layout.
+    /// Writes the snapshot. Call it first without an output to compute the layout.
     pub(crate) fn write(
         &self,
         out: Option<(&mut dyn Write, Layout)>,
@@ -209,21 +213,24 @@ impl<'a> Export<'a> {
         let needs_values = out.is_some();
         let mut writer = EtcdWriter::new(out).map_err(write_failed)?;
         let add = &mut |record| writer.add(record).map_err(write_failed);
+
         self.sorted.view(|sorted| {
             for pair in sorted.scan(SORTED, b"", None) {
                 add(EtcdRecord::Put(self.complete(pair?.1, needs_values)?))?;
             }
             Ok::<_, StartError>(())
         })?;
+
         add_deletes(self.view, self.summary.revision, self.includes, add)?;
         add_leases(self.view, add)?;
         self.users_and_roles.iter().cloned().try_for_each(add)?;
+
         Ok(writer
             .finish(self.summary.revision, auth::status(self.view)?.enabled)
             .map_err(write_failed)?)
     }
 
-    /// Gives a sorted key its value, or as many zeros.
+    /// Fills in the value of a sorted key or, if only its size is needed, the same number of zeros.
     fn complete(&self, sorted: Bytes, needs_value: bool) -> Result<KeyValue, StartError> {
         let damaged = |_| StorageFailure::damaged("sorted keys", "one can't be decoded");
         let SortedKey { kv, omitted } = SortedKey::from_bytes(sorted).map_err(damaged)?;
@@ -264,17 +271,19 @@ fn add_leases(view: &dyn StateView, add: AddRecord) -> Result<(), StorageFailure
     leases.into_iter().try_for_each(|(id, ttl)| add(EtcdRecord::Lease { id, ttl }))
 }
 
-/// Adds the users whose passwords can't be decrypted to `lost`.
+/// Returns the records of all roles and users. Users whose passwords cannot be decrypted are added
+/// to `lost`.
 fn users_and_roles(
     view: &dyn StateView,
     keyring: Option<&Keyring>,
     lost: &mut Vec<String>,
 ) -> Result<Vec<EtcdRecord>, StartError> {
     let mut records = Vec::new();
-    for name in auth::names(view, false)? {
+    for name in auth::role_names(view)? {
         let permissions = auth::role(view, &name)?.unwrap_or_default().permissions;
         records.push(EtcdRecord::Role { name, permissions });
     }
+
     for (name, user) in auth::users(view)? {
         let mut password_hash = user.password.as_ref().map(|_| Vec::new());
         if let Some(sealed) = user.usable_password() {

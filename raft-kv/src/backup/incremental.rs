@@ -35,7 +35,7 @@ const MAX_REVISION_BYTES: usize = 256 * 1024 * 1024;
 pub(crate) enum StoredChange {
     /// A revision, with a time at which it existed in milliseconds since 1970.
     Revision { at: i64, events: RevisionEvents },
-    /// Changes of the records that are no keys.
+    /// Changes to records other than keys.
     Records(RecordChanges),
     /// The data keys for the secrets in these records. Only in encrypted files.
     Keys(SealingKeys),
@@ -52,14 +52,16 @@ wire_enum!(StoredChange {
     5 => Gap { previous, next },
 });
 
-/// Why the cluster has shut out an archiver. The archive lacks the revocations that came with that.
+/// Why the cluster has shut out an archiver. The archive lacks the revocations that accompanied
+/// this.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum ArchiveEnd {
     /// `ca rotate --stolen` has banned its backup key.
     KeyCompromise,
-    /// It has lost its certificate or its permission. After a key compromise, that can come first.
+    /// The archiver has lost its certificate or its permission. After a key compromise, this can
+    /// happen first.
     AccessRevoked,
 }
 wire_enum!(ArchiveEnd { 1 => KeyCompromise, 2 => AccessRevoked });
@@ -93,7 +95,7 @@ impl std::fmt::Display for ArchiveEnd {
 }
 
 impl StoredChange {
-    /// Encodes it with its length.
+    /// Encodes the change, preceded by its length.
     pub(crate) fn block(&self) -> Bytes {
         let item = self.to_bytes();
         let mut block = BytesMut::with_capacity(4 + item.len());
@@ -164,7 +166,7 @@ impl RevisionAssembler {
         Self { last, ..Self::default() }
     }
 
-    /// A revision whose time is not known gets `now`.
+    /// Adds a batch from the watch. A revision whose time is unknown is given the time `now`.
     pub(crate) fn take(&mut self, batch: Option<AuthoredBatch>, now: i64) -> Assembled {
         let Some(AuthoredBatch { batch, authors, gaps }) = batch else { return Assembled::Gone };
         self.authors.extend(authors);
@@ -245,8 +247,8 @@ impl<'a> ChangesReader<'a> {
         backup_error(fault, self.file)
     }
 
-    /// Reads up to `len` bytes. It allocates no more than the file contains, whatever length that
-    /// claims.
+    /// Reads up to `len` bytes. It allocates no more than the file contains, whatever length the
+    /// file claims.
     fn read(&mut self, len: usize) -> Result<Vec<u8>, StartError> {
         let mut bytes = Vec::new();
         match (&mut self.reader).take(len as u64).read_to_end(&mut bytes) {
@@ -264,6 +266,7 @@ impl<'a> ChangesReader<'a> {
                 false => Err(self.damaged("its content does not end with its last revision")),
             };
         }
+
         let len = len.try_into().map_or(0, u32::from_le_bytes) as usize;
         let item = StoredChange::from_bytes(self.read(len)?.into());
         let item = item.map_err(|_| self.damaged("a change in it can't be read"))?;
@@ -300,7 +303,7 @@ pub(crate) fn time_text(millis: i64) -> String {
     format!("{}T{hour:02}:{minute:02}:{second:02}.{:03}Z", at.date(), millis % 1000)
 }
 
-/// The point that a restore goes to.
+/// The point in time to which a restore returns.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub enum RestoreTo {
@@ -309,14 +312,13 @@ pub enum RestoreTo {
     End,
     /// The last moment at which the cluster had this revision.
     Revision(Revision),
-    /// The state at this time, in whole milliseconds. It has no changes that were made later, and
-    /// all changes that were known to the backup's creator by then. It must not be after the end of
-    /// the files.
+    /// The state at this time, in whole milliseconds. It contains no later changes, and all changes
+    /// that the backup's creator knew of by then. The time must not be after the end of the files.
     Time(SystemTime),
 }
 
 impl RestoreTo {
-    /// Whether a change is to be applied that was made at this revision and time.
+    /// Whether a change that was made at this revision and time is to be applied.
     pub(crate) fn includes(self, revision: Revision, at: i64) -> bool {
         match self {
             Self::End => true,
@@ -327,12 +329,12 @@ impl RestoreTo {
 
     /// Rejects a backup that is newer than this point.
     pub(crate) fn check_base(self, file: &Location, info: &BackupInfo) -> Result<(), StartError> {
-        let newer = match self {
+        let is_newer = match self {
             Self::End => false,
             Self::Revision(to) => info.revision > to,
             Self::Time(to) => to_millis(info.made) > to_millis(to),
         };
-        if newer {
+        if is_newer {
             Err(invalid_backup(file, "it is newer than the requested point; use an older backup"))
         } else {
             Ok(())

@@ -17,8 +17,8 @@ use crate::member::start_error::StartError;
 /// Size of a read from the disk in bytes.
 const READ_BYTES: usize = 256 * 1024;
 
-/// The file in which an archiver records that it is alive. It is the first name in alphabetical
-/// order, so a copy of the archive has all the files that it names.
+/// The file in which an archiver records that it is alive. Its name comes first in alphabetical
+/// order, so a copy of the archive includes all the files that it refers to.
 pub(crate) const ALIVE: &str = "alive.rkb";
 
 /// The name of a backup or an archive. Functions that take one also take a `&Path`.
@@ -112,8 +112,8 @@ impl Location {
         }
     }
 
-    /// Whether the file is named like those of an archive. It then was a backup, whatever it
-    /// contains now.
+    /// Whether the file is named like a file of an archive, in which case it was once a backup,
+    /// whatever it contains now.
     pub(crate) fn has_archive_name(&self) -> bool {
         let text = self.to_string();
         let name = text.rsplit('/').next().unwrap_or_default();

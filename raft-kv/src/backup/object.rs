@@ -24,11 +24,11 @@ use crate::member::start_error::StartError;
 
 /// Size of one download or one part of an upload, in bytes. S3 needs parts of at least 5 MiB.
 const PART_BYTES: u64 = 8 << 20;
-/// Larger backups get larger parts. S3 accepts 10,000.
+/// The maximum number of parts; larger backups get larger parts. S3 accepts 10,000.
 const MAX_PARTS: u64 = 9000;
 /// Number of parts that are uploaded at the same time.
 const CONCURRENT_PARTS: usize = 2;
-/// Where all three providers look for credentials last.
+/// The address at which all three providers look for credentials as a last resort.
 const METADATA_SERVICE: &str = "169.254.169.254";
 
 /// An object or a prefix in Amazon S3, Google Cloud Storage, Azure Blob Storage, or any other
@@ -137,7 +137,9 @@ impl ObjectLocation {
         {
             cause = format!("{cause}: {innermost}");
         }
+
         let cause = cause.split_whitespace().collect::<Vec<_>>().join(" ");
+
         let rejected = |why: &str| self.rejected(format!("{why} ({cause})"));
         match error {
             StoreError::NotFound { .. } => {
@@ -210,10 +212,11 @@ impl ObjectLocation {
         Ok(download)
     }
 
-    /// Starts the upload of about this many bytes.
+    /// Starts an upload of approximately `bytes` bytes.
     pub(super) fn upload(&self, bytes: u64) -> Upload {
         let part_bytes = usize::try_from(PART_BYTES.max(bytes / MAX_PARTS)).unwrap_or(usize::MAX);
         let (blocks, mut received) = mpsc::channel::<Option<Bytes>>(1);
+
         let task = self.spawn(|store, path| async move {
             let mut writer = BufWriter::with_capacity(store, path, part_bytes)
                 .with_max_concurrency(CONCURRENT_PARTS);
@@ -227,6 +230,7 @@ impl ObjectLocation {
                     None => break Ok(()),
                 }
             };
+
             // If this fails too, the parts stay until a lifecycle rule of the bucket removes them.
             let _ = writer.abort().await;
             failure
@@ -261,6 +265,7 @@ impl Download {
             let found = store.get_opts(&path, options).await?;
             Ok((found.meta.clone(), found.bytes().await?))
         });
+
         let (meta, part) = self.object.wait("reading", request)?;
         self.at += part.len() as u64;
         self.part = part;

@@ -87,7 +87,7 @@ pub(crate) struct PartialFile {
     force: bool,
 }
 
-/// The final name, and where the bytes are until then.
+/// The final name of the backup, and where its bytes are until it gets that name.
 enum Target {
     File(PathBuf, TemporaryFile),
     /// The upload begins when the name and the size are known.
@@ -115,6 +115,7 @@ impl PartialFile {
             }
             _ => {}
         }
+
         let target = match file {
             Location::Path(path) => Target::File(path.clone(), TemporaryFile::create(&path)?),
             #[cfg(feature = "cloud-storage")]
@@ -165,6 +166,7 @@ impl PartialFile {
     ) -> Result<(Self, BackupSummary), StartError> {
         let file = self.location();
         check_encrypted(&file, key)?;
+
         let summary = match &mut self.target {
             #[cfg(feature = "cloud-storage")]
             Target::Object(object, written) => {
@@ -190,6 +192,7 @@ impl PartialFile {
                 summary
             }
         };
+
         Ok((self, summary))
     }
 
@@ -199,6 +202,7 @@ impl PartialFile {
             let why = "another process has created it in the meantime; choose another name";
             return Err(refused(self.location(), why));
         }
+
         match self.target {
             Target::File(path, temporary) => temporary.rename(&path),
             #[cfg(feature = "cloud-storage")]
@@ -228,6 +232,7 @@ impl TemporaryFile {
             .mode(0o600)
             .open(&path);
         let open = open.map_err(|error| refused(&path, format!("it can't be created: {error}")))?;
+
         match open.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
@@ -237,6 +242,7 @@ impl TemporaryFile {
                 return Err(refused(&path, format!("it can't be locked: {error}")));
             }
         }
+
         // A file left by a killed process may have another mode and content.
         let blank =
             open.set_permissions(Permissions::from_mode(0o600)).and_then(|()| open.set_len(0));
@@ -259,6 +265,8 @@ impl Drop for TemporaryFile {
     }
 }
 
+/// Writes `blocks` to `out` in the backup format. An empty block marks the end, so that a broken
+/// download is never mistaken for a complete backup.
 fn seal(
     out: impl Write,
     file: &Location,
@@ -271,16 +279,18 @@ fn seal(
         out: BufWriter::with_capacity(WRITE_BYTES, out),
         digest: Context::new(&SHA256),
     };
+
     let mut sealer = BackupWriter::new(out, &info, key).map_err(fail)?;
-    let mut whole = false;
+    let mut is_complete = false;
     for block in blocks {
-        whole = block.is_empty();
+        is_complete = block.is_empty();
         sealer.write_all(&block).map_err(fail)?;
     }
-    if !whole {
+    if !is_complete {
         let why = "the backup is incomplete; create a new backup".into();
         return Err(Error::NotDone(NotDone::Unreachable(why)).into());
     }
+
     let (HashingWriter { mut out, digest }, file_bytes) = sealer.finish().map_err(fail)?;
     out.flush().map_err(fail)?;
     let digest = Bytes::copy_from_slice(digest.finish().as_ref());

@@ -8,7 +8,7 @@ use raft_kv_types::{ClusterId, MemberRecord, NodeId};
 
 use crate::member::config::Config;
 
-/// Checks those settings that are given.
+/// Validates the name and the addresses, if they are given.
 pub(crate) fn check(config: &Config) -> Result<(), Rejection> {
     if !config.name.is_empty() {
         check_name(&config.name)?;
@@ -20,7 +20,7 @@ pub(crate) fn check(config: &Config) -> Result<(), Rejection> {
         .try_for_each(|addr| check_addr(addr))
 }
 
-/// What stands for the member in the state.
+/// The placeholder record of the member in the state.
 pub(crate) fn record(id: NodeId) -> MemberRecord {
     MemberRecord {
         id,

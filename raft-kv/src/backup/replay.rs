@@ -1,8 +1,8 @@
-//! Brings the state of a full backup to the point that a restore goes to, and deals with the
-//! revocations that the backups know of after that point.
+//! Brings the state of a full backup forward to the requested point, and handles the revocations
+//! that the backups record after that point.
 //!
 //! It never stops before the requested point without an error, and never undoes a known revocation
-//! unless it was asked to.
+//! unless asked to.
 
 use bytes::Bytes;
 use raft_kv_formats::backup::BackupError;
@@ -27,28 +27,28 @@ use crate::member::start_error::StartError;
 pub(crate) struct Replayed {
     state: StateDb,
     replay: Replay<StateDb>,
-    /// All that the files have up to here is applied.
+    /// Everything that the files contain up to this position has been applied.
     applied: Position,
     /// The end of the files that were read.
     read: Position,
-    /// The digest of the last one.
+    /// The digest of the last file that was read.
     last_digest: Bytes,
-    /// The time up to which these have all changes, in milliseconds since 1970.
+    /// The time up to which those files contain all changes, in milliseconds since 1970.
     ends: i64,
     /// The time that the state has reached.
     pub(crate) time: i64,
-    /// The time of the records that are no keys, if they may have changed between it and `time`.
+    /// The time of the records other than keys, if they may have changed between then and `time`.
     pub(crate) records_time: Option<i64>,
     /// The data keys in the incremental backups.
     pub(crate) keys: Vec<DataKey>,
 }
 
-/// Finds the change in a file from which on nothing is applied.
+/// Finds the first change in a file that is past the requested point.
 struct Cutoff {
     to: RestoreTo,
     /// See [`SelectedFiles::certain`].
     certain: Position,
-    /// After a change that is too late, none is applied, even if clocks have gone back.
+    /// Once a change is too late, no further change is applied, even if the clocks have gone back.
     is_passed: bool,
 }
 
@@ -65,7 +65,7 @@ impl Cutoff {
 }
 
 impl Replayed {
-    /// Applies the incremental backups to `state`, which is that of the full backup `base`.
+    /// Applies the incremental backups to `state`, which comes from the full backup `base`.
     pub(crate) fn new(
         state: StateDb,
         (files, base): (&SelectedFiles, &BackupInfo),
@@ -73,6 +73,7 @@ impl Replayed {
         key: Option<&BackupKey>,
     ) -> Result<Self, StartError> {
         to.check_base(&files.full, base)?;
+
         let applied = base.position();
         let time = to_millis(base.made);
         let mut this = Self {
@@ -86,6 +87,7 @@ impl Replayed {
             records_time: None,
             keys: Vec::new(),
         };
+
         for file in &files.changes {
             match this.apply(file, (files, base), to, key) {
                 Ok(()) => {}
@@ -100,9 +102,11 @@ impl Replayed {
                 Err(error) => return Err(error),
             }
         }
+
         if let Some(alive) = files.alive.as_ref().filter(|alive| alive.position() <= this.applied) {
             this.ends = this.ends.max(to_millis(alive.made));
         }
+
         // The state may be below the requested revision if a rollback has skipped that revision.
         let revision = this.read.revision.max(this.replay.position().revision);
         to.check_reached(&files.named, revision, this.ends).map_err(|error| {
@@ -111,6 +115,7 @@ impl Replayed {
                 .as_ref()
                 .map_or(error, |why| shortened(&files.named, why, (revision, this.ends)))
         })?;
+
         match to {
             RestoreTo::End => this.time = this.ends,
             RestoreTo::Time(to) => this.time = to_millis(to),
@@ -163,7 +168,7 @@ impl Replayed {
         Ok(())
     }
 
-    /// Applies one change of a file, unless the state has it already or it is past the cutoff.
+    /// Applies one change from a file, unless the state already has it or it is past the cutoff.
     fn apply_change(
         &mut self,
         change: StoredChange,
@@ -193,17 +198,18 @@ impl Replayed {
                     self.records_time = None;
                 }
             }
-            // The full backup or the file of another archiver had it.
+            // The change was already in the full backup, or in another archiver's file.
             StoredChange::Revision { .. } | StoredChange::Records(_) => {}
         }
         Ok(())
     }
 
-    /// Keeps the revocations in `later`, or undoes all of them if `undo` is set, and completes the
-    /// state. Returns what they were.
+    /// Preserves the revocations in `later`, or undoes all of them if `undo` is set, and completes
+    /// the state. Returns these revocations.
     ///
     /// # Errors
-    /// [`StartError::Rejected`] without `undo` if one can't be kept, or if some may be unknown.
+    /// [`StartError::Rejected`] if `undo` is not set and a revocation cannot be preserved, or some
+    /// may be unknown.
     pub(crate) fn finish(
         mut self,
         later: LaterState,
@@ -216,6 +222,7 @@ impl Replayed {
             }
             None => Vec::new(),
         };
+
         let mut kept = Vec::new();
         let mut lost = Vec::new();
         for revocation in found {
@@ -224,6 +231,7 @@ impl Replayed {
                 false => lost.push(revocation),
             }
         }
+
         let ended = later.ended.filter(|_| with_secrets);
         lost.extend(ended.map(|why| LaterRevocation::unknown(why.to_string())));
         let remedy = match later.unreadable {
@@ -234,9 +242,11 @@ impl Replayed {
             None => "Restore a later point",
         };
         lost.extend(later.unreadable.as_deref().map(LaterRevocation::unreadable));
+
         if undo || lost.is_empty() {
             return Ok(if undo { lost } else { kept });
         }
+
         let kept: Vec<_> = kept.iter().map(LaterRevocation::when_kept).collect();
         let lost: Vec<_> = lost.into_iter().map(|revocation| revocation.what).collect();
         let others = if kept.is_empty() {
@@ -262,9 +272,9 @@ pub(crate) struct LaterState {
     pub(crate) end: (Revision, Term),
     /// The data keys in its files.
     pub(crate) keys: Vec<DataKey>,
-    /// Why there may be an even newer one.
+    /// Why there may be an even newer state.
     pub(crate) unreadable: Option<String>,
-    /// Why there certainly is one, in which secrets were revoked.
+    /// Why there certainly is a newer state, in which secrets were revoked.
     pub(crate) ended: Option<ArchiveEnd>,
 }
 
@@ -283,6 +293,7 @@ impl LaterState {
             let records = records.insert(of_base);
             let mut reached = base.position();
             end = (base.revision, base.term);
+
             for file in changes {
                 let mut reader = ChangesReader::open(file, key)?;
                 check_follows(file, reader.info(), &base, reached)?;
@@ -300,6 +311,7 @@ impl LaterState {
             }
             Ok(())
         };
+
         let unreadable = match read() {
             Ok(()) => None,
             Err(StartError::Storage(failed)) => Some(format!("{}: {}", failed.file, failed.why)),

@@ -1,10 +1,10 @@
 //! Restores a backup as the data directory of a new cluster's first member. Other members join it
 //! afterwards.
 //!
-//! The new cluster has a new ID, so members of the old one can't connect to it. Clients and workers
-//! can if the root CA is kept. The whole backup is checked before any of it is used. The directory
-//! holds a member only after everything was written; until then the file `restoring` marks it as
-//! incomplete.
+//! The new cluster has a new ID, so members of the old cluster cannot connect to it. Clients and
+//! workers can, if the root CA is kept. The whole backup is verified before any of it is used. The
+//! directory holds a member only after everything has been written; until then, the file
+//! `restoring` marks it as incomplete.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -65,8 +65,9 @@ pub struct RestorePlan {
     pub raise: Option<Revision>,
     /// The moment to restore from an archive.
     pub to: RestoreTo,
-    /// Whether what was revoked after that point is valid again. Otherwise the revocations that the
-    /// backups know of are kept, and the restore is rejected if one can't be.
+    /// Whether access that was revoked after that point becomes valid again. Otherwise, all
+    /// revocations that the backups record are preserved, and the restore is rejected if one cannot
+    /// be.
     pub undo_revocations: bool,
     /// Whether the secrets in the backup are left out, because an attacker may know them. The new
     /// cluster gets a new root and new data keys. It has no nodes, tokens or passwords, and
@@ -74,8 +75,8 @@ pub struct RestorePlan {
     pub new_secrets: bool,
     /// Whether the restore succeeds although secret objects can't be decrypted.
     pub allow_loss: bool,
-    /// Nodes of the backup whose certificates are revoked, each by its name, its ID or the
-    /// beginning of that.
+    /// The nodes in the backup whose certificates are to be revoked, each given by its name, its ID
+    /// or a prefix of its ID.
     pub without: Vec<String>,
     /// The cluster token with which other members can join.
     pub cluster_token: Option<ClusterToken>,
@@ -135,8 +136,8 @@ pub struct RestoredCluster {
     /// The time of the old cluster that was restored.
     #[serde(serialize_with = "serialize_seconds")]
     pub time: SystemTime,
-    /// The earlier time that its leases, nodes, users and settings are from, if the backups do not
-    /// say when these changed after it.
+    /// The earlier time from which its leases, nodes, users and settings date, if the backups do
+    /// not say when these changed after that.
     #[serde(serialize_with = "serialize_seconds")]
     pub records_time: Option<SystemTime>,
     /// What was revoked after that time, as far as the backups know, and stays revoked.
@@ -185,10 +186,12 @@ pub async fn restore_backup(
     let files = select_files(file.into(), plan.to, plan.key.as_ref()).await?;
     provisional::check(&config)?;
     config.tuning.check()?;
+
     let dir = DataDir::open(&config.data_dir, true)?;
     dir.ensure_vacant()?;
     let begun = format!("restoring {}\n", files.full);
     write_private(&dir.join(RESTORING_FILE), begun.as_bytes())?;
+
     make(&dir, &config, files, plan).await.map_err(|error| dir.abandon_restore(error))
 }
 
@@ -287,8 +290,8 @@ async fn make(
     })
 }
 
-/// By how much the revision and the term are raised. The backups may know of later ones than the
-/// restored state has.
+/// Returns by how much the revision and the term are raised. The backups may know of later
+/// revisions and terms than the restored state.
 fn raises(
     plan: &RestorePlan,
     old: &OldCluster,
@@ -334,7 +337,7 @@ async fn provisional_credentials(
     Ok(signer.first_member(&stand_in, &roots, (cluster, &[]), member, NodeKey::generate()).await?)
 }
 
-/// The texts of the revocations that were kept, and of those that were undone.
+/// Describes the revocations that were preserved, and the revocations that were undone.
 fn describe_revocations(
     plan: &RestorePlan,
     mut revocations: Vec<LaterRevocation>,
@@ -350,7 +353,7 @@ fn describe_revocations(
     }
 }
 
-/// Returns the ID and a description of the only node with this ID, name, or beginning of an ID.
+/// Returns the ID and a description of the only node with this ID, name or ID prefix.
 fn find_node(state: &StateDb, given: &str) -> Result<(NodeId, String), StartError> {
     let describe = |id: NodeId, role: Role, name: &str| (id, format!("{role} {name:?} ({id})"));
     let id = given.parse::<NodeId>().ok().filter(|id| id.to_string() == given);
@@ -391,6 +394,8 @@ pub(super) struct Rebuilt {
     end: (Revision, Term),
 }
 
+/// Extracts the full backup into the directory `root`, and replays the changes up to the point in
+/// `plan`.
 pub(super) fn rebuild(
     root: &Path,
     tuning: &Tuning,
@@ -400,7 +405,8 @@ pub(super) fn rebuild(
     let key = plan.key.as_ref();
     let mut later = LaterState::default();
     let mut data_keys = Vec::new();
-    // This comes first, so that the disk needs room for only one state.
+    // Read the newest state first and remove it again, so that the disk needs room for only one
+    // state.
     if let Some((full, changes)) = files.newest.as_ref().filter(|(full, _)| *full != files.full) {
         make_folder(root)?;
         let records = extract_state(&root.join("newest"), tuning, full, key).and_then(
@@ -412,6 +418,7 @@ pub(super) fn rebuild(
         remove_folder(root)?;
         later = LaterState::read(records, changes, key)?;
     }
+
     let (backup, keys, state) =
         extract_state(root, tuning, &files.full, key).map_err(|error| match error {
             StartError::Storage(failed)
@@ -423,25 +430,33 @@ pub(super) fn rebuild(
             }
             other => other,
         })?;
+
     if let Some((_, changes)) = files.newest.as_ref().filter(|(full, _)| *full == files.full) {
         later =
             LaterState::read(Ok((backup.info.clone(), state.view(Records::of)?)), changes, key)?;
     }
+
     later.unreadable = later.unreadable.or(files.shortened.clone());
     later.ended = files.ended;
     data_keys.extend(keys.iter().flat_map(|keys| &keys.keys).chain(&later.keys).cloned());
+
+    // Secrets may be readable in any of the states, so collect their keys before and after the
+    // replay.
     let mut object_keys = ObjectKeys::default();
     state.view(|view| object_keys.collect(view, &data_keys))?;
     later.records.iter().try_for_each(|records| object_keys.collect(records, &data_keys))?;
+
     let mut replayed = Replayed::new(state.clone(), (files, &backup.info), plan.to, key)?;
     data_keys.append(&mut replayed.keys);
     state.view(|view| object_keys.collect(view, &data_keys))?;
+
     let keys =
         keys.filter(|_| !plan.new_secrets).map(|keys| SealingKeys { keys: data_keys, ..keys });
     let time = from_millis(replayed.time);
     let records_time = replayed.records_time.map(from_millis);
-    // With a clock that is behind, revisions would be used again. One that was ahead has dated
-    // changes too late.
+
+    // If the clock is behind, revisions would be reused. If it was ahead, the changes have
+    // timestamps that are too late.
     if plan.raise.is_none() || matches!(plan.to, RestoreTo::Time(_)) {
         let dated = files
             .alive
@@ -456,6 +471,7 @@ pub(super) fn rebuild(
             Rejection::invalid(wrong.file, format!("{}; {}", wrong.why, wrong.next))
         })?;
     }
+
     let alive = files.alive.as_ref().map(|alive| (alive.revision, alive.term));
     let end = later.end.max(alive.unwrap_or_default());
     let revocations = replayed.finish(later, keys.is_some(), plan.undo_revocations)?;
@@ -472,9 +488,10 @@ fn extract_state(
     let folder = StateDb::empty_generation(root)?;
     let extract = |name: &str, _: u64, content: &mut dyn Read| write(&folder.join(name), content);
     let (summary, keys) = read_all(file, key, extract)?;
+
     let state = StateDb::open(root, tuning.memory.state_options())?;
     let (_, files) = state.data_files()?;
-    let all = state.view(|view| -> Result<(), StorageFailure> {
+    let checked_state = state.view(|view| -> Result<(), StorageFailure> {
         // A file can have been damaged between the member's check and its copy.
         verify_files(&files)?;
         let applied = raft_kv_store::read::applied(view)?;
@@ -485,7 +502,8 @@ fn extract_state(
             false => Err(StorageFailure::damaged("state", "it does not match the backup's header")),
         }
     });
-    all.map_err(|failed| {
+
+    checked_state.map_err(|failed| {
         let why = format!("the state in it can't be read: {failed}");
         backup_error(BackupError::Damaged { offset: 0, why }, file)
     })?;
@@ -530,12 +548,14 @@ fn new_cluster(
         let keys = keyring.handed();
         return Ok(NewCluster { keys, keyring, fresh });
     };
+
     if config.custom_root.is_some() {
         let why = "the cluster keeps the root CA of the backup; add --new-secrets, or replace the \
                    root with `raft-kv ca rotate` after the start";
         return Err(Rejection::invalid("root", why).into());
     }
-    // Keys that were retired by then, or made later, stay off the new member's disk.
+
+    // Keys that had been retired by then, or were created later, stay off the new member's disk.
     let needed = || sealing.old.into_iter().chain([sealing.active]);
     let next = sealing.next.as_ref().map(|next| next.id);
     keys.keys.retain(|key| needed().chain(next).any(|id| id == key.id));
@@ -546,8 +566,10 @@ fn new_cluster(
                    earlier or a later one, or add --new-secrets";
         return Err(Rejection::invalid("restore", why).into());
     }
+
     let keyring = Keyring::from_keys(keys.keys.clone(), sealing.active)?;
     root_key(trusted.issuing_root(), &keyring)?;
+
     let unlock = match &sealing.unlock {
         None => None,
         Some(sealed) => {
@@ -559,6 +581,7 @@ fn new_cluster(
             Some((sealing.version, DataKey { id: sealing.version, key: Zeroizing::new(key) }))
         }
     };
+
     let keys = SealingKeys { active: sealing.active, unlock, ..keys };
     Ok(NewCluster { keys, keyring, fresh: None })
 }

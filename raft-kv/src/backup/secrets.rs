@@ -1,4 +1,4 @@
-//! What only the keys in an encrypted backup can bring back: secret objects and passwords.
+//! The content that only an encrypted backup can restore: secret objects and passwords.
 //!
 //! **Property:** none of them is lost unless the operator has accepted that.
 
@@ -20,14 +20,15 @@ use crate::member::start_error::StartError;
 const PAGE_KEYS: usize = 1000;
 const PAGE_BYTES: usize = 4 * 1024 * 1024;
 
-/// Whether a backup is encrypted. Only then it can restore secret objects, passwords and the root.
+/// Whether a backup is encrypted. Only then can it restore secret objects, passwords and the root.
 #[derive(Clone, Copy, Debug)]
 pub enum Encryption<'a> {
-    /// It is, with this key.
+    /// The backup is encrypted with this key.
     Key(&'a BackupKey),
-    /// It is not. This is rejected if the cluster has secret objects or passwords.
+    /// The backup is not encrypted. This is rejected if the cluster has secret objects or
+    /// passwords.
     None,
-    /// It is not, and their loss is accepted.
+    /// The backup is not encrypted, and the loss of secret objects and passwords is accepted.
     AllowLoss,
 }
 
@@ -38,7 +39,7 @@ impl<'a> From<Option<&'a BackupKey>> for Encryption<'a> {
 }
 
 impl<'a> Encryption<'a> {
-    /// Without a key, `allow_loss` decides.
+    /// Uses `key` if there is one. Otherwise, `allow_loss` decides.
     pub fn new(key: Option<&'a BackupKey>, allow_loss: bool) -> Self {
         if key.is_none() && allow_loss { Self::AllowLoss } else { key.into() }
     }
@@ -96,12 +97,13 @@ impl ObjectKeys {
         Ok(())
     }
 
-    /// Decrypts every secret object. Returns the names of those that are lost, and keeps only the
-    /// keys that this state needs.
+    /// Tries to decrypt every secret object. Returns the names of the lost secrets, and keeps only
+    /// the keys that this state needs.
     pub(super) fn try_on(&mut self, view: &dyn StateView) -> Result<Vec<String>, StartError> {
         let mut needed = read::sealing(view)?.object_keys.len() as u64;
         let mut lost = Vec::new();
         let mut request = RangeRequest::new(secret_keys());
+
         let mut more = true;
         while more {
             let page;
@@ -116,6 +118,7 @@ impl ObjectKeys {
                 }
             }
         }
+
         self.0.retain(|number, _| *number < needed);
         lost.sort();
         Ok(lost)

@@ -77,12 +77,14 @@ impl StateCopies {
         let Some(share) = self.shares.try_take(node, 1, false) else {
             return Err(Error::NotDone(NotDone::limit_reached("backups in progress")));
         };
+
         let number = self.counter.fetch_add(1, Ordering::Relaxed);
         let folder = CopyFolder { path: self.folder.join(number.to_string()), _share: share };
         let state = of.runtime.state().clone();
         let cluster = of.cluster;
         let member = of.me;
         let before = of.keyring.handed();
+
         // The task owns the folder and the share, so that a cancelled caller frees neither
         // while files are being written.
         let made = tokio::task::spawn_blocking(move || make(folder, &state, cluster, member)).await;
@@ -132,6 +134,7 @@ fn make(
     member: NodeId,
 ) -> Result<StateCopy, StorageFailure> {
     state.checkpoint(&folder.path)?;
+
     let look = |view: &dyn raft_kv_store::StateView| {
         let applied = raft_kv_store::read::applied(view)?;
         Ok((
@@ -143,12 +146,14 @@ fn make(
     };
     let (index, term, revision, needs_key) =
         inspect_checkpoint(&folder.path, look).and_then(|looked| looked)?;
+
     let files = files(&folder.path).map_err(failed(&folder.path, "reading"))?;
     let size: u64 = files.iter().map(|(_, len)| tar_size(*len)).sum();
     let version = env!("CARGO_PKG_VERSION").to_owned();
     let bytes = size + TAR_END;
     let count = files.len() as u64;
     let made = from_millis(now_millis());
+
     let info = BackupInfo {
         cluster,
         member,
@@ -229,7 +234,7 @@ impl StateCopy {
         false
     }
 
-    /// Waits until the reader has room for a block, and keeps an eye on the disk in the meantime.
+    /// Waits until the reader has room for a block, and monitors the disk in the meantime.
     async fn send<T>(
         &self,
         block: T,
@@ -250,8 +255,9 @@ impl StateCopy {
         }
     }
 
-    /// RocksDB's own compactions replace files that this copy keeps on the disk. Fails if that is about
-    /// to stop writes. A copy that holds few such files may continue even on a low disk.
+    /// Fails if the files that this copy keeps on the disk, although RocksDB's compactions have
+    /// replaced them, are about to stop writes. A copy that holds few such files may continue even
+    /// on a low disk.
     fn check_held_space(&self, disk: DiskStatus) -> Result<(), Error> {
         let margin = disk.reserve / 4;
         if disk.free >= disk.reserve.saturating_add(margin) {
@@ -284,8 +290,8 @@ impl StateCopy {
         self.keys = Some(keys);
     }
 
-    /// Checks a data file. A backup with damage could not be restored, and may replace one that can.
-    /// The file is also the member's own, so its damage stops the member.
+    /// Verifies a data file. A damaged backup could not be restored, and might replace an intact
+    /// backup. The member uses the same file, so damage in it also stops the member.
     fn verify(&self, name: &str) -> Result<(), StorageFailure> {
         let Err(failure) = verify_files(&[self.folder.path.join(name)]) else { return Ok(()) };
 
@@ -307,9 +313,11 @@ impl StateCopy {
             header.set_mode(0o600);
             tar.append_data(&mut header, name, content)
         };
+
         if let Some(keys) = &self.keys {
             add(KEYS, keys.len() as u64, &mut keys.as_slice())?;
         }
+
         for (name, len) in &self.files {
             let path = self.folder.path.join(name);
             if is_data_file(&path) {

@@ -31,6 +31,7 @@ pub fn verify_backup(
         while reader.next()?.is_some() {}
         return reader.finish();
     }
+
     let to_nowhere = |_: &str, _: u64, content: &mut dyn Read| {
         io::copy(content, &mut io::sink())
             .map(drop)

@@ -1,5 +1,5 @@
-//! Checks the data directory of a stopped member: every class of file and its content. Changes
-//! nothing, and prevents the member from starting during the check.
+//! Checks every file in the data directory of a stopped member. The check changes nothing, and
+//! prevents the member from starting while it runs.
 
 use std::fs;
 use std::path::Path;
@@ -41,7 +41,7 @@ const KNOWN_NAMES: [&str; 14] = [
     MONITORING_SOCKET,
     UNLOCK_SOCKET,
 ];
-/// The message about an incomplete recovery.
+/// The message for a recovery that was interrupted.
 const INTERRUPTED_RECOVERY: &str = "a recovery was interrupted, and the member can't start until \
                                     it is completed; run `raft-kv recover --data-dir DIR --yes`";
 const TEMPORARY_FOLDERS: [&str; 3] = ["checkpoints", "incoming", "copies"];
@@ -60,7 +60,8 @@ pub struct CheckReport {
 }
 
 impl CheckReport {
-    /// Whether anything is damaged, even if an intact copy exists. Left-over files do not count.
+    /// Returns whether anything is damaged, even if an intact copy exists. Leftover files do not
+    /// count.
     pub fn is_damaged(&self) -> bool {
         self.problems.iter().any(|problem| problem.severity > Severity::Note)
     }
@@ -70,8 +71,9 @@ impl CheckReport {
     }
 }
 
-/// Checks every file in `data_dir`, which no process may be using. It reads all files, so the
-/// duration depends on the disk. Locked content is checked only with the `unlock` key.
+/// Checks every file in `data_dir`, which must not be in use by any process. Because it reads all
+/// files, the duration depends on the amount of data and the speed of the disk. Content that is
+/// protected by autolock is checked only if the `unlock` key is given.
 ///
 /// ```no_run
 /// # fn example() -> Result<(), raft_kv::StartError> {
@@ -84,8 +86,8 @@ impl CheckReport {
 /// ```
 ///
 /// # Errors
-/// [`StartError::DataDir`]: the directory holds no member, is in use, or is unreadable. Damage is
-/// not an error; the report lists it.
+/// [`StartError::DataDir`] if the directory contains no member, is in use or is unreadable. Damage
+/// is not an error; it is listed in the report.
 pub fn check_data_dir(
     data_dir: &Path,
     unlock: Option<&UnlockKey>,
@@ -93,9 +95,10 @@ pub fn check_data_dir(
     let dir = DataDir::inspect(data_dir)?;
     let mut report = CheckReport::default();
     check_names(data_dir, &mut report);
+
     if is_unfinished(data_dir) {
-        // Some files were replaced already and others were not, so neither the old member nor the
-        // new one is complete.
+        // Some files have already been replaced and others have not, so neither the old nor the new
+        // member is complete.
         report.problems.push(Problem::spare(
             &data_dir.join(RECOVERED_FOLDER),
             None,
@@ -104,18 +107,21 @@ pub fn check_data_dir(
         report.unseen.push(format!("content of {}: {INTERRUPTED_RECOVERY}", data_dir.display()));
         return Ok(report);
     }
-    if let Err(wrong) = dir.check_modes() {
-        report.damage(data_dir, error_text(wrong));
+
+    if let Err(error) = dir.check_modes() {
+        report.damage(data_dir, error_text(error));
     }
     check_copies(data_dir, &mut report);
+
     let node = match dir.read_config() {
         Ok(node) => Some(node),
-        Err(wrong) => {
-            report.damage(&data_dir.join(NODE_FILE), error_text(wrong));
+        Err(error) => {
+            report.damage(&data_dir.join(NODE_FILE), error_text(error));
             None
         }
     };
     let identity = check_secrets(data_dir, unlock, &mut report);
+
     if let (Some(node), Some(identity)) = (&node, identity)
         && (identity.cluster, identity.node) != (node.cluster, node.node)
     {
@@ -125,34 +131,37 @@ pub fn check_data_dir(
         );
         report.damage(&data_dir.join(NODE_FILE), what);
     }
-    let mut all = |_| true;
-    let stopped = |aborted: CheckAborted, name: &str| match aborted {
+
+    let mut keep_going = |_| true;
+    let problem_of = |aborted: CheckAborted, name: &str| match aborted {
         CheckAborted::Stopped => unreachable!("the check is never stopped"),
         CheckAborted::Failed(error) => Problem::unreadable(&data_dir.join(name), &error),
     };
-    match check_log(&data_dir.join("log"), false, &mut all) {
-        Ok((problems, found)) => {
+    match check_log(&data_dir.join("log"), false, &mut keep_going) {
+        Ok((problems, summary)) => {
             report.problems.extend(problems);
-            report.log = found;
+            report.log = summary;
         }
-        Err(aborted) => report.problems.push(stopped(aborted, "log")),
+        Err(aborted) => report.problems.push(problem_of(aborted, "log")),
     }
+
     // A member that has joined but has not received a snapshot yet has no state.
     if data_dir.join("state").exists() || report.log.is_none_or(|log| log.boundary > 0) {
-        match check_state(&data_dir.join("state"), &mut all) {
-            Ok((problems, found)) => {
+        match check_state(&data_dir.join("state"), &mut keep_going) {
+            Ok((problems, summary)) => {
                 report.problems.extend(problems);
-                report.state = found;
+                report.state = summary;
             }
-            Err(aborted) => report.problems.push(stopped(aborted, "state")),
+            Err(aborted) => report.problems.push(problem_of(aborted, "state")),
         }
     }
+
     compare(data_dir, node.as_ref(), &mut report);
     report.problems.sort_by_key(|problem| std::cmp::Reverse(problem.severity));
     Ok(report)
 }
 
-/// The text of an error without the directory, which the report names anyway.
+/// Returns the text of an error without the directory, which the report names anyway.
 fn error_text(error: StartError) -> String {
     match error {
         StartError::DataDir { why, .. } => why,
@@ -161,18 +170,20 @@ fn error_text(error: StartError) -> String {
     }
 }
 
+/// Reports the files in `dir` that are unknown, left over or evidence of earlier damage.
 fn check_names(dir: &Path, report: &mut CheckReport) {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     for path in entries.map(|entry| entry.path()) {
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-        let holds_any = || fs::read_dir(&path).is_ok_and(|mut entries| entries.next().is_some());
+        let has_entries = || fs::read_dir(&path).is_ok_and(|mut entries| entries.next().is_some());
+
         if name == DAMAGED_FOLDER {
             report.problems.push(Problem::note(
                 &path,
                 "files replaced by a repair; remove them when they are no longer needed",
             ));
         } else if TEMPORARY_FOLDERS.contains(&name) {
-            if holds_any() {
+            if has_entries() {
                 report
                     .problems
                     .push(Problem::note(&path, "left-over files; the next start removes them"));
@@ -205,7 +216,7 @@ fn check_names(dir: &Path, report: &mut CheckReport) {
     }
 }
 
-/// Compares the small files with their copies.
+/// Compares the small metadata files with their redundant copies.
 fn check_copies(dir: &Path, report: &mut CheckReport) {
     let file = dir.join(COPIES_FILE);
     let Some(copies) = metadata_copies::read(dir) else {
@@ -213,18 +224,23 @@ fn check_copies(dir: &Path, report: &mut CheckReport) {
             "it is missing or damaged; the next start creates it again from the original files";
         return report.problems.push(Problem::spare(&file, None, what));
     };
-    let wrong = metadata_copies::damaged_files(dir, &copies);
+    let damaged = metadata_copies::damaged_files(dir, &copies);
+
     for (name, copy) in &copies {
-        let first = metadata_copies::read_original(dir, name);
-        if first.as_ref() == Some(copy) {
+        let original = metadata_copies::read_original(dir, name);
+        if original.as_ref() == Some(copy) {
             continue;
         }
+
         let path = dir.join(name);
-        let offset = first.as_ref().and_then(|first| {
-            let at = first.iter().zip(copy.iter()).position(|(a, b)| a != b);
-            at.or_else(|| (first.len() != copy.len()).then_some(first.len().min(copy.len())))
+        let offset = original.as_ref().and_then(|original| {
+            let index = original.iter().zip(copy.iter()).position(|(a, b)| a != b);
+            index.or_else(|| {
+                (original.len() != copy.len()).then_some(original.len().min(copy.len()))
+            })
         });
-        let what = match (&first, wrong.contains(&name.as_str())) {
+
+        let what = match (&original, damaged.contains(&name.as_str())) {
             (None, _) => "it is missing; its copy is intact, and the next start restores it",
             (_, true) => "it is damaged; its copy is intact, and the next start restores it",
             (_, false) => {
@@ -232,7 +248,8 @@ fn check_copies(dir: &Path, report: &mut CheckReport) {
                  damaged"
             }
         };
-        report.problems.push(Problem::spare(&path, offset.map(|at| at as u64), what));
+
+        report.problems.push(Problem::spare(&path, offset.map(|index| index as u64), what));
     }
 }
 
@@ -243,10 +260,11 @@ fn check_secrets(
     report: &mut CheckReport,
 ) -> Option<Identity> {
     let identity = certificate(dir, report);
+
     match Keystore::open(dir, unlock) {
         Ok(keystore) => {
-            if let Err(wrong) = keystore.check_private_key(identity.is_some()) {
-                report.problems.push(wrong);
+            if let Err(problem) = keystore.check_private_key(identity.is_some()) {
+                report.problems.push(problem);
             }
         }
         Err(StartError::Locked { wrong, .. }) => {
@@ -263,13 +281,14 @@ fn check_secrets(
 }
 
 /// Checks that the certificate is readable and valid under the stored roots. An expired certificate
-/// is not damaged.
+/// does not count as damage.
 fn certificate(dir: &Path, report: &mut CheckReport) -> Option<Identity> {
     let cacert = metadata_copies::read_original(dir, metadata_copies::CACERT);
     let cert = metadata_copies::read_original(dir, metadata_copies::CERT);
     let chain = cert.as_ref().and_then(|text| pem::parse_many(text).ok()).unwrap_or_default();
     let chain: Vec<Vec<u8>> = chain.into_iter().map(pem::Pem::into_contents).collect();
     let credentials = Credentials { chain, ..Credentials::default() };
+
     let identity = match credentials.identity() {
         Ok(identity) => identity,
         Err(rejection) => {
@@ -277,9 +296,10 @@ fn certificate(dir: &Path, report: &mut CheckReport) -> Option<Identity> {
             return None;
         }
     };
-    let outdated =
+
+    let is_expired =
         credentials.check_date(std::time::SystemTime::now(), "the member renews it").is_err();
-    if !outdated && !metadata_copies::is_trusted(cacert.as_ref(), cert.as_ref()) {
+    if !is_expired && !metadata_copies::is_trusted(cacert.as_ref(), cert.as_ref()) {
         let what = "this certificate is not valid under the roots in cert/cacert.pem; one of the \
                     two files is damaged";
         report.damage(&dir.join(metadata_copies::CERT), what);
@@ -291,6 +311,7 @@ fn certificate(dir: &Path, report: &mut CheckReport) -> Option<Identity> {
 fn compare(dir: &Path, node: Option<&NodeConfig>, report: &mut CheckReport) {
     let log_dir = dir.join("log");
     let state_dir = dir.join("state");
+
     if let Some(log) = report.log {
         if let Some(node) = node
             && (log.identity.cluster, log.identity.node) != (node.cluster, node.node)
@@ -301,6 +322,7 @@ fn compare(dir: &Path, node: Option<&NodeConfig>, report: &mut CheckReport) {
             );
             report.damage(&log_dir, what);
         }
+
         let applied = report.state.as_ref().map(|state| state.applied.index);
         if let Some(applied) = applied.filter(|applied| *applied < log.boundary) {
             let what = format!(
@@ -311,6 +333,7 @@ fn compare(dir: &Path, node: Option<&NodeConfig>, report: &mut CheckReport) {
             report.damage(&state_dir, what);
         }
     }
+
     let cluster = report.state.as_ref().map(|state| state.cluster);
     if let (Some(found), Some(node)) = (cluster, node)
         && found != node.cluster

@@ -1,12 +1,12 @@
-//! Recovery of a member with a damaged disk. It logs the damage and stops. At the next start it
-//! rejoins the cluster as an empty learner with a new ID.
+//! Repairs a member whose disk is damaged. The member logs the damage and stops. At its next start,
+//! it rejoins the cluster as an empty learner with a new ID.
 //!
-//! It can't keep its old ID, because it may have lost a vote or an acknowledged entry. Its data is
-//! kept until the cluster has accepted the new ID, and is never removed if there are no other
-//! members.
+//! The member cannot keep its old ID, because it may have lost a vote or an acknowledged entry. Its
+//! data is kept until the cluster has accepted the new ID, and is never removed if there are no
+//! other members.
 //!
-//! Raft assumes that a disk forgets nothing. A server that has lost its state must return as a new
-//! one (thesis, §3.8).
+//! Raft assumes that a disk never forgets anything, so a server that has lost its state must return
+//! as a new server (thesis, §3.8).
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -25,20 +25,22 @@ use crate::member::disk::data_dir::{DAMAGE_FILE, DAMAGED_FOLDER, DataDir};
 use crate::member::disk::files::{failed, make_folder, remove_folder, unless_missing};
 use crate::member::start_error::StartError;
 
-/// What is kept of a damaged member.
+/// The directories of a damaged member that are kept for inspection.
 const KEPT_FOLDERS: [&str; 2] = ["log", "state"];
-/// Timeout for a rejoin request. It is long because a lost response can't be requested again.
+/// The timeout for a rejoin request. It is long because the request cannot be repeated if its
+/// response is lost.
 pub(crate) const REJOIN_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long to search for damage after a failure that does not say where it is.
+/// How long to search for damage after a failure that does not name a file.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(30);
 /// Pause after the first failed attempt to rejoin. It doubles up to [`MAX_PAUSE`].
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const MAX_PAUSE: Duration = Duration::from_secs(10);
 
-/// Records damage, so that the next start does not use the data on this disk. The first record
-/// stays.
+/// Records damage, so that the next start does not use the data on this disk. An existing record is
+/// not overwritten.
 pub(crate) fn record_damage(dir: &Path, damage: &StorageFailure) {
-    // Several tasks notice the same damage, and each relies on the record when this returns.
+    // Several tasks may notice the same damage, and each relies on the record being written when
+    // this function returns.
     static WRITING: Mutex<()> = Mutex::new(());
     let _writing = WRITING.lock();
 
@@ -52,7 +54,7 @@ pub(crate) fn record_damage(dir: &Path, damage: &StorageFailure) {
     }
 }
 
-/// The recorded damage that is not repaired yet.
+/// Returns the recorded damage, if it has not been repaired yet.
 pub(crate) fn recorded_damage(dir: &Path) -> Option<StorageFailure> {
     let text = match fs::read(dir.join(DAMAGE_FILE)) {
         Ok(text) => String::from_utf8_lossy(&text).into_owned(),
@@ -91,7 +93,7 @@ pub(crate) fn log_damage(dir: &DataDir, damage: &StorageFailure) {
     }
 }
 
-/// The error for damage if there is no other member to get the data from.
+/// Returns the error for a damaged member that has no other member to get the data from.
 pub(crate) fn no_other_member(damage: StorageFailure) -> StartError {
     let next = "nothing was changed, because this member knows no other member to repair itself \
                 from; restore a backup into a new data directory, or replace the files that \
@@ -99,14 +101,15 @@ pub(crate) fn no_other_member(damage: StorageFailure) -> StartError {
     StartError::Storage(StorageFailure { next: next.into(), ..damage })
 }
 
-/// Repeats `ask` until the cluster accepts this member. Returns errors that a retry can't solve.
-pub(crate) async fn retry<T, F>(mut ask: impl FnMut() -> F) -> Result<T, StartError>
+/// Retries `request` until the cluster accepts this member, or until it fails with an error that a
+/// retry cannot resolve.
+pub(crate) async fn retry<T, F>(mut request: impl FnMut() -> F) -> Result<T, StartError>
 where
     F: Future<Output = Result<T, StartError>>,
 {
     let mut backoff = Backoff::new(FIRST_PAUSE, MAX_PAUSE);
     loop {
-        match ask().await {
+        match request().await {
             Err(
                 error @ (StartError::Cluster(Error::NotDone(_) | Error::Unknown(_))
                 | StartError::Rejected(Rejection::HandshakeFailed { .. })),
@@ -118,14 +121,14 @@ where
                      on a surviving member"
                 );
             }
-            ended => return ended,
+            outcome => return outcome,
         }
         tokio::time::sleep(backoff.next_pause()).await;
     }
 }
 
-/// Moves the damaged log and state to a separate folder for inspection. Replaces those of an
-/// earlier repair.
+/// Moves the damaged log and state to a separate directory for inspection, replacing any files from
+/// an earlier repair.
 pub(crate) fn keep_damaged_files(dir: &DataDir, damage: &StorageFailure) -> Result<(), StartError> {
     let aside = dir.join(DAMAGED_FOLDER);
     remove_folder(&aside)?;
@@ -140,13 +143,14 @@ pub(crate) fn keep_damaged_files(dir: &DataDir, damage: &StorageFailure) -> Resu
     Ok(())
 }
 
-/// Stops the node as soon as a read has found damage, so that nothing more is served. The next
-/// start repairs it. Runs until the node ends.
+/// Stops the node as soon as a read finds damage, so that no more data is served. The next start
+/// repairs the damage. Runs until the node stops.
 pub(crate) async fn guard(member: Arc<MemberContext>, dir: PathBuf) {
     let mut ended = member.runtime.ended();
     tokio::select! {
         () = member.runtime.state().wait_for_failure() => {}
-        // If the data directory is an old copy, the loop has ended.
+        // If the data directory turns out to be an old copy, the Raft loop stops without a storage
+        // failure.
         _ = ended.wait_for(Option::is_some) => {}
     }
 
@@ -161,8 +165,9 @@ pub(crate) async fn guard(member: Arc<MemberContext>, dir: PathBuf) {
     }
 }
 
-/// The damage behind a failure of this member's state. RocksDB reports only that a background job
-/// has failed. In that case this reads its files, for at most [`SEARCH_TIMEOUT`].
+/// Returns the damage that caused a failure of this member's state, if any. RocksDB sometimes
+/// reports only that a background job has failed; in that case, this function checks the data files
+/// for at most [`SEARCH_TIMEOUT`].
 pub(crate) async fn find_damage(member: &MemberContext) -> Option<StorageFailure> {
     if let Some(stale) = member.runtime.stale_directory() {
         return Some(stale);
@@ -173,15 +178,17 @@ pub(crate) async fn find_damage(member: &MemberContext) -> Option<StorageFailure
     }
 
     let (_, files) = member.runtime.state().data_files().ok()?;
-    let end = Instant::now() + SEARCH_TIMEOUT;
-    let look = move || check_files(&files, &mut |_| Instant::now() < end).ok();
-    let found = tokio::task::spawn_blocking(look).await.ok().flatten()?;
+    let deadline = Instant::now() + SEARCH_TIMEOUT;
+    let search = move || check_files(&files, &mut |_| Instant::now() < deadline).ok();
+    let found = tokio::task::spawn_blocking(search).await.ok().flatten()?;
     found.into_iter().map(StorageFailure::from).find(|failure| failure.is_damage)
 }
 
-/// The damage that a read of this member's state has found, or the evidence that the data directory
-/// is an old copy. The files of such a copy are intact, but the member must rejoin as after damage:
-/// it could contradict votes and acknowledgements that it has given since.
+/// Returns the damage that a read of this member's state has found, or the evidence that the data
+/// directory is an old copy.
+///
+/// The files of an old copy are intact, but the member must still rejoin as if they were damaged.
+/// Otherwise it could contradict votes and acknowledgements that it gave after the copy was made.
 pub(crate) fn damage_of(member: &MemberContext) -> Option<StorageFailure> {
     let damage = || member.runtime.state().failure().filter(|failure| failure.is_damage);
     member.runtime.stale_directory().or_else(damage)

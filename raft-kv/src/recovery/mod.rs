@@ -1,4 +1,5 @@
-//! Recovery of a member's data: after damage of its disk, and after the permanent loss of a quorum.
+//! Recovers a member's data after damage to its disk, or after the cluster has permanently lost its
+//! quorum.
 
 pub(crate) mod check;
 pub(crate) mod damage;

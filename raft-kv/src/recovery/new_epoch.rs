@@ -1,14 +1,14 @@
 //! Recovery from permanent quorum loss: one surviving member continues alone, as a new epoch of the
 //! cluster.
 //!
-//! The recovery works on the data directory of a stopped member. It builds the new epoch's
-//! directory next to the old content. A single rename then decides, and the old content is moved to
-//! a separate folder.
+//! A recovery works on the data directory of a stopped member. It builds the new epoch's directory
+//! next to the old content, commits to it with a single rename, and then moves the old content to a
+//! separate directory.
 //!
-//! The member gets a new Raft ID, so no ID belongs to both epochs. Messages, votes and
-//! acknowledgements of one epoch can't be mistaken for those of the other. The old content must not
-//! change before the rename. At no point may a member be able to start in a mixture of old and new
-//! content.
+//! The member receives a new Raft ID, so that no ID belongs to both epochs. As a result, messages,
+//! votes and acknowledgements from one epoch cannot be mistaken for the other epoch's. The old
+//! content must not change before the rename, and at no point may a member be able to start from a
+//! mixture of old and new content.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -48,7 +48,7 @@ use crate::member::start_error::StartError;
 /// Reports what [`recover_from_quorum_loss`] would do. Changes nothing.
 ///
 /// # Errors
-/// [`StartError`]: the directory holds no member, is in use, locked or damaged.
+/// [`StartError`] if the directory contains no member, or is in use, locked or damaged.
 pub fn survey_recovery(
     data_dir: &Path,
     options: &RecoverOptions,
@@ -57,23 +57,27 @@ pub fn survey_recovery(
     if let Some(unfinished) = replace_directory::unfinished(&dir)? {
         return Ok(RecoverStatus::Unfinished(unfinished));
     }
+
     reject_damaged_state(&dir)?;
-    let seen = checkpoint::inspect(&dir.join("state"), read_summary)?;
-    let found = StoppedMember::look(&dir, seen, options)?;
-    if found.alone {
-        return Ok(RecoverStatus::Alone(found.recovery));
+    let summary = checkpoint::inspect(&dir.join("state"), read_summary)?;
+    let member = StoppedMember::look(&dir, summary, options)?;
+    if member.alone {
+        return Ok(RecoverStatus::Alone(member.recovery));
     }
-    external_signer(found.is_key_external, options)?;
-    let mut recovery = found.recovery;
+
+    external_signer(member.is_key_external, options)?;
+    let mut recovery = member.recovery;
     if let Some(purge) = &options.purge {
         let others = recovery.others.iter().map(|member| member.record.id.to_string());
         let purge = purge.clone().remove(purge.remove.iter().cloned().chain(others).collect());
-        // The log is not applied yet, so a node that is named may be unknown so far.
+
+        // The log has not been applied yet, so the state may not know a node that the purge names.
         let planned = checkpoint::inspect(&dir.join("state"), |view| {
             read::purge_plan(view, &purge, recovery.old_id)
         });
         recovery.purged = planned?.transpose()?.and_then(Result::ok);
     }
+
     Ok(RecoverStatus::Possible(recovery))
 }
 
@@ -97,9 +101,9 @@ pub fn survey_recovery(
 /// ```
 ///
 /// # Errors
-/// [`StartError`]: those of [`survey_recovery`]. Also if no certificate can be issued, because the
-/// signer fails or the key is encrypted with a data key that this member does not have. The
-/// directory is unchanged, or a repeated call completes the recovery.
+/// The same as for [`survey_recovery`]. It also fails if no certificate can be issued, because the
+/// external signer fails or the root key is encrypted with a data key that this member does not
+/// have. After an error, either the directory is unchanged or another call completes the recovery.
 pub async fn recover_from_quorum_loss(
     data_dir: &Path,
     options: &RecoverOptions,
@@ -117,25 +121,27 @@ async fn recover_in_steps(
         replace_directory::finish(&dir, &unfinished, step)?;
         return Ok(RecoverStatus::Done(unfinished));
     }
+
     reject_damaged_state(&dir)?;
     let path = dir.join("state");
     let state = match path.exists() {
         true => Some(StateDb::open(&path, options.tuning.memory.state_options())?),
         false => None,
     };
-    let found =
+    let member =
         StoppedMember::look(&dir, state.as_ref().map(|state| state.view(read_summary)), options)?;
-    let Some(state) = state.filter(|_| !found.alone) else {
-        return Ok(RecoverStatus::Alone(found.recovery));
+    let Some(state) = state.filter(|_| !member.alone) else {
+        return Ok(RecoverStatus::Alone(member.recovery));
     };
-    let recovery = build(&dir, found, state, options, step).await?;
+
+    let recovery = build(&dir, member, state, options, step).await?;
     replace_directory::decide(&dir, &recovery)?;
     step("decided")?;
     replace_directory::finish(&dir, &recovery, step)?;
     Ok(RecoverStatus::Done(recovery))
 }
 
-/// After a recovery, no other member could repair the damage.
+/// Rejects a damaged state, because after a recovery there is no other member that could repair it.
 fn reject_damaged_state(dir: &DataDir) -> Result<(), StorageFailure> {
     verify_state(&dir.join("state")).map_err(|failure| {
         let next = "nothing was changed; recover with another member, or restore a backup";
@@ -173,7 +179,7 @@ struct StoppedMember {
     node_config: NodeConfig,
     keystore: Keystore,
     log: LogInspection<FolderFiles>,
-    /// Whether this member is a quorum by itself and has its complete log.
+    /// Whether this member forms a quorum on its own and has its complete log.
     alone: bool,
     /// Whether the key that signs certificates is external, according to the state.
     is_key_external: bool,
@@ -183,12 +189,13 @@ struct StoppedMember {
 impl StoppedMember {
     fn look(
         dir: &DataDir,
-        seen: Option<Result<Option<StateSummary>, StorageFailure>>,
+        summary: Option<Result<Option<StateSummary>, StorageFailure>>,
         options: &RecoverOptions,
     ) -> Result<Self, StartError> {
         let node_config = dir.read_config()?;
         let keystore = Keystore::open(dir.path(), options.unlock.as_ref())?;
-        let wrong = |why: &str| StartError::data_dir(dir.path(), why);
+
+        let unusable = |why: &str| StartError::data_dir(dir.path(), why);
         let Some(StateSummary {
             applied: state,
             members,
@@ -196,20 +203,25 @@ impl StoppedMember {
             epoch,
             is_key_external,
             fences,
-        }) = seen.transpose()?.flatten()
+        }) = summary.transpose()?.flatten()
         else {
-            return Err(wrong(
+            return Err(unusable(
                 "this member has no state yet; recover another member, or restore a backup",
             ));
         };
+
+        // Validate the revision option now, so that a dry run reports it too.
         raised(revision, options)?;
         let log = look_at_log(dir, &node_config, &state, options)?;
         let (conf, members) = follow(&log, &state, members)?;
-        let quorum = conf.voters == [node_config.node];
+        let is_sole_voter = conf.voters == [node_config.node];
         let removes_others = options.remove_learners && !conf.learners.is_empty();
-        let alone = quorum && !removes_others && !options.without_log && options.purge.is_none();
+        let alone =
+            is_sole_voter && !removes_others && !options.without_log && options.purge.is_none();
+
         let (own, others): (Vec<_>, Vec<_>) =
             members.into_iter().partition(|member| member.record.id == node_config.node);
+
         let recovery = Recovery {
             cluster: node_config.cluster,
             name: node_config.name.clone(),
@@ -235,7 +247,7 @@ impl StoppedMember {
     }
 }
 
-/// Reads the log, or creates a replacement if it is damaged and to be discarded.
+/// Inspects the log. If it is damaged and the options ask to discard it, returns an empty stand-in.
 fn look_at_log(
     dir: &DataDir,
     node_config: &NodeConfig,
@@ -247,30 +259,33 @@ fn look_at_log(
     let path = dir.join("log");
     let file = path.display().to_string();
     let identity = log::LogIdentity { cluster: node_config.cluster, node: node_config.node };
-    let looked = match path.exists() {
+
+    let inspected = match path.exists() {
         true => {
             RaftLog::inspect(log_files(dir.path())?, log_options(&options.tuning), identity, state)
         }
         false => Err(StorageFailure::damaged(file.clone(), "it is missing")),
     };
+
     let why = "it ends before the last entry that this member acknowledged: the disk has lost \
                entries that may be committed";
-    let whole = looked.and_then(|log| match log.incomplete {
+    let complete = inspected.and_then(|log| match log.incomplete {
         true => Err(StorageFailure::damaged(file.clone(), why)),
         false => Ok(log),
     });
-    match whole {
+
+    match complete {
         Ok(_) if options.without_log => {
             let why = "the log is intact, and discarding it would lose entries; omit this option";
             Err(Rejection::invalid("without-log", why).into())
         }
         Err(_) if options.without_log => Ok(LogInspection::given_up(state)),
-        whole => Ok(whole.map_err(|failed| StorageFailure { next: NEXT.into(), ..failed })?),
+        complete => Ok(complete.map_err(|failed| StorageFailure { next: NEXT.into(), ..failed })?),
     }
 }
 
-/// The configuration after every entry of the log, and its members. Changes of a member's record in
-/// the log are not included.
+/// Returns the configuration and the members as of the end of the log. Later changes to an existing
+/// member's record are not taken into account.
 fn follow(
     log: &LogInspection<FolderFiles>,
     state: &SnapshotMeta,
@@ -278,6 +293,7 @@ fn follow(
 ) -> Result<(ConfState, Vec<Member>), StorageFailure> {
     let mut records: BTreeMap<NodeId, MemberRecord> =
         members.into_iter().map(|member| (member.record.id, member.record)).collect();
+
     let mut conf = state.conf.clone();
     let mut next = state.index + 1;
     loop {
@@ -294,14 +310,16 @@ fn follow(
             }
         }
     }
+
     let role = |id: NodeId| match conf.votes(id) {
         true => Some(MemberRole::Voter),
         false => conf.learners.contains(&id).then_some(MemberRole::Learner),
     };
-    let named =
+
+    let members =
         records.into_values().filter_map(|record| Some(Member { role: role(record.id)?, record }));
-    let named = named.collect();
-    Ok((conf, named))
+    let members = members.collect();
+    Ok((conf, members))
 }
 
 /// Builds the new epoch's directory next to the old content.
@@ -314,19 +332,23 @@ async fn build(
 ) -> Result<Recovery, StartError> {
     let fresh = replace_directory::begin(dir)?;
     step("begun")?;
-    let at = fresh.join("state");
-    old.copy_to(&at)?;
+
+    let state_dir = fresh.join("state");
+    old.copy_to(&state_dir)?;
     drop(old);
     step("copied")?;
-    let state = StateDb::open(&at, options.tuning.memory.state_options())?;
+
+    let state = StateDb::open(&state_dir, options.tuning.memory.state_options())?;
     let mut machine = StateMachine::open(state.clone())?.expect("the state was looked at");
-    let sure = raft_kv_engine::replay::apply_log(&found.log, &mut machine)?;
+    let last_known_commit = raft_kv_engine::replay::apply_log(&found.log, &mut machine)?;
     if !found.keystore.keyring().holds(state.view(read::sealing)?.active) {
         let why = "this member has not received the newest data key; recover another member, or \
                    restore a backup";
         return Err(StartError::data_dir(dir.path(), why));
     }
+
     step("carried out")?;
+
     let me = MemberRecord {
         id: NodeId(random()),
         name: found.node_config.name.clone(),
@@ -334,10 +356,13 @@ async fn build(
         client_url: client_url(found.node_config.client.as_ref()),
     };
     let (credentials, node) = certify(&found, &state, &me, options).await?;
-    let kept = machine.revision();
-    let revision = raised(kept, options)?;
+
+    let kept_revision = machine.revision();
+    let revision = raised(kept_revision, options)?;
     let term = unused_term(found.log.hard.term.max(found.log.last.term), SystemTime::now());
-    let epoch = NewEpoch { member: me.clone(), node, term, revision, last_committed: sure };
+    let epoch =
+        NewEpoch { member: me.clone(), node, term, revision, last_committed: last_known_commit };
+
     let purged = match &options.purge {
         Some(purge) => {
             Some(machine.begin_epoch_after_compromise(&epoch, purge, found.node_config.node)??)
@@ -346,13 +371,16 @@ async fn build(
     };
     let boundary = machine.applied();
     step("new epoch")?;
+
     let closed_fences = state.view(read::fence_count)?;
     drop((machine, state));
+
     write_member(dir, &fresh, &found, (&credentials, &me), boundary, options)?;
     step("written")?;
+
     Ok(Recovery {
         new_id: me.id,
-        kept_revision: kept,
+        kept_revision,
         new_revision: revision,
         closed_fences,
         purged,
@@ -361,19 +389,22 @@ async fn build(
     })
 }
 
-/// The first revision of the new epoch, if `kept` is the last one of the old epoch.
+/// Returns the first revision of the new epoch, given that `kept` is the last revision of the old
+/// epoch.
 fn raised(kept: Revision, options: &RecoverOptions) -> Result<Revision, Rejection> {
     let revision = match options.revisions {
         None => unused_revision(kept, SystemTime::now()),
         Some(raise) if raise >= 1 => kept.saturating_add(raise),
         Some(_) => return Err(Rejection::invalid("revisions", "it must be at least 1")),
     };
+
     Some(revision).filter(|to| *to <= MAX_RAISED_REVISION).ok_or_else(|| {
         Rejection::invalid("revisions", format!("the revision {kept} can't be raised by this much"))
     })
 }
 
-/// The signer of the options. Fails if there is none although the cluster needs one.
+/// Returns the external signer from the options. Fails if the cluster needs a signer and none is
+/// given.
 fn external_signer(
     is_needed: bool,
     options: &RecoverOptions,
@@ -395,6 +426,7 @@ async fn certify(
     let trusted = state.view(read::trusted)?;
     let authority = trusted.issuing_root();
     let signer = external_signer(authority.key.is_none(), options)?;
+
     let keyring = found.keystore.keyring();
     let leaf_signer = LeafSigner {
         keyring: &keyring,
@@ -404,6 +436,7 @@ async fn certify(
     let roots = roots_of(&trusted);
     let cluster = found.node_config.cluster;
     let predecessors = state.view(read::predecessors)?;
+
     let signed = leaf_signer
         .first_member(
             authority,
@@ -417,11 +450,13 @@ async fn certify(
         Error::Rejected(rejection) => rejection,
         other => Rejection::CertificateRejected { why: other.to_string() },
     })?;
+
     credentials.check()?;
     Ok((credentials, node))
 }
 
-/// Writes everything except the state. The file `node` comes last.
+/// Writes all of the new member's files except the state. The `node` file is written last, because
+/// it marks the member as complete.
 fn write_member(
     dir: &DataDir,
     fresh: &Path,
@@ -433,10 +468,13 @@ fn write_member(
     let old = dir.join(KEYRING_FILE);
     let keyring = std::fs::read(&old).map_err(failed(&old, "reading it"))?;
     write_private(&fresh.join(KEYRING_FILE), &keyring)?;
+
     make_folder(&fresh.join("cert"))?;
     Keystore::open(fresh, options.unlock.as_ref())?.save(credentials)?;
+
     let identity = log::LogIdentity { cluster: found.node_config.cluster, node: me.id };
     create_log(fresh, &options.tuning, identity, boundary)?;
+
     let members = vec![(me.id, me.addr.clone())];
     let node_config = NodeConfig { node: me.id, members, ..found.node_config.clone() };
     Ok(write_config_in(fresh, &node_config)?)

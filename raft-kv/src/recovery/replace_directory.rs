@@ -1,11 +1,11 @@
-//! Replaces the old content of a data directory with that of a new epoch, so that it can be
+//! Replaces the content of a data directory with the content of a new epoch, in a way that can be
 //! interrupted at any point.
 //!
-//! The new content is built in `recovering/`, which is ignored by everything else. Renaming it to
-//! `recovered/` makes the decision. After that, each part is moved: the old one to a separate
-//! folder, the new one to its place. Parts that are still in `recovered/` have not been moved, so
-//! an interrupted recovery can be continued. No member can start in the meantime, and old content
-//! is never deleted.
+//! The new content is built in `recovering/`, which everything else ignores. Renaming that
+//! directory to `recovered/` is the commit point. After that, the parts are swapped one at a time:
+//! the old part moves to a separate directory, and the new part takes its place. A part that is
+//! still in `recovered/` has not been moved yet, so an interrupted recovery can be resumed. No
+//! member can start in the meantime, and old content is never deleted.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -24,13 +24,15 @@ use crate::member::start_error::StartError;
 /// Called after each step, so that tests can stop there.
 pub(crate) type StepHook<'a> = dyn FnMut(&str) -> Result<(), StartError> + Send + 'a;
 
-/// The folder in which the new epoch is built.
+/// The directory in which the new epoch is built.
 pub(crate) const BUILDING: &str = "recovering";
-/// The parts of a member's directory in the order of the moves. The copies come first, because they
-/// would restore the other files. The file `node` comes last.
+/// The parts of a member's directory, in the order in which they are moved. The redundant copies
+/// come first, because otherwise they would restore the old versions of the other files. The `node`
+/// file comes last.
 const PARTS: [&str; 6] = [COPIES_FILE, "log", "state", "cert", KEYRING_FILE, "node"];
 
-/// The epoch whose content a folder with this name contains.
+/// Returns the epoch whose content is kept in a directory with this name, such as `epoch-3` or
+/// `epoch-3-2`.
 pub(crate) fn epoch_of(name: &str) -> Option<u64> {
     let mut numbers = name.strip_prefix("epoch-")?.split('-').map(str::parse);
     match (numbers.next(), numbers.next(), numbers.next()) {
@@ -39,11 +41,12 @@ pub(crate) fn epoch_of(name: &str) -> Option<u64> {
     }
 }
 
-/// The recovery that was decided but not completed.
+/// Returns the recovery that was committed but not completed, if there is one.
 pub(crate) fn unfinished(dir: &DataDir) -> Result<Option<Recovery>, StartError> {
     if !is_unfinished(dir.path()) {
         return Ok(None);
     }
+
     let path = dir.join(RECOVERED_FOLDER).join(RECOVERY_REPORT);
     let report = fs::read(&path).map_err(failed(&path, "reading it"))?;
     let recovery = Recovery::from_bytes(report.into())
@@ -51,17 +54,18 @@ pub(crate) fn unfinished(dir: &DataDir) -> Result<Option<Recovery>, StartError> 
     Ok(Some(recovery))
 }
 
-/// Creates an empty folder for the new epoch. Removes what an earlier attempt left.
+/// Creates an empty directory for the new epoch, and removes the leftovers of an earlier attempt.
 pub(crate) fn begin(dir: &DataDir) -> Result<PathBuf, StorageFailure> {
-    for left in [BUILDING, RECOVERED_FOLDER] {
-        remove_folder(&dir.join(left))?;
+    for leftover in [BUILDING, RECOVERED_FOLDER] {
+        remove_folder(&dir.join(leftover))?;
     }
+
     let fresh = dir.join(BUILDING);
     make_folder(&fresh)?;
     Ok(fresh)
 }
 
-/// An unused name for the folder with the old epoch's content.
+/// Returns an unused name for the directory that will hold the old epoch's content.
 pub(crate) fn free_name(dir: &DataDir, epoch: u64) -> String {
     let first = format!("epoch-{epoch}");
     let others = (2u64..).map(|number| format!("epoch-{epoch}-{number}"));
@@ -71,16 +75,17 @@ pub(crate) fn free_name(dir: &DataDir, epoch: u64) -> String {
         .expect("there is always another number")
 }
 
-/// Decides for the new content. This step is atomic and can't be undone.
+/// Commits to the new content. This step is atomic and cannot be undone.
 pub(crate) fn decide(dir: &DataDir, recovery: &Recovery) -> Result<(), StorageFailure> {
     let fresh = dir.join(BUILDING);
     write_private(&fresh.join(RECOVERY_REPORT), &recovery.to_bytes())?;
+
     sync(&fresh)?;
     rename(&fresh, &dir.join(RECOVERED_FOLDER))?;
     sync(dir.path())
 }
 
-/// Moves every part to its place.
+/// Swaps every part that has not been moved yet.
 pub(crate) fn finish(
     dir: &DataDir,
     recovery: &Recovery,
@@ -89,23 +94,27 @@ pub(crate) fn finish(
     let decided = dir.join(RECOVERED_FOLDER);
     let aside = dir.join(&recovery.set_aside);
     make_folder(&aside)?;
+
     for part in PARTS {
         let new = decided.join(part);
-        let place = dir.join(part);
+        let target = dir.join(part);
         if !new.exists() {
             continue;
         }
-        if place.exists() {
-            rename(&place, &aside.join(part))?;
+
+        if target.exists() {
+            rename(&target, &aside.join(part))?;
             sync(&aside)?;
             sync(dir.path())?;
             step(&format!("{part} aside"))?;
         }
-        rename(&new, &place)?;
+
+        rename(&new, &target)?;
         sync(dir.path())?;
         sync(&decided)?;
         step(&format!("{part} in place"))?;
     }
+
     let report = decided.join(RECOVERY_REPORT);
     fs::remove_file(&report).map_err(failed(&report, "removing it"))?;
     sync(&decided)?;
@@ -118,8 +127,6 @@ fn rename(from: &Path, to: &Path) -> Result<(), StorageFailure> {
     fs::rename(from, to).map_err(failed(from, "moving it"))
 }
 
-fn sync(folder: &Path) -> Result<(), StorageFailure> {
-    fs::File::open(folder)
-        .and_then(|folder| folder.sync_all())
-        .map_err(failed(folder, "syncing it"))
+fn sync(dir: &Path) -> Result<(), StorageFailure> {
+    fs::File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed(dir, "syncing it"))
 }

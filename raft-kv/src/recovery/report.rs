@@ -16,18 +16,18 @@ pub struct RecoverOptions {
     pub unlock: Option<UnlockKey>,
     /// Signs certificates if the cluster's signing key is kept outside the cluster.
     pub external_signer: Option<ExternalSigner>,
-    /// By how much the revision is raised; at least 1. It must exceed the number of revisions that
-    /// the old epoch may have created without this member. By default, the new revision is a number
-    /// that is taken from the clock.
+    /// How much to add to the revision; at least 1. It must exceed the number of revisions that the
+    /// old epoch may have created without this member. By default, the new revision is derived from
+    /// the clock.
     pub revisions: Option<Revision>,
     /// Continue with the state alone if the log is damaged. Entries that exist only in the log are
     /// lost, possibly including acknowledged writes. Rejected if the log is intact.
     pub without_log: bool,
-    /// Also recovers a member that has a quorum by itself, if there are members without a vote to
-    /// remove.
+    /// Recover even if this member forms a quorum on its own, provided that there are non-voting
+    /// members to remove.
     pub remove_learners: bool,
-    /// Also takes all access away from an attacker, like [`Client::purge`](crate::Client::purge).
-    /// The member replaces the data key and the root when it starts.
+    /// Also revoke an attacker's access, like [`Client::purge`](crate::Client::purge). The member
+    /// rotates the data key and the root CA when it starts.
     pub purge: Option<Purge>,
     /// Settings of the member.
     pub tuning: Tuning,
@@ -43,7 +43,7 @@ setters!(RecoverOptions {
     tuning: Tuning,
 });
 
-/// What a recovery found, keeps and may lose.
+/// What a recovery found, what it keeps, and what may be lost.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Recovery {
     /// The cluster's ID, which does not change.
@@ -52,13 +52,13 @@ pub struct Recovery {
     pub name: String,
     /// The member's address, which does not change.
     pub addr: String,
-    /// Its ID in the old epoch.
+    /// The member's ID in the old epoch.
     pub old_id: NodeId,
-    /// Its ID in the new epoch; `NodeId(0)` before the recovery.
+    /// The member's ID in the new epoch; `NodeId(0)` before the recovery.
     pub new_id: NodeId,
-    /// Its role in the old epoch; `None` if it had been removed.
+    /// The member's role in the old epoch; `None` if it had been removed.
     pub role: Option<MemberRole>,
-    /// The old epoch. The new one is higher by one.
+    /// The number of the old epoch. The new epoch has the next number.
     pub epoch: u64,
     /// The other members of the old epoch, as this member knew them. Their certificates are
     /// revoked.
@@ -69,23 +69,24 @@ pub struct Recovery {
     pub last_index: Index,
     /// The term of that entry.
     pub last_term: Term,
-    /// The last entry that it knows to be committed.
+    /// The last entry that this member knows to be committed.
     pub committed: Index,
-    /// The last entry in its state on disk.
+    /// The last entry that was applied to the state on disk.
     pub applied: Index,
     /// The revision of that state.
     pub revision: Revision,
-    /// The revision after every entry up to `last`; 0 before the recovery.
+    /// The revision after applying every entry up to `last_index`; 0 before the recovery.
     pub kept_revision: Revision,
     /// The first revision of the new epoch; 0 before the recovery.
     pub new_revision: Revision,
     /// The number of managers' fences. A recovery closes them until they are acquired with a higher
     /// term.
     pub closed_fences: u64,
-    /// The folder in the data directory with the old content; empty before the recovery.
+    /// The subdirectory of the data directory that holds the old content; empty before the
+    /// recovery.
     pub set_aside: String,
-    /// What [`RecoverOptions::purge`] has done. Before the recovery, what it would do as far as the
-    /// state tells without the log.
+    /// What [`RecoverOptions::purge`] did. Before the recovery, this is what it would do, judging
+    /// by the state alone without the log.
     pub purged: Option<PurgeReport>,
 }
 wire_struct!(Recovery {
@@ -123,7 +124,7 @@ impl Recovery {
 pub enum RecoverStatus {
     /// A new epoch can be created. Nothing was changed.
     Possible(Recovery),
-    /// This member is a quorum by itself and can start normally. Nothing was changed.
+    /// This member forms a quorum on its own and can start normally. Nothing was changed.
     Alone(Recovery),
     /// An earlier recovery was interrupted. Another call completes it.
     Unfinished(Recovery),

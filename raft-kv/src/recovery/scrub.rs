@@ -1,5 +1,5 @@
-//! Schedules the scrub, which reads this member's disk again to detect corruption. If damage is
-//! found, the state is marked as failed, so that nothing more is served from it.
+//! Schedules the scrub, which periodically rereads this member's disk to detect corruption. If it
+//! finds damage, it marks the state as failed so that nothing more is served from it, and
 //! [`guard`](super::damage::guard) then stops the node.
 
 use std::path::{Path, PathBuf};
@@ -25,7 +25,7 @@ const MAX_FIRST_PAUSE: Duration = Duration::from_secs(60);
 /// Minimum pause between two rounds.
 const MIN_PAUSE: Duration = Duration::from_millis(100);
 
-/// Stops a round whose caller was dropped.
+/// Stops the blocking thread of a round if the round's future is dropped.
 struct StopOnDrop(Arc<ScrubControl>);
 
 impl Drop for StopOnDrop {
@@ -64,6 +64,7 @@ impl Scrub {
         if let Some(pause) = self.first_pause.take() {
             return Ok(NextRound::after(pause.max(MIN_PAUSE)));
         }
+
         let began = Instant::now();
         if let Ok(Some(damage)) | Err(damage) =
             round(&self.member, &self.status, &self.dir, &self.tuning).await
@@ -71,6 +72,7 @@ impl Scrub {
             self.member.runtime.state().mark_failed(damage);
             return Ok(NextRound::never());
         }
+
         Ok(NextRound::after(self.tuning.scrub_every.saturating_sub(began.elapsed()).max(MIN_PAUSE)))
     }
 }
@@ -84,29 +86,34 @@ async fn round(
 ) -> Result<Option<StorageFailure>, StorageFailure> {
     let (state, files) = member.runtime.state().data_files()?;
     let log = dir.join("log");
-    // Raise the rate if a large disk would not be read within the interval, with a margin of a
-    // quarter.
+
+    // If a large disk cannot be read within the interval at the configured rate, raise the rate,
+    // with a margin of 25 %.
     let total = member.runtime.state().disk_bytes() + member.runtime.log_stats().bytes;
     let needed = total / tuning.scrub_every.as_secs().max(1) * 5 / 4;
     let rate = tuning.scrub_bytes_per_second.max(needed);
-    let shared = Arc::new(ScrubControl::default());
-    let stop = StopOnDrop(shared.clone());
+
+    let control = Arc::new(ScrubControl::default());
+    let stop = StopOnDrop(control.clone());
     let round = ScrubRound { state, files, log, rate };
-    let running = shared.clone();
+    let running = control.clone();
     let found = tokio::task::spawn_blocking(move || round.run(&running)).await;
     let Some(mut found) = found.expect("the scrub does not panic") else { return Ok(None) };
     drop(stop);
+
     // Ignore problems in data files that were deleted during the round.
     let (_, files) = member.runtime.state().data_files()?;
     found.retain(|problem| {
         let path = Path::new(&problem.file);
         !is_data_file(path) || files.iter().any(|file| file == path)
     });
+
     let mut status = status.lock();
     status.rounds += 1;
     status.ended = Some(SystemTime::now());
-    status.bytes = shared.bytes.load(Ordering::Relaxed);
+    status.bytes = control.bytes.load(Ordering::Relaxed);
     status.problems += found.len() as u64;
+
     for Problem { file, offset, description: what, .. } in &found {
         tracing::error!(file, offset, what, "damaged");
     }

@@ -1,8 +1,8 @@
-//! Complete copies of the state, made with hard links. Raft sends them to members that are behind,
-//! where such a copy replaces the state.
+//! Complete copies of the state, made with hard links. Raft sends such a copy to a member that has
+//! fallen behind, where it replaces the state.
 //!
-//! At every moment, also during a crash, the data directory has either the complete old state or
-//! the complete new one.
+//! At every moment, even after a crash, the data directory contains either the complete old state
+//! or the complete new state.
 
 use std::cell::Cell;
 use std::fs;
@@ -22,15 +22,17 @@ use crate::state::{StateDb, StateDbView};
 use crate::state_version::StateVersion;
 
 impl StateDb {
-    /// Writes a copy of the state as a flat directory of files at `folder`. It must not exist yet,
-    /// and must be on the same file system as the data directory. The copy holds everything written
-    /// before the call. Its files never change and survive a crash. It costs a flush and one hard
-    /// link per file.
+    /// Writes a copy of the state to `folder` as a flat directory of files. `folder` must not exist
+    /// yet, and must be on the same file system as the data directory.
+    ///
+    /// The copy contains everything that was written before the call. Its files never change, and
+    /// they survive a crash. It costs one flush, and one hard link per file.
     pub fn checkpoint(&self, folder: &Path) -> Result<(), StorageFailure> {
         let database = self.shared.flush()?;
         let made = rocksdb::checkpoint::Checkpoint::new(database.db())
             .and_then(|checkpoint| checkpoint.create_checkpoint(folder));
         made.map_err(|error| failed(folder, "creating a checkpoint", &error))?;
+
         self.shared.checkpoints.lock().push(folder.to_owned());
         make_private_dir(folder)?;
         sync_tree(folder)?;
@@ -58,23 +60,26 @@ impl StateDb {
     /// views continue on the old state, whose files are removed when the last view ends.
     ///
     /// # Errors
-    /// If `with` can't be opened, the state is unchanged and this store stays usable.
+    /// If `with` cannot be opened, the state is unchanged and this store remains usable.
     pub fn replace(&self, with: &Path) -> Result<(), StorageFailure> {
         let shared = &self.shared;
         let _flushing = shared.flushing.lock();
         let old = shared.database();
         shared.check(&old)?;
-        // Opened before it is installed, because a damaged copy must not replace a good state.
+
+        // Open the copy before installing it, because a damaged copy must not replace a good state.
         drop(shared.setup.open(with, false)?);
         make_private_dir(with)?;
+
         let generation = old.generation + 1;
-        // If a step fails from here on, it is undecided which of the two states the next open
-        // finds.
+        // If a step fails from here on, either of the two states may be found at the next start, so
+        // the store must be marked as failed.
         let installed = install(with, &shared.dir, generation).and_then(|folder| {
             let db = shared.setup.open(&folder, false)?;
             Ok(Database::new(db, folder, generation))
         });
         let new = installed.map_err(|failure| shared.fail(failure))?;
+
         let new = StateVersion::new(SharedSnapshot::new(Arc::new(new)), &shared.setup.options);
         *shared.current.lock() = Arc::new(new);
         old.replaced.store(true, Ordering::Release);
@@ -93,6 +98,7 @@ pub fn inspect_checkpoint<R>(
     let db = DatabaseSetup::new(options).open_to_read(folder)?;
     let report = |error| failed(folder, "reading", &error);
     let snapshot = db.snapshot();
+
     Ok(read(&StateDbView {
         db: &db,
         snapshot: &snapshot,

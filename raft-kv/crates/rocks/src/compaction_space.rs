@@ -40,7 +40,7 @@ impl StateDb {
     /// Estimates the space for the next compaction of each table. The result is indexed by [`Table`].
     ///
     /// # Errors
-    /// RocksDB cannot report the sizes of its levels.
+    /// Fails if RocksDB cannot report the sizes of its levels.
     pub fn compaction_space(&self) -> Result<[CompactionSpace; Table::ALL.len()], StorageFailure> {
         let database = self.shared.database();
         let db = database.db();

@@ -17,7 +17,7 @@ pub(crate) fn live_data_files(folder: &Path) -> Result<BTreeMap<String, u64>, St
     data_files_of(&db, folder)
 }
 
-/// The same for an open database.
+/// Like [`live_data_files`], for a database that is already open.
 pub(crate) fn data_files_of(
     db: &DB,
     folder: &Path,
@@ -33,14 +33,14 @@ pub(crate) fn data_files_of(
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct ValueFile {
     pub(crate) name: String,
-    /// Its length.
+    /// The length of the file, in bytes.
     pub(crate) bytes: u64,
-    /// The part of it whose removal a compaction has seen.
+    /// The bytes in the file that compactions have identified as garbage.
     pub(crate) garbage: u64,
 }
 
-/// The blob files of a database, the oldest first. The crate `rocksdb` has no function for this, so
-/// they are taken from RocksDB's description of the table.
+/// Returns the blob files of a database, oldest first. The `rocksdb` crate has no function for
+/// this, so they are parsed from the property `rocksdb.sstables`.
 pub(crate) fn value_files(db: &DB, folder: &Path) -> Result<Vec<ValueFile>, StorageFailure> {
     let description = db.property_value_cf(family(db, Table::Values), properties::SSTABLES);
     let description = description.map_err(|error| failed(folder, "listing its files", &error))?;

@@ -1,5 +1,4 @@
-//! The configuration of RocksDB, and the translation of its errors. It does not decide about the
-//! order of writes.
+//! Configures RocksDB and translates its errors. The order of writes is decided elsewhere.
 
 use std::path::Path;
 use std::time::Duration;
@@ -15,36 +14,35 @@ use rocksdb::{
 use crate::check::is_data_file;
 use crate::limits::{MAX_DATABASE_FILES, MAX_KEY_BYTES};
 
-/// Options that have no function in the crate:
-/// - The age, in seconds, at which a file on the last level is rewritten without data that only old
+/// Options for which the `rocksdb` crate has no setter:
+/// - The age, in seconds, at which a file on the last level is rewritten to drop data that only old
 ///   views could see.
-/// - Where a record is inserted in memory: the search begins at the previous one, because a flush
-///   writes the keys of a table in order. All keys share this position, because all have the same
-///   prefix of no bytes.
-/// - A fast compression, which a block keeps only if it saves a third. Each read that misses the
-///   cache pays for it.
-/// - The index counts toward the size of a file.
+/// - An insertion hint for the memtable. A flush writes each table's keys in order, so the search
+///   for the insertion point starts at the previous record. All keys share one hint, because they
+///   all have the same zero-length prefix.
+/// - A fast compression level. A block stays compressed only if that saves a third of its size,
+///   because every read that misses the cache must decompress it.
+/// - The index counts toward the target size of a file.
 const MORE_OPTIONS: &str = "bottommost_file_compaction_delay=86400;\
      memtable_insert_with_hint_prefix_extractor=rocksdb.FixedPrefix.0;\
      compression_opts={level=-1;max_compressed_bytes_per_kb=683};\
      target_file_size_is_upper_bound=true";
 
-/// A table may have this many more files on level 0 than begin a compaction, before writes slow
-/// down.
+/// How many files level 0 may have beyond its compaction trigger before writes are slowed down.
 const SPARE_FILES: i32 = 16;
-/// Each further file delays the writes by this time for each MiB.
+/// Each additional file delays writes by this much per MiB.
 const DELAY_PER_FILE: Duration = Duration::from_millis(8);
-/// After this many further files, writes wait for the compaction. Until then they slow down to
-/// 2 MiB per second, and that takes more than five minutes.
+/// After this many additional files, writes stall until the compaction finishes. Before that, they
+/// gradually slow down to 2 MiB per second, which takes more than five minutes.
 const DELAYED_FILES: i32 = 64;
 
 /// RocksDB's default limit on a compaction, as a multiple of the size of a file.
 const FILES_PER_COMPACTION: u64 = 25;
 
-/// The number of files on level 0 that begins a compaction.
+/// Returns the number of files on level 0 that triggers a compaction.
 fn compaction_trigger(table: Table) -> i32 {
-    // Only reads of old revisions search `Past`. So more files can wait until they are merged with
-    // the older ones, and these are rewritten less often.
+    // Only reads of old revisions search `Past`. More files can therefore accumulate before they
+    // are merged with the older files, which are then rewritten less often.
     match table {
         Table::Past => 16,
         // With scattered writes, each merge rewrites the whole next level.
@@ -53,9 +51,9 @@ fn compaction_trigger(table: Table) -> i32 {
     }
 }
 
-/// The size of the parts of a file's index and filter. A lookup reads one of them. A compaction
-/// holds the last key of each, for all files on level 0: with the longest keys and small parts, that
-/// is nearly every key.
+/// Returns the size of the partitions of a file's index and filter. A lookup reads one partition.
+/// However, a compaction holds the last key of every partition of every file on level 0 in memory,
+/// and with the longest keys and small partitions, that would be nearly every key.
 fn partition_bytes(table: Table) -> usize {
     match table {
         // These are mostly read in order.
@@ -64,11 +62,11 @@ fn partition_bytes(table: Table) -> usize {
     }
 }
 
-/// How long writes wait for each MiB if a table has this many files on level 0.
+/// Returns how long writes are delayed per MiB if a table has this many files on level 0.
 ///
-/// RocksDB can't slow down our writes gradually, because it only gets whole flushes. From its limit
-/// on, they wait until a compaction has ended. With gigabytes to merge, that takes longer than any
-/// client waits.
+/// RocksDB cannot slow our writes down gradually, because it only receives whole flushes. Once its
+/// own limit is reached, writes stall until a compaction finishes, and with gigabytes to merge,
+/// that takes longer than any client will wait.
 pub(crate) fn write_delay(table: Table, files: u64) -> Duration {
     let excess = i32::try_from(files).unwrap_or(i32::MAX) - compaction_trigger(table) - SPARE_FILES;
     DELAY_PER_FILE * excess.clamp(0, DELAYED_FILES).unsigned_abs()
@@ -81,17 +79,18 @@ pub struct StateOptions {
     pub block_cache_bytes: usize,
     /// Size of the cache for large values, in bytes; 0 for none.
     pub value_cache_bytes: usize,
-    /// Memory for writes that are not flushed yet, in bytes. A flush should begin at half of it.
-    /// This also limits how much of the Raft log is replayed after a crash.
+    /// Memory for unflushed writes, in bytes. A flush should begin when half of it is used. This
+    /// also limits how much of the Raft log is replayed after a crash.
     pub write_buffer_bytes: usize,
     /// Threads for flushes and compactions.
     pub background_jobs: i32,
     /// The size of a table's first level after level 0, in bytes.
     pub level_bytes: u64,
-    /// About the most that one compaction may write before it deletes its old files, in bytes.
+    /// Roughly the most that one compaction may write before it deletes its input files, in bytes.
     pub compaction_bytes: u64,
-    /// The size of the files that a compaction writes, in bytes. It builds the index of each in
-    /// memory. With long keys that begin alike, that takes several times this size.
+    /// The size of the files that a compaction writes, in bytes. A compaction builds each file's
+    /// index in memory, which can take several times this size if the keys are long and share a
+    /// prefix.
     pub file_bytes: u64,
 }
 
@@ -111,8 +110,8 @@ impl StateOptions {
         self.level_bytes / 4
     }
 
-    /// The size of this table's first level after level 0, in bytes. RocksDB merges the two levels
-    /// at the latest when level 0 is just as large.
+    /// Returns the target size of this table's first level after level 0, in bytes. RocksDB merges
+    /// level 0 into that level at the latest when both are equally large.
     pub(crate) fn base_level_bytes(&self, table: Table) -> u64 {
         match table {
             Table::Past => (4 * self.level_bytes).min(self.compaction_bytes / 2),
@@ -135,8 +134,8 @@ impl Default for StateOptions {
     }
 }
 
-/// What all databases of one store share, including an old one and its replacement. So a
-/// replacement does not double the cache.
+/// What all databases of one store share. An old database and its replacement use the same cache,
+/// so replacing the state does not double the memory use.
 pub(crate) struct DatabaseSetup {
     pub(crate) options: StateOptions,
     pub(crate) cache: Cache,
@@ -144,8 +143,8 @@ pub(crate) struct DatabaseSetup {
 
 impl DatabaseSetup {
     pub(crate) fn new(options: StateOptions) -> Self {
-        // Unlike the LRU cache, it takes no lock for a lookup, and its shards are large enough for
-        // any index. The 0 lets it find the size of its entries.
+        // Unlike the LRU cache, this cache takes no lock for a lookup, and its shards are large
+        // enough for any index. The 0 lets it estimate the size of its entries automatically.
         Self { options, cache: Cache::new_hyper_clock_cache(options.block_cache_bytes, 0) }
     }
 
@@ -170,19 +169,23 @@ impl DatabaseSetup {
 
     fn database(&self) -> Options {
         let mut options = Options::default();
-        // A table that was added by a newer version is missing in the directory of an older one.
+        // A directory from an older version lacks any tables that were added later.
         options.create_missing_column_families(true);
+
         // All tables are flushed together, so a crash leaves them at the same batch.
         options.set_atomic_flush(true);
         // `StateDb` writes one batch at a time.
         options.set_allow_concurrent_memtable_write(false);
+
         options.set_max_background_jobs(self.options.background_jobs);
         options.set_paranoid_checks(true);
+
         // Each open file costs memory outside of the cache.
         options.set_max_open_files(MAX_DATABASE_FILES);
         options.set_keep_log_file_num(2);
         options.set_max_log_file_size(1 << 20);
         options.set_log_level(LogLevel::Warn);
+
         // Preallocated space would count against a small disk long before it holds any data.
         options.set_manifest_preallocation_size(64 << 10);
         options.set_bytes_per_sync(1 << 20);
@@ -198,23 +201,27 @@ impl DatabaseSetup {
     fn table(&self, table: Table) -> Options {
         let mut blocks = BlockBasedOptions::default();
         blocks.set_block_cache(&self.cache);
-        // Indexes and filters count toward the cache, so memory does not grow with the number of
-        // keys. None is pinned there: the index of long keys that begin alike is as large as
-        // they are.
+
+        // Indexes and filters count toward the cache, so memory use does not grow with the number
+        // of keys. None of them is pinned, because the index of long keys with a common prefix is
+        // as large as the keys themselves.
         blocks.set_cache_index_and_filter_blocks(true);
         blocks.set_pin_top_level_index_and_filter(false);
         // Most entries of an index then store only their difference from the previous one.
         blocks.set_index_block_restart_interval(16);
-        // Partitioned, because a file with a million keys has a filter of more than a megabyte.
-        // A lookup that misses the cache would have to read all of it.
+
+        // Partition the index and the filter. A file with a million keys has a filter of more than
+        // a megabyte, and a lookup that misses the cache would otherwise have to read all of it.
         blocks.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
         blocks.set_partition_filters(true);
         blocks.set_metadata_block_size(partition_bytes(table));
-        // This format has checksums that depend on the position of a block, and one for the footer.
-        // With CRC-32C the checksum of every prefix of a block can be computed, so `check` can
-        // locate damage in every byte of a file.
+
+        // In this format, checksums depend on the position of a block, and the footer has a
+        // checksum too. CRC-32C can be computed incrementally for every prefix of a block, which
+        // lets `check` locate damage in any byte of a file.
         blocks.set_format_version(crate::check::TABLE_FORMAT);
         blocks.set_checksum_type(ChecksumType::CRC32c);
+
         if matches!(
             table,
             Table::Live | Table::Past | Table::Retries | Table::Lease | Table::Values
@@ -223,15 +230,17 @@ impl DatabaseSetup {
             blocks.set_whole_key_filtering(true);
             blocks.set_optimize_filters_for_memory(true);
         }
+
         let mut options = Options::default();
         options.set_block_based_table_factory(&blocks);
+
         if table == Table::Values {
             options.set_enable_blob_files(true);
             options.set_blob_file_size(self.options.blob_file_bytes());
             // A file moves to the next level unchanged only if both have the same compression.
             options.set_compression_type(DBCompressionType::None);
-            // A value counts as garbage only once its removal is compacted. Without this, that
-            // would wait until more are written.
+            // A value counts as garbage only once its tombstone has been compacted. Without this
+            // collector, that would not happen until more values are written.
             options.add_compact_on_deletion_collector_factory(0, 0, 0.9);
         } else {
             // Level 0 and the level after it are rewritten soon, so speed matters there.
@@ -242,27 +251,34 @@ impl DatabaseSetup {
             // this, every scan from the start would step over the removed keys.
             options.add_compact_on_deletion_collector_factory(4096, 2048, 0.5);
         }
-        // A flush passes all writes to RocksDB at once. It should not divide them among files.
+
+        // A flush passes all writes to RocksDB at once, and RocksDB should not split them into
+        // several files.
         options.set_write_buffer_size(self.options.write_buffer_bytes);
         options.set_level_compaction_dynamic_level_bytes(true);
+
         let limit = compaction_trigger(table) + SPARE_FILES + DELAYED_FILES;
         options.set_level_zero_file_num_compaction_trigger(compaction_trigger(table));
         options.set_level_zero_slowdown_writes_trigger(limit);
         options.set_level_zero_stop_writes_trigger(limit + SPARE_FILES);
+
         let StateOptions { level_bytes, file_bytes, compaction_bytes, .. } = self.options;
         options.set_max_bytes_for_level_base(self.options.base_level_bytes(table));
         options.set_target_file_size_base(file_bytes);
         options.set_max_compaction_bytes(match table {
-            // A small file of removals can overlap the whole table.
+            // A small file of tombstones can overlap the whole table.
             Table::Values => 2 * level_bytes,
             _ => compaction_bytes.min(FILES_PER_COMPACTION * file_bytes),
         });
+
         if table == Table::Trust {
             // Data sealed with a retired key must disappear as soon as no reader needs it.
             return options;
         }
-        // There is always a view of the state. Without the delay, a file on the last level would be
-        // rewritten as soon as that view is released, to save a few bytes.
+
+        // There is always an open view of the state. Without the compaction delay in these options,
+        // a file on the last level would be rewritten whenever that view is released, just to save
+        // a few bytes.
         options.get_options_from_string(MORE_OPTIONS).expect("RocksDB knows the option")
     }
 }
@@ -310,6 +326,7 @@ fn open_failed(folder: &Path, error: &RocksError) -> StorageFailure {
             is_damage: false,
         };
     }
+
     let missing_part = error.kind() == ErrorKind::IOError && text.contains("No such file");
     if missing_part {
         return StorageFailure::damaged(

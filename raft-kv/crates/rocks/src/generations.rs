@@ -1,4 +1,4 @@
-//! The directories of the state, called generations, and the open database in one of them.
+//! The state's directories, called generations, and the database that is open in one of them.
 
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use rocksdb::DB;
 /// One open generation. It is closed when its last user drops it. If another generation has
 /// replaced it, its directory is removed too.
 pub(crate) struct Database {
-    /// An option, so that dropping can close the database before its directory is removed.
+    /// This is an `Option` so that `drop` can close the database before removing its directory.
     db: Option<DB>,
     pub(crate) folder: PathBuf,
     pub(crate) generation: u64,
@@ -32,7 +32,7 @@ impl Drop for Database {
     fn drop(&mut self) {
         self.db = None;
         if self.replaced.load(Ordering::Acquire) {
-            // The next open removes what is left.
+            // If this fails, the next start removes what is left.
             let _ = fs::remove_dir_all(&self.folder);
         }
     }
@@ -55,8 +55,8 @@ pub(crate) fn generations(dir: &Path) -> Result<Vec<u64>, StorageFailure> {
     Ok(found)
 }
 
-/// Names the complete database directory `from` as `generation`. This single step decides which
-/// state the next open finds.
+/// Renames the complete database directory `from` to `generation`. This single atomic step decides
+/// which state the next start finds.
 pub(crate) fn install(from: &Path, dir: &Path, generation: u64) -> Result<PathBuf, StorageFailure> {
     sync_tree(from)?;
     let folder = generation_folder(dir, generation);
@@ -66,7 +66,8 @@ pub(crate) fn install(from: &Path, dir: &Path, generation: u64) -> Result<PathBu
     Ok(folder)
 }
 
-/// Makes the files in `folder`, their names and their contents, survive a crash.
+/// Syncs the files in `folder` and the directory itself, so that their names and contents survive a
+/// crash.
 pub(crate) fn sync_tree(folder: &Path) -> Result<(), StorageFailure> {
     let failed = |error: io::Error| io_failed(folder, "listing", &error);
     for entry in fs::read_dir(folder).map_err(failed)? {
@@ -81,7 +82,7 @@ pub(crate) fn sync(path: &Path) -> Result<(), StorageFailure> {
     synced.map_err(|error| io_failed(path, "syncing", &error))
 }
 
-/// Creates `dir` with its parents, for its owner only.
+/// Creates `dir` and its parents, accessible only to the owner.
 pub(crate) fn make_private_dir(dir: &Path) -> Result<(), StorageFailure> {
     let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
     let closed = made.and_then(|()| fs::set_permissions(dir, fs::Permissions::from_mode(0o700)));

@@ -1,4 +1,4 @@
-//! The tables of the state machine on RocksDB, their copies, and the checks of their files.
+//! The state machine's tables in RocksDB, with their checkpoints and the checks of their files.
 //!
 //! | Module | Holds |
 //! |---|---|
@@ -18,7 +18,7 @@
 //! - A check never writes, and never reports an undamaged file.
 //!
 //! # What it must not know
-//! The meaning of commands, Raft's decisions, and the network.
+//! This crate knows nothing about the meaning of commands, Raft's decisions or the network.
 
 pub mod check;
 pub mod checkpoint;

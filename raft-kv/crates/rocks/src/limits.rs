@@ -1,4 +1,4 @@
-//! The limits that this crate enforces, and those of the crates below it.
+//! The limits that this crate enforces, together with the limits of its dependencies.
 
 pub use raft_kv_consensus::limits::*;
 pub use raft_kv_store::limits::*;

@@ -1,8 +1,8 @@
-//! Reads all files again while a member runs, slowly, to find damage before a client needs the
+//! Slowly rereads all files while a member is running, to find damage before a client needs the
 //! data.
 //!
-//! It works on files only, and keeps no file open except the one that it reads. Damage is reported
-//! only after several checks agree, because a running member creates and removes files.
+//! The scrub works directly on the files, and keeps only the file that it is reading open. Because
+//! a running member creates and removes files, damage is reported only if several checks agree.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -14,7 +14,7 @@ use crate::check::{check_files, check_log, check_manifest};
 
 /// The longest sleep between two checks of the stop flag.
 const MAX_SLEEP: Duration = Duration::from_millis(50);
-/// The pause between two checks of what seems damaged.
+/// The pause between two checks of a file that appears to be damaged.
 const RECHECK_PAUSE: Duration = Duration::from_millis(200);
 /// The number of checks that must agree.
 const CHECKS: usize = 3;
@@ -35,15 +35,15 @@ pub struct ScrubRound {
 /// Shared between a running round and the code that observes it.
 #[derive(Debug, Default)]
 pub struct ScrubControl {
-    /// Set to end the round.
+    /// Set this to stop the round.
     pub stop: AtomicBool,
     /// Bytes read so far.
     pub bytes: AtomicU64,
 }
 
 impl ScrubRound {
-    /// Reads all files. Blocks for as long as the rate requires. Returns damage that all checks
-    /// found, at most one problem for each file. Returns `None` if the round was stopped.
+    /// Reads all files, blocking for as long as the rate requires. Returns the damage that every
+    /// check found, with at most one problem per file, or `None` if the round was stopped.
     pub fn run(&self, shared: &ScrubControl) -> Option<Vec<Problem>> {
         let mut found = Vec::new();
         for file in &self.files {
@@ -51,10 +51,12 @@ impl ScrubRound {
                 self.confirm(shared, |pace| check_files(std::slice::from_ref(file), pace))?,
             );
         }
+
         found.extend(self.confirm(shared, |pace| {
             Ok(check_manifest(&self.state, pace)?.into_iter().collect())
         })?);
         found.extend(self.confirm(shared, |pace| Ok(check_log(&self.log, true, pace)?.0))?);
+
         found.retain(|problem| problem.severity == Severity::Damage);
         Some(found)
     }
@@ -63,28 +65,30 @@ impl ScrubRound {
     fn confirm(
         &self,
         shared: &ScrubControl,
-        mut look: impl FnMut(&mut dyn FnMut(u64) -> bool) -> Result<Vec<Problem>, CheckAborted>,
+        mut check: impl FnMut(&mut dyn FnMut(u64) -> bool) -> Result<Vec<Problem>, CheckAborted>,
     ) -> Option<Vec<Problem>> {
         let mut agreed: Option<Vec<Problem>> = None;
-        for turn in 0..CHECKS {
+        for attempt in 0..CHECKS {
             let mut pace = |bytes| self.pace(shared, bytes);
-            let found = match look(&mut pace) {
+            let found = match check(&mut pace) {
                 Ok(found) => found,
                 Err(CheckAborted::Stopped) => return None,
                 // The directory is being replaced at this moment.
                 Err(CheckAborted::Failed(_)) => Vec::new(),
             };
-            let both = match agreed {
+
+            let confirmed = match agreed {
                 None => found,
                 Some(before) => {
                     before.into_iter().filter(|problem| found.contains(problem)).collect()
                 }
             };
-            if both.is_empty() {
-                return Some(both);
+            if confirmed.is_empty() {
+                return Some(confirmed);
             }
-            agreed = Some(both);
-            if turn + 1 < CHECKS && !sleep(shared, RECHECK_PAUSE) {
+
+            agreed = Some(confirmed);
+            if attempt + 1 < CHECKS && !sleep(shared, RECHECK_PAUSE) {
                 return None;
             }
         }
@@ -97,17 +101,17 @@ impl ScrubRound {
     }
 }
 
-/// Sleeps. Returns false if the round must end.
+/// Sleeps for `pause`. Returns false if the round must stop.
 fn sleep(shared: &ScrubControl, pause: Duration) -> bool {
-    let end = Instant::now() + pause;
+    let deadline = Instant::now() + pause;
     loop {
         if shared.stop.load(Ordering::Acquire) {
             return false;
         }
-        let left = end.saturating_duration_since(Instant::now());
-        if left.is_zero() {
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        if remaining.is_zero() {
             return true;
         }
-        std::thread::sleep(left.min(MAX_SLEEP));
+        std::thread::sleep(remaining.min(MAX_SLEEP));
     }
 }

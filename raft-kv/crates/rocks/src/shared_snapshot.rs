@@ -1,6 +1,6 @@
-//! What RocksDB had after a flush, shared by all reads until the next one. A separate view for each
-//! read would cost more than most reads. Records that nearly every request needs are cached beside
-//! the view, and always equal those in the view.
+//! A RocksDB snapshot that is taken after each flush and shared by all reads until the next flush,
+//! because creating a snapshot for each read would cost more than most reads. Records that nearly
+//! every request needs are cached alongside the snapshot, and always match it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -16,9 +16,10 @@ use crate::generations::Database;
 
 /// Tables with few records that many requests need: applied index, alarms, permissions.
 const CACHED_TABLES: [Table; 3] = [Table::Meta, Table::Members, Table::Trust];
-/// The most cached records. When the cache is full, it is emptied.
+/// The maximum number of cached records. When the cache is full, it is cleared.
 const MAX_RECORDS: usize = 32;
-/// Reads between two checks for background errors in RocksDB. A check costs a third of a read.
+/// The number of reads between two checks for background errors in RocksDB. A check costs about a
+/// third as much as a read.
 const READS_BETWEEN_CHECKS: u32 = 16;
 /// The largest record that is cached, in bytes.
 const MAX_RECORD_BYTES: usize = 4096;
@@ -71,7 +72,7 @@ impl SharedSnapshot {
         self.viewed.borrow_dependent()
     }
 
-    /// The value of `key`: from the cache, or from this view by `read`.
+    /// Returns the value of `key` from the cache if possible, and otherwise by calling `read`.
     pub(crate) fn get(
         &self,
         table: Table,
@@ -81,10 +82,12 @@ impl SharedSnapshot {
         if !CACHED_TABLES.contains(&table) {
             return read();
         }
+
         let known = |record: &&CachedRecord| record.table == table && record.key == key;
         if let Some(known) = self.records.read().iter().find(known) {
             return Ok(known.value.clone());
         }
+
         let value = read()?;
         if value.as_ref().is_none_or(|value| value.len() <= MAX_RECORD_BYTES) {
             let mut records = self.records.write();

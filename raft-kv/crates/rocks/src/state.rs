@@ -1,13 +1,14 @@
 //! The state machine's tables. New writes stay in memory until a flush passes them to RocksDB.
 //! There is no write-ahead log, because the Raft log has this role.
 //!
-//! Writes survive a crash only after a flush. A crash falls back to an earlier flush, which is the
-//! same in all tables. The first failure is final: every later read, write and flush returns it,
+//! Writes survive a crash only once they have been flushed. After a crash, all tables revert to the
+//! same earlier flush. The first failure is final: every later read, write and flush returns it,
 //! and nothing is retried.
 //!
-//! The data directory has one subdirectory `db-<generation>`. [`checkpoint`](crate::checkpoint)
-//! installs a new one with a single rename. A directory without any is a new, empty store. Only the
-//! Raft log knows whether there should have been one.
+//! The data directory contains one subdirectory, `db-<generation>`, and
+//! [`checkpoint`](crate::checkpoint) installs a new generation with a single rename. A directory
+//! without a generation is treated as a new, empty store; only the Raft log can tell whether a
+//! generation should have existed.
 
 use std::cell::Cell;
 use std::ffi::CStr;
@@ -41,12 +42,12 @@ use crate::generations::{
 use crate::shared_snapshot::SharedSnapshot;
 use crate::state_version::{RecentWrites, StateVersion, with_own_memory};
 
-/// The most removed records that a brief read skips at once.
+/// The maximum number of tombstones that a brief read skips at once.
 const MAX_BRIEFLY_SKIPPED: u64 = 1000;
 
 /// RocksDB's property for the sequence number of the oldest snapshot that a reader holds.
 const OLDEST_SNAPSHOT: &CStr = c"rocksdb.oldest-snapshot-sequence";
-/// Its property for the size of a table's blob files.
+/// RocksDB's property for the total size of a table's blob files.
 const TOTAL_BLOB_FILE_SIZE: &CStr = c"rocksdb.total-blob-file-size";
 
 /// The store of one member. Clones refer to the same store; only one of them writes.
@@ -59,8 +60,8 @@ pub(crate) struct StateShared {
     /// The data directory.
     pub(crate) dir: PathBuf,
     pub(crate) setup: DatabaseSetup,
-    /// The state after the last batch. It is changed in place if no reader uses it. Locked only for
-    /// that, and to get a reference.
+    /// The state after the last batch, which is modified in place if no reader is using it. The
+    /// lock is held only to modify it or to clone the reference.
     pub(crate) current: Mutex<Arc<StateVersion>>,
     /// Held during a flush, and while the database is replaced.
     pub(crate) flushing: Mutex<()>,
@@ -70,19 +71,20 @@ pub(crate) struct StateShared {
     is_behind: AtomicBool,
     /// The first failure.
     failure: OnceLock<StorageFailure>,
-    /// Notified of it.
+    /// Notified when the first failure occurs.
     failed: Notify,
-    /// Released after the database is closed, because fields are dropped in their order.
+    /// The data directory's lock. It is released only after the database is closed, because fields
+    /// are dropped in declaration order.
     lock: OnceLock<Arc<fs::File>>,
     durations: StateDurations,
 }
 
-/// How long changes of the store take.
+/// The latencies of the store's write operations.
 #[derive(Clone, Debug, Default)]
 pub struct StateDurations {
-    /// Writing a batch, which then is in memory. Takes long if the disk can't keep up.
+    /// The time to write a batch to memory. This becomes long if the disk cannot keep up.
     pub write: Histogram,
-    /// Flushing what was written to disk, in the background.
+    /// The time to flush the buffered writes to disk in the background.
     pub flush: Histogram,
 }
 
@@ -91,7 +93,8 @@ impl StateDb {
     /// none. Removes what an interrupted replacement has left.
     ///
     /// # Errors
-    /// The directory is in use by another process, unreadable, damaged, or of a newer version.
+    /// Fails if the directory is in use by another process, unreadable, damaged, or from a newer
+    /// version.
     pub fn open(dir: &Path, options: StateOptions) -> Result<Self, StorageFailure> {
         make_private_dir(dir)?;
 
@@ -105,7 +108,8 @@ impl StateDb {
         let db = setup.open(&folder, false)?;
         reject_incomplete_files(&db, &folder)?;
 
-        // Only now, with the lock held, is it certain that no other process uses the directory.
+        // Only now that RocksDB holds its lock is it certain that no other process is using the
+        // directory.
         for older in generations.into_iter().filter(|other| *other != generation) {
             let folder = generation_folder(dir, older);
             fs::remove_dir_all(&folder).map_err(|error| io_failed(&folder, "removing", &error))?;
@@ -140,7 +144,7 @@ impl StateDb {
 
     /// Completes after the first failure.
     pub async fn wait_for_failure(&self) {
-        // Subscribed before the check, so that no failure is missed.
+        // Subscribe before checking, so that no failure is missed.
         let failed = self.shared.failed.notified();
         if self.shared.failure.get().is_none() {
             failed.await;
@@ -174,8 +178,8 @@ impl StateDb {
         &self.shared.durations
     }
 
-    /// Whether so much is in memory that a flush should begin soon. Writes wait for a flush once it
-    /// is twice as much.
+    /// Returns whether enough is buffered that a flush should begin soon. At twice this amount,
+    /// writes wait for a flush.
     pub fn is_flush_due(&self) -> bool {
         self.shared.current.lock().unflushed_bytes()
             >= self.shared.setup.options.write_buffer_bytes / 2
@@ -201,15 +205,18 @@ impl StateDb {
 }
 
 impl StateDb {
-    /// Rewrites all of `table`, so that no file contains what was overwritten or removed before
-    /// this call. Waits for the readers that may still need it. Only for small tables, because the
-    /// duration depends on the size. It leaves the [blob files](Self::collect_values) as they are.
+    /// Rewrites all of `table`, so that no file still contains data that was overwritten or removed
+    /// before this call. It first waits for the readers that may still need that data.
+    ///
+    /// Use this only for small tables, because the duration depends on the table's size. It does
+    /// not touch the [blob files](Self::collect_values).
     pub fn rewrite(&self, table: Table) -> Result<(), StorageFailure> {
         let database = self.shared.flush()?;
 
         let newest = database.db().latest_sequence_number();
         let oldest = || database.db().property_int_value(OLDEST_SNAPSHOT).ok().flatten();
-        // It is 0 if there is none, because this database was replaced in the meantime.
+        // The property is 0 if there is no snapshot, which happens if this database has been
+        // replaced in the meantime.
         while oldest().is_some_and(|oldest| (1..newest).contains(&oldest)) {
             thread::sleep(Duration::from_millis(10));
         }
@@ -222,8 +229,8 @@ impl StateDb {
     }
 
     /// Flushes, and returns the steps that release the space of all removed records. RocksDB does
-    /// that by itself only while more is written. Large values then still have to be
-    /// [collected](Self::collect_values).
+    /// this automatically only while more data is being written. Large values must still be
+    /// [collected](Self::collect_values) afterwards.
     pub fn reclaim_steps(&self) -> Result<Vec<ReclaimStep>, StorageFailure> {
         let database = self.shared.flush()?;
         let files = database.db().live_files();
@@ -242,8 +249,7 @@ impl StateDb {
         Ok(files.into_iter().filter_map(step).collect())
     }
 
-    /// Executes one of these steps. It needs no more space than a compaction that RocksDB would
-    /// begin.
+    /// Executes one of these steps. It needs no more space than an automatic compaction.
     pub fn reclaim(&self, step: &ReclaimStep) -> Result<(), StorageFailure> {
         let database = self.shared.database();
         let db = database.db();
@@ -286,7 +292,7 @@ pub struct ReclaimStep {
 
 impl StateDb {
     /// Like [`view`](StateStore::view), but returns `None` if `read` would have to wait for the
-    /// disk, or to skip many removed records at once. So async code can call it.
+    /// disk or skip many tombstones at once. This makes it safe to call from async code.
     pub fn view_briefly<R>(&self, read: impl FnOnce(&dyn StateView) -> R) -> Option<R> {
         let is_too_long = Cell::new(false);
         let result = self.view_with(Some(&is_too_long), read);
@@ -301,12 +307,12 @@ impl StateDb {
         let version = self.shared.current.lock().clone();
         let stored = &version.stored;
         let database = stored.database();
-        let looked = if stored.checks_background() {
+        let health = if stored.checks_background() {
             self.shared.check(database)
         } else {
             self.shared.check_known()
         };
-        let broken = looked.err();
+        let broken = health.err();
 
         let view = StateDbView {
             db: database.db(),
@@ -360,8 +366,8 @@ impl StateStore for StateDb {
         Ok(())
     }
 
-    /// Blocks for as long as the disk takes. Others can read and write in the meantime. The node
-    /// reads the applied index first and then calls this from a blocking thread. Afterwards that
+    /// Blocks until the data is on disk, while other threads continue to read and write. The node
+    /// first reads the applied index and then calls this from a blocking thread, after which that
     /// index is durable.
     fn flush(&self) -> Result<(), StorageFailure> {
         self.shared.flush().map(drop)
@@ -374,12 +380,13 @@ impl StateShared {
         self.current.lock().stored.database().clone()
     }
 
-    /// Changes the current version. Readers keep theirs.
+    /// Modifies the current version. Readers keep the version that they already have.
     fn change<R>(&self, change: impl FnOnce(&mut StateVersion) -> R) -> R {
         change(Arc::make_mut(&mut self.current.lock()))
     }
 
-    /// Passes what was written to RocksDB and flushes all tables together. Returns the database.
+    /// Passes the buffered writes to RocksDB and flushes all tables atomically. Returns the
+    /// database.
     pub(crate) fn flush(&self) -> Result<Arc<Database>, StorageFailure> {
         let _flushing = self.flushing.lock();
         let before = self.current.lock().stored.clone();
@@ -388,17 +395,18 @@ impl StateShared {
         let Some(writes) = self.change(StateVersion::begin_flush) else { return Ok(database) };
         let begun = Instant::now();
 
-        // One batch, because RocksDB may flush at any time, and must then have all or nothing.
+        // Use a single batch, because RocksDB may flush at any time and must then have either all
+        // of the writes or none.
         let batch = write_batch(database.db(), &writes);
         let mut options = WriteOptions::default();
-        // The Raft log has all that a crash can lose.
+        // The Raft log contains everything that a crash can lose.
         options.disable_wal(true);
         let written = database.db().write_opt(batch, &options);
         written.map_err(|error| self.fail(failed(&database.folder, "writing", &error)))?;
 
         let stored = before.renewed();
         self.change(|version| version.end_flush(stored));
-        // RocksDB has a copy.
+        // Free the buffered writes now, because RocksDB has its own copy.
         drop((before, writes));
 
         let families: Vec<&ColumnFamily> =
@@ -414,7 +422,7 @@ impl StateShared {
         Ok(database)
     }
 
-    /// Notes whether compactions are behind. Returns how long writes then wait for each MiB.
+    /// Records whether compactions are behind, and returns the resulting write delay per MiB.
     fn update_delay(&self) -> Duration {
         let database = self.database();
         let property = properties::num_files_at_level(0);
@@ -456,14 +464,14 @@ impl StateShared {
     }
 }
 
-/// The writes that were in memory, for RocksDB.
+/// Converts the buffered writes into a RocksDB batch.
 fn write_batch(db: &DB, writes: &RecentWrites) -> WriteBatch {
     let mut batch = WriteBatch::with_capacity_bytes(writes.bytes);
     for table in Table::ALL {
         let family = family(db, table);
-        // A file that removes only unknown keys would reach the last level unchanged, and stay
-        // there. Each search for the head of a queue would step over it. So such removals are left
-        // out, until one is needed.
+        // A file that contains only tombstones for unknown keys would reach the last level
+        // unchanged and stay there, and every search for the head of a queue would have to skip it.
+        // Such tombstones are therefore omitted, up to the first tombstone that is really needed.
         let mut removes_nothing = table == Table::Live;
         let is_unknown = |key: &Bytes| matches!(db.get_pinned_cf(family, key), Ok(None));
 
@@ -500,8 +508,8 @@ pub(crate) struct StateDbView<'a> {
     pub(crate) report: &'a dyn Fn(rocksdb::Error) -> StorageFailure,
     /// An earlier failure.
     pub(crate) broken: Option<StorageFailure>,
-    /// For a read that must be brief: whether one had to be given up. See
-    /// [`StateDb::view_briefly`].
+    /// Set for a read that must be brief. The cell records whether the read had to be abandoned;
+    /// see [`StateDb::view_briefly`].
     pub(crate) is_too_long: Option<&'a Cell<bool>>,
 }
 
@@ -512,8 +520,9 @@ impl<'v> StateDbView<'v> {
         Ok(found.map(|value| Bytes::copy_from_slice(&value)))
     }
 
-    /// The writes in this range that RocksDB does not have. Removed keys are counted. If a brief
-    /// read has stepped over too many of them, the result is incomplete, and the read is given up.
+    /// Returns the buffered writes in this range that RocksDB does not have yet, and counts the
+    /// tombstones among them. If a brief read has skipped too many tombstones, the result is
+    /// incomplete and the read is abandoned.
     fn written_in<'a>(
         &'a self,
         table: Table,
@@ -565,6 +574,7 @@ impl StateView for StateDbView<'_> {
         if let Some(failure) = &self.broken {
             return Err(failure.clone());
         }
+
         let Some(version) = self.version else { return self.read(table, key) };
         let read = || self.read(table, key);
         match version.written(table, key) {
@@ -581,6 +591,7 @@ impl StateView for StateDbView<'_> {
         let Some(options) = self.scan_options(from, to) else {
             return Box::new(std::iter::empty());
         };
+
         let mode = IteratorMode::From(from, Direction::Forward);
         let pairs = self.snapshot.iterator_cf_opt(family(self.db, table), options, mode);
         let stored: Pairs = Box::new(pairs.map(move |pair| match pair {
@@ -636,8 +647,8 @@ impl StateView for StateDbView<'_> {
     }
 }
 
-/// Checks that all data files are there, and their ends. RocksDB checks a file only when it first
-/// reads it.
+/// Checks that all data files exist and have intact footers. RocksDB itself checks a file only when
+/// it first reads it.
 fn reject_incomplete_files(db: &DB, folder: &Path) -> Result<(), StorageFailure> {
     let needed = || -> Result<Vec<PathBuf>, StorageFailure> {
         Ok(data_files_of(db, folder)?.keys().map(|name| folder.join(name)).collect())
@@ -653,8 +664,8 @@ fn reject_incomplete_files(db: &DB, folder: &Path) -> Result<(), StorageFailure>
     check_ends(&files).into_iter().next().map_or(Ok(()), |problem| Err(problem.into()))
 }
 
-/// Creates the first, empty generation. It gets its name when it is complete. So a generation with
-/// missing files is always damaged, and never one that was just created.
+/// Creates the first, empty generation. It is renamed to its final name only once it is complete,
+/// so a generation with missing files is always damaged and never just half-created.
 fn create_first(dir: &Path, setup: &DatabaseSetup) -> Result<u64, StorageFailure> {
     let unfinished = dir.join("unfinished");
     if unfinished.exists() {
@@ -668,11 +679,13 @@ fn create_first(dir: &Path, setup: &DatabaseSetup) -> Result<u64, StorageFailure
     Ok(1)
 }
 
-/// If less than this is free, in bytes, a background write has most likely failed for lack of
-/// space. What it had written is already removed when this is checked.
+/// If less than this many bytes are free, a background write has most likely failed for lack of
+/// space. The threshold is generous because RocksDB has already removed the partial output by the
+/// time this is checked.
 const LOW_SPACE_BYTES: u64 = 64 << 20;
 
-/// RocksDB does not report the reason, so this looks at the free disk space.
+/// Guesses the cause of a background failure from the free disk space, because RocksDB does not
+/// report it.
 fn background_failed(folder: &Path) -> io::Error {
     let why = "RocksDB reports that a background write failed";
     let free =

@@ -1,8 +1,9 @@
-//! The state as one batch left it: what RocksDB has, and newer writes in memory. Views keep their
-//! version, however much is written or flushed afterwards.
+//! The state as of one batch: the content of RocksDB, plus newer writes in memory. A view keeps its
+//! version no matter how much is written or flushed afterwards.
 //!
-//! A write only changes the memory. A flush passes everything to RocksDB at once. So a key that was
-//! written many times reaches the disk once, and RocksDB gets its keys in ascending order.
+//! A write changes only the memory, and a flush passes everything to RocksDB at once. As a result,
+//! a key that was written many times reaches the disk only once, and RocksDB receives its keys in
+//! ascending order.
 
 use std::cmp::Ordering;
 use std::sync::Arc;
@@ -39,12 +40,12 @@ impl RecentWrites {
 pub(crate) struct StateVersion {
     /// What RocksDB has.
     pub(crate) stored: Arc<SharedSnapshot>,
-    /// It is the same for all versions of a database.
+    /// The cache of large values, which all versions of a database share.
     pub(crate) values: Arc<ValueCache>,
     /// Writes that RocksDB is receiving.
     flushing: Option<Arc<RecentWrites>>,
-    /// The last writes of [`Table::Live`] that RocksDB received. A lookup is cheaper here, and most
-    /// keys that are written now were written before.
+    /// The writes to [`Table::Live`] from the last flush. They are kept because a lookup is cheaper
+    /// here than in RocksDB, and most keys that are written now were also written recently.
     flushed: Arc<CowMap<Option<Bytes>>>,
     /// All later writes.
     recent: RecentWrites,
@@ -62,7 +63,7 @@ impl StateVersion {
         }
     }
 
-    /// The memory that writes need which no flush has begun to write, in bytes.
+    /// Returns the bytes of buffered writes that are not yet being flushed.
     pub(crate) fn unflushed_bytes(&self) -> usize {
         self.recent.bytes
     }
@@ -71,6 +72,7 @@ impl StateVersion {
     pub(crate) fn write(&mut self, batch: StateBatch) {
         let size =
             |key: usize, value: Option<&Bytes>| key + value.map_or(0, Bytes::len) + RECORD_OVERHEAD;
+
         let recent = &mut self.recent;
         for (table, key, value) in batch.writes {
             let len = key.len();
@@ -90,7 +92,7 @@ impl StateVersion {
         self.flushing.clone()
     }
 
-    /// RocksDB has these writes, and `stored` shows them.
+    /// Completes a flush. `stored` is a snapshot that includes the flushed writes.
     pub(crate) fn end_flush(&mut self, stored: SharedSnapshot) {
         self.stored = Arc::new(stored);
         if let Some(writes) = self.flushing.take() {
@@ -116,6 +118,7 @@ impl StateVersion {
         let range = |writes: &'a RecentWrites| writes.tables[table as usize].range(from, to);
         let mut older = self.flushing.as_deref().map(range).into_iter().flatten().peekable();
         let mut newer = range(&self.recent).peekable();
+
         std::iter::from_fn(move || {
             let (Some((old, _)), Some((new, _))) = (older.peek(), newer.peek()) else {
                 return newer.next().or_else(|| older.next());
@@ -129,13 +132,14 @@ impl StateVersion {
     }
 }
 
-/// Copies each record of a batch into memory of its own. Its bytes may be parts of a log entry,
-/// which would stay in memory as long as the shortest of them.
+/// Copies each record of a batch into its own allocation. Its bytes may be slices of a log entry,
+/// and even the smallest slice would otherwise keep the whole entry in memory.
 pub(crate) fn with_own_memory(mut batch: StateBatch) -> StateBatch {
     for (_, key, value) in &mut batch.writes {
         let mut record = Vec::with_capacity(key.len() + value.as_ref().map_or(0, Bytes::len));
         record.extend_from_slice(key);
         record.extend_from_slice(value.as_deref().unwrap_or_default());
+
         let mut record = Bytes::from(record);
         let copy = record.split_off(key.len());
         *key = record;

@@ -1,8 +1,8 @@
 //! A cache for the newest large value of each key. A lookup in RocksDB costs several times as much
 //! as one here, even if its own cache has the value.
 //!
-//! A value never changes under its revision. So a hit is right in every view, and no compaction
-//! empties the cache.
+//! The value that a key had at a given revision never changes. A hit is therefore correct in every
+//! view, and compactions never need to invalidate the cache.
 
 use bytes::Bytes;
 use quick_cache::Weighter;
@@ -13,7 +13,8 @@ use raft_kv_types::error::StorageFailure;
 
 /// The memory that an entry needs besides its key and value, in bytes.
 const ENTRY_OVERHEAD: usize = 192;
-/// It only decides the number of shards, and how many evicted keys are remembered.
+/// The typical size of a value. It only determines the number of shards and how many evicted keys
+/// are remembered.
 const USUAL_VALUE_BYTES: usize = 16 << 10;
 
 #[derive(Clone)]
@@ -39,7 +40,8 @@ impl ValueCache {
         self.0.weight() as usize
     }
 
-    /// Follows a batch whose records have their own memory, which the cache then shares.
+    /// Updates the cache from a batch whose records have their own allocations, which the cache
+    /// then shares.
     pub(crate) fn write(&self, batch: &StateBatch) {
         for (_, record, value) in batch.writes.iter().filter(|write| write.0 == Table::Values) {
             let Some((revision, key)) = split_value_key(record) else { continue };
@@ -50,7 +52,8 @@ impl ValueCache {
         }
     }
 
-    /// The value of a `record` of [`Table::Values`]: from the cache, or by `read`.
+    /// Returns the value of a `record` in [`Table::Values`] from the cache if possible, and
+    /// otherwise by calling `read`.
     pub(crate) fn get(
         &self,
         record: &[u8],
@@ -64,7 +67,8 @@ impl ValueCache {
             _ => {}
         }
 
-        // A newer one that is written in the meantime may be replaced. That only costs a miss.
+        // This may overwrite a newer value that was cached in the meantime, which only costs a
+        // miss.
         let value = read()?;
         if let Some(value) = &value {
             self.0.insert(Bytes::copy_from_slice(key), (revision, value.clone()));

@@ -1,9 +1,9 @@
-//! RocksDB's blob files, which hold the large values. [`Table::Values`] only has their keys, so its
-//! compactions rewrite no value.
+//! RocksDB's blob files, which hold the large values. [`Table::Values`] itself contains only their
+//! keys, so compacting it does not rewrite any value.
 //!
-//! A removed value stays in its file as garbage. RocksDB's own collection would move the oldest
-//! values at every compaction, whether that frees anything or not. So it is on only for a pass that
-//! pays.
+//! A removed value stays in its file as garbage. RocksDB's own garbage collection would move the
+//! oldest values during every compaction, whether or not that frees anything, so it is enabled only
+//! for a pass that is worthwhile.
 
 use raft_kv_store::tables::Table;
 use raft_kv_types::error::StorageFailure;
@@ -15,10 +15,12 @@ use crate::state::StateDb;
 
 /// Less garbage than this is not worth a pass, in bytes.
 const MIN_GARBAGE: u64 = 4 << 20;
-/// Each flush makes a file. Above this number, they are merged if they are small on average.
+/// Each flush creates a file. Once there are more files than this, they are merged if they are
+/// small on average.
 const MAX_SMALL_FILES: usize = 256;
 const SMALL_FILE_BYTES: u64 = 4 << 20;
-/// A pass also rewrites all keys. It may move this many times as much in values.
+/// A pass also rewrites all keys, so to be worthwhile, it may move this many bytes of values per
+/// byte of keys.
 const VALUES_PER_KEY_BYTE: u64 = 4;
 /// RocksDB keeps a readahead buffer for each file until the pass ends. A pass over more files than
 /// this therefore reads without readahead.
@@ -39,7 +41,8 @@ fn files_to_empty(files: &[ValueFile], garbage_percent: u64, room: u64, file_byt
         return 0;
     }
 
-    // Newer files have the least garbage, and will get more.
+    // Stop at half of the garbage, because the newer files contain the least garbage and will
+    // accumulate more.
     let (mut moved, mut freed) = (0, 0);
     let is_included = |file: &&ValueFile| {
         let is_enough = !are_small && freed >= garbage / 2;
@@ -51,9 +54,9 @@ fn files_to_empty(files: &[ValueFile], garbage_percent: u64, room: u64, file_byt
 }
 
 impl StateDb {
-    /// Moves the remaining values of the oldest blob files into new ones, if over `garbage_percent`
-    /// of all are garbage, or if there are many small ones. Writes at most `room` bytes. Returns
-    /// whether it has done so; then another pass may pay, too.
+    /// Moves the live values of the oldest blob files into new files, if more than
+    /// `garbage_percent` of all values are garbage or if there are many small files. Writes at most
+    /// `room` bytes. Returns whether a pass ran, in which case another pass may be worthwhile too.
     pub fn collect_values(&self, garbage_percent: u64, room: u64) -> Result<bool, StorageFailure> {
         let database = self.shared.database();
         let (db, folder) = (database.db(), &database.folder);
@@ -68,14 +71,15 @@ impl StateDb {
             return Ok(false);
         }
 
-        // With keys on several levels, the pass would move some values once for each.
+        // Compact the keys into one level first. Otherwise the pass would move some values once per
+        // level.
         let all = None::<&[u8]>;
         db.compact_range_cf(table, all, all);
         let files = value_files(db, folder)?;
         let count = files_to_empty(&files, garbage_percent, room, file_bytes);
 
         if count > 0 {
-            // RocksDB rounds down.
+            // Add a half, because RocksDB rounds the number of files down.
             let share = ((count as f64 + 0.5) / files.len() as f64).min(1.0).to_string();
             let readahead = if count <= MAX_READAHEAD_FILES { READAHEAD_BYTES } else { 0 };
             let readahead = readahead.to_string();

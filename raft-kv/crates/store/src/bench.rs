@@ -1,4 +1,4 @@
-//! A state machine in memory, for the tests of this crate and of those above it.
+//! An in-memory state machine, for the tests of this crate and of the crates that depend on it.
 #![allow(missing_docs, clippy::new_without_default)]
 
 use bytes::Bytes;
@@ -57,7 +57,7 @@ pub fn token(role: Role) -> TokenRecord {
     TokenRecord { role, issued_for, secret, label, created, expires: None, uses: None }
 }
 
-/// The run of the member whose clients send the commands.
+/// The boot ID of the member whose clients send the commands.
 pub const BOOT: u64 = 1;
 
 /// An in-memory state machine to which tests apply commands one by one.
@@ -199,7 +199,7 @@ fn payload_of(
     let request = |seq| RequestId { member, boot: BOOT, seq };
     let proposals = (0..)
         .zip(commands)
-        .map(|(seq, it)| Proposal { request: request(seq), ..it.clone().into() });
+        .map(|(seq, command)| Proposal { request: request(seq), ..command.clone().into() });
     CommittedPayload::Proposals(
         EntryData { proposals: proposals.collect(), time: 10 * index as i64, disk_limit }
             .to_bytes(),

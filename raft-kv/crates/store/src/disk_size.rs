@@ -9,9 +9,9 @@ const RECORDS_PER_CHANGE: u64 = 4;
 /// The average size of these records without the key and the value, in bytes.
 const RECORD_OVERHEAD_BYTES: u64 = 32;
 
-/// What the change of a key adds to the disk before RocksDB merges and compresses its files, not
-/// counting the new value. `replaced` is the length of the previous value, which is copied to the
-/// history if it is small.
+/// Returns the bytes that changing a key adds to the disk before RocksDB compacts and compresses
+/// its files, not counting the new value. `replaced` is the length of the previous value, which is
+/// copied to the history if it is small.
 pub fn disk_size(key: usize, replaced: usize) -> u64 {
     let copied = if replaced <= MAX_INLINE_BYTES { replaced } else { 0 };
     RECORDS_PER_CHANGE * (key as u64 + RECORD_OVERHEAD_BYTES) + copied as u64

@@ -1,5 +1,5 @@
-//! The replicated state machine. [`StateMachine`] applies committed entries; [`read`] has all
-//! reads.
+//! The replicated state machine. [`StateMachine`] applies committed entries, and [`read`] contains
+//! all reads.
 //!
 //! | Module | Holds |
 //! |---|---|
@@ -32,7 +32,8 @@
 //! - Only [`StateMachine`] writes to the tables. Invalid stored bytes are reported as damage.
 //!
 //! # What it must not know
-//! Clocks, randomness, the order of hashes, threads, Raft's messages, the network, and RocksDB.
+//! This crate knows nothing about clocks, randomness, hash ordering, threads, Raft's messages, the
+//! network or RocksDB.
 
 mod apply;
 pub mod archive;

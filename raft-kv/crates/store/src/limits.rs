@@ -1,4 +1,4 @@
-//! The limits that this crate enforces, and those of the crates below it.
+//! The limits that this crate enforces, together with the limits of its dependencies.
 
 use raft_kv_types::footprint::Footprint;
 pub use raft_kv_types::limits::*;

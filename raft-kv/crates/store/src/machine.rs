@@ -1,7 +1,8 @@
 //! [`StateMachine`]: applies committed entries to the store, in batches.
 //!
-//! This is Raft's replicated state machine (paper, §2): the same entries must give the same state
-//! and the same results on every member. So nothing here reads a clock or a random number.
+//! This is Raft's replicated state machine (paper, §2): the same entries must produce the same
+//! state and the same results on every member. For this reason, nothing here reads a clock or a
+//! random number.
 
 use std::sync::Arc;
 
@@ -92,22 +93,22 @@ impl<S: StateStore> StateMachine<S> {
         self
     }
 
-    /// Sets whether events have the previous version even if that needs another read. By default
-    /// they do.
+    /// Sets whether events include the previous version even if that requires an additional read.
+    /// By default, they do.
     pub fn want_previous(&mut self, is_wanted: bool) {
         self.options.wants_previous = is_wanted;
     }
 
-    /// Sets the incarnation of this member whose clients wait for responses. The ranges in a
-    /// transaction are read only for their requests. By default there are none, for example while a
-    /// log is replayed.
+    /// Sets the member and incarnation whose clients are waiting for responses. A transaction's
+    /// ranges are read only for their requests. By default there are no such clients, as when a log
+    /// is being replayed.
     #[must_use]
     pub fn with_clients(mut self, member: NodeId, boot: u64) -> Self {
         self.options.clients = Some((member, boot));
         self
     }
 
-    /// Records the changes of archived records in `journal`, which begins again.
+    /// Clears `journal`, and records all further changes to archived records in it.
     #[must_use]
     pub fn with_journal(mut self, journal: Journal) -> Self {
         journal.reset(self.state.applied.index);
@@ -140,7 +141,8 @@ impl<S: StateStore> StateMachine<S> {
         self.state.used.usage(self.state.quota)
     }
 
-    /// What the state has written to the disk, and what it will have to write.
+    /// Returns how much the state has written to disk, and how much it will have to write when its
+    /// leases expire.
     pub fn disk_usage(&self) -> DiskUsage {
         let staged = self.state.job.as_ref().map(|job| job.staged_usage()).unwrap_or_default();
         let LiveUsage { written, leased, .. } = self.state.used.plus(staged);
@@ -193,8 +195,8 @@ impl<S: StateStore> StateMachine<S> {
         self.advance_while(work, || true)
     }
 
-    /// Like [`advance`](Self::advance). The batch gets entries after its first one only while it
-    /// `has_time`.
+    /// Like [`advance`](Self::advance), but after its first entry, the batch takes further entries
+    /// only while `has_time` returns true.
     pub fn advance_while(
         &mut self,
         work: &mut ApplyProgress,
@@ -241,9 +243,9 @@ impl<S: StateStore> StateMachine<S> {
         }
         self.store.write(writes)?;
         if revoked {
-            // After a restart, a member decides by its stored state which nodes to accept until it
-            // has replayed the log. It must not accept a node that it had already rejected before a
-            // crash.
+            // After a restart, and until it has replayed the log, a member decides which nodes to
+            // accept by its stored state. It must not accept a node that it had already rejected
+            // before a crash.
             self.store.flush()?;
         }
 
@@ -275,8 +277,8 @@ impl<S: StateStore> StateMachine<S> {
         self.garbage
     }
 
-    /// A job that creates a point at an older revision reads the history since then, even if that
-    /// history is compacted in the meantime.
+    /// Returns whether old versions must be kept for now. A job that creates a point at an older
+    /// revision reads the history since that revision, even if it is compacted in the meantime.
     fn is_collection_paused(&self) -> bool {
         self.state.job.as_ref().is_some_and(|job| matches!(job.work, Work::CreatePoint { .. }))
     }
@@ -287,7 +289,7 @@ impl<S: StateStore> StateMachine<S> {
         batch
     }
 
-    /// Applies entries to a new batch, until the batch is large.
+    /// Applies entries to a new batch, until the batch is full or no entries are left.
     pub(crate) fn prepare(
         &self,
         view: &dyn StateView,
@@ -356,20 +358,20 @@ fn initial_records(genesis: &Genesis) -> StateBatch {
     StateBatch { writes }
 }
 
-/// The archived records that the entry `index` has changed, if any. Earlier entries of the batch
-/// have made the first `leases` changes of leases.
+/// Returns the archived records that the entry `index` has changed, if any. The first `leases`
+/// lease changes in the batch belong to earlier entries.
 fn record_changes(
     batch: &mut ApplyBatch,
     index: Index,
     leases: usize,
 ) -> Result<Option<RecordChanges>, StorageFailure> {
-    let mut places = batch.overlay.take_archived();
+    let mut record_keys = batch.overlay.take_archived();
     for LeaseChange::Granted { id, .. } | LeaseChange::Ended { id } in
         &batch.output.leases[leases..]
     {
-        places.push((Table::Lease, lease_key(*id)));
+        record_keys.push((Table::Lease, lease_key(*id)));
     }
-    if places.is_empty() {
+    if record_keys.is_empty() {
         return Ok(None);
     }
 
@@ -380,7 +382,7 @@ fn record_changes(
         position: Position { revision: batch.state.revision, index },
         time: batch.entry.authors.time().unwrap_or_default(),
         is_complete: false,
-        writes: places.into_iter().map(with_value).collect::<Result<_, _>>()?,
+        writes: record_keys.into_iter().map(with_value).collect::<Result<_, _>>()?,
     }))
 }
 
@@ -408,7 +410,7 @@ pub(crate) struct PreparedBatch {
     pub(crate) writes: StateBatch,
     pub(crate) state: AppliedState,
     revoked: bool,
-    /// For the journal.
+    /// The changes to archived records, for the journal.
     records: Vec<RecordChanges>,
     output: ApplyOutput,
 }

@@ -79,9 +79,12 @@ pub fn range(
     range_counted(view, request, &mut None, MAX_RESPONSE_BYTES)
 }
 
-/// Like [`range()`], with the keys in the form `K`, and with a cached count of the keys in the
-/// range. With a count, only the keys in the response are read. Rejected as soon as these exceed
-/// `max_bytes`. The count is updated to the revision of the response, or dropped.
+/// Like [`range()`], but collects the keys into a `K` and can use a cached count of the keys in the
+/// range.
+///
+/// With a cached count, only the keys in the response are read. The request is rejected as soon as
+/// those keys exceed `max_bytes`. `remembered` is updated to the revision of the response, or
+/// cleared if that is not possible.
 pub fn range_counted<K: KeyCollector>(
     view: &dyn StateView,
     request: &RangeRequest,
@@ -93,7 +96,7 @@ pub fn range_counted<K: KeyCollector>(
         let bounds @ (current, _) = readable_revisions(view, request)?;
         let at = read_at(view, &request.range, request.revision, current)?;
 
-        // The count is that of an earlier revision, and is brought up to this one.
+        // The cached count belongs to another revision, so update it to this revision.
         let revision = at.unwrap_or(current);
         if let Some(known) = remembered.take() {
             *remembered = count_cache::update_count(view, &request.range, known, revision, bounds)?;
@@ -148,8 +151,8 @@ pub fn page(
     })
 }
 
-/// All current keys in order. A value that is stored separately is not read: such a key comes with
-/// the size for [`separate_value`], and all others with `None`.
+/// Returns all current keys in order, without reading values that are stored separately. A key with
+/// such a value comes with its size, for [`separate_value`]; all other keys come with `None`.
 pub fn keys_with_small_values(
     view: &dyn StateView,
 ) -> Result<impl Iterator<Item = Result<(KeyValue, Option<u64>), StorageFailure>>, StorageFailure> {
@@ -226,8 +229,8 @@ pub fn hash_kv(view: &dyn StateView, revision: Revision) -> StateResult<StateHas
     })
 }
 
-/// Executes a read-only transaction. Also returns the current revision. A transaction that may
-/// write is rejected, because it must go through the log. So is one whose ranges exceed
+/// Executes a read-only transaction, and also returns the current revision. A transaction is
+/// rejected if it may write, because it must then go through the log, or if its ranges exceed
 /// `max_bytes`.
 pub fn txn_read_only(
     view: &dyn StateView,
@@ -249,13 +252,13 @@ pub fn txn_read_only(
     })
 }
 
-/// Returns the changes of the existing revisions in `from..=to_inclusive`. The result starts with
-/// record `part` of the revision `from`; 0 is the first one.
+/// Returns the changes of the existing revisions in `from..=to_inclusive`, starting with record
+/// `part` of the revision `from`, where 0 is the first record.
 ///
-/// The result has about `max_bytes` of keys and values, but at least one revision if there is one.
-/// If the first revision alone has more, it is returned in parts of one or more records, with the
-/// record to continue with. A revision below the compacted one is rejected; events at the compacted
-/// one have no `prev`.
+/// The result contains roughly `max_bytes` of keys and values, but at least one revision if there
+/// is any. If the first revision alone is larger, it is returned in parts of one or more records,
+/// together with the record to continue with. A revision below the compacted revision is rejected,
+/// and events at the compacted revision have no `prev`.
 pub fn history(
     view: &dyn StateView,
     (from, part): (Revision, u32),
@@ -275,7 +278,7 @@ pub fn lease_keys(view: &dyn StateView, id: LeaseId) -> StateResult<Vec<Bytes>> 
     split_rejection(crate::lease::keys(view, id))
 }
 
-/// Returns the number of members, without those that are only announced.
+/// Returns the number of members, excluding members that have been announced but have not joined.
 pub fn joined_members(view: &dyn StateView) -> Result<usize, StorageFailure> {
     Ok(members::records(view)?.iter().filter(|record| !record.is_announced()).count())
 }
@@ -290,7 +293,8 @@ pub fn members(view: &dyn StateView) -> Result<Vec<Member>, StorageFailure> {
 /// Without a rotation, other members reject these members until they have a new certificate.
 pub fn stranded(view: &dyn StateView) -> Result<StrandedMembers, StorageFailure> {
     let trusted = trusted(view)?;
-    let reissuing = trusted.rotation.as_ref().filter(|it| it.phase == RotationPhase::Reissue);
+    let reissuing =
+        trusted.rotation.as_ref().filter(|rotation| rotation.phase == RotationPhase::Reissue);
     let target = reissuing.map(|rotation| rotation.target);
     let stays = |issuer| match target {
         Some(target) => issuer == target,
@@ -348,10 +352,10 @@ pub fn changes(view: &dyn StateView, request: &HistoryRequest) -> StateResult<Hi
 
 /// Returns one page of the differences between two states. Rejected if one of them can't be read.
 ///
-/// A page has at most the requested number of differences and about
+/// A page contains at most the requested number of differences and roughly
 /// [`MAX_DIFF_PAGE_BYTES`](crate::limits::MAX_DIFF_PAGE_BYTES) of keys and values. It compares at
-/// most [`MAX_DIFF_STEPS`](crate::limits::MAX_DIFF_STEPS) keys, so it may be empty without being
-/// the last one.
+/// most [`MAX_DIFF_STEPS`](crate::limits::MAX_DIFF_STEPS) keys, so a page can be empty even though
+/// more pages follow.
 pub fn diff(view: &dyn StateView, request: &DiffRequest) -> StateResult<DiffPage> {
     split_rejection(history::diff::diff(view, request))
 }

@@ -1,10 +1,10 @@
 //! The file in which an archiver records that it is alive: where the archive ends, and the last
-//! time at which the cluster had no other changes. So a restore can tell an idle cluster from a
-//! stopped archiver, and notices if the last files were removed. If the cluster has shut out the
-//! archiver, the file says why.
+//! time at which the cluster had no further changes. This lets a restore tell an idle cluster from
+//! a stopped archiver, and notice if the last files were removed. If the cluster has shut out the
+//! archiver, the file also records why.
 //!
-//! It is an incremental backup without changes, and is replaced each time. It must never name a
-//! position that no file has reached.
+//! The file is an incremental backup without changes, and is replaced each time. It must never name
+//! a position that no other file has reached.
 
 use bytes::Bytes;
 use raft_kv_formats::messages::{BackupInfo, KeyedContent};
@@ -17,7 +17,7 @@ use crate::backup::location::{ALIVE, Location};
 use crate::backup::partial_file::{PartialFile, exists};
 use crate::member::start_error::StartError;
 
-/// Records that the archive ends where `last` ends, and at its time.
+/// Records that the archive ends at the position and time of `last`.
 pub(crate) fn write(
     part: PartialFile,
     last: BackupInfo,
@@ -44,6 +44,7 @@ pub(crate) fn write(
         keys: false,
         needs_key: KeyedContent::default(),
     };
+
     let ended = ended.map(|why| StoredChange::Ended(why).block());
     part.write(info, key, ended.into_iter().chain([Bytes::new()]))?.0.finish()
 }
@@ -59,6 +60,7 @@ fn read(
             ended = Some(why);
         }
     }
+
     Ok((reader.finish()?.info, ended))
 }
 
@@ -72,7 +74,7 @@ pub(crate) struct Listing {
 
 impl Listing {
     pub(crate) fn read(folder: &Location, key: Option<&BackupKey>) -> Result<Self, StartError> {
-        // It is read first, because the archiver writes it last.
+        // Read this file first, because the archiver writes it last.
         let file = folder.join(ALIVE);
         let (recorded, ended) = match exists(&file)?.then(|| read(&file, key)) {
             None => (Err(format!("the file {ALIVE}, which records its end, is missing")), None),
@@ -82,6 +84,7 @@ impl Listing {
             }
             Some(Err(error)) => return Err(error),
         };
+
         let catalog = Catalog::read(folder)?;
         let end = match recorded {
             Ok(info) if is_foreign(info.cluster, folder, &catalog, key)? => Err(format!(
@@ -94,7 +97,7 @@ impl Listing {
     }
 }
 
-/// Whether the archive's backups are of another cluster than `cluster`. A recovery keeps the
+/// Whether the archive's backups belong to a cluster other than `cluster`. A recovery keeps the
 /// cluster's ID.
 fn is_foreign(
     cluster: ClusterId,
@@ -103,11 +106,12 @@ fn is_foreign(
     key: Option<&BackupKey>,
 ) -> Result<bool, StartError> {
     let mut has_other = false;
+
     for entry in catalog.changes.last().into_iter().chain(catalog.fulls.iter().rev()) {
         match open_backup(&Catalog::file(folder, *entry), key) {
             Ok(backup) if backup.info().cluster == cluster => return Ok(false),
             Ok(_) => has_other = true,
-            // This is reported when the file is needed.
+            // The error is reported when the file is actually needed.
             Err(StartError::Storage(_) | StartError::Rejected(_)) => {}
             Err(error) => return Err(error),
         }

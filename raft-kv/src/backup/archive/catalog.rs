@@ -1,9 +1,10 @@
-//! The files of an archive by their names, and decisions based on them: where to continue, which
-//! files lead to a revision or time, and which are obsolete. Uses no file contents and no clock.
+//! The catalog of an archive's files, and the decisions that can be made from their names alone:
+//! where to continue, which files lead to a revision or time, and which are obsolete. This module
+//! reads no file contents and no clock.
 //!
-//! Incremental backups form runs, in which each file continues where the previous one ends. Full
-//! backups are the starting points. A file must not count as obsolete if anything to be kept can't
-//! be restored without it.
+//! Incremental backups form runs, in which each file continues where the previous file ends. Full
+//! backups are the starting points. A file must not be considered obsolete if anything that is to
+//! be kept cannot be restored without it.
 //!
 //! In object storage, several archivers may write at once. Their files then overlap, and contain
 //! the same revisions where they do.
@@ -26,14 +27,14 @@ const SUFFIX: &str = ".rkb";
 /// of creation.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) struct ArchiveFile {
-    /// Where it ends.
+    /// The position at which the file ends.
     pub(crate) to: Position,
-    /// What an incremental backup starts after; zero for a full backup.
+    /// The position after which an incremental backup starts; zero for a full backup.
     pub(crate) since: Position,
-    /// In seconds since 1970: for a full backup, when it was complete; for an incremental one, the
-    /// time up to which it has all changes.
+    /// A time in seconds since 1970: when a full backup was completed, or up to when an incremental
+    /// backup contains all changes.
     pub(crate) made: i64,
-    /// A random number for objects, so that no archiver ever overwrites one.
+    /// In object storage, a random number that ensures that no archiver ever overwrites an object.
     pub(crate) tag: Option<u64>,
 }
 
@@ -63,6 +64,7 @@ impl ArchiveFile {
         let made = format_time(made);
         let tag = tag.map_or(String::new(), |tag| format!(".{tag:016x}"));
         let [since, to] = [since, to].map(format_position);
+
         if self.is_full() {
             format!("full-{to}-{made}{tag}{SUFFIX}")
         } else {
@@ -77,6 +79,7 @@ impl ArchiveFile {
             Some((stem, tag)) => (stem, Some(u64::from_str_radix(tag, 16).ok()?)),
             None => (stem, None),
         };
+
         let words: Vec<&str> = stem.split('-').collect();
         let entry = match words[..] {
             ["full", to, made] => {
@@ -87,6 +90,7 @@ impl ArchiveFile {
             }
             _ => return None,
         };
+
         (entry.name() == name && entry.to > entry.since).then_some(entry)
     }
 }
@@ -95,7 +99,7 @@ fn format_position(Position { revision, index }: Position) -> String {
     format!("{revision:020}_{index:020}")
 }
 
-/// Says which file is missing if none has the changes between these positions.
+/// Describes the file that is missing if no file contains the changes between these positions.
 pub(crate) fn missing_file(after: Position, to: Position) -> String {
     let end = format_position(to);
     format!(
@@ -147,7 +151,8 @@ fn seconds(text: &str) -> Option<i64> {
 pub(crate) struct RestoreFiles {
     pub(crate) full: ArchiveFile,
     pub(crate) changes: Vec<ArchiveFile>,
-    /// The changes up to here existed at the requested time, whatever times a file has for them.
+    /// The changes up to this position existed at the requested time, whatever timestamps a file
+    /// gives them.
     pub(crate) certain: Position,
 }
 
@@ -172,7 +177,7 @@ impl Catalog {
         Ok(Self::of(folder.list()?.iter().filter_map(|name| ArchiveFile::parse(name))))
     }
 
-    /// Whether a file of this catalog is missing in `now`.
+    /// Whether any file in this catalog is missing from the later catalog `now`.
     pub(crate) fn lacks(&self, now: &Self) -> bool {
         let gone = |own: &[ArchiveFile], now: &[ArchiveFile]| {
             own.iter().any(|entry| now.binary_search(entry).is_err())
@@ -198,7 +203,7 @@ impl Catalog {
     }
 
     /// The file after which the changes should continue: the last incremental backup, or the first
-    /// full one if there is none.
+    /// full backup if there is none.
     pub(crate) fn last(&self) -> Option<ArchiveFile> {
         self.changes.last().or(self.fulls.first()).copied()
     }
@@ -213,9 +218,9 @@ impl Catalog {
         self.fulls.last().copied()
     }
 
-    /// If the newest full backup and the changes after it do not lead to `written`, the last
-    /// revision that they reach; zero without a full backup. No changes after `written` could then
-    /// be restored.
+    /// Checks whether the newest full backup and the changes after it lead to `written`. If not, no
+    /// later change could be restored, and this returns the last revision that they reach, or zero
+    /// if there is no full backup.
     pub(crate) fn broken_after(&self, written: Position) -> Option<Revision> {
         let end = |full: ArchiveFile| self.run(full).last().unwrap_or(&full).to;
         let reached = self.newest_full().map(end).unwrap_or_default();
@@ -243,8 +248,8 @@ impl Catalog {
         (end.to.revision, end.made.max(full.made).saturating_mul(1000))
     }
 
-    /// Gaps, in which no revision can be restored: the last file before and the first one after
-    /// each.
+    /// The gaps in which no revision can be restored, each as the last file before it and the first
+    /// file after it.
     pub(crate) fn gaps(&self) -> Vec<(ArchiveFile, ArchiveFile)> {
         let mut gaps = Vec::new();
         let mut end: Option<ArchiveFile> = None;
@@ -302,9 +307,11 @@ impl Catalog {
                 )),
             };
         };
+
         let run = self.run(full);
         let end = run.last().copied().unwrap_or(full);
         let next = self.fulls.iter().find(|next| next.to.revision > end.to.revision);
+
         match (to, next) {
             (RestoreTo::Revision(to), None) if to > end.to.revision => {
                 return refused(format!(
@@ -332,12 +339,14 @@ impl Catalog {
             }
             _ => {}
         }
-        // An archiver that was paused gives late times to old revisions. So the last file that is
-        // early enough counts, and not the first one that is too late.
+
+        // An archiver that was paused gives late timestamps to old revisions. So look for the last
+        // file that is early enough, rather than the first file that is too late.
         let last_made_by = |millis: i64| {
             let is_early = |file: &&ArchiveFile| file.made.saturating_mul(1000) <= millis;
             run.iter().rfind(is_early).map_or(full.to, |file| file.to)
         };
+
         let (count, certain) = match to {
             RestoreTo::End => (run.len(), full.to),
             RestoreTo::Revision(to) => (
@@ -355,9 +364,9 @@ impl Catalog {
         Ok(RestoreFiles { full, changes: run[..count].into(), certain })
     }
 
-    /// Obsolete files if everything since the time `since` is to be kept, and the full backup that
-    /// the archive then starts with. The files can be removed in the returned order: what is left
-    /// can always be restored.
+    /// Returns the full backup with which the archive starts if everything since the time `since`
+    /// is kept, and the files that are then obsolete. If they are removed in the returned order,
+    /// what is left can always be restored.
     pub(crate) fn obsolete(&self, since: i64) -> Option<(ArchiveFile, Vec<ArchiveFile>)> {
         let kept = self.fulls.iter().rev().find(|full| full.made <= since).copied()?;
         let fulls = self.fulls.iter().filter(|full| **full < kept);

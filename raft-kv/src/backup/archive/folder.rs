@@ -3,9 +3,9 @@
 //! A file gets its final name only after it is complete and durable. Files are removed only after
 //! the file that replaces them was read and verified.
 //!
-//! A folder is locked. Object storage has no lock that would stop a paused archiver from writing
-//! later. There, archivers can't harm each other instead: each backup has a unique name, and all of
-//! them agree on which files are obsolete.
+//! A directory is protected by a lock. Object storage has no lock that would stop a paused archiver
+//! from writing later, so archivers there are made unable to harm each other instead: each backup
+//! has a unique name, and all archivers agree on which files are obsolete.
 
 use std::fs::{DirBuilder, File, TryLockError};
 use std::io::ErrorKind;
@@ -60,10 +60,10 @@ pub(crate) struct WrittenFull {
 pub(crate) struct ArchiveFolder {
     pub(crate) folder: Location,
     pub(crate) catalog: Catalog,
-    /// The time up to which it has all changes, in milliseconds since 1970. No later change gets an
-    /// earlier time, even if clocks go back.
+    /// The time up to which the archive contains all changes, in milliseconds since 1970. No later
+    /// change gets an earlier time, even if the clocks go back.
     pub(crate) dated: i64,
-    /// The last time that a member has confirmed, in the same unit, and when.
+    /// The last time that a member has confirmed, in the same unit, and when it did so.
     clock_start: i64,
     clock_set_at: Instant,
     /// The full backup that is being verified, so that older files can be removed.
@@ -77,8 +77,8 @@ pub(crate) struct ArchiveFolder {
     lock: Option<Arc<Mutex<Option<File>>>>,
 }
 
-/// Waits for a write in progress, and cancels one that has not begun. The next archiver would not
-/// know of its file, and would archive the same revisions again.
+/// Waits for a write in progress, and cancels a write that has not begun. Otherwise, the next
+/// archiver would not know about that file, and would archive the same revisions again.
 impl Drop for ArchiveFolder {
     fn drop(&mut self) {
         if let Some(lock) = &self.lock {
@@ -100,6 +100,7 @@ fn lock_folder(folder: &Path) -> Result<File, StartError> {
             .map_err(|error| refused(folder, format!("the directory can't be created: {error}")))?;
         sync_parent(folder)?;
     }
+
     let path = folder.join(LOCK);
     let lock = File::options().create(true).truncate(false).write(true).mode(0o600).open(&path);
     let lock = lock.map_err(|error| refused(folder, format!("{LOCK} can't be opened: {error}")))?;
@@ -135,7 +136,7 @@ fn check_lock(folder: &Location, lock: &File) -> Result<(), StartError> {
 }
 
 impl ArchiveFolder {
-    /// Takes the archive into use. Call [`reload`](Self::reload) next.
+    /// Opens the archive for writing. Call [`reload`](Self::reload) next.
     pub(crate) fn open(folder: Location) -> Result<Self, StartError> {
         let lock = match &folder {
             Location::Path(path) => Some(Arc::new(Mutex::new(Some(lock_folder(path)?)))),
@@ -189,9 +190,10 @@ impl ArchiveFolder {
     pub(crate) async fn reload(&mut self) -> Result<(), StartError> {
         let listed = self.with_lock(Catalog::read).await?;
         if listed.last() < self.catalog.last() {
-            // The changes of files that were removed are archived again, with their own times.
+            // Files were removed, so their changes are archived again with their original times.
             self.dated = 0;
         }
+
         self.catalog = listed;
         let last =
             self.catalog.changes.iter().map(|changes| changes.made.saturating_mul(1000)).max();
@@ -199,8 +201,8 @@ impl ArchiveFolder {
         Ok(())
     }
 
-    /// Fails if a file is gone that a restore of `written` would read. Listing a bucket takes long,
-    /// so the archiver can continue in the meantime.
+    /// Fails if a file that a restore of `written` would read has disappeared. Listing a bucket is
+    /// slow, so the returned future lets the archiver continue in the meantime.
     pub(crate) fn check_files(
         &self,
         written: Position,
@@ -216,6 +218,7 @@ impl ArchiveFolder {
                 }
                 None => return Ok(()),
             };
+
             let next =
                 "find out what removes them; the archiver writes them again, or makes a full \
                  backup"
@@ -229,10 +232,10 @@ impl ArchiveFolder {
         self.dated.max(self.clock_start + self.clock_set_at.elapsed().as_millis() as i64)
     }
 
-    /// Sets the time to one that a member has confirmed.
+    /// Sets the clock to a time that a member has confirmed.
     ///
     /// # Errors
-    /// The archive has later times.
+    /// The archive already contains later times.
     pub(crate) fn set_clock(&mut self, now: i64) -> Result<(), StartError> {
         let next = "correct the clocks; if they were wrong when the earlier files were written, start a \
              new archive";
@@ -243,7 +246,7 @@ impl ArchiveFolder {
         Ok(())
     }
 
-    /// Why the archive has lost its end, if it has.
+    /// Returns why the end of the archive is lost, if it is.
     pub(crate) async fn lost_end(
         &self,
         key: Option<&BackupKey>,
@@ -255,7 +258,7 @@ impl ArchiveFolder {
         Ok(end.err().filter(|_| !catalog.is_empty()))
     }
 
-    /// Records that the archive ends where `last` ends, and that nothing else had changed at its
+    /// Records that the archive ends where `last` ends, and that nothing else had changed by its
     /// time.
     pub(crate) async fn record_alive(
         &mut self,
@@ -270,7 +273,8 @@ impl ArchiveFolder {
         .await
     }
 
-    /// Records why the archive ends. That lasts until an archiver has archived what came after.
+    /// Records why the archive ends. The record remains until an archiver has archived what came
+    /// after.
     pub(crate) async fn record_end(
         &self,
         why: ArchiveEnd,
@@ -282,6 +286,7 @@ impl ArchiveFolder {
             let Listing { end: Ok(last), ended, .. } = Listing::read(folder, key.as_ref())? else {
                 return Ok(());
             };
+
             if ended == Some(why) || ended == Some(ArchiveEnd::KeyCompromise) {
                 return Ok(());
             }
@@ -305,6 +310,7 @@ impl ArchiveFolder {
             );
             return Err(refused(&self.folder, why));
         }
+
         if ArchiveFile::of(&found.info, entry.tag) != entry {
             let why = "its header does not match its name";
             return Err(StorageFailure::damaged(entry.name(), why).into());
@@ -325,6 +331,7 @@ impl ArchiveFolder {
         let (entry, backup) = self
             .with_lock(move |folder| write_changes(folder, info, owned.as_ref(), blocks))
             .await?;
+
         self.catalog.add(entry);
         *tail = ArchiveTail { entry, digest: backup.digest.clone() };
         self.record_alive(BackupInfo { follows: tail.digest.clone(), ..backup.info.clone() }, key)
@@ -368,14 +375,17 @@ impl ArchiveFolder {
             }
             return Ok(());
         };
+
         if let Err(error) = check.await.expect("reading a backup does not panic") {
             self.damaged = matches!(error, StartError::Storage(_)).then_some(kept);
             return Err(error);
         }
-        // Listing a bucket takes long, so the files of other archivers are only looked for now.
+
+        // Listing a bucket is slow, so look for the files of other archivers only now.
         self.reload().await?;
         let found = self.catalog.obsolete(kept.made).filter(|(first, _)| *first == kept);
         let Some((_, obsolete)) = found else { return Ok(()) };
+
         // The full backups go first, so that none is left without the changes after it.
         let (fulls, changes): (Vec<_>, Vec<_>) =
             obsolete.iter().copied().partition(|entry| entry.is_full());
@@ -399,17 +409,19 @@ impl ArchiveFolder {
         (reason, key): (FullReason, Option<&BackupKey>),
         on_event: &mut impl FnMut(&ArchiveEvent),
     ) -> Result<ArchiveTail, StartError> {
-        // Its time is rounded up, and the changes after it must not get that one.
+        // The time of a full backup is rounded up, and the changes after it must not inherit that
+        // time.
         let last = BackupInfo {
             made: from_millis(self.dated),
             follows: backup.digest.clone(),
             ..backup.info.clone()
         };
         if reason == FullReason::First {
-            // No crash may leave backups without this file, because that means that files were
-            // removed.
+            // A crash must never leave backups without this file, because its absence means that
+            // files were removed.
             self.record_alive(BackupInfo { revision: 1, index: 0, ..last.clone() }, key).await?;
         }
+
         self.with_lock(|_| part.finish()).await?;
         raft_kv_types::crash_point!(ArchiveFullNamed);
         self.catalog.add(entry);
@@ -425,16 +437,19 @@ impl ArchiveFolder {
                 return Err(error);
             }
         }
-        // The changes have passed a full backup that was due.
+
+        // After a scheduled full backup, the recorded end is already further ahead.
         if reason != FullReason::Due {
             self.record_alive(last, key).await?;
         }
+
         let digest = backup.digest.clone();
         on_event(&ArchiveEvent::Full { file: Catalog::file(&self.folder, entry), backup, reason });
         Ok(ArchiveTail { entry, digest })
     }
 
-    /// Whether a full backup is due, and there are changes since the last one up to `reached`.
+    /// Whether a full backup is due, and there have been changes between the last full backup and
+    /// `reached`.
     pub(crate) async fn full_is_due(
         &mut self,
         plan: &ArchivePlan,
@@ -446,6 +461,7 @@ impl ArchiveFolder {
             let newest = catalog.newest_full();
             newest.is_none_or(|full| full.to < reached && now >= full.made.saturating_add(every))
         };
+
         // Another archiver may have made it.
         if is_due(&self.catalog) {
             self.reload().await?;

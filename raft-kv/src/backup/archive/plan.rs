@@ -13,9 +13,9 @@ use crate::backup::summary::BackupSummary;
 pub struct ArchivePlan {
     /// The encryption key, if the files are to be encrypted.
     pub key: Option<BackupKey>,
-    /// Whether it is accepted that files without a key can't restore secret objects and passwords.
-    /// Otherwise the archiver does not start if there are any. If they appear later, it goes on,
-    /// and reports failures.
+    /// Whether to accept that files without a key cannot restore secret objects and passwords.
+    /// Otherwise, the archiver does not start if there are any. If they appear later, it continues,
+    /// but reports failures.
     pub allow_loss: bool,
     /// Maximum time until a change is written to a file. Also the interval at which the archiver
     /// records that it is alive, and of [`ArchiveEvent::Status`].
@@ -23,7 +23,7 @@ pub struct ArchivePlan {
     /// Maximum size of a file in bytes before compression. It limits the memory use, and the loss
     /// if the cluster is destroyed.
     pub every_bytes: u64,
-    /// Interval between full backups. None is made if nothing has changed.
+    /// The interval between full backups. No full backup is made if nothing has changed.
     pub full_every: Duration,
     /// How long files are kept. Only a full backup with all its changes can be removed. `None`
     /// keeps everything.

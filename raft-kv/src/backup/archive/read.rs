@@ -49,7 +49,7 @@ pub struct ArchiveSummary {
     pub gaps: Vec<ArchiveGap>,
     /// Whether it is encrypted.
     pub encrypted: bool,
-    /// What it can restore of its newest state only if it is encrypted.
+    /// The content of its newest state that can only be restored from an encrypted archive.
     pub needs_key: KeyedContent,
     /// Set if the cluster has shut out the archiver. A restore then needs a decision.
     pub ended: Option<ArchiveEnd>,
@@ -117,8 +117,8 @@ fn damaged(folder: &Location, entry: ArchiveFile, why: impl std::fmt::Display) -
     .into()
 }
 
-/// The failure for an archive whose end can be restored, but whose files before `last` do not all
-/// continue each other. It lasts as long as the archive has a full backup that promises these
+/// The error for an archive whose end can be restored, but whose files before `last` do not all
+/// continue each other. It persists as long as the archive has a full backup that promises these
 /// changes.
 fn interrupted(
     folder: &Location,
@@ -136,6 +136,7 @@ fn interrupted(
             time_text(before.made * 1000)
         );
     }
+
     why += "; all other files are valid, and the end can be restored";
     let full = catalog.fulls.iter().find(|full| full.to >= last);
     let full = full.map_or("the next one".into(), |full| full.name());
@@ -217,7 +218,7 @@ impl<'a> FileVerifier<'a> {
 /// The digests of files by their ends. Several files can end at the same position.
 type DigestsByEnd = BTreeMap<Position, Vec<Bytes>>;
 
-/// Why the incremental backup `entry` continues none of the `earlier` files, if that is so.
+/// Returns a reason if the incremental backup `entry` continues none of the `earlier` files.
 /// `follows` is the digest that it names as its predecessor.
 fn break_before(entry: ArchiveFile, follows: &Bytes, earlier: &DigestsByEnd) -> Option<String> {
     match earlier.range(..=entry.since).next_back() {
@@ -298,7 +299,7 @@ pub(crate) struct SelectedFiles {
     pub(crate) named: Location,
     pub(crate) full: Location,
     pub(crate) changes: Vec<Location>,
-    /// Whether each incremental backup continues the one before it. This is not so if several
+    /// Whether each incremental backup continues the previous file. This is not the case if several
     /// archivers may have written them.
     pub(crate) is_chain: bool,
     /// See [`RestoreFiles::certain`].
@@ -307,7 +308,7 @@ pub(crate) struct SelectedFiles {
     pub(crate) alive: Option<BackupInfo>,
     /// The full and the incremental backups that lead to the end, if the restore stops earlier.
     pub(crate) newest: Option<(Location, Vec<Location>)>,
-    /// Why that is not the end that the archive once had.
+    /// Why that end is not the end that the archive once had.
     pub(crate) shortened: Option<String>,
     /// The missing file, if that is why the changes after `full` end where they do.
     pub(crate) missing: Option<String>,
@@ -340,9 +341,11 @@ pub(crate) async fn select_files(
             ended: None,
         });
     }
+
     let folder = file.clone();
     let key = key.cloned();
     let Listing { catalog, end, ended } = blocking(move || read(&folder, key.as_ref())).await?;
+
     let missing = catalog.full_for(to).and_then(|full| match Some(full) == catalog.newest_full() {
         true => end.as_ref().err().cloned(),
         false => catalog.missing_after(full, Position::default()),
@@ -353,10 +356,12 @@ pub(crate) async fn select_files(
             None => rejection.into(),
         }
     })?;
+
     let newest = catalog.files_for(RestoreTo::End)?;
     if let (false, Err(why)) = (stops_early, &end) {
         return Err(shortened(&file, why, catalog.reach(newest.full)));
     }
+
     let locate = |RestoreFiles { full, changes, .. }: &RestoreFiles| {
         (
             Catalog::file(&file, *full),

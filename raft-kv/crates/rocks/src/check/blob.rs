@@ -1,8 +1,10 @@
-//! Checks the blob files of RocksDB byte by byte.
+//! Checks RocksDB's blob files byte by byte. The format is defined in RocksDB's
+//! db/blob/blob_log_format.h.
 //!
-//! A file has a header, records and a footer. The header has no checksum, but is the same in all
-//! files. A record has the lengths of its key and value, and one checksum each for these and for
-//! the content. The footer has the number of records.
+//! A file consists of a header, records and a footer. The header has no checksum, but it is
+//! identical in all of our files. Each record starts with the lengths of its key and value, a
+//! checksum of those lengths, and a checksum of the content. The footer contains the number of
+//! records.
 
 use std::path::Path;
 
@@ -13,12 +15,12 @@ use super::paced_reader::{PacedReader, masked, word};
 const HEADER: u64 = 30;
 const RECORD_HEADER: u64 = 32;
 const FOOTER: u64 = 32;
-/// The bytes of a blob file besides its records.
+/// The size of a blob file without its records, in bytes.
 pub(crate) const BLOB_FRAME_BYTES: u64 = HEADER + FOOTER;
 /// The start of the header and of the footer.
 const MAGIC: u32 = 0x0024_8f37;
 const VERSION: u32 = 1;
-/// RocksDB's number for the table `Values`. It counts the tables from 1, as they are created.
+/// RocksDB's ID for the table `Values`. Tables are numbered from 1 in the order of their creation.
 const VALUES_TABLE: u32 = 10;
 
 /// Returns at most one problem, because nothing can be said about the data after a damaged record.
@@ -31,7 +33,7 @@ pub(super) fn check(
         Err(problem) => return Ok(Some(problem)),
     };
 
-    // The rest says that there is neither compression nor expiry.
+    // The remaining bytes are zero, which means that there is neither compression nor expiry.
     let mut header = [MAGIC, VERSION, VALUES_TABLE].map(u32::to_le_bytes).concat();
     header.resize(HEADER as usize, 0);
     if !bytes.from(0, header.len())?.starts_with(&header) {

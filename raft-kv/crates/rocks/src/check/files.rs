@@ -1,4 +1,4 @@
-//! Checks the files with the data of a database: SST files and blob files.
+//! Checks a database's data files, which are its SST files and blob files.
 
 use std::path::{Path, PathBuf};
 
@@ -17,13 +17,13 @@ fn is_blob(path: &Path) -> bool {
     path.extension().is_some_and(|extension| extension == "blob")
 }
 
-/// The problem with a data file that the database needs, and that is not there.
+/// Returns the problem for a data file that the database needs but that does not exist.
 pub(crate) fn missing(file: &Path) -> Problem {
     Problem::damage(file, None, "it is missing")
 }
 
-/// Returns the problems of several files, at most one of each. A file that was removed in the
-/// meantime was not needed any more.
+/// Checks `files`, and returns at most one problem per file. A file that has been removed in the
+/// meantime is skipped, because the database no longer needed it.
 pub fn check_files(
     files: &[PathBuf],
     pace: ReadThrottle<'_>,
@@ -34,17 +34,17 @@ pub fn check_files(
     })
 }
 
-/// Reads several files at full speed.
+/// Checks `files` without a rate limit.
 ///
 /// # Errors
-/// The first of them that is damaged or unreadable.
+/// Describes the first file that is damaged or unreadable.
 pub fn verify_files(files: &[PathBuf]) -> Result<(), StorageFailure> {
     let problems = check_files(files, &mut |_| true).expect("nothing stops it");
     let serious = problems.into_iter().find(|problem| problem.severity >= Severity::Unseen);
     serious.map_or(Ok(()), |problem| Err(problem.into()))
 }
 
-/// Checks only the ends of several files, which shows truncated files and reads very little.
+/// Checks only the footers of `files`, which detects truncation while reading very little.
 pub fn check_ends(files: &[PathBuf]) -> Vec<Problem> {
     let checked = check_each(files, &mut |_| true, |path, bytes| match is_blob(path) {
         true => Ok(blob::footer(path, bytes)?.err()),

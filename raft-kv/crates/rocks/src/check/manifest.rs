@@ -1,9 +1,10 @@
-//! Checks the files by which RocksDB finds its SST files: `CURRENT` names the manifest, which lists
-//! them.
+//! Checks the files through which RocksDB finds its SST files: `CURRENT` names the manifest, and
+//! the manifest lists the SST files.
 //!
-//! A manifest is a sequence of records in blocks of 32 KiB, each with a checksum. A truncated
-//! record at the very end is normal after a power failure: that change never took effect. But its
-//! length may also be damaged, so it is reported too.
+//! A manifest is a sequence of checksummed records in blocks of 32 KiB (see RocksDB's
+//! db/log_format.h). A truncated record at the very end is normal after a power failure, and
+//! means that the change never took effect. However, it could also be a record with a damaged
+//! length, so it is reported too.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -22,11 +23,13 @@ const LAST_KIND: u8 = 4;
 pub fn current(folder: &Path) -> Result<PathBuf, Problem> {
     let file = folder.join("CURRENT");
     let text = fs::read(&file).map_err(|error| Problem::unreadable(&file, &error))?;
+
     let name = std::str::from_utf8(&text).ok().and_then(|text| text.strip_suffix('\n'));
     let number = name.and_then(|name| name.strip_prefix("MANIFEST-")).unwrap_or_default();
     if number.len() < 6 || !number.bytes().all(|digit| digit.is_ascii_digit()) {
         return Err(Problem::damage(&file, 0, "it does not name a manifest"));
     }
+
     let manifest = folder.join(format!("MANIFEST-{number}"));
     if !manifest.exists() {
         let description = format!("it names MANIFEST-{number}, which is missing");
@@ -43,30 +46,36 @@ pub fn check(path: &Path, mut pace: ReadThrottle<'_>) -> Result<Option<Problem>,
     if len == 0 {
         return Ok(Some(Problem::damage(path, 0, "it is empty")));
     }
+
     while at < len {
         let damaged = |description: &str| Ok(Some(Problem::damage(path, at, description)));
-        let left = BLOCK - at % BLOCK;
-        if left < HEADER {
-            let rest = left.min(len - at) as usize;
+        let left_in_block = BLOCK - at % BLOCK;
+
+        // The end of a block is padded with zeros if it has no room for a header.
+        if left_in_block < HEADER {
+            let rest = left_in_block.min(len - at) as usize;
             if bytes.from(at, rest)?[..rest].iter().any(|byte| *byte != 0) {
                 return damaged("the padding of the block is not empty");
             }
             at += rest as u64;
             continue;
         }
+
         let header = bytes.from(at, HEADER as usize)?;
         if header.len() < HEADER as usize {
             return damaged("the record that begins here is truncated");
         }
+
         let stored = u32::from_le_bytes(header[..4].try_into().expect("four bytes"));
         let size = u64::from(u16::from_le_bytes([header[4], header[5]]));
         let kind = header[6];
-        if kind == 0 || kind > LAST_KIND || HEADER + size > left {
+        if kind == 0 || kind > LAST_KIND || HEADER + size > left_in_block {
             return damaged("the record that begins here is damaged");
         }
         if at + HEADER + size > len {
             return damaged("the record that begins here is truncated, or its length is damaged");
         }
+
         let record = &bytes.from(at, (HEADER + size) as usize)?[..(HEADER + size) as usize];
         if masked(crc32c::crc32c(&record[6..])) != stored {
             return damaged("the record that begins here is damaged");

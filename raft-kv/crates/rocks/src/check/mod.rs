@@ -1,8 +1,8 @@
-//! Checks whether the files on disk are what was written. It covers every byte that matters, and
-//! reports the location of damage.
+//! Checks whether the files on disk still contain what was written. The check covers every byte
+//! that matters, and reports the location of any damage.
 //!
-//! It reads and never writes. An undamaged file is never reported as damaged, because a member acts
-//! on the result.
+//! It only reads. It must never report an undamaged file as damaged, because a member acts on the
+//! result.
 
 mod blob;
 mod files;
@@ -18,7 +18,7 @@ pub use raft_kv_consensus::log::verify as check_log;
 pub(crate) use state::check_manifest;
 pub use state::{StateSummary, check_state, locate, verify_state};
 
-/// The format of SST files that this check supports, and therefore the one that is written.
+/// The SST format version that this check supports, and therefore the version that is written.
 pub(crate) const TABLE_FORMAT: i32 = sst::FORMAT as i32;
 
 #[cfg(test)]

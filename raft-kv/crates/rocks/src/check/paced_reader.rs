@@ -1,4 +1,4 @@
-//! Reads files in order, as fast as the caller allows.
+//! Reads files sequentially, at the rate that the caller allows.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -25,16 +25,19 @@ impl<'a, 'b> PacedReader<'a, 'b> {
         Ok(Self { file, len, at: 0, chunk: Vec::new(), pace })
     }
 
-    /// Returns the bytes from `offset` on: at least `least`, or all up to the end of the file.
+    /// Returns the bytes starting at `offset`: at least `least` of them, unless the file ends
+    /// first.
     pub(super) fn from(&mut self, offset: u64, least: usize) -> Result<&[u8], CheckAborted> {
         let end = self.at + self.chunk.len() as u64;
         let least = (least as u64).min(self.len.saturating_sub(offset));
+
         if offset < self.at || offset + least > end || (offset == end && end < self.len) {
             let bytes =
                 (self.len.saturating_sub(offset)).min(CHUNK_BYTES.max(least as usize) as u64);
             if !(self.pace)(bytes) {
                 return Err(CheckAborted::Stopped);
             }
+
             self.chunk.resize(bytes as usize, 0);
             self.file.read_exact_at(&mut self.chunk, offset)?;
             self.at = offset;
@@ -43,7 +46,8 @@ impl<'a, 'b> PacedReader<'a, 'b> {
     }
 }
 
-/// RocksDB's encoding for a checksum that is stored beside the data that it covers.
+/// Masks a CRC the way RocksDB does for a checksum that is stored next to the data it covers (see
+/// its util/crc32c.h).
 pub(super) fn masked(crc: u32) -> u32 {
     crc.rotate_right(15).wrapping_add(0xa282_ead8)
 }

@@ -1,11 +1,16 @@
-//! Checks the SST files of RocksDB byte by byte: data, indexes, filters, properties and the footer.
+//! Checks RocksDB's SST files byte by byte: data, indexes, filters, properties and the footer. The
+//! format is defined in RocksDB's table/format.h.
 //!
-//! A file is a sequence of blocks and a footer. After each block come its kind of compression (one
-//! byte) and a checksum of both (four bytes). The length of a block is not stored in front of it.
-//! So its end is found as the position at which the checksum matches. By chance a checksum matches
-//! at one in 2^39 positions. Therefore, after each failure, the previous block is checked again: it
-//! may have been longer. In this format (6), checksums depend on the position in the file, and the
-//! footer has one too. So every byte is covered, and a misplaced block is detected.
+//! A file is a sequence of blocks followed by a footer. Each block is followed by its compression
+//! type (one byte) and a checksum of both (four bytes). A block's length is not stored in front of
+//! it, so its end is found by searching for the position at which the checksum matches.
+//!
+//! A checksum matches by chance at one in 2^39 positions. After a mismatch, the previous block is
+//! therefore checked again, because it may really have been longer.
+//!
+//! In format version 6, each checksum depends on the block's position in the file, and the footer
+//! has a checksum too. This means that every byte is covered and that misplaced blocks are
+//! detected.
 
 use std::path::Path;
 
@@ -38,17 +43,18 @@ pub(super) fn check(
         Ok(found) => found,
         Err(problem) => return Ok(Some(problem)),
     };
+
     // The start of the previous block, for a second check.
-    let mut before = None;
+    let mut previous_start = None;
     let mut start = 0;
     while start < blocks {
         match end_of(bytes, start, start, blocks, base)? {
             Some(end) => {
-                before = Some(start);
+                previous_start = Some(start);
                 start = end;
             }
             None => {
-                let longer = match before {
+                let longer = match previous_start {
                     Some(begin) => end_of(bytes, begin, start, blocks, base)?,
                     None => None,
                 };
@@ -66,7 +72,8 @@ pub(super) fn check(
     Ok(None)
 }
 
-/// Returns the end of the blocks, and the number that all checksums of the file include.
+/// Returns the offset at which the blocks end, and the base value that is mixed into every checksum
+/// of the file.
 pub(super) fn end(
     path: &Path,
     bytes: &mut PacedReader<'_, '_>,
@@ -78,25 +85,28 @@ pub(super) fn end(
             format!("it has {} bytes, too few for an SST file", bytes.len),
         )));
     };
+
     let base = footer(bytes.from(blocks, FOOTER as usize)?, blocks);
     Ok(base
         .map(|base| (blocks, base))
         .map_err(|description| Problem::damage(path, blocks, description)))
 }
 
-/// The number added to checksums at `offset`.
+/// Returns the value that is added to the checksum of a block at `offset`.
 fn modifier(base: u32, offset: u64) -> u32 {
     base ^ (offset as u32).wrapping_add((offset >> 32) as u32)
 }
 
-/// Checks the footer. Returns the number that all checksums of the file include.
+/// Checks the footer, and returns the base value that is mixed into every checksum of the file.
 fn footer(bytes: &[u8], offset: u64) -> Result<u32, String> {
     let magic = u64::from_le_bytes(bytes[45..53].try_into().expect("eight bytes"));
     let format = word(bytes, 41);
     let kind = bytes[0];
+
     if magic != MAGIC || bytes[1..5] != EXTENDED_MAGIC || kind != CRC32C || format != FORMAT {
         return Err("the footer, which begins here, is damaged".into());
     }
+
     let stored = word(bytes, 5);
     let base = word(bytes, 9);
     let mut covered = bytes[..FOOTER as usize].to_vec();
@@ -116,15 +126,18 @@ fn end_of(
     limit: u64,
     base: u32,
 ) -> Result<Option<u64>, CheckAborted> {
-    let raise = modifier(base, start);
+    let offset_modifier = modifier(base, start);
     let mut crc = !0_u32;
     let mut at = start;
+
     while at + TRAILER <= limit {
         let piece = bytes.from(at, TRAILER as usize)?;
         let steps = piece.len().min((limit - at) as usize) - (TRAILER as usize - 1);
         let mut step = 0;
         while step < steps {
             let byte = piece[step];
+
+            // Only these two bytes can be a compression type, so skip ahead to the next candidate.
             if byte != UNCOMPRESSED && byte != ZSTANDARD {
                 let rest = &piece[step..steps];
                 let skipped = memchr::memchr2(UNCOMPRESSED, ZSTANDARD, rest).unwrap_or(rest.len());
@@ -132,11 +145,12 @@ fn end_of(
                 step += skipped;
                 continue;
             }
-            // This byte may be the kind of compression, which is the last byte that the checksum
+
+            // This byte may be the compression type, which is the last byte that the checksum
             // covers.
             crc = TABLE[usize::from(crc as u8 ^ byte)] ^ (crc >> 8);
             let end = at + step as u64 + TRAILER;
-            if masked(!crc).wrapping_add(raise) == word(piece, step + 1)
+            if masked(!crc).wrapping_add(offset_modifier) == word(piece, step + 1)
                 && end > after.max(start + TRAILER)
             {
                 return Ok(Some(end));
@@ -148,7 +162,8 @@ fn end_of(
     Ok(None)
 }
 
-/// The CRC-32C table for single bytes, because a block can end at each byte of a run of zeros.
+/// The CRC-32C table for updating a checksum one byte at a time. This is needed because a block
+/// could end at any byte in a run of zeros.
 static TABLE: [u32; 256] = table();
 
 const fn table() -> [u32; 256] {

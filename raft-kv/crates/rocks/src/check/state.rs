@@ -1,4 +1,4 @@
-//! Checks the directory of the state: which data files must be there, and whether they are intact.
+//! Checks the state's directory: whether all required data files are present and intact.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -30,8 +30,8 @@ pub struct StateSummary {
     pub members: Vec<Member>,
 }
 
-/// Checks the state in `dir`, which no process may have open, and reads all of it. Returns a
-/// summary only if there is a state without damage.
+/// Reads and checks the whole state in `dir`, which no process may have open. Returns a summary
+/// only if there is a state and it is undamaged.
 pub fn check_state(
     dir: &Path,
     mut pace: ReadThrottle<'_>,
@@ -41,21 +41,25 @@ pub fn check_state(
         problems.push(Problem::damage(dir, None, "it holds no state"));
         return Ok((problems, None));
     };
+
     let manifest = check_manifest(&folder, &mut pace)?;
-    let sound = manifest.is_none();
+    let is_manifest_intact = manifest.is_none();
     problems.extend(manifest);
-    // What RocksDB reads from a damaged manifest can't be relied on.
-    let live = if sound { Some(live_data_files(&folder)) } else { None };
+
+    // The file list that RocksDB reads from a damaged manifest cannot be trusted.
+    let live = if is_manifest_intact { Some(live_data_files(&folder)) } else { None };
     let (live, failed) = match live {
         Some(Ok(live)) => (Some(live), None),
         Some(Err(failed)) => (None, Some(failed)),
         None => (None, None),
     };
+
     let files = match live {
         Some(live) => check_presence(&folder, live, &mut problems)?,
         None => data_files_in(&folder)?,
     };
     problems.extend(check_files(&files, &mut pace)?);
+
     let damaged =
         |problems: &[Problem]| problems.iter().any(|problem| problem.severity == Severity::Damage);
     if let Some(failed) = failed.filter(|_| !damaged(&problems)) {
@@ -64,6 +68,7 @@ pub fn check_state(
     if damaged(&problems) {
         return Ok((problems, None));
     }
+
     let found = inspect_checkpoint(&folder, read).and_then(|found| found);
     match found {
         Ok(found) => Ok((problems, found)),
@@ -135,7 +140,7 @@ fn read(view: &dyn StateView) -> Result<Option<StateSummary>, StorageFailure> {
     }))
 }
 
-/// Returns the current directory, and reports what else is there.
+/// Returns the directory of the newest generation, and reports everything else as left over.
 fn newest(dir: &Path, problems: &mut Vec<Problem>) -> Result<Option<PathBuf>, CheckAborted> {
     let mut folders = Vec::new();
     let entries = match fs::read_dir(dir) {
@@ -143,6 +148,7 @@ fn newest(dir: &Path, problems: &mut Vec<Problem>) -> Result<Option<PathBuf>, Ch
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error.into()),
     };
+
     for entry in entries {
         let path = entry?.path();
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
@@ -151,6 +157,7 @@ fn newest(dir: &Path, problems: &mut Vec<Problem>) -> Result<Option<PathBuf>, Ch
             None => problems.push(Problem::note(&path, "left over; it is not read")),
         }
     }
+
     folders.sort();
     let newest = folders.pop();
     let older =
@@ -171,8 +178,8 @@ fn data_files_in(folder: &Path) -> Result<Vec<PathBuf>, CheckAborted> {
     Ok(files)
 }
 
-/// Returns the data files that must be there and are. Reports files that are missing, have another
-/// length, or are left over.
+/// Returns the required data files that are present with the right length. Reports files that are
+/// missing, have the wrong length, or are left over.
 fn check_presence(
     folder: &Path,
     mut live: BTreeMap<String, u64>,
@@ -185,6 +192,7 @@ fn check_presence(
             problems.push(Problem::note(&path, "left over; the next start removes it"));
             continue;
         };
+
         let found = fs::metadata(&path)?.len();
         if found != length {
             let description = format!("it has {found} bytes, but was written with {length}");
@@ -193,6 +201,7 @@ fn check_presence(
             files.push(path);
         }
     }
+
     problems.extend(live.keys().map(|name| missing(&folder.join(name))));
     Ok(files)
 }

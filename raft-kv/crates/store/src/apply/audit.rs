@@ -1,7 +1,8 @@
-//! The lines of the audit log that every member writes when it applies a change of trust, users or
-//! members, a rollback or a compaction. So the member that has received the request can't hide it.
+//! The audit events that every member logs when it applies a change to trust, users or members, a
+//! rollback, or a compaction. Because every member logs them, the member that received the request
+//! cannot hide it.
 //!
-//! A line never contains a password, a token or a key.
+//! An event never contains a password, a token or a key.
 
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{
@@ -14,13 +15,14 @@ use crate::command::{Command, CommandResponse};
 use crate::tables::StateView;
 use crate::{members, trust};
 
-/// Adds the event of a command that has succeeded, if it has one.
+/// Adds the audit event for a successful command, if it has one.
 pub(super) fn command(
     batch: &mut ApplyBatch,
     command: &Command,
     response: &CommandResponse,
 ) -> Result<(), StorageFailure> {
     let view = batch.view();
+
     let (action, object) = match (command, response) {
         (_, CommandResponse::Purged(report)) => {
             let removed: Vec<_> = report.removed.iter().map(|node| node.id.to_string()).collect();
@@ -44,6 +46,7 @@ pub(super) fn command(
         (Command::ResetFence { key }, _) => ("reset-fence", raft_kv_types::readable(key)),
         _ => return Ok(()),
     };
+
     let author = batch.entry.authors.current();
     let caller = caller(view, author)?;
     let through = label(view, author.member)?;
@@ -57,14 +60,16 @@ pub(super) fn command(
     Ok(())
 }
 
-/// Adds the event of a membership change that the member `proposer` has asked for, or else the
-/// leader. The client behind it has an event before: see [`TrustChange::MemberRequest`].
+/// Adds the audit event for a membership change. `proposer` is the member that requested it, or
+/// `None` if the leader did. The client behind the request is named in an earlier event; see
+/// [`TrustChange::MemberRequest`].
 pub(super) fn membership(
     batch: &mut ApplyBatch,
     change: &ConfChange,
     proposer: Option<NodeId>,
 ) -> Result<(), StorageFailure> {
     let view = batch.view();
+
     let (action, object) = match change {
         ConfChange::AddLearner(record) | ConfChange::AddAs(record, _) => {
             ("member-add", format!("{}, address {}", label(view, record.id)?, record.addr))
@@ -72,6 +77,7 @@ pub(super) fn membership(
         ConfChange::Promote(id) => ("member-promote", label(view, *id)?),
         ConfChange::Remove(id) => ("member-rm", label(view, *id)?),
     };
+
     let through = proposer.map_or(Ok("the leader".into()), |id| label(view, id))?;
     batch.output.audit.push(AuditEvent {
         index: batch.entry.index,
@@ -83,6 +89,7 @@ pub(super) fn membership(
     Ok(())
 }
 
+/// Describes the author of a command for the audit log.
 fn caller(view: &dyn StateView, author: &Author) -> Result<String, StorageFailure> {
     let node = match author.node {
         Some(id) => label(view, id)?,
@@ -94,11 +101,12 @@ fn caller(view: &dyn StateView, author: &Author) -> Result<String, StorageFailur
     Ok(if author.user.is_empty() { node } else { format!("user {}, {node}", author.user) })
 }
 
-/// A node with its ID, for example `administrator laptop (5d1c0a72e94b3f86)`.
+/// Describes a node, for example as `administrator laptop (5d1c0a72e94b3f86)`.
 fn label(view: &dyn StateView, id: NodeId) -> Result<String, StorageFailure> {
     if let Some(member) = members::records(view)?.into_iter().find(|member| member.id == id) {
         return Ok(format!("member {} ({id})", member.name));
     }
+
     Ok(match (trust::node(view, id)?, trust::revocation(view, id)?) {
         (Some(node), _) => {
             format!("{} {} ({id})", rights(node.role.as_str(), &node.issued_for), node.name)
@@ -117,8 +125,8 @@ fn rights(role: &str, issued_for: &IssuedFor) -> String {
     }
 }
 
-/// The name and the object of a change; `None` for the steps that members take by themselves and
-/// that grant nothing.
+/// Returns the action and the object of a trust change, or `None` for steps that members take
+/// automatically and that grant no access.
 fn trust_action(
     view: &dyn StateView,
     change: &TrustChange,
@@ -187,7 +195,8 @@ fn range_text(range: &KeyRange) -> String {
     if range.end.is_empty() { key } else { format!("{key}..{end}") }
 }
 
-/// The name and object of a change of users and roles. The names are those of `etcdctl`.
+/// Returns the action and the object of a change to users and roles. The actions are named after
+/// the commands of `etcdctl`.
 pub fn auth_action(change: &AuthChange) -> (&'static str, String) {
     match change {
         AuthChange::Enable { .. } => ("auth-enable", String::new()),

@@ -1,5 +1,5 @@
-//! A batch of entries while it is applied: pending writes, the revision, and the results to publish
-//! once the batch is stored.
+//! A batch of entries that is being applied: its pending writes, its revision, and the results to
+//! publish once the batch has been stored.
 //!
 //! Only this module creates revisions. [`ApplyBatch::finish_revision`] combines all changes since
 //! the last call into exactly one new revision, or none if nothing changed. A [job](crate::job)
@@ -43,38 +43,39 @@ use crate::tables::format::{
 };
 use crate::tables::{StateBatch, StateView, Table};
 
-/// The number of changes after which the revisions of one log entry continue in another record. A
-/// read of one revision decodes all changes of its record.
+/// Once a history record contains this many changes, the entry's later revisions go into a new
+/// record. This bounds the cost of reading one revision, which decodes all changes in its record.
 const CHANGES_PER_RECORD: usize = 64;
 
-/// What the results of the ranges in a transaction are needed for. They never change the state.
+/// What the results of a transaction's ranges are needed for. They never affect the state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum ReadResults {
-    /// Nothing at this member, so the ranges are not read.
+    /// This member does not need them, so the ranges are not read.
     #[default]
     Ignored,
-    /// The response to a client of this member.
+    /// They are returned to a client of this member.
     Returned,
-    /// The response that every member stores for a retry.
+    /// They are part of the response that every member stores for retries.
     Stored,
 }
 
-/// The results of applying a batch of entries. They can be published, because the batch has been
-/// written.
+/// The results of applying a batch of entries. The batch has been written, so they are safe to
+/// publish.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ApplyOutput {
     /// One result for each proposal, in order, including membership changes that a request waits
     /// for. A proposal that starts a job has a second result when the job ends.
     pub outcomes: Vec<ProposalResult>,
-    /// The new revisions in ascending order. Every event contains the previous version of its key,
-    /// unless nobody [wants it](crate::StateMachine::want_previous), or the batch has too many.
+    /// The new revisions, in ascending order. Every event contains the previous version of its key,
+    /// unless nobody [wants it](crate::StateMachine::want_previous) or the batch has already read
+    /// too many previous values.
     pub changes: Vec<RevisionEvents>,
     /// Whether the members or their records changed.
     pub members_changed: bool,
-    /// Leases that were granted or ended, in order.
+    /// The leases that were granted, revoked or expired, in order.
     pub leases: Vec<LeaseChange>,
-    /// Revisions of large rollbacks and deletes whose events are not held in memory. They are
-    /// missing in `changes` and must be read from the store.
+    /// The revisions of large rollbacks and deletes, whose events are not held in memory. They are
+    /// missing from `changes` and must be read from the store.
     pub large: Vec<LargeRevision>,
     /// The revision of users and roles, if it changed.
     pub auth_changed: Option<u64>,
@@ -114,19 +115,21 @@ impl ApplyOutput {
 /// An applied change, for the audit log.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AuditEvent {
-    /// Its log entry. After a restart, a member may apply an entry again.
+    /// The log entry that made the change. After a restart, a member may apply an entry, and log
+    /// it, again.
     pub index: raft_kv_types::Index,
-    /// Its name, which is that of a command if there is one.
+    /// The name of the action, which matches the corresponding CLI command if there is one.
     pub action: &'static str,
-    /// Its author.
+    /// Who requested the change.
     pub caller: String,
-    /// The member that has received the request.
+    /// The member that received the request.
     pub through: String,
-    /// What it is about; empty if that is the cluster.
+    /// What the change applies to; empty for the cluster as a whole.
     pub object: String,
 }
 
-/// What the state machine keeps in memory of its store. It equals the records in the `Meta` table.
+/// The part of the state that the state machine keeps in memory. It always matches the records in
+/// the `Meta` table.
 #[derive(Clone, Debug)]
 pub struct AppliedState {
     /// The last applied entry and the membership at that entry.
@@ -152,7 +155,7 @@ pub struct AppliedState {
 }
 
 impl AppliedState {
-    /// Reads it from the store.
+    /// Reads this part of the state from the store.
     pub fn load(view: &dyn StateView) -> Result<Self, StorageFailure> {
         let RetentionRecord { retention, disk_share, .. } = RetentionRecord::load(view)?;
         Ok(Self {
@@ -180,9 +183,10 @@ impl AppliedState {
 pub struct ApplyOptions {
     /// The number of keys that one step of a rollback or a large delete processes.
     pub step_keys: usize,
-    /// The member and the incarnation whose requests get the results of their ranges.
+    /// The member and incarnation whose requests need the results of their ranges.
     pub clients: Option<(NodeId, u64)>,
-    /// Whether the event of a put has the previous version even if its value must be read.
+    /// Whether the event of a put includes the previous version even if its value must be read from
+    /// disk.
     pub wants_previous: bool,
 }
 
@@ -201,24 +205,24 @@ pub struct CurrentEntry {
     pub disk_limit: DiskLimit,
 }
 
-/// The command that is being executed. It is reset after each one.
+/// The command that is being executed. This is reset after each command.
 #[derive(Default)]
 pub struct CurrentCommand {
-    /// The node that sent it over the network, if any.
+    /// The node that sent the command over the network, if any.
     pub sender: Option<NodeId>,
-    /// The member that has proposed it. The leader has verified that.
+    /// The member that proposed the command, as verified by the leader.
     pub proposer: NodeId,
-    /// Whether its caller [is limited](Authorizer::is_limited).
+    /// Whether the caller [is limited](Authorizer::is_limited).
     pub is_limited: bool,
     pub may_change_points: bool,
     pub read_results: ReadResults,
-    /// Whether it has changed a key that has to wait for the running rollback.
+    /// Whether the command has changed a key that must wait for the running rollback.
     pub conflicts_with_job: bool,
-    /// The job that it [starts](ApplyBatch::start_job).
+    /// The job that the command [starts](ApplyBatch::start_job).
     pub new_job: Option<Work>,
 }
 
-/// What most commands need from the store, so that a batch reads it only once.
+/// Data that most commands need from the store, cached so that a batch reads it only once.
 #[derive(Default)]
 pub struct BatchCache {
     /// The permissions of callers by their names. Cleared whenever users or roles change.
@@ -231,7 +235,8 @@ pub struct BatchCache {
 /// The revision in progress. Empty between commands.
 #[derive(Default)]
 struct OpenRevision {
-    /// Its number while a job stages it. Otherwise it directly follows the current revision.
+    /// The revision's number while a job is staging it. Otherwise, it directly follows the current
+    /// revision.
     staged_as: Option<Revision>,
     events: Vec<Event>,
     /// The same changes as they will be logged.
@@ -243,7 +248,7 @@ struct OpenRevision {
 struct UnloggedRevisions {
     changes: Vec<ChangeRecord>,
     last: Revision,
-    /// [`LiveUsage::history`] before the first of them.
+    /// The value of [`LiveUsage::history`] before the first of these revisions.
     history_before: u64,
 }
 
@@ -251,7 +256,7 @@ struct UnloggedRevisions {
 pub struct ApplyBatch<'a> {
     /// Pending writes on top of the store.
     pub overlay: Overlay<'a>,
-    /// The state with these writes. Its index and term are set at the end of the batch.
+    /// The state including these writes. Its index and term are set at the end of the batch.
     pub state: AppliedState,
     /// The size of the live keys before the current command.
     pub used_before: LiveUsage,
@@ -261,7 +266,8 @@ pub struct ApplyBatch<'a> {
     pub cache: BatchCache,
     open: OpenRevision,
     unlogged: UnloggedRevisions,
-    /// The size of the keys and values that this batch has written and replaced. They stay in memory.
+    /// The size of the keys and values that this batch has written or replaced, all of which stay
+    /// in memory until it is stored.
     pub bytes: usize,
     /// The size of the previous values that were read for events.
     previous_bytes: usize,
@@ -368,11 +374,15 @@ impl<'a> ApplyBatch<'a> {
             lease,
             value: StoredValue::place(&value),
         };
+
         self.note_changed(EventKind::Put, &key, before.as_ref());
         self.bytes += Footprint::Change.of(key.len(), value.len());
+
         let lease_before = before.as_ref().map_or(0, |before| before.lease);
         let len_before = before.as_ref().map_or(0, VersionRecord::value_len);
         self.state.used.change(&key, before.as_ref(), Some(&stored))?;
+
+        // Keep the lease's size and its index of attached keys up to date.
         if (lease_before, len_before) != (lease, value.len()) {
             if lease_before != 0 {
                 lease::release(&mut self.overlay, lease_before, &key, len_before)?;
@@ -381,17 +391,20 @@ impl<'a> ApplyBatch<'a> {
                 lease::hold(&mut self.overlay, lease, &key, value.len())?;
             }
         }
+
         if lease_before != 0 && lease_before != lease {
             self.overlay.remove(Table::Attached, attached_key(lease_before, &key));
         }
         if lease != 0 && lease_before != lease {
             self.overlay.write(Table::Attached, attached_key(lease, &key), Some(Bytes::new()));
         }
+
         let prev = before.map(|before| self.supersede(&key, before)).transpose()?.flatten();
         self.overlay.put(Table::Live, key.clone(), &stored);
         if matches!(stored.value, StoredValue::Separate(_)) {
             self.overlay.write(Table::Values, value_key(&key, next), Some(value.clone()));
         }
+
         let kv = KeyValue { value, ..stored.without_value(key) };
         self.open.events.push(Event { kind: EventKind::Put, kv, prev });
         Ok(())
@@ -406,11 +419,13 @@ impl<'a> ApplyBatch<'a> {
             let deleted = self.next();
             points::note_delete(&mut self.overlay, pin, &key, &before, deleted)?;
         }
+
         self.state.used.change(&key, Some(&before), None)?;
         if before.lease != 0 {
             self.overlay.remove(Table::Attached, attached_key(before.lease, &key));
             lease::release(&mut self.overlay, before.lease, &key, before.value_len())?;
         }
+
         let prev = self.supersede(&key, before)?;
         self.overlay.remove(Table::Live, key.clone());
         let kv = KeyValue { key, mod_revision: self.next(), ..KeyValue::default() };
@@ -418,8 +433,8 @@ impl<'a> ApplyBatch<'a> {
         Ok(())
     }
 
-    /// Moves the record of a version to the `Past` table. A separately stored value stays where it
-    /// is. Returns the version for its event, unless that needs a read which nobody wants.
+    /// Moves the record of a version to the `Past` table; a separately stored value stays where it
+    /// is. Returns the version for the event, unless that would require a read that nobody wants.
     fn supersede(
         &mut self,
         key: &Bytes,
@@ -427,12 +442,14 @@ impl<'a> ApplyBatch<'a> {
     ) -> Result<Option<KeyValue>, StorageFailure> {
         let end = self.next();
         assert!(before.mod_revision < end, "a key changes at most once in a revision");
+
         let past = SupersededVersion { end, stored: before };
         self.overlay.put(Table::Past, past_key(key, past.stored.mod_revision), &past);
         self.bytes += Footprint::Change.of(key.len(), past.stored.value_len());
 
         if let StoredValue::Separate(_) = past.stored.value {
-            // More than the hub keeps would only be dropped. Watchers then read from the history.
+            // The watch hub would only drop anything beyond this amount. Watchers then read it from
+            // the history.
             if !self.options.wants_previous || self.previous_bytes >= RECENT_CHANGES_BYTES {
                 return Ok(None);
             }
@@ -446,30 +463,36 @@ impl<'a> ApplyBatch<'a> {
         let history_before = self.used_before.history;
         self.state.used.settle();
         self.used_before = self.state.used;
+
         let events = std::mem::take(&mut self.open.events);
         if events.is_empty() {
             return;
         }
+
         if self.unlogged.last != self.state.revision {
-            // The revision was raised since then.
+            // The revision was raised in between, and a record must cover consecutive revisions.
             self.write_history();
         }
+
         match self.unlogged.changes.last_mut() {
             Some(last) => last.ends_revision = true,
             None => self.unlogged.history_before = history_before,
         }
         self.unlogged.changes.append(&mut self.open.changes);
+
         self.entry.authors.note_revision();
         self.state.revision += 1;
         self.unlogged.last = self.state.revision;
         self.output.changes.push(RevisionEvents { revision: self.state.revision, events });
+
         if self.unlogged.changes.len() >= CHANGES_PER_RECORD {
             self.write_history();
         }
     }
 
-    /// Writes the record of the revisions that were completed since the last one. Must be called
-    /// after each entry, because all members must write the same records.
+    /// Writes the history record for the revisions that were completed since the previous record.
+    /// This must be called after each entry, because members batch entries differently but must all
+    /// write the same records.
     pub fn write_history(&mut self) {
         if !self.unlogged.changes.is_empty() {
             let record = LogRecord::encode(
@@ -571,14 +594,14 @@ impl<'a> ApplyBatch<'a> {
         Arc::make_mut(&mut self.state.pins).insert(revision, prefix);
     }
 
-    /// Reads the revisions of all rollback points again.
+    /// Reloads the revisions of all rollback points.
     pub fn repin(&mut self) -> Result<(), StorageFailure> {
         self.state.pins = Arc::new(points::pins(self.view())?);
         Ok(())
     }
 
-    /// Adds a change to the record of the revision. Also records that the key changed after the
-    /// newest rollback point, unless that is recorded already.
+    /// Adds a change to the revision's history record. It also notes that the key has changed since
+    /// the newest rollback point, unless that has been noted already.
     fn note_changed(&mut self, kind: EventKind, key: &Bytes, before: Option<&VersionRecord>) {
         self.state.used.add_history(key, before.map_or(0, VersionRecord::value_len));
         self.open.changes.push(ChangeRecord {
@@ -588,6 +611,7 @@ impl<'a> ApplyBatch<'a> {
             inline: before.is_some_and(|before| matches!(before.value, StoredValue::Inline(_))),
             ends_revision: false,
         });
+
         let Some(pin) = self.state.pins.newest_before(key, self.next()) else { return };
         if before.is_none_or(|before| before.mod_revision <= pin) {
             self.overlay.put(Table::Changed, changed_key(pin, key), &());
@@ -608,7 +632,7 @@ impl<'a> ApplyBatch<'a> {
         Ok(())
     }
 
-    /// Ends the batch, and returns all its writes.
+    /// Consumes the batch and returns all of its writes.
     pub fn into_writes(self) -> StateBatch {
         self.overlay.into_batch()
     }

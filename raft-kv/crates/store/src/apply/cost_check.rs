@@ -1,7 +1,8 @@
-//! Checks before a command is proposed how much work it is for every member.
+//! Estimates, before a command is proposed, how much work it will be for every member.
 //!
-//! Every member applies all commands, one after another. The cost of most commands depends only on
-//! their size. Others name ranges or leases, and can be very expensive although they are short.
+//! Every member applies all commands sequentially. The cost of most commands depends only on their
+//! size. However, commands that name ranges or leases can be very expensive even though they are
+//! short.
 
 use bytes::Bytes;
 use raft_kv_types::error::StorageFailure;
@@ -44,23 +45,24 @@ pub fn depends_on_keys(command: &Command) -> bool {
 
 /// The number of values that a transaction may read; `usize::MAX` if it contains a range.
 fn values_read(request: &Txn) -> usize {
-    let of = |range: &KeyRange, single| if range.is_single() { single } else { usize::MAX };
+    let count_for = |range: &KeyRange, single| if range.is_single() { single } else { usize::MAX };
     let compares = request.compares.iter().map(|compare| {
-        of(&compare.range, usize::from(matches!(compare.target, CompareTarget::Value(_))))
+        count_for(&compare.range, usize::from(matches!(compare.target, CompareTarget::Value(_))))
     });
     let ops = request.success.iter().chain(&request.failure).map(|op| match op {
-        TxnOp::Range(request) => of(&request.range, 1),
-        TxnOp::Delete(request) => of(&request.range, 0),
+        TxnOp::Range(request) => count_for(&request.range, 1),
+        TxnOp::Delete(request) => count_for(&request.range, 0),
         TxnOp::Put(_) => 0,
         TxnOp::Txn(nested) => values_read(nested),
     });
     compares.chain(ops).fold(0, usize::saturating_add)
 }
 
-/// A key and the revision to read it at; `None` for the current one.
+/// A key and the revision at which to read it; `None` means the current revision.
 type KeyAt = (Bytes, Option<Revision>);
 
-/// The single keys whose values a command may read, to return them or to store them again.
+/// Returns the individual keys whose values a command may read, either to return them or to store
+/// them again.
 pub fn loaded_keys(command: &Command) -> Vec<KeyAt> {
     fn of_put(request: &PutRequest) -> Option<KeyAt> {
         (request.prev_kv || request.ignore_value).then(|| (request.key.clone(), None))
@@ -97,7 +99,8 @@ pub fn loaded_keys(command: &Command) -> Vec<KeyAt> {
     keys
 }
 
-/// The size that the values of [these keys](loaded_keys) have now, in bytes. Reads no value.
+/// Returns the current size of the values of [these keys](loaded_keys) in bytes, without reading
+/// any value.
 pub fn loaded_bytes(view: &dyn StateView, keys: &[KeyAt]) -> Result<usize, StorageFailure> {
     let mut bytes = 0;
     for (key, at) in keys {
@@ -106,20 +109,23 @@ pub fn loaded_bytes(view: &dyn StateView, keys: &[KeyAt]) -> Result<usize, Stora
     Ok(bytes)
 }
 
-/// Returns the number of keys that a validated command reads and deletes, or the maximum for one
-/// without a limit. Every [`SKIPPED_KEYS_PER_READ`] deleted keys that the store still has to skip
-/// count as another key; `None` if these are too many. Rejects a command that exceeds another
-/// limit; all other errors are left to the actual execution.
+/// Returns the number of keys that a validated command reads and deletes, or the maximum if its
+/// cost is unbounded.
 ///
-/// If the state includes all writes that were confirmed earlier, a rejection can be returned to the
-/// client instead of proposing the command.
+/// Every [`SKIPPED_KEYS_PER_READ`] tombstones that the store must skip count as one more key, and
+/// the result is `None` if there are too many of them. A command that exceeds any other limit is
+/// rejected. All other errors are left to the actual execution.
+///
+/// If `view` includes all previously acknowledged writes, a rejection can be returned to the client
+/// without proposing the command.
 pub fn check_cost(
     view: &dyn StateView,
     caller: &Caller,
     command: &Command,
 ) -> StateResult<Option<u64>> {
-    // A command that has to wait for a job is checked again afterwards. Rollbacks and points are
-    // checked now as well: the job may end first, and members do not limit them when they apply them.
+    // A command that must wait for a job is checked again afterwards. Rollbacks and points are
+    // checked now as well, because the job may finish first, and members do not enforce these
+    // limits when they apply them.
     let job = Job::load(view)?;
     if let Some(job) = job.as_ref().filter(|_| !matches!(command, Command::Point(_)))
         && job.blocks(view, load_meta(view, meta::REVISION)?, command)?
@@ -133,9 +139,11 @@ pub fn check_cost(
         _ if is_limited => MAX_TXN_SKIPPED_KEYS,
         _ => MAX_DELETE_SKIPPED_KEYS,
     };
+
     let view = SkipLimitedView { view, before: view.skipped(), max };
     let unstaged = Overlay::new(&view, job.as_ref().and_then(Job::hidden_revision));
     let keys = split_rejection(measure(&unstaged, caller, is_limited, command));
+
     let skipped = view.skipped_here();
     if skipped > max {
         return Ok(Ok(None));
@@ -185,10 +193,10 @@ fn measure(
     Ok(budget.visited()?)
 }
 
-/// A view whose scans fail once they have skipped too many removed records.
+/// A view whose scans fail once they have skipped too many tombstones.
 struct SkipLimitedView<'a> {
     view: &'a dyn StateView,
-    /// What the thread had skipped before.
+    /// The thread's count of skipped tombstones when this view was created.
     before: u64,
     max: u64,
 }

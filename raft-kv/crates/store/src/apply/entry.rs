@@ -32,7 +32,7 @@ pub fn apply_entry(batch: &mut ApplyBatch, entry: CommittedEntry) -> Result<(), 
         CommittedPayload::Config { change, request, after } => {
             return apply_membership(batch, &change, request, after);
         }
-        // The first entry of each leader (thesis, §6.4).
+        // The empty entry that each leader appends at the start of its term (thesis, §6.4).
         CommittedPayload::Proposals(data) if data.is_empty() => return Ok(()),
         CommittedPayload::Proposals(data) => data,
     };
@@ -55,7 +55,7 @@ pub fn apply_entry(batch: &mut ApplyBatch, entry: CommittedEntry) -> Result<(), 
     Ok(())
 }
 
-/// Records a membership change that Raft has made. `after` is the configuration with it.
+/// Records a membership change that Raft has made. `after` is the resulting configuration.
 fn apply_membership(
     batch: &mut ApplyBatch,
     change: &ConfChange,
@@ -78,14 +78,14 @@ fn apply_membership(
     Ok(())
 }
 
-/// Executes one command as a transaction: a rejected one leaves no change.
+/// Executes one command atomically: a rejected command leaves no changes behind.
 fn apply_proposal(
     batch: &mut ApplyBatch,
     proposal: &Proposal,
 ) -> Result<ProposalResult, StorageFailure> {
     let Proposal { request, origin, command } = proposal;
     if let Command::Undo(_) = command {
-        // It reads the record of a revision, which may belong to the same entry.
+        // An undo reads the history record of a revision, which may belong to this same entry.
         batch.write_history();
     }
     if let Some(outcome) = result_without_execution(batch, proposal)? {
@@ -96,7 +96,7 @@ fn apply_proposal(
     batch.overlay.begin();
     batch.command.sender = origin.node;
     batch.command.proposer = request.member;
-    // Only the member at which the client waits needs what a transaction reads.
+    // Only the member at which the client is waiting needs the results of a transaction's reads.
     batch.command.read_results = match origin.idempotency_key {
         Some(_) => ReadResults::Stored,
         None if batch.options.clients == Some((request.member, request.boot)) => {
@@ -175,7 +175,8 @@ fn apply_step(
     Ok(Some(outcome))
 }
 
-/// Whether a proposal has to wait for the running job, whichever keys it would change.
+/// Returns whether a proposal must wait for the running job, regardless of the keys that it would
+/// change.
 fn waits_for_job(
     batch: &ApplyBatch,
     Proposal { origin, command, .. }: &Proposal,
@@ -257,7 +258,7 @@ pub fn apply_command(
         return Err(Rejection::BlockedByJob.into());
     }
 
-    // The quota is checked on the result, so that a write that frees space passes.
+    // The quota is checked on the result, so that a write that frees space is accepted.
     if alarm::needs_space(command) {
         quota::check(batch, command)?;
     }
@@ -266,7 +267,7 @@ pub fn apply_command(
 }
 
 fn execute(batch: &mut ApplyBatch, command: &Command) -> Result<CommandResponse, ApplyError> {
-    // These give access that would outlast the removal of a member.
+    // These commands grant access that would outlast the removal of the proposing member.
     if matches!(command, Command::Trust(_) | Command::Auth(_) | Command::MemberUpdate(_)) {
         trust::admit_proposer(batch)?;
     }

@@ -24,8 +24,8 @@ impl From<StorageFailure> for ApplyError {
     }
 }
 
-/// The result of public functions. The outer error is a failure of the store, the inner one a
-/// rejected request.
+/// The result type of this crate's public functions. The outer error is a storage failure, and the
+/// inner error is a rejected request.
 pub type StateResult<T> = Result<Result<T, Rejection>, StorageFailure>;
 
 /// Separates rejections from failures of the store.

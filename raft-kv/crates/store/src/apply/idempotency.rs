@@ -1,12 +1,12 @@
 //! Stored responses for retried requests: a request with a client-chosen ID is executed at most
 //! once, even if the client retries it or the leader changes.
 //!
-//! Rejections are stored like other responses. Otherwise a delayed duplicate could execute a
-//! request that its client believes to have failed. Only the newest response of each client is
-//! kept. If there are too many clients, the least recently used one is removed, which is the same
-//! one on every member.
+//! Rejections are stored like any other response. Otherwise, a delayed duplicate could execute a
+//! request that its client believes to have failed. Only each client's newest response is kept. If
+//! there are too many clients, the least recently used client is evicted, and every member evicts
+//! the same client.
 //!
-//! These are the client sessions of the thesis, §6.3, with one response in each.
+//! These are the client sessions from §6.3 of the thesis, each holding one response.
 
 use bytes::Bytes;
 use raft_kv_types::codec::Wire;
@@ -30,7 +30,7 @@ struct StoredResponse {
     seq: u64,
     /// The user who sent the request. Other users do not receive the response.
     owner: String,
-    /// The position in the order of use.
+    /// The client's position in the order of last use.
     used: u64,
     revision: Revision,
     result: Result<PackedResponse, Rejection>,
@@ -53,8 +53,8 @@ fn used_key(used: u64) -> Bytes {
     tagged(1, used)
 }
 
-/// Returns the result for a request that was already executed, or that is older than the newest one
-/// of its client. Returns `None` if the request must be executed.
+/// Returns the result for a request that has already been executed, or that is older than its
+/// client's newest request. Returns `None` if the request must be executed.
 pub fn repeated(
     batch: &ApplyBatch,
     key: IdempotencyKey,
@@ -62,6 +62,7 @@ pub fn repeated(
 ) -> Result<Option<StoredResult>, StorageFailure> {
     let stored: Option<StoredResponse> =
         load(batch.view(), Table::Retries, &client_key(key.client))?;
+
     Ok(match stored {
         Some(stored) if stored.owner != owner => {
             Some((batch.state.revision, Err(Rejection::Auth(AuthRejection::Denied))))
@@ -80,7 +81,8 @@ pub fn repeated(
     })
 }
 
-/// Whether a request was already executed, or is older than the newest one of its client.
+/// Returns whether a request has already been executed, or is older than its client's newest
+/// request.
 pub fn is_repeated(view: &dyn StateView, key: IdempotencyKey) -> Result<bool, StorageFailure> {
     let stored: Option<StoredResponse> = load(view, Table::Retries, &client_key(key.client))?;
     Ok(stored.is_some_and(|stored| stored.seq >= key.seq))
@@ -126,11 +128,13 @@ pub fn keep(
         load(batch.view(), Table::Meta, meta::RETRY_CLIENTS)?.unwrap_or_default();
     let before: Option<StoredResponse> =
         load(batch.view(), Table::Retries, &client_key(key.client))?;
+
     match before {
         Some(before) => batch.overlay.remove(Table::Retries, used_key(before.used)),
         None if counter.clients >= MAX_RETRY_CLIENTS => forget_oldest(batch)?,
         None => counter.clients += 1,
     }
+
     counter.used += 1;
     let owner = owner.to_owned();
     let stored = StoredResponse {
@@ -140,6 +144,7 @@ pub fn keep(
         revision,
         result: result.as_ref().map(PackedResponse::pack).map_err(Rejection::clone),
     };
+
     batch.overlay.put(Table::Retries, client_key(key.client), &stored);
     batch.overlay.put(Table::Retries, used_key(counter.used), &key.client);
     batch.overlay.put(Table::Meta, meta::RETRY_CLIENTS, &counter);
@@ -150,6 +155,7 @@ fn forget_oldest(batch: &mut ApplyBatch) -> Result<(), StorageFailure> {
     let oldest = batch.view().scan(Table::Retries, &used_key(0), None).next().transpose()?;
     let (key, client) = oldest.expect("a full table has an oldest client");
     let client: u64 = crate::tables::format::decode(Table::Retries, client)?;
+
     batch.overlay.remove(Table::Retries, key);
     batch.overlay.remove(Table::Retries, client_key(client));
     Ok(())

@@ -1,4 +1,4 @@
-//! Limits how many records a request reads, so that it can't hold up others.
+//! Limits how many records a request may read, so that it cannot hold up other requests.
 
 use std::cell::Cell;
 use std::ops::ControlFlow;
@@ -9,9 +9,9 @@ use raft_kv_types::error::StorageFailure;
 use crate::limits::VALUE_READ_BYTES;
 use crate::tables::{Pairs, StateView, Table, Visitor};
 
-/// Calls `read` with a view of which it can read at most `keys` records, and deducts those that it
-/// has read. Every [`VALUE_READ_BYTES`] of a value count as another record. Returns `None` if
-/// `read` needs more.
+/// Calls `read` with a view from which it may read at most `keys` records, and subtracts the
+/// records that it reads from `keys`. Every [`VALUE_READ_BYTES`] of a value count as one more
+/// record. Returns `None` if `read` needs more.
 pub fn read_limited<R, E>(
     view: &dyn StateView,
     keys: &mut u64,
@@ -19,12 +19,12 @@ pub fn read_limited<R, E>(
 ) -> Result<Option<R>, E> {
     let limited = LimitedView { view, left: Cell::new(Some(*keys)) };
     let result = read(&limited);
-    let left = limited.left.get();
-    *keys = left.unwrap_or(0);
-    if left.is_some() { result.map(Some) } else { Ok(None) }
+    let remaining = limited.left.get();
+    *keys = remaining.unwrap_or(0);
+    if remaining.is_some() { result.map(Some) } else { Ok(None) }
 }
 
-/// How many records a record with a value of this length counts as.
+/// Returns the cost, in records, of reading a record whose value has this length.
 pub fn record_cost(value: usize) -> u64 {
     1 + (value / VALUE_READ_BYTES) as u64
 }

@@ -1,5 +1,5 @@
 //! How log entries are applied: the batch that collects their writes, the steps that every command
-//! takes, and the checks of cost and space that a member makes before it proposes one.
+//! goes through, and the cost and space checks that a member makes before proposing a command.
 
 pub mod audit;
 pub(crate) mod batch;

@@ -1,5 +1,5 @@
-//! The pending writes of a batch on top of the store. Later commands see the writes of earlier ones
-//! in the same batch, and a rejected command can be reverted.
+//! The pending writes of a batch, layered on top of the store. Later commands see the writes of
+//! earlier commands in the same batch, and a rejected command can be reverted.
 //!
 //! It never writes to the store; the state machine does that once for the whole batch.
 
@@ -28,7 +28,7 @@ pub struct Overlay<'a> {
     pub hidden_revision: Option<Revision>,
     /// The pending value before each write since [`begin`](Self::begin), oldest first.
     undo: Vec<(Table, Bytes, Option<Option<Bytes>>)>,
-    /// Where records are encoded, so that each one needs a single allocation.
+    /// A scratch buffer for encoding records, so that each record needs only a single allocation.
     buffer: BytesMut,
     /// The archived records that were written since they were last [taken](Self::take_archived).
     archived: Vec<(Table, Bytes)>,
@@ -70,7 +70,8 @@ impl<'a> Overlay<'a> {
 
     /// Sets a value, or removes the key for `None`.
     pub fn write(&mut self, table: Table, key: Bytes, value: Option<Bytes>) {
-        // Each put changes the record of its lease, although only a grant and an end are news.
+        // Leases are excluded because every put changes its lease's record, but only the grant and
+        // the revocation matter to an archive.
         if table != Table::Lease && is_archived(table, &key) {
             self.archived.push((table, key.clone()));
         }
@@ -90,8 +91,8 @@ impl<'a> Overlay<'a> {
         self.write(table, key.into(), None);
     }
 
-    /// The archived records except leases that were written since the last call, even if that was
-    /// reverted.
+    /// Returns the archived records, other than leases, that were written since the last call. This
+    /// includes writes that were reverted.
     pub fn take_archived(&mut self) -> Vec<(Table, Bytes)> {
         std::mem::take(&mut self.archived)
     }

@@ -51,7 +51,7 @@ impl PackedResponse {
         }
     }
 
-    /// Returns the original response, or `None` if the packed one is damaged.
+    /// Returns the original response, or `None` if the packed response is damaged.
     pub fn unpack(self) -> Option<CommandResponse> {
         match self {
             Self::Txn(txn) => txn.unpack().map(CommandResponse::Txn),

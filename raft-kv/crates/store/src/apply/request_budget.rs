@@ -1,7 +1,8 @@
-//! What one request may still read, return and delete.
+//! Tracks how much one request may still read, return and delete.
 //!
-//! Members must agree on whether a command is rejected, but only one of them reads its ranges. So
-//! what ranges return is counted separately, and never rejects a command that has changed keys.
+//! All members must agree on whether a command is rejected, but only one of them reads its ranges.
+//! The data that ranges return is therefore counted separately, and never causes the rejection of a
+//! command that has changed keys.
 
 use raft_kv_types::KeyRange;
 use raft_kv_types::error::Rejection;
@@ -18,19 +19,19 @@ use crate::tables::StateView;
 /// The remaining limits of one request, in bytes unless noted otherwise.
 #[derive(Debug)]
 pub struct RequestBudget {
-    /// For keys that ranges return, and what that was at first.
+    /// The remaining budget for the keys that ranges return, and its initial value.
     ranges: usize,
     max_ranges: usize,
-    /// For the previous versions of changed keys that the response contains.
+    /// The remaining budget for previous versions of changed keys in the response.
     previous: usize,
-    /// For deleted keys, and values that puts replace.
+    /// The remaining budget for deleted keys and for values that puts replace.
     deletes: usize,
     /// The number of keys that were deleted.
     deleted: u64,
-    /// The parts of [`VALUE_READ_BYTES`] that their values had.
+    /// The total size of the deleted values, in units of [`VALUE_READ_BYTES`].
     deleted_parts: u64,
-    /// The number of keys that may still be deleted, where every [`VALUE_READ_BYTES`] of a deleted
-    /// or replaced value count as another.
+    /// The number of keys that may still be deleted. Every [`VALUE_READ_BYTES`] of a deleted or
+    /// replaced value count as one more key.
     changes: u64,
     /// The number of keys that a transaction may still read; `None` once its ranges needed more.
     keys: Option<u64>,
@@ -67,7 +68,7 @@ impl RequestBudget {
         Self { deletes: usize::MAX, ..Self::for_write(is_limited) }
     }
 
-    /// The remaining size of what ranges return.
+    /// Returns how many more bytes ranges may return.
     pub fn ranges(&self) -> usize {
         self.ranges
     }
@@ -88,7 +89,8 @@ impl RequestBudget {
         Ok(())
     }
 
-    /// Deducts the search for keys to delete, which skips those that are deleted already.
+    /// Deducts the cost of searching for keys to delete, which must skip the keys that this request
+    /// has already deleted.
     pub fn take_search(&mut self, range: &KeyRange) -> Result<(), Rejection> {
         let skipped = usize::try_from(self.skipped(range)).unwrap_or(usize::MAX);
         self.take_deleted(skipped.saturating_mul(SKIPPED_KEY_BYTES))
@@ -106,15 +108,15 @@ impl RequestBudget {
     pub fn take_replaced(&mut self, value: usize) -> Result<(), Rejection> {
         let why = || format!("it replaces values of more than {MAX_DELETE_BYTES} bytes; split it");
         self.take_changes(0, value)?;
-        let left = self.deletes.checked_sub(value);
-        self.deletes = left.ok_or_else(|| Rejection::invalid("transaction", why()))?;
+        let remaining = self.deletes.checked_sub(value);
+        self.deletes = remaining.ok_or_else(|| Rejection::invalid("transaction", why()))?;
         Ok(())
     }
 
     fn take_changes(&mut self, keys: u64, value: usize) -> Result<(), Rejection> {
-        let left = self.changes.checked_sub(keys + (value / VALUE_READ_BYTES) as u64);
+        let remaining = self.changes.checked_sub(keys + (value / VALUE_READ_BYTES) as u64);
         self.changes =
-            left.ok_or_else(|| too_many_changes("request", "split it into smaller ranges"))?;
+            remaining.ok_or_else(|| too_many_changes("request", "split it into smaller ranges"))?;
         Ok(())
     }
 
@@ -149,8 +151,8 @@ impl RequestBudget {
         result.ok_or_else(|| too_many_keys("split it, or use conditions on fewer keys").into())
     }
 
-    /// Takes the number of keys that a transaction may still read for `range`. The caller
-    /// [gives back](Self::give_back) the rest, unless the range needs more.
+    /// Takes out the number of keys that a transaction may still read for `range`. The caller must
+    /// [give back](Self::give_back) the unused part, unless the range needed more.
     pub fn take_keys(&mut self, range: &KeyRange) -> Option<u64> {
         let skipped = self.skipped(range);
         self.keys.take()?.checked_sub(skipped)
@@ -183,8 +185,8 @@ impl RequestBudget {
     }
 }
 
-/// The error for a command that exceeds [`MAX_CLIENT_CHANGED_KEYS`]. `advice` says how to do it in
-/// parts.
+/// Returns the error for a command that exceeds [`MAX_CLIENT_CHANGED_KEYS`]. `advice` explains how
+/// to split it.
 pub fn too_many_changes(field: &'static str, advice: &str) -> Rejection {
     let why = format!(
         "it affects more than {MAX_CLIENT_CHANGED_KEYS} keys (every {VALUE_READ_BYTES} bytes of a \

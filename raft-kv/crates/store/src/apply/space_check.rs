@@ -1,4 +1,4 @@
-//! Checks before a command is proposed whether there is space for it, and makes dry runs.
+//! Checks whether there is space for a command before it is proposed, and performs dry runs.
 
 use raft_kv_types::error::Rejection;
 
@@ -15,8 +15,8 @@ use crate::tables::StateView;
 /// Checks in advance whether a command will be rejected for lack of space. All other errors are
 /// left to the actual execution. This costs as much as executing the command.
 ///
-/// If the state includes all writes that were confirmed earlier, the result can be returned to the
-/// client instead of proposing the command.
+/// If `view` includes all previously acknowledged writes, the result can be returned to the client
+/// without proposing the command.
 pub fn check_space(view: &dyn StateView, command: &Command) -> StateResult<()> {
     if !needs_space(command) {
         return Ok(Ok(()));
@@ -30,19 +30,19 @@ pub fn check_space(view: &dyn StateView, command: &Command) -> StateResult<()> {
     }
 }
 
-/// Returns the rejection that an undo or a rollback of an authorized caller would get when it is
-/// applied in an entry with this `disk_limit`.
+/// Returns the rejection, if any, that an authorized caller's undo or rollback would receive if it
+/// were applied in an entry with this `disk_limit`.
 pub fn dry_run(view: &dyn StateView, command: &Command, disk_limit: DiskLimit) -> StateResult<()> {
     split_rejection(try_command(view, command, disk_limit))
 }
 
-/// Makes the checks of the actual execution, on a batch that is never written.
+/// Executes the command with all of its checks, on a batch that is never written.
 fn try_command(
     view: &dyn StateView,
     command: &Command,
     disk_limit: DiskLimit,
 ) -> Result<(), ApplyError> {
-    // Whether a command that has to wait for a job will succeed is not known yet.
+    // If the command must wait for a job, it is too early to tell whether it will succeed.
     let state = AppliedState::load(view)?;
     if let Some(job) = &state.job
         && job.blocks(view, state.revision, command)?

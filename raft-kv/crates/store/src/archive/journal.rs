@@ -1,7 +1,8 @@
-//! The recent changes of archived records, in the memory of a member.
+//! The recent changes to archived records, kept in a member's memory.
 //!
-//! It is not stored, because it would keep secrets that are sealed with a retired data key. A
-//! reader that needs more than it has must get all records, and never only some of the changes.
+//! The journal is not stored on disk, because that would retain secrets that are sealed with a
+//! retired data key. A reader that needs more than the journal holds must receive all records,
+//! never just some of the changes.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use raft_kv_types::Index;
 use super::records::{RECORD_BYTES, RecordChanges};
 use crate::limits::MAX_JOURNAL_BYTES;
 
-/// About what an entry needs in memory besides its records.
+/// The approximate memory overhead of an entry, in addition to its records.
 const ENTRY_BYTES: usize = 1024;
 
 /// The recent changes of archived records. Clones share them.
@@ -21,7 +22,7 @@ pub struct Journal(Arc<Mutex<Entries>>);
 
 #[derive(Debug, Default)]
 struct Entries {
-    /// It has all changes after this entry, up to the entry `to`.
+    /// The journal contains all changes after this log entry, up to and including the entry `to`.
     after: Index,
     to: Index,
     changes: VecDeque<Arc<RecordChanges>>,
@@ -36,17 +37,18 @@ fn size(changes: &RecordChanges) -> usize {
 }
 
 impl Journal {
-    /// Begins again after the entry `applied`.
+    /// Clears the journal, which then starts after the entry `applied`.
     pub(crate) fn reset(&self, applied: Index) {
         *self.0.lock() = Entries { after: applied, to: applied, ..Entries::default() };
     }
 
-    /// Adds the changes up to the entry `to`. Must be called before any view shows them.
+    /// Adds the changes up to the entry `to`. This must be called before any view shows them.
     pub(crate) fn extend(&self, changes: Vec<RecordChanges>, to: Index) {
         let mut entries = self.0.lock();
         entries.to = to;
         entries.bytes += changes.iter().map(size).sum::<usize>();
         entries.changes.extend(changes.into_iter().map(Arc::new));
+
         while entries.bytes > MAX_JOURNAL_BYTES {
             let oldest = entries.changes.pop_front().expect("only changes have bytes");
             entries.bytes -= size(&oldest);
@@ -60,14 +62,18 @@ impl Journal {
         if now == since {
             return Some(Vec::new());
         }
+
         let entries = self.0.lock();
         let is_known = entries.after <= since && since < now && now <= entries.to;
         if !is_known {
             return None;
         }
-        let after = |index: Index| entries.changes.partition_point(|it| it.position.index <= index);
+
+        let after = |index: Index| {
+            entries.changes.partition_point(|changes| changes.position.index <= index)
+        };
         let found: Vec<_> = entries.changes.range(after(since)..after(now)).cloned().collect();
-        // Entries are applied again while the changes are copied.
+        // Release the lock before copying the changes, so that applying entries is not blocked.
         drop(entries);
         Some(found.into_iter().map(Arc::unwrap_or_clone).collect())
     }

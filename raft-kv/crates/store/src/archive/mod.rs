@@ -1,4 +1,4 @@
-//! What an archive holds besides the events of keys, and how a state is rebuilt from it.
+//! What an archive contains in addition to key events, and how a state is rebuilt from it.
 //!
 //! A member's [`Journal`] tells which other records have changed, entry by entry. A [`Replay`]
 //! applies these changes and the events to a full backup. [`later_revocations`] names what a

@@ -1,9 +1,9 @@
-//! Transfers the changes in a [`Journal`], or all records if it has lost some, in messages of a
-//! limited size.
+//! Transfers the changes in a [`Journal`] in messages of bounded size, or all records if the
+//! journal no longer has all changes.
 //!
-//! The journal always fits in one, but all records may not. Their pages are read from different
-//! states, and maybe from different members. So the changes since the first page are applied to
-//! them in the end.
+//! The journal always fits into one message, but all records may need several pages. Those pages
+//! are read from different states, and possibly from different members, so at the end, the changes
+//! since the first page are applied on top of them.
 
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{Index, wire_struct};
@@ -17,7 +17,7 @@ use crate::tables::StateView;
 pub struct PageRequest {
     /// The entry after which the changes begin.
     pub since: Index,
-    /// Instead of changes: all records, beginning with this one.
+    /// If set, requests all records starting with this key, instead of changes.
     pub from: Option<RecordKey>,
 }
 wire_struct!(PageRequest { since, from });
@@ -25,17 +25,18 @@ wire_struct!(PageRequest { since, from });
 /// Changes of records, or a part of all records.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Page {
-    /// The state that it was read from.
+    /// The position of the state that the page was read from.
     pub position: Position,
-    /// The changes that lead to it, in order.
+    /// The changes that lead to that state, in order.
     pub changes: Vec<RecordChanges>,
-    /// The first of all records that did not fit.
+    /// When all records are being read, the first record that did not fit into this page.
     pub next: Option<RecordKey>,
 }
 wire_struct!(Page { position, changes, next });
 
 impl Page {
-    /// Reads a page. A part of all records has up to `room` bytes, or one record.
+    /// Reads a page. When all records are being read, a page holds up to `room` bytes, but at least
+    /// one record.
     pub fn read(
         journal: &Journal,
         view: &dyn StateView,
@@ -48,19 +49,21 @@ impl Page {
         {
             return Ok(Self { position, changes, next: None });
         }
+
         let (part, next) = RecordChanges::page(view, from.as_ref(), room)?;
         Ok(Self { position, changes: vec![part], next })
     }
 }
 
-/// Joins pages. Each must be read from a state that is not older than that of the one before.
+/// Combines pages. Each page must be read from a state that is at least as recent as the previous
+/// page's state.
 #[derive(Debug)]
 pub struct PageReader {
-    /// The page that it needs next.
+    /// The next page to request.
     pub request: PageRequest,
-    /// How often it has begun to read all records.
+    /// How many times the reader has started to read all records.
     pub attempts: u32,
-    /// The parts of all records so far.
+    /// The records received so far, while all records are being read.
     all: Option<RecordChanges>,
 }
 
@@ -70,27 +73,34 @@ impl PageReader {
         Self { request: PageRequest { since, from: None }, attempts: 0, all: None }
     }
 
-    /// Adds the requested page. After the last one, it returns the changes that lead to the state
-    /// of that page.
+    /// Adds the requested page. After the last page, it returns the changes that lead to that
+    /// page's state.
     pub fn add(
         &mut self,
         Page { position, mut changes, next }: Page,
     ) -> Option<Vec<RecordChanges>> {
         match (std::mem::replace(&mut self.request.from, next), self.all.take()) {
+            // A further page of all records.
             (Some(_), Some(mut all)) => {
                 all.writes.extend(changes.into_iter().flat_map(|part| part.writes));
                 self.all = Some(all);
             }
+
+            // The first of several pages of all records.
             _ if self.request.from.is_some() => {
                 self.all = changes.pop();
                 self.request.since = position.index;
                 self.attempts += 1;
             }
+
+            // The changes since the first page, which make the records consistent.
             (_, Some(all)) => {
                 let mut all = Records(all);
                 changes.into_iter().for_each(|changes| all.apply(changes));
                 return Some(vec![RecordChanges { position, ..all.0 }]);
             }
+
+            // The journal had all changes, or all records fit into one page.
             (_, None) => return Some(changes),
         }
         None

@@ -1,5 +1,5 @@
-//! The records that are archived although they are no keys. Their class selects them, so a new kind
-//! of record is archived without a change here.
+//! The records other than keys that an archive contains. They are selected by their class, so a new
+//! kind of record is archived without any change here.
 
 use std::collections::BTreeMap;
 
@@ -12,11 +12,12 @@ use crate::mutation;
 use crate::tables::format::{class_of, class_of_table, load_meta, meta};
 use crate::tables::{Pairs, StateView, Table};
 
-/// About what a record needs in memory besides its key and value. In a message it needs less.
+/// The approximate memory overhead of a record, in addition to its key and value. Its overhead in a
+/// message is smaller.
 pub(super) const RECORD_BYTES: usize = 96;
 
-/// A place in the changes of a cluster. A revision alone is too coarse, because the records that
-/// are no keys change without one.
+/// A position in a cluster's sequence of changes. A revision alone is too coarse, because records
+/// other than keys change without creating a revision.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Position {
     /// The keys have the changes up to this revision.
@@ -43,9 +44,9 @@ fn is_archived_class(class: StateClass) -> bool {
 #[inline]
 pub fn is_archived(table: Table, key: &[u8]) -> bool {
     match table {
-        // It follows from the events of keys.
+        // This table can be derived from the key events.
         Table::Attached => false,
-        // Places in the log, which a restored cluster does not have.
+        // These are positions in the log, which a restored cluster does not have.
         Table::Meta if key == meta::APPLIED || key == meta::ERASE_TO => false,
         // Otherwise, each report of an archiver would be a change that it has to archive.
         Table::Meta if key == meta::BACKUPS => false,
@@ -73,8 +74,8 @@ pub struct RecordChanges {
     pub position: Position,
     /// The time of the entry in milliseconds since 1970; 0 if it has none.
     pub time: i64,
-    /// Whether these are all records. Others are removed, and it is not known when each one
-    /// changed.
+    /// Whether these are all records. If so, any other records are removed, and the times of the
+    /// individual changes are unknown.
     pub is_complete: bool,
     /// The new values by table and key; `None` for a record that was removed.
     pub writes: BTreeMap<RecordKey, Option<Bytes>>,
@@ -87,8 +88,8 @@ impl RecordChanges {
         Ok(Self::page(view, None, usize::MAX)?.0)
     }
 
-    /// The archived records that begin with `from` and fit in `room` bytes, but at least one. Also
-    /// returns the next one, if there are more.
+    /// Returns the archived records, starting at `from`, that fit into `room` bytes, but at least
+    /// one record. Also returns the key of the next record, if there are more.
     pub(super) fn page(
         view: &dyn StateView,
         from: Option<&RecordKey>,
@@ -96,20 +97,24 @@ impl RecordChanges {
     ) -> Result<(Self, Option<RecordKey>), StorageFailure> {
         let mut page = Self { position: Position::of(view)?, is_complete: true, ..Self::default() };
         let mut bytes = 0;
+
         for table in Table::ALL {
             if table == Table::Attached || !class_of_table(table).is_none_or(is_archived_class) {
                 continue;
             }
+
             let first: &[u8] = match from {
                 Some((first, _)) if *first > table => continue,
                 Some((first, key)) if *first == table => key,
                 _ => b"",
             };
+
             for pair in view.scan(table, first, None) {
                 let (key, value) = pair?;
                 if !is_archived(table, &key) {
                     continue;
                 }
+
                 bytes += RECORD_BYTES + key.len() + value.len();
                 if bytes > room && !page.writes.is_empty() {
                     return Ok((page, Some((table, key))));
@@ -121,17 +126,17 @@ impl RecordChanges {
     }
 }
 
-/// The archived records of a state, in memory. As a view it has no keys.
+/// The archived records of a state, held in memory. As a [`StateView`], it contains no keys.
 #[derive(Clone, Debug)]
 pub struct Records(pub(super) RecordChanges);
 
 impl Records {
-    /// Those of a state.
+    /// Reads the archived records of a state.
     pub fn of(view: &dyn StateView) -> Result<Self, StorageFailure> {
         RecordChanges::complete(view).map(Self)
     }
 
-    /// Applies changes, unless it has them already.
+    /// Applies `changes`, unless they have been applied already.
     pub fn apply(&mut self, changes: RecordChanges) {
         if changes.position.index <= self.0.position.index {
             return;
@@ -139,11 +144,12 @@ impl Records {
         if changes.is_complete {
             self.0.writes.clear();
         }
+
         self.0.position = changes.position;
-        for (place, value) in changes.writes {
+        for (record_key, value) in changes.writes {
             match value {
-                Some(_) => self.0.writes.insert(place, value),
-                None => self.0.writes.remove(&place),
+                Some(_) => self.0.writes.insert(record_key, value),
+                None => self.0.writes.remove(&record_key),
             };
         }
     }
@@ -157,8 +163,8 @@ impl StateView for Records {
     fn scan<'a>(&'a self, table: Table, from: &[u8], to: Option<&[u8]>) -> Pairs<'a> {
         let to = to.map(Bytes::copy_from_slice);
         let rest = self.0.writes.range((table, Bytes::copy_from_slice(from))..);
-        let within = rest.take_while(move |((of, key), _)| {
-            *of == table && to.as_ref().is_none_or(|to| key < to)
+        let within = rest.take_while(move |((record_table, key), _)| {
+            *record_table == table && to.as_ref().is_none_or(|to| key < to)
         });
         Box::new(within.filter_map(|((_, key), value)| Some(Ok((key.clone(), value.clone()?)))))
     }

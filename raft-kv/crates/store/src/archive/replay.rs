@@ -1,7 +1,7 @@
-//! Applies archived changes to the state of a full backup, in their order.
+//! Applies archived changes, in order, to the state of a full backup.
 //!
-//! It can stop anywhere. A key always has the lease that it was written with, and the sizes of
-//! leases are computed from the keys, never taken from the archive.
+//! The replay can stop at any point. A key always has the lease that it was written with, and the
+//! size of each lease is computed from its keys rather than taken from the archive.
 
 use std::collections::BTreeSet;
 
@@ -21,13 +21,14 @@ use crate::{StateMachine, lease, trust};
 #[derive(Debug)]
 pub struct Replay<S: StateStore> {
     machine: StateMachine<S>,
-    /// The last entry whose changes of records were applied.
+    /// The last log entry whose record changes have been applied.
     index: Index,
-    /// The leases that keys have needed before the archive had a record of them.
+    /// The leases that had to be assumed, because keys referred to them before the archive had
+    /// their records.
     assumed: BTreeSet<LeaseId>,
 }
 
-/// Whether the secrets may be sealed with other data keys after these changes than before.
+/// Returns whether these changes may cause secrets to be sealed with different data keys.
 pub fn needs_data_keys(changes: &RecordChanges) -> bool {
     changes.writes.contains_key(&(Table::Trust, Bytes::from_static(trust::SEALING)))
 }
@@ -43,7 +44,7 @@ fn open<S: StateStore>(store: S) -> Result<StateMachine<S>, StorageFailure> {
 }
 
 impl<S: StateStore> Replay<S> {
-    /// Begins with the state in `store`, which nothing else may use.
+    /// Starts from the state in `store`, which nothing else may be using.
     pub fn open(store: S) -> Result<Self, StorageFailure> {
         let mut machine = open(store)?;
         // If a job was running during the full backup, its revision follows in the archive.
@@ -51,7 +52,7 @@ impl<S: StateStore> Replay<S> {
         Ok(Self { index: machine.applied().index, machine, assumed: BTreeSet::new() })
     }
 
-    /// The last changes that were applied.
+    /// Returns the position of the last applied changes.
     pub fn position(&self) -> Position {
         Position { revision: self.machine.revision(), index: self.index }
     }
@@ -67,8 +68,8 @@ impl<S: StateStore> Replay<S> {
     /// known yet is created with the shortest time to live.
     ///
     /// # Errors
-    /// [`StorageFailure`] if it is not a later revision, or if the result would differ from the
-    /// original one.
+    /// [`StorageFailure`] if the revision is not later than the current revision, or if the result
+    /// would differ from the original.
     pub fn revision(&mut self, change: &RevisionEvents) -> Result<(), StorageFailure> {
         self.write(|batch, assumed| {
             let follows = change.revision >= batch.next() && !change.events.is_empty();
@@ -87,7 +88,7 @@ impl<S: StateStore> Replay<S> {
         })
     }
 
-    /// Applies changes of other records, unless the state has them already.
+    /// Applies changes to records other than keys, unless the state already includes them.
     ///
     /// # Errors
     /// [`StorageFailure`] if the revisions before them are missing, or if they need a newer build.
@@ -99,44 +100,47 @@ impl<S: StateStore> Replay<S> {
         if revision > self.machine.revision() {
             return Err(unusable(format!("entry {index} comes before its revision {revision}")));
         }
+
         self.write(|batch, assumed| {
             if changes.is_complete {
                 let old = RecordChanges::complete(batch.view())?.writes;
-                for place in old.keys().filter(|place| !changes.writes.contains_key(place)) {
-                    replay_record(batch, assumed, place, None)?;
+                for record_key in
+                    old.keys().filter(|record_key| !changes.writes.contains_key(record_key))
+                {
+                    replay_record(batch, assumed, record_key, None)?;
                 }
             }
-            changes
-                .writes
-                .iter()
-                .try_for_each(|(place, new)| replay_record(batch, assumed, place, new.clone()))
+            changes.writes.iter().try_for_each(|(record_key, new)| {
+                replay_record(batch, assumed, record_key, new.clone())
+            })
         })?;
+
         self.index = index;
-        // The machine keeps settings in memory.
+        // Reopen the state machine, because it caches settings in memory.
         if changes.writes.keys().any(|(table, _)| *table == Table::Meta) {
             self.machine = open(self.machine.store.clone())?;
         }
         Ok(())
     }
 
-    /// Takes the times to live of leases that had to be assumed from changes that are too late to
-    /// be applied.
+    /// Corrects the time to live of assumed leases, using changes that come after the restore point
+    /// and are otherwise not applied.
     pub fn learn_leases(&mut self, later: &RecordChanges) -> Result<(), StorageFailure> {
         if self.assumed.is_empty() || later.position.index <= self.index {
             return Ok(());
         }
         self.write(|batch, assumed| {
             for id in assumed.clone() {
-                let place = (Table::Lease, lease_key(id));
-                if let Some(Some(record)) = later.writes.get(&place) {
-                    replay_record(batch, assumed, &place, Some(record.clone()))?;
+                let record_key = (Table::Lease, lease_key(id));
+                if let Some(Some(record)) = later.writes.get(&record_key) {
+                    replay_record(batch, assumed, &record_key, Some(record.clone()))?;
                 }
             }
             Ok(())
         })
     }
 
-    /// Repeats a later revocation in this state. Returns whether that is possible.
+    /// Repeats a later revocation in this state, and returns whether that was possible.
     pub fn keep(&mut self, revocation: &LaterRevocation) -> Result<bool, StorageFailure> {
         self.write(|batch, _| revocation.apply(batch))
     }
@@ -152,13 +156,16 @@ fn replay_event(
         let before = before.ok_or_else(|| unusable("a deleted key does not exist"))?;
         return batch.delete(kv.key.clone(), before).map(drop);
     }
+
     let lease = kv.lease;
     if lease != 0 && !lease::exists(batch.view(), lease)? {
         assume_lease(batch, assumed, lease)?;
     }
     batch.put(kv.key.clone(), kv.value.clone(), lease, before)?;
-    let made = batch.live(&kv.key)?.map(|now| (now.create_revision, now.mod_revision, now.version));
-    match made == Some((kv.create_revision, kv.mod_revision, kv.version)) {
+
+    let replayed =
+        batch.live(&kv.key)?.map(|now| (now.create_revision, now.mod_revision, now.version));
+    match replayed == Some((kv.create_revision, kv.mod_revision, kv.version)) {
         true => Ok(()),
         false => Err(unusable("the revisions of a key would differ from the original ones")),
     }
@@ -188,13 +195,16 @@ fn replay_record(
             table.name()
         )));
     }
+
     if *table != Table::Lease {
         batch.overlay.write(*table, key.clone(), value);
         return Ok(());
     }
+
     let id = from_lease_key(key)?;
     let held = lease::held(batch.view(), id)?;
     assumed.remove(&id);
+
     match value {
         Some(value) => {
             batch.overlay.put(

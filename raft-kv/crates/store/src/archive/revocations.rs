@@ -1,8 +1,9 @@
-//! The access that a state grants and a later state of the same cluster has taken away.
+//! Finds access that one state grants and that a later state of the same cluster has revoked.
 //!
-//! No right is taken from the later state, because a restore may be meant to get rid of what an
-//! attacker has added. Only the key of a renewed certificate is, since its node has no other one.
-//! An attacker may have renewed it, so each such node is named.
+//! No permission is ever copied from the later state, because the purpose of a restore may be to
+//! get rid of something that an attacker has added. The only exception is the key of a renewed
+//! certificate, since its node has no other key. Because an attacker may have done the renewal,
+//! each such node is reported.
 
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{
@@ -15,7 +16,7 @@ use crate::auth::UserRecord;
 use crate::tables::{StateView, Table};
 use crate::{auth, mutation, trust};
 
-/// Something that was revoked after the time of a state.
+/// Access that was revoked after the state that is being restored.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LaterRevocation {
     /// What happened, for the operator.
@@ -27,8 +28,8 @@ pub struct LaterRevocation {
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Remedy {
     RemoveNode(NodeId),
-    /// The later record of a node that has renewed its certificate, or has first used its newest
-    /// one.
+    /// Keep the later record of a node that has renewed its certificate, or has used its newest
+    /// certificate for the first time.
     KeepRenewal {
         node: Box<CertifiedNode>,
         has_new_key: bool,
@@ -36,22 +37,22 @@ enum Remedy {
     RemoveToken(String),
     RemovePassword(String),
     Auth(AuthChange),
-    /// It needs a secret of the later state.
+    /// The revocation cannot be repeated, because that needs a secret from the later state.
     Impossible,
 }
 
 impl LaterRevocation {
-    /// Stands for those that are unknown, because a backup can't be read.
+    /// Represents revocations that are unknown because a backup cannot be read.
     pub fn unreadable(why: &str) -> Self {
         Self::unknown(format!("there may be others that can't be read ({why})"))
     }
 
-    /// Stands for those that no backup has. `what` says why there are some.
+    /// Represents revocations that no backup contains. `what` explains why there may be some.
     pub fn unknown(what: String) -> Self {
         Self { what, remedy: Remedy::Impossible }
     }
 
-    /// The node whose access it concerns, if any.
+    /// Returns the node whose access was revoked, if any.
     pub fn node(&self) -> Option<NodeId> {
         match &self.remedy {
             Remedy::RemoveNode(id) => Some(*id),
@@ -60,7 +61,7 @@ impl LaterRevocation {
         }
     }
 
-    /// What the operator is told if it is kept.
+    /// Returns the message for the operator if the revocation is kept.
     pub fn when_kept(&self) -> String {
         let next = match self.remedy {
             Remedy::RemovePassword(_) => ", so it must be set again with `raft-kv passwd`",
@@ -72,7 +73,7 @@ impl LaterRevocation {
         format!("{}{next}", self.what)
     }
 
-    /// Repeats it. Returns whether that is possible.
+    /// Repeats the revocation, and returns whether that was possible.
     pub(super) fn apply(&self, batch: &mut ApplyBatch) -> Result<bool, StorageFailure> {
         match &self.remedy {
             _ if mutation!(RestoreUndoesRevocations) => {}
@@ -95,9 +96,11 @@ impl LaterRevocation {
 
 type Found<'a> = &'a mut dyn FnMut(String, Remedy);
 
-/// What a cluster that is restored from `then` would accept again although `later` does not, in the
-/// order in which it can be [kept](super::Replay::keep). A cluster that is restored without its
-/// secrets accepts no certificate, token or password of the old one anyway.
+/// Returns the access that a cluster restored from `then` would grant again even though `later` has
+/// revoked it, in an order in which the revocations can be [kept](super::Replay::keep).
+///
+/// A cluster that is restored without its secrets accepts none of the old certificates, tokens and
+/// passwords anyway.
 pub fn later_revocations(
     then: &dyn StateView,
     later: &dyn StateView,
@@ -105,10 +108,12 @@ pub fn later_revocations(
 ) -> Result<Vec<LaterRevocation>, StorageFailure> {
     let mut all = Vec::new();
     let found = &mut |what, remedy| all.push(LaterRevocation { what, remedy });
+
     if with_secrets {
         keys(then, later, found)?;
         nodes_and_tokens(then, later, found)?;
     }
+
     if auth::status(later)?.enabled && !auth::status(then)?.enabled {
         found("authentication was enabled".into(), Remedy::Impossible);
     }
@@ -116,23 +121,31 @@ pub fn later_revocations(
         rights_of_user(&name, &user, auth::user(later, &name)?, with_secrets, found);
     }
     roles(then, later, found)?;
+
     Ok(all)
 }
 
+/// Finds the root CAs and unlock keys that were replaced.
 fn keys(then: &dyn StateView, later: &dyn StateView, found: Found) -> Result<(), StorageFailure> {
     let old = trust::trusted(then)?;
     let new = trust::trusted(later)?;
     let stays = |state: &TrustState, digest| {
         let is_stolen = state.rotation_requested
-            || state.rotation.as_ref().is_some_and(|it| it.stolen && it.target != digest);
+            || state
+                .rotation
+                .as_ref()
+                .is_some_and(|rotation| rotation.stolen && rotation.target != digest);
         !is_stolen && state.roots.iter().any(|root| root.digest == digest)
     };
+
     for digest in old.roots.iter().map(|root| root.digest) {
-        // A rotation because of a key compromise that has begun continues in the restored cluster.
+        // A rotation after a key compromise that has already begun continues in the restored
+        // cluster, so it needs no report.
         if stays(&old, digest) && !stays(&new, digest) {
             found(format!("root {digest} was replaced"), Remedy::Impossible);
         }
     }
+
     let old = trust::sealing(then)?;
     let new = trust::sealing(later)?;
     if new.unlock.is_some() && new.version != old.version {
@@ -146,7 +159,8 @@ fn keys(then: &dyn StateView, later: &dyn StateView, found: Found) -> Result<(),
     Ok(())
 }
 
-/// Members and their tokens are left out, because every restore removes them.
+/// Finds the nodes and join tokens that lost their access. Members and their tokens are skipped,
+/// because every restore removes them.
 fn nodes_and_tokens(
     then: &dyn StateView,
     later: &dyn StateView,
@@ -154,11 +168,13 @@ fn nodes_and_tokens(
 ) -> Result<(), StorageFailure> {
     let certificate = |node: &CertifiedNode| (node.key, node.is_unconfirmed());
     let trusted = trust::trusted(then)?;
+
     for node in trust::nodes(then)?.into_iter().filter(|node| !node.role.is_member()) {
         let label = format!("{} {:?} ({})", node.role, node.name, node.id);
         if trust::revocation(later, node.id)?.is_some() {
             found(format!("{label} was removed"), Remedy::RemoveNode(node.id));
         }
+
         // An excluded node has no access to take away, and its later certificate would readmit it.
         let is_renewed = |new: &CertifiedNode| {
             trusted.accepts(node.issuer) && certificate(new) != certificate(&node)
@@ -172,9 +188,10 @@ fn nodes_and_tokens(
             found(what, Remedy::KeepRenewal { node: Box::new(new), has_new_key });
         }
     }
+
     let tokens = trust::tokens(then)?.into_iter();
     for (id, old) in tokens.filter(|(_, token)| !token.role.is_member() && token.uses != Some(0)) {
-        // A rotation of the data keys changes the sealed form of the same secret.
+        // A data key rotation changes the sealed form of a secret without changing the secret.
         let is_other = |new: &SealedSecret| new.key() == old.secret.key() && *new != old.secret;
         let what = match trust::token(later, &id)? {
             None => "was revoked or used up",
@@ -198,6 +215,7 @@ fn rights_of_user(
         let delete = AuthChange::UserDelete { name: name.into() };
         return found(format!("user {name:?} was deleted"), Remedy::Auth(delete));
     };
+
     if with_secrets
         && old.usable_password().is_some()
         && new.password_revision != old.password_revision
@@ -207,6 +225,7 @@ fn rights_of_user(
             Remedy::RemovePassword(name.into()),
         );
     }
+
     for role in old.roles.iter().filter(|role| !new.roles.contains(role)) {
         let revoke = AuthChange::UserRevoke { name: name.into(), role: role.clone() };
         found(format!("user {name:?} lost the role {role:?}"), Remedy::Auth(revoke));
@@ -214,7 +233,7 @@ fn rights_of_user(
 }
 
 fn roles(then: &dyn StateView, later: &dyn StateView, found: Found) -> Result<(), StorageFailure> {
-    for role in auth::names(then, false)? {
+    for role in auth::role_names(then)? {
         let Some(new) = auth::role(later, &role)? else {
             found(
                 format!("role {role:?} was deleted"),
@@ -222,6 +241,7 @@ fn roles(then: &dyn StateView, later: &dyn StateView, found: Found) -> Result<()
             );
             continue;
         };
+
         for Permission { kind, range } in auth::role(then, &role)?.unwrap_or_default().permissions {
             let what =
                 format!("role {role:?} lost a permission for \"{}\"", range.key.escape_ascii());

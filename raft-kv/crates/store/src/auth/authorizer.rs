@@ -91,7 +91,7 @@ enum Access {
     /// Everything that is not [privileged](AccessRequest::is_privileged), because authentication is
     /// disabled. Tasks and state are protected.
     Disabled,
-    /// The same, and tasks and state.
+    /// Like `Disabled`, but with access to tasks and state.
     Orchestrator,
     /// All permissions.
     Root,
@@ -145,7 +145,8 @@ impl Authorizer {
         !self.is_administrator() && !matches!(self.access, Access::Disabled | Access::Orchestrator)
     }
 
-    /// Whether permissions are checked, and belong to another revision than `revision`.
+    /// Returns whether permissions are checked and were computed at a revision other than
+    /// `revision`.
     pub fn has_other_revision(&self, revision: u64) -> bool {
         !matches!(self.access, Access::Unchecked | Access::Disabled | Access::Orchestrator)
             && self.revision != revision
@@ -153,7 +154,7 @@ impl Authorizer {
 
     /// Rejects an operation that the caller may not perform. Leases are looked up in `view`.
     pub fn check(&self, view: &dyn StateView, operation: &AccessRequest) -> Result<(), ApplyError> {
-        let may = match &self.access {
+        let user = match &self.access {
             _ if *operation == AccessRequest::Open => return Ok(()),
             Access::Orchestrator if *operation == AccessRequest::Orchestration => return Ok(()),
             Access::Disabled | Access::Orchestrator if operation.is_privileged() => {
@@ -167,7 +168,7 @@ impl Authorizer {
             Access::Disabled => {
                 let covers_reserved = match operation {
                     AccessRequest::Command(command) => removes_reserved(view, command)?,
-                    // It would keep a dead worker ready.
+                    // Renewing a worker's lease would keep a dead worker marked as ready.
                     AccessRequest::LeaseRenewal(id) => holds_reserved(view, *id)?,
                     _ => false,
                 };
@@ -183,11 +184,13 @@ impl Authorizer {
                 UserAccess { view, name, roles, read, write, writable_leases: RefCell::default() }
             }
         };
-        if may.all(operation)? { check_new_point(view, operation) } else { denied() }
+
+        if user.all(operation)? { check_new_point(view, operation) } else { denied() }
     }
 }
 
-/// Leaves some rollback points to administrators and schedules.
+/// Enforces the clients' limit on rollback points, which reserves some points for administrators
+/// and schedules.
 fn check_new_point(view: &dyn StateView, operation: &AccessRequest) -> Result<(), ApplyError> {
     match operation {
         AccessRequest::Command(Command::Point(PointChange::Create { name, .. })) => {
@@ -197,15 +200,18 @@ fn check_new_point(view: &dyn StateView, operation: &AccessRequest) -> Result<()
     }
 }
 
+/// Combines the permissions of all of a user's roles.
 fn access(view: &dyn StateView, name: &str) -> Result<Access, StorageFailure> {
     let Some(user) = user(view, name)? else { return Ok(Access::UnknownUser) };
     if user.is_root() {
         return Ok(Access::Root);
     }
+
     let mut permissions: Vec<Permission> = Vec::new();
     for name in user.roles.iter().filter(|name| *name != ROOT) {
         permissions.extend(role(view, name)?.unwrap_or_default().permissions);
     }
+
     let kinds = |wanted: PermissionKind| {
         let fits = move |permission: &&Permission| {
             permission.kind == wanted || permission.kind == PermissionKind::ReadWrite
@@ -224,8 +230,8 @@ struct UserAccess<'a> {
     roles: &'a [String],
     read: &'a KeyRangeSet,
     write: &'a KeyRangeSet,
-    /// Leases to which the user may attach keys. Searching the keys of a lease can take long, and a
-    /// transaction can name the same one very often.
+    /// The leases to which the user is known to be allowed to attach keys. This is cached because
+    /// searching a lease's keys can be slow, and a transaction can name the same lease many times.
     writable_leases: RefCell<BTreeSet<LeaseId>>,
 }
 
@@ -285,14 +291,15 @@ impl UserAccess<'_> {
         if !request.compares.iter().all(|compare| self.read.cover(&compare.range)) {
             return Ok(false);
         }
+
         for op in request.success.iter().chain(&request.failure) {
-            let may = match op {
+            let is_allowed = match op {
                 TxnOp::Range(request) => self.read.cover(&request.range),
                 TxnOp::Put(request) => self.put(request)?,
                 TxnOp::Delete(request) => self.delete(request),
                 TxnOp::Txn(nested) => self.txn(nested)?,
             };
-            if !may {
+            if !is_allowed {
                 return Ok(false);
             }
         }
@@ -300,20 +307,22 @@ impl UserAccess<'_> {
     }
 
     /// A key may only be attached to a lease that the caller could also revoke, because the key is
-    /// deleted when the lease ends. This requires write permission for all keys of the lease.
+    /// deleted when the lease expires. This requires write permission for all of the lease's keys.
     fn put(&self, request: &PutRequest) -> Result<bool, StorageFailure> {
         let key = KeyRange::key(request.key.clone());
         if !self.write.cover(&key) || (request.prev_kv && !self.read.cover(&key)) {
             return Ok(false);
         }
+
         if request.lease == 0 || self.writable_leases.borrow().contains(&request.lease) {
             return Ok(true);
         }
-        let may = self.leased(request.lease, self.write)?;
-        if may {
+
+        let is_allowed = self.leased(request.lease, self.write)?;
+        if is_allowed {
             self.writable_leases.borrow_mut().insert(request.lease);
         }
-        Ok(may)
+        Ok(is_allowed)
     }
 
     fn delete(&self, request: &DeleteRequest) -> bool {
@@ -325,7 +334,7 @@ impl UserAccess<'_> {
         Ok(ranges.is_everything() || lease::is_within(self.view, id, ranges)?)
     }
 
-    /// As in etcd, a list of all leases requires read permission for the keys of each.
+    /// As in etcd, listing all leases requires read permission for the keys of every lease.
     fn all_leases(&self) -> Result<bool, StorageFailure> {
         if self.read.is_everything() {
             return Ok(true);

@@ -24,8 +24,8 @@ pub fn authorize(
     split_rejection((|| Authorizer::of(view, caller)?.check(view, operation))())
 }
 
-/// Like [`authorize`], for a caller that was authenticated earlier. Users and roles may have
-/// changed since then; the current ones are used.
+/// Like [`authorize`], for a caller that was authenticated earlier. It uses the current users and
+/// roles, which may have changed since then.
 pub fn still_authorized(
     view: &dyn StateView,
     caller: &Caller,
@@ -40,8 +40,9 @@ pub fn is_limited(view: &dyn StateView, caller: &Caller) -> Result<bool, Storage
     Ok(authorizer.is_ok_and(|authorizer| authorizer.is_limited()))
 }
 
-/// The caller with the current revision of users and roles. The revision stays the old one, and so
-/// is rejected, after a purge, or if another user has the name since then.
+/// Returns the caller with the current revision of users and roles. However, if there has been a
+/// purge, or if the name now belongs to a different user, the caller keeps its old revision and is
+/// therefore rejected.
 pub fn refreshed(view: &dyn StateView, caller: &Caller) -> Result<Caller, StorageFailure> {
     let Caller::User { name, revision } = caller else { return Ok(caller.clone()) };
     let status = status(view)?;
@@ -51,8 +52,9 @@ pub fn refreshed(view: &dyn StateView, caller: &Caller) -> Result<Caller, Storag
     Ok(Caller::User { name: name.clone(), revision: status.revision })
 }
 
-/// The user that a certificate was issued for, who was added at the revision `created`. The caller
-/// is anonymous if this user was deleted, even if another one has the name now.
+/// Returns the caller for a certificate that was issued to the user `name`, who was added at the
+/// revision `created`. If that user has been deleted, the caller is anonymous, even if a new user
+/// has the same name.
 pub fn certificate_user(
     view: &dyn StateView,
     name: &str,
@@ -66,8 +68,9 @@ pub fn certificate_user(
     Ok(Caller::Anonymous)
 }
 
-/// The user with the common name of a certificate from the client CA. Programs that issue
-/// certificates there must not become administrators, so users with the role root have to log in.
+/// Returns the caller for the common name in a client-CA certificate. Programs that issue such
+/// certificates must not be able to make themselves administrators, so users with the root role
+/// must log in instead.
 pub fn named_user(view: &dyn StateView, name: &str) -> Result<Caller, StorageFailure> {
     let status = status(view)?;
     let is_root = user(view, name)?.is_some_and(|user| user.is_root());
@@ -77,8 +80,8 @@ pub fn named_user(view: &dyn StateView, name: &str) -> Result<Caller, StorageFai
     Ok(Caller::User { name: name.to_owned(), revision: status.revision })
 }
 
-/// Whether a certificate with these rights is that of an administrator, or of a user with the role
-/// root.
+/// Returns whether a certificate with these rights belongs to an administrator, or to a user with
+/// the root role.
 pub fn administers(view: &dyn StateView, issued_for: &IssuedFor) -> Result<bool, StorageFailure> {
     Ok(match issued_for {
         IssuedFor::Anyone | IssuedFor::Orchestrator => false,
@@ -89,7 +92,8 @@ pub fn administers(view: &dyn StateView, issued_for: &IssuedFor) -> Result<bool,
     })
 }
 
-/// Completes the rights that are requested for a certificate. A user must exist.
+/// Resolves the rights that are requested for a certificate. If they name a user, that user must
+/// exist.
 pub fn issued_for(view: &dyn StateView, requested: IssuedFor) -> StateResult<IssuedFor> {
     let IssuedFor::User { name, .. } = requested else { return Ok(Ok(requested)) };
     Ok(match user(view, &name)? {
@@ -105,6 +109,7 @@ pub fn admit(batch: &mut ApplyBatch, caller: &Caller, command: &Command) -> Resu
     if caller.is_unrestricted() {
         return Ok(());
     }
+
     let (name, checked) = match caller {
         Caller::User { name, revision } => (Some(name.clone()), Some(*revision)),
         Caller::Internal
@@ -114,8 +119,10 @@ pub fn admit(batch: &mut ApplyBatch, caller: &Caller, command: &Command) -> Resu
         | Caller::Anonymous
         | Caller::Bearer { .. } => (None, None),
     };
+
     let authorizer = match batch.cache.authorizers.get(&name) {
-        // They have no name either, but other permissions than the callers that share this entry.
+        // These callers have no name either, but their permissions differ from the anonymous
+        // callers who share the cache entry.
         _ if matches!(caller, Caller::Orchestrator | Caller::EtcdClient) => {
             Rc::new(Authorizer::of(batch.view(), caller)?)
         }
@@ -126,10 +133,13 @@ pub fn admit(batch: &mut ApplyBatch, caller: &Caller, command: &Command) -> Resu
             authorizer
         }
     };
-    // The cached permissions have one revision, but each command was checked at its own.
+
+    // The cached permissions belong to one revision, but each command was authenticated at its own
+    // revision.
     if checked.is_some_and(|checked| authorizer.has_other_revision(checked)) {
         return Err(Rejection::Auth(AuthRejection::OldRevision).into());
     }
+
     batch.command.is_limited = authorizer.is_limited();
     authorizer.check(batch.view(), &AccessRequest::Command(command))
 }

@@ -57,6 +57,7 @@ pub fn validate(change: &AuthChange) -> Result<(), Rejection> {
             &[role]
         }
     };
+
     match names.iter().find(|name| name.len() > MAX_AUTH_NAME_BYTES) {
         Some(name) => {
             let why = format!("it has {} bytes, the limit is {MAX_AUTH_NAME_BYTES}", name.len());
@@ -84,8 +85,8 @@ fn check_password(hash: &PasswordHash) -> Result<(), Rejection> {
     }
 }
 
-/// Returns a password hash as it is stored. Rejects one that is sealed with a retired data key,
-/// because no member could decrypt it.
+/// Returns a password hash in its stored form. A hash that is sealed with a retired data key is
+/// rejected, because no member could decrypt it.
 fn stored(
     batch: &ApplyBatch,
     password: &Option<PasswordHash>,
@@ -136,17 +137,20 @@ pub fn change(batch: &mut ApplyBatch, change: &AuthChange) -> Result<CommandResp
     Ok(CommandResponse::Done)
 }
 
-/// Deletes the users and passwords that a purge has listed, and ends all logins.
+/// Deletes the users and passwords that a purge has listed, and invalidates all logins.
 pub(crate) fn purge(batch: &mut ApplyBatch, report: &PurgeReport) -> Result<(), ApplyError> {
     let mut status = status(batch.view())?;
     for name in &report.deleted_users {
         user_delete(batch, &mut status, name)?;
     }
+
     for name in &report.disabled_passwords {
         let record = existing_user(batch, name)?.without_password();
         batch.overlay.put(Table::Trust, user_key(name), &record);
     }
-    // A new key would have to be sealed with a data key that the attacker has.
+
+    // Leave the token key empty, because a new key would have to be sealed with a data key that the
+    // attacker has.
     status.token_key = SealedSecret::default();
     status.purged = status.revision + 1;
     advance(batch, status);
@@ -175,6 +179,7 @@ fn enable(batch: &ApplyBatch, status: &mut AuthStatus, token_key: &SealedSecret)
         Some(root) if !root.is_root() => return rejected(AuthRejection::RootRoleMissing),
         Some(_) => {}
     }
+
     check_key(batch, token_key)?;
     status.enabled = true;
     status.token_key = token_key.clone();
@@ -200,6 +205,7 @@ fn user_add(
     if status.users >= MAX_USERS {
         return Err(full("users", MAX_USERS));
     }
+
     status.users += 1;
     let created = status.revision + 1;
     let password = stored(batch, password)?;
@@ -249,12 +255,14 @@ fn user_grant(batch: &mut ApplyBatch, name: &str, granted: &str) -> ChangeResult
     if granted != ROOT {
         existing_role(batch, granted)?;
     }
+
     let Err(at) = record.roles.binary_search_by(|role| role.as_str().cmp(granted)) else {
         return Ok(false);
     };
     if record.roles.len() >= MAX_USER_ROLES {
         return Err(full("the user's roles", MAX_USER_ROLES as u64));
     }
+
     record.roles.insert(at, granted.to_owned());
     RoleSizes::default().check_user(batch, name, &record.roles)?;
 
@@ -272,6 +280,7 @@ fn user_revoke(
     if status.enabled && name == ROOT && revoked == ROOT {
         return rejected(AuthRejection::InvalidAuthManagement);
     }
+
     let mut record = existing_user(batch, name)?;
     let Ok(at) = record.roles.binary_search_by(|role| role.as_str().cmp(revoked)) else {
         return rejected(AuthRejection::RoleNotGranted);
@@ -302,18 +311,21 @@ fn role_delete(batch: &mut ApplyBatch, status: &mut AuthStatus, name: &str) -> C
         return rejected(AuthRejection::InvalidAuthManagement);
     }
     existing_role(batch, name)?;
+
     for (user, mut record) in users(batch.view())? {
         if let Ok(at) = record.roles.binary_search_by(|role| role.as_str().cmp(name)) {
             record.roles.remove(at);
             batch.overlay.put(Table::Trust, user_key(&user), &record);
         }
     }
+
     status.roles = status.roles.saturating_sub(1);
     batch.overlay.remove(Table::Trust, role_key(name));
     Ok(true)
 }
 
-fn place(record: &RoleRecord, range: &KeyRange) -> Result<usize, usize> {
+/// Searches a role's sorted permissions for `range`, like [`slice::binary_search`].
+fn find_permission(record: &RoleRecord, range: &KeyRange) -> Result<usize, usize> {
     let order =
         |held: &Permission| held.range.key.cmp(&range.key).then(held.range.end.cmp(&range.end));
     record.permissions.binary_search_by(order)
@@ -321,7 +333,7 @@ fn place(record: &RoleRecord, range: &KeyRange) -> Result<usize, usize> {
 
 fn role_grant(batch: &mut ApplyBatch, name: &str, permission: &Permission) -> ChangeResult {
     let mut record = existing_role(batch, name)?;
-    match place(&record, &permission.range) {
+    match find_permission(&record, &permission.range) {
         Ok(at) if record.permissions[at] == *permission => return Ok(false),
         Ok(at) => record.permissions[at] = permission.clone(),
         Err(_) if record.permissions.len() >= MAX_ROLE_PERMISSIONS => {
@@ -334,6 +346,7 @@ fn role_grant(batch: &mut ApplyBatch, name: &str, permission: &Permission) -> Ch
         let why = format!("their keys would exceed {MAX_ROLE_BYTES} bytes; grant prefixes");
         return Err(Rejection::invalid("the role's permissions", why).into());
     }
+
     let mut sizes = RoleSizes(BTreeMap::from([(name.to_owned(), RoleSizes::of(&record))]));
     for (user, UserRecord { roles, .. }) in users(batch.view())? {
         if roles.iter().any(|role| role == name) {
@@ -355,7 +368,8 @@ impl RoleSizes {
         role.key_bytes() + role.permissions.len() * PERMISSION_BYTES
     }
 
-    /// Rejects roles that are too large together. Each request of their user loads them all.
+    /// Rejects roles whose combined size is too large, because each request from their user loads
+    /// all of them.
     fn check_user(
         &mut self,
         batch: &ApplyBatch,
@@ -384,7 +398,7 @@ impl RoleSizes {
 
 fn role_revoke(batch: &mut ApplyBatch, name: &str, range: &KeyRange) -> ChangeResult {
     let mut record = existing_role(batch, name)?;
-    let Ok(at) = place(&record, range) else {
+    let Ok(at) = find_permission(&record, range) else {
         return rejected(AuthRejection::PermissionNotGranted);
     };
     record.permissions.remove(at);

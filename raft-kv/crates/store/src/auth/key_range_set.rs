@@ -8,8 +8,8 @@ use raft_kv_types::KeyRange;
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct KeyRangeSet(Vec<(Bytes, Option<Bytes>)>);
 
-/// The first key in the range and the first key after it. Keys are never empty, so the smallest one
-/// is a single zero byte.
+/// Returns the first key in the range and the first key after it. Keys are never empty, so the
+/// smallest key is a single zero byte.
 fn bounds(range: &KeyRange) -> (Bytes, Option<Bytes>) {
     if range.key.is_empty() {
         // A watch of the empty key watches the smallest possible key.
@@ -30,6 +30,7 @@ impl KeyRangeSet {
         let mut all: Vec<_> =
             ranges.map(bounds).filter(|(lower, upper)| !is_empty(lower, upper.as_ref())).collect();
         all.sort_by(|(one, _), (other, _)| one.cmp(other));
+
         let mut merged: Vec<(Bytes, Option<Bytes>)> = Vec::with_capacity(all.len());
         for (lower, upper) in all {
             match merged.last_mut() {
@@ -42,13 +43,14 @@ impl KeyRangeSet {
         Self(merged)
     }
 
-    /// Whether every key of the range is in the set. A range without an end requires one without an
-    /// end. An empty range is in every set.
+    /// Returns whether every key in the range is in the set. An unbounded range is covered only by
+    /// an unbounded range, and an empty range is covered by every set.
     pub fn cover(&self, range: &KeyRange) -> bool {
         let (lower, upper) = bounds(range);
         if is_empty(&lower, upper.as_ref()) {
             return true;
         }
+
         let after = self.0.partition_point(|(start, _)| *start <= lower);
         let Some((_, end)) = after.checked_sub(1).map(|at| &self.0[at]) else { return false };
         match (end, upper) {
@@ -58,8 +60,8 @@ impl KeyRangeSet {
         }
     }
 
-    /// Whether the set contains every key of a list. `next` returns the first key of the list that
-    /// is at or after the given one. It is called at most once for each range of the set, and once
+    /// Returns whether the set contains every key in a sorted list. `next` returns the list's first
+    /// key at or after its argument, and is called at most once per range in the set, plus once
     /// more.
     pub fn cover_all<E>(
         &self,

@@ -1,5 +1,5 @@
-//! Users, roles and permissions: their replicated records, the changes of them, and the check of
-//! what a caller may do.
+//! Users, roles and permissions: their replicated records, how they change, and the check of what a
+//! caller may do.
 //!
 //! Every request is checked completely, including all operations of nested transactions. This
 //! happens when a member receives the request, and again when the command is applied. Passwords are
@@ -22,5 +22,7 @@ pub(crate) use change::purge;
 pub use change::{change, validate};
 pub(crate) use key_range_set::KeyRangeSet;
 pub use query::query;
-pub use records::{AuthStatus, RoleRecord, UserRecord, names, role, status, user, users};
+pub use records::{
+    AuthStatus, RoleRecord, UserRecord, role, role_names, status, user, user_names, users,
+};
 pub(crate) use records::{ROOT, status_key, user_key};

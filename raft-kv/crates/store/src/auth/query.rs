@@ -3,7 +3,7 @@
 use raft_kv_types::error::{AuthRejection, Rejection};
 use raft_kv_types::{AuthQuery, AuthQueryResponse, KeyRange, Permission, PermissionKind};
 
-use super::records::{ROOT, names, role, status, user};
+use super::records::{ROOT, role, role_names, status, user, user_names};
 use crate::apply::error::{ApplyError, StateResult, split_rejection};
 use crate::tables::StateView;
 
@@ -18,8 +18,8 @@ fn response(view: &dyn StateView, query: &AuthQuery) -> Result<AuthQueryResponse
             let status = status(view)?;
             AuthQueryResponse::Status { enabled: status.enabled, revision: status.revision }
         }
-        AuthQuery::Users => AuthQueryResponse::Names(names(view, true)?),
-        AuthQuery::Roles => AuthQueryResponse::Names(names(view, false)?),
+        AuthQuery::Users => AuthQueryResponse::Names(user_names(view)?),
+        AuthQuery::Roles => AuthQueryResponse::Names(role_names(view)?),
         AuthQuery::User(name) => {
             let user = user(view, name)?.ok_or(Rejection::Auth(AuthRejection::UserNotFound))?;
             AuthQueryResponse::Names(user.roles)

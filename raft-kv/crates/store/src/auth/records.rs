@@ -27,8 +27,9 @@ pub struct AuthStatus {
     /// Increases with each change of users and roles, and when authentication is enabled or
     /// disabled. Starts at 1.
     pub revision: u64,
-    /// The key that signs users' tokens. It is secret, and replaced whenever authentication is
-    /// enabled, and with every data key. It is empty from a purge until the next data key.
+    /// The secret key that signs users' tokens. It is replaced whenever authentication is enabled
+    /// and whenever the data key is rotated. After a purge, it is empty until the next data key
+    /// exists.
     pub token_key: SealedSecret,
     /// The revision of the last purge; 0 if there was none. Callers that were identified before it
     /// are invalid.
@@ -59,8 +60,8 @@ pub struct UserRecord {
     /// The sealed bcrypt hash of the password. `None` for a user that authenticates only by
     /// certificate, and empty if a restore or a purge has removed it.
     pub password: Option<SealedSecret>,
-    /// The revision of users and roles that added the user. A user who was deleted and added again
-    /// is another one.
+    /// The revision of users and roles at which the user was added. A user who is deleted and added
+    /// again counts as a different user.
     pub created: u64,
     /// The revision of users and roles at which the password last changed. Older tokens are
     /// invalid.
@@ -69,7 +70,7 @@ pub struct UserRecord {
     pub roles: Vec<String>,
     /// When the user was added, in milliseconds since 1970.
     pub added_at: i64,
-    /// When it was added, or last got a password or a role.
+    /// When the user was added, or last received a password or a role.
     pub changed_at: i64,
 }
 wire_struct!(UserRecord { password, created, password_revision, roles, added_at, changed_at });
@@ -80,7 +81,7 @@ impl UserRecord {
         self.password.clone().filter(|hash| !hash.0.is_empty())
     }
 
-    /// The record without its password. Logins fail until a new one is set.
+    /// Returns the record without its password. Logins fail until a new password is set.
     pub(crate) fn without_password(self) -> Self {
         Self { password: self.password.map(|_| SealedSecret::default()), ..self }
     }
@@ -148,9 +149,21 @@ pub fn users(view: &dyn StateView) -> Result<Vec<(String, UserRecord)>, StorageF
         .collect()
 }
 
-/// Returns the names of all users, or of all roles, in ascending order.
-pub fn names(view: &dyn StateView, of_users: bool) -> Result<Vec<String>, StorageFailure> {
-    let (from, to) = if of_users { (USERS, USERS_END) } else { (ROLES, ROLES_END) };
+/// Returns the names of all users, in ascending order.
+pub fn user_names(view: &dyn StateView) -> Result<Vec<String>, StorageFailure> {
+    names_between(view, USERS, USERS_END)
+}
+
+/// Returns the names of all roles, in ascending order.
+pub fn role_names(view: &dyn StateView) -> Result<Vec<String>, StorageFailure> {
+    names_between(view, ROLES, ROLES_END)
+}
+
+fn names_between(
+    view: &dyn StateView,
+    from: &[u8],
+    to: &[u8],
+) -> Result<Vec<String>, StorageFailure> {
     view.scan(Table::Trust, from, Some(to)).map(|pair| Ok(name_in(&pair?.0, from))).collect()
 }
 

@@ -1,5 +1,5 @@
 //! Protects the keys of tasks and state from clients while authentication is disabled. While it is
-//! enabled, the permissions for these keys decide.
+//! enabled, the ordinary permissions for these keys apply instead.
 //!
 //! The member that receives a request rejects all other writes to these keys, without looking at
 //! the state; see `service/access/reserved_keys`.
@@ -15,8 +15,8 @@ use crate::lease;
 use crate::limits::ORCHESTRATION_PREFIX;
 use crate::tables::StateView;
 
-/// Whether a command could delete reserved keys or roll them back. Looks at few keys for each
-/// range.
+/// Returns whether a command could delete reserved keys or roll them back. It reads only a few keys
+/// per range.
 pub fn removes_reserved(view: &dyn StateView, command: &Command) -> Result<bool, StorageFailure> {
     match command {
         Command::Delete(request) => deletes(view, &request.range),
@@ -29,6 +29,7 @@ pub fn removes_reserved(view: &dyn StateView, command: &Command) -> Result<bool,
             else {
                 return Ok(false);
             };
+
             let exists = |at| {
                 Ok::<_, StorageFailure>(versions(view, &desired, at).next().transpose()?.is_some())
             };
@@ -74,7 +75,7 @@ fn deletes(view: &dyn StateView, range: &KeyRange) -> Result<bool, StorageFailur
     Ok(false)
 }
 
-/// The keys of `range` that have `prefix`, if there can be any.
+/// Returns the intersection of `range` and the keys with `prefix`, unless it is empty.
 fn within(range: &KeyRange, prefix: &'static str) -> Option<KeyRange> {
     let all = KeyRange::prefix(prefix);
     let from = range.key.clone().max(all.key);

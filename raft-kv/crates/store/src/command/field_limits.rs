@@ -1,4 +1,4 @@
-//! Checks of single fields, which several kinds of requests have in common.
+//! Checks of individual fields that several kinds of requests have in common.
 
 use raft_kv_types::error::Rejection;
 pub use raft_kv_types::validate::key_len;

@@ -1,5 +1,5 @@
-//! The commands of the state machine and their responses, with all that is known about a command
-//! without the state: its origin, size, limits and rules.
+//! The state machine's commands and their responses, with everything that can be known about a
+//! command without the state: its origin, size, limits and rules.
 
 pub(crate) mod field_limits;
 pub(crate) mod proposal;
@@ -20,7 +20,7 @@ use crate::history::retention_record::DiskShare;
 use crate::limits::TXN_OP_OVERHEAD_BYTES;
 
 /// A command that changes the state machine. It has the same result on every member. The tags are
-/// stored on disk and sent over the network; they never change their meaning.
+/// stored on disk and sent over the network, so their meaning must never change.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Command {
     /// Writes a key.
@@ -29,7 +29,7 @@ pub enum Command {
     Delete(DeleteRequest),
     /// Executes a transaction.
     Txn(Txn),
-    /// Makes versions unreadable that were replaced at or before `revision`.
+    /// Discards the versions that were replaced at or before `revision`.
     Compact {
         /// The oldest revision that stays readable.
         revision: Revision,
@@ -41,8 +41,8 @@ pub enum Command {
         /// The time to live, in seconds.
         ttl: i64,
     },
-    /// Grants the lease of worker sessions, which no lack of space prevents. Like the keys of
-    /// sessions, only a member's own process can ask for it.
+    /// Grants the lease for worker sessions, even if there is no space left. As with the keys of
+    /// sessions, only a member's own process can request it.
     SessionLeaseGrant {
         /// The ID; not 0.
         id: LeaseId,
@@ -54,10 +54,10 @@ pub enum Command {
         /// The lease.
         id: LeaseId,
     },
-    /// Revokes leases that the leader of `term` found expired. Rejected if the entry has another
-    /// term.
+    /// Revokes leases that the leader of `term` found to have expired. The command is rejected if
+    /// it ends up in an entry of another term.
     LeaseExpire {
-        /// The leases. Unknown ones are ignored. Each one ends in its own revision.
+        /// The leases, each of which is revoked in its own revision. Unknown IDs are ignored.
         ids: Vec<LeaseId>,
         /// The term of the leader that found them expired.
         term: Term,
@@ -83,7 +83,7 @@ pub enum Command {
     Retention(RetentionChange),
     /// Removes a manager's fence, so that any term can acquire it.
     ResetFence {
-        /// Its key.
+        /// The key of the fence.
         key: bytes::Bytes,
     },
     /// Records that a backup was made, or that an archiver has failed.
@@ -92,7 +92,7 @@ pub enum Command {
     RecordIncarnation {
         /// The member.
         id: NodeId,
-        /// Its current incarnation.
+        /// The member's current incarnation.
         incarnation: Incarnation,
     },
     /// Raises the cluster version. Proposed by the leader once every member supports it; see
@@ -130,24 +130,27 @@ wire_enum!(Command {
     255 => FutureCommand { mark },
 });
 
-/// A command about the limits on the history. Each one also compacts what exceeds them.
+/// A command that concerns the limits on the history. Each of these commands also compacts the
+/// history that exceeds the limits.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum RetentionChange {
     /// Sets the limits.
     Set(Retention),
-    /// Notes what the options of a member ask for. That sets the limits only if nobody has chosen
-    /// any yet, or if its options have changed. So members with different ones do not take turns.
+    /// Records the limits that a member's options request. This sets the limits only if none have
+    /// been chosen yet or if the member's options have changed, so that members with different
+    /// options do not keep overriding each other.
     Options {
         /// The name of the member.
         member: String,
-        /// What they ask for.
+        /// The limits that the options request.
         retention: Retention,
     },
     /// Lets the history age. Proposed by the leader.
     Enforce {
-        /// The term of the leader. The time does not count in an entry of another one.
+        /// The leader's term. The elapsed time is ignored if the entry has a different term.
         term: Term,
-        /// The time since its last such command was applied, or else since it began to lead.
+        /// The time since the leader's previous `Enforce` command was applied or, for the first
+        /// command, since it became the leader.
         elapsed: Duration,
     },
     /// Sets how much disk space the voters can spare for the history. Proposed by the leader.
@@ -187,7 +190,7 @@ pub enum CommandResponse {
     TooLarge,
     /// The response to an undo.
     Undone {
-        /// The number of keys that it changed. If there are none, it made no revision.
+        /// The number of keys that the undo changed. If there were none, it created no revision.
         keys: u64,
     },
     /// What a purge has done.
@@ -232,8 +235,8 @@ pub fn count_parts(txn: &Txn) -> usize {
     txn.compares.len() + operations.sum::<usize>()
 }
 
-/// Whether a delete runs in steps if it has many keys. One that returns their previous values has
-/// them all in memory anyway.
+/// Returns whether a delete runs in steps if it covers many keys. A delete that returns the
+/// previous values does not, because it must hold all of them in memory anyway.
 pub(crate) fn may_take_steps(request: &DeleteRequest) -> bool {
     !request.range.is_single() && !request.prev_kv
 }

@@ -1,7 +1,7 @@
 //! The data of a log entry: commands, each with its origin.
 //!
-//! The member that receives a command sets its origin, from the certificate and the user that it
-//! has verified. Requests of clients have no field for it.
+//! The member that receives a command sets its origin from the certificate and the user that it has
+//! verified. Client requests have no field for the origin, so it cannot be forged.
 
 use bytes::{Bytes, BytesMut};
 use raft_kv_types::codec::{Malformed, Reader, Sink, Wire, malformed};
@@ -11,7 +11,7 @@ use raft_kv_types::{Annotation, Caller, IdempotencyKey, NodeId, RequestId, Revis
 use super::{Command, CommandResponse};
 use crate::quota::disk_limit::DiskLimit;
 
-/// The sender of a command. The default is a member itself, with all permissions.
+/// The sender of a command. The default is the member itself, which has all permissions.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Origin {
     /// Set by the client if a retry must not execute the command again.
@@ -32,7 +32,8 @@ impl Origin {
     }
 }
 
-/// One byte has a bit for each field that follows, because most commands have few of them.
+/// The encoding starts with one byte that has a bit for each field that is present, because most
+/// commands have few of them.
 impl Wire for Origin {
     fn encode(&self, out: &mut impl Sink) {
         let Self { idempotency_key, node, caller, annotation } = self;
@@ -54,11 +55,13 @@ impl Wire for Origin {
         fn field<T: Wire>(bits: u8, bit: u8, input: &mut Reader) -> Result<Option<T>, Malformed> {
             (bits >> bit & 1 == 1).then(|| T::decode(input)).transpose()
         }
+
         let bits = match u8::decode(input)? {
             0 => return Ok(Self::default()),
             bits @ 1..16 => bits,
             _ => return malformed("an origin has an unknown field"),
         };
+
         Ok(Self {
             idempotency_key: field(bits, 0, input)?,
             node: field(bits, 1, input)?,
@@ -91,7 +94,7 @@ impl Proposal {
     }
 }
 
-/// A proposal of a member itself, for which no request waits.
+/// Creates a proposal from the member itself, for which no request is waiting.
 impl From<Command> for Proposal {
     fn from(command: Command) -> Self {
         Self { request: RequestId::default(), origin: Origin::default(), command }
@@ -105,7 +108,7 @@ pub struct EntryData {
     pub proposals: Vec<Proposal>,
     /// The leader's time, in milliseconds since 1970.
     pub time: i64,
-    /// How much the voters' disks had room for when the leader proposed the entry.
+    /// How much room the voters' disks had when the leader proposed the entry.
     pub disk_limit: DiskLimit,
 }
 
@@ -124,7 +127,8 @@ impl EntryData {
         out.freeze()
     }
 
-    /// Decodes the data of an entry. The first entry of a leader has none, which is an error here.
+    /// Decodes the data of an entry. A leader's first entry has no data, so passing it here is an
+    /// error.
     pub fn from_bytes(bytes: Bytes) -> Result<Self, Malformed> {
         let (proposals, (time, disk_limit)) = Wire::from_bytes(bytes)?;
         Ok(Self { proposals, time, disk_limit })

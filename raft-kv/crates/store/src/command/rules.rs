@@ -1,5 +1,5 @@
 //! The rules for each kind of command, in one table. A new command does not compile until it has a
-//! row there.
+//! row in this table.
 
 use raft_kv_types::{ClusterVersion, PointChange};
 
@@ -8,15 +8,16 @@ use super::{Command, RetentionChange};
 /// Who may send a command, and when it is accepted.
 #[derive(Clone, Copy)]
 pub struct CommandRules {
-    /// The cluster version that introduces the command, or its newest part.
+    /// The cluster version that introduced the command, or its newest part.
     pub since: ClusterVersion,
-    /// Whether only administrators and members may execute it.
+    /// Whether only administrators and members may execute the command.
     pub is_administrative: bool,
-    /// Whether it is rejected while the state of a member is corrupt.
+    /// Whether the command is rejected while a member's state is corrupt.
     pub needs_intact_state: bool,
-    /// Whether it may use space that later commands do not free automatically.
+    /// Whether the command may use space that later commands do not free automatically.
     pub may_need_space: bool,
-    /// Whether it may create or pin a revision, and so has to wait while a job leaves none free.
+    /// Whether the command may create or pin a revision. If so, it must wait while a job has no
+    /// reserved revisions left.
     pub needs_revision: bool,
 }
 

@@ -1,8 +1,8 @@
 //! Checks whether a request is within its limits. The same checks are used before a command is
 //! proposed and when it is applied.
 //!
-//! They never panic and never take long. The limits determine the result of an entry, so changing
-//! one changes the meaning of the log.
+//! These checks never panic and are always fast. The limits determine the result of an entry, so
+//! changing a limit changes the meaning of the log.
 
 use raft_kv_types::error::Rejection;
 use raft_kv_types::{
@@ -130,7 +130,7 @@ fn reads_ranges(request: &Txn) -> bool {
     })
 }
 
-/// The size of a transaction, including nested ones.
+/// The size of a transaction, including its nested transactions.
 #[derive(Default)]
 struct TxnSize {
     bytes: usize,
@@ -144,8 +144,8 @@ impl TxnSize {
     }
 }
 
-/// Rejects a transaction with too many operations or ranges, too much nesting or data, or a path
-/// that changes a key twice.
+/// Rejects a transaction that has too many operations or ranges, is nested too deeply, contains too
+/// much data, or has a branch that changes a key twice.
 pub fn validate_txn(request: &Txn) -> Result<(), Rejection> {
     validate_txn_within(request, MAX_STORE_TXN_OPS)
 }
@@ -154,6 +154,7 @@ pub fn validate_txn(request: &Txn) -> Result<(), Rejection> {
 pub fn validate_txn_within(request: &Txn, ops: usize) -> Result<(), Rejection> {
     let mut size = TxnSize::default();
     txn_level(request, ops, 1, &mut size)?;
+
     let TxnSize { bytes, ranges } = size;
     if bytes > MAX_REQUEST_BYTES {
         return Err(Rejection::RequestTooLarge {
@@ -165,6 +166,7 @@ pub fn validate_txn_within(request: &Txn, ops: usize) -> Result<(), Rejection> {
         let why = format!("it has {ranges} ranges, the limit is {MAX_TXN_RANGES}; split it");
         return Err(Rejection::invalid("transaction", why));
     }
+
     check_overlaps(request)
 }
 
@@ -174,6 +176,7 @@ fn txn_level(request: &Txn, ops: usize, depth: usize, size: &mut TxnSize) -> Res
     if depth > MAX_TXN_DEPTH {
         return Err(Rejection::NestedTooDeep { max: MAX_TXN_DEPTH as u64 });
     }
+
     let lists = [
         ("compare", request.compares.len()),
         ("success", request.success.len()),
@@ -188,7 +191,8 @@ fn txn_level(request: &Txn, ops: usize, depth: usize, size: &mut TxnSize) -> Res
             });
         }
     }
-    let left = ops - lists.into_iter().map(|(_, len)| len).max().unwrap_or(0);
+
+    let remaining_ops = ops - lists.into_iter().map(|(_, len)| len).max().unwrap_or(0);
     for compare in &request.compares {
         compare.validate()?;
         size.add_range(&compare.range);
@@ -196,6 +200,7 @@ fn txn_level(request: &Txn, ops: usize, depth: usize, size: &mut TxnSize) -> Res
             size.bytes += given.len();
         }
     }
+
     for op in request.success.iter().chain(&request.failure) {
         match op {
             TxnOp::Range(request) => {
@@ -212,7 +217,7 @@ fn txn_level(request: &Txn, ops: usize, depth: usize, size: &mut TxnSize) -> Res
             }
             TxnOp::Txn(nested) => {
                 size.bytes += OP_OVERHEAD;
-                txn_level(nested, left, depth + 1, size)?;
+                txn_level(nested, remaining_ops, depth + 1, size)?;
             }
         }
     }

@@ -1,5 +1,5 @@
-//! The authors of revisions: identified when a proposal is applied, and stored after the changes in
-//! the records of [`Table::Log`].
+//! The authors of revisions. They are identified when a proposal is applied, and are stored after
+//! the changes in the records of [`Table::Log`].
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ pub struct EntryAuthors {
     /// The time of the entry, in milliseconds since 1970. `None` while revisions are replayed from
     /// an archive, which has no authors.
     time: Option<i64>,
-    /// Each author once, so that its name is read once.
+    /// The distinct authors, so that each author's name is read only once.
     known: Vec<Author>,
     /// The position of the current proposal's author in `known`.
     current: usize,
@@ -26,8 +26,8 @@ pub struct EntryAuthors {
 }
 
 impl EntryAuthors {
-    /// Begins the next entry. Members group entries differently, so nothing may be kept between
-    /// them.
+    /// Starts the next entry. Members group entries into batches differently, so no state may carry
+    /// over from one entry to the next.
     pub fn begin(&mut self, time: i64) {
         self.time = Some(time);
         self.known.clear();
@@ -52,6 +52,7 @@ impl EntryAuthors {
         let mut common_name = "";
         let mut reason = "";
         let mut on_behalf_of = "";
+
         if let Some(annotation) = &origin.annotation {
             common_name = &annotation.common_name;
             reason = &annotation.reason;
@@ -61,8 +62,11 @@ impl EntryAuthors {
                 user = &annotation.user;
             }
         }
+
         let has_expired = matches!(command, Command::LeaseExpire { .. });
         let node = (!has_expired && common_name.is_empty()).then_some(node);
+
+        // Reuse an author that already occurs in this entry.
         let is_same = |known: &Author| {
             (known.member, known.node) == (member, node)
                 && (node.is_some() || known.name == common_name)
@@ -74,14 +78,16 @@ impl EntryAuthors {
             self.current = position;
             return Ok(());
         }
+
         let (kind, name) = match node.map(read_node).transpose()? {
             None if has_expired => (AuthorKind::LeaseExpiry, String::new()),
             None => (AuthorKind::ExternalClient, common_name.to_owned()),
             Some(Some(record)) if record.role.is_member() => (AuthorKind::Member, record.name),
             Some(Some(record)) => (AuthorKind::Client, record.name),
-            // The node was removed while the request was on its way.
+            // The node was removed while its request was in flight.
             Some(None) => (AuthorKind::Client, String::new()),
         };
+
         self.current = self.known.len();
         self.known.push(Author {
             kind,
@@ -124,14 +130,15 @@ impl EntryAuthors {
             });
             u8::try_from(position).expect("a record has few revisions")
         };
+
         let positions = self.unwritten.drain(..).map(&mut position_in_record).collect();
         let authors = used.into_iter().map(|known| self.known[known].clone()).collect();
         Some(RecordAuthors { time, authors, positions })
     }
 }
 
-/// Returns the first record with changes of `revision`. It may already be removed if the revision
-/// is below the compacted one.
+/// Returns the first record that contains changes of `revision`. The record may already have been
+/// removed if the revision is below the compacted revision.
 pub fn record_of(
     view: &dyn StateView,
     revision: Revision,
@@ -141,7 +148,8 @@ pub fn record_of(
     Ok(record.filter(|record| !record.changes_of(revision).is_empty()))
 }
 
-/// The authors and times of ascending revisions. Those without a record are left out.
+/// Returns the authors and times of `revisions`, which must be ascending. Revisions without a
+/// record are omitted.
 pub fn attributions(
     view: &dyn StateView,
     revisions: &[Revision],
@@ -154,11 +162,11 @@ pub fn attributions(
     Ok(found)
 }
 
-/// Reads the authors of revisions, each once, because one revision may have very many changes.
+/// Reads the authors of revisions and caches them, because one revision may have very many changes.
 pub struct AuthorReader<'a> {
     view: &'a dyn StateView,
     known: BTreeMap<Revision, Option<Attribution>>,
-    /// The record that was read last. It often has the next revisions, too.
+    /// The most recently read record, which often contains the next revisions too.
     record: Option<LogRecord>,
 }
 
@@ -172,6 +180,7 @@ impl<'a> AuthorReader<'a> {
         if let Some(known) = self.known.get(&revision) {
             return Ok(known.clone());
         }
+
         if self.record.as_ref().is_none_or(|record| record.changes_of(revision).is_empty()) {
             self.record = record_of(self.view, revision)?;
         }

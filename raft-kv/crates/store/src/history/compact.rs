@@ -1,9 +1,10 @@
-//! Compaction, in two parts. A log entry moves the compacted revision, which immediately determines
-//! what is readable. Each member then removes the unreadable versions on its own, in small steps.
+//! Compaction has two parts. First, a log entry advances the compacted revision, which immediately
+//! determines what is readable. Each member then removes the unreadable versions independently, in
+//! small steps.
 //!
 //! A step never changes what can be read or hashed, and it keeps the versions that rollback points
-//! need. Its cost is proportional to the versions that it removes, because it scans the revisions
-//! since the last step and not the keys.
+//! need. Its cost is proportional to the number of versions that it removes, because it scans the
+//! revisions since the last step rather than all keys.
 //!
 //! As in etcd, a delete at exactly the compacted revision is kept, because a watch that starts
 //! there must see it (etcd #19179).
@@ -41,7 +42,7 @@ pub struct CompactionProgress {
 }
 wire_struct!(CompactionProgress { revision, part, done });
 
-/// Moves the compacted revision for a client.
+/// Advances the compacted revision at a client's request.
 pub fn compact(batch: &mut ApplyBatch, revision: Revision) -> Result<CommandResponse, ApplyError> {
     if revision <= batch.state.compacted {
         return Err(
@@ -55,6 +56,7 @@ pub fn compact(batch: &mut ApplyBatch, revision: Revision) -> Result<CommandResp
         }
         .into());
     }
+
     compact_to(batch, revision);
     Ok(CommandResponse::Done)
 }
@@ -86,7 +88,7 @@ pub fn step(
     sweep(view, compacted, &pins)
 }
 
-/// Returns the next batch of removals for revisions up to the compacted one.
+/// Returns the next batch of removals for the revisions up to `compacted`.
 fn collect_revisions(
     view: &dyn StateView,
     compacted: Revision,
@@ -147,6 +149,7 @@ fn collect_revisions(
     if progress == start {
         return Ok(None);
     }
+
     batch.writes.push((
         Table::Meta,
         Bytes::from_static(meta::COLLECTED),
@@ -155,8 +158,8 @@ fn collect_revisions(
     Ok(Some((batch, more)))
 }
 
-/// Removes the version that a change in `record` has superseded, and keeps what rollback points
-/// need of the change.
+/// Removes the version that a change in `record` has superseded, but keeps whatever rollback points
+/// need to know about the change.
 fn collect_change(
     view: &dyn StateView,
     pins: &Pins,

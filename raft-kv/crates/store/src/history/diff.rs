@@ -1,7 +1,7 @@
 //! The differences between two states of the keys, in pages.
 //!
-//! If a rollback point has the earlier revision, only the keys that changed since are compared.
-//! Otherwise the records of the revisions in between are searched.
+//! If there is a rollback point at the earlier revision, only the keys that have changed since then
+//! are compared. Otherwise, the records of all revisions in between are searched.
 
 use std::time::SystemTime;
 
@@ -35,6 +35,7 @@ fn is_discarded(view: &dyn StateView, time: SystemTime) -> Result<bool, StorageF
         .is_some_and(|discarded| discarded > to_millis(time)))
 }
 
+/// Returns the revision that `moment` refers to.
 fn resolve(
     view: &dyn StateView,
     revisions: Revisions,
@@ -66,38 +67,34 @@ pub struct DiffPosition {
     pub from: Revision,
     /// The revision with the new values.
     pub to: Revision,
-    /// The last key, if the changed keys come from a rollback point; empty before the first one.
+    /// If the changed keys come from a rollback point, the last key that was examined; empty before
+    /// the first key.
     pub after: Option<Bytes>,
-    /// Otherwise, the next change.
+    /// Otherwise, the position of the next change.
     next: Position,
 }
 wire_struct!(DiffPosition { from, to, after, next });
 
-/// The keys of a request. For a rollback, only those that its point keeps.
+/// Returns the range that a request compares. For a rollback, this is limited to the keys that its
+/// point keeps.
 fn compared_keys(view: &dyn StateView, request: &DiffRequest) -> Result<KeyRange, ApplyError> {
     let range = request.range.clone();
     let (Moment::Point(name), true) = (&request.from, request.for_rollback) else {
         return Ok(range);
     };
+
     let prefix = known(view, name)?.prefix();
     if range.is_below(&prefix) {
-        Ok(range)
-    } else if range.contains(&prefix) {
-        Ok(KeyRange::span(
-            prefix.clone(),
-            [range.upper(), KeyRange::prefix(prefix).upper()]
-                .into_iter()
-                .flatten()
-                .min()
-                .unwrap_or(range.end),
-        ))
-    } else {
-        Err(Rejection::invalid(
-            "prefix",
-            "the point undoes a rollback of other keys, and does not cover this prefix",
-        )
-        .into())
+        return Ok(range);
     }
+    if !range.contains(&prefix) {
+        let why = "the point undoes a rollback of other keys, and does not cover this prefix";
+        return Err(Rejection::invalid("prefix", why).into());
+    }
+
+    let upper_bounds = [range.upper(), KeyRange::prefix(prefix.clone()).upper()];
+    let end = upper_bounds.into_iter().flatten().min().unwrap_or(range.end);
+    Ok(KeyRange::span(prefix, end))
 }
 
 /// Returns one page of differences.
@@ -106,6 +103,7 @@ pub fn diff(view: &dyn StateView, request: &DiffRequest) -> Result<DiffPage, App
     if request.for_rollback {
         validate_prefix(&request.range.key)?;
     }
+
     let request = &DiffRequest { range: compared_keys(view, request)?, ..request.clone() };
     let revisions @ Revisions { compacted, current } = Revisions::load(view)?;
     let mut position = match &request.page {
@@ -117,6 +115,7 @@ pub fn diff(view: &dyn StateView, request: &DiffRequest) -> Result<DiffPage, App
             DiffPosition { from, to, after, next: Position::first_of(from.max(to)) }
         }
     };
+
     let from = position.from;
     let to = position.to;
     let earlier = from.min(to);
@@ -127,6 +126,7 @@ pub fn diff(view: &dyn StateView, request: &DiffRequest) -> Result<DiffPage, App
     for revision in [earlier, later] {
         check_revision(view, &request.range, revision, current, compacted)?;
     }
+
     let page = PageBuilder::new(request.limit);
     let authors = AuthorReader::new(view);
     let mut differences = Differences {
@@ -139,6 +139,7 @@ pub fn diff(view: &dyn StateView, request: &DiffRequest) -> Result<DiffPage, App
         page,
         counts: DiffCounts::default(),
     };
+
     let has_more = match &mut position.after {
         Some(_) if !pin_exists(view, earlier, &request.range)? => {
             let what = format!("rollback point at revision {earlier} any more; compare again");
@@ -150,6 +151,9 @@ pub fn diff(view: &dyn StateView, request: &DiffRequest) -> Result<DiffPage, App
         }
         None => differences.add_from_records(&mut position.next)?,
     };
+
+    // The search always runs from the earlier to the later revision, so reverse the result if the
+    // request goes backwards.
     let Differences { page: PageBuilder { mut changes, kept, .. }, mut counts, .. } = differences;
     if from > to {
         std::mem::swap(&mut counts.created, &mut counts.deleted);
@@ -176,16 +180,18 @@ impl Differences<'_> {
         self.page.take_step() && self.counts.differing() < self.page.limit
     }
 
-    /// Adds keys after `after`, if a rollback point has the earlier revision. Returns whether there
-    /// are more.
+    /// Adds the keys after `after`, using the rollback point at the earlier revision. Returns
+    /// whether there are more keys.
     fn add_since_point(&mut self, after: &mut Bytes) -> Result<bool, StorageFailure> {
         let start = Some(after.clone()).filter(|after| !after.is_empty());
 
-        // A delete in progress has already marked keys as short-lived that still exist.
+        // A delete that is in progress has already marked keys as short-lived even though they
+        // still exist.
         let is_newest = self.later == Revisions::load(self.view)?.current
             && !has_staged_changes(self.view, &self.request.range)?;
         let is_kept = is_newest || pin_exists(self.view, self.later, &self.request.range)?;
         let changed = if is_kept { ChangedSince::new } else { ChangedSince::with_short_lived };
+
         for key in changed(self.view, self.earlier, &self.request.range, start.as_deref())? {
             if !self.take_step() {
                 return Ok(true);
@@ -205,7 +211,7 @@ impl Differences<'_> {
             if !self.take_step() {
                 return Ok(true);
             }
-            // A key is added with its last change, and so only once.
+            // A key is added only at its last change, so it appears only once.
             if self.request.range.contains(&key)
                 && last_change(self.view, &key, revision, self.later)?.is_none()
             {
@@ -222,6 +228,7 @@ impl Differences<'_> {
             self.page.count_read(version.map_or(0, |version| version.value_len()));
             return Ok(());
         };
+
         if self.request.for_rollback && !found.is_rolled_back() {
             self.counts.kept.add(found.class);
             self.page.count_read(found.now.map_or(0, |version| version.value_len()));
@@ -230,6 +237,7 @@ impl Differences<'_> {
             }
             return Ok(());
         }
+
         match (&found.then, &found.now) {
             (None, _) => self.counts.created += 1,
             (_, None) => self.counts.deleted += 1,
@@ -238,21 +246,25 @@ impl Differences<'_> {
         if self.request.count_only {
             return Ok(());
         }
-        let made = found.now.as_ref().map(|now| now.mod_revision);
+
+        // Find the last change and its author. If that revision was compacted, a rollback point may
+        // have kept them.
+        let written_at = found.now.as_ref().map(|now| now.mod_revision);
         let (revision, by) = match last_change(self.view, &key, self.compacted, self.later)? {
             Some(revision) => (revision, self.authors.of(revision)?),
             None => {
                 let kept = kept_changes(self.view, &key)?
                     .into_iter()
                     .find(|kept| kept.revision <= self.later);
-                let fits = |kept: &KeptChange| match made {
-                    Some(made) => kept.revision == made,
+                let fits = |kept: &KeptChange| match written_at {
+                    Some(written_at) => kept.revision == written_at,
                     None => kept.is_delete && kept.revision > self.earlier,
                 };
                 kept.filter(fits)
-                    .map_or((made.unwrap_or(0), None), |kept| (kept.revision, Some(kept.by)))
+                    .map_or((written_at.unwrap_or(0), None), |kept| (kept.revision, Some(kept.by)))
             }
         };
+
         let old = with_value(self.view, &key, found.then)?;
         let new = with_value(self.view, &key, found.now)?;
         self.page.push(KeyChange { key, revision, by, old, new, compacted: false });

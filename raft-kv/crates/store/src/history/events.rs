@@ -1,7 +1,7 @@
 //! The events of past revisions, for watchers that are catching up.
 //!
-//! Events are ordered and complete from the compacted revision on. Revisions are complete, except
-//! that a very large rollback or delete can be read in parts.
+//! Events are ordered, and are complete from the compacted revision on. Each revision is returned
+//! as a whole, except that a very large rollback or delete can be read in parts.
 
 use bytes::Bytes;
 use raft_kv_types::error::{Rejection, StorageFailure};
@@ -19,8 +19,8 @@ use crate::tables::{StateView, Table};
 /// values but at least one revision. Events at the compacted revision have no `prev`, because it
 /// was removed.
 ///
-/// `part` is the part of the first revision's record to start with. If that revision has more than
-/// `max_bytes`, only some of its events are returned, and the part to continue with.
+/// `part` is the part of the first revision at which to start. If that revision is larger than
+/// `max_bytes`, only some of its events are returned, together with the part to continue with.
 pub fn history(
     view: &dyn StateView,
     compacted: Revision,
@@ -31,10 +31,12 @@ pub fn history(
     if from < compacted {
         return Err(Rejection::Compacted { requested: from, compacted }.into());
     }
+
     let mut batch = EventBatch::new(view, compacted, true, max_bytes);
     if to < from || to <= 0 {
         return Ok((batch.changes, None));
     }
+
     'records: for record in records(view, (from, part)) {
         for (place, changes) in record?.places().filter(|((revision, _), _)| *revision >= from) {
             if place.0 > to || !batch.add(place, changes)? {
@@ -45,24 +47,24 @@ pub fn history(
     Ok((batch.changes, batch.rest))
 }
 
-/// A revision, and a part of it. Only a very large revision has other parts than 0.
+/// A revision and a part number. Only a very large revision has parts other than 0.
 pub type Place = (Revision, u32);
 
 /// A record of the history: the changed keys of some revisions, without values.
 pub struct KeyRecord {
-    /// Its last place.
+    /// The last place in the record.
     pub end: Place,
     changes: Vec<(Revision, ChangeRecord)>,
 }
 
 impl KeyRecord {
-    /// Its places in order, each with its changes.
+    /// Returns the record's places in order, each with its changes.
     pub fn places(&self) -> impl Iterator<Item = (Place, impl Iterator<Item = &ChangeRecord>)> {
         let revisions = self.changes.chunk_by(|(one, _), (next, _)| one == next);
         revisions.map(|all| ((all[0].0, self.end.1), all.iter().map(|(_, change)| change)))
     }
 
-    /// Its changes of one revision.
+    /// Returns the record's changes for one revision.
     pub fn changes_of(&self, revision: Revision) -> impl Iterator<Item = &ChangeRecord> {
         let first = self.changes.partition_point(|(other, _)| *other < revision);
         self.changes[first..]
@@ -71,7 +73,7 @@ impl KeyRecord {
     }
 }
 
-/// The records from the one that has this place.
+/// Returns the records, starting with the record that contains this place.
 pub fn records(
     view: &dyn StateView,
     (revision, part): Place,
@@ -82,21 +84,22 @@ pub fn records(
     })
 }
 
-/// Loads the values of changes, up to a size.
+/// Turns changes into events by loading their values, up to a size limit.
 pub struct EventBatch<'a> {
     view: &'a dyn StateView,
     compacted: Revision,
     with_previous: bool,
     bytes: usize,
     max_bytes: usize,
-    /// Complete revisions, or the beginning of a single one.
+    /// Either complete revisions, or the beginning of a single revision.
     pub changes: Vec<RevisionEvents>,
     /// In the second case, the part to continue with.
     pub rest: Option<u32>,
 }
 
 impl<'a> EventBatch<'a> {
-    /// Events get their `prev` only `with_previous`, and only after the revision `compacted`.
+    /// Creates an empty batch. Events receive their `prev` only if `with_previous` is set and their
+    /// revision is after `compacted`.
     pub fn new(
         view: &'a dyn StateView,
         compacted: Revision,
@@ -123,7 +126,7 @@ impl<'a> EventBatch<'a> {
         let mut events = Vec::new();
         for change in changes {
             let event = event(self.view, revision, change, with_previous)?;
-            // The event itself is larger than a short key, and a delete has nothing else.
+            // Count the event itself too: it is larger than a short key, and a delete has no value.
             self.bytes += size_of::<Event>() + event.kv.key.len() + event.kv.value.len();
             self.bytes += event.prev.as_ref().map_or(0, |prev| prev.key.len() + prev.value.len());
             events.push(event);
@@ -153,7 +156,7 @@ fn event(
 ) -> Result<Event, StorageFailure> {
     let ChangeRecord { kind, superseded, .. } = *logged;
 
-    // Otherwise it would keep its whole record in memory.
+    // Copy the key, because a slice would keep the whole record in memory.
     let key = Bytes::copy_from_slice(&logged.key);
     let prev = if superseded == 0 || !with_previous {
         None

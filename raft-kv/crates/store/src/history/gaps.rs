@@ -38,7 +38,8 @@ impl Gaps {
         self.0.iter().find(|gap| gap.previous < revision && revision < gap.next).copied()
     }
 
-    /// The last revision up to `revision` that was not skipped. Both have the same state.
+    /// Returns the last revision up to `revision` that was not skipped. Both revisions have the
+    /// same state.
     pub fn last_used(&self, revision: Revision) -> Revision {
         self.containing(revision).map_or(revision, |gap| gap.previous)
     }

@@ -1,7 +1,7 @@
-//! The history of keys for people: changes with their authors, the newest first.
+//! The history of keys as shown to people: changes with their authors, newest first.
 //!
-//! One key is followed through its versions, so the number of other keys does not matter. For
-//! a range, the records of all revisions are searched. Every page examines a limited number of
+//! A single key is followed through its versions, so the number of other keys does not matter. For
+//! a range, the records of all revisions must be searched. Every page examines a bounded number of
 //! changes.
 
 use std::time::SystemTime;
@@ -28,10 +28,10 @@ use crate::tables::{StateView, Table};
 /// The number of changes in a record that take as long to decode as a key takes to read.
 pub const CHANGES_PER_READ: u64 = 16;
 
-/// The revisions whose changes can be read: those after `compacted`, up to `current`.
+/// The revisions whose changes can be read, which are after `compacted` and up to `current`.
 #[derive(Clone, Copy)]
 pub struct Revisions {
-    /// The compacted revision, or else the first one, which has no changes.
+    /// The compacted revision or, if nothing was compacted, revision 1, which has no changes.
     pub compacted: Revision,
     pub current: Revision,
 }
@@ -46,8 +46,8 @@ impl Revisions {
     }
 }
 
-/// The position of a change: its revision, the record of that revision, and the changes of the
-/// revision that precede it in that record.
+/// The position of a change: its revision, the part of that revision, and the number of the
+/// revision's changes that precede it in that part.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Position {
     pub revision: Revision,
@@ -68,7 +68,7 @@ pub struct ChangedKeys<'a> {
     after: Revision,
     /// The position of the next change.
     pub next: Position,
-    /// The record with the change at `next`, or with one before it in the same record.
+    /// The record that contains the change at `next`, if it has been loaded.
     record: Option<LogRecord>,
 }
 
@@ -90,7 +90,9 @@ impl<'a> ChangedKeys<'a> {
             if self.record.as_ref().is_none_or(|record| record.changes_of(revision).is_empty()) {
                 self.record = self.load()?;
             }
+
             let Some(record) = &self.record else {
+                // Either the revision was skipped, or all of its parts have been read.
                 let previous = match part {
                     0 => Gaps::load(self.view)?.containing(revision).map(|gap| gap.previous),
                     _ => Some(revision - 1),
@@ -99,10 +101,12 @@ impl<'a> ChangedKeys<'a> {
                 self.next = Position::first_of(previous);
                 continue;
             };
+
             if let Some((_, change)) = record.changes_of(revision).get(skip as usize) {
                 self.next.skip += 1;
                 return Ok(Some((revision, change.key.clone())));
             }
+
             if record.has_several_revisions() {
                 self.next = Position::first_of(revision - 1);
             } else {
@@ -144,7 +148,8 @@ pub struct PageBuilder {
 }
 
 impl PageBuilder {
-    /// A page with at most `limit` changes, or as many as fit for 0.
+    /// Creates a page for at most `limit` changes. With a limit of 0, the page holds as many as
+    /// fit.
     pub fn new(limit: u64) -> Self {
         let limit = if limit == 0 { u64::MAX } else { limit };
         Self { changes: Vec::new(), kept: Vec::new(), limit, bytes: 0, steps: 0 }
@@ -208,12 +213,14 @@ pub fn changes(view: &dyn StateView, request: &HistoryRequest) -> Result<History
         (None, 0) => Position::first_of(current),
         (None, revision) => Position::first_of(revision),
     };
+
     if start.revision < 0 {
         return Err(Rejection::NegativeRevision { revision: start.revision }.into());
     }
     if start.revision > current {
         return Err(Rejection::FutureRevision { requested: start.revision, current }.into());
     }
+
     let after = request.since.map_or(Ok(compacted), |since| revision_at(view, since))?;
     let mut page = PageBuilder::new(request.limit);
     let next = if request.range.is_single() {
@@ -222,6 +229,7 @@ pub fn changes(view: &dyn StateView, request: &HistoryRequest) -> Result<History
         let mut keys = ChangedKeys::resume(view, after, start);
         changes_of_range(view, request, &mut keys, &mut page)?
     };
+
     Ok(HistoryPage {
         changes: page.changes,
         compacted: if compacted > 1 { compacted } else { 0 },
@@ -246,8 +254,8 @@ fn change(
     Ok(KeyChange { key, revision, by, old, new, compacted: false })
 }
 
-/// Adds the changes of one key in the revisions `after + 1..=newest`, followed by those that
-/// rollback points keep. Returns where the next page continues.
+/// Adds the changes to one key in the revisions `after + 1..=newest`, followed by the older changes
+/// that rollback points keep. Returns where the next page continues.
 fn changes_of_key(
     view: &dyn StateView,
     request: &HistoryRequest,
@@ -260,6 +268,7 @@ fn changes_of_key(
         if !page.take_step() {
             return Ok(Some(Position::first_of(revision)));
         }
+
         let record = record_of(view, revision)?;
         page.steps +=
             record.as_ref().map_or(0, |record| record.changes.len() as u64 / CHANGES_PER_READ);
@@ -269,6 +278,7 @@ fn changes_of_key(
         }
         newest = revision - 1;
     }
+
     for kept in kept_changes(view, key)? {
         let revision = kept.revision;
         let by = Some(kept.by);
@@ -278,6 +288,7 @@ fn changes_of_key(
         if !page.take_step() {
             return Ok(Some(Position::first_of(revision)));
         }
+
         let new = with_value(view, key, version_made(view, key, revision)?)?;
         // The version is missing if its rollback point was removed a moment ago.
         if new.is_some() != kept.is_delete {
@@ -308,6 +319,7 @@ fn changes_of_range(
         if !page.take_step() {
             return Ok(Some(position));
         }
+
         let is_left_out = request.without_tasks
             && KeyFamily::of(&key).is_some_and(|family| family != KeyFamily::Object);
         if request.range.contains(&key) && !is_left_out {
@@ -319,10 +331,11 @@ fn changes_of_range(
     }
 }
 
-/// The last revision that was made at or before `time`, or the compacted one if it is later.
+/// Returns the last revision that was created at or before `time`, but not less than the compacted
+/// revision.
 ///
-/// The search assumes that times ascend. If a new leader's clock is behind, it finds one of the
-/// revisions at which the times pass `time`.
+/// The binary search assumes that times ascend. If a new leader's clock was behind, it finds one of
+/// the revisions at which the times cross `time`.
 pub fn revision_at(view: &dyn StateView, time: SystemTime) -> Result<Revision, StorageFailure> {
     let Revisions { compacted, current } = Revisions::load(view)?;
     let (mut low, mut high) = (compacted, current);
@@ -333,7 +346,7 @@ pub fn revision_at(view: &dyn StateView, time: SystemTime) -> Result<Revision, S
     Ok(Gaps::load(view)?.last_used(low).max(compacted))
 }
 
-/// Whether the state at `revision` is known to have come about after `time`.
+/// Returns whether the state at `revision` is known to have been created after `time`.
 pub fn is_after(
     view: &dyn StateView,
     revision: Revision,

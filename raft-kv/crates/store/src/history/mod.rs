@@ -1,5 +1,5 @@
-//! The past of the keys: events for watchers, authors, differences, undo and rollback points,
-//! and the compaction that removes what none of them needs.
+//! The history of the keys: events for watchers, authors, diffs, undo and rollback points, and the
+//! compaction that removes what none of them needs.
 
 pub(crate) mod authors;
 pub(crate) mod compact;

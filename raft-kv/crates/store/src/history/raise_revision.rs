@@ -1,9 +1,10 @@
 //! Raising the revision, for a store that replaces another one.
 //!
-//! Clients that watched or listed the other store must not mistake the history of this one for its
-//! continuation. So the new revision has no events, and all revisions below it count as compacted.
-//! A watch or paged list that continues from an older revision gets this error and starts again.
-//! Rollback points are removed as well, because they would keep older revisions readable.
+//! Clients that watched or listed the other store must not mistake this store's history for its
+//! continuation. The new revision therefore has no events, and all revisions below it count as
+//! compacted. A watch or a paged list that resumes from an older revision receives a compaction
+//! error and starts over. Rollback points are removed as well, because they would keep older
+//! revisions readable.
 
 use raft_kv_types::Revision;
 
@@ -22,8 +23,8 @@ pub fn raise(batch: &mut ApplyBatch, to: Revision, now: i64) -> Result<(), Apply
     Ok(())
 }
 
-/// Makes the current revision the oldest one. It may have no changes and so no time of its own, so
-/// `now` is recorded instead, in milliseconds since 1970.
+/// Makes the current revision the oldest readable revision. It may have no changes and therefore no
+/// time of its own, so `now` is recorded instead, in milliseconds since 1970.
 pub fn discard_history(batch: &mut ApplyBatch, now: i64) {
     batch.state.compacted = batch.state.revision;
     batch.overlay.put(Table::Meta, meta::COMPACTED, &batch.state.compacted);

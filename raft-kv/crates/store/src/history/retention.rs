@@ -1,16 +1,16 @@
 //! Compacts the history when it exceeds the cluster's [`Retention`].
 //!
-//! **Size.** Every change adds to a counter, and every record of the log notes the counter before
-//! it. So the size of the history after any revision takes one read. The limit is enforced while
-//! entries are applied, so no writer can outrun it.
+//! **Size.** Every change adds to a counter, and every history record stores the counter's previous
+//! value. The size of the history after any revision can therefore be found with a single read. The
+//! limit is enforced while entries are applied, so no writer can outrun it.
 //!
-//! **Oversized revisions.** A single revision, typically a mass delete, can exceed the limit by
-//! itself. It is also the revision that someone is most likely to roll back. So the limit on the size
-//! spares it for [`OVERSIZED_REVISION_AGE`], unless there is [`DiskPressure`].
+//! **Oversized revisions.** A single revision, typically a mass delete, can exceed the limit on its
+//! own. However, it is also the revision that someone is most likely to roll back. The size limit
+//! therefore spares it for [`OVERSIZED_REVISION_AGE`], unless there is [`DiskPressure`].
 //!
-//! **Age.** The times of revisions are not used, because a wrong system clock must not delete
-//! history early. Leaders report the time that has passed on their monotonic clocks, and the state
-//! adds it up. A restart or another leader only loses the time since the last report.
+//! **Age.** The timestamps of revisions are not used, because a wrong system clock must not delete
+//! history early. Instead, leaders report the time that has elapsed on their monotonic clocks, and
+//! the state adds it up. A restart or a leader change loses only the time since the last report.
 
 use std::time::Duration;
 
@@ -33,14 +33,14 @@ use crate::tables::{StateView, Table};
 
 /// The size is checked whenever the history has grown by this fraction of its limit.
 const SIZE_STEPS: u64 = 16;
-/// The age is known for about this many revisions.
+/// The number of revisions whose age is tracked, roughly.
 const AGE_STEPS: u32 = 20;
-/// Leaders report the time this often within the age that is kept, and at least at the longest
-/// interval.
+/// How many times leaders report the elapsed time within the retention period. They report it at
+/// least once per [`LONGEST_REPORT_INTERVAL`].
 const REPORTS_PER_AGE: u32 = 100;
 const LONGEST_REPORT_INTERVAL: Duration = Duration::from_secs(600);
 
-/// A revision, and how long it has existed at least.
+/// A revision, and a lower bound on its age.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct RevisionAge {
     revision: Revision,
@@ -48,7 +48,7 @@ struct RevisionAge {
 }
 wire_struct!(RevisionAge { revision, age as micros });
 
-/// A record of the log that alone exceeds the limit on the size.
+/// A history record that exceeds the size limit on its own.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Oversized {
     /// The last revision before the record.
@@ -56,7 +56,7 @@ struct Oversized {
     /// The last revision in the record.
     last: Revision,
     bytes: u64,
-    /// How long the record has existed at least.
+    /// A lower bound on the record's age.
     age: Duration,
     /// Whether the leader has yet to report the time. Its first report does not count, because part
     /// of that time passed before the record was made.
@@ -90,6 +90,7 @@ pub fn change(
         RetentionChange::Enforce { elapsed, .. } => add_time(batch, *elapsed)?,
         RetentionChange::DiskShare(share) => record.disk_share = *share,
     }
+
     record.is_chosen |= matches!(change, RetentionChange::Set(_) | RetentionChange::Options { .. });
     if !matches!(change, RetentionChange::Enforce { .. }) {
         batch.state.retention = record.retention;
@@ -103,6 +104,7 @@ pub fn change(
     Ok(CommandResponse::Done)
 }
 
+/// Adds the time that the leader has reported to the ages of the tracked revisions.
 fn add_time(batch: &mut ApplyBatch, elapsed: Duration) -> Result<(), StorageFailure> {
     let mut oversized = History::of(batch).oversized()?;
     if !oversized.is_empty() {
@@ -118,17 +120,20 @@ fn add_time(batch: &mut ApplyBatch, elapsed: Duration) -> Result<(), StorageFail
     let mut ages = ages(batch.view())?;
     ages.retain(|known| known.revision > batch.state.compacted);
     ages.iter_mut().for_each(|known| known.age = known.age.saturating_add(elapsed));
+
     if ages
         .last()
         .is_none_or(|last| last.revision < batch.state.revision && last.age >= max_age / AGE_STEPS)
     {
         ages.push(RevisionAge { revision: batch.state.revision, age: Duration::ZERO });
     }
+
     batch.overlay.put(Table::Meta, meta::REVISION_AGES, &ages);
     Ok(())
 }
 
-/// Enforces the limit on the size after an entry. `before` is [`LiveUsage::history`] before it.
+/// Enforces the size limit after an entry. `before` is the value of [`LiveUsage::history`] before
+/// that entry.
 pub fn limit_size(batch: &mut ApplyBatch, before: u64) -> Result<(), StorageFailure> {
     let Some(max_bytes) = History::of(batch).max_bytes else { return Ok(()) };
     let step = (max_bytes / SIZE_STEPS).max(1);
@@ -142,11 +147,12 @@ pub fn limit_size(batch: &mut ApplyBatch, before: u64) -> Result<(), StorageFail
     Ok(())
 }
 
-/// Starts the clock for a record that has just been written or has outgrown a new limit. Such a
-/// record fills the limit by itself, so no older record is within the limit.
+/// Starts the clock for an oversized record that has just been written, or that exceeds a newly
+/// lowered limit. Such a record fills the limit on its own, so no older record is within the limit.
 fn note_oversized(batch: &mut ApplyBatch) -> Result<(), StorageFailure> {
     let history = History::of(batch);
     let Some(max_bytes) = history.max_bytes else { return Ok(()) };
+
     let previous = history.oldest_within(max_bytes)?;
     let Some((key, _)) = history.record_after(previous)? else { return Ok(()) };
     let (last, _) = split_log(&key)?;
@@ -196,18 +202,20 @@ pub fn is_compaction_due(view: &dyn StateView) -> Result<bool, StorageFailure> {
     let history = History::load(view)?;
     let History { retention, max_bytes, revision, compacted, .. } = history;
     let gaps = Gaps::load(view)?;
-    let is_long = retention.revisions.is_some_and(|most| {
-        gaps.count_back(revision, most.saturating_add((most / 10).max(1))) >= compacted.max(0)
+
+    let is_long = retention.revisions.is_some_and(|limit| {
+        gaps.count_back(revision, limit.saturating_add((limit / 10).max(1))) >= compacted.max(0)
     });
+
     let bytes = history.bytes_after(compacted)?;
-    if !is_long && max_bytes.is_none_or(|most| bytes <= most) {
+    if !is_long && max_bytes.is_none_or(|limit| bytes <= limit) {
         return Ok(false);
     }
     Ok(history.oldest_to_keep()? > compacted.max(1))
 }
 
-/// The limit on the size of the history, in bytes. The disks do not lower a limit that an operator
-/// has chosen.
+/// Returns the limit on the size of the history, in bytes. Small disks do not lower a limit that an
+/// operator has chosen explicitly.
 fn size_limit(retention: Retention, quota: Option<u64>, disk_share: DiskShare) -> Option<u64> {
     let for_disks = disk_share.bytes.filter(|_| retention.bytes == HistoryBytes::Auto);
     retention.max_bytes(quota).into_iter().chain(for_disks).min()
@@ -218,7 +226,7 @@ fn size_limit(retention: Retention, quota: Option<u64>, disk_share: DiskShare) -
 struct History<'a> {
     view: &'a dyn StateView,
     retention: Retention,
-    /// The limit on its size with the current quota and disks.
+    /// The size limit, given the current quota and disks.
     max_bytes: Option<u64>,
     pressure: DiskPressure,
     revision: Revision,
@@ -257,7 +265,8 @@ impl<'a> History<'a> {
         })
     }
 
-    /// The revision up to which the limits ask for a compaction. It may already be compacted.
+    /// Returns the revision up to which the limits require a compaction. It may already be
+    /// compacted.
     fn oldest_to_keep(&self) -> Result<Revision, StorageFailure> {
         let mut oldest = self.oldest_by_size()?;
         if let Some(count) = self.retention.revisions {
@@ -271,7 +280,7 @@ impl<'a> History<'a> {
         Ok(oldest)
     }
 
-    /// The revision up to which the limit on the size asks for a compaction.
+    /// Returns the revision up to which the size limit requires a compaction.
     fn oldest_by_size(&self) -> Result<Revision, StorageFailure> {
         let Some(max_bytes) = self.max_bytes else { return Ok(self.compacted) };
         let mut oldest = self.oldest_within(max_bytes)?;
@@ -306,10 +315,12 @@ impl<'a> History<'a> {
         if self.bytes_after(enough)? < keep {
             return Ok(self.compacted);
         }
+
         while too_little - enough > 1 {
             let middle = enough + (too_little - enough) / 2;
             if self.bytes_after(middle)? >= keep { enough = middle } else { too_little = middle }
         }
+
         // That revision may be in the middle of its record.
         let record = self
             .record_after(enough)?
@@ -322,8 +333,8 @@ impl<'a> History<'a> {
         Ok(first.map_or(self.compacted, |first| self.compacted.max(gaps.last_used(first - 1))))
     }
 
-    /// The size of the records with changes after `revision`, and of the versions that these
-    /// replaced.
+    /// Returns the size of the records with changes after `revision`, plus the size of the versions
+    /// that those changes replaced.
     fn bytes_after(&self, revision: Revision) -> Result<u64, StorageFailure> {
         let Some((_, record)) = self.record_after(revision)? else { return Ok(0) };
         Ok(self.total.saturating_sub(LogRecord::history_before(record)?))

@@ -19,14 +19,15 @@ pub struct DiskShare {
 }
 wire_struct!(DiskShare { bytes, pressure });
 
-/// How urgently disk space is needed. This determines how long a revision is kept that alone exceeds
-/// the limit on the history.
+/// How urgently disk space is needed. This determines how long a revision is kept if it exceeds the
+/// history's size limit on its own.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub enum DiskPressure {
     /// The revision is kept for [`OVERSIZED_REVISION_AGE`](crate::limits::OVERSIZED_REVISION_AGE).
     #[default]
     None,
-    /// Writes will soon be rejected. The revision is also compacted once newer ones fill the limit.
+    /// Writes will soon be rejected. The revision is compacted as soon as newer revisions fill the
+    /// limit.
     Short,
     /// Writes are rejected. The revision is compacted at once.
     Low,
@@ -36,11 +37,11 @@ wire_enum!(DiskPressure { 1 => None, 2 => Short, 3 => Low });
 /// The stored setting.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct RetentionRecord {
-    /// What applies.
+    /// The limits that are in effect.
     pub retention: Retention,
-    /// Whether an administrator or the options of a member have chosen it.
+    /// Whether the limits were chosen by an administrator or by a member's options.
     pub is_chosen: bool,
-    /// What the options of members asked for at their last start, by their names.
+    /// The limits that each member's options requested at its last start, by member name.
     pub options: BTreeMap<String, Retention>,
     /// See [`RetentionChange::DiskShare`](crate::RetentionChange::DiskShare).
     pub disk_share: DiskShare,
@@ -48,7 +49,7 @@ pub struct RetentionRecord {
 wire_struct!(RetentionRecord { retention, is_chosen, options, disk_share });
 
 impl RetentionRecord {
-    /// Reads it from the store.
+    /// Reads the record from the store.
     pub fn load(view: &dyn StateView) -> Result<Self, StorageFailure> {
         Ok(load(view, Table::Meta, meta::RETENTION)?.unwrap_or_default())
     }

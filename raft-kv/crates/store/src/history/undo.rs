@@ -1,7 +1,8 @@
-//! Undo: writes the keys of one revision as they were before it, in one new revision.
+//! Undo restores the keys that one revision changed to their previous values, in a single new
+//! revision.
 //!
-//! It never overwrites a later change unless the request allows it. The preview and the undo use
-//! the same plan, so they can't disagree.
+//! It never overwrites a later change unless the request allows that. The preview and the undo use
+//! the same plan, so they cannot disagree.
 
 use bytes::Bytes;
 use raft_kv_types::error::{Rejection, StorageFailure};
@@ -25,7 +26,7 @@ use crate::limits::{
 use crate::mutation;
 use crate::tables::StateView;
 
-/// The most changes of a revision that an undo searches.
+/// The maximum number of a revision's changes that an undo searches.
 const MAX_CHANGES: u64 = 512 * 1024;
 
 /// The advice for a revision that is too large for an undo. A rollback has no limit.
@@ -35,7 +36,7 @@ const ROLL_BACK_INSTEAD: &str = "return its keys to the previous revision with `
 /// A key that an undo writes.
 struct UndoStep {
     key: Bytes,
-    /// The version to restore, and the current one.
+    /// The version to restore, and the current version.
     versions: VersionPair,
     /// The revision of a later change that the request does not allow to be overwritten.
     conflict: Option<Revision>,
@@ -44,10 +45,11 @@ struct UndoStep {
 /// What an undo does.
 struct UndoPlan {
     steps: Vec<UndoStep>,
-    /// The keys that differ, but stay as they are.
+    /// The keys that differ but are left unchanged.
     kept: Vec<KeptKey>,
     kept_keys: KeptCounts,
-    /// The keys that were read, where every [`VALUE_READ_BYTES`] of a value count as another.
+    /// The number of keys that were read. Every [`VALUE_READ_BYTES`] of a value count as one more
+    /// key.
     cost: u64,
 }
 
@@ -59,8 +61,8 @@ pub fn validate(request: &UndoRequest) -> Result<(), Rejection> {
     validate::key_range(&request.range)
 }
 
-/// The keys in the request's range that its revision changed, and the cost of finding and reading
-/// them. Checks the limits, without reading a value.
+/// Returns the keys in the request's range that its revision changed, and the cost of finding and
+/// reading them. This checks the limits without reading any value.
 fn changed_keys(
     view: &dyn StateView,
     current: Revision,
@@ -168,9 +170,9 @@ fn check_revision(
     Ok(())
 }
 
-/// What the keys of an undo have used of its limits.
+/// How much of its limits an undo has used.
 struct UndoBudget {
-    /// Whether the cost is limited. The bytes always are.
+    /// Whether the cost is limited. The size in bytes is always limited.
     is_limited: bool,
     /// See [`UndoPlan::cost`].
     cost: u64,
@@ -220,7 +222,7 @@ fn conflicting_change(
     request: &UndoRequest,
     current: Revision,
 ) -> Result<Option<Revision>, StorageFailure> {
-    // Later changes that have canceled each other out are no conflict.
+    // Later changes that cancel each other out are not a conflict.
     if differing(view, key, request.revision, Some(current))?.is_none() {
         return Ok(None);
     }
@@ -239,8 +241,8 @@ fn changes_objects(revision: Revision) -> Rejection {
     Rejection::invalid("revision", why)
 }
 
-/// The number of keys that an undo reads, where every [`VALUE_READ_BYTES`] of a value count as
-/// another.
+/// Returns the number of keys that an undo reads. Every [`VALUE_READ_BYTES`] of a value count as
+/// one more key.
 pub fn cost(
     view: &dyn StateView,
     request: &UndoRequest,
@@ -253,6 +255,7 @@ pub fn cost(
 pub fn undo(batch: &mut ApplyBatch, request: &UndoRequest) -> Result<CommandResponse, ApplyError> {
     let revisions = Revisions::new(batch.state.compacted, batch.state.revision);
     let steps = plan(batch.view(), revisions, request, batch.command.is_limited)?.steps;
+
     let mut conflicts = steps.iter().filter_map(|step| Some((&step.key, step.conflict?)));
     if let Some((key, changed)) = conflicts.next() {
         return Err(Rejection::UndoConflict {
@@ -262,6 +265,7 @@ pub fn undo(batch: &mut ApplyBatch, request: &UndoRequest) -> Result<CommandResp
         }
         .into());
     }
+
     let keys = steps.len() as u64;
     for UndoStep { key, versions, .. } in steps {
         restore_key(batch, key, versions)?;
@@ -274,17 +278,20 @@ pub fn preview(view: &dyn StateView, request: &UndoRequest) -> Result<UndoPrevie
     validate(request)?;
     let revisions = Revisions::load(view)?;
     let UndoPlan { steps, kept, kept_keys, .. } = plan(view, revisions, request, false)?;
+
     let mut listed = PageBuilder::new(0);
     for key in kept {
         if listed.take_step() {
             listed.push_kept(key);
         }
     }
+
     let keys = steps.len() as u64;
     let mut conflicting_keys = 0;
     let mut changes = PageBuilder::new(0);
     let mut conflicts = PageBuilder::new(0);
     let mut authors = AuthorReader::new(view);
+
     for UndoStep { key, versions: VersionPair { then, now, .. }, conflict } in steps {
         conflicting_keys += u64::from(conflict.is_some());
         if let Some(revision) = conflict.filter(|_| conflicts.take_step()) {
@@ -300,6 +307,7 @@ pub fn preview(view: &dyn StateView, request: &UndoRequest) -> Result<UndoPrevie
                 compacted: false,
             });
         }
+
         if changes.take_step() {
             let new = with_value(view, &key, then)?;
             changes.push(KeyChange {
@@ -312,6 +320,7 @@ pub fn preview(view: &dyn StateView, request: &UndoRequest) -> Result<UndoPrevie
             });
         }
     }
+
     Ok(UndoPreview {
         revision: revisions.current,
         by: authors.of(request.revision)?,

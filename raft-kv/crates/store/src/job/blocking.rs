@@ -10,7 +10,8 @@ use crate::command::Command;
 use crate::tables::StateView;
 
 impl Job {
-    /// Whether `command` has to wait at the `current` revision, whichever keys it would change.
+    /// Returns whether `command` must wait at the `current` revision, regardless of the keys that
+    /// it would change.
     pub fn blocks(
         &self,
         view: &dyn StateView,

@@ -1,7 +1,7 @@
 //! Removes an unfinished job from a state that is being restored or recovered.
 //!
-//! No client has seen the job's changes in that state, and its remaining steps will never arrive.
-//! So the state continues as if the job had not been started.
+//! No client has seen the job's changes in that state, and the job's remaining steps will never
+//! arrive. The state therefore continues as if the job had never been started.
 
 use bytes::Bytes;
 use raft_kv_types::Revision;
@@ -50,7 +50,7 @@ fn discard_last_part(batch: &mut ApplyBatch, mut job: Job) -> Result<(), Storage
     Ok(())
 }
 
-/// Makes the version that a staged change has superseded the live one again.
+/// Makes the version that a staged change superseded the live version again.
 fn revert(
     batch: &mut ApplyBatch,
     staged: Revision,

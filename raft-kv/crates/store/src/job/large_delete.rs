@@ -1,4 +1,5 @@
-//! Deletes a range, or the keys of an ended lease, when there are too many keys for one batch.
+//! Deletes a range, or the keys of a revoked or expired lease, if there are too many keys for one
+//! batch.
 //!
 //! These deletes run as [jobs](super), and create one revision like any other delete.
 
@@ -20,22 +21,23 @@ use crate::tables::StateView;
 use crate::tables::format::VersionRecord;
 use crate::{kv, lease};
 
-/// A step measures this many times as many keys as it would delete, because that is much faster.
+/// A measuring step covers this many times as many keys as a deleting step, because measuring is
+/// much faster.
 const MEASURED_KEYS_FACTOR: usize = 16;
 
 impl DeleteTarget {
-    /// Its keys from `place` on, or all for an empty one.
-    fn keys<'v>(&self, view: &'v dyn StateView, place: &Bytes) -> Versions<'v> {
+    /// Returns the target's keys starting at `from`, or all of its keys if `from` is empty.
+    fn keys<'v>(&self, view: &'v dyn StateView, from: &Bytes) -> Versions<'v> {
         match self {
             Self::Range(range) => {
-                let key = place.max(&range.key).clone();
+                let key = from.max(&range.key).clone();
                 versions(view, &KeyRange { key, end: range.end.clone() }, None)
             }
-            Self::Lease(id) => lease::attached_versions(view, *id, place),
+            Self::Lease(id) => lease::attached_versions(view, *id, from),
         }
     }
 
-    /// Whether this one of its keys is deleted.
+    /// Returns whether this key, which belongs to the target, is actually deleted.
     fn deletes(&self, key: &[u8], version: &VersionRecord) -> bool {
         match self {
             Self::Range(range) => is_deleted(range, key, version),
@@ -55,17 +57,18 @@ impl StepKeys {
     fn read(
         batch: &ApplyBatch,
         target: &DeleteTarget,
-        place: &Bytes,
+        from: &Bytes,
     ) -> Result<Self, StorageFailure> {
         let mut keys = Vec::new();
         let mut bytes = 0;
-        for pair in target.keys(batch.view(), place) {
+        for pair in target.keys(batch.view(), from) {
             let (key, version) = pair?;
             if keys.len() >= batch.options.step_keys || bytes >= APPLY_STEP_BYTES {
                 return Ok(Self { keys, next: Some(key) });
             }
 
-            // The values are not read here, but a watcher may get all of a step's values at once.
+            // The values are not read here, but they count because a watcher may receive all of a
+            // step's values at once.
             bytes += Footprint::Change.of(key.len(), version.value_len());
             keys.push((key, version));
         }
@@ -102,8 +105,8 @@ pub fn start(
     })
 }
 
-/// Adds what deleting the next keys will write to `disk_bytes`, and returns the remaining work. After
-/// the last key, rejects the delete unless the disks have room for it.
+/// Adds the disk space for deleting the next keys to `disk_bytes`, and returns the remaining work.
+/// After the last key, it rejects the delete unless the disks have room for it.
 pub fn measure_step(
     batch: &ApplyBatch,
     range: KeyRange,
@@ -129,7 +132,7 @@ pub fn measure_step(
     Ok(Work::Delete { target, next_key: Bytes::new() })
 }
 
-/// Deletes the next keys. Returns the response if they were the last ones.
+/// Deletes the next keys. Returns the response if no keys are left.
 pub fn step(
     batch: &mut ApplyBatch,
     target: &DeleteTarget,

@@ -1,10 +1,10 @@
 //! Jobs: commands that are too large for one log entry.
 //!
-//! A rollback, a large delete, the end of a large lease, and the creation of a rollback point at an
-//! older revision can each involve millions of keys. Such a command starts a *job*, which is stored
-//! in the state. The leader then proposes one [`ContinueJob`](crate::Command::ContinueJob) entry
-//! for each step. Because the steps are ordinary entries, other commands run between them, and
-//! crashes, elections and snapshots need no special handling. Only one job runs at a time.
+//! A rollback, a large delete, the revocation of a large lease and the creation of a rollback point
+//! at an older revision can each involve millions of keys. Such a command starts a *job*, which is
+//! stored in the state. The leader then proposes one [`ContinueJob`](crate::Command::ContinueJob)
+//! entry for each step. Because the steps are ordinary entries, other commands run between them,
+//! and crashes, elections and snapshots need no special handling. Only one job runs at a time.
 //!
 //! The steps *stage* their changes: they write them under a future revision, which readers ignore.
 //! The last step makes that revision the current one, so all changes appear at once.

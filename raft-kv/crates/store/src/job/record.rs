@@ -28,7 +28,7 @@ pub struct Job {
 }
 wire_struct!(Job { index, proposal, author, work, staged });
 
-/// What a job does, and how far it has come.
+/// What a job does, and how far it has progressed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Work {
     Rollback(Rollback),
@@ -63,7 +63,7 @@ wire_enum!(Work {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum DeleteTarget {
     Range(KeyRange),
-    /// The keys of a lease. The lease itself ends with the last step.
+    /// The keys of a lease. The lease itself is removed in the last step.
     Lease(LeaseId),
 }
 wire_enum!(DeleteTarget { 1 => Range(range), 2 => Lease(id) });
@@ -143,11 +143,11 @@ wire_struct!(UsageChange { bytes, keys, history, written, leased });
 pub struct LargeRevision {
     /// The revision.
     pub revision: Revision,
-    /// The number of keys that it writes.
+    /// The number of keys that the revision writes.
     pub puts: u64,
-    /// The number of keys that it deletes.
+    /// The number of keys that the revision deletes.
     pub deletes: u64,
-    /// The lowest and the highest key that it changes; `None` if it changes no key.
+    /// The lowest and the highest key that the revision changes; `None` if it changes no key.
     pub bounds: Option<(Bytes, Bytes)>,
 }
 wire_struct!(LargeRevision { revision, puts, deletes, bounds });
@@ -183,7 +183,7 @@ pub struct JobStatus {
     pub index: Index,
     /// Whether every write of a key has to wait for the job.
     pub blocks_all_writes: bool,
-    /// The lease that the job is ending, if any. It must not be renewed.
+    /// The lease that the job is revoking, if any. It must not be renewed.
     pub ending_lease: Option<LeaseId>,
 }
 

@@ -1,4 +1,4 @@
-//! Executes the next step of a job, and cleans up after the last one.
+//! Executes the next step of a job, and cleans up after the last step.
 
 use raft_kv_types::error::StorageFailure;
 
@@ -11,8 +11,8 @@ use crate::history::points;
 use crate::tables::Table;
 use crate::tables::format::meta;
 
-/// Executes one step, and returns the response if it was the last one. A step can reject the
-/// command only while the job has staged nothing.
+/// Executes one step, and returns the response if this was the last step. A step may reject the
+/// command only as long as the job has staged nothing.
 pub fn execute(
     batch: &mut ApplyBatch,
     job: &mut Job,

@@ -1,8 +1,8 @@
 //! A cache for the number of keys in a range, so that paged reads do not scan the whole range for
 //! every page. A cached count is updated to another revision by the changes in between.
 //!
-//! For a queue, it also has the first key, so that reads do not step over all that were removed
-//! before it.
+//! For a range that is used as a queue, the cache also holds the first key, so that reads do not
+//! have to skip all the tombstones before it.
 //!
 //! A cached count always equals the result of a scan, or is not used. [`CountCache`] is not part of
 //! the replicated state, so it must not influence how an entry is applied.
@@ -15,7 +15,8 @@ use crate::limits::{MAX_CACHED_COUNTS, MAX_CACHED_RANGE_BYTES, MAX_COUNT_STEPS};
 use crate::tables::format::{log_key, logged_changes};
 use crate::tables::{StateView, Table};
 
-/// A range with fewer keys, and fewer removed ones, is not cached, because scanning is as fast.
+/// A range with fewer keys and fewer tombstones than this is not cached, because scanning it is
+/// just as fast.
 const WORTH: i64 = 64;
 
 /// The number of keys in a range at a revision.
@@ -25,16 +26,16 @@ pub struct CachedCount {
     pub revision: Revision,
     /// The number of keys in the range.
     pub count: i64,
-    /// Set for a queue. If the range has any key, none comes before this one.
+    /// Set only for a queue. No key in the range comes before this key.
     pub head: Option<Bytes>,
 }
 
-/// What a read has learned besides its response.
+/// What a read has learned in addition to its response.
 #[derive(Clone, Debug, Default)]
 pub struct ScanNotes {
-    /// The number of removed records that it has stepped over.
+    /// The number of tombstones that the read skipped.
     pub skipped: u64,
-    /// The cached count that it has used, at the revision of the response.
+    /// The cached count that the read used, updated to the revision of the response.
     pub updated: Option<CachedCount>,
 }
 
@@ -43,8 +44,8 @@ const REVISIONS: usize = 4;
 
 /// Counts from recent responses, at most [`MAX_CACHED_COUNTS`].
 ///
-/// Half of the entries are reserved for the rest of paged reads, so that a client that reads many
-/// pages does not evict the counts of others. In each half, the least recently used entry is
+/// Half of the entries are reserved for the remainders of paged reads, so that a client that reads
+/// many pages does not evict other clients' counts. In each half, the least recently used entry is
 /// evicted first.
 #[derive(Debug)]
 pub struct CountCache {
@@ -57,7 +58,7 @@ pub struct CountCache {
 struct CacheEntry {
     range: KeyRange,
     one: CachedCount,
-    /// Whether this is the rest of a range, for the next page.
+    /// Whether this entry is the remainder of a range, cached for its next page.
     page: bool,
 }
 
@@ -79,10 +80,12 @@ impl CountCache {
         if range.is_single() {
             return None;
         }
+
         let wanted = if revision > 0 { revision } else { Revision::MAX };
         let known = self.entries.iter().enumerate().filter(|(_, known)| known.range == *range);
-        let (at, _) = known.min_by_key(|(_, known)| known.one.revision.abs_diff(wanted))?;
-        let entry = self.entries.remove(at);
+        let (index, _) = known.min_by_key(|(_, known)| known.one.revision.abs_diff(wanted))?;
+
+        let entry = self.entries.remove(index);
         let found = entry.one.clone();
         self.entries.push(entry);
         Some(found)
@@ -108,6 +111,7 @@ impl CountCache {
         // A read that only counts has no first key.
         let head = first.or(updated.as_ref().and_then(|known| known.head.as_deref()));
         let head = is_queue.then(|| Bytes::copy_from_slice(head.unwrap_or(&range.key)));
+
         self.remember(
             range.clone(),
             CachedCount { revision: at, count: response.count, head },
@@ -132,15 +136,17 @@ impl CountCache {
         if (one.count < self.min_count && one.head.is_none()) || bytes > MAX_CACHED_RANGE_BYTES {
             return;
         }
+
         let page = page || self.entries.iter().any(|known| known.page && known.range == range);
         self.entries.retain(|known| known.range != range || known.one.revision != one.revision);
         self.forget(REVISIONS, |known| known.range == range);
         self.forget(MAX_CACHED_COUNTS / 2, |known| known.page == page);
-        // Copied, because a key can keep the whole message in memory that it arrived in.
+
+        // Copy the range, because a key can keep the whole message that it arrived in alive.
         self.entries.push(CacheEntry { range: range.with_own_memory(), one, page });
     }
 
-    /// Evicts the oldest entry that matches `kind` if there are `most` of them.
+    /// Evicts the oldest entry that matches `kind`, if there are at least `most` such entries.
     fn forget(&mut self, most: usize, kind: impl Fn(&CacheEntry) -> bool) {
         if self.entries.iter().filter(|known| kind(known)).count() >= most
             && let Some(oldest) = self.entries.iter().position(kind)
@@ -157,8 +163,9 @@ pub fn range_after(range: &KeyRange, key: &[u8]) -> KeyRange {
     KeyRange::span(next, range.end.clone())
 }
 
-/// Updates a cached count to the revision `to` by the changes in between. Returns `None` if that
-/// history is compacted or takes longer than a scan. `current` is the revision of `view`.
+/// Updates a cached count to the revision `to`, using the changes in between. Returns `None` if
+/// that history is compacted, or if reading it would take longer than a scan. `current` is the
+/// revision of `view`.
 pub fn update_count(
     view: &dyn StateView,
     range: &KeyRange,
@@ -169,13 +176,15 @@ pub fn update_count(
     if known.revision == to {
         return Ok(Some(known));
     }
+
     let low = known.revision.min(to);
     let high = known.revision.max(to);
-    let scan = if known.head.is_some() { i64::MAX } else { known.count.max(WORTH) };
-    let mut left = MAX_COUNT_STEPS.min(scan);
-    if high > current || low + 1 < compacted || high - low > left {
+    let scan_cost = if known.head.is_some() { i64::MAX } else { known.count.max(WORTH) };
+    let mut remaining_steps = MAX_COUNT_STEPS.min(scan_cost);
+    if high > current || low + 1 < compacted || high - low > remaining_steps {
         return Ok(None);
     }
+
     let mut added = 0;
     let mut lowest = known.head.clone().filter(|_| known.count > 0);
     for pair in view.scan(Table::Log, &log_key(low + 1, 0), None) {
@@ -184,10 +193,12 @@ pub fn update_count(
         if logged.first().is_some_and(|(revision, _)| *revision > high) {
             break;
         }
-        left -= logged.len() as i64;
-        if left < 0 {
+
+        remaining_steps -= logged.len() as i64;
+        if remaining_steps < 0 {
             return Ok(None);
         }
+
         for (revision, change) in logged {
             if !(low + 1..=high).contains(&revision) || !range.contains(&change.key) {
                 continue;

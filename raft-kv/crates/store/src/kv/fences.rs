@@ -1,8 +1,8 @@
-//! The rules for the keys of fences. They hold for every writer, also in a member's own process.
+//! The rules for fence keys. They apply to every writer, even within a member's own process.
 //!
-//! A fence only rises, until it is [`reset`]. That of the store's own loops never exceeds Raft's
-//! term, so the leader can always acquire it. No quota applies to fences, so their
-//! number is limited.
+//! A fence can only rise until it is [`reset`]. The fence of the store's own control loops never
+//! exceeds the Raft term, so the leader can always acquire it. No quota applies to fences, so their
+//! number is limited instead.
 //!
 //! A fence is a fencing token, like the sequencers of Chubby (Burrows, OSDI 2006, §2.4).
 
@@ -19,7 +19,7 @@ use crate::mutation;
 use crate::tables::format::{VersionRecord, decode};
 use crate::tables::{StateView, Table};
 
-/// The key of the store's own fence, with which those of all others begin.
+/// The key of the store's own fence, which is also the prefix of all other fence keys.
 const STORE_FENCE: &[u8] = b"_rk/f";
 
 /// Whether `key` holds a fence.
@@ -42,6 +42,7 @@ pub fn check_raise(batch: &ApplyBatch, request: &PutRequest) -> Result<(), Apply
         let is_plain = request.lease == 0 && !request.ignore_value;
         is_plain && !new.is_closed && (request.key != STORE_FENCE || new.term <= batch.entry.term)
     };
+
     let Some(new) = FenceRecord::from_bytes(request.value.clone()).ok().filter(is_allowed) else {
         return Err(Rejection::invalid(
             "key",
@@ -49,11 +50,13 @@ pub fn check_raise(batch: &ApplyBatch, request: &PutRequest) -> Result<(), Apply
         )
         .into());
     };
+
     if new.term > batch.entry.term.max(batch.state.revision as u64).saturating_add(MAX_FENCE_LEAD) {
         let why = "it is so high that later leaders may be unable to exceed it; use a revision \
                    rather than a time, for example the revision of the leader's election key";
         return Err(Rejection::invalid("term", why).into());
     }
+
     match batch
         .live(&request.key)?
         .map(|version| held(batch.view(), &request.key, &version))
@@ -76,7 +79,7 @@ pub fn reset(batch: &mut ApplyBatch, key: &Bytes) -> Result<(), ApplyError> {
     Ok(())
 }
 
-/// Rejects a new key that is a fence too many. The store's own fence does not count.
+/// Rejects a new key if it would exceed the limit on fences. The store's own fence does not count.
 pub fn check_new_key(batch: &ApplyBatch, key: &[u8]) -> Result<(), ApplyError> {
     if is_fence(key) && key != STORE_FENCE && count(batch.view())? >= MAX_FENCES as u64 {
         return Err(Rejection::TooManyFences { max: MAX_FENCES as u64 }.into());
@@ -84,20 +87,22 @@ pub fn check_new_key(batch: &ApplyBatch, key: &[u8]) -> Result<(), ApplyError> {
     Ok(())
 }
 
-/// The number of fences that managers have acquired. That of the store's own loops is not among
-/// them.
+/// Returns the number of fences that managers have acquired, not counting the store's own fence.
 pub fn count(view: &dyn StateView) -> Result<u64, StorageFailure> {
     Ok(versions::count(view, &KeyFamily::Fence.keys(), None)? as u64)
 }
 
-/// Closes all fences in `revision`, which no earlier cluster has used and which becomes the current
-/// one. That of the store's own loops is created for this, because workers that are newer than a
-/// backup must learn of the restore, too. Changes nothing if there are no keys of an orchestrator.
+/// Closes all fences in `revision`, which must be a revision that no earlier cluster has used, and
+/// which becomes the current revision.
+///
+/// The store's own fence is created if necessary, because workers that joined after a backup must
+/// also learn of the restore. Nothing changes if the store has no orchestrator keys.
 pub fn close_all(batch: &mut ApplyBatch, revision: Revision) -> Result<(), StorageFailure> {
     let reserved = versions(batch.view(), &KeyRange::prefix(ORCHESTRATION_PREFIX), None).next();
     if reserved.transpose()?.is_none() || mutation!(RestoreKeepsFences) {
         return Ok(());
     }
+
     let all = KeyRange::prefix(STORE_FENCE);
     let mut fences = versions(batch.view(), &all, None).collect::<Result<Vec<_>, _>>()?;
     fences.retain(|(key, _)| is_fence(key));

@@ -1,4 +1,4 @@
-//! A hash of the whole logical state, and a checksum of the keys up to a revision, to compare
+//! A hash of the whole logical state and a checksum of the keys up to a revision, for comparing
 //! members with each other.
 //!
 //! Neither depends on local differences, such as which compacted versions a member has already
@@ -24,13 +24,14 @@ const LOCAL_RECORDS: [&[u8]; 3] = [meta::APPLIED, meta::COLLECTED, meta::ERASE_T
 /// Computes the hash of the state after the last applied entry. Members with the same applied index
 /// have the same hash.
 ///
-/// The upper half covers the keys, the lower half everything else. It includes the changes that a
-/// job has staged. It reads the whole store.
+/// The upper half of the hash covers the keys, and the lower half covers everything else. It
+/// includes the changes that a job has staged. Computing it reads the whole store.
 pub fn hash(view: &dyn StateView) -> Result<u64, StorageFailure> {
     let revision: Revision = load_meta(view, meta::REVISION)?;
     let compacted: Revision = load_meta(view, meta::COMPACTED)?;
     let applied: SnapshotMeta = load_meta(view, meta::APPLIED)?;
     let pins = pins(view)?;
+
     let mut keys = ChecksumBuilder::default();
     keys.add(&revision.to_le_bytes());
     keys.add(&compacted.to_le_bytes());
@@ -40,6 +41,7 @@ pub fn hash(view: &dyn StateView) -> Result<u64, StorageFailure> {
         keys.add(&value);
         add_value(view, &key, &decode(Table::Live, value)?, &mut keys)?;
     }
+
     for pair in view.scan(Table::Past, b"", None) {
         let (key, value) = pair?;
         let past: SupersededVersion = decode(Table::Past, value.clone())?;
@@ -51,12 +53,14 @@ pub fn hash(view: &dyn StateView) -> Result<u64, StorageFailure> {
         }
     }
     add_table(view, Table::Log, &log_key(compacted.max(0), 0), &mut keys)?;
+
     let mut rest = ChecksumBuilder::default();
     rest.add(&applied.index.to_le_bytes());
     rest.add(&applied.term.to_le_bytes());
     for table in Table::ALL.into_iter().filter(|table| !VERSION_TABLES.contains(table)) {
         add_table(view, table, b"", &mut rest)?;
     }
+
     Ok(u64::from(keys.total()) << 32 | u64::from(rest.total()))
 }
 
@@ -64,8 +68,9 @@ pub fn hash(view: &dyn StateView) -> Result<u64, StorageFailure> {
 /// `compacted` to `revision`. Versions are ordered by key, the newest first, and include the
 /// revision that ended them if that is not after `revision`.
 ///
-/// The table that contains a version depends on how far the member is, so both tables are merged.
-/// Versions that ended at or before `compacted` may have been removed and are skipped.
+/// Which table contains a version depends on how many entries the member has applied, so both
+/// tables are merged. Versions that were superseded at or before `compacted` may have been removed,
+/// and are skipped.
 pub fn keys(
     view: &dyn StateView,
     revision: Revision,
@@ -81,6 +86,7 @@ pub fn keys(
         let past: SupersededVersion = decode(Table::Past, value)?;
         Ok::<_, StorageFailure>((key, past.end, past.stored))
     });
+
     let mut live = live.peekable();
     let mut past = past.peekable();
     let mut sum = ChecksumBuilder::default();
@@ -91,11 +97,13 @@ pub fn keys(
             _ => past.next(),
         };
         let Some(first) = first else { return Ok(sum.total()) };
+
         let (key, end, stored) = first?;
-        let gone = end != 0 && end <= compacted;
-        if gone || stored.mod_revision > revision {
+        let is_compacted = end != 0 && end <= compacted;
+        if is_compacted || stored.mod_revision > revision {
             continue;
         }
+
         let end = if end <= revision { end } else { 0 };
         sum.add(&key);
         for number in
@@ -136,11 +144,12 @@ fn add_table(
     Ok(())
 }
 
-/// The buffer size in bytes. Few calls with much data are faster than many calls with little.
+/// The buffer size in bytes. A few CRC calls with a lot of data are faster than many calls with a
+/// little.
 const GATHERED: usize = 4096;
 
-/// A CRC-32C checksum over several parts. Each part is preceded by its length, so that different
-/// divisions give different sums.
+/// A CRC-32C checksum over several parts. Each part is prefixed with its length, so that splitting
+/// the same bytes differently gives a different checksum.
 #[derive(Default)]
 struct ChecksumBuilder {
     crc: u32,

@@ -37,8 +37,8 @@ pub struct RangeMeasure {
     pub more: bool,
 }
 
-/// Rejects a revision that cannot be read: a future one, or a compacted one that no rollback point
-/// keeps for this range.
+/// Rejects a revision that cannot be read, because it is in the future, or because it is compacted
+/// and no rollback point keeps it for this range.
 pub fn check_revision(
     view: &dyn StateView,
     range: &KeyRange,
@@ -58,9 +58,9 @@ pub fn check_revision(
     Ok(())
 }
 
-/// Like [`check_revision`], for a range within a transaction. As in etcd, a negative revision does
-/// not mean the current one there, but one before all readable revisions. Before the first
-/// compaction, `compacted` is -1.
+/// Like [`check_revision`], for a range within a transaction. As in etcd, a negative revision there
+/// does not mean the current revision, but a revision before all readable revisions. Before the
+/// first compaction, `compacted` is -1.
 pub fn check_txn_revision(
     view: &dyn StateView,
     &RangeRequest { ref range, revision, .. }: &RangeRequest,
@@ -86,8 +86,8 @@ pub fn range(
     Ok(RangeResponse { kvs, more, count })
 }
 
-/// Like [`range`], but leaves the values of the response on the disk. Returns how many keys a
-/// [limited view](crate::apply::limited_view) would count for them.
+/// Like [`range`], but without reading the values of the response from disk. Returns how many keys
+/// a [limited view](crate::apply::limited_view) would count for those values.
 pub fn cost_of_values(
     view: &dyn StateView,
     request: &RangeRequest,
@@ -98,7 +98,7 @@ pub fn cost_of_values(
         return Ok(0);
     }
 
-    let versions = picked.found.iter().map(|one| &one.stored);
+    let versions = picked.found.iter().map(|candidate| &candidate.stored);
     let separate = versions.filter(|stored| matches!(stored.value, StoredValue::Separate(_)));
     Ok(separate.map(|stored| record_cost(stored.value_len())).sum())
 }
@@ -138,9 +138,9 @@ fn pick<'a>(
     Ok((picked, known.unwrap_or(seen + rest)))
 }
 
-/// Like [`range`], at the revision `at` or the current one for `None`, and with the keys in the
-/// form `K`. Current keys that [come in order](RangeRequest::comes_in_order) are passed to it
-/// directly from the store.
+/// Like [`range`], but reads at the revision `at` (`None` means the current revision) and collects
+/// the keys into a `K`. Current keys that [come in order](RangeRequest::comes_in_order) are passed
+/// to the collector directly from the store, without being copied first.
 pub fn collect<K: KeyCollector>(
     view: &dyn StateView,
     request: &RangeRequest,
@@ -218,9 +218,9 @@ pub fn collect<K: KeyCollector>(
     Ok(RangeResponse { kvs, more, count })
 }
 
-/// Reads keys in order at the revision `at`, or at the current one for `None`. Returns at most
-/// `keys` keys and about `bytes` bytes, but at least one key, and whether there are more. Does not
-/// count the range.
+/// Reads keys in order at the revision `at`, where `None` means the current revision. Returns at
+/// most `keys` keys and roughly `bytes` bytes, but at least one key, and whether there are more. It
+/// does not count the keys in the range.
 pub fn page(
     view: &dyn StateView,
     request: &RangeRequest,
@@ -243,8 +243,9 @@ pub fn page(
     Ok((kvs, false))
 }
 
-/// Sums the result of `weigh` over the keys in the response, without reading values. `weigh` gets
-/// each key with an empty value, and the length that the value has in the response, in bytes.
+/// Sums the results of `weigh` over the keys in the response, without reading any values. `weigh`
+/// receives each key with an empty value, and the length in bytes that the value would have in the
+/// response.
 pub fn measure(
     view: &dyn StateView,
     request: &RangeRequest,
@@ -266,8 +267,8 @@ pub fn measure(
     Ok(measured)
 }
 
-/// Whether only the first keys of the range are sorted, one more than the limit. etcd does this if
-/// the sort target is not the key and no order is given.
+/// Returns whether only the first `limit + 1` keys of the range are sorted. etcd does this if the
+/// sort target is not the key and no order is given.
 fn sorts_first(request: &RangeRequest) -> bool {
     request.sort_target != SortTarget::Key
         && request.sort_order == SortOrder::None
@@ -307,10 +308,10 @@ impl<'a> RangeCollector<'a> {
     }
 
     /// The size of a candidate in memory or in the response, in bytes.
-    fn size(&self, one: &Candidate) -> usize {
-        let valued = !self.request.keys_only || self.request.sort_target == SortTarget::Value;
-        let value = if valued { one.stored.value_len() } else { 0 };
-        Footprint::Read.of(one.key.len(), value)
+    fn size(&self, candidate: &Candidate) -> usize {
+        let has_value = !self.request.keys_only || self.request.sort_target == SortTarget::Value;
+        let value = if has_value { candidate.stored.value_len() } else { 0 };
+        Footprint::Read.of(candidate.key.len(), value)
     }
 
     fn offer(
@@ -327,24 +328,27 @@ impl<'a> RangeCollector<'a> {
             self.more = true;
             return Ok(());
         }
+
         let value = match self.request.sort_target {
             SortTarget::Value => stored.value(view, key)?,
             _ => Bytes::new(),
         };
         if self.request.keys_only {
-            // A value in the record would stay in memory, although it does not count.
+            // Drop an inline value, which would otherwise stay in memory without being counted.
             stored.value = StoredValue::Separate(stored.value_len() as u64);
         }
 
-        let one = Candidate { key: key.clone(), stored, value };
-        self.bytes = self.bytes.saturating_add(self.size(&one));
-        self.found.push(one);
-        let many = self.limit.saturating_mul(2).max(1024);
-        let first = sorts_first(self.request) && self.found.len() > self.limit;
-        if first || self.found.len() >= many || self.bytes > budget.ranges() {
+        let candidate = Candidate { key: key.clone(), stored, value };
+        self.bytes = self.bytes.saturating_add(self.size(&candidate));
+        self.found.push(candidate);
+
+        let max_candidates = self.limit.saturating_mul(2).max(1024);
+        let has_all_to_sort = sorts_first(self.request) && self.found.len() > self.limit;
+        if has_all_to_sort || self.found.len() >= max_candidates || self.bytes > budget.ranges() {
             self.truncate();
         }
-        // Rejected early, so that memory use never exceeds the budget.
+
+        // Reject the request early, so that memory use never exceeds the budget.
         if self.bytes > budget.ranges() { Err(budget.too_large().into()) } else { Ok(()) }
     }
 
@@ -358,25 +362,31 @@ impl<'a> RangeCollector<'a> {
                 if descend { order.reverse() } else { order }
             });
         }
+
         if self.found.len() > self.limit {
             self.found.truncate(self.limit);
             self.more = true;
         }
-        self.bytes = self.found.iter().map(|one| self.size(one)).fold(0, usize::saturating_add);
+        self.bytes =
+            self.found.iter().map(|candidate| self.size(candidate)).fold(0, usize::saturating_add);
     }
 
     /// Returns the response. Values are read only now, so only for keys in the response.
     fn load(self, view: &dyn StateView) -> Result<(Vec<KeyValue>, bool), StorageFailure> {
-        let response = |one: Candidate| match self.request {
-            RangeRequest { keys_only: true, .. } => Ok(one.stored.without_value(one.key)),
-            RangeRequest { sort_target: SortTarget::Value, .. } => {
-                Ok(KeyValue { value: one.value, ..one.stored.without_value(one.key) })
+        let response = |candidate: Candidate| match self.request {
+            RangeRequest { keys_only: true, .. } => {
+                Ok(candidate.stored.without_value(candidate.key))
             }
+            RangeRequest { sort_target: SortTarget::Value, .. } => Ok(KeyValue {
+                value: candidate.value,
+                ..candidate.stored.without_value(candidate.key)
+            }),
             _ => {
-                let value = one.stored.value(view, &one.key)?;
-                Ok(KeyValue { value, ..one.stored.without_value(one.key) })
+                let value = candidate.stored.value(view, &candidate.key)?;
+                Ok(KeyValue { value, ..candidate.stored.without_value(candidate.key) })
             }
         };
+
         let kvs = self.found.into_iter().map(response).collect::<Result<_, StorageFailure>>()?;
         Ok((kvs, self.more))
     }
@@ -392,11 +402,12 @@ fn compare(target: SortTarget, a: &Candidate, b: &Candidate) -> Ordering {
     }
 }
 
+/// Returns whether a version passes the request's revision filters, in which 0 means no bound.
 fn passes(request: &RangeRequest, stored: &VersionRecord) -> bool {
-    let least = |bound: Revision, found: Revision| bound == 0 || found >= bound;
-    let most = |bound: Revision, found: Revision| bound == 0 || found <= bound;
-    least(request.min_mod_revision, stored.mod_revision)
-        && most(request.max_mod_revision, stored.mod_revision)
-        && least(request.min_create_revision, stored.create_revision)
-        && most(request.max_create_revision, stored.create_revision)
+    let at_least = |bound: Revision, found: Revision| bound == 0 || found >= bound;
+    let at_most = |bound: Revision, found: Revision| bound == 0 || found <= bound;
+    at_least(request.min_mod_revision, stored.mod_revision)
+        && at_most(request.max_mod_revision, stored.mod_revision)
+        && at_least(request.min_create_revision, stored.create_revision)
+        && at_most(request.max_create_revision, stored.create_revision)
 }

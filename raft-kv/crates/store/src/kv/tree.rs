@@ -1,4 +1,5 @@
-//! Lists keys as a tree, for people. A page reads a limited number of keys, however many there are.
+//! Lists keys as a directory tree, for display. A page reads a bounded number of keys, no matter
+//! how many there are.
 
 use bytes::Bytes;
 use raft_kv_types::{KeyRange, Revision, TreeEntry, TreePage, TreeRequest};
@@ -9,7 +10,7 @@ use crate::command::field_limits::key_len;
 use crate::limits::{MAX_COUNTED_FOLDER_KEYS, MAX_TREE_ENTRIES};
 use crate::tables::StateView;
 
-/// The most keys that one page reads.
+/// The maximum number of keys that one page reads.
 const MAX_READ_KEYS: u64 = MAX_TREE_ENTRIES as u64 * MAX_COUNTED_FOLDER_KEYS;
 
 /// Returns one page at the revision `at`, or the current one for `None`.
@@ -20,17 +21,20 @@ pub fn tree(
 ) -> Result<TreePage, ApplyError> {
     let TreeRequest { prefix, search, page } = request;
     [prefix, search, page].into_iter().try_for_each(|part| key_len(part))?;
+
     let all = KeyRange::prefix(prefix.clone());
-    // The page must not reach keys outside of the prefix, for which the caller may lack permission.
+    // The page must not reach keys outside the prefix, for which the caller may lack permission.
     let from =
         |key: Bytes| versions(view, &KeyRange::span(key.max(all.key.clone()), all.end.clone()), at);
     let mut keys = from(page.clone());
+
     let mut entries = Vec::<TreeEntry>::new();
     let mut read = 0;
     while let Some((key, version)) = keys.next().transpose()? {
         read += 1;
         let name = &key[prefix.len()..];
         let bytes = (key.len() + version.value_len()) as u64;
+
         if let Some(folder) =
             entries.last_mut().filter(|last| last.is_folder && key.starts_with(&last.path))
         {
@@ -38,6 +42,7 @@ pub fn tree(
                 folder.keys += 1;
                 folder.bytes += bytes;
             } else {
+                // Stop counting, and skip the rest of this folder.
                 folder.has_more = true;
                 keys = from(KeyRange::prefix(folder.path.clone()).end);
             }

@@ -1,9 +1,9 @@
-//! Transactions: first the conditions select a path, then all operations on it are checked, then
-//! they are executed.
+//! Transactions. First, the conditions select a path through the transaction. All operations on
+//! that path are then checked, and finally executed.
 //!
-//! All conditions, including nested ones, are evaluated on the state before the transaction. Once
-//! the first operation has been executed, only the size of what is deleted, replaced or returned
-//! can cause a rejection.
+//! All conditions, including nested conditions, are evaluated on the state before the transaction.
+//! Once the first operation has been executed, only the size of what is deleted, replaced or
+//! returned can cause a rejection.
 //!
 //! Every member checks the ranges in a transaction, so that all of them accept the same
 //! transactions. Only a member that needs the result [reads them](ReadResults).
@@ -44,6 +44,7 @@ pub fn txn(
     let plan = budget.conditions(batch.view(), |view| plan(view, request, None))?;
     check(batch, &plan)?;
     let response = run(batch, &plan, budget)?;
+
     if batch.command.read_results == ReadResults::Returned && budget.is_exceeded() {
         return Ok(CommandResponse::TooLarge);
     }
@@ -82,6 +83,7 @@ pub fn read_only(
     assert!(request.is_read_only(), "a transaction that writes goes through the log");
     let plan = plan(view, request, at)?;
     let mut responses = Vec::with_capacity(plan.steps.len());
+
     let ranges = || {
         plan.steps.iter().filter_map(|step| match step {
             PlanStep::Op(TxnOp::Range(request)) => Some(request),
@@ -91,6 +93,7 @@ pub fn read_only(
     for request in ranges() {
         check_txn_revision(view, request, current, compacted)?;
     }
+
     for request in ranges() {
         let response = match at {
             Some(at) if request.revision <= 0 => {
@@ -116,6 +119,7 @@ fn plan<'t>(
             break;
         }
     }
+
     let ops = if succeeded { &request.success } else { &request.failure };
     let mut steps = Vec::with_capacity(ops.len());
     for op in ops {
@@ -146,6 +150,7 @@ fn holds(
             return Ok(false);
         }
     }
+
     if any {
         return Ok(true);
     }
@@ -173,7 +178,7 @@ fn relation(compare: &Compare, kv: &KeyValue) -> bool {
 fn check(batch: &ApplyBatch, plan: &TxnPlan) -> Result<(), ApplyError> {
     on_path(plan, &mut |op| match op {
         TxnOp::Put(request) => kv::check_put(batch, request),
-        // A member that does not read the range must reject it too: see etcd #18667.
+        // A member that does not read the range must reject it too (see etcd issue #18667).
         TxnOp::Range(request) => {
             check_txn_revision(batch.view(), request, batch.state.revision, batch.state.compacted)
         }
@@ -195,9 +200,9 @@ fn on_path(
     Ok(())
 }
 
-/// Reads a range for the response. Once the ranges of a transaction exceed its budget, this and all
-/// later ones are empty. That must not reject the transaction, because other members do not read
-/// them.
+/// Reads a range for the response. Once a transaction's ranges exceed its budget, this range and
+/// all later ranges are returned empty. This must not reject the transaction, because the other
+/// members do not read the ranges.
 fn read_range(
     view: &dyn StateView,
     request: &RangeRequest,

@@ -13,8 +13,8 @@ use bytes::Bytes;
 use raft_kv_types::error::Rejection;
 use raft_kv_types::{KeyRange, Txn, TxnOp, readable};
 
-/// Rejects a transaction if one of its paths changes a key twice. The time is nearly linear in the
-/// number of operations.
+/// Rejects a transaction if one of its paths changes a key twice. The running time is nearly linear
+/// in the number of operations.
 pub fn check_overlaps(request: &Txn) -> Result<(), Rejection> {
     changes(&request.success)?;
     changes(&request.failure)?;
@@ -29,6 +29,7 @@ struct KeyChanges {
     deletes: BTreeMap<Bytes, Option<Bytes>>,
 }
 
+/// Returns the keys that `ops` may change, and rejects conflicts among them.
 fn changes(ops: &[TxnOp]) -> Result<KeyChanges, Rejection> {
     let mut all = KeyChanges::default();
     for op in ops {
@@ -40,7 +41,8 @@ fn changes(ops: &[TxnOp]) -> Result<KeyChanges, Rejection> {
             }
             TxnOp::Txn(nested) => {
                 let branches = [changes(&nested.success)?, changes(&nested.failure)?];
-                // Each branch is compared with the operations beside it, not with the other branch.
+                // Each branch is checked against the neighboring operations, but not against the
+                // other branch.
                 for branch in &branches {
                     branch.puts.iter().try_for_each(|key| all.check_put(key))?;
                     branch
@@ -52,6 +54,7 @@ fn changes(ops: &[TxnOp]) -> Result<KeyChanges, Rejection> {
                 continue;
             }
         }
+
         match op {
             TxnOp::Put(request) => drop(all.puts.insert(request.key.clone())),
             TxnOp::Delete(request) => all.add_delete(&request.range),
@@ -98,11 +101,13 @@ impl KeyChanges {
         if to.as_ref().is_some_and(|to| *to <= from) {
             return;
         }
+
         if let Some((start, end)) = self.deletes.range::<Bytes, _>(..=&from).next_back()
             && end.as_ref().is_none_or(|end| *end >= from)
         {
             from = start.clone();
         }
+
         while let Some((start, end)) = self.deletes.range::<Bytes, _>(&from..).next() {
             if to.as_ref().is_some_and(|to| start > to) {
                 break;
@@ -115,6 +120,7 @@ impl KeyChanges {
             };
             self.deletes.remove(&start);
         }
+
         self.deletes.insert(from, to);
     }
 }

@@ -1,9 +1,9 @@
-//! Finds the versions of keys at a revision: the current ones in the table `Live`, older ones in
-//! `Past`. Separately stored values are not read here.
+//! Finds the versions of keys at a revision. Current versions are in the table `Live`, and older
+//! versions are in `Past`. Separately stored values are not read here.
 //!
 //! A version is visible at revision R if it was created at or before R and superseded after R.
-//! Deleted keys need no tombstone, because the last version contains the revision at which it
-//! ended.
+//! Deleted keys need no tombstone, because their last version records the revision at which it was
+//! deleted.
 
 use std::ops::ControlFlow;
 
@@ -24,7 +24,7 @@ const STEPS_BEFORE_SEEK: u32 = 16;
 pub type Versions<'a> =
     Box<dyn Iterator<Item = Result<(Bytes, VersionRecord), StorageFailure>> + 'a>;
 
-/// Returns the version of `key` at the revision `at`, or the current one for `None`.
+/// Returns the version of `key` at the revision `at`, where `None` means the current revision.
 pub fn version_at(
     view: &dyn StateView,
     key: &[u8],
@@ -85,15 +85,16 @@ pub fn last_change(
                 return Ok(None);
             };
             let past: SupersededVersion = decode(Table::Past, pair?.1)?;
-            // No version follows it up to `at`, so it can only have ended by a delete.
+            // No newer version exists up to `at`, so if this version was superseded by then, the
+            // key was deleted.
             if past.end <= at { past.end } else { past.stored.mod_revision }
         }
     };
     Ok((last > after).then_some(last))
 }
 
-/// Returns all keys in `range` with their versions at the revision `at`, or the current ones for
-/// `None`.
+/// Returns all keys in `range` with their versions at the revision `at`, where `None` means the
+/// current revision.
 pub fn versions<'a>(
     view: &'a dyn StateView,
     range: &KeyRange,
@@ -104,15 +105,18 @@ pub fn versions<'a>(
         let found = version_at(view, &key, at).transpose();
         return Box::new(found.map(|found| found.map(|stored| (key, stored))).into_iter());
     }
+
     let upper = range.upper();
     if upper.as_ref().is_some_and(|upper| *upper <= range.key) {
         return Box::new(std::iter::empty());
     }
+
     let live = view.scan(Table::Live, &range.key, upper.as_deref()).map(|pair| {
         let (key, value) = pair?;
         Ok((key, decode::<VersionRecord>(Table::Live, value)?))
     });
     let Some(at) = at else { return Box::new(live) };
+
     // For each key, either its live version or one of its past versions is visible at `at`, never
     // both.
     let live: Versions =
@@ -123,8 +127,8 @@ pub fn versions<'a>(
     Box::new(merge(live, past))
 }
 
-/// Counts the keys in `range` at the revision `at`, or the current ones for `None`. Does not read
-/// values.
+/// Counts the keys in `range` at the revision `at`, where `None` means the current revision. This
+/// reads no values.
 pub fn count(
     view: &dyn StateView,
     range: &KeyRange,
@@ -138,6 +142,7 @@ pub fn count(
         })?;
         return Ok(count);
     }
+
     for pair in versions(view, range, at) {
         pair?;
         count += 1;
@@ -179,7 +184,7 @@ impl<'a> PastVersions<'a> {
         Self { view, pairs, to, at, done: Bytes::new(), steps: 0 }
     }
 
-    /// Counts a skipped version. After several ones, seeks directly to `target`.
+    /// Counts a skipped version. After several skips in a row, it seeks directly to `target`.
     fn pass(
         &mut self,
         target: impl FnOnce() -> Result<Vec<u8>, StorageFailure>,
@@ -192,6 +197,7 @@ impl<'a> PastVersions<'a> {
         Ok(())
     }
 
+    /// Examines one record of `Past`, and returns it if it is the version of its key at `at`.
     fn step(
         &mut self,
         key: &Bytes,
@@ -199,21 +205,26 @@ impl<'a> PastVersions<'a> {
     ) -> Result<Option<(Bytes, VersionRecord)>, StorageFailure> {
         let (escaped, made) = split_past(key)?;
         let at = self.at;
+
+        // This is an older version of a key that has been handled already.
         if escaped == self.done {
             self.pass(|| {
-                let mut behind = escaped.to_vec();
-                match behind.last_mut() {
+                let mut next_key = escaped.to_vec();
+                match next_key.last_mut() {
                     Some(last) => *last += 1,
                     None => return Err(damaged(Table::Past, "a key is too short")),
                 }
-                Ok(behind)
+                Ok(next_key)
             })?;
             return Ok(None);
         }
+
+        // This version was created too late.
         if made > at {
             self.pass(|| Ok(past_key(&unescape(&escaped)?, at).to_vec()))?;
             return Ok(None);
         }
+
         self.steps = 0;
         self.done = escaped.clone();
         let past: SupersededVersion = decode(Table::Past, value)?;
@@ -241,15 +252,15 @@ impl Iterator for PastVersions<'_> {
 }
 
 /// Finds the versions of keys that are requested in ascending order. It keeps one scan of each
-/// table open, because the next record of a scan costs a tenth of a lookup.
+/// table open, because advancing a scan costs only a tenth as much as a lookup.
 pub struct SortedLookup<'a> {
     live: Cursor<'a>,
     past: Cursor<'a>,
 }
 
 impl<'a> SortedLookup<'a> {
-    /// Prepares for keys up to `last`. Without that bound, a scan could step over any number of
-    /// deleted keys behind them.
+    /// Prepares to look up keys up to `last`. Without that bound, a scan could skip any number of
+    /// tombstones beyond the last key.
     pub fn up_to(view: &'a dyn StateView, last: &[u8]) -> Self {
         Self {
             live: Cursor::new(view, Table::Live, [last, b"\0"].concat().into()),
@@ -304,7 +315,7 @@ impl<'a> Cursor<'a> {
         Ok(self.record.as_ref())
     }
 
-    /// Tries to get there with the open scan. Returns whether a few steps were enough.
+    /// Tries to reach `target` by advancing the open scan. Returns whether a few steps were enough.
     fn step_to(&mut self, target: &[u8]) -> Result<bool, StorageFailure> {
         let Some(scan) = &mut self.scan else { return Ok(false) };
 
@@ -318,7 +329,7 @@ impl<'a> Cursor<'a> {
     }
 }
 
-/// Whether a delete of `range` removes this key in it.
+/// Returns whether a delete of `range` removes this key, which lies in the range.
 pub fn is_deleted(range: &KeyRange, key: &[u8], version: &VersionRecord) -> bool {
     range.is_single()
         || StateClass::of_key(key, version.lease).effect(Operation::DeleteRange) == Effect::Deleted

@@ -1,6 +1,6 @@
 //! Puts and deletes, on their own or within a transaction.
 //!
-//! They add to the revision in progress. The command that contains them completes it.
+//! They add their changes to the revision in progress, which the enclosing command then completes.
 
 use bytes::Bytes;
 use raft_kv_types::error::Rejection;
@@ -29,7 +29,7 @@ pub fn check_put(batch: &ApplyBatch, request: &PutRequest) -> Result<(), ApplyEr
     Ok(())
 }
 
-/// Writes a key. [`check_put`] has passed.
+/// Writes a key. [`check_put`] must have passed.
 pub fn put(
     batch: &mut ApplyBatch,
     request: &PutRequest,
@@ -37,15 +37,17 @@ pub fn put(
 ) -> Result<PutResponse, ApplyError> {
     let before = batch.live(&request.key)?;
     if before.is_none() {
-        // Not in `check_put`, which does not see the earlier puts of the same transaction.
+        // This cannot be done in `check_put`, which does not see the earlier puts of the same
+        // transaction.
         fences::check_new_key(batch, &request.key)?;
     }
+
     let mut value = request.value.clone();
     let mut lease = request.lease;
     if let Some(before) = &before {
         budget.take_replaced(before.value_len())?;
         if request.ignore_value {
-            // The new version has a copy.
+            // The old value counts twice, because the new version holds a copy of it.
             budget.take_replaced(before.value_len())?;
             value = before.value(batch.view(), &request.key)?;
         }
@@ -53,6 +55,7 @@ pub fn put(
             lease = before.lease;
         }
     }
+
     if lease != 0 {
         let same = before.as_ref().filter(|before| before.lease == lease);
         lease::check_lease_size(
@@ -63,6 +66,7 @@ pub fn put(
             same.map(VersionRecord::value_len),
         )?;
     }
+
     let wanted = before.as_ref().filter(|_| request.prev_kv);
     let prev = wanted.map(|before| before.load(batch.view(), request.key.clone())).transpose()?;
     batch.put(request.key.clone(), value, lease, before)?;
@@ -72,8 +76,8 @@ pub fn put(
     Ok(PutResponse { prev })
 }
 
-/// Passes each key that a delete removes to `found`. Rejected if they do not fit in memory at once,
-/// or if the response would be too large.
+/// Passes each key that a delete would remove to `found`. The delete is rejected if these keys do
+/// not fit into memory at once, or if the response would be too large.
 pub fn search_deletes(
     view: &dyn StateView,
     request: &DeleteRequest,
@@ -85,6 +89,7 @@ pub fn search_deletes(
             Rejection::invalid("key", "it holds a fence; use `raft-kv state reset-fence`").into()
         );
     }
+
     budget.take_search(&request.range)?;
     for pair in versions(view, &request.range, None) {
         let (key, stored) = pair?;
@@ -100,7 +105,7 @@ pub fn search_deletes(
     Ok(())
 }
 
-/// Deletes the keys in the range. A rejection comes before the first change.
+/// Deletes the keys in the range. Any rejection happens before the first change.
 pub fn delete(
     batch: &mut ApplyBatch,
     request: &DeleteRequest,
@@ -108,6 +113,7 @@ pub fn delete(
 ) -> Result<DeleteResponse, ApplyError> {
     let mut found = Vec::new();
     search_deletes(batch.view(), request, budget, &mut |key, stored| found.push((key, stored)))?;
+
     let mut response = DeleteResponse { deleted: found.len() as i64, prevs: Vec::new() };
     for (key, stored) in found {
         if request.prev_kv {

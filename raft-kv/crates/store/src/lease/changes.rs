@@ -1,8 +1,8 @@
-//! Granting, revoking and expiring leases. The state machine has no clock; the leader watches the
-//! time and proposes the expiry.
+//! Granting, revoking and expiring leases. The state machine has no clock, so the leader tracks the
+//! time and proposes each expiry.
 //!
-//! An expiry that was decided in an earlier term than that of its entry must be rejected, because a
-//! newer leader may have renewed the lease since.
+//! An expiry must be rejected if it was decided in an earlier term than its entry's term, because a
+//! newer leader may have renewed the lease in the meantime.
 
 use bytes::Bytes;
 use raft_kv_types::error::{Rejection, StorageFailure};
@@ -80,9 +80,10 @@ fn check_term(batch: &ApplyBatch, decided: Term) -> Result<(), ApplyError> {
     Ok(())
 }
 
-/// Ends the leases that the leader of term `decided` found expired, as far as their keys fit into
-/// one batch and onto the disks. The first large lease then starts a [job](crate::job), unless one
-/// is running. The leader proposes the remaining leases again.
+/// Revokes the leases that the leader of the term `decided` found to have expired, as far as their
+/// keys fit into one batch and onto the disks. The first large lease then starts a
+/// [job](crate::job), unless a job is already running. The leader proposes the remaining leases
+/// again later.
 pub fn expire(
     batch: &mut ApplyBatch,
     ids: &[LeaseId],
@@ -90,7 +91,7 @@ pub fn expire(
 ) -> Result<CommandResponse, ApplyError> {
     check_term(batch, decided)?;
 
-    let mut left = MAX_EXPIRY_BYTES as u64;
+    let mut remaining_bytes = MAX_EXPIRY_BYTES as u64;
     let mut first_large = None;
     for &id in ids {
         if batch.state.is_out_of_revisions() {
@@ -103,16 +104,17 @@ pub fn expire(
             continue;
         }
 
-        let Some(rest) = left.checked_sub(size) else { continue };
-        left = rest;
+        let Some(rest) = remaining_bytes.checked_sub(size) else { continue };
+        remaining_bytes = rest;
 
-        // As in etcd, each lease that has keys ends in a revision of its own.
+        // As in etcd, each lease that has keys is revoked in its own revision.
         end(batch, id)?;
         batch.finish_revision();
     }
 
     match first_large {
-        // The smaller leases may have used up its room.
+        // Check the disk again, because the smaller leases may have used up the room for this
+        // lease.
         Some((id, size)) if batch.state.job.is_none() && check_disk(batch, size).is_ok() => {
             end_in_steps(batch, id)
         }

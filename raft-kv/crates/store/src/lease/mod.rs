@@ -1,4 +1,4 @@
-//! Leases. Their time is not here: the leader watches it, and proposes the expiry.
+//! Leases. Their remaining time is not stored here: the leader tracks it and proposes each expiry.
 
 pub(crate) mod changes;
 mod records;

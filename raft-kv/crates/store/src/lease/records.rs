@@ -1,4 +1,4 @@
-//! The records of leases, the keys that are attached to them, and the size of these keys.
+//! The records of leases, the keys that are attached to them, and the total size of those keys.
 
 use bytes::Bytes;
 use raft_kv_types::error::{Rejection, StorageFailure};
@@ -19,7 +19,7 @@ use crate::tables::format::{
 };
 use crate::tables::{StateView, Table};
 
-/// A lease that was granted or ended. The leader updates its timers accordingly.
+/// A lease that was granted, revoked or has expired. The leader updates its timers accordingly.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum LeaseChange {
     /// The lease was granted.
@@ -65,8 +65,8 @@ pub fn attached_versions<'a>(view: &'a dyn StateView, id: LeaseId, from: &[u8]) 
     }))
 }
 
-/// Passes the keys to `found` that a running delete has taken from the lease. At the
-/// current revision, the lease still has them.
+/// Calls `found` for each key that a running delete has already detached from the lease. At the
+/// current revision, these keys still belong to the lease.
 fn for_each_detached<E: From<StorageFailure>>(
     view: &dyn StateView,
     id: LeaseId,
@@ -106,8 +106,8 @@ pub fn keys(view: &dyn StateView, id: LeaseId) -> Result<Vec<Bytes>, ApplyError>
     Ok(keys)
 }
 
-/// Whether `ranges` contains all keys that are attached to the lease. Looks at one key for each of
-/// the ranges, because a lease can have very many keys.
+/// Returns whether `ranges` contains all keys that are attached to the lease. It examines only one
+/// key per range, because a lease can have very many keys.
 pub fn is_within(
     view: &dyn StateView,
     id: LeaseId,
@@ -116,8 +116,8 @@ pub fn is_within(
     ranges.cover_all(|from| attached(view, id, from).next().transpose())
 }
 
-/// Whether `ranges` contains all that [`keys`] returns. During a large delete that is more than
-/// [`is_within`] looks at, and it takes too long for a renewal.
+/// Returns whether `ranges` contains every key that [`keys`] returns. During a large delete, this
+/// includes more keys than [`is_within`] examines, so it is too slow for lease renewals.
 pub fn lists_only(
     view: &dyn StateView,
     id: LeaseId,
@@ -131,7 +131,7 @@ pub fn lists_only(
     Ok(is_within)
 }
 
-/// Adds a key to the size of its lease. Has no effect if the lease is being ended.
+/// Adds a key to the size of its lease. This has no effect if the lease is being revoked.
 pub fn hold(
     state: &mut Overlay,
     id: LeaseId,
@@ -165,8 +165,8 @@ fn counted(
 }
 
 /// Rejects a key with which a limited caller would make its lease too large, because all writes
-/// wait while a lease ends. `before` is the length of the key's current value if it is already
-/// attached to this lease.
+/// wait while a lease is being revoked. `before` is the length of the key's current value, if the
+/// key is already attached to this lease.
 pub fn check_lease_size(
     batch: &ApplyBatch,
     id: LeaseId,
@@ -215,7 +215,8 @@ fn records<T>(
         .collect()
 }
 
-/// What a key adds to the size of its lease: the memory that deleting it takes, in bytes.
+/// Returns what a key adds to the size of its lease, which is the memory needed to delete it, in
+/// bytes.
 fn leased_size(key_len: usize, value_len: usize) -> u64 {
     Footprint::Change.of(key_len, value_len) as u64
 }

@@ -32,20 +32,24 @@ pub fn config(
     if let ConfChange::AddLearner(record) | ConfChange::AddAs(record, _) = change {
         put_record(batch, record);
     }
+
     batch.state.applied.conf = after;
     let present = ids(&batch.state.applied.conf);
     change_kinds(batch, |kinds| {
         note_kind(kinds, change);
         kinds.retain(|id, _| present.contains(id));
     })?;
+
+    // A new cluster starts to accept changes once enough members have joined.
     if let Some(needed) = forming(batch.view())? {
-        // Read replicas never become voters by joining.
+        // Read replicas count too, because they never become voters by joining.
         let kinds = kinds::kinds(batch.view())?;
         let replicas = kinds.values().filter(|kind| **kind == MemberKind::Replica).count();
         if (batch.state.applied.conf.voters.len() + replicas) as u64 >= needed {
             batch.overlay.remove(Table::Meta, meta::FORMING);
         }
     }
+
     for record in records(batch.view())? {
         if !present.contains(&record.id) {
             batch.overlay.remove(Table::Members, member_key(record.id));
@@ -54,6 +58,7 @@ pub fn config(
             incarnations::forget(batch, record.id)?;
         }
     }
+
     batch.output.members_changed = true;
     Ok(CommandResponse::Members(list(batch.view(), &batch.state.applied.conf)?))
 }
@@ -70,6 +75,7 @@ pub fn change_kinds(
     let before = kinds::kinds(batch.view())?;
     let mut after = before.clone();
     change(&mut after);
+
     if after == before {
         return Ok(());
     }
@@ -95,8 +101,8 @@ fn note_kind(kinds: &mut MemberKinds, change: &ConfChange) {
     }
 }
 
-/// Changes the name or address of a member. The address may be in use: members that exchange their
-/// addresses announce them one after the other.
+/// Changes the name or address of a member. The address is allowed to be in use, because two
+/// members that swap their addresses announce them one after the other.
 pub fn update(
     batch: &mut ApplyBatch,
     record: &MemberRecord,
@@ -105,15 +111,19 @@ pub fn update(
     else {
         return Err(Rejection::MemberNotFound { id: record.id }.into());
     };
-    // Only a join ends an announcement.
+
+    // An announced member may receive its name only by joining.
     if old.is_announced() {
         return Err(Rejection::invalid("member name", "a member gets it when it joins").into());
     }
+
     check_name(batch.view(), record)?;
-    // A stolen member must not escape a purge by exchanging its name with another one.
+    // A compromised member must not be able to escape a purge by swapping its name with another
+    // member.
     if old.name != record.name {
         trust::count_as_new(batch, record.id)?;
     }
+
     put_record(batch, record);
     batch.output.members_changed = true;
     Ok(CommandResponse::Members(list(batch.view(), &batch.state.applied.conf)?))
@@ -168,6 +178,7 @@ pub fn admit(view: &dyn StateView, change: &ConfChange) -> Result<(), ApplyError
     let applied: SnapshotMeta = load_meta(view, meta::APPLIED)?;
     let conf = applied.conf;
     let known = ids(&conf);
+
     match change {
         ConfChange::AddLearner(record) | ConfChange::AddAs(record, _) => {
             field_limits::member(record)?;

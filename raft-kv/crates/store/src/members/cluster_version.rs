@@ -1,10 +1,10 @@
 //! The cluster version: which log entries and records the cluster may use, because every member's
 //! build supports them.
 //!
-//! It is part of the replicated state and only changes by a log entry. The state machine follows
-//! it, and not the version of its own build, so members with different builds compute the same
-//! results. It never decreases, so a build that does not support it is always rejected. See
-//! decision 0003 for the reasons.
+//! The cluster version is part of the replicated state, and changes only through a log entry. The
+//! state machine follows it rather than the version of its own build, so members with different
+//! builds compute the same results. It never decreases, so a build that does not support it is
+//! always rejected. Decision 0003 explains the reasons.
 //!
 //! | version | changes |
 //! |---|---|
@@ -33,6 +33,7 @@ pub fn check_supported(cluster_version: ClusterVersion) -> Result<(), StorageFai
     if (OLDEST..=supported).contains(&cluster_version) {
         return Ok(());
     }
+
     let next = if cluster_version > supported {
         "this build is too old: start this member with the newer raft-kv that the other members \
          use; its data is unchanged"

@@ -1,16 +1,16 @@
 //! Recovery from permanent quorum loss: the cluster continues in a new epoch with one surviving
 //! member.
 //!
-//! Like the genesis, it is written directly to the state and not through the log, because there is
-//! no quorum. Everything except the members is kept: keys, leases, users, join tokens, roots, and
-//! the records of clients and workers.
+//! Like the genesis, a new epoch is written directly to the state rather than through the log,
+//! because there is no quorum. Everything except the members is kept: keys, leases, users, join
+//! tokens, roots, and the records of clients and workers.
 //!
-//! No other node may act as a manager afterwards. The new epoch must not reuse a revision or a term
-//! of the previous one. No revision may stay readable for which the previous epoch may have had
-//! other data.
+//! Three things must hold afterwards. No other node may act as a manager. The new epoch must not
+//! reuse a revision or a term of the previous epoch. And no revision may remain readable for which
+//! the previous epoch may have had different data.
 //!
-//! This is outside of Raft, and so are its guarantees: writes that only the lost members had are
-//! gone. It corresponds to etcd's `--force-new-cluster`.
+//! A recovery happens outside of Raft, and therefore outside of its guarantees: writes that only
+//! the lost members had are gone. It corresponds to etcd's `--force-new-cluster`.
 
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::time::to_millis;
@@ -40,7 +40,7 @@ pub struct NewEpoch {
     /// The term of the last entry before the new epoch. Higher than every term of the previous
     /// epoch.
     pub term: Term,
-    /// The first revision of the new epoch. Higher than every revision of the previous one.
+    /// The first revision of the new epoch. It is higher than every revision of the previous epoch.
     pub revision: Revision,
     /// The last revision that was certainly committed in the previous epoch. Later revisions may
     /// have had other data there, so no rollback point may refer to them.
@@ -58,15 +58,15 @@ impl<S: StateStore> StateMachine<S> {
     /// the returned position. An unfinished job is discarded.
     ///
     /// # Panics
-    /// If the ID of the member is known, or if the revision or the term is not higher than the
-    /// current one. The caller must check this.
+    /// If the member's ID is already known, or if the revision or the term is not higher than the
+    /// current value. The caller must check this.
     pub fn begin_epoch(&mut self, new: &NewEpoch) -> Result<SnapshotMeta, StorageFailure> {
         self.begin_epoch_with(new, |_| Ok(()))?.expect("only a purge can be rejected");
         Ok(self.applied())
     }
 
-    /// Like [`begin_epoch`](Self::begin_epoch), together with a purge that trusts the member with
-    /// the previous ID `old_id`. If that is rejected, nothing is changed.
+    /// Like [`begin_epoch`](Self::begin_epoch), combined with a purge that trusts the member whose
+    /// previous ID was `old_id`. If the purge is rejected, nothing is changed.
     pub fn begin_epoch_after_compromise(
         &mut self,
         new: &NewEpoch,
@@ -89,12 +89,13 @@ impl<S: StateStore> StateMachine<S> {
             raft_kv_types::NodeStanding::Unknown,
             "the member of a new epoch has a new ID"
         );
+
         let applied = self.applied();
         assert!(
             new.term > applied.term && new.revision > self.revision(),
-            "the term and revision of a new \
-            epoch are higher"
+            "the term and revision of a new epoch are higher"
         );
+
         let prepared = self.store.view(|view| -> Result<_, StorageFailure> {
             let mut batch = self.new_batch(view);
             remove_members(&mut batch)?;
@@ -102,18 +103,20 @@ impl<S: StateStore> StateMachine<S> {
             let result = split_rejection(then(&mut batch))?;
             Ok(result.map(|result| (PreparedBatch::of(batch, applied.index + 1, new.term), result)))
         })?;
+
         let (prepared, result) = match prepared {
             Ok(prepared) => prepared,
             Err(rejection) => return Ok(Err(rejection)),
         };
+
         self.write_batch(prepared, &mut ApplyOutput::default())?;
         self.store.flush()?;
         Ok(Ok(result))
     }
 }
 
-/// Removes all members and revokes all other nodes with the role manager, such as one that was
-/// joining.
+/// Removes all members, and revokes all other nodes with the manager role, such as a node that was
+/// in the middle of joining.
 fn remove_members(batch: &mut ApplyBatch) -> Result<(), StorageFailure> {
     batch.output.members_changed = true;
     for record in members::records(batch.view())? {
@@ -139,8 +142,10 @@ fn start_epoch(batch: &mut ApplyBatch, new: &NewEpoch) -> Result<(), StorageFail
     batch.overlay.put(Table::Members, member_key(new.member.id), &new.member);
     trust::store_epoch_member(batch, &new.node)?;
     batch.state.applied.conf = ConfState { voters: vec![new.member.id], ..ConfState::default() };
+
     let forgotten = split_rejection(points::remove_after(batch, new.last_committed))?;
     forgotten.expect("listed points exist");
+
     if !mutation!(RecoverReusesRevisions) {
         fences::close_all(batch, new.revision)?;
         batch.state.revision = new.revision;

@@ -19,8 +19,8 @@ pub struct Genesis {
     pub authority: CertificateAuthority,
     /// The certificate record of the first member.
     pub node: CertifiedNode,
-    /// Join tokens with their IDs: the cluster token, if there is one. Only simulations and tests
-    /// begin with others, because members create them on request.
+    /// The join tokens and their IDs. In production, this is only the cluster token, if there is
+    /// one, because members create other tokens on request.
     pub tokens: Vec<(String, TokenRecord)>,
     /// The number of voters with which the cluster begins to accept changes. 1 if the first member
     /// is sufficient.
@@ -30,7 +30,7 @@ pub struct Genesis {
 /// The parameters of a cluster that is restored from a copy.
 #[derive(Clone, Debug)]
 pub struct RestoreOptions {
-    /// The ID of the cluster; not 0 and not that of the copy.
+    /// The ID of the new cluster. It is neither 0 nor the ID of the cluster in the copy.
     pub cluster: ClusterId,
     /// The only member.
     pub member: MemberRecord,
@@ -38,7 +38,7 @@ pub struct RestoreOptions {
     pub node: CertifiedNode,
     /// The new key that signs users' tokens. Tokens of the original cluster become invalid.
     pub token_key: SealedSecret,
-    /// Join tokens with their IDs. Those for members of the original cluster are removed.
+    /// The new join tokens and their IDs. The original cluster's tokens for members are removed.
     pub tokens: Vec<(String, TokenRecord)>,
     /// A new root and data key if the secrets in the copy cannot be decrypted; otherwise `None`.
     pub fresh: Option<(CertificateAuthority, DataKeyId)>,

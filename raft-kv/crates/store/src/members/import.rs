@@ -1,8 +1,8 @@
 //! Fills the state of a new cluster with the data of another store, before its first member starts.
 //!
-//! Keys keep their revisions and versions. The result is like a state that was compacted at its
-//! last revision. Limits apply only to the keys that remain, because a key that violates one may
-//! have been deleted since.
+//! Keys keep their revisions and versions, and the result resembles a state that was compacted at
+//! its last revision. Limits are checked only for the keys that remain at the end, because a key
+//! that violates a limit may have been deleted since.
 
 use bytes::Bytes;
 use raft_kv_types::codec::Wire;
@@ -36,13 +36,14 @@ const SHOWN_KEY_BYTES: usize = 200;
 /// How the cluster continues after an [`Import`].
 #[derive(Clone, Copy, Debug)]
 pub struct ImportOptions {
-    /// The current revision; at least that of the last change.
+    /// The current revision, which is at least the revision of the last change.
     pub revision: Revision,
     /// The term with which the log begins.
     pub term: Term,
-    /// Whether the data is a copy, which may be restored on other members, too.
+    /// Whether the data is a copy that may also be restored on other members.
     pub is_restore: bool,
-    /// Whether it may have tasks and state. If it has fences, one more revision closes them.
+    /// Whether the data may contain tasks and state. If it contains fences, one more revision
+    /// closes them.
     pub has_reserved_keys: bool,
     /// The time in milliseconds since 1970.
     pub now: i64,
@@ -58,7 +59,7 @@ pub struct Import<S: StateStore> {
 }
 
 impl<S: StateStore> Import<S> {
-    /// Begins with the result of [`StateMachine::create`]. Nothing else may use the store.
+    /// Starts from the result of [`StateMachine::create`]. Nothing else may be using the store.
     pub fn open(store: S, options: ImportOptions) -> Result<Self, StorageFailure> {
         let machine = StateMachine::open(store)?
             .ok_or_else(|| StorageFailure::damaged(STORE, "it is empty"))?;
@@ -111,6 +112,7 @@ impl<S: StateStore> Import<S> {
             lease,
             value: StoredValue::place(&value),
         };
+
         if matches!(stored.value, StoredValue::Separate(_)) {
             batch.writes.push((Table::Values, value_key(&key, mod_revision), Some(value)));
         }
@@ -125,19 +127,21 @@ impl<S: StateStore> Import<S> {
         self.machine.store.write(batch)
     }
 
-    /// Begins the batch of a change. It removes the key's old value, if that is stored separately.
+    /// Starts the batch for a change. The batch removes the key's old value if that is stored
+    /// separately.
     fn supersede(&mut self, key: &Bytes, revision: Revision) -> Result<StateBatch, StorageFailure> {
         if revision == self.options.revision && (self.options.has_reserved_keys || is_user_key(key))
         {
             self.last_changes.push(key.clone());
         }
+
         let old = self.machine.store.view(|view| load::<VersionRecord>(view, Table::Live, key))?;
         let separate = old.filter(|old| matches!(old.value, StoredValue::Separate(_)));
         let removal = separate.map(|old| (Table::Values, value_key(key, old.mod_revision), None));
         Ok(StateBatch { writes: removal.into_iter().collect() })
     }
 
-    /// Completes and flushes the state, and returns the number of keys. Rejects one that is
+    /// Completes and flushes the state, and returns the number of keys. Rejects any key that is
     /// reserved or too large.
     pub fn finish(mut self) -> StateResult<u64> {
         split_rejection((|| {
@@ -146,6 +150,7 @@ impl<S: StateStore> Import<S> {
             while let Some(from) = next {
                 next = self.write(|batch| admit_keys(batch, &from, has_reserved_keys))?;
             }
+
             let last_changes = std::mem::take(&mut self.last_changes);
             self.write(|batch| {
                 if is_restore {
@@ -154,6 +159,7 @@ impl<S: StateStore> Import<S> {
                 log_changes(batch, revision, last_changes)?;
                 raise_revision::raise(batch, revision, now)
             })?;
+
             self.write(|batch| fences::close_all(batch, revision + 1))?;
             self.machine.store.flush()?;
             Ok(self.machine.usage().keys)
@@ -172,13 +178,14 @@ impl<S: StateStore> Import<S> {
                 result,
             ))
         })?;
+
         self.machine.write_batch(prepared, &mut ApplyOutput::default())?;
         Ok(result)
     }
 }
 
-/// Checks and counts some keys, and attaches them to their leases. Returns the key to continue
-/// with.
+/// Checks and counts the next batch of keys, and attaches them to their leases. Returns the key to
+/// continue with.
 fn admit_keys(
     batch: &mut ApplyBatch,
     from: &[u8],
@@ -188,6 +195,7 @@ fn admit_keys(
     let step = pairs.by_ref().take(STEP_KEYS).collect::<Result<Vec<_>, _>>()?;
     let next = pairs.next().transpose()?.map(|(key, _)| key);
     drop(pairs);
+
     for (key, record) in step {
         let stored: VersionRecord = decode(Table::Live, record)?;
         check_key(&key, stored.value_len(), has_reserved_keys)?;
@@ -219,11 +227,12 @@ fn check_key(key: &[u8], value_bytes: usize, has_reserved_keys: bool) -> Result<
     } else {
         return Ok(());
     };
+
     let shown = key[..key.len().min(SHOWN_KEY_BYTES)].escape_ascii();
     Err(Rejection::invalid(format!("key \"{shown}\""), why))
 }
 
-/// Writes the record of the last revision, which has changed these keys.
+/// Writes the history record for the last revision, which changed these keys.
 fn log_changes(
     batch: &mut ApplyBatch,
     revision: Revision,
@@ -240,6 +249,7 @@ fn log_changes(
             ends_revision: false,
         });
     }
+
     if !changes.is_empty() {
         batch.overlay.write(
             Table::Log,

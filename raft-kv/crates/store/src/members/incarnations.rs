@@ -34,7 +34,7 @@ fn store(batch: &mut ApplyBatch, incarnations: &BTreeMap<NodeId, Incarnation>) {
     batch.output.incarnations_changed = true;
 }
 
-/// Records the incarnation of a member, unless the recorded one is the same or newer.
+/// Records the incarnation of a member, unless the recorded incarnation is the same or newer.
 pub fn record(
     batch: &mut ApplyBatch,
     id: NodeId,

@@ -9,7 +9,7 @@ use crate::tables::{StateView, Table};
 /// The key in [`Table::Members`] of the record with all kinds.
 pub const KEY: &[u8] = &[5];
 
-/// Returns the kinds of the members that are no ordinary voters.
+/// Returns the kinds of the members that are not ordinary voters.
 pub fn kinds(view: &dyn StateView) -> Result<MemberKinds, StorageFailure> {
     Ok(load(view, Table::Members, KEY)?.unwrap_or_default())
 }

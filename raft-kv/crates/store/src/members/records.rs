@@ -36,8 +36,8 @@ pub fn list(view: &dyn StateView, conf: &ConfState) -> Result<Vec<Member>, Stora
     Ok(members.into_iter().map(|record| Member { role: role(record.id), record }).collect())
 }
 
-/// The number of voters and read replicas with which a new cluster begins to accept changes; `None`
-/// since it does.
+/// Returns the number of voters and read replicas that a new cluster needs before it accepts
+/// changes, or `None` once it accepts them.
 pub fn forming(view: &dyn StateView) -> Result<Option<u64>, StorageFailure> {
     load(view, Table::Meta, meta::FORMING)
 }
@@ -53,7 +53,8 @@ pub fn has_joined(view: &dyn StateView, id: NodeId) -> Result<bool, StorageFailu
     Ok(record.is_some_and(|record| !record.is_announced()))
 }
 
-/// Rejects a new read replica, or another new member, if there is no room for it.
+/// Rejects a new read replica or other member if the cluster already has the maximum number of that
+/// kind.
 pub fn check_room(members: &[Member], is_replica: bool) -> Result<(), Rejection> {
     let alike =
         members.iter().filter(|member| (member.role == MemberRole::Replica) == is_replica).count();

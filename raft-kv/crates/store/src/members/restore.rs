@@ -1,11 +1,12 @@
 //! Turns a copy of a state into the initial state of another cluster with one member.
 //!
 //! Keys, leases, users and revoked nodes are kept. Members, rollback points, alarms and the tokens
-//! of members are removed. The revision and the term are raised above everything that the original
-//! cluster may have used. As in [`raise`](crate::history::raise_revision), the history is
-//! discarded, so clients that continue from an older revision are told that it was compacted and
-//! start again. The new cluster must never accept a node that the copy had revoked, nor a member of
-//! the original cluster.
+//! for members are removed. The revision and the term are raised above anything that the original
+//! cluster may have used.
+//!
+//! As in [`raise`](crate::history::raise_revision), the history is discarded, so clients that
+//! resume from an older revision are told that it was compacted and start over. The new cluster
+//! must never accept a node that the copy had revoked, or a member of the original cluster.
 
 use std::collections::BTreeSet;
 
@@ -30,7 +31,8 @@ use crate::tables::format::{load_meta, member_key, members_end, meta};
 use crate::tables::{STORE, StateBatch, StateStore, Table};
 use crate::{StateMachine, auth, read, trust};
 
-/// How many changes of users and roles the original cluster may have made after the copy.
+/// An upper bound on the changes to users and roles that the original cluster may have made after
+/// the copy.
 const AUTH_CHANGES: u64 = 1 << 20;
 
 /// The result of a restore.
@@ -46,7 +48,8 @@ pub struct RestoreResult {
     pub predecessor: ClusterId,
 }
 
-/// Rejects a raise that is not positive or leaves too few revisions.
+/// Returns the raised revision. Rejects an increase that is not positive or that leaves too few
+/// revisions.
 pub fn check_raise(revision: Revision, raise: Revision) -> Result<Revision, Rejection> {
     let to = revision.checked_add(raise).filter(|to| raise > 0 && *to <= MAX_RAISED_REVISION);
     to.ok_or_else(|| {
@@ -55,8 +58,8 @@ pub fn check_raise(revision: Revision, raise: Revision) -> Result<Revision, Reje
     })
 }
 
-/// Lets a restored cluster accept changes only once it has this many voters and replicas. Nothing
-/// else may use the store. Flushes it.
+/// Makes a restored cluster accept changes only once it has this many voters and replicas, and
+/// flushes the store. Nothing else may be using the store.
 pub fn await_members(store: &impl StateStore, members: u64) -> Result<(), StorageFailure> {
     let value = (members > 1).then(|| members.to_bytes());
     store.write(StateBatch {
@@ -65,8 +68,8 @@ pub fn await_members(store: &impl StateStore, members: u64) -> Result<(), Storag
     store.flush()
 }
 
-/// Adds a token to a restored cluster that has no other member yet. Nothing else may use the store.
-/// Flushes it.
+/// Adds a token to a restored cluster that has no other member yet, and flushes the store. Nothing
+/// else may be using the store.
 pub fn add_token(
     store: &impl StateStore,
     (id, token): (String, TokenRecord),
@@ -104,6 +107,7 @@ impl<S: StateStore> StateMachine<S> {
             split_rejection((|| {
                 let before = machine.revision();
                 check_raise(before, plan.raise)?;
+
                 let mut batch = machine.new_batch(view);
                 replace_cluster(&mut batch, plan)?;
                 fences::close_all(&mut batch, before + plan.raise)?;
@@ -112,6 +116,7 @@ impl<S: StateStore> StateMachine<S> {
                     before + plan.raise,
                     to_millis(plan.node.issued),
                 )?;
+
                 let SnapshotMeta { index, term, .. } = machine.applied();
                 let term = term + plan.raise_term;
                 let restored = RestoreResult {
@@ -123,6 +128,7 @@ impl<S: StateStore> StateMachine<S> {
                 Ok((PreparedBatch::of(batch, index, term).writes, restored))
             })())
         })?;
+
         match prepared {
             Err(rejection) => Ok(Err(rejection)),
             Ok((batch, restored)) => {
@@ -138,15 +144,17 @@ fn replace_cluster(batch: &mut ApplyBatch, plan: &RestoreOptions) -> Result<(), 
     let old: ClusterId = load_meta(batch.view(), meta::CLUSTER)?;
     assert!(
         plan.cluster.0 != 0 && plan.cluster != old && plan.member.id.0 != 0,
-        "a new cluster has a new \
-        ID"
+        "a new cluster has a new ID"
     );
+
     batch.overlay.put(Table::Meta, bytes::Bytes::from_static(meta::CLUSTER), &plan.cluster);
-    // A backup does not contain its own record.
+    // The copy's backup status describes the original cluster, not this one.
     batch.overlay.remove(Table::Meta, meta::BACKUPS);
     epoch::advance(batch)?;
+
+    // Remove everything that belongs to the original members.
     let members: BTreeSet<NodeId> =
-        read::members(batch.view())?.iter().map(|it| it.record.id).collect();
+        read::members(batch.view())?.iter().map(|member| member.record.id).collect();
     let from = member_key(NodeId(0));
     let to = members_end();
     let keys: Vec<_> = batch
@@ -155,6 +163,7 @@ fn replace_cluster(batch: &mut ApplyBatch, plan: &RestoreOptions) -> Result<(), 
         .map(|pair| pair.map(|(key, _)| key))
         .collect::<Result<_, StorageFailure>>()?;
     keys.into_iter().for_each(|key| batch.overlay.remove(Table::Members, key));
+
     for (id, _) in active_alarms::alarms(batch.view())? {
         alarm::forget(batch, id)?;
     }
@@ -162,6 +171,7 @@ fn replace_cluster(batch: &mut ApplyBatch, plan: &RestoreOptions) -> Result<(), 
         incarnations::forget(batch, id)?;
     }
     changes::change_kinds(batch, MemberKinds::clear)?;
+
     batch.state.applied.conf = ConfState { voters: vec![plan.member.id], ..ConfState::default() };
     let gone = members.iter().chain(&plan.without).copied().collect();
     trust::restore(batch, old, plan, &gone)?;
@@ -178,6 +188,7 @@ fn users(batch: &mut ApplyBatch, plan: &RestoreOptions) -> Result<(), StorageFai
     if status.enabled || !status.token_key.0.is_empty() {
         status.token_key = plan.token_key.clone();
     }
+
     if plan.fresh.is_some() {
         for (name, record) in auth::users(batch.view())? {
             batch.overlay.put(Table::Trust, auth::user_key(&name), &record.without_password());

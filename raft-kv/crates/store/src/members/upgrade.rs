@@ -40,9 +40,11 @@ pub fn raise(
     if to <= batch.state.cluster_version {
         return Ok(CommandResponse::Done);
     }
-    let seen = incarnations(batch.view())?;
+
+    let recorded = incarnations(batch.view())?;
     let newest = |id| {
-        seen.iter()
+        recorded
+            .iter()
             .find(|(member, _)| *member == id)
             .map_or(0, |(_, incarnation)| incarnation.number)
     };
@@ -51,6 +53,7 @@ pub fn raise(
             .iter()
             .any(|(member, incarnation)| *member == id && incarnation.number >= newest(id))
     };
+
     let conf = &batch.state.applied.conf;
     let other = ids(conf).into_iter().find(|id| !counts(*id));
     if let Some(id) = other.filter(|_| !mutation!(RaiseClusterVersionEarly)) {
@@ -60,6 +63,7 @@ pub fn raise(
         }
         .into());
     }
+
     check_supported(to)?;
     batch.state.cluster_version = to;
     batch.overlay.put(Table::Meta, meta::CLUSTER_VERSION, &to);

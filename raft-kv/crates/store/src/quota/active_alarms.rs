@@ -49,6 +49,7 @@ impl ActiveAlarms {
     pub fn of(view: &dyn StateView, conf: &ConfState) -> Result<Self, StorageFailure> {
         let alarms = alarms(view)?;
         let any = |kind| alarms.iter().any(|(_, raised)| *raised == kind);
+
         // A learner's disk does not matter, because nobody waits for learners.
         let is_voter_disk_low =
             alarms.iter().any(|(id, kind)| *kind == AlarmKind::DiskLow && conf.votes(*id));

@@ -71,6 +71,7 @@ pub fn check(batch: &mut ApplyBatch, command: &Command) -> Result<(), ApplyError
             *batch.cache.alarms.insert(ActiveAlarms::of(batch.view(), &batch.state.applied.conf)?)
         }
     };
+
     let forbidden = if raised.corrupt && command.rules().needs_intact_state {
         Some(AlarmKind::Corrupt)
     } else {
@@ -87,8 +88,8 @@ pub fn is_disk_low(batch: &ApplyBatch) -> bool {
     batch.cache.alarms.is_some_and(|raised| raised.disk_low)
 }
 
-/// Whether the command may use space that later commands do not free automatically. [Essential
-/// keys](KeyFamily::is_essential) need none.
+/// Returns whether the command may use space that later commands do not free automatically.
+/// [Essential keys](KeyFamily::is_essential) are exempt.
 pub fn needs_space(command: &Command) -> bool {
     match command {
         Command::Put(request) => is_ordinary(request),
@@ -107,8 +108,9 @@ pub fn is_essential(command: &Command) -> bool {
     has_any_put && !needs_space(command)
 }
 
-/// Whether the transaction stores the tasks that a worker names after a restore. They run already,
-/// their number is limited, and the worker gets no session until they are stored.
+/// Returns whether the transaction records the tasks that a worker reports after a restore. This
+/// must succeed even if space is low: the tasks are already running, their number is bounded, and
+/// the worker receives no session until they are stored.
 fn records_claims(request: &Txn) -> bool {
     request.success.iter().any(
         |op| matches!(op, TxnOp::Put(put) if KeyFamily::of(&put.key) == Some(KeyFamily::Restore)),

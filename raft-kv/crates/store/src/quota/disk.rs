@@ -48,8 +48,9 @@ pub fn check_room(batch: &ApplyBatch, disk_use: DiskUse, needed: u64) -> Result<
     if needed <= room { Ok(()) } else { Err(Rejection::NoDiskRoom { needed, room }) }
 }
 
-/// Rejects a command that has written more than there is room for; the caller reverts its changes.
-/// Jobs and the ends of leases cannot be reverted, so they call [`check_room`] in advance instead.
+/// Rejects a command that has written more than there is room for; the caller then reverts its
+/// changes. Jobs and lease revocations cannot be reverted, so they call [`check_room`] in advance
+/// instead.
 pub fn check(batch: &ApplyBatch, command: &Command) -> Result<(), Rejection> {
     let (before, after) = (batch.used_before, batch.state.used);
     let written = after.written - before.written;

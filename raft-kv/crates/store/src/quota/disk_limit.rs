@@ -12,7 +12,7 @@ pub struct DiskLimit {
     /// The limit for commands that delete data. It is higher, because they may use part of the
     /// reserve: a delete takes space until the history is compacted.
     pub deletes: u64,
-    /// The limit for the writes that keep an orchestrator running, which is the highest.
+    /// The limit for the writes that keep an orchestrator running. It is the highest of the three.
     pub essential: u64,
 }
 wire_struct!(DiskLimit { growth, deletes, essential });

@@ -1,7 +1,7 @@
 //! The size of the live keys: the current version of each key.
 //!
-//! The usage is updated with each change and never recounted, which needs no additional reads
-//! because the size of the previous version is known. It must always equal the result of
+//! The usage is updated with each change and never recounted. This needs no additional reads,
+//! because the size of the previous version is already known. It must always equal the result of
 //! [`recount`].
 
 use raft_kv_types::error::StorageFailure;
@@ -23,7 +23,8 @@ pub struct LiveUsage {
     pub keys: u64,
     /// The largest value of `bytes` at any revision that a rollback point can restore.
     pub peak: u64,
-    /// The size of all history that there has ever been, in bytes. Compaction does not reduce it.
+    /// The total size of all history that was ever written, in bytes. Compaction does not reduce
+    /// it.
     pub history: u64,
     /// See [`DiskUsage::written`](crate::DiskUsage::written).
     pub written: u64,
@@ -67,7 +68,8 @@ impl LiveUsage {
 
     /// Counts a change of `key` for the history. `replaced` is the size of its previous value.
     pub fn add_history(&mut self, key: &[u8], replaced: usize) {
-        // The key is in the record of the change, and in that of the previous version.
+        // The key is stored twice: in the record of the change and in the record of the previous
+        // version.
         self.history += (2 * key.len() + replaced + HISTORY_CHANGE_BYTES) as u64;
     }
 

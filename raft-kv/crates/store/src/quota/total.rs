@@ -1,8 +1,8 @@
 //! The quota on live bytes, which are the size of the current version of each key.
 //!
 //! A write is rejected if it increases the usage and the result exceeds the quota. Other writes are
-//! accepted, even if the usage already exceeds the quota. So writes work again as soon as enough
-//! keys have been deleted.
+//! accepted, even if the usage already exceeds the quota. This means that writes work again as soon
+//! as enough keys have been deleted.
 
 use raft_kv_types::AlarmKind;
 use raft_kv_types::error::Rejection;
@@ -43,7 +43,7 @@ pub fn check(batch: &ApplyBatch, command: &Command) -> Result<(), ApplyError> {
 }
 
 /// Rejects a rollback that would exceed the quota, or for which the disks have no room.
-/// [`alarm::check`] has passed.
+/// [`alarm::check`] must have passed.
 pub fn check_rollback(batch: &ApplyBatch, plan: RollbackPlan) -> Result<(), ApplyError> {
     if plan.growth <= 0 {
         return Ok(disk::check_room(batch, DiskUse::Delete, plan.disk_bytes)?);

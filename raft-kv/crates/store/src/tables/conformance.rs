@@ -36,6 +36,7 @@ fn scan(view: &dyn StateView, table: Table, from: &[u8], to: Option<&[u8]>) -> V
     let pairs = view.scan(table, from, to).map(|pair| pair.expect("a scan works"));
     let (keys, values): (Vec<_>, Vec<_>) =
         pairs.map(|(key, value)| (key.to_vec(), value.to_vec())).unzip();
+
     let mut visited = 0;
     let all = view.visit(table, from, to, &mut |key, value| {
         assert_eq!((key, value), (&keys[visited][..], &values[visited][..]));
@@ -61,9 +62,11 @@ fn scans_are_ordered_and_bounded<S: StateStore>(store: &S) {
         b"\0\0",
         b"c",
     ];
+
     let writes: Vec<Write> = keys.iter().map(|key| (Table::Live, *key, Some(*key))).collect();
     write(store, &writes);
     keys.sort();
+
     let mut bounds: Vec<Option<&[u8]>> = keys.iter().map(|key| Some(*key)).collect();
     bounds.extend([None, Some(&b"bb"[..]), Some(b"\xff\xff\xff")]);
     for from in bounds.iter().flatten() {
@@ -77,6 +80,7 @@ fn scans_are_ordered_and_bounded<S: StateStore>(store: &S) {
             assert_eq!(found, expected, "from {from:?} to {to:?}");
         }
     }
+
     let first = store.view(|view| {
         let pair = view
             .scan(Table::Live, b"aa", None)
@@ -133,6 +137,7 @@ fn views_are_frozen<S: StateStore>(store: &S) {
                 (Table::Past, b"p", None),
             ],
         );
+
         assert_eq!(view.get(Table::Live, b"a").expect("read").expect("there").as_ref(), b"1");
         assert_eq!(view.get(Table::Live, b"b").expect("read"), None);
         assert!(view.get(Table::Past, b"p").expect("read").is_some(), "one view over all tables");
@@ -140,6 +145,7 @@ fn views_are_frozen<S: StateStore>(store: &S) {
         assert_eq!((first.0.as_ref(), first.1.as_ref()), (&b"a"[..], &b"1"[..]));
         assert!(pairs.next().is_none());
     });
+
     assert_eq!(get(store, Table::Live, b"a"), Some(b"2".to_vec()));
     assert_eq!(get(store, Table::Past, b"p"), None);
 }
@@ -149,9 +155,11 @@ fn flushed_is_kept<S: StateStore>(store: S, crash: &impl Fn(S) -> S) {
         write(&store, &[(table, b"a", Some(b"1")), (table, b"b", Some(b"1"))]);
         write(&store, &[(table, b"b", None)]);
     }
+
     store.flush().expect("a flush works");
     store.flush().expect("a flush of nothing works");
     let store = crash(store);
+
     for table in Table::ALL {
         assert_eq!(get(&store, table, b"a"), Some(b"1".to_vec()), "{table:?}");
         assert_eq!(get(&store, table, b"b"), None, "{table:?}");
@@ -176,6 +184,7 @@ fn unflushed_survives_as_a_prefix<S: StateStore>(store: S, crash: &impl Fn(S) ->
             store.flush().expect("a flush works");
         }
     }
+
     let store = crash(store);
     let newest = get(&store, Table::Live, b"newest").expect("the flushed part is there")[0];
     assert!((FLUSHED..=WRITTEN).contains(&newest));
@@ -186,6 +195,7 @@ fn unflushed_survives_as_a_prefix<S: StateStore>(store: S, crash: &impl Fn(S) ->
     );
     let log = store.view(|view| scan(view, Table::Log, b"", None));
     assert_eq!(log, vec![vec![newest]], "no gap, no half batch");
+
     // Data that survived a crash also survives the next one.
     let store = crash(store);
     assert_eq!(get(&store, Table::Live, b"newest"), Some(vec![newest]));

@@ -18,7 +18,7 @@ pub struct CowMap<V> {
 
 #[derive(Clone, Debug, Default)]
 struct TreeNode<V> {
-    /// Fewer than [`MAX_KEYS`].
+    /// The keys, of which there are fewer than [`MAX_KEYS`].
     keys: SortedKeys,
     content: NodeContent<V>,
 }
@@ -27,8 +27,8 @@ struct TreeNode<V> {
 enum NodeContent<V> {
     /// The value of each key.
     Leaf(Vec<V>),
-    /// One more child than keys. Key `i` is above all keys in child `i`, and not above any in the
-    /// next.
+    /// There is one more child than there are keys. Key `i` is greater than all keys in child `i`,
+    /// and less than or equal to all keys in child `i + 1`.
     Branch(Vec<Arc<TreeNode<V>>>),
 }
 
@@ -88,6 +88,7 @@ impl<V: Clone + Default> CowMap<V> {
             let (Ok(at) | Err(at)) = keys.search(from);
             (keys.all()[at..].iter().zip(&values[at..]), next)
         };
+
         let (mut records, mut next) = rest_of_leaf(from);
         std::iter::from_fn(move || {
             loop {
@@ -123,7 +124,8 @@ impl<V: Clone> TreeNode<V> {
         let at = match &mut self.content {
             NodeContent::Leaf(values) => match self.keys.search(&key) {
                 Ok(at) => {
-                    // The old key may share its memory with the old value.
+                    // Replace the key too, because the old key may share its allocation with the
+                    // old value.
                     self.keys.replace(at, key);
                     return (Some(std::mem::replace(&mut values[at], value)), None);
                 }
@@ -142,8 +144,10 @@ impl<V: Clone> TreeNode<V> {
                 at
             }
         };
-        // Keys that come in ascending order leave fuller nodes behind. If these were completely
-        // full, each key of a descending sequence after them would get a node of its own.
+
+        // When keys arrive in ascending order, split unevenly so that the nodes left behind are
+        // fuller. They must not be completely full, or each key of a later descending sequence
+        // would get its own node.
         let middle = if at == MAX_KEYS - 1 { MAX_KEYS * 3 / 4 } else { MAX_KEYS / 2 };
         (None, (self.keys.all().len() == MAX_KEYS).then(|| self.split(middle)))
     }
@@ -152,7 +156,7 @@ impl<V: Clone> TreeNode<V> {
     fn split(&mut self, at: usize) -> UpperNode<V> {
         let mut keys = self.keys.split_off(at);
         let (separator, content) = match &mut self.content {
-            // A copy, because a key may share its memory with a long value.
+            // Copy the separator, because a key may share its allocation with a long value.
             NodeContent::Leaf(values) => {
                 (Bytes::copy_from_slice(&keys.all()[0]), NodeContent::Leaf(values.split_off(at)))
             }

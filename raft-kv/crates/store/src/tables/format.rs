@@ -1,9 +1,9 @@
 //! The format of the state machine's records in the tables of the store. Keys are ordered as reads
 //! need them, and values use the format of [`codec`](raft_kv_types::codec).
 //!
-//! The records are stored on disk and are equal on all members, so a change requires a new [cluster
-//! version](crate::members::cluster_version). Stored bytes must never cause a panic; invalid ones
-//! are reported as damaged data.
+//! The records are stored on disk and are identical on all members, so a change to their format
+//! requires a new [cluster version](crate::members::cluster_version). Stored bytes must never cause
+//! a panic; invalid bytes are reported as damaged data.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use raft_kv_types::codec::{Malformed, Reader, Sink, Wire, malformed};
@@ -32,7 +32,7 @@ macro_rules! meta_keys {
 
             $($(#[$doc])* pub const $name: &[u8] = $key;)*
 
-            /// All of them, with their classes.
+            /// All keys, with their classes.
             pub const ALL: &[(&[u8], StateClass)] = &[$(($name, StateClass::$class)),*];
         }
     };
@@ -64,14 +64,15 @@ meta_keys! {
     RETENTION: Settings = b"retention";
     /// The ages of some revisions; absent until a leader first reports the time.
     REVISION_AGES: History = b"ages";
-    /// The revisions that alone exceed the limit on the history; absent until there is one.
+    /// The revisions that exceed the history's size limit on their own; absent until there is one.
     OVERSIZED: History = b"oversized";
     /// The epoch of the cluster, which each restore and recovery increases; absent in the first
-    /// one.
+    /// epoch.
     EPOCH: Membership = b"epoch";
     /// The [status of the backups](raft_kv_types::BackupStatus); absent until one is reported.
     BACKUPS: Membership = b"backups";
-    /// The number of voters with which a new cluster begins to accept changes; absent since then.
+    /// The number of voters that a new cluster needs before it accepts changes; absent once it
+    /// does.
     FORMING: Membership = b"forming";
     /// The last entry that may contain secrets sealed with a retired data key; absent if there was
     /// none. May differ between members that grouped entries differently.
@@ -85,8 +86,9 @@ meta_keys! {
 /// The prefix of the schedules in [`Table::Points`].
 pub const SCHEDULES: &[u8] = b"schedule/";
 
-/// The class of all records of a table; `None` if they differ. The tables with the current versions
-/// of keys count as data: [`StateClass::of_key`] tells their keys apart.
+/// Returns the class of all records in a table, or `None` if they differ. The tables with the
+/// current versions of keys count as user data; use [`StateClass::of_key`] to classify their
+/// individual keys.
 pub fn class_of_table(table: Table) -> Option<StateClass> {
     match table {
         Table::Live | Table::Values => Some(StateClass::UserData),
@@ -184,7 +186,7 @@ impl VersionRecord {
     }
 }
 
-/// The place of a value whose record is borrowed.
+/// Where the value of a borrowed record is stored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum BorrowedValue<'a> {
     /// In the record.
@@ -193,19 +195,20 @@ pub enum BorrowedValue<'a> {
     Separate(u64),
 }
 
-/// Decodes a [`VersionRecord`] without copying it. Returns the version with an empty value, and the
-/// place of the value.
+/// Decodes a [`VersionRecord`] without copying it. Returns the version with an empty value, and
+/// where the value is stored. This must match the record's `Wire` encoding.
 pub fn borrow_version<'a>(
     key: &'a [u8],
     record: &'a [u8],
 ) -> Result<(KeyValueRef<'a>, BorrowedValue<'a>), StorageFailure> {
     let mut rest = record;
     let mut number = || {
-        let (number, behind) = rest.split_first_chunk()?;
-        rest = behind;
+        let (number, tail) = rest.split_first_chunk()?;
+        rest = tail;
         Some(i64::from_le_bytes(*number))
     };
     let numbers = (|| Some([number()?, number()?, number()?, number()?]))();
+
     let value = match rest {
         [1, rest @ ..] => rest
             .split_first_chunk()
@@ -216,6 +219,7 @@ pub fn borrow_version<'a>(
             .map(|bytes| BorrowedValue::Separate(u64::from_le_bytes(bytes))),
         _ => None,
     };
+
     let (Some([create_revision, mod_revision, version, lease]), Some(value)) = (numbers, value)
     else {
         return Err(damaged(Table::Live, "the record of a version is malformed"));
@@ -280,6 +284,7 @@ impl Wire for ChangeRecord {
         let kind = u8::decode(input)?;
         let key = Bytes::decode(input)?;
         let signed = i64::decode(input)?;
+
         let (0..=3, Some(superseded)) = (kind, signed.checked_abs()) else {
             return malformed("unknown kind of change");
         };
@@ -318,7 +323,8 @@ pub struct RecordAuthors {
 }
 wire_struct!(RecordAuthors { time, authors, positions });
 
-/// A record of [`Table::Log`]: the changes of consecutive revisions, or a part of those of one.
+/// A record of [`Table::Log`]. It holds either the changes of consecutive revisions, or a part of
+/// one revision's changes.
 #[derive(Debug)]
 pub struct LogRecord {
     /// The changes in ascending order of their revisions.
@@ -343,7 +349,8 @@ impl LogRecord {
         out.freeze()
     }
 
-    /// The size of all history before the first revision in the record with this value.
+    /// Returns the total size of the history before the record's first revision, without decoding
+    /// the rest of `value`.
     pub fn history_before(value: Bytes) -> Result<u64, StorageFailure> {
         u64::decode(&mut Reader::new(value)).map_err(|error| damaged(Table::Log, error.what))
     }
@@ -352,6 +359,7 @@ impl LogRecord {
     pub fn decode(key: &[u8], value: Bytes) -> Result<Self, StorageFailure> {
         let (last, _) = split_log(key)?;
         let (_, (logged, authors)) = decode::<(u64, (Vec<ChangeRecord>, _))>(Table::Log, value)?;
+
         let mut revision =
             last - logged.iter().filter(|change| change.ends_revision).count() as Revision;
         let with_revision = |change: ChangeRecord| {
@@ -368,8 +376,8 @@ impl LogRecord {
         &self.changes[start..self.changes.partition_point(|(at, _)| *at <= revision)]
     }
 
-    /// Whether the record has changes of several revisions. Its revisions then have no other
-    /// records.
+    /// Returns whether the record contains changes of several revisions. If so, those revisions
+    /// have no other records.
     pub fn has_several_revisions(&self) -> bool {
         self.changes.first().map(|(at, _)| at) != self.changes.last().map(|(at, _)| at)
     }
@@ -426,8 +434,8 @@ pub fn from_ordered(table: Table, key: &[u8]) -> Result<i64, StorageFailure> {
         .map_err(|_| damaged(table, "a number in a key is too large"))
 }
 
-/// Escapes `key` so that no escaped key is a prefix of another one, and keeps the order of keys. A
-/// zero byte becomes `00 ff`, and `00 01` terminates the key.
+/// Escapes `key` so that no escaped key is a prefix of another, while preserving the order of keys.
+/// A zero byte becomes `00 ff`, and `00 01` terminates the key.
 pub fn escape(key: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(key.len() + 10);
     for &byte in key {
@@ -440,8 +448,8 @@ pub fn escape(key: &[u8]) -> Vec<u8> {
     out
 }
 
-/// The key in [`Table::Values`] for the version of `key` created at `revision`. New values come
-/// last, so their files need not be merged with older ones.
+/// Returns the key in [`Table::Values`] for the version of `key` that was created at `revision`.
+/// New values sort last, so their files never need to be merged with older files.
 pub fn value_key(key: &[u8], revision: Revision) -> Bytes {
     [&revision.to_be_bytes(), key].concat().into()
 }
@@ -470,7 +478,8 @@ pub fn changed_key(pin: Revision, key: &[u8]) -> Bytes {
     segment_key(CHANGED_TAG, pin, key)
 }
 
-/// The key of any record in [`Table::Changed`] that is about `key` and the rollback point at `pin`.
+/// Returns the key of a record in [`Table::Changed`] that concerns `key` and the rollback point at
+/// `pin`.
 pub fn segment_key(tag: u8, pin: Revision, key: &[u8]) -> Bytes {
     [&[tag], &ordered(pin)[..], key].concat().into()
 }
@@ -519,8 +528,8 @@ pub fn from_lease_key(key: &[u8]) -> Result<LeaseId, StorageFailure> {
 
 const SIGN: u64 = 1 << 63;
 
-/// The key in [`Table::Attached`] that attaches `key` to a lease. With an empty `key`, the common
-/// prefix of all keys of that lease.
+/// Returns the key in [`Table::Attached`] that attaches `key` to a lease. With an empty `key`, this
+/// is the common prefix of all of that lease's keys.
 pub fn attached_key(lease: LeaseId, key: &[u8]) -> Bytes {
     let mut out = Vec::with_capacity(8 + key.len());
     out.extend(lease_key(lease));

@@ -27,7 +27,8 @@ pub enum Table {
     Live,
     /// (User key, revision) → a superseded version.
     Past,
-    /// Revision → the changes that it made and their author, and those of some revisions before it.
+    /// Revision → the changes that it made and their author. A record may also cover some preceding
+    /// revisions.
     Log,
     /// Lease ID → the lease.
     Lease,
@@ -47,8 +48,8 @@ pub enum Table {
     /// Rollback points and their schedules, each with its own key.
     Points,
     /// (Revision of a rollback point, user key) → nothing. Records which keys changed after the
-    /// point, and the authors that points keep. Local: members differ in how much of it they have
-    /// removed.
+    /// point, and the authors that points keep. This table is local, because members differ in how
+    /// much of it they have removed.
     Changed,
 }
 
@@ -91,11 +92,11 @@ impl Table {
 /// Key-value pairs of a table, in order.
 pub type Pairs<'a> = Box<dyn Iterator<Item = Result<(Bytes, Bytes), StorageFailure>> + 'a>;
 
-/// Is called with the key and the value of each pair, until it breaks.
+/// A callback that receives the key and the value of each pair, until it returns `Break`.
 pub type Visitor<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>;
 
-/// Merges the pairs of a table with newer changes of it, both in ascending order. A change hides
-/// the pair with the same key. Its value is `None` if the key was removed.
+/// Merges the pairs of a table with newer changes to it, both in ascending order. A change hides
+/// the pair with the same key, and its value is `None` if the key was removed.
 pub fn with_changes<'a>(
     stored: Pairs<'a>,
     changes: impl Iterator<Item = (&'a Bytes, &'a Option<Bytes>)> + 'a,
@@ -159,9 +160,9 @@ pub trait StateView {
         Ok(())
     }
 
-    /// The number of removed records that scans on this thread have skipped so far. A store may
-    /// keep them for a while. Members differ in this, so it must not influence how an entry is
-    /// applied.
+    /// Returns the number of tombstones that scans on this thread have skipped so far. A store may
+    /// keep tombstones for a while, and members differ in how long, so this number must not affect
+    /// how an entry is applied.
     fn skipped(&self) -> u64 {
         0
     }

@@ -1,12 +1,13 @@
 //! The keys of a node of [`CowMap`](crate::CowMap), in ascending order.
 //!
-//! Each key has memory of its own, which is rarely in the processor's cache. So a search compares
-//! *heads* first: the eight bytes of each key that follow the prefix of all keys. These are stored
-//! next to each other. Only keys with an equal head are read.
+//! Each key has its own allocation, which is rarely in the CPU cache. A search therefore compares
+//! *heads* first: the eight bytes of each key that follow the common prefix of all keys. The heads
+//! are stored contiguously, and a key is read only if its head is equal.
 
 use bytes::Bytes;
 
-/// The maximum number of keys. With more, a write after a copy of the map copies more.
+/// The maximum number of keys. A larger node makes the first write after a copy of the map more
+/// expensive.
 pub const MAX_KEYS: usize = 32;
 /// The longest prefix that is skipped, in bytes. With a longer common prefix, more heads are equal.
 const MAX_PREFIX_BYTES: usize = 96;
@@ -28,7 +29,7 @@ impl Default for SortedKeys {
     }
 }
 
-/// The first eight bytes, filled up with zeros. A lower head belongs to a lower key.
+/// Returns the first eight bytes, padded with zeros. A lower head always belongs to a lower key.
 fn head(rest: &[u8]) -> u64 {
     match rest.first_chunk() {
         Some(first) => u64::from_be_bytes(*first),
@@ -38,7 +39,7 @@ fn head(rest: &[u8]) -> u64 {
     }
 }
 
-/// The number of bytes to skip in keys that are in ascending order.
+/// Returns the length of the common prefix of `keys`, which must be in ascending order.
 fn prefix_len(keys: &[Bytes]) -> usize {
     let (Some(first), Some(last)) = (keys.first(), keys.last()) else { return 0 };
     first.iter().zip(last).take(MAX_PREFIX_BYTES).take_while(|(a, b)| a == b).count()
@@ -50,6 +51,7 @@ impl SortedKeys {
         let mut prefix = [0; MAX_PREFIX_BYTES];
         let prefix_len = prefix_len(&keys);
         let mut heads = [0; MAX_KEYS];
+
         if let Some(first) = keys.first() {
             prefix[..prefix_len].copy_from_slice(&first[..prefix_len]);
         }
@@ -69,10 +71,12 @@ impl SortedKeys {
         let Some(rest) = key.strip_prefix(self.prefix()) else {
             return Err(if key < self.prefix() { 0 } else { self.keys.len() });
         };
+
         let head = head(rest);
         let heads = &self.heads[..self.keys.len()];
         let lower = heads.iter().filter(|other| **other < head).count();
         let equal = heads[lower..].iter().take_while(|other| **other == head).count();
+
         let found = self.keys[lower..lower + equal].binary_search_by(|other| other[..].cmp(key));
         found.map(|at| lower + at).map_err(|at| lower + at)
     }
@@ -110,7 +114,8 @@ impl SortedKeys {
     /// Removes the key `at` and all after it, and returns them.
     pub fn split_off(&mut self, at: usize) -> Self {
         let upper = Self::new(self.keys.split_off(at));
-        // Fewer keys can have a longer prefix. Otherwise their heads stay the same.
+        // The remaining keys may have a longer common prefix. If they do not, their heads are still
+        // valid.
         if prefix_len(&self.keys) != self.prefix_len {
             *self = Self::new(std::mem::take(&mut self.keys));
         }

@@ -298,5 +298,5 @@ fn later_revocations_are_named_and_kept() {
     ];
     assert_eq!(kept, expect.map(|(what, is_kept)| (what.to_owned(), is_kept)));
     assert_eq!(found().into_iter().map(|it| it.what).collect::<Vec<_>>(), [root]);
-    assert_eq!(then.view(|view| auth::names(view, true)).unwrap(), ["u"]);
+    assert_eq!(then.view(|view| auth::user_names(view)).unwrap(), ["u"]);
 }

@@ -13,12 +13,13 @@ use crate::command::CommandResponse;
 pub fn change(batch: &mut ApplyBatch, change: &TrustChange) -> Result<CommandResponse, ApplyError> {
     for secret in sealing::secrets_of(change) {
         match change {
-            // It reveals nothing new, and a rotation of data keys must end before the next one
-            // begins.
+            // Resealing may use a stolen key: it reveals nothing new, and one data key rotation
+            // must finish before the next can begin.
             TrustChange::Reseal { .. } => sealing::check_key_in_use(batch, secret)?,
             _ => check_key(batch, secret)?,
         }
     }
+
     let gives_access = matches!(
         change,
         TrustChange::Issue { renewal: false, .. }
@@ -30,6 +31,7 @@ pub fn change(batch: &mut ApplyBatch, change: &TrustChange) -> Result<CommandRes
                    with `raft-kv ca status --watch`, and try again";
         return Err(Rejection::invalid("request", why).into());
     }
+
     batch.cache.node_checks.clear();
     let mut response = CommandResponse::Done;
     match change {
@@ -65,6 +67,7 @@ pub fn change(batch: &mut ApplyBatch, change: &TrustChange) -> Result<CommandRes
                 .map(|report| response = CommandResponse::Purged(report.into()))
         }
     }?;
+
     batch.output.trust_changed = true;
     Ok(response)
 }

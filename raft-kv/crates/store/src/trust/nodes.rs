@@ -1,9 +1,9 @@
 //! Nodes with certificates, and revoked nodes.
 //!
-//! A node is accepted because it has a record, not because it has no revocation. Someone with the
-//! stolen key of a root can issue a certificate but cannot create a record. The record of a node is
-//! removed when its newest certificate expires, and its revocation when its last certificate has
-//! expired.
+//! A node is accepted because it has a record, not because it lacks a revocation. Someone who has
+//! stolen a root's key can issue a certificate, but cannot create a record. A node's record is
+//! removed when its newest certificate expires, and its revocation is removed once its last
+//! certificate has expired.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +22,7 @@ use crate::limits::{
 use crate::tables::format::load;
 use crate::tables::{StateView, Table};
 
-/// The key of the number of nodes, which avoids counting them each time.
+/// The key of the node count, which avoids counting the nodes each time.
 const COUNT: &[u8] = b"nodes";
 /// The key of the time at which records were last removed because they had expired.
 pub const EXPIRY_TIME: &[u8] = b"expiry time";
@@ -90,8 +90,10 @@ pub(super) fn issue(
     if revocation(batch.view(), new.id)?.is_some() {
         return Err(Rejection::NodeRemoved.into());
     }
+
     remove_expired(batch, now)?;
-    // The certificate of an interrupted join was never handed out.
+    // Ignore the record of a member that is only announced: it comes from an interrupted join,
+    // whose certificate was never handed out.
     let is_announced = crate::members::is_member(batch.view(), new.id)?
         && !crate::members::has_joined(batch.view(), new.id)?;
     let known = node(batch.view(), new.id)?.filter(|_| !is_announced);
@@ -116,33 +118,38 @@ pub(super) fn issue(
         }
         _ => {}
     }
-    // A known node uses a join token because its certificate is no longer trusted. A worker needs
-    // none for that.
+
+    // A known node uses a join token when its certificate is no longer trusted. A worker needs no
+    // token for that.
     let returning = known.as_ref().filter(|known| {
         !new.token.is_empty() || (known.role == Role::Worker && !trusted.accepts(known.issuer))
     });
     if let Some(known) = returning {
         check_readmission(batch.view(), known, now)?;
     }
+
     if !new.token.is_empty() {
         tokens::take(batch, &new.token, new.role, now)?;
     }
-    // Verifications with another root do not count for the new certificate. After a crash the node
-    // may have lost the new one and present the previous one again.
+
+    // A verification under another root does not count for the new certificate. After a crash, the
+    // node may have lost the new certificate and present the previous certificate again.
     let verified = known.as_ref().and_then(|known| match known.issuer == new.issuer {
         false => Some(known.issuer),
         true => known.verified,
     });
-    // A node that returns is no longer excluded.
+    // A returning node is no longer excluded.
     let verified = verified.filter(|root| returning.is_none() || trusted.accepts(*root));
     let record = CertifiedNode { verified, error: String::new(), readmit: None, ..new.clone() };
+
     // A repeated request can be applied after the new key's first use. It must not revive the old key.
     let has_same_keys =
         |known: &&CertifiedNode| (known.key, known.previous_key) == (new.key, new.previous_key);
     let replaced = known.as_ref().filter(has_same_keys).and_then(|known| known.replaced);
+
     let time = batch.entry.authors.time().unwrap_or_default();
     let record = match known {
-        // A renewal gives no other rights.
+        // A renewal never changes the node's rights.
         Some(known) => CertifiedNode {
             renewed_by: with_renewal(batch, &known, time)?,
             token: known.token,
@@ -174,9 +181,9 @@ fn with_renewal(
 
 /// Rejects a node that was excluded by a CA rotation and has not been readmitted.
 ///
-/// If the node's root is still trusted, the node's certificate has only expired, and a join token
-/// is sufficient. Otherwise that root's key is compromised. An attacker who controls
-/// the machine may also know a current join token. So an operator must explicitly readmit the node.
+/// If the node's root is still trusted, its certificate has merely expired, and a join token is
+/// sufficient. Otherwise, that root's key was compromised, and an attacker who controls the machine
+/// may also know a current join token. In that case, an operator must explicitly readmit the node.
 fn check_readmission(
     view: &dyn StateView,
     known: &CertifiedNode,
@@ -205,17 +212,18 @@ pub(super) fn verified_certificates(
     seen: &[(NodeId, Bytes)],
 ) -> Result<(), ApplyError> {
     for (id, serial) in seen {
-        let news = |record: &CertifiedNode| {
+        let is_newly_verified = |record: &CertifiedNode| {
             record.serial == *serial && record.verified != Some(record.issuer)
         };
-        if let Some(record) = node(batch.view(), *id)?.filter(news) {
+        if let Some(record) = node(batch.view(), *id)?.filter(is_newly_verified) {
             put(batch, &CertifiedNode { verified: Some(record.issuer), ..record })?;
         }
     }
     Ok(())
 }
 
-/// Records that nodes use the keys of their newest certificates, so that no others are accepted.
+/// Records that nodes are using the keys of their newest certificates, so that no other keys are
+/// accepted.
 pub(super) fn confirmed(
     batch: &mut ApplyBatch,
     seen: &[(NodeId, KeyDigest)],
@@ -223,7 +231,9 @@ pub(super) fn confirmed(
 ) -> Result<(), ApplyError> {
     let trusted = trusted(batch.view())?;
     for (id, key) in seen {
-        let Some(mut record) = node(batch.view(), *id)?.filter(|it| it.is_confirmed_by(key)) else {
+        let Some(mut record) =
+            node(batch.view(), *id)?.filter(|record| record.is_confirmed_by(key))
+        else {
             continue;
         };
         if record.is_unconfirmed() {
@@ -238,8 +248,8 @@ pub(super) fn confirmed(
     Ok(())
 }
 
-/// Ends the acceptance of certificates from after a backup for the nodes that are excluded. Such a
-/// certificate may have a trusted root, and would let its node return without being readmitted.
+/// Stops accepting certificates that were issued after the backup for nodes that are excluded. Such
+/// a certificate may have a trusted root, and would let its node return without being readmitted.
 pub(super) fn reject_later_keys_of_excluded(batch: &mut ApplyBatch) -> Result<(), StorageFailure> {
     let trusted = trusted(batch.view())?;
     for record in nodes(batch.view())? {
@@ -315,9 +325,11 @@ pub fn standing(view: &dyn StateView, id: NodeId) -> Result<NodeStanding, Storag
     Ok(node(view, id)?.map_or(NodeStanding::Unknown, |node| NodeStanding::Known(node.role)))
 }
 
-/// Checks that a node may send commands: it must be known, and certificates of its root must still
-/// be accepted. The newest certificate counts even if it was never seen: the node may be using it
-/// just now, and the handshake rejects an older one of a stolen root.
+/// Checks that a node may send commands: it must be known, and certificates from its root must
+/// still be accepted.
+///
+/// The newest certificate counts even if it has never been seen, because the node may be using it
+/// right now, and the handshake already rejects an older certificate from a stolen root.
 pub fn check_node(view: &dyn StateView, id: NodeId) -> Result<(), ApplyError> {
     let bad = |why: &str| Err(Rejection::CertificateRejected { why: why.into() }.into());
     match node(view, id)? {
@@ -384,8 +396,7 @@ pub(super) fn set_role(batch: &mut ApplyBatch, id: NodeId, role: Role) -> Result
     Ok(count_as_new(batch, id)?)
 }
 
-/// Lets a node count as one that has joined now, because an operator would not recognize it any
-/// more.
+/// Treats a node as if it had just joined, because an operator would no longer recognize it.
 pub(crate) fn count_as_new(batch: &mut ApplyBatch, id: NodeId) -> Result<(), StorageFailure> {
     let enrolled = from_millis(batch.entry.authors.time().unwrap_or_default());
     node(batch.view(), id)?
@@ -400,27 +411,31 @@ pub(super) fn readmit(batch: &mut ApplyBatch, id: NodeId, until: i64) -> Result<
 /// Removes a limited number of records that expired before `now`. The records of members are kept.
 pub(super) fn remove_expired(batch: &mut ApplyBatch, now: i64) -> Result<(), ApplyError> {
     let before: Option<i64> = load(batch.view(), Table::Trust, EXPIRY_TIME)?;
-    // A proposer's clock may be wrong. One that is far behind must not stop the removals either.
+    // A proposer's clock may be wrong, so move the time only by a bounded step. A clock that is far
+    // behind must not stop the removals either.
     let near = |before: i64| {
         now.clamp(before.saturating_sub(MAX_EXPIRY_STEP), before.saturating_add(MAX_EXPIRY_STEP))
     };
     let now = before.map_or(now, near);
     batch.overlay.put(Table::Trust, Bytes::from_static(EXPIRY_TIME), &now);
-    let mut ended = Vec::new();
+
+    let mut expired = Vec::new();
     for pair in batch.view().scan(Table::Trust, ENDS, Some(&ends_key(now, NodeId(0)))) {
         let (key, _) = pair?;
         let id: [u8; 8] = key[key.len() - 8..].try_into().expect("keys have an ID at their end");
-        ended.push((key, NodeId(u64::from_be_bytes(id))));
-        if ended.len() == MAX_EXPIRED_NODES_PER_CHANGE {
+        expired.push((key, NodeId(u64::from_be_bytes(id))));
+        if expired.len() == MAX_EXPIRED_NODES_PER_CHANGE {
             break;
         }
     }
-    for (key, id) in ended {
+
+    for (key, id) in expired {
         if crate::members::is_member(batch.view(), id)? {
             // The member may renew its certificate, which adds a new key to the expiry index.
             batch.overlay.remove(Table::Trust, key);
             continue;
         }
+
         if let Some(record) =
             node(batch.view(), id)?.filter(|record| to_seconds_or_max(record.expires) < now)
         {
@@ -447,6 +462,7 @@ pub(super) fn pending_nodes(
         // If a rotation is aborted, nodes that never switched need not be verified again.
         None => aborting && record.issuer == target,
     };
+
     let member = |id| crate::members::is_member(view, id);
     let mut behind = Vec::new();
     for record in nodes(view)? {

@@ -1,12 +1,12 @@
-//! The purge: one entry after which no credential of an attacker is valid.
+//! The purge: a single log entry after which none of an attacker's credentials are valid.
 //!
-//! It revokes nodes, deletes all tokens, ends all logins, and marks the data keys as stolen. From
-//! then on, those keys seal nothing new. The leader does the rest: it removes the revoked members
-//! from the configuration, replaces the data key, and only then the root. So no new secret reaches
-//! a node that the purge has removed.
+//! It revokes nodes, deletes all tokens, invalidates all logins, and marks the data keys as stolen
+//! so that they seal nothing new. The leader then does the rest: it removes the revoked members
+//! from the configuration, replaces the data key, and only then replaces the root. This order
+//! ensures that no new secret reaches a node that the purge has removed.
 //!
-//! Whatever the attacker has added is newer than the compromise, so no record needs to name its
-//! creator. The times are those of the log entries, which only the leader sets.
+//! Anything that the attacker has added is newer than the compromise, so records do not need to
+//! name their creator. The times come from the log entries, and only the leader sets those.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
@@ -29,7 +29,7 @@ use crate::limits::{MAX_AUTH_NAME_BYTES, MAX_PURGE_NAMES};
 use crate::tables::{StateView, Table};
 use crate::{auth, members};
 
-/// The number of tasks that a report names.
+/// The maximum number of tasks that a report lists.
 const MAX_LISTED: u64 = 10_000;
 
 pub(super) fn validate(purge: &Purge) -> Result<(), Rejection> {
@@ -57,7 +57,8 @@ pub fn revoked_members(view: &dyn StateView) -> Result<Vec<NodeId>, StorageFailu
     Ok(revoked)
 }
 
-/// Applies a purge of the node `sender`. In a recovery, `former` is the ID that it had before.
+/// Applies a purge that the node `sender` has requested. In a recovery, `former` is that node's
+/// previous ID.
 pub(crate) fn purge(
     batch: &mut ApplyBatch,
     purge: &Purge,
@@ -68,23 +69,27 @@ pub(crate) fn purge(
     for removed in &report.removed {
         certified::revoke_member(batch, removed.id, &removed.name)?;
     }
+
     let revoked = revoked_members(batch.view())?;
     if !batch.state.applied.conf.is_quorum(|id| !revoked.contains(&id)) {
         let why = "the remaining voters are not a majority; run `raft-kv recover --stolen` on a \
                    member that you trust";
         return Err(Rejection::invalid("members to remove", why).into());
     }
-    // The attacker may have allowed a node to return, and can make a certificate that looks like a
-    // later one.
+
+    // The attacker may have readmitted a node, and can forge a certificate that looks newer than a
+    // backup.
     for record in
-        nodes(batch.view())?.into_iter().filter(|it| it.readmit.is_some() || it.is_restored)
+        nodes(batch.view())?.into_iter().filter(|node| node.readmit.is_some() || node.is_restored)
     {
         certified::put(batch, &CertifiedNode { readmit: None, is_restored: false, ..record })?;
     }
+
     for id in &report.tokens {
         batch.overlay.remove(Table::Trust, token_key(id));
     }
     auth::purge(batch, &report)?;
+
     // A recovery has no log entry, but has just issued a certificate.
     let now = batch
         .entry
@@ -92,6 +97,7 @@ pub(crate) fn purge(
         .time()
         .or(node(batch.view(), sender)?.map(|node| to_millis(node.issued)));
     sealing::mark_stolen(batch, now)?;
+
     let mut trusted = trusted(batch.view())?;
     trusted.rotation_requested = true;
     trusted.awaits_custom_root = purge.has_custom_root;
@@ -136,7 +142,7 @@ fn plan_nodes(
     // A member is selected and reported by its name in the member list.
     let mut all = nodes(view)?;
     let member_names: BTreeMap<_, _> =
-        members::records(view)?.into_iter().map(|it| (it.id, it.name)).collect();
+        members::records(view)?.into_iter().map(|member| (member.id, member.name)).collect();
     for node in &mut all {
         if let Some(name) = member_names.get(&node.id) {
             node.name.clone_from(name);
@@ -148,7 +154,7 @@ fn plan_nodes(
     suspects.check_trusted(&all)?;
 
     for (&id, name) in &member_names {
-        // Nothing says which key such a member has, or since when it is there.
+        // There is no record of which key such a member has, or of when it joined.
         let is_unrecorded = node(view, id)?.is_none() && revocation(view, id)?.is_none();
         if is_unrecorded {
             let reason = "has no recorded certificate";
@@ -182,7 +188,7 @@ fn reason_to_list(
     sender: NodeId,
     is_member: bool,
 ) -> Result<Option<String>, StorageFailure> {
-    // The time of a certificate has whole seconds.
+    // A certificate's time is rounded down to whole seconds.
     let is_renewed =
         suspects.purge.since.is_some_and(|since| node.issued + Duration::from_secs(1) > since);
 
@@ -207,8 +213,8 @@ fn reason_to_list(
     Ok(Some(reason.to_owned()))
 }
 
-/// The first names of the keys that may have been written since a time, and the number of all. The
-/// times within their values could be forged.
+/// Returns the first names of the keys that may have been written since `since`, and their total
+/// number. It uses the times of revisions, because the times within the values could be forged.
 fn written_since(
     view: &dyn StateView,
     family: KeyFamily,
@@ -216,6 +222,7 @@ fn written_since(
 ) -> Result<(Vec<String>, u64), StorageFailure> {
     let then = revision_at(view, since)?;
     let is_known = then > Revisions::load(view)?.compacted;
+
     let keys = family.keys();
     let mut names = Vec::new();
     let mut count = 0;
@@ -240,9 +247,10 @@ fn plan_users(
             return Err(Rejection::ObjectNotFound { what: format!("user {name:?}") }.into());
         }
     }
+
     for (name, user) in auth::users(view)? {
         let is_kept = purge.keep_users.contains(&name);
-        // Authentication needs the user root.
+        // The root user is never deleted, because authentication requires it.
         if is_recent(user.added_at) && !is_kept && name != auth::ROOT {
             report.deleted_users.push(name);
             continue;
@@ -258,7 +266,7 @@ fn plan_users(
             None => {}
         }
     }
-    for name in auth::names(view, false)? {
+    for name in auth::role_names(view)? {
         if auth::role(view, &name)?.is_some_and(|role| is_recent(role.changed_at)) {
             report.changed_roles.push(name);
         }
@@ -287,7 +295,7 @@ impl<'a> Suspects<'a> {
         let mut trusted = BTreeSet::from_iter([sender].into_iter().chain(former));
         for given in &purge.keep {
             let id = select(given, all)?.ok_or_else(|| not_found(given))?;
-            // The attacker may have replaced the node by one with the same name.
+            // The attacker may have replaced the node with another node of the same name.
             let is_new =
                 node(view, id)?.is_some_and(|node| is_since(purge, to_millis(node.enrolled)));
             if is_new && *given != id.to_string() {
@@ -298,6 +306,7 @@ impl<'a> Suspects<'a> {
             }
             trusted.insert(id);
         }
+
         let mut removed = BTreeMap::new();
         let revoked = revocations(view)?;
         for given in &purge.remove {
@@ -312,15 +321,19 @@ impl<'a> Suspects<'a> {
                 }
                 Some(id) => drop(removed.insert(id, "named")),
                 // An earlier run has removed it.
-                None if !NodeId::select(given, &revoked, |(id, it)| (*id, &it.name)).is_empty() => {
-                }
+                None if !NodeId::select(given, &revoked, |(id, revocation)| {
+                    (*id, &revocation.name)
+                })
+                .is_empty() => {}
                 None => return Err(not_found(given)),
             }
         }
+
         Ok(Self { view, purge, trusted, removed })
     }
 
-    /// Adds all other suspects. Each member among them makes those suspect that it has certified.
+    /// Adds all other suspects. This repeats until nothing changes, because every suspect member
+    /// also casts suspicion on the nodes that it has certified.
     fn find(&mut self, all: &[CertifiedNode]) -> Result<(), StorageFailure> {
         let mut has_new_member = true;
         while std::mem::take(&mut has_new_member) {
@@ -355,6 +368,7 @@ impl<'a> Suspects<'a> {
         Ok(())
     }
 
+    /// Returns why the node may be under the attacker's control, if there is a reason.
     fn suspicion(&self, record: &CertifiedNode) -> Result<Option<&'static str>, StorageFailure> {
         let is_kept_user = match &record.issued_for {
             IssuedFor::User { name, .. } => self.purge.keep_users.contains(name),
@@ -373,7 +387,8 @@ impl<'a> Suspects<'a> {
         })
     }
 
-    /// A member can record any key as that of a node.
+    /// Returns whether a suspect member has renewed the node's certificate. This matters because a
+    /// member can record any key for a node.
     fn is_certified_by_suspect(&self, record: &CertifiedNode) -> Result<bool, StorageFailure> {
         for (member, at) in &record.renewed_by {
             let is_gone = self.removed.contains_key(member) || node(self.view, *member)?.is_none();
@@ -390,7 +405,7 @@ fn is_since(purge: &Purge, at: i64) -> bool {
     purge.since.is_some_and(|since| at >= to_millis(since))
 }
 
-/// The only node with this name, ID or beginning of an ID.
+/// Returns the only node that matches this name, ID or ID prefix.
 fn select(given: &str, all: &[CertifiedNode]) -> Result<Option<NodeId>, Rejection> {
     match &NodeId::select(given, all, |node| (node.id, &node.name))[..] {
         [] => Ok(None),

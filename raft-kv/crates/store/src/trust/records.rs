@@ -106,8 +106,8 @@ pub(super) fn revocations(
         .collect()
 }
 
-/// Whether the cluster had other members, whose certificates may still be valid: they were removed,
-/// or it is a new epoch, or a restored copy.
+/// Returns whether the cluster has had other members whose certificates may still be valid. This is
+/// the case after a member was removed, after a recovery, and after a restore.
 pub fn had_other_members(view: &dyn StateView) -> Result<bool, StorageFailure> {
     Ok(revocations(view)?.iter().any(|(_, revoked)| revoked.role.is_member()))
 }

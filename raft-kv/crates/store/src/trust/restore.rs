@@ -1,8 +1,9 @@
 //! The trust state of a cluster that is restored from a copy.
 //!
-//! Revoked nodes stay revoked, members of the original cluster are revoked, and so are the tokens
-//! with which they could return. If the root is kept, clients and workers keep their join tokens
-//! and their certificates. These name the original cluster, which is therefore remembered for them.
+//! Revoked nodes stay revoked. The members of the original cluster are revoked too, as are the
+//! tokens with which they could return. If the root is kept, clients and workers keep their join
+//! tokens and their certificates. Those certificates name the original cluster, so its ID is
+//! remembered as a predecessor.
 
 use std::collections::BTreeSet;
 
@@ -22,7 +23,7 @@ use crate::tables::{StateView, Table};
 
 const PREDECESSORS: &[u8] = b"predecessors";
 
-/// Returns the clusters that this one was restored from, the newest last. Certificates of their
+/// Returns the clusters that this cluster was restored from, newest last. The certificates of their
 /// clients and workers are accepted if their root is trusted.
 pub fn predecessors(view: &dyn StateView) -> Result<Vec<ClusterId>, StorageFailure> {
     Ok(load(view, Table::Trust, PREDECESSORS)?.unwrap_or_default())
@@ -44,13 +45,15 @@ pub fn restore(
     for (id, token) in &plan.tokens {
         batch.overlay.put(Table::Trust, token_key(id), token);
     }
+
     reject(batch, plan, gone)?;
     nodes::put(batch, &plan.node)?;
-    let mut before = predecessors(batch.view())?;
+
+    let mut ancestors = predecessors(batch.view())?;
     let trust_state = trusted(batch.view())?;
     match &plan.fresh {
         Some((authority, _)) => {
-            before.clear();
+            ancestors.clear();
             let roots = vec![authority.clone()];
             let replaced = Vec::new();
             put_trusted(
@@ -65,14 +68,15 @@ pub fn restore(
             );
         }
         None => {
-            before.push(old);
-            let first = before.len().saturating_sub(MAX_PREDECESSORS);
-            before.drain(..first);
+            ancestors.push(old);
+            let first = ancestors.len().saturating_sub(MAX_PREDECESSORS);
+            ancestors.drain(..first);
             put_trusted(batch, trust_state);
         }
     }
+
     nodes::reject_later_keys_of_excluded(batch)?;
-    batch.overlay.put(Table::Trust, Bytes::from_static(PREDECESSORS), &before);
+    batch.overlay.put(Table::Trust, Bytes::from_static(PREDECESSORS), &ancestors);
     sealing::restore(
         batch,
         plan.fresh.as_ref().map(|(_, key)| *key),
@@ -81,14 +85,15 @@ pub fn restore(
     )
 }
 
-/// Records the newest certificate of a node from a later state, so that those before it are
-/// rejected. The rights of the node stay as they are.
+/// Records a node's newest certificate from a later state, so that its earlier certificates are
+/// rejected. The node's rights are not changed.
 pub fn keep_renewal(batch: &mut ApplyBatch, later: &CertifiedNode) -> Result<(), StorageFailure> {
     let Some(old) = node(batch.view(), later.id)? else { return Ok(()) };
     let CertifiedNode { key, previous_key, replaced, serial, issued, valid_from, expires, .. } =
         later.clone();
-    // A rotation may have begun later. The chains of its certificates also lead to the earlier
-    // root.
+
+    // The later certificate may come from a rotation that began after this state. Its chain also
+    // leads to the earlier root.
     let issuer =
         if trusted(batch.view())?.accepts(later.issuer) { later.issuer } else { old.issuer };
     let new = CertifiedNode {
@@ -120,11 +125,13 @@ fn reject(
             // The root of its certificate is no longer trusted.
             nodes::forget(batch, node)?;
         } else {
-            // With a stolen root key, everyone can make a certificate that looks like a later one.
+            // Anyone with a stolen root key can forge a certificate that looks newer than the
+            // backup, so administrators must use their recorded key.
             let is_restored = !auth::administers(batch.view(), &node.issued_for)?;
             nodes::put(batch, &CertifiedNode { is_restored, ..node.clone() })?;
         }
     }
+
     for id in gone.iter().filter(|id| !known.iter().any(|node| node.id == **id)) {
         nodes::revoke_member(batch, *id, "")?;
     }

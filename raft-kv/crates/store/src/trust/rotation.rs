@@ -6,13 +6,13 @@
 //! | [`reissue`] | reissue | the new root issues certificates, and every node gets one |
 //! | [`settle`] | stable | only the new root is trusted |
 //!
-//! From the first to the last log entry of a rotation, both the old and the new root are trusted.
-//! The last entry leaves only the new one. There is always at least one trusted root. A rotation
-//! never settles before listeners have verified certificates of the new root for a quorum of the
-//! voters.
+//! From the first to the last log entry of a rotation, both the old and the new root are trusted,
+//! and the last entry leaves only the new root. There is always at least one trusted root. A
+//! rotation never settles until listeners have verified certificates from the new root for a quorum
+//! of the voters.
 //!
-//! A replaced root vouches for nothing new, but the certificates that nodes have from it remain
-//! valid until they expire. Only a rotation because of a stolen key excludes nodes.
+//! A replaced root vouches for nothing new, but the certificates that it has issued remain valid
+//! until they expire. Only a rotation after a key compromise excludes nodes.
 
 use std::collections::BTreeSet;
 
@@ -38,8 +38,8 @@ use crate::tables::{StateView, Table};
 /// certificates are never issued for longer.
 const MAX_REMAINING_VALIDITY: i64 = 366 * 24 * 3600;
 
-/// After how many rotations because of a key compromise an excluded worker still recognizes its
-/// cluster.
+/// The number of rotations after a key compromise that an excluded worker can miss and still
+/// recognize its cluster.
 const MAX_MISSED_COMPROMISES: usize = 3;
 
 /// What the leader should do next about a rotation.
@@ -98,7 +98,7 @@ pub(super) fn validate(authority: &CertificateAuthority) -> Result<(), Rejection
     Ok(())
 }
 
-/// Begins a rotation: adds `authority` to the trusted roots. It takes the place of a rotation in
+/// Begins a rotation by adding `authority` to the trusted roots. It supersedes any rotation in
 /// progress.
 pub(super) fn rotate(
     batch: &mut ApplyBatch,
@@ -147,7 +147,8 @@ pub(super) fn rotate(
         return Err(reject("the active root has not cross-signed the new one"));
     }
 
-    // This rotation also replaces the root of the one in progress, whose key may be the stolen one.
+    // This rotation also replaces the root of the rotation in progress, whose key may be the stolen
+    // key.
     let replaces_stolen = trusted.rotation.as_ref().is_some_and(|rotation| rotation.stolen);
     trusted.roots.push(authority.clone());
     trusted.rotation = Some(CaRotation {
@@ -176,8 +177,8 @@ fn rotation_with_id(trusted: &mut TrustState, id: u64) -> Result<&mut CaRotation
     }
 }
 
-/// Lets the new root issue certificates. Members that do not trust it yet accept them by the cross
-/// certificate.
+/// Lets the new root issue certificates. Members that do not trust it yet accept these certificates
+/// through the cross-signed certificate.
 pub(super) fn reissue(batch: &mut ApplyBatch, id: u64) -> Result<(), ApplyError> {
     let mut trusted = trusted(batch.view())?;
     let rotation = rotation_with_id(&mut trusted, id)?;
@@ -202,8 +203,8 @@ pub(super) fn stop_waiting(batch: &mut ApplyBatch, id: u64, now: i64) -> Result<
     Ok(())
 }
 
-/// Turns the rotation around: the root that was active before becomes its target. Nodes that have a
-/// certificate of the new root must migrate back.
+/// Reverses the rotation, so that the previously active root becomes its target. Nodes that already
+/// have a certificate from the new root must migrate back.
 pub(super) fn abort(batch: &mut ApplyBatch, deadline: i64, now: i64) -> Result<(), ApplyError> {
     let mut trusted = trusted(batch.view())?;
     let back = trusted.active_root().digest;
@@ -233,7 +234,8 @@ pub(super) fn abort(batch: &mut ApplyBatch, deadline: i64, now: i64) -> Result<(
     Ok(())
 }
 
-/// Completes a rotation: only its target stays trusted. `new_secrets` are those of the join tokens.
+/// Completes a rotation, after which only its target is trusted. `new_secrets` are the new secrets
+/// of the join tokens.
 pub(super) fn settle(
     batch: &mut ApplyBatch,
     id: u64,
@@ -243,7 +245,7 @@ pub(super) fn settle(
     let mut trusted = trusted(batch.view())?;
     let CaRotation { target, aborting, stolen, .. } = *rotation_with_id(&mut trusted, id)?;
 
-    // The leader has decided on an older state. A node may have joined since.
+    // Check again, because the leader decided on an older state and a node may have joined since.
     let action = next_action(batch.view(), &trusted, &batch.state.applied.conf, now)?;
     if !matches!(action, RotationAction::Settle { .. }) {
         return Err(reject("some nodes are still pending"));
@@ -280,7 +282,7 @@ pub(super) fn settle(
     Ok(())
 }
 
-/// Gives the join tokens new secrets, because the old ones pin a root that is no longer trusted.
+/// Gives the join tokens new secrets, because the old secrets pin a root that is no longer trusted.
 /// A token without a new secret is removed.
 fn replace_tokens(
     batch: &mut ApplyBatch,
@@ -289,8 +291,9 @@ fn replace_tokens(
     now: i64,
 ) -> Result<(), StorageFailure> {
     for (token, record) in tokens(batch.view())? {
-        // A cluster token pins no root, and the members' machines have copies of it. But an
-        // attacker with a root's key has probably found it in the same place.
+        // A cluster token pins no root, and the members' machines have copies of it, so it is
+        // normally kept. However, an attacker who has stolen a root's key has probably found the
+        // token in the same place.
         if token == CLUSTER_TOKEN_ID && !stolen {
             continue;
         }
@@ -307,14 +310,15 @@ fn replace_tokens(
     Ok(())
 }
 
-/// Adds the roots that were just `replaced` to those that nodes may still have certificates of.
-/// Forgets earlier ones that no node uses any more.
+/// Adds the roots that were just `replaced` to the list of roots from which nodes may still hold
+/// certificates, and forgets earlier roots that no node uses any more.
 fn keep_replaced_roots(
     view: &dyn StateView,
     trusted: &mut TrustState,
     replaced: Vec<CertificateAuthority>,
 ) -> Result<(), StorageFailure> {
-    // A node may not have received its newest certificate. It then uses the one verified before.
+    // A node may not have received its newest certificate, in which case it still uses the
+    // previously verified certificate.
     let used: BTreeSet<RootDigest> = nodes(view)?
         .into_iter()
         .flat_map(|node| [node.issuer, node.verified.unwrap_or_default()])
@@ -364,7 +368,8 @@ fn next_action(
     let is_ready = |id| !pending.contains(&id) && node(view, id).is_ok_and(|node| node.is_some());
     let has_quorum = conf.is_quorum(is_ready);
 
-    // An ordinary rotation waits for all nodes until its deadline. A stolen root must go at once.
+    // An ordinary rotation waits for all nodes until its deadline, but a stolen root must be
+    // dropped immediately.
     let is_overdue = now >= to_seconds(rotation.deadline);
     if has_quorum && (pending.is_empty() || rotation.stolen || is_overdue) {
         return Ok(RotationAction::Settle { id: rotation.id, pending });

@@ -27,7 +27,8 @@ use crate::{auth, members};
 /// The key of the record with the numbers of the data keys.
 pub const SEALING: &[u8] = b"sealing";
 
-/// A new key can skip so many numbers. No member can use them all up.
+/// The maximum gap between the numbers of consecutive keys, which prevents a member from using up
+/// all numbers.
 const MAX_SKIPPED_KEYS: DataKeyId = 1 << 16;
 
 /// The leader's next step in a rotation of data keys.
@@ -74,7 +75,7 @@ pub fn check_key(batch: &ApplyBatch, secret: &SealedSecret) -> Result<(), ApplyE
     check_key_in_use(batch, secret)
 }
 
-/// Marks all data keys as stolen, also one that is not active yet, and requests a new one.
+/// Marks all data keys as stolen, including a key that is not active yet, and requests a new key.
 pub(super) fn mark_stolen(batch: &mut ApplyBatch, now: Option<i64>) -> Result<(), StorageFailure> {
     let sealing = sealing(batch.view())?;
     let newest = sealing.newest + 1;
@@ -108,8 +109,8 @@ pub(super) fn check_key_in_use(
     }
 }
 
-/// Returns the secrets that a change adds to the state, as far as a key that is in use must seal
-/// them.
+/// Returns the secrets that a change adds to the state and that must be sealed with a key that is
+/// in use.
 pub(super) fn secrets_of(change: &TrustChange) -> Vec<&SealedSecret> {
     match change {
         TrustChange::Rotate { authority, .. } => authority.key.iter().collect(),
@@ -147,14 +148,15 @@ pub(super) fn validate(change: &TrustChange) -> Result<(), Rejection> {
     {
         return Err(Rejection::invalid("secrets", "there are too many for one change"));
     }
-    let unfit =
+    let is_invalid =
         |secret: &&SealedSecret| secret.key().is_none() || secret.0.len() > MAX_SEALED_BYTES;
-    match secrets_of(change).iter().find(|secret| unfit(secret)) {
+    match secrets_of(change).iter().find(|secret| is_invalid(secret)) {
         Some(_) => Err(Rejection::invalid("secret", "it is not sealed, or it is too long")),
         None => Ok(()),
     }
 }
 
+/// Starts a rotation by announcing the next data key.
 pub(super) fn next(batch: &mut ApplyBatch, id: DataKeyId, now: i64) -> Result<(), ApplyError> {
     let mut sealing = sealing(batch.view())?;
     if id <= sealing.newest || sealing.old.is_some() {
@@ -163,6 +165,7 @@ pub(super) fn next(batch: &mut ApplyBatch, id: DataKeyId, now: i64) -> Result<()
     if id - sealing.newest > MAX_SKIPPED_KEYS {
         return Err(reject("its number is too high"));
     }
+
     sealing.rotation_requested = false;
     sealing.newest = id;
     sealing.next = Some(PendingDataKey { id, stored: Vec::new(), made: now });
@@ -170,6 +173,7 @@ pub(super) fn next(batch: &mut ApplyBatch, id: DataKeyId, now: i64) -> Result<()
     Ok(())
 }
 
+/// Records that the member `node` has stored the next data key on its disk.
 pub(super) fn stored(
     batch: &mut ApplyBatch,
     id: DataKeyId,
@@ -180,6 +184,7 @@ pub(super) fn stored(
         return Ok(());
     }
     let Some(next) = sealing.next.as_mut().filter(|next| next.id == id) else { return Ok(()) };
+
     if let Err(at) = next.stored.binary_search(&node) {
         next.stored.insert(at, node);
         put(batch, &sealing);
@@ -187,6 +192,7 @@ pub(super) fn stored(
     Ok(())
 }
 
+/// Makes the next data key the active key.
 pub(super) fn activate(
     batch: &mut ApplyBatch,
     id: DataKeyId,
@@ -202,12 +208,15 @@ pub(super) fn activate(
     if token_key.key() != Some(id) {
         return Err(reject("it does not seal the new token key"));
     }
-    // The previous data key has sealed the key for tokens, so an attacker with one has both.
+
+    // The previous data key sealed the token key, so an attacker who has the former also has the
+    // latter. Replace it too.
     let mut status = auth::status(batch.view())?;
     if status.enabled || !status.token_key.0.is_empty() {
         status.token_key = token_key.clone();
         batch.overlay.put(Table::Trust, auth::status_key(), &status);
     }
+
     sealing.old = Some(sealing.active);
     sealing.active = id;
     put(batch, &sealing);
@@ -219,13 +228,14 @@ fn is_safely_stored(conf: &ConfState, key: &PendingDataKey) -> bool {
     conf.is_quorum(|id| key.stored.contains(&id))
 }
 
+/// Adds the key for secret objects with this `number`.
 pub(super) fn add_object_key(
     batch: &mut ApplyBatch,
     number: u64,
     key: &SealedSecret,
 ) -> Result<(), ApplyError> {
     let mut sealing = sealing(batch.view())?;
-    // Otherwise another member has just added one.
+    // If the number is taken, another member has just added a key.
     if sealing.object_key().is_none() && number == sealing.object_keys.len() as u64 {
         sealing.object_keys.push(key.clone());
         put(batch, &sealing);
@@ -233,7 +243,7 @@ pub(super) fn add_object_key(
     Ok(())
 }
 
-/// Returns the secrets that a new data key seals again, and where they are stored.
+/// Returns the secrets that a new data key must reseal, and where they are stored.
 pub fn secrets(
     view: &dyn StateView,
 ) -> Result<Vec<(SecretLocation, SealedSecret)>, StorageFailure> {
@@ -262,14 +272,15 @@ fn outdated(
     Ok(secrets(view)?.into_iter().filter(|(_, secret)| other(secret)).collect())
 }
 
+/// Replaces secrets with their resealed form, unless they have changed in the meantime.
 pub(super) fn reseal(batch: &mut ApplyBatch, items: &[ResealedSecret]) -> Result<(), ApplyError> {
     for item in items {
         let swap = |held: &mut SealedSecret| {
-            let fits = *held == item.old;
-            if fits {
+            let is_unchanged = *held == item.old;
+            if is_unchanged {
                 held.clone_from(&item.new);
             }
-            fits
+            is_unchanged
         };
         match &item.place {
             SecretLocation::Authority(digest) => {
@@ -310,6 +321,7 @@ pub(super) fn reseal(batch: &mut ApplyBatch, items: &[ResealedSecret]) -> Result
     Ok(())
 }
 
+/// Completes a rotation by retiring the previous data key.
 pub(super) fn settle(batch: &mut ApplyBatch, id: DataKeyId) -> Result<(), ApplyError> {
     let mut sealing = sealing(batch.view())?;
     if sealing.active != id || sealing.old.is_none() {
@@ -318,6 +330,7 @@ pub(super) fn settle(batch: &mut ApplyBatch, id: DataKeyId) -> Result<(), ApplyE
     if !outdated(batch.view(), id)?.is_empty() {
         return Err(reject("some secrets are still sealed with the previous one"));
     }
+
     sealing.old = None;
     put(batch, &sealing);
     // The log up to this point contains secrets that are sealed with the old key.
@@ -325,6 +338,7 @@ pub(super) fn settle(batch: &mut ApplyBatch, id: DataKeyId) -> Result<(), ApplyE
     Ok(())
 }
 
+/// Sets or removes the unlock key, unless it has changed since `version`.
 pub(super) fn unlock(
     batch: &mut ApplyBatch,
     key: &Option<SealedSecret>,
@@ -336,6 +350,7 @@ pub(super) fn unlock(
             Rejection::invalid("unlock key", "it was changed in the meantime; try again").into()
         );
     }
+
     sealing.version += 1;
     sealing.unlock.clone_from(key);
     // The previous data keys were stored on disks without this unlock key, so the leader rotates
@@ -345,8 +360,8 @@ pub(super) fn unlock(
     Ok(())
 }
 
-/// Sets the data keys of a restored cluster: those of the copy, or a new one if they are not
-/// available.
+/// Sets the data keys of a restored cluster: the keys from the copy or, if those are not available,
+/// the new key `fresh`.
 pub(super) fn restore(
     batch: &mut ApplyBatch,
     fresh: Option<DataKeyId>,
@@ -354,7 +369,7 @@ pub(super) fn restore(
     now: i64,
 ) -> Result<(), StorageFailure> {
     let mut sealing = sealing(batch.view())?;
-    // Those that are lost keep their numbers. The next secret gets a new key.
+    // Object keys that are lost keep their numbers, and the next secret receives a new key.
     let count = object_keys
         .keys()
         .map(|number| number + 1)
@@ -362,6 +377,7 @@ pub(super) fn restore(
     sealing.object_keys =
         (0..count).map(|number| object_keys.get(&number).cloned().unwrap_or_default()).collect();
     sealing.retired_object_keys = count;
+
     match fresh {
         Some(active) => {
             assert!(active > sealing.newest, "the number of a data key is never reused");
@@ -383,8 +399,8 @@ pub(super) fn restore(
     Ok(())
 }
 
-/// Returns the next step of a data key rotation. After a timeout, members that are not needed for a
-/// quorum are no longer waited for. They later request the key from other members.
+/// Returns the next step of a data key rotation. After a timeout, the rotation stops waiting for
+/// members that are not needed for a quorum; they request the key from other members later.
 pub fn seal_step(
     view: &dyn StateView,
     now: i64,
@@ -395,12 +411,13 @@ pub fn seal_step(
         let conf = load_meta::<SnapshotMeta>(view, meta::APPLIED)?.conf;
         let members: BTreeSet<NodeId> = members::records(view)?
             .iter()
-            .filter(|it| !it.is_announced())
-            .map(|it| it.id)
+            .filter(|member| !member.is_announced())
+            .map(|member| member.id)
             .collect();
+
         let is_pending = |id: &NodeId| !next.stored.contains(id);
         let pending: Vec<NodeId> = members.into_iter().filter(is_pending).collect();
-        // A time in the future is that of another leader's clock.
+        // A time in the future comes from another leader's clock, so use the absolute difference.
         let waited = now.abs_diff(next.made);
         return Ok(match is_safely_stored(&conf, next) {
             true if pending.is_empty() || waited >= DATA_KEY_STORE_TIMEOUT => {
@@ -411,6 +428,7 @@ pub fn seal_step(
             _ => DataKeyAction::Wait { pending },
         });
     }
+
     if sealing.old.is_some() {
         let mut outdated = outdated(view, sealing.active)?;
         outdated.truncate(most.min(MAX_RESEALED_SECRETS_PER_CHANGE));
@@ -419,6 +437,7 @@ pub fn seal_step(
             false => DataKeyAction::Reseal(outdated),
         });
     }
+
     Ok(if sealing.rotation_requested {
         DataKeyAction::Create(sealing.newest + 1)
     } else {

@@ -24,10 +24,10 @@ pub(super) fn validate(id: &str, token: &TokenRecord) -> Result<(), Rejection> {
     if id.is_empty() || id.len() > MAX_NAME_BYTES || !id.chars().all(plain) {
         return Err(Rejection::invalid(
             "token ID",
-            "it must consist of 1 to 128 letters, digits, hyphens, \
-            underscores and dots",
+            "it must consist of 1 to 128 letters, digits, hyphens, underscores and dots",
         ));
     }
+
     if token.label.chars().any(char::is_control) {
         return Err(Rejection::invalid("token label", "it contains control characters"));
     }
@@ -62,12 +62,14 @@ pub(super) fn create(
         )
         .into());
     }
+
     // Remove tokens that can no longer be used.
     for (old, record) in tokens(batch.view())? {
         if to_seconds_or_max(record.expires) <= now || record.uses == Some(0) {
             batch.overlay.remove(Table::Trust, token_key(&old));
         }
     }
+
     if tokens(batch.view())?.len() >= MAX_JOIN_TOKENS {
         let why =
             format!("there are already {MAX_JOIN_TOKENS}, which is the limit; revoke unused ones");
@@ -95,10 +97,10 @@ pub(super) fn revoke(batch: &mut ApplyBatch, id: &str) -> Result<(), ApplyError>
     Ok(())
 }
 
-/// Uses a token once for a node with the role `role`.
+/// Consumes one use of a token for a node with this `role`.
 ///
-/// The use is not returned if a later step fails. It may be unknown whether that step was executed,
-/// and returning a use twice would admit one node too many.
+/// The use is not refunded if a later step fails. It may be unknown whether that step was executed,
+/// and refunding a use twice would admit one node too many.
 pub(super) fn take(
     batch: &mut ApplyBatch,
     id: &str,
@@ -108,6 +110,7 @@ pub(super) fn take(
     let Some(record) = token(batch.view(), id)? else {
         return Err(bad("it was revoked; request a new one"));
     };
+
     // The cluster token also enrolls administrators.
     if record.role != role && (id, role) != (raft_kv_types::CLUSTER_TOKEN_ID, Role::Client) {
         return Err(bad("it is for another role"));
@@ -115,11 +118,12 @@ pub(super) fn take(
     if record.has_expired(from_seconds(now)) {
         return Err(bad("it has expired; request a new one"));
     }
+
     match record.uses {
         None => {}
         Some(0) => return Err(bad("it has no uses left; request a new one")),
-        Some(left) => {
-            let record = TokenRecord { uses: Some(left - 1), ..record };
+        Some(remaining) => {
+            let record = TokenRecord { uses: Some(remaining - 1), ..record };
             batch.overlay.put(Table::Trust, token_key(id), &record);
         }
     }

@@ -14,7 +14,7 @@ use crate::tables::{StateView, Table};
 pub struct HistoryRange {
     /// The first revision.
     pub from: Revision,
-    /// The part of its record to begin with; 0 for the whole revision.
+    /// The part of the first revision to start with; 0 for the whole revision.
     pub part: u32,
     /// The last revision, inclusive.
     pub to: Revision,
@@ -23,13 +23,13 @@ pub struct HistoryRange {
 /// History that was read from the store for a watcher.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct HistoryChunk {
-    /// What was read, which can be less than a watcher needs.
+    /// The range that was read, which may be less than the watcher needs.
     pub range: HistoryRange,
     /// The changes in ascending order; or the oldest revision that can still be watched, if the
     /// history was compacted.
     pub changes: Result<Vec<RevisionEvents>, Revision>,
-    /// If set, this is one part of the revision `range.to`, which continues with that part of its
-    /// record.
+    /// If set, this chunk holds only a part of the revision `range.to`, which continues with the
+    /// part given here.
     pub rest: Option<u32>,
 }
 
@@ -40,7 +40,7 @@ impl HistoryChunk {
     }
 }
 
-/// Where a watcher has events in some history: the result of a
+/// The places in a range of history at which a watcher has events, as found by a
 /// [search](super::HistorySearch).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Matches {
@@ -59,9 +59,9 @@ impl Matches {
         (from, part) <= (wanted.from, wanted.part) && wanted.from <= to
     }
 
-    /// Reads the events of the keys in `wanted`, which this must [cover](Self::covers): as many as
-    /// fit `max_bytes`, but at least one revision or one part of it. It reads no value that the
-    /// watcher does not get.
+    /// Reads the watcher's events in `wanted`, which these matches must [cover](Self::covers). It
+    /// reads as many events as fit into `max_bytes`, but at least one revision or one part of a
+    /// revision, and never reads a value that the watcher does not receive.
     pub fn read(
         &self,
         view: &dyn StateView,
@@ -72,6 +72,7 @@ impl Matches {
         let mut range = HistoryRange { to: wanted.to.min(self.searched.to), ..wanted };
         let mut batch = EventBatch::new(view, compacted, self.request.prev_kv, max_bytes);
         let mut record: Option<KeyRecord> = None;
+
         let first = self.places.partition_point(|place| *place < (wanted.from, wanted.part));
         for &place in self.places[first..].iter().take_while(|(revision, _)| *revision <= wanted.to)
         {
@@ -93,6 +94,7 @@ impl Matches {
                     |change: &&ChangeRecord| self.request.matches(change.kind, &change.key);
                 batch.add(place, record.changes_of(revision).filter(is_match))?
             };
+
             if !is_added {
                 range.to = if batch.rest.is_some() { revision } else { revision - 1 };
                 break;

@@ -59,10 +59,10 @@ pub struct WatchHub {
     watchers: BTreeMap<WatcherId, Watcher>,
     index: WatcherIndex,
     next: WatcherId,
-    /// The number of watchers that get previous versions.
+    /// The number of watchers that receive previous versions.
     with_previous: usize,
-    /// The last revision that was published without one. These watchers read up to it from the
-    /// history.
+    /// The last revision that was published without its previous versions. Watchers that need them
+    /// read up to this revision from the history.
     lacks_previous: Revision,
 }
 
@@ -88,19 +88,20 @@ struct Watcher {
 /// it does not match.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum WatcherState {
-    /// It has received all events up to the newest revision.
+    /// The watcher has received all events up to the newest revision.
     Synced,
-    /// It has received all events before `next`. A read of history for it may be in progress.
+    /// The watcher has received all events before `next`. `reading` is set while history is being
+    /// read for it.
     Unsynced { next: Revision, reading: bool },
-    /// It requested history that had already been compacted, and the next poll reports this. That
-    /// is so even if the events are still in memory, because compacted revisions are not readable
-    /// anywhere.
+    /// The watcher requested history that had already been compacted, which the next poll reports.
+    /// This applies even if the events are still in memory, because compacted revisions are not
+    /// readable anywhere.
     Compacted,
-    /// It has been notified that its history was compacted.
+    /// The watcher has been notified that its history was compacted.
     Cancelled,
 }
 
-/// Where a watcher is in its events, for [`WatchHub::rewind`].
+/// A watcher's position in its events, for [`WatchHub::rewind`].
 #[derive(Clone, Copy, Debug)]
 pub struct Position {
     state: WatcherState,
@@ -149,7 +150,8 @@ impl WatchHub {
         let mut woken = Vec::new();
         for change in changes {
             for event in &change.events {
-                // Only a new key has no previous version. That of a delete is 0.
+                // Only a new key, whose version is 1, has no previous version. The event of a
+                // delete has version 0.
                 if event.prev.is_none() && event.kv.version != 1 {
                     self.lacks_previous = change.revision;
                 }
@@ -169,9 +171,9 @@ impl WatchHub {
         woken
     }
 
-    /// Publishes a revision that is too large to be held in memory. Any revisions between the
-    /// previous one and this one were skipped. Returns the watchers that were idle and must read it
-    /// now.
+    /// Publishes a revision that is too large to be held in memory. Any revisions between it and
+    /// the previous revision were skipped. Returns the watchers that were idle and must now read it
+    /// from the store.
     pub fn publish_large(&mut self, large: &LargeRevision) -> Vec<WatcherId> {
         let revision = large.revision;
         assert!(revision > self.head(), "revisions are published in order and once");
@@ -197,6 +199,7 @@ impl WatchHub {
         if head == before {
             return Vec::new();
         }
+
         self.ring.restart(head);
         let mut woken = Vec::new();
         for (id, watcher) in &mut self.watchers {
@@ -225,8 +228,10 @@ impl WatchHub {
             // As in etcd, an empty key means the smallest possible key.
             request.range.key = Bytes::from_static(b"\0");
         }
-        Self::vet(&request)?;
+
+        Self::validate(&request)?;
         request.range = request.range.with_own_memory();
+
         let head = self.head();
         let start = if request.start_revision == 0 { head + 1 } else { request.start_revision };
         let watcher = Watcher {
@@ -241,6 +246,7 @@ impl WatchHub {
             received_part: false,
             request,
         };
+
         let id = self.next;
         self.next += 1;
         self.with_previous += usize::from(watcher.request.prev_kv);
@@ -249,7 +255,7 @@ impl WatchHub {
         Ok(id)
     }
 
-    fn vet(request: &WatchRequest) -> Result<(), Rejection> {
+    fn validate(request: &WatchRequest) -> Result<(), Rejection> {
         let range = &request.range;
         range_len(range)?;
         if range.upper().is_some_and(|end| end <= range.key) {
@@ -261,7 +267,7 @@ impl WatchHub {
         Ok(())
     }
 
-    /// Removes a watcher. Unknown ones are ignored.
+    /// Removes a watcher. An unknown ID is ignored.
     pub fn remove(&mut self, id: WatcherId) {
         if let Some(watcher) = self.watchers.remove(&id) {
             self.with_previous -= usize::from(watcher.request.prev_kv);
@@ -278,6 +284,7 @@ impl WatchHub {
             watcher.state = WatcherState::Cancelled;
             return WatchPoll::Batch(WatchBatch::Compacted(self.compacted));
         }
+
         let WatcherState::Unsynced { next, .. } = watcher.state else { return WatchPoll::Idle };
         let floor =
             self.ring.floor().max(if watcher.request.prev_kv { self.lacks_previous } else { 0 });
@@ -288,10 +295,12 @@ impl WatchHub {
             }
             watcher.state = WatcherState::Unsynced { next, reading: true };
             let part = watcher.part;
-            // Not only up to the floor, which writes raise in the meantime.
+            // Read up to the head rather than the floor, because writes raise the floor in the
+            // meantime.
             let to = if watcher.part > 0 { next } else { self.ring.head() };
             return WatchPoll::Read(HistoryRange { from: next, part, to });
         }
+
         let mut picked = Vec::new();
         let mut bytes = 0;
         watcher.state = WatcherState::Synced;
@@ -308,6 +317,7 @@ impl WatchHub {
             }
             picked.push(change);
         }
+
         match watcher.state {
             _ if !picked.is_empty() => WatchPoll::Batch(WatchBatch::Changes(picked)),
             WatcherState::Synced => WatchPoll::Idle,
@@ -332,8 +342,8 @@ impl WatchHub {
         })
     }
 
-    /// Returns a watcher to an earlier position, because what it got since then was not sent. It
-    /// must be polled.
+    /// Returns a watcher to an earlier position, because the events that it was given since then
+    /// were not sent. It must then be polled.
     pub fn rewind(&mut self, id: WatcherId, position: Position) {
         if let Some(watcher) = self.watchers.get_mut(&id) {
             watcher.state = position.state;
@@ -342,8 +352,8 @@ impl WatchHub {
         }
     }
 
-    /// Moves a watcher that has got a [part](WatchBatch::Part) to the end of that revision. It must
-    /// be polled.
+    /// Moves a watcher that has received a [part](WatchBatch::Part) to the end of that revision. It
+    /// must then be polled.
     pub fn skip_parts(&mut self, id: WatcherId) {
         if let Some(watcher) = self.watchers.get_mut(&id).filter(|watcher| watcher.part > 0)
             && let WatcherState::Unsynced { next, .. } = watcher.state
@@ -354,7 +364,7 @@ impl WatchHub {
         }
     }
 
-    /// The events of a change that a watcher has asked for, wherever its position is.
+    /// Returns the events of `change` that match a watcher, regardless of its position.
     pub fn matching_events(&self, id: WatcherId, change: &RevisionEvents) -> Vec<Event> {
         let picked = self.watchers.get(&id).and_then(|watcher| watcher.pick(change));
         picked.map_or_else(Vec::new, |change| change.events)
@@ -377,6 +387,7 @@ impl WatchHub {
         let head = self.head();
         let watcher = self.watchers.get_mut(&id)?;
         let WatcherState::Unsynced { next, reading: true } = watcher.state else { return None };
+
         let changes = match &history.changes {
             Ok(changes) => changes,
             Err(oldest) => {
@@ -385,6 +396,7 @@ impl WatchHub {
                 return Some(WatchBatch::Compacted(*oldest));
             }
         };
+
         let HistoryRange { part, to, .. } = history.range;
         assert!(
             changes.is_sorted_by(|a, b| a.revision < b.revision),
@@ -395,10 +407,12 @@ impl WatchHub {
             // This result belongs to an older read.
             return None;
         }
+
         let skip = changes.partition_point(|change| change.revision < next);
         let wanted = changes[skip..].iter().take_while(|change| change.revision <= to);
         let mut picked: Vec<RevisionEvents> =
             wanted.filter_map(|change| watcher.pick(change)).collect();
+
         if let Some(rest) = history.rest {
             watcher.part = rest;
             // The read may have begun with a revision that has no events.
@@ -406,11 +420,13 @@ impl WatchHub {
             watcher.received_part |= !picked.is_empty();
             return picked.pop().map(WatchBatch::Part);
         }
+
         watcher.part = 0;
         watcher.state = WatcherState::Unsynced { next: to + 1, reading: false };
         if to == head {
             watcher.state = WatcherState::Synced;
         }
+
         let received_part = std::mem::take(&mut watcher.received_part);
         match picked.is_empty() {
             false => Some(WatchBatch::Changes(picked)),

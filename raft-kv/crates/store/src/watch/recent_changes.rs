@@ -30,13 +30,14 @@ impl RecentChanges {
         self.floor + self.changes.len() as Revision
     }
 
-    /// Appends the next revision and evicts the oldest ones if the size exceeds the limit.
+    /// Appends the next revision, and evicts the oldest revisions if the size exceeds the limit.
     pub(super) fn push(&mut self, mut change: RevisionEvents) {
         assert_eq!(change.revision, self.head() + 1, "revisions are published in order and once");
         change.events.shrink_to_fit();
         change.events.iter_mut().for_each(give_own_memory);
         self.bytes += change_bytes(&change);
         self.changes.push_back(change);
+
         while self.bytes > self.limit {
             let Some(oldest) = self.changes.pop_front() else { break };
             self.bytes -= change_bytes(&oldest);
@@ -57,8 +58,8 @@ impl RecentChanges {
     }
 }
 
-/// Copies the key and the values of an event. They may be parts of a much larger log entry, which
-/// would stay in memory without counting toward the limit.
+/// Copies the key and the values of an event. They may be slices of a much larger log entry, which
+/// would otherwise stay in memory without counting toward the limit.
 fn give_own_memory(Event { kv, prev, .. }: &mut Event) {
     let prev_value = prev.as_ref().map_or(&[][..], |prev| &prev.value);
     let mut all = Bytes::from([&kv.key[..], &kv.value, prev_value].concat());

@@ -1,8 +1,9 @@
-//! Finds the past changes of many watchers in one pass over the history. The pass reads only keys.
-//! Each watcher then [reads](Matches::read) its own events, as fast as its client takes them.
+//! Finds the past changes for many watchers in a single pass over the history, which reads only
+//! keys. Each watcher then [reads](Matches::read) its own events, as fast as its client consumes
+//! them.
 //!
-//! A step serves all searches that have come to its records. Searches that begin later or further
-//! back join the others when they have caught up.
+//! A step serves all searches that have reached its records. A search that starts later, or further
+//! back, joins the other searches once it has caught up with them.
 
 use std::collections::BTreeMap;
 
@@ -24,18 +25,18 @@ const END: Place = (i64::MAX, 0);
 /// What a watcher looks for.
 #[derive(Clone, Debug)]
 pub struct Query {
-    /// Its keys and filters, and whether it gets previous versions.
+    /// The watcher's keys and filters, and whether it receives previous versions.
     pub request: WatchRequest,
-    /// The history that it lacks.
+    /// The history that the watcher is missing.
     pub wanted: HistoryRange,
-    /// The search ends early with about this many matches. At least 1.
+    /// The search stops early after roughly this many matches. At least 1.
     pub max_matches: usize,
 }
 
 /// The searches in progress, each for an owner `T`.
 #[derive(Debug)]
 pub struct HistorySearch<T> {
-    /// By their numbers, which rise.
+    /// The searches by their sequence numbers.
     searches: BTreeMap<u64, Search<T>>,
     index: WatcherIndex,
     last_number: u64,
@@ -47,9 +48,9 @@ struct Search<T> {
     owner: T,
     found: Matches,
     max_matches: usize,
-    /// The bytes that are left for sole changes. They may take as much memory as the places.
+    /// The remaining bytes for sole changes, which may take as much memory as the places.
     room: usize,
-    /// It has seen all before this place.
+    /// The search has examined everything before this place.
     next: Place,
 }
 
@@ -65,7 +66,7 @@ impl<T> HistorySearch<T> {
         self.searches.is_empty()
     }
 
-    /// Begins a search. One for a single key that has not changed reads no history.
+    /// Starts a search. A search for a single key that has not changed reads no history.
     pub fn add(
         &mut self,
         view: &dyn StateView,
@@ -90,13 +91,13 @@ impl<T> HistorySearch<T> {
         Ok(())
     }
 
-    /// Ends the searches of owners that are gone.
+    /// Cancels the searches whose owners are gone.
     pub fn cancel(&mut self, is_gone: impl Fn(&T) -> bool) {
         self.remove(|search| is_gone(&search.owner));
     }
 
-    /// Looks at about `changes` changes, and at least at one record. Returns the searches that have
-    /// ended.
+    /// Examines roughly `changes` changes, but at least one record. Returns the searches that have
+    /// finished.
     pub fn step(
         &mut self,
         view: &dyn StateView,
@@ -104,9 +105,11 @@ impl<T> HistorySearch<T> {
     ) -> Result<Vec<(T, Matches)>, StorageFailure> {
         let compacted = read::compacted(view)?;
         for search in self.searches.values_mut().filter(|search| search.next.0 < compacted) {
-            // Anything may have been there. The attempt to read it reports the compaction.
+            // The compacted history may have contained a match, so record one. The attempt to read
+            // it reports the compaction.
             search.found.places.push(std::mem::replace(&mut search.next, END));
         }
+
         if let Some(start) = self.next_start() {
             let end = self.scan(view, start, changes)?;
             let has_taken_part = |next: Place| start <= next;
@@ -114,12 +117,14 @@ impl<T> HistorySearch<T> {
                 search.next = search.next.max(end);
             }
         }
+
         Ok(self.remove(Search::has_ended))
     }
 
-    /// In turn: the search that is furthest back, so that it joins the others; the oldest, so that
-    /// each one ends; and the one that is furthest ahead, so that a short one does not wait for
-    /// long ones.
+    /// Chooses where the next step starts. It alternates between three searches: the search that is
+    /// furthest back, so that it joins the others; the oldest search, so that every search
+    /// finishes; and the search that is furthest ahead, so that a short search does not wait for
+    /// long searches.
     fn next_start(&mut self) -> Option<Place> {
         self.steps += 1;
         let mut all =
@@ -131,7 +136,8 @@ impl<T> HistorySearch<T> {
         }
     }
 
-    /// Notes the matches in the records from `start`. Returns the place after them.
+    /// Records the matches in the records from `start` on, and returns the place after the last
+    /// record.
     fn scan(
         &mut self,
         view: &dyn StateView,
@@ -155,6 +161,7 @@ impl<T> HistorySearch<T> {
                     });
                 }
             }
+
             if work >= changes {
                 let (revision, part) = record.end;
                 return Ok((revision, part + 1));
@@ -193,9 +200,9 @@ impl<T> Search<T> {
                 places.push(place);
 
                 let bytes = size_of::<(Place, ChangeRecord)>() + change.key.len();
-                if let Some(left) = self.room.checked_sub(bytes) {
-                    self.room = left;
-                    // Otherwise it would keep its whole record in memory.
+                if let Some(remaining) = self.room.checked_sub(bytes) {
+                    self.room = remaining;
+                    // Copy the key, because a slice would keep the whole record in memory.
                     let key = Bytes::copy_from_slice(&change.key);
                     sole_changes.push((place, ChangeRecord { key, ..*change }));
                 }

@@ -19,7 +19,7 @@ pub(super) struct WatcherIndex {
     added: u64,
 }
 
-/// A range, as ordered in the tree. `None` means that it has no end.
+/// A range, as ordered in the tree. An `end` of `None` means that it is unbounded.
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct WatchedRange {
     start: Bytes,
@@ -46,11 +46,13 @@ impl WatcherIndex {
             self.single.entry(range.key.clone()).or_default().insert(id);
             return;
         }
+
         let span = WatchedRange { start: range.key.clone(), end: range.upper() };
         if let Some(node) = find(&mut self.spans, &span) {
             node.watchers.insert(id);
             return;
         }
+
         self.added += 1;
         let node = IndexNode {
             reach: span.end.clone(),
@@ -60,8 +62,9 @@ impl WatcherIndex {
             left: None,
             right: None,
         };
-        let (before, behind) = split(self.spans.take(), &node.span);
-        self.spans = merge(merge(before, Some(Box::new(node))), behind);
+
+        let (before, after) = split(self.spans.take(), &node.span);
+        self.spans = merge(merge(before, Some(Box::new(node))), after);
     }
 
     /// Removes a watcher of `range`.
@@ -75,6 +78,7 @@ impl WatcherIndex {
             }
             return;
         }
+
         let span = WatchedRange { start: range.key.clone(), end: range.upper() };
         let Some(node) = find(&mut self.spans, &span) else { return };
         node.watchers.remove(&id);
@@ -115,8 +119,8 @@ fn ends_after(end: &Option<Bytes>, key: &[u8]) -> bool {
     end.as_ref().is_none_or(|end| end.as_ref() > key)
 }
 
-/// Maps consecutive numbers to evenly distributed ones (the finalizer of SplitMix64). So the tree
-/// stays shallow for any order of insertion, and has the same shape in every run.
+/// Maps consecutive numbers to evenly distributed numbers, using the finalizer of SplitMix64. This
+/// keeps the tree shallow for any insertion order, and gives it the same shape in every run.
 fn scatter(number: u64) -> u64 {
     let mut bits = number.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -152,31 +156,31 @@ fn split(
 ) -> (Option<Box<IndexNode>>, Option<Box<IndexNode>>) {
     let Some(mut node) = tree else { return (None, None) };
     if node.span < *at {
-        let (before, behind) = split(node.right.take(), at);
+        let (before, after) = split(node.right.take(), at);
         node.right = before;
         node.refresh();
-        (Some(node), behind)
+        (Some(node), after)
     } else {
-        let (before, behind) = split(node.left.take(), at);
-        node.left = behind;
+        let (before, after) = split(node.left.take(), at);
+        node.left = after;
         node.refresh();
         (before, Some(node))
     }
 }
 
 /// Joins two trees. All ranges in `before` must be less than those in `behind`.
-fn merge(before: Option<Box<IndexNode>>, behind: Option<Box<IndexNode>>) -> Option<Box<IndexNode>> {
-    match (before, behind) {
+fn merge(before: Option<Box<IndexNode>>, after: Option<Box<IndexNode>>) -> Option<Box<IndexNode>> {
+    match (before, after) {
         (None, tree) | (tree, None) => tree,
-        (Some(mut before), Some(behind)) if before.priority > behind.priority => {
-            before.right = merge(before.right.take(), Some(behind));
+        (Some(mut before), Some(after)) if before.priority > after.priority => {
+            before.right = merge(before.right.take(), Some(after));
             before.refresh();
             Some(before)
         }
-        (before, Some(mut behind)) => {
-            behind.left = merge(before, behind.left.take());
-            behind.refresh();
-            Some(behind)
+        (before, Some(mut after)) => {
+            after.left = merge(before, after.left.take());
+            after.refresh();
+            Some(after)
         }
     }
 }
@@ -192,11 +196,14 @@ fn without(tree: Option<Box<IndexNode>>, span: &WatchedRange) -> Option<Box<Inde
     Some(node)
 }
 
+/// Calls `found` for each watcher whose range contains `key`. This is a stabbing query on the
+/// interval tree.
 fn stab(tree: &Option<Box<IndexNode>>, key: &[u8], found: &mut impl FnMut(WatcherId)) {
     let Some(node) = tree else { return };
     if !ends_after(&node.reach, key) {
         return;
     }
+
     stab(&node.left, key, found);
     if node.span.start.as_ref() <= key {
         if ends_after(&node.span.end, key) {

@@ -1,7 +1,7 @@
 //! Compares the versions of a key at two revisions.
 //!
-//! A rollback and the preview of it use the same functions, so each key that the preview lists
-//! becomes exactly one event of the rollback.
+//! A rollback and its preview use the same functions, so each key that the preview lists becomes
+//! exactly one event of the rollback.
 
 use bytes::Bytes;
 use raft_kv_types::error::StorageFailure;
@@ -14,14 +14,14 @@ use crate::mutation;
 use crate::tables::StateView;
 use crate::tables::format::VersionRecord;
 
-/// The version of a key at a point, and a later one.
+/// The version of a key at a rollback point, and a later version.
 pub struct VersionPair {
     /// The version at the point.
     pub then: Option<VersionRecord>,
     /// The version at the later revision.
     pub now: Option<VersionRecord>,
-    /// The class of the key. It is leased if either version is: the old one must not outlive its
-    /// lease, and the new one belongs to a holder that is still there.
+    /// The class of the key. It counts as leased if either version has a lease: the old version
+    /// must not outlive its lease, and the new version belongs to a holder that is still alive.
     pub class: StateClass,
 }
 
@@ -72,8 +72,8 @@ impl VersionPair {
     }
 }
 
-/// Both versions of `key`, if it was written between `pin` and the revision `now`, or the current
-/// one for `None`. Reads no values.
+/// Returns both versions of `key` if it was written between `pin` and the revision `now`, where
+/// `None` means the current revision. This reads no values.
 pub fn rewritten(
     view: &dyn StateView,
     key: &[u8],
@@ -85,16 +85,17 @@ pub fn rewritten(
         return Ok(None);
     }
 
-    // The version at `now` is newer than the point, so the one at the point was superseded.
+    // The version at `now` is newer than the point, so the version at the point has been
+    // superseded.
     let then = superseded_at(view, key, pin)?.map(|(_, past)| past.stored);
     Ok(VersionPair::of(key, then, now))
 }
 
-/// Like [`rewritten`] for the current revision, and for the next of the `changed` keys, which are in
-/// ascending order. Takes a fraction of the time if the keys are close together.
+/// Like [`rewritten`] at the current revision, for the next batch of the `changed` keys, which must
+/// be in ascending order. This is much faster if the keys are close together.
 ///
-/// Takes as many as a step of `step_keys` does, and one more, which shows whether another step
-/// follows. Returns those that were written, or `None` if no key was left.
+/// It consumes as many keys as a step of `step_keys` does, plus one more that shows whether another
+/// step follows. Returns the keys that were rewritten, or `None` if no key was left.
 pub fn next_rewritten(
     view: &dyn StateView,
     changed: &mut impl Iterator<Item = Result<Bytes, StorageFailure>>,
@@ -128,7 +129,7 @@ pub fn next_rewritten(
     Ok(Some(found))
 }
 
-/// Like [`rewritten`], but `None` also if both versions have the same value and lease.
+/// Like [`rewritten`], but also returns `None` if both versions have the same value and lease.
 pub fn differing(
     view: &dyn StateView,
     key: &[u8],

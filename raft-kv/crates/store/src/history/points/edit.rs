@@ -1,8 +1,9 @@
 //! Creates and removes rollback points. This takes constant time, except for a new point at an
-//! older revision: a [job](crate::job) first has to find the keys that have changed since then.
+//! older revision, for which a [job](crate::job) must first find the keys that have changed since
+//! then.
 //!
-//! The versions of a removed point are not removed here. Instead its segment is marked, and each
-//! member [sweeps](super::sweep) it in steps.
+//! Removing a point does not remove its versions. Instead, its segment is marked, and each member
+//! [sweeps](super::sweep) it in steps.
 
 use bytes::Bytes;
 use raft_kv_types::error::{Rejection, StorageFailure};
@@ -23,7 +24,7 @@ use crate::limits::{APPLY_STEP_BYTES, MAX_ALL_UNDO_POINTS, MAX_POINTS, MAX_UNDO_
 use crate::tables::Table;
 use crate::tables::format::{changed_key, log_key, logged_changes};
 
-/// Creates a point, or starts a job that does.
+/// Creates a point, or starts a job that creates it.
 pub(super) fn create(
     batch: &mut ApplyBatch,
     change: &PointChange,
@@ -46,7 +47,7 @@ pub(super) fn create(
     batch.start_job(Work::CreatePoint { at, until, next_record: log_key(at + 1, 0) })
 }
 
-/// Executes one step of [`Work::CreatePoint`]. Returns the response if it was the last one.
+/// Executes one step of [`Work::CreatePoint`]. Returns the response if this was the last step.
 pub fn create_step(
     batch: &mut ApplyBatch,
     change: &PointChange,
@@ -88,7 +89,8 @@ pub fn create_step(
     Ok(Some(PointChangeResponse::Created(place(batch, change))))
 }
 
-/// Writes the requested point. The keys that changed since its revision are already recorded.
+/// Writes the requested point. The keys that have changed since its revision must already be
+/// recorded.
 fn place(batch: &mut ApplyBatch, change: &PointChange) -> RollbackPoint {
     let PointChange::Create { name, at, expires, author, comment, now } = change else {
         unreachable!("the caller passes only creations");
@@ -161,9 +163,10 @@ pub fn release_pin(
     Ok(())
 }
 
-/// Stores the point that undoes a rollback, with the state before the rollback. If its author has
-/// too many such points, the oldest of them is removed. If there are too many of all authors, the
-/// author with the most points loses the oldest one.
+/// Stores the point that undoes a rollback, which holds the state before the rollback.
+///
+/// If its author already has too many such points, that author's oldest point is removed. If there
+/// are too many points in total, the author with the most points loses the oldest.
 pub(super) fn put_undo(batch: &mut ApplyBatch, point: RollbackPoint) -> Result<(), ApplyError> {
     let undone = |point: &RollbackPoint| match point.origin {
         PointOrigin::Rollback { revision, .. } => Some(revision),

@@ -54,9 +54,9 @@ pub fn plan_rollback(
     Ok(plan)
 }
 
-/// Rejects a rollback that is too large for a client that is not an administrator, because other
-/// jobs wait for it. Every [`VALUE_READ_BYTES`] of a value count as another key. Reads a
-/// limited number of records.
+/// Rejects a rollback that is too large for a non-administrator, because other jobs would have to
+/// wait for it. Every [`VALUE_READ_BYTES`] of a value count as one more key. The check itself reads
+/// a bounded number of records.
 pub fn check_client_rollback(
     view: &dyn StateView,
     name: &str,
@@ -64,6 +64,7 @@ pub fn check_client_rollback(
 ) -> Result<(), ApplyError> {
     known(view, name)?;
     let Some((pin, range)) = rolled_back(view, name, prefix)? else { return Ok(()) };
+
     let count = |view: &dyn StateView| {
         let mut keys = 0;
         for key in ChangedSince::new(view, pin, &range, None)? {
@@ -80,7 +81,9 @@ pub fn check_client_rollback(
         }
         Ok::<u64, StorageFailure>(keys)
     };
-    // A key is recorded once for each later point since which it changed.
+
+    // A key is recorded once for each later point after which it changed, so allow for more records
+    // than keys.
     let mut records = MAX_CLIENT_CHANGED_KEYS * SKIPPED_KEYS_PER_READ;
     match read_limited(view, &mut records, count)? {
         Some(keys) if keys <= MAX_CLIENT_CHANGED_KEYS => Ok(()),
@@ -95,6 +98,7 @@ pub fn check_client_point(view: &dyn StateView, at: Revision) -> Result<(), Appl
     if !(compacted..current).contains(&at) || pin_exists(view, at, &KeyRange::all())? {
         return Ok(());
     }
+
     let mut changed = ChangedKeys::new(view, at, current);
     for _ in 0..=MAX_CLIENT_CHANGED_KEYS {
         if changed.next_key()?.is_none() {

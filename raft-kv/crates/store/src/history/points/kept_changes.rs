@@ -1,8 +1,9 @@
 //! The authors that rollback points keep when the history is compacted.
 //!
 //! The points divide the revisions into periods. For each key, the last change in each period is
-//! kept, unless the key exists neither at its beginning nor at its end. So the records grow like
-//! the versions that the points keep. They are in [`Table::Changed`], and local like its segments.
+//! kept, unless the key exists neither at the start nor at the end of the period. These records
+//! therefore grow at the same rate as the versions that the points keep. They are stored in
+//! [`Table::Changed`] and, like its segments, are local to each member.
 
 use bytes::Bytes;
 use raft_kv_types::codec::Wire;
@@ -15,10 +16,11 @@ use crate::kv::versions::superseded_at;
 use crate::tables::format::{decode, past_key, split_past, unescape};
 use crate::tables::{StateView, Table};
 
-/// The tag of the keys, followed by the user key and the revision of the point that begins the
-/// period.
+/// The tag of these records' keys. It is followed by the user key and by the revision of the point
+/// that starts the period.
 const TAG: u8 = b'a';
-/// The key of the first record that is not removed yet, while all of them are being removed.
+/// While all of these records are being removed, this key holds the position of the next record to
+/// remove.
 const REMOVAL: &[u8] = b"b";
 
 pub(super) type Writes = Vec<(Table, Bytes, Option<Bytes>)>;
@@ -36,7 +38,7 @@ fn kept_key(key: &[u8], pin: Revision) -> Bytes {
     [&[TAG], &past_key(key, pin)[..]].concat().into()
 }
 
-/// Keeps a change that is being compacted, in place of earlier ones in its period.
+/// Keeps a change that is being compacted, replacing any earlier change in the same period.
 pub fn keep(
     view: &dyn StateView,
     pins: &[Revision],
@@ -52,7 +54,7 @@ pub fn keep(
     Ok(())
 }
 
-/// The records of a key with their keys in the table.
+/// Returns the kept changes of a key, each with its key in the table.
 fn records(view: &dyn StateView, key: &[u8]) -> Result<Vec<(Bytes, KeptChange)>, StorageFailure> {
     let from = kept_key(key, Revision::MAX);
     let to = [&kept_key(key, 0)[..], b"\0"].concat();
@@ -70,7 +72,7 @@ pub fn kept_changes(view: &dyn StateView, key: &[u8]) -> Result<Vec<KeptChange>,
     Ok(changes)
 }
 
-/// Joins the periods of a key after points were removed.
+/// Merges the periods of a key after points have been removed.
 pub(super) fn regroup(
     view: &dyn StateView,
     pins: &[Revision],
@@ -78,8 +80,9 @@ pub(super) fn regroup(
     writes: &mut Writes,
 ) -> Result<(), StorageFailure> {
     let mut found = records(view, key)?;
-    // Later writes replace earlier ones.
+    // Process the changes in order, because a later write replaces an earlier write.
     found.sort_by_key(|(_, change)| change.revision);
+
     let mut replaced = None;
     for (record, change) in found {
         let target = kept_key(key, period(pins, change.revision));
@@ -95,8 +98,8 @@ pub(super) fn regroup(
     Ok(())
 }
 
-/// Notes that the changes which no point keeps must be removed, because the last point for all keys
-/// is gone.
+/// Records that the changes that no point keeps must be removed, because the last point that
+/// covered all keys is gone.
 pub(super) fn mark_for_removal(writes: &mut Writes) {
     writes.push((Table::Changed, Bytes::from_static(REMOVAL), Some(Bytes::from_static(&[TAG]))));
 }
@@ -110,6 +113,7 @@ pub(super) fn remove_step(
     let mut writes = Vec::new();
     let mut step = StepSize::default();
     let mut next = None;
+
     for (count, pair) in view.scan(Table::Changed, &from, Some(&[TAG + 1])).enumerate() {
         let (record, _) = pair?;
         if step.is_full(count) {
@@ -121,6 +125,7 @@ pub(super) fn remove_step(
             writes.push((Table::Changed, record, None));
         }
     }
+
     writes.push((Table::Changed, Bytes::from_static(REMOVAL), next));
     Ok(Some(writes))
 }

@@ -1,11 +1,13 @@
 //! Rollback points: named revisions that stay readable, their difference from the current state,
 //! and rollbacks.
 //!
-//! A point keeps exactly the versions that are visible at its revision; one that undoes a rollback,
-//! only those below its prefix. For any other key, everything works as if that point did not exist.
-//! Only [`pinned`] decides this; compaction, reads and checksums use it. The keys that changed
-//! since a point are found through [`segments`], at a cost proportional to the changes and not to
-//! the size of the store.
+//! A point keeps exactly the versions that are visible at its revision. A point that undoes a
+//! rollback keeps only the versions under its prefix; for any other key, everything works as if
+//! that point did not exist. This rule is implemented only in [`pinned`], which compaction, reads
+//! and checksums all use.
+//!
+//! The keys that have changed since a point are found through [`segments`], at a cost that is
+//! proportional to the number of changes rather than to the size of the store.
 
 mod change;
 mod compare;

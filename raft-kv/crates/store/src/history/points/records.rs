@@ -1,4 +1,4 @@
-//! The records of rollback points, and the rule which versions they keep.
+//! The records of rollback points, and the rule that decides which versions they keep.
 
 use bytes::Bytes;
 use raft_kv_types::error::{Rejection, StorageFailure};
@@ -17,7 +17,8 @@ pub(super) fn named_key(name: &str) -> Bytes {
     [NAMED, name.as_bytes()].concat().into()
 }
 
-/// The key that marks that a point with this name has this revision. The value is its prefix.
+/// Returns the key that records the revision of the point with this name. Its value is the point's
+/// prefix.
 pub(super) fn pin_key(revision: Revision, name: &str) -> Bytes {
     [PINS, &ordered(revision), name.as_bytes()].concat().into()
 }
@@ -60,7 +61,8 @@ pub fn schedules(view: &dyn StateView) -> Result<Vec<ScheduleStatus>, StorageFai
         .collect()
 }
 
-/// The revision that a rollback returns to, and its keys; `None` if it is rejected.
+/// Returns the revision and the key range that a rollback would restore, or `None` if the rollback
+/// would be rejected.
 pub fn rolled_back(
     view: &dyn StateView,
     name: &str,
@@ -77,12 +79,13 @@ pub fn rolled_back(
 pub struct Pins(Vec<(Revision, Bytes)>);
 
 impl Pins {
-    /// The revisions of the points that keep a key. For the empty one, those that keep all keys.
+    /// Returns the revisions of the points that keep `key`. For the empty key, these are the points
+    /// that keep all keys.
     pub fn of(&self, key: &[u8]) -> Vec<Revision> {
         self.0.iter().filter(|(_, prefix)| key.starts_with(prefix)).map(|(pin, _)| *pin).collect()
     }
 
-    /// The last of these.
+    /// Returns the revision of the newest point that keeps `key`.
     pub fn newest_of(&self, key: &[u8]) -> Option<Revision> {
         self.newest_before(key, Revision::MAX)
     }
@@ -148,8 +151,8 @@ pub fn pin_exists(
     Ok(found.0.iter().any(|(_, prefix)| range.is_below(prefix)))
 }
 
-/// Whether a version that was created at `made` and ended at `end` is visible at one of `pins`.
-/// Compaction then keeps it.
+/// Returns whether a version that was created at `made` and superseded at `end` is visible at one
+/// of `pins`. If so, compaction keeps it.
 pub fn pinned(pins: &[Revision], made: Revision, end: Revision) -> bool {
     let after = pins.partition_point(|pin| *pin < made);
     pins.get(after).is_some_and(|pin| *pin < end)
@@ -166,8 +169,8 @@ pub(super) fn has_free_point(points: &[RollbackPoint]) -> bool {
     points.iter().filter(counted).count() < MAX_POINTS
 }
 
-/// Rejects a new point of a client that is not an administrator if clients have used their share.
-/// An existing name passes, because the request may be a retry.
+/// Rejects a new point from a non-administrator if clients have used up their share of the points.
+/// An existing name is accepted, because the request may be a retry.
 pub fn check_client_limit(view: &dyn StateView, name: &str) -> Result<(), ApplyError> {
     let requested = |point: &&RollbackPoint| point.origin == PointOrigin::Request;
     if point(view, name)?.is_some()

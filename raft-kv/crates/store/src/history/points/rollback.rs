@@ -1,8 +1,9 @@
 //! Rollbacks.
 //!
-//! A rollback does not rewind the log or the revision. It is one new revision, which gives each key
-//! that has changed since a point the value that it had then. So watchers see ordinary events. It
-//! adds a point for the state before it, with which it can be undone for seven days.
+//! A rollback rewinds neither the log nor the revision. It creates one new revision, in which each
+//! key that has changed since a point returns to the value that it had at that point. Watchers
+//! therefore see ordinary events. The rollback also adds a point for the state before it, so that
+//! it can be undone for seven days.
 //!
 //! A rollback is a [job](crate::job) that makes two passes over the changed keys. The first pass
 //! only counts them, to check the space and to choose the revision. The second pass restores them.
@@ -51,7 +52,7 @@ pub(super) fn start(
     batch.start_job(Work::Rollback(rollback))
 }
 
-/// Executes one step of a rollback. Returns the response if it was the last one.
+/// Executes one step of a rollback. Returns the response if this was the last step.
 pub fn step(
     batch: &mut ApplyBatch,
     change: &PointChange,
@@ -108,9 +109,9 @@ fn plan_next_keys(
 
 /// The number of revisions that are left for other writes while the keys are restored.
 ///
-/// This is about one for each key. A member restores keys faster than it accepts separate writes, so
-/// that is enough. Reserving many more would let the revision overtake the clock, from which a
-/// restored cluster derives its first revision.
+/// This is roughly one revision per key, which is enough because a member restores keys faster than
+/// it accepts individual writes. Reserving many more would let the revision overtake the clock,
+/// from which a restored cluster derives its first revision.
 fn revisions_to_reserve(plan: RollbackPlan, step_keys: usize) -> Revision {
     let step_keys = step_keys as u64;
     let steps = plan.keys.div_ceil(step_keys).max(plan.bytes.div_ceil(APPLY_STEP_BYTES as u64));
@@ -184,8 +185,8 @@ struct StepKeys {
 }
 
 impl StepKeys {
-    /// Keys that exist neither at the target nor now do not count towards the size of the step,
-    /// because other members may have forgotten them.
+    /// Reads the keys of the next step. Keys that exist neither at the target nor now do not count
+    /// toward the size of the step, because other members may already have forgotten them.
     fn read(batch: &ApplyBatch, rollback: &Rollback, pass: Pass) -> Result<Self, StorageFailure> {
         let view = batch.view();
         let step_keys = batch.options.step_keys;

@@ -1,7 +1,7 @@
 //! Scheduled rollback points and their expiry.
 //!
 //! The leader proposes the current time in an entry. What is due at that time is decided when the
-//! entry is applied, so if two leaders propose the same time, it is done only once.
+//! entry is applied, so even if two leaders propose the same time, the work is done only once.
 
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::time::{from_millis, to_millis};
@@ -18,10 +18,10 @@ use crate::limits::MAX_SCHEDULES;
 use crate::tables::format::load;
 use crate::tables::{StateView, Table};
 
-/// What is due at some time.
+/// What is due at a given time.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PointsDue {
-    /// Whether a [`ExpirePoints`](raft_kv_types::PointChange::ExpirePoints) would change anything.
+    /// Whether an [`ExpirePoints`](raft_kv_types::PointChange::ExpirePoints) would change anything.
     pub is_due: bool,
     /// The names of the schedules that are due but cannot create their points, because there are
     /// too many.
@@ -35,13 +35,15 @@ pub fn due(view: &dyn StateView, now: i64) -> Result<PointsDue, StorageFailure> 
         .into_iter()
         .filter(|status| is_due(status, now))
         .partition(|status| has_room(&points, &status.schedule));
+
     Ok(PointsDue {
         is_due: !ready.is_empty() || points.iter().any(|point| has_expired(point, now)),
         blocked: blocked.into_iter().map(|status| status.schedule.name).collect(),
     })
 }
 
-/// Whether a schedule can create a point: there is a free one, or it replaces one of its own.
+/// Returns whether a schedule can create a point, either because the limit allows another point or
+/// because the new point replaces one of the schedule's own.
 fn has_room(points: &[RollbackPoint], schedule: &PointSchedule) -> bool {
     has_free_point(points)
         || points.iter().filter(|point| is_of(point, schedule)).count() >= schedule.keep as usize
@@ -63,7 +65,8 @@ fn is_due(status: &ScheduleStatus, now: i64) -> bool {
     now >= last.saturating_add(every) || last > now.saturating_add(every)
 }
 
-/// Stores a schedule. If one with the same name exists, the interval continues from its last point.
+/// Stores a schedule. If it replaces a schedule with the same name, the interval continues from
+/// that schedule's last point.
 pub(super) fn set(
     batch: &mut ApplyBatch,
     schedule: &PointSchedule,
@@ -75,6 +78,7 @@ pub(super) fn set(
             format!("there are already {MAX_SCHEDULES}, which is the limit; remove one first");
         return Err(Rejection::invalid("schedules", why).into());
     }
+
     let status =
         ScheduleStatus { schedule: schedule.clone(), last: before.and_then(|before| before.last) };
     batch.overlay.put(Table::Points, schedule_key(&schedule.name), &status);
@@ -94,7 +98,7 @@ pub(super) fn remove(
     Ok(PointChangeResponse::Done)
 }
 
-/// Removes expired points and creates those that are due.
+/// Removes the expired points, and creates the points that are due.
 pub(super) fn expire_points(
     batch: &mut ApplyBatch,
     now: i64,
@@ -102,8 +106,9 @@ pub(super) fn expire_points(
     for point in list(batch.view())?.iter().filter(|point| has_expired(point, now)) {
         edit::remove(batch, &point.name)?;
     }
+
     for status in schedules(batch.view())?.into_iter().filter(|status| is_due(status, now)) {
-        // Without room, the schedule stays due, and is tried again once there is a free point.
+        // If there is no room, the schedule stays due and runs as soon as a point is free.
         if has_room(&list(batch.view())?, &status.schedule) {
             run(batch, status.schedule, now)?;
         }
@@ -111,8 +116,8 @@ pub(super) fn expire_points(
     Ok(PointChangeResponse::Done)
 }
 
-/// Creates the next point of a schedule and removes its excess points. If the name is taken, this
-/// one is skipped.
+/// Creates the next point of a schedule and removes its excess points. If the name is already
+/// taken, no point is created this time.
 fn run(batch: &mut ApplyBatch, schedule: PointSchedule, now: i64) -> Result<(), ApplyError> {
     let name = format!("{}-{}", schedule.name, stamp(now));
     if point(batch.view(), &name)?.is_none() {
@@ -127,15 +132,18 @@ fn run(batch: &mut ApplyBatch, schedule: PointSchedule, now: i64) -> Result<(), 
         };
         edit::put(batch, &point);
     }
-    let mut made = list(batch.view())?;
-    made.retain(|point| is_of(point, &schedule));
-    made.sort_by(|one, other| {
+
+    let mut own_points = list(batch.view())?;
+    own_points.retain(|point| is_of(point, &schedule));
+    own_points.sort_by(|one, other| {
         (one.revision, one.created, &one.name).cmp(&(other.revision, other.created, &other.name))
     });
-    let too_many = made.len().saturating_sub(schedule.keep as usize);
-    for point in made.into_iter().take(too_many) {
+
+    let too_many = own_points.len().saturating_sub(schedule.keep as usize);
+    for point in own_points.into_iter().take(too_many) {
         edit::remove(batch, &point.name)?;
     }
+
     let key = schedule_key(&schedule.name);
     batch.overlay.put(
         Table::Points,
@@ -145,7 +153,7 @@ fn run(batch: &mut ApplyBatch, schedule: PointSchedule, now: i64) -> Result<(), 
     Ok(())
 }
 
-/// A readable time without spaces: `20261122T100000Z`.
+/// Formats a time without spaces, such as `20261122T100000Z`.
 fn stamp(millis: i64) -> String {
     let Ok(at) = OffsetDateTime::from_unix_timestamp(millis / 1000) else {
         return millis.to_string();

@@ -1,18 +1,18 @@
 //! Finds the keys that changed since a rollback point, in order and regardless of compaction.
 //!
-//! The revision of each point has a segment in [`Table::Changed`]. It contains the keys that
-//! changed after the point while it was the newest one. The keys that changed since a point are in
-//! its segment and in all later ones.
+//! The revision of each point has a *segment* in [`Table::Changed`], which lists the keys that
+//! changed while that point was the newest. The keys that have changed since a point are therefore
+//! in its own segment and in all later segments.
 //!
 //! When a point is removed, its segment is swept: versions that only this point kept are removed,
 //! and the keys move to the segment of the previous point, if there is one.
 //!
-//! A key that did not exist at its point and is deleted again, such as a lock, is *short-lived*. No
-//! rollback needs it, only a comparison with a revision at which it existed. So it is listed apart,
-//! and only until its delete is compacted.
+//! A key that did not exist at its point and has since been deleted again, such as a lock, is
+//! *short-lived*. No rollback needs it; only a comparison with a revision at which it existed does.
+//! It is therefore listed separately, and only until its deletion is compacted.
 //!
-//! These records are local, because each member sweeps at its own pace. They must not influence the
-//! result of an entry, except through keys that were [`rewritten`], which are the same on every
+//! These records are local, because each member sweeps at its own pace. They must not affect the
+//! result of an entry, except through the keys that were [`rewritten`], which are the same on every
 //! member.
 
 use std::cmp::Reverse;
@@ -37,7 +37,7 @@ use crate::tables::{Pairs, StateBatch, StateView, Table};
 
 /// The tag of keys in segments, followed by the revision and the changed key.
 const KEYS: u8 = CHANGED_TAG;
-/// The same for short-lived keys. The value is the revision of the last delete.
+/// The tag of short-lived keys in segments. The value is the revision of the last deletion.
 const SHORT_LIVED: u8 = b'd';
 /// The tag of segments to sweep, followed by the revision. The value is the last swept record, so
 /// that no step scans the keys that earlier steps removed.
@@ -48,8 +48,8 @@ const REVISITS: u8 = b'r';
 /// The length of the tag and the revision with which each record begins.
 const HEAD_BYTES: usize = 9;
 
-/// Records that the revision `deleted` removes the version `before` of a key, if that makes the key
-/// short-lived. `pin` is the newest point.
+/// Marks `key` as short-lived if deleting its version `before` at the revision `deleted` makes it
+/// so. `pin` is the newest point.
 pub fn note_delete(
     state: &mut Overlay,
     pin: Revision,
@@ -88,7 +88,7 @@ pub fn add_revisit(state: &mut Overlay, key: &[u8]) {
     state.put(Table::Changed, revisit_key(key), &());
 }
 
-/// Records that the rollback has done so.
+/// Records that the rollback has revisited `key`.
 pub(super) fn remove_revisit(state: &mut Overlay, key: &[u8]) {
     state.remove(Table::Changed, revisit_key(key));
 }
@@ -100,7 +100,7 @@ pub(super) fn revisits(
     view.scan(Table::Changed, &[REVISITS], Some(&[REVISITS + 1])).map(|pair| Ok(pair?.0.slice(1..)))
 }
 
-/// Removes all such keys, because the rollback is discarded.
+/// Removes all keys to revisit, because the rollback is being discarded.
 pub fn forget_revisits(state: &mut Overlay) -> Result<(), StorageFailure> {
     for key in revisits(state).collect::<Result<Vec<_>, _>>()? {
         remove_revisit(state, &key);
@@ -124,7 +124,7 @@ fn successor(key: &[u8]) -> Bytes {
     [key, b"\0"].concat().into()
 }
 
-/// The first mark for sweeping from the key `from` on, with its value.
+/// Returns the first sweep mark at or after the key `from`, with its value.
 fn next_mark(view: &dyn StateView, from: &[u8]) -> Result<Option<(Bytes, Bytes)>, StorageFailure> {
     view.scan(Table::Changed, from, Some(&[SWEEP_MARKS + 1])).next().transpose()
 }
@@ -162,8 +162,8 @@ fn segments_since(
     Ok(segments)
 }
 
-/// The keys of a range that changed since a revision with a segment, in ascending order, each once.
-/// Keys that exist neither then nor now may be missing.
+/// An iterator over the distinct keys in a range that have changed since a revision with a segment,
+/// in ascending order. Keys that exist neither at that revision nor now may be omitted.
 pub struct ChangedSince<'a> {
     segments: Vec<Pairs<'a>>,
     /// The next key of each segment that is not exhausted.
@@ -182,7 +182,8 @@ impl<'a> ChangedSince<'a> {
         Self::with_tags(view, &[KEYS], pin, range, after)
     }
 
-    /// Like [`new`](Self::new), but with all keys that exist at a revision that is not compacted.
+    /// Like [`new`](Self::new), but also includes every key that exists at any uncompacted
+    /// revision.
     pub fn with_short_lived(
         view: &'a dyn StateView,
         pin: Revision,
@@ -253,8 +254,8 @@ pub fn needs_sweep(view: &dyn StateView) -> Result<bool, StorageFailure> {
     Ok(next_mark(view, &[SWEEP_MARKS])?.is_some() || kept_changes::needs_removal(view)?)
 }
 
-/// Returns the next batch of sweeping segments of removed points, and whether there are more.
-/// Returns `None` if there is nothing to sweep.
+/// Returns the next batch of writes that sweeps the segments of removed points, and whether there
+/// are more. Returns `None` if there is nothing to sweep.
 pub fn sweep(
     view: &dyn StateView,
     compacted: Revision,
@@ -266,7 +267,7 @@ pub fn sweep(
     };
     let segment = segment_of(&mark)?;
 
-    // The records of the segment that earlier steps have left.
+    // Scan the records of the segment that earlier steps have not swept yet.
     let mut swept: Option<Bytes> = decode(Table::Changed, swept)?;
     let resume_at = swept.as_deref().map(successor).unwrap_or_default();
     let spans = [SHORT_LIVED, KEYS].map(|tag| {

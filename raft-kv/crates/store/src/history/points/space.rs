@@ -1,7 +1,7 @@
 //! How much space rollback points take, and their limit.
 //!
-//! A version may be visible at many points, so no counter can tell what they keep together. It is
-//! measured by a scan.
+//! A version may be visible at many points, so no counter can tell how much they keep in total.
+//! That is measured by a scan instead.
 
 use bytes::Bytes;
 use raft_kv_types::Revision;
@@ -16,17 +16,18 @@ use crate::tables::{StateView, Table};
 /// What is known without a scan. All sizes are bytes of keys and values, as for the quota.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct PointSpace {
-    /// The most that all points may keep.
+    /// The maximum that all points together may keep.
     pub limit: u64,
-    /// They can't keep more than this.
+    /// An upper bound on what the points currently keep.
     pub at_most: u64,
-    /// The size of all history that there has ever been. What points keep grows no faster.
+    /// The total size of all history that was ever written. What the points keep cannot grow faster
+    /// than this.
     pub written: u64,
     /// The revisions of the points.
     pub pins: Vec<Revision>,
 }
 
-/// Returns the limit and what decides whether a scan is needed.
+/// Returns the limit, and the figures that determine whether a scan is needed.
 pub fn point_space(view: &dyn StateView) -> Result<PointSpace, StorageFailure> {
     let LiveUsage { peak, history, .. } = load_meta(view, meta::USED)?;
     let quota = load_meta::<Option<u64>>(view, meta::QUOTA)?.unwrap_or(DEFAULT_QUOTA_BYTES);
@@ -39,8 +40,8 @@ pub fn point_space(view: &dyn StateView) -> Result<PointSpace, StorageFailure> {
     })
 }
 
-/// One step of the scan, which begins with an empty `from`. Returns the size of the old versions
-/// that points keep in it, and where the next step begins.
+/// Performs one step of the scan, which starts with an empty `from`. Returns the size of the old
+/// versions that points keep within this step, and where the next step starts.
 pub fn kept_bytes(
     view: &dyn StateView,
     from: &[u8],
@@ -52,6 +53,7 @@ pub fn kept_bytes(
         if count == COMPACT_STEP_KEYS {
             return Ok((bytes, Some(key)));
         }
+
         let past: SupersededVersion = decode(Table::Past, value)?;
         let key = unescape(&split_past(&key)?.0)?;
         if pinned(&pins.of(&key), past.stored.mod_revision, past.end) {

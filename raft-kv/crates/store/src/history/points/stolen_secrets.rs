@@ -1,5 +1,5 @@
-//! **Property:** no rollback brings back the content of a secret from before a key compromise,
-//! unless it asks for that.
+//! **Property:** a rollback never restores the content of a secret from before a key compromise,
+//! unless the request explicitly allows that.
 
 use raft_kv_types::codec::{Reader, Wire};
 use raft_kv_types::error::{Rejection, StorageFailure};
@@ -28,8 +28,8 @@ struct Secret {
 }
 wire_struct!(Secret { key, name, labels, refs, spec });
 
-/// Rejects a rollback that would revive a secret which one of the first `stolen` object keys has
-/// encrypted.
+/// Rejects a rollback that would restore a secret that was encrypted with one of the first `stolen`
+/// object keys.
 pub fn check_stolen_secrets(
     view: &dyn StateView,
     change: &PointChange,
@@ -42,6 +42,7 @@ pub fn check_stolen_secrets(
     if stolen == 0 || !range.contains(SECRETS.as_bytes()) {
         return Ok(());
     }
+
     let name_if_stolen = |key: &[u8], version: Option<VersionRecord>| {
         let value = version.map(|version| version.value(view, key)).transpose()?;
         let secret = value.and_then(|value| Secret::decode(&mut Reader::new(value)).ok());
@@ -49,6 +50,7 @@ pub fn check_stolen_secrets(
             |secret: &Secret| secret.spec.key().is_some_and(|key| key < FIRST_OBJECT_KEY + stolen);
         Ok::<_, StorageFailure>(secret.filter(is_stolen).map(|secret| secret.name))
     };
+
     let mut names = Vec::new();
     for key in ChangedSince::new(view, pin, &KeyRange::prefix(SECRETS), None)? {
         let key = key?;
@@ -62,9 +64,11 @@ pub fn check_stolen_secrets(
             break;
         }
     }
+
     if names.is_empty() {
         return Ok(());
     }
+
     let why = format!(
         "it would restore secrets from before the compromise: {}; add --keep-secrets to leave all \
          secrets unchanged, or add --revert-secrets and replace them afterwards",

@@ -1,4 +1,4 @@
-//! The socket of the etcd API, which a server in the same process serves.
+//! The socket of the etcd API, which is served by a server in the same process.
 
 use std::net::{SocketAddr, TcpListener};
 
@@ -20,8 +20,8 @@ pub(crate) struct ClientEndpoint {
 }
 
 impl ClientEndpoint {
-    /// The socket of a new member, bound before any file is written. If binding fails and the data
-    /// directory already holds a member, that is reported instead.
+    /// Binds the socket of a new member. If binding fails and the data directory already holds a
+    /// member, that is reported instead, because it is the likely cause.
     pub(crate) fn for_new_member(config: &Config, addr: &str) -> Result<Self, StartError> {
         Self::bind(config.client_addr, config.advertise_client_addr.as_deref(), addr)
             .or_else(|busy| {
@@ -38,8 +38,8 @@ impl ClientEndpoint {
         Ok(Self { url, ..self })
     }
 
-    /// Binds the address. Done before any file is written, so that an address in use leaves nothing
-    /// behind.
+    /// Binds the address. This happens before any file is written, so that an address that is in
+    /// use leaves nothing behind.
     fn bind(
         listen: Option<SocketAddr>,
         advertise: Option<&str>,
@@ -52,6 +52,7 @@ impl ClientEndpoint {
             }
             return Ok(Self { listener: None, addresses: None, url: None });
         };
+
         let (listener, port) = bind_tcp(listen)
             .and_then(|listener| listener.local_addr().map(|bound| (listener, bound.port())))
             .map_err(|error| client_listen_error(listen, &error))?;
@@ -60,9 +61,9 @@ impl ClientEndpoint {
         Ok(Self { listener: Some(listener), addresses, url: None })
     }
 
-    /// The socket of a restarted member. Without new addresses, it keeps the old ones. But if the
-    /// advertised host was that of the member's own address and that address has changed, it
-    /// changes as well.
+    /// Binds the socket of a restarted member, which keeps its old addresses unless it is given new
+    /// ones. However, if the advertised host was the host of the member's own address, it follows
+    /// any change of that address.
     pub(crate) fn for_restart(
         node: &NodeConfig,
         addr_before: &str,
@@ -71,13 +72,15 @@ impl ClientEndpoint {
         let old = node.client.as_ref();
         let listen = overrides.client_addr.unwrap_or(old.map(|(listen, _)| *listen));
         let given = overrides.advertise_client_addr.as_deref();
-        let followed = |address: &str| {
+
+        let follows_member = |address: &str| {
             host_of(address) == host_of(addr_before) && addr_before != node.advertise_addr
         };
         let is_kept = |address: &&str| {
-            overrides.client_addr.is_none() && !address.is_empty() && !followed(address)
+            overrides.client_addr.is_none() && !address.is_empty() && !follows_member(address)
         };
         let kept = old.map(|(_, address)| address.as_str()).filter(is_kept);
+
         Self::bind(listen, given.or(kept), &node.advertise_addr)?
             .with_url(overrides.client_url.clone())
     }

@@ -1,4 +1,4 @@
-//! The current time as the numbers that are stored and sent.
+//! The current time, in the units that are stored and sent.
 
 use std::time::SystemTime;
 

@@ -59,9 +59,9 @@ pub struct Config {
     /// The URL that the cluster lists for an etcd API on sockets that the program binds itself. Not
     /// stored: set it at each start.
     pub client_url: Option<String>,
-    /// Shows no client a certificate with this member's IP addresses, so that workers behind a
-    /// proxy can't learn them. etcd clients must then connect to a host name. Not stored: set it at
-    /// each start.
+    /// Never presents a certificate with this member's IP addresses to a client, so that workers
+    /// behind a proxy cannot learn them. etcd clients must then connect to a host name. Not stored:
+    /// set it at each start.
     pub hide_addresses: bool,
     /// The root CA of a new cluster, as read by
     /// [`read_custom_root`](crate::certificates::read_custom_root). By default the cluster
@@ -79,9 +79,9 @@ pub struct Config {
     pub readmission: Option<Readmission>,
     /// Lets members join without a token, as in etcd. Not stored: set it at each start.
     pub peers: Option<Peers>,
-    /// Forbids a new member to create a cluster, or to take part in that. Set it once the cluster
-    /// exists: a member that has lost its disk then waits for the others, however long they are
-    /// away.
+    /// Forbids a new member to create a cluster, or to take part in creating one. Set it once the
+    /// cluster exists: a member that has lost its disk then waits for the other members, however
+    /// long they are away.
     pub no_create: bool,
     /// The cluster's unlock key. While autolock is on, a member needs it to join and to start
     /// again.
@@ -148,8 +148,9 @@ impl Config {
     /// [`advertise_addr`](Self::advertise_addr) is not set, it is the entry of the list that leads
     /// to this machine.
     ///
-    /// Before that, it listens for members that are not in the list and look for it. To be safe if
-    /// these are off, set [`no_create`](Self::no_create) once the cluster exists.
+    /// Before it creates a cluster, the member listens for members that are looking for it but are
+    /// not in the list. To be safe even if those members are down, set
+    /// [`no_create`](Self::no_create) once the cluster exists.
     #[must_use]
     pub fn join(
         mut self,
@@ -208,7 +209,7 @@ pub struct Tuning {
     /// How long a member with a cluster token or peers listens for members of an existing cluster
     /// before it serves a new one.
     pub listen_before_create: Duration,
-    /// What messages call the setting that lists the members.
+    /// The name that error messages use for the setting that lists the members.
     pub list_option: &'static str,
     /// How long the token of a login stays valid at this member without being used; at least
     /// [`limits::MIN_AUTH_TOKEN_TTL`]. Not stored: set it at each start.
@@ -253,6 +254,7 @@ impl Tuning {
             );
             return Err(Rejection::invalid("memory", why));
         }
+
         if (1..limits::MIN_SNAPSHOT_RATE).contains(&self.snapshot_rate) {
             let why = format!(
                 "{} bytes per second is too low; use 0 for no limit, or at least {}",
@@ -261,6 +263,7 @@ impl Tuning {
             );
             return Err(Rejection::invalid("snapshot rate", why));
         }
+
         for (name, time, least) in [
             ("maximum lag", self.max_lag.unwrap_or(Duration::MAX), limits::MIN_MAX_LAG),
             ("election timeout", self.election_timeout, limits::ELECTION_TIMEOUT),
@@ -273,6 +276,7 @@ impl Tuning {
                 ));
             }
         }
+
         if self.election_timeout > limits::MAX_ELECTION_TIMEOUT {
             let why = format!(
                 "{:?} is too long; use at most {:?}",
@@ -281,6 +285,7 @@ impl Tuning {
             );
             return Err(Rejection::invalid("election timeout", why));
         }
+
         self.retention.as_ref().map_or(Ok(()), Retention::validate)
     }
 }
@@ -343,8 +348,8 @@ impl fmt::Debug for FreeSpace {
 pub struct Overrides {
     /// The name of a restored member, at its first start. Other members ignore it.
     pub name: Option<String>,
-    /// A new listen address. If the last start had an advertised address, and this one has none,
-    /// the member has the default one again.
+    /// A new listen address. If the last start had an advertised address and this start has none,
+    /// the member returns to the default advertised address.
     pub listen_addr: Option<SocketAddr>,
     /// A new advertised address.
     pub advertise_addr: Option<String>,
@@ -385,12 +390,12 @@ setters!(Overrides {
     external_signer: impl Into<Option<ExternalSigner>>,
 });
 
-/// Admits members as etcd does: those of the first list, and those that
+/// Admits members the way etcd does: the members in the initial list, and members that
 /// [`member_add`](crate::Client::member_add) has announced. A peer certificate that names hosts is
-/// accepted only from them.
+/// accepted only from those hosts.
 ///
-/// This is weaker than a token. Without certificates, any process can join in such a place, and
-/// gets all secrets.
+/// This is weaker than a token. Without certificates, any process can join in the place of such a
+/// member, and then receives all secrets.
 #[derive(Clone, Debug)]
 pub struct Peers {
     /// The addresses (`host:port`) of the members that form the cluster, as for [`Config::join`]. A

@@ -40,8 +40,8 @@ pub(crate) struct MemberContext {
     pub(crate) cluster: ClusterId,
     pub(crate) me: NodeId,
     pub(crate) name: String,
-    /// The address that it was started with. The cluster may have recorded another one since: see
-    /// [`record`](Self::record).
+    /// The address that the member was started with. The cluster may have recorded another address
+    /// since; see [`record`](Self::record).
     pub(crate) addr: String,
     /// The addresses of other members that it was started with.
     pub(crate) listed: Vec<String>,
@@ -121,7 +121,7 @@ impl MemberContext {
     }
 
     /// This member's name and addresses, as the cluster has recorded them. If it was started with a
-    /// new address, that one counts until it is recorded.
+    /// new address, that address is returned even before it is recorded.
     pub(crate) fn record(&self) -> Result<MemberRecord, Error> {
         let recorded = self.recorded(self.me)?.filter(|_| self.announced.load(Ordering::Acquire));
         Ok(recorded.unwrap_or_else(|| MemberRecord {
@@ -151,8 +151,8 @@ impl MemberContext {
         })
     }
 
-    /// Whether this member gets an up-to-date state within the timeout of a request. It is no error
-    /// if it does not: it may have no quorum, or receive a large snapshot.
+    /// Whether this member obtains an up-to-date state within the timeout of a request. Failing to
+    /// do so is not an error: it may have no quorum, or be receiving a large snapshot.
     pub(crate) async fn catches_up(&self) -> bool {
         self.barrier(self.runtime.request_timeout()).await.is_ok() && self.has_state()
     }
@@ -180,7 +180,8 @@ impl MemberContext {
         self.freshness.check()
     }
 
-    /// Fails if this member's state may be older than one that it has served before its start.
+    /// Fails if this member's state may be older than a state that it served before it was
+    /// restarted.
     pub(crate) fn check_replayed(&self) -> Result<(), Error> {
         if *self.has_replayed.borrow() { Ok(()) } else { Err(Error::NotDone(NotDone::NoState)) }
     }
@@ -229,7 +230,7 @@ impl MemberContext {
         Ok((header, members))
     }
 
-    /// Whether the cluster accepts changes, as far as this member knows. A new one needs more
+    /// Whether the cluster accepts changes, as far as this member knows. A new cluster needs more
     /// voters first.
     pub(crate) fn accepts_changes(&self) -> bool {
         if !self.formed.load(Ordering::Relaxed)

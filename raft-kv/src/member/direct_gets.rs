@@ -1,21 +1,23 @@
-//! Decides whether a get of one key may read a file on the thread that serves clients.
+//! Decides whether a single-key get may read a file on the thread that serves clients.
 //!
-//! From the kernel's cache, that takes less time than a change of threads. From a disk, it would
-//! hold up all other clients. Only the duration tells which it was. So slow gets have a budget: a
-//! leaky bucket, kept as the time at which it is empty again.
+//! If the data is in the kernel's cache, reading it is faster than switching threads. If it comes
+//! from the disk, it holds up all other clients. Only the duration reveals which case it was, so
+//! slow gets are charged against a budget: a leaky bucket, represented by the time at which it will
+//! be empty again.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// A get that takes longer has waited for the disk, or for the processor.
+/// A get that takes longer than this has waited for the disk or for the processor.
 const SLOW: Duration = Duration::from_micros(200);
-/// Such gets may take a third of the time. On a busy machine, less would be used up by those that
-/// wait for the processor.
+/// Slow gets may take up a third of the time. On a busy machine, a smaller budget would be used up
+/// by gets that merely wait for the processor.
 const SLOW_COST: u32 = 3;
-/// Other clients notice a get that takes longer. Such gets may take a hundredth of the time.
+/// A get that takes longer than this is noticeable to other clients. Such gets may take up a
+/// hundredth of the time.
 const VERY_SLOW: Duration = Duration::from_millis(20);
 const VERY_SLOW_COST: u32 = 100;
-/// While the bucket holds more than this, gets take the path of ranges.
+/// While the bucket holds more than this, gets are handled on another thread, like ranges.
 const CAPACITY: Duration = Duration::from_millis(60);
 const MAX_COST: Duration = Duration::from_secs(60);
 

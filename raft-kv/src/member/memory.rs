@@ -130,6 +130,7 @@ fn limits_below(root: &Path) -> Vec<u64> {
         .split_whitespace()
         .nth(1)
         .and_then(|kib| kib.parse::<u64>().ok());
+
     let mut limits = Vec::from_iter(machine.map(|kib| kib << 10));
     for line in read("proc/self/cgroup".as_ref()).lines() {
         let (folder, group, file) = match line.split_once(":/") {
@@ -139,6 +140,7 @@ fn limits_below(root: &Path) -> Vec<u64> {
             }
             _ => continue,
         };
+
         let limit =
             |group| read(&Path::new(folder).join(group).join(file)).trim().parse::<u64>().ok();
         limits.extend(Path::new(group).ancestors().filter_map(limit));

@@ -1,10 +1,10 @@
 //! Chooses the revision and the term with which a restored or recovered cluster continues.
 //!
-//! They must be higher than any that clients have seen. The data does not tell which those are: the
-//! same backup may have been restored before, or another member recovered. So they are taken from
-//! the clock, which a cluster does not overtake with fewer than [`CLOCK_REVISIONS_PER_SECOND`] on
-//! average. Until the year 2089 the numbers have at most 14 digits, which is what Lua's JSON
-//! encoder writes.
+//! They must be higher than any that clients have seen, but the data does not reveal what those
+//! are: the same backup may have been restored before, or another member may have been recovered.
+//! They are therefore taken from the clock, which a cluster cannot overtake as long as it averages
+//! fewer than [`CLOCK_REVISIONS_PER_SECOND`]. Until the year 2089, the numbers have at most 14
+//! digits, which is the precision of Lua's JSON encoder.
 
 use std::time::{Duration, SystemTime};
 
@@ -28,8 +28,9 @@ pub(crate) fn unused_term(known: Term, now: SystemTime) -> Term {
     unused(known, RECOVERY_TERMS, now)
 }
 
-/// The margin is only for a clock that is wrong. As a minimum, it would give the same number to all
-/// restores that soon follow an earlier one.
+/// Returns the number for `now`, or `known + margin` if the clock is wrong. The margin is not used
+/// as a minimum, because all restores that closely follow an earlier restore would then get the
+/// same number.
 fn unused(known: u64, margin: u64, now: SystemTime) -> u64 {
     let since = now.duration_since(SystemTime::UNIX_EPOCH + EPOCH).unwrap_or_default();
     let by_clock = since.as_micros() * u128::from(CLOCK_REVISIONS_PER_SECOND) / 1_000_000;

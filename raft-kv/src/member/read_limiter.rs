@@ -1,5 +1,5 @@
 //! Limits blocking reads of the state. Reads of many keys wait for each other, and do not delay
-//! short ones for long. The reads of one caller do not delay those of others.
+//! short reads for long. One caller's reads do not delay other callers.
 
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
@@ -17,14 +17,14 @@ use crate::runtime::NodeRuntime;
 /// thread pool.
 struct ReadLimiter(LazyLock<FairQueue<Option<NodeId>>>);
 
-/// For reads of at most [`limits::MAX_SHORT_READ_KEYS`] keys. One that has to skip very many
-/// deleted keys takes long nevertheless, so one caller can't have all turns.
+/// The limiter for reads of at most [`limits::MAX_SHORT_READ_KEYS`] keys. Even such a read is slow
+/// if it has to skip very many deleted keys, so no caller can take all turns.
 static SHORT_READS: ReadLimiter = ReadLimiter(LazyLock::new(|| {
     FairQueue::new(limits::MAX_RANGE_READS, limits::MAX_RANGE_READS / 2)
 }));
 
-/// For all other reads, including those of the whole store. As above, one caller can't have all
-/// turns.
+/// The limiter for all other reads, including reads of the whole store. Here, too, no caller can
+/// take all turns.
 static LARGE_READS: ReadLimiter = ReadLimiter(LazyLock::new(|| {
     FairQueue::new(limits::MAX_LARGE_READS, limits::MAX_LARGE_READS / 2)
 }));
@@ -33,7 +33,7 @@ static LARGE_READS: ReadLimiter = ReadLimiter(LazyLock::new(|| {
 /// out to be large is stopped, and starts again when it is its turn among the large ones.
 ///
 /// # Errors
-/// [`NotDone::Busy`] if it was not its turn in time, and those of `read`.
+/// [`NotDone::Busy`] if its turn did not come in time, and any error from `read`.
 pub(crate) async fn read_state<R: Send + 'static>(
     runtime: &Arc<NodeRuntime>,
     caller: Option<NodeId>,
@@ -48,9 +48,11 @@ pub(crate) async fn read_state<R: Send + 'static>(
         let mut keys = limits::MAX_SHORT_READ_KEYS;
         state.read(|view| read_limited(view, &mut keys, &*first))
     };
+
     if let Some(result) = SHORT_READS.run(caller, timeout, short).await?? {
         return Ok(result?);
     }
+
     read_large(runtime, caller, timeout.saturating_sub(since.elapsed()), move |view| read(view))
         .await
 }

@@ -1,4 +1,5 @@
-//! Admission: a client's request is checked against the limits and queued for its stage.
+//! Admission: checks a client's request against the limits, and queues it for the stage that serves
+//! it.
 
 use std::time::Duration;
 
@@ -15,8 +16,7 @@ use crate::wire::PeerFrame;
 use crate::{limits, request};
 
 impl<L: LogView> Engine<L> {
-    /// Queues a request for the stage that serves it, or answers it with an error. Nothing is
-    /// changed in that case.
+    /// Queues a request for the stage that serves it, or rejects it without changing anything.
     pub(crate) fn admit_request(
         &mut self,
         now: Duration,
@@ -54,18 +54,19 @@ impl<L: LogView> Engine<L> {
         request::admit(request)?;
 
         if let NodeRequest::Command { command, origin } = request {
-            // A cluster version that is applied here precedes in the log everything proposed from
-            // now on.
+            // A cluster version that has been applied here precedes, in the log, everything that is
+            // proposed from now on.
             check_command(command, self.supported_versions.cluster)?;
             self.leases.admit(origin.node, command, self.max_leases)?;
         }
 
-        // A paused member would never see the result of a write. Its clients should use another one.
+        // A paused member would never see the result of a write, so its clients should use another
+        // member.
         if self.disk.pause(now).is_some() && matches!(request, NodeRequest::Command { .. }) {
             return Err(Error::NotDone(NotDone::DiskFull));
         }
 
-        // A member with this many waiting reads is overloaded, and takes no request of any kind.
+        // A member with this many waiting reads is overloaded, and accepts no requests of any kind.
         let waiting = self.pending_reads.len() + self.transfers.len();
         if waiting >= limits::MAX_WAITING_REQUESTS {
             return Err(Error::NotDone(NotDone::Busy));
@@ -73,8 +74,8 @@ impl<L: LogView> Engine<L> {
         Ok(())
     }
 
-    /// Only the leader has the timers of leases. It answers after a read index round, which shows
-    /// that it still leads.
+    /// Passes a lease request to the leader, which has the only lease timers. The leader responds
+    /// after a read index round has confirmed that it still leads.
     pub(crate) fn send_lease_request(
         &mut self,
         now: Duration,
@@ -92,7 +93,8 @@ impl<L: LogView> Engine<L> {
         }
     }
 
-    /// Begins a leadership transfer (thesis, §3.10). It is answered when the leader has changed.
+    /// Begins a leadership transfer (Raft thesis, section 3.10). The request is answered once the
+    /// leader has changed.
     fn start_transfer(
         &mut self,
         now: Duration,

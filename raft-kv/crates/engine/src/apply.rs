@@ -1,5 +1,5 @@
-//! The apply stage: committed entries go through the state machine, in order and many in one batch.
-//! The results go to the loop and to watchers.
+//! The apply stage, which runs committed entries through the state machine in order and in batches.
+//! The results go to the engine's loop and to watchers.
 //!
 //! No request is answered and no watcher is notified before the batch is in the store.
 
@@ -144,8 +144,8 @@ impl<S: StateStore> Applier<S> {
         &self.journal
     }
 
-    /// Sets how many keys one step of a rollback looks at. All members of a cluster must have the
-    /// same number.
+    /// Sets how many keys one step of a rollback examines. The number must be the same on all
+    /// members of a cluster.
     #[must_use]
     pub fn with_steps(mut self, keys: usize) -> Self {
         self.step_keys = keys;
@@ -153,7 +153,7 @@ impl<S: StateStore> Applier<S> {
         self
     }
 
-    /// The report that the loop needs at its start.
+    /// Returns the report that the loop needs at startup.
     pub fn start(&self) -> Result<ApplyReport, StorageFailure> {
         self.whole_state(false)
     }
@@ -168,13 +168,16 @@ impl<S: StateStore> Applier<S> {
         self.machine.as_ref().map(StateMachine::applied).unwrap_or_default()
     }
 
+    /// Returns a report that describes the whole state, rather than what has changed in it.
     fn whole_state(&self, installed: bool) -> Result<ApplyReport, StorageFailure> {
         let Some(machine) = &self.machine else {
             return Ok(ApplyReport::default());
         };
+
         let (leases, members) = self.store.view(|view| {
             (raft_kv_store::read::lease_grants(view), raft_kv_store::read::members(view))
         });
+
         Ok(ApplyReport {
             applied: machine.applied(),
             revision: machine.revision(),
@@ -228,8 +231,9 @@ impl<S: StateStore> Applier<S> {
         }
     }
 
-    /// Writes the next batch. Returns whether there are more. Nothing else may be done here before
-    /// the last one. It gets entries after its first one only while it `has_time`.
+    /// Writes the next batch, and returns whether there are more. No other method may be called
+    /// until the last batch has been written. A batch is extended beyond its first entry only while
+    /// `has_time` returns true.
     pub fn advance(
         &mut self,
         in_progress: &mut ApplyInProgress,
@@ -266,7 +270,7 @@ impl<S: StateStore> Applier<S> {
         let changed = self.read_changed_records(&applied)?;
 
         let machine = self.machine.as_ref().expect("it has just applied");
-        // The clients of an earlier boot no longer wait.
+        // Clients from before a restart are no longer waiting.
         let is_awaited = |outcome: &ProposalResult| {
             outcome.request.member == self.me && outcome.request.boot == self.boot
         };
@@ -331,17 +335,19 @@ impl<S: StateStore> Applier<S> {
                 .with_clients(self.me, self.boot)
                 .with_journal(self.journal.clone())
         });
+
         self.space_low = self.store.view(raft_kv_store::read::is_space_low)?;
-        let at = self.applied();
-        if at.index != meta.index || at.term != meta.term {
+        let applied = self.applied();
+        if applied.index != meta.index || applied.term != meta.term {
             return Err(StorageFailure::damaged(
                 "received snapshot",
                 format!(
                     "it ends at entry {} of term {}, but the leader announced entry {} of term {}",
-                    at.index, at.term, meta.index, meta.term
+                    applied.index, applied.term, meta.index, meta.term
                 ),
             ));
         }
+
         self.whole_state(true)
     }
 

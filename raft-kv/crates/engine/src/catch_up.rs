@@ -1,5 +1,5 @@
-//! What a leader knows about the members that are behind: which log entries the receivers of
-//! snapshots still need, and why a member may never catch up.
+//! What a leader knows about members that are behind: which log entries the receivers of snapshots
+//! still need, and why a member may never catch up.
 //!
 //! A snapshot is useful only if the leader still has the entries that follow it. If the transfer
 //! takes longer than the log is normally retained, the member would receive one snapshot after
@@ -100,7 +100,7 @@ impl LaggingMember {
         }
 
         if !progress.recent_active {
-            // The member is down, which is a problem of another kind.
+            // The member is down, which is reported separately.
             self.problem = None;
             self.sample = None;
         } else if is_discarded(self.matched) || self.matched < self.snapshot.unwrap_or(0) {

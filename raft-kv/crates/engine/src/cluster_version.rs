@@ -1,7 +1,7 @@
-//! Which cluster versions the members support, as far as one member knows.
+//! Tracks which cluster versions the members support.
 //!
-//! A report counts for a few seconds, and only for the incarnation in which it was made. So the
-//! version stays where it is while a member is down, or has joined and not reported yet.
+//! A report is valid for a few seconds, and only for the incarnation that made it. The cluster
+//! version is therefore not raised while a member is down, or has joined but not yet reported.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use raft_kv_types::{ClusterVersion, Incarnation, NodeId};
 
 use crate::{limits, mutation};
 
-/// How long a report counts.
+/// How long a report is valid.
 const REPORT_LIFETIME: Duration = limits::TICK.saturating_mul(50);
 
 /// A member's report of the highest version that it supports.
@@ -29,7 +29,7 @@ pub(crate) struct SupportedVersions {
     pub(crate) cluster: ClusterVersion,
     /// The last report of each other member.
     pub(crate) reports: BTreeMap<NodeId, VersionReport>,
-    /// When this member last reported or proposed.
+    /// When this member last reported its version or proposed a new cluster version.
     pub(crate) last: Option<Duration>,
     pub(crate) due: bool,
 }
@@ -45,8 +45,9 @@ impl SupportedVersions {
         }
     }
 
-    /// The highest version that all `members` support, and the incarnations in which they reported
-    /// it.
+    /// Returns the highest version that all `members` support, and the incarnations that reported
+    /// it. Returns `None` if a report is missing, or if that version is no higher than the
+    /// cluster's.
     pub(crate) fn common(
         &mut self,
         now: Duration,
@@ -54,20 +55,22 @@ impl SupportedVersions {
         members: impl Iterator<Item = (NodeId, Incarnation)>,
     ) -> Option<(ClusterVersion, Vec<(NodeId, Incarnation)>)> {
         self.reports.retain(|_, report| now.saturating_sub(report.received) < REPORT_LIFETIME);
-        let mut to = self.own;
+
+        let mut lowest = self.own;
         let mut counted = vec![(me, own_incarnation)];
         for (id, newest) in members.filter(|(id, _)| *id != me) {
             match self.reports.get(&id).filter(|report| report.incarnation.number >= newest.number)
             {
                 Some(report) => {
-                    to = to.min(report.version);
+                    lowest = lowest.min(report.version);
                     counted.push((id, report.incarnation));
                 }
                 None if mutation!(RaiseClusterVersionEarly) => {}
                 None => return None,
             }
         }
-        (to > self.cluster).then_some((to, counted))
+
+        (lowest > self.cluster).then_some((lowest, counted))
     }
 }
 

@@ -51,7 +51,7 @@ impl<L: LogView> Engine<L> {
         Ok(())
     }
 
-    /// Takes what the apply stage reports about the disks.
+    /// Records what the apply stage reports about the disks.
     pub(crate) fn note_disk_usage(
         &mut self,
         now: Duration,
@@ -72,8 +72,8 @@ impl<L: LogView> Engine<L> {
         self.report_disk(now, out);
     }
 
-    /// Tells Raft how far the state machine has come, and takes as many committed entries as the
-    /// disk has room for.
+    /// Tells Raft how far the state machine has progressed, and fetches as many committed entries
+    /// as the disk has room for.
     pub(crate) fn resume_applying(
         &mut self,
         now: Duration,

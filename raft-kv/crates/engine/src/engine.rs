@@ -1,9 +1,12 @@
-//! One member's decisions: everything between clients, peers, the log and the state machine.
+//! The decision logic of one member, which connects clients, peers, the log and the state machine.
 //!
-//! The code is pure: inputs and the time are arguments, effects are return values. A request is
-//! never answered before its entry is applied. A read is never served without a confirmed index. A
-//! lease expiry proposed by a deposed leader has no effect. [`Engine::process`] calls the stages
-//! in the order of the data flow.
+//! The code is pure: inputs and the time are arguments, and effects are return values.
+//! [`Engine::process`] calls the stages in the order of the data flow. It maintains these
+//! invariants:
+//!
+//! - A request is never answered before its entry has been applied.
+//! - A read is never served without a confirmed index.
+//! - A lease expiry that a deposed leader has proposed has no effect.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, SystemTime};
@@ -53,7 +56,8 @@ pub enum EngineInput<P> {
     Requests(Vec<LocalRequest>),
     /// A log write is on disk.
     Durable(P),
-    /// The apply stage finished a piece of work. Boxed, because most calls have no such input.
+    /// The apply stage has finished a piece of work. The report is boxed to keep the other inputs
+    /// small.
     Applied(Box<ApplyReport>),
     /// The apply stage has completed a step of removing old versions, which has no report.
     ApplyStep,
@@ -92,15 +96,15 @@ pub enum EngineInput<P> {
     /// This member's disk was measured; `None` if that has failed. This must be repeated regularly,
     /// because each measurement allows only a limited amount of writes.
     DiskMeasured(Option<DiskMeasurement>),
-    /// Whether the threads that serve this member's clients hang. They do not, until this input
-    /// says so.
+    /// Whether the threads that serve this member's clients are stuck. They are assumed to be
+    /// working until this input says otherwise.
     ClientThreadsHang(bool),
     /// The process is shutting down.
     Stop,
 }
 
-/// What one call of [`Engine::process`] causes. Frames are sent first, then the writes go to the
-/// log.
+/// The effects of one call to [`Engine::process`]. The caller sends the frames first, and then
+/// passes the writes to the log.
 #[derive(Debug)]
 pub struct EngineOutput<W> {
     /// Frames to send to members.
@@ -121,7 +125,7 @@ pub struct EngineOutput<W> {
     pub flush: bool,
     /// Whether that flush also erases data sealed with a retired data key from the state's files.
     pub rewrite: bool,
-    /// The log was truncated up to this index. Older checkpoints are of no use.
+    /// The log was truncated up to this index, which makes older checkpoints useless.
     pub truncated_to: Option<Index>,
     /// Set when the role, the term or the leader changed.
     pub leadership: Option<Leadership>,
@@ -129,12 +133,12 @@ pub struct EngineOutput<W> {
     pub silent_leader: Option<NodeId>,
     /// Set when the members changed.
     pub members: Option<Vec<Member>>,
-    /// This member's data directory is an old copy. The member must not vote or acknowledge
-    /// anything, and stops.
+    /// Set if this member's data directory is an old copy. The member must then stop, without
+    /// voting or acknowledging anything.
     pub stale_directory: Option<StaleDirectory>,
     /// When to call [`Engine::process`] again, even without input.
     pub wake: Option<Duration>,
-    /// Nothing prevents the process from exiting any more.
+    /// Whether the shutdown is complete, so that the process may exit.
     pub stopped: bool,
 }
 
@@ -187,7 +191,7 @@ pub(crate) struct CommitAnnouncer {
     pub(crate) deadline: Option<Duration>,
 }
 
-/// A client's request to move leadership, until another member leads.
+/// A client's request to transfer the leadership, which is pending until another member leads.
 #[derive(Debug)]
 pub(crate) struct PendingTransfer {
     pub(crate) ticket: Ticket,
@@ -195,7 +199,7 @@ pub(crate) struct PendingTransfer {
     pub(crate) to: Option<NodeId>,
 }
 
-/// One member's decisions: see the module documentation.
+/// The decision logic of one member; see the module documentation.
 pub struct Engine<L: LogView> {
     pub(crate) core: RaftCore<L>,
     pub(crate) me: NodeId,
@@ -225,8 +229,9 @@ pub struct Engine<L: LogView> {
     /// The last entry that the state machine has reported as applied.
     pub(crate) applied: SnapshotMeta,
     pub(crate) revision: Revision,
-    /// For each snapshot that is not installed yet, oldest first: its log write and all later ones.
-    /// The log must not drop entries before the state that covers them is in place.
+    /// The log writes that are held back for each snapshot that is not installed yet, oldest first:
+    /// the snapshot's own write and all later writes. The log must not drop entries before the
+    /// state that covers them is in place.
     pub(crate) held_writes: VecDeque<Vec<L::Write>>,
     pub(crate) flushes: FlushSchedule,
     /// Entries up to here may hold data sealed with a retired key. They are kept only for followers
@@ -254,7 +259,7 @@ pub struct Engine<L: LogView> {
 }
 
 impl<L: LogView> Engine<L> {
-    /// Starts from the log and from what the state holds.
+    /// Creates an engine from the log and from the report on the stored state.
     pub fn new(
         identity: &EngineIdentity,
         log: L,
@@ -268,20 +273,24 @@ impl<L: LogView> Engine<L> {
             applied: start.applied.index,
             conf: start.applied.conf.clone(),
         };
+
         let incarnation = Incarnation { number: identity.incarnation, boot: identity.boot };
         let mut directory_check =
             StaleDirectoryCheck::new(identity.me, incarnation, &start.applied.conf);
         let mut core = RaftCore::new(options, log)?;
         core.defer_commit_messages();
         let status = core.status();
+
         directory_check
             .begin(start.incarnations.unwrap_or_default(), (status.term, status.last_index));
+
         let mut leases = LeaseTimers::default();
         leases.reset(
             start.all_leases.as_deref().unwrap_or_default(),
             start.applied.index,
             Duration::ZERO,
         );
+
         Ok(Self {
             leadership: core.leadership(),
             core,
@@ -327,7 +336,7 @@ impl<L: LogView> Engine<L> {
         })
     }
 
-    /// Lowers the number of leases up to which this member's clients get new ones.
+    /// Lowers the number of leases beyond which this member grants no more to its clients.
     #[must_use]
     pub fn with_max_leases(mut self, max_leases: usize) -> Self {
         self.max_leases = max_leases;
@@ -341,8 +350,8 @@ impl<L: LogView> Engine<L> {
         self
     }
 
-    /// Sets the time for the next entries that this member proposes as the leader. It only dates
-    /// revisions; no decision of Raft depends on it.
+    /// Sets the timestamp for the next entries that this member proposes as the leader. It is only
+    /// used to date revisions; none of Raft's decisions depend on it.
     pub fn set_wall_clock(&mut self, now: SystemTime) {
         self.wall_clock = to_millis(now);
     }
@@ -362,7 +371,7 @@ impl<L: LogView> Engine<L> {
         &self.pending
     }
 
-    /// The status of raft.
+    /// The status of the Raft core.
     pub fn status(&self) -> RaftStatus {
         self.core.status()
     }
@@ -378,8 +387,8 @@ impl<L: LogView> Engine<L> {
         self.core.last_index()
     }
 
-    /// The number of ticks that may be handled together, when the last of them is due: until then,
-    /// nothing depends on the time. At least 1.
+    /// The number of ticks that may be handled together when the last of them is due, because
+    /// nothing depends on the time until then. It is at least 1.
     pub fn ticks_together(&self) -> u32 {
         let is_idle = self.pending.is_empty()
             && self.pending_reads.is_empty()
@@ -391,7 +400,7 @@ impl<L: LogView> Engine<L> {
         if is_idle { self.core.quiet_ticks() } else { 1 }
     }
 
-    /// The numbers of this member's proposals.
+    /// Statistics on this member's proposals.
     pub fn proposal_counts(&self) -> ProposalCounts {
         self.pending.counts()
     }
@@ -424,9 +433,11 @@ impl<L: LogView> Engine<L> {
     ) -> Result<EngineOutput<L::Write>, StorageFailure> {
         let mut out = EngineOutput::default();
         self.advance_lease_clock(now);
+
         for input in inputs {
             self.handle_input(now, input, &mut out)?;
         }
+
         self.adopt_lease_times();
         self.propose(now, &mut out)?;
         self.announce_commit(now, &mut out)?;
@@ -434,6 +445,7 @@ impl<L: LogView> Engine<L> {
         self.confirm_reads(now, &mut out)?;
         self.serve_reads(&mut out);
         self.check_stop(now, &mut out);
+
         Ok(out)
     }
 
@@ -442,6 +454,7 @@ impl<L: LogView> Engine<L> {
         self.leads() && self.applied.term == self.leadership.term
     }
 
+    /// Lets time pass for the leases, but only while clients are able to renew them.
     fn advance_lease_clock(&mut self, now: Duration) {
         // Renewals do not wait for entries, but some clients renew only after a write.
         let pause = self.lease_clock.apply_pause(now, self.applied.index, self.core.last_index());

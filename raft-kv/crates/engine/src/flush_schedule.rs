@@ -1,5 +1,5 @@
-//! When the state is flushed: after enough bytes or time, after a change that must survive a crash,
-//! and to erase data that is sealed with a retired key.
+//! Decides when the state is flushed: after enough bytes or time, after a change that must survive
+//! a crash, and to erase data that is sealed with a retired key.
 
 use std::time::Duration;
 
@@ -58,7 +58,7 @@ pub(crate) struct FlushSchedule {
     pub(crate) quota: Option<u64>,
     /// While the disk is low, this many bytes of entries trigger a flush, so that the log can shrink.
     pub(crate) low_disk_bytes: Option<u64>,
-    /// What the last flush of this incarnation has covered.
+    /// The last entry that a flush has covered since the process started.
     pub(crate) flushed: SnapshotMeta,
     unflushed_bytes: usize,
     last_flush: Duration,
@@ -73,18 +73,19 @@ pub(crate) struct FlushSchedule {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Flush {
     Plain,
-    /// It also erases data sealed with a retired key from the state's files.
+    /// A flush that also erases data sealed with a retired key from the state's files.
     Rewrite,
 }
 
 impl FlushSchedule {
-    /// Counts applied entries. A running flush may already relieve the memory for writes.
+    /// Counts applied entries. A shortage of memory requests a flush, unless a running flush may
+    /// already relieve it.
     pub(crate) fn applied(&mut self, bytes: usize, is_memory_short: bool) {
         self.unflushed_bytes += bytes;
         self.is_requested |= is_memory_short && self.running.is_none();
     }
 
-    /// Flushes as soon as no other flush runs.
+    /// Requests a flush as soon as no other flush is running.
     pub(crate) fn request(&mut self) {
         self.is_requested = true;
     }
@@ -105,11 +106,12 @@ impl FlushSchedule {
         let is_due = self.unflushed_bytes >= self.retention.flush_bytes
             || self.low_disk_bytes.is_some_and(|bytes| self.unflushed_bytes as u64 > bytes)
             || (since >= self.retention.flush_after && self.unflushed_bytes > 0);
-        // The last attempt left something, or this member restarted before it was complete.
-        let retries = must_erase && since >= ERASE_RETRY_INTERVAL;
-        if self.running.is_some() || !(is_due || self.is_requested || retries) {
+        // The last attempt left some data behind, or this member restarted before it was complete.
+        let is_erase_due = must_erase && since >= ERASE_RETRY_INTERVAL;
+        if self.running.is_some() || !(is_due || self.is_requested || is_erase_due) {
             return None;
         }
+
         self.is_requested = false;
         self.running = Some(if must_erase { Flush::Rewrite } else { Flush::Plain });
         self.running

@@ -14,8 +14,8 @@ pub(crate) type CloseRange = (Term, u64, u64);
 pub(crate) struct ForwardRetry {
     /// When this member last asked the leader.
     pub(crate) last_sent: Option<Duration>,
-    /// What the leader closed last. Everything that it had proposed of it is applied with this
-    /// index.
+    /// The range that the leader closed last. Once this index is applied, so is every request in
+    /// the range that the leader had proposed.
     pub(crate) confirmed: Option<(CloseRange, Index)>,
     /// As leader: the highest closed request number for each incarnation of a member.
     pub(crate) closed: BTreeMap<(NodeId, u64), u64>,
@@ -24,15 +24,15 @@ pub(crate) struct ForwardRetry {
 }
 
 impl ForwardRetry {
-    /// The term changed. The new leader accepts nothing of the previous term, so earlier closes are
-    /// obsolete.
+    /// Forgets all closed ranges after a change of term, because the new leader accepts no requests
+    /// from the previous term.
     pub fn leader_changed(&mut self) {
         self.last_sent = None;
         self.closed.clear();
         self.requesters.clear();
     }
 
-    /// Whether the request arrived after its sender had given it up.
+    /// Whether the request arrived after its sender had given up on it.
     pub fn is_closed(&self, request: &RequestId) -> bool {
         let closed = self.closed.get(&(request.member, request.boot));
         closed.is_some_and(|up_to| request.seq <= *up_to)

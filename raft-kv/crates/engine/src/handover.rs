@@ -1,11 +1,11 @@
-//! A leader whose disk, state machine or threads for clients stall still sends heartbeats, so
-//! nobody would replace it. It hands over by itself, to a member whose [health](crate::health) is
-//! better.
+//! A leader whose disk, state machine or client threads have stalled still sends heartbeats, so
+//! nobody would replace it. It therefore hands over voluntarily to a member whose
+//! [health](crate::health) is better.
 //!
-//! If all members are slow, or all apply a large entry, it stays: an election would only add to the
-//! delay.
+//! If all members are slow, or all are applying a large entry, it stays, because an election would
+//! only add to the delay.
 //!
-//! A planned handover also passes on the [times of leases](crate::lease_handover).
+//! A planned handover also passes on the [remaining time of each lease](crate::lease_handover).
 //!
 //! The handover is Raft's leadership transfer (thesis, §3.10): the leader stops appending, brings
 //! its successor up to date, and tells it to campaign at once.
@@ -24,8 +24,8 @@ use crate::wire::PeerFrame;
 use crate::{limits, mutation};
 
 impl<L: LogView> Engine<L> {
-    /// Called after a heartbeat of the leader, and after each batch during a job. A read replica
-    /// sends no reports, because it never leads or votes.
+    /// Reports this member's health to the leader. Called after each heartbeat, and after each
+    /// batch during a job. A read replica sends no reports, because it never leads or votes.
     pub(crate) fn report_health(&mut self, now: Duration, out: &mut EngineOutput<L::Write>) {
         if let Some(leader) = self.leadership.leader.filter(|leader| *leader != self.me)
             && (self.kinds.get(&self.me) != Some(&MemberKind::Replica) || mutation!(PromoteReplica))
@@ -48,14 +48,14 @@ impl<L: LogView> Engine<L> {
         }
     }
 
-    /// The last report of a member, unless it is old.
+    /// The last report from a member, unless it is out of date.
     pub(crate) fn health_of(&self, now: Duration, id: NodeId) -> Option<Health> {
         let (at, health) = self.health_reports.get(&id)?;
         (now < *at + self.election_timeout / 2).then_some(*health)
     }
 
-    /// Whether a vote for this member makes nothing worse. With a full disk, it would stop all
-    /// writes.
+    /// Whether the member `id` can become a voter without harming the cluster. A voter with a full
+    /// disk, for example, would stop all writes.
     pub(crate) fn may_get_vote(&self, now: Duration, id: NodeId) -> bool {
         let is_fit = |health: Health| health.apply_delay < self.election_timeout;
         self.health_of(now, id).is_some_and(is_fit) && !self.disk_reports.is_low(id)
@@ -76,8 +76,8 @@ impl<L: LogView> Engine<L> {
             .map(|(id, _)| id)
     }
 
-    /// Moves the leadership to `to`, or else to the best successor. Without reports, Raft chooses
-    /// by the logs.
+    /// Transfers the leadership to `to`, or else to the best successor. If there are no health
+    /// reports, Raft chooses the member with the longest log.
     pub(crate) fn transfer_to(
         &mut self,
         now: Duration,
@@ -91,7 +91,7 @@ impl<L: LogView> Engine<L> {
         Ok(())
     }
 
-    /// On each tick: measures this member's delays. A leader hands over if they exceed the election
+    /// Measures this member's delays on each tick. A leader hands over if they exceed the election
     /// timeout.
     pub(crate) fn check_health(
         &mut self,
@@ -100,6 +100,7 @@ impl<L: LogView> Engine<L> {
     ) -> Result<(), StorageFailure> {
         static STALLED: LogLimit = LogLimit::new();
         static HANDED_OVER: LogLimit = LogLimit::new();
+
         let sync_delay = limits::TICK * self.core.sync_delay() as u32;
         // A member that is paused for lack of disk space would not apply the next entry.
         let apply_delay =
@@ -107,21 +108,25 @@ impl<L: LogView> Engine<L> {
         let client_delay = self.health.client_delay(now);
         let delay = sync_delay.max(apply_delay).max(client_delay);
         self.health.note_delay(now, delay, self.election_timeout);
+
         if !self.leads()
             || delay <= self.election_timeout
             || self.core.status().transfer_to.is_some()
         {
             return Ok(());
         }
-        // The successor can't count on a vote that this member would have to sync.
+
+        // The successor cannot count on this member's vote if this member is unable to sync it.
         let can_be_elected =
             sync_delay < self.election_timeout / 2 || self.core.others_are_quorum();
-        // While this member still applies the writes of others, every report is behind it.
+        // If only the client threads are stuck, this member still applies writes, so every report
+        // is behind it.
         let least_applied =
             if client_delay > self.election_timeout { 0 } else { self.applied.index };
         let is_better =
             |health: &Health| health.worst_delay < delay / 2 && health.applied >= least_applied;
         let successor = self.best_successor(now, is_better).filter(|_| can_be_elected);
+
         let Some(to) = successor.filter(|_| !mutation!(StalledLeaderStays)) else {
             if let Some(omitted) = STALLED.admit() {
                 tracing::warn!(
@@ -134,6 +139,7 @@ impl<L: LogView> Engine<L> {
             }
             return Ok(());
         };
+
         if let Some(omitted) = HANDED_OVER.admit() {
             tracing::warn!(
                 ?sync_delay, ?apply_delay, ?client_delay, %to, omitted,
@@ -141,32 +147,39 @@ impl<L: LogView> Engine<L> {
                  load"
             );
         }
-        // Leases get their full time, because the clients of this member have to find another one.
+
+        // Leases get their full time, because this member's clients have to find another member
+        // first.
         self.step(now, RaftInput::Transfer { to: Some(to) }, out)
     }
 
-    /// This member has just ceased to be the leader of `term`.
+    /// Sends the remaining time of each lease to the successor. Called when this member stops being
+    /// the leader of `term`.
     pub(crate) fn send_lease_times(&mut self, term: Term, out: &mut EngineOutput<L::Write>) {
         let Some(to) = self.lease_handover.successor.take() else { return };
         let in_millis =
             |(id, left): (LeaseId, Duration)| (id, left.as_nanos().div_ceil(1_000_000) as u64);
-        let all: Vec<_> = self.leases.remaining(self.lease_clock.now()).map(in_millis).collect();
-        for some in all.chunks(LEASES_PER_FRAME) {
-            let times = LeaseTimes { term, applied: self.applied.index, remaining: some.to_vec() };
+        let remaining: Vec<_> =
+            self.leases.remaining(self.lease_clock.now()).map(in_millis).collect();
+
+        for chunk in remaining.chunks(LEASES_PER_FRAME) {
+            let times = LeaseTimes { term, applied: self.applied.index, remaining: chunk.to_vec() };
             out.frames.push((to, PeerFrame::LeaseTimes(times)));
         }
     }
 
-    /// Uses the times that have arrived, as soon as it can.
+    /// Applies the lease times that the previous leader has sent, as soon as this member knows all
+    /// leases.
     pub(crate) fn adopt_lease_times(&mut self) {
         let previous = self.leadership.term.saturating_sub(1);
         self.lease_handover.received.retain(|times| times.term == previous);
         if !self.has_applied_own_term() {
             return;
         }
+
         for times in std::mem::take(&mut self.lease_handover.received) {
             for (id, millis) in times.remaining {
-                // A renewal that the handover has delayed still arrives in time.
+                // Leave enough time for a renewal that the handover has delayed.
                 let left = Duration::from_millis(millis).max(self.election_timeout);
                 self.leases.shorten(id, times.applied, self.lease_clock.now() + left);
             }

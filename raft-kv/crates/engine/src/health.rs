@@ -8,8 +8,8 @@ use raft_kv_types::{Index, wire_report};
 
 use crate::limits::TICK;
 
-/// The least time between two reports. Heartbeats for reads come much more often than the regular
-/// ones.
+/// The minimum time between two reports. Heartbeats for reads are much more frequent than regular
+/// heartbeats.
 const REPORT_INTERVAL: Duration = Duration::from_millis(75);
 
 /// What a follower reports.
@@ -23,7 +23,7 @@ pub struct Health {
     pub apply_delay: Duration,
     /// For how much of that time the state machine has not completed a step.
     pub apply_pause: Duration,
-    /// The longest wait for the disk, the state machine or the threads for clients within the last
+    /// The longest wait for the disk, the state machine or the client threads within the last
     /// election timeout.
     pub worst_delay: Duration,
 }
@@ -32,22 +32,25 @@ wire_report!(Health { applied, apply_delay as micros, worst_delay as micros, app
 /// Measures the health of this member.
 #[derive(Debug, Default)]
 pub(crate) struct HealthMeter {
-    /// The work of the apply stage, oldest first: since when the entries up to an index wait.
+    /// The pending work of the apply stage, oldest first: the time since which the entries up to an
+    /// index have been waiting.
     waiting: VecDeque<(Duration, Index)>,
     worst_delay: Duration,
     worst_at: Duration,
-    /// When the apply stage has last completed a step.
+    /// When the apply stage last completed a step.
     pub(crate) stepped_at: Duration,
-    /// Set while the threads for clients hang.
+    /// Set while the client threads are stuck.
     pub(crate) clients_wait_since: Option<Duration>,
     next_report: Duration,
 }
 
 impl HealthMeter {
-    /// The entries up to `index` can be applied from now on.
+    /// Notes that the entries up to `index` can now be applied.
     pub(crate) fn committed(&mut self, now: Duration, index: Index) {
         match self.waiting.back_mut() {
             Some((_, last)) if *last >= index => {}
+
+            // Entries from the same tick share one record, which keeps the queue short.
             Some((since, last)) if now < *since + TICK => *last = index,
             _ => self.waiting.push_back((now, index)),
         }
@@ -68,7 +71,7 @@ impl HealthMeter {
         self.clients_wait_since.map_or(Duration::ZERO, |since| now.saturating_sub(since))
     }
 
-    /// Takes note of a delay. The worst one is remembered for the time `memory`.
+    /// Records a delay. The worst delay is remembered for the duration `memory`.
     pub(crate) fn note_delay(&mut self, now: Duration, delay: Duration, memory: Duration) {
         if delay >= self.worst_delay || now >= self.worst_at + memory {
             self.worst_delay = delay;
@@ -81,12 +84,13 @@ impl HealthMeter {
         self.next_report = Duration::ZERO;
     }
 
-    /// The report for the leader, unless it has just had one.
+    /// Returns the report for the leader, unless a report was sent very recently.
     pub(crate) fn report(&mut self, now: Duration, applied: Index) -> Option<Health> {
         if now < self.next_report {
             return None;
         }
         self.next_report = now + REPORT_INTERVAL;
+
         let apply_delay = self.apply_delay(now);
         let worst_delay = self.worst_delay.max(apply_delay);
         let apply_pause = apply_delay.min(now.saturating_sub(self.stepped_at));

@@ -13,14 +13,14 @@ use crate::engine::{Engine, EngineOutput};
 use crate::limits;
 use crate::wire::PeerFrame;
 
-/// How often an incarnation that is not recorded yet is announced to the leader, and proposed by
-/// it.
+/// How often an incarnation that has not been recorded yet is announced to the leader, and proposed
+/// by the leader.
 const ANNOUNCE_INTERVAL: Duration = limits::TICK.saturating_mul(10);
 /// The interval at which the other members are sent this member's promises, if they have changed.
 const PROMISE_INTERVAL: Duration = limits::TICK.saturating_mul(20);
 
 impl<L: LogView> Engine<L> {
-    /// The last promise of another member that this one has seen, for checks.
+    /// The last promise that this member has seen from the member `id`, for the simulator's checks.
     pub fn promise_of(&self, id: NodeId) -> (Term, Index) {
         self.directory_check.promises.get(&id).copied().unwrap_or_default()
     }
@@ -37,8 +37,10 @@ impl<L: LogView> Engine<L> {
         if self.directory_check.incarnation.number == 0 {
             return;
         }
+
         self.directory_check.sent_to.clear();
         self.directory_check.settle(now, self.me, &self.applied.conf);
+
         if self.directory_check.is_passive() {
             let conf = self.directory_check.voters(&self.applied.conf);
             for id in conf.voters.iter().copied() {
@@ -46,22 +48,25 @@ impl<L: LogView> Engine<L> {
             }
             return;
         }
+
         self.share_promise(now, out);
-        let recorded = self.directory_check.recorded.get(&self.me).is_some_and(|incarnation| {
+        let is_recorded = self.directory_check.recorded.get(&self.me).is_some_and(|incarnation| {
             incarnation.number >= self.directory_check.incarnation.number
         });
-        if recorded || self.members.len() < 2 {
+
+        if is_recorded || self.members.len() < 2 {
             return;
         }
-        let again = self
+        let is_due = self
             .directory_check
             .last_sent_to_leader
             .is_none_or(|at| now.saturating_sub(at) >= ANNOUNCE_INTERVAL);
+
         match self.leadership.leader {
             Some(leader) if leader == self.me => {
                 self.queue_incarnation_record(now, self.me, self.directory_check.incarnation)
             }
-            Some(leader) if again => {
+            Some(leader) if is_due => {
                 self.directory_check.last_sent_to_leader = Some(now);
                 self.send_incarnation(leader, out);
             }
@@ -69,15 +74,17 @@ impl<L: LogView> Engine<L> {
         }
     }
 
-    /// Sends this member's last promise to all members, because the leader alone may forget it.
+    /// Sends this member's last promise to all members, because the leader alone might forget it.
     fn share_promise(&mut self, now: Duration, out: &mut EngineOutput<L::Write>) {
         if now.saturating_sub(self.directory_check.shared_at) < PROMISE_INTERVAL {
             return;
         }
+
         if self.leads() {
             let status = self.core.status();
             self.directory_check.note_own_promise(Some((status.term, status.persisted)));
         }
+
         let (term, index) = self.directory_check.own_promise;
         if self.directory_check.shared_promise != self.directory_check.own_promise {
             self.directory_check.shared_promise = self.directory_check.own_promise;
@@ -95,6 +102,7 @@ impl<L: LogView> Engine<L> {
         {
             return;
         }
+
         let end = self.directory_check.is_passive().then_some(self.directory_check.began);
         out.frames.push((
             to,
@@ -125,13 +133,16 @@ impl<L: LogView> Engine<L> {
         let leads = self.leadership.ready && self.has_applied_own_term();
         let conf = self.applied.conf.clone();
         let applied = self.applied.index;
+
         out.frames
             .push((from, PeerFrame::IncarnationReply { incarnation, stale, leads, conf, applied }));
         if stale.is_some() {
             return;
         }
+
         let known = self.directory_check.announced.entry(from).or_default();
         *known = (*known).max(incarnation);
+
         if self.leads() {
             self.queue_incarnation_record(now, from, incarnation);
         }
@@ -148,9 +159,10 @@ impl<L: LogView> Engine<L> {
         if incarnation != self.directory_check.incarnation {
             return;
         }
+
         match stale {
-            // A promise made after the check was over says nothing about the start of this
-            // incarnation.
+            // A promise that was made after the check had finished says nothing about how this
+            // incarnation started.
             Some(StaleDirectory::Promised { .. }) if self.directory_check.finished => {}
             Some(stale) => self.mark_stale(stale, out),
             None => {
@@ -169,10 +181,11 @@ impl<L: LogView> Engine<L> {
     ) {
         self.directory_check.recorded = incarnations.into_iter().collect();
         let own = self.directory_check.recorded.get(&self.me).copied().unwrap_or_default();
-        let later = own.number > self.directory_check.incarnation.number
+
+        let is_superseded = own.number > self.directory_check.incarnation.number
             || (own.number == self.directory_check.incarnation.number
                 && own.boot != self.directory_check.incarnation.boot);
-        if self.directory_check.incarnation.number > 0 && later {
+        if self.directory_check.incarnation.number > 0 && is_superseded {
             self.mark_stale(StaleDirectory::Incarnation { newest: own.number }, out);
         }
     }
@@ -191,15 +204,20 @@ impl<L: LogView> Engine<L> {
     }
 
     fn queue_incarnation_record(&mut self, now: Duration, id: NodeId, incarnation: Incarnation) {
-        let recorded = self
+        let is_recorded = self
             .directory_check
             .recorded
             .get(&id)
             .is_some_and(|known| known.number >= incarnation.number);
-        let lately = self.directory_check.proposed.get(&id).is_some_and(|(known, at)| {
-            *known == incarnation && now.saturating_sub(*at) < ANNOUNCE_INTERVAL
-        });
-        if !recorded && !lately && self.members.iter().any(|member| member.record.id == id) {
+        let was_just_proposed =
+            self.directory_check.proposed.get(&id).is_some_and(|(known, at)| {
+                *known == incarnation && now.saturating_sub(*at) < ANNOUNCE_INTERVAL
+            });
+
+        if !is_recorded
+            && !was_just_proposed
+            && self.members.iter().any(|member| member.record.id == id)
+        {
             self.directory_check.due.insert(id, incarnation);
         }
     }

@@ -1,4 +1,4 @@
-//! What holds between the parts of an [`Engine`] after each call of `process`.
+//! The invariants between the parts of an [`Engine`], which hold after each call to `process`.
 
 use raft_kv_consensus::raft::LogView;
 use raft_kv_types::RaftRole;
@@ -6,7 +6,7 @@ use raft_kv_types::RaftRole;
 use crate::engine::Engine;
 
 impl<L: LogView> Engine<L> {
-    /// Returns the first invariant that does not hold. The simulator asks after each step.
+    /// Returns the first invariant that does not hold. The simulator checks this after each step.
     pub fn broken_invariant(&self) -> Option<&'static str> {
         let raft = self.core.status();
         let leads = raft.role == RaftRole::Leader;

@@ -1,5 +1,6 @@
-//! The lease requests of this member's clients that were sent to the leader, or must be sent again.
-//! A request or its response may be lost. Renewing twice has the same effect as renewing once.
+//! The lease requests from this member's clients that have been sent to the leader, or must be sent
+//! again. A request or its response may be lost, and repeating it is safe, because renewing twice
+//! has the same effect as renewing once.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,10 +17,10 @@ pub(crate) struct LeaseCall {
     pub(crate) renew: bool,
 }
 
-/// The calls without a result.
+/// The calls that have no result yet.
 #[derive(Debug, Default)]
 pub(crate) struct LeaseCalls {
-    /// By number, with the time they were sent.
+    /// The sent calls by number, each with the time at which it was sent.
     sent: BTreeMap<u64, (LeaseCall, Duration)>,
     last_number: u64,
     retries: Vec<LeaseCall>,
@@ -47,12 +48,13 @@ impl LeaseCalls {
         self.retries.extend(std::mem::take(&mut self.sent).into_values().map(|(call, _)| call));
     }
 
-    /// Forgets the sent calls whose clients no longer wait.
+    /// Forgets the sent calls whose clients are no longer waiting.
     pub(crate) fn forget(&mut self, is_gone: impl Fn(Ticket) -> bool) {
         self.sent.retain(|_, (call, _)| !is_gone(call.ticket));
     }
 
-    /// Takes the calls to send again, among them those without a response within `timeout`.
+    /// Takes the calls that must be sent again, including any that have had no response within
+    /// `timeout`.
     pub(crate) fn take_due(&mut self, now: Duration, timeout: Duration) -> Vec<LeaseCall> {
         let is_late = |sent: Duration| now.saturating_sub(sent) >= timeout;
         self.retries

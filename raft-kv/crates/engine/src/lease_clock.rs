@@ -7,18 +7,18 @@ use raft_kv_types::Index;
 
 use crate::limits;
 
-/// The most that the clock advances at once. A leader that runs sends heartbeats more often, so
-/// after a longer pause, renewals may wait in its inbox.
+/// The most that the clock advances in one step. A running leader sends heartbeats more often than
+/// this, so a longer gap means that it was suspended, and renewals may be waiting in its inbox.
 const MAX_STEP: Duration = limits::TICK.saturating_mul(2 * limits::HEARTBEAT_TICKS as u32);
 
-/// The time for the timers of leases.
+/// The clock for the lease timers.
 #[derive(Debug, Default)]
 pub(crate) struct LeaseClock {
     now: Duration,
     /// The member's time at the last step.
     stepped_at: Duration,
     applied: Index,
-    /// The member's time when it had last applied an entry, or had none to apply.
+    /// The member's time when it last applied an entry, or had none to apply.
     progressed_at: Duration,
 }
 
@@ -27,8 +27,8 @@ impl LeaseClock {
         self.now
     }
 
-    /// Takes note of the progress through the log. Returns for how long entries have waited without
-    /// any.
+    /// Records the progress through the log, and returns how long entries have been waiting without
+    /// any progress.
     pub(crate) fn apply_pause(
         &mut self,
         now: Duration,
@@ -42,7 +42,8 @@ impl LeaseClock {
         now.saturating_sub(self.progressed_at)
     }
 
-    /// Lets the time since the last call pass, if the member `serves` clients as their leader.
+    /// Advances the clock by the time since the last call, but only if the member `serves` clients
+    /// as their leader.
     pub(crate) fn advance(&mut self, now: Duration, serves: bool) {
         let passed = now.saturating_sub(self.stepped_at);
         self.stepped_at = now;

@@ -1,9 +1,9 @@
-//! A leader that hands over as planned tells its successor how much time each lease has left.
-//! Otherwise every rolling restart would renew all leases.
+//! In a planned handover, the leader tells its successor how much time each lease has left.
+//! Otherwise, every rolling restart would renew all leases.
 //!
-//! It sends the times after it has stepped down, so they include each renewal that it has
-//! confirmed. They count only in the next term, because a leader in between may have confirmed
-//! others. Without them, leases get their full time.
+//! The leader sends the times after it has stepped down, so they reflect every renewal that it has
+//! confirmed. They are valid only in the next term, because an intermediate leader may have
+//! confirmed further renewals. Without them, leases get their full time.
 
 use raft_kv_types::{Index, LeaseId, NodeId, Term, wire_struct};
 
@@ -14,9 +14,10 @@ pub(crate) const LEASES_PER_FRAME: usize = 8192;
 /// The remaining times of some leases.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LeaseTimes {
-    /// The term in which the sender has led.
+    /// The term in which the sender was the leader.
     pub term: Term,
-    /// Its last applied entry. A later one may have granted a new lease with the same ID.
+    /// The sender's last applied entry. A later entry may have granted a new lease with the same
+    /// ID.
     pub applied: Index,
     /// Each lease with its time in milliseconds.
     pub remaining: Vec<(LeaseId, u64)>,

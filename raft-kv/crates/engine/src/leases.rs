@@ -2,9 +2,9 @@
 //! decides when a lease expires, and its decision carries its term. Otherwise a deposed leader
 //! could end a lease that its successor has renewed (etcd #15247).
 //!
-//! A lease never ends earlier than its time to live after the last renewal that a quorum confirmed.
-//! A new leader gives every lease its full time to live, unless `lease_handover` knows better. All
-//! times here are those of `lease_clock`.
+//! A lease never ends sooner than its time to live after the last renewal that a quorum has
+//! confirmed. A new leader gives every lease its full time to live, unless `lease_handover`
+//! provides the remaining times. All times in this module come from `lease_clock`.
 //!
 //! These are etcd's leases on keys, after Gray and Cheriton, "Leases" (SOSP 1989). They have
 //! nothing to do with a leader's lease for reads, which raft-kv does not use.
@@ -23,24 +23,25 @@ use crate::{limits, mutation};
 const EXPIRY_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of expiries that are proposed and not applied yet. Writes wait behind them.
 const MAX_EXPIRING: usize = 4 * limits::MAX_LEASES_PER_EXPIRY;
-/// What a client with too many leases has used up.
+/// The name of the limit in the error for a client with too many leases.
 const LIMITED_LEASES: &str = "leases that the setting `memory` allows";
 
 #[derive(Debug, Default)]
 struct LeaseDeadlines {
     /// When each lease expires.
     due: BTreeMap<LeaseId, Duration>,
-    /// The same, ordered by time.
+    /// The same deadlines, ordered by time.
     by_time: BTreeSet<(Duration, LeaseId)>,
     /// Expired leases whose expiry is proposed and not applied yet, with the time of the proposal.
     expiring: BTreeMap<LeaseId, Duration>,
-    /// The same, ordered by time, so that expiries to propose again are found without a search.
+    /// The same leases, ordered by time, so that expiries which must be proposed again are found
+    /// without a search.
     proposed: BTreeSet<(Duration, LeaseId)>,
-    /// The leases of each expiry that is not applied yet, with an index that is not before its
-    /// entry.
-    logged: VecDeque<(Index, Vec<LeaseId>)>,
-    /// Leases whose revocation is proposed and not applied yet, with an index that is not before
+    /// The leases of each expiry that has not been applied yet, with an upper bound on the index of
     /// its entry.
+    logged: VecDeque<(Index, Vec<LeaseId>)>,
+    /// The leases whose revocation has been proposed but not applied yet, with an upper bound on
+    /// the index of its entry.
     revoking: BTreeMap<LeaseId, Index>,
     /// The number of leases examined to find expired ones.
     #[cfg(test)]
@@ -53,7 +54,7 @@ struct Grant {
     ttl: i64,
     /// The node whose client requested the lease.
     node: Option<NodeId>,
-    /// An index that is not before the entry that granted it.
+    /// An upper bound on the index of the entry that granted the lease.
     index: Index,
     /// Whether this member has renewed it since it last became the leader.
     is_renewed: bool,
@@ -75,7 +76,7 @@ pub enum LeaseLookup {
     Status(LeaseStatus),
     /// The lease does not exist.
     NotFound,
-    /// The lease is being ended. Ask again when that is applied.
+    /// The lease is being ended. Ask again once that has been applied.
     Expiring,
 }
 
@@ -94,13 +95,13 @@ impl LeaseTimers {
         }
     }
 
-    /// Rejects a command that grants a lease to a client that has its share of `max`: as many as
-    /// are still free. Those that are being granted are not counted, so the client can have a few
-    /// more.
+    /// Rejects a command that grants a lease to a client which already holds as many leases as are
+    /// still free out of `max`. Grants in progress are not counted, so a client can get a few more.
     pub fn admit(&self, node: Option<NodeId>, command: &Command, max: usize) -> Result<(), Error> {
         if node.is_none() || !matches!(command, Command::LeaseGrant { .. }) {
             return Ok(());
         }
+
         let held = self.by_node.get(&node).copied().unwrap_or_default();
         let free = max.saturating_sub(self.granted.len());
         if held < free {
@@ -110,7 +111,7 @@ impl LeaseTimers {
         }
     }
 
-    /// Takes in which leases were granted or ended by the entries up to `index`.
+    /// Records the leases that the entries up to `index` have granted or ended.
     pub fn applied(&mut self, changes: &[LeaseChange], index: Index, now: Duration) {
         for change in changes {
             match *change {
@@ -128,6 +129,7 @@ impl LeaseTimers {
                             held.remove();
                         }
                     }
+
                     if let Some(deadlines) = &mut self.deadlines {
                         if let Some(proposed) = deadlines.expiring.remove(&id) {
                             deadlines.proposed.remove(&(proposed, id));
@@ -154,10 +156,11 @@ impl LeaseTimers {
         }
     }
 
-    /// This member became the leader: every lease gets its full time to live.
+    /// Gives every lease its full time to live, because this member has become the leader.
     pub fn start_leading(&mut self, now: Duration) {
         self.deadlines = Some(LeaseDeadlines::default());
         self.granted.values_mut().for_each(|grant| grant.is_renewed = false);
+
         for (id, Grant { ttl, .. }) in self.granted.clone() {
             let time =
                 if mutation!(ExpireLeasesImmediately) { Duration::ZERO } else { time_of(ttl) };
@@ -174,8 +177,9 @@ impl LeaseTimers {
         all.map(move |(id, due)| (*id, due.saturating_sub(now)))
     }
 
-    /// Lets a lease expire at `due`, as the previous leader would have. That one knew neither of
-    /// grants after the index `known`, nor of this member's renewals.
+    /// Lets a lease expire at `due`, as it would have under the previous leader. The lease is left
+    /// alone if it was granted after the index `known` or renewed by this member, because the
+    /// previous leader knew of neither.
     pub fn shorten(&mut self, id: LeaseId, known: Index, due: Duration) {
         let is_unchanged =
             self.granted.get(&id).is_some_and(|grant| grant.index <= known && !grant.is_renewed);
@@ -185,7 +189,7 @@ impl LeaseTimers {
         }
     }
 
-    /// This member does not lead any more.
+    /// Drops the timers, because this member is no longer the leader.
     pub fn stop_leading(&mut self) {
         self.deadlines = None;
     }
@@ -228,23 +232,26 @@ impl LeaseTimers {
         })
     }
 
-    /// Renews a lease or returns its remaining time. Only for a leader that a quorum has confirmed
-    /// since the request arrived.
+    /// Renews a lease or returns its remaining time. The caller must be a leader that a quorum has
+    /// confirmed since the request arrived.
     pub fn lookup(&mut self, id: LeaseId, renew: bool, now: Duration) -> LeaseLookup {
         let Some(grant) = self.granted.get_mut(&id) else {
             return LeaseLookup::NotFound;
         };
         let ttl = grant.ttl;
+
         let Some(deadlines) = &self.deadlines else {
             return LeaseLookup::Expiring;
         };
         if deadlines.expiring.contains_key(&id) {
             return LeaseLookup::Expiring;
         }
+
         if renew {
             grant.is_renewed = true;
             self.set(id, now + time_of(ttl));
         }
+
         let due = self
             .deadlines
             .as_ref()
@@ -270,6 +277,7 @@ impl LeaseTimers {
         let Some(deadlines) = &mut self.deadlines else {
             return Vec::new();
         };
+
         let mut ids = Vec::new();
         while ids.len() < limits::MAX_LEASES_PER_EXPIRY
             && let Some(id) = deadlines.next_due(now)
@@ -283,8 +291,8 @@ impl LeaseTimers {
 }
 
 impl LeaseDeadlines {
-    /// An entry ends only as many leases as fit into memory. Makes those due again at once that the
-    /// expiries up to the index `applied` have left.
+    /// Makes leases due again immediately if the expiries up to the index `applied` have left them
+    /// in place. This happens because an entry ends only as many leases as fit into memory.
     fn continue_expiries(&mut self, applied: Index, now: Duration) {
         while self.logged.front().is_some_and(|(index, _)| *index <= applied) {
             let (_, ids) = self.logged.pop_front().expect("it was just looked at");
@@ -308,25 +316,29 @@ impl LeaseDeadlines {
         }
     }
 
-    /// Takes the next expired lease: first those to be proposed again, then new ones.
+    /// Takes the next expired lease. Expiries that must be proposed again come before new expiries.
     fn next_due(&mut self, now: Duration) -> Option<LeaseId> {
         #[cfg(test)]
         {
             self.looked_at += 1;
         }
+
         if let Some(&(proposed, id)) = self.proposed.first()
             && proposed + EXPIRY_RETRY_INTERVAL <= now
         {
             self.proposed.pop_first();
             return Some(id);
         }
+
         if self.expiring.len() >= MAX_EXPIRING {
             return None;
         }
+
         let &(due, id) = self.by_time.first()?;
         if due > now {
             return None;
         }
+
         self.by_time.pop_first();
         self.due.remove(&id);
         Some(id)

@@ -40,14 +40,14 @@ pub const DISK_ALARM_TIMEOUT: Duration = Duration::from_secs(10);
 
 // Recovery and restore
 
-/// A new epoch or a restored cluster begins with a revision and a term of this many for each second
-/// since the beginning of 2026.
+/// A new epoch or a restored cluster starts with a revision and a term that are this many times the
+/// number of seconds since the beginning of 2026.
 pub const CLOCK_REVISIONS_PER_SECOND: u64 = 50_000;
-/// The increase of the revision instead, if the clock gives no higher one. It covers a week of
-/// 1,500 writes per second.
+/// How much the revision is increased if the clock does not yield a higher revision. This covers a
+/// week of 1,500 writes per second.
 pub const RECOVERY_REVISIONS: i64 = 1_000_000_000;
-/// The increase of the term instead, if the clock gives no higher one. It
-/// covers 30 years with one election per second.
+/// How much the term is increased if the clock does not yield a higher term. This covers 30 years
+/// of one election per second.
 pub const RECOVERY_TERMS: u64 = 1_000_000_000;
 
 // Snapshots between members

@@ -1,4 +1,4 @@
-//! Which entries the Raft log keeps after a flush of the state.
+//! Decides which entries the Raft log keeps after the state has been flushed.
 //!
 //! No entry is removed before the state that contains it is flushed. A follower that responds gets
 //! the entries that it lacks from the log, up to a limit; beyond it, it gets a snapshot.
@@ -37,7 +37,8 @@ impl<L: LogView> Engine<L> {
         self.core.log().erased_to() < self.erase_to
     }
 
-    /// The state is flushed up to `meta`: removes the log entries that no member needs any more.
+    /// Removes the log entries that no member needs any more, now that the state is flushed up to
+    /// `meta`.
     pub(crate) fn flushed(
         &mut self,
         now: Duration,
@@ -49,7 +50,8 @@ impl<L: LogView> Engine<L> {
         self.truncate_log(now, is_rewritten, out)
     }
 
-    /// Removes the entries that no member needs any more. `is_rewritten`: see [`Flush::Rewrite`].
+    /// Removes the entries that no member needs any more. `is_rewritten` tells whether the last
+    /// flush was a [`Flush::Rewrite`].
     pub(crate) fn truncate_log(
         &mut self,
         now: Duration,
@@ -60,10 +62,13 @@ impl<L: LogView> Engine<L> {
         let truncate_to = self.last_unneeded(now, meta.index);
         let first = self.core.log().first_index();
         let erases = self.must_erase() && truncate_to >= self.erase_to && truncate_to + 1 >= first;
-        // The state's files are first: after a restart, only the log shows whether this was done.
+
+        // The state's files must be erased before the log, because after a restart only the log
+        // shows whether erasing is still needed.
         if (truncate_to < first && !erases) || (erases && !is_rewritten) {
             return Ok(());
         }
+
         // The configuration at the boundary is kept by the state. The log keeps the newest one it
         // knows.
         let term = self
@@ -72,6 +77,7 @@ impl<L: LogView> Engine<L> {
             .term(truncate_to)?
             .expect("a flushed entry that is not truncated is in the log");
         let boundary = SnapshotMeta { index: truncate_to, term, conf: meta.conf };
+
         // Entries that arrived in the meantime keep their files until the next attempt.
         self.step(
             now,
@@ -93,21 +99,22 @@ impl<L: LogView> Engine<L> {
             ..
         } = self.flushes.retention;
 
-        // Entries are not kept for members that might return if their key is retired.
+        // If entries are sealed with a retired key, they are not kept for members that might
+        // return.
         let keep = if self.must_erase() { 0 } else { keep_for_followers };
         let beyond = |bytes| self.core.log().first_within(bytes).saturating_sub(1).min(flushed);
-        // A member that has missed more than the quota is served as well by a snapshot.
+        // A member that has missed more than the quota is served just as well by a snapshot.
         let quota = self.flushes.quota.unwrap_or(u64::MAX).max(MIN_KEPT_LOG_BYTES);
         let for_absent = flushed.saturating_sub(keep).max(beyond(quota));
 
-        // Each start reads the whole log, so it is long only while a member is behind.
+        // Every start reads the whole log, so keep it long only while a member is behind.
         let is_short = self.disk.space <= DiskSpace::Short;
         let usual_bytes = if is_short { MIN_KEPT_LOG_BYTES } else { USUAL_KEPT_LOG_BYTES };
         let mut unneeded = for_absent.max(beyond(usual_bytes));
         let mut slowest_voter = flushed;
         for (id, progress) in self.core.status().progress {
-            // Followers that respond get more: they may be catching up from a snapshot, and would
-            // need the next one.
+            // More is kept for followers that respond. They may be catching up from a snapshot, and
+            // would otherwise need another.
             let responds = progress.recent_active
                 || self.responders.heard_within(now, id, ACTIVE_FOLLOWER_WINDOW);
             let oldest = if responds { 0 } else { for_absent };
@@ -118,13 +125,15 @@ impl<L: LogView> Engine<L> {
                 slowest_voter = slowest_voter.min(progress.matched);
             }
         }
+
         let keeps_little = self.must_erase() || self.disk.is_low();
         if let Some(checkpoint) = self.snapshots.needed_after(now, keeps_little) {
             unneeded = unneeded.min(checkpoint);
         }
 
-        // If this disk is low, the other disks probably have no room for a snapshot. So the log keeps
-        // a few entries for a member that restarts, and as long as possible all that a voter lacks.
+        // If this disk is low, the other disks probably have no room for a snapshot. The log
+        // therefore keeps a few entries for a member that restarts and, for as long as possible,
+        // everything that a voter lacks.
         if let Some(bytes) = self.disk.low_log_bytes() {
             let spared_after = if self.disk.is_critical() { flushed } else { slowest_voter };
             unneeded = unneeded.max(beyond(bytes).min(spared_after));

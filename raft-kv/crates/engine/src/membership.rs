@@ -1,10 +1,10 @@
-//! What the leader checks before it proposes a membership change, and when it promotes a learner to
-//! voter.
+//! The checks that the leader makes before it proposes a membership change, and the rule for
+//! promoting a learner to voter.
 //!
 //! A change that would cost the cluster its quorum is rejected before it gets into the log.
 //!
 //! Members are added and removed one at a time, which needs no joint consensus (thesis, §4.1). A
-//! new one is a learner until it has caught up (§4.2.1).
+//! new member is a learner until it has caught up (§4.2.1).
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! The deliberate bugs of this crate and of those below it. Each proves that a checker can fail.
+//! The deliberate bugs in this crate and in the crates below it. Each proves that a checker can
+//! fail.
 
 pub use raft_kv_consensus::mutation::*;
 pub use raft_kv_store::mutation::*;
@@ -14,6 +15,7 @@ raft_kv_types::mutations! {
     RenewAfterApply,
     /// A read replica becomes a voter when it has caught up.
     PromoteReplica,
-    /// A leader stays although its disk, its state machine or its threads for clients hang.
+    /// A leader stays in office although its disk, its state machine or its client threads are
+    /// stuck.
     StalledLeaderStays,
 }

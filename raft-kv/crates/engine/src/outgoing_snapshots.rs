@@ -9,12 +9,12 @@ use raft_kv_types::{Index, NodeId};
 use crate::disk::DiskSpace;
 use crate::limits::CHECKPOINT_RETENTION;
 
-/// A member that has received a whole snapshot and is silent for this long is probed.
+/// A member that has received a whole snapshot is probed after it has been silent for this long.
 const INSTALL_PROBE_DELAY: Duration = Duration::from_secs(2);
 /// How long an unused checkpoint is kept while the disk is low.
 const LOW_DISK_RETENTION: Duration = Duration::from_secs(3);
-/// After a checkpoint that was too large for its receiver is removed, the next one waits this long.
-/// Only in between can this member shrink its files.
+/// After a checkpoint that was too large for its receiver has been removed, the next checkpoint
+/// waits this long. This member can shrink its files only while there is no checkpoint.
 const PAUSE_AFTER_REFUSAL: Duration = Duration::from_secs(10);
 
 /// The newest checkpoint and its receivers.
@@ -23,7 +23,7 @@ pub(crate) struct OutgoingSnapshots {
     /// The last entry in the newest checkpoint.
     checkpoint: Option<Index>,
     is_making_checkpoint: bool,
-    /// The checkpoint is kept until then, for members whose transfer broke.
+    /// The checkpoint is kept until this time, for members whose transfer was interrupted.
     pub(crate) keep_until: Duration,
     /// When the checkpoint was made, or was last sent to a member that had room for it.
     used_at: Duration,
@@ -85,8 +85,8 @@ impl OutgoingSnapshots {
         }
     }
 
-    /// Takes the members that received a snapshot but have not reported its installation. A member
-    /// that is probed too early gets a second snapshot for nothing. A member that is never probed
+    /// Takes the members that have received a snapshot but not reported its installation. A member
+    /// that is probed too early gets a second snapshot needlessly. A member that is never probed
     /// stays behind if it found the files damaged or if its response was lost.
     pub(crate) fn take_due_probes(&mut self, now: Duration) -> Vec<NodeId> {
         let is_late = |at: &Duration| now.saturating_sub(*at) >= INSTALL_PROBE_DELAY;

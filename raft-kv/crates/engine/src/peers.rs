@@ -1,7 +1,7 @@
-//! Handles frames from other members. Raft's messages go to the core in one piece. Forwarded
-//! requests are accepted if this member leads. Responses go to local clients.
+//! Handles frames from other members. Raft messages are passed to the core in one batch, forwarded
+//! requests are accepted if this member leads, and responses go to local clients.
 //!
-//! The sender is verified by its certificate and speaks only for itself.
+//! The sender has been verified by its certificate, and may speak only for itself.
 
 use std::time::Duration;
 
@@ -44,7 +44,7 @@ impl<L: LogView> Engine<L> {
         Ok(())
     }
 
-    /// Handles one frame. A message of Raft is only added to `messages`.
+    /// Handles one frame. A Raft message is merely added to `messages`.
     fn handle_frame(
         &mut self,
         now: Duration,
@@ -154,12 +154,13 @@ impl<L: LogView> Engine<L> {
             self.queue_forwarded(from, proposals, out);
             return;
         };
+
         let requests = proposals.into_iter().map(|proposal| proposal.request).collect();
         out.frames.push((from, PeerFrame::Declined { requests, why: Error::NotDone(why) }));
     }
 
-    /// Whether this member proposes requests of other members that were forwarded in `term`. They
-    /// retry the others.
+    /// Whether this member proposes requests that other members have forwarded in `term`. If not,
+    /// their senders retry them.
     fn accepts_forwarded(&self, term: Term) -> bool {
         self.leads()
             && self.leadership.term == term
@@ -205,6 +206,7 @@ impl<L: LogView> Engine<L> {
             warn_of_foreign_origin(from, "a membership change");
             return Ok(());
         }
+
         if !self.accepts_forwarded(term) {
             self.decline(proposal.request, Error::NotDone(NotDone::NotLeader), out);
             return Ok(());
@@ -212,6 +214,7 @@ impl<L: LogView> Engine<L> {
         if proposal.request.is_some_and(|request| self.forward_retry.is_closed(&request)) {
             return Ok(()); // too late; its sender retries it under another number
         }
+
         if let Err(error) = request::admit(&NodeRequest::Conf(proposal.change.clone())) {
             self.decline(proposal.request, error, out);
             return Ok(());
@@ -238,15 +241,16 @@ impl<L: LogView> Engine<L> {
         renew: bool,
         out: &mut EngineOutput<L::Write>,
     ) {
-        let busy = self.reads.len() > limits::MAX_WAITING_REQUESTS;
-        if request.member == from && self.leads() && !busy {
+        let is_busy = self.reads.len() > limits::MAX_WAITING_REQUESTS;
+        if request.member == from && self.leads() && !is_busy {
             self.reads.add(IndexWaiter::Lease {
                 to: LeaseCaller::Remote(from, request),
                 id,
                 renew,
             });
         } else {
-            let result = Err(Error::NotDone(if busy { NotDone::Busy } else { NotDone::NotLeader }));
+            let result =
+                Err(Error::NotDone(if is_busy { NotDone::Busy } else { NotDone::NotLeader }));
             out.frames.push((from, PeerFrame::LeaseReply { request, result }));
         }
     }

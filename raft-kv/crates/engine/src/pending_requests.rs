@@ -7,9 +7,9 @@
 //! outcome is unknown if a snapshot skipped the entry, or if the request timed out or this member
 //! stopped during an attempt.
 //!
-//! So a request is applied at most once without the client sessions of the thesis (§6.3), which
-//! keep each client's last response in the replicated state. Clients that repeat a request
-//! themselves give it an idempotency key, which is such a session for one request.
+//! A request is therefore applied at most once, without the client sessions of the Raft thesis
+//! (§6.3), which keep each client's last response in the replicated state. Clients that repeat a
+//! request themselves give it an idempotency key, which acts as such a session for one request.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -83,7 +83,7 @@ pub struct PendingRequests {
 }
 
 impl PendingRequests {
-    /// No requests. `boot` is unique to this incarnation of the process.
+    /// Creates an empty set of requests. `boot` is unique to this incarnation of the process.
     pub fn new(me: NodeId, boot: u64) -> Self {
         Self {
             me,
@@ -99,7 +99,7 @@ impl PendingRequests {
         }
     }
 
-    /// The numbers for the metrics.
+    /// The counts for the metrics.
     pub fn counts(&self) -> ProposalCounts {
         ProposalCounts { pending: self.requests.len() as u64, failed: self.failed }
     }
@@ -153,7 +153,7 @@ impl PendingRequests {
         term: Term,
         room: usize,
     ) -> Option<(Attempt, usize)> {
-        // The queue can name requests that have been answered since.
+        // The queue may still contain requests that have been answered in the meantime.
         let ticket = loop {
             let ticket = *self.queue.front()?;
             if self.requests.contains_key(&ticket) {
@@ -217,7 +217,7 @@ impl PendingRequests {
         Some(ticket)
     }
 
-    /// The attempt has started a job: the request keeps waiting for the result of that job.
+    /// Notes that the attempt has started a job, so the request keeps waiting for the job's result.
     pub fn job_started(&mut self, request: &RequestId) {
         let waiting = self.ticket_of(request).and_then(|ticket| self.requests.get_mut(&ticket));
         if let Some(attempt) = waiting.and_then(|waiting| waiting.attempt.as_mut()) {
@@ -225,7 +225,7 @@ impl PendingRequests {
         }
     }
 
-    /// The attempt was not proposed: the request is retried at the next tick.
+    /// Notes that the attempt was not proposed, so the request is retried at the next tick.
     pub fn declined(&mut self, request: &RequestId) {
         if let Some(ticket) = self.ticket_of(request) {
             self.attempts.remove(&request.seq);
@@ -234,13 +234,14 @@ impl PendingRequests {
         }
     }
 
-    /// A leader is known: declined requests need not wait for the tick.
+    /// Queues declined requests again. Once a leader is known, they need not wait for the next
+    /// tick.
     pub fn wake(&mut self) {
         self.queue.extend(self.declined_tickets.drain(..));
     }
 
-    /// An entry of `term` was applied and all outcomes up to it were seen. Attempts of earlier
-    /// terms were certainly not done and are retried.
+    /// Notes that an entry of `term` has been applied and that all outcomes up to it have been
+    /// seen. Attempts from earlier terms have certainly not taken effect, so they are retried.
     pub fn term_applied(&mut self, term: Term) {
         self.retry_where(|attempt| attempt.term < term);
     }
@@ -253,8 +254,9 @@ impl PendingRequests {
         unanswered.last().map(|attempt| attempt.seq)
     }
 
-    /// The leader of `term` accepts no request up to number `up_to` any more, and the outcomes of
-    /// those it had accepted were seen. The other attempts were certainly not done and are retried.
+    /// Notes that the leader of `term` no longer accepts requests up to the number `up_to`, and
+    /// that the outcomes of all accepted requests have been seen. The remaining attempts have
+    /// certainly not taken effect, so they are retried.
     pub fn closed(&mut self, term: Term, up_to: u64) {
         self.retry_where(|attempt| attempt.term == term && attempt.seq <= up_to);
     }
@@ -297,8 +299,8 @@ impl PendingRequests {
             .collect()
     }
 
-    /// On each tick: queues declined requests again. Removes requests that timed out and returns
-    /// them with their errors. `no_leader` decides on the error for a request without an attempt.
+    /// Queues declined requests again, removes the requests that have timed out, and returns them
+    /// with their errors. `no_leader` determines the error for a request without an attempt.
     pub fn tick(&mut self, now: Duration, no_leader: bool) -> Vec<(Ticket, Error)> {
         self.wake();
 
@@ -308,7 +310,7 @@ impl PendingRequests {
                 break;
             }
 
-            // An attempt may still be committed. Without one, no log has the request.
+            // An attempt may still be committed. Without an attempt, the request is in no log.
             let has_attempt = self.requests[&ticket].attempt.is_some();
             self.remove(ticket);
             let error = match (has_attempt, no_leader) {
@@ -321,7 +323,7 @@ impl PendingRequests {
         }
 
         if !late.is_empty() {
-            // Without a leader, the queue is not emptied otherwise.
+            // Nothing else empties the queue while there is no leader.
             self.queue.retain(|ticket| self.requests.contains_key(ticket));
         }
         self.failed += late.len() as u64;

@@ -19,9 +19,9 @@ use crate::wire::PeerFrame;
 use crate::{limits, membership};
 
 impl<L: LogView> Engine<L> {
-    /// Batches pending requests into entries, or forwards them to the leader. They stay in the
-    /// queue while they can't be committed or applied. If they time out there, they were certainly
-    /// not done.
+    /// Batches pending requests into entries, or forwards them to the leader. Requests stay in the
+    /// queue while they cannot be committed or applied, so a request that times out there has
+    /// certainly not taken effect.
     pub(crate) fn propose(
         &mut self,
         now: Duration,
@@ -46,13 +46,14 @@ impl<L: LogView> Engine<L> {
         let disk_limit = self.disk_reports.limit(now, &self.applied.conf);
         let mut batcher =
             EntryBatcher { time: self.wall_clock, disk_limit, ..EntryBatcher::default() };
-        // Expiries wait like writes.
+
+        // Expiries are held back whenever writes are.
         let may_expire = room > 0 && self.job.write_pause(now).is_none();
         let expired =
             if may_expire { self.leases.expire(self.lease_clock.now()) } else { Vec::new() };
         self.batch_own_proposals(now, &expired, &mut batcher);
-        // An expiry has an entry of its own. If it counted, it could take all room from the
-        // clients.
+        // An expiry has an entry of its own. If that counted against the room in the log, it could
+        // leave none for clients.
         let own_entries = batcher.entries.len();
 
         let takes_forwarded = !self.forwarded.is_empty() && room > 0;
@@ -138,7 +139,7 @@ impl<L: LogView> Engine<L> {
         for_successors.min(for_disk).saturating_sub(self.core.last_index())
     }
 
-    /// Adds what the leader proposes without a client.
+    /// Adds the proposals that the leader makes on its own initiative.
     fn batch_own_proposals(
         &mut self,
         now: Duration,
@@ -150,8 +151,8 @@ impl<L: LogView> Engine<L> {
             batcher.push(self.internal(expiry), 0);
         }
 
-        // These can't wait: they must precede the next change of the membership, which needs no
-        // room.
+        // These proposals cannot wait for room in the log, because they must precede the next
+        // membership change, which needs no room.
         for (id, incarnation) in self.take_due_incarnations(now) {
             batcher.push(self.internal(Command::RecordIncarnation { id, incarnation }), 0);
         }
@@ -208,7 +209,8 @@ impl<L: LogView> Engine<L> {
             return self.forwarded.pop_front().map(|proposal| (Attempt::Proposal(proposal), size));
         }
 
-        // Requests of this member stay queued, so that a timeout leaves no doubt about them.
+        // This member's own requests stay queued while it is cut off, so that their outcome is
+        // certain if they time out.
         if is_cut_off { None } else { self.pending.next_attempt(now, self.leadership.term, room) }
     }
 
@@ -234,16 +236,16 @@ impl<L: LogView> Engine<L> {
     }
 
     fn check_conf_now(&self, now: Duration, change: &ConfChange) -> Result<(), Error> {
-        // A leader must commit an entry of its own term first. Otherwise its change and one of an
-        // earlier leader could have disjoint quorums: Ongaro, "bug in single-server membership
-        // changes", raft-dev, July 2015.
+        // A leader must first commit an entry of its own term. Otherwise, its change and a change
+        // by an earlier leader could have disjoint quorums. See Ongaro, "bug in single-server
+        // membership changes", raft-dev, July 2015.
         if !self.leadership.ready {
             return Err(Error::NotDone(NotDone::ChangeInProgress));
         }
 
         let is_new_leader = self.responders.time_as_leader(now) < membership::SILENCE;
         match self.check_conf(change, self.status_with_recent_responses(now)) {
-            // It has not heard from every member yet.
+            // A new leader has not heard from every member yet.
             Err(Error::Rejected(Rejection::MemberRequired { .. })) if is_new_leader => {
                 Err(Error::NotDone(NotDone::ChangeInProgress))
             }
@@ -327,7 +329,7 @@ impl<L: LogView> Engine<L> {
 
     /// A proposal without a client.
     pub(crate) fn internal(&mut self, command: Command) -> Proposal {
-        // The numbers of clients' attempts count up from 1 and these count down, so they never
+        // The numbers of client attempts count up from 1 and these count down, so they never
         // collide.
         self.internal_seq += 1;
         let seq = u64::MAX - self.internal_seq;
@@ -361,8 +363,9 @@ struct EntryBatcher {
     weight: usize,
 }
 
-/// How much of an entry a command takes, of [`limits::MAX_ENTRY_BATCH_REQUESTS`]. Each member holds
-/// all that an entry reads in memory at once, and the leader does not know how large that is.
+/// The share of an entry that a command takes, out of [`limits::MAX_ENTRY_BATCH_REQUESTS`]. Each
+/// member holds everything that an entry reads in memory at once, and the leader does not know how
+/// large that is.
 fn weight(command: &Command) -> usize {
     const WHOLE_ENTRY: usize = limits::MAX_ENTRY_BATCH_REQUESTS;
     const LOADED_VALUE: usize = WHOLE_ENTRY / limits::MAX_ENTRY_LOADED_VALUES;

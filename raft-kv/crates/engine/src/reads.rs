@@ -1,6 +1,6 @@
-//! Linearizable reads with a read index (thesis, §6.4). The leader lets a quorum confirm that it
-//! still leads. The read may then be served from any state that has applied the index which the
-//! leader had when asked.
+//! Linearizable reads with a read index (thesis, §6.4). The leader asks a quorum to confirm that it
+//! still leads. The read may then be served from any state that has applied the leader's commit
+//! index from the time of the request.
 //!
 //! One round runs at a time, and every read that arrived before its start shares it. A context is
 //! used only once in the life of the cluster. A retry gets a new context; otherwise a late response
@@ -96,7 +96,7 @@ impl ReadIndexQueue {
         self.len() == 0
     }
 
-    /// Adds a request. Of another member's rounds only the newest counts.
+    /// Adds a request. Only the newest round of another member is kept.
     pub fn add(&mut self, reader: IndexWaiter) {
         if let IndexWaiter::Remote { from, .. } = &reader {
             let is_superseded = |other: &IndexWaiter| matches!(other, IndexWaiter::Remote { from: sender, .. } if sender == from);
@@ -152,7 +152,7 @@ impl ReadIndexQueue {
         remote
     }
 
-    /// The round will not be confirmed. Its requests wait for the next one.
+    /// Notes that the round will not be confirmed. Its requests wait for the next round.
     pub fn rejected(&mut self, context: ReadContext) {
         if self.round.as_ref().is_some_and(|round| round.context == context) {
             self.give_up();
@@ -165,8 +165,8 @@ impl ReadIndexQueue {
         }
     }
 
-    /// The leader or the term changed, so the running round is void. Requests of other members are
-    /// returned: they ask the new leader.
+    /// Abandons the running round, because the leader or the term has changed. Returns the requests
+    /// of other members, which must ask the new leader.
     pub fn leader_changed(&mut self) -> Vec<(NodeId, ReadContext)> {
         self.give_up();
 

@@ -1,4 +1,4 @@
-//! Distributes what Raft returns, and does what is due: deadlines, changes of leadership, reads,
+//! Distributes Raft's output, and does whatever is due: deadlines, changes of leadership, reads,
 //! promotions and shutdown.
 
 use std::time::Duration;
@@ -124,14 +124,14 @@ impl<L: LogView> Engine<L> {
         out.leadership = Some(leadership);
     }
 
-    /// Gives up all that was bound to the previous leader or its term.
+    /// Abandons everything that was tied to the previous leader or its term.
     fn forget_leader(&mut self, out: &mut EngineOutput<L::Write>) {
         for (from, context) in self.reads.leader_changed() {
             out.frames.push((from, PeerFrame::ReadConfirmed { context, index: None }));
         }
 
-        // The members that forwarded them retry with the new leader, or with this one in its new
-        // term.
+        // The members that forwarded these requests retry them with the new leader, or with this
+        // member in its new term.
         let forwarded: Vec<_> = self.forwarded.drain(..).collect();
         for proposal in forwarded {
             self.decline(Some(proposal.request), Error::NotDone(NotDone::NotLeader), out);
@@ -170,7 +170,7 @@ impl<L: LogView> Engine<L> {
         status
     }
 
-    /// Does all that depends on time.
+    /// Does everything that depends on time.
     pub(crate) fn tick(
         &mut self,
         now: Duration,
@@ -215,8 +215,8 @@ impl<L: LogView> Engine<L> {
         now: Duration,
         out: &mut EngineOutput<L::Write>,
     ) -> Result<(), StorageFailure> {
-        // Raft's clock stands still until the check for a stale directory is over: the member does
-        // not campaign before.
+        // Raft's clock stands still until the check for a stale directory is over, so that the
+        // member does not campaign before then.
         if !self.directory_check.is_passive() {
             self.step(now, RaftInput::Tick, out)?;
 
@@ -278,7 +278,7 @@ impl<L: LogView> Engine<L> {
         }
     }
 
-    /// Gives a vote to one learner that has caught up (thesis, §4.2.1).
+    /// Promotes one learner that has caught up (thesis, §4.2.1).
     fn promote(
         &mut self,
         now: Duration,
@@ -373,7 +373,8 @@ impl<L: LogView> Engine<L> {
         out: &mut EngineOutput<L::Write>,
     ) {
         // A member starts with the configuration in its state. If all members crashed before a
-        // flush, they would use the old one, and could wait for a member that is gone for good.
+        // flush, they would use the old configuration, and could wait forever for a member that is
+        // gone.
         self.flushes.request();
         self.members = members.clone();
         self.kinds = kinds;

@@ -15,19 +15,23 @@ pub fn apply_log(
     log: &LogInspection<impl Files>,
     machine: &mut StateMachine<impl StateStore>,
 ) -> Result<Revision, StorageFailure> {
-    let mut sure = machine.revision();
+    let mut committed_revision = machine.revision();
+
     loop {
         let mut applied = machine.applied();
         let mut entries = log.committed_entries(applied.index + 1, &mut applied.conf)?;
+
+        // Stop at the commit index first, in order to learn its revision.
         if applied.index < log.hard.commit {
             entries.retain(|entry| entry.index <= log.hard.commit);
         }
         if entries.is_empty() {
-            return Ok(sure);
+            return Ok(committed_revision);
         }
+
         machine.apply(entries)?;
         if machine.applied().index <= log.hard.commit {
-            sure = machine.revision();
+            committed_revision = machine.revision();
         }
     }
 }

@@ -97,8 +97,10 @@ pub fn admit_command(origin: &Origin, command: &Command) -> Result<(), Rejection
     if let Some(why) = rejected {
         return Err(Rejection::invalid("command", why));
     }
+
     origin.validate()?;
     validate(command)?;
+
     let len = Proposal::size_of(origin, command);
     if len > limits::MAX_REQUEST_BYTES {
         return Err(Rejection::RequestTooLarge {
@@ -109,8 +111,8 @@ pub fn admit_command(origin: &Origin, command: &Command) -> Result<(), Rejection
     Ok(())
 }
 
-/// Rejects a command that the member `from` may not forward. With these, a stolen member could
-/// replace secrets without a trace, or make them unreadable.
+/// Rejects a command that the member `from` may not forward. With such commands, a compromised
+/// member could replace secrets without a trace, or make them unreadable.
 pub(crate) fn admit_forwarded(from: NodeId, command: &Command) -> Result<(), Rejection> {
     use TrustChange::{KeyActivate, KeyNext, KeySettle, KeyStored, Reseal};
     match command {

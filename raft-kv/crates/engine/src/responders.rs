@@ -1,4 +1,4 @@
-//! Which members respond to a leader. Raft itself forgets that every second.
+//! Tracks which members respond to a leader. Raft itself forgets this every second.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use raft_kv_consensus::raft::RaftStatus;
 use raft_kv_types::NodeId;
 
-/// What a leader has heard since its first tick as the leader. Empty on other members.
+/// What a leader has heard since its first tick in office. Empty on other members.
 #[derive(Debug, Default)]
 pub(crate) struct Responders {
     led_since: Option<Duration>,
@@ -14,7 +14,7 @@ pub(crate) struct Responders {
 }
 
 impl Responders {
-    /// On each tick of the leader.
+    /// Records the active members. The leader calls this on each tick.
     pub(crate) fn tick(&mut self, now: Duration, status: &RaftStatus) {
         self.led_since.get_or_insert(now);
         for (id, _) in status.progress.iter().filter(|(_, progress)| progress.recent_active) {

@@ -28,9 +28,9 @@ pub(crate) struct StaleDirectoryCheck {
     pub(crate) incarnation: Incarnation,
     /// The term and the last log entry at the start.
     pub(crate) began: (Term, Index),
-    /// The check is over: this member may make promises.
+    /// Whether the check is over, so that this member may make promises.
     pub(crate) finished: bool,
-    /// The directory is an old copy: this member may never make promises.
+    /// Set if the directory is an old copy, in which case this member may never make promises.
     pub(crate) stale: Option<StaleDirectory>,
     pub(crate) confirmed_by: BTreeSet<NodeId>,
     pub(crate) leader_confirmed: bool,
@@ -51,7 +51,7 @@ pub(crate) struct StaleDirectoryCheck {
     pub(crate) own_promise: (Term, Index),
     pub(crate) shared_promise: (Term, Index),
     pub(crate) shared_at: Duration,
-    /// Runs to propose, and when each was last proposed.
+    /// The incarnations to propose, and when each was last proposed.
     pub(crate) due: BTreeMap<NodeId, Incarnation>,
     pub(crate) proposed: BTreeMap<NodeId, (Incarnation, Duration)>,
 }
@@ -81,7 +81,7 @@ impl StaleDirectoryCheck {
         }
     }
 
-    /// Takes in what the state and the log held at the start.
+    /// Records what the state and the log contained at startup.
     pub(crate) fn begin(&mut self, recorded: Vec<(NodeId, Incarnation)>, began: (Term, Index)) {
         self.began = began;
         self.recorded = recorded.into_iter().collect();
@@ -148,8 +148,8 @@ impl StaleDirectoryCheck {
         self.newer_conf.as_ref().map_or_else(|| own.clone(), |(_, conf)| conf.clone())
     }
 
-    /// Ends the check if a leader or a quorum has confirmed the directory, and the others have had
-    /// their time.
+    /// Ends the check once a leader or a quorum has confirmed the directory, and the other members
+    /// have had time to respond.
     pub(crate) fn settle(&mut self, now: Duration, me: NodeId, own: &ConfState) {
         if self.finished {
             return;
@@ -162,9 +162,9 @@ impl StaleDirectoryCheck {
             return;
         }
 
-        let all = conf.voters.iter().copied().all(has_confirmed);
+        let all_confirmed = conf.voters.iter().copied().all(has_confirmed);
         let since = *self.quorum_since.get_or_insert(now);
-        self.finished = all || now.saturating_sub(since) >= REMAINING_RESPONSES_TIMEOUT;
+        self.finished = all_confirmed || now.saturating_sub(since) >= REMAINING_RESPONSES_TIMEOUT;
     }
 }
 

@@ -1,6 +1,6 @@
-//! The cluster version. Members report the highest version that their build supports. The leader
-//! raises the cluster version when all members support a higher one. The store says
-//! what the state machine does with the leader's proposal.
+//! Raises the cluster version. Members report the highest version that their build supports, and
+//! the leader proposes a higher version once all members support it. The store crate describes how
+//! the state machine handles that proposal.
 
 use std::time::Duration;
 
@@ -24,14 +24,15 @@ impl<L: LogView> Engine<L> {
         out: &mut EngineOutput<L::Write>,
     ) {
         let supported_versions = &mut self.supported_versions;
-        let lately =
+        let has_just_reported =
             supported_versions.last.is_some_and(|at| now.saturating_sub(at) < REPORT_INTERVAL);
         if supported_versions.cluster >= supported_versions.own
-            || lately
+            || has_just_reported
             || self.directory_check.is_passive()
         {
             return;
         }
+
         match self.leadership.leader {
             Some(leader) if leader == self.me => supported_versions.due = self.leadership.ready,
             Some(leader) => {
@@ -62,6 +63,7 @@ impl<L: LogView> Engine<L> {
         if !std::mem::take(&mut self.supported_versions.due) {
             return None;
         }
+
         let members = self.members.iter().map(|member| member.record.id);
         let members = members.map(|id| (id, self.directory_check.newest_incarnation(id)));
         let (to, counted) = self.supported_versions.common(
@@ -69,6 +71,7 @@ impl<L: LogView> Engine<L> {
             (self.me, self.directory_check.incarnation()),
             members,
         )?;
+
         tracing::info!(
             from = self.supported_versions.cluster,
             to,

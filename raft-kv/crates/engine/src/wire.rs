@@ -18,10 +18,11 @@ use crate::lease_handover::LeaseTimes;
 /// A frame from one member to another.
 #[derive(Clone, Debug)]
 pub enum PeerFrame {
-    /// A message of raft.
+    /// A Raft message.
     Raft(PeerMessage),
-    /// Requests from the sender's clients, to be proposed in `term` or never. So the sender knows
-    /// that none of them can be proposed later, once it has applied an entry of a newer term.
+    /// Requests from the sender's clients, to be proposed in `term` or never. Once the sender has
+    /// applied an entry of a newer term, it therefore knows that none of them can still be
+    /// proposed.
     Forward {
         /// The term in which the receiver leads.
         term: Term,
@@ -92,7 +93,7 @@ pub enum PeerFrame {
         /// Whether the sender is a leader that has applied everything before its term.
         leads: bool,
         /// The configuration that the sender has applied. The receiver may have missed changes, and
-        /// must not wait for a member that is no voter any more.
+        /// must not wait for a member that is no longer a voter.
         conf: ConfState,
         /// The index up to which the sender has applied the log.
         applied: Index,
@@ -104,8 +105,8 @@ pub enum PeerFrame {
         /// The last entry that the sender has acknowledged to its leader, or has on disk as leader.
         index: Index,
     },
-    /// Asks the leader to close the sender's requests up to a number: those that are not proposed
-    /// yet must never be. Some may have been lost on the way.
+    /// Asks the leader to close the sender's requests up to a number, so that any which have not
+    /// been proposed yet never will be. Some may have been lost on the way.
     CloseRequests {
         /// The term in which the receiver leads.
         term: Term,
@@ -114,8 +115,8 @@ pub enum PeerFrame {
         /// The highest number to close.
         up_to: u64,
     },
-    /// The response to `CloseRequests`. Those of the requests that were proposed are in the log up
-    /// to `index`.
+    /// The response to `CloseRequests`. All closed requests that were proposed are in the log at or
+    /// before `index`.
     RequestsClosed {
         /// The term of the request.
         term: Term,
@@ -134,9 +135,9 @@ pub enum PeerFrame {
         /// The highest version that the build supports.
         version: ClusterVersion,
     },
-    /// How well the sender keeps up, for its leader.
+    /// Tells the leader how well the sender keeps up.
     Health(Health),
-    /// From a leader that has handed over, for its successor.
+    /// The remaining lease times, which a leader sends to its successor after a handover.
     LeaseTimes(LeaseTimes),
     /// How much room the sender's disk has.
     Disk(DiskReport),
@@ -168,7 +169,8 @@ impl PeerFrame {
     pub fn urgent(&self) -> bool {
         match self {
             Self::Raft(message) => message.priority() == MessagePriority::Urgent,
-            // It must arrive after the requests that it closes, which may still be on the way.
+            // `CloseRequests` must arrive after the requests that it closes, which may still be on
+            // the way.
             Self::Forward { .. } | Self::ForwardConf { .. } | Self::CloseRequests { .. } => false,
             Self::LeaseTimes(_) => false,
             _ => true,

@@ -27,10 +27,10 @@ use crate::runtime::AUDITED_FILE;
 pub(crate) const RESTORING_FILE: &str = "restoring";
 /// Exists while a new member is incomplete. Empty as long as the member has written nothing else.
 const CREATING_FILE: &str = "creating";
-/// The content of [`CREATING_FILE`] from then on.
+/// The content of [`CREATING_FILE`] once the member has begun to write other files.
 const HAS_DATA: &[u8] = b"the files of a new member, which is incomplete\n";
-/// etcd needs a folder with this name. Without the file, it would start here and serve an empty
-/// store.
+/// etcd needs a directory with this name. Without a file in its place, etcd would start here and
+/// serve an empty store.
 pub(crate) const ETCD_GUARD_FILE: &str = "member";
 pub(crate) const ETCD_GUARD: &[u8] =
     b"This directory belongs to raft-kv. This file keeps etcd from starting on it.\n";
@@ -55,8 +55,9 @@ pub(crate) const SECOND_CLUSTER_FILE: &str = "second-cluster";
 pub(crate) const MEMBERS_FILE: &str = "etcd-members";
 /// The recovery's report. It exists until everything was moved.
 pub(crate) const RECOVERY_REPORT: &str = "report";
-/// What a member writes. The files that identify it are first, and the copy of the file `node`
-/// before the file itself, which it would restore.
+/// The files that a member writes, in the order in which they are removed. The files that identify
+/// the member come first, and the copy of the file `node` precedes the original, which it would
+/// otherwise restore.
 const MEMBER_FILES: [&str; 14] = [
     COPIES_FILE,
     NODE_FILE,
@@ -74,7 +75,7 @@ const MEMBER_FILES: [&str; 14] = [
     "cert",
 ];
 
-/// What else a member keeps in its directory, at least for a while.
+/// The other files that a member keeps in its directory, at least temporarily.
 const OTHER_FILES: [&str; 11] = [
     LOCK_FILE,
     CREATING_FILE,
@@ -116,8 +117,9 @@ pub(crate) struct DataDir {
     lock: Option<Arc<File>>,
 }
 
-/// Attempts to lock a directory, and the pause between them. A child that the previous process has
-/// just forked also holds the lock until it executes its own program.
+/// The number of attempts to lock a directory, and the pause between them. Retries are needed
+/// because a child that the previous process has just forked also holds the lock until it executes
+/// its own program.
 const LOCK_TRIES: usize = 25;
 const LOCK_PAUSE: Duration = Duration::from_millis(10);
 
@@ -147,29 +149,33 @@ impl DataDir {
     }
 
     fn open_unchecked(path: &Path, make: bool) -> Result<Self, StartError> {
-        let wrong = |why: String| StartError::data_dir(path, why);
-        let here = Self::holds_member(path) || is_unfinished(path);
+        let dir_error = |why: String| StartError::data_dir(path, why);
+        let has_member = Self::holds_member(path) || is_unfinished(path);
+
         if make {
             let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(path);
             made.map_err(|error| {
-                wrong(format!(
+                dir_error(format!(
                     "it can't be created: {error}; choose a directory that this user can write to"
                 ))
             })?;
-        } else if !here && fs::metadata(path).is_ok_and(|meta| meta.is_dir()) {
+        } else if !has_member && fs::metadata(path).is_ok_and(|meta| meta.is_dir()) {
             // Report an unreadable directory as such, not as an empty one.
             fs::read_dir(path).map_err(|error| {
-                wrong(format!("it can't be read: {error}; {PERMISSION_ADVICE}"))
+                dir_error(format!("it can't be read: {error}; {PERMISSION_ADVICE}"))
             })?;
             if path.join(RESTORING_FILE).exists() {
-                return Err(wrong(
+                return Err(dir_error(
                     "a restore into it was interrupted; run `raft-kv backup restore` again".into(),
                 ));
             }
-            return Err(wrong("it holds no member; create one with `raft-kv start`".into()));
+            return Err(dir_error("it holds no member; create one with `raft-kv start`".into()));
         } else if !path.exists() {
-            return Err(wrong("it does not exist; create a member with `raft-kv start`".into()));
+            return Err(dir_error(
+                "it does not exist; create a member with `raft-kv start`".into(),
+            ));
         }
+
         let file = File::options()
             .create(true)
             .truncate(false)
@@ -177,25 +183,27 @@ impl DataDir {
             .mode(0o600)
             .open(path.join(LOCK_FILE));
         let file = file.map_err(|error| {
-            wrong(format!("its lock can't be opened: {error}; {PERMISSION_ADVICE}"))
+            dir_error(format!("its lock can't be opened: {error}; {PERMISSION_ADVICE}"))
         })?;
-        lock(&file).map_err(wrong)?;
+        lock(&file).map_err(dir_error)?;
         Ok(Self { path: path.to_path_buf(), lock: Some(Arc::new(file)) })
     }
 
     /// Opens a directory for inspection. Nothing is created. No member can start there while this
     /// value exists.
     pub(crate) fn inspect(path: &Path) -> Result<Self, StartError> {
-        let wrong = |why: String| StartError::data_dir(path, why);
-        fs::read_dir(path)
-            .map_err(|error| wrong(format!("it can't be read: {error}; {PERMISSION_ADVICE}")))?;
+        let dir_error = |why: String| StartError::data_dir(path, why);
+        fs::read_dir(path).map_err(|error| {
+            dir_error(format!("it can't be read: {error}; {PERMISSION_ADVICE}"))
+        })?;
         let parts = [NODE_FILE, COPIES_FILE, KEYRING_FILE, "log", "state"];
         if !parts.iter().any(|name| path.join(name).exists()) {
-            return Err(wrong("it holds no member".into()));
+            return Err(dir_error("it holds no member".into()));
         }
+
         // If the lock file does not exist, no member runs there.
         let file = File::open(path.join(LOCK_FILE)).ok();
-        file.as_ref().map_or(Ok(()), lock).map_err(wrong)?;
+        file.as_ref().map_or(Ok(()), lock).map_err(dir_error)?;
         Ok(Self { path: path.to_path_buf(), lock: file.map(Arc::new) })
     }
 
@@ -226,8 +234,8 @@ impl DataDir {
         StartError::data_dir(&self.path, why)
     }
 
-    /// Rejects a directory that holds a member, or other files with the names of a member's.
-    /// Removes what an interrupted start left behind, and nothing else.
+    /// Rejects a directory that holds a member, or contains other files with the names that a
+    /// member uses. Removes what an interrupted start has left behind, and nothing else.
     pub(crate) fn ensure_vacant(&self) -> Result<(), StartError> {
         if Self::holds_member(&self.path) {
             metadata_copies::restore_damaged(&self.path);
@@ -239,6 +247,7 @@ impl DataDir {
             );
             return Err(self.wrong(why));
         }
+
         let mark = fs::read(self.join(CREATING_FILE)).unwrap_or_default();
         if mark == HAS_DATA || self.join(RESTORING_FILE).exists() {
             self.clear()?;
@@ -247,6 +256,7 @@ impl DataDir {
                 "it contains a file `{CREATING_FILE}`; choose an empty directory"
             )));
         }
+
         if let Some(name) = name_in_the_way(&self.path) {
             return Err(self.wrong(format!(
                 "it contains `{name}`, but its files `node` and `spare` are missing or damaged; if \
@@ -271,9 +281,9 @@ impl DataDir {
         Ok(write_private(&self.join(CREATING_FILE), HAS_DATA)?)
     }
 
-    /// Removes the permissions of other users from the directory itself, if it is this member's
-    /// alone. A volume often belongs to root, and other users may need a directory for its other
-    /// files. The member's own files are private in any case.
+    /// Removes other users' permissions from the directory itself, if only this member uses it. A
+    /// volume often belongs to root, and other users may need the directory for its other files.
+    /// The member's own files are private in any case.
     fn make_private(&self) -> Result<(), StartError> {
         let mode = fs::metadata(&self.path).map_err(failed(&self.path, "reading its mode"))?;
         let mode = mode.permissions().mode();
@@ -306,8 +316,8 @@ impl DataDir {
         }
     }
 
-    /// Removes the permissions of other users. Kubernetes adds some each time it mounts a volume
-    /// with `fsGroup`. Rejects the directory if this user may not change those of a member's file.
+    /// Removes other users' permissions, which Kubernetes adds each time it mounts a volume with
+    /// `fsGroup`. Rejects the directory if this user may not change the mode of a member's file.
     pub(crate) fn repair_modes(&self) -> Result<(), StartError> {
         let open = self.open_to_others()?;
         for (path, mode) in &open {
@@ -322,6 +332,7 @@ impl DataDir {
                 changed => changed.map_err(|_| self.too_open(path, *mode))?,
             }
         }
+
         if let Some((path, _)) = open.first() {
             tracing::warn!(
                 path = path.display().to_string(),
@@ -329,6 +340,7 @@ impl DataDir {
                 "other users had access to this member's files; removed their permissions"
             );
         }
+
         self.make_private()
     }
 
@@ -342,6 +354,7 @@ impl DataDir {
             }
             paths.push(entry);
         }
+
         // A dangling link exposes nothing. The code that needs the file reports it as missing.
         let mode = |path: PathBuf| Some((fs::metadata(&path).ok()?.permissions().mode(), path));
         let modes = paths.into_iter().filter_map(mode);
@@ -365,7 +378,8 @@ impl DataDir {
         ))
     }
 
-    /// Removes the member. If this is interrupted, the rest is not taken for a member.
+    /// Removes the member. If this is interrupted, the remaining files are not mistaken for a
+    /// member.
     pub(crate) fn clear(&self) -> Result<(), StartError> {
         MEMBER_FILES.iter().try_for_each(|name| self.remove(name))?;
         self.remove_marks()
@@ -420,7 +434,7 @@ impl DataDir {
     }
 }
 
-/// An entry of `dir` that a new member would take for its own.
+/// Returns an entry of `dir` that a new member would mistake for its own.
 pub(crate) fn name_in_the_way(dir: &Path) -> Option<&'static str> {
     MEMBER_FILES.into_iter().chain([DAMAGED_FOLDER]).find(|name| dir.join(name).exists())
 }

@@ -1,5 +1,5 @@
-//! The background tasks that watch this member's disk. The engine's `disk` module decides what
-//! follows from the free space.
+//! The background tasks that monitor this member's disk. The engine's `disk` module decides on the
+//! consequences.
 
 use std::sync::Arc;
 

@@ -13,7 +13,8 @@ use tokio::sync::watch;
 use crate::limits::{DISK_SHARES, MIN_KEPT_LOG_BYTES};
 use crate::member::config::{FreeSpace, Tuning};
 
-/// The log's segments on the smallest disks, in bytes. The largest entry fits into one.
+/// The size of a log segment on the smallest disks, in bytes. The largest entry fits into one
+/// segment.
 const MIN_SEGMENT_BYTES: u64 = 2 << 20;
 /// What a compaction may write on the smallest disks, in bytes: a quarter of their reserve.
 const MIN_COMPACTION_BYTES: u64 = 8 << 20;
@@ -34,7 +35,7 @@ pub(crate) struct DiskMonitor {
 pub(crate) struct DiskStatus {
     pub(crate) free: u64,
     pub(crate) reserve: u64,
-    /// What the log may take, and what the history may take.
+    /// The space that the log and the history may each take.
     pub(crate) share: u64,
     /// The size of the files of the log.
     pub(crate) log_bytes: u64,
@@ -89,7 +90,8 @@ impl DiskMonitor {
         let compaction_bytes = by_table.iter().map(|table| table.bytes).max().unwrap_or(0);
         let compaction_backlog = by_table.iter().map(|table| table.backlog).max().unwrap_or(0);
 
-        // In this order, a flush in between is counted twice rather than not at all.
+        // Read the unflushed bytes first, so that a concurrent flush is counted twice rather than
+        // not at all.
         let unflushed = state.unflushed_bytes();
         let DiskStatus { free, reserve, share, .. } = self.measure()?;
 
@@ -109,6 +111,7 @@ impl DiskMonitor {
         // If the free space can't be read, accept the data. The writes will fail if the disk is
         // full.
         let Ok(DiskStatus { free, reserve, .. }) = self.measure() else { return Ok(()) };
+
         // A snapshot may use the reserve except for the part that the log needs in the meantime.
         let needed = bytes.saturating_add((reserve / 4).min(self.least));
         if needed > free { Err(Rejection::InsufficientDiskSpace { needed, free }) } else { Ok(()) }
@@ -126,6 +129,7 @@ impl DiskMonitor {
                 )
             }
         };
+
         // Files come and go while they are listed.
         let log_files = std::fs::read_dir(self.folder.join("log")).into_iter().flatten();
         let status = DiskStatus {
@@ -134,6 +138,7 @@ impl DiskMonitor {
             share: total / DISK_SHARES,
             log_bytes: log_files.filter_map(|file| Some(file.ok()?.metadata().ok()?.len())).sum(),
         };
+
         self.last.send_replace(Some(status));
         Ok(status)
     }

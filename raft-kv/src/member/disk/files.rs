@@ -11,7 +11,7 @@ pub(crate) fn failed(path: &Path, action: &str) -> impl Fn(io::Error) -> Storage
     move |error| StorageFailure::io(path.display().to_string(), action, &error)
 }
 
-/// Accepts that there was nothing to remove or to move.
+/// Treats a missing file as a success, because there was then nothing to remove or move.
 pub(crate) fn unless_missing(done: io::Result<()>) -> io::Result<()> {
     done.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }

@@ -70,8 +70,8 @@ impl OpenKeyring {
             content: self.member_key.seal(CONTENT, &plain),
         };
         write_private(&dir.join(KEYRING_FILE), &with_checksum(&file.to_bytes()))?;
-        // Update the copies at once, because they must not contain plaintext of what was just
-        // locked.
+        // Update the copies immediately, because they must not keep the plaintext of what has just
+        // been locked.
         metadata_copies::refresh(dir)
     }
 
@@ -194,7 +194,8 @@ impl Keystore {
         self.open.lock().version
     }
 
-    /// Changes a copy and saves it. The keyring in memory follows only if that succeeds.
+    /// Applies `change` to a copy and saves it. The keyring in memory is updated only if that
+    /// succeeds.
     fn change(&self, change: impl FnOnce(&mut OpenKeyring)) -> Result<(), StorageFailure> {
         let mut held = self.open.lock();
         let mut open = held.clone();
@@ -260,9 +261,9 @@ impl Keystore {
         unless_missing(fs::remove_file(&pem)).map_err(failed(&pem, "removing it"))
     }
 
-    /// The key for the next certificate request: one of an earlier request that may have been
-    /// answered, or a new one. It is on disk when this returns. `current` is the key of the current
-    /// certificate.
+    /// Returns the key for the next certificate request, which is on disk when this returns. The
+    /// key of an earlier request is reused, because the cluster may have processed that request.
+    /// `current` is the key of the current certificate.
     pub(crate) fn next_key(&self, current: &[u8]) -> Result<NodeKey, StorageFailure> {
         let newest =
             self.open.lock().content.node_keys.first().filter(|key| **key != current).cloned();
@@ -288,7 +289,8 @@ impl Keystore {
             open.content.node_keys.truncate(NODE_KEYS);
         })?;
 
-        // Nobody can lock the disk before the key is written in plaintext.
+        // Hold the mutex, so that nobody can lock the disk while the key is being written in
+        // plaintext.
         let open = self.open.lock();
         if matches!(open.stored_key, StoredMemberKey::Clear(_)) {
             write_credentials(&dir, credentials)?;
@@ -328,15 +330,15 @@ impl Keystore {
         credentials: &Credentials,
     ) -> Result<(), StorageFailure> {
         let pem = self.dir.join("cert").join("key.pem");
-        let there = fs::read(&pem).unwrap_or_default();
-        let right = credentials.to_pem().key;
+        let on_disk = fs::read(&pem).unwrap_or_default();
+        let expected = credentials.to_pem().key;
         let is_locked = matches!(self.open.lock().stored_key, StoredMemberKey::Wrapped { .. });
-        if is_locked || there == right.as_bytes() {
+        if is_locked || on_disk == expected.as_bytes() {
             return Ok(());
         }
 
         tracing::warn!(file = %pem.display(), "restored a missing, damaged or outdated private key");
-        write_private(&pem, right.as_bytes())
+        write_private(&pem, expected.as_bytes())
     }
 
     /// Reads this member's certificate, its key and the trusted roots.
@@ -344,11 +346,12 @@ impl Keystore {
         let dir = self.dir.join("cert");
         let at = |name: &str| dir.join(name);
         let open = self.open.lock();
-        let mut last = Rejection::CertificateRejected { why: "its private key is missing".into() };
+        let mut last_error =
+            Rejection::CertificateRejected { why: "its private key is missing".into() };
         if matches!(open.stored_key, StoredMemberKey::Clear(_)) {
             match read_credentials(&at("cacert.pem"), &at("cert.pem"), &at("key.pem")) {
                 // After an interrupted renewal or damage of the file, the keyring has the key.
-                Err(rejection) => last = rejection,
+                Err(rejection) => last_error = rejection,
                 Ok(read) => return Ok(read),
             }
         } else {
@@ -368,10 +371,10 @@ impl Keystore {
             let files = PemFiles { cacert: cacert.clone(), cert: cert.clone(), key: key_text(key) };
             match Credentials::from_pem(&files) {
                 Ok(credentials) => return Ok(credentials),
-                Err(rejection) => last = rejection,
+                Err(rejection) => last_error = rejection,
             }
         }
-        Err(last.into())
+        Err(last_error.into())
     }
 }
 

@@ -20,8 +20,8 @@ fn short_path(dir: &Path, name: &str) -> io::Result<(File, PathBuf)> {
     Ok((folder, path))
 }
 
-/// Listens on the socket `name` in `dir`. Replaces that of an earlier process, so the directory
-/// must be locked by this one.
+/// Listens on the socket `name` in `dir`. It replaces the socket of an earlier process, so this
+/// process must hold the directory's lock.
 ///
 /// # Errors
 /// The file system does not support sockets, or the directory can't be written.

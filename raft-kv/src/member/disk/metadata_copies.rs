@@ -41,6 +41,7 @@ pub(crate) fn refresh(dir: &Path) -> Result<(), StorageFailure> {
     // The originals change on different threads.
     static REFRESHING: Mutex<()> = Mutex::new(());
     let _refreshing = REFRESHING.lock();
+
     let before = read(dir);
     let copies = before.as_deref().unwrap_or_default();
     let damaged_files = damaged_files(dir, copies);
@@ -50,6 +51,7 @@ pub(crate) fn refresh(dir: &Path) -> Result<(), StorageFailure> {
         let taken = if damaged_files.contains(&name) { copy() } else { read_original(dir, name) };
         files.extend(taken.map(|bytes| (name.to_owned(), bytes)));
     }
+
     if before.as_ref() == Some(&files) {
         return Ok(());
     }
@@ -93,14 +95,16 @@ pub(crate) fn damaged_files(dir: &Path, copies: &[(String, Bytes)]) -> Vec<&'sta
     let mut damaged_files = Vec::new();
     let copy =
         |name: &str| copies.iter().find(|(of, _)| of == name).map(|(_, bytes)| bytes.clone());
-    for (name, whole) in
+
+    for (name, is_intact) in
         [(NODE_FILE, is_node_file_intact as fn(&[u8]) -> bool), (KEYRING_FILE, is_keyring_intact)]
     {
-        let damaged = !read_original(dir, name).is_some_and(|bytes| whole(&bytes));
-        if damaged && copy(name).is_some_and(|copy| whole(&copy)) {
+        let damaged = !read_original(dir, name).is_some_and(|bytes| is_intact(&bytes));
+        if damaged && copy(name).is_some_and(|copy| is_intact(&copy)) {
             damaged_files.push(name);
         }
     }
+
     // The certificate and the roots are checked together, because either may be damaged.
     let cacert = read_original(dir, CACERT);
     let cert = read_original(dir, CERT);

@@ -1,9 +1,10 @@
 //! Frees the disk space of removed records. RocksDB does that only as a side effect of further writes,
 //! and there are none once the disk is low.
 //!
-//! Large values are collected whenever that pays, and all tables are compacted while the disk is short
-//! of space. Both rewrite files, which takes space before it frees any. So they use only the space
-//! that the member can spare, and they wait while a backup or a checkpoint holds the old files.
+//! Large values are collected whenever that is worthwhile, and all tables are compacted while the
+//! disk is short of space. Both rewrite files, which takes space before it frees any. They
+//! therefore use only the space that the member can spare, and wait while a backup or a checkpoint
+//! holds the old files.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -24,12 +25,12 @@ const PASS_INTERVAL: Duration = Duration::from_millis(100);
 /// Large values are collected once this many percent of their files are garbage. Each byte is then
 /// written about twice.
 const GARBAGE_PERCENT: u64 = 40;
-/// The same while the disk is short.
+/// The same threshold while the disk is short of space.
 const SHORT_DISK_GARBAGE_PERCENT: u64 = 5;
 /// While the disk is short, the tables are compacted again after changes of this fraction of the
 /// reserve.
 const SHORT_DISK_FRACTION: u64 = 2;
-/// The same while the disk is low.
+/// The same fraction while the disk is low.
 const LOW_DISK_FRACTION: u64 = 32;
 /// The size of a key's records besides the key and the value.
 const KEY_OVERHEAD: u64 = 64;
@@ -131,7 +132,7 @@ impl ReclaimTask {
         }
 
         self.steps = blocking(state, StateDb::reclaim_steps).await?.into();
-        // While old versions are being removed, one compaction follows the other, but with a pause.
+        // While old versions are being removed, compactions follow each other, but with a pause.
         Ok(self.compacted.insert(sizes).is_collected)
     }
 }

@@ -1,7 +1,7 @@
-//! Unlocks a locked member. At its start the member waits, without serving anything, for the
-//! cluster's unlock key on a Unix socket in its data directory. Only users with access to the
-//! directory can connect. A running member tells them the key, in case it was lost or an attacker
-//! has replaced it.
+//! Unlocks a locked member. At startup, the member serves nothing and waits for the cluster's
+//! unlock key on a Unix socket in its data directory. Only users with access to the directory can
+//! connect. A running member reveals the key to them, in case it was lost or an attacker has
+//! replaced it.
 
 use std::path::Path;
 use std::time::Duration;
@@ -54,6 +54,7 @@ async fn wait(dir: &Path) -> Result<Keystore, StartError> {
          --data-dir {}`",
         dir.display()
     );
+
     loop {
         let (mut stream, _) = listener.accept().await.map_err(|error| failed(dir, &error))?;
         let handed = async {
@@ -63,6 +64,7 @@ async fn wait(dir: &Path) -> Result<Keystore, StartError> {
             if *text == SHOW {
                 return None;
             }
+
             let keystore = text
                 .parse::<UnlockKey>()
                 .map_err(StartError::from)
@@ -71,11 +73,13 @@ async fn wait(dir: &Path) -> Result<Keystore, StartError> {
                 Ok(_) => OPENED.to_owned(),
                 Err(error) => error.to_string(),
             };
+
             // Errors are ignored, because the client may have disconnected.
             let _ = stream.write_all(answer.as_bytes()).await;
             let _ = stream.shutdown().await;
             Some(keystore)
         };
+
         match tokio::time::timeout(TIMEOUT, handed).await {
             Ok(Some(Ok(keystore))) => return Ok(keystore),
             Ok(Some(Err(error @ StartError::Storage(_)))) => return Err(error),

@@ -1,4 +1,4 @@
-//! What the alerts need from a member: those in its memory, and requests to the other members.
+//! What the alerts need from a member: the alerts in its memory, and requests to the other members.
 
 use std::time::Duration;
 
@@ -23,8 +23,8 @@ pub(crate) fn task_alert(id: NodeId, name: &str, failure: &BackgroundFailure) ->
 }
 
 impl MemberContext {
-    /// The alerts that are not stored. The task that raises alerts can't be relied on to report its
-    /// own failure, so that one is added here.
+    /// The alerts that are not stored. The task that raises alerts cannot be relied on to report
+    /// its own failure, so that alert is added here.
     pub(crate) fn alerts_in_memory(&self) -> Vec<Alert> {
         let mut alerts = self.unstored_alerts.lock().clone();
         let own = self.tasks.health().remove(ALERTS_TASK).flatten();
@@ -47,7 +47,7 @@ impl MemberContext {
         }
     }
 
-    /// What only the leader knows of the orchestrator.
+    /// Returns what only the leader knows about the orchestrator.
     pub(crate) async fn report_of_leader(&self) -> Result<LeaderReport, Error> {
         match self.runtime.current_leadership().leader {
             None => Err(Error::NotDone(NotDone::NoLeader)),

@@ -1,9 +1,9 @@
-//! Runs the background tasks of a member. Each has a name and a health state, which the log,
-//! `info`, the alerts and the metrics show.
+//! Runs the background tasks of a member. Each has a name and a health state, which appear in the
+//! log, `info`, the alerts and the metrics.
 //!
-//! A task must not handle errors that it can't solve: it returns them, and is run again. A task
-//! that panics stops the member, because a member with a bug must not continue with a part of its
-//! tasks.
+//! A task must not handle errors that it cannot resolve; it returns them and is run again. A task
+//! that panics stops the member, because a member with a bug must not continue with only some of
+//! its tasks.
 
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
@@ -32,7 +32,8 @@ const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 /// How long a member that is behind may take to show progress.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
-/// After an error between two rounds, a task works again once the next wait has lasted this long.
+/// After an error between two rounds, a task counts as healthy again once the next wait has lasted
+/// this long.
 const RECOVERY_TIME: Duration = Duration::from_secs(5);
 
 /// What a round of a background task returns.
@@ -42,17 +43,17 @@ pub type RoundResult = Result<NextRound, TaskError>;
 pub struct NextRound(Option<BoxFuture<'static, Result<(), Error>>>);
 
 impl NextRound {
-    /// At once.
+    /// Starts the next round immediately.
     pub fn now() -> Self {
         Self::when(async { Ok(()) })
     }
 
-    /// After a pause.
+    /// Starts the next round after a pause.
     pub fn after(pause: Duration) -> Self {
         Self::when(sleep(pause).map(Ok))
     }
 
-    /// When `changes` has a value that it has not seen, and after `pause` at the latest.
+    /// Starts the next round when `changes` has an unseen value, or after `pause` at the latest.
     pub fn on_change<T: Send + Sync + 'static>(
         mut changes: watch::Receiver<T>,
         pause: Duration,
@@ -66,12 +67,13 @@ impl NextRound {
         })
     }
 
-    /// When `event` completes. Its error counts like that of a round.
+    /// Starts the next round when `event` completes. An error from it counts as an error of the
+    /// round.
     pub fn when(event: impl Future<Output = Result<(), Error>> + Send + 'static) -> Self {
         Self(Some(event.boxed()))
     }
 
-    /// Never: the work is done.
+    /// Ends the task, because its work is done.
     pub fn never() -> Self {
         Self(None)
     }
@@ -118,8 +120,8 @@ impl TaskRegistry {
         health
     }
 
-    /// Whether the member is behind the cluster, and on its way: it waits for its first state,
-    /// receives a snapshot, or applies entries.
+    /// Whether the member is behind the cluster but making progress: it is waiting for its first
+    /// state, receiving a snapshot, or applying entries.
     pub(crate) async fn is_catching_up(&self) -> bool {
         let Some(runtime) = self.runtime.upgrade() else { return false };
         let needs_snapshot = || !runtime.has_state() || runtime.incoming().is_busy();
@@ -152,8 +154,8 @@ impl BackgroundTasks {
         Self { registry, running: JoinSet::new() }
     }
 
-    /// Calls `round` with `state` again and again until the member ends, the first time at once.
-    /// After an error, the next round begins within a second.
+    /// Calls `round` with `state` repeatedly until the member ends, starting immediately. After an
+    /// error, the next round begins within a second.
     ///
     /// The task is failing if its rounds have failed for [`TASK_FAILURE_TIMEOUT`], or if one takes
     /// longer than [`TASK_ROUND_TIMEOUT`]. Errors do not count if their cause is that there is no
@@ -196,17 +198,20 @@ impl BackgroundTasks {
                         }
                         Err(error) => error,
                     };
+
                     let mut leadership = registry.leadership.clone();
                     let has_leader = leadership.borrow_and_update().leader.is_some();
                     let is_ready =
                         has_leader && !(error.is_timeout() && registry.is_catching_up().await);
                     health.lock().record_error(&error, is_ready, Instant::now());
+
                     tokio::select! {
                         Ok(()) = leadership.changed() => {}
                         () = sleep(backoff.next_pause()) => {}
                     }
                 }
             };
+
             tokio::select! {
                 biased;
                 () = registry.member_ended() => {}
@@ -271,6 +276,7 @@ impl BackgroundTasks {
                 )));
             }
         };
+
         // Boxed, so that the code that runs a task is compiled once.
         #[expect(clippy::disallowed_methods, reason = "a panic of the task stops the member")]
         self.running.spawn_on(guarded.boxed(), runtime);
@@ -300,8 +306,9 @@ impl std::fmt::Debug for BackgroundTasks {
     }
 }
 
-/// Waits for the round after a successful one, and calls `works` when that success counts. After a
-/// wait has failed, a round proves nothing: it may only open a watch that fails again.
+/// Waits for the round that follows a successful round, and calls `works` once that success counts.
+/// After a failed wait, a successful round proves nothing, because it may merely have opened a
+/// watch that fails again.
 async fn wait_for_round(
     mut next: BoxFuture<'static, Result<(), Error>>,
     has_wait_failed: bool,

@@ -1,9 +1,10 @@
-//! How far this member's state may be behind. Streams leave a member that lags, and with
-//! [`Tuning::max_lag`](crate::member::config::Tuning::max_lag), it rejects serializable reads.
+//! Tracks how far this member's state may be behind. Streams leave a member that lags, and with
+//! [`Tuning::max_lag`](crate::member::config::Tuning::max_lag), such a member also rejects
+//! serializable reads.
 //!
-//! The member does not compare log positions, because it can't tell whether it knows the newest
-//! one. It regularly waits like a linearizable read. Its state then has every write that was
-//! acknowledged before it began to wait.
+//! The member does not compare log positions, because it cannot tell whether it knows the newest
+//! position. Instead, it regularly waits like a linearizable read does, after which its state has
+//! every write that was acknowledged before the wait began.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -54,8 +55,9 @@ impl Freshness {
         if is_fresh { Ok(()) } else { Err(Error::NotDone(NotDone::Lagging { max_lag })) }
     }
 
-    /// Completes with the error that sends a stream to another member, when this one lags. That
-    /// takes at least [`MIN_STREAM_DURATION`], so that clients do not spin while all members lag.
+    /// Waits until this member lags, and returns the error that sends a stream to another member.
+    /// It waits at least [`MIN_STREAM_DURATION`], so that clients do not spin while all members
+    /// lag.
     pub(crate) async fn lagging(&self) -> Error {
         sleep(MIN_STREAM_DURATION).await;
         let mut is_lagging = self.is_lagging.subscribe();
@@ -74,6 +76,7 @@ impl Freshness {
         let began = Instant::now();
         let max_lag = self.max_stream_lag;
         let lagging_at = self.complete_at.lock().unwrap_or(self.started) + max_lag;
+
         let mut barrier = pin!(runtime.barrier(runtime.request_timeout()));
         tokio::select! {
             biased;
@@ -83,6 +86,7 @@ impl Freshness {
             }
             done = &mut barrier => done?,
         }
+
         *self.complete_at.lock() = Some(began);
         self.set_lagging(began.elapsed() > max_lag);
         Ok(NextRound::after((max_lag / CHECKS_PER_LAG).saturating_sub(began.elapsed())))

@@ -1,8 +1,8 @@
-//! Logs which member leads, when this member has no leader, and as the leader, which members do not
+//! Logs which member leads, when there is no leader, and (on the leader) which members do not
 //! respond.
 //!
-//! One line for each change, unless changes repeat. Then lines are omitted, but the last state is
-//! always logged.
+//! Each change gets one line. If changes are frequent, some lines are omitted, but the final state
+//! is always logged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,8 +16,9 @@ use super::background_tasks::{NextRound, RoundResult};
 use crate::member::context::MemberContext;
 use crate::member::network::membership::LEADERLESS_TIMEOUT;
 
-/// How often the members are checked even if the leader has not changed. Raft resets every second
-/// which of them respond, so a whole second could always hit the moment after that.
+/// How often the members are checked even if the leader has not changed. Raft forgets every second
+/// which members have responded, so an interval of a whole second could always hit the moment after
+/// that.
 const CHECK_INTERVAL: Duration = Duration::from_millis(700);
 /// A member is logged as not responding after this time. A restart is usually quicker.
 const SILENCE: Duration = Duration::from_secs(10);
@@ -41,11 +42,13 @@ impl LeaderLogger {
         if let Some(line) = log.next_line(&current, Instant::now()) {
             write(member, line);
         }
+
         // Only the leader knows the progress of others.
         let (RaftStatus { progress, .. }, _) = member.runtime.status().await?;
         let others: Vec<NodeId> = progress.keys().copied().collect();
         let active =
             others.iter().copied().filter(|id| progress[id].recent_active).collect::<Vec<_>>();
+
         for (id, responds) in responses.next_lines(Instant::now(), &others, &active) {
             let name = name_of(member, id);
             if responds {
@@ -61,7 +64,7 @@ impl LeaderLogger {
     }
 }
 
-/// The name of a member. One that has just joined does not know the names yet.
+/// The name of a member, which a member that has just joined does not know yet.
 fn name_of(member: &MemberContext, id: NodeId) -> Option<String> {
     Some(member.recorded(id).ok()??.name)
 }
@@ -121,6 +124,7 @@ impl LeaderLog {
         let term = current.term;
         let led =
             std::mem::replace(&mut self.led, (current.role == RaftRole::Leader).then_some(term));
+
         let line = match current.leader {
             Some(id) => {
                 self.leaderless = None;
@@ -142,6 +146,7 @@ impl LeaderLog {
                 }
             }
         };
+
         self.limit.admit_at(now)?;
         self.warned = current.leader.is_none();
         if let Some(id) = current.leader {
@@ -173,6 +178,7 @@ impl ResponseLog {
     ) -> Vec<(NodeId, bool)> {
         self.silent.retain(|id| others.contains(id));
         let inactive = self.last_active.inactive(now, others, active);
+
         let mut lines = Vec::new();
         for id in others {
             let responds = self.silent.contains(id);

@@ -50,6 +50,7 @@ impl MemberContext {
         let (_, proposals) = self.runtime.status().await?;
         let damaged = self.disk.folder.join(DAMAGED_FOLDER);
         let damaged_data = spawn_blocking(move || damaged.exists()).await.unwrap_or_default();
+
         let (ca_expires, points) =
             match self.read(|view| Ok((read::trusted(view)?, read::points(view)?))) {
                 Ok((trusted, points)) => {
@@ -58,6 +59,7 @@ impl MemberContext {
                 // A member that has just joined has no state yet.
                 Err(_) => (None, Vec::new()),
             };
+
         Ok(MemberMetrics {
             proposals,
             counts: self.runtime.counts.clone(),

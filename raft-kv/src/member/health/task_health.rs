@@ -1,7 +1,7 @@
 //! Decides whether a background task is failing, and logs when that changes.
 //!
-//! A single error is no failure. Neither is an error that only says that there is nothing to work
-//! with: no leader, or no current state. Those have reports of their own.
+//! A single error is not a failure. Neither is an error that merely says that there is no leader or
+//! no current state, because these conditions are reported separately.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -19,7 +19,7 @@ pub enum TaskError {
     /// A request has failed.
     #[error(transparent)]
     Request(#[from] Error),
-    /// Anything else, as a text for the operator.
+    /// Any other problem, described for the operator.
     #[error("{0}")]
     Other(String),
 }
@@ -75,6 +75,7 @@ impl TaskHealth {
             self.errors = None;
             return;
         }
+
         let why = error.to_string();
         let (first, previous) = self.errors.take().unwrap_or((now, String::new()));
         if why != previous
@@ -87,6 +88,7 @@ impl TaskHealth {
                 "a background task had an error; retrying"
             );
         }
+
         if now - first >= TASK_FAILURE_TIMEOUT {
             self.fail(&why, now - first);
         }

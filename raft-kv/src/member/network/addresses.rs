@@ -105,7 +105,7 @@ fn machine_addresses() -> Vec<IpAddr> {
 /// A name that also leads to other machines is not the address of a member.
 ///
 /// # Errors
-/// That of the last endpoint that can't be resolved, if no other one fits.
+/// The error of the last endpoint that cannot be resolved, if no other endpoint matches.
 pub(crate) async fn own_endpoint(
     listen: SocketAddr,
     endpoints: &[String],

@@ -23,7 +23,8 @@ const RETRY_DIVISOR: u32 = 4;
 pub(crate) struct CompareTask {
     member: Arc<MemberContext>,
     interval: Duration,
-    /// It also passes on a follower, so that frequent elections do not prevent comparisons.
+    /// When the next comparison is due. This time also passes on a follower, so that frequent
+    /// elections do not prevent comparisons.
     due: Instant,
 }
 
@@ -43,7 +44,8 @@ impl CompareTask {
         Ok(NextRound::after(self.interval.min(Duration::from_secs(1))))
     }
 
-    /// Returns whether all hashes could be compared. A member may be down, or compact in between.
+    /// Compares the hashes, and returns whether all of them were comparable. A member may be down,
+    /// or may compact in between.
     async fn compare(&self) -> Result<bool, Error> {
         let (mut members, revision) =
             self.member.read(|view| Ok((read::members(view)?, read::current_revision(view)?)))?;
@@ -51,8 +53,11 @@ impl CompareTask {
         if members.len() < 2 {
             return Ok(true);
         }
+
         let hashes =
             join_all(members.iter().map(|member| self.hash_of(member.record.id, revision))).await;
+
+        // Hashes are only comparable between members that have compacted to the same revision.
         let mut by_compaction: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (member, hash) in members.iter().zip(hashes) {
             match hash {
@@ -64,6 +69,7 @@ impl CompareTask {
                 }
             }
         }
+
         let is_complete = by_compaction.values().any(|hashes| hashes.len() == members.len());
         let mut differing = self.member.differing_members.lock();
         for hashes in by_compaction.values().filter(|hashes| hashes.len() > 1) {

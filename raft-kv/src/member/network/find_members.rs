@@ -23,8 +23,8 @@ const PAUSE: Duration = Duration::from_millis(500);
 /// Timeout for asking one member.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Asks the other members, and those at `endpoints`, for addresses while there is no leader. Runs
-/// until the node ends.
+/// While there is no leader, asks the other members and the members at `endpoints` for addresses.
+/// Runs until the node ends.
 pub(crate) async fn find_members(
     member: Arc<MemberContext>,
     others: Arc<OtherMembers>,
@@ -57,6 +57,7 @@ async fn ask_for_addresses(others: &OtherMembers, endpoint: &Endpoint, endpoints
     let given = endpoints.iter().map(|addr| (None, addr.clone()));
     let known = others.peer_addresses().into_iter().map(|(id, addr)| (Some(id), addr));
     let request = call::MemberAddresses(others.addresses_for_others());
+
     let mut asked = JoinSet::new();
     for (id, addr) in given.chain(known) {
         let endpoint = endpoint.clone();
@@ -67,10 +68,12 @@ async fn ask_for_addresses(others: &OtherMembers, endpoint: &Endpoint, endpoints
             (id.is_none().then_some(addr), answered)
         });
     }
+
     while let Some(answered) = asked.join_next().await {
         match answered {
             Ok((given, Ok(mut addresses))) => {
-                // A given address works from here. The advertised one may not.
+                // An address that the operator has given works from here, whereas the advertised
+                // address may not.
                 if let (Some((_, advertised)), Some(addr)) = (addresses.first_mut(), given) {
                     *advertised = addr;
                 }

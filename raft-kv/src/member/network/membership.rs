@@ -1,5 +1,5 @@
-//! Announces and removes members. Keeps this member's addresses and those that it knows up to date,
-//! and detects its own removal.
+//! Announces and removes members, keeps this member's own and known addresses up to date, and
+//! detects its own removal.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -23,7 +23,8 @@ use crate::member::health::background_tasks::{NextRound, RoundResult};
 use crate::member::health::task_health::TaskError;
 use raft_kv_remote::outgoing::send_request;
 
-/// A member that needs longer for a response counts as down, and can be removed without force.
+/// A member that takes longer than this to respond counts as down, and can be removed without
+/// force.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a member is without a leader before it logs that, and asks whether it was removed. An
 /// election takes less, even if a first attempt fails.
@@ -54,6 +55,7 @@ pub(crate) async fn detect_removal(
             Ok(Err(_)) => return,
             Err(_) => {}
         }
+
         let known =
             transport.others.peer_addresses().into_iter().map(|(id, addr)| (Some(id), addr));
         let mut asked = JoinSet::new();
@@ -65,6 +67,7 @@ pub(crate) async fn detect_removal(
                     || reports_removal(&endpoint, &addr, None).await
             });
         }
+
         while let Some(is_removed) = asked.join_next().await {
             if matches!(is_removed, Ok(true)) {
                 return member.runtime.fail(Error::Stopped(removed_message()));
@@ -107,8 +110,8 @@ impl MemberContext {
         .await
     }
 
-    /// Removes a member. Without `force`, a voter that responds is not removed: most likely,
-    /// another one was meant.
+    /// Removes a member. Without `force`, a voter that responds is not removed, because the
+    /// operator most likely meant another member.
     pub(crate) async fn remove_member(
         &self,
         id: NodeId,
@@ -149,8 +152,10 @@ impl MemberContext {
         let announced = self.announced.load(Ordering::Acquire);
         let addr = if announced { recorded.addr.clone() } else { self.addr.clone() };
         let record = MemberRecord { addr, client_url: self.client_url.clone(), ..recorded.clone() };
+
         if record != recorded {
-            // This is repeated, and a rejection here adds nothing to the log.
+            // This is retried, so check it locally first, where a rejection adds nothing to the
+            // log.
             self.read(|view| raft_kv_store::read::admit_update(view, &record))??;
             tracing::info!(
                 addr = record.addr,
@@ -159,6 +164,7 @@ impl MemberContext {
             );
             self.propose(Command::MemberUpdate(record), self.runtime.request_timeout()).await?;
         }
+
         self.announced.store(true, Ordering::Release);
         Ok(())
     }
@@ -199,6 +205,7 @@ impl AddressUpdater {
                 Err(error) => return Err(error.into()),
             }
         }
+
         self.store().await?;
         match rejected {
             Some(why) => Err(TaskError::Other(format!(
@@ -213,6 +220,7 @@ impl AddressUpdater {
         if members.is_empty() || members == self.node.members {
             return Ok(());
         }
+
         let dir = self.dir.clone();
         let mut node = self.node.clone();
         node.set_members(members);

@@ -9,7 +9,7 @@ use raft_kv_types::error::Error;
 
 use crate::limits::MAX_MEMBERS_AND_REPLICAS;
 
-/// The other members, as this one reaches them. Their recorded addresses may be outdated.
+/// The other members, as this member reaches them. Their recorded addresses may be outdated.
 pub(crate) struct OtherMembers {
     pub(crate) endpoint: Endpoint,
     pub(crate) peers: PeerNet,
@@ -34,7 +34,7 @@ impl OtherMembers {
         self.peers.addresses()
     }
 
-    /// The addresses of this member, which comes first, and of those that it is connected to.
+    /// The addresses of this member, which comes first, and of the members that it is connected to.
     pub(crate) fn addresses_for_others(&self) -> Vec<(NodeId, String)> {
         [self.own.clone()].into_iter().chain(self.peers.connected()).collect()
     }

@@ -1,4 +1,4 @@
-//! Snapshots that other members send to this one.
+//! Receives the snapshots that other members send.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -129,8 +129,8 @@ async fn check_disk_space(
     let disk = member.disk.clone();
     let look = move || {
         let files = std::fs::read_dir(folder).into_iter().flatten().flatten();
-        let here: u64 = files.filter_map(|file| Some(file.metadata().ok()?.len())).sum();
-        disk.check_space(bytes.saturating_sub(here))
+        let received: u64 = files.filter_map(|file| Some(file.metadata().ok()?.len())).sum();
+        disk.check_space(bytes.saturating_sub(received))
     };
     tokio::task::spawn_blocking(look).await.expect("the check does not panic")
 }

@@ -420,7 +420,7 @@ pub(crate) async fn evict(member: Arc<MemberContext>, endpoint: Endpoint) {
         member.trust.note_change();
         member.recheck(&endpoint);
 
-        // After a purge, the others no longer send it the entry that removes it.
+        // After a purge, the other members no longer send this member the entry that removes it.
         if member.read(read::revoked_members).is_ok_and(|revoked| revoked.contains(&member.me)) {
             member.runtime.fail(Error::Stopped(removed_message()));
         }

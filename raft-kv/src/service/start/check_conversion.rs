@@ -1,5 +1,5 @@
-//! Finds what would keep a conversion from succeeding, while etcd still runs. It must change nothing
-//! in etcd's directory, and lock nothing there.
+//! Finds problems that would prevent a conversion while etcd is still running. The check must
+//! neither change nor lock anything in etcd's directory.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -23,17 +23,19 @@ const SPARE_BYTES: u64 = 256 * 1024 * 1024;
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct ConversionCheck {
-    /// What the snapshot would become, unless it has a problem.
+    /// What the snapshot would be converted into; `None` if the trial conversion failed.
     pub converted: Option<ClusterFromEtcd>,
-    /// What would end the conversion, each with its cure.
+    /// The problems that would make the conversion fail, each with its remedy.
     pub problems: Vec<String>,
-    /// What would be different after it.
+    /// What would be different after the conversion.
     pub warnings: Vec<String>,
 }
 
 /// Checks whether [`convert_etcd_directory`](crate::backups::convert_etcd_directory) would succeed
-/// with `config`, and with the data of a recent `snapshot`. That is converted in the new folder
-/// `scratch`, which is removed again unless the future is dropped.
+/// with `config` and with the data in a recent `snapshot`.
+///
+/// The snapshot is converted on trial in `scratch`, which must not exist yet. That directory is
+/// removed afterwards, unless the future is dropped.
 pub async fn check_etcd_conversion(
     config: Config,
     snapshot: &Path,
@@ -85,6 +87,7 @@ impl ConversionCheck {
         if known.iter().any(|member| member.is_learner) {
             self.warnings.push("any learner becomes a voter".into());
         }
+
         if known_as != addr {
             return Err(format!(
                 "the others know this member at {known_as}, but it advertises {addr}; correct \
@@ -129,7 +132,7 @@ async fn convert_copy(
     let path = snapshot.to_owned();
     let snapshot = blocking(move || EtcdSnapshot::open(&path, None)).await?;
 
-    // It fails if the folder exists, so nothing else is ever removed.
+    // This fails if the directory exists, so the cleanup below never removes anything else.
     fs::create_dir(scratch)
         .map_err(failed(scratch, "creating a directory for a trial conversion"))?;
     let config = Config { data_dir: scratch.into(), ..config };

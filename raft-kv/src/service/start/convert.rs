@@ -1,13 +1,15 @@
-//! Turns the data directories of a stopped or restored etcd into one cluster.
+//! Converts the data directories of a stopped or restored etcd cluster into one raft-kv cluster.
 //!
 //! 1. Each member asks all others about their directories, and all of them
-//!    [choose](choose_directory) the same one. If these were restored, a majority is enough.
-//! 2. Its member converts it, beside the original. Until here, a failure leaves everything to etcd.
-//! 3. The others put their originals aside, so that etcd can't continue with them.
-//! 4. The chosen member does the same, and starts. The others join it.
+//!    [choose](choose_directory) the same directory. If the directories were restored from a
+//!    snapshot, a majority of the members is enough.
+//! 2. The owner of the chosen directory converts it, next to the original. After a failure up to
+//!    this point, etcd can still start as before.
+//! 3. The other members move their original data aside, so that etcd cannot continue with it.
+//! 4. The chosen member does the same, and starts. The other members then join it.
 //!
-//! **Property:** a member puts its data aside only if the chosen one has all its acknowledged
-//! writes.
+//! **Property:** a member moves its data aside only if the chosen directory contains all of that
+//! member's acknowledged writes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -32,22 +34,28 @@ use crate::member::config::{Config, validate_config};
 use crate::member::disk::data_dir::holds_member;
 use crate::member::start_error::StartError;
 
-/// How long a member still responds after it has refused, so that the others can say why, too.
+/// How long a member keeps responding after it has refused the conversion, so that the other
+/// members can report the reason too.
 const LINGER: Duration = Duration::from_secs(10);
-/// How long a majority of restored members waits for the others, which then need no empty directory.
+/// How long a majority of restored members waits for the remaining members. A member that arrives
+/// later must join with an empty directory.
 const WAIT_FOR_RESTORED: Duration = Duration::from_secs(10);
 
-/// Converts a directory that [holds etcd's data](crate::backups::holds_etcd), together with the
-/// other members. It waits for all of them without a time limit, or for a majority if their
-/// directories were restored. With `is_alone`, they are ignored, as with etcd's `--force-new-cluster`.
+/// Converts a directory that [holds etcd's data](crate::backups::holds_etcd), in cooperation with
+/// the other members.
 ///
-/// Afterwards the directory [holds a member](crate::config::holds_member), or must only join.
-/// Either needs the list of [`members_of_converted`](crate::backups::members_of_converted). If the
-/// future is dropped, another call continues.
+/// It waits without a time limit for all members, or for a majority if their directories were
+/// restored from a snapshot. If `is_alone` is true, the other members are ignored, as with etcd's
+/// `--force-new-cluster`.
+///
+/// Afterwards, the directory either [holds a member](crate::config::holds_member) or is ready to
+/// join the converted cluster. In both cases, start it with the member list from
+/// [`members_of_converted`](crate::backups::members_of_converted). If the future is dropped,
+/// another call resumes the conversion.
 ///
 /// # Errors
-/// [`StartError::DataDir`] if the directories differ or may lack an acknowledged write, and those
-/// of [`restore_etcd_snapshot`](crate::backups::restore_etcd_snapshot).
+/// [`StartError::DataDir`] if the directories differ or may lack an acknowledged write, and the
+/// same errors as [`restore_etcd_snapshot`](crate::backups::restore_etcd_snapshot).
 pub async fn convert_etcd_directory(mut config: Config, is_alone: bool) -> Result<(), StartError> {
     let folders = EtcdFolders::lock(&config.data_dir)?;
     if folders.is_decided() {
@@ -56,6 +64,7 @@ pub async fn convert_etcd_directory(mut config: Config, is_alone: bool) -> Resul
             return Ok(());
         }
     }
+
     tracing::info!(
         "found the data of etcd in {}; checking and converting it",
         config.data_dir.display()
@@ -64,12 +73,15 @@ pub async fn convert_etcd_directory(mut config: Config, is_alone: bool) -> Resul
         config.advertise_addr =
             find_own_endpoint(config.listen_addr, listed(&config), false).await?;
     }
-    // Its start must not fail after the conversion.
+
+    // Validate the settings now, so that the member does not fail to start after the conversion.
     let addr = validate_config(&config)?;
     ClientEndpoint::for_new_member(&config, &addr)?;
+
     let conversion = Arc::new(Conversion { config, addr, folders });
     let reader = conversion.clone();
     let (database, own) = blocking(move || reader.read(is_alone)).await?;
+
     let formation = Arc::new(Formation {
         prover: conversion.prover(&own)?,
         endpoints: own.members.clone(),
@@ -78,8 +90,10 @@ pub async fn convert_etcd_directory(mut config: Config, is_alone: bool) -> Resul
         list_option: conversion.config.tuning.list_option,
         converting: Some(own).into(),
     });
+
     let listener = FormingListener::open(conversion.config.listen_addr, formation.clone())?;
     let converted = conversion.run(&formation, &listener, database).await;
+
     if let Some(error) = converted.as_ref().err().filter(|_| formation.endpoints.len() > 1) {
         tracing::error!("{}", error.to_string().lines().next().unwrap_or_default());
         tokio::time::sleep(LINGER).await;
@@ -88,6 +102,7 @@ pub async fn convert_etcd_directory(mut config: Config, is_alone: bool) -> Resul
     converted
 }
 
+/// Returns the member addresses that are listed in the settings.
 fn listed(config: &Config) -> &[String] {
     match (&config.join, &config.peers) {
         (Some(join), _) => &join.endpoints,
@@ -103,7 +118,7 @@ fn set_converted(formation: &Formation, is_converted: bool) {
     }
 }
 
-/// Sets [`EtcdDirectory::is_put_aside`] there.
+/// Sets [`EtcdDirectory::is_put_aside`] in the responses to the other members.
 fn set_put_aside(formation: &Formation) {
     if let Some(own) = formation.converting.lock().as_mut() {
         own.is_put_aside = true;
@@ -116,18 +131,18 @@ struct Conversion {
     folders: EtcdFolders,
 }
 
-/// What the members have said in one round.
+/// The members' responses in one round.
 #[derive(Default)]
 struct Round<'a> {
     directories: Vec<(&'a str, EtcdDirectory)>,
-    /// One that belongs to a cluster of raft-kv.
+    /// The address of a member that already belongs to a raft-kv cluster.
     running: Option<&'a str>,
-    /// Why the rest has not responded.
+    /// Why each of the remaining members did not respond.
     missing: Vec<String>,
 }
 
 impl Conversion {
-    /// Verifies and describes the own directory. It blocks.
+    /// Verifies and describes this member's directory. This function blocks.
     fn read(&self, is_alone: bool) -> Result<(EtcdSnapshot, EtcdDirectory), StartError> {
         let original = self.folders.original();
         let mut database = EtcdSnapshot::open(&original.join(DATABASE), None)?;
@@ -150,6 +165,7 @@ impl Conversion {
                  after a crash, start etcd once, and stop it with SIGTERM",
             ));
         };
+
         let is_shared = known.len() > 1 && !is_alone;
         let mut members = BTreeSet::from([self.addr.clone()]);
         if !is_shared {
@@ -162,6 +178,7 @@ impl Conversion {
         } else {
             members.extend(known.iter().filter_map(EtcdMember::addr));
         }
+
         let own = database.describe(&end, members.into_iter().collect(), is_shared)?;
         Ok((database, EtcdDirectory { is_learner, is_put_aside: self.folders.is_decided(), ..own }))
     }
@@ -179,7 +196,7 @@ impl Conversion {
         })
     }
 
-    /// Asks all members in rounds, and takes the steps that the head of this file lists.
+    /// Polls all members in rounds, and takes the steps listed in the module documentation.
     async fn run(
         &self,
         formation: &Formation,
@@ -196,7 +213,7 @@ impl Conversion {
                 if self.folders.is_decided() {
                     return Ok(());
                 }
-                // It may have lost its disk, and begun an empty cluster.
+                // That member may have lost its disk and bootstrapped an empty cluster.
                 listener.call(addr).await;
                 return Err(self.other_cluster(addr));
             }
@@ -216,13 +233,14 @@ impl Conversion {
             let chosen = choose_directory(&all).map_err(|why| self.refusal(&why))?;
 
             if chosen != self.addr {
-                // This member was the chosen one in an earlier round.
+                // This member was chosen in an earlier round, but no longer is.
                 if unconverted.is_none() {
                     set_converted(formation, false);
                     return Err(self.choice_changed(chosen));
                 }
 
-                let is_converted = all.iter().all(|(addr, it)| *addr != chosen || it.is_converted);
+                let is_converted =
+                    all.iter().all(|(addr, directory)| *addr != chosen || directory.is_converted);
                 if is_converted && !self.folders.is_decided() {
                     self.folders.decide(&formation.endpoints)?;
                     set_put_aside(formation);
@@ -252,7 +270,8 @@ impl Conversion {
         }
     }
 
-    /// Builds the first member, beside the data of etcd. It accepts changes with so many `voters`.
+    /// Builds the first member next to etcd's data. The cluster accepts changes once it has this
+    /// number of `voters`.
     async fn convert(&self, database: EtcdSnapshot, voters: usize) -> Result<(), StartError> {
         let config = Config { data_dir: self.folders.building(), ..self.config.clone() };
         let converted = continue_from_etcd(&config, database, voters).await?;
@@ -271,6 +290,7 @@ impl Conversion {
                 None => find_cluster(&*formation.prover, addr, None).await,
             }
         };
+
         let mut round = Round::default();
         for (addr, found) in
             formation.endpoints.iter().zip(join_all(formation.endpoints.iter().map(ask)).await)
@@ -314,7 +334,8 @@ impl Conversion {
         StartError::data_dir(&self.config.data_dir, why)
     }
 
-    /// The error for a directory whose data must go through a snapshot.
+    /// Returns the error for a directory that cannot be converted in place, with the steps for
+    /// using a snapshot instead.
     fn refusal(&self, why: &str) -> StartError {
         let state = match self.folders.is_decided() {
             true => {

@@ -1,4 +1,4 @@
-//! Writes and opens a member's data: of a new cluster, after a join, and after damage.
+//! Creates and opens a member's data: for a new cluster, after a join, or after damage.
 
 use std::time::SystemTime;
 
@@ -32,11 +32,11 @@ use crate::member::start_error::StartError;
 use crate::recovery::damage;
 use crate::runtime::RuntimeParts;
 
-/// A new member, which has no data yet. While this value exists, no other process can put data into
-/// its directory.
+/// A new member that has no data yet. While this value exists, no other process can write to its
+/// directory.
 pub(crate) struct NewMember {
     pub(crate) config: Config,
-    /// Its advertised address.
+    /// The member's advertised address.
     pub(crate) addr: String,
     pub(crate) addr_source: AddrSource,
     pub(crate) client_endpoint: ClientEndpoint,
@@ -53,7 +53,7 @@ pub(crate) struct NewCluster {
 }
 
 impl NewCluster {
-    /// Creates the state, which can then be filled.
+    /// Creates the state, which the caller may then fill with data.
     pub(crate) async fn begin(
         config: &Config,
         dir: &DataDir,
@@ -81,7 +81,7 @@ impl NewCluster {
         let tokens = Vec::from_iter(token.map(|token| cluster_token_record(token, &keyring)));
         let genesis = Genesis { cluster, member, authority, node, tokens, voters: voters as u64 };
 
-        // Up to here, nothing was written.
+        // Nothing has been written up to this point.
         dir.begin_data()?;
         let state = StateDb::open(&dir.join("state"), config.tuning.memory.state_options())?;
         StateMachine::create(&state, &genesis)?;
@@ -125,8 +125,8 @@ impl NewMember {
         Ok(Self { config, addr, addr_source, client_endpoint, signer, dir })
     }
 
-    /// Asks the cluster that `connecting` leads to, and that accepts `prover`, to add this member.
-    /// Returns the response and the member's key.
+    /// Asks the cluster at the other end of `connecting` to add this member, authenticating with
+    /// `prover`. Returns the member's new key and the cluster's response.
     pub(crate) async fn ask_to_join(
         &self,
         prover: &dyn Prover,
@@ -149,7 +149,7 @@ impl NewMember {
         Ok((key, joined))
     }
 
-    /// The content of its file `node`, as long as it knows no other members.
+    /// Returns the content of this member's `node` file, before it knows any other members.
     pub(crate) fn node_config(&self, cluster: ClusterId, node: NodeId) -> NodeConfig {
         NodeConfig {
             cluster,
@@ -165,8 +165,8 @@ impl NewMember {
         }
     }
 
-    /// Writes the data of a new cluster's first member. The cluster knows `token`, and accepts
-    /// changes when it has this number of `voters`.
+    /// Writes the data of a new cluster's first member. The cluster accepts `token`, and starts to
+    /// accept changes once it has this number of `voters`.
     pub(crate) async fn create_cluster(
         &self,
         token: Option<&ClusterToken>,
@@ -196,14 +196,16 @@ impl NewMember {
         Ok((node_config, keystore))
     }
 
-    /// Without this member's own address: it can't join through itself.
+    /// Returns `endpoints` without this member's own address, because it cannot join through
+    /// itself.
     pub(crate) fn other_endpoints(&self, endpoints: &[String]) -> Vec<String> {
         endpoints.iter().filter(|endpoint| **endpoint != self.addr).cloned().collect()
     }
 }
 
-/// Stores the response to a join: the credentials, an empty log, and last the file `node`, which
-/// completes the member. That file gets the name and the addresses of `settings`.
+/// Stores the response to a join request: the credentials, an empty log and, last of all, the
+/// `node` file, which marks the member as complete. The name and the addresses in that file are
+/// taken from `settings`.
 pub(crate) fn store_joined_member(
     dir: &DataDir,
     tuning: &Tuning,
@@ -227,9 +229,12 @@ pub(crate) fn store_joined_member(
     Ok((node_config, keystore))
 }
 
-/// Opens the state and the log. If they are damaged, or end before the last entry that this member
-/// acknowledged, they must not be used: the member rejoins under a new ID, through the members that
-/// it knows or those at `endpoints`. They must accept its certificate, or it needs the token.
+/// Opens the state and the log.
+///
+/// If they are damaged, or if the log ends before the last entry that this member acknowledged,
+/// they must not be used. In that case, the member rejoins under a new ID through the members that
+/// it knows or through `endpoints`. If those members no longer accept its certificate, it needs
+/// `token`.
 pub(crate) async fn open_parts(
     dir: &DataDir,
     node: NodeConfig,
@@ -264,7 +269,7 @@ fn open_disk(
         return Err(damage.into());
     }
 
-    // A background task reports a disk that can't be measured.
+    // If the disk cannot be measured, a background task reports that later.
     let monitor = DiskMonitor::new(dir.path(), tuning);
     let mut options = tuning.memory.state_options();
     let mut log_options = log_options(tuning);
@@ -275,7 +280,8 @@ fn open_disk(
         log_retention = disk.limit_log(log_retention);
     }
 
-    // Clients and threads may use the disk for a short time after the node has ended.
+    // Clients and threads may still use the files briefly after the node has stopped, so they share
+    // ownership of the directory's lock.
     let state = StateDb::open(&dir.join("state"), options)?.with_lock(dir.lock());
     let files = log_files(dir.path())?.with_lock(dir.lock());
     let applied = StateMachine::open(state.clone())?.map(|machine| machine.applied());
@@ -283,7 +289,7 @@ fn open_disk(
     let identity = log::LogIdentity { cluster: node.cluster, node: node.node };
     let (log, writer) = match RaftLog::open(files, log_options, identity, applied)? {
         OpenedLog::Ready { log, writer, .. } => (log, writer),
-        // The disk has lost what this member has promised.
+        // The disk has lost entries that this member has acknowledged.
         OpenedLog::Incomplete { marker, end } => {
             let folder = dir.join("log").display().to_string();
             return Err(StorageFailure::damaged(folder, log::describe_loss(marker, end)).into());
@@ -314,7 +320,8 @@ fn open_disk(
     })
 }
 
-/// Has the cluster replace this member by a new one, and begins again with an empty directory.
+/// Asks the cluster to replace this member with a new member, and starts over with an empty
+/// directory.
 async fn rejoin(
     dir: &DataDir,
     node: NodeConfig,
@@ -337,12 +344,12 @@ async fn rejoin(
         addr: node.advertise_addr.clone(),
         client_url: client_url(node.client.as_ref()),
     };
-    let ask = || async {
+    let send = || async {
         let connecting =
             MemberConnection::connect(&endpoints, &credentials, ConnectionPurpose::Client);
         Ok(send_request(connecting, request.clone(), damage::REJOIN_TIMEOUT).await?)
     };
-    let joined = damage::retry(ask).await?;
+    let joined = damage::retry(send).await?;
 
     // The old files are touched only now that the cluster has accepted the new ID.
     damage::keep_damaged_files(dir, &damage)?;

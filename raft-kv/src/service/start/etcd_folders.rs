@@ -1,9 +1,10 @@
-//! The folders of a data directory while it is converted. etcd's files are kept, and never changed.
+//! The subdirectories of a data directory during a conversion. etcd's files are kept and never
+//! modified.
 //!
-//! The new member is built in `converting/`. Renaming `member/` to `member.etcd/` makes the
-//! decision. Before it, etcd can still start, and an interrupted conversion begins again. After it,
-//! the new files are moved to their places, and an interrupted conversion continues. A member that
-//! joins another one builds nothing.
+//! The new member is built in `converting/`. Renaming `member/` to `member.etcd/` is the commit
+//! point. Before it, etcd can still start, and an interrupted conversion starts over. After it, the
+//! new files are moved into place, and an interrupted conversion resumes. A member that will join
+//! the converted cluster builds nothing.
 
 use std::fs::{self, File};
 use std::io;
@@ -17,11 +18,11 @@ use crate::member::disk::data_dir::{
 use crate::member::disk::files::{failed, remove_folder};
 use crate::member::start_error::StartError;
 
-/// The folder with all data of etcd.
+/// The subdirectory that contains all of etcd's data.
 pub(crate) const ETCD: &str = "member";
-/// Its name after the decision.
+/// The name of that subdirectory after the commit point.
 pub(crate) const KEPT: &str = KEPT_ETCD_FOLDER;
-/// The database in it.
+/// The path of etcd's database within that subdirectory.
 pub(crate) const DATABASE: &str = "snap/db";
 const BUILDING: &str = "converting";
 
@@ -31,8 +32,9 @@ pub fn holds_etcd(data_dir: &Path) -> bool {
     has(ETCD) || (has(KEPT) && (has(BUILDING) || !holds_member(data_dir)))
 }
 
-/// The addresses of etcd's members, if it had several and their conversion is not complete. They
-/// replace the list in the member's settings, which etcd needs only at its first start.
+/// Returns the addresses of etcd's members, if the cluster had several members and their conversion
+/// is not complete. These addresses replace the list in the member's settings, which may be
+/// outdated because etcd reads it only at its first start.
 ///
 /// # Errors
 /// [`StartError::Storage`] if they can't be read.
@@ -41,13 +43,14 @@ pub fn members_of_converted(data_dir: &Path) -> Result<Option<Vec<String>>, Star
     if !file.exists() {
         return Ok(None);
     }
+
     let members = Vec::from_iter(
         fs::read_to_string(&file).map_err(failed(&file, "reading it"))?.lines().map(String::from),
     );
     Ok((members.len() > 1).then_some(members))
 }
 
-/// A data directory that neither etcd nor another conversion can use.
+/// A locked data directory, which neither etcd nor another conversion can use.
 pub(crate) struct EtcdFolders {
     path: PathBuf,
     directory: File,
@@ -61,6 +64,7 @@ impl EtcdFolders {
         if directory.try_lock().is_err() {
             return rejected("it can't be locked; stop the other process that converts it");
         }
+
         let is_decided = !path.join(ETCD).is_dir();
         if !is_decided && (holds_member(path) || path.join(KEPT).exists()) {
             return rejected(&format!(
@@ -69,6 +73,7 @@ impl EtcdFolders {
                  data, move everything else away"
             ));
         }
+
         let database = path.join(if is_decided { KEPT } else { ETCD }).join(DATABASE);
         let database = match File::open(&database) {
             Ok(file) if file.try_lock_shared().is_ok() => file,
@@ -77,6 +82,7 @@ impl EtcdFolders {
                 return rejected(&format!("{} can't be opened: {error}", database.display()));
             }
         };
+
         if !is_decided {
             remove_folder(&path.join(BUILDING))?;
         }
@@ -96,11 +102,12 @@ impl EtcdFolders {
         self.path.join(BUILDING)
     }
 
-    /// The files of the new member that are not in their places yet. Fails if one would replace
-    /// other data.
+    /// Returns the new member's files that have not been moved into place yet. Fails if one of them
+    /// would overwrite other data.
     pub(crate) fn new_files(&self) -> Result<Vec<fs::DirEntry>, StartError> {
         let files = fs::read_dir(self.building()).and_then(Iterator::collect::<io::Result<Vec<_>>>);
         let files = files.map_err(failed(&self.building(), "listing it"))?;
+
         for name in files.iter().map(fs::DirEntry::file_name).filter(|name| name != ETCD_GUARD_FILE)
         {
             if fs::metadata(self.path.join(&name))
@@ -116,13 +123,14 @@ impl EtcdFolders {
         Ok(files)
     }
 
-    /// Puts the data of etcd aside, and the new member in its place if there is one.
+    /// Commits the conversion: moves etcd's data aside, and moves the new member into place if one
+    /// was built.
     pub(crate) fn decide(&self, members: &[String]) -> Result<(), StartError> {
         write_private(&self.path.join(MEMBERS_FILE), members.join("\n").as_bytes())?;
         self.complete()
     }
 
-    /// Does what is left of that. It can be repeated.
+    /// Performs the remaining steps of [`decide`](Self::decide). It is idempotent.
     pub(crate) fn complete(&self) -> Result<(), StartError> {
         let sync = || self.directory.sync_all().map_err(failed(&self.path, "syncing it"));
         let rename = |from: &Path, to: &Path| {
@@ -141,6 +149,7 @@ impl EtcdFolders {
             sync()?;
             fs::remove_dir(&building).map_err(failed(&building, "removing it"))?;
         }
+
         tracing::info!("the data of etcd is kept in {}", self.original().display());
         Ok(sync()?)
     }
@@ -149,7 +158,7 @@ impl EtcdFolders {
 impl Drop for EtcdFolders {
     fn drop(&mut self) {
         if !self.is_decided() {
-            // The next attempt removes it, too.
+            // An error can be ignored, because the next attempt removes the directory too.
             let _ = remove_folder(&self.building());
         }
     }

@@ -1,38 +1,40 @@
-//! Forms a cluster of members that are all started with the same cluster token and the same list of
-//! addresses, in any order. Also lets new members wait for a cluster that does not respond yet.
+//! Bootstraps a cluster from members that are all started with the same cluster token and the same
+//! address list, in any order. It also lets new members wait for a cluster that is not responding
+//! yet.
 //!
-//! Each member asks all others whether they belong to a cluster that knows the token, and joins it.
-//! Only the first ordinary voter of the list creates a cluster, once every other member has
-//! announced that it has no data.
+//! Each member asks all others whether they belong to a cluster that accepts the token, and joins
+//! that cluster if so. Only the first ordinary voter in the list creates a cluster, and only after
+//! every other member has announced that it has no data.
 //!
-//! **Property:** no cluster is created while a member of the list has data. A member that has some
-//! never announces itself, and no other process can put data into the directory of one that has
-//! none. The new cluster then passes `gate.rs`.
+//! **Property:** no cluster is created while a listed member has data. This holds because a member
+//! with data never announces itself, and no other process can put data into the locked directory of
+//! a member without data. The new cluster must then pass the checks in `gate.rs`.
 //!
-//! A cluster may also live on in members that are not in the list, such as replacements. These keep
-//! reconnecting to those listed addresses that still belong to members. So every member first waits
-//! for incoming connections, and queries their source addresses. Only if it finds no cluster there
-//! does its announcement count. This does not detect members that are down or partitioned; only
-//! `Config::no_create` covers those.
+//! A cluster may also survive in members that are not in the list, such as replacements. Those
+//! members keep reconnecting to the listed addresses that they still regard as members. Every new
+//! member therefore first waits for incoming connections and queries their source addresses, and
+//! its announcement counts only if it finds no cluster there. This cannot detect members that are
+//! down or partitioned; only `Config::no_create` protects against that case.
 //!
 //! What happens after a fault:
 //!
-//! - **The first member returns with an empty disk:** it joins the others. While they don't
-//!   respond, it waits. Only if all others have lost their data as well, they form a new cluster.
-//! - **The first member loses its data before the others have got any:** those that have joined
-//!   leave the cluster, and all of them form a new one.
+//! - **The first member returns with an empty disk:** it joins the other members, and waits for as
+//!   long as they do not respond. A new cluster is formed only if all of them have lost their data
+//!   as well.
+//! - **The first member loses its data before the others have received any:** the members that have
+//!   already joined leave the cluster, and all members form a new cluster.
 //! - **A member stops after its announcement:** the announcement expires. If the cluster was
 //!   created in the meantime, the member joins it later.
-//! - **The first member stops while it creates the cluster:** after its restart, it does so again,
-//!   or opens the cluster that it has created.
-//! - **Two members have the same address:** the second one can't join. If it is the first address,
-//!   and the others reach both in turn, each can create a cluster. One of them at most accepts
-//!   changes.
-//! - **The lists or the tokens differ:** the announcements don't count. The members say why they
-//!   wait.
-//! - **A cluster does not know the token:** the new member stops with an error.
-//! - **A server responds that does not know the token:** it is not trusted. `crypto/token_proof.rs`
-//!   says how the members notice.
+//! - **The first member stops while it is creating the cluster:** after a restart, it either
+//!   creates the cluster again or opens the cluster that it has already created.
+//! - **Two members have the same address:** the second member cannot join. If the address is first
+//!   in the list and the other members reach both in turn, each of the two can create a cluster.
+//!   However, at most one of these clusters accepts changes.
+//! - **The lists or the tokens differ:** the announcements do not count, and the members log why
+//!   they are waiting.
+//! - **A cluster does not accept the token:** the new member exits with an error.
+//! - **A server that does not know the token responds:** it is not trusted. `crypto/token_proof.rs`
+//!   explains how the members detect this.
 
 use std::collections::BTreeSet;
 use std::future::ready;
@@ -56,9 +58,10 @@ use crate::member::start_error::StartError;
 /// Pause before a server is asked again.
 pub(crate) const PAUSE: Duration = Duration::from_millis(500);
 
-/// The entry of `endpoints` that is the address of this machine, if there is one. With `wait`,
-/// names that are not known yet are retried for as long as this process runs: one of them can be
-/// its own.
+/// Returns the entry of `endpoints` that is an address of this machine, if there is one.
+///
+/// If `wait` is true, names that do not resolve yet are retried indefinitely, because one of them
+/// may be this machine's own name.
 pub(crate) async fn find_own_endpoint(
     listen: SocketAddr,
     endpoints: &[String],
@@ -80,8 +83,8 @@ pub(crate) async fn find_own_endpoint(
     }
 }
 
-/// Joins the cluster of a join token. Members that do not respond are retried for as long as this
-/// process runs, because services start in any order.
+/// Joins the cluster that a join token belongs to. Members that do not respond are retried
+/// indefinitely, because services may start in any order.
 pub(crate) async fn join_cluster(
     new: &NewMember,
     token: &JoinToken,
@@ -98,13 +101,14 @@ pub(crate) async fn join_cluster(
             Ok(joined) => return Ok(joined),
         }
 
-        // The first member may be joining itself, or be cut off. An empty list was rejected above.
+        // Try another member first, because this one may itself be joining, or be partitioned. The
+        // list is not empty, because `MemberConnection::join` rejects an empty list.
         endpoints.rotate_left(1);
         tokio::time::sleep(PAUSE).await;
     }
 }
 
-/// The reason for a failure, if the same attempt can succeed later.
+/// Returns the reason for a failure if a later attempt may succeed, and the error itself otherwise.
 fn temporary(error: StartError) -> Result<String, StartError> {
     match error {
         StartError::Cluster(Error::NotDone(why)) => Ok(why.to_string()),
@@ -113,8 +117,8 @@ fn temporary(error: StartError) -> Result<String, StartError> {
     }
 }
 
-/// Asks the server at `endpoint`, after a pause. Also returns its `position` among all that are
-/// asked.
+/// Queries the server at `endpoint` after `pause`. The result includes `position`, the server's
+/// index in the search.
 async fn ask(
     formation: Arc<Formation>,
     (position, endpoint): (usize, String),
@@ -132,18 +136,18 @@ async fn ask(
     (position, find_cluster(&**prover, &endpoint, announcement).await)
 }
 
-/// Why this member has not joined the cluster of a server of the list.
+/// Why this member has not joined a cluster through a particular server.
 enum Obstacle {
     /// The server has no data either.
     NoData,
-    /// It has another token.
+    /// The server's cluster has a different token.
     OtherToken(Rejection),
-    /// Another reason, which can change.
+    /// Any other reason, which may be temporary.
     Temporary(String),
 }
 
-/// Joins the cluster of a cluster token, or that of the peers. Returns `None` if this member has to
-/// create it.
+/// Joins the cluster that accepts `prover`, which is a cluster token or a peer certificate. Returns
+/// `None` if this member must create the cluster.
 pub(crate) async fn form_cluster(
     new: &NewMember,
     prover: Box<dyn Prover>,
@@ -164,7 +168,7 @@ pub(crate) async fn form_cluster(
 
     let listener = FormingListener::open(new.config.listen_addr, formation.clone())?;
     let joined = join_or_create(new, &formation, &listener).await;
-    // This member will listen on the same port.
+    // Free the port, because the running member will listen on it.
     listener.close().await;
     joined
 }
@@ -183,18 +187,18 @@ fn check_list(endpoints: &[String]) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// The servers that a new member asks for a cluster, and their last responses.
+/// The servers that a new member queries for a cluster, and their latest responses.
 struct Search {
     formation: Arc<Formation>,
-    /// The members of the list, and then those that have called.
+    /// The listed members, followed by the servers that have connected to this member.
     servers: Vec<String>,
-    /// For each server; `None` until it was asked.
+    /// The latest obstacle for each server; `None` until it has responded.
     obstacles: Vec<Option<Obstacle>>,
     requests: JoinSet<(usize, Result<FoundServer, Error>)>,
 }
 
 impl Search {
-    /// Asks all members of the list, except the one at `own_addr`.
+    /// Starts querying all listed members except this member, which is at `own_addr`.
     fn begin(formation: &Arc<Formation>, own_addr: &str, is_searching: bool) -> Self {
         let servers = formation.endpoints.clone();
         let obstacles = servers.iter().map(|_| None).collect();
@@ -215,7 +219,7 @@ impl Search {
         self.requests.spawn(ask(self.formation.clone(), server, pause, is_searching));
     }
 
-    /// Asks a server that has called this member, unless it is known.
+    /// Starts querying a server that has connected to this member, unless it is already known.
     fn add_caller(&mut self, caller: String) {
         if !self.servers.contains(&caller) {
             self.servers.push(caller);
@@ -237,7 +241,7 @@ impl Search {
         listed.all(|(server, obstacle)| server == own_addr || obstacle.is_some())
     }
 
-    /// The response of a member of the list whose cluster has another token.
+    /// Returns the rejection from a listed member whose cluster has a different token, if any.
     fn other_token(&self) -> Option<Rejection> {
         self.obstacles[..self.listed()].iter().find_map(|obstacle| match obstacle {
             Some(Obstacle::OtherToken(rejection)) => Some(rejection.clone()),
@@ -246,7 +250,7 @@ impl Search {
     }
 }
 
-/// Asks the other servers again and again, until one lets this member join, or until this member
+/// Queries the other servers repeatedly, until one of them lets this member join or this member
 /// must create the cluster.
 async fn join_or_create(
     new: &NewMember,
@@ -258,9 +262,9 @@ async fn join_or_create(
     let mut search = Search::begin(formation, &new.addr, heeds_callers);
     let listens_until = Instant::now() + listen_time;
 
-    // The servers whose last response was that of a member.
+    // The positions of the servers that last responded as members of a cluster.
     let mut members = BTreeSet::new();
-    // Once this is set, this member only joins, even if that is not possible yet.
+    // Once this is set, this member never creates a cluster, even if it cannot join yet.
     let mut found_cluster = false;
     let mut log = WaitLog::new();
 
@@ -313,7 +317,8 @@ async fn join_or_create(
     }
 }
 
-/// The connection to a server whose cluster knows the token, or why the server is no such one.
+/// Returns the connection to a server whose cluster accepts the token, or the reason why the server
+/// is not usable.
 fn member_or_obstacle(found: Result<FoundServer, Error>) -> Result<MemberConnection, Obstacle> {
     let why = match found {
         Ok(FoundServer::Member(connection)) => return Ok(connection),
@@ -342,7 +347,7 @@ fn warn_if_alone(formation: &Formation) {
     }
 }
 
-/// What a member waits for that has neither joined nor created a cluster.
+/// Describes what a member is waiting for while it has neither joined nor created a cluster.
 fn describe_wait<'a>(
     Formation { endpoints, own, can_create, list_option, .. }: &Formation,
     addr: &str,

@@ -1,8 +1,9 @@
-//! Answers the other members of a list while none of them has data. `form_cluster.rs` says why.
+//! Responds to the other listed members while none of them has data. `form_cluster.rs` explains the
+//! protocol.
 //!
-//! The listener has credentials that no node trusts, because there is no cluster yet. It accepts
-//! only requests that prove the cluster token or come from a peer, and its responses contain no
-//! secret.
+//! Because there is no cluster yet, the listener has credentials that no node trusts. It accepts
+//! only requests that prove knowledge of the cluster token or that come from a peer, and its
+//! responses contain no secrets.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -24,14 +25,14 @@ use tokio::task::JoinSet;
 
 use crate::service::connection::send_response;
 
-/// How long an announcement counts. Members repeat it several times in this time, so one that has
-/// stopped does not count for long.
+/// How long an announcement stays valid. Members repeat their announcements several times within
+/// this period, so a member that has stopped soon no longer counts.
 const ANNOUNCEMENT_VALIDITY: Duration = Duration::from_secs(5);
 /// How long to wait until the port is free after the listener was closed.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// When each member of the list last announced that it has no data, and whether it can create a
-/// cluster, by position.
+/// For each position in the list: when that member last announced that it has no data, and whether
+/// it can create a cluster.
 struct Announcements(Vec<Option<(Instant, bool)>>);
 
 impl Announcements {
@@ -50,7 +51,8 @@ impl Announcements {
         (0..self.0.len()).filter(|position| Some(*position) != own).filter(is_missing).collect()
     }
 
-    /// Whether no member before the position `own` can create a cluster, and none is missing.
+    /// Returns whether the member at position `own` should create the cluster: no earlier member
+    /// can create it, and no announcement is missing.
     fn leave_creation_to(&self, own: usize, now: Instant) -> bool {
         let is_first = self
             .0
@@ -61,28 +63,30 @@ impl Announcements {
     }
 }
 
-/// What a member was started with that waits for its cluster.
+/// The settings of a member that is waiting for its cluster.
 pub(crate) struct Formation {
     pub(crate) prover: Box<dyn Prover>,
     pub(crate) endpoints: Vec<String>,
-    /// The position of this member among them, if it takes part in creating a cluster.
+    /// This member's position in `endpoints`, if it takes part in creating a cluster.
     pub(crate) own: Option<usize>,
-    /// Whether it is an ordinary voter.
+    /// Whether this member is an ordinary voter.
     pub(crate) can_create: bool,
     /// See [`Tuning::list_option`](crate::Tuning::list_option).
     pub(crate) list_option: &'static str,
-    /// The data of etcd that it converts. It then announces nothing.
+    /// The etcd directory that this member is converting, if any. Such a member makes no
+    /// announcements.
     pub(crate) converting: Mutex<Option<EtcdDirectory>>,
 }
 
 impl Formation {
-    /// Without a token, only the addresses of the list are trusted.
+    /// Returns whether the members authenticate with a token. Without one, only the listed
+    /// addresses are trusted.
     pub(crate) fn has_token(&self) -> bool {
         !self.prover.secret().is_empty()
     }
 }
 
-/// What the listener knows.
+/// The state that the listener's tasks share.
 struct FormingMembers {
     formation: Arc<Formation>,
     announcements: Mutex<Announcements>,
@@ -92,7 +96,7 @@ struct FormingMembers {
 pub(crate) struct FormingListener {
     endpoint: Endpoint,
     members: Arc<FormingMembers>,
-    /// Ends when this value is dropped.
+    /// The listener's task, which is aborted when this value is dropped.
     task: JoinSet<()>,
 }
 
@@ -101,6 +105,7 @@ impl FormingListener {
         let endpoint = Endpoint::bind(listen, LiveTrust::untrusted()?)?;
         let announcements = Mutex::new(Announcements(vec![None; formation.endpoints.len()]));
         let members = Arc::new(FormingMembers { formation, announcements });
+
         let mut task = JoinSet::new();
         #[expect(clippy::disallowed_methods, reason = "`log_panic` reports a panic")]
         task.spawn(log_panic("forming-listener", serve(endpoint.clone(), members.clone())));
@@ -112,19 +117,20 @@ impl FormingListener {
         self.members.announcements.lock().missing(self.members.formation.own, Instant::now())
     }
 
-    /// Whether it is up to this member to create the cluster, as far as the list is concerned.
+    /// Returns whether, judging by the announcements, this member should create the cluster.
     pub(crate) fn is_creator(&self) -> bool {
         let Formation { own, can_create, .. } = *self.members.formation;
         let announcements = self.members.announcements.lock();
         can_create && own.is_some_and(|own| announcements.leave_creation_to(own, Instant::now()))
     }
 
-    /// The addresses of members that may have lost this one, and look for it.
+    /// Returns the addresses of members that may have lost this member and are trying to reconnect
+    /// to it.
     pub(crate) fn callers(&self) -> Vec<SocketAddr> {
         if self.members.formation.has_token() { self.endpoint.peer_callers() } else { Vec::new() }
     }
 
-    /// Lets the member at `addr` know that this one counts on it.
+    /// Lets the member at `addr` know that this member regards it as part of its own cluster.
     pub(crate) async fn call(&self, addr: &str) {
         self.endpoint.call_as_peer(addr).await;
     }
@@ -135,12 +141,13 @@ impl FormingListener {
         self.endpoint.close().await;
         self.task.shutdown().await;
         drop(self.endpoint);
+
         let freed = async {
             while check_listen_addr(listen).is_err() {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        // If the port stays in use, the member can't start and says why.
+        // If the port stays in use, the member reports that when it tries to bind it.
         let _ = tokio::time::timeout(CLOSE_TIMEOUT, freed).await;
     }
 }
@@ -148,7 +155,7 @@ impl FormingListener {
 async fn serve(endpoint: Endpoint, members: Arc<FormingMembers>) {
     let mut connections = JoinSet::new();
     while let Some(accepted) = endpoint.accept().await {
-        // Other protocols need a certificate, which no node has from this root.
+        // The other protocols require a certificate from this listener's root, which no node has.
         if let AcceptedConnection::Join(connection) = accepted {
             #[expect(
                 clippy::disallowed_methods,
@@ -185,9 +192,12 @@ impl FormingMembers {
         let Ok(Request::FindCluster { proof, new_member }) = Request::from_bytes(frame) else {
             return Err(Error::NotDone(NotDone::NoState));
         };
+
         prover
             .verify_node(TokenClaim::Node, session, &proof)
             .map_err(|why| Error::NotDone(NotDone::Unreachable(why)))?;
+
+        // Verifying the source may look up host names, which blocks.
         let formation = self.formation.clone();
         let verified =
             tokio::task::spawn_blocking(move || formation.prover.verify_source(from, &proof)).await;
@@ -199,10 +209,12 @@ impl FormingMembers {
         if let Some(directory) = self.formation.converting.lock().clone() {
             return Ok(Response::Converting { proof, directory: directory.into() });
         }
+
         let Some(WaitingMember { endpoints, position, can_create, is_searching }) = new_member
         else {
             return Ok(Response::NoCluster { proof, same_endpoints: true });
         };
+
         let same_endpoints =
             prover.verify_node(TokenClaim::Endpoints(own_list), session, &endpoints).is_ok();
         if !same_endpoints {

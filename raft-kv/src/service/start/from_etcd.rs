@@ -1,6 +1,6 @@
 //! Creates the first member of a new cluster with the keys, leases, users and roles of etcd.
 //!
-//! As in any restore, the directory holds a member only after everything was written.
+//! As in any restore, the directory counts as a member only after everything has been written.
 
 use std::time::SystemTime;
 
@@ -30,20 +30,20 @@ use crate::service::access::auth::check_hash;
 /// A cluster that was created from the data of etcd.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct ClusterFromEtcd {
-    /// The file it was made from.
+    /// A summary of the snapshot that the cluster was created from.
     pub backup: EtcdSummary,
     /// The new cluster's ID.
     pub cluster: ClusterId,
-    /// Its first member's ID.
+    /// The ID of the cluster's first member.
     #[serde(rename = "member")]
     pub node: NodeId,
-    /// Its current revision. Older ones can't be read.
+    /// The cluster's current revision. Earlier revisions cannot be read.
     pub revision: Revision,
-    /// The number of its keys.
+    /// The number of keys in the cluster.
     pub keys: u64,
 }
 
-/// As in "revision 7; keys: 3, leases: 1, users: 0".
+/// Formats a summary such as "revision 7; keys: 3, leases: 1, users: 0".
 impl std::fmt::Display for ClusterFromEtcd {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Self { revision, keys, backup: EtcdSummary { leases, users, .. }, .. } = self;
@@ -51,13 +51,13 @@ impl std::fmt::Display for ClusterFromEtcd {
     }
 }
 
-/// Like [`restore_backup`](crate::backups::restore_backup), for a snapshot of etcd. Keys keep their
-/// revisions, and users their passwords. The current revision is raised, because etcd may have had
-/// later ones.
+/// Like [`restore_backup`](crate::backups::restore_backup), but for an etcd snapshot. Keys keep
+/// their revisions, and users keep their passwords. The current revision is raised, because etcd
+/// may have created later revisions after the snapshot was taken.
 ///
 /// # Errors
-/// [`StartError`]: the plan has options that only backups support; a key, user or role exceeds a limit; or the
-/// directory is not empty. No member is left behind.
+/// [`StartError`] if the plan uses options that only raft-kv backups support, if a key, user or
+/// role exceeds a limit, or if the directory is not empty. No member is left behind.
 pub async fn restore_etcd_snapshot(
     config: Config,
     snapshot: EtcdSnapshot,
@@ -68,16 +68,18 @@ pub async fn restore_etcd_snapshot(
         let why = "the file is a snapshot of etcd; leave out --key-file, --to and --without";
         return Err(Rejection::invalid("restore", why).into());
     }
+
     let known = snapshot.summary().revision;
     let raise = plan.raise.unwrap_or_else(|| unused_revision(known, SystemTime::now()) - known);
     let revision = check_raise(known, raise)?;
+
     let source =
         Source { snapshot, revision, is_restore: true, keeps_passwords: !plan.new_secrets };
     create(&config, source, plan.cluster_token.as_ref(), 1).await
 }
 
-/// Creates a member in `config.data_dir` that continues at the revision of a stopped etcd. Its
-/// cluster accepts changes when it has this number of `voters`.
+/// Creates a member in `config.data_dir` that continues at the revision of a stopped etcd cluster.
+/// The new cluster accepts changes once it has this number of `voters`.
 pub(crate) async fn continue_from_etcd(
     config: &Config,
     database: EtcdSnapshot,
@@ -90,7 +92,7 @@ pub(crate) async fn continue_from_etcd(
     create(config, source, token.as_ref(), voters).await
 }
 
-/// The data of etcd, and what becomes of it.
+/// etcd's data, and how to import it.
 struct Source {
     snapshot: EtcdSnapshot,
     revision: Revision,
@@ -107,15 +109,18 @@ async fn create(
     provisional::check(config)?;
     let dir = DataDir::open(&config.data_dir, true)?;
     dir.ensure_vacant()?;
+
     let new_secrets = !source.keeps_passwords;
     write_private(&dir.join(RESTORING_FILE), b"restoring the data of etcd\n")?;
     let backup = source.snapshot.summary().clone();
+
     let write = async {
         let begun =
             NewCluster::begin(config, &dir, provisional::record(NodeId(random())), token, voters)
                 .await?;
         let (keys, begun) =
             blocking(move || load(source, &begun).map(|keys| (keys, begun))).await?;
+
         let revision = begun.state.view(read::current_revision)?;
         let made = provisional::node_config(
             config,
@@ -126,6 +131,7 @@ async fn create(
         begun.complete(&config.tuning, &dir, &made)?;
         Ok(ClusterFromEtcd { backup, cluster: made.cluster, node: made.node, revision, keys })
     };
+
     write.await.map_err(|error| dir.abandon_restore(error))
 }
 
@@ -140,24 +146,27 @@ fn load(source: Source, NewCluster { state, keyring, .. }: &NewCluster) -> Resul
         has_reserved_keys: snapshot.summary().from_raft_kv,
         now: to_millis(now),
     };
+
     let mut import = Import::open(state.clone(), options)?;
     snapshot
         .read_all(|record| load_record(&mut import, record, keeps_passwords.then_some(keyring)))?;
+
     if snapshot.summary().auth_enabled {
         let token_key = keyring.seal(TOKEN_KEY, new_token_key().as_ref());
         import
             .auth(&AuthChange::Enable { token_key })?
             .map_err(|why| unsupported("authentication", why))?;
     }
+
     let keys = import.finish()?.map_err(|why| unsupported("data", why))?;
     if is_restore {
-        // Its start decides how many.
+        // The number of members to wait for is set when the member first starts.
         await_members(state, u64::MAX)?;
     }
     Ok(keys)
 }
 
-/// Without a keyring, passwords are left out.
+/// Imports one record. Without a keyring, passwords are omitted.
 fn load_record(
     import: &mut Import<StateDb>,
     record: EtcdRecord,

@@ -1,17 +1,21 @@
-//! What the first member of a cluster must pass, whether it was created, restored, converted or
-//! recovered.
+//! The checks that the first member of a cluster must pass, whether the cluster was created,
+//! restored, converted or recovered.
 //!
-//! **Property:** of the clusters that the same members begin, one at most keeps accepting changes.
+//! **Property:** if the same members start several clusters, at most one of them keeps accepting
+//! changes.
 //!
-//! 1. With a list of members, a cluster accepts no change until a majority of them have joined.
-//!    Each of them belongs to one cluster. A recovery is exempt, because its purpose is to do
-//!    without them.
-//! 2. A member that waits for them stops if one earlier in the list has another cluster.
-//! 3. A member that serves alone stops, and stays stopped, if a member of another cluster calls its
-//!    address. That cluster still counts on it. This holds only in its first minute, and not after
-//!    a key compromise, because `rivals.rs` can't verify every caller.
+//! 1. If there is a member list, the cluster accepts no changes until a majority of the listed
+//!    members have joined. Each member belongs to only one cluster, so only one cluster can reach
+//!    a majority. A recovery is exempt, because its purpose is to continue without the others.
+//! 2. A member that is waiting for this majority stops if a member earlier in the list belongs to a
+//!    different cluster.
+//! 3. A member that serves alone stops, and stays stopped, if a member of a different cluster
+//!    connects to its address, because that cluster still regards it as a member. This rule applies
+//!    only during the first minute, and not after a key compromise, because `rivals.rs` cannot
+//!    verify every caller.
 //!
-//! Rule 3 does not find members that are down or cut off. Only `Config::no_create` covers those.
+//! Rule 3 cannot detect members that are down or partitioned. Only `Config::no_create` protects
+//! against that case.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -38,15 +42,15 @@ use crate::member::start_error::StartError;
 use crate::runtime::RuntimeParts;
 use crate::service::node::Node;
 
-/// How long rule 3 holds.
+/// How long rule 3 applies.
 const FIRST_MINUTE: Duration = Duration::from_secs(60);
 
 /// The list of members that a member was started with.
 #[derive(Clone, Default)]
 pub(crate) struct MemberList {
-    /// Without its own address.
+    /// The listed addresses, without this member's own address.
     pub(crate) others: Vec<String>,
-    /// How many of them come before that.
+    /// How many of `others` precede this member in the list.
     pub(crate) earlier: usize,
 }
 
@@ -54,12 +58,12 @@ pub(crate) struct MemberList {
 pub(crate) struct Gate {
     list: MemberList,
     rivals: Arc<Rivals>,
-    /// Whether rule 3 holds.
+    /// Whether rule 3 applies.
     heeds_callers: bool,
 }
 
 impl Gate {
-    /// Does all that comes before the member's threads start.
+    /// Performs the checks that must happen before the member's threads start.
     pub(crate) fn enter(
         RuntimeParts { state, log, folder, .. }: &RuntimeParts,
         node: &NodeConfig,
@@ -72,22 +76,27 @@ impl Gate {
         if let Ok(why) = fs::read_to_string(folder.join(SECOND_CLUSTER_FILE)) {
             return Err(StartError::data_dir(folder, why));
         }
+
         let mut gate = Self { list, rivals: Arc::default(), heeds_callers: false };
         let token = token.map(str::parse::<MemberToken>);
         let valid_token = token.clone().and_then(Result::ok);
         let is_alone = state.view(is_alone)?;
         let is_forming = state.view(read::holds_state)? && state.view(read::forming)?.is_some();
-        // A member of an established cluster needs no peer certificate any more.
+
+        // A member of an established cluster no longer needs a peer certificate, so do not read
+        // one.
         if is_forming || log.is_first_incarnation() || folder.join(FIRST_MINUTE_FILE).exists() {
             gate.rivals = Arc::new(Rivals::new(valid_token.as_ref(), peers)?);
         }
+
         if !is_alone {
             remove_file(&folder.join(FIRST_MINUTE_FILE))?;
             return Ok(gate);
         }
+
         let others = gate.list.others.len();
         if is_forming && state.view(read::epoch)? > 1 {
-            // A restore knows neither the token nor the list.
+            // The restore did not know the token or the member list, so apply them now.
             match token.transpose()? {
                 Some(MemberToken::Cluster(token)) if !node.distrusts_token => {
                     raft_kv_store::add_token(state, cluster_token_record(&token, keyring))?;
@@ -100,11 +109,13 @@ impl Gate {
                 }
                 _ => {}
             }
+
             raft_kv_store::await_members(
                 state,
                 voters_of_restored_cluster(others, list_option) as u64,
             )?;
         }
+
         if others > 0
             && state.view(|view| is_started_too_early(view, keyring, valid_token.as_ref()))?
         {
@@ -115,6 +126,7 @@ impl Gate {
             }
             tracing::warn!("{error}");
         }
+
         let follows_compromise = node.distrusts_token || state.view(read::sealing)?.stolen > 0;
         if !follows_compromise && state.view(read::forming)?.is_none() {
             if log.is_first_incarnation() {
@@ -122,6 +134,7 @@ impl Gate {
             }
             gate.heeds_callers = folder.join(FIRST_MINUTE_FILE).exists();
         }
+
         Ok(gate)
     }
 
@@ -142,15 +155,17 @@ impl Gate {
                 }
             });
         }
+
         tokio::select! {
             biased;
             formed = wait_until_formed(node) => formed?,
             rival = self.find_rival(node) => return Err(rival),
         }
+
         Ok(remove_file(&node.data_dir().join(MEMBERS_FILE))?)
     }
 
-    /// Rule 2. Completes only if it applies.
+    /// Applies rule 2. This future completes only if the member must stop.
     async fn find_rival(&self, node: &Node) -> StartError {
         let mut unknown: Vec<_> = self.list.others.iter().enumerate().collect();
         loop {
@@ -216,19 +231,21 @@ fn started_too_early(data_dir: &Path, list_option: &str) -> StartError {
     StartError::data_dir(data_dir, why)
 }
 
-/// Rule 3.
+/// Applies rule 3, until another member has joined.
 async fn watch_callers(
     rivals: Arc<Rivals>,
     member: Arc<MemberContext>,
     endpoint: Endpoint,
     data_dir: PathBuf,
 ) {
-    // A restore or a recovery replaces a cluster, of which a minority may be left.
+    // A restore or a recovery replaces a cluster of which a minority may still be running, and that
+    // minority must not stop this member.
     let needs_quorum = member.read(read::epoch) != Ok(1);
     let is_rival = async |addr: String| match needs_quorum {
         true => rivals.has_quorum_at(&endpoint, &addr).await.then_some(addr),
         false => rivals.is_at(&endpoint, &addr).await.then_some(addr),
     };
+
     loop {
         let callers = endpoint.peer_callers();
         let rival = join_all(callers.into_iter().map(|addr| is_rival(addr.to_string())))
@@ -236,6 +253,7 @@ async fn watch_callers(
             .into_iter()
             .flatten()
             .next();
+
         if member.read(is_alone) == Ok(false) {
             return;
         }
@@ -263,7 +281,7 @@ fn called_by(addr: &str) -> String {
     )
 }
 
-/// A majority of a list with this many `others`.
+/// Returns the size of a majority of a list that has this many `others` besides this member.
 fn voters_of_restored_cluster(others: usize, list_option: &str) -> usize {
     if others == 0 {
         return 1;
@@ -276,8 +294,8 @@ fn voters_of_restored_cluster(others: usize, list_option: &str) -> usize {
     others.div_ceil(2) + 1
 }
 
-/// Whether the state is that of a cluster that never had another member, and that none can join
-/// with the token.
+/// Returns whether the state belongs to a cluster that has never had another member, and that no
+/// other member can join with the token.
 fn is_started_too_early(
     view: &dyn StateView,
     keyring: &Keyring,
@@ -288,20 +306,20 @@ fn is_started_too_early(
     }
     Ok(match token {
         Some(token) => !belongs_to_cluster(token, view, keyring)?,
-        // It is the one that the others should join.
+        // This is the cluster that the other members are meant to join.
         None if read::epoch(view)? > 1 || read::forming(view)?.is_some() => false,
         None => read::token(view, CLUSTER_TOKEN_ID)?.is_none(),
     })
 }
 
-/// The number of voters and replicas with which a new cluster accepts changes: the first member,
-/// and a majority of the others. `members` is the length of the list.
+/// Returns the number of voters and replicas that a new cluster needs before it accepts changes:
+/// the first member and a majority of the others. `members` is the length of the list.
 pub(crate) fn voters_of_new_cluster(members: usize) -> usize {
     if members < 2 { 1 } else { (members - 1) / 2 + 2 }
 }
 
-/// Waits until the cluster accepts changes, if this member knows that it is a new one. If that
-/// never happens, the operator notices it before there is any data.
+/// If this member knows that its cluster is new, waits until the cluster accepts changes. This way,
+/// an operator notices a cluster that never forms before it holds any data.
 async fn wait_until_formed(node: &Node) -> Result<(), StartError> {
     let member = &node.service.member;
     let formed = async {

@@ -1,5 +1,5 @@
-//! How a member starts: it creates, joins, converts or opens a cluster. `start_node.rs` has the
-//! order.
+//! How a member starts: it creates, joins, converts or opens a cluster. `start_node.rs` shows the
+//! order of the steps.
 
 pub(crate) mod check_conversion;
 pub(crate) mod convert;

@@ -1,5 +1,5 @@
-//! The first start of a restored member: it gets its name, its addresses and a certificate for
-//! them.
+//! The first start of a restored member, in which it receives its name, its addresses and a
+//! matching certificate.
 
 use raft_kv_formats::node_config::{NodeConfig, check_name};
 use raft_kv_net::check_listen_addr;
@@ -15,8 +15,8 @@ use crate::member::disk::data_dir::DataDir;
 use crate::member::disk::keystore::Keystore;
 use crate::member::start_error::StartError;
 
-/// Gives a [provisional](NodeConfig::is_provisional) member the name and addresses in `node`, and a
-/// certificate for them. It can be repeated until `node` is stored.
+/// Gives a [provisional](NodeConfig::is_provisional) member the name and addresses in `node`, and
+/// issues a certificate for them. This can safely be repeated until `node` has been stored.
 pub(crate) async fn complete(
     dir: &DataDir,
     node: &mut NodeConfig,
@@ -26,6 +26,7 @@ pub(crate) async fn complete(
 ) -> Result<(), StartError> {
     check_name(&node.name)?;
     check_listen_addr(node.listen_addr)?;
+
     let state = StateDb::open(&dir.join("state"), tuning.memory.state_options())?;
     let empty = || {
         StartError::data_dir(
@@ -34,6 +35,7 @@ pub(crate) async fn complete(
         )
     };
     let mut machine = StateMachine::open(state.clone())?.ok_or_else(empty)?;
+
     let trusted = state.view(read::trusted)?;
     let clusters = (node.cluster, &state.view(read::predecessors)?[..]);
     let member = MemberRecord {
@@ -42,12 +44,14 @@ pub(crate) async fn complete(
         addr: node.advertise_addr.clone(),
         client_url,
     };
+
     let signer =
         LeafSigner { keyring: &keystore.keyring(), external, validity: tuning.leaf_validity };
     let key = NodeKey::from_der(&keystore.load()?.key)?;
     let (credentials, record) = signer
         .first_member(trusted.issuing_root(), &roots_of(&trusted), clusters, &member, key)
         .await?;
+
     machine.set_first_member(&member, &record)?;
     keystore.save(&credentials)?;
     node.members = vec![(member.id, member.addr)];

@@ -1,7 +1,8 @@
-//! Recognizes the members of another cluster, for the rules of `gate.rs`.
+//! Recognizes members of a different cluster (rivals), for the rules in `gate.rs`.
 //!
-//! They have no certificate that this member trusts. If it has a cluster token or a peer CA, they
-//! must prove to have the same. Otherwise nothing tells them from a stranger.
+//! A rival has no certificate that this member trusts. If this member has a cluster token or a peer
+//! CA, a rival must prove that it has the same token or CA. Otherwise, a rival cannot be
+//! distinguished from a stranger.
 
 use raft_kv_net::{Endpoint, LiveTrust, PeerProver};
 use raft_kv_pki::{ClusterToken, MemberToken, Prover};
@@ -11,7 +12,7 @@ use raft_kv_types::log_limit::LogLimit;
 
 use crate::member::config::Peers;
 
-/// What a member recognizes rivals by.
+/// The credentials with which a member recognizes rivals.
 #[derive(Default)]
 pub(super) struct Rivals {
     provers: Vec<Box<dyn Prover>>,
@@ -32,15 +33,15 @@ impl Rivals {
         Ok(Self { provers })
     }
 
-    /// Whether the server at `addr` is a member of another cluster, or has the data of one in
-    /// etcd's format.
+    /// Returns whether the server at `addr` is a member of a different cluster, or holds such a
+    /// cluster's data in etcd's format.
     pub(super) async fn is_at(&self, endpoint: &Endpoint, addr: &str) -> bool {
         is_foreign(endpoint, addr).await
             && (self.provers.is_empty() || self.proven_rival(endpoint.live(), addr).await.is_some())
     }
 
-    /// Whether the server at `addr` has begun another cluster. Without a proof, that must have a
-    /// quorum.
+    /// Returns whether the server at `addr` has started a different cluster. If there is no way to
+    /// authenticate it, that cluster must have a quorum.
     pub(super) async fn has_begun_at(&self, endpoint: &Endpoint, addr: &str) -> bool {
         if self.provers.is_empty() {
             return self.has_quorum_at(endpoint, addr).await;
@@ -62,11 +63,12 @@ impl Rivals {
         // to date.
         let answer = find_cluster(&ClusterToken::generate().secret(), addr, None).await;
         let has_quorum = matches!(answer, Err(Error::Rejected(Rejection::InvalidJoinToken { .. })));
-        // It may have joined this cluster in between.
+        // Check again, because the server may have joined this cluster in the meantime.
         has_quorum && is_foreign(endpoint, addr).await
     }
 
-    /// What the server at `addr` says, if it passes a proof and has other data than this cluster's.
+    /// Returns the response of the server at `addr`, if it authenticates and holds data that does
+    /// not belong to this cluster.
     async fn proven_rival(&self, trust: &LiveTrust, addr: &str) -> Option<FoundServer> {
         static UNPROVEN: LogLimit = LogLimit::new();
         for prover in &self.provers {
@@ -95,7 +97,7 @@ impl Rivals {
     }
 }
 
-/// Whether a server at `addr` responds, and is no member of this cluster.
+/// Returns whether a server responds at `addr` and is not a member of this cluster.
 async fn is_foreign(endpoint: &Endpoint, addr: &str) -> bool {
     matches!(endpoint.check_admitted_at(addr, None).await, Err(Error::Rejected(_)))
 }

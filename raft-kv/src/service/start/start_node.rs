@@ -72,7 +72,7 @@ use crate::service::node::Node;
 use crate::service::requests_in_progress::RequestsInProgress;
 use crate::service::server;
 
-/// The frames and other events of connections that can wait for the Raft loop.
+/// The number of frames and other connection events that can be queued for the Raft loop.
 const MAX_QUEUED_PEER_EVENTS: usize = 1024;
 
 /// What a member was started with.
@@ -81,9 +81,9 @@ struct Startup {
     tuning: Tuning,
     client_endpoint: ClientEndpoint,
     signer: Option<Signer>,
-    /// Addresses of other members, besides those that it remembers.
+    /// The addresses of other members, in addition to the addresses that this member remembers.
     list: MemberList,
-    /// The addresses through which it has just joined.
+    /// The addresses through which this member has just joined.
     joined_through: Vec<String>,
     readmission: Option<Readmission>,
     peers: Option<Peers>,
@@ -112,12 +112,13 @@ impl Startup {
 }
 
 impl Node {
-    /// Starts a member. If the data directory holds one, it is opened again with the addresses in
-    /// `config`. Otherwise a new member joins the cluster given by [`Config::join`], or creates a
-    /// cluster. A process can therefore make the same call at each start.
+    /// Starts a member. If the data directory already contains a member, it is reopened with the
+    /// addresses in `config`. Otherwise, a new member joins the cluster given by [`Config::join`],
+    /// or creates a cluster. A process can therefore make the same call at every start.
     ///
-    /// Members can be started in any order: while the cluster to join does not respond, this waits,
-    /// without a time limit. To give up, drop the future; another attempt is possible afterwards.
+    /// Members can be started in any order: this call waits, without a time limit, for as long as
+    /// the cluster to join does not respond. To give up, drop the future; it is safe to try again
+    /// afterwards.
     ///
     /// Must be called within a tokio runtime.
     ///
@@ -137,8 +138,8 @@ impl Node {
     /// ```
     ///
     /// # Errors
-    /// Those of [`open`](Self::open), [`join`](Self::join) and [`create`](Self::create);
-    /// [`StartError::DataDir`] if the directory holds a member with another name.
+    /// The same as for [`open`](Self::open), [`join`](Self::join) and [`create`](Self::create), and
+    /// [`StartError::DataDir`] if the directory contains a member with a different name.
     pub async fn start(mut config: Config) -> Result<Self, StartError> {
         if holds_member(&config.data_dir) {
             return Self::restart(config).await;
@@ -155,7 +156,7 @@ impl Node {
 
     /// Opens the member in the data directory, with the addresses of `config`.
     async fn restart(config: Config) -> Result<Self, StartError> {
-        // A restored member gets its name only now.
+        // A restored member has no name yet, so any name is accepted for it.
         if let Ok(stored) = read_config_from(&config.data_dir)
             && stored.name != config.name
             && !stored.is_provisional
@@ -190,7 +191,8 @@ impl Node {
     ) -> Result<Self, StartError> {
         let prover = PeerProver::read(certificates.as_ref())?;
         if members.is_empty() {
-            // These connections are unauthenticated, so only the gate handles them.
+            // Give an existing cluster time to contact this address. Such connections are
+            // unauthenticated, so only the gate handles them.
             let listening = config.tuning.listen_before_create;
             let node = Self::create(config).await?;
             return match tokio::time::timeout(listening, node.stopped()).await {
@@ -200,7 +202,7 @@ impl Node {
         }
 
         let mut new = NewMember::prepare(config)?;
-        // While this member waits, its clients should use another one.
+        // Close the client port while this member waits, so that clients move on to another member.
         new.client_endpoint.close();
         let joined = form_cluster(&new, Box::new(prover), &members).await?;
         new.client_endpoint.reopen()?;
@@ -211,8 +213,8 @@ impl Node {
         }
     }
 
-    /// Joins the cluster of `token`, which may not respond yet. With a cluster token, it may not
-    /// even exist.
+    /// Joins the cluster that `token` belongs to, which may not be responding yet. With a cluster
+    /// token, the cluster may not even exist yet.
     async fn join_or_create(
         mut config: Config,
         token: &str,
@@ -274,12 +276,12 @@ impl Node {
     /// Joins the cluster that `token` belongs to, through any of `endpoints` (`host:port`), and
     /// runs the new member. It votes as soon as it has caught up.
     ///
-    /// A new member with the name and the address of an existing one replaces it, if that one does
-    /// not respond.
+    /// A new member with the same name and address as an existing member replaces that member,
+    /// provided that it does not respond.
     ///
     /// # Errors
-    /// [`StartError`]: the token is damaged or belongs to another cluster, another member has the
-    /// name or address, or no endpoint responds.
+    /// [`StartError`] if the token is damaged or belongs to another cluster, if another member has
+    /// the same name or address, or if no endpoint responds.
     pub async fn join(
         config: Config,
         token: &str,
@@ -288,6 +290,7 @@ impl Node {
         let readmission = Readmission::new(token);
         let token: MemberToken = token.parse()?;
         let new = NewMember::prepare(config)?;
+
         let endpoints = new.other_endpoints(endpoints);
         let connecting = connect_with_token(&token, &endpoints);
         let (key, joined) = new.ask_to_join(&token.secret(), connecting).await?;
@@ -313,13 +316,13 @@ impl Node {
 
     /// Restarts a member from its data directory.
     ///
-    /// It returns when the member has replayed its log, and has caught up with a quorum. It waits
-    /// at most five [election timeouts](Tuning::election_timeout) for the latter. Without a quorum,
-    /// serializable reads and watches may lack the last writes before a crash.
+    /// Returns once the member has replayed its log and has caught up with a quorum. It waits at
+    /// most five [election timeouts](Tuning::election_timeout) for the quorum. Without a quorum,
+    /// serializable reads and watches may miss the last writes before a crash.
     ///
     /// # Errors
-    /// [`StartError`]: the directory holds no member, is in use, unreadable, damaged or written by
-    /// a newer version; the certificate has expired; or the address is in use.
+    /// [`StartError`] if the directory contains no member, or is in use, unreadable, damaged or
+    /// written by a newer version; if the certificate has expired; or if the address is in use.
     pub async fn open(
         data_dir: &Path,
         mut overrides: Overrides,
@@ -339,7 +342,8 @@ impl Node {
 
         let addr_before = node_config.advertise_addr.clone();
         update_addresses(&mut node_config, &overrides).await?;
-        // Members can be given the list of all of them.
+
+        // The list may include this member's own address.
         let own_addr = &node_config.advertise_addr;
         let earlier = overrides.endpoints.iter().take_while(|addr| *addr != own_addr).count();
         overrides.endpoints.retain(|addr| addr != own_addr);
@@ -389,7 +393,7 @@ impl Node {
         } = startup;
         let endpoints = list.others.clone();
 
-        // The disk. If it is damaged, the member rejoins here, under a new ID.
+        // Open the disk. If it is damaged, the member rejoins here under a new ID.
         let credentials = keystore.load()?;
         check_identity(&dir, &node, &credentials)?;
         let readmission = readmission.map(|readmission| ReadmissionSettings {
@@ -400,6 +404,7 @@ impl Node {
         let (parts, node, keystore) =
             open_parts(&dir, node, &tuning, credentials, keystore, &endpoints, token.as_ref())
                 .await?;
+
         let text = token.as_ref().map(|token| &*token.text.0);
         let gate = Gate::enter(
             &parts,
@@ -411,7 +416,7 @@ impl Node {
             &tuning,
         )?;
 
-        // The certificates. They are loaded again, because a rejoin has replaced them.
+        // Load the certificates again, because a rejoin replaces them.
         let credentials = renew_invalid(
             &keystore,
             signer.as_ref(),
@@ -428,7 +433,7 @@ impl Node {
             trust.hide_addresses();
         }
 
-        // The network, and on it the threads of Raft.
+        // Start the network, and the Raft threads on top of it.
         let state = parts.state.clone();
         let peer_runtime = PeerRuntime::start()?;
         let pool = MemoryPool::new(tuning.memory.pool_sizes());
@@ -438,6 +443,7 @@ impl Node {
             peer_runtime.handle(),
             pool.clone(),
         )?;
+
         admit_by_state(&trust, &state);
         let (events, incoming) = mpsc::channel(MAX_QUEUED_PEER_EVENTS);
         let peers = PeerNet::new(endpoint.clone(), events);
@@ -446,11 +452,12 @@ impl Node {
         let others = OtherMembers::new(endpoint.clone(), peers.clone(), own);
         let transport = Arc::new(MemberTransport::new(others, tuning.snapshot_rate));
         let runtime = Arc::new(NodeRuntime::start(parts, transport.clone(), peer_runtime)?);
-        // After a crash, the state may be older than this file. If all members have moved since,
-        // the addresses in the state are useless.
+
+        // After a crash, the state may be older than the `node` file. If all members have moved
+        // since then, the addresses in the state are useless.
         transport.others.learn_addresses(None, node.members.clone());
 
-        // What serves requests.
+        // Create the service that handles requests.
         let member = Arc::new(MemberContext {
             tasks: Arc::new(TaskRegistry::new(&runtime)),
             runtime,
@@ -485,7 +492,7 @@ impl Node {
         transport.connect(&member);
         warn_of_missing_signer(&service, &state);
 
-        // The background tasks.
+        // Start the background tasks.
         let served = RequestsInProgress::default();
         let mut tasks = BackgroundTasks::new(member.tasks.clone());
         let path = dir.path().to_path_buf();
@@ -495,16 +502,19 @@ impl Node {
             "member-listener",
             server::accept(service.clone(), endpoint.clone(), peers, served.clone()),
         );
+
         let panicked = endpoint.panicked_task();
         tasks.serve("member-connections", async {
             panic!("the task {} has panicked", panicked.await)
         });
+
         let renewer = MemberRenewer::new(service.ca.clone(), endpoint.clone(), readmission);
         tasks.repeat("certificates", renewer, |renewer| renewer.round().boxed());
         let recorded = node.members.iter().map(|(_, addr)| addr);
         let addresses = recorded.chain(&member.listed).chain(&joined_through).cloned().collect();
         let unknown_peers = UnknownPeers::new(member.clone(), transport.clone(), addresses);
         tasks.serve("unknown-members", unknown_peers.run());
+
         spawn_membership_tasks(&mut tasks, &member, &transport, &endpoint, endpoints);
         let updater =
             AddressUpdater::new(member.clone(), path.clone(), node, transport.member_addresses());
@@ -515,8 +525,7 @@ impl Node {
         let _exit_guard = ExitGuard::new(&dir.lock());
         let mut node = Self { service, endpoint, served, tasks, dir, client_listener, _exit_guard };
 
-        // Clients are served only when the member has its newest state, and knows of no second
-        // cluster.
+        // Serve clients only once the member has its newest state and knows of no second cluster.
         wait_for_replay(&node.service.member).await;
         gate.pass(&mut node).await?;
         Ok(node)
@@ -576,7 +585,8 @@ fn warn_of_missing_signer(service: &Service, state: &StateDb) {
     }
 }
 
-/// The tasks that keep track of the other members, and of whether this one still is a member.
+/// Starts the tasks that keep track of the other members, and of whether this node is still a
+/// member.
 fn spawn_membership_tasks(
     tasks: &mut BackgroundTasks,
     member: &Arc<MemberContext>,
@@ -598,7 +608,7 @@ fn spawn_membership_tasks(
     tasks.repeat("leader-log", LeaderLogger::new(member.clone()), |logger| logger.round().boxed());
 }
 
-/// The tasks that look after the state and the disk.
+/// Starts the tasks that maintain the state and the disk.
 fn spawn_maintenance_tasks(
     tasks: &mut BackgroundTasks,
     service: &Service,
@@ -634,7 +644,7 @@ fn spawn_maintenance_tasks(
     tasks.once("partial-snapshot", remove_partial_snapshot_later(member.runtime.incoming(), 0));
 }
 
-/// Reports a log that is stuck or loses lines.
+/// Reports a problem if the log output is blocked or is dropping lines.
 async fn check_log_output() -> RoundResult {
     match crate::logging::problem() {
         Some(why) => Err(TaskError::Other(why)),
@@ -677,7 +687,7 @@ fn new_service(
     })
 }
 
-/// Rejects a data directory with the files of different members.
+/// Rejects a data directory that mixes files from different members.
 fn check_identity(
     dir: &DataDir,
     node: &NodeConfig,

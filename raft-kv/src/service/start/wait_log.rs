@@ -1,16 +1,17 @@
-//! Says what a starting member waits for: first after a moment, then rarely.
+//! Logs what a starting member is waiting for: first after a short delay, and then at long
+//! intervals.
 
 use std::time::{Duration, Instant};
 
-/// Shorter waits are normal and have no line.
+/// Shorter waits are normal and are not logged.
 const FIRST: Duration = Duration::from_secs(2);
 const INTERVAL: Duration = Duration::from_secs(60);
 
-/// The time of the next line.
+/// The time at which the next message is due.
 pub(crate) struct WaitLog(Instant);
 
 impl WaitLog {
-    /// The wait begins now.
+    /// Creates the log for a wait that begins now.
     pub(crate) fn new() -> Self {
         Self(Instant::now() + FIRST)
     }

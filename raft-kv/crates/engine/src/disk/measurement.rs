@@ -95,8 +95,8 @@ impl DiskMeasurement {
         (self.reserve / 4).min(MAX_PAUSE_FLOOR_BYTES)
     }
 
-    /// No change of a key may make a member pause, because a paused member cannot apply the compaction
-    /// that would free its space.
+    /// The space that no change of a key may use. Such a change must not make the member pause,
+    /// because a paused member cannot apply the compaction that would free its space.
     pub(crate) fn change_floor(&self) -> u64 {
         self.pause_floor() + self.reserve / 16
     }
@@ -107,7 +107,8 @@ impl DiskMeasurement {
         (self.pause_floor() + self.reserve / 8).saturating_add(self.compaction_bytes)
     }
 
-    /// This is a little below the alarm. Otherwise, writes would stop just short of raising it.
+    /// The space that new data may not use. It is a little below the alarm threshold, because
+    /// writes would otherwise stop just short of raising the alarm.
     pub(crate) fn growth_floor(&self) -> u64 {
         self.alarm_threshold() - self.reserve / 8
     }
@@ -176,7 +177,8 @@ impl DiskReport {
             DiskSpace::Limited | DiskSpace::Ample => DiskPressure::None,
         };
 
-        // Some file systems report a size that changes all the time.
+        // Round down to a power of two, because some file systems report a size that changes all
+        // the time.
         let rounded = history_share.checked_ilog2().map_or(0, |exponent| 1 << exponent);
         let least = MIN_HISTORY_BYTES.min(reserve / 4);
         let bytes = if pressure == DiskPressure::None { least.max(rounded) } else { least };

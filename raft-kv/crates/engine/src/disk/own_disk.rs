@@ -37,7 +37,7 @@ impl OwnDisk {
         Self { measurement: None, space, usage, credit: u64::MAX, paused_since: None }
     }
 
-    /// Takes a new measurement, and logs what has changed.
+    /// Records a new measurement, and logs any change of state.
     pub(crate) fn measured(&mut self, now: Duration, measurement: Option<DiskMeasurement>) {
         let Some(disk) = measurement else {
             *self = Self::new(self.usage);
@@ -77,7 +77,8 @@ impl OwnDisk {
         }
     }
 
-    /// Uses credit for as many entries with these `sizes` as fit, and returns their number.
+    /// Uses up credit for as many of the entries with these `sizes` as fit, and returns their
+    /// number.
     pub(crate) fn take_entries(&mut self, sizes: impl Iterator<Item = usize>) -> usize {
         // An entry can be larger than a whole credit. The pause floor leaves room for one of these.
         let is_above_floor =
@@ -107,8 +108,8 @@ impl OwnDisk {
         self.usage = usage;
     }
 
-    /// How many entries may be on their way to the state machine. What an entry writes is known only
-    /// afterwards, so each one counts as much as a step of a job.
+    /// How many entries may be on their way to the state machine. The amount that an entry writes
+    /// is known only afterwards, so each entry is assumed to write as much as a step of a job.
     pub(crate) fn window(&self) -> u64 {
         self.credit.div_ceil(APPLY_STEP_BYTES as u64)
     }

@@ -42,7 +42,7 @@ impl DiskReports {
         Self { alarms, share, ..Self::default() }
     }
 
-    /// Takes a member's report. `written` is the receiver's own counter of written bytes, and
+    /// Records a member's report. `written` is the receiver's own count of written bytes, and
     /// `first_index` is the first entry in its own log.
     pub(crate) fn receive(
         &mut self,
@@ -64,7 +64,7 @@ impl DiskReports {
         self.latest.get(&id).is_some_and(|report| report.is_low)
     }
 
-    /// The limit up to which all voters that currently report have room.
+    /// The limit up to which there is room on every voter that currently reports.
     pub(crate) fn limit(&self, now: Duration, conf: &ConfState) -> DiskLimit {
         let current = self.of_voters(conf).filter(|report| now < report.at + DISK_REPORT_LIFETIME);
         current.map(|report| report.limit).fold(DiskLimit::default(), DiskLimit::min)

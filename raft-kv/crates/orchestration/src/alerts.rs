@@ -1,9 +1,9 @@
-//! Alerts for operators, stored in the cluster so that they survive restarts. Their number is
-//! limited.
+//! Alerts for operators. They are stored in the cluster, so that they survive restarts, and their
+//! number is limited.
 //!
-//! There is one alert for each kind and subject. If it is raised again, its count increases. If it
-//! is resolved, it is marked and stays readable. When the limit is reached, resolved alerts are
-//! deleted before active ones.
+//! There is one alert for each kind and subject. Raising it again increases its count. Resolving it
+//! marks it as ended, but it remains readable. When the limit is reached, resolved alerts are
+//! deleted before active alerts.
 
 use std::collections::BTreeMap;
 
@@ -30,7 +30,7 @@ pub struct Alerts<S, C> {
 }
 
 impl<S: KeyValueStore, C: Clock> Alerts<S, C> {
-    /// Creates access to the alerts in `store`.
+    /// Returns a handle to the alerts in `store`.
     pub fn new(store: S, clock: C) -> Self {
         Self { store, clock, fence: None }
     }
@@ -41,8 +41,8 @@ impl<S: KeyValueStore, C: Clock> Alerts<S, C> {
         Self { fence: Some(fence), ..self }
     }
 
-    /// Raises an alert, or increases the count of an active one. If there are more than
-    /// [`MAX_ALERTS`], the oldest are deleted, resolved ones first.
+    /// Raises an alert, or increases its count if it is already active. If there are more than
+    /// [`MAX_ALERTS`], the oldest are deleted, starting with resolved alerts.
     ///
     /// # Errors
     /// [`Rejection::Invalid`] if the subject or text is too long, [`Rejection::Fenced`] for a
@@ -50,6 +50,7 @@ impl<S: KeyValueStore, C: Clock> Alerts<S, C> {
     pub async fn raise(&self, kind: AlertKind, subject: &str, text: &str) -> Result<(), Error> {
         bounded("subject", subject, MAX_SUBJECT_BYTES)?;
         bounded("text", text, MAX_ALERT_TEXT_BYTES)?;
+
         let now = self.clock.now();
         let subject = subject.to_owned();
         let text = text.to_owned();
@@ -64,29 +65,29 @@ impl<S: KeyValueStore, C: Clock> Alerts<S, C> {
         .await
     }
 
-    /// Like [`raise`](Self::raise), but writes nothing if the alert is active. It suits a repeated
-    /// check.
+    /// Like [`raise`](Self::raise), but writes nothing if the alert is already active, which suits
+    /// a periodic check.
     ///
     /// # Errors
-    /// As [`raise`](Self::raise).
+    /// The same as for [`raise`](Self::raise).
     pub async fn keep_active(
         &self,
         kind: AlertKind,
         subject: &str,
         text: &str,
     ) -> Result<(), Error> {
-        let is_it =
+        let is_active =
             |alert: &Alert| alert.kind == kind && alert.subject == subject && alert.ended.is_none();
-        if self.all().await?.iter().any(is_it) {
+        if self.all().await?.iter().any(is_active) {
             return Ok(());
         }
         self.raise(kind, subject, text).await
     }
 
-    /// Resolves an alert. Writes nothing if there is no active one.
+    /// Resolves an alert. Writes nothing if it is not active.
     ///
     /// # Errors
-    /// As [`raise`](Self::raise).
+    /// The same as for [`raise`](Self::raise).
     pub async fn end(&self, kind: AlertKind, subject: &str) -> Result<(), Error> {
         let now = self.clock.now();
         self.change(kind, subject, |old| {
@@ -96,12 +97,12 @@ impl<S: KeyValueStore, C: Clock> Alerts<S, C> {
         .await
     }
 
-    /// Makes the active alerts that are the caller's own equal to `wanted`, which maps kinds and
-    /// subjects to texts. New alerts are raised and missing ones are resolved. Alerts that stay
-    /// active are not raised again, except for a controller's new error.
+    /// Brings the active alerts for which `is_own` is true in line with `wanted`, which maps kinds
+    /// and subjects to texts. New alerts are raised and missing alerts are resolved. An alert that
+    /// stays active is not raised again, unless a controller reports a new error.
     ///
     /// # Errors
-    /// As [`raise`](Self::raise).
+    /// The same as for [`raise`](Self::raise).
     pub async fn settle(
         &self,
         is_own: impl Fn(&Alert) -> bool,
@@ -109,6 +110,7 @@ impl<S: KeyValueStore, C: Clock> Alerts<S, C> {
     ) -> Result<(), Error> {
         let mut open = self.all().await?;
         open.retain(|alert| alert.ended.is_none() && is_own(alert));
+
         for ((kind, subject), text) in wanted {
             let is_current =
                 |alert: &Alert| *kind != AlertKind::ControllerFailing || alert.text == *text;
@@ -119,16 +121,17 @@ impl<S: KeyValueStore, C: Clock> Alerts<S, C> {
                 self.raise(*kind, subject, text).await?;
             }
         }
+
         for alert in open {
-            let active = wanted.contains_key(&(alert.kind, alert.subject.clone()));
-            if !active {
+            let is_wanted = wanted.contains_key(&(alert.kind, alert.subject.clone()));
+            if !is_wanted {
                 self.end(alert.kind, &alert.subject).await?;
             }
         }
         Ok(())
     }
 
-    /// Returns all stored alerts, the latest last.
+    /// Returns all stored alerts, oldest first.
     ///
     /// # Errors
     /// Errors of the store.
@@ -164,6 +167,8 @@ impl<S: KeyValueStore, C: Clock> Alerts<S, C> {
         Ok(found.kvs.into_iter().filter_map(read).collect())
     }
 
+    /// Replaces an alert with the result of `change`, or leaves it alone if that is `None`. Retries
+    /// if another writer interferes.
     async fn change(
         &self,
         kind: AlertKind,
@@ -175,6 +180,7 @@ impl<S: KeyValueStore, C: Clock> Alerts<S, C> {
             let stored = self.stored(false).await?;
             let old = stored.iter().find(|(kv, _)| kv.key == key);
             let Some(new) = change(old.map(|(_, alert)| alert)) else { return Ok(()) };
+
             let unchanged =
                 Compare::mod_revision(key.clone()).equals(old.map_or(0, |(kv, _)| kv.mod_revision));
             let deletes = too_many(&stored, &key).map(|kv| TxnOp::delete(kv.key.clone()));
@@ -182,6 +188,7 @@ impl<S: KeyValueStore, C: Clock> Alerts<S, C> {
                 .when([unchanged])
                 .then([TxnOp::put(key.clone(), new.to_bytes())])
                 .then(deletes);
+
             // The outer transaction distinguishes a stale fence from an interfering write.
             let done = fence::commit(&self.store, self.fence.as_ref(), TxnOp::Txn(inner)).await?;
             let [TxnOpResponse::Txn(inner)] = &done.responses[..] else { continue };
@@ -202,8 +209,8 @@ fn too_many<'a>(
     let mut others: Vec<&(KeyValue, Alert)> =
         stored.iter().filter(|(kv, _)| kv.key != *key).collect();
     others.sort_by_key(|(kv, alert)| (alert.ended.is_none(), alert.last, kv.mod_revision));
-    let over = (others.len() + 1).saturating_sub(MAX_ALERTS).min(16);
-    others.into_iter().take(over).map(|(kv, _)| kv)
+    let excess = (others.len() + 1).saturating_sub(MAX_ALERTS).min(16);
+    others.into_iter().take(excess).map(|(kv, _)| kv)
 }
 
 fn bounded(field: &str, given: &str, max: usize) -> Result<(), Error> {

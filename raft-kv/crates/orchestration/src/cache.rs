@@ -17,9 +17,9 @@ use crate::{CachedState, ChangedItem, Orchestrator, page};
 /// Maximum number of waiting watch batches that one call of [`Cache::catch_up`] takes.
 const MAX_WAITING_BATCHES: usize = 64;
 
-/// A copy of all objects, tasks and workers in memory, with their status. It changes only during a
-/// call of [`changed`](Self::changed) or [`catch_up`](Self::catch_up). After a compaction it lists
-/// everything again, and reports the differences.
+/// An in-memory copy of all objects, tasks and workers, with their status. It changes only during a
+/// call to [`changed`](Self::changed) or [`catch_up`](Self::catch_up). If it falls behind a
+/// compaction, it lists everything again and reports the differences.
 ///
 /// ```no_run
 /// # use raft_kv_orchestration::{Clock, KeyValueStore, Orchestrator};
@@ -40,7 +40,7 @@ pub struct Cache<S: KeyValueStore, C> {
     watch: Option<S::Watch>,
     /// The events of a revision that the watch has not delivered completely.
     held_back: Vec<Event>,
-    /// What has changed, and was not returned yet.
+    /// The changes that have not been returned yet.
     unreported: BTreeSet<ChangedItem>,
 }
 
@@ -58,7 +58,8 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
 }
 
 impl<S: KeyValueStore, C: Clock> Cache<S, C> {
-    /// A cache that reads everything when it is first used, and does not report that as changes.
+    /// Creates a cache that reads everything when it is first used, without reporting that as
+    /// changes.
     pub(crate) fn unread(orchestrator: Orchestrator<S, C>) -> Self {
         Self {
             orchestrator,
@@ -75,7 +76,7 @@ impl<S: KeyValueStore, C: Clock> Cache<S, C> {
         &self.state
     }
 
-    /// Waits until something has changed, updates the state, and returns what it was. Cancel safe.
+    /// Waits until something changes, updates the state, and returns what has changed. Cancel safe.
     ///
     /// # Errors
     /// Errors of the store. Call again to continue.
@@ -86,9 +87,9 @@ impl<S: KeyValueStore, C: Clock> Cache<S, C> {
         self.report().await
     }
 
-    /// Waits until the state shows all writes of the cache's orchestrator and its clones, and takes
-    /// other changes that have arrived. Returns what has changed. Call it between two decisions, or
-    /// one is made twice. Cancel safe.
+    /// Waits until the state reflects all writes by the cache's orchestrator and its clones, and
+    /// also applies any other changes that have arrived. Returns what has changed. Call this
+    /// between two decisions, or the same decision may be made twice. Cancel safe.
     ///
     /// # Errors
     /// As for [`changed`](Self::changed).
@@ -97,6 +98,7 @@ impl<S: KeyValueStore, C: Clock> Cache<S, C> {
         while self.watch.is_none() || self.state.revision() < written {
             self.step().await?;
         }
+
         for _ in 0..MAX_WAITING_BATCHES {
             let Some(next) = self.watch.as_mut().and_then(|watch| watch.next().now_or_never())
             else {
@@ -104,10 +106,11 @@ impl<S: KeyValueStore, C: Clock> Cache<S, C> {
             };
             self.receive(next)?;
         }
+
         self.report().await
     }
 
-    /// Decrypts the secrets among the changes, and returns all of these.
+    /// Decrypts the secrets that have changed, and returns all unreported changes.
     async fn report(&mut self) -> Result<BTreeSet<ChangedItem>, Error> {
         while let Some((_, sealed)) = self.state.sealed.first_key_value() {
             let secret = opened(self.orchestrator.store(), sealed.clone()).await?;
@@ -116,11 +119,12 @@ impl<S: KeyValueStore, C: Clock> Cache<S, C> {
         Ok(std::mem::take(&mut self.unreported))
     }
 
-    /// Lists the keys, opens the watch, or waits for it, whichever is next.
+    /// Lists the keys, opens the watch, or waits for the next batch, whichever is due.
     async fn step(&mut self) -> Result<(), Error> {
         if self.needs_listing {
             return self.list().await;
         }
+
         let Some(watch) = &mut self.watch else {
             let request =
                 WatchRequest::prefix(ORCHESTRATION_PREFIX).from_revision(self.state.revision() + 1);
@@ -128,6 +132,7 @@ impl<S: KeyValueStore, C: Clock> Cache<S, C> {
             self.watch = Some(self.orchestrator.store().watch(request).await?);
             return Ok(());
         };
+
         let next = watch.next().await;
         let has_ended = matches!(next, Ok(None));
         self.receive(next)?;
@@ -150,9 +155,12 @@ impl<S: KeyValueStore, C: Clock> Cache<S, C> {
             });
             scan.await?;
         }
+
+        // The first listing is not a change.
         if self.state.revision() > 0 {
             self.unreported.extend(listed.not_in(&self.state).chain(self.state.not_in(&listed)));
         }
+
         self.state = Arc::new(listed);
         self.needs_listing = false;
         Ok(())
@@ -177,7 +185,7 @@ impl<S: KeyValueStore, C: Clock> Cache<S, C> {
         Ok(())
     }
 
-    /// Applies the events up to `revision`, which have all arrived.
+    /// Applies the events up to `revision`, all of which have arrived.
     fn complete(&mut self, revision: Revision) {
         if revision <= self.state.revision() {
             return;

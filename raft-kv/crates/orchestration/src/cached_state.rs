@@ -11,7 +11,7 @@ use crate::stored::{node_of, object_of, read, task_of};
 use crate::types::{Availability, Object, ObjectKey, Task, Worker, WorkerState};
 use crate::{Kind, Listing, Typed, layout};
 
-/// The families of the keys that the state is made of. Tasks come before their statuses.
+/// The key families that make up the state. Tasks come before their statuses.
 pub(crate) const FAMILIES: [KeyFamily; 5] = [
     KeyFamily::Object,
     KeyFamily::ObjectStatus,
@@ -20,7 +20,7 @@ pub(crate) const FAMILIES: [KeyFamily; 5] = [
     KeyFamily::Worker,
 ];
 
-/// Something that was created, changed or deleted. A change of its status counts.
+/// Something that was created, changed or deleted. A change of its status counts as a change.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum ChangedItem {
     /// An object.
@@ -40,7 +40,8 @@ pub enum ChangedItem {
 #[derive(Clone, Debug, Default)]
 pub struct CachedState {
     revision: Revision,
-    /// The stored keys of objects and workers. An object and its status come and go independently.
+    /// The stored keys of objects and workers. An object and its status are written and deleted
+    /// independently.
     keys: BTreeMap<Bytes, KeyValue>,
     objects: BTreeMap<ObjectKey, Object>,
     /// The secrets that have changed, as they are stored. The cache decrypts them before it reports
@@ -55,7 +56,7 @@ impl ChangedItem {
         Self::Task { id: task.id.clone(), service: task.service.clone() }
     }
 
-    /// The object or worker that a key of one of them belongs to.
+    /// The object or worker to which `key` belongs.
     fn of_key(key: &[u8]) -> Option<Self> {
         match (KeyFamily::of(key)?, &layout::parts(key)?[1..]) {
             (KeyFamily::Worker, [id]) => {
@@ -78,8 +79,8 @@ impl CachedState {
     /// Returns the object with this ID.
     ///
     /// # Errors
-    /// [`Invalid`](raft_kv_types::error::Rejection::Invalid) if its spec can't be decoded. So such
-    /// an object is never taken for a deleted one.
+    /// [`Invalid`](raft_kv_types::error::Rejection::Invalid) if its spec cannot be decoded, so that
+    /// such an object is never mistaken for a deleted object.
     pub fn get<K: Kind>(&self, id: &str) -> Result<Option<Typed<K>>, Error> {
         self.object(&ObjectKey::new(K::NAME, id)).cloned().map(Typed::decode).transpose()
     }
@@ -115,7 +116,7 @@ impl CachedState {
         self.tasks.of_service(service)
     }
 
-    /// The tasks of a worker, in no certain order.
+    /// The tasks of a worker, in no particular order.
     pub fn tasks_on(&self, worker: NodeId) -> impl Iterator<Item = &Task> {
         self.tasks.of_worker(worker)
     }
@@ -125,10 +126,11 @@ impl CachedState {
         self.tasks.load(worker)
     }
 
-    /// A worker for each new task: the ready and active one with the least [load](Self::load),
-    /// counting those returned before. It has no end, unless there is no such worker. Each step
-    /// takes constant time.
+    /// Yields a worker for each new task: the ready and active worker with the lowest
+    /// [load](Self::load), counting the tasks that this iterator has already placed. The iterator
+    /// never ends, unless there is no such worker. Each step takes constant time.
     pub fn least_loaded(&self) -> impl Iterator<Item = NodeId> {
+        // Both queues are sorted by load, so the next worker is at the front of one of them.
         let mut unused = self.tasks.available.iter().copied().peekable();
         let mut used = VecDeque::<(usize, NodeId)>::new();
         std::iter::from_fn(move || {
@@ -140,8 +142,8 @@ impl CachedState {
         })
     }
 
-    /// Pairs each of a service's `slots` with the next of the `workers`, but avoids those on which
-    /// the slot has failed shortly before `now`.
+    /// Pairs each of a service's `slots` with the next of the `workers`, but avoids workers on
+    /// which the slot has failed shortly before `now`.
     pub(crate) fn place_slots(
         &self,
         service: &str,
@@ -167,13 +169,13 @@ impl CachedState {
         self.workers.values()
     }
 
-    /// Takes a secret that was decrypted.
+    /// Stores a secret that has been decrypted.
     pub(crate) fn set_opened(&mut self, secret: Object) {
         self.sealed.remove(&secret.key);
         self.objects.insert(secret.key.clone(), secret);
     }
 
-    /// What is here, and is missing or different in `other`.
+    /// The items in this state that are missing or different in `other`.
     pub(crate) fn not_in<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = ChangedItem> {
         let keys = self.keys.values().filter(|kv| other.keys.get(&kv.key) != Some(kv));
         let tasks = self.tasks().filter(|task| other.task(&task.id) != Some(task));
@@ -189,10 +191,14 @@ impl CachedState {
         changed: &mut impl Extend<ChangedItem>,
     ) {
         self.revision = revision;
+
         let family_of = |key: &[u8]| KeyFamily::of(key).filter(|family| FAMILIES.contains(family));
         let mut writes =
             Vec::from_iter(writes.filter_map(|(key, kv)| Some((family_of(&key)?, key, kv))));
+
+        // A status can only be set once its task exists.
         writes.sort_by_key(|(family, ..)| *family == KeyFamily::TaskStatus);
+
         for (family, key, kv) in writes {
             match self.write(family, key, kv) {
                 Ok(item) => changed.extend(item),
@@ -203,7 +209,8 @@ impl CachedState {
         }
     }
 
-    /// Returns `None` if the item exists neither before nor after.
+    /// Applies one write, and returns the affected item, or `None` if the item exists neither
+    /// before nor after.
     fn write(
         &mut self,
         family: KeyFamily,
@@ -225,11 +232,13 @@ impl CachedState {
             (_, kv) => {
                 self.keys.remove(&key);
                 if let Some(kv) = kv {
-                    // As parts of a log entry, they would keep all of it in memory.
+                    // Copy the bytes, because slices of a log entry would keep the whole entry in
+                    // memory.
                     let [key, value] =
                         [&kv.key, &kv.value].map(|part| Bytes::copy_from_slice(part));
                     self.keys.insert(key.clone(), KeyValue { key, value, ..kv });
                 }
+
                 match ChangedItem::of_key(&key) {
                     Some(ChangedItem::Object(key)) => self.decode_object(key)?,
                     Some(ChangedItem::Worker(id)) => self.decode_worker(id)?,
@@ -244,12 +253,14 @@ impl CachedState {
         let Some(kv) = self.keys.get(&layout::object(&key)) else {
             return Ok(self.objects.remove(&key).map(|_| ChangedItem::Object(key)));
         };
+
         let mut object = object_of(kv, self.keys.get(&layout::object_status(&key)))?;
         if key.is_secret() && !object.spec.is_empty() {
             self.sealed.insert(key.clone(), object.clone());
             object.unreadable = Some(raft_kv_types::Unreadable::Omitted);
             object.spec = Bytes::new();
         }
+
         self.objects.insert(key.clone(), object);
         Ok(Some(ChangedItem::Object(key)))
     }
@@ -259,6 +270,7 @@ impl CachedState {
             self.tasks.set_available(id, false);
             return Ok(self.workers.remove(&id).map(|_| ChangedItem::Worker(id)));
         };
+
         self.tasks.set_available(
             id,
             worker.state == WorkerState::Ready && worker.availability == Availability::Active,

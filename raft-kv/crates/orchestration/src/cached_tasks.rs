@@ -10,29 +10,31 @@ use slab::Slab;
 use crate::failure_history::FailureHistory;
 use crate::types::{Task, TaskState, TaskStatus};
 
-/// Each task is stored once. The indexes have its place in `all`.
+/// Each task is stored once, and the indexes refer to it by its position in `all`.
 #[derive(Clone, Debug, Default)]
 pub struct CachedTasks {
     all: Slab<Task>,
     by_id: BTreeMap<Box<str>, usize>,
     by_service: BTreeMap<String, ServiceTasks>,
     by_worker: BTreeSet<(NodeId, usize)>,
-    /// Has no zeros.
+    /// The load of each worker whose load is not zero.
     loads: BTreeMap<NodeId, usize>,
-    /// The workers that accept new tasks, each after its load.
+    /// The workers that accept new tasks, ordered by their load.
     pub available: BTreeSet<(usize, NodeId)>,
-    /// These outlast the failed tasks, which a scheduler may delete before it replaces them.
+    /// The recent failures. They outlast the failed tasks, which a scheduler may delete before it
+    /// replaces them.
     pub failures: FailureHistory,
 }
 
 #[derive(Clone, Debug, Default)]
 struct ServiceTasks {
     slots: BTreeSet<(u64, usize)>,
-    /// The last two different specs, as a deployment has them. Tasks share their memory.
+    /// The last two distinct specs, such as the old and the new spec during a deployment. Tasks
+    /// with the same spec share its memory.
     specs: [Bytes; 2],
 }
 
-/// The worker for whose load a task counts.
+/// The worker whose load includes this task, if any.
 fn loaded_by(task: &Task) -> Option<NodeId> {
     task.node.filter(|_| !task.status.state.is_final() && task.desired <= TaskState::Running)
 }
@@ -71,19 +73,22 @@ impl CachedTasks {
         self.available.extend(is_available.then_some(entry));
     }
 
-    /// Adds a task, or changes all of it but its status.
+    /// Adds a task, or replaces everything except its status.
     pub fn put(&mut self, mut task: Task) -> &Task {
         if let Some(before) = self.remove(&task.id) {
             task.status = before.status;
         }
+
         let place = self.all.vacant_key();
         let ServiceTasks { slots, specs } =
             self.by_service.entry(task.service.clone()).or_default();
+
         if !specs.contains(&task.spec) {
-            // The spec is a part of a log entry or a response, which it would keep in memory.
+            // Copy the spec, because a slice would keep a whole log entry or response in memory.
             *specs = [Bytes::copy_from_slice(&task.spec), specs[0].clone()];
         }
         task.spec = specs[usize::from(specs[0] != task.spec)].clone();
+
         slots.insert((task.slot, place));
         self.by_id.insert(task.id.as_str().into(), place);
         self.by_worker.extend(task.node.map(|worker| (worker, place)));
@@ -91,13 +96,14 @@ impl CachedTasks {
         self.all.vacant_entry().insert(task)
     }
 
-    /// `None` is the status of a task that has no stored one.
+    /// Sets the status of a task. `None` means that the task has no stored status.
     pub fn set_status(&mut self, id: &str, status: Option<TaskStatus>) -> Option<&Task> {
         let place = *self.by_id.get(id)?;
         let task = &mut self.all[place];
         let before = loaded_by(task);
         task.status = status.unwrap_or(TaskStatus::new(TaskState::New, task.created));
         let after = loaded_by(task);
+
         self.failures.record(task);
         if before != after {
             self.add_load(before, -1);
@@ -109,12 +115,14 @@ impl CachedTasks {
     pub fn remove(&mut self, id: &str) -> Option<Task> {
         let place = self.by_id.remove(id)?;
         let task = self.all.remove(place);
+
         let slots =
             &mut self.by_service.get_mut(&task.service).expect("each task is in the index").slots;
         slots.remove(&(task.slot, place));
         if slots.is_empty() {
             self.by_service.remove(&task.service);
         }
+
         if let Some(worker) = task.node {
             self.by_worker.remove(&(worker, place));
         }
@@ -126,6 +134,7 @@ impl CachedTasks {
         let Some(worker) = worker else { return };
         let before = self.load(worker);
         let after = before.saturating_add_signed(tasks);
+
         match after {
             0 => self.loads.remove(&worker),
             _ => self.loads.insert(worker, after),

@@ -1,7 +1,7 @@
 //! A stream of objects, tasks or workers: first all existing ones, then every change. Each step
 //! contains the state of a single revision.
 //!
-//! The last change of an object or task is never missed, whatever fails in between. Memory is
+//! The last change of an object or task is never missed, whatever fails in between. Memory use is
 //! limited to one page or one watch batch.
 
 use std::collections::BTreeSet;
@@ -70,13 +70,13 @@ impl FollowTarget {
     /// Returns the ID of the object or task that an event belongs to.
     fn id_of(&self, event: &Event) -> Option<String> {
         let mut parts = layout::parts(&event.kv.key)?;
-        let ours = match (self, parts.len(), parts[0].as_str()) {
+        let is_followed = match (self, parts.len(), parts[0].as_str()) {
             (Self::Objects(kind), 3, "o") => parts[1] == *kind,
             (Self::Tasks, 2, "t" | "s") => true,
             (Self::Workers, 2, "w") => u64::from_str_radix(&parts[1], 16).is_ok(),
             _ => false,
         };
-        parts.pop().filter(|_| ours)
+        parts.pop().filter(|_| is_followed)
     }
 }
 
@@ -90,11 +90,11 @@ pub struct ChangeStream<S: KeyValueStore, C> {
     complete_to: Revision,
     watch: Option<S::Watch>,
     changed: Option<PendingChanges>,
-    /// The last step announced that more of its revision follows.
+    /// Whether the last step announced that more changes from its revision will follow.
     revision_incomplete: bool,
 }
 
-/// Changes that the watch has reported, and that are not read yet.
+/// Changes that the watch has reported, but that have not been read yet.
 #[derive(Clone, Debug)]
 struct PendingChanges {
     revision: Revision,
@@ -137,6 +137,7 @@ impl<S: KeyValueStore, C: Clock> ChangeStream<S, C> {
         let ids: BTreeSet<String> = ids.into_iter().skip(count).collect();
         followed.more = more || !ids.is_empty();
         followed.revision = if followed.more { self.complete_to } else { revision };
+
         self.changed = (!ids.is_empty()).then_some(PendingChanges { revision, more, ids });
         self.complete_to = followed.revision;
         self.revision_incomplete = followed.more;
@@ -146,7 +147,7 @@ impl<S: KeyValueStore, C: Clock> ChangeStream<S, C> {
     /// Waits until [`next`](Self::next) only has to read its step. Cancel safe.
     ///
     /// # Errors
-    /// Those of [`next`](Self::next).
+    /// The same as for [`next`](Self::next).
     pub async fn ready(&mut self) -> Result<(), Error> {
         while self.listing.is_none() && self.changed.is_none() {
             self.wait_for_changes().await?;
@@ -184,6 +185,7 @@ impl<S: KeyValueStore, C: Clock> ChangeStream<S, C> {
                 (listed.revision, listed.next)
             }
         };
+
         followed.more = next.is_some();
         followed.revision = if followed.more { 0 } else { revision };
         self.complete_to = followed.revision;
@@ -192,7 +194,7 @@ impl<S: KeyValueStore, C: Clock> ChangeStream<S, C> {
         Ok(followed)
     }
 
-    /// Waits for changes.
+    /// Waits for the next batch from the watch, which is opened first if necessary.
     async fn wait_for_changes(&mut self) -> Result<(), Error> {
         let store = self.orchestrator.store();
         let watch = match &mut self.watch {
@@ -207,10 +209,13 @@ impl<S: KeyValueStore, C: Clock> ChangeStream<S, C> {
                 )
             }
         };
+
         let (changes, more) = match watch.next().await {
             Ok(Some(WatchBatch::Changes(changes))) => (changes, false),
             Ok(Some(WatchBatch::Part(change))) => (vec![change], true),
             Ok(Some(WatchBatch::Progress(revision))) => {
+                // Progress shows that an incomplete revision has ended, which the caller must be
+                // told.
                 match self.revision_incomplete {
                     true => {
                         self.changed =
@@ -238,6 +243,7 @@ impl<S: KeyValueStore, C: Clock> ChangeStream<S, C> {
                 return Err(error);
             }
         };
+
         let Some(revision) = changes.last().map(|change| change.revision) else { return Ok(()) };
         let events = changes.iter().flat_map(|change| &change.events);
         let ids = events.filter_map(|event| self.subject.id_of(event)).collect();

@@ -1,5 +1,5 @@
-//! What workers run outranks the records of a restored cluster. Each worker names its tasks once
-//! after a restore, and the records follow:
+//! After a restore, the tasks that workers actually run take precedence over the restored records.
+//! Each worker names its tasks once, and the records are adjusted:
 //!
 //! | the task is | its record |
 //! |---|---|
@@ -7,8 +7,9 @@
 //! | only named | is created as [claimed](Task::is_claimed), until a manager adopts or ends it |
 //! | only stored | becomes [orphaned](TaskState::Orphaned), so that it is not started again |
 //!
-//! A claim is a hint. It must never give a worker a spec or an object by itself. Nothing can
-//! prove it either, so tasks that are only named count for [`CLAIM_PERIOD`].
+//! A claim is only a hint, and must never by itself give a worker access to a spec or an object.
+//! Because a claim cannot be verified, tasks that are only named are accepted for just
+//! [`CLAIM_PERIOD`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
@@ -73,8 +74,9 @@ impl Claim {
         self.created.is_none_or(|created| created == task.created)
     }
 
+    /// Whether the claim names the same service, slot and spec as `task`.
     fn describes(&self, task: &Task) -> bool {
-        // It may still have been claimed, from an earlier restore, when the backup was made.
+        // When the backup was made, the task may still have been a claim from an earlier restore.
         let digest = task.claimed_digest().map_or_else(|| spec_digest(&task.spec), str::to_owned);
         (&self.service, self.slot, &self.spec_digest) == (&task.service, task.slot, &digest)
     }
@@ -91,7 +93,7 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         Ok(record.is_some_and(|record| self.now() > record.noticed + CLAIM_PERIOD))
     }
 
-    /// Makes the records follow the `claims` of a node. It can be repeated after an error.
+    /// Adjusts the records to the `claims` of a node. It is safe to repeat after an error.
     pub(crate) async fn accept_claims(
         &self,
         node: NodeId,
@@ -115,7 +117,7 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         let report = |claim: &Claim| (claim.id.clone(), TaskStatus::new(claim.state, self.now()));
         self.report(node, newer.map(report).collect()).await?;
 
-        // Those of an attempt that was interrupted count, too.
+        // Claims that an interrupted attempt has stored count towards the limit too.
         let earlier = stored.iter().filter(|task| task.is_claimed()).count();
         let is_late = self.is_claim_period_over(restore).await?;
         unknown.truncate(if is_late { 0 } else { MAX_CLAIMS.saturating_sub(earlier) });
@@ -170,12 +172,14 @@ impl<S: KeyValueStore, C: Clock> Transaction<'_, S, C> {
 
         for claim in claims {
             if let Some(stored) = task_records::read(&mut self.builder, &claim.id).await? {
-                // The task had no worker at the backup, or this one has since enrolled again.
+                // Either the task had no worker when the backup was made, or its worker has since
+                // enrolled again.
                 let is_confirmed = match stored.node {
                     Some(other) => self.has_claimed(other, restore).await?,
                     None => false,
                 };
-                // If the record is this worker's own, its ID has been used again since the backup.
+                // If the record already belongs to this worker, its ID has been reused since the
+                // backup.
                 let is_plausible = stored.node == Some(node) || claim.describes(&stored);
                 if is_confirmed || stored.version >= restore || !is_plausible {
                     continue;

@@ -1,5 +1,5 @@
-//! Runs a transaction until it commits: again after a conflict, and, if its outcome is unknown, as
-//! the same request until the store tells the outcome.
+//! Runs a transaction until it commits. After a conflict, it is prepared again. If its outcome is
+//! unknown, the same request is repeated until the store reports the outcome.
 
 use std::time::Duration;
 
@@ -21,8 +21,8 @@ const IMMEDIATE_ATTEMPTS: usize = 3;
 const FIRST_CONFLICT_PAUSE: Duration = Duration::from_millis(8);
 
 impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
-    /// Runs `body` until its changes are committed. Returns the revision of the commit, or that of
-    /// the reads if there were no changes.
+    /// Runs `body` until its changes are committed. Returns the revision of the commit, or the
+    /// revision of the reads if there were no changes.
     // With `AsyncFnMut`, the compiler can't prove that the future is `Send`.
     pub(crate) async fn run<T>(
         &self,
@@ -31,18 +31,23 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     ) -> Result<(Revision, T), Error> {
         let mut backoff =
             Backoff::with_seed(FIRST_CONFLICT_PAUSE, MAX_CONFLICT_PAUSE, self.clock.random());
+
         for attempt in 0..MAX_ORCHESTRATION_ATTEMPTS {
             if attempt >= IMMEDIATE_ATTEMPTS {
                 self.clock.sleep(backoff.next_pause()).await;
             }
+
             let mut tx = Transaction::new(self);
             let result = body.clone()(&mut tx).await;
             if let Some((kind, wanted)) = tx.missing_indexes.take() {
                 Box::pin(self.ensure_indexes(&kind, wanted)).await?;
                 continue;
             }
+
             let value = match result {
                 Ok(value) => value,
+                // The revision that the transaction reads from was compacted, so start again at a
+                // newer revision.
                 Err(Error::Rejected(Rejection::Compacted { requested, .. }))
                     if requested == tx.builder.revision() =>
                 {
@@ -50,6 +55,7 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
                 }
                 Err(error) => return Err(error),
             };
+
             if let Some(revision) = self.commit(tx.finish()?, on_unknown).await? {
                 return Ok((revision, value));
             }
@@ -70,6 +76,7 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
             }
             return Ok(Some(txn.revision()));
         }
+
         let changes_reserved_keys = txn.changes_reserved_keys();
         let fence = self.fence.as_ref().filter(|_| !mutation!(IgnoreFence));
         let request = txn.request(fence.map(Fence::compare))?;
@@ -77,12 +84,15 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
             OnUnknown::Fail if !self.always_resolves => self.store.txn(request).await?,
             OnUnknown::Fail | OnUnknown::Resolve => self.send_until_known(request).await?,
         };
+
         if !response.succeeded {
+            // A lost fence is an error, whereas any other failed condition is a conflict.
             if let Some(fence) = fence {
                 fence.check(&self.store).await?;
             }
             return Ok(None);
         }
+
         if changes_reserved_keys {
             self.commits.changed_reserved_keys(header.revision);
         }
@@ -101,8 +111,9 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         result
     }
 
-    /// Returns the response to a request that may have been executed. An error of a repeat says
-    /// nothing about the first attempt, because it can occur before the key is looked up.
+    /// Repeats a request that may have been executed, and returns its response. An error from a
+    /// repetition says nothing about the first attempt, because it can occur before the key is
+    /// looked up.
     async fn repeat(&self, key: IdempotencyKey, request: Txn) -> Option<(Header, TxnResponse)> {
         let deadline = self.clock.now() + UNKNOWN_OUTCOME_TIMEOUT;
         loop {

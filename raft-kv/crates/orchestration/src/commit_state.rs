@@ -12,7 +12,7 @@ use crate::store::Clock;
 /// What to do if the outcome of a commit is unknown.
 #[derive(Clone, Copy)]
 pub enum OnUnknown {
-    /// Return the error. This saves the stored response.
+    /// Return the error. The store then does not have to keep the response.
     Fail,
     /// Send the request again with the same idempotency key.
     Resolve,
@@ -41,7 +41,8 @@ impl Default for CommitState {
 }
 
 impl CommitState {
-    /// A revision that a watch of the reserved keys will deliver, or 0.
+    /// The latest revision at which a commit has changed a reserved key, or 0. A watch of the
+    /// reserved keys is certain to deliver it.
     pub fn last_revision(&self) -> Revision {
         self.last.load(Ordering::Relaxed)
     }

@@ -1,8 +1,8 @@
-//! Number of objects, tasks and nodes, for people.
+//! Counts objects, tasks and nodes for display.
 //!
-//! Object kinds are found by skipping from one to the next, and their keys are counted. Tasks and
-//! nodes have no index by state, so they are read page by page at one revision. A few bits for each
-//! slot are held in memory.
+//! The kinds of objects are found by skipping from one kind to the next, and their keys are then
+//! counted. Tasks and nodes have no index by state, so they are read page by page at a single
+//! revision. Only a few bits per slot are held in memory.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,7 +31,7 @@ pub struct ObjectCounts {
     pub claimed: u64,
     /// Workers by state.
     pub workers: BTreeMap<WorkerState, u64>,
-    /// By their IDs, the services that have tasks or a [wanted number](crate::Index::replicas).
+    /// The services that have tasks or a [wanted number](crate::Index::replicas), by ID.
     pub services: BTreeMap<String, Replicas>,
 }
 wire_report!(ObjectCounts { revision, objects, tasks, claimed, workers, services });
@@ -41,8 +41,8 @@ wire_report!(ObjectCounts { revision, objects, tasks, claimed, workers, services
 pub struct Replicas {
     /// The slots with a task that runs on a ready worker.
     pub running: u64,
-    /// The [wanted number](crate::Index::replicas), or else the slots whose tasks are to run. Slots
-    /// whose work is complete don't count.
+    /// The [wanted number](crate::Index::replicas), or else the number of slots whose tasks should
+    /// be running. Slots whose work is complete are not counted.
     pub wanted: u64,
 }
 wire_report!(Replicas { running, wanted });
@@ -66,17 +66,17 @@ impl ObjectCounts {
     }
 }
 
-/// What the slots of a service have: one bit for each, in groups of 64.
+/// The state of a service's slots, as bit sets of 64 slots each.
 #[derive(Default)]
 struct Slots(BTreeMap<u64, SlotBits>);
 
 #[derive(Default)]
 struct SlotBits {
     running: u64,
-    /// A task that is to run, and has not ended.
+    /// The slots with a task that should be running and has not ended.
     open: u64,
     complete: u64,
-    /// A task that was to run, and has ended otherwise.
+    /// The slots with a task that should be running but has ended without completing.
     broken: u64,
 }
 
@@ -84,9 +84,11 @@ impl Slots {
     fn add(&mut self, task: &Task, has_ready_worker: bool) {
         let bits = self.0.entry(task.slot / 64).or_default();
         let bit = 1 << (task.slot % 64);
+
         if task.status.state == TaskState::Running && has_ready_worker {
             bits.running |= bit;
         }
+
         match task.status.state {
             _ if task.desired != TaskState::Running => {}
             TaskState::Complete => bits.complete |= bit,
@@ -129,7 +131,7 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         Ok(counts)
     }
 
-    /// Returns the connected ones.
+    /// Counts the workers, and returns the IDs of the connected workers.
     async fn count_workers(&self, counts: &mut ObjectCounts) -> Result<BTreeSet<NodeId>, Error> {
         let mut ready = BTreeSet::new();
         let workers = page::scan(self.store(), layout::nodes(), counts.revision, |_, kvs| {
@@ -142,7 +144,7 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         Ok(ready)
     }
 
-    /// Returns the slots of each service.
+    /// Counts the tasks, and returns the slots of each service.
     async fn count_tasks(
         &self,
         counts: &mut ObjectCounts,
@@ -155,7 +157,8 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
 
         while let Some(kvs) = tasks.next(self.store()).await? {
             for kv in kvs {
-                // A task is created and deleted together with its status, so both are in step.
+                // A task is created and deleted together with its status, so the two scans stay in
+                // step.
                 if next_statuses.len() == 0 {
                     next_statuses =
                         statuses.next(self.store()).await?.unwrap_or_default().into_iter();
@@ -185,6 +188,7 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         Ok(all)
     }
 
+    /// Counts the objects of each kind, and fixes the revision for all other counts.
     async fn object_counts(&self) -> Result<ObjectCounts, Error> {
         let mut counts = ObjectCounts::default();
         let mut from = layout::all_objects();
@@ -196,14 +200,17 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
             if counts.revision == 0 {
                 counts.revision = header.revision;
             }
+
             let Some(parts) = found.kvs.first().and_then(|kv| layout::parts(&kv.key)) else {
                 break;
             };
             let Some(kind) = parts.get(1) else { break };
+
             let range = layout::objects(kind);
             let all = RangeRequest::new(range.clone()).at_revision(counts.revision).count_only();
             let count = self.store().range(all).await?.1.count;
             counts.objects.insert(kind.clone(), u64::try_from(count).unwrap_or_default());
+
             let Some(next) = range.upper() else { break };
             from = KeyRange::span(next, end.clone());
         }

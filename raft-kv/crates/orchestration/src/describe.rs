@@ -1,4 +1,4 @@
-//! Shows the stored values of tasks and state as JSON, for people.
+//! Shows the stored values of tasks and state as human-readable JSON.
 
 use std::collections::BTreeMap;
 use std::time::SystemTime;
@@ -14,7 +14,7 @@ use crate::types::{Labels, ObjectKey, TaskStatus};
 /// The fields of a value below `_rk/`, as one line of JSON. Returns `None` for other keys, and for
 /// values that have no fields or can't be decoded.
 ///
-/// A spec is shown as JSON if it is JSON, and otherwise as text. That of a secret is left out.
+/// A spec is shown as JSON if it is JSON, and otherwise as text. The spec of a secret is hidden.
 /// Times are in milliseconds since 1970.
 pub fn describe(kv: &KeyValue) -> Option<String> {
     let fields = match KeyFamily::of(&kv.key)? {
@@ -90,7 +90,7 @@ pub fn object_name(kv: &KeyValue) -> Option<String> {
     Some(format!("{} {}", object.key.kind, object.name))
 }
 
-/// Whether a key is an entry of an index. It only repeats a part of an object or a task.
+/// Whether a key is an index entry, which merely repeats part of an object or task.
 pub fn is_index_key(key: &[u8]) -> bool {
     use KeyFamily::{ObjectIndex, TaskByDesired, TaskByLabel, TaskByNode, TaskBySlot};
     matches!(

@@ -20,7 +20,8 @@ impl FailureHistory {
     pub fn record(&mut self, task: &Task) {
         let Some(worker) = task.node.filter(|_| task.has_failed()) else { return };
         if self.0.len() >= MAX_REMEMBERED_FAILURES {
-            // Most entries are long outdated by now. Forgetting a recent one costs one more retry.
+            // Most entries are long outdated by now. Forgetting a recent entry only costs one more
+            // retry.
             self.0.clear();
         }
 
@@ -30,9 +31,9 @@ impl FailureHistory {
         *last = failed.max(*last);
     }
 
-    /// Chooses a worker for a slot: the next one of `by_load` on which the slot has not failed
-    /// recently. If it has failed on all `available` workers, this is the worker with the oldest
-    /// failure. `by_load` must yield every available worker again and again.
+    /// Chooses a worker for a slot: the next worker from `by_load` on which the slot has not failed
+    /// recently. If it has failed on all `available` workers, the worker with the oldest failure is
+    /// chosen. `by_load` must keep cycling through all available workers.
     pub fn choose(
         &self,
         (service, slot): (&str, u64),

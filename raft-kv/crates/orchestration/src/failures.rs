@@ -10,8 +10,8 @@ use crate::types::{ObjectKey, SlotFailures};
 use crate::{ObjectCounts, Orchestrator, fence, layout, page, stored};
 
 impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
-    /// The failed tasks that were deleted, by service and slot. Add those that are still stored to
-    /// get all failures of a slot.
+    /// Returns the failures of deleted tasks, by service and slot. To get all failures of a slot,
+    /// add the failed tasks that are still stored.
     ///
     /// # Errors
     /// Errors of the store.
@@ -26,8 +26,8 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         Ok(all)
     }
 
-    /// Forgets the failures of the services that have neither an object nor, in `counts`, a task.
-    /// The leader does this by itself.
+    /// Forgets the failures of services that have neither an object nor, according to `counts`, a
+    /// task. The leader does this automatically.
     ///
     /// # Errors
     /// Errors of the store.

@@ -1,8 +1,8 @@
 //! Fencing tokens for leaders. A leader acquires its fence at the start of its term and compares it
 //! in each transaction, so that writes of a former leader are rejected however late they arrive.
 //!
-//! Only an administrator can reset a fence. A restore or a recovery closes all of them, in its own
-//! revision. So a closed fence is also how this crate learns of a restore.
+//! Only an administrator can reset a fence. A restore or a recovery closes all fences in its own
+//! revision, so a closed fence is also how this crate learns of a restore.
 
 use std::time::SystemTime;
 
@@ -49,8 +49,8 @@ impl Fence {
     /// Returns the fence `name` if `term` has acquired it and still holds it. Changes nothing.
     ///
     /// # Errors
-    /// As [`acquire`](Self::acquire), but [`Rejection::FenceClosed`] also for a term that has not
-    /// acquired it.
+    /// The same as for [`acquire`](Self::acquire), except that [`Rejection::FenceClosed`] is also
+    /// returned for a term that has not acquired the fence.
     pub async fn held_by<S: KeyValueStore>(
         store: &S,
         name: &str,
@@ -78,8 +78,8 @@ impl Fence {
     }
 }
 
-/// Acquires the fence of the store's own loops for a term of Raft. It has no name, so no manager
-/// shares it. After a restore, `now` is recorded as its time.
+/// Acquires the fence of the store's own loops for a Raft term. This fence has no name, so no
+/// manager can share it. After a restore, `now` is recorded as the time of the restore.
 ///
 /// # Errors
 /// As [`Fence::acquire`].
@@ -126,7 +126,7 @@ enum Holder {
 /// The last restore or recovery.
 pub(crate) struct RestoreRecord {
     pub(crate) revision: Revision,
-    /// When the first leader has noticed it.
+    /// When the first leader noticed it.
     pub(crate) noticed: SystemTime,
 }
 wire_struct!(RestoreRecord { revision, noticed as millis });
@@ -147,6 +147,7 @@ async fn raise<S: KeyValueStore>(
         if record.term >= term && revision != 0 {
             return Err(outdated(term, record));
         }
+
         let unchanged = Compare::mod_revision(key.clone()).equals(revision);
         let mut puts = vec![TxnOp::put(key.clone(), own.to_bytes())];
         match holder {
@@ -166,8 +167,8 @@ async fn raise<S: KeyValueStore>(
     Err(Error::NotDone(NotDone::Busy))
 }
 
-/// Fails while a worker has only its session from before a restore. A manager would otherwise fill
-/// slots whose tasks run, but were not named yet.
+/// Fails while any worker still has only its session from before a restore. Otherwise, a manager
+/// would fill slots whose tasks are running but have not been claimed yet.
 async fn check_workers_are_back<S: KeyValueStore>(
     store: &S,
     restore: Revision,
@@ -198,7 +199,8 @@ pub(crate) async fn restore_record<S: KeyValueStore>(
     found.kvs.first().map(stored::read).transpose()
 }
 
-/// Why a fence of `term` is invalid. Only a restore or a recovery can lose a term.
+/// The error for a fence of `term` that is no longer valid. Only a restore or a recovery can lose a
+/// term.
 fn outdated(term: u64, FenceRecord { term: held, is_closed }: FenceRecord) -> Error {
     if is_closed || held <= term {
         Rejection::FenceClosed { held }

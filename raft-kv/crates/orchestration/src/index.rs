@@ -47,16 +47,16 @@ impl Index {
         Self::new(REPLICAS_INDEX, path)
     }
 
-    /// An object is also rejected as [`InUse`](Rejection::InUse) if another one has one of its
-    /// values.
+    /// Like [`new`](Self::new), but an object is rejected as [`InUse`](Rejection::InUse) if another
+    /// object already has one of its values.
     pub const fn unique(name: &'static str, path: &'static str) -> Self {
         let mut index = Self::new(name, path);
         index.is_unique = true;
         index
     }
 
-    /// The values are also [references](Object::refs): IDs of objects of this kind, which must
-    /// exist and can't be deleted.
+    /// Like [`new`](Self::new), but the values are also [references](Object::refs): IDs of objects
+    /// of the given `kind`, which must exist and cannot be deleted while they are referenced.
     pub const fn reference(name: &'static str, path: &'static str, kind: &'static str) -> Self {
         Self {
             name: Cow::Borrowed(name),
@@ -66,7 +66,7 @@ impl Index {
         }
     }
 
-    /// Any of these, from texts that are not constant. `refers_to` can be empty.
+    /// Creates any type of index from strings that are not constant. `refers_to` may be empty.
     pub fn from_parts(name: String, path: String, is_unique: bool, refers_to: String) -> Self {
         Self { name: name.into(), path: path.into(), is_unique, refers_to: refers_to.into() }
     }
@@ -108,9 +108,9 @@ wire_struct!(StoredIndex { name, path, is_unique, refers_to, state, done_up_to }
 /// The indexes of a kind.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct KindIndexes {
-    /// Those that it should have, each in the state `Ready`.
+    /// The indexes that the kind should have, each in the state `Ready`.
     pub defined: Vec<StoredIndex>,
-    /// Those that have entries.
+    /// The indexes that have entries.
     pub built: Vec<StoredIndex>,
 }
 
@@ -119,7 +119,8 @@ impl KindIndexes {
         [layout::defined_indexes(kind), layout::built_indexes(kind)]
     }
 
-    /// Reads them. `built` is written whenever `defined` is, so one condition covers both.
+    /// Reads the indexes of `kind`. `built` is written whenever `defined` is, so one condition
+    /// covers both.
     pub async fn read<S: KeyValueStore>(
         txn: &mut TxnBuilder<'_, S>,
         kind: &str,
@@ -134,7 +135,7 @@ impl KindIndexes {
         Ok(Self { defined: StoredIndex::all_in(defined)?, built: StoredIndex::all_in(built)? })
     }
 
-    /// Whether the entries are those of the definitions.
+    /// Whether the entries match the definitions.
     pub fn are_ready(&self) -> bool {
         self.built.len() == self.defined.len()
             && self.built.iter().all(|index| self.defined.contains(index))
@@ -210,8 +211,8 @@ impl StoredIndex {
         (!self.refers_to.is_empty()).then(|| ObjectKey::new(&self.refers_to, value))
     }
 
-    /// The keys of the entries of an object. One that is older than the index has none beyond the
-    /// limits.
+    /// The keys of an object's entries in this index. For an object that predates the index, values
+    /// that exceed the limits are left out.
     pub fn keys(&self, key: &ObjectKey, spec: &Value) -> Vec<Bytes> {
         let mut keys = Vec::new();
         let values = self
@@ -226,12 +227,13 @@ impl StoredIndex {
     }
 }
 
-/// A spec as its indexes see it. One that is older than they are may be no JSON, and then has no
-/// values.
+/// Parses a spec for indexing. A spec that predates the indexes may not be JSON, in which case it
+/// has no values.
 pub(crate) fn parsed(spec: &[u8]) -> Value {
     serde_json::from_slice(spec).unwrap_or(Value::Null)
 }
 
+/// Adds the values at `path` in `json` to `values`. An array stands for each of its items.
 fn collect(json: &Value, path: &[String], values: &mut BTreeSet<String>) {
     match (json, path) {
         (Value::Array(items), _) => items.iter().for_each(|item| collect(item, path, values)),

@@ -1,6 +1,6 @@
-//! Adds and removes indexes, in transactions of a few objects. Each creation or update of an object
-//! first completes any pending index change of its kind, also one that a rollback has made
-//! necessary.
+//! Adds and removes indexes, in transactions of a few objects each. Every creation or update of an
+//! object first completes any pending index change for its kind, including a change that a rollback
+//! has made necessary.
 //!
 //! **Property:** an index that is ready has exactly the entries that a scan of the objects gives.
 
@@ -27,12 +27,12 @@ const STEP_KEYS: usize = 128;
 const READ_AT_ONCE: usize = 8;
 
 impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
-    /// Adds those of the indexes that a kind lacks, for its existing objects, too. The
-    /// [indexes of a type](crate::Kind::INDEXES) need no such call.
+    /// Adds any of these indexes that a kind lacks, and indexes its existing objects. The [indexes
+    /// of a type](crate::Kind::INDEXES) are added automatically.
     ///
-    /// Returns a sentence for each conflict with older objects: a unique value that several have, a
-    /// reference to nothing, or an exceeded limit. There are at most
-    /// [`MAX_LISTED_CONFLICTS`](crate::limits::MAX_LISTED_CONFLICTS).
+    /// Returns a sentence for each conflict with existing objects: a unique value that several
+    /// objects have, a dangling reference, or an exceeded limit. At most
+    /// [`MAX_LISTED_CONFLICTS`](crate::limits::MAX_LISTED_CONFLICTS) are returned.
     ///
     /// # Errors
     /// [`Rejection::Invalid`] if another index has one of the names; errors of the store. If it is
@@ -115,7 +115,8 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         result
     }
 
-    /// Defines those of the `wanted` indexes that a kind lacks, and completes all.
+    /// Defines any of the `wanted` indexes that a kind lacks, and finishes building all its
+    /// indexes.
     pub(crate) async fn ensure_indexes(&self, kind: &str, wanted: &[Index]) -> Result<(), Error> {
         let add = |defined: &mut Vec<StoredIndex>| {
             for new in wanted.iter().map(Index::stored) {
@@ -141,8 +142,8 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         self.change_indexes(kind, add).await
     }
 
-    /// Works until `edit` changes the definitions no more, and all indexes are ready. If a step is
-    /// rejected, for example because of the quota, it gives up the indexes that `edit` has added.
+    /// Works until `edit` no longer changes the definitions and all indexes are ready. If a step is
+    /// rejected, for example because of the quota, the indexes that `edit` has added are abandoned.
     async fn change_indexes(
         &self,
         kind: &str,
@@ -156,14 +157,17 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
             let mut txn = TxnBuilder::new(&self.store);
             let stored = KindIndexes::read(&mut txn, kind).await?;
             let mut indexes = stored.clone();
+
             edit(&mut indexes.defined)?;
             added.extend(indexes.defined.iter().filter(|it| !stored.defined.contains(it)).cloned());
+
             if let Some(why) = &rejection {
                 if stored.are_ready() && indexes != stored {
                     return Err(why.clone().into());
                 }
                 indexes.defined.retain(|it| stored.built.contains(it) || !added.contains(it));
             }
+
             indexes.follow_definitions();
 
             if indexes == stored {
@@ -186,8 +190,8 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     }
 }
 
-/// Writes or removes the entries of the next objects in one index. Its progress is stored with
-/// them, so a rollback to any revision restores both.
+/// Writes or removes the entries of the next few objects in one index. The progress is stored in
+/// the same transaction, so a rollback to any revision restores both consistently.
 async fn plan_step<S: KeyValueStore>(
     txn: &mut TxnBuilder<'_, S>,
     kind: &str,
@@ -214,7 +218,9 @@ async fn plan_step<S: KeyValueStore>(
         let Some(kv) = txn.get_unchanged(key).await? else { continue };
         let object = object_of(&kv, None)?;
         bytes += kv.value.len();
-        // A reference can have several sources.
+
+        // The same reference entry can come from several indexes, so keep it if any of them needs
+        // it.
         let needed = object_records::index_keys(&remaining, &object);
         for entry in index.keys(&object.key, &parsed(&object.spec)) {
             entries += 1;
@@ -225,6 +231,7 @@ async fn plan_step<S: KeyValueStore>(
             }
         }
     }
+
     match index.state {
         _ if keys.len() >= STEP_OBJECTS => {}
         IndexState::Removing => drop(all.remove(at)),

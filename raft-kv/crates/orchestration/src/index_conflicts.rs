@@ -1,7 +1,7 @@
-//! Finds the objects that violate an index which is newer than they are.
+//! Finds objects that violate an index which was added after them.
 //!
-//! The leader repeats this for as long as there are any, so it must never hold all objects of a
-//! kind, or all their conflicts.
+//! The leader repeats this for as long as there are conflicts, so it must never hold all objects of
+//! a kind, or all their conflicts, in memory.
 
 use raft_kv_types::error::Error;
 
@@ -16,7 +16,7 @@ use crate::{ObjectKey, Orchestrator, Page, layout};
 const NAMED_OBJECTS: usize = 4;
 
 impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
-    /// A sentence for each of the first conflicts with these indexes, which are built.
+    /// Describes the first few conflicts with these indexes, which must have been built.
     pub(crate) async fn conflicts(
         &self,
         kind: &str,
@@ -37,18 +37,19 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         for index in indexes.iter().filter(|index| index.is_unique || !index.refers_to.is_empty()) {
             self.add_conflicts(kind, index, &mut conflicts).await?;
         }
+
         conflicts.truncate(MAX_LISTED_CONFLICTS);
         Ok(conflicts)
     }
 
-    /// Adds the unique values that several objects have, and the references to nothing.
+    /// Adds the unique values that several objects have, and the dangling references.
     async fn add_conflicts(
         &self,
         kind: &str,
         index: &StoredIndex,
         conflicts: &mut Vec<String>,
     ) -> Result<(), Error> {
-        // The entries of one value follow each other.
+        // The entries for the same value are adjacent.
         let mut entries = Scan::new(layout::all_index_entries(kind, &index.name), 0);
         let mut last_value = None;
         let mut holders = 0;
@@ -75,7 +76,7 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         Ok(())
     }
 
-    /// Says which objects have a value.
+    /// Describes which objects have `value` in this index.
     async fn usage(&self, kind: &str, index: &StoredIndex, value: &str) -> Result<String, Error> {
         let entries = layout::index_entries(kind, &index.name, value);
         let entries = page::keys(&self.store, entries, Page::first(NAMED_OBJECTS)).await?;

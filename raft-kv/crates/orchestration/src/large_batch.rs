@@ -10,24 +10,26 @@ use crate::store::{Clock, KeyValueStore};
 use crate::{Change, Orchestrator};
 
 impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
-    /// Applies any number of changes that don't depend on each other, in no certain order and in
-    /// few transactions. Returns the highest revision of these; 0 if there are no changes.
+    /// Applies any number of independent changes, in no particular order and in few transactions.
+    /// Returns the highest revision of these transactions, or 0 if there are no changes.
     ///
     /// # Errors
-    /// Those of [`batch`](Self::batch). If a change is malformed, none is made. After any other
-    /// error, and if the call is cancelled, some may have been made.
+    /// The same as for [`batch`](Self::batch). If any change is malformed, none is made. After any
+    /// other error, or if the call is cancelled, some changes may have been made.
     pub async fn apply_all(&self, mut changes: Vec<Change>) -> Result<Revision, Error> {
         for change in &mut changes {
             self.prepare(change)?;
         }
+
         let waiting = Mutex::new(divide(&changes));
-        // Each runs to its end, also if another has failed. So a controller knows of all its
-        // writes.
+        // Each pipeline runs to its end even if another has failed, so that a controller knows
+        // about all its writes.
         let results =
             join_all([(); MAX_PIPELINED_TXNS].map(|()| self.commit_groups(&waiting))).await;
         results.into_iter().try_fold(0, |highest, result| Ok(highest.max(result?)))
     }
 
+    /// Commits groups from `waiting` until none is left, splitting any group that is too large.
     async fn commit_groups(&self, waiting: &Mutex<Vec<&[Change]>>) -> Result<Revision, Error> {
         let mut last = 0;
         loop {
@@ -57,7 +59,8 @@ fn is_too_large(why: &Rejection) -> bool {
     }
 }
 
-/// Groups that usually fit into a transaction, the first one last.
+/// Divides the changes into groups that usually fit into a transaction. The groups are returned in
+/// reverse order, so that they can be popped.
 fn divide(mut changes: &[Change]) -> Vec<&[Change]> {
     let mut groups = Vec::new();
     while !changes.is_empty() {

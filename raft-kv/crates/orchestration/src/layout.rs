@@ -122,21 +122,22 @@ pub fn object_label(of: &ObjectKey, label: &(String, String)) -> Bytes {
 pub fn objects_labelled(kind: &str, label: &(String, String)) -> KeyRange {
     KeyRange::prefix(labelled(KeyFamily::ObjectIndex, &["l", kind], label))
 }
-/// The indexes that a kind should have. A rollback leaves them alone.
+/// The indexes that a kind should have. A rollback does not change this key.
 pub fn defined_indexes(kind: &str) -> Bytes {
     key(KeyFamily::IndexDefinition, &[kind])
 }
 pub fn all_defined_indexes() -> KeyRange {
     KeyFamily::IndexDefinition.keys()
 }
-/// The indexes that its entries belong to. A rollback restores them with these.
+/// The indexes for which a kind has entries. A rollback restores this key together with the
+/// entries.
 pub fn built_indexes(kind: &str) -> Bytes {
     key(KeyFamily::ObjectIndex, &["d", kind])
 }
 pub fn all_built_indexes() -> KeyRange {
     below(KeyFamily::ObjectIndex, &["d"])
 }
-/// Exists from the building of an index until its kind is found to have no conflicts.
+/// Exists from the time an index is built until its kind has been found free of conflicts.
 pub fn unchecked_indexes(kind: &str) -> Bytes {
     key(KeyFamily::ObjectIndex, &["c", kind])
 }

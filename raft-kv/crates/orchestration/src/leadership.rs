@@ -1,9 +1,9 @@
 //! Runs a manager's control loops on the leading member, and only there.
 //!
-//! Two members can both believe that they lead, until the former leader learns of the new one. So
-//! each run starts with a [`Fence`] for its term, and writes with that fence are rejected after a
-//! later leader has acquired its own. The loops stop as soon as the member learns that it no longer
-//! leads, but the safety of writes never depends on this.
+//! Two members can both believe that they lead, until the former leader learns of its successor.
+//! Each run therefore starts by acquiring a [`Fence`] for its term, and writes with that fence are
+//! rejected once a later leader has acquired its own. The loops stop as soon as the member learns
+//! that it no longer leads, but the safety of writes never depends on this.
 
 use std::convert::Infallible;
 use std::panic::AssertUnwindSafe;
@@ -34,9 +34,9 @@ pub struct LeaderContext {
 /// reports a change, and started again when the member leads again. Returns when the sender of
 /// `leadership` is dropped, which happens when the node stops.
 ///
-/// The future must not spawn tasks that outlive it. The fence decides about writes already sent
-/// when it is dropped. If it completes or panics, it is run again in the same term after 200 ms, so
-/// wait forever if there is nothing left to do.
+/// The future must not spawn tasks that outlive it. Whether writes that were already sent take
+/// effect after it is dropped is decided by the fence. If it completes or panics, it is run again
+/// in the same term after 200 ms, so it should wait forever if it has nothing left to do.
 ///
 /// A [`Controller`](crate::Controller) does this for you, and adds a cache, a queue and retries.
 pub async fn run_while_leader<S, C, F, Fut>(
@@ -56,13 +56,15 @@ pub async fn run_while_leader<S, C, F, Fut>(
             Ok(now) => now.term,
             Err(_) => return,
         };
-        let over = async {
+
+        let term_ended = async {
             let ended = |now: &Leadership| !now.ready || now.term != term;
             leadership.wait_for(ended).await.is_err()
         };
+
         let stopped = tokio::select! {
             biased;
-            stopped = over => stopped,
+            stopped = term_ended => stopped,
             never = lead(&store, &clock, name, term, &duties) => match never {},
         };
         if stopped {

@@ -1,4 +1,4 @@
-//! The limits that this crate enforces, and those of the crates below it.
+//! The limits that this crate enforces, together with the limits of the crates below it.
 
 use std::time::Duration;
 
@@ -26,8 +26,8 @@ pub const MAX_LISTED_CONFLICTS: usize = 100;
 pub const MAX_SPEC_BYTES: usize = 512 * 1024;
 /// Maximum size of an object's status, in bytes.
 pub const MAX_OBJECT_STATUS_BYTES: usize = 128 * 1024;
-/// Maximum length of the message and of the error in a task's status, in bytes each. Those of a
-/// worker are truncated.
+/// Maximum length of the message and of the error in a task's status, in bytes each. Longer text
+/// from a worker is truncated.
 pub const MAX_STATUS_TEXT_BYTES: usize = 4 * 1024;
 /// Maximum number of statuses in one report of a worker.
 pub const MAX_STATUSES_PER_REPORT: usize = 100;
@@ -119,13 +119,14 @@ pub const MEMBER_LEASE_HEARTBEATS: u32 = 2 * MISSED_HEARTBEATS;
 /// With more workers than this, the heartbeat interval and the time to down double, and again with
 /// twice as many.
 pub const MAX_SMALL_FLEET_WORKERS: u64 = 1000;
-/// Maximum factor by which they grow.
+/// Maximum factor by which the heartbeat interval and the time to down can grow.
 pub const MAX_HEARTBEAT_SLOWDOWN: u32 = 4;
 /// Default and minimum time before an unreachable worker is considered down, in heartbeat
 /// intervals. Workers that are cut off together all become unreachable within this time, even if
 /// their member is lost with them.
 pub const MIN_DOWN_AFTER_HEARTBEATS: u32 = 5;
-/// A worker takes its session for lost this many heartbeat intervals before it can be down.
+/// A worker considers its session lost this many heartbeat intervals before it can be declared
+/// down.
 pub const LOST_NOTICE_HEARTBEATS: u32 = 2;
 /// Minimum number of unreachable workers that indicates a network outage. They must also make up
 /// more than half of the workers that are not down. During an outage, no worker is declared down.

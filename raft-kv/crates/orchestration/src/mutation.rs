@@ -1,4 +1,5 @@
-//! The deliberate bugs of this crate and of those below it. Each proves that a checker can fail.
+//! The deliberate bugs in this crate and in the crates below it. Each proves that a checker can
+//! fail.
 
 pub use raft_kv_types::mutation::*;
 

@@ -30,6 +30,7 @@ pub async fn read<S: KeyValueStore>(
     object_of(&kv, status.as_ref()).map(Some)
 }
 
+/// Like [`read`], but fails if the object does not exist.
 pub async fn needed<S: KeyValueStore>(
     txn: &mut TxnBuilder<'_, S>,
     key: &ObjectKey,
@@ -48,6 +49,7 @@ pub fn index_keys(indexes: &[StoredIndex], object: &Object) -> Vec<Bytes> {
         .collect()
 }
 
+/// Claims the object's name in the name index, or fails if another object has it.
 async fn reserve_name<S: KeyValueStore>(
     txn: &mut TxnBuilder<'_, S>,
     object: &Object,
@@ -58,11 +60,14 @@ async fn reserve_name<S: KeyValueStore>(
         let name = object.name.clone();
         return Err(Rejection::NameTaken { kind, name }.into());
     }
+
     txn.require_unchanged(&key).await?;
     txn.put(key, object.key.id.clone().into());
     Ok(())
 }
 
+/// Checks that all objects to which `object` refers exist, and will still exist at the commit.
+/// `before` and `after` are its old and new spec.
 async fn check_refs<S: KeyValueStore>(
     txn: &mut TxnBuilder<'_, S>,
     indexes: &[StoredIndex],
@@ -73,6 +78,7 @@ async fn check_refs<S: KeyValueStore>(
     for index in indexes.iter().filter(|index| !index.refers_to.is_empty()) {
         refs.extend(index.new_values(before, after).iter().filter_map(|value| index.target(value)));
     }
+
     for to in refs.iter().filter(|to| **to != object.key) {
         let key = layout::object(to);
         if txn.get(&key).await?.is_none() {
@@ -83,7 +89,7 @@ async fn check_refs<S: KeyValueStore>(
     Ok(())
 }
 
-/// Rejects an object if another one has one of its new unique values.
+/// Rejects an object if another object already has one of its new unique values.
 async fn check_unique<S: KeyValueStore>(
     txn: &mut TxnBuilder<'_, S>,
     index: &StoredIndex,
@@ -106,7 +112,7 @@ async fn check_unique<S: KeyValueStore>(
     Ok(())
 }
 
-/// Writes an object. `before` is its stored spec, which a secret keeps if it gets no other.
+/// Writes an object. `before` is its stored spec, which a secret keeps if no new spec is given.
 async fn write<S: KeyValueStore>(
     txn: &mut TxnBuilder<'_, S>,
     indexes: &[StoredIndex],
@@ -123,6 +129,7 @@ async fn write<S: KeyValueStore>(
         [] => Default::default(),
         _ => [parsed(&before), serde_json::from_slice(&object.spec).map_err(not_json)?],
     };
+
     check_entries(indexes, object, &specs[1])?;
     check_refs(txn, indexes, object, &specs).await?;
     for index in indexes {
@@ -130,11 +137,13 @@ async fn write<S: KeyValueStore>(
             check_unique(txn, index, object, &specs).await?;
         }
     }
+
     let spec = match object.key.is_secret() {
         true if object.spec.is_empty() => before,
         true => txn.store().seal_secret(&object.key.id, object.spec.clone()).await?,
         false => object.spec.clone(),
     };
+
     txn.put(layout::object(&object.key), object_bytes(&Object { spec, ..object.clone() }));
     for key in index_keys(indexes, object) {
         txn.put(key, Bytes::new());
@@ -153,7 +162,7 @@ pub async fn plain_spec<S: KeyValueStore>(
     }
 }
 
-/// A stored object as callers get it.
+/// Converts a stored object to the form that callers receive, by decrypting a secret.
 pub async fn opened<S: KeyValueStore>(store: &S, object: Object) -> Result<Object, Error> {
     Ok(match plain_spec(store, &object).await? {
         Ok(spec) => Object { spec, ..object },
@@ -174,12 +183,14 @@ pub async fn create<S: KeyValueStore>(
         )
         .into());
     }
+
     let key = layout::object(&object.key);
     if txn.get(&key).await?.is_some() {
         return Err(Rejection::Exists { what: what(&object.key) }.into());
     }
     txn.require_unchanged(&key).await?;
     reserve_name(txn, &object).await?;
+
     object.created = now;
     object.updated = now;
     object.version = CHANGED;
@@ -200,22 +211,28 @@ pub async fn update<S: KeyValueStore>(
     let before = needed(txn, &object.key).await?;
     rules::version(|| what(&object.key), object.version, before.version)?;
     txn.require_unchanged(&layout::object(&object.key)).await?;
+
     let keeps_spec = object.key.is_secret() && object.spec.is_empty() && !before.spec.is_empty();
     object.unreadable = keeps_spec.then_some(Unreadable::Omitted);
+
+    // Write nothing if nothing would change.
     if (&object.name, &object.labels, &object.refs) == (&before.name, &before.labels, &before.refs)
         && (keeps_spec || plain_spec(txn.store(), &before).await?.as_ref() == Ok(&object.spec))
         && !txn.is_written(&layout::object(&object.key))
     {
         return Ok(Object { spec: object.spec, unreadable: object.unreadable, ..before });
     }
+
     object.created = before.created;
     object.updated = now;
     object.version = CHANGED;
     object.status = before.status.clone();
+
     if object.name != before.name {
         reserve_name(txn, &object).await?;
         txn.remove(layout::object_name(&before.key.kind, &before.name));
     }
+
     for key in index_keys(indexes, &before) {
         txn.remove(key);
     }
@@ -231,6 +248,7 @@ pub async fn set_status<S: KeyValueStore>(
     rules::object_status(&status)?;
     let before = needed(txn, key).await?;
     txn.require_same_existence(&layout::object(key)).await?;
+
     if before.status == status {
         return txn.require_unchanged(&layout::object_status(key)).await;
     }
@@ -247,14 +265,17 @@ pub async fn delete<S: KeyValueStore>(
     let before = needed(txn, key).await?;
     rules::version(|| what(key), version, before.version)?;
     txn.require_unchanged(&layout::object(key)).await?;
-    // They include its references to itself.
+
+    // Remove the index keys first, so that the object's references to itself do not count below.
     for index in index_keys(indexes, &before) {
         txn.remove(index);
     }
+
     let (users, _) = txn.list_unchanged(layout::referring(key), 1).await?;
     if let Some(user) = users.first().and_then(|user| layout::referrer(user)) {
         return Err(Rejection::InUse { what: what(key), by: what(&user) }.into());
     }
+
     txn.remove(layout::object(key));
     txn.remove(layout::object_status(key));
     txn.remove(layout::object_name(&key.kind, &before.name));

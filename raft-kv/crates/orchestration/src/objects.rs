@@ -28,8 +28,8 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         self.change_object(Change::Create(object)).await
     }
 
-    /// Changes everything except the status of an object. Its `version` must be the stored one.
-    /// Writes nothing if the object is unchanged.
+    /// Changes everything except the status of an object. Its `version` must match the stored
+    /// version. Writes nothing if the object is unchanged.
     ///
     /// # Errors
     /// [`Rejection::VersionConflict`], and the errors of [`create`](Self::create).
@@ -37,7 +37,7 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         self.change_object(Change::Update(object)).await
     }
 
-    /// Deletes an object and its status. `version` must be the stored one.
+    /// Deletes an object and its status. `version` must match the stored version.
     ///
     /// # Errors
     /// [`Rejection::VersionConflict`], [`Rejection::ObjectNotFound`], [`Rejection::InUse`] if
@@ -82,8 +82,9 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         opened(&self.store, object_of(kv, None)?).await.map(Some)
     }
 
-    /// Whether a secret had another encryption key at `revision` than it has now. Its content from
-    /// then is older than a key compromise or a restore, and was replaced afterwards.
+    /// Whether a secret had a different encryption key at `revision` than it has now. If so, its
+    /// content at that revision predates a key compromise or a restore, and has since been
+    /// replaced.
     ///
     /// # Errors
     /// As for [`object_at`](Self::object_at).
@@ -127,12 +128,14 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         };
         let ListPage { items: found, revision, next } =
             page::items(&self.store, by.clone().range(kind), page, keys_of).await?;
+
         if let ObjectBy::Index(..) = by {
             let (_, found) =
                 read_keys(&self.store, &KindIndexes::keys(kind), revision, false).await?;
             let found = found.try_into().expect("one result for each key");
             by.check(kind, &KindIndexes::decode(found)?)?;
         }
+
         let mut items = Vec::with_capacity(found.len());
         for pair in &found {
             if let [Some(kv), status] = pair {

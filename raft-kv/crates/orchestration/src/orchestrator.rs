@@ -25,8 +25,8 @@ pub struct Orchestrator<S, C> {
     pub(crate) clock: C,
     pub(crate) fence: Option<Fence>,
     pub(crate) commits: Arc<CommitState>,
-    /// Whether every write resolves an unknown outcome, as a closure does. A controller would
-    /// otherwise decide again on a cache that lacks the write.
+    /// Whether every write resolves an unknown outcome, as a transaction closure does. Otherwise, a
+    /// controller could decide again based on a cache that lacks the write.
     pub(crate) always_resolves: bool,
 }
 
@@ -39,8 +39,8 @@ pub enum Change {
     Update(Object),
     /// See [`Orchestrator::delete`].
     Delete(ObjectKey, Revision),
-    /// See [`Orchestrator::create_task`]. With a number, the ended tasks of the same slot are
-    /// deleted except for the newest ones.
+    /// See [`Orchestrator::create_task`]. If a number is given, only that many of the slot's newest
+    /// ended tasks are kept.
     CreateTask(Task, Option<usize>),
     /// See [`Orchestrator::assign`].
     Assign {
@@ -58,8 +58,8 @@ pub enum Change {
     },
     /// See [`Orchestrator::delete_task`].
     DeleteTask(String),
-    /// Gives the [claimed](Task::is_claimed) task with this one's ID this one's spec, labels and
-    /// references. The spec must be the one that was claimed.
+    /// Gives the [claimed](Task::is_claimed) task with the same ID the spec, labels and references
+    /// of this task. The spec must match the claim.
     Adopt(Task),
 }
 
@@ -106,9 +106,10 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         }
     }
 
-    /// Applies all changes in order at one revision, or none of them. Each change sees the earlier
-    /// ones. Returns the revision of the batch, or that of its reads if nothing had to be changed.
-    /// [`apply_all`](Self::apply_all) takes more changes than fit into one transaction.
+    /// Applies all changes in order at one revision, or none of them. Each change sees the effects
+    /// of the earlier changes. Returns the revision of the batch, or the revision of its reads if
+    /// nothing had to be changed. For more changes than fit into one transaction, use
+    /// [`apply_all`](Self::apply_all).
     ///
     /// # Errors
     /// The error of the first rejected change;
@@ -119,6 +120,7 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         for change in &mut changes {
             self.prepare(change)?;
         }
+
         let batch = self.run(OnUnknown::Fail, async |tx| {
             tx.builder.fetch(changes.iter().flat_map(needed).collect()).await?;
             let mut changed = Vec::with_capacity(changes.len());
@@ -128,6 +130,8 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
             Ok(changed)
         });
         let (revision, mut changed) = batch.await?;
+
+        // The new versions are known only now that the batch has a revision.
         for changed in &mut changed {
             let version = match changed {
                 Changed::Object(object) => &mut object.version,

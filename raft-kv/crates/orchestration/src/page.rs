@@ -70,6 +70,7 @@ pub async fn keys<S: KeyValueStore>(store: &S, range: KeyRange, page: Page) -> R
     if page.limit == 0 {
         return Err(Rejection::invalid("page", "its limit is 0; give at least 1").into());
     }
+
     if let Some(after) = page.after {
         let cursor = Cursor::from_bytes(after).ok();
         let cursor = cursor.filter(|cursor| {
@@ -84,6 +85,8 @@ pub async fn keys<S: KeyValueStore>(store: &S, range: KeyRange, page: Page) -> R
             from = behind(&cursor.after);
         }
     }
+
+    // A page may be larger than what a single request returns.
     let mut kvs: Vec<KeyValue> = Vec::new();
     loop {
         let wanted = (page.limit - kvs.len()).min(MAX_KEYS_PER_LIST_STEP);
@@ -97,11 +100,13 @@ pub async fn keys<S: KeyValueStore>(store: &S, range: KeyRange, page: Page) -> R
         if revision == 0 {
             revision = header.revision;
         }
+
         let more = found.more || found.kvs.len() > wanted;
         kvs.extend(found.kvs.into_iter().take(wanted));
         let Some(last) = kvs.last().filter(|_| more) else {
             return Ok(Keys { kvs, revision, next: None });
         };
+
         if kvs.len() >= page.limit {
             let next = Cursor { revision, after: last.key.clone() }.to_bytes();
             return Ok(Keys { kvs, revision, next: Some(next) });
@@ -110,8 +115,8 @@ pub async fn keys<S: KeyValueStore>(store: &S, range: KeyRange, page: Page) -> R
     }
 }
 
-/// Reads one page of items. Each key in `range` names one, and `keys_of` returns the keys of its
-/// records.
+/// Reads one page of items. Each key in `range` identifies an item, and `keys_of` returns the keys
+/// of that item's records.
 pub async fn items<S: KeyValueStore, const N: usize>(
     store: &S,
     range: KeyRange,
@@ -123,13 +128,15 @@ pub async fn items<S: KeyValueStore, const N: usize>(
     let (wanted, names): (Vec<_>, Vec<_>) =
         kvs.into_iter().filter_map(|kv| Some((keys_of(&kv.key)?, kv.key))).unzip();
     let items = read_within(store, &wanted, revision, max_bytes).await?;
+
     if items.len() < wanted.len() {
         next = Some(Cursor { revision, after: names[items.len() - 1].clone() }.to_bytes());
     }
     Ok(ListPage { items, revision, next })
 }
 
-/// Reads the records of the first items, up to the one with which they have `max_bytes`.
+/// Reads the records of the first items, up to and including the item with which their size reaches
+/// `max_bytes`.
 pub async fn read_within<S: KeyValueStore, const N: usize>(
     store: &S,
     wanted: &[[Bytes; N]],
@@ -154,8 +161,8 @@ pub async fn read_within<S: KeyValueStore, const N: usize>(
     Ok(items)
 }
 
-/// Passes all keys of a range with their values to `take`, some at a time. Reads at `revision`, or
-/// at the current one if it is 0, and returns that revision.
+/// Passes all keys in a range, with their values, to `take` in batches. Reads at `revision`, or at
+/// the current revision if that is 0, and returns the revision that was read.
 pub async fn scan<S: KeyValueStore>(
     store: &S,
     range: KeyRange,
@@ -182,7 +189,7 @@ impl Scan {
         Self { rest: Some(range), revision, limit: MAX_KEYS_PER_LIST_STEP }
     }
 
-    /// The next keys with their values. The first step can have none.
+    /// Returns the next keys with their values. The first batch may be empty.
     pub async fn next(
         &mut self,
         store: &impl KeyValueStore,
@@ -210,6 +217,7 @@ impl Scan {
     }
 }
 
+/// The smallest key that sorts after `key`.
 pub fn behind(key: &Bytes) -> Bytes {
     let mut next = key.to_vec();
     next.push(0);

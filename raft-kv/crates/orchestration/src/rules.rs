@@ -42,6 +42,7 @@ pub fn labels(labels: &mut Labels) -> Result<(), Rejection> {
         let why = format!("there are {}, the limit is {MAX_LABELS}; give fewer", labels.len());
         return Err(Rejection::invalid("labels", why));
     }
+
     for (name, value) in &*labels {
         if name.is_empty() {
             return Err(Rejection::invalid("labels", "a name is empty; give each label a name"));
@@ -49,6 +50,7 @@ pub fn labels(labels: &mut Labels) -> Result<(), Rejection> {
         bytes("label name", name.len(), MAX_LABEL_NAME_BYTES)?;
         bytes("label value", value.len(), MAX_LABEL_VALUE_BYTES)?;
     }
+
     match labels.windows(2).find(|pair| pair[0].0 == pair[1].0) {
         Some(pair) => Err(Rejection::invalid(
             "labels",
@@ -79,6 +81,7 @@ pub fn object(object: &mut Object) -> Result<(), Rejection> {
             "it would be stored in plain text; only the kind `secret` is encrypted",
         ));
     }
+
     check_name("name", &object.name)?;
     labels(&mut object.labels)?;
     refs(&mut object.refs)?;
@@ -90,7 +93,7 @@ pub fn object_status(status: &[u8]) -> Result<(), Rejection> {
     bytes("status", status.len(), MAX_OBJECT_STATUS_BYTES)
 }
 
-/// Checks that the given version is the stored one.
+/// Checks that the given version matches the stored version.
 pub fn version(
     what: impl Fn() -> String,
     given: Revision,
@@ -112,6 +115,7 @@ pub fn new_task(task: &mut Task) -> Result<(), Rejection> {
     status(&task.status)?;
     task.status.at = whole_millis(task.status.at);
     desired(&task.id, TaskState::New, task.desired)?;
+
     if task.node == Some(NodeId(0)) {
         return Err(Rejection::invalid("node", "it must not be 0"));
     }
@@ -157,6 +161,7 @@ pub fn manager_status(task: &Task, given: &TaskStatus) -> Result<(), Rejection> 
     status(given)?;
     let before = task.status.state;
     let after = given.state;
+
     if after == TaskState::Orphaned {
         return match task.node {
             _ if before.is_final() => Err(task_rule(&task.id, "it has already ended")),
@@ -164,6 +169,7 @@ pub fn manager_status(task: &Task, given: &TaskStatus) -> Result<(), Rejection> 
             Some(_) => Ok(()),
         };
     }
+
     if after > TaskState::Assigned || before > TaskState::Assigned {
         return Err(task_rule(
             &task.id,
@@ -173,6 +179,7 @@ pub fn manager_status(task: &Task, given: &TaskStatus) -> Result<(), Rejection> 
     if after == TaskState::Assigned && task.node.is_none() {
         return Err(task_rule(&task.id, "it has no node; assign it to one"));
     }
+
     if !may_follow(before, after) {
         return Err(task_rule(
             &task.id,
@@ -187,7 +194,7 @@ pub fn may_follow(before: TaskState, after: TaskState) -> bool {
     after >= before || mutation!(StatusGoesBack)
 }
 
-/// Rejects a status that a node can't report for any task, and brings others into their stored
+/// Rejects a status that a node cannot report for any task, and otherwise brings it into its stored
 /// form.
 pub fn reported(given: &mut TaskStatus) -> Result<(), Rejection> {
     given.truncate();

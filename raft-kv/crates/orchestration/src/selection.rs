@@ -1,4 +1,4 @@
-//! Which objects or tasks a listing has, and the index that finds them.
+//! Selects the objects or tasks of a listing, and the index that finds them.
 
 use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::{KeyRange, NodeId};
@@ -26,8 +26,7 @@ impl ObjectBy {
         Self::Index(name.into(), value.to_string())
     }
 
-    /// Rejects an index that is not among the ready ones of the kind, because it would find too
-    /// little.
+    /// Rejects an index that is not ready, because it would miss objects.
     pub(crate) fn check(&self, kind: &str, indexes: &KindIndexes) -> Result<(), Error> {
         let Self::Index(name, _) = self else { return Ok(()) };
         match indexes.defined.iter().find(|index| index.name == *name) {

@@ -47,7 +47,7 @@ pub trait KeyValueStore: Clone + Send + Sync + 'static {
         request: WatchRequest,
     ) -> impl Future<Output = Result<Self::Watch, Error>> + Send;
 
-    /// Grants the lease of a member's worker sessions, also while space is lacking. The store
+    /// Grants the lease for a member's worker sessions, even while space is short. The store
     /// chooses the ID.
     fn session_lease_grant(
         &self,
@@ -66,7 +66,7 @@ pub trait KeyValueStore: Clone + Send + Sync + 'static {
         plain: Bytes,
     ) -> impl Future<Output = Result<Bytes, Error>> + Send;
 
-    /// Decrypts it, or says why that is not possible.
+    /// Decrypts the spec of a secret, or returns the reason why that is not possible.
     fn open_secret(
         &self,
         id: &str,

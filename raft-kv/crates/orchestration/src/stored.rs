@@ -15,7 +15,7 @@ use crate::types::{
     WorkerState,
 };
 
-/// The store's `stolen_secrets` reads the fields up to the spec, too.
+/// The store's `stolen_secrets` also reads the fields up to the spec, so keep both in sync.
 struct StoredObject {
     key: ObjectKey,
     name: String,

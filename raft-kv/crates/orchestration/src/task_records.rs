@@ -34,6 +34,7 @@ pub async fn read<S: KeyValueStore>(
     task_of(&kv, status.as_ref()).map(Some)
 }
 
+/// Like [`read`], but fails if the task does not exist.
 pub async fn needed<S: KeyValueStore>(
     txn: &mut TxnBuilder<'_, S>,
     id: &str,
@@ -102,6 +103,7 @@ fn write<S: KeyValueStore>(txn: &mut TxnBuilder<'_, S>, task: &Task, before: Opt
     for key in had.iter().filter(|key| !after.contains(key)) {
         txn.remove(key.clone());
     }
+
     txn.put(layout::task(&task.id), task_bytes(task));
     for key in after.into_iter().filter(|key| !had.contains(key)) {
         txn.put(key, Bytes::new());
@@ -120,12 +122,14 @@ pub async fn create<S: KeyValueStore>(
         return Err(Rejection::Exists { what: format!("task {}", task.id) }.into());
     }
     txn.require_unchanged(&key).await?;
+
     task.created = now;
     task.updated = now;
     task.version = CHANGED;
     if task.status.state == TaskState::Assigned && task.status.at == SystemTime::UNIX_EPOCH {
         task.status.at = now;
     }
+
     if let Some(keep) = history {
         trim(txn, &task.service, task.slot, keep).await?;
     }
@@ -144,6 +148,7 @@ pub async fn assign<S: KeyValueStore>(
     if !rules::assigned(&before, node)? {
         return Ok(before);
     }
+
     let mut task = Task { node: Some(node), updated: now, version: CHANGED, ..before.clone() };
     txn.require_unchanged(&layout::task(id)).await?;
     if task.status.state < TaskState::Assigned {
@@ -166,6 +171,7 @@ pub async fn set_desired<S: KeyValueStore>(
     if before.desired == desired {
         return Ok(before);
     }
+
     let task = Task { desired, updated: now, version: CHANGED, ..before.clone() };
     txn.require_unchanged(&layout::task(id)).await?;
     if task.needs_objects() {
@@ -204,7 +210,7 @@ pub async fn delete<S: KeyValueStore>(txn: &mut TxnBuilder<'_, S>, id: &str) -> 
     txn.remove(layout::task_status(id));
 
     if before.has_failed() {
-        // The count is for people. A race for it is not worth a condition.
+        // The count is only for display, so a race is not worth a condition.
         let key = layout::slot_failures(&before.service, before.slot);
         let earlier: SlotFailures =
             txn.get(&key).await?.as_ref().map(stored::read).transpose()?.unwrap_or_default();
@@ -215,8 +221,8 @@ pub async fn delete<S: KeyValueStore>(txn: &mut TxnBuilder<'_, S>, id: &str) -> 
     Ok(())
 }
 
-/// Deletes the ended tasks except for the newest `keep`, the oldest first, at most
-/// [`MAX_TRIMMED_PER_TXN`].
+/// Deletes the ended tasks of a slot except for the newest `keep`, starting with the oldest.
+/// Deletes at most [`MAX_TRIMMED_PER_TXN`], and returns their number.
 pub async fn trim<S: KeyValueStore>(
     txn: &mut TxnBuilder<'_, S>,
     service: &str,
@@ -227,6 +233,7 @@ pub async fn trim<S: KeyValueStore>(
     let ids: Vec<String> = keys.iter().filter_map(|key| layout::last_part(key)).collect();
     txn.fetch(ids.iter().flat_map(|id| [layout::task(id), layout::task_status(id)]).collect())
         .await?;
+
     let mut ended = Vec::new();
     for id in ids {
         if let Some(task) = read(txn, &id).await?.filter(Task::has_ended) {
@@ -234,11 +241,12 @@ pub async fn trim<S: KeyValueStore>(
         }
     }
     ended.sort();
-    let beyond = ended.len().saturating_sub(keep).min(MAX_TRIMMED_PER_TXN);
-    for (_, id) in &ended[..beyond] {
+
+    let excess = ended.len().saturating_sub(keep).min(MAX_TRIMMED_PER_TXN);
+    for (_, id) in &ended[..excess] {
         delete(txn, id).await?;
     }
-    Ok(beyond)
+    Ok(excess)
 }
 
 /// The task that a stored status belongs to, as it was then. `None` if that revision is compacted.

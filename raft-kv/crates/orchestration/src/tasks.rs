@@ -119,7 +119,7 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     /// proportional to the number of listed tasks.
     ///
     /// # Errors
-    /// As [`objects`](Self::objects).
+    /// The same as for [`objects`](Self::objects).
     pub async fn tasks(&self, by: TaskBy, page: Page) -> Result<ListPage<Task>, Error> {
         let keys_of = |key: &Bytes| {
             layout::last_part(key).map(|id| [layout::task(&id), layout::task_status(&id)])
@@ -212,7 +212,8 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     }
 }
 
-/// Adds the writes for `reports` to `txn`. Returns the result that each has if `txn` is committed.
+/// Adds the writes for `reports` to `txn`. Returns the result that each report will have if `txn`
+/// is committed.
 async fn add_reports<S: KeyValueStore>(
     txn: &mut TxnBuilder<'_, S>,
     reports: &[NodeReport],
@@ -245,7 +246,8 @@ async fn add_reports<S: KeyValueStore>(
         }
 
         answers.push(Reported::Committed);
-        // A report that is repeated, for example after a reconnect, restarts no delay.
+        // A repeated report, for example after a reconnect, keeps its time, so that it restarts no
+        // delay.
         let at = if status.state == known.state { known.at } else { status.at };
         let status = TaskStatus { at, ..status.clone() };
         if *known != status {

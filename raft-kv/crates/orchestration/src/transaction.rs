@@ -19,9 +19,9 @@ use crate::{ObjectBy, TaskBy, layout, object_records, rules, task_records};
 
 /// The reads and changes of one call of [`Orchestrator::transact`].
 ///
-/// All reads show one revision, with the transaction's own changes. Nothing is written before the
-/// closure returns. If a change is rejected, the transaction fails, even if the closure ignores the
-/// error.
+/// All reads see a single revision, together with the transaction's own changes. Nothing is written
+/// before the closure returns. If a change is rejected, the transaction fails even if the closure
+/// ignores the error.
 ///
 /// A transaction that changes something can have [96
 /// conditions](crate::limits::MAX_BATCH_COMPARES). Each key, object or worker that it reads or
@@ -34,14 +34,15 @@ pub struct Transaction<'a, S, C> {
     now: SystemTime,
     /// The error of the first change that failed. Some of its writes may be planned.
     failure: Option<Error>,
-    /// The kind whose indexes must be completed, or get these, before it can run again.
+    /// The kind whose indexes must be completed, with these added, before the transaction can run
+    /// again.
     pub(crate) missing_indexes: Option<(String, &'static [Index])>,
 }
 
 impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     /// Runs `body`, and commits its changes at one revision. Returns what `body` returns.
     ///
-    /// If another writer has changed what `body` has read, it runs again, so it must have no other
+    /// If another writer changes what `body` has read, `body` runs again, so it must have no side
     /// effects. If the response is lost, the store is asked for the outcome. The changes are never
     /// made twice.
     ///
@@ -64,10 +65,10 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     /// ```
     ///
     /// # Errors
-    /// That of `body`; [`Rejection::BatchTooLarge`]; [`Rejection::Fenced`];
-    /// [`Busy`](raft_kv_types::error::NotDone::Busy) after 32 conflicts; errors of the store.
-    /// Nothing was changed in these cases. [`Error::Unknown`] if the store has not told the outcome
-    /// within 30 seconds.
+    /// Any error from `body`; [`Rejection::BatchTooLarge`]; [`Rejection::Fenced`];
+    /// [`Busy`](raft_kv_types::error::NotDone::Busy) after 32 conflicts; errors of the store. In
+    /// these cases, nothing was changed. [`Error::Unknown`] if the store has not reported the
+    /// outcome within 30 seconds.
     pub async fn transact<T>(
         &self,
         body: impl AsyncFnOnce(&mut Transaction<'_, S, C>) -> Result<T, Error> + Clone,
@@ -89,6 +90,7 @@ impl<S: KeyValueStore, C: Clock> Transaction<'_, S, C> {
     pub async fn get_prefix(&mut self, prefix: impl AsRef<[u8]>) -> Result<Vec<KeyValue>, Error> {
         let keys = self.keys_in(KeyRange::prefix(Bytes::copy_from_slice(prefix.as_ref()))).await?;
         self.builder.fetch(keys.clone()).await?;
+
         let mut kvs = Vec::with_capacity(keys.len());
         for key in &keys {
             kvs.extend(self.builder.get_unchanged(key).await?);
@@ -147,11 +149,13 @@ impl<S: KeyValueStore, C: Clock> Transaction<'_, S, C> {
         if let ObjectBy::Index(..) = by {
             by.check(kind, &self.indexes(kind, &[]).await?)?;
         }
+
         let ids = self.ids_in(by.range(kind)).await?;
         let keys: Vec<ObjectKey> = ids.into_iter().map(|id| ObjectKey::new(kind, id)).collect();
         let wanted =
             keys.iter().flat_map(|key| [layout::object(key), layout::object_status(key)]).collect();
         self.builder.fetch(wanted).await?;
+
         let mut objects = Vec::with_capacity(keys.len());
         for key in &keys {
             objects.extend(self.object(key).await?);
@@ -188,6 +192,7 @@ impl<S: KeyValueStore, C: Clock> Transaction<'_, S, C> {
         let wanted =
             ids.iter().flat_map(|id| [layout::task(id), layout::task_status(id)]).collect();
         self.builder.fetch(wanted).await?;
+
         let mut tasks = Vec::with_capacity(ids.len());
         for id in &ids {
             tasks.extend(self.task(id).await?);
@@ -272,15 +277,18 @@ impl<'a, S: KeyValueStore, C: Clock> Transaction<'a, S, C> {
         if let Change::CreateTask(task, _) = &mut change {
             self.complete_id(task);
         }
+
         self.builder.fetch(needed(&change)).await?;
         let indexes = &match &change {
             Change::Create(Object { key, .. }) | Change::Update(Object { key, .. }) => {
                 self.indexes(&key.kind, &[]).await?.built
             }
-            // It does not wait for an index, for which it may have to free the space.
+            // A delete does not wait for an index, because it may have to free the space for that
+            // index.
             Change::Delete(key, _) => KindIndexes::read(&mut self.builder, &key.kind).await?.built,
             _ => Vec::new(),
         };
+
         let txn = &mut self.builder;
         let now = self.now;
         match change {
@@ -307,7 +315,7 @@ impl<'a, S: KeyValueStore, C: Clock> Transaction<'a, S, C> {
         }
     }
 
-    /// Returns the indexes of a kind, if all are ready and the `wanted` ones are among them.
+    /// Returns the indexes of a kind, if they are all ready and include the `wanted` indexes.
     pub(crate) async fn indexes(
         &mut self,
         kind: &str,
@@ -335,8 +343,8 @@ impl<'a, S: KeyValueStore, C: Clock> Transaction<'a, S, C> {
         self.failure.map_or(Ok(self.builder), Err)
     }
 
-    /// Lists a range, and makes a new key in it a conflict. For a deleted key to be one, the caller
-    /// must read it.
+    /// Lists a range, and makes any new key in it a conflict. A deleted key is a conflict only if
+    /// the caller reads it.
     async fn keys_in(&mut self, range: KeyRange) -> Result<Vec<Bytes>, Error> {
         let (keys, _) = self.builder.list_unchanged(range, MAX_KEYS_PER_LIST_STEP + 1).await?;
         bound("or more items in one list", keys.len(), MAX_KEYS_PER_LIST_STEP)?;

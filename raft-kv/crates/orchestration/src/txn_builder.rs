@@ -129,22 +129,25 @@ impl<'a, S: KeyValueStore> TxnBuilder<'a, S> {
         range: KeyRange,
         limit: usize,
     ) -> Result<(Vec<Bytes>, bool), Error> {
-        let ours = self
+        // Ask for extra keys, because planned deletes may hide some of the stored keys.
+        let planned_writes = self
             .writes
             .range(range.key.clone()..)
             .take_while(|(key, _)| range.contains(key))
             .count();
         let request = RangeRequest {
             range: range.clone(),
-            limit: i64::try_from(limit + ours + 1).unwrap_or(i64::MAX),
+            limit: i64::try_from(limit + planned_writes + 1).unwrap_or(i64::MAX),
             revision: self.revision,
             keys_only: true,
             ..Default::default()
         };
+
         let (header, found) = self.store.range(request).await?;
         if self.revision == 0 {
             self.revision = header.revision;
         }
+
         let mut keys: Vec<Bytes> = found.kvs.into_iter().map(|kv| kv.key).collect();
         keys.retain(|key| !matches!(self.writes.get(key), Some(None)));
         let added =
@@ -152,6 +155,7 @@ impl<'a, S: KeyValueStore> TxnBuilder<'a, S> {
         keys.extend(added.map(|(key, _)| key.clone()));
         keys.sort();
         keys.dedup();
+
         let more = keys.len() > limit;
         keys.truncate(limit);
         Ok((keys, more))
@@ -222,12 +226,16 @@ impl<'a, S: KeyValueStore> TxnBuilder<'a, S> {
             op: CompareOp::Less,
             target: CompareTarget::Mod(next),
         });
+
         let own = unchanged_keys.chain(unchanged_ranges);
         let compares: Vec<Compare> = own.chain(further).collect();
         bound("conditions", compares.len(), MAX_BATCH_COMPARES)?;
         bound("keys", self.writes.len(), MAX_BATCH_WRITES)?;
+
         let mut ops: Vec<TxnOp> =
             self.writes.into_iter().map(|(key, value)| op_of(key, value)).collect();
+
+        // A transaction has a limited number of operations, but it can contain nested transactions.
         if ops.len() > MAX_TXN_OPS {
             let mut groups = Vec::new();
             while !ops.is_empty() {

@@ -34,8 +34,8 @@ pub trait Kind: Serialize + DeserializeOwned + Send + Sync {
     /// The kind of the objects.
     const NAME: &'static str;
 
-    /// They are added to the cluster by the first transaction or controller that uses the type.
-    /// From then on they hold for all writers, until they are
+    /// The indexes of the kind. They are added to the cluster by the first transaction or
+    /// controller that uses the type, and then apply to all writers until they are
     /// [removed](Orchestrator::remove_index).
     const INDEXES: &'static [Index] = &[];
 }
@@ -75,6 +75,7 @@ impl<K: Kind> Typed<K> {
             };
             return Err(Rejection::invalid(format!("{} {name}", K::NAME), why).into());
         }
+
         let spec = serde_json::from_slice(&spec).map_err(|error| {
             // The message of the parser can quote the input.
             let why = if key.is_secret() { "it is a secret".into() } else { error.to_string() };
@@ -88,12 +89,12 @@ impl<K: Kind> Typed<K> {
     }
 }
 
-/// The objects of a list, ordered by ID. It dereferences to those whose specs can be decoded.
+/// The objects of a list, ordered by ID. It dereferences to the objects whose specs can be decoded.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Listing<K> {
-    /// Those objects.
+    /// The objects whose specs can be decoded.
     pub valid: Vec<Typed<K>>,
-    /// The others, with the reasons. They exist, so do not delete their tasks.
+    /// The other objects, each with the reason. They still exist, so do not delete their tasks.
     pub invalid: Vec<(Object, Error)>,
 }
 
@@ -127,8 +128,8 @@ impl<K> IntoIterator for Listing<K> {
     }
 }
 
-/// Objects of a [`Kind`]. The read of a single one fails with [`Rejection::Invalid`] if its spec
-/// can't be decoded.
+/// Objects of a [`Kind`]. Reading a single object fails with [`Rejection::Invalid`] if its spec
+/// cannot be decoded.
 impl<S: KeyValueStore, C: Clock> Transaction<'_, S, C> {
     /// Returns the object with this name.
     pub async fn named<K: Kind>(&mut self, name: &str) -> Result<Option<Typed<K>>, Error> {
@@ -158,9 +159,11 @@ impl<S: KeyValueStore, C: Clock> Transaction<'_, S, C> {
         let mut object = before.clone().unwrap_or_else(|| {
             Object::new(ObjectKey::new(K::NAME, draw_id(self.orchestrator.clock())), name, "")
         });
+
         object.spec = unknown_fields::encode(spec, &object.spec)
             .map_err(|why| Rejection::invalid(format!("{} {name}", K::NAME), why))?;
         rules::object(&mut object)?;
+
         let id = object.key.id.clone();
         match before {
             None => self.apply(Change::Create(object)).await?,
@@ -205,7 +208,7 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         self.select::<K>(by, Page::at(revision)).await.map(Listing::from_iter)
     }
 
-    /// Scans the objects if the cluster lacks an index of the type at that revision.
+    /// Selects objects by an index, or by a scan if the cluster lacks that index at the revision.
     async fn select<K: Kind>(&self, by: ObjectBy, page: Page) -> Result<Vec<Object>, Error> {
         let found = self.objects(K::NAME, by.clone(), page.clone()).await;
         if let Err(

@@ -27,9 +27,9 @@ wire_struct!(ObjectKey { kind, id });
 pub(crate) const SECRET_KIND: &str = "secret";
 
 impl ObjectKey {
-    /// Whether its kind is `secret`. The spec of such an object is stored encrypted. Only managers,
-    /// and workers whose tasks refer to it, get it; for others it is empty. An update with an empty
-    /// spec keeps it.
+    /// Whether the object's kind is `secret`. The spec of a secret is stored encrypted. Only
+    /// managers, and workers whose tasks refer to the secret, receive the spec; for anyone else it
+    /// is empty. An update with an empty spec keeps the stored spec.
     pub fn is_secret(&self) -> bool {
         self.kind == SECRET_KIND
     }
@@ -230,7 +230,7 @@ impl TaskState {
 pub struct TaskStatus {
     /// The observed state.
     pub state: TaskState,
-    /// A message for people.
+    /// A human-readable message.
     pub message: String,
     /// The error, or empty.
     pub error: String,
@@ -256,7 +256,8 @@ impl From<TaskState> for TaskStatus {
 }
 
 impl TaskStatus {
-    /// What says most about it: the error, the exit code, the message, or the state.
+    /// The most informative part of the status: the error, the exit code, the message, or else the
+    /// state.
     pub fn summary(&self) -> String {
         match self.exit_code {
             _ if !self.error.is_empty() => self.error.clone(),
@@ -334,7 +335,8 @@ setters!(Task {
 });
 
 impl Task {
-    /// Whether it has a final state, or was stopped before it had a worker that could report one.
+    /// Whether the task is in a final state, or was stopped before it had a worker that could
+    /// report one.
     pub fn has_ended(&self) -> bool {
         self.status.state.is_final() || (self.node.is_none() && self.desired >= TaskState::Shutdown)
     }
@@ -395,9 +397,9 @@ impl Task {
 /// The failed tasks of a slot that were deleted.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct SlotFailures {
-    /// Their number.
+    /// The number of these tasks.
     pub count: u64,
-    /// The [summary](TaskStatus::summary) of the one that was deleted last.
+    /// The [summary](TaskStatus::summary) of the task that was deleted last.
     pub last_error: String,
 }
 wire_struct!(SlotFailures { count, last_error });
@@ -523,7 +525,7 @@ pub struct Worker {
     pub state: WorkerState,
     /// Time of the last change of `state`.
     pub since: SystemTime,
-    /// Why the worker cannot run tasks, for people; empty if no reason is known.
+    /// A human-readable reason why the worker cannot run tasks; empty if no reason is known.
     pub problem: String,
     /// Set if the worker has left on purpose.
     pub departure: Option<Departure>,

@@ -8,11 +8,12 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
-/// The spec to store for `new`, in the place of `stored`. That is `stored` itself only if the JSON
-/// is equal: indexes see the stored fields, and not the defaults and former names of a type.
+/// Returns the spec to store for `new` in place of `stored`. The result is `stored` itself only if
+/// the JSON is equal, because indexes see the stored fields, not a type's defaults or former field
+/// names.
 ///
 /// # Errors
-/// Why a field would be lost.
+/// The reason why a field would be lost.
 pub(crate) fn encode<K: Serialize + DeserializeOwned>(
     new: &K,
     stored: &Bytes,
@@ -26,9 +27,11 @@ pub(crate) fn encode<K: Serialize + DeserializeOwned>(
     let as_known = |json: &Value| {
         serde_json::from_slice::<Value>(&serde_json::to_vec(&K::deserialize(json).ok()?).ok()?).ok()
     };
+
     let known = as_known(&old);
     let mut merged = new.clone();
     let keeps_all = merge(&old, known.as_ref().unwrap_or(&new), &mut merged);
+
     // The merge can also result in the stored JSON because it has restored a removed entry.
     let is_unchanged = new == old || known.as_ref().is_none_or(|known| *known == new);
     if keeps_all && merged == old && is_unchanged {
@@ -40,7 +43,8 @@ pub(crate) fn encode<K: Serialize + DeserializeOwned>(
     if keeps_all && as_known(&merged).is_some_and(|read| read == new) {
         return Ok(merged.to_string().into());
     }
-    // What seemed unknown may be another name of a field, or a default that the type does not
+
+    // What seemed to be unknown may be an alias of a field, or a default that the type does not
     // write.
     let mut ignored = Vec::new();
     let is_read =
@@ -58,8 +62,8 @@ pub(crate) fn encode<K: Serialize + DeserializeOwned>(
     }
 }
 
-/// Adds to `new` what `old` has beyond the `known` part of it. Returns `false` if some of that has
-/// no place. The Go module has the same rules, and `testdata/unknown_fields.json` tests both.
+/// Adds to `new` whatever `old` has beyond its `known` part. Returns `false` if any of that has no
+/// place in `new`. The Go module has the same rules, and `testdata/unknown_fields.json` tests both.
 fn merge(old: &Value, known: &Value, new: &mut Value) -> bool {
     match (old, known, new) {
         (Value::Object(old), Value::Object(known), Value::Object(new)) => {
@@ -68,7 +72,7 @@ fn merge(old: &Value, known: &Value, new: &mut Value) -> bool {
         // An item is recognized only if it is unchanged.
         (Value::Array(old), Value::Array(known), Value::Array(new)) => {
             old.iter().enumerate().all(|(at, old)| {
-                // A set has another order.
+                // A set may be serialized in a different order, so look at the other positions too.
                 let same = known.get(at).into_iter().chain(known).find(|known| agree(old, known));
                 let Some(known) = same.or(known.get(at)) else { return true };
                 if let Some(new) = new.iter_mut().find(|new| *new == known && same.is_some()) {

@@ -35,6 +35,7 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         if page == Page::all() {
             return self.all_workers(|worker| worker).await;
         }
+
         let found =
             page::items(&self.store, layout::nodes(), page, |key| Some([key.clone()])).await?;
         let items =
@@ -61,7 +62,8 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         Ok(ListPage { items: all.into_iter().collect::<Result<_, _>>()?, revision, next: None })
     }
 
-    /// Changes a worker's labels and availability. `version` of the record must be the stored one.
+    /// Changes a worker's labels and availability. The record's `version` must match the stored
+    /// version.
     ///
     /// # Errors
     /// [`Rejection::VersionConflict`], [`Rejection::ObjectNotFound`], [`Rejection::Invalid`], and
@@ -156,9 +158,9 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         .await
     }
 
-    /// Gives up to [`MAX_STATE_CHANGES`] workers the state `to`. It skips those without a record. If
-    /// `from` is given, it also skips those in another state, and those that have a session: the
-    /// write may have waited for long.
+    /// Sets the state of up to [`MAX_STATE_CHANGES`] workers to `to`, skipping workers without a
+    /// record. If `from` is given, it also skips workers that are in another state or have a
+    /// session, because the write may have been delayed for a long time.
     pub(crate) async fn change_worker_states(
         &self,
         ids: &[NodeId],
@@ -205,6 +207,7 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         if id == NodeId(0) {
             return Err(Rejection::invalid("node", "it must not be 0").into());
         }
+
         let plan = self.run(OnUnknown::Fail, async |tx| {
             let before = tx.worker(id).await?;
             let changed = change(before.clone())?;
@@ -239,6 +242,7 @@ async fn delete<S: KeyValueStore>(txn: &mut TxnBuilder<'_, S>, id: NodeId) -> Re
     let tasks: Vec<String> = keys.iter().filter_map(|key| layout::last_part(key)).collect();
     txn.fetch(tasks.iter().flat_map(|id| [layout::task(id), layout::task_status(id)]).collect())
         .await?;
+
     for task in &tasks {
         let task = task_records::read(txn, task).await?;
         if let Some(task) = task.filter(|task| !task.status.state.is_final()) {
@@ -249,6 +253,7 @@ async fn delete<S: KeyValueStore>(txn: &mut TxnBuilder<'_, S>, id: NodeId) -> Re
         let by = format!("more than {MAX_NODE_TASK_SCAN} tasks");
         return Err(Rejection::InUse { what: what(id), by }.into());
     }
+
     txn.remove(key);
     txn.remove(layout::claims_accepted(id));
     Ok(())

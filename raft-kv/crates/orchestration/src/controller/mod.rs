@@ -40,17 +40,17 @@ use crate::{
 /// Pause after the cache of a follower has failed.
 const FOLLOW_RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// Calls a function for each key whose state has changed, on the leader only. A key is the ID of an
-/// object.
+/// Calls a function for each key whose state has changed, but only on the leader. A key is the ID
+/// of an object.
 ///
-/// - A new leader begins with all keys. Keys are processed [one at a time](Self::concurrency). One
-///   that changes often is queued once. Followers keep the state in memory, too, so that they can
-///   take over at once.
-/// - The function gets a [`Leader`]. Its state shows all earlier writes of the controller, and its
-///   writes are rejected after another member has taken over. A call is dropped when the member
-///   learns of that.
-/// - After an error or a panic, which are logged, the key is repeated after 100 ms. The pause
-///   doubles up to 30 s. Only a new version of its object ends it early.
+/// - A new leader starts with all keys. Keys are processed [one at a time](Self::concurrency), and
+///   a key that changes often is queued only once. Followers also keep the state in memory, so that
+///   they can take over immediately.
+/// - The function receives a [`Leader`], whose state reflects all earlier writes of the controller,
+///   and whose writes are rejected once another member has taken over. A call in progress is
+///   dropped when the member learns of the takeover.
+/// - Errors and panics are logged, and the key is retried after 100 ms. The pause doubles up to 30
+///   s, and only a new version of the key's object ends it early.
 /// - If a call [stalls](Self::stalled_after), it is dropped and the leadership moves to another
 ///   member.
 ///
@@ -104,7 +104,7 @@ impl<S, C> Leader<S, C> {
     }
 
     /// Like [`CachedState::least_loaded`], but continues after the workers that this call and
-    /// concurrent ones have taken.
+    /// concurrent calls have already taken.
     pub fn placements(&self) -> impl Iterator<Item = NodeId> {
         let rest = self.state.least_loaded().skip(self.placed.load(Ordering::Relaxed));
         rest.inspect(|_| _ = self.placed.fetch_add(1, Ordering::Relaxed))
@@ -141,9 +141,8 @@ impl<S, C> Deref for Leader<S, C> {
 }
 
 impl<S: KeyValueStore, C: Clock> Controller<S, C> {
-    /// Creates a controller that runs while `leadership` says that this member leads. `name` is
-    /// that of its [`Fence`], so it must be the same on all members, and differ between
-    /// controllers.
+    /// Creates a controller that runs while `leadership` says that this member leads. `name` is the
+    /// name of its [`Fence`], so it must be the same on all members and unique among controllers.
     pub fn new(
         name: &str,
         orchestrator: Orchestrator<S, C>,
@@ -184,8 +183,8 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
         Self { follows_workers: true, ..self }
     }
 
-    /// Processes up to `keys` keys at once. These calls get the same state, so they don't see each
-    /// other's writes. The next ones begin when all have ended.
+    /// Processes up to `keys` keys concurrently. These calls receive the same state, so they do not
+    /// see each other's writes. The next calls begin when all of them have ended.
     pub fn concurrency(self, keys: usize) -> Self {
         Self { concurrency: keys.max(1), ..self }
     }
@@ -205,8 +204,8 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
     /// Runs the controller until the member stops, or the returned task is aborted. Call it within
     /// a Tokio runtime.
     ///
-    /// The calls are made on a thread of their own. So one that blocks is noticed, and holds up no
-    /// other task.
+    /// The calls run on a dedicated thread, so a call that blocks is noticed and does not hold up
+    /// any other task.
     pub fn spawn<F, Fut, E>(self, reconcile: F) -> JoinHandle<()>
     where
         F: Fn(Leader<S, C>, String) -> Fut + Send + 'static,
@@ -215,6 +214,7 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
     {
         let watchdog = self.watchdog();
         let runtime = Handle::current();
+
         // Either side ends when the other has dropped its half.
         let (mut working, ended) = oneshot::channel::<Infallible>();
         let work = async move || {
@@ -225,6 +225,7 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
             }
         };
         std::thread::spawn(move || runtime.block_on(work()));
+
         tokio::spawn(async move {
             tokio::select! {
                 _ = ended => {}
@@ -267,6 +268,7 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
         let Orchestrator { store, clock, .. } = self.orchestrator.clone();
         let cache = tokio::sync::Mutex::new(Cache::unread(self.orchestrator.clone()));
         let elected = Notify::new();
+
         let lead = async |context: crate::LeaderContext| {
             elected.notify_one();
             let mut cache = cache.lock().await;
@@ -278,6 +280,7 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
             };
             tracing::warn!(controller = self.name, %error, "a controller has lost its fence or its cache, and is restarted");
         };
+
         tokio::select! {
             biased;
             () = run_while_leader(self.leadership.clone(), store, clock, &self.name, lead) => {}
@@ -285,7 +288,7 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
         }
     }
 
-    /// Keeps the cache current while the leader's loop does not have it.
+    /// Keeps the cache up to date while the leader's loop is not using it.
     async fn follow(
         &self,
         cache: &tokio::sync::Mutex<Cache<S, C>>,
@@ -313,7 +316,7 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
         }
     }
 
-    /// Adds the indexes of the kinds, and reports those that can't be added.
+    /// Adds the indexes of all kinds, and reports any that cannot be added.
     async fn add_indexes(&self, fence: Fence, reporter: &Reporter) -> Infallible {
         let orchestrator = self.orchestrator.fenced(fence);
         for (kind, indexes) in self.kinds.iter().filter(|(_, indexes)| !indexes.is_empty()) {
@@ -342,7 +345,8 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
         let orchestrator =
             Orchestrator { always_resolves: true, ..self.orchestrator.fenced(fence.clone()) };
 
-        // Earlier leaders have written only before the fence was acquired.
+        // Earlier leaders can only have written before the fence was acquired, so catch up to that
+        // revision.
         let fence_key = RangeRequest::key(crate::layout::fence(&self.name));
         let (_, acquired) = orchestrator.store().range(fence_key).await?;
         for kv in &acquired.kvs {
@@ -425,7 +429,7 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
         queue.succeeded(key, next);
     }
 
-    /// Repeats `key` after a pause, which ends early if its object gets another version than
+    /// Retries `key` after a pause, which ends early if its object's version changes from
     /// `version`.
     fn note_failure(
         &self,
@@ -493,6 +497,7 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
         self.kinds.keys().find_map(|kind| state.object(&ObjectKey::new(*kind, key)))
     }
 
+    /// Queues the keys that are affected by the `changed` items.
     fn enqueue(
         &self,
         queue: &mut RetryQueue<C>,
@@ -501,6 +506,7 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
     ) {
         let mut keys = BTreeSet::new();
         let mut workers = Vec::new();
+
         for item in changed {
             match item {
                 ChangedItem::Object(key) if self.kinds.contains_key(key.kind.as_str()) => {
@@ -513,6 +519,7 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
                 _ => {}
             }
         }
+
         if !workers.is_empty() {
             let tasks = workers.into_iter().flat_map(|id| state.tasks_on(id));
             let affected = BTreeSet::from_iter(tasks.map(|task| &task.service));
@@ -522,6 +529,7 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
                     .filter(|key| affected.contains(key) || !queue.is_settled(key)),
             );
         }
+
         for key in keys {
             queue.changed(key, |key| Some(self.object_of(key, state)?.version));
         }

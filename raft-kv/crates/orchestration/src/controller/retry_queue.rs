@@ -12,14 +12,16 @@ use raft_kv_types::backoff::Backoff;
 use crate::limits::{FIRST_RECONCILE_PAUSE, MAX_RECONCILE_PAUSE};
 use crate::store::Clock;
 
+/// How much longer a key collects task changes for each key that is already collecting.
 const COLLECTING_PER_KEY: Duration = Duration::from_millis(4);
 
 /// When a key is processed again.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Next {
-    /// When it changes.
+    /// Whenever it changes.
     Idle,
-    /// The same, but it waits for no worker: only those that have its tasks wake it.
+    /// Whenever it changes, but it is not waiting for a worker, so only workers that run its tasks
+    /// wake it.
     Settled,
     /// When it changes, and after this time at the latest.
     After(Duration),
@@ -38,7 +40,8 @@ pub struct RetryQueue<C> {
     clock: C,
     order: VecDeque<String>,
     queued: BTreeSet<String>,
-    /// Each returns its key when it is due. Unlike deadlines, they don't depend on the time of day.
+    /// Each timer yields its key when the key is due. Unlike deadlines, timers do not depend on the
+    /// time of day.
     timers: FuturesUnordered<Abortable<BoxFuture<'static, String>>>,
     timer_of: BTreeMap<String, AbortHandle>,
     /// The keys that have failed since their last success.
@@ -76,7 +79,7 @@ impl<C: Clock> RetryQueue<C> {
         }
     }
 
-    /// Makes a changed key due. One that has failed may have caused the change, so only a new
+    /// Makes a changed key due. A failing key may have caused the change itself, so only a new
     /// `version` ends its pause.
     pub fn changed(&mut self, key: String, version: impl FnOnce(&str) -> Option<Revision>) {
         if self.failures.get(&key).is_none_or(|failing| failing.version != version(&key)) {
@@ -84,8 +87,8 @@ impl<C: Clock> RetryQueue<C> {
         }
     }
 
-    /// Makes a key due whose tasks have changed. The more of these there are, the longer each
-    /// collects further changes.
+    /// Makes a key due because its tasks have changed. The more such keys there are, the longer
+    /// each waits to collect further changes.
     pub fn tasks_changed(&mut self, key: String) {
         if self.queued.contains(&key)
             || self.collecting.contains(&key)
@@ -93,11 +96,13 @@ impl<C: Clock> RetryQueue<C> {
         {
             return;
         }
-        // The timer of `Next::After` must not be replaced by a later one.
+
+        // A timer from `Next::After` must not be replaced with a later timer.
         if (self.order.is_empty() && self.collecting.is_empty()) || self.timer_of.contains_key(&key)
         {
             return self.extend([key]);
         }
+
         self.collecting.insert(key.clone());
         self.start_timer(key, COLLECTING_PER_KEY * self.collecting.len() as u32);
     }
@@ -111,6 +116,7 @@ impl<C: Clock> RetryQueue<C> {
         while let Some(Some(timer)) = self.timers.next().now_or_never() {
             self.extend(timer.ok());
         }
+
         let key = self.order.pop_front()?;
         self.queued.remove(&key);
         self.settled.remove(&key);
@@ -164,6 +170,7 @@ impl<C: Clock> RetryQueue<C> {
             clock.sleep(pause).await;
             due
         };
+
         let (timer, handle) = abortable(timer.boxed());
         self.timers.push(timer);
         if let Some(earlier) = self.timer_of.insert(key, handle) {

@@ -25,11 +25,13 @@ pub struct ControllerStatus {
     pub failing: BTreeMap<String, String>,
 }
 
-/// The status for one time as the leader. What is pending then ends with it.
+/// Reports the status for one term of leadership. Dropping it clears the queue depth and the
+/// problems.
 pub(super) struct Reporter(pub Arc<Mutex<ControllerStatus>>);
 
 impl Reporter {
-    /// `what` is the name of the key for people.
+    /// Counts a failure of `key`, which has now failed `times` times in a row. `what` is its
+    /// human-readable name.
     pub fn failed(&self, key: &str, what: &str, error: &str, times: u32) {
         self.0.lock().errors += 1;
         if times >= LASTING_FAILURES {

@@ -17,7 +17,7 @@ pub struct Activity {
     stalled: Notify,
 }
 
-/// Ends the activity, also if the call is dropped.
+/// Marks a call as in progress until it is dropped.
 struct InProgress<'a>(&'a Activity, &'a str);
 
 impl Drop for InProgress<'_> {
@@ -65,10 +65,12 @@ impl<S: KeyValueStore, C: Clock> Watchdog<S, C> {
     async fn hand_over(&self, key: Option<String>) {
         let Self { controller, timeout, .. } = self;
         self.activity.stalled.notify_waiters();
+
         // A call that blocks its thread outlives the term.
         if !self.leadership.borrow().ready {
             return;
         }
+
         tracing::error!(
             controller,
             key,

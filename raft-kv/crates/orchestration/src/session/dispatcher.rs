@@ -75,8 +75,8 @@ impl<S: KeyValueStore, C: Clock> Dispatcher<S, C> {
         self.0.registry.len()
     }
 
-    /// Whether the cluster was restored, and `node` has not named its tasks since. Open no session
-    /// for it then before you have passed them to [`accept_claims`](Self::accept_claims).
+    /// Whether the cluster has been restored and `node` has not claimed its tasks since. If so,
+    /// pass its claims to [`accept_claims`](Self::accept_claims) before you open a session for it.
     ///
     /// # Errors
     /// Errors of the store.
@@ -85,8 +85,8 @@ impl<S: KeyValueStore, C: Clock> Dispatcher<S, C> {
         Ok(restore > 0 && !self.0.orchestrator.has_claimed(node, restore).await?)
     }
 
-    /// Makes the records of a restored cluster follow the tasks that a worker has. Does nothing
-    /// unless its claims are [awaited](Self::awaits_claims).
+    /// Adjusts the records of a restored cluster to the tasks that a worker has. Does nothing
+    /// unless the worker's claims are [awaited](Self::awaits_claims).
     ///
     /// # Errors
     /// [`Rejection::Invalid`] for a malformed claim or too many, [`NotDone::LimitReached`] if the
@@ -102,6 +102,7 @@ impl<S: KeyValueStore, C: Clock> Dispatcher<S, C> {
         if !self.awaits_claims(node).await? {
             return Ok(());
         }
+
         let cost = SESSION_COST + description.description.len() + claims.len() * CLAIM_COST;
         if writes.admit(node, cost, orchestrator.clock().now()).is_err() {
             return Err(Error::NotDone(NotDone::limit_reached("claims of this worker")));
@@ -136,8 +137,9 @@ impl<S: KeyValueStore, C: Clock> Dispatcher<S, C> {
         // an error.
         let mut session = Session::new(inner.clone(), sealer.clone(), node, id, signal);
 
-        // The description is stored before the session, which is what makes the worker ready. Only
-        // the first description of a worker must never be delayed by the write limit.
+        // The description is stored before the session, because the session makes the worker ready.
+        // A worker's first description must never be delayed by the write limit, but later
+        // descriptions may be.
         match inner.orchestrator.worker(node).await? {
             None => drop(inner.orchestrator.store_description(node, &opening.description).await?),
             Some(worker) if opening.description.matches(&worker) => {}
@@ -187,7 +189,7 @@ impl<S: KeyValueStore, C: Clock> Dispatcher<S, C> {
     }
 
     /// Renews the lease that keeps this member's workers ready, and ends the sessions of silent
-    /// ones. Call it again after an error.
+    /// workers. Call it again after an error.
     ///
     /// # Errors
     /// Errors of the store.
@@ -195,8 +197,9 @@ impl<S: KeyValueStore, C: Clock> Dispatcher<S, C> {
         self.0.presence.run().await
     }
 
-    /// Opens the watches, and returns the future that notifies sessions until one of them ends.
-    /// Call it again then. No change is lost, because all sessions check their state.
+    /// Opens the watches, and returns a future that notifies sessions until one of the watches
+    /// ends. Then call this again. No change is lost in between, because all sessions recheck their
+    /// state.
     ///
     /// # Errors
     /// Errors of the store.
@@ -227,6 +230,7 @@ impl<S: KeyValueStore, C: Clock> Dispatcher<S, C> {
                 batch = objects.next() => batch?,
                 batch = tasks.next() => batch?,
             };
+
             let is_whole = matches!(batch, Some(WatchBatch::Changes(_)));
             let changes = match batch {
                 Some(WatchBatch::Changes(changes)) => changes,
@@ -234,6 +238,7 @@ impl<S: KeyValueStore, C: Clock> Dispatcher<S, C> {
                 Some(WatchBatch::Progress(_)) => continue,
                 Some(WatchBatch::Compacted(_)) | None => return Ok(()),
             };
+
             let mut of_tasks = Vec::new();
             for event in changes.into_iter().flat_map(|change| change.events) {
                 let key = &event.kv.key;
@@ -252,8 +257,8 @@ impl<S: KeyValueStore, C: Clock> Dispatcher<S, C> {
         }
     }
 
-    /// Takes in a session's record, which is empty if it was deleted. Returns the worker if the
-    /// record is this member's.
+    /// Handles a change of a session's record, whose value is empty if it was deleted. Returns the
+    /// worker if the record belongs to this member.
     fn record_changed(&self, kv: &KeyValue) -> Option<NodeId> {
         let DispatcherInner { id, registry, presence, .. } = &*self.0;
         let node = layout::node_with_session(&kv.key)?;

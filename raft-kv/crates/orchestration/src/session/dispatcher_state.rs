@@ -20,7 +20,7 @@ use crate::store::{Clock, KeyValueStore};
 use crate::{AlertKind, Alerts, Orchestrator, fence, layout};
 
 /// What the record of a new session costs in the [`WriteLimiter`]. This is much more than its size,
-/// because each one is a revision that all members receive.
+/// because each record creates a revision that all members receive.
 pub(super) const SESSION_COST: usize = 64 * 1024;
 
 /// Silence is counted in ticks, and a record takes time to delete. The record of a dead process can
@@ -47,10 +47,11 @@ pub(super) struct DispatcherInner<S, C> {
     pub reports: ReportQueue,
     pub writes: WriteLimiter,
     pub sealer: Mutex<Option<Arc<TokenSealer>>>,
-    /// The revision of the last restore, once it was read. No running cluster gets another one.
+    /// The revision of the last restore, once it has been read. It cannot change while the cluster
+    /// runs.
     pub last_restore: OnceLock<Revision>,
-    /// A busy member sends fewer and larger updates, so heartbeats never wait behind thousands of
-    /// them.
+    /// Limits concurrent updates, so that a busy member sends fewer and larger updates, and
+    /// heartbeats never wait behind thousands of them.
     pub updates: tokio::sync::Semaphore,
     pub openings: OpeningQueue,
     pub refusals: Refusals,
@@ -157,16 +158,20 @@ impl<S: KeyValueStore, C: Clock> DispatcherInner<S, C> {
         if let Some(sealer) = self.sealer.lock().clone() {
             return Ok(sealer);
         }
+
         let clock = self.orchestrator.clock();
         let mut fresh = [0; 32];
         for part in fresh.chunks_mut(8) {
             part.copy_from_slice(&clock.random().to_le_bytes());
         }
+
         let key = layout::token_key();
         let request = Txn::new()
             .when([Compare::create_revision(key.clone()).equals(0)])
             .then([TxnOp::put(key.clone(), fresh.to_vec())]);
         self.orchestrator.store().txn(request).await?;
+
+        // Read the key back, because another member may have created it first.
         let (_, found) = self.orchestrator.store().range(RangeRequest::key(key)).await?;
         let broken = || Rejection::Malformed { what: "the key for session tokens".into() };
         let sealer =

@@ -1,14 +1,14 @@
-//! A control loop of the leader: it stores the state of each worker, and gives up the tasks of
-//! those that are down for too long. All writes use the leader's fence.
+//! A control loop on the leader that stores the state of each worker, and gives up the tasks of
+//! workers that have been down for too long. All writes use the leader's fence.
 //!
 //! A worker is ready while it has the record of a session. Without one it is unreachable at once,
 //! and down after [`SessionSettings::down_after`], unless [the network is suspected](is_outage).
 //! Kubernetes' node lifecycle controller has the same two steps, and also evicts nothing while
 //! most nodes of a small cluster are unhealthy.
 //!
-//! The monitor counts time in its own ticks. So neither a pause of the leader nor a step of its
-//! clock shortens the time that a worker has to return. A new leader starts that time again,
-//! as if the workers had only just fallen silent.
+//! The monitor measures time in its own ticks, so neither a pause of the leader nor a jump of its
+//! clock shortens the time that a worker has to return. A new leader restarts that time, as if the
+//! workers had only just fallen silent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -29,9 +29,8 @@ use crate::{Orchestrator, Page, TaskBy, layout};
 
 /// Maximum number of tasks in one read.
 const PAGE: usize = 500;
-/// For how many session timeouts a new monitor gives up no task. The stored time since when a
-/// worker is down may be from before an outage or a restore, and it could not connect in the
-/// meantime.
+/// For this many session timeouts, a new monitor gives up no tasks. The stored time at which a
+/// worker went down may predate an outage or a restore, during which the worker could not connect.
 const RECONNECT_TIMEOUTS: u32 = 2;
 
 /// Whether so many of these `workers` are unreachable that the network is more likely at fault than
@@ -86,7 +85,7 @@ pub struct NodeMonitor<S: KeyValueStore, C> {
     connected: BTreeSet<NodeId>,
     /// The workers whose record or session has changed, so that their state may be outdated.
     changed: BTreeSet<NodeId>,
-    /// Set if the fields above are up to date with it.
+    /// The watches and the timer. They are set only while the fields above are up to date.
     sources: Option<Sources<S>>,
     is_removed: RemovalCheck,
 }
@@ -97,7 +96,7 @@ struct StoredWorker {
     /// The monitor's age from which the worker's silence counts. It has no meaning while the worker
     /// is connected.
     silent_from: Duration,
-    /// Whether its tasks were given up since it is down.
+    /// Whether its tasks have been given up since it went down.
     is_orphaned: bool,
 }
 
@@ -105,7 +104,8 @@ struct StoredWorker {
 struct Sources<S: KeyValueStore> {
     sessions: S::Watch,
     workers: S::Watch,
-    /// It outlives a step, or frequent changes would keep it from ending.
+    /// The timer outlives a step, because frequent changes would otherwise keep it from ever
+    /// firing.
     tick: BoxFuture<'static, ()>,
 }
 
@@ -138,7 +138,7 @@ impl<S: KeyValueStore, C: Clock> NodeMonitor<S, C> {
     /// failed or was cancelled, the next one reads everything again.
     ///
     /// # Errors
-    /// Those of [`monitor_nodes`].
+    /// The same as for [`monitor_nodes`].
     pub async fn step(&mut self) -> Result<(), Error> {
         let mut sources = match self.sources.take() {
             Some(sources) => sources,
@@ -146,7 +146,8 @@ impl<S: KeyValueStore, C: Clock> NodeMonitor<S, C> {
         };
         self.store_connections().await?;
 
-        // The tick comes last, so that no worker is down whose new session is waiting here.
+        // The tick comes last, so that no worker is declared down while its new session is waiting
+        // here.
         let batch = tokio::select! {
             biased;
             batch = sources.sessions.next() => batch?,
@@ -204,13 +205,13 @@ impl<S: KeyValueStore, C: Clock> NodeMonitor<S, C> {
         async move { clock.sleep(tick).await }.boxed()
     }
 
-    /// The age at the end of the tick that has begun. A time that counts from there is never over
+    /// The age at the end of the current tick. A period that is measured from there never ends
     /// early.
     fn age_rounded_up(&self) -> Duration {
         self.age + self.settings.tick
     }
 
-    /// Takes in a change of a session's or a worker's record.
+    /// Handles a change of a session's or a worker's record.
     fn take(&mut self, Event { kind, kv, .. }: &Event) -> Result<(), Error> {
         if let Some(id) = layout::node_with_session(&kv.key) {
             match kind {
@@ -240,7 +241,7 @@ impl<S: KeyValueStore, C: Clock> NodeMonitor<S, C> {
         self.changed.insert(id);
     }
 
-    /// Stores the workers that have got a session as ready, and those that have lost it as
+    /// Marks workers that have gained a session as ready, and workers that have lost theirs as
     /// unreachable.
     async fn store_connections(&mut self) -> Result<(), Error> {
         let (mut arrived, mut gone) = (Vec::new(), Vec::new());

@@ -1,8 +1,8 @@
 //! The queue in which workers wait to open a session.
 //!
-//! When many workers connect at once, only a few are served at a time, so that some succeed in time
-//! instead of none. Each worker has at most one place in the queue. Its further attempts wait behind
-//! that one, and so cannot delay other workers.
+//! When many workers connect at once, only a few are served at a time, so that some succeed before
+//! their timeout rather than none. Each worker has at most one place in the queue. Its further
+//! attempts wait behind that place, and so cannot delay other workers.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};

@@ -18,7 +18,7 @@ use crate::limits::DUPLICATE_ALERT_INTERVAL;
 pub(super) struct Owner {
     /// See [`SessionOpening::instance`](super::SessionOpening::instance).
     pub instance: u64,
-    /// The address from which the process connected, for people.
+    /// The address from which the process connected, for display.
     pub address: String,
 }
 wire_struct!(Owner { instance, address });

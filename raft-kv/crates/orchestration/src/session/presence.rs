@@ -1,10 +1,10 @@
 //! Which workers are present at this member. Heartbeats are answered from memory; only arrivals and
 //! departures are written.
 //!
-//! The record of a session is bound to a lease of the member, not of the worker. So if the member
-//! is lost, its records go, and until then its workers have time to reach another one. The member
-//! answers a heartbeat only while a quorum has confirmed that the lease outlasts the session's
-//! timeout. A worker that got an answer therefore knows for how long it stays ready.
+//! A session's record is attached to a lease of the member, not of the worker. If the member is
+//! lost, its records therefore disappear, and until then its workers have time to reach another
+//! member. The member answers a heartbeat only while a quorum has confirmed that the lease outlasts
+//! the session's timeout, so a worker that gets an answer knows how long it will stay ready.
 //!
 //! Silence is counted in the member's own ticks: while it is paused or overloaded, heartbeats may
 //! be waiting unread.
@@ -47,8 +47,8 @@ struct PresenceState {
     /// The sum of all ticks.
     age: Duration,
     workers: BTreeMap<NodeId, PresentWorker>,
-    /// One for each [slowdown](SessionSettings::slowdown) that a session has had: workers with a
-    /// longer interval need longer to notice that their member is lost.
+    /// One lease for each [slowdown](SessionSettings::slowdown) that a session has had, because
+    /// workers with a longer interval need longer to notice that their member is lost.
     leases: BTreeMap<u32, MemberLease>,
     /// The slowdown of new sessions, and the uptime at which the workers were counted for it.
     slowdown: Option<(u32, Duration)>,
@@ -61,8 +61,8 @@ struct MemberLease {
     confirmed: Duration,
 }
 
-/// A worker that has a record of this member, or is about to. Responses and watches tell of the
-/// record in any order, so revisions decide whether it exists.
+/// A worker that has, or is about to have, a record from this member. Responses and watches report
+/// on the record in any order, so revisions decide whether it exists.
 #[derive(Debug, Default)]
 struct PresentWorker {
     slowdown: u32,
@@ -95,8 +95,8 @@ impl<S: KeyValueStore, C: Clock> Presence<S, C> {
         self.settings.heartbeat / TICKS_PER_HEARTBEAT
     }
 
-    /// The deadline of a worker that is heard at `age`. A part of the current tick has passed, so
-    /// that one does not count.
+    /// The deadline of a worker that is heard from at `age`. The current tick does not count,
+    /// because part of it has already passed.
     fn deadline(&self, age: Duration, slowdown: u32) -> Duration {
         age + self.tick() + self.settings.ttl() * slowdown
     }
@@ -130,8 +130,8 @@ impl<S: KeyValueStore, C: Clock> Presence<S, C> {
         state.workers.get(&node).is_some_and(|it| it.is_present() && it.written == revision)
     }
 
-    /// Writes `record` for the worker, in place of the one from the revision `replaced`, which is 0
-    /// if there was none. Returns the revision of the new record.
+    /// Writes `record` for the worker, replacing the record from the revision `replaced`, which is
+    /// 0 if there was none. Returns the revision of the new record.
     ///
     /// # Errors
     /// [`NotDone::Busy`] if the record has changed in the meantime, and errors of the store.
@@ -143,7 +143,8 @@ impl<S: KeyValueStore, C: Clock> Presence<S, C> {
     ) -> Result<Revision, Error> {
         let slowdown = self.slowdown().await?;
         match self.write(node, record.clone(), replaced, slowdown).await {
-            // It has ended since its last renewal, for example because an operator revoked it.
+            // The lease has ended since its last renewal, for example because an operator revoked
+            // it.
             Err(Error::Rejected(Rejection::LeaseNotFound { id })) => {
                 self.lease_ended(id);
                 self.write(node, record, replaced, slowdown).await
@@ -160,7 +161,8 @@ impl<S: KeyValueStore, C: Clock> Presence<S, C> {
         slowdown: u32,
     ) -> Result<Revision, Error> {
         let lease = self.lease(slowdown).await?;
-        // From here on, the changes of the key are noted, also those that overtake the response.
+        // From here on, all changes of the key are recorded, including any that overtake the
+        // response.
         {
             let state = &mut *self.state.lock();
             let worker = state.workers.entry(node).or_default();
@@ -180,8 +182,8 @@ impl<S: KeyValueStore, C: Clock> Presence<S, C> {
         Ok(header.revision)
     }
 
-    /// Notes a record of this member. Watches report it, too: a write that has failed or was
-    /// cancelled may have been executed, and its record must not stay for ever.
+    /// Notes a record from this member. Watches report records too, because a write that has failed
+    /// or was cancelled may still have been executed, and its record must not stay forever.
     pub fn recorded(&self, node: NodeId, lease: LeaseId, revision: Revision) {
         let state = &mut *self.state.lock();
         // A lease that has ended takes its records with it.
@@ -299,7 +301,8 @@ impl<S: KeyValueStore, C: Clock> Presence<S, C> {
     /// # Errors
     /// Errors of the store.
     pub async fn run(&self) -> Result<Infallible, Error> {
-        // A departure can wait behind a large write for long. A renewal must not wait with it.
+        // A departure can wait a long time behind a large write, and a renewal must not wait with
+        // it.
         let (never, _) = try_join(self.renew_leases(), self.remove_silent()).await?;
         Ok(never)
     }

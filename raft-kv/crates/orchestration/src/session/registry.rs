@@ -1,8 +1,8 @@
-//! The sessions of a member, and which of them to notify of a change. All sessions share one watch
-//! of each kind.
+//! The sessions of a member, and which of them must be notified of a change. All sessions share one
+//! watch of each kind.
 //!
-//! The registry collects the changes of each session's tasks. Whenever it may lack one, the session
-//! reads its whole state again (see `worker_state`).
+//! The registry collects the changes of each session's tasks. Whenever it may have missed a change,
+//! the session reads its whole state again (see `worker_state`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,7 +38,7 @@ pub struct TaskChange {
 
 #[derive(Debug)]
 struct SessionEntry {
-    /// All changes since the session has last taken them; `None` if there are others.
+    /// All changes since the session last took them, or `None` if the list would be incomplete.
     collected: Option<Vec<TaskChange>>,
     id: SessionId,
     signal: watch::Sender<SessionSignal>,
@@ -92,6 +92,7 @@ impl SessionRegistry {
         if sessions.of_node.len() >= max && !sessions.of_node.contains_key(&node) {
             return Err(Rejection::TooManySessions);
         }
+
         sessions.drop_of(node);
         let (signal, listen) = watch::channel(SessionSignal::default());
         let entry = SessionEntry {
@@ -114,8 +115,8 @@ impl SessionRegistry {
         }
     }
 
-    /// Sets the objects that the session's worker needs. If one is new, the session is notified,
-    /// because it may have changed since the session read it.
+    /// Sets the objects that the session's worker needs. If any of them is new, the session is
+    /// notified, because that object may have changed since the session read it.
     pub fn needs<'a>(
         &self,
         node: NodeId,
@@ -125,26 +126,30 @@ impl SessionRegistry {
         let mut sessions = self.0.lock();
         let Sessions { of_node, needing } = &mut *sessions;
         let Some(entry) = of_node.get_mut(&node).filter(|entry| entry.id == id) else { return };
-        let now: BTreeSet<ObjectKey> = keys.cloned().collect();
-        for gone in entry.needs.difference(&now) {
-            let left = needing.get_mut(gone).map(|nodes| {
+
+        let needed: BTreeSet<ObjectKey> = keys.cloned().collect();
+        for gone in entry.needs.difference(&needed) {
+            let is_unused = needing.get_mut(gone).map(|nodes| {
                 nodes.remove(&node);
                 nodes.is_empty()
             });
-            if left == Some(true) {
+            if is_unused == Some(true) {
                 needing.remove(gone);
             }
         }
-        for new in now.difference(&entry.needs) {
+
+        for new in needed.difference(&entry.needs) {
             needing.entry(new.clone()).or_default().insert(node);
         }
-        if !now.is_subset(&entry.needs) {
+
+        if !needed.is_subset(&entry.needs) {
             entry.notify(None);
         }
-        entry.needs = now;
+        entry.needs = needed;
     }
 
-    /// Notifies sessions of the changes of their tasks. Those of an incomplete revision are `None`.
+    /// Notifies sessions of the changes of their tasks. A change from an incomplete revision is
+    /// `None`.
     pub fn tasks_changed(&self, changes: Vec<(NodeId, Option<TaskChange>)>) {
         let mut sessions = self.0.lock();
         for (node, change) in changes {

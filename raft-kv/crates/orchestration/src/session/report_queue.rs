@@ -60,6 +60,7 @@ impl ReportQueue {
         }
         let reports = reports.into_iter().map(|report| NodeReport { node, report });
         let reports: Arc<Vec<NodeReport>> = Arc::new(reports.collect());
+
         loop {
             let (answer, answered) = oneshot::channel();
             self.queue.lock().push_back(QueuedReport { reports: reports.clone(), answer });
@@ -83,6 +84,7 @@ impl ReportQueue {
                 answer = &mut answered => return answer.ok(),
                 permit = self.permits.acquire() => permit.expect("the semaphore is never closed"),
             };
+
             self.wait_for_interval(orchestrator.clock()).await;
             let group = self.next_batch();
             if group.is_empty() {
@@ -103,14 +105,14 @@ impl ReportQueue {
         *self.began.lock() = clock.now();
     }
 
-    /// Takes reports from the front of the queue that fit one batch, but at least one.
+    /// Takes as many reports from the front of the queue as fit into one batch, but at least one.
     fn next_batch(&self) -> Vec<QueuedReport> {
         let mut queue = self.queue.lock();
         let mut group = Vec::new();
         let mut statuses = 0;
         while let Some(next) = queue.pop_front() {
             if next.answer.is_closed() {
-                // The session has ended. Its worker repeats the report in another one.
+                // The session has ended, and its worker will repeat the report in a new session.
                 continue;
             }
             statuses += next.reports.len();

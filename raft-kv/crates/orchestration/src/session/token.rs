@@ -42,15 +42,17 @@ impl TokenSealer {
         UnboundKey::new(&AES_256_GCM, key).ok().map(|key| Self(LessSafeKey::new(key)))
     }
 
-    /// Creates the token of `position` for `node`. `chance` is the nonce and must be random for
-    /// each token.
-    pub fn seal(&self, node: NodeId, position: SyncPosition, chance: [u64; 2]) -> Bytes {
+    /// Creates the token of `position` for `node`. `random` becomes the nonce, and must be
+    /// different for each token.
+    pub fn seal(&self, node: NodeId, position: SyncPosition, random: [u64; 2]) -> Bytes {
         let mut nonce = [0; NONCE_LEN];
-        nonce[..8].copy_from_slice(&chance[0].to_le_bytes());
-        nonce[8..].copy_from_slice(&chance[1].to_le_bytes()[..NONCE_LEN - 8]);
+        nonce[..8].copy_from_slice(&random[0].to_le_bytes());
+        nonce[8..].copy_from_slice(&random[1].to_le_bytes()[..NONCE_LEN - 8]);
+
         let mut text = Vec::with_capacity(PLAIN + TAG);
         text.extend_from_slice(&position.base.to_le_bytes());
         text.extend_from_slice(&position.seen.to_le_bytes());
+
         let sealed = self.0.seal_in_place_append_tag(
             Nonce::assume_unique_for_key(nonce),
             Aad::from(about(node)),
@@ -65,10 +67,12 @@ impl TokenSealer {
         if token.len() != TOKEN_BYTES {
             return None;
         }
+
         let (nonce, text) = token.split_at_checked(NONCE_LEN)?;
         let nonce = Nonce::try_assume_unique_for_key(nonce).ok()?;
         let mut text = text.to_vec();
         let plain = self.0.open_in_place(nonce, Aad::from(about(node)), &mut text).ok()?;
+
         let (base, seen) = plain.split_at_checked(8)?;
         let position = SyncPosition {
             base: Revision::from_le_bytes(base.try_into().ok()?),
@@ -78,6 +82,7 @@ impl TokenSealer {
     }
 }
 
+/// The associated data that binds a token to `node`.
 fn about(node: NodeId) -> [u8; 24] {
     let mut about = *b"raft-kv session.........";
     about[16..].copy_from_slice(&node.0.to_le_bytes());

@@ -17,7 +17,8 @@ use crate::types::{Labels, Object, ObjectKey, Task, TaskState, WorkerDescription
 pub struct SessionOpening {
     /// The worker, whose identity the server has verified.
     pub node: NodeId,
-    /// It is stored before the session begins, so that no scheduler sees the worker without it.
+    /// The worker's description. It is stored before the session begins, so that no scheduler sees
+    /// the worker without it.
     pub description: WorkerDescription,
     /// A number that distinguishes the worker's process from any other process with the same
     /// certificate. A process uses the same number for all of its sessions.
@@ -57,8 +58,8 @@ pub struct AssignedTask {
     pub slot: u64,
     /// Labels, by which managers list the task.
     pub labels: Labels,
-    /// What to run, in the orchestrator's own format. After a restore, that of a running task can
-    /// be empty for a while.
+    /// What to run, in the orchestrator's own format. After a restore, the spec of a running task
+    /// can be empty for a while.
     pub spec: Bytes,
     /// The state that the managers want.
     pub desired: TaskState,
@@ -160,7 +161,7 @@ pub struct SessionSettings {
     /// Maximum number of sessions on one member.
     pub max_sessions: usize,
     /// The time after which an unreachable worker is down. It is at least
-    /// [`MIN_DOWN_AFTER_HEARTBEATS`] intervals, which `None` stands for.
+    /// [`MIN_DOWN_AFTER_HEARTBEATS`] intervals, which is also the default.
     pub down_after: Option<Duration>,
     /// Tasks on a node that is down for longer than this are given up.
     pub orphan_after: Duration,
@@ -204,8 +205,8 @@ impl SessionSettings {
         self.heartbeat * MISSED_HEARTBEATS
     }
 
-    /// The factor of the times in a cluster that has records of so many `workers`. It doubles in
-    /// steps, so that a worker can't count the others by it.
+    /// The factor by which the intervals are stretched in a cluster with this many `workers`. It
+    /// doubles in steps, so that a worker cannot use it to count the other workers.
     pub fn slowdown(workers: u64) -> u32 {
         let multiple = workers.div_ceil(MAX_SMALL_FLEET_WORKERS).min(MAX_HEARTBEAT_SLOWDOWN.into());
         (multiple as u32).next_power_of_two()
@@ -226,9 +227,9 @@ impl SessionSettings {
         self.down_after.unwrap_or_default().max(self.heartbeat * MIN_DOWN_AFTER_HEARTBEATS)
     }
 
-    /// Returns a randomly varied heartbeat interval. `chance` is a random number.
-    pub fn next_heartbeat(&self, chance: u64) -> Duration {
-        let variation = chance as u32 % (2 * HEARTBEAT_JITTER_PERCENT + 1);
+    /// Returns a heartbeat interval with jitter. `random` is a random number.
+    pub fn next_heartbeat(&self, random: u64) -> Duration {
+        let variation = random as u32 % (2 * HEARTBEAT_JITTER_PERCENT + 1);
         self.heartbeat * (100 - HEARTBEAT_JITTER_PERCENT + variation) / 100
     }
 }

@@ -22,7 +22,7 @@ use crate::{Reported, TaskReport, WorkerDescription, rules};
 /// What the stored status of a task costs in the
 /// [`WriteLimiter`](super::write_limiter::WriteLimiter) besides its texts.
 const STATUS_COST: usize = 128;
-/// How long a session collects changes in its turn. This limits the rate of a member's updates.
+/// How long a session collects changes during its turn. This limits the rate of a member's updates.
 const TURN_TIME: Duration = Duration::from_millis(50);
 
 /// A worker session. It ends when dropped. The node still counts as connected until its heartbeats
@@ -102,6 +102,7 @@ impl<S: KeyValueStore, C: Clock> Session<S, C> {
         self.handle.0.slowdown.get_or_init(|| slowdown);
     }
 
+    /// Resumes from a state that the worker already has.
     pub(super) fn has(&mut self, position: SyncPosition, token: Bytes, held: WorkerView) {
         self.position = position;
         self.token = token;
@@ -125,10 +126,10 @@ impl<S: KeyValueStore, C: Clock> Session<S, C> {
     }
 
     /// Like [`next`](Self::next), but waits for `reserve` before it reads an update, and returns
-    /// both. A server limits the memory of all its sessions that way.
+    /// both results. This lets a server limit the memory of all its sessions.
     ///
     /// # Errors
-    /// As [`next`](Self::next).
+    /// The same as for [`next`](Self::next).
     pub async fn next_with<F: Future>(
         &mut self,
         reserve: impl Fn() -> F,
@@ -137,6 +138,8 @@ impl<S: KeyValueStore, C: Clock> Session<S, C> {
         let settings = &inner.settings;
         loop {
             self.handle.still_newest()?;
+
+            // Wait for a change or for the next refresh, unless an update must be sent immediately.
             let mut turn = None;
             let signalled = self.signal.borrow().changes != self.seen_changes;
             if self.begun && !self.more {
@@ -163,7 +166,7 @@ impl<S: KeyValueStore, C: Clock> Session<S, C> {
                 }
             }
 
-            // Both are boxed, so that a waiting session needs no memory for them.
+            // Both futures are boxed, so that a waiting session needs no memory for them.
             let mut reserving = Box::pin(reserve());
             let reserved = match reserving.as_mut().now_or_never() {
                 Some(reserved) => reserved,
@@ -173,6 +176,7 @@ impl<S: KeyValueStore, C: Clock> Session<S, C> {
                     reserving.await
                 }
             };
+
             let changes = self.signal.borrow_and_update().changes;
             let stepped = Box::pin(self.step(changes)).await;
             drop(turn);
@@ -185,18 +189,22 @@ impl<S: KeyValueStore, C: Clock> Session<S, C> {
         }
     }
 
+    /// Reads the next update. Returns `None` if there is nothing to send.
     async fn step(&mut self, changes: u64) -> Result<Option<SessionUpdate>, Error> {
         let context = self.handle.0.clone();
         let store = context.inner.orchestrator.store();
+
         let was_current = std::mem::take(&mut self.is_current);
         let mut known =
             context.inner.registry.take_changes(context.node, context.id).unwrap_or_default();
         known.retain(|change| was_current && change.revision > self.position.seen);
         let step = self.held.step(store, context.node, &context.inner.settings, known).await?;
+
         if step.revision < self.position.seen {
             // The read was served by a member that is behind. A worker's state must never go back.
             return Err(Error::NotDone(NotDone::NoState));
         }
+
         let position = SyncPosition {
             base: if step.more { self.position.base } else { step.revision },
             seen: step.revision,
@@ -212,16 +220,14 @@ impl<S: KeyValueStore, C: Clock> Session<S, C> {
             objects: step.objects,
             removed_objects: step.removed_objects,
         };
+
         let now = clock.now();
         self.seen_changes = changes;
-        if self.begun
-            && !self.more
-            && update.is_empty()
-            && !step.more
-            && !self.until_refresh().is_zero()
-        {
+        let must_send = !self.begun || self.more || step.more || self.until_refresh().is_zero();
+        if update.is_empty() && !must_send {
             return Ok(None);
         }
+
         self.position = position;
         self.token = results_in;
         self.held = step.held;
@@ -263,9 +269,9 @@ impl<S: KeyValueStore, C: Clock> SessionHandle<S, C> {
         self.0.inner.settings.slowed(self.0.slowdown.get().copied().unwrap_or(1))
     }
 
-    /// For how long after it has sent a heartbeat that succeeds, or has opened the session, the
-    /// worker can be sure that it does not become down by itself. [`LOST_NOTICE_HEARTBEATS`] are
-    /// left after that, in which it can stop tasks.
+    /// How long after a successful heartbeat, or after opening the session, the worker can be sure
+    /// that it is not declared down automatically. After that, it has [`LOST_NOTICE_HEARTBEATS`]
+    /// left in which to stop its tasks.
     pub fn lost_after(&self) -> Duration {
         // The shortest timeout counts, because a session whose opening the worker has given up may
         // have replaced this one. The time to down follows the size of the fleet.
@@ -335,7 +341,7 @@ impl<S: KeyValueStore, C: Clock> SessionHandle<S, C> {
     /// newest description is stored with a later heartbeat.
     ///
     /// # Errors
-    /// As [`report`](Self::report).
+    /// The same as for [`report`](Self::report).
     pub async fn describe(&self, description: WorkerDescription) -> Result<(), Error> {
         self.still_newest()?;
         rules::description(&description.name, &description.description)?;
@@ -368,7 +374,7 @@ impl<S: KeyValueStore, C: Clock> SessionHandle<S, C> {
         let Some(newest) = newest else { return Ok(()) };
 
         inner.orchestrator.store_description(*node, &newest).await?;
-        // Only now, because the call may fail or be cancelled.
+        // Forget the description only now, because the call above may fail or be cancelled.
         description.lock().take_if(|waiting| *waiting == newest);
         Ok(())
     }

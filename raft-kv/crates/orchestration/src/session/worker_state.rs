@@ -82,11 +82,12 @@ impl WorkerView {
         let mut entries = Vec::new();
         page::scan(store, layout::tasks_of_node(node), position.seen, |_, kvs| entries.extend(kvs))
             .await?;
+
         for kv in entries {
             let changed = if kv.mod_revision <= position.base { kv.mod_revision } else { 0 };
             let IndexedRefs { mut refs, are_needed } =
                 if kv.value.is_empty() { IndexedRefs::default() } else { stored::read(&kv)? };
-            // A worker that has not got the end of a task still has its objects.
+            // A worker that has not learned of a task's end still has its objects.
             if are_needed || changed == 0 {
                 held.objects.extend(refs.iter().map(|key| (key.clone(), 0)));
             }
@@ -96,6 +97,7 @@ impl WorkerView {
             held.tasks
                 .extend(layout::last_part(&kv.key).map(|id| (id, SentTask { changed, refs })));
         }
+
         let sent = |task: &&SentTask| task.changed != 0;
         let certain: Vec<ObjectKey> =
             held.tasks.values().filter(sent).flat_map(|task| task.refs.clone()).collect();
@@ -105,8 +107,9 @@ impl WorkerView {
         Ok(held)
     }
 
-    /// Returns the next changes for the worker. All removals are in the first step. With `known`,
-    /// which are all changes since this view in their order, the index is not read.
+    /// Returns the next changes for the worker. All removals are in the first step. If `known` is
+    /// not empty, it must contain all changes since this view, in order, and the index is then not
+    /// read.
     ///
     /// # Errors
     /// Errors of the store.
@@ -136,12 +139,14 @@ impl WorkerView {
                 (revision, index, self.tasks.keys().collect())
             }
         };
+
         removed.retain(|id| !index.contains_key(*id));
         let removed = Vec::from_iter(removed.into_iter().cloned());
         let mut held = self.clone();
         for id in &removed {
             held.tasks.remove(id);
         }
+
         let changed = |(id, at): &(&String, &Revision)| {
             self.tasks.get(*id).is_none_or(|had| had.changed != **at)
         };
@@ -150,6 +155,7 @@ impl WorkerView {
             let skipped = changed.pop().expect("more than one");
             held.tasks.entry(skipped.clone()).or_default().changed = index[skipped];
         }
+
         let mut budget = UpdateBudget::of(settings);
         let mut tasks = Vec::new();
         let mut more = false;
@@ -169,6 +175,7 @@ impl WorkerView {
                 tasks.push(task);
             }
         }
+
         more |= rest.next().is_some();
         let (objects, removed_objects) =
             held.step_objects(store, revision, &mut budget, &mut more).await?;
@@ -186,16 +193,19 @@ impl WorkerView {
         let mut needed: Vec<ObjectKey> = self.needed().cloned().collect();
         needed.sort_unstable();
         needed.dedup();
+
         let now: BTreeMap<ObjectKey, Revision> =
             read_revisions(store, &needed, revision).await?.into_iter().collect();
         let gone: Vec<ObjectKey> =
             self.objects.keys().filter(|key| !now.contains_key(*key)).cloned().collect();
         self.objects.retain(|key, _| now.contains_key(key));
+
         let changed: Vec<ObjectKey> = now
             .iter()
             .filter(|(key, at)| self.objects.get(*key) != Some(*at))
             .map(|(key, _)| key.clone())
             .collect();
+
         let mut objects = Vec::new();
         let mut rest = changed.chunks(READ_AT_ONCE);
         while budget.left()
@@ -243,7 +253,7 @@ impl UpdateBudget {
     }
 }
 
-/// Returns the node's tasks with the revision of their last change, after the current revision.
+/// Returns the current revision, and the node's tasks with the revision of their last change.
 async fn node_index<S: KeyValueStore>(
     store: &S,
     node: NodeId,
@@ -302,14 +312,14 @@ async fn read_revisions<S: KeyValueStore>(
     keys: &[ObjectKey],
     revision: Revision,
 ) -> Result<Vec<(ObjectKey, Revision)>, Error> {
-    let mut there = Vec::new();
+    let mut existing = Vec::new();
     for keys in keys.chunks(LOOK_AT_ONCE) {
         let found = read(store, keys.iter().map(layout::object), revision, true).await?;
         let found =
             keys.iter().zip(found).filter_map(|(key, kv)| Some((key.clone(), kv?.mod_revision)));
-        there.extend(found);
+        existing.extend(found);
     }
-    Ok(there)
+    Ok(existing)
 }
 
 /// Reads individual keys in one transaction, at a revision that this member has.
@@ -326,10 +336,12 @@ async fn read<S: KeyValueStore>(
         serializable: true,
         ..Default::default()
     };
+
     let success: Vec<TxnOp> = keys.map(|key| TxnOp::Range(request(key))).collect();
     if success.is_empty() {
         return Ok(Vec::new());
     }
+
     let (_, answer) = store.txn(Txn { success, ..Default::default() }).await?;
     let kvs = answer.responses.into_iter().map(|response| match response {
         TxnOpResponse::Range(mut found) => Ok(found.kvs.pop()),

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use raft_kv_types::NodeId;
 use raft_kv_types::rate_limiter::RateLimiter;
 
-/// Number of bytes per second that a worker can write over a long time.
+/// The sustained rate at which a worker can write, in bytes per second.
 const BYTES_PER_SECOND: u32 = 8 * 1024;
 /// A worker that has written nothing for this long can write 2 MiB at once.
 const MAX_CREDIT: Duration = Duration::from_secs(256);

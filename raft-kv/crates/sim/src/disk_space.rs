@@ -54,6 +54,7 @@ impl Host {
 impl Cluster {
     /// Sets the space for a host's log and state, in bytes. `u64::MAX` removes the limit.
     pub fn set_disk_bytes(&mut self, host: HostId, bytes: u64) {
+        self.hosts[host].has_had_limited_space |= bytes != u64::MAX;
         self.hosts[host].disk_bytes = bytes;
         self.hosts[host].limit_log_space();
     }

@@ -147,6 +147,8 @@ pub struct Host {
     pub(crate) known_progress: Option<KnownProgress>,
     /// Bytes that the log and the state may take. Other data fills the rest of the disk.
     pub(crate) disk_bytes: u64,
+    /// Whether that space has been limited at any time.
+    pub(crate) has_had_limited_space: bool,
     pub(crate) member: bool,
     pub(crate) promise: Promise,
     /// The configuration that is certainly on its disk.
@@ -224,6 +226,7 @@ impl Host {
             apply_hung_until: Duration::ZERO,
             known_progress: None,
             disk_bytes: u64::MAX,
+            has_had_limited_space: false,
             member: false,
             promise: Promise::default(),
             durable_conf: ConfState::default(),

@@ -557,6 +557,10 @@ impl SeedRun {
             ClusterEvent::Watched(key, batch) => {
                 self.workload.watched(key, &batch, &self.invariants.changes)
             }
+            ClusterEvent::Applied { host, .. } => {
+                self.workload.member_applied(&self.cluster, host);
+                Ok(())
+            }
             ClusterEvent::Timer(token) => self.timer_expired(token),
             ClusterEvent::Stopped(host, why) => self.stopped(host, &why),
             ClusterEvent::JobInProgress(host) => {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_kv_engine::request::{NodeRequest, NodeResponse, Ticket};
-use raft_kv_store::{Command, CommandResponse, StateView};
+use raft_kv_store::{Command, CommandResponse, StateView, read};
 use raft_kv_types::error::Error;
 use raft_kv_types::{
     IdempotencyKey, KeyRange, KeyValue, LeaseId, PointChange, Revision, WatchBatch, WatchRequest,
@@ -100,7 +100,8 @@ pub(crate) struct Workload {
     pub(crate) history: Vec<Operation>,
     pub(crate) leases: LeaseCheck,
     pub(crate) revoked: Vec<LeaseId>,
-    /// The highest revision of all compaction requests.
+    /// The highest revision up to which the history may have been compacted, either at a client's
+    /// request or because a disk was too small for it.
     pub(crate) compacted: Revision,
     pub(crate) handed: u64,
     pub(crate) resumed: u64,
@@ -255,7 +256,7 @@ impl Workload {
         let member = &cluster.hosts()[host];
         let leads = member.engine().is_some_and(|it| it.leadership().leader == Some(member.id()));
         let now = cluster.millis(host);
-        let due = |view: &dyn StateView| raft_kv_store::read::points_due(view, now);
+        let due = |view: &dyn StateView| read::points_due(view, now);
         if leads && cluster.read(host, due).is_ok_and(|due| due.is_due) {
             let command = Command::Point(PointChange::ExpirePoints { now });
             cluster.ask(host, NodeRequest::from(command), Duration::from_secs(5));
@@ -431,6 +432,15 @@ impl Workload {
             self.resumed += 1;
         }
         Ok(())
+    }
+
+    /// A member applied entries. If a disk is too small for the history, the cluster compacts it
+    /// without being asked, so the clients' requests no longer tell how far it is compacted.
+    pub(crate) fn member_applied(&mut self, cluster: &Cluster, host: HostId) {
+        if cluster.hosts().iter().any(|host| host.has_had_limited_space) {
+            let compacted = cluster.hosts()[host].read(read::compacted);
+            self.compacted = self.compacted.max(compacted);
+        }
     }
 
     /// A watcher received a batch.

@@ -54,8 +54,8 @@ impl WatchCheck {
         })
     }
 
-    /// The watcher received a batch. `compacted` is the highest revision of all compaction
-    /// requests.
+    /// The watcher received a batch. `compacted` is the highest revision up to which the history
+    /// may have been compacted.
     pub fn handed(
         &mut self,
         changes: &ChangeHistory,

@@ -1,5 +1,5 @@
-//! The connection of the current request. Its requests share one flow control, so they stall
-//! together.
+//! The connection to which the current request belongs. All requests on a connection share its flow
+//! control, so they stall together.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -17,13 +17,15 @@ tokio::task_local! {
 #[derive(Debug, Default)]
 pub(crate) struct Connection {
     pub(super) id: u64,
-    /// Its turn to receive bodies while memory is short. The unfinished bodies hold it.
+    /// The connection's turn to receive bodies while memory is short. Its unfinished bodies keep
+    /// the turn alive.
     turn: Mutex<Weak<BodyTurn>>,
-    /// When one of its bodies has last waited for memory.
+    /// When one of its bodies last had to wait for memory.
     pub(super) paused_at: Mutex<Option<Instant>>,
 }
 
-/// A connection that begins new bodies after this time lets another one have a turn, too.
+/// A connection that is still starting new bodies after this time lets another connection have a
+/// turn as well.
 const TURN_TIME: Duration = Duration::from_secs(1);
 
 /// The right of a connection to receive bodies while memory is short.
@@ -35,13 +37,14 @@ pub(super) struct BodyTurn {
 }
 
 impl Connection {
-    /// The turn for one more body: that of the connection, or else a `new` one.
+    /// Returns the turn for another body: the connection's current turn, or else a `new` turn.
     pub(super) fn join_turn(&self, new: impl FnOnce() -> Option<Turn>) -> Option<Arc<BodyTurn>> {
         let mut current = self.turn.lock();
         if let Some(turn) = current.upgrade() {
             turn.exclusive.lock().take_if(|_| turn.since.elapsed() >= TURN_TIME);
             return Some(turn);
         }
+
         let turn =
             Arc::new(BodyTurn { since: Instant::now(), exclusive: Mutex::new(Some(new()?)) });
         *current = Arc::downgrade(&turn);
@@ -58,7 +61,8 @@ impl Connection {
         CURRENT.scope(self, request)
     }
 
-    /// A request that no listener has received counts as the only one of its connection.
+    /// The connection of the current request. A request that did not come from a listener gets a
+    /// connection of its own.
     pub(super) fn current() -> Arc<Self> {
         CURRENT.try_with(Arc::clone).unwrap_or_else(|_| Self::new())
     }

@@ -1,7 +1,7 @@
 //! Time limits for calls. The response must be ready within the caller's timeout (`grpc-timeout`),
-//! and the request must arrive within the member's read timeout. The client of the crate `raft-kv`
-//! limits the processing itself. A request stream may last any time, but each of its messages must
-//! arrive completely within the read timeout.
+//! and the request must arrive within the member's read timeout. The processing itself is limited
+//! by the client in the crate `raft-kv`. A request stream may stay open indefinitely, but each of
+//! its messages must arrive completely within the read timeout.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -45,6 +45,7 @@ pub fn deadline_exceeded() -> Status {
 pub fn timeout(headers: &HeaderMap) -> Result<Option<Duration>, String> {
     let Some(value) = headers.get("grpc-timeout") else { return Ok(None) };
     let text = String::from_utf8_lossy(value.as_bytes());
+
     let parsed = text.char_indices().last().and_then(|(end, unit)| {
         let digits = &text[..end];
         let amount = (digits.len() <= 8).then(|| digits.parse::<u32>().ok()).flatten()?;
@@ -105,8 +106,8 @@ where
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         // An invalid header means no deadline.
         let caller_timeout = timeout(request.headers()).ok().flatten();
-        let streams = self.is_streaming || STREAMS.contains(&request.uri().path());
-        let request = if streams {
+        let has_request_stream = self.is_streaming || STREAMS.contains(&request.uri().path());
+        let request = if has_request_stream {
             let memory = request.extensions().get().cloned();
             // A worker has only one session, and its long reports must not keep others from
             // connecting.
@@ -116,6 +117,7 @@ where
         } else {
             request.map(|body| Body::new(TimedBody::new(body, self.read)))
         };
+
         let response = self.inner.call(request);
         let Some(caller_timeout) = caller_timeout else { return Either::Left(response) };
         Either::Right(Box::pin(async move {
@@ -125,8 +127,8 @@ where
     }
 }
 
-/// A request body that must arrive completely within a timeout. The time starts when the body is
-/// first waited for.
+/// A request body that must arrive completely within a timeout. The timer starts the first time
+/// that the body has to be waited for.
 pub type TimedBody<B> = GuardedBody<B, ReadTimer>;
 
 impl<B> TimedBody<B> {
@@ -145,7 +147,7 @@ pub struct ReadTimer {
 }
 
 impl ReadTimer {
-    /// Starts the timer unless it runs, and fails when it ends.
+    /// Starts the timer if it is not running, and fails when it expires.
     fn wait(&mut self, context: &mut Context) -> NextFrame {
         loop {
             ready!(
@@ -160,8 +162,8 @@ impl ReadTimer {
         }
     }
 
-    /// Whether the time has passed. It begins again if this member has held the connection back
-    /// during it.
+    /// Whether the timeout has expired. It restarts if this member itself has held the connection
+    /// back in the meantime.
     fn is_over(&mut self) -> bool {
         let was_paused =
             || Connection::current().paused_at.lock().is_some_and(|at| at.elapsed() < self.within);
@@ -200,7 +202,7 @@ struct UnfinishedMessage {
 }
 
 impl UnfinishedMessage {
-    /// Takes the next bytes of the stream. Returns whether they complete a message.
+    /// Consumes the next bytes of the stream, and returns whether they complete a message.
     fn advance(&mut self, mut bytes: &[u8]) -> bool {
         let mut completes = false;
         while !bytes.is_empty() {
@@ -216,6 +218,7 @@ impl UnfinishedMessage {
                 self.missing -= taken;
                 taken
             };
+
             self.arrived += taken;
             bytes = &bytes[taken..];
             if self.arrived >= PREFIX_BYTES && self.missing == 0 {
@@ -260,12 +263,14 @@ impl Guard for MessageTimer {
             let buffer = if self.counts_buffer { self.unfinished.longest } else { 0 };
             memory.keep(buffer.max(self.unfinished.arrived));
         }
+
         let next = read(context);
         if let Poll::Ready(Some(Ok(frame))) = &next
             && frame.data_ref().is_some_and(|data| self.unfinished.advance(data))
         {
             self.timer.over = None;
         }
+
         if next.is_pending() && self.unfinished.arrived > 0 {
             self.timer.wait(context)
         } else {
@@ -292,7 +297,7 @@ mod tests {
     use tower::{Service, ServiceExt};
 
     use super::*;
-    use crate::api::request_memory::RequestBudget;
+    use crate::api::request_memory::RequestMemoryBudget;
     use crate::etcd::kv::KvService;
     use crate::etcd::kv::tests::TestCluster;
     use raft_kv::serving::FairBudget;
@@ -386,7 +391,7 @@ mod tests {
     async fn the_longest_message_of_a_stream_counts_until_the_stream_ends() {
         let long = message(100_000);
         for (counts_buffer, expect) in [(true, long.len()), (false, OPEN_REQUEST_BYTES)] {
-            let budget = RequestBudget::new(FairBudget::new(1 << 20, 0));
+            let budget = RequestMemoryBudget::new(FairBudget::new(1 << 20, 0));
             let caller = Identity { cluster: ClusterId(1), node: NodeId(1), role: Role::Client };
             let memory = RequestMemory::take(&budget, caller).unwrap();
             let parts = [long.clone(), long.clone(), message(3)].map(Bytes::from);

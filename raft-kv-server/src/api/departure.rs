@@ -1,4 +1,5 @@
-//! When a stream or a long wait leaves this member, so that its client continues at another one.
+//! Decides when a stream or a long wait leaves this member, so that its client continues on another
+//! member.
 //!
 //! etcd's Go client gives up a watch or a lease after the exact error [`NO_LEADER`]. After any
 //! other `Unavailable`, it continues at its next endpoint without the application noticing.
@@ -16,7 +17,7 @@ use super::status::status;
 use super::status::text::NO_LEADER;
 use super::{CallerIdentity, EtcdApi};
 
-/// Completes with the status that ends a stream or a wait, or never.
+/// A future that completes with the status that ends a stream or a wait, if that ever happens.
 pub type Departure = BoxFuture<'static, Status>;
 
 impl EtcdApi {
@@ -48,11 +49,11 @@ impl EtcdApi {
         }
     }
 
-    /// Completes when the caller has needed a login and had none for `time`. Its stream is of no
-    /// use then, but takes the room of others.
+    /// Completes when the caller has needed a login, but has had none, for the duration `time`. Its
+    /// stream is then useless, but takes up room that other streams need.
     ///
-    /// The status is not `Unauthenticated`, at which etcd's Go client would give up: it opens the
-    /// stream again, with its current token.
+    /// The status is not `Unauthenticated`, because etcd's Go client would then give up. Instead,
+    /// the client reopens the stream with its current token.
     pub(crate) fn without_login(&self, identity: CallerIdentity, time: Duration) -> Departure {
         let etcd = self.clone();
         let mut changes = self.client.auth_changes();
@@ -73,7 +74,8 @@ impl EtcdApi {
         })
     }
 
-    /// A token that this member can't verify yet counts as none.
+    /// Whether the caller needs a login and has none. A token that this member cannot verify yet
+    /// does not count as missing.
     fn lacks_login(&self, identity: &CallerIdentity) -> bool {
         match self.client_for(identity) {
             Ok(client) => matches!(client.check_login(), Err(Error::Rejected(_))),

@@ -11,7 +11,7 @@ use http_body::{Body, Frame, SizeHint};
 /// The next part of a body, or its end.
 pub type NextFrame = Poll<Option<Result<Frame<Bytes>, BoxError>>>;
 
-/// Sees each read of a body.
+/// Intercepts each read of a body.
 pub trait Guard {
     /// Calls `read`, and returns its result or an error.
     fn poll(
@@ -20,7 +20,7 @@ pub trait Guard {
         read: impl FnOnce(&mut Context) -> NextFrame,
     ) -> NextFrame;
 
-    /// The size of what it has read and not returned yet.
+    /// The number of bytes that the guard has read but not returned yet.
     fn held_bytes(&self) -> usize {
         0
     }

@@ -1,5 +1,6 @@
-//! Counts the items in the lists of a request while it arrives, before it is decoded. An empty item
-//! has two bytes on the wire and hundreds in memory, so the length of a request is no bound.
+//! Counts the items in a request's lists as it arrives, before it is decoded. An empty item takes
+//! two bytes on the wire but hundreds in memory, so the length of a request does not bound its
+//! memory use.
 //!
 //! It must never count fewer items than the decoder creates. The wire format is that of "Encoding"
 //! in the guide to Protocol Buffers.
@@ -15,7 +16,7 @@ use raft_kv_grpc::codec::{PREFIX_BYTES, message_len};
 
 /// The size of the shortest item: its tag and its length.
 const MIN_ITEM_BYTES: usize = 2;
-/// The most that a tag and a number take together.
+/// The maximum combined size of a tag and a number.
 const MAX_HEAD_BYTES: usize = 20;
 /// The decoder rejects deeper messages.
 const MAX_DEPTH: usize = 100;
@@ -28,7 +29,8 @@ type MessageType = usize;
 struct Schema {
     /// The fields of each type.
     messages: Vec<Vec<Field>>,
-    /// The type of each call's request, by its path. Flat ones are left out.
+    /// The request type of each call, by path. Requests without lists or nested messages are left
+    /// out.
     requests: HashMap<String, MessageType>,
 }
 
@@ -80,13 +82,13 @@ impl Schema {
 #[derive(Debug)]
 pub struct ItemCounter {
     request: MessageType,
-    /// The messages that have begun, the innermost last, with the position of their end.
+    /// The messages that have begun, innermost last, each with the position at which it ends.
     open: Vec<(MessageType, usize)>,
-    /// The number of bytes that have arrived of the outermost one.
+    /// The number of bytes of the outermost message that have arrived.
     position: usize,
-    /// Where the next field begins. What comes before it is skipped.
+    /// The position at which the next field begins. Everything before it is skipped.
     next_field: usize,
-    /// What has arrived of a gRPC prefix, or of the tag and the length of a field.
+    /// The bytes that have arrived of a gRPC prefix, or of a field's tag and length.
     head: Vec<u8>,
     items: usize,
 }
@@ -99,8 +101,8 @@ impl ItemCounter {
         Some(Self { request, open, position: 0, next_field: 0, head, items: 0 })
     }
 
-    /// Takes the next bytes of the body. Returns the number of items in the messages that they
-    /// complete.
+    /// Consumes the next bytes of the body, and returns the number of items in the messages that
+    /// they complete.
     pub fn advance(&mut self, mut bytes: &[u8]) -> usize {
         let mut complete = 0;
         while let Some(&byte) = bytes.first() {
@@ -162,8 +164,8 @@ impl ItemCounter {
     }
 }
 
-/// The number of a field, and how many of its bytes follow `head`. `None` if that is incomplete or
-/// malformed, and for groups, which no message has.
+/// Parses a field's number, and how many of its bytes follow `head`. Returns `None` if `head` is
+/// incomplete or malformed, and for groups, which no message uses.
 fn field_head(mut head: &[u8]) -> Option<(u32, usize)> {
     // The decoder's errors allocate, so it only gets complete numbers.
     let has_number = |bytes: &[u8]| bytes.iter().any(|byte| byte & 0x80 == 0);

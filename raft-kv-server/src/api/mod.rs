@@ -286,7 +286,7 @@ impl EtcdApi {
     /// Like [`client_of`](Self::client_of), for a request that tonic has not read.
     ///
     /// # Errors
-    /// As [`client_of`](Self::client_of).
+    /// The same as for [`client_of`](Self::client_of).
     pub fn client_of_sender(&self, sender: Sender<'_>) -> Result<LocalMember, Status> {
         self.check_leader(sender)?;
         let client = self.client_with(sender.token(), sender.certificate)?;
@@ -313,7 +313,8 @@ impl EtcdApi {
         identity
     }
 
-    /// A member that is behind can verify a token only later.
+    /// Keeps the caller's token from expiring. This is retried, because a member that is behind may
+    /// only be able to verify the token later.
     fn keep_token(&self, identity: &CallerIdentity) {
         if identity.token_in_use.get().is_none()
             && let Some(token) = &identity.token
@@ -365,8 +366,8 @@ impl EtcdApi {
     }
 
     /// As in etcd, a member that was added with `--learner` serves only serializable reads. Any
-    /// other new member serves all: clients may know its address already, and do not retry this
-    /// error.
+    /// other new member serves all requests, because clients may already know its address and do
+    /// not retry this error.
     pub fn check_learner(&self, serializable: bool) -> Result<(), Status> {
         if !serializable && self.is_learner() && self.client.awaits_promotion() {
             return Err(Status::failed_precondition(status::text::LEARNER));

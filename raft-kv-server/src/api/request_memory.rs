@@ -1,12 +1,12 @@
-//! The memory of requests in progress. A request counts with a fixed amount, with large headers,
-//! with the part of its body that has arrived and with the items of its lists, until its response is
-//! sent. Each caller has a share of the budget, so that requests which one client does not finish
-//! leave enough memory for the others.
+//! Accounts for the memory of requests in progress. Until its response is sent, a request is
+//! charged a fixed amount, plus any large headers, the part of its body that has arrived, and the
+//! items in its lists. Each caller has a share of the budget, so requests that one client never
+//! finishes leave enough memory for other clients.
 //!
-//! When half of a share is used, the caller's connections take turns, so that some bodies get
-//! complete. The others are not read, which slows their senders down. Within a connection that is
-//! impossible: a body that is not read blocks all others. So a body fails if unfinished ones alone
-//! fill the share.
+//! Once half of a share is used, the caller's connections take turns, so that at least some bodies
+//! are completed. The other connections are not read, which slows down their senders. This is
+//! impossible within a single connection, where a body that is not read blocks all others. A body
+//! therefore fails if unfinished bodies alone fill the share.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -40,7 +40,7 @@ use crate::telemetry::metrics::Rpc;
 
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 
-/// How often a body that waits looks for room.
+/// How often a waiting body checks for room.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// The memory that a header needs besides its name and its value, in bytes.
 const HEADER_BYTES: usize = 128;
@@ -49,19 +49,19 @@ const USUAL_HEADERS_BYTES: usize = 3 * 1024;
 
 /// The memory for the requests of all callers.
 #[derive(Debug)]
-pub struct RequestBudget {
+pub struct RequestMemoryBudget {
     memory: Arc<FairBudget<NodeId>>,
     /// Counts the large bodies that are complete. They return their memory without help from their
     /// client.
     complete: Arc<FairBudget<NodeId>>,
     /// One turn for each caller.
     turns: FairQueue<NodeId>,
-    /// The most that the items of one message count with. With it, the largest one still fits into
-    /// a share.
+    /// The maximum charge for the items of one message, which ensures that the largest message
+    /// still fits into a share.
     max_item_bytes: usize,
 }
 
-impl RequestBudget {
+impl RequestMemoryBudget {
     /// Creates a budget that takes its `memory` from this share of the member's pool.
     pub fn new(memory: Arc<FairBudget<NodeId>>) -> Arc<Self> {
         Arc::new(Self {
@@ -78,17 +78,17 @@ impl RequestBudget {
     }
 }
 
-/// The memory of one request. It is in the extensions of the request. Clones belong to the same
-/// one.
+/// The memory of one request, which is stored in the request's extensions. Clones refer to the same
+/// memory.
 #[derive(Clone, Debug)]
 pub struct RequestMemory(Arc<Mutex<HeldMemory>>);
 
 #[derive(Debug)]
 struct HeldMemory {
-    budget: Arc<RequestBudget>,
+    budget: Arc<RequestMemoryBudget>,
     caller: NodeId,
     share: BudgetShare<NodeId>,
-    /// What its headers need more than usual.
+    /// The memory that its headers need beyond the usual amount.
     headers: usize,
     /// The size of the part of the body that is in memory.
     body: usize,
@@ -103,7 +103,7 @@ enum Room {
     Taken,
     /// Another connection has the turn.
     NoTurn,
-    /// Complete requests will return some.
+    /// Complete requests will soon return some memory.
     Soon,
     None,
 }
@@ -117,20 +117,23 @@ impl RequestMemory {
     ///
     /// # Errors
     /// `Unavailable` if the caller has used up its share.
-    pub fn take(budget: &Arc<RequestBudget>, caller: Identity) -> Result<Self, Status> {
+    pub fn take(budget: &Arc<RequestMemoryBudget>, caller: Identity) -> Result<Self, Status> {
         Self::take_as(budget, caller.node, caller.role == Role::Manager)
     }
 
     /// Like [`take`](Self::take), but can also use the part of the budget that is reserved.
     ///
     /// # Errors
-    /// As [`take`](Self::take).
-    pub fn take_reserved(budget: &Arc<RequestBudget>, caller: Identity) -> Result<Self, Status> {
+    /// The same as for [`take`](Self::take).
+    pub fn take_reserved(
+        budget: &Arc<RequestMemoryBudget>,
+        caller: Identity,
+    ) -> Result<Self, Status> {
         Self::take_as(budget, caller.node, true)
     }
 
     fn take_as(
-        budget: &Arc<RequestBudget>,
+        budget: &Arc<RequestMemoryBudget>,
         caller: NodeId,
         is_privileged: bool,
     ) -> Result<Self, Status> {
@@ -151,7 +154,7 @@ impl RequestMemory {
     /// Also takes the memory for its headers.
     ///
     /// # Errors
-    /// As [`take`](Self::take).
+    /// The same as for [`take`](Self::take).
     pub fn with_headers(self, headers: &HeaderMap) -> Result<Self, Status> {
         let sizes = headers.iter().map(|(name, value)| name.as_str().len() + value.len());
         let bytes = sizes.sum::<usize>() + headers.len() * HEADER_BYTES;
@@ -188,19 +191,23 @@ impl RequestMemory {
         request.map(|inner| GuardedBody(inner, counter))
     }
 
-    /// What so many items of lists count with, in bytes.
+    /// The charge for this many list items, in bytes.
     fn item_bytes(&self, items: usize) -> usize {
         items.saturating_mul(REQUEST_ITEM_BYTES).min(self.0.lock().budget.max_item_bytes)
     }
 
+    /// Tries to take the memory for `bytes` more bytes of the body.
     fn arrived(&self, bytes: usize) -> Room {
         let held = &mut *self.0.lock();
         let needed = held.headers + OPEN_REQUEST_BYTES.max(held.body + bytes);
-        // A whole share is as much as is free. Half of it is a third of what is free then.
+
+        // A caller's full share is as large as the free memory. At half a share, the caller holds a
+        // third of what is then free.
         if !held.share.resize_within(needed, |free| if held.is_stream { free } else { free / 3 }) {
             if held.is_stream {
                 return Room::None;
             }
+
             if held.turn.is_none() && needed > SMALL_REQUEST_BYTES {
                 held.turn =
                     Connection::current().join_turn(|| held.budget.turns.try_turn(held.caller, 1));
@@ -208,7 +215,8 @@ impl RequestMemory {
                     return Room::NoTurn;
                 }
             }
-            // The rest is for new requests.
+
+            // Leave an eighth of the free memory for new requests.
             if !held.share.resize_within(needed, |free| free - free / 8) {
                 return if held.budget.complete.used_by(held.caller) > 0 {
                     Room::Soon
@@ -217,6 +225,7 @@ impl RequestMemory {
                 };
             }
         }
+
         held.body += bytes;
         Room::Taken
     }
@@ -230,8 +239,8 @@ impl RequestMemory {
         }
     }
 
-    /// Only `bytes` bytes of the body are still in memory. The others belonged to messages of a
-    /// stream that were processed.
+    /// Notes that only `bytes` bytes of the body are still in memory. The rest belonged to stream
+    /// messages that have been processed.
     pub fn keep(&self, bytes: usize) {
         let mut held = self.0.lock();
         held.is_stream = true;
@@ -258,7 +267,7 @@ pub struct BodyCounter {
 enum Lists {
     None,
     Grpc(Box<ItemCounter>),
-    /// With the number of values so far. An item takes two at least.
+    /// A JSON body, with the number of values so far. Each item consists of at least two values.
     Json(usize),
 }
 
@@ -277,7 +286,7 @@ struct PausedFrame {
     frame: Frame<Bytes>,
     /// The memory that it needs.
     bytes: usize,
-    /// Since when it waits in the turn of its connection.
+    /// Since when it has been waiting during its connection's turn.
     since: Option<Instant>,
     retry: Pin<Box<Sleep>>,
 }
@@ -300,7 +309,7 @@ impl BodyCounter {
         Ok(data.len() + item_bytes)
     }
 
-    /// Returns a frame, or keeps it until there are `bytes` of memory for it.
+    /// Returns the frame, or holds it back until there are `bytes` of memory for it.
     fn admit(
         &mut self,
         context: &mut Context,
@@ -319,6 +328,7 @@ impl BodyCounter {
                 return Poll::Ready(Some(Err(exhausted().into())));
             }
         };
+
         *Connection::current().paused_at.lock() = Some(Instant::now());
         self.paused = Some(Box::new(PausedFrame {
             frame,
@@ -344,6 +354,7 @@ impl Guard for BodyCounter {
         if let Some(paused) = self.paused.take() {
             return self.admit(context, paused.frame, paused.bytes, paused.since);
         }
+
         match ready!(read(context)) {
             Some(Ok(frame)) if frame.is_data() => {
                 let data = frame.data_ref().expect("it is data");
@@ -440,6 +451,7 @@ impl http_body::Body for ResponseBody {
                 ready!(Pin::new(body).poll_frame(context))
             }
         };
+
         unread_response::note_poll(true);
         if let (Some(Ok(frame)), Some(rpc)) = (&frame, &mut this.rpc) {
             rpc.sent(frame);
@@ -482,7 +494,7 @@ mod tests {
 
     /// The body of a new request, and what its service needs to respond.
     fn request(
-        budget: &Arc<RequestBudget>,
+        budget: &Arc<RequestMemoryBudget>,
         node: u64,
         bytes: usize,
     ) -> Result<(RequestMemory, CountedBody<Full<Bytes>>), Status> {
@@ -493,7 +505,7 @@ mod tests {
 
     /// The memory that a request with this body has taken once it has arrived.
     async fn memory_of(path: &str, body: Vec<u8>) -> Result<usize, Code> {
-        let budget = RequestBudget::new(FairBudget::new(16 * MIB, 2 * MIB));
+        let budget = RequestMemoryBudget::new(FairBudget::new(16 * MIB, 2 * MIB));
         let memory = RequestMemory::take(&budget, caller(1)).unwrap();
         let request = Request::post(path).body(Full::new(Bytes::from(body))).unwrap();
 
@@ -519,7 +531,7 @@ mod tests {
 
     #[test]
     fn large_headers_count_for_as_long_as_their_stream() {
-        let budget = RequestBudget::new(FairBudget::new(MIB, 0));
+        let budget = RequestMemoryBudget::new(FairBudget::new(MIB, 0));
         let headers = HeaderMap::from_iter([(GRPC_STATUS, "x".repeat(60_000).parse().unwrap())]);
         let open = || RequestMemory::take(&budget, caller(1))?.with_headers(&headers);
 
@@ -530,7 +542,7 @@ mod tests {
     /// Each connection sends so many bodies of 1 MiB at once, in parts. They are answered one after
     /// the other, each in a second. Returns the number that fail.
     async fn failures_in_burst(connections: usize, bodies: usize) -> usize {
-        let budget = RequestBudget::new(FairBudget::new(64 * MIB, 0));
+        let budget = RequestMemoryBudget::new(FairBudget::new(64 * MIB, 0));
         let disk = tokio::sync::Mutex::new(());
         let serve = async || {
             let memory = RequestMemory::take(&budget, caller(1)).unwrap();
@@ -572,7 +584,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_body_counts_until_its_response_is_sent() {
-        let budget = RequestBudget::new(FairBudget::new(64 * MIB, 0));
+        let budget = RequestMemoryBudget::new(FairBudget::new(64 * MIB, 0));
         let (memory, body) = request(&budget, 1, 2 * MIB).unwrap();
         body.collect().await.unwrap();
         let response = until_sent(Response::new(Body::from("done")), None, Some(memory));
@@ -584,7 +596,7 @@ mod tests {
 
     #[tokio::test]
     async fn open_requests_of_one_caller_are_limited() {
-        let budget = RequestBudget::new(FairBudget::new(100 * OPEN_REQUEST_BYTES, 0));
+        let budget = RequestMemoryBudget::new(FairBudget::new(100 * OPEN_REQUEST_BYTES, 0));
         let open: Vec<_> =
             std::iter::from_fn(|| RequestMemory::take(&budget, caller(1)).ok()).collect();
         assert_eq!(open.len(), 50);
@@ -593,7 +605,7 @@ mod tests {
 
     #[tokio::test]
     async fn processed_messages_of_a_stream_do_not_count() {
-        let budget = RequestBudget::new(FairBudget::new(64 * MIB, 0));
+        let budget = RequestMemoryBudget::new(FairBudget::new(64 * MIB, 0));
         let (memory, mut body) = request(&budget, 1, 2 * MIB).unwrap();
         body.frame().await.unwrap().unwrap();
         memory.keep(MIB);

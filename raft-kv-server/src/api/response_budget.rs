@@ -1,10 +1,11 @@
 //! The memory budget for responses that are being sent. It consists of two shares of the member's
 //! memory pool, which the member port also uses. Responses and batches of watch events hold their
-//! part until the transport has sent them. One caller can only use its share, and one connection
-//! half of that. Small responses have a share of their own, so they never wait for large ones.
+//! part until the transport has sent them. A caller can use only its own share, and a connection
+//! only half of that. Small responses have a separate share, so they never wait for large
+//! responses.
 //!
-//! If others wait for budget, responses without a reader are aborted. That drops their whole body,
-//! and so returns their budget wherever it is.
+//! While other responses are waiting for budget, responses that nobody reads are aborted. This
+//! drops their whole body, which returns their budget wherever it is held.
 //!
 //! To avoid deadlocks, a response never waits for more budget while it holds some.
 
@@ -38,7 +39,7 @@ use super::status::{status, with_shortened_text};
 
 /// Number of bytes that are passed to the transport at once.
 const SLICE: usize = 64 * 1024;
-/// How often stalled responses are searched for within the time that they may stall.
+/// How many times within the stall timeout the responses are checked for stalls.
 const STALL_CHECKS: u32 = 20;
 
 /// The budget. Clones share it.
@@ -246,13 +247,16 @@ impl ResponseBudget {
         let Some((lane, [of_connection, of_caller])) = self.lane(bytes) else {
             return BudgetPermit::default();
         };
-        // A wait is given its budget even if nobody polls it.
+
+        // Claim the budget first, because a waiting response is granted its budget even if nobody
+        // polls it.
         let claim = self.claim();
         let turns = async {
             let of_connection = lane.connections.turn(self.connection, of_connection).await;
             [of_connection, lane.callers.turn(self.caller, of_caller).await]
         };
         tokio::pin!(turns);
+
         let mut again = tokio::time::interval(self.stall / STALL_CHECKS);
         loop {
             tokio::select! {
@@ -284,9 +288,11 @@ impl ResponseBudget {
         if sends.searched.is_some_and(|at| at.elapsed() < self.stall / STALL_CHECKS / 2) {
             return;
         }
+
         sends.searched = Some(Instant::now());
         let all: Vec<_> = sends.all.values().filter_map(Weak::upgrade).collect();
         drop(sends);
+
         for send in all {
             let mut send = send.lock();
             if send.is_stalled(self.stall) {
@@ -334,7 +340,7 @@ impl ResponseBudget {
     /// wait and requested again.
     ///
     /// # Errors
-    /// Those of `send_request`.
+    /// Any error from `send_request`.
     pub async fn fetch<A, F>(
         &self,
         size: impl Fn(&A) -> usize,
@@ -350,7 +356,7 @@ impl ResponseBudget {
     /// Like [`fetch`](Self::fetch), for the first `response` of `send_request`.
     ///
     /// # Errors
-    /// As [`fetch`](Self::fetch).
+    /// The same as for [`fetch`](Self::fetch).
     pub async fn hold<A, F>(
         &self,
         mut response: A,
@@ -366,8 +372,9 @@ impl ResponseBudget {
             if let Some(held) = self.try_resize(held, bytes) {
                 return Ok((response, held));
             }
+
             drop(response);
-            // It may grow in the meantime.
+            // Take extra budget, because the response may grow in the meantime.
             held = self
                 .take(if bytes > SMALL_RESPONSE_BYTES {
                     bytes + bytes / 4
@@ -391,7 +398,7 @@ impl ResponseBudget {
         taken.map_err(|_| Error::NotDone(NotDone::Busy))
     }
 
-    /// Keeps what `bytes` need of the held budget, and returns the rest.
+    /// Keeps as much of the held budget as `bytes` need, and releases the rest.
     pub fn shrink(&self, held: BudgetPermit, bytes: usize) -> BudgetPermit {
         let Some(mut held) =
             held.0.and_then(Arc::into_inner).filter(|_| bytes > UNCOUNTED_RESPONSE_BYTES)
@@ -514,6 +521,7 @@ impl BudgetedBody {
         send.body = Some(body);
         send.unread_since = Some(Instant::now());
         drop(send);
+
         let mut sends = tracker.budget.shared.sends.lock();
         sends.next += 1;
         let number = sends.next;
@@ -553,6 +561,7 @@ impl http_body::Body for BudgetedBody {
         if !send.rest.is_empty() {
             return Poll::Ready(Some(Ok(Self::slice(&mut send))));
         }
+
         let Some(mut body) = send.body.take() else {
             return Poll::Ready(Some(Err(status(Error::NotDone(NotDone::Busy)).into())));
         };
@@ -560,11 +569,13 @@ impl http_body::Body for BudgetedBody {
         if !self.tracker.whole {
             send.held.clear();
         }
-        // Without the lock: the inner body adds its own budget to the same response.
+
+        // Poll without the lock, because the inner body adds its own budget to the same response.
         let polled = MutexGuard::unlocked(&mut send, || Pin::new(&mut body).poll_frame(context));
         send.body = Some(body);
         let next = ready!(polled.map_err(axum::Error::into_inner)?);
         send.unread_since = Some(Instant::now());
+
         Poll::Ready(next.map(|frame| match frame.into_data() {
             Ok(data) if data.len() > SLICE && send.connection.is_none() => {
                 send.rest = data;

@@ -1,8 +1,8 @@
-//! The responses of a call that has a stream of them.
+//! The responses of a server-streaming call.
 //!
-//! tonic encodes all messages of a stream into one buffer, and keeps that until the stream ends. So
-//! each idle stream would hold as much as its largest message, outside of any budget. Here, each
-//! message has a buffer of its own.
+//! tonic encodes all messages of a stream into one buffer, which it keeps until the stream ends.
+//! Each idle stream would therefore hold as much memory as its largest message, outside of any
+//! budget. Here, each message has its own buffer.
 
 use std::pin::Pin;
 use std::sync::Arc;

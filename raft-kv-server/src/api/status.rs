@@ -1,9 +1,9 @@
 //! Converts every error of the crate `raft-kv` to the gRPC code and text of etcd. Clients match on
 //! both.
 //!
-//! An error without an equivalent in etcd gets the closest code and its own text. No text may
-//! contain the address of a member. A test lists every error, so a new one can't get its code by
-//! accident.
+//! An error that has no equivalent in etcd gets the closest code and its own text. No text may
+//! contain the address of a member. A test lists every error, so that a new error cannot get a code
+//! by accident.
 
 use std::borrow::Cow;
 
@@ -39,8 +39,8 @@ pub mod text {
     pub const NO_LEADER: &str = "etcdserver: no leader";
     /// A request that learners do not serve.
     pub const LEARNER: &str = "etcdserver: rpc not supported for learner";
-    /// A request for which there is no room at the moment. Go's client would give etcd's exact text
-    /// etcd's code.
+    /// A request for which there is no room at the moment. The text differs from etcd's, because
+    /// the Go client would otherwise replace the code with etcd's code.
     pub const TOO_MANY_REQUESTS: &str = "etcdserver: too many requests; try again";
     /// A request that exceeds a size limit.
     pub const TOO_LARGE: &str = "etcdserver: request is too large";
@@ -57,8 +57,8 @@ pub fn status(error: Error) -> Status {
     }
 }
 
-/// The beginning and the end of a long error text. It may quote a whole request, and errors are
-/// sent without a budget.
+/// Keeps only the beginning and the end of a long error text. The text may quote a whole request,
+/// and errors are sent without a budget.
 pub fn shortened(text: &str) -> Cow<'_, str> {
     const KEPT_BYTES: usize = UNCOUNTED_RESPONSE_BYTES / 4;
     if text.len() <= 2 * KEPT_BYTES {
@@ -80,6 +80,7 @@ pub fn with_shortened_text(status: &Status) -> Option<Status> {
 pub fn rejected(rejection: Rejection) -> Status {
     use Code::*;
     let with_own_text = |code| Status::new(code, rejection.to_string());
+
     let (code, text) = match &rejection {
         Rejection::EmptyKey => (InvalidArgument, text::EMPTY_KEY),
         Rejection::KeyTooLarge { .. }
@@ -208,7 +209,7 @@ fn not_done(why: &NotDone) -> Status {
     match why {
         NotDone::NoLeader | NotDone::NoState => Status::unavailable(text::NO_LEADER),
         NotDone::NotLeader => Status::unavailable("etcdserver: leader changed"),
-        // etcd has the code `ResourceExhausted` for this, which clients take as final.
+        // etcd uses the code `ResourceExhausted` for this, but clients treat that as final.
         NotDone::Busy => Status::unavailable(text::TOO_MANY_REQUESTS),
         NotDone::TooManyJoinFailures { .. } => {
             Status::resource_exhausted("etcdserver: too many requests")

@@ -1,9 +1,9 @@
-//! Ends an HTTP/2 request whose client has stopped reading, and so releases all that the response
-//! holds.
+//! Ends an HTTP/2 request whose client has stopped reading, and thereby releases everything that
+//! the response holds.
 //!
-//! The response can't end itself: the transport polls it only when the client has made room. So the
-//! body tells the future of its request when it has passed on data, and that future ends if no more
-//! is requested.
+//! The response cannot end itself, because the transport polls it only when the client has made
+//! room. Instead, the body tells its request's future when it has passed on data, and that future
+//! ends if no more data is requested.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -29,6 +29,7 @@ pub fn note_poll(had_data: bool) {
 pub async fn while_read(request: impl Future<Output = ()>) {
     let mut request = pin!(request);
     let mut timeout: Option<Pin<Box<Sleep>>> = None;
+
     poll_fn(|context| {
         let poll = || (request.as_mut().poll(context), HAD_DATA.with(Cell::get));
         match HAD_DATA.sync_scope(Cell::new(None), poll) {

@@ -24,7 +24,8 @@ use crate::api::{CallerIdentity, EtcdApi, RpcResult};
 
 /// Maximum number of passwords that are hashed at the same time; further ones wait.
 const MAX_HASHES: usize = 2;
-/// Maximum number of attempts for a change that other changes of users and roles overtake.
+/// The maximum number of attempts for a change that keeps being overtaken by other changes to users
+/// and roles.
 const MAX_CHANGE_ATTEMPTS: usize = 100;
 
 /// The Auth service of a member.
@@ -76,6 +77,7 @@ impl AuthService {
             };
             return text.ok_or_else(unread).map(|hash| Some(hash.into()));
         }
+
         let _turn = self.hashes.acquire().await.expect("it is never closed");
         let hash = tokio::task::spawn_blocking(move || hash_password(&password)).await;
         hash.expect("hashing does not panic").map(|hash| Some(hash.into())).map_err(rejected)
@@ -168,10 +170,12 @@ impl Auth for AuthService {
             std::mem::take(request.get_mut());
         self.check_change(&request, AuthChange::UserAdd { name: name.clone(), password: None })
             .await?;
+
         let password = match options.is_some_and(|options| options.no_password) {
             true => None,
             false => self.hashed(password, &hashed_password).await?,
         };
+
         let header = self.change(&request, AuthChange::UserAdd { name, password }).await?;
         Ok(Response::new(AuthUserAddResponse { header }))
     }
@@ -210,11 +214,13 @@ impl Auth for AuthService {
     ) -> RpcResult<AuthUserChangePasswordResponse> {
         let AuthUserChangePasswordRequest { name, password, hashed_password } =
             std::mem::take(request.get_mut());
+
         self.check_change(
             &request,
             AuthChange::UserPassword { name: name.clone(), password: None },
         )
         .await?;
+
         let password = self.hashed(password, &hashed_password).await?;
         let header = self.change(&request, AuthChange::UserPassword { name, password }).await?;
         Ok(Response::new(AuthUserChangePasswordResponse { header }))

@@ -56,6 +56,7 @@ impl Cluster for EtcdApi {
         let client = self
             .manager(&request, AdminAction::AddMember { addr: urls.concat(), is_learner })
             .await?;
+
         let addr = address(urls)?;
         let (_, before) = client.members().await.map_err(status)?;
         let is_new = before.iter().all(|member| member.record.addr != addr);
@@ -63,8 +64,11 @@ impl Cluster for EtcdApi {
         if is_learner && is_new && self.own_client().waiting_learners().len() >= max {
             return Err(status(Rejection::TooManyMembers { max: max as u64 }.into()));
         }
-        // A new member votes only when it has caught up, so it can't cost the quorum as in etcd.
+
+        // A new member votes only once it has caught up, so unlike in etcd it cannot cost the
+        // quorum.
         let (header, members) = client.member_add(&addr, is_learner).await.map_err(status)?;
+
         let position = members.iter().position(|member| member.record.addr == addr);
         let members = self.listed(members);
         let member = position.map(|position| members[position].clone());
@@ -100,12 +104,14 @@ impl Cluster for EtcdApi {
         let addr = request.get_ref().peer_ur_ls.concat();
         let wanted = MemberRecord { id, addr, ..MemberRecord::default() };
         let client = self.manager(&request, AdminAction::UpdateMember(wanted)).await?;
+
         let request = request.into_inner();
         let (_, members) = client.members().await.map_err(status)?;
         let known = members.into_iter().find(|member| member.record.id == id);
         let known = known.ok_or_else(|| status(Rejection::MemberNotFound { id }.into()))?;
         let addr = address(&request.peer_ur_ls)?;
         let record = MemberRecord { addr, ..known.record };
+
         let (header, members) = client.member_update(record).await.map_err(status)?;
         let members = self.listed(members);
         Ok(Response::new(MemberUpdateResponse {
@@ -125,6 +131,7 @@ impl Cluster for EtcdApi {
         } else {
             client.local_members().await
         };
+
         let (header, members) = listed.map_err(status)?;
         let members = self.listed(members);
         Ok(Response::new(MemberListResponse {
@@ -139,11 +146,13 @@ impl Cluster for EtcdApi {
     ) -> RpcResult<MemberPromoteResponse> {
         let id = NodeId(request.get_ref().id);
         let client = self.manager(&request, AdminAction::PromoteMember(id)).await?;
+
         let (_, members) = client.members().await.map_err(status)?;
-        let voter = |member: &Member| member.record.id == id && member.role.votes();
-        if members.iter().any(voter) {
+        let is_voter = |member: &Member| member.record.id == id && member.role.votes();
+        if members.iter().any(is_voter) {
             return Err(Status::failed_precondition(text::NOT_LEARNER));
         }
+
         let is_replica = members
             .iter()
             .any(|member| member.record.id == id && member.role == MemberRole::Replica);
@@ -153,6 +162,7 @@ impl Cluster for EtcdApi {
             }
             other => status(other),
         })?;
+
         let members = self.listed(members);
         Ok(Response::new(MemberPromoteResponse {
             header: convert::header_without_revision(header),
@@ -166,10 +176,10 @@ fn address(urls: &[String]) -> Result<String, Status> {
     let bad = || Status::invalid_argument(text::BAD_URLS);
     let [url] = urls else { return Err(bad()) };
     let url: http::Uri = url.parse().map_err(|_| bad())?;
-    let known = matches!(url.scheme_str(), Some("http" | "https"));
-    let plain = matches!(url.path(), "" | "/") && url.query().is_none();
+    let has_known_scheme = matches!(url.scheme_str(), Some("http" | "https"));
+    let has_no_path = matches!(url.path(), "" | "/") && url.query().is_none();
     match (url.host(), url.port_u16()) {
-        (Some(host), Some(port)) if known && plain && !host.is_empty() => {
+        (Some(host), Some(port)) if has_known_scheme && has_no_path && !host.is_empty() => {
             Ok(format!("{host}:{port}"))
         }
         _ => Err(bad()),

@@ -52,7 +52,7 @@ impl AuthorizedWait {
         self.etcd.departure_if(self.needs_leader)
     }
 
-    /// Waits until `candidate` is the first of `queue`. Returns it with the header of that moment;
+    /// Waits until `candidate` is first in `queue`. Returns it with the header of that moment, or
     /// `None` if its lease has ended.
     pub(super) async fn until_first(
         self,
@@ -65,16 +65,16 @@ impl AuthorizedWait {
                 Ok(first?.map(|header| (candidate, header)))
             }
             status = departure => {
-                // The client continues elsewhere with the same key. A delete from here could arrive
-                // when the client already holds the lock.
+                // The client continues on another member with the same key. A delete sent from here
+                // could arrive when the client already holds the lock.
                 candidate.keep();
                 Err(status)
             }
         }
     }
 
-    /// The result of `work`, unless the caller loses its permission in the meantime: to read the
-    /// keys `read`, or to write the key `writes`.
+    /// Returns the result of `work`, unless the caller in the meantime loses its permission to read
+    /// the keys in `read` or to write the key `writes`.
     pub(super) async fn run<W>(
         mut self,
         read: &KeyRange,

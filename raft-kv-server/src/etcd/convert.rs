@@ -136,11 +136,11 @@ pub fn txn_request(request: pb::TxnRequest) -> Converted<Txn> {
     txn_within(request, MAX_TXN_OPS)
 }
 
-/// Converts a transaction with at most `most` operations. The operations of a transaction count
-/// towards the limit of those nested in it.
-pub(super) fn txn_within(request: pb::TxnRequest, most: usize) -> Converted<Txn> {
+/// Converts a transaction with at most `max_ops` operations. A transaction's operations count
+/// towards the limit of the transactions nested in it.
+pub(super) fn txn_within(request: pb::TxnRequest, max_ops: usize) -> Converted<Txn> {
     let ops = request.compare.len().max(request.success.len()).max(request.failure.len());
-    let Some(left) = most.checked_sub(ops) else {
+    let Some(left) = max_ops.checked_sub(ops) else {
         return Err(Status::invalid_argument(text::TOO_MANY_OPS));
     };
 
@@ -178,10 +178,12 @@ fn compare(compare: pb::Compare) -> Converted<Compare> {
     if compare.key.is_empty() {
         return Err(Status::invalid_argument(text::EMPTY_KEY));
     }
+
     let range = KeyRange { key: compare.key, end: compare.range_end };
     let relation = CompareResult::try_from(compare.result).ok();
     let target = Target::try_from(compare.target).ok();
     let given = compare.target_union;
+
     let (op, target) = match (relation, target) {
         (Some(relation), Some(target)) => (operator(relation), compare_target(target, given)),
         // Only existing keys have a value to compare.
@@ -302,7 +304,7 @@ fn within(
     responses.into_iter().map(|response| pb::ResponseOp { response: Some(one(response)) }).collect()
 }
 
-/// The numbers of the keys that a rollback or an undo leaves as they are.
+/// Converts the counts of the keys that a rollback or an undo leaves unchanged.
 pub fn kept_counts(
     counts: raft_kv::backups::KeptCounts,
 ) -> Option<raft_kv_grpc::raftkv::KeptCounts> {
@@ -310,7 +312,7 @@ pub fn kept_counts(
     Some(raft_kv_grpc::raftkv::KeptCounts { leased, observed, control })
 }
 
-/// These keys.
+/// Converts the keys that a rollback or an undo leaves unchanged.
 pub fn kept_keys(keys: Vec<raft_kv::backups::KeptKey>) -> Vec<raft_kv_grpc::raftkv::KeptKey> {
     let message = |raft_kv::backups::KeptKey { key, class }| raft_kv_grpc::raftkv::KeptKey {
         key,

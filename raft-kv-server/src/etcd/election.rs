@@ -37,11 +37,14 @@ impl election_server::Election for EtcdApi {
         let CampaignRequest { name, lease, value } = request.into_inner();
         let election = Election::new(client, &name);
         let candidate = election.join(lease, value.clone()).await.map_err(failed)?;
+
         if candidate.earlier_value.as_ref().is_some_and(|earlier| *earlier != value) {
             candidate.proclaim(value).await.map_err(failed)?.ok_or_else(not_leader)?;
         }
+
         let (candidate, _) =
             wait.until_first(election.keys(), candidate).await?.ok_or_else(not_leader)?;
+
         // As in etcd, this is the header of the candidacy.
         let header = convert::header(candidate.header);
         let CandidateKey { key, created, lease } = candidate.keep();
@@ -114,8 +117,8 @@ struct Observer {
 }
 
 impl Observer {
-    /// If it has to wait for budget, it reports the leader after that, and skips the values in
-    /// between.
+    /// Reports a new leader. If it has to wait for budget, it reports the leader at the end of the
+    /// wait, and skips the values in between.
     async fn report(&self, header: Header, kv: KeyValue) {
         if header.revision <= self.reported.load(Ordering::Relaxed) {
             return;

@@ -1,5 +1,6 @@
-//! The response to a range request, encoded while the keys are read. So keys and values are copied
-//! once, from the store to the buffer that is sent.
+//! The response to a range request, which is encoded while the keys are being read. Keys and values
+//! are therefore copied only once, from the store to the buffer that is sent. The field numbers
+//! come from `RangeResponse` and `KeyValue` in etcd's protocol definitions.
 
 use std::ops::Range;
 
@@ -17,15 +18,15 @@ use super::convert;
 const HEAD_BYTES: usize = PREFIX_BYTES + 2 + 4 * 11;
 /// Initial size of the buffer. It is enough for a key with a short value.
 const FIRST_BYTES: usize = 512;
-/// A buffer of up to this size is made four times as large when it is full, a larger one twice.
+/// A full buffer of up to this size is quadrupled; a larger buffer is doubled.
 const FAST_GROWTH_BYTES: usize = 1024 * 1024;
 
-/// Keys in the form of the message, after space for what precedes them.
+/// The encoded keys, preceded by space for the prefix and the header.
 #[derive(Debug)]
 pub struct EncodedKeys {
     buffer: BytesMut,
     keys: usize,
-    /// Where the first and the last key are.
+    /// The positions of the first and the last key in the buffer.
     first: Range<usize>,
     last: Range<usize>,
 }
@@ -67,12 +68,15 @@ impl KeyCollector for EncodedKeys {
         let numbers = [kv.create_revision, kv.mod_revision, kv.version, kv.lease];
         let len =
             bytes_len(kv.key) + numbers.map(number_len).iter().sum::<usize>() + bytes_len(kv.value);
+
         let out = &mut self.buffer;
         let needed = 1 + encoded_len_varint(len as u64) + len;
         if out.capacity() - out.len() < needed {
             let more = if out.len() < FAST_GROWTH_BYTES { 3 * out.len() } else { 0 };
             out.reserve(needed.max(more));
         }
+
+        // The tag of the field `kvs`, which has the number 2 and is length-delimited.
         out.put_u8((2 << 3) | 2);
         encode_varint(len as u64, out);
         put_bytes(1, kv.key, out);
@@ -80,6 +84,7 @@ impl KeyCollector for EncodedKeys {
         if self.keys == 0 {
             self.first = self.last.clone();
         }
+
         put_number(2, kv.create_revision, out);
         put_number(3, kv.mod_revision, out);
         put_number(4, kv.version, out);
@@ -109,9 +114,12 @@ pub fn finish(header: Header, response: RangeResponse<EncodedKeys>) -> Bytes {
     let RangeResponse { kvs: EncodedKeys { mut buffer, .. }, more, count } = response;
     let rest = pb::RangeResponse { more, count, ..Default::default() };
     rest.encode(&mut buffer).expect("the buffer grows");
+
+    // The header is aligned to the end of the reserved space, so that it adjoins the keys.
     let head = pb::RangeResponse { header: convert::header(header), ..Default::default() };
     let begin = HEAD_BYTES - head.encoded_len();
     head.encode(&mut &mut buffer[begin..HEAD_BYTES]).expect("there is space for it");
+
     let len = u32::try_from(buffer.len() - begin).expect("the size of ranges is limited");
     buffer.advance(begin - PREFIX_BYTES);
     buffer[..PREFIX_BYTES].copy_from_slice(&prefix(len));

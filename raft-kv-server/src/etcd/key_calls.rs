@@ -1,9 +1,10 @@
 //! The frequent calls of the KV service: ranges, puts, deletes and transactions.
 //!
-//! tonic copies a message before it decodes it, wraps the bodies in several layers, and allocates
-//! memory for each step. That can take longer than a read. Here, a message is decoded where it was
-//! received, and the response is encoded into the buffer that is sent. Unusual requests are left to
-//! tonic: those that arrive in several parts, are compressed or are malformed.
+//! tonic copies a message before decoding it, wraps the bodies in several layers, and allocates
+//! memory at each step, which can take longer than the read itself. Here, a message is decoded
+//! where it was received, and the response is encoded directly into the buffer that is sent.
+//! Unusual requests, which arrive in several parts, are compressed or are malformed, are left to
+//! tonic.
 
 use std::pin::pin;
 
@@ -94,6 +95,7 @@ impl KeyCalls {
                 return response.map(ResponseBody::from);
             }
         };
+
         let sender = Sender { headers: &head.headers, certificate: Some(certificate) };
         let mut response = pin!(self.answer(call, sender, message));
         let result = match timeout(&head.headers) {
@@ -113,7 +115,8 @@ impl KeyCalls {
         sender: Sender<'_>,
         message: Bytes,
     ) -> Result<Response<ResponseBody>, Status> {
-        // The calls that are not boxed determine the size of this future, which is moved.
+        // Box the rarer calls, because the unboxed calls determine the size of this future, which
+        // gets moved.
         let (message, permit) = match call {
             KeyCall::Range => {
                 match self.kv.range_for(sender, decode(message)?, EncodedKeys::size).await? {
@@ -132,10 +135,12 @@ impl KeyCalls {
             }
             KeyCall::Txn => encode(Box::pin(self.kv.txn_for(sender, decode(message)?)).await?),
         };
+
         let mut body = ResponseBody::message(message);
         if permit.is_some() {
             body = response_budget::body(body, Some(self.etcd.budget().tracker(permit))).into();
         }
+
         let mut response = Response::new(body);
         response
             .headers_mut()
@@ -168,6 +173,7 @@ where
     if headers.contains_key("grpc-encoding") {
         return Err(Box::new((first, None)));
     }
+
     while let Some(frame) = body.frame().await {
         let next = match frame.map(Frame::into_data) {
             // Many clients end the body with an empty part.
@@ -182,6 +188,7 @@ where
         };
         return Err(Box::new((first, Some(next))));
     }
+
     let message =
         codec::single_message(&first).filter(|message| message.len() <= MAX_CLIENT_MESSAGE_BYTES);
     message.ok_or_else(|| Box::new((first, None)))

@@ -23,8 +23,8 @@ use crate::api::response_stream::ResponseStream;
 use crate::api::status::status;
 use crate::api::{EtcdApi, RpcResult, Sender};
 
-/// The KV service of a member. Serve it with the [routes](crate::listener::routes): its response to
-/// a large range is empty, and they send the keys while they read them.
+/// The KV service of a member. Serve it through the [routes](crate::listener::routes): its own
+/// response to a large range is empty, and the routes send the keys while reading them.
 #[derive(Clone, Debug)]
 pub struct KvService {
     etcd: EtcdApi,

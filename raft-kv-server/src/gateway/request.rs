@@ -204,7 +204,7 @@ mod tests {
     use tonic::Code;
 
     use super::*;
-    use crate::api::request_memory::RequestBudget;
+    use crate::api::request_memory::RequestMemoryBudget;
     use raft_kv::serving::FairBudget;
 
     const SOON: Duration = Duration::from_millis(30);
@@ -238,7 +238,7 @@ mod tests {
     async fn a_body_without_room_fails_with_its_own_status() {
         let caller = Identity { cluster: ClusterId(1), node: NodeId(1), role: Role::Client };
         let memory =
-            RequestMemory::take(&RequestBudget::new(FairBudget::new(64 * 1024, 0)), caller)
+            RequestMemory::take(&RequestMemoryBudget::new(FairBudget::new(64 * 1024, 0)), caller)
                 .unwrap();
         let body =
             memory.count(http::Request::new(Body::from(" ".repeat(64 * 1024))), None).into_body();

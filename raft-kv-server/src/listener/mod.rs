@@ -71,7 +71,7 @@ use self::socket::{Protocols, Socket, Stream};
 use crate::api::EtcdApi;
 use crate::api::connection::Connection;
 use crate::api::deadline::Deadlines;
-use crate::api::request_memory::{RequestBudget, RequestMemory, ResponseBody, until_sent};
+use crate::api::request_memory::{RequestMemory, RequestMemoryBudget, ResponseBody, until_sent};
 use crate::api::response_budget::Http1Connection;
 use crate::etcd::key_calls::{KeyCall, KeyCalls};
 use crate::orchestrator::certificates::CertificateService;
@@ -293,9 +293,9 @@ impl ListenerBuilder {
             stage: stage.subscribe(),
             connections: connections.clone(),
             worker_connections: FairBudget::new(max_connections / 2, 0),
-            requests: RequestBudget::new(pool.requests.clone()),
-            streams: RequestBudget::new(pool.streams.clone()),
-            worker_requests: RequestBudget::new(pool.worker_requests.clone()),
+            requests: RequestMemoryBudget::new(pool.requests.clone()),
+            streams: RequestMemoryBudget::new(pool.streams.clone()),
+            worker_requests: RequestMemoryBudget::new(pool.worker_requests.clone()),
             known: KnownSources::default(),
             handshakes: HandshakeQueue::new(pool.sizes.handshakes),
             enrollments: ConnectionStage::new(
@@ -342,10 +342,10 @@ struct ListenerContext {
     /// The part of them that workers can use.
     worker_connections: Arc<FairBudget<NodeId>>,
     /// The memory for requests in progress, except those of workers.
-    requests: Arc<RequestBudget>,
+    requests: Arc<RequestMemoryBudget>,
     /// For the calls that [stay open](stays_open).
-    streams: Arc<RequestBudget>,
-    worker_requests: Arc<RequestBudget>,
+    streams: Arc<RequestMemoryBudget>,
+    worker_requests: Arc<RequestMemoryBudget>,
     pool: Arc<MemoryPool>,
     known: KnownSources,
     handshakes: HandshakeQueue,

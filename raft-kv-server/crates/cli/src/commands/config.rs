@@ -18,8 +18,8 @@ pub fn run(args: &ConfigArgs, output: &mut Output) -> Result<(), Failure> {
         ConfigCommand::Check(_) => {
             let mut problems = loaded.check();
             if loaded.file.as_deref().is_some_and(installed::is_service_config) {
-problems.extend(loaded.values.iter().filter_map(unreadable_file));
-}
+                problems.extend(loaded.values.iter().filter_map(unreadable_file));
+            }
             if !problems.is_empty() {
                 return Err(invalid_settings(&problems));
             }

@@ -195,7 +195,7 @@ fn a_rotation_does_not_wait_for_nodes_that_are_known_to_be_stopped() {
     let rotated = member.cli_text(&["ca", "rotate", "--yes"]);
     rotated.assert_success();
     assert!(rotated.stdout.contains("1 of 1 members and 0 of 1 other nodes have moved to it"));
-    assert!(rotated.stderr.contains("expire: laptop"), "{rotated:?}");
+    assert!(rotated.stderr.contains("expires: laptop"), "{rotated:?}");
 
     let log = member.running.stop().unwrap().stderr;
     assert!(log.contains("ca-stop-waiting"), "{log}");

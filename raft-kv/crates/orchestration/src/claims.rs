@@ -7,7 +7,8 @@
 //! | only named | is created as [claimed](Task::is_claimed), until a manager adopts or ends it |
 //! | only stored | becomes [orphaned](TaskState::Orphaned), so that it is not started again |
 //!
-//! A claim is only a hint, and must never by itself give a worker access to a spec or an object.
+//! A claim is only a hint. A worker must never gain access to a spec or an object just by making
+//! a claim.
 //! Because a claim cannot be verified, tasks that are only named are accepted for just
 //! [`CLAIM_PERIOD`].
 

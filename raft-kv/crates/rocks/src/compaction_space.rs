@@ -4,7 +4,7 @@
 //! merge one file with a few others, but the merge of level 0 rewrites the whole *base level*, which
 //! is the first level after level 0 that is in use. RocksDB gives that merge priority over draining
 //! the base level. Under sustained writes, the base level therefore grows to several times its target
-//! size, and so does the space that the next merge needs.
+//! size. The space that the next merge needs grows with it.
 
 use raft_kv_store::tables::Table;
 use raft_kv_types::error::StorageFailure;

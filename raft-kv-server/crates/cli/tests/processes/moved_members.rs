@@ -106,7 +106,7 @@ fn a_detected_address_is_detected_again_and_a_missing_one_is_temporary() {
         });
         member.stop();
 
-        // An additional address, such as Docker's bridge, does not replace one that still works.
+        // The member keeps a working address when the machine gains another, such as Docker's.
         ip("address add 172.17.0.1/32 dev lo");
         assert_eq!(start(&[]).unwrap().addr, "10.8.0.1:2380");
     });

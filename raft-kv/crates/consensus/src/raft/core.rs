@@ -549,8 +549,8 @@ impl<L: LogView> RaftCore<L> {
     }
 
     /// Whether it is safe to start an election. raft-rs panics if it campaigns while the state
-    /// machine is behind the start of the log, and also if it wins while part of its log is not on
-    /// disk, which a single voter can do.
+    /// machine is behind the start of the log. It also panics if it wins an election before its
+    /// whole log is on disk, which can happen to a single voter.
     fn may_campaign(&self) -> bool {
         !self.installing() && !self.unpersisted()
     }

@@ -102,8 +102,8 @@ pub fn verifiers(roots: &Arc<RootCertStore>) -> Result<Verifiers, Rejection> {
 impl ChainVerifier {
     /// Creates a verifier for the roots and the revoked keys in `credentials`.
     pub fn new(credentials: &Credentials) -> Result<Self, Rejection> {
-        // A replaced root is not trusted by itself: the certificate must also have the key in its
-        // node's record. As for all certificates, that is checked after the handshake.
+        // A signature from a replaced root is not enough: the certificate's key must also match the
+        // node's record. That check happens after the handshake, as it does for all certificates.
         let trusted = credentials.signing_certificates();
         let roots = [&trusted[..], &credentials.replaced_roots].concat();
         let (clients, servers) = verifiers(&root_store(&roots)?)?;

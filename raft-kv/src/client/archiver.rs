@@ -239,7 +239,7 @@ impl Client {
         }
 
         if plan.key.is_none() {
-            Encryption::new(None, plan.allow_loss).check(self.keyed_content().await?)?;
+            Encryption::new(None, plan.allow_loss).check(self.archive_status().await?.needs_key)?;
         }
         Ok(())
     }

@@ -61,16 +61,19 @@ impl Client {
         let key = encryption.key();
         let part = create(file.into(), key, force).await?;
 
-        // If a rotation completes in between, the backup counts as outdated, which is the safe error.
-        let root = self.active_root().await?;
+        // Only an encrypted backup contains the root's key. If a rotation completes while the backup
+        // is being made, the backup counts as outdated, which errs on the safe side.
+        let root = match key {
+            Some(_) => Some(self.archive_status().await?.root),
+            None => None,
+        };
         let content = self.backup_stream(key).await?;
         encryption.check(content.info.needs_key)?;
         let (part, summary) = write_full(part, content, key).await?;
         blocking(|| part.finish()).await?;
 
         let time = to_millis(summary.info.made);
-        self.report_backup(BackupReport::Completed { time, root: key.and(Some(root)), due: None })
-            .await;
+        self.report_backup(BackupReport::Completed { time, root, due: None }).await;
         Ok(summary)
     }
 }

@@ -64,24 +64,20 @@ impl Client {
         Ok(target)
     }
 
-    /// What only an encrypted backup can restore of the current state.
-    pub(super) async fn keyed_content(&self) -> Result<KeyedContent, Error> {
+    /// Returns what a member reports about the current state along with any page of records: its
+    /// time, the active root, and the content that only an encrypted backup can restore. Unlike the
+    /// status of a member, this report is never out of date.
+    pub(super) async fn archive_status(&self) -> Result<ArchivedRecords, Error> {
+        // No record has changed after the highest index, so the page is empty.
         let page = PageReader::new(Index::MAX).request;
-        Ok(self.send(call::ArchivedRecords { page, key_created: None }).await?.1.needs_key)
-    }
-
-    /// The root that is active now. Unlike the status of a member, this is never out of date.
-    pub(super) async fn active_root(&self) -> Result<RootDigest, Error> {
-        let page = PageReader::new(Index::MAX).request;
-        Ok(self.send(call::ArchivedRecords { page, key_created: None }).await?.1.root)
+        Ok(self.send(call::ArchivedRecords { page, key_created: None }).await?.1)
     }
 
     /// The time on which this machine and a member agree, in milliseconds since 1970.
     pub(super) async fn agreed_time(&self) -> Result<i64, StartError> {
-        let page = PageReader::new(Index::MAX).request;
         let before = now_millis();
-        let (_, records) = self.send(call::ArchivedRecords { page, key_created: None }).await?;
-        Ok(agreed_time(before..=now_millis(), records.time)?)
+        let member_time = self.archive_status().await?.time;
+        Ok(agreed_time(before..=now_millis(), member_time)?)
     }
 
     async fn read_target(

@@ -45,6 +45,7 @@ mod serve;
 mod service_status;
 mod settings;
 mod signals;
+mod standard_stream;
 mod terminal_text;
 
 use std::process::ExitCode;

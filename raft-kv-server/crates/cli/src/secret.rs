@@ -15,6 +15,7 @@ use raft_kv::certificates::UnlockKey;
 use zeroize::Zeroizing;
 
 use crate::failure::Failure;
+use crate::standard_stream::is_standard_stream;
 
 /// Maximum number of bytes to read; every secret is shorter.
 const MAX_BYTES: u64 = 1024;
@@ -72,8 +73,8 @@ impl Secret {
 /// Like [`Secret::read_file`], for a secret that has no variable.
 pub fn read_secret_file(name: &str, file: &Path) -> Result<Zeroizing<String>, Failure> {
     let source =
-        if file == Path::new("-") { "standard input".into() } else { file.to_string_lossy() };
-    let read = match file == Path::new("-") {
+        if is_standard_stream(file) { "standard input".into() } else { file.to_string_lossy() };
+    let read = match is_standard_stream(file) {
         true => first_line(std::io::stdin().lock()),
         false => File::open(file).and_then(|file| first_line(BufReader::new(file))),
     };

@@ -35,6 +35,7 @@ use crate::output::text::size;
 use crate::secret::{JOIN_TOKEN, read_join_token, read_unlock_key};
 use crate::settings::{check, variables};
 use crate::signals::{Signals, ignore_hangups};
+use crate::standard_stream::is_standard_stream;
 use crate::{compat, self_restart, service_status};
 
 /// The exit code after a second signal. As after a crash, nothing is flushed.
@@ -87,7 +88,7 @@ async fn run(mut settings: Settings, output: &mut Output) -> Result<(), Failure>
     let is_new = !holds_member(&settings.data_dir);
     let unlock_key = unlock_key(&settings, is_new)?;
     // Standard input can be read only once, so the key is kept for a restart.
-    let is_from_input = settings.unlock_key_file.as_deref() == Some(Path::new("-"));
+    let is_from_input = settings.unlock_key_file.as_deref().is_some_and(is_standard_stream);
     let key_from_input = unlock_key.clone().filter(|_| is_from_input);
 
     let started = if is_new {
@@ -320,7 +321,7 @@ fn readmission(settings: &Settings) -> Option<Readmission> {
 /// The member's token file, unless it is a pipe, which can be read only once.
 fn readmission_from_file(settings: &Settings) -> Option<Readmission> {
     let file = JOIN_TOKEN.file(settings.token_file.as_deref())?;
-    let can_reread = file != Path::new("-") && (file.is_file() || !file.exists());
+    let can_reread = !is_standard_stream(&file) && (file.is_file() || !file.exists());
     can_reread.then(|| Readmission::from_file(file))
 }
 
@@ -331,7 +332,7 @@ fn unlock_key(settings: &Settings, is_new: bool) -> Result<Option<UnlockKey>, Fa
         // The file may be configured before autolock is turned on.
         true => {
             !settings.join.is_empty()
-                && file.is_none_or(|file| file == Path::new("-") || file.exists())
+                && file.is_none_or(|file| is_standard_stream(file) || file.exists())
         }
         false => is_locked(&settings.data_dir).unwrap_or(true),
     };

@@ -110,6 +110,21 @@ impl NewMember {
     /// Checks everything that can be checked before there is a cluster. Writes nothing that would
     /// prevent a second attempt.
     pub(crate) fn prepare(config: Config) -> Result<Self, StartError> {
+        Self::prepare_with_detected_addr(config, None)
+    }
+
+    /// Like [`prepare`](Self::prepare), but advertises `detected` unless the settings name an
+    /// address.
+    pub(crate) fn prepare_with_detected_addr(
+        mut config: Config,
+        detected: Option<String>,
+    ) -> Result<Self, StartError> {
+        let addr_source = match config.advertise_addr {
+            Some(_) => AddrSource::Setting,
+            None => AddrSource::Detected,
+        };
+        config.advertise_addr = config.advertise_addr.or(detected);
+
         let signer = config.external_signer.as_ref().map(Signer::new).transpose()?;
         let addr = validate_config(&config)?;
         let client_endpoint = ClientEndpoint::for_new_member(&config, &addr)?;
@@ -118,10 +133,6 @@ impl NewMember {
         dir.ensure_vacant()?;
         check_listen_addr(config.listen_addr)?;
 
-        let addr_source = match config.advertise_addr {
-            Some(_) => AddrSource::Setting,
-            None => AddrSource::Detected,
-        };
         Ok(Self { config, addr, addr_source, client_endpoint, signer, dir })
     }
 

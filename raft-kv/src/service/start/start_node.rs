@@ -216,24 +216,21 @@ impl Node {
     /// Joins the cluster that `token` belongs to, which may not be responding yet. With a cluster
     /// token, the cluster may not even exist yet.
     async fn join_or_create(
-        mut config: Config,
+        config: Config,
         token: &str,
         endpoints: &[String],
     ) -> Result<Self, StartError> {
         let readmission = Readmission::new(token);
         let token: MemberToken = token.parse()?;
 
-        let is_detected = config.advertise_addr.is_none();
-        if is_detected {
-            // With a cluster token, the member's position in the list matters.
-            let wait = matches!(token, MemberToken::Cluster(_));
-            config.advertise_addr = find_own_endpoint(config.listen_addr, endpoints, wait).await?;
-        }
+        // With a cluster token, the member's position in the list matters.
+        let wait = matches!(token, MemberToken::Cluster(_));
+        let own_endpoint = match config.advertise_addr {
+            Some(_) => None,
+            None => find_own_endpoint(config.listen_addr, endpoints, wait).await?,
+        };
 
-        let mut new = NewMember::prepare(config)?;
-        if is_detected {
-            new.addr_source = AddrSource::Detected;
-        }
+        let mut new = NewMember::prepare_with_detected_addr(config, own_endpoint)?;
         new.client_endpoint.close();
         let (joined, cluster_token) = match token {
             MemberToken::Join(token) => (Some(join_cluster(&new, &token, endpoints).await?), None),

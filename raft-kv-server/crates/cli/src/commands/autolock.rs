@@ -13,6 +13,7 @@ use crate::failure::Failure;
 use crate::output::secret_output::SecretOutput;
 use crate::output::{Output, json};
 use crate::secret::{UNLOCK_KEY, read_unlock_key};
+use crate::standard_stream::STANDARD_STREAM;
 
 pub async fn run(args: &AutolockArgs, output: &mut Output) -> Result<(), Failure> {
     let status = match &args.command {
@@ -66,7 +67,7 @@ async fn unlock(args: &UnlockArgs, output: &mut Output) -> Result<(), Failure> {
             if std::io::stdin().is_terminal() {
                 eprintln!("Enter the unlock key:");
             }
-            UNLOCK_KEY.read_file(Path::new("-"))?.parse::<UnlockKey>()?
+            UNLOCK_KEY.read_file(Path::new(STANDARD_STREAM))?.parse::<UnlockKey>()?
         }
     };
     raft_kv::certificates::unlock(&args.data_dir, &key).await?;

@@ -81,13 +81,9 @@ async fn rotate(
     let after = follower.run(!args.detach, output).await?;
 
     let steps = remaining_steps(args, &after, join_tokens);
-    output.advise(&match (after.rotation.is_some(), &steps[..]) {
-        (false, []) => "Nothing is left to do.".to_owned(),
-        (false, _) => format!("Left to do:\n- {}", steps.join("\n- ")),
-        (true, _) => {
-            let watch = "Wait for the rotation with `raft-kv ca status --watch`.".to_owned();
-            format!("Left to do:\n- {}", [vec![watch], steps].concat().join("\n- "))
-        }
+    output.advise(&match &steps[..] {
+        [] => "Nothing is left to do.".to_owned(),
+        steps => format!("Left to do:\n- {}", steps.join("\n- ")),
     });
     Ok(())
 }
@@ -97,7 +93,9 @@ fn remaining_steps(args: &RotateArgs, after: &CaStatus, join_tokens: usize) -> V
     let mut steps = Vec::new();
 
     let left_behind = nodes_left_behind(after);
-    if after.rotation.is_none() && !left_behind.is_empty() {
+    if after.rotation.is_some() {
+        steps.push("Wait for the rotation with `raft-kv ca status --watch`.".to_owned());
+    } else if !left_behind.is_empty() {
         steps.push(format!(
             "These nodes need a new certificate before their old one expires: {}. Start them, or \
              run `raft-kv cert renew` for them.",

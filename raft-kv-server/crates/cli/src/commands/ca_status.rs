@@ -146,6 +146,9 @@ impl GroupProgress {
 }
 
 /// The state of a rotation. A line is printed whenever it changes.
+///
+/// The serialized fields describe all nodes together, for scripts. People see members and other
+/// nodes separately, because only members can block a rotation.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 struct RotationProgress {
     phase: &'static str,
@@ -177,40 +180,17 @@ impl RotationProgress {
         let nodes = status.nodes.len();
         let [members, others] = progress_by_role(status);
 
-        match &status.rotation {
-            None => {
-                let phase = match target {
-                    _ if status.rotation_requested => "waiting",
-                    Some(target) if target != active_root => "aborted",
-                    Some(_) => "settled",
-                    None => "stable",
-                };
-                Self {
-                    phase,
-                    target: active_root,
-                    pending,
-                    excluded,
-                    nodes,
-                    blocked: false,
-                    members,
-                    others,
-                }
-            }
-            Some(rotation) => {
-                let phase = if rotation.aborting { "aborting" } else { rotation.phase.as_str() };
-                let blocked = status.is_blocked();
-                Self {
-                    phase,
-                    target: rotation.target,
-                    pending,
-                    excluded,
-                    nodes,
-                    blocked,
-                    members,
-                    others,
-                }
-            }
-        }
+        let phase = match (&status.rotation, target) {
+            (Some(rotation), _) if rotation.aborting => "aborting",
+            (Some(rotation), _) => rotation.phase.as_str(),
+            (None, _) if status.rotation_requested => "waiting",
+            (None, Some(target)) if target != active_root => "aborted",
+            (None, Some(_)) => "settled",
+            (None, None) => "stable",
+        };
+        let target = status.rotation.as_ref().map_or(active_root, |rotation| rotation.target);
+        let blocked = status.rotation.is_some() && status.is_blocked();
+        Self { phase, target, pending, excluded, nodes, blocked, members, others }
     }
 
     /// The number of nodes with a new certificate.
@@ -237,7 +217,7 @@ impl RotationProgress {
     }
 
     /// The line for a person who follows a rotation.
-    fn sentence(&self) -> String {
+    fn progress_line(&self) -> String {
         let root = short_digest(&self.target);
         let Self { members, others, .. } = self;
         let mut ready = format!("{} of {} members", members.ready(), members.total);
@@ -258,7 +238,7 @@ impl RotationProgress {
     }
 
     /// The first line of `ca status`.
-    fn text(&self) -> String {
+    fn status_line(&self) -> String {
         let root = short_digest(&self.target);
         let list = |what: &str, names: &[String]| match names {
             [] => String::new(),
@@ -391,11 +371,11 @@ impl<'a> RotationFollower<'a> {
             let is_minor = progress.pending.len() > SHOWN_NAMES && step(shown) == step(progress);
             let has_changed = match output.json() {
                 true => shown != progress,
-                false => shown.sentence() != progress.sentence(),
+                false => shown.progress_line() != progress.progress_line(),
             };
             has_changed && !is_minor
         });
-        if is_news { output.print(|| progress, || progress.sentence()) } else { Ok(()) }
+        if is_news { output.print(|| progress, || progress.progress_line()) } else { Ok(()) }
     }
 
     /// Ends the wait if none of the pending nodes is going to renew its certificate.
@@ -568,7 +548,7 @@ pub(super) fn status_json(status: &CaStatus) -> StatusJson<'_> {
 }
 
 pub(super) fn status_text(status: &CaStatus) -> String {
-    let mut text = RotationProgress::of(status, None).text();
+    let mut text = RotationProgress::of(status, None).status_line();
     for (at, digest) in status.digests.iter().enumerate() {
         match at {
             0 => text
@@ -668,7 +648,7 @@ mod tests {
              2026-01-01  PENDING  no key"
         );
         assert_eq!(
-            RotationProgress::of(&status(), None).sentence(),
+            RotationProgress::of(&status(), None).progress_line(),
             "1 of 1 members and 0 of 1 other nodes have moved; waiting for build"
         );
         let json = to_json(status_json(&status()));
@@ -685,7 +665,7 @@ mod tests {
         let mut status = status();
         status.now = from_seconds(206);
         let progress = RotationProgress::of(&status, None);
-        assert!(progress.blocked && progress.text().contains("blocked"), "{progress:?}");
+        assert!(progress.blocked && progress.status_line().contains("blocked"), "{progress:?}");
         assert!(blocked_error(&progress).contains("build"));
         let (old, new) = (status.digests[0], status.digests[1]);
         status.rotation = None;
@@ -717,7 +697,8 @@ mod tests {
         let mut status = status();
         let old = status.digests.remove(0);
         (status.rotation, status.pending) = (None, Vec::new());
-        let text = |status: &CaStatus| RotationProgress::of(status, Some(status.digests[0])).text();
+        let text =
+            |status: &CaStatus| RotationProgress::of(status, Some(status.digests[0])).status_line();
         assert!(
             text(&status).ends_with("; excluded: build (client 0000000000000002)\n"),
             "{}",

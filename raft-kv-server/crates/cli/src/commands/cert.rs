@@ -27,6 +27,7 @@ use crate::output::printed_commands::shell_word;
 use crate::output::secret_output::{Overwrite, SecretOutput};
 use crate::output::text::date;
 use crate::secret::JOIN_TOKEN;
+use crate::standard_stream::is_standard_stream;
 
 /// Number of consecutive rejections after which renewal gives up. A single one can come from a
 /// member that has not yet applied a change.
@@ -55,7 +56,7 @@ async fn issue(
     let endpoints = join_endpoints(&client.members().await?.1);
     // Check the destination before the certificate is issued: without its files a certificate is
     // useless.
-    let folder = match out == Path::new("-") {
+    let folder = match is_standard_stream(out) {
         true if io::stdout().is_terminal() => {
             return Err(Failure::usage("`--out -` prints a tar archive; add `| tar -x -C DIR`"));
         }

@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::error::Error as _;
 use std::io::Read as _;
-use std::path::Path;
 use std::time::SystemTime;
 
 use bytes::Bytes;
@@ -38,6 +37,7 @@ use crate::failure::{Failure, Kind};
 use crate::output::Output;
 use crate::output::json::{self, BytesField, Summary};
 use crate::output::text::{Text, labels_text, relative_time, table};
+use crate::standard_stream::is_standard_stream;
 
 type ClusterOrchestrator = Orchestrator<Client, SystemClock>;
 
@@ -277,7 +277,7 @@ fn spec_of(content: &ContentArgs) -> Result<Option<Bytes>, Failure> {
     let Some(path) = &content.spec else { return Ok(None) };
     let mut bytes = Vec::new();
     let most = MAX_REQUEST_BYTES as u64 + 1;
-    let read = match path == Path::new("-") {
+    let read = match is_standard_stream(path) {
         true => std::io::stdin().take(most).read_to_end(&mut bytes),
         false => std::fs::File::open(path).and_then(|file| file.take(most).read_to_end(&mut bytes)),
     };

@@ -13,12 +13,13 @@ use crate::connect::connect;
 use crate::failure::Failure;
 use crate::output::{Output, json};
 use crate::secret::read_secret_file;
+use crate::standard_stream::STANDARD_STREAM;
 
 pub async fn run(args: &PasswdArgs, output: &mut Output) -> Result<(), Failure> {
     let name = &args.user;
     let password = match args.password_file.as_deref() {
         None if std::io::stdin().is_terminal() => ask(name)?,
-        file => read_secret_file("password", file.unwrap_or(Path::new("-")))?,
+        file => read_secret_file("password", file.unwrap_or(Path::new(STANDARD_STREAM)))?,
     };
     if password.is_empty() {
         return Err(Failure::usage("the password is empty; nothing was changed"));

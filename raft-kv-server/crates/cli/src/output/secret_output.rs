@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use crate::args::SecretOutputArgs;
 use crate::failure::{Failure, Kind};
+use crate::standard_stream::is_standard_stream;
 
 /// The destination of a secret; standard output by default.
 #[derive(Default)]
@@ -53,7 +54,7 @@ impl SecretOutput {
     /// Prepares the file `out`, or checks standard output if no file is given. Commands call this
     /// before they connect, so that no secret is created that they cannot deliver.
     pub fn open(out: Option<&Path>, overwrite: Overwrite) -> Result<Self, Failure> {
-        let Some(path) = out.filter(|path| *path != Path::new("-")) else {
+        let Some(path) = out.filter(|path| !is_standard_stream(path)) else {
             return check_standard_output().map(|()| Self::default());
         };
 

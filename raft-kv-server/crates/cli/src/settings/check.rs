@@ -14,6 +14,7 @@ use raft_kv_server::listener::client_tls::ClientTlsFiles;
 use crate::args::{ListenArgs, Settings, SignerArgs};
 use crate::failure::Failure;
 use crate::secret::{JOIN_TOKEN, missing_join_token};
+use crate::standard_stream::is_standard_stream;
 
 /// The problem of a new member with a token, but without a list of members.
 pub const MISSING_JOIN: &str = "a token is given, but no member to join: add `--join HOST:PORT,…` \
@@ -117,7 +118,8 @@ fn unusable_token(settings: &Settings) -> Option<String> {
     let file = settings.token_file.as_deref();
     let members = &settings.join;
     // Standard input can only be read once.
-    let token = if file == Some(Path::new("-")) { None } else { JOIN_TOKEN.read(file).ok()? };
+    let token =
+        if file.is_some_and(is_standard_stream) { None } else { JOIN_TOKEN.read(file).ok()? };
     match token?.parse::<MemberToken>() {
         Ok(MemberToken::Join(_)) => None,
         Ok(MemberToken::Cluster(_)) => {
@@ -166,7 +168,7 @@ fn unreachable(name: &str, advertised: Option<&str>) -> Option<String> {
 
 fn unreadable(name: &str, file: Option<&Path>) -> Option<String> {
     // `-` is standard input.
-    let file = file.filter(|file| *file != Path::new("-"))?;
+    let file = file.filter(|file| !is_standard_stream(file))?;
     let error = File::open(file).err()?;
     Some(format!("{name}: {}: {error}", file.display()))
 }

@@ -8,13 +8,11 @@ use raft_kv::backups::{BackupStream, Location};
 
 use crate::failure::Failure;
 use crate::secret::BACKUP_KEY;
-
-/// The argument for standard input or output.
-const STANDARD_STREAM: &str = "-";
+use crate::standard_stream::is_standard_stream;
 
 /// The location to write a backup to.
 pub fn destination(argument: &Path) -> Result<Location, Failure> {
-    if argument == Path::new(STANDARD_STREAM) {
+    if is_standard_stream(argument) {
         return stream("standard output", &io::stdout(), "> FILE");
     }
     location(argument)
@@ -22,7 +20,7 @@ pub fn destination(argument: &Path) -> Result<Location, Failure> {
 
 /// The location to read a backup from. `key_file` is the option that names its key.
 pub fn source(argument: &Path, key_file: Option<&Path>) -> Result<Location, Failure> {
-    if argument != Path::new(STANDARD_STREAM) {
+    if !is_standard_stream(argument) {
         return location(argument);
     }
 
@@ -51,7 +49,7 @@ fn stream(name: &str, stream: &impl AsFd, redirection: &str) -> Result<Location,
 
 /// The location of a path or a URL. Makes no request.
 pub fn location(argument: &Path) -> Result<Location, Failure> {
-    if argument == Path::new(STANDARD_STREAM) {
+    if is_standard_stream(argument) {
         return Err(Failure::usage("this command cannot use `-`; name a file or a directory"));
     }
 

@@ -34,6 +34,7 @@ use crate::output::text::{closed_fences, timestamp};
 use crate::output::{Output, json};
 use crate::secret::{JOIN_TOKEN, read_backup_key};
 use crate::serve;
+use crate::standard_stream::is_standard_stream;
 
 pub async fn run(args: BackupArgs, output: &mut Output) -> Result<(), Failure> {
     match args.command {
@@ -52,7 +53,7 @@ fn file_error(file: &Path, why: impl std::fmt::Display) -> Failure {
 }
 
 fn key(file: &Path, output: &mut Output) -> Result<(), Failure> {
-    if file == Path::new("-") {
+    if is_standard_stream(file) {
         SecretOutput::open(None, Overwrite::Refuse)?;
         let text = Zeroizing::new(BackupKey::generate().to_text());
         return output.print(|| json::field("key", text.as_str()), || text.to_string());

@@ -11,7 +11,7 @@ use raft_kv_rocks::state::{StateDb, StateOptions};
 use raft_kv_store::watch::{WatchHub, WatchHubOptions, WatchPoll};
 use raft_kv_store::{Command, EntryData, StateMachine, StateStore, read};
 use raft_kv_types::{
-    ClusterId, CommittedEntry, HardState, KeyRange, NodeId, RangeRequest, SnapshotMeta,
+    ClusterId, CommittedEntry, HardState, KeyRange, NodeId, RangeRequest, Revision, SnapshotMeta,
     WatchRequest,
 };
 
@@ -46,8 +46,10 @@ pub const ALL: &[HotPath] = &[
     HotPath { name: "apply an entry of 16 new keys", rounds: 100, run: apply_new },
     HotPath { name: "apply an entry of 16 known keys", rounds: 100, run: apply_known },
     HotPath { name: "the same, scattered, read and flushed", rounds: 1000, run: apply_scattered },
+    HotPath { name: "the same with a full write buffer", rounds: 3000, run: apply_unflushed },
     HotPath { name: "a put to 100 watchers", rounds: 200, run: watch },
     HotPath { name: "read a key", rounds: 20_000, run: get },
+    HotPath { name: "read a key at an old revision", rounds: 5000, run: get_old },
     HotPath { name: "read 100 keys", rounds: 100, run: range },
 ];
 
@@ -125,23 +127,38 @@ fn apply_known(rounds: Rounds, dir: &Path) {
     entries.into_iter().take(rounds.run).for_each(|entry| apply(&mut machine, entry));
 }
 
-/// As in a member under load: the keys are in no order, a reader holds the previous state, and
-/// flushes count.
-fn apply_scattered(rounds: Rounds, dir: &Path) {
-    const KEYS: u64 = 10_000;
-    const ENTRIES_PER_FLUSH: u64 = 500;
-    let mut machine = machine(dir, KEYS / PUTS);
-    let store = machine.store().clone();
+/// The number of keys that the paths with scattered puts overwrite.
+const SCATTERED_KEYS: u64 = 10_000;
+
+/// Returns a state machine, and `count` entries that overwrite its keys in no particular order.
+fn scattered_puts(dir: &Path, count: usize) -> (StateMachine<StateDb>, Vec<CommittedEntry>) {
+    let machine = machine(dir, SCATTERED_KEYS / PUTS);
     let first = machine.applied().index + 1;
-    let put = |number: u64| Command::Put(data::put(data::key(number * 7919 % KEYS)));
+
+    let put = |number: u64| Command::Put(data::put(data::key(number * 7919 % SCATTERED_KEYS)));
     let entry = |at: u64| data::commands(first + at, (at * PUTS..(at + 1) * PUTS).map(put));
-    let entries: Vec<_> = (0..rounds.prepared as u64).map(entry).collect();
-    for entry in entries.into_iter().take(rounds.run) {
-        if (entry.index - first).is_multiple_of(ENTRIES_PER_FLUSH) {
+    (machine, (0..count as u64).map(entry).collect())
+}
+
+/// The worst case for the write buffer: a reader always holds the previous state, and flushes are
+/// frequent.
+fn apply_scattered(rounds: Rounds, dir: &Path) {
+    const ENTRIES_PER_FLUSH: usize = 500;
+    let (mut machine, entries) = scattered_puts(dir, rounds.prepared);
+    let store = machine.store().clone();
+
+    for (at, entry) in entries.into_iter().take(rounds.run).enumerate() {
+        if at.is_multiple_of(ENTRIES_PER_FLUSH) {
             store.flush().expect("the disk works");
         }
         store.view(|_| apply(&mut machine, entry));
     }
+}
+
+/// A member that only receives puts. The buffer grows to its usual size, and is flushed at the end.
+fn apply_unflushed(rounds: Rounds, dir: &Path) {
+    let (mut machine, entries) = scattered_puts(dir, rounds.prepared);
+    entries.into_iter().take(rounds.run).for_each(|entry| apply(&mut machine, entry));
 }
 
 /// A hub at revision 1 with idle watchers of a range.
@@ -175,6 +192,19 @@ fn get(rounds: Rounds, dir: &Path) {
     }
 }
 
+/// Reads versions that are still in the write buffer, among about 50,000 other old versions.
+fn get_old(rounds: Rounds, dir: &Path) {
+    let (mut machine, entries) = scattered_puts(dir, 3000);
+    let revision = machine.revision();
+    entries.into_iter().for_each(|entry| apply(&mut machine, entry));
+
+    let keys: Vec<_> =
+        (0..rounds.prepared as u64).map(|number| data::key(number * 7 % SCATTERED_KEYS)).collect();
+    for key in keys.into_iter().take(rounds.run) {
+        read_range_at(&machine, KeyRange::key(key), revision, 1);
+    }
+}
+
 fn range(rounds: Rounds, dir: &Path) {
     let machine = machine(dir, 100);
     for _ in 0..rounds.run {
@@ -187,7 +217,16 @@ fn range(rounds: Rounds, dir: &Path) {
 }
 
 fn read_range(machine: &StateMachine<StateDb>, range: KeyRange, keys: usize) {
-    let request = RangeRequest { range, ..RangeRequest::default() };
+    read_range_at(machine, range, 0, keys);
+}
+
+fn read_range_at(
+    machine: &StateMachine<StateDb>,
+    range: KeyRange,
+    revision: Revision,
+    keys: usize,
+) {
+    let request = RangeRequest { range, revision, ..RangeRequest::default() };
     let found = machine.store().view(|view| read::range(view, &request));
     let (_, found) = found.expect("the disk works").expect("the request is valid");
     assert_eq!(black_box(found).kvs.len(), keys);

@@ -66,7 +66,9 @@ impl FrameReader {
         let mut chunks: [Bytes; 32] = std::array::from_fn(|_| Bytes::new());
         match self.stream.read_chunks(&mut chunks).await {
             Ok(Some(count)) => {
-                chunks[..count].iter().for_each(|chunk| self.buffer.extend_from_slice(chunk));
+                let chunks = &chunks[..count];
+                self.buffer.reserve(chunks.iter().map(Bytes::len).sum());
+                chunks.iter().for_each(|chunk| self.buffer.extend_from_slice(chunk));
                 Ok(true)
             }
             Ok(None) if self.buffer.is_empty() => Ok(false),

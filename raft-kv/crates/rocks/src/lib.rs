@@ -3,7 +3,7 @@
 //! | Module | Holds |
 //! |---|---|
 //! | [`state`] | the store: writes, flushes and views |
-//! | `state_version`, `shared_snapshot` | what a view reads: recent writes in memory, and RocksDB below them |
+//! | `state_version`, `sorted_runs`, `shared_snapshot` | what a view reads: recent writes in memory, and RocksDB below them |
 //! | `value_files`, `value_cache` | large values: the collection of their garbage, and their cache |
 //! | `database`, `data_files`, `generations` | RocksDB's settings, errors and files, and the directories of the state |
 //! | [`compaction_space`] | the disk space that the next compaction needs |
@@ -29,6 +29,7 @@ mod generations;
 pub mod limits;
 pub mod scrub;
 mod shared_snapshot;
+mod sorted_runs;
 pub mod state;
 mod state_version;
 mod value_cache;

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 
 use bytes::Bytes;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use raft_kv_store::tables::{
     Pairs, StateBatch, StateStore, StateView, Table, Visitor, with_changes,
 };
@@ -40,7 +40,8 @@ use crate::generations::{
     Database, generation_folder, generations, install, io_failed, make_private_dir,
 };
 use crate::shared_snapshot::SharedSnapshot;
-use crate::state_version::{RecentWrites, StateVersion, with_own_memory};
+use crate::sorted_runs::{Record, Run};
+use crate::state_version::{CopiedBatch, RecentWrites, StateVersion};
 
 /// The maximum number of tombstones that a brief read skips at once.
 const MAX_BRIEFLY_SKIPPED: u64 = 1000;
@@ -343,14 +344,23 @@ impl StateStore for StateDb {
         let begun = Instant::now();
         self.shared.check_known()?;
 
-        let batch = with_own_memory(batch);
+        let batch = CopiedBatch::new(batch);
         let values = self.shared.current.lock().values.clone();
-        values.write(&batch);
-        let (before, unflushed) = self.shared.change(|version| {
+        values.write(&batch.records);
+        let (before, unflushed, mut due_for_merge) = self.shared.change(|version| {
             let before = version.unflushed_bytes();
             version.write(batch);
-            (before, version.unflushed_bytes())
+            (before, version.unflushed_bytes(), version.runs().due_for_merge())
         });
+
+        // A merge can take milliseconds, so it happens outside the lock that readers need.
+        while let Some(inputs) = due_for_merge {
+            let merged = Run::merge(&inputs);
+            due_for_merge = self.shared.change(|version| {
+                version.runs().replace(&inputs, merged);
+                version.runs().due_for_merge()
+            });
+        }
 
         // Back-pressure: writes slow down while compactions are behind, and wait if the buffer is
         // full.
@@ -374,6 +384,15 @@ impl StateStore for StateDb {
     }
 }
 
+/// A flush whose writes have not been passed to RocksDB yet.
+struct RunningFlush<'a> {
+    exclusive: MutexGuard<'a, ()>,
+    /// The content of RocksDB before this flush.
+    before: Arc<SharedSnapshot>,
+    /// `None` if there is nothing to flush.
+    writes: Option<Arc<RecentWrites>>,
+}
+
 impl StateShared {
     /// The current database.
     pub(crate) fn database(&self) -> Arc<Database> {
@@ -388,11 +407,23 @@ impl StateShared {
     /// Passes the buffered writes to RocksDB and flushes all tables atomically. Returns the
     /// database.
     pub(crate) fn flush(&self) -> Result<Arc<Database>, StorageFailure> {
-        let _flushing = self.flushing.lock();
+        self.finish_flush(self.begin_flush()?)
+    }
+
+    /// Sets the buffered writes aside for a flush. Later writes go into a new buffer.
+    fn begin_flush(&self) -> Result<RunningFlush<'_>, StorageFailure> {
+        let exclusive = self.flushing.lock();
         let before = self.current.lock().stored.clone();
+        self.check(before.database())?;
+
+        let writes = self.change(StateVersion::begin_flush);
+        Ok(RunningFlush { exclusive, before, writes })
+    }
+
+    fn finish_flush(&self, flush: RunningFlush<'_>) -> Result<Arc<Database>, StorageFailure> {
+        let RunningFlush { exclusive: _exclusive, before, writes } = flush;
         let database = before.database().clone();
-        self.check(&database)?;
-        let Some(writes) = self.change(StateVersion::begin_flush) else { return Ok(database) };
+        let Some(writes) = writes else { return Ok(database) };
         let begun = Instant::now();
 
         // Use a single batch, because RocksDB may flush at any time and must then have either all
@@ -473,9 +504,9 @@ fn write_batch(db: &DB, writes: &RecentWrites) -> WriteBatch {
         // unchanged and stay there, and every search for the head of a queue would have to skip it.
         // Such tombstones are therefore omitted, up to the first tombstone that is really needed.
         let mut removes_nothing = table == Table::Live;
-        let is_unknown = |key: &Bytes| matches!(db.get_pinned_cf(family, key), Ok(None));
+        let is_unknown = |key: &[u8]| matches!(db.get_pinned_cf(family, key), Ok(None));
 
-        for (key, value) in writes.table(table) {
+        for (key, value) in writes.range(table, b"", None) {
             match value {
                 Some(value) => batch.put_cf(family, key, value),
                 None if removes_nothing && is_unknown(key) => {}
@@ -528,7 +559,7 @@ impl<'v> StateDbView<'v> {
         table: Table,
         from: &[u8],
         to: Option<&[u8]>,
-    ) -> impl Iterator<Item = (&'a Bytes, &'a Option<Bytes>)> + use<'a, 'v> {
+    ) -> impl Iterator<Item = Record<'a>> + use<'a, 'v> {
         let written = self.version.map(|version| version.written_in(table, from, to));
         written.into_iter().flatten().take_while(|(_, value)| {
             self.skipped.set(self.skipped.get() + u64::from(value.is_none()));
@@ -578,7 +609,7 @@ impl StateView for StateDbView<'_> {
         let Some(version) = self.version else { return self.read(table, key) };
         let read = || self.read(table, key);
         match version.written(table, key) {
-            Some(value) => Ok(value.clone()),
+            Some(value) => Ok(value),
             None if table == Table::Values => version.values.get(key, read),
             None => version.stored.get(table, key, read),
         }
@@ -598,7 +629,9 @@ impl StateView for StateDbView<'_> {
             Ok((key, value)) => Ok((Bytes::from(key), Bytes::from(value))),
             Err(error) => Err(self.failed(error)),
         }));
-        with_changes(stored, self.written_in(table, from, to))
+        let copy =
+            |(key, value): Record| (Bytes::copy_from_slice(key), value.map(Bytes::copy_from_slice));
+        with_changes(stored, self.written_in(table, from, to).map(copy))
     }
 
     fn visit(
@@ -624,10 +657,9 @@ impl StateView for StateDbView<'_> {
                 pairs.status().map_err(|error| self.failed(error))?;
             }
 
-            let is_next =
-                |(key, _): &(&Bytes, _)| stored.is_none_or(|(stored, _)| key[..] <= *stored);
+            let is_next = |(key, _): &Record| stored.is_none_or(|(stored, _)| *key <= stored);
             let (key, value) = match (written.next_if(is_next), stored) {
-                (Some((key, value)), _) => (&key[..], value.as_deref()),
+                (Some(record), _) => record,
                 (None, Some((key, value))) => (key, Some(value)),
                 (None, None) => return Ok(()),
             };
@@ -698,5 +730,7 @@ fn background_failed(folder: &Path) -> io::Error {
     }
 }
 
+#[cfg(test)]
+mod model_test;
 #[cfg(test)]
 pub(crate) mod tests;

@@ -12,8 +12,6 @@ use bytes::{Buf, Bytes, BytesMut};
 /// level.
 pub const MAX_DEPTH: u32 = 32;
 
-/// The initial buffer size, in bytes. Most frames and records fit without growing the buffer.
-const USUAL_BYTES: usize = 128;
 /// The number of items for which a list gets memory before they are decoded.
 const USUAL_ITEMS: usize = 16;
 
@@ -87,7 +85,8 @@ pub trait Wire: Sized {
 
     /// Encodes the value on its own.
     fn to_bytes(&self) -> Bytes {
-        let mut out = BytesMut::with_capacity(USUAL_BYTES);
+        // Counting the bytes first is cheaper than copying them each time the buffer grows.
+        let mut out = BytesMut::with_capacity(self.encoded_len());
         self.encode(&mut out);
         out.freeze()
     }

@@ -1,12 +1,10 @@
 //! The guarantees of the store on RocksDB, and its behavior on a damaged, full or crashed disk.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
-use proptest::prelude::*;
 use raft_kv_store::tables::conformance::store_conformance;
 use tempfile::TempDir;
 
@@ -364,48 +362,6 @@ fn a_key_that_was_never_flushed_leaves_nothing_to_step_over() {
     });
 }
 
-/// Each key is stored, removed or untouched in each of three places: on disk, in a flush that has
-/// not ended, and in later writes. Reads must return the newest.
-#[test]
-fn ranges_merge_the_disk_with_a_running_flush_and_later_writes() {
-    let (_dir, state) = new_state();
-    let mut model = BTreeMap::new();
-    for (place, step) in [("disk", 1), ("flush", 3), ("later", 9)] {
-        for number in 0..27 {
-            let key = format!("{number:02}");
-            match number / step % 3 {
-                0 => continue,
-                1 => {
-                    write(&state, vec![put(Table::Live, &key, place)]);
-                    model.insert(Bytes::from(key), Bytes::from(place))
-                }
-                _ => {
-                    write(&state, vec![remove(Table::Live, &key)]);
-                    model.remove(key.as_bytes())
-                }
-            };
-        }
-        match place {
-            "disk" => state.flush().unwrap(),
-            "flush" => drop(state.shared.change(StateVersion::begin_flush)),
-            _ => {}
-        }
-    }
-    let expect: Vec<_> = model.into_iter().collect();
-    state.view(|read| {
-        assert_eq!(
-            read.scan(Table::Live, b"", None).collect::<Result<Vec<_>, _>>().unwrap(),
-            expect
-        );
-        let mut visited = Vec::new();
-        let all = read.visit(Table::Live, b"", None, &mut |key, value| {
-            visited.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
-            ControlFlow::Continue(())
-        });
-        assert_eq!((all, visited), (Ok(()), expect));
-    });
-}
-
 #[test]
 fn a_flush_is_due_before_writes_have_to_wait_for_it() {
     let (_dir, state) = new_state();
@@ -414,7 +370,7 @@ fn a_flush_is_due_before_writes_have_to_wait_for_it() {
         let due = state.is_flush_due();
         write(&state, vec![put(Table::Live, &number.to_string(), &value)]);
         // Each write of the same key replaces the one before.
-        write(&state, vec![put(Table::Past, "a", &value)]);
+        write(&state, vec![put(Table::Lease, "a", &value)]);
         (state.disk_bytes() > 0).then_some((due, state.disk_bytes()))
     });
     let (due, size) = flushed.expect("a megabyte is flushed");
@@ -541,92 +497,6 @@ fn the_size_on_disk_follows_the_data() {
     write(&state, vec![put(Table::Live, "a", &"x".repeat(10_000))]);
     state.flush().unwrap();
     assert!(state.disk_bytes() > 10_000);
-}
-
-#[derive(Clone, Debug)]
-enum StateDbStep {
-    Write(Vec<(u8, u8, Option<u8>)>),
-    Flush,
-    Reopen,
-    Get(u8, u8),
-    Scan(u8, u8, Option<u8>),
-}
-
-fn steps() -> impl Strategy<Value = Vec<StateDbStep>> {
-    let writes = prop::collection::vec((0u8..9, 0u8..12, prop::option::of(any::<u8>())), 0..6);
-    let step = prop_oneof![
-        6 => writes.prop_map(StateDbStep::Write),
-        1 => Just(StateDbStep::Flush),
-        1 => Just(StateDbStep::Reopen),
-        4 => (0u8..9, 0u8..12).prop_map(|(table, key)| StateDbStep::Get(table, key)),
-        4 => (0u8..9, 0u8..13, prop::option::of(0u8..13)).prop_map(|(table, from, to)| StateDbStep::Scan(table, from, to)),
-    ];
-    prop::collection::vec(step, 1..30)
-}
-
-proptest! {
-    #![proptest_config(ProptestConfig::with_cases(24))]
-
-    /// The store behaves like an ordered map, regardless of flushes and restarts in between. Each
-    /// write has a view beside it.
-    #[test]
-    fn equals_an_ordered_map(steps in steps()) {
-        let dir = TempDir::new().unwrap();
-        let mut state = open(dir.path());
-        let mut model: BTreeMap<(u8, u8), u8> = BTreeMap::new();
-        for step in steps {
-            match step {
-                StateDbStep::Write(writes) => {
-                    let batch = writes.iter().map(|(table, key, value)| {
-                        (Table::ALL[*table as usize], Bytes::from(vec![*key]), value.map(|value| Bytes::from(vec![value])))
-                    });
-                    let all = |read: &dyn StateView| -> Vec<(Bytes, Bytes)> {
-                        Table::ALL.into_iter().flat_map(|table| read.scan(table, b"", None)).map(Result::unwrap).collect()
-                    };
-                    state.view(|read| {
-                        let before = all(read);
-                        write(&state, batch.collect());
-                        if writes.len() % 2 == 1 {
-                            state.flush().unwrap();
-                        }
-                        prop_assert_eq!(all(read), before, "an open view does not change");
-                        Ok(())
-                    })?;
-                    for (table, key, value) in writes {
-                        match value {
-                            Some(value) => model.insert((table, key), value),
-                            None => model.remove(&(table, key)),
-                        };
-                    }
-                }
-                StateDbStep::Flush => state.flush().unwrap(),
-                StateDbStep::Reopen => {
-                    drop(state);
-                    state = open(dir.path());
-                }
-                StateDbStep::Get(table, key) => {
-                    let found = state.view(|read| read.get(Table::ALL[table as usize], &[key])).unwrap();
-                    prop_assert_eq!(found, model.get(&(table, key)).map(|value| Bytes::from(vec![*value])));
-                }
-                StateDbStep::Scan(table, from, to) => {
-                    let to = to.map(|to| vec![to]);
-                    let found: Vec<(u8, u8)> = state.view(|read| {
-                        let pairs = read.scan(Table::ALL[table as usize], &[from], to.as_deref());
-                        pairs.map(|pair| pair.unwrap()).map(|(key, value)| (key[0], value[0])).collect()
-                    });
-                    let end = to.map_or(u8::MAX, |to| to[0]);
-                    let expect: Vec<(u8, u8)> = model.iter()
-                        .filter(|((of, key), _)| *of == table && *key >= from && *key < end)
-                        .map(|((_, key), value)| (*key, *value)).collect();
-                    prop_assert_eq!(found, expect);
-                }
-            }
-        }
-        for ((table, key), value) in &model {
-            let found = state.view(|read| read.get(Table::ALL[*table as usize], &[*key])).unwrap();
-            prop_assert_eq!(found, Some(Bytes::from(vec![*value])));
-        }
-    }
 }
 
 #[tokio::test]

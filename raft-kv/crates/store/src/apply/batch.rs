@@ -98,8 +98,8 @@ impl ApplyOutput {
     /// Adds the results of later entries.
     pub fn append(&mut self, later: Self) {
         self.large.extend(later.large);
-        self.outcomes.extend(later.outcomes);
-        self.changes.extend(later.changes);
+        append_or_take(&mut self.outcomes, later.outcomes);
+        append_or_take(&mut self.changes, later.changes);
         self.members_changed |= later.members_changed;
         self.leases.extend(later.leases);
         self.auth_changed = later.auth_changed.or(self.auth_changed);
@@ -110,6 +110,11 @@ impl ApplyOutput {
         self.audit.extend(later.audit);
         self.forget_log |= later.forget_log;
     }
+}
+
+/// Appends `later` to `list`, without copying the items in the usual case that `list` is empty.
+fn append_or_take<T>(list: &mut Vec<T>, later: Vec<T>) {
+    if list.is_empty() { *list = later } else { list.extend(later) }
 }
 
 /// An applied change, for the audit log.
@@ -241,6 +246,17 @@ struct OpenRevision {
     events: Vec<Event>,
     /// The same changes as they will be logged.
     changes: Vec<ChangeRecord>,
+}
+
+impl OpenRevision {
+    fn add_event(&mut self, event: Event) {
+        // Most revisions have a single event. A vector would allocate room for four, which the watch
+        // hub would then have to give back.
+        if self.events.is_empty() {
+            self.events.reserve_exact(1);
+        }
+        self.events.push(event);
+    }
 }
 
 /// Completed revisions whose record in [`Table::Log`] is not written yet.
@@ -406,7 +422,7 @@ impl<'a> ApplyBatch<'a> {
         }
 
         let kv = KeyValue { value, ..stored.without_value(key) };
-        self.open.events.push(Event { kind: EventKind::Put, kv, prev });
+        self.open.add_event(Event { kind: EventKind::Put, kv, prev });
         Ok(())
     }
 
@@ -429,7 +445,7 @@ impl<'a> ApplyBatch<'a> {
         let prev = self.supersede(&key, before)?;
         self.overlay.remove(Table::Live, key.clone());
         let kv = KeyValue { key, mod_revision: self.next(), ..KeyValue::default() };
-        self.open.events.push(Event { kind: EventKind::Delete, kv, prev });
+        self.open.add_event(Event { kind: EventKind::Delete, kv, prev });
         Ok(())
     }
 

@@ -42,8 +42,11 @@ pub fn apply_entry(batch: &mut ApplyBatch, entry: CommittedEntry) -> Result<(), 
     batch.entry.authors.begin(time);
     batch.entry.term = term;
     batch.entry.disk_limit = disk_limit;
-    for proposal in proposals {
-        let outcome = apply_proposal(batch, &proposal)?;
+    batch.output.outcomes.reserve(proposals.len());
+    batch.output.changes.reserve(proposals.len());
+
+    for proposal in &proposals {
+        let outcome = apply_proposal(batch, proposal)?;
         let is_step = matches!(proposal.command, Command::ContinueJob) && outcome.result.is_ok();
         batch.output.outcomes.push(outcome);
 

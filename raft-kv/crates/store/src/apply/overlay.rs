@@ -142,6 +142,7 @@ impl StateView for Layers<'_> {
         }
         let upper = to.map_or(Bound::Unbounded, Bound::Excluded);
         let pending = self.pending[table as usize].range::<[u8], _>((Bound::Included(from), upper));
+        let pending = pending.map(|(key, value)| (key.clone(), value.clone()));
         with_changes(self.base.scan(table, from, to), pending)
     }
 }

@@ -120,7 +120,9 @@ impl EntryData {
 
     /// Encodes the proposals, followed by the other fields.
     pub fn to_bytes(&self) -> Bytes {
-        let mut out = BytesMut::with_capacity(128 * self.proposals.len());
+        let len =
+            self.proposals.encoded_len() + self.time.encoded_len() + self.disk_limit.encoded_len();
+        let mut out = BytesMut::with_capacity(len);
         self.proposals.encode(&mut out);
         self.time.encode(&mut out);
         self.disk_limit.encode(&mut out);

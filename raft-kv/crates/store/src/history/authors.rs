@@ -11,6 +11,12 @@ use crate::command::proposal::Proposal;
 use crate::tables::format::{LogRecord, RecordAuthors, log_key};
 use crate::tables::{StateView, Table};
 
+/// Compares two strings that are usually empty. `==` would pass an empty string's dangling pointer to
+/// `memcmp`, whose AVX-512 version then takes hundreds of cycles to suppress the page fault.
+fn is_same_text(left: &str, right: &str) -> bool {
+    left.len() == right.len() && (left.is_empty() || left == right)
+}
+
 /// The authors in the entry that is being applied.
 #[derive(Debug, Default)]
 pub struct EntryAuthors {
@@ -69,10 +75,10 @@ impl EntryAuthors {
         // Reuse an author that already occurs in this entry.
         let is_same = |known: &Author| {
             (known.member, known.node) == (member, node)
-                && (node.is_some() || known.name == common_name)
-                && known.user == user
-                && known.reason == reason
-                && known.on_behalf_of == on_behalf_of
+                && (node.is_some() || is_same_text(&known.name, common_name))
+                && is_same_text(&known.user, user)
+                && is_same_text(&known.reason, reason)
+                && is_same_text(&known.on_behalf_of, on_behalf_of)
         };
         if let Some(position) = self.known.iter().position(is_same) {
             self.current = position;

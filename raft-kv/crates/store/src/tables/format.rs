@@ -437,10 +437,11 @@ pub fn from_ordered(table: Table, key: &[u8]) -> Result<i64, StorageFailure> {
 /// Escapes `key` so that no escaped key is a prefix of another, while preserving the order of keys.
 /// A zero byte becomes `00 ff`, and `00 01` terminates the key.
 pub fn escape(key: &[u8]) -> Vec<u8> {
-    let mut out = Vec::with_capacity(key.len() + 10);
-    for &byte in key {
-        out.push(byte);
-        if byte == 0 {
+    // Leave room for the terminator, and for the revision that `past_key` appends.
+    let mut out = Vec::with_capacity(key.len() + 2 + size_of::<Revision>());
+    for part in key.split_inclusive(|byte| *byte == 0) {
+        out.extend_from_slice(part);
+        if part.ends_with(&[0]) {
             out.push(0xff);
         }
     }

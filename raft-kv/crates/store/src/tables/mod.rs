@@ -99,7 +99,7 @@ pub type Visitor<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>;
 /// the pair with the same key, and its value is `None` if the key was removed.
 pub fn with_changes<'a>(
     stored: Pairs<'a>,
-    changes: impl Iterator<Item = (&'a Bytes, &'a Option<Bytes>)> + 'a,
+    changes: impl Iterator<Item = (Bytes, Option<Bytes>)> + 'a,
 ) -> Pairs<'a> {
     let mut changes = changes.peekable();
     if changes.peek().is_none() {
@@ -113,7 +113,7 @@ struct ChangedPairs<'a, I: Iterator> {
     changes: Peekable<I>,
 }
 
-impl<'a, I: Iterator<Item = (&'a Bytes, &'a Option<Bytes>)>> Iterator for ChangedPairs<'a, I> {
+impl<I: Iterator<Item = (Bytes, Option<Bytes>)>> Iterator for ChangedPairs<'_, I> {
     type Item = Result<(Bytes, Bytes), StorageFailure>;
 
     fn next(&mut self) -> Option<Self::Item> {
@@ -121,13 +121,13 @@ impl<'a, I: Iterator<Item = (&'a Bytes, &'a Option<Bytes>)>> Iterator for Change
             let Some((key, _)) = self.changes.peek() else { return self.stored.next() };
             match self.stored.peek() {
                 Some(Err(_)) => return self.stored.next(),
-                Some(Ok((stored, _))) if stored < *key => return self.stored.next(),
-                Some(Ok((stored, _))) if stored == *key => drop(self.stored.next()),
+                Some(Ok((stored, _))) if stored < key => return self.stored.next(),
+                Some(Ok((stored, _))) if stored == key => drop(self.stored.next()),
                 _ => {}
             }
             let (key, value) = self.changes.next().expect("the iterator was peeked");
             if let Some(value) = value {
-                return Some(Ok((key.clone(), value.clone())));
+                return Some(Ok((key, value)));
             }
         }
     }

@@ -17,12 +17,12 @@ import (
 
 func createTask(t *testing.T, client *raftkv.Client, task *raftkv.Task) string {
 	t.Helper()
-	return must(pb.NewTasksClient(client).Create(within(t), &pb.CreateTaskRequest{Task: task}))(t).Task.Id
+	return must(pb.NewTaskServiceClient(client).CreateTask(within(t), &pb.CreateTaskRequest{Task: task}))(t).Task.Id
 }
 
 func storedTask(t *testing.T, client *raftkv.Client, id string) *raftkv.Task {
 	t.Helper()
-	return must(pb.NewTasksClient(client).Get(within(t), &pb.GetTaskRequest{Id: id}))(t).Task
+	return must(pb.NewTaskServiceClient(client).GetTask(within(t), &pb.GetTaskRequest{Id: id}))(t).Task
 }
 
 // until returns the first changes that are wanted. The earlier ones must not start or stop anything.
@@ -123,9 +123,9 @@ func TestACopyOfAWorkerWaitsUntilTheOriginalHasClosed(t *testing.T) {
 	defer copied.Close()
 
 	eventually(t, "an alert names both processes", func() bool {
-		list := must(pb.NewAlertsClient(client).List(within(t), &pb.ListAlertsRequest{}))(t)
+		list := must(pb.NewAlertServiceClient(client).ListAlerts(within(t), &pb.ListAlertsRequest{}))(t)
 		return slices.ContainsFunc(list.Alerts, func(alert *pb.AlertRecord) bool {
-			return alert.Cause == pb.AlertCause_ALERT_DUPLICATE_WORKER
+			return alert.Cause == pb.AlertCause_ALERT_CAUSE_DUPLICATE_WORKER
 		})
 	})
 	createTask(t, client, raftkv.NewTask("job", 1, original.ID(), nil))
@@ -140,7 +140,7 @@ func TestAWorkerThatCannotRecordTasksIsUnhealthyUntilItCan(t *testing.T) {
 	client, config := c.connect("manager"), c.config("worker", "worker")
 	agent, _ := c.startAgent(config)
 	stored := func() *raftkv.Worker {
-		return must(pb.NewTasksClient(client).GetNode(within(t), &pb.GetNodeRequest{Id: agent.ID()}))(t).Node
+		return must(pb.NewTaskServiceClient(client).GetNode(within(t), &pb.GetNodeRequest{Id: agent.ID()}))(t).Node
 	}
 
 	// A file can't replace a directory.

@@ -92,12 +92,12 @@ func (n *node) enroll(ctx context.Context, text string) (*identity.Identity, err
 		return nil, err
 	}
 	defer conn.Close()
-	issued, err := pb.NewEnrollmentClient(classified{conn}).Enroll(ctx,
+	issued, err := pb.NewEnrollmentServiceClient(classified{conn}).EnrollNode(ctx,
 		&pb.EnrollNodeRequest{Secret: token.Secret, Request: request, Name: n.name})
 	if err != nil {
 		return nil, err
 	}
-	return n.store(key, issued, "")
+	return n.store(key, issued.Certificate, "")
 }
 
 // dialEnrollment opens a connection for one request of a node without a usable certificate.
@@ -127,7 +127,7 @@ func (n *node) dialEnrollment(ctx context.Context, config *tls.Config) (*grpc.Cl
 func (n *node) store(
 	key *ecdsa.PrivateKey, issued *pb.IssuedCertificate, node string,
 ) (*identity.Identity, error) {
-	id, err := identity.New(key, issued.Chain, issued.Roots)
+	id, err := identity.New(key, issued.GetChain(), issued.GetRoots())
 	if err != nil {
 		return nil, fmt.Errorf("the cluster has issued an unusable certificate: %w", err)
 	}
@@ -251,9 +251,9 @@ func (n *node) followTrust(due time.Time, onMessage func()) error {
 	}()
 
 	request := &pb.WatchTrustRequest{Endpoints: withResolved(ctx, n.endpoints())}
-	watch, err := pb.NewCertificatesClient(n.conn).Watch(ctx, request, grpc.WaitForReady(false))
+	watch, err := pb.NewCertificateServiceClient(n.conn).WatchTrust(ctx, request, grpc.WaitForReady(false))
 	for err == nil {
-		var trust *pb.ClusterTrust
+		var trust *pb.WatchTrustResponse
 		if trust, err = watch.Recv(); err != nil {
 			break
 		}
@@ -332,12 +332,12 @@ func (n *node) renew() (*identity.Identity, error) {
 	if err != nil {
 		return nil, err
 	}
-	issued, err := pb.NewCertificatesClient(n.conn).Renew(n.ctx,
+	issued, err := pb.NewCertificateServiceClient(n.conn).RenewCertificate(n.ctx,
 		&pb.RenewCertificateRequest{Request: request}, grpc.WaitForReady(false))
 	if err != nil {
 		return nil, err
 	}
-	return n.store(key, issued, n.identity().Node())
+	return n.store(key, issued.Certificate, n.identity().Node())
 }
 
 // rejoin gets a certificate in place of a refused one, if an operator has provided for that.
@@ -380,10 +380,10 @@ func (n *node) readmit(old *identity.Identity) (*identity.Identity, error) {
 		return nil, err
 	}
 	defer conn.Close()
-	issued, err := pb.NewEnrollmentClient(classified{conn}).Readmit(n.ctx,
+	issued, err := pb.NewEnrollmentServiceClient(classified{conn}).ReadmitNode(n.ctx,
 		&pb.ReadmitNodeRequest{Request: request, Old: old.Chain[0].Raw, Proof: proof})
 	if err != nil {
 		return nil, err
 	}
-	return n.store(key, issued, old.Node())
+	return n.store(key, issued.Certificate, old.Node())
 }

@@ -88,14 +88,14 @@ func (c *Client) CreateToken(ctx context.Context, kind TokenKind, ttl time.Durat
 	// Rounding down could turn a short lifetime into the default.
 	seconds := uint64(math.Ceil(ttl.Seconds()))
 	request := &pb.CreateJoinTokenRequest{Kind: kind, TtlSeconds: seconds}
-	created, err := pb.NewTasksClient(c).CreateJoinToken(ctx, request)
+	created, err := pb.NewTaskServiceClient(c).CreateJoinToken(ctx, request)
 	return created.GetToken(), created.GetId(), err
 }
 
 // RemoveNode revokes the certificate of a worker or a client, like `raft-kv node rm`. A worker then
 // becomes down, and its record is deleted. The client must be an administrator.
 func (c *Client) RemoveNode(ctx context.Context, id string) error {
-	_, err := pb.NewTasksClient(c).RemoveNode(ctx, &pb.RemoveNodeRequest{Id: id})
+	_, err := pb.NewTaskServiceClient(c).RemoveNode(ctx, &pb.RemoveNodeRequest{Id: id})
 	return err
 }
 
@@ -122,11 +122,11 @@ func (c *Client) NewStream(
 func (c *Client) client() *Client { return c }
 
 func (c *Client) batch(ctx context.Context, changes ...*Change) (*pb.ApplyResponse, error) {
-	return pb.NewStateClient(c).Apply(ctx, &pb.ApplyRequest{Changes: changes})
+	return pb.NewStateServiceClient(c).Apply(ctx, &pb.ApplyRequest{Changes: changes})
 }
 
 func (c *Client) setStatus(ctx context.Context, request *pb.SetObjectStatusRequest) error {
-	_, err := pb.NewStateClient(c).SetStatus(ctx, request)
+	_, err := pb.NewStateServiceClient(c).SetObjectStatus(ctx, request)
 	return err
 }
 

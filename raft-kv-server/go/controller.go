@@ -149,7 +149,7 @@ func newSession(ctx context.Context, client *Client) (*concurrency.Session, erro
 // acquireFence can take a while: a restored cluster waits until its workers have named their tasks.
 func (l *Leader) acquireFence(ctx context.Context) error {
 	for pauses := newPauses(time.Second); ; {
-		_, err := pb.NewStateClient(l.conn).AcquireFence(ctx, &pb.AcquireFenceRequest{Name: l.name, Term: l.term})
+		_, err := pb.NewStateServiceClient(l.conn).AcquireFence(ctx, &pb.AcquireFenceRequest{Name: l.name, Term: l.term})
 		if err == nil || errors.Is(err, ErrRejected) || !sleep(ctx, pauses.NextBackOff()) {
 			return err
 		}

@@ -76,7 +76,7 @@ func (s *scheduler) reconcile(ctx context.Context, leader *raftkv.Leader, id str
 func tasksOf(t *testing.T, client *raftkv.Client, service string) (tasks []*raftkv.Task) {
 	request := &pb.ListTasksRequest{By: &pb.ListTasksRequest_Service{Service: service}}
 	for {
-		page, err := pb.NewTasksClient(client).List(within(t), request)
+		page, err := pb.NewTaskServiceClient(client).ListTasks(within(t), request)
 		if err != nil {
 			return nil
 		}
@@ -126,8 +126,8 @@ func TestAFailingServiceHasAnAlertAndStopsNoOther(t *testing.T) {
 	c.startAgent(c.config("worker", "worker"))
 	startScheduler(t, client)
 	activeAlerts := func() []*pb.AlertRecord {
-		all := must(pb.NewAlertsClient(client).List(within(t), &pb.ListAlertsRequest{}))(t).Alerts
-		isOther := func(alert *pb.AlertRecord) bool { return alert.Cause != pb.AlertCause_ALERT_CONTROLLER_FAILING }
+		all := must(pb.NewAlertServiceClient(client).ListAlerts(within(t), &pb.ListAlertsRequest{}))(t).Alerts
+		isOther := func(alert *pb.AlertRecord) bool { return alert.Cause != pb.AlertCause_ALERT_CAUSE_CONTROLLER_FAILING }
 		return slices.DeleteFunc(all, isOther)
 	}
 

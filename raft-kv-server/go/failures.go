@@ -93,11 +93,11 @@ func (f *failures) wanted(prefix string) map[string]string {
 }
 
 func (f *failures) settle(ctx context.Context) error {
-	const cause = pb.AlertCause_ALERT_CONTROLLER_FAILING
+	const cause = pb.AlertCause_ALERT_CAUSE_CONTROLLER_FAILING
 	name, term := f.leader.Fence()
-	alerts, wanted := pb.NewAlertsClient(f.leader.conn), f.wanted(name+"/")
+	alerts, wanted := pb.NewAlertServiceClient(f.leader.conn), f.wanted(name+"/")
 
-	active, err := alerts.List(ctx, &pb.ListAlertsRequest{})
+	active, err := alerts.ListAlerts(ctx, &pb.ListAlertsRequest{})
 	if err != nil {
 		return err
 	}
@@ -107,7 +107,7 @@ func (f *failures) settle(ctx context.Context) error {
 		}
 		if text, isWanted := wanted[alert.Subject]; !isWanted {
 			request := &pb.EndAlertRequest{Cause: cause, Subject: alert.Subject, FenceName: name, Fence: term}
-			if _, err := alerts.End(ctx, request); err != nil {
+			if _, err := alerts.EndAlert(ctx, request); err != nil {
 				return err
 			}
 		} else if text == alert.Text {
@@ -117,7 +117,7 @@ func (f *failures) settle(ctx context.Context) error {
 
 	for subject, text := range wanted {
 		request := &pb.RaiseAlertRequest{Cause: cause, Subject: subject, Text: text, FenceName: name, Fence: term}
-		if _, err := alerts.Raise(ctx, request); err != nil {
+		if _, err := alerts.RaiseAlert(ctx, request); err != nil {
 			return err
 		}
 	}

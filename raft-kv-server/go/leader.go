@@ -80,7 +80,7 @@ func (l *Leader) HasLostWorker(task *Task) bool {
 		// A claim can arrive before the record of its worker.
 		return task.Node != "" && (!IsClaimed(task) || HasEnded(task))
 	}
-	return worker.State == pb.NodePresence_NODE_DOWN || worker.Availability == pb.NodeAvailability_NODE_DRAIN
+	return worker.State == pb.NodePresence_NODE_PRESENCE_DOWN || worker.Availability == pb.NodeAvailability_NODE_AVAILABILITY_DRAIN
 }
 
 // Placements yields the ID of a worker for each new task: the one with the fewest tasks among those
@@ -195,7 +195,7 @@ func (l *Leader) client() *Client { return l.conn }
 
 func (l *Leader) batch(ctx context.Context, changes ...*Change) (*pb.ApplyResponse, error) {
 	request := &pb.ApplyRequest{Changes: changes, FenceName: l.name, Fence: l.term}
-	response, err := pb.NewStateClient(l.conn).Apply(ctx, request)
+	response, err := pb.NewStateServiceClient(l.conn).Apply(ctx, request)
 	if err != nil {
 		return nil, l.check(err)
 	}

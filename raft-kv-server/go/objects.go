@@ -71,7 +71,7 @@ func (k Kind[S]) Ref(id string) *Ref { return &Ref{Kind: k.Name, Id: id} }
 // the cluster raises an alert.
 func (k Kind[S]) AddIndexes(ctx context.Context, store Store) error {
 	for _, index := range k.Indexes {
-		_, err := pb.NewStateClient(store.client()).AddIndex(ctx, &pb.AddIndexRequest{
+		_, err := pb.NewStateServiceClient(store.client()).AddIndex(ctx, &pb.AddIndexRequest{
 			Kind:     k.Name,
 			Name:     index.Name,
 			Path:     index.Path,
@@ -91,7 +91,7 @@ func (k Kind[S]) kindName() string { return k.Name }
 // [ErrInvalidSpec].
 func (k Kind[S]) Get(ctx context.Context, store Store, name string) (*Object[S], error) {
 	request := &pb.GetObjectRequest{Kind: k.Name, Name: name}
-	response, err := pb.NewStateClient(store.client()).Get(ctx, request)
+	response, err := pb.NewStateServiceClient(store.client()).GetObject(ctx, request)
 	if err != nil {
 		return nil, err
 	}
@@ -135,7 +135,7 @@ func (k Kind[S]) List(ctx context.Context, store Store, filter Filter) iter.Seq2
 		}
 
 		for {
-			page, err := pb.NewStateClient(store.client()).List(ctx, request)
+			page, err := pb.NewStateServiceClient(store.client()).ListObjects(ctx, request)
 			if err != nil {
 				yield(nil, err)
 				return
@@ -226,7 +226,7 @@ func (k Kind[S]) decode(stored *pb.StateObject) (*Object[S], error) {
 	}
 
 	var err error
-	if stored.Unreadable != pb.Unreadable_UNREADABLE_NO {
+	if stored.Unreadable != pb.Unreadable_UNREADABLE_UNSPECIFIED {
 		err = fmt.Errorf("it can't be read: %v", stored.Unreadable)
 	} else if raw, isRaw := any(&object.Spec).(*[]byte); isRaw {
 		*raw = slices.Clone(stored.Spec)

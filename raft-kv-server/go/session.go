@@ -137,7 +137,7 @@ type session struct {
 	*sessions
 	ctx    context.Context
 	end    context.CancelCauseFunc
-	stream grpc.BidiStreamingClient[pb.WorkerSays, pb.ManagerSays]
+	stream grpc.BidiStreamingClient[pb.SessionRequest, pb.SessionResponse]
 	member *member
 
 	opened             time.Time
@@ -162,7 +162,7 @@ func (s *session) run() error {
 	s.ctx, s.end = context.WithCancelCause(s.agent.node.ctx)
 	defer s.end(nil)
 
-	stream, err := pb.NewWorkerClient(s.agent.node.conn).Session(s.ctx)
+	stream, err := pb.NewWorkerServiceClient(s.agent.node.conn).Session(s.ctx)
 	if err != nil {
 		return err
 	}
@@ -171,7 +171,7 @@ func (s *session) run() error {
 	defer s.watchdog.Stop()
 	defer s.close()
 
-	messages := make(chan *pb.ManagerSays)
+	messages := make(chan *pb.SessionResponse)
 	go s.receive(messages)
 	go s.awaitPreferred(s.interval)
 	s.open()
@@ -185,7 +185,7 @@ func (s *session) run() error {
 		case <-s.heartbeat:
 			// The member must go on hearing this worker while its beats are late.
 			s.scheduleHeartbeat()
-			s.ask(&pb.WorkerSays{Says: &pb.WorkerSays_Heartbeat{Heartbeat: &pb.WorkerHeartbeat{}}})
+			s.ask(&pb.SessionRequest{Payload: &pb.SessionRequest_Heartbeat{Heartbeat: &pb.WorkerHeartbeat{}}})
 		case <-s.agent.reported:
 		case <-s.ctx.Done():
 			return context.Cause(s.ctx)
@@ -194,7 +194,7 @@ func (s *session) run() error {
 	}
 }
 
-func (s *session) receive(messages chan<- *pb.ManagerSays) {
+func (s *session) receive(messages chan<- *pb.SessionResponse) {
 	for {
 		message, err := s.stream.Recv()
 		if err != nil {
@@ -226,7 +226,7 @@ func (s *session) awaitPreferred(interval time.Duration) {
 }
 
 func (s *session) open() {
-	open := &pb.WorkerOpen{Resume: s.token, Instance: s.agent.instance}
+	open := &pb.OpenSession{Resume: s.token, Instance: s.agent.instance}
 	if s.mustClaim {
 		claims := s.agent.claims()
 		open.Claims = &pb.WorkerClaims{Tasks: claims[:min(len(claims), maxClaims)]}
@@ -238,7 +238,7 @@ func (s *session) open() {
 	s.agent.mu.Unlock()
 
 	s.problem = open.Description.Problem
-	s.ask(&pb.WorkerSays{Says: &pb.WorkerSays_Open{Open: open}})
+	s.ask(&pb.SessionRequest{Payload: &pb.SessionRequest_Open{Open: open}})
 }
 
 func (s *session) close() {
@@ -248,7 +248,7 @@ func (s *session) close() {
 }
 
 // ask sends a request that a beat answers.
-func (s *session) ask(request *pb.WorkerSays) {
+func (s *session) ask(request *pb.SessionRequest) {
 	if len(s.asked) == 0 {
 		s.watchdog.Reset(s.responseTimeout())
 	}
@@ -260,7 +260,7 @@ func (s *session) scheduleHeartbeat() {
 	s.heartbeat, s.nextHeartbeat = time.After(s.interval), time.Now().Add(s.interval)
 }
 
-func (s *session) send(message *pb.WorkerSays) {
+func (s *session) send(message *pb.SessionRequest) {
 	// With io.EOF, Recv has the reason.
 	if err := s.stream.Send(message); err != nil && err != io.EOF {
 		s.end(err)
@@ -286,7 +286,7 @@ func (s *session) sendNews() {
 	// A problem goes first, so that the tasks that it makes fail are retried on other workers.
 	if description.Problem != s.problem {
 		s.problem = description.Problem
-		s.send(&pb.WorkerSays{Says: &pb.WorkerSays_Describe{Describe: description}})
+		s.send(&pb.SessionRequest{Payload: &pb.SessionRequest_Describe{Describe: description}})
 	}
 
 	switch {
@@ -295,49 +295,49 @@ func (s *session) sendNews() {
 	case len(statuses) > 0:
 		s.reports++
 		s.report = &pb.WorkerReport{Number: s.reports, Statuses: statuses}
-		s.send(&pb.WorkerSays{Says: &pb.WorkerSays_Report{Report: s.report}})
+		s.send(&pb.SessionRequest{Payload: &pb.SessionRequest_Report{Report: s.report}})
 	case isClosing:
 		s.hasSentClose = true
-		s.send(&pb.WorkerSays{Says: &pb.WorkerSays_Close{Close: &pb.WorkerClose{}}})
+		s.send(&pb.SessionRequest{Payload: &pb.SessionRequest_Close{Close: &pb.CloseSession{}}})
 	}
 }
 
 // take processes a message. An error ends the session.
-func (s *session) take(message *pb.ManagerSays) (err error) {
+func (s *session) take(message *pb.SessionResponse) (err error) {
 	s.agent.mu.Lock()
 	defer s.agent.mu.Unlock()
 	if s.agent.noteLoss(); errors.Is(context.Cause(s.ctx), errLate) {
 		return errLate
 	}
 
-	switch says := message.Says.(type) {
-	case *pb.ManagerSays_Beat:
-		s.takeBeat(says.Beat)
-	case *pb.ManagerSays_Update:
-		err = s.takeUpdate(says.Update)
-	case *pb.ManagerSays_Acknowledged:
-		s.takeAcknowledgement(says.Acknowledged.Number)
-	case *pb.ManagerSays_Ended:
-		err = whyEnded(says.Ended.Why)
+	switch payload := message.Payload.(type) {
+	case *pb.SessionResponse_Beat:
+		s.takeBeat(payload.Beat)
+	case *pb.SessionResponse_Update:
+		err = s.takeUpdate(payload.Update)
+	case *pb.SessionResponse_Acknowledged:
+		s.takeAcknowledgement(payload.Acknowledged.Number)
+	case *pb.SessionResponse_Ended:
+		err = whyEnded(payload.Ended.Reason)
 	}
 
 	s.watchdog.Reset(max(time.Until(s.nextHeartbeat), 0) + s.responseTimeout())
 	return err
 }
 
-func (s *session) takeBeat(beat *pb.WorkerBeat) {
+func (s *session) takeBeat(beat *pb.HeartbeatAck) {
 	if time.Since(s.opened) >= s.interval {
 		s.taken = 0
 	}
 	s.isOpen, s.mustClaim = true, false
-	s.interval = time.Duration(max(beat.Milliseconds, 1)) * time.Millisecond
+	s.interval = time.Duration(max(beat.IntervalMs, 1)) * time.Millisecond
 	if s.heartbeat == nil || time.Until(s.nextHeartbeat) > s.interval {
 		s.scheduleHeartbeat()
 	}
 
 	s.agent.member, s.agent.hadSession = s.member.endpoint, true
 	if len(s.asked) > 0 {
-		s.agent.lostAt = s.asked[0].Add(time.Duration(beat.LostAfter) * time.Millisecond)
+		s.agent.lostAt = s.asked[0].Add(time.Duration(beat.LostAfterMs) * time.Millisecond)
 		s.asked = s.asked[1:]
 	}
 	s.agent.changed.send()
@@ -408,17 +408,17 @@ func (s *session) takeAcknowledgement(number uint64) {
 	s.report = nil
 }
 
-func whyEnded(why pb.WorkerEndedWhy) error {
+func whyEnded(why pb.SessionEndReason) error {
 	switch why {
-	case pb.WorkerEndedWhy_WORKER_ENDED_TAKEN:
+	case pb.SessionEndReason_SESSION_END_REASON_REPLACED:
 		return errTaken
-	case pb.WorkerEndedWhy_WORKER_ENDED_MISTAKE:
+	case pb.SessionEndReason_SESSION_END_REASON_PROTOCOL_ERROR:
 		return errMistake
-	case pb.WorkerEndedWhy_WORKER_ENDED_RESTORED:
+	case pb.SessionEndReason_SESSION_END_REASON_RESTORED:
 		return errRestored
-	case pb.WorkerEndedWhy_WORKER_ENDED_IN_USE:
+	case pb.SessionEndReason_SESSION_END_REASON_IN_USE:
 		return errInUse
-	case pb.WorkerEndedWhy_WORKER_ENDED_CLOSED:
+	case pb.SessionEndReason_SESSION_END_REASON_CLOSED:
 		return errClosed
 	default:
 		return fmt.Errorf("the member has ended it with %v", why)

@@ -38,20 +38,20 @@ const (
 
 // The states of a task, in their order. A worker reports those from Accepted to Rejected.
 const (
-	New       = pb.TaskState_TASK_NEW
-	Pending   = pb.TaskState_TASK_PENDING
-	Assigned  = pb.TaskState_TASK_ASSIGNED
-	Accepted  = pb.TaskState_TASK_ACCEPTED
-	Preparing = pb.TaskState_TASK_PREPARING
-	Ready     = pb.TaskState_TASK_READY
-	Starting  = pb.TaskState_TASK_STARTING
-	Running   = pb.TaskState_TASK_RUNNING
-	Complete  = pb.TaskState_TASK_COMPLETE
-	Shutdown  = pb.TaskState_TASK_SHUTDOWN
-	Failed    = pb.TaskState_TASK_FAILED
-	Rejected  = pb.TaskState_TASK_REJECTED
-	Remove    = pb.TaskState_TASK_REMOVE
-	Orphaned  = pb.TaskState_TASK_ORPHANED
+	New       = pb.TaskState_TASK_STATE_NEW
+	Pending   = pb.TaskState_TASK_STATE_PENDING
+	Assigned  = pb.TaskState_TASK_STATE_ASSIGNED
+	Accepted  = pb.TaskState_TASK_STATE_ACCEPTED
+	Preparing = pb.TaskState_TASK_STATE_PREPARING
+	Ready     = pb.TaskState_TASK_STATE_READY
+	Starting  = pb.TaskState_TASK_STATE_STARTING
+	Running   = pb.TaskState_TASK_STATE_RUNNING
+	Complete  = pb.TaskState_TASK_STATE_COMPLETE
+	Shutdown  = pb.TaskState_TASK_STATE_SHUTDOWN
+	Failed    = pb.TaskState_TASK_STATE_FAILED
+	Rejected  = pb.TaskState_TASK_STATE_REJECTED
+	Remove    = pb.TaskState_TASK_STATE_REMOVE
+	Orphaned  = pb.TaskState_TASK_STATE_ORPHANED
 )
 
 // claimLabel marks a task that a restored cluster knows only from its worker. Its value is the
@@ -102,12 +102,12 @@ func IsClaimed(task *Task) bool { return task.Labels[claimLabel] != "" }
 
 // IsActive reports whether a worker is neither paused nor drained.
 func IsActive(worker *Worker) bool {
-	return worker.Availability == pb.NodeAvailability_NODE_ACTIVE
+	return worker.Availability == pb.NodeAvailability_NODE_AVAILABILITY_ACTIVE
 }
 
 // TakesTasks reports whether a worker may get new tasks: it is ready and active.
 func TakesTasks(worker *Worker) bool {
-	return worker.GetState() == pb.NodePresence_NODE_READY && IsActive(worker)
+	return worker.GetState() == pb.NodePresence_NODE_PRESENCE_READY && IsActive(worker)
 }
 
 func specDigest(spec []byte) string {

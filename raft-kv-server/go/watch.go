@@ -63,15 +63,15 @@ func (w watch[T, M, S]) run(ctx context.Context, c *cache, listed func()) error 
 
 // watches returns one function for each table; see [watch.run].
 func (c *cache) watches(client *Client) (all []func(context.Context, *cache, func()) error) {
-	state, tasks := pb.NewStateClient(client), pb.NewTasksClient(client)
+	state, tasks := pb.NewStateServiceClient(client), pb.NewTaskServiceClient(client)
 
 	for kind, objects := range c.objects {
-		all = append(all, watch[pb.StateObject, pb.ObjectsChanged, *pb.ObjectsChanged]{
+		all = append(all, watch[pb.StateObject, pb.WatchObjectsResponse, *pb.WatchObjectsResponse]{
 			table: objects,
-			open: func(ctx context.Context, after int64) (pb.State_WatchClient, error) {
-				return state.Watch(ctx, &pb.WatchObjectsRequest{Kind: kind, AfterRevision: after})
+			open: func(ctx context.Context, after int64) (pb.StateService_WatchObjectsClient, error) {
+				return state.WatchObjects(ctx, &pb.WatchObjectsRequest{Kind: kind, AfterRevision: after})
 			},
-			collect: func(message *pb.ObjectsChanged, into map[string]*pb.StateObject) {
+			collect: func(message *pb.WatchObjectsResponse, into map[string]*pb.StateObject) {
 				for _, key := range message.Removed {
 					into[key.Id] = nil
 				}
@@ -82,21 +82,21 @@ func (c *cache) watches(client *Client) (all []func(context.Context, *cache, fun
 		}.run)
 	}
 
-	ofTasks := watch[Task, pb.TasksChanged, *pb.TasksChanged]{
+	ofTasks := watch[Task, pb.WatchTasksResponse, *pb.WatchTasksResponse]{
 		table: c.tasks,
-		open: func(ctx context.Context, after int64) (pb.Tasks_WatchClient, error) {
-			return tasks.Watch(ctx, &pb.WatchTasksRequest{AfterRevision: after})
+		open: func(ctx context.Context, after int64) (pb.TaskService_WatchTasksClient, error) {
+			return tasks.WatchTasks(ctx, &pb.WatchTasksRequest{AfterRevision: after})
 		},
-		collect: func(message *pb.TasksChanged, into map[string]*Task) {
+		collect: func(message *pb.WatchTasksResponse, into map[string]*Task) {
 			collectByID(into, message.Removed, message.Tasks, (*Task).GetId)
 		},
 	}
-	ofWorkers := watch[Worker, pb.NodesChanged, *pb.NodesChanged]{
+	ofWorkers := watch[Worker, pb.WatchNodesResponse, *pb.WatchNodesResponse]{
 		table: c.workers,
-		open: func(ctx context.Context, after int64) (pb.Tasks_WatchNodesClient, error) {
+		open: func(ctx context.Context, after int64) (pb.TaskService_WatchNodesClient, error) {
 			return tasks.WatchNodes(ctx, &pb.WatchNodesRequest{AfterRevision: after})
 		},
-		collect: func(message *pb.NodesChanged, into map[string]*Worker) {
+		collect: func(message *pb.WatchNodesResponse, into map[string]*Worker) {
 			collectByID(into, message.Removed, message.Nodes, (*Worker).GetId)
 		},
 	}

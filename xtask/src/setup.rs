@@ -87,7 +87,7 @@ pub const PYTHON: Need = Need {
 };
 pub const NODE: Need = Need {
     what: "Node with npm",
-    why: "its etcd client is tested against the server",
+    why: "its etcd client is tested against the server, and it runs the linter for protobuf",
     found: || is_installed("node") && is_installed("npm"),
     packages: &["nodejs", "npm"],
 };

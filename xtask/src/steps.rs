@@ -56,6 +56,9 @@ const TESTS: &str = "tests of the workspace";
 const FOR_BINARY: &str =
     "has no hooks,the guide,responses of etcd,every jepsen suite,Porcupine,upgrade from";
 
+/// The npm package in which Buf publishes its linter.
+const BUF_PACKAGE: &str = "@bufbuild/buf@1.76.0";
+
 const TEST: &[Step] = &[
     Step("format", &[], |run| succeeds(run.workspace.cargo().args(["fmt", "--all", "--check"]))),
     Step("source rules", &[], |run| passed(check::run(run.workspace))),
@@ -150,6 +153,11 @@ const ALL: &[Step] = &[
         run.clients(&["go"])
     }),
     Step("Kubernetes' storage layer", &[&GO], |run| run.clients(&["kubernetes"])),
+    Step("buf lint accepts the protocol", &[&NODE], |run| {
+        let mut command = Command::new("npx");
+        command.args(["--yes", BUF_PACKAGE, "lint"]);
+        succeeds(command.current_dir(run.workspace.root.join("raft-kv-server/crates/grpc/proto")))
+    }),
     Step("the Go module", &[&GO, &PROTOC], |run| run.clients(&["go-module"])),
     Step("the examples in Go and Python", &[&PYTHON, &GO], |run| run.clients(&["examples"])),
     Step("manifests of the Helm chart", &[&GO], |run| run.against_shipped("chart", &["manifests"])),

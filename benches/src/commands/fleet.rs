@@ -17,7 +17,7 @@ use raft_kv::orchestration::{
 use raft_kv::{Client, RangeRequest, Role};
 use raft_kv_grpc::orchestration_messages as messages;
 use raft_kv_grpc::raftkv::CreateObjectRequest;
-use raft_kv_grpc::raftkv::state_client::StateClient;
+use raft_kv_grpc::raftkv::state_service_client::StateServiceClient;
 use raft_kv_grpc::worker_client::channel;
 use raft_kv_types::KeyFamily;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -190,7 +190,8 @@ impl<'a> Fleet<'a> {
         replicas: u64,
     ) -> Result {
         let (credentials, _) = credentials_of(&self.dir.join(format!("manager{manager}")))?;
-        let state = StateClient::new(channel(&self.addresses[manager][1], &credentials).await?);
+        let state =
+            StateServiceClient::new(channel(&self.addresses[manager][1], &credentials).await?);
         let create = async |name: String| {
             let image = String::from_iter((0..SPEC_BYTES).map(|_| rand::random_range('a'..='z')));
             let spec = json!({ "image": image, "replicas": replicas }).to_string();
@@ -198,7 +199,7 @@ impl<'a> Fleet<'a> {
                 Some(messages::object(Object::new(ObjectKey::new("service", &name), &name, spec)));
             state
                 .clone()
-                .create(CreateObjectRequest { object, ..Default::default() })
+                .create_object(CreateObjectRequest { object, ..Default::default() })
                 .await
                 .map(drop)
         };

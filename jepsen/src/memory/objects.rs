@@ -7,8 +7,8 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use raft_kv::Role;
 use raft_kv::limits::{MAX_CLIENT_MESSAGE_BYTES, MAX_REQUEST_ITEMS, MAX_SPEC_BYTES};
 use raft_kv::orchestration::{Object, ObjectKey, Task};
-use raft_kv_grpc::raftkv::state_client::StateClient;
-use raft_kv_grpc::raftkv::tasks_client::TasksClient;
+use raft_kv_grpc::raftkv::state_service_client::StateServiceClient;
+use raft_kv_grpc::raftkv::task_service_client::TaskServiceClient;
 use raft_kv_grpc::worker_client::WorkerClient;
 use raft_kv_grpc::{orchestration_messages as messages, raftkv as pb};
 use tonic::Code;
@@ -25,7 +25,7 @@ const RECEIVERS: usize = 300;
 
 impl Requests {
     pub async fn create_objects(&self) -> Result<(), String> {
-        let client = StateClient::new(self.channel().await?);
+        let client = StateServiceClient::new(self.channel().await?);
         let padding = "x".repeat(MAX_SPEC_BYTES - 100);
         let spec = Bytes::from(format!(r#"{{"port":80,"padding":"{padding}"}}"#));
 
@@ -33,14 +33,17 @@ impl Requests {
         let creates = stream::iter(all.chain([(ONE, ONE.to_owned())])).map(async |(kind, id)| {
             let object = Object::new(ObjectKey::new(kind, &id), id, spec.clone());
             let object = Some(messages::object(object));
-            client.clone().create(pb::CreateObjectRequest { object, ..Default::default() }).await
+            client
+                .clone()
+                .create_object(pb::CreateObjectRequest { object, ..Default::default() })
+                .await
         });
         creates.buffer_unordered(WRITERS / 2).try_for_each(async |_| Ok(())).await.map_err(message)
     }
 
     /// Adds an index that all objects violate, and removes it.
     pub async fn index_objects(&self) -> Result<(), String> {
-        let mut client = StateClient::new(self.channel().await?);
+        let mut client = StateServiceClient::new(self.channel().await?);
         let add = pb::AddIndexRequest {
             kind: MANY.into(),
             name: "port".into(),
@@ -61,28 +64,32 @@ impl Requests {
 
     /// Gets all objects at once, and lists them on several connections.
     pub async fn read_objects(&self) -> Result<(), String> {
-        let client = StateClient::new(self.channel().await?);
+        let client = StateServiceClient::new(self.channel().await?);
         let get = async |number: usize| {
             let id = number.to_string();
             let request = pb::GetObjectRequest { kind: MANY.into(), id, ..Default::default() };
-            client.clone().get(request).await.map(drop).map_err(message)
+            client.clone().get_object(request).await.map(drop).map_err(message)
         };
         try_join_all((0..OBJECTS).map(get)).await?;
 
         let list = async |_| {
             let request = pb::ListObjectsRequest { kind: MANY.into(), ..Default::default() };
-            StateClient::new(self.channel().await?).list(request).await.map(drop).map_err(message)
+            StateServiceClient::new(self.channel().await?)
+                .list_objects(request)
+                .await
+                .map(drop)
+                .map_err(message)
         };
         try_join_all((0..CLIENTS).map(list)).await.map(drop)
     }
 
     /// Opens watches that stay idle after one large message.
     pub async fn watch_objects(&self) -> Result<(), String> {
-        let mut client = StateClient::new(self.channel().await?);
+        let mut client = StateServiceClient::new(self.channel().await?);
         let mut watches = Vec::new();
         for _ in 0..RECEIVERS {
             let request = pb::WatchObjectsRequest { kind: ONE.into(), ..Default::default() };
-            let mut watch = client.watch(request).await.map_err(message)?.into_inner();
+            let mut watch = client.watch_objects(request).await.map_err(message)?.into_inner();
             watch.message().await.map_err(message)?.ok_or("a watch has ended")?;
             watches.push(watch);
         }
@@ -93,7 +100,7 @@ impl Requests {
     pub async fn connect_workers(&self) -> Result<(), String> {
         let token = self.client.join_token(Role::Worker).await.map_err(text)?;
         let endpoints = vec![self.directory.grpc_addr(self.member).to_owned()];
-        let mut tasks = TasksClient::new(self.channel().await?);
+        let mut tasks = TaskServiceClient::new(self.channel().await?);
 
         let mut workers = Vec::new();
         for number in 0..RECEIVERS {
@@ -107,7 +114,7 @@ impl Requests {
             let task = Task::new("0", number as u64, "").assigned(node);
             let task = Some(messages::task(Task { refs: vec![ObjectKey::new(ONE, ONE)], ..task }));
             let request = pb::CreateTaskRequest { task, ..Default::default() };
-            tasks.create(request).await.map_err(message)?;
+            tasks.create_task(request).await.map_err(message)?;
         }
 
         let receive = async |worker: &mut WorkerClient| {
@@ -124,7 +131,7 @@ impl Requests {
         let apply = async |changes: usize| {
             let changes = vec![pb::Change::default(); changes];
             let request = pb::ApplyRequest { changes, ..Default::default() };
-            match StateClient::new(self.channel().await?).apply(request).await {
+            match StateServiceClient::new(self.channel().await?).apply(request).await {
                 Err(status) if status.code() == Code::InvalidArgument => Ok(()),
                 other => Err(format!("the response was {other:?}")),
             }

@@ -13,7 +13,7 @@ use raft_kv::{Client, Error, PutRequest, Rejection};
 use raft_kv_grpc::orchestration_messages as messages;
 use raft_kv_grpc::raftkv::AcquireFenceRequest;
 use raft_kv_grpc::raftkv::change::Change;
-use raft_kv_grpc::raftkv::state_client::StateClient;
+use raft_kv_grpc::raftkv::state_service_client::StateServiceClient;
 use rand::Rng;
 use rand::seq::SliceRandom;
 use serde_json::Value;
@@ -272,7 +272,7 @@ async fn try_fence(
     if persist!("a write with a closed fence", write(&channel, term).await)? {
         return Ok((true, true));
     }
-    let mut state = StateClient::new(channel.clone());
+    let mut state = StateServiceClient::new(channel.clone());
     let request = || AcquireFenceRequest { term, ..Default::default() };
     persist!("acquiring the fence again", grpc(state.acquire_fence(request())).await.ok())?;
     let is_open = persist!("a write with the new fence", write(&channel, term).await)?;

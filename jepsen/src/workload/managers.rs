@@ -10,7 +10,7 @@ use raft_kv::orchestration::{Object, ObjectKey, Orchestrator, SystemClock};
 use raft_kv::{Client, Error, Header, RangeRequest, Rejection};
 use raft_kv_grpc::orchestration_messages as messages;
 use raft_kv_grpc::raftkv::change::Change;
-use raft_kv_grpc::raftkv::state_client::StateClient;
+use raft_kv_grpc::raftkv::state_service_client::StateServiceClient;
 use raft_kv_grpc::raftkv::{self, AcquireFenceRequest, ApplyRequest, DeleteObjectRequest};
 use raft_kv_grpc::v3electionpb::CampaignRequest;
 use raft_kv_grpc::v3electionpb::election_client::ElectionClient;
@@ -93,7 +93,7 @@ async fn write(client: &mut RecordingClient, term: u64) {
         };
         // A former leader can't acquire the fence, and tries its change all the same.
         let acquire = AcquireFenceRequest { term, ..Default::default() };
-        match grpc(StateClient::new(channel.clone()).acquire_fence(acquire)).await {
+        match grpc(StateServiceClient::new(channel.clone()).acquire_fence(acquire)).await {
             Ok(_) | Err(Error::Rejected(Rejection::Fenced { .. })) => {}
             Err(error) => return Err(error),
         }
@@ -106,7 +106,7 @@ async fn write(client: &mut RecordingClient, term: u64) {
 /// Makes a change under the fence. Returns false if the fence rejects it.
 pub(super) async fn apply(channel: Channel, fence: u64, change: Change) -> Result<bool, Error> {
     let changes = vec![raftkv::Change { change: Some(change) }];
-    match grpc(StateClient::new(channel).apply(ApplyRequest {
+    match grpc(StateServiceClient::new(channel).apply(ApplyRequest {
         changes,
         fence,
         ..Default::default()

@@ -6,11 +6,12 @@ use std::path::PathBuf;
 use raft_kv::certificates::write_credentials;
 use raft_kv::orchestration::TaskState;
 use raft_kv::{Credentials, Error, NodeId, Role, Unknown};
-use raft_kv_grpc::raftkv::worker_client::WorkerClient;
-use raft_kv_grpc::raftkv::worker_says::Says;
+use raft_kv_grpc::raftkv::session_request::Payload as WorkerMessage;
+use raft_kv_grpc::raftkv::session_response::Payload as ManagerMessage;
+use raft_kv_grpc::raftkv::worker_service_client::WorkerServiceClient;
 use raft_kv_grpc::raftkv::{
-    ManagerSays, WorkerDescription, WorkerHeartbeat, WorkerOpen, WorkerReport, WorkerReported,
-    WorkerSays, manager_says,
+    OpenSession, ReportResult, SessionRequest, SessionResponse, WorkerDescription, WorkerHeartbeat,
+    WorkerReport,
 };
 use raft_kv_grpc::worker_messages::status;
 use raft_kv_worker::certificate::{Renewal, enroll};
@@ -31,7 +32,7 @@ pub struct Worker {
     files: PathBuf,
     /// The member that has its session, or gets the next one.
     member: usize,
-    session: Option<(UnboundedSender<WorkerSays>, Streaming<ManagerSays>)>,
+    session: Option<(UnboundedSender<SessionRequest>, Streaming<SessionResponse>)>,
     /// Renews the certificate, so that no rotation of the CA has to wait.
     _renewal: Renewal,
 }
@@ -59,19 +60,21 @@ impl Worker {
 
     /// Sends a heartbeat and waits for a response.
     pub async fn heartbeat(&mut self) -> Result<(), Error> {
-        self.exchange(None, |says| matches!(says, manager_says::Says::Beat(_)).then_some(())).await
+        self.exchange(None, |payload| matches!(payload, ManagerMessage::Beat(_)).then_some(()))
+            .await
     }
 
     /// Reports the state of a task, and returns whether it was accepted.
     pub async fn report(&mut self, id: &str, state: TaskState) -> Result<bool, Error> {
         let statuses = vec![status((id.to_owned(), state.into()).into())];
-        let result = |says| match says {
-            manager_says::Says::Acknowledged(done) => {
-                Some(done.reported == [i32::from(WorkerReported::Taken)])
+        let result = |payload| match payload {
+            ManagerMessage::Acknowledged(done) => {
+                Some(done.results == [i32::from(ReportResult::Stored)])
             }
             _ => None,
         };
-        self.exchange(Some(Says::Report(WorkerReport { number: 1, statuses })), result).await
+        self.exchange(Some(WorkerMessage::Report(WorkerReport { number: 1, statuses })), result)
+            .await
     }
 
     /// Closes the connection without a word, as a crash does.
@@ -82,19 +85,20 @@ impl Worker {
     /// Sends a heartbeat and `request`, and waits for the message that `response` selects.
     async fn exchange<T>(
         &mut self,
-        request: Option<Says>,
-        response: impl Fn(manager_says::Says) -> Option<T>,
+        request: Option<WorkerMessage>,
+        response: impl Fn(ManagerMessage) -> Option<T>,
     ) -> Result<T, Error> {
         let attempt = async {
             if self.session.is_none() {
                 self.open().await?;
             }
             let (outgoing, incoming) = self.session.as_mut()?;
-            for says in [Says::Heartbeat(WorkerHeartbeat {})].into_iter().chain(request) {
-                outgoing.send(WorkerSays { says: Some(says) }).ok()?;
+            for payload in [WorkerMessage::Heartbeat(WorkerHeartbeat {})].into_iter().chain(request)
+            {
+                outgoing.send(SessionRequest { payload: Some(payload) }).ok()?;
             }
             loop {
-                if let Some(found) = incoming.message().await.ok()??.says.and_then(&response) {
+                if let Some(found) = incoming.message().await.ok()??.payload.and_then(&response) {
                     return Some(found);
                 }
             }
@@ -107,14 +111,15 @@ impl Worker {
     }
 
     async fn open(&mut self) -> Option<()> {
-        let mut stub =
-            WorkerClient::new(self.directory.channel_as(&self.files, self.member).await.ok()?);
+        let mut stub = WorkerServiceClient::new(
+            self.directory.channel_as(&self.files, self.member).await.ok()?,
+        );
         let (outgoing, receiver) = unbounded_channel();
         let description = WorkerDescription::default();
         // It starts no tasks, so it has none to name after a recovery.
         let claims = Some(Default::default());
-        let open = WorkerOpen { description: Some(description), claims, ..Default::default() };
-        outgoing.send(WorkerSays { says: Some(Says::Open(open)) }).ok()?;
+        let open = OpenSession { description: Some(description), claims, ..Default::default() };
+        outgoing.send(SessionRequest { payload: Some(WorkerMessage::Open(open)) }).ok()?;
         let incoming =
             stub.session(UnboundedReceiverStream::new(receiver)).await.ok()?.into_inner();
         self.session = Some((outgoing, incoming));

@@ -13,7 +13,7 @@ use std::time::Duration;
 use raft_kv::orchestration::{Orchestrator, Page, SystemClock, Task, TaskBy, TaskState};
 use raft_kv::{Client, Header};
 use raft_kv_grpc::orchestration_messages as messages;
-use raft_kv_grpc::raftkv::tasks_client::TasksClient;
+use raft_kv_grpc::raftkv::task_service_client::TaskServiceClient;
 use raft_kv_grpc::raftkv::{AssignTaskRequest, CreateTaskRequest, SetDesiredRequest};
 use rand::Rng;
 use rand::seq::IteratorRandom;
@@ -95,7 +95,10 @@ async fn execute(client: &mut RecordingClient, worker: &mut Worker, task: &Task)
         let (id, desired) = (task.id.clone(), messages::state(TaskState::Complete));
         let request = SetDesiredRequest { id, desired, ..Default::default() };
         let operation = async |_| {
-            Ok((Header::default(), grpc(TasksClient::new(channel).set_desired(request)).await?))
+            Ok((
+                Header::default(),
+                grpc(TaskServiceClient::new(channel).set_desired(request)).await?,
+            ))
         };
         client
             .operate(Event::new(Function::Retire).with_key(task.id.as_str()), operation, |_, _| {})
@@ -107,8 +110,9 @@ async fn make(client: &mut RecordingClient, id: String) {
     let Some(channel) = client.channel().await else { return };
     let task = Some(messages::task(Task::new("s", 1, "").id(&id)));
     let request = CreateTaskRequest { task, ..Default::default() };
-    let operation =
-        async |_| Ok((Header::default(), grpc(TasksClient::new(channel).create(request)).await?));
+    let operation = async |_| {
+        Ok((Header::default(), grpc(TaskServiceClient::new(channel).create_task(request)).await?))
+    };
     client.operate(Event::new(Function::Make).with_key(id), operation, |_, _| {}).await;
 }
 
@@ -122,8 +126,9 @@ async fn claim(client: &mut RecordingClient, id: &str, node: String) {
     let Some(channel) = client.channel().await else { return };
     let invoke = Event::new(Function::Claim).with_key(id).with_value(node.as_str());
     let request = AssignTaskRequest { id: id.to_owned(), node, ..Default::default() };
-    let operation =
-        async |_| Ok((Header::default(), grpc(TasksClient::new(channel).assign(request)).await?));
+    let operation = async |_| {
+        Ok((Header::default(), grpc(TaskServiceClient::new(channel).assign_task(request)).await?))
+    };
     client.operate(invoke, operation, |_, _| {}).await;
 }
 

@@ -7,8 +7,22 @@ use std::{env, fs};
 
 use prost::Message;
 
-const FILES: [&str; 9] =
-    ["mvcc", "authpb", "header", "kv", "watch", "lease", "cluster", "maintenance", "auth"];
+/// The files that define etcd's API, in `proto/etcd/`.
+const ETCD_FILES: [&str; 11] = [
+    "mvcc",
+    "authpb",
+    "header",
+    "kv",
+    "watch",
+    "lease",
+    "cluster",
+    "maintenance",
+    "auth",
+    "lock",
+    "election",
+];
+/// The files that define raft-kv's own services, in `proto/raftkv/v1/`.
+const OWN_FILES: [&str; 5] = ["orchestration", "rollback", "history", "worker", "certificates"];
 
 /// Messages with passwords and tokens. `lib.rs` implements `Debug` for them.
 const SECRETS: [&str; 5] = [
@@ -16,32 +30,25 @@ const SECRETS: [&str; 5] = [
     ".etcdserverpb.AuthenticateResponse",
     ".etcdserverpb.AuthUserAddRequest",
     ".etcdserverpb.AuthUserChangePasswordRequest",
-    ".raftkv.EnrollNodeRequest",
+    ".raftkv.v1.EnrollNodeRequest",
 ];
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");
-    let files = FILES
-        .iter()
-        .chain(&[
-            "lock",
-            "election",
-            "orchestration",
-            "rollback",
-            "history",
-            "worker",
-            "certificates",
-        ])
-        .map(|name| format!("{name}.proto"));
-    let descriptors = protox::compile(files, ["proto"])?;
+
+    let etcd_files = ETCD_FILES.map(|name| format!("etcd/{name}.proto"));
+    let own_files = OWN_FILES.map(|name| format!("raftkv/v1/{name}.proto"));
+    let descriptors = protox::compile(etcd_files.iter().chain(&own_files), ["proto"])?;
     let encoded = descriptors.encode_to_vec();
     let out = PathBuf::from(env::var("OUT_DIR")?);
     fs::write(out.join("descriptors.bin"), &encoded)?;
+
     tonic_prost_build::configure()
         .codec_path("crate::codec::SmallCodec")
         .bytes(".")
         .skip_debug(SECRETS)
         .compile_fds(descriptors)?;
+
     // etcd's gateway ignores unknown fields. In our own services, a misspelled fence would go
     // unnoticed.
     pbjson_build::Builder::new()

@@ -3,12 +3,12 @@
 import json
 import sys
 
-import orchestration_pb2 as pb
-import orchestration_pb2_grpc as rpc
 from connection import connect
+from raftkv.v1 import orchestration_pb2 as pb
+from raftkv.v1 import orchestration_pb2_grpc as rpc
 
 cert_dir, endpoint, name, command, replicas = sys.argv[1:]
 spec = json.dumps({"command": command, "replicas": int(replicas)}).encode()
 service = pb.StateObject(key=pb.StateRef(kind="service", id=name), name=name, spec=spec)
 with connect(cert_dir, endpoint) as channel:
-    rpc.StateStub(channel).Create(pb.CreateObjectRequest(object=service), timeout=10)
+    rpc.StateServiceStub(channel).CreateObject(pb.CreateObjectRequest(object=service), timeout=10)

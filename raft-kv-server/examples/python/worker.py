@@ -11,10 +11,10 @@ import sys
 import threading
 import time
 
-import orchestration_pb2 as states
-import worker_pb2 as pb
-import worker_pb2_grpc as rpc
 from connection import connect
+from raftkv.v1 import orchestration_pb2 as states
+from raftkv.v1 import worker_pb2 as pb
+from raftkv.v1 import worker_pb2_grpc as rpc
 
 # The process of each task that this worker has started; None if it could not be started.
 processes = {}
@@ -29,7 +29,7 @@ def run(tasks):
     for id, process in list(processes.items()):
         # A manager may have deleted the task, and used its ID again.
         is_gone = id not in tasks or tasks[id].created != claims[id].created
-        if process and (is_gone or tasks[id].desired > states.TASK_RUNNING):
+        if process and (is_gone or tasks[id].desired > states.TASK_STATE_RUNNING):
             process.kill()
             process.wait()
         if is_gone:
@@ -37,7 +37,7 @@ def run(tasks):
     statuses = []
     for task in tasks.values():
         # A task runs at most once, so one that ran before this worker's start is not started again.
-        if task.id not in processes and task.reported < states.TASK_STARTING and task.desired == states.TASK_RUNNING:
+        if task.id not in processes and task.reported < states.TASK_STATE_STARTING and task.desired == states.TASK_STATE_RUNNING:
             digest = hashlib.sha256(task.spec).hexdigest()
             claims[task.id] = pb.WorkerClaim(
                 id=task.id, created=task.created, service=task.service, slot=task.slot, spec_digest=digest
@@ -49,13 +49,13 @@ def run(tasks):
                 logging.warning("task %s: %s", task.id, error)
                 processes[task.id] = None
         process = processes.get(task.id)
-        if task.desired > states.TASK_RUNNING:
-            state = states.TASK_SHUTDOWN
+        if task.desired > states.TASK_STATE_RUNNING:
+            state = states.TASK_STATE_SHUTDOWN
         elif process and process.poll() is None:
             # A command that ends at once never counts as running, so that a deployment stops at its first replica.
-            state = states.TASK_RUNNING if time.monotonic() > process.began + 1 else states.TASK_STARTING
+            state = states.TASK_STATE_RUNNING if time.monotonic() > process.began + 1 else states.TASK_STATE_STARTING
         else:
-            state = states.TASK_COMPLETE if process and process.returncode == 0 else states.TASK_FAILED
+            state = states.TASK_STATE_COMPLETE if process and process.returncode == 0 else states.TASK_STATE_FAILED
         if task.id in claims:
             claims[task.id].state = state
         if state > task.reported:
@@ -70,15 +70,15 @@ def work(channel):
     interval = 0
     outgoing, incoming = queue.SimpleQueue(), queue.SimpleQueue()
     description, started = pb.WorkerDescription(), pb.WorkerClaims(tasks=claims.values())
-    outgoing.put(pb.WorkerSays(open=pb.WorkerOpen(description=description, claims=started, instance=INSTANCE)))
+    outgoing.put(pb.SessionRequest(open=pb.OpenSession(description=description, claims=started, instance=INSTANCE)))
 
     def receive():
         try:
-            for message in rpc.WorkerStub(channel).Session(iter(outgoing.get, None)):
+            for message in rpc.WorkerServiceStub(channel).Session(iter(outgoing.get, None)):
                 incoming.put(message)
         except Exception as error:
             logging.warning("%s", error)
-        incoming.put(pb.ManagerSays(ended=pb.WorkerEnded()))
+        incoming.put(pb.SessionResponse(ended=pb.SessionEnded()))
 
     threading.Thread(target=receive, daemon=True).start()
     tasks, is_complete, next_beat, deadline = {}, False, None, time.monotonic() + 5
@@ -88,11 +88,11 @@ def work(channel):
                 message = incoming.get(timeout=0.1)
                 deadline = max(deadline, time.monotonic() + interval / 2)
             except queue.Empty:
-                message = pb.ManagerSays()
+                message = pb.SessionResponse()
             if message.HasField("ended"):
-                return message.ended.why
+                return message.ended.reason
             if message.HasField("beat"):
-                interval = message.beat.milliseconds / 1000
+                interval = message.beat.interval_ms / 1000
                 next_beat = time.monotonic() + interval
                 deadline = next_beat + interval / 2  # leaves enough time to reach another manager
             if message.HasField("update"):
@@ -103,10 +103,10 @@ def work(channel):
                 tasks.update({task.id: task for task in message.update.tasks})
                 is_complete = not message.update.more
             if next_beat and time.monotonic() >= next_beat:
-                outgoing.put(pb.WorkerSays(heartbeat=pb.WorkerHeartbeat()))
+                outgoing.put(pb.SessionRequest(heartbeat=pb.WorkerHeartbeat()))
                 next_beat = None
             for status in run(tasks) if is_complete else []:
-                outgoing.put(pb.WorkerSays(report=pb.WorkerReport(statuses=[status])))
+                outgoing.put(pb.SessionRequest(report=pb.WorkerReport(statuses=[status])))
     finally:
         outgoing.put(None)
 
@@ -127,8 +127,8 @@ if __name__ == "__main__":
         with connect(sys.argv[1], endpoint) as channel:
             why = work(channel)
         # A slow manager may carry out an earlier request late, which looks like another worker for once.
-        taken = taken + (why == pb.WORKER_ENDED_TAKEN) if time.monotonic() < began + 5 else 0
-        if taken == 5 or why == pb.WORKER_ENDED_MISTAKE:
+        taken = taken + (why == pb.SESSION_END_REASON_REPLACED) if time.monotonic() < began + 5 else 0
+        if taken == 5 or why == pb.SESSION_END_REASON_PROTOCOL_ERROR:
             run({})
-            sys.exit(f"the session has ended: {pb.WorkerEndedWhy.Name(why)}")
+            sys.exit(f"the session has ended: {pb.SessionEndReason.Name(why)}")
         time.sleep(random.uniform(0.1, 0.5))

@@ -23,7 +23,7 @@ use crate::api::guarded_body::{Guard, GuardedBody, NextFrame};
 use crate::api::request_memory::RequestMemory;
 
 /// The session of a worker.
-const SESSION: &str = "/raftkv.Worker/Session";
+const SESSION: &str = "/raftkv.v1.WorkerService/Session";
 /// Calls with a stream of requests.
 const STREAMS: [&str; 5] = [
     "/etcdserverpb.Watch/Watch",

@@ -9,7 +9,7 @@ use raft_kv::history::{
 use raft_kv::limits::RESERVED_PAGE_BYTES;
 use raft_kv::unix_time::{from_millis, to_millis};
 use raft_kv_grpc::raftkv as pb;
-use raft_kv_grpc::raftkv::history_server::History;
+use raft_kv_grpc::raftkv::history_service_server::HistoryService;
 use tonic::{Request, Response};
 
 use super::convert;
@@ -33,8 +33,8 @@ fn moment(moment: Option<pb::Moment>) -> Moment {
     }
 }
 
-fn undo(request: Request<pb::UndoRequest>) -> UndoRequest {
-    let pb::UndoRequest { revision, key, range_end, overwrite_until } = request.into_inner();
+fn undo(request: pb::UndoRequest) -> UndoRequest {
+    let pb::UndoRequest { revision, key, range_end, overwrite_until } = request;
     UndoRequest::new(revision).range(keys(key, range_end)).overwrite_until(overwrite_until)
 }
 
@@ -70,11 +70,11 @@ fn changes(changes: Vec<KeyChange>) -> Vec<pb::KeyChange> {
 }
 
 #[tonic::async_trait]
-impl History for EtcdApi {
-    async fn changes(
+impl HistoryService for EtcdApi {
+    async fn list_changes(
         &self,
-        request: Request<pb::ChangesRequest>,
-    ) -> RpcResult<pb::ChangesResponse> {
+        request: Request<pb::ListChangesRequest>,
+    ) -> RpcResult<pb::ListChangesResponse> {
         let client = self.client_of(&request)?;
         let asked = request.into_inner();
         let request = HistoryRequest::new(keys(asked.key, asked.range_end))
@@ -85,7 +85,7 @@ impl History for EtcdApi {
             .page(page(asked.page));
         let read = async {
             let (header, found) = client.history(request).await.map_err(status)?;
-            Ok(pb::ChangesResponse {
+            Ok(pb::ListChangesResponse {
                 header: convert::header(header),
                 changes: changes(found.changes),
                 compacted: found.compacted,
@@ -95,10 +95,10 @@ impl History for EtcdApi {
         self.reserved(&client, RESERVED_PAGE_BYTES, read).await
     }
 
-    async fn diff(
+    async fn diff_history(
         &self,
-        request: Request<pb::HistoryDiffRequest>,
-    ) -> RpcResult<pb::HistoryDiffResponse> {
+        request: Request<pb::DiffHistoryRequest>,
+    ) -> RpcResult<pb::DiffHistoryResponse> {
         let client = self.client_of(&request)?;
         let asked = request.into_inner();
         let request = DiffRequest::new(moment(asked.from), moment(asked.to))
@@ -107,7 +107,7 @@ impl History for EtcdApi {
             .page(page(asked.page));
         let read = async {
             let (header, found) = client.diff(request).await.map_err(status)?;
-            Ok(pb::HistoryDiffResponse {
+            Ok(pb::DiffHistoryResponse {
                 header: convert::header(header),
                 from: found.from,
                 to: found.to,
@@ -120,9 +120,13 @@ impl History for EtcdApi {
 
     async fn preview_undo(
         &self,
-        request: Request<pb::UndoRequest>,
+        request: Request<pb::PreviewUndoRequest>,
     ) -> RpcResult<pb::PreviewUndoResponse> {
         let client = self.client_of(&request)?;
+        let pb::PreviewUndoRequest { revision, key, range_end, overwrite_until } =
+            request.into_inner();
+        let request = pb::UndoRequest { revision, key, range_end, overwrite_until };
+
         let read = async {
             let (header, preview) = client.undo_preview(undo(request)).await.map_err(status)?;
             Ok(pb::PreviewUndoResponse {
@@ -141,7 +145,7 @@ impl History for EtcdApi {
 
     async fn undo(&self, request: Request<pb::UndoRequest>) -> RpcResult<pb::UndoResponse> {
         let client = self.client_of(&request)?;
-        let (header, keys) = client.undo(undo(request)).await.map_err(status)?;
+        let (header, keys) = client.undo(undo(request.into_inner())).await.map_err(status)?;
         Ok(Response::new(pb::UndoResponse { header: convert::header(header), keys }))
     }
 }

@@ -12,7 +12,7 @@ use raft_kv::history::{
 use raft_kv::limits::RESERVED_PAGE_BYTES;
 use raft_kv::unix_time::{from_millis, to_millis};
 use raft_kv::{Header, LocalMember};
-use raft_kv_grpc::raftkv::rollback_server::Rollback;
+use raft_kv_grpc::raftkv::rollback_service_server::RollbackService;
 use raft_kv_grpc::raftkv::{
     CreatePointRequest, CreatePointResponse, DiffRequest, DiffResponse, Difference,
     ListPointsRequest, ListPointsResponse, Point, RemovePointRequest, RemovePointResponse,
@@ -97,7 +97,7 @@ fn all_parts(
 }
 
 #[tonic::async_trait]
-impl Rollback for EtcdApi {
+impl RollbackService for EtcdApi {
     async fn create_point(
         &self,
         request: Request<CreatePointRequest>,

@@ -17,11 +17,11 @@ use raft_kv_grpc::etcdserverpb::kv_server::Kv;
 use raft_kv_grpc::etcdserverpb::lease_server::Lease;
 use raft_kv_grpc::etcdserverpb::maintenance_server::Maintenance;
 use raft_kv_grpc::etcdserverpb::watch_server::Watch;
-use raft_kv_grpc::raftkv::alerts_server::Alerts;
-use raft_kv_grpc::raftkv::history_server::History;
-use raft_kv_grpc::raftkv::rollback_server::Rollback;
-use raft_kv_grpc::raftkv::state_server::State;
-use raft_kv_grpc::raftkv::tasks_server::Tasks;
+use raft_kv_grpc::raftkv::alert_service_server::AlertService;
+use raft_kv_grpc::raftkv::history_service_server::HistoryService;
+use raft_kv_grpc::raftkv::rollback_service_server::RollbackService;
+use raft_kv_grpc::raftkv::state_service_server::StateService;
+use raft_kv_grpc::raftkv::task_service_server::TaskService;
 use raft_kv_grpc::v3electionpb::election_server::Election;
 use raft_kv_grpc::v3lockpb::lock_server::Lock;
 
@@ -165,7 +165,7 @@ pub fn election<E: Election>(election: &Arc<E>) -> Vec<Route> {
 }
 
 /// The calls of the Rollback service.
-pub fn rollback<R: Rollback>(rollback: &Arc<R>) -> Vec<Route> {
+pub fn rollback<R: RollbackService>(rollback: &Arc<R>) -> Vec<Route> {
     vec![
         ("raftkv/rollback/point/create", one_response!(rollback.create_point)),
         ("raftkv/rollback/point/list", one_response!(rollback.list_points)),
@@ -178,44 +178,44 @@ pub fn rollback<R: Rollback>(rollback: &Arc<R>) -> Vec<Route> {
 }
 
 /// The calls of the History service.
-pub fn history<H: History>(history: &Arc<H>) -> Vec<Route> {
+pub fn history<H: HistoryService>(history: &Arc<H>) -> Vec<Route> {
     vec![
-        ("raftkv/history/changes", one_response!(history.changes)),
-        ("raftkv/history/diff", one_response!(history.diff)),
+        ("raftkv/history/changes", one_response!(history.list_changes)),
+        ("raftkv/history/diff", one_response!(history.diff_history)),
         ("raftkv/history/undo/preview", one_response!(history.preview_undo)),
         ("raftkv/history/undo", one_response!(history.undo)),
     ]
 }
 
 /// The calls of the State service.
-pub fn state<S: State>(state: &Arc<S>) -> Vec<Route> {
+pub fn state<S: StateService>(state: &Arc<S>) -> Vec<Route> {
     vec![
-        ("raftkv/state/create", one_response!(state.create)),
-        ("raftkv/state/update", one_response!(state.update)),
-        ("raftkv/state/delete", one_response!(state.delete)),
-        ("raftkv/state/status", one_response!(state.set_status)),
-        ("raftkv/state/get", one_response!(state.get)),
-        ("raftkv/state/list", one_response!(state.list)),
+        ("raftkv/state/create", one_response!(state.create_object)),
+        ("raftkv/state/update", one_response!(state.update_object)),
+        ("raftkv/state/delete", one_response!(state.delete_object)),
+        ("raftkv/state/status", one_response!(state.set_object_status)),
+        ("raftkv/state/get", one_response!(state.get_object)),
+        ("raftkv/state/list", one_response!(state.list_objects)),
         ("raftkv/state/apply", one_response!(state.apply)),
         ("raftkv/fence/acquire", one_response!(state.acquire_fence)),
         ("raftkv/index/add", one_response!(state.add_index)),
         ("raftkv/index/remove", one_response!(state.remove_index)),
-        ("raftkv/state/watch", response_stream!(state.watch)),
+        ("raftkv/state/watch", response_stream!(state.watch_objects)),
     ]
 }
 
 /// The calls of the Tasks service.
-pub fn tasks<T: Tasks>(tasks: &Arc<T>) -> Vec<Route> {
+pub fn tasks<T: TaskService>(tasks: &Arc<T>) -> Vec<Route> {
     vec![
-        ("raftkv/task/create", one_response!(tasks.create)),
-        ("raftkv/task/assign", one_response!(tasks.assign)),
+        ("raftkv/task/create", one_response!(tasks.create_task)),
+        ("raftkv/task/assign", one_response!(tasks.assign_task)),
         ("raftkv/task/desired", one_response!(tasks.set_desired)),
-        ("raftkv/task/status", one_response!(tasks.set_status)),
-        ("raftkv/task/delete", one_response!(tasks.delete)),
-        ("raftkv/task/get", one_response!(tasks.get)),
-        ("raftkv/task/list", one_response!(tasks.list)),
-        ("raftkv/task/watch", response_stream!(tasks.watch)),
-        ("raftkv/task/trim", one_response!(tasks.trim)),
+        ("raftkv/task/status", one_response!(tasks.set_task_status)),
+        ("raftkv/task/delete", one_response!(tasks.delete_task)),
+        ("raftkv/task/get", one_response!(tasks.get_task)),
+        ("raftkv/task/list", one_response!(tasks.list_tasks)),
+        ("raftkv/task/watch", response_stream!(tasks.watch_tasks)),
+        ("raftkv/task/trim", one_response!(tasks.trim_tasks)),
         ("raftkv/node/get", one_response!(tasks.get_node)),
         ("raftkv/node/list", one_response!(tasks.list_nodes)),
         ("raftkv/node/watch", response_stream!(tasks.watch_nodes)),
@@ -228,10 +228,10 @@ pub fn tasks<T: Tasks>(tasks: &Arc<T>) -> Vec<Route> {
 }
 
 /// The calls of the Alerts service.
-pub fn alerts<A: Alerts>(alerts: &Arc<A>) -> Vec<Route> {
+pub fn alerts<A: AlertService>(alerts: &Arc<A>) -> Vec<Route> {
     vec![
-        ("raftkv/alert/raise", one_response!(alerts.raise)),
-        ("raftkv/alert/end", one_response!(alerts.end)),
-        ("raftkv/alert/list", one_response!(alerts.list)),
+        ("raftkv/alert/raise", one_response!(alerts.raise_alert)),
+        ("raftkv/alert/end", one_response!(alerts.end_alert)),
+        ("raftkv/alert/list", one_response!(alerts.list_alerts)),
     ]
 }

@@ -17,14 +17,14 @@ use tower::ServiceExt;
 
 use super::socket::Stream;
 use crate::api::EtcdApi;
-use crate::orchestrator::certificates::EnrollmentService;
+use crate::orchestrator::certificates::EnrollmentApi;
 
 /// How long the last request can take. An external signer may need most of it.
 const RESPONSE_TIMEOUT: Duration = limits::SIGNER_TIMEOUT.saturating_add(Duration::from_secs(10));
 
 /// Serves a connection until it ends, or its time is up.
 pub(super) async fn serve(etcd: EtcdApi, stream: TlsStream<Stream>, from: SocketAddr) {
-    let server = EnrollmentService::server(etcd, from);
+    let server = EnrollmentApi::server(etcd, from);
     let service = hyper::service::service_fn(move |request| server.clone().oneshot(request));
     let connection = http2::Builder::new(TokioExecutor::new())
         .max_concurrent_streams(1)

@@ -74,8 +74,8 @@ use crate::api::deadline::Deadlines;
 use crate::api::request_memory::{RequestMemory, RequestMemoryBudget, ResponseBody, until_sent};
 use crate::api::response_budget::Http1Connection;
 use crate::etcd::key_calls::{KeyCall, KeyCalls};
-use crate::orchestrator::certificates::CertificateService;
-use crate::orchestrator::worker::{WorkerService, permission_denied};
+use crate::orchestrator::certificates::CertificateApi;
+use crate::orchestrator::worker::{WorkerApi, permission_denied};
 use crate::telemetry::metrics::{Metrics, Rpc};
 #[cfg(feature = "otlp")]
 use crate::telemetry::traces::Tracer;
@@ -263,7 +263,7 @@ impl ListenerBuilder {
         let connections = ConnectionSlots::new(max_connections);
 
         let mut tasks = start_leader_tasks(&etcd, workers.clone());
-        let worker = WorkerService::new(etcd.clone(), workers);
+        let worker = WorkerApi::new(etcd.clone(), workers);
         tasks.repeat("worker-sessions", worker.clone(), |worker| worker.notify_sessions().boxed());
         tasks.repeat("worker-heartbeats", worker.clone(), |worker| {
             worker.track_heartbeats().boxed()
@@ -273,7 +273,7 @@ impl ListenerBuilder {
         recent.collect(&mut tasks, etcd.clone());
 
         let grpc = routes::grpc(etcd.clone()).prepare().into_axum_router();
-        let certificates = Deadlines::new(CertificateService::server(etcd.clone()));
+        let certificates = Deadlines::new(CertificateApi::server(etcd.clone()));
         let shared = Arc::new(ListenerContext {
             workers: Routes::new(Deadlines::new(worker.server())).prepare().into_axum_router(),
             certificates: Routes::new(certificates).prepare().into_axum_router(),
@@ -991,14 +991,20 @@ enum RequestTarget {
 /// sessions. All other requests of a worker are rejected in the same way,
 /// whether the path exists or not.
 fn request_target(role: Role, is_grpc: bool, path: &str) -> RequestTarget {
-    let for_workers = path.starts_with("/raftkv.Worker/");
-    let for_certificates =
-        is_grpc && matches!(path, "/raftkv.Certificates/Renew" | "/raftkv.Certificates/Watch");
+    let for_workers = path.starts_with("/raftkv.v1.WorkerService/");
+    let for_certificates = is_grpc
+        && matches!(
+            path,
+            "/raftkv.v1.CertificateService/RenewCertificate"
+                | "/raftkv.v1.CertificateService/WatchTrust"
+        );
     match role {
         Role::Worker | Role::Manager | Role::Client if for_certificates => {
             RequestTarget::Certificates
         }
-        Role::Worker if is_grpc && path == "/raftkv.Worker/Session" => RequestTarget::Workers,
+        Role::Worker if is_grpc && path == "/raftkv.v1.WorkerService/Session" => {
+            RequestTarget::Workers
+        }
         Role::Worker => RequestTarget::Rejected,
         Role::Manager | Role::Client if for_workers => RequestTarget::Rejected,
         Role::Manager | Role::Client if is_grpc => {
@@ -1015,9 +1021,12 @@ fn is_probe(path: &str) -> bool {
 
 /// Whether a call of gRPC or of the JSON gateway lasts for as long as its client likes.
 fn stays_open(path: &str) -> bool {
-    const METHODS: [&str; 8] = [
+    const METHODS: [&str; 11] = [
         "Watch",
+        "WatchObjects",
+        "WatchTasks",
         "WatchNodes",
+        "WatchTrust",
         "LeaseKeepAlive",
         "KeepAlive",
         "Observe",
@@ -1118,11 +1127,11 @@ mod tests {
 
     #[test]
     fn only_workers_can_open_sessions() {
-        let session = "/raftkv.Worker/Session";
+        let session = "/raftkv.v1.WorkerService/Session";
         for (role, is_grpc, path, expect) in [
             (Role::Worker, true, session, RequestTarget::Workers),
             (Role::Worker, false, session, RequestTarget::Rejected),
-            (Role::Worker, true, "/raftkv.Worker/Other", RequestTarget::Rejected),
+            (Role::Worker, true, "/raftkv.v1.WorkerService/Other", RequestTarget::Rejected),
             (Role::Worker, true, "/etcdserverpb.KV/Range", RequestTarget::Rejected),
             (Role::Worker, true, "/grpc.health.v1.Health/Check", RequestTarget::Rejected),
             (Role::Worker, false, "/v3/kv/range", RequestTarget::Rejected),
@@ -1253,7 +1262,7 @@ mod tests {
 
         // Workers have a budget of their own.
         let services = files.file.iter().flat_map(|file| &file.service);
-        let methods = services.filter(|it| it.name() != "Worker").flat_map(|it| &it.method);
+        let methods = services.filter(|it| it.name() != "WorkerService").flat_map(|it| &it.method);
         for method in methods.filter(|method| method.server_streaming()) {
             let name = method.name();
             assert_ne!(stays_open(name), ENDING.contains(&name), "{name}");

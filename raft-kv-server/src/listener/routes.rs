@@ -8,11 +8,11 @@ use raft_kv_grpc::etcdserverpb::cluster_server::ClusterServer;
 use raft_kv_grpc::etcdserverpb::kv_server::KvServer;
 use raft_kv_grpc::etcdserverpb::lease_server::LeaseServer;
 use raft_kv_grpc::etcdserverpb::maintenance_server::MaintenanceServer;
-use raft_kv_grpc::raftkv::alerts_server::AlertsServer;
-use raft_kv_grpc::raftkv::history_server::HistoryServer;
-use raft_kv_grpc::raftkv::rollback_server::RollbackServer;
-use raft_kv_grpc::raftkv::state_server::StateServer;
-use raft_kv_grpc::raftkv::tasks_server::TasksServer;
+use raft_kv_grpc::raftkv::alert_service_server::AlertServiceServer;
+use raft_kv_grpc::raftkv::history_service_server::HistoryServiceServer;
+use raft_kv_grpc::raftkv::rollback_service_server::RollbackServiceServer;
+use raft_kv_grpc::raftkv::state_service_server::StateServiceServer;
+use raft_kv_grpc::raftkv::task_service_server::TaskServiceServer;
 use raft_kv_grpc::v3electionpb::election_server::ElectionServer;
 use raft_kv_grpc::v3lockpb::lock_server::LockServer;
 use tonic::service::Routes;
@@ -58,11 +58,11 @@ pub fn grpc(etcd: EtcdApi) -> Routes {
         .add_service(bounded!(MaintenanceServer, etcd.clone()))
         .add_service(bounded!(AuthServer, AuthService::new(etcd.clone())))
         .add_service(bounded!(LockServer, etcd.clone()))
-        .add_service(bounded!(StateServer, etcd.clone()))
-        .add_service(bounded!(TasksServer, etcd.clone()))
-        .add_service(bounded!(AlertsServer, etcd.clone()))
-        .add_service(bounded!(RollbackServer, etcd.clone()))
-        .add_service(bounded!(HistoryServer, etcd.clone()))
+        .add_service(bounded!(StateServiceServer, etcd.clone()))
+        .add_service(bounded!(TaskServiceServer, etcd.clone()))
+        .add_service(bounded!(AlertServiceServer, etcd.clone()))
+        .add_service(bounded!(RollbackServiceServer, etcd.clone()))
+        .add_service(bounded!(HistoryServiceServer, etcd.clone()))
         .add_service(bounded!(ElectionServer, etcd))
         .add_service(Deadlines::new(reflection().build_v1().expect(readable)))
         .add_service(Deadlines::new(reflection().build_v1alpha().expect(readable)))

@@ -2,9 +2,10 @@
 
 use raft_kv::orchestration::SystemClock;
 use raft_kv_grpc::orchestration_messages as messages;
-use raft_kv_grpc::raftkv::alerts_server::Alerts;
+use raft_kv_grpc::raftkv::alert_service_server::AlertService;
 use raft_kv_grpc::raftkv::{
-    EndAlertRequest, ListAlertsRequest, ListAlertsResponse, RaiseAlertRequest, StateResponse,
+    EndAlertRequest, EndAlertResponse, ListAlertsRequest, ListAlertsResponse, RaiseAlertRequest,
+    RaiseAlertResponse,
 };
 use tonic::{Request, Response};
 
@@ -12,24 +13,30 @@ use super::service::{self, rejected, status};
 use crate::api::{EtcdApi, RpcResult};
 
 #[tonic::async_trait]
-impl Alerts for EtcdApi {
-    async fn raise(&self, request: Request<RaiseAlertRequest>) -> RpcResult<StateResponse> {
+impl AlertService for EtcdApi {
+    async fn raise_alert(
+        &self,
+        request: Request<RaiseAlertRequest>,
+    ) -> RpcResult<RaiseAlertResponse> {
         let alerts = service::alerting(self, &request).await?;
         let RaiseAlertRequest { cause, subject, text, .. } = request.into_inner();
         let cause = messages::to_cause(cause).map_err(rejected)?;
         alerts.raise(cause, &subject, &text).await.map_err(status)?;
-        Ok(Response::new(StateResponse {}))
+        Ok(Response::new(RaiseAlertResponse {}))
     }
 
-    async fn end(&self, request: Request<EndAlertRequest>) -> RpcResult<StateResponse> {
+    async fn end_alert(&self, request: Request<EndAlertRequest>) -> RpcResult<EndAlertResponse> {
         let alerts = service::alerting(self, &request).await?;
         let EndAlertRequest { cause, subject, .. } = request.into_inner();
         let cause = messages::to_cause(cause).map_err(rejected)?;
         alerts.end(cause, &subject).await.map_err(status)?;
-        Ok(Response::new(StateResponse {}))
+        Ok(Response::new(EndAlertResponse {}))
     }
 
-    async fn list(&self, request: Request<ListAlertsRequest>) -> RpcResult<ListAlertsResponse> {
+    async fn list_alerts(
+        &self,
+        request: Request<ListAlertsRequest>,
+    ) -> RpcResult<ListAlertsResponse> {
         let client = self.client_of(&request)?;
         let all = request.into_inner().all;
         let stored = raft_kv::orchestration::Alerts::new(client.client(), SystemClock);

@@ -8,11 +8,14 @@ use raft_kv::limits::MAX_CERTIFICATE_REQUEST_BYTES;
 use raft_kv::serving::{CaResponse, EnrollRequest, ReadmitRequest, TrustWatch};
 use raft_kv::tls::ClientCertificate;
 use raft_kv::{Error, Unknown};
-use raft_kv_grpc::raftkv::certificates_server::{Certificates, CertificatesServer};
-use raft_kv_grpc::raftkv::enrollment_server::{Enrollment, EnrollmentServer};
+use raft_kv_grpc::raftkv::certificate_service_server::{
+    CertificateService, CertificateServiceServer,
+};
+use raft_kv_grpc::raftkv::enrollment_service_server::{EnrollmentService, EnrollmentServiceServer};
 use raft_kv_grpc::raftkv::{
-    ClusterTrust, EnrollNodeRequest, IssuedCertificate, ReadmitNodeRequest,
-    RenewCertificateRequest, WatchTrustRequest,
+    EnrollNodeRequest, EnrollNodeResponse, IssuedCertificate, ReadmitNodeRequest,
+    ReadmitNodeResponse, RenewCertificateRequest, RenewCertificateResponse, WatchTrustRequest,
+    WatchTrustResponse,
 };
 use tonic::{Request, Response, Status};
 
@@ -21,58 +24,71 @@ use super::worker::permission_denied;
 use crate::api::{EtcdApi, RpcResult};
 
 /// The Enrollment service for one connection, which comes `from` there.
-pub struct EnrollmentService {
+pub struct EnrollmentApi {
     etcd: EtcdApi,
     from: SocketAddr,
 }
 
-impl EnrollmentService {
+impl EnrollmentApi {
     /// The gRPC server for a connection.
-    pub fn server(etcd: EtcdApi, from: SocketAddr) -> EnrollmentServer<Self> {
-        EnrollmentServer::new(Self { etcd, from })
+    pub fn server(etcd: EtcdApi, from: SocketAddr) -> EnrollmentServiceServer<Self> {
+        EnrollmentServiceServer::new(Self { etcd, from })
             .max_decoding_message_size(MAX_CERTIFICATE_REQUEST_BYTES)
     }
 }
 
 #[tonic::async_trait]
-impl Enrollment for EnrollmentService {
-    async fn enroll(&self, request: Request<EnrollNodeRequest>) -> RpcResult<IssuedCertificate> {
+impl EnrollmentService for EnrollmentApi {
+    async fn enroll_node(
+        &self,
+        request: Request<EnrollNodeRequest>,
+    ) -> RpcResult<EnrollNodeResponse> {
         let EnrollNodeRequest { secret, request, name } = request.into_inner();
         let request = EnrollRequest { secret: secret.into(), request, name, unlock_proof: None };
-        issued(self.etcd.own_client().enroll_node(self.from, request).await)
+        let issued = issued(self.etcd.own_client().enroll_node(self.from, request).await)?;
+        Ok(Response::new(EnrollNodeResponse { certificate: Some(issued) }))
     }
 
-    async fn readmit(&self, request: Request<ReadmitNodeRequest>) -> RpcResult<IssuedCertificate> {
+    async fn readmit_node(
+        &self,
+        request: Request<ReadmitNodeRequest>,
+    ) -> RpcResult<ReadmitNodeResponse> {
         let ReadmitNodeRequest { request, old, proof, secret } = request.into_inner();
         let request = ReadmitRequest { secret: secret.into(), request, old, proof };
-        issued(self.etcd.own_client().readmit_node(self.from, request).await)
+        let issued = issued(self.etcd.own_client().readmit_node(self.from, request).await)?;
+        Ok(Response::new(ReadmitNodeResponse { certificate: Some(issued) }))
     }
 }
 
 /// The Certificates service.
-pub struct CertificateService(EtcdApi);
+pub struct CertificateApi(EtcdApi);
 
-impl CertificateService {
+impl CertificateApi {
     /// The gRPC server of the service.
-    pub fn server(etcd: EtcdApi) -> CertificatesServer<Self> {
-        CertificatesServer::new(Self(etcd)).max_decoding_message_size(MAX_CERTIFICATE_REQUEST_BYTES)
+    pub fn server(etcd: EtcdApi) -> CertificateServiceServer<Self> {
+        CertificateServiceServer::new(Self(etcd))
+            .max_decoding_message_size(MAX_CERTIFICATE_REQUEST_BYTES)
     }
 }
 
 #[tonic::async_trait]
-impl Certificates for CertificateService {
-    async fn renew(
+impl CertificateService for CertificateApi {
+    async fn renew_certificate(
         &self,
         request: Request<RenewCertificateRequest>,
-    ) -> RpcResult<IssuedCertificate> {
+    ) -> RpcResult<RenewCertificateResponse> {
         let certificate = certificate_of(&request)?;
         let signing_request = request.into_inner().request;
-        issued(self.0.own_client().renew_node(certificate, signing_request).await)
+        let issued = issued(self.0.own_client().renew_node(certificate, signing_request).await)?;
+        Ok(Response::new(RenewCertificateResponse { certificate: Some(issued) }))
     }
 
-    type WatchStream = BoxStream<'static, Result<ClusterTrust, Status>>;
+    type WatchTrustStream = BoxStream<'static, Result<WatchTrustResponse, Status>>;
 
-    async fn watch(&self, request: Request<WatchTrustRequest>) -> RpcResult<Self::WatchStream> {
+    async fn watch_trust(
+        &self,
+        request: Request<WatchTrustRequest>,
+    ) -> RpcResult<Self::WatchTrustStream> {
         let certificate = certificate_of(&request)?;
         let endpoints = request.into_inner().endpoints;
         let watch = self.0.own_client().watch_trust(&certificate, endpoints).await;
@@ -86,9 +102,11 @@ fn certificate_of<T>(request: &Request<T>) -> Result<ClientCertificate, Status> 
     request.extensions().get().cloned().ok_or_else(permission_denied)
 }
 
-async fn next_trust(mut watch: TrustWatch) -> Result<Option<(ClusterTrust, TrustWatch)>, Status> {
+async fn next_trust(
+    mut watch: TrustWatch,
+) -> Result<Option<(WatchTrustResponse, TrustWatch)>, Status> {
     let Some(trust) = watch.next().await.map_err(status)? else { return Ok(None) };
-    let message = ClusterTrust {
+    let message = WatchTrustResponse {
         roots: trust.roots,
         issuing: trust.issuing.0.to_vec().into(),
         managers: trust.managers,
@@ -96,9 +114,9 @@ async fn next_trust(mut watch: TrustWatch) -> Result<Option<(ClusterTrust, Trust
     Ok(Some((message, watch)))
 }
 
-fn issued(response: Result<CaResponse, Error>) -> RpcResult<IssuedCertificate> {
+fn issued(response: Result<CaResponse, Error>) -> Result<IssuedCertificate, Status> {
     let CaResponse::Certificate { chain, roots, .. } = response.map_err(status)? else {
         return Err(status(Error::Unknown(Unknown::UnreadableResponse)));
     };
-    Ok(Response::new(IssuedCertificate { chain, roots }))
+    Ok(IssuedCertificate { chain, roots })
 }

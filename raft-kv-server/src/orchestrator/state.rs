@@ -5,12 +5,14 @@ use raft_kv::Rejection;
 use raft_kv::limits::RESERVED_PAGE_BYTES;
 use raft_kv::orchestration::{Fence, FollowTarget, Index, ObjectBy, ObjectKey};
 use raft_kv_grpc::orchestration_messages as messages;
-use raft_kv_grpc::raftkv::state_server::State;
+use raft_kv_grpc::raftkv::state_service_server::StateService;
 use raft_kv_grpc::raftkv::{
-    AcquireFenceRequest, AddIndexRequest, AddIndexResponse, ApplyRequest, ApplyResponse,
-    CreateObjectRequest, DeleteObjectRequest, GetObjectRequest, ListObjectsRequest,
-    ListObjectsResponse, ObjectResponse, ObjectsChanged, RemoveIndexRequest,
-    SetObjectStatusRequest, StateResponse, UpdateObjectRequest, WatchObjectsRequest,
+    AcquireFenceRequest, AcquireFenceResponse, AddIndexRequest, AddIndexResponse, ApplyRequest,
+    ApplyResponse, CreateObjectRequest, CreateObjectResponse, DeleteObjectRequest,
+    DeleteObjectResponse, GetObjectRequest, GetObjectResponse, ListObjectsRequest,
+    ListObjectsResponse, RemoveIndexRequest, RemoveIndexResponse, SetObjectStatusRequest,
+    SetObjectStatusResponse, UpdateObjectRequest, UpdateObjectResponse, WatchObjectsRequest,
+    WatchObjectsResponse,
 };
 use tonic::{Request, Response};
 
@@ -18,46 +20,51 @@ use super::service::{self, rejected, status};
 use crate::api::response_stream::ResponseStream;
 use crate::api::{EtcdApi, RpcResult};
 
-fn object_response(object: raft_kv::orchestration::Object) -> ObjectResponse {
-    ObjectResponse { object: Some(messages::object(object)) }
-}
-
 #[tonic::async_trait]
-impl State for EtcdApi {
-    async fn create(&self, request: Request<CreateObjectRequest>) -> RpcResult<ObjectResponse> {
+impl StateService for EtcdApi {
+    async fn create_object(
+        &self,
+        request: Request<CreateObjectRequest>,
+    ) -> RpcResult<CreateObjectResponse> {
         let (orchestrator, reserved) = service::changing(self, &request).await?;
         let object = messages::to_object(request.into_inner().object).map_err(rejected)?;
         let object = orchestrator.create(object).await.map_err(status)?;
-        Ok(reserved.respond(object_response(object)))
+        Ok(reserved.respond(CreateObjectResponse { object: Some(messages::object(object)) }))
     }
 
-    async fn update(&self, request: Request<UpdateObjectRequest>) -> RpcResult<ObjectResponse> {
+    async fn update_object(
+        &self,
+        request: Request<UpdateObjectRequest>,
+    ) -> RpcResult<UpdateObjectResponse> {
         let (orchestrator, reserved) = service::changing(self, &request).await?;
         let object = messages::to_object(request.into_inner().object).map_err(rejected)?;
         let object = orchestrator.update(object).await.map_err(status)?;
-        Ok(reserved.respond(object_response(object)))
+        Ok(reserved.respond(UpdateObjectResponse { object: Some(messages::object(object)) }))
     }
 
-    async fn delete(&self, request: Request<DeleteObjectRequest>) -> RpcResult<StateResponse> {
+    async fn delete_object(
+        &self,
+        request: Request<DeleteObjectRequest>,
+    ) -> RpcResult<DeleteObjectResponse> {
         let (orchestrator, reserved) = service::changing(self, &request).await?;
         let DeleteObjectRequest { key, version, .. } = request.into_inner();
         let key = messages::to_reference(messages::needed(key, "object's key").map_err(rejected)?);
         orchestrator.delete(&key, version).await.map_err(status)?;
-        Ok(reserved.respond(StateResponse {}))
+        Ok(reserved.respond(DeleteObjectResponse {}))
     }
 
-    async fn set_status(
+    async fn set_object_status(
         &self,
         request: Request<SetObjectStatusRequest>,
-    ) -> RpcResult<StateResponse> {
+    ) -> RpcResult<SetObjectStatusResponse> {
         let (orchestrator, reserved) = service::changing(self, &request).await?;
         let SetObjectStatusRequest { key, status: new_status, .. } = request.into_inner();
         let key = messages::to_reference(messages::needed(key, "object's key").map_err(rejected)?);
         orchestrator.set_status(&key, new_status).await.map_err(status)?;
-        Ok(reserved.respond(StateResponse {}))
+        Ok(reserved.respond(SetObjectStatusResponse {}))
     }
 
-    async fn get(&self, request: Request<GetObjectRequest>) -> RpcResult<ObjectResponse> {
+    async fn get_object(&self, request: Request<GetObjectRequest>) -> RpcResult<GetObjectResponse> {
         let client = self.client_of(&request)?;
         let orchestrator = service::as_caller(&client);
         let GetObjectRequest { kind, id, name } = request.into_inner();
@@ -71,12 +78,15 @@ impl State for EtcdApi {
                 false => orchestrator.object_named(&kind, &name).await?,
             };
             let missing = || Rejection::ObjectNotFound { what: format!("{kind} {id}{name}") };
-            Ok(object_response(found.ok_or_else(missing)?))
+            Ok(GetObjectResponse { object: Some(messages::object(found.ok_or_else(missing)?)) })
         };
         self.fetched(&client, read).await.map_err(status)
     }
 
-    async fn list(&self, request: Request<ListObjectsRequest>) -> RpcResult<ListObjectsResponse> {
+    async fn list_objects(
+        &self,
+        request: Request<ListObjectsRequest>,
+    ) -> RpcResult<ListObjectsResponse> {
         let client = self.client_of(&request)?;
         let orchestrator = service::as_caller(&client);
         let ListObjectsRequest { kind, label, refers_to, index, after, limit } =
@@ -115,11 +125,14 @@ impl State for EtcdApi {
         Ok(reserved.respond(AddIndexResponse { conflicts }))
     }
 
-    async fn remove_index(&self, request: Request<RemoveIndexRequest>) -> RpcResult<StateResponse> {
+    async fn remove_index(
+        &self,
+        request: Request<RemoveIndexRequest>,
+    ) -> RpcResult<RemoveIndexResponse> {
         let (orchestrator, reserved) = service::changing(self, &request).await?;
         let RemoveIndexRequest { kind, name, .. } = request.into_inner();
         orchestrator.remove_index(&kind, &name).await.map_err(status)?;
-        Ok(reserved.respond(StateResponse {}))
+        Ok(reserved.respond(RemoveIndexResponse {}))
     }
 
     async fn apply(&self, request: Request<ApplyRequest>) -> RpcResult<ApplyResponse> {
@@ -138,16 +151,19 @@ impl State for EtcdApi {
     async fn acquire_fence(
         &self,
         request: Request<AcquireFenceRequest>,
-    ) -> RpcResult<StateResponse> {
+    ) -> RpcResult<AcquireFenceResponse> {
         let own = service::allowed(self, &request).await?;
         let AcquireFenceRequest { name, term } = request.into_inner();
         Fence::acquire(&own, service::fence_name(&name), term).await.map_err(status)?;
-        Ok(Response::new(StateResponse {}))
+        Ok(Response::new(AcquireFenceResponse {}))
     }
 
-    type WatchStream = ResponseStream<ObjectsChanged>;
+    type WatchObjectsStream = ResponseStream<WatchObjectsResponse>;
 
-    async fn watch(&self, request: Request<WatchObjectsRequest>) -> RpcResult<Self::WatchStream> {
+    async fn watch_objects(
+        &self,
+        request: Request<WatchObjectsRequest>,
+    ) -> RpcResult<Self::WatchObjectsStream> {
         let WatchObjectsRequest { kind, after_revision } = request.get_ref().clone();
         service::stream(
             self,

@@ -5,32 +5,27 @@ use std::time::Duration;
 
 use raft_kv::certificates::IssuedFor;
 use raft_kv::limits::{JOIN_TOKEN_VALIDITY, RESERVED_PAGE_BYTES};
-use raft_kv::orchestration::{Change, Changed, FollowTarget, Task, TaskBy, Worker};
+use raft_kv::orchestration::{Change, Changed, FollowTarget, TaskBy};
 use raft_kv::{Rejection, Role};
 use raft_kv_grpc::orchestration_messages as messages;
 use raft_kv_grpc::raftkv::list_tasks_request::By;
-use raft_kv_grpc::raftkv::tasks_server::Tasks;
+use raft_kv_grpc::raftkv::task_service_server::TaskService;
 use raft_kv_grpc::raftkv::{
-    AssignTaskRequest, CreateJoinTokenRequest, CreateJoinTokenResponse, CreateTaskRequest,
-    DeleteNodeRequest, DeleteTaskRequest, GetNodeRequest, GetTaskRequest, JoinTokenKind,
-    ListNodesRequest, ListNodesResponse, ListTasksRequest, ListTasksResponse, NodeResponse,
-    NodesChanged, RemoveNodeRequest, SetDesiredRequest, SetNodeDownRequest, SetTaskStatusRequest,
-    StateResponse, TaskResponse, TasksChanged, TrimTasksRequest, TrimTasksResponse,
-    UpdateNodeRequest, WatchNodesRequest, WatchTasksRequest,
+    AssignTaskRequest, AssignTaskResponse, CreateJoinTokenRequest, CreateJoinTokenResponse,
+    CreateTaskRequest, CreateTaskResponse, DeleteNodeRequest, DeleteNodeResponse,
+    DeleteTaskRequest, DeleteTaskResponse, GetNodeRequest, GetNodeResponse, GetTaskRequest,
+    GetTaskResponse, JoinTokenKind, ListNodesRequest, ListNodesResponse, ListTasksRequest,
+    ListTasksResponse, RemoveNodeRequest, RemoveNodeResponse, SetDesiredRequest,
+    SetDesiredResponse, SetNodeDownRequest, SetNodeDownResponse, SetTaskStatusRequest,
+    SetTaskStatusResponse, TrimTasksRequest, TrimTasksResponse, UpdateNodeRequest,
+    UpdateNodeResponse, WatchNodesRequest, WatchNodesResponse, WatchTasksRequest,
+    WatchTasksResponse,
 };
 use tonic::{Request, Response};
 
 use super::service::{self, rejected, status};
 use crate::api::response_stream::ResponseStream;
 use crate::api::{EtcdApi, RpcResult};
-
-fn task_response(task: Task) -> TaskResponse {
-    TaskResponse { task: Some(messages::task(task)) }
-}
-
-fn node_response(node: Worker) -> NodeResponse {
-    NodeResponse { node: Some(messages::node(node)) }
-}
 
 fn by(by: Option<By>) -> Result<TaskBy, Rejection> {
     Ok(match by {
@@ -47,60 +42,79 @@ fn by(by: Option<By>) -> Result<TaskBy, Rejection> {
 }
 
 #[tonic::async_trait]
-impl Tasks for EtcdApi {
-    async fn create(&self, request: Request<CreateTaskRequest>) -> RpcResult<TaskResponse> {
+impl TaskService for EtcdApi {
+    async fn create_task(
+        &self,
+        request: Request<CreateTaskRequest>,
+    ) -> RpcResult<CreateTaskResponse> {
         let (orchestrator, reserved) = service::changing(self, &request).await?;
         let CreateTaskRequest { task, history, .. } = request.into_inner();
         let task = messages::to_task(task).map_err(rejected)?;
         let change = Change::CreateTask(task, history.map(|keep| keep as usize));
         match orchestrator.batch(vec![change]).await.map_err(status)?.1.pop() {
-            Some(Changed::Task(task)) => Ok(reserved.respond(task_response(task))),
+            Some(Changed::Task(task)) => {
+                Ok(reserved.respond(CreateTaskResponse { task: Some(messages::task(task)) }))
+            }
             other => unreachable!("a new task resulted in {other:?}"),
         }
     }
 
-    async fn assign(&self, request: Request<AssignTaskRequest>) -> RpcResult<TaskResponse> {
+    async fn assign_task(
+        &self,
+        request: Request<AssignTaskRequest>,
+    ) -> RpcResult<AssignTaskResponse> {
         let (orchestrator, reserved) = service::changing(self, &request).await?;
         let AssignTaskRequest { id, node, .. } = request.into_inner();
         let node = messages::to_node(&node).map_err(rejected)?;
         let task = orchestrator.assign(&id, node).await.map_err(status)?;
-        Ok(reserved.respond(task_response(task)))
+        Ok(reserved.respond(AssignTaskResponse { task: Some(messages::task(task)) }))
     }
 
-    async fn set_desired(&self, request: Request<SetDesiredRequest>) -> RpcResult<TaskResponse> {
+    async fn set_desired(
+        &self,
+        request: Request<SetDesiredRequest>,
+    ) -> RpcResult<SetDesiredResponse> {
         let (orchestrator, reserved) = service::changing(self, &request).await?;
         let SetDesiredRequest { id, desired, .. } = request.into_inner();
         let desired = messages::to_state(desired).map_err(rejected)?;
         let task = orchestrator.set_desired(&id, desired).await.map_err(status)?;
-        Ok(reserved.respond(task_response(task)))
+        Ok(reserved.respond(SetDesiredResponse { task: Some(messages::task(task)) }))
     }
 
-    async fn set_status(&self, request: Request<SetTaskStatusRequest>) -> RpcResult<StateResponse> {
+    async fn set_task_status(
+        &self,
+        request: Request<SetTaskStatusRequest>,
+    ) -> RpcResult<SetTaskStatusResponse> {
         let (orchestrator, reserved) = service::changing(self, &request).await?;
         let SetTaskStatusRequest { id, status: new_status, .. } = request.into_inner();
         let new_status = messages::to_status(new_status).map_err(rejected)?;
         orchestrator.set_task_status(&id, new_status).await.map_err(status)?;
-        Ok(reserved.respond(StateResponse {}))
+        Ok(reserved.respond(SetTaskStatusResponse {}))
     }
 
-    async fn delete(&self, request: Request<DeleteTaskRequest>) -> RpcResult<StateResponse> {
+    async fn delete_task(
+        &self,
+        request: Request<DeleteTaskRequest>,
+    ) -> RpcResult<DeleteTaskResponse> {
         let (orchestrator, reserved) = service::changing(self, &request).await?;
         orchestrator.delete_task(&request.into_inner().id).await.map_err(status)?;
-        Ok(reserved.respond(StateResponse {}))
+        Ok(reserved.respond(DeleteTaskResponse {}))
     }
 
-    async fn get(&self, request: Request<GetTaskRequest>) -> RpcResult<TaskResponse> {
+    async fn get_task(&self, request: Request<GetTaskRequest>) -> RpcResult<GetTaskResponse> {
         let client = self.client_of(&request)?;
         let orchestrator = service::as_caller(&client);
         let id = request.into_inner().id;
 
         let missing = || Rejection::ObjectNotFound { what: format!("task {id}") };
-        let read =
-            || async { Ok(task_response(orchestrator.task(&id).await?.ok_or_else(missing)?)) };
+        let read = || async {
+            let found = orchestrator.task(&id).await?.ok_or_else(missing)?;
+            Ok(GetTaskResponse { task: Some(messages::task(found)) })
+        };
         self.fetched(&client, read).await.map_err(status)
     }
 
-    async fn list(&self, request: Request<ListTasksRequest>) -> RpcResult<ListTasksResponse> {
+    async fn list_tasks(&self, request: Request<ListTasksRequest>) -> RpcResult<ListTasksResponse> {
         let client = self.client_of(&request)?;
         let orchestrator = service::as_caller(&client);
         let ListTasksRequest { by: which, after, limit } = request.into_inner();
@@ -117,28 +131,33 @@ impl Tasks for EtcdApi {
         self.reserved(&client, RESERVED_PAGE_BYTES, read).await
     }
 
-    type WatchStream = ResponseStream<TasksChanged>;
+    type WatchTasksStream = ResponseStream<WatchTasksResponse>;
 
-    async fn watch(&self, request: Request<WatchTasksRequest>) -> RpcResult<Self::WatchStream> {
+    async fn watch_tasks(
+        &self,
+        request: Request<WatchTasksRequest>,
+    ) -> RpcResult<Self::WatchTasksStream> {
         let after = request.get_ref().after_revision;
         service::stream(self, &request, FollowTarget::Tasks, after, messages::tasks_changed)
     }
 
-    async fn trim(&self, request: Request<TrimTasksRequest>) -> RpcResult<TrimTasksResponse> {
+    async fn trim_tasks(&self, request: Request<TrimTasksRequest>) -> RpcResult<TrimTasksResponse> {
         let (orchestrator, reserved) = service::changing(self, &request).await?;
         let TrimTasksRequest { service, slot, keep, .. } = request.into_inner();
         let removed = orchestrator.trim(&service, slot, keep as usize).await.map_err(status)?;
         Ok(reserved.respond(TrimTasksResponse { removed: removed as u64 }))
     }
 
-    async fn get_node(&self, request: Request<GetNodeRequest>) -> RpcResult<NodeResponse> {
+    async fn get_node(&self, request: Request<GetNodeRequest>) -> RpcResult<GetNodeResponse> {
         let client = self.client_of(&request)?;
         let orchestrator = service::as_caller(&client);
         let id = messages::to_node(&request.into_inner().id).map_err(rejected)?;
 
         let missing = || Rejection::ObjectNotFound { what: format!("node {id}") };
-        let read =
-            || async { Ok(node_response(orchestrator.worker(id).await?.ok_or_else(missing)?)) };
+        let read = || async {
+            let found = orchestrator.worker(id).await?.ok_or_else(missing)?;
+            Ok(GetNodeResponse { node: Some(messages::node(found)) })
+        };
         self.fetched(&client, read).await.map_err(status)
     }
 
@@ -157,7 +176,7 @@ impl Tasks for EtcdApi {
         self.reserved(&client, RESERVED_PAGE_BYTES, read).await
     }
 
-    type WatchNodesStream = ResponseStream<NodesChanged>;
+    type WatchNodesStream = ResponseStream<WatchNodesResponse>;
 
     async fn watch_nodes(
         &self,
@@ -167,25 +186,34 @@ impl Tasks for EtcdApi {
         service::stream(self, &request, FollowTarget::Workers, after, messages::nodes_changed)
     }
 
-    async fn update_node(&self, request: Request<UpdateNodeRequest>) -> RpcResult<NodeResponse> {
+    async fn update_node(
+        &self,
+        request: Request<UpdateNodeRequest>,
+    ) -> RpcResult<UpdateNodeResponse> {
         let (orchestrator, reserved) = service::changing(self, &request).await?;
         let record = messages::to_node_record(request.into_inner().node).map_err(rejected)?;
         let node = orchestrator.update_worker(record).await.map_err(status)?;
-        Ok(reserved.respond(node_response(node)))
+        Ok(reserved.respond(UpdateNodeResponse { node: Some(messages::node(node)) }))
     }
 
-    async fn set_node_down(&self, request: Request<SetNodeDownRequest>) -> RpcResult<NodeResponse> {
+    async fn set_node_down(
+        &self,
+        request: Request<SetNodeDownRequest>,
+    ) -> RpcResult<SetNodeDownResponse> {
         let (orchestrator, reserved) = service::changing(self, &request).await?;
         let id = messages::to_node(&request.into_inner().id).map_err(rejected)?;
         let node = orchestrator.declare_worker_down(id).await.map_err(status)?;
-        Ok(reserved.respond(node_response(node)))
+        Ok(reserved.respond(SetNodeDownResponse { node: Some(messages::node(node)) }))
     }
 
-    async fn delete_node(&self, request: Request<DeleteNodeRequest>) -> RpcResult<StateResponse> {
+    async fn delete_node(
+        &self,
+        request: Request<DeleteNodeRequest>,
+    ) -> RpcResult<DeleteNodeResponse> {
         let (orchestrator, reserved) = service::changing(self, &request).await?;
         let id = messages::to_node(&request.into_inner().id).map_err(rejected)?;
         orchestrator.delete_worker(id).await.map_err(status)?;
-        Ok(reserved.respond(StateResponse {}))
+        Ok(reserved.respond(DeleteNodeResponse {}))
     }
 
     async fn create_join_token(
@@ -216,10 +244,13 @@ impl Tasks for EtcdApi {
         Ok(Response::new(CreateJoinTokenResponse { id, token }))
     }
 
-    async fn remove_node(&self, request: Request<RemoveNodeRequest>) -> RpcResult<StateResponse> {
+    async fn remove_node(
+        &self,
+        request: Request<RemoveNodeRequest>,
+    ) -> RpcResult<RemoveNodeResponse> {
         let caller = self.client_of(&request)?;
         let id = messages::to_node(&request.into_inner().id).map_err(rejected)?;
         caller.node_remove(id).await.map_err(status)?;
-        Ok(Response::new(StateResponse {}))
+        Ok(Response::new(RemoveNodeResponse {}))
     }
 }

@@ -15,12 +15,12 @@ use raft_kv::orchestration::{self, Orchestrator, SystemClock};
 use raft_kv::serving::{LogLimit, NextRound, RoundResult};
 use raft_kv::tls::ClientCertificate;
 use raft_kv::{Client, Error, NodeId, NotDone, Rejection, Role};
-use raft_kv_grpc::raftkv::manager_says::Says as ManagerMessage;
-use raft_kv_grpc::raftkv::worker_says::Says;
-use raft_kv_grpc::raftkv::worker_server::{Worker, WorkerServer};
+use raft_kv_grpc::raftkv::session_request::Payload as WorkerMessage;
+use raft_kv_grpc::raftkv::session_response::Payload as ManagerMessage;
+use raft_kv_grpc::raftkv::worker_service_server::{WorkerService, WorkerServiceServer};
 use raft_kv_grpc::raftkv::{
-    ManagerSays, WorkerAcknowledged, WorkerBeat, WorkerDescription, WorkerEnded, WorkerEndedWhy,
-    WorkerOpen, WorkerReport, WorkerSays,
+    HeartbeatAck, OpenSession, ReportAck, SessionEndReason, SessionEnded, SessionRequest,
+    SessionResponse, WorkerDescription, WorkerReport,
 };
 use raft_kv_grpc::worker_messages;
 use tokio::sync::mpsc;
@@ -43,18 +43,18 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 type Sessions = Dispatcher<Client, SystemClock>;
-type MessageSender = mpsc::Sender<(Result<ManagerSays, Status>, BudgetPermit)>;
+type MessageSender = mpsc::Sender<(Result<SessionResponse, Status>, BudgetPermit)>;
 
 /// The Worker service of a member.
 #[derive(Clone, Debug)]
-pub struct WorkerService {
+pub struct WorkerApi {
     etcd: EtcdApi,
     dispatcher: Sessions,
     /// For the updates that are being sent. Slow workers must not hold up other clients.
     budget: ResponseBudget,
 }
 
-impl WorkerService {
+impl WorkerApi {
     /// The service of the member that `etcd` belongs to.
     pub fn new(etcd: EtcdApi, settings: SessionSettings) -> Self {
         let orchestrator = Orchestrator::new(etcd.own_client().client(), SystemClock);
@@ -75,8 +75,10 @@ impl WorkerService {
     }
 
     /// The gRPC server of the service.
-    pub fn server(self) -> BudgetedService<WorkerServer<Self>> {
-        BudgetedService(WorkerServer::new(self).max_decoding_message_size(MAX_WORKER_MESSAGE_BYTES))
+    pub fn server(self) -> BudgetedService<WorkerServiceServer<Self>> {
+        BudgetedService(
+            WorkerServiceServer::new(self).max_decoding_message_size(MAX_WORKER_MESSAGE_BYTES),
+        )
     }
 }
 
@@ -87,12 +89,12 @@ pub fn permission_denied() -> Status {
 }
 
 #[tonic::async_trait]
-impl Worker for WorkerService {
-    type SessionStream = ResponseStream<ManagerSays>;
+impl WorkerService for WorkerApi {
+    type SessionStream = ResponseStream<SessionResponse>;
 
     async fn session(
         &self,
-        request: Request<Streaming<WorkerSays>>,
+        request: Request<Streaming<SessionRequest>>,
     ) -> RpcResult<Self::SessionStream> {
         let certificate = request.extensions().get::<ClientCertificate>();
         let address = certificate.and_then(ClientCertificate::remote_addr);
@@ -115,13 +117,13 @@ impl Worker for WorkerService {
 
 /// Serves a session until it ends, and sends the reason to the worker.
 async fn serve(
-    service: WorkerService,
+    service: WorkerApi,
     node: NodeId,
     address: Option<SocketAddr>,
-    requests: Streaming<WorkerSays>,
+    requests: Streaming<SessionRequest>,
     messages: MessageSender,
 ) {
-    let again = Err(SessionEnd::Why(WorkerEndedWhy::WorkerEndedAgain));
+    let again = Err(SessionEnd::Why(SessionEndReason::Retry));
     let ended = if service.etcd.has_leader() {
         tokio::select! {
             ended = run_session(&service, node, address, requests, &messages) => ended,
@@ -140,9 +142,10 @@ async fn serve(
             worker_messages::why(&error)
         }
     };
-    let ended = ManagerMessage::Ended(WorkerEnded { why: why.into() });
+    let ended = ManagerMessage::Ended(SessionEnded { reason: why.into() });
     // Do not wait for a worker that does not read.
-    let _ = messages.try_send((Ok(ManagerSays { says: Some(ended) }), BudgetPermit::default()));
+    let _ =
+        messages.try_send((Ok(SessionResponse { payload: Some(ended) }), BudgetPermit::default()));
 }
 
 /// Logs why a session could not be opened or continued, because the worker is not told the error.
@@ -157,7 +160,7 @@ fn log_failure(node: NodeId, error: &Error) {
 }
 
 enum SessionEnd {
-    Why(WorkerEndedWhy),
+    Why(SessionEndReason),
     Failed(Error),
 }
 
@@ -171,28 +174,28 @@ impl From<Error> for SessionEnd {
 impl From<Status> for SessionEnd {
     fn from(status: Status) -> Self {
         Self::Why(match status.code() {
-            Code::DeadlineExceeded | Code::Unavailable => WorkerEndedWhy::WorkerEndedAgain,
-            _ => WorkerEndedWhy::WorkerEndedMistake,
+            Code::DeadlineExceeded | Code::Unavailable => SessionEndReason::Retry,
+            _ => SessionEndReason::ProtocolError,
         })
     }
 }
 
 /// Returns `Ok` if the worker has disconnected.
 async fn run_session(
-    WorkerService { etcd, dispatcher, budget }: &WorkerService,
+    WorkerApi { etcd, dispatcher, budget }: &WorkerApi,
     node: NodeId,
     address: Option<SocketAddr>,
-    mut requests: Streaming<WorkerSays>,
+    mut requests: Streaming<SessionRequest>,
     messages: &MessageSender,
 ) -> Result<(), SessionEnd> {
-    let mistake = || SessionEnd::Why(WorkerEndedWhy::WorkerEndedMistake);
+    let mistake = || SessionEnd::Why(SessionEndReason::ProtocolError);
     let open = match timeout(OPEN_TIMEOUT, requests.message()).await {
-        Ok(Ok(Some(WorkerSays { says: Some(Says::Open(open)) }))) => open,
+        Ok(Ok(Some(SessionRequest { payload: Some(WorkerMessage::Open(open)) }))) => open,
         Ok(Err(status)) => return Err(status.into()),
         Ok(_) => return Err(mistake()),
-        Err(_) => return Err(SessionEnd::Why(WorkerEndedWhy::WorkerEndedSilent)),
+        Err(_) => return Err(SessionEnd::Why(SessionEndReason::HeartbeatTimeout)),
     };
-    let WorkerOpen { resume, description, claims, instance } = open;
+    let OpenSession { resume, description, claims, instance } = open;
     // A worker must not choose its name: an operator who removes it by name might hit another node.
     let name = etcd.own_client().node_name(node)?;
     let opening = SessionOpening::new(node, "")
@@ -203,7 +206,7 @@ async fn run_session(
         .resume(Some(resume).filter(|token| token.len() == TOKEN_BYTES));
 
     if Box::pin(dispatcher.awaits_claims(node)).await? {
-        let claims = claims.ok_or(SessionEnd::Why(WorkerEndedWhy::WorkerEndedRestored))?;
+        let claims = claims.ok_or(SessionEnd::Why(SessionEndReason::Restored))?;
         let claims = worker_messages::to_claims(claims).ok_or_else(mistake)?;
         Box::pin(dispatcher.accept_claims(&opening, claims)).await?;
     } else {
@@ -228,7 +231,7 @@ async fn run_session(
         // This member may be cut off, and learn of no changes. An election is over sooner, and so
         // makes no worker reconnect.
         () = etcd.leaderless(settings.heartbeat) => {
-            Err(SessionEnd::Why(WorkerEndedWhy::WorkerEndedAgain))
+            Err(SessionEnd::Why(SessionEndReason::Retry))
         }
     }
 }
@@ -262,7 +265,7 @@ async fn store_reports(
 ) -> Result<(), SessionEnd> {
     while let Some(report) = reports.recv().await {
         if !send(messages, Box::pin(reported(voice, report)).await?).await {
-            return Err(SessionEnd::Why(WorkerEndedWhy::WorkerEndedAgain));
+            return Err(SessionEnd::Why(SessionEndReason::Retry));
         }
     }
     Ok(())
@@ -272,38 +275,42 @@ async fn answer_requests(
     voice: &SessionHandle<Client, SystemClock>,
     name: &str,
     settings: &SessionSettings,
-    mut requests: Streaming<WorkerSays>,
+    mut requests: Streaming<SessionRequest>,
     reports: mpsc::Sender<WorkerReport>,
     messages: &MessageSender,
 ) -> Result<(), SessionEnd> {
     let mut pace = MessageRate::begun();
     loop {
-        let silent = |_| SessionEnd::Why(WorkerEndedWhy::WorkerEndedSilent);
+        let silent = |_| SessionEnd::Why(SessionEndReason::HeartbeatTimeout);
         let message = timeout(settings.ttl(), requests.message()).await.map_err(silent)?;
-        let Some(WorkerSays { says }) = message? else { return Ok(()) };
+        let Some(SessionRequest { payload }) = message? else { return Ok(()) };
         pace.keep().await;
-        let response = match says {
-            Some(Says::Heartbeat(_)) => Box::pin(renewed(voice, settings.heartbeat)).await?,
+        let response = match payload {
+            Some(WorkerMessage::Heartbeat(_)) => {
+                Box::pin(renewed(voice, settings.heartbeat)).await?
+            }
             // It must not wait in memory for its rejection.
-            Some(Says::Report(report)) if report.statuses.len() > MAX_STATUSES_PER_REPORT => {
+            Some(WorkerMessage::Report(report))
+                if report.statuses.len() > MAX_STATUSES_PER_REPORT =>
+            {
                 let why = format!("it has more than {MAX_STATUSES_PER_REPORT} statuses");
                 return Err(SessionEnd::Failed(Rejection::invalid("report", why).into()));
             }
-            Some(Says::Report(report)) => tokio::select! {
+            Some(WorkerMessage::Report(report)) => tokio::select! {
                 biased;
                 _ = reports.send(report) => continue,
                 ended = Box::pin(keep_beating(voice, settings.heartbeat, messages)) => return ended,
             },
-            Some(Says::Describe(description)) => {
+            Some(WorkerMessage::Describe(description)) => {
                 Box::pin(voice.describe(to_description(name, description))).await?;
                 continue;
             }
-            Some(Says::Close(_)) => {
+            Some(WorkerMessage::Close(_)) => {
                 Box::pin(voice.close()).await?;
-                return Err(SessionEnd::Why(WorkerEndedWhy::WorkerEndedClosed));
+                return Err(SessionEnd::Why(SessionEndReason::Closed));
             }
-            Some(Says::Open(_)) | None => {
-                return Err(SessionEnd::Why(WorkerEndedWhy::WorkerEndedMistake));
+            Some(WorkerMessage::Open(_)) | None => {
+                return Err(SessionEnd::Why(SessionEndReason::ProtocolError));
             }
         };
         if !send(messages, response).await {
@@ -340,9 +347,9 @@ async fn keep_beating(
 }
 
 fn beat_of(voice: &SessionHandle<Client, SystemClock>, beat: Duration) -> ManagerMessage {
-    ManagerMessage::Beat(WorkerBeat {
-        milliseconds: u32::try_from(beat.as_millis()).unwrap_or(u32::MAX),
-        lost_after: u64::try_from(voice.lost_after().as_millis()).unwrap_or(u64::MAX),
+    ManagerMessage::Beat(HeartbeatAck {
+        interval_ms: u32::try_from(beat.as_millis()).unwrap_or(u32::MAX),
+        lost_after_ms: u64::try_from(voice.lost_after().as_millis()).unwrap_or(u64::MAX),
     })
 }
 
@@ -352,20 +359,20 @@ async fn reported(
 ) -> Result<ManagerMessage, SessionEnd> {
     let WorkerReport { number, statuses } = report;
     let statuses: Option<Vec<_>> = statuses.into_iter().map(worker_messages::to_status).collect();
-    let statuses = statuses.ok_or(SessionEnd::Why(WorkerEndedWhy::WorkerEndedMistake))?;
+    let statuses = statuses.ok_or(SessionEnd::Why(SessionEndReason::ProtocolError))?;
     let reported = voice.report(statuses).await?;
     let reported = reported.into_iter().map(|one| worker_messages::reported(one).into()).collect();
-    Ok(ManagerMessage::Acknowledged(WorkerAcknowledged { number, reported }))
+    Ok(ManagerMessage::Acknowledged(ReportAck { number, results: reported }))
 }
 
 /// Sends a message. Returns false if the worker has disconnected or does not read.
-async fn send(messages: &MessageSender, says: ManagerMessage) -> bool {
-    send_with(messages, says, BudgetPermit::default()).await
+async fn send(messages: &MessageSender, payload: ManagerMessage) -> bool {
+    send_with(messages, payload, BudgetPermit::default()).await
 }
 
 /// Like [`send`], for a message that holds budget.
-async fn send_with(messages: &MessageSender, says: ManagerMessage, held: BudgetPermit) -> bool {
-    let message = Ok(ManagerSays { says: Some(says) });
+async fn send_with(messages: &MessageSender, payload: ManagerMessage, held: BudgetPermit) -> bool {
+    let message = Ok(SessionResponse { payload: Some(payload) });
     timeout(READ_TIMEOUT, messages.send((message, held))).await.is_ok_and(|sent| sent.is_ok())
 }
 

@@ -63,7 +63,7 @@ fn python(setting: &ClientTestConfig) -> Result<impl Fn(&str) -> Command, String
     let mut generate = Command::new(&python);
     generate.args(["-m", "grpc_tools.protoc", "--python_out=.", "--grpc_python_out=."]);
     generate.arg("--proto_path").arg(server_dir("crates/grpc/proto")).current_dir(&dir);
-    run_command(generate.args(["orchestration.proto", "worker.proto"]))?;
+    run_command(generate.args(["raftkv/v1/orchestration.proto", "raftkv/v1/worker.proto"]))?;
 
     Ok(move |program: &str| {
         let mut command = Command::new(&python);

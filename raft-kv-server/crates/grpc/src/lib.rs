@@ -84,14 +84,20 @@ pub mod v3electionpb {
     include!(concat!(env!("OUT_DIR"), "/v3electionpb.serde.rs"));
 }
 
-/// raft-kv's own services: rollback points, history, state, tasks, alerts, worker sessions and
-/// certificates.
+/// The package `raftkv.v1`, with raft-kv's own services: rollback points, history, state, tasks,
+/// alerts, worker sessions and certificates.
 #[allow(missing_docs, clippy::all)]
 pub mod raftkv {
-    tonic::include_proto!("raftkv");
-    include!(concat!(env!("OUT_DIR"), "/raftkv.serde.rs"));
+    pub use v1::*;
 
-    hide_secrets!(EnrollNodeRequest: name);
+    // The generated code reaches etcd's messages by relative paths, so it must be nested as deeply
+    // as its package.
+    mod v1 {
+        tonic::include_proto!("raftkv.v1");
+        include!(concat!(env!("OUT_DIR"), "/raftkv.v1.serde.rs"));
+
+        hide_secrets!(EnrollNodeRequest: name);
+    }
 }
 
 /// The encoded descriptors of all services, for gRPC reflection.
@@ -110,7 +116,7 @@ mod tests {
         let rejected =
             decode::<crate::raftkv::CreateTaskRequest>(br#"{"fense": 3}"#, bounds).unwrap_err();
         assert!(format!("{rejected:?}").contains("unknown field `fense`"), "{rejected:?}");
-        for desired in [r#"{"desired": 512}"#, r#"{"desired": "TASK_RUNNING"}"#] {
+        for desired in [r#"{"desired": 512}"#, r#"{"desired": "TASK_STATE_RUNNING"}"#] {
             assert_eq!(
                 decode::<crate::raftkv::TaskRecord>(desired.as_bytes(), bounds).unwrap().desired,
                 512

@@ -15,9 +15,9 @@ use tonic::Status;
 use tonic::metadata::MetadataValue;
 
 use crate::raftkv::{
-    self, AlertCause, AlertRecord, NodeAvailability, NodeInfo, NodePresence, NodesChanged,
-    ObjectsChanged, StateLabel, StateObject, StateRef, TaskRecord, TaskStatus as TaskStatusMessage,
-    TasksChanged, change, changed,
+    self, AlertCause, AlertRecord, NodeAvailability, NodeInfo, NodePresence, StateLabel,
+    StateObject, StateRef, TaskRecord, TaskStatus as TaskStatusMessage, WatchNodesResponse,
+    WatchObjectsResponse, WatchTasksResponse, change, changed,
 };
 
 type Read<T> = Result<T, Rejection>;
@@ -60,7 +60,15 @@ pub fn to_error(status: &Status) -> Option<Error> {
 /// # Errors
 /// [`Rejection::Invalid`] if it is missing.
 pub fn needed<T>(part: Option<T>, field: &'static str) -> Read<T> {
-    part.ok_or_else(|| Rejection::invalid(field, "it is missing"))
+    part.ok_or_else(|| missing(field))
+}
+
+fn missing(field: &str) -> Rejection {
+    Rejection::invalid(field, "it is missing")
+}
+
+fn unknown_value(field: &str, number: i32) -> Rejection {
+    Rejection::invalid(field, format!("unknown value {number}"))
 }
 
 /// A time as a message: in milliseconds since 1970.
@@ -98,7 +106,7 @@ fn to_labels(labels: HashMap<String, String>) -> Labels {
 pub fn object(object: Object) -> StateObject {
     StateObject {
         unreadable: match object.unreadable {
-            None => raftkv::Unreadable::No,
+            None => raftkv::Unreadable::Unspecified,
             Some(Unreadable::Forbidden) => raftkv::Unreadable::Forbidden,
             Some(Unreadable::Lost) => raftkv::Unreadable::Lost,
             Some(Unreadable::Omitted) => raftkv::Unreadable::Omitted,
@@ -124,7 +132,7 @@ pub fn to_object(object: Option<StateObject>) -> Read<Object> {
     let object = needed(object, "object")?;
     Ok(Object {
         unreadable: match object.unreadable() {
-            raftkv::Unreadable::No => None,
+            raftkv::Unreadable::Unspecified => None,
             raftkv::Unreadable::Forbidden => Some(Unreadable::Forbidden),
             raftkv::Unreadable::Lost => Some(Unreadable::Lost),
             raftkv::Unreadable::Omitted => Some(Unreadable::Omitted),
@@ -224,16 +232,16 @@ pub fn to_task(task: Option<TaskRecord>) -> Read<Task> {
 /// A node as a message.
 pub fn node(node: Worker) -> NodeInfo {
     let availability = match node.availability {
-        Availability::Active => NodeAvailability::NodeActive,
-        Availability::Pause => NodeAvailability::NodePause,
-        Availability::Drain => NodeAvailability::NodeDrain,
+        Availability::Active => NodeAvailability::Active,
+        Availability::Pause => NodeAvailability::Pause,
+        Availability::Drain => NodeAvailability::Drain,
     };
     let state = match node.state {
-        WorkerState::Unknown => NodePresence::NodeUnknown,
-        WorkerState::Ready => NodePresence::NodeReady,
-        WorkerState::Unhealthy => NodePresence::NodeUnhealthy,
-        WorkerState::Unreachable => NodePresence::NodeUnreachable,
-        WorkerState::Down => NodePresence::NodeDown,
+        WorkerState::Unknown => NodePresence::Unknown,
+        WorkerState::Ready => NodePresence::Ready,
+        WorkerState::Unhealthy => NodePresence::Unhealthy,
+        WorkerState::Unreachable => NodePresence::Unreachable,
+        WorkerState::Down => NodePresence::Down,
     };
     NodeInfo {
         id: node.id.to_string(),
@@ -255,15 +263,11 @@ pub fn node(node: Worker) -> NodeInfo {
 pub fn to_node_record(node: Option<NodeInfo>) -> Read<Worker> {
     let node = needed(node, "node")?;
     let availability = match NodeAvailability::try_from(node.availability) {
-        Ok(NodeAvailability::NodeActive) => Availability::Active,
-        Ok(NodeAvailability::NodePause) => Availability::Pause,
-        Ok(NodeAvailability::NodeDrain) => Availability::Drain,
-        Err(_) => {
-            return Err(Rejection::invalid(
-                "availability",
-                format!("unknown value {}", node.availability),
-            ));
-        }
+        Ok(NodeAvailability::Active) => Availability::Active,
+        Ok(NodeAvailability::Pause) => Availability::Pause,
+        Ok(NodeAvailability::Drain) => Availability::Drain,
+        Ok(NodeAvailability::Unspecified) => return Err(missing("availability")),
+        Err(_) => return Err(unknown_value("availability", node.availability)),
     };
     Ok(Worker {
         id: to_node(&node.id)?,
@@ -333,8 +337,8 @@ pub fn changed(changed: Changed) -> raftkv::Changed {
 }
 
 /// A change of objects as a message.
-pub fn objects_changed(step: ChangeStep) -> ObjectsChanged {
-    ObjectsChanged {
+pub fn objects_changed(step: ChangeStep) -> WatchObjectsResponse {
+    WatchObjectsResponse {
         revision: step.revision,
         more: step.more,
         objects: step.objects.into_iter().map(object).collect(),
@@ -343,8 +347,8 @@ pub fn objects_changed(step: ChangeStep) -> ObjectsChanged {
 }
 
 /// A change of tasks as a message.
-pub fn tasks_changed(step: ChangeStep) -> TasksChanged {
-    TasksChanged {
+pub fn tasks_changed(step: ChangeStep) -> WatchTasksResponse {
+    WatchTasksResponse {
         revision: step.revision,
         more: step.more,
         tasks: step.tasks.into_iter().map(task).collect(),
@@ -353,8 +357,8 @@ pub fn tasks_changed(step: ChangeStep) -> TasksChanged {
 }
 
 /// A change of workers as a message.
-pub fn nodes_changed(step: ChangeStep) -> NodesChanged {
-    NodesChanged {
+pub fn nodes_changed(step: ChangeStep) -> WatchNodesResponse {
+    WatchNodesResponse {
         revision: step.revision,
         more: step.more,
         nodes: step.workers.into_iter().map(node).collect(),
@@ -368,51 +372,52 @@ pub fn nodes_changed(step: ChangeStep) -> NodesChanged {
 /// [`Rejection::Invalid`] for an unknown number.
 pub fn to_cause(cause: i32) -> Read<AlertKind> {
     Ok(match AlertCause::try_from(cause) {
-        Ok(AlertCause::AlertNoCapacity) => AlertKind::NoCapacity,
-        Ok(AlertCause::AlertNodeDown) => AlertKind::NodeDown,
-        Ok(AlertCause::AlertMemberLagging) => AlertKind::MemberLagging,
-        Ok(AlertCause::AlertCertificateExpires) => AlertKind::CertificateExpires,
-        Ok(AlertCause::AlertDiskLow) => AlertKind::DiskLow,
-        Ok(AlertCause::AlertMemberDown) => AlertKind::MemberDown,
-        Ok(AlertCause::AlertCaRotationBlocked) => AlertKind::CaRotationBlocked,
-        Ok(AlertCause::AlertQuotaNearlyReached) => AlertKind::QuotaNearlyReached,
-        Ok(AlertCause::AlertBackgroundTaskFailing) => AlertKind::BackgroundTaskFailing,
-        Ok(AlertCause::AlertPointsNearLimit) => AlertKind::PointsNearLimit,
-        Ok(AlertCause::AlertDataDiffers) => AlertKind::DataDiffers,
-        Ok(AlertCause::AlertControllerFailing) => AlertKind::ControllerFailing,
-        Ok(AlertCause::AlertCrashLoop) => AlertKind::CrashLoop,
-        Ok(AlertCause::AlertWorkersUnreachable) => AlertKind::WorkersUnreachable,
-        Ok(AlertCause::AlertIndexConflict) => AlertKind::IndexConflict,
-        Ok(AlertCause::AlertBackupOutdated) => AlertKind::BackupOutdated,
-        Ok(AlertCause::AlertWorkerUnhealthy) => AlertKind::WorkerUnhealthy,
-        Ok(AlertCause::AlertDuplicateWorker) => AlertKind::DuplicateWorker,
-        Ok(AlertCause::AlertBackupOverdue) => AlertKind::BackupOverdue,
-        Err(_) => return Err(Rejection::invalid("cause", format!("unknown value {cause}"))),
+        Ok(AlertCause::NoCapacity) => AlertKind::NoCapacity,
+        Ok(AlertCause::NodeDown) => AlertKind::NodeDown,
+        Ok(AlertCause::MemberLagging) => AlertKind::MemberLagging,
+        Ok(AlertCause::CertificateExpires) => AlertKind::CertificateExpires,
+        Ok(AlertCause::DiskLow) => AlertKind::DiskLow,
+        Ok(AlertCause::MemberDown) => AlertKind::MemberDown,
+        Ok(AlertCause::CaRotationBlocked) => AlertKind::CaRotationBlocked,
+        Ok(AlertCause::QuotaNearlyReached) => AlertKind::QuotaNearlyReached,
+        Ok(AlertCause::BackgroundTaskFailing) => AlertKind::BackgroundTaskFailing,
+        Ok(AlertCause::PointsNearLimit) => AlertKind::PointsNearLimit,
+        Ok(AlertCause::DataDiffers) => AlertKind::DataDiffers,
+        Ok(AlertCause::ControllerFailing) => AlertKind::ControllerFailing,
+        Ok(AlertCause::CrashLoop) => AlertKind::CrashLoop,
+        Ok(AlertCause::WorkersUnreachable) => AlertKind::WorkersUnreachable,
+        Ok(AlertCause::IndexConflict) => AlertKind::IndexConflict,
+        Ok(AlertCause::BackupOutdated) => AlertKind::BackupOutdated,
+        Ok(AlertCause::WorkerUnhealthy) => AlertKind::WorkerUnhealthy,
+        Ok(AlertCause::DuplicateWorker) => AlertKind::DuplicateWorker,
+        Ok(AlertCause::BackupOverdue) => AlertKind::BackupOverdue,
+        Ok(AlertCause::Unspecified) => return Err(missing("cause")),
+        Err(_) => return Err(unknown_value("cause", cause)),
     })
 }
 
 /// The cause of an alert as a message.
 pub fn cause(kind: AlertKind) -> AlertCause {
     match kind {
-        AlertKind::NoCapacity => AlertCause::AlertNoCapacity,
-        AlertKind::NodeDown => AlertCause::AlertNodeDown,
-        AlertKind::MemberLagging => AlertCause::AlertMemberLagging,
-        AlertKind::CertificateExpires => AlertCause::AlertCertificateExpires,
-        AlertKind::DiskLow => AlertCause::AlertDiskLow,
-        AlertKind::MemberDown => AlertCause::AlertMemberDown,
-        AlertKind::CaRotationBlocked => AlertCause::AlertCaRotationBlocked,
-        AlertKind::QuotaNearlyReached => AlertCause::AlertQuotaNearlyReached,
-        AlertKind::BackgroundTaskFailing => AlertCause::AlertBackgroundTaskFailing,
-        AlertKind::PointsNearLimit => AlertCause::AlertPointsNearLimit,
-        AlertKind::DataDiffers => AlertCause::AlertDataDiffers,
-        AlertKind::ControllerFailing => AlertCause::AlertControllerFailing,
-        AlertKind::CrashLoop => AlertCause::AlertCrashLoop,
-        AlertKind::WorkersUnreachable => AlertCause::AlertWorkersUnreachable,
-        AlertKind::IndexConflict => AlertCause::AlertIndexConflict,
-        AlertKind::BackupOutdated => AlertCause::AlertBackupOutdated,
-        AlertKind::WorkerUnhealthy => AlertCause::AlertWorkerUnhealthy,
-        AlertKind::DuplicateWorker => AlertCause::AlertDuplicateWorker,
-        AlertKind::BackupOverdue => AlertCause::AlertBackupOverdue,
+        AlertKind::NoCapacity => AlertCause::NoCapacity,
+        AlertKind::NodeDown => AlertCause::NodeDown,
+        AlertKind::MemberLagging => AlertCause::MemberLagging,
+        AlertKind::CertificateExpires => AlertCause::CertificateExpires,
+        AlertKind::DiskLow => AlertCause::DiskLow,
+        AlertKind::MemberDown => AlertCause::MemberDown,
+        AlertKind::CaRotationBlocked => AlertCause::CaRotationBlocked,
+        AlertKind::QuotaNearlyReached => AlertCause::QuotaNearlyReached,
+        AlertKind::BackgroundTaskFailing => AlertCause::BackgroundTaskFailing,
+        AlertKind::PointsNearLimit => AlertCause::PointsNearLimit,
+        AlertKind::DataDiffers => AlertCause::DataDiffers,
+        AlertKind::ControllerFailing => AlertCause::ControllerFailing,
+        AlertKind::CrashLoop => AlertCause::CrashLoop,
+        AlertKind::WorkersUnreachable => AlertCause::WorkersUnreachable,
+        AlertKind::IndexConflict => AlertCause::IndexConflict,
+        AlertKind::BackupOutdated => AlertCause::BackupOutdated,
+        AlertKind::WorkerUnhealthy => AlertCause::WorkerUnhealthy,
+        AlertKind::DuplicateWorker => AlertCause::DuplicateWorker,
+        AlertKind::BackupOverdue => AlertCause::BackupOverdue,
     }
 }
 

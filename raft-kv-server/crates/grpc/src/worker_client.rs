@@ -39,12 +39,12 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Status, Streaming};
 
 use crate::endpoints::connect_tcp;
-use crate::raftkv::manager_says::Says as ManagerMessage;
-use crate::raftkv::worker_client::WorkerClient as Stub;
-use crate::raftkv::worker_says::Says;
+use crate::raftkv::session_request::Payload as WorkerMessage;
+use crate::raftkv::session_response::Payload as ManagerMessage;
+use crate::raftkv::worker_service_client::WorkerServiceClient;
 use crate::raftkv::{
-    ManagerSays, WorkerClose, WorkerDescription, WorkerEndedWhy, WorkerHeartbeat, WorkerOpen,
-    WorkerReport, WorkerSays,
+    CloseSession, OpenSession, SessionEndReason, SessionRequest, SessionResponse,
+    WorkerDescription, WorkerHeartbeat, WorkerReport,
 };
 pub use crate::started_tasks::Changes;
 use crate::started_tasks::StartedTasks;
@@ -204,8 +204,8 @@ impl Reporter {
 #[derive(Debug)]
 struct SessionConnection {
     channel: Channel,
-    outgoing: mpsc::Sender<WorkerSays>,
-    incoming: Streaming<ManagerSays>,
+    outgoing: mpsc::Sender<SessionRequest>,
+    incoming: Streaming<SessionResponse>,
     endpoint: String,
     opened: Instant,
     beat_at: Instant,
@@ -239,13 +239,13 @@ impl SessionConnection {
         self.asked.get_or_insert_with(Instant::now);
         self.unanswered.push_back(Instant::now());
 
-        let is_sent = self.send(Says::Heartbeat(WorkerHeartbeat {}));
+        let is_sent = self.send(WorkerMessage::Heartbeat(WorkerHeartbeat {}));
         if is_sent { SessionEvent::Nothing } else { SessionEvent::Disconnected }
     }
 
     /// Sends a message. Returns whether the session is intact.
-    fn send(&self, says: Says) -> bool {
-        self.outgoing.try_send(WorkerSays { says: Some(says) }).is_ok()
+    fn send(&self, payload: WorkerMessage) -> bool {
+        self.outgoing.try_send(SessionRequest { payload: Some(payload) }).is_ok()
     }
 }
 
@@ -289,10 +289,10 @@ enum SessionEvent {
 }
 
 /// Everything that a request for a session needs.
-struct SessionRequest {
+struct SessionAttempt {
     tls: Arc<ClientConfig>,
     endpoints: Vec<String>,
-    open: WorkerOpen,
+    open: OpenSession,
     response_timeout: Duration,
     /// When the next endpoint is tried, too. It must leave time for that one before the session
     /// ends.
@@ -317,7 +317,7 @@ enum FailureCause {
     Late,
 }
 
-impl SessionRequest {
+impl SessionAttempt {
     /// Opens a session at the first endpoint that accepts a connection. Returns it with its first
     /// message.
     async fn send(self) -> Result<(SessionConnection, ManagerMessage), OpenFailure> {
@@ -337,13 +337,14 @@ impl SessionRequest {
 
         let (outgoing, receiver) = mpsc::channel(16);
         let problem = open.description.as_ref().map(|it| it.problem.clone()).unwrap_or_default();
-        let open = WorkerSays { says: Some(Says::Open(open.clone())) };
+        let open = SessionRequest { payload: Some(WorkerMessage::Open(open.clone())) };
         outgoing.try_send(open).expect("space for the first message");
         let sent = Instant::now();
         let response = async {
-            let mut stub = Stub::new(channel.clone()).max_decoding_message_size(MAX_MESSAGE);
+            let mut stub =
+                WorkerServiceClient::new(channel.clone()).max_decoding_message_size(MAX_MESSAGE);
             let mut incoming = stub.session(ReceiverStream::new(receiver)).await?.into_inner();
-            let first = incoming.message().await?.and_then(|message| message.says);
+            let first = incoming.message().await?.and_then(|message| message.payload);
             Ok::<_, Status>((
                 incoming,
                 first.ok_or_else(|| Status::unavailable("the stream has ended"))?,
@@ -650,13 +651,13 @@ impl WorkerClient {
             self.backoff.next_pause()
         };
         let claims = || worker_messages::claims(self.started().into_iter().take(MAX_CLAIMS));
-        let open = WorkerOpen {
+        let open = OpenSession {
             resume: self.token.clone(),
             description: Some(self.description.clone()),
             claims: self.must_claim.then(claims),
             instance: self.instance,
         };
-        let request = SessionRequest {
+        let request = SessionAttempt {
             tls: self.tls.clone(),
             endpoints,
             open,
@@ -701,9 +702,7 @@ impl WorkerClient {
         match result {
             Ok((_, ManagerMessage::Ended(_))) | Err(_) if self.has_lasting_session() => {}
             // The connection is not shared, so that a copy of a worker does not renew its certificate.
-            Ok((_, ManagerMessage::Ended(ended)))
-                if ended.why() == WorkerEndedWhy::WorkerEndedInUse =>
-            {
+            Ok((_, ManagerMessage::Ended(ended))) if ended.reason() == SessionEndReason::InUse => {
                 self.wait_for_other_process();
             }
             Ok((connection, first)) => {
@@ -763,7 +762,7 @@ impl WorkerClient {
         // A problem goes first, so that the tasks that it makes fail are retried on other workers.
         if connection.problem != self.description.problem {
             connection.problem.clone_from(&self.description.problem);
-            if !connection.send(Says::Describe(self.description.clone())) {
+            if !connection.send(WorkerMessage::Describe(self.description.clone())) {
                 return SessionEvent::Disconnected;
             }
         }
@@ -777,7 +776,7 @@ impl WorkerClient {
         let can_report = connection.unacknowledged.is_none();
         if self.is_closing && can_report && !connection.has_sent_close {
             connection.has_sent_close = true;
-            if !connection.send(Says::Close(WorkerClose {})) {
+            if !connection.send(WorkerMessage::Close(CloseSession {})) {
                 return SessionEvent::Disconnected;
             }
         }
@@ -791,8 +790,8 @@ impl WorkerClient {
             message = connection.incoming.message() => {
                 connection.asked = None;
                 match message {
-                    Ok(Some(ManagerSays { says: Some(says) })) => self.take(says),
-                    Ok(Some(ManagerSays { says: None })) => SessionEvent::Nothing,
+                    Ok(Some(SessionResponse { payload: Some(payload) })) => self.take(payload),
+                    Ok(Some(SessionResponse { payload: None })) => SessionEvent::Nothing,
                     Ok(None) | Err(_) => SessionEvent::Disconnected,
                 }
             }
@@ -827,14 +826,14 @@ impl WorkerClient {
                     self.failed = None;
                 }
                 if let Some(sent) = connection.unanswered.pop_front() {
-                    self.lost_at = sent.checked_add(Duration::from_millis(beat.lost_after));
+                    self.lost_at = sent.checked_add(Duration::from_millis(beat.lost_after_ms));
                 }
                 self.must_claim = false;
                 self.had_session = true;
                 if connection.opened.elapsed() >= self.beat {
                     self.taken = 0;
                 }
-                self.beat = Duration::from_millis(beat.milliseconds.max(1).into());
+                self.beat = Duration::from_millis(beat.interval_ms.max(1).into());
                 connection.beat_at = connection.beat_at.min(Instant::now() + self.beat);
                 SessionEvent::Nothing
             }
@@ -850,8 +849,8 @@ impl WorkerClient {
                 }
                 SessionEvent::Nothing
             }
-            ManagerMessage::Ended(ended) => match ended.why() {
-                WorkerEndedWhy::WorkerEndedTaken => {
+            ManagerMessage::Ended(ended) => match ended.reason() {
+                SessionEndReason::Replaced => {
                     self.taken += 1;
                     // A request in progress goes on: it is what has taken the session.
                     self.disconnect();
@@ -860,8 +859,8 @@ impl WorkerClient {
                         false => SessionEvent::Ended(Ended::Taken),
                     }
                 }
-                WorkerEndedWhy::WorkerEndedMistake => SessionEvent::Ended(Ended::Mistake),
-                WorkerEndedWhy::WorkerEndedRestored => {
+                SessionEndReason::ProtocolError => SessionEvent::Ended(Ended::Mistake),
+                SessionEndReason::Restored => {
                     tracing::info!("the cluster was restored; naming this worker's tasks");
                     self.must_claim = true;
                     // Scheduling waits for this worker.
@@ -869,10 +868,11 @@ impl WorkerClient {
                     self.restart_backoff(PAUSE);
                     SessionEvent::Nothing
                 }
-                WorkerEndedWhy::WorkerEndedClosed => SessionEvent::Ended(Ended::Closed),
-                WorkerEndedWhy::WorkerEndedAgain
-                | WorkerEndedWhy::WorkerEndedSilent
-                | WorkerEndedWhy::WorkerEndedInUse => SessionEvent::Disconnected,
+                SessionEndReason::Closed => SessionEvent::Ended(Ended::Closed),
+                SessionEndReason::Unspecified
+                | SessionEndReason::Retry
+                | SessionEndReason::HeartbeatTimeout
+                | SessionEndReason::InUse => SessionEvent::Disconnected,
             },
             ManagerMessage::Update(update) => match worker_messages::to_update(update) {
                 Some(update) => {
@@ -937,7 +937,7 @@ fn send_reports(connection: &mut SessionConnection, reporter: &Reporter, number:
     let sent = statuses.iter().cloned().map(worker_messages::status).collect();
     let report = WorkerReport { number: *number, statuses: sent };
     connection.unacknowledged = Some(SentReport { number: *number, statuses });
-    connection.send(Says::Report(report))
+    connection.send(WorkerMessage::Report(report))
 }
 
 /// Opens a gRPC channel to the client listener of a manager with `credentials`. It connects again

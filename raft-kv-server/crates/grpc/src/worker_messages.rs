@@ -8,7 +8,7 @@ use raft_kv_types::error::{Error, Rejection};
 
 use crate::orchestration_messages as messages;
 use crate::raftkv::{
-    WorkerClaim, WorkerClaims, WorkerEndedWhy, WorkerObject, WorkerRef, WorkerReported, WorkerTask,
+    ReportResult, SessionEndReason, WorkerClaim, WorkerClaims, WorkerObject, WorkerRef, WorkerTask,
     WorkerTaskStatus, WorkerUpdate,
 };
 
@@ -138,20 +138,20 @@ pub fn to_claims(claims: WorkerClaims) -> Option<Vec<Claim>> {
 }
 
 /// The result of a reported status.
-pub fn reported(reported: Reported) -> WorkerReported {
+pub fn reported(reported: Reported) -> ReportResult {
     match reported {
-        Reported::Committed => WorkerReported::Taken,
-        Reported::Outdated => WorkerReported::Old,
-        Reported::NotAssigned => WorkerReported::NotYours,
+        Reported::Committed => ReportResult::Stored,
+        Reported::Outdated => ReportResult::Outdated,
+        Reported::NotAssigned => ReportResult::NotAssigned,
     }
 }
 
 /// The reason for the end of a session, as far as the worker may know it.
-pub fn why(error: &Error) -> WorkerEndedWhy {
+pub fn why(error: &Error) -> SessionEndReason {
     match error {
-        Error::Rejected(Rejection::SessionReplaced) => WorkerEndedWhy::WorkerEndedTaken,
-        Error::Rejected(Rejection::InUse { .. }) => WorkerEndedWhy::WorkerEndedInUse,
-        Error::Rejected(Rejection::Invalid { .. }) => WorkerEndedWhy::WorkerEndedMistake,
-        _ => WorkerEndedWhy::WorkerEndedAgain,
+        Error::Rejected(Rejection::SessionReplaced) => SessionEndReason::Replaced,
+        Error::Rejected(Rejection::InUse { .. }) => SessionEndReason::InUse,
+        Error::Rejected(Rejection::Invalid { .. }) => SessionEndReason::ProtocolError,
+        _ => SessionEndReason::Retry,
     }
 }

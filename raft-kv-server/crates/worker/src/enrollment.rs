@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raft_kv_grpc::orchestration_messages::to_error;
-use raft_kv_grpc::raftkv::enrollment_client::EnrollmentClient;
+use raft_kv_grpc::raftkv::enrollment_service_client::EnrollmentServiceClient;
 use raft_kv_grpc::raftkv::{EnrollNodeRequest, IssuedCertificate, ReadmitNodeRequest};
 use raft_kv_grpc::worker_client::{ConnectError, connect, connect_with_pings};
 use raft_kv_pki::certificate_response::checked_credentials;
@@ -19,8 +19,8 @@ use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
 use raft_kv_types::{NodeId, Role};
 use rand::seq::SliceRandom;
 use rustls::ClientConfig;
+use tonic::Status;
 use tonic::transport::Channel;
-use tonic::{Response, Status};
 
 /// Timeout of a connection. It is long, because a whole fleet may enroll at once.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -76,7 +76,10 @@ pub async fn enroll(
     let tls = enrollment_tls_config(token);
     let call = |channel| {
         let request = request.clone();
-        async { EnrollmentClient::new(channel).enroll(request).await }
+        async {
+            let response = EnrollmentServiceClient::new(channel).enroll_node(request).await?;
+            Ok(response.into_inner().certificate)
+        }
     };
     request_certificate(endpoints, tls, &key, call).await
 }
@@ -103,7 +106,10 @@ pub async fn readmit(
     };
     let call = |channel| {
         let readmission = readmission.clone();
-        async { EnrollmentClient::new(channel).readmit(readmission).await }
+        async {
+            let response = EnrollmentServiceClient::new(channel).readmit_node(readmission).await?;
+            Ok(response.into_inner().certificate)
+        }
     };
     request_certificate(endpoints, tls, key, call).await
 }
@@ -116,7 +122,7 @@ async fn request_certificate<F>(
     call: impl Fn(Channel) -> F,
 ) -> Result<Credentials, Error>
 where
-    F: Future<Output = Result<Response<IssuedCertificate>, Status>>,
+    F: Future<Output = Result<Option<IssuedCertificate>, Status>>,
 {
     // After any other failure, the manager may have consumed a use of the token.
     let may_move_on = |error: &Error| {
@@ -159,11 +165,12 @@ pub async fn call_any<T, F: Future<Output = Result<T, Error>>>(
 /// Waits for the response to a `call` that requests a certificate for `key`.
 pub async fn issued_for(
     key: &NodeKey,
-    call: impl Future<Output = Result<Response<IssuedCertificate>, Status>>,
+    call: impl Future<Output = Result<Option<IssuedCertificate>, Status>>,
 ) -> Result<Credentials, Error> {
     let response = tokio::time::timeout(JOIN_TIMEOUT, call).await;
     let response = response.map_err(|_| Error::Unknown(Unknown::Deadline))?.map_err(error_of)?;
-    let IssuedCertificate { chain, roots } = response.into_inner();
+    let IssuedCertificate { chain, roots } =
+        response.ok_or(Error::Unknown(Unknown::UnreadableResponse))?;
     checked_credentials(key, &chain, &roots)
 }
 

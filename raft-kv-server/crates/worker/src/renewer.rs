@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use raft_kv_grpc::raftkv::certificates_client::CertificatesClient;
-use raft_kv_grpc::raftkv::{ClusterTrust, RenewCertificateRequest, WatchTrustRequest};
+use raft_kv_grpc::raftkv::certificate_service_client::CertificateServiceClient;
+use raft_kv_grpc::raftkv::{RenewCertificateRequest, WatchTrustRequest, WatchTrustResponse};
 use raft_kv_grpc::worker_client::Link;
 use raft_kv_pki::certificate_response::successor_of;
 use raft_kv_pki::endpoints::with_resolved;
@@ -115,7 +115,11 @@ fn may_be_refusal(error: &Error) -> bool {
 /// Requests a certificate for `key` over a connection that presents the current certificate.
 async fn request_renewal(channel: Channel, key: &NodeKey) -> Result<Credentials, Error> {
     let request = RenewCertificateRequest { request: key.request().into() };
-    issued_for(key, CertificatesClient::new(channel).renew(request)).await
+    let call = async {
+        let response = CertificateServiceClient::new(channel).renew_certificate(request).await?;
+        Ok(response.into_inner().certificate)
+    };
+    issued_for(key, call).await
 }
 
 impl Renewer {
@@ -195,8 +199,8 @@ impl Renewer {
 
         // The cluster retires the old key once it has seen the new certificate in use.
         let present = |channel| async {
-            let mut manager = CertificatesClient::new(channel);
-            manager.watch(WatchTrustRequest::default()).await.map(drop).map_err(error_of)
+            let mut manager = CertificateServiceClient::new(channel);
+            manager.watch_trust(WatchTrustRequest::default()).await.map(drop).map_err(error_of)
         };
         call_any(&endpoints, &self.tls_config()?, service, present, may_move_on).await
     }
@@ -257,7 +261,7 @@ impl Renewer {
     /// Acts on what the manager announces, and on the date. Returns when the link has changed, or
     /// is about to because the certificate has.
     async fn follow(&mut self, channel: Channel) -> Result<(), Error> {
-        let mut manager = CertificatesClient::new(channel.clone());
+        let mut manager = CertificateServiceClient::new(channel.clone());
         // This must not depend on the watch, which a full manager can refuse.
         if SystemTime::now() >= self.due {
             return self.renew(channel).await;
@@ -267,7 +271,7 @@ impl Renewer {
 
         let request = WatchTrustRequest { endpoints: with_resolved(self.endpoints()).await };
         let mut changes = tokio::select! {
-            opened = manager.watch(request) => opened.map_err(error_of)?.into_inner(),
+            opened = manager.watch_trust(request) => opened.map_err(error_of)?.into_inner(),
             _ = next_link(&mut link) => return Ok(()),
         };
 
@@ -291,8 +295,8 @@ impl Renewer {
 
     /// Stores and uses the managers and the roots. Returns whether another root issues the
     /// certificates than the one of this worker.
-    async fn learn(&mut self, trust: ClusterTrust) -> Result<bool, Error> {
-        let ClusterTrust { roots, issuing, managers } = trust;
+    async fn learn(&mut self, trust: WatchTrustResponse) -> Result<bool, Error> {
+        let WatchTrustResponse { roots, issuing, managers } = trust;
         if !managers.is_empty() && managers != self.standing.borrow().managers {
             let (path, text) = (self.dir.join(MANAGERS_FILE), managers.join("\n") + "\n");
             on_disk(move || write_private(&path, text.as_bytes())).await?;

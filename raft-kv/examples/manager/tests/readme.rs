@@ -6,8 +6,8 @@ use std::time::Duration;
 use raft_kv::orchestration::{Availability, Object, ObjectKey, Orchestrator, SystemClock};
 use raft_kv::{Client, Role};
 use raft_kv_grpc::orchestration_messages as messages;
-use raft_kv_grpc::raftkv::state_client::StateClient;
-use raft_kv_grpc::raftkv::tasks_client::TasksClient;
+use raft_kv_grpc::raftkv::state_service_client::StateServiceClient;
+use raft_kv_grpc::raftkv::task_service_client::TaskServiceClient;
 use raft_kv_grpc::raftkv::{CreateObjectRequest, UpdateNodeRequest, UpdateObjectRequest};
 use raft_kv_grpc::worker_client::channel;
 use raft_kv_worker::{Agent, Config, TaskState};
@@ -87,8 +87,8 @@ async fn the_manager_runs_a_service_and_rolls_back_after_it_was_killed() {
         Agent::start(config.token(client.join_token(Role::Worker).await.unwrap())).await.unwrap();
     let orchestrator = Orchestrator::new(client, SystemClock);
     let object = Some(messages::object(Object::new(key.clone(), "web", spec("web:1"))));
-    StateClient::new(grpc)
-        .create(CreateObjectRequest { object, ..Default::default() })
+    StateServiceClient::new(grpc)
+        .create_object(CreateObjectRequest { object, ..Default::default() })
         .await
         .unwrap();
     let is_deployed = async {
@@ -107,8 +107,8 @@ async fn the_manager_runs_a_service_and_rolls_back_after_it_was_killed() {
     let before = agent.tasks().clone();
     let service = orchestrator.object(&key).await.unwrap().unwrap();
     let object = Some(messages::object(Object { spec: spec("broken").into(), ..service }));
-    StateClient::new(grpc.clone())
-        .update(UpdateObjectRequest { object, ..Default::default() })
+    StateServiceClient::new(grpc.clone())
+        .update_object(UpdateObjectRequest { object, ..Default::default() })
         .await
         .unwrap();
     work_until(&mut agent, "broken", 1).await;
@@ -121,7 +121,7 @@ async fn the_manager_runs_a_service_and_rolls_back_after_it_was_killed() {
     let mut worker = orchestrator.worker(agent.id()).await.unwrap().unwrap();
     worker.availability = Availability::Drain;
     let node = Some(messages::node(worker));
-    TasksClient::new(grpc)
+    TaskServiceClient::new(grpc)
         .update_node(UpdateNodeRequest { node, ..Default::default() })
         .await
         .unwrap();

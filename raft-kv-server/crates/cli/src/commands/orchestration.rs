@@ -16,9 +16,9 @@ use raft_kv::orchestration::{
 use raft_kv::unix_time::to_millis;
 use raft_kv::{Client, Error, KeyRange, NodeId, Revision};
 use raft_kv_grpc::orchestration_messages as messages;
-use raft_kv_grpc::raftkv::alerts_client::AlertsClient;
-use raft_kv_grpc::raftkv::state_client::StateClient;
-use raft_kv_grpc::raftkv::tasks_client::TasksClient;
+use raft_kv_grpc::raftkv::alert_service_client::AlertServiceClient;
+use raft_kv_grpc::raftkv::state_service_client::StateServiceClient;
+use raft_kv_grpc::raftkv::task_service_client::TaskServiceClient;
 use raft_kv_grpc::raftkv::{
     AssignTaskRequest, CreateObjectRequest, DeleteNodeRequest, DeleteObjectRequest,
     DeleteTaskRequest, EndAlertRequest, SetDesiredRequest, SetNodeDownRequest, UpdateNodeRequest,
@@ -59,13 +59,13 @@ impl<'a> Cluster<'a> {
     }
 
     /// Connects to the gRPC service that changes objects.
-    async fn state_service(&self) -> Result<StateClient<TimedChannel>, Failure> {
-        Ok(StateClient::new(grpc_channel(self.connection, &self.client).await?))
+    async fn state_service(&self) -> Result<StateServiceClient<TimedChannel>, Failure> {
+        Ok(StateServiceClient::new(grpc_channel(self.connection, &self.client).await?))
     }
 
     /// Connects to the gRPC service that changes tasks and workers.
-    async fn tasks_service(&self) -> Result<TasksClient<TimedChannel>, Failure> {
-        Ok(TasksClient::new(grpc_channel(self.connection, &self.client).await?))
+    async fn tasks_service(&self) -> Result<TaskServiceClient<TimedChannel>, Failure> {
+        Ok(TaskServiceClient::new(grpc_channel(self.connection, &self.client).await?))
     }
 }
 
@@ -142,7 +142,8 @@ async fn create_object(
 
     let request =
         CreateObjectRequest { object: Some(messages::object(object)), ..Default::default() };
-    let response = cluster.state_service().await?.create(request).await.map_err(service_error)?;
+    let response =
+        cluster.state_service().await?.create_object(request).await.map_err(service_error)?;
     print_object(response.into_inner().object, "created", output)
 }
 
@@ -185,7 +186,7 @@ async fn remove_object(
 ) -> Result<(), Failure> {
     let key = Some(messages::reference(object.key.clone()));
     let request = DeleteObjectRequest { key, version, ..Default::default() };
-    cluster.state_service().await?.delete(request).await.map_err(service_error)?;
+    cluster.state_service().await?.delete_object(request).await.map_err(service_error)?;
 
     output.print(
         || Summary::ObjectRemoved { kind: &object.key.kind, id: &object.key.id, removed: true },
@@ -201,8 +202,8 @@ pub async fn update_object(
 ) -> Result<Option<raft_kv_grpc::raftkv::StateObject>, Failure> {
     let request =
         UpdateObjectRequest { object: Some(messages::object(object)), ..Default::default() };
-    let mut services = StateClient::new(grpc_channel(connect, client).await?);
-    Ok(services.update(request).await.map_err(service_error)?.into_inner().object)
+    let mut services = StateServiceClient::new(grpc_channel(connect, client).await?);
+    Ok(services.update_object(request).await.map_err(service_error)?.into_inner().object)
 }
 
 /// An object with the spec, labels and references that it had at `revision`.
@@ -431,7 +432,8 @@ async fn assign_task(
     let node = find_worker(&cluster.orchestrator, worker).await?.id;
     let request =
         AssignTaskRequest { id: id.to_owned(), node: node.to_string(), ..Default::default() };
-    let response = cluster.tasks_service().await?.assign(request).await.map_err(service_error)?;
+    let response =
+        cluster.tasks_service().await?.assign_task(request).await.map_err(service_error)?;
 
     let task = messages::to_task(response.into_inner().task)?;
     output.print(|| task_json(&task), || format!("task {id} assigned to worker {worker}\n"))
@@ -439,7 +441,7 @@ async fn assign_task(
 
 async fn remove_task(cluster: &Cluster<'_>, id: &str, output: &mut Output) -> Result<(), Failure> {
     let request = DeleteTaskRequest { id: id.to_owned(), ..Default::default() };
-    cluster.tasks_service().await?.delete(request).await.map_err(service_error)?;
+    cluster.tasks_service().await?.delete_task(request).await.map_err(service_error)?;
 
     output.print(|| Summary::Removed { id, removed: true }, || format!("task {id} removed\n"))
 }
@@ -811,7 +813,7 @@ pub async fn alert(args: &AlertArgs, output: &mut Output) -> Result<(), Failure>
                 subject: subject.clone(),
                 ..Default::default()
             };
-            AlertsClient::new(channel).end(request).await.map_err(service_error)?;
+            AlertServiceClient::new(channel).end_alert(request).await.map_err(service_error)?;
             output.print(
                 || Summary::AlertEnded { cause: word, subject, ended: true },
                 || format!("alert {word} of {subject} ended\n"),

@@ -41,7 +41,7 @@ echo "image: web" | rk state create service web --id web --spec - --label tier=f
 expect "state show service web" front
 echo "hunter2" | rk state create secret password --spec -
 expect "state ls secret" password
-call raftkv/task/create '{"task": {"id": "web-1", "service": "web", "slot": 1, "desired": "TASK_RUNNING"}}'
+call raftkv/task/create '{"task": {"id": "web-1", "service": "web", "slot": 1, "desired": "TASK_STATE_RUNNING"}}'
 expect "task ls --service web" web-1
 call auth/user/add '{"name": "alice", "password": "secret"}'
 expect "token create client --user alice" ""

@@ -295,14 +295,19 @@ async fn the_name_for_enrollment_serves_nothing_else_and_only_the_tokens_cluster
     let token = ours.node(0).client().join_token(Role::Worker).await.unwrap();
     let tls = enrollment_tls_config(&token.parse().unwrap());
     let stranger = connect(&addr, tls.clone(), ENROLLMENT_NAME, Duration::MAX).await.unwrap();
-    for path in ["/etcdserverpb.KV/Range", "/raftkv.Certificates/Watch", "/example.WhoAmI/Get"] {
+    for path in [
+        "/etcdserverpb.KV/Range",
+        "/raftkv.v1.CertificateService/WatchTrust",
+        "/example.WhoAmI/Get",
+    ] {
         assert_eq!(call(stranger.clone(), path).await.code(), tonic::Code::Unimplemented, "{path}");
     }
 
     // With any other name, a certificate is still required.
     let unnamed = connect(&addr, tls, TLS_NAME, Duration::MAX).await;
     if let Ok(channel) = unnamed {
-        let request = http::Request::post("/raftkv.Enrollment/Enroll").body(Body::empty());
+        let request =
+            http::Request::post("/raftkv.v1.EnrollmentService/EnrollNode").body(Body::empty());
         channel.oneshot(request.unwrap()).await.unwrap_err();
     }
 }

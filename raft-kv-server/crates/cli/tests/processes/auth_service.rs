@@ -193,7 +193,7 @@ async fn users_roles_and_logins() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_watch_of_objects_ends_only_when_its_own_user_loses_access() {
-    use raft_kv_grpc::raftkv::state_server::State;
+    use raft_kv_grpc::raftkv::state_service_server::StateService;
     use raft_kv_grpc::raftkv::{CreateObjectRequest, StateObject, StateRef, WatchObjectsRequest};
 
     let folder = tempfile::tempdir().unwrap();
@@ -214,13 +214,13 @@ async fn a_watch_of_objects_ends_only_when_its_own_user_loses_access() {
     let create = async |id: &str| {
         let key = Some(StateRef { kind: "service".into(), id: id.into() });
         let object = Some(StateObject { key, name: id.into(), ..Default::default() });
-        etcd.create(with_token(&root, CreateObjectRequest { object, ..Default::default() }))
+        etcd.create_object(with_token(&root, CreateObjectRequest { object, ..Default::default() }))
             .await
             .unwrap();
     };
     let watch = WatchObjectsRequest { kind: "service".into(), after_revision: 0 };
     let mut steps =
-        etcd.watch(with_token(&login("alice").await, watch)).await.unwrap().into_inner();
+        etcd.watch_objects(with_token(&login("alice").await, watch)).await.unwrap().into_inner();
     steps.next().await.unwrap().unwrap();
 
     service.user_add(with_token(&root, add("bob"))).await.unwrap();

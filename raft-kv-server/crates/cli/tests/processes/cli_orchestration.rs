@@ -3,8 +3,8 @@
 
 use bytes::Bytes;
 use raft_kv::certificates::Identity;
-use raft_kv_grpc::raftkv::alerts_client::AlertsClient;
-use raft_kv_grpc::raftkv::tasks_client::TasksClient;
+use raft_kv_grpc::raftkv::alert_service_client::AlertServiceClient;
+use raft_kv_grpc::raftkv::task_service_client::TaskServiceClient;
 use raft_kv_grpc::raftkv::{AlertCause, CreateTaskRequest, RaiseAlertRequest, TaskRecord};
 use raft_kv_grpc::worker_client::WorkerClient;
 use serde_json::{Value, json};
@@ -59,17 +59,17 @@ fn task_and_alert_commands_follow_the_rules() {
         let task =
             TaskRecord { service: "web".into(), slot: 3, desired: 512, ..TaskRecord::default() };
         let create = CreateTaskRequest { task: Some(task), ..Default::default() };
-        let made = TasksClient::new(channel.clone())
-            .create(create)
+        let made = TaskServiceClient::new(channel.clone())
+            .create_task(create)
             .await
             .unwrap()
             .into_inner()
             .task
             .unwrap();
-        let (cause, subject) = (AlertCause::AlertNoCapacity.into(), "web".to_owned());
+        let (cause, subject) = (AlertCause::NoCapacity.into(), "web".to_owned());
         let raise =
             RaiseAlertRequest { cause, subject, text: "no node fits".into(), ..Default::default() };
-        AlertsClient::new(channel).raise(raise).await.unwrap();
+        AlertServiceClient::new(channel).raise_alert(raise).await.unwrap();
         made.id
     });
     let listed = member.cli(&["task", "ls", "--service", "web"]).json();
@@ -110,7 +110,7 @@ fn info_depends_on_the_role() {
             TaskRecord { service: "web".into(), slot: 1, desired: 512, ..TaskRecord::default() };
         let create = CreateTaskRequest { task: Some(task), ..Default::default() };
         let admin = ClientFiles::issue(&one, "client", folder.path(), &["--admin"]);
-        TasksClient::new(admin.channel(&[&one])).create(create).await.unwrap();
+        TaskServiceClient::new(admin.channel(&[&one])).create_task(create).await.unwrap();
     });
     let mut two = one.add_member("two", folder.path());
     let seen =

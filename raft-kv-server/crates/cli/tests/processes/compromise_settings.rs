@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use raft_kv::certificates::ClusterToken;
-use raft_kv_grpc::raftkv::tasks_client::TasksClient;
+use raft_kv_grpc::raftkv::task_service_client::TaskServiceClient;
 use raft_kv_grpc::raftkv::{CreateTaskRequest, TaskRecord};
 use raft_kv_worker::{Agent, Config};
 use serde_json::json;
@@ -101,7 +101,9 @@ fn take_back(setting: &[Feature]) {
     };
     let request = CreateTaskRequest { task: Some(task), ..CreateTaskRequest::default() };
     runtime
-        .block_on(async { TasksClient::new(stolen.channel(&[one])).create(request).await })
+        .block_on(async {
+            TaskServiceClient::new(stolen.channel(&[one])).create_task(request).await
+        })
         .unwrap();
     if has(Autolock) {
         one.cli(&["autolock", "on", "--out", &path("old-unlock-key")]).assert_success();

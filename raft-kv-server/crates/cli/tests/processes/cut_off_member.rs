@@ -11,7 +11,7 @@ use raft_kv::backups::{ArchiveEvent, ArchivePlan};
 use raft_kv_grpc::etcdserverpb::LeaseKeepAliveRequest;
 use raft_kv_grpc::etcdserverpb::lease_client::LeaseClient;
 use raft_kv_grpc::raftkv::WatchTasksRequest;
-use raft_kv_grpc::raftkv::tasks_client::TasksClient;
+use raft_kv_grpc::raftkv::task_service_client::TaskServiceClient;
 use raft_kv_grpc::v3electionpb::election_client::ElectionClient;
 use raft_kv_grpc::v3electionpb::{CampaignRequest, LeaderRequest};
 use raft_kv_grpc::v3lockpb::LockRequest;
@@ -152,8 +152,10 @@ fn grpc_clients_are_sent_elsewhere() {
         let leader = needing_leader(LeaderRequest { name: "q/e".into() });
         let observed =
             ElectionClient::new(channel.clone()).observe(leader).await.unwrap().into_inner();
-        let tasks =
-            TasksClient::new(channel.clone()).watch(WatchTasksRequest::default()).await.unwrap();
+        let tasks = TaskServiceClient::new(channel.clone())
+            .watch_tasks(WatchTasksRequest::default())
+            .await
+            .unwrap();
         let (last, healthy) = (cluster.last.etcd_addr(), cluster.healthy[0].etcd_addr());
         let mut worker =
             WorkerClient::new(vec![last.into()], &worker.credentials(), Bytes::new()).unwrap();

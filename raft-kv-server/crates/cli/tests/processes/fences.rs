@@ -4,8 +4,8 @@
 use std::path::Path;
 
 use bytes::Bytes;
-use raft_kv_grpc::raftkv::state_client::StateClient;
-use raft_kv_grpc::raftkv::tasks_client::TasksClient;
+use raft_kv_grpc::raftkv::state_service_client::StateServiceClient;
+use raft_kv_grpc::raftkv::task_service_client::TaskServiceClient;
 use raft_kv_grpc::raftkv::{AcquireFenceRequest, CreateTaskRequest, TaskRecord};
 use raft_kv_grpc::worker_client::WorkerClient;
 use tonic::{Code, Status};
@@ -28,14 +28,17 @@ impl Manager {
         let request =
             CreateTaskRequest { task: Some(task), history: None, fence, fence_name: name.into() };
         block_on(async {
-            TasksClient::new(self.0.channel(&[member])).create(request).await.map(drop)
+            TaskServiceClient::new(self.0.channel(&[member])).create_task(request).await.map(drop)
         })
     }
 
     pub fn acquire(&self, member: &Member, name: &str, term: u64) -> Result<(), Status> {
         let request = AcquireFenceRequest { name: name.into(), term };
         block_on(async {
-            StateClient::new(self.0.channel(&[member])).acquire_fence(request).await.map(drop)
+            StateServiceClient::new(self.0.channel(&[member]))
+                .acquire_fence(request)
+                .await
+                .map(drop)
         })
     }
 }

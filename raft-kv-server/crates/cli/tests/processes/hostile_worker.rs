@@ -18,10 +18,10 @@ use raft_kv::certificates::IssuedFor;
 use raft_kv::orchestration::session::{Dispatcher, SessionOpening, SessionSettings};
 use raft_kv::orchestration::{Task, TaskState, TaskStatus};
 use raft_kv::{Config, Credentials, KeyRange, Node, NodeId, PutRequest, RangeRequest, Role};
-use raft_kv_grpc::raftkv::manager_says::Says as FromManager;
-use raft_kv_grpc::raftkv::worker_says::Says;
+use raft_kv_grpc::raftkv::session_request::Payload as WorkerMessage;
+use raft_kv_grpc::raftkv::session_response::Payload as ManagerMessage;
 use raft_kv_grpc::raftkv::{
-    ManagerSays, WorkerDescription, WorkerHeartbeat, WorkerOpen, WorkerReport, WorkerSays,
+    OpenSession, SessionRequest, SessionResponse, WorkerDescription, WorkerHeartbeat, WorkerReport,
     WorkerTaskStatus,
 };
 use raft_kv_grpc::worker_client::channel;
@@ -272,17 +272,17 @@ async fn all_methods_and_paths_are_rejected_uniformly() {
     let before = fixture.stored_by_others().await;
     let mut grpc = grpc_methods();
     assert!(grpc.remove(WORKER_SESSION) && grpc.len() > 50);
-    grpc.retain(|path| !path.starts_with("/raftkv.Certificates/"));
+    grpc.retain(|path| !path.starts_with("/raftkv.v1.CertificateService/"));
     let more = [
         "/grpc.health.v1.Health/Check",
         "/grpc.health.v1.Health/Watch",
         "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
         "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
-        "/raftkv.Certificates/Nothing",
-        "/raftkv.Worker/Nothing",
-        "/raftkv.Worker/Session/",
-        "/raftkv.Worker/session",
-        "//raftkv.Worker/Session",
+        "/raftkv.v1.CertificateService/Nothing",
+        "/raftkv.v1.WorkerService/Nothing",
+        "/raftkv.v1.WorkerService/Session/",
+        "/raftkv.v1.WorkerService/session",
+        "//raftkv.v1.WorkerService/Session",
         "/no.Service/Nothing",
     ];
     grpc.extend(more.map(str::to_owned));
@@ -342,8 +342,8 @@ fn has_update(mut data: &[u8]) -> bool {
     while let Some((head, rest)) = data.split_at_checked(5) {
         let length = u32::from_be_bytes(head[1..].try_into().unwrap()) as usize;
         let Some((message, rest)) = rest.split_at_checked(length) else { return false };
-        let says = ManagerSays::decode(message).unwrap().says;
-        if matches!(says, Some(FromManager::Update(update)) if !update.more) {
+        let payload = SessionResponse::decode(message).unwrap().payload;
+        if matches!(payload, Some(ManagerMessage::Update(update)) if !update.more) {
             return true;
         }
         data = rest;
@@ -377,22 +377,23 @@ async fn run_session(channel: &mut Channel, what: &str, sent: Vec<u8>, stays: bo
         if has_update(&data)
             && let Some(more) = more.take()
         {
-            let _ = more.send(encode_message(Says::Open(WorkerOpen::default()))).await;
+            let _ = more.send(encode_message(WorkerMessage::Open(OpenSession::default()))).await;
         }
     }
     received.extend_from_slice(&data);
     received
 }
 
-fn encode_message(says: Says) -> Vec<u8> {
-    framed(&WorkerSays { says: Some(says) }.encode_to_vec())
+fn encode_message(payload: WorkerMessage) -> Vec<u8> {
+    framed(&SessionRequest { payload: Some(payload) }.encode_to_vec())
 }
 
 /// Complete sessions on the worker's own method, each with a different protocol violation or forged
 /// value.
 fn session_cases(fixture: &HostileWorkerFixture) -> Vec<(&'static str, Vec<u8>)> {
-    let open =
-        |resume: Bytes| encode_message(Says::Open(WorkerOpen { resume, ..Default::default() }));
+    let open = |resume: Bytes| {
+        encode_message(WorkerMessage::Open(OpenSession { resume, ..Default::default() }))
+    };
     let description = |bytes: usize| WorkerDescription {
         description: vec![1; bytes].into(),
         ..Default::default()
@@ -403,7 +404,8 @@ fn session_cases(fixture: &HostileWorkerFixture) -> Vec<(&'static str, Vec<u8>)>
         message: "x".into(),
         ..Default::default()
     };
-    let report = |statuses| encode_message(Says::Report(WorkerReport { number: 1, statuses }));
+    let report =
+        |statuses| encode_message(WorkerMessage::Report(WorkerReport { number: 1, statuses }));
     let opened = || open(Bytes::new());
     let then = |more: Vec<u8>| [opened(), more].concat();
     let mut forged = fixture.token.to_vec();
@@ -416,15 +418,18 @@ fn session_cases(fixture: &HostileWorkerFixture) -> Vec<(&'static str, Vec<u8>)>
         ("a cut token", open(fixture.token.slice(..43))),
         ("no token", open(vec![0; 44].into())),
         ("a long token", open(vec![1; 500_000].into())),
-        ("a heartbeat first", encode_message(Says::Heartbeat(WorkerHeartbeat {}))),
+        ("a heartbeat first", encode_message(WorkerMessage::Heartbeat(WorkerHeartbeat {}))),
         ("a report first", report(vec![status("theirs", 512)])),
-        ("a description first", encode_message(Says::Describe(description(1)))),
+        ("a description first", encode_message(WorkerMessage::Describe(description(1)))),
         ("opened twice", then(opened())),
         ("nothing sent", then(framed(&[]))),
         ("others' tasks", then(report(ids.iter().map(|id| status(id, 512)).collect()))),
         ("too many statuses", then(report(vec![status("theirs", 512); 101]))),
         ("too long an id", then(report(vec![status(&"i".repeat(5000), 512)]))),
-        ("too long a description", then(encode_message(Says::Describe(description(65 * 1024))))),
+        (
+            "too long a description",
+            then(encode_message(WorkerMessage::Describe(description(65 * 1024)))),
+        ),
         ("no message", then(framed(&[0xff; 64]))),
         ("no message at first", framed(&[0xff; 64])),
         ("a frame without an end", frame(0, 1000, &[8; 10])),

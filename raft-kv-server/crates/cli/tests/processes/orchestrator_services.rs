@@ -6,11 +6,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_kv_grpc::raftkv::alerts_client::AlertsClient;
+use raft_kv_grpc::raftkv::alert_service_client::AlertServiceClient;
 use raft_kv_grpc::raftkv::change::Change::{Create, CreateTask};
 use raft_kv_grpc::raftkv::list_tasks_request::By;
-use raft_kv_grpc::raftkv::state_client::StateClient;
-use raft_kv_grpc::raftkv::tasks_client::TasksClient;
+use raft_kv_grpc::raftkv::state_service_client::StateServiceClient;
+use raft_kv_grpc::raftkv::task_service_client::TaskServiceClient;
 use raft_kv_grpc::raftkv::{
     AlertCause, ApplyRequest, AssignTaskRequest, Change, CreateObjectRequest, CreateTaskRequest,
     DeleteObjectRequest, DeleteTaskRequest, EndAlertRequest, GetObjectRequest, GetTaskRequest,
@@ -73,37 +73,47 @@ fn assert_code<T: std::fmt::Debug>(answer: Result<T, Status>, expect: Code, part
 fn objects_have_versions_and_atomic_batches() {
     let (folder, member) = one_member();
     run(async {
-        let mut state = StateClient::new(administrator(&member, folder.path()).channel(&[&member]));
+        let mut state =
+            StateServiceClient::new(administrator(&member, folder.path()).channel(&[&member]));
         let create = |object| CreateObjectRequest { object: Some(object), ..Default::default() };
-        let made =
-            state.create(create(object("1", "web"))).await.unwrap().into_inner().object.unwrap();
+        let made = state
+            .create_object(create(object("1", "web")))
+            .await
+            .unwrap()
+            .into_inner()
+            .object
+            .unwrap();
         assert!(made.version > 0 && made.created > 0, "{made:?}");
         assert_code(
-            state.create(create(object("1", "other"))).await,
+            state.create_object(create(object("1", "other"))).await,
             Code::AlreadyExists,
             "exists",
         );
-        assert_code(state.create(create(object("2", "web"))).await, Code::AlreadyExists, "web");
+        assert_code(
+            state.create_object(create(object("2", "web"))).await,
+            Code::AlreadyExists,
+            "web",
+        );
         let update = |object| UpdateObjectRequest { object: Some(object), ..Default::default() };
         let newer = StateObject { spec: Bytes::from_static(b"image: web:2"), ..made.clone() };
-        let newer = state.update(update(newer)).await.unwrap().into_inner().object.unwrap();
+        let newer = state.update_object(update(newer)).await.unwrap().into_inner().object.unwrap();
         assert!(newer.version > made.version);
-        assert_code(state.update(update(made.clone())).await, Code::Aborted, "changed");
+        assert_code(state.update_object(update(made.clone())).await, Code::Aborted, "changed");
         let status = SetObjectStatusRequest {
             key: Some(key("1")),
             status: "fine".into(),
             ..Default::default()
         };
-        state.set_status(status).await.unwrap();
+        state.set_object_status(status).await.unwrap();
         let by_name =
             GetObjectRequest { kind: "service".into(), name: "web".into(), ..Default::default() };
-        let got = state.get(by_name).await.unwrap().into_inner().object.unwrap();
+        let got = state.get_object(by_name).await.unwrap().into_inner().object.unwrap();
         assert_eq!(
             (got.version, &got.status[..], &got.spec[..]),
             (newer.version, &b"fine"[..], &b"image: web:2"[..])
         );
         let neither = GetObjectRequest { kind: "service".into(), ..Default::default() };
-        assert_code(state.get(neither).await, Code::InvalidArgument, "either");
+        assert_code(state.get_object(neither).await, Code::InvalidArgument, "either");
 
         // A batch is atomic: the second change is rejected, so the first one is not applied.
         let change = |change| Change { change: Some(change) };
@@ -118,20 +128,20 @@ fn objects_have_versions_and_atomic_batches() {
         );
         let by_id =
             GetObjectRequest { kind: "service".into(), id: "3".into(), ..Default::default() };
-        assert_code(state.get(by_id.clone()).await, Code::NotFound, "service 3");
+        assert_code(state.get_object(by_id.clone()).await, Code::NotFound, "service 3");
         let whole = state.apply(batch(CreateTask(create_task("", 1)))).await.unwrap().into_inner();
         assert_eq!(whole.changed.len(), 2);
-        let stored = state.get(by_id).await.unwrap().into_inner().object.unwrap();
+        let stored = state.get_object(by_id).await.unwrap().into_inner().object.unwrap();
         assert_eq!(stored.version, whole.revision);
 
         // All pages show the same revision, regardless of writes in between.
         let label = Some(StateLabel { name: "tier".into(), value: "front".into() });
         let list =
             ListObjectsRequest { kind: "service".into(), label, limit: 1, ..Default::default() };
-        let first = state.list(list.clone()).await.unwrap().into_inner();
-        state.create(create(object("0", "early"))).await.unwrap();
+        let first = state.list_objects(list.clone()).await.unwrap().into_inner();
+        state.create_object(create(object("0", "early"))).await.unwrap();
         let rest = ListObjectsRequest { after: first.next.clone(), limit: 10, ..list };
-        let second = state.list(rest).await.unwrap().into_inner();
+        let second = state.list_objects(rest).await.unwrap().into_inner();
         assert_eq!((first.objects.len(), second.objects.len()), (1, 1));
         assert_eq!(first.revision, second.revision);
         let gone = DeleteObjectRequest {
@@ -139,8 +149,8 @@ fn objects_have_versions_and_atomic_batches() {
             version: made.version,
             ..Default::default()
         };
-        assert_code(state.delete(gone.clone()).await, Code::Aborted, "changed");
-        state.delete(DeleteObjectRequest { version: newer.version, ..gone }).await.unwrap();
+        assert_code(state.delete_object(gone.clone()).await, Code::Aborted, "changed");
+        state.delete_object(DeleteObjectRequest { version: newer.version, ..gone }).await.unwrap();
     });
 }
 
@@ -149,28 +159,32 @@ fn tasks_follow_their_rules_over_grpc() {
     let (folder, member) = one_member();
     run(async {
         let channel = administrator(&member, folder.path()).channel(&[&member]);
-        let mut state = StateClient::new(channel.clone());
+        let mut state = StateServiceClient::new(channel.clone());
         let (mut tasks, mut alerts) =
-            (TasksClient::new(channel.clone()), AlertsClient::new(channel));
-        let made = tasks.create(create_task("", 1)).await.unwrap().into_inner().task.unwrap();
+            (TaskServiceClient::new(channel.clone()), AlertServiceClient::new(channel));
+        let made = tasks.create_task(create_task("", 1)).await.unwrap().into_inner().task.unwrap();
         assert_eq!(made.id.len(), 25);
         let assign = |node: &str| AssignTaskRequest {
             id: made.id.clone(),
             node: node.into(),
             ..Default::default()
         };
-        assert_code(tasks.assign(assign("no node")).await, Code::InvalidArgument, "hexadecimal");
-        let placed = tasks.assign(assign("7")).await.unwrap().into_inner().task.unwrap();
+        assert_code(
+            tasks.assign_task(assign("no node")).await,
+            Code::InvalidArgument,
+            "hexadecimal",
+        );
+        let placed = tasks.assign_task(assign("7")).await.unwrap().into_inner().task.unwrap();
         assert_eq!((placed.node.as_str(), placed.status.unwrap().state), ("0000000000000007", 192));
-        assert_code(tasks.assign(assign("8")).await, Code::FailedPrecondition, "node");
+        assert_code(tasks.assign_task(assign("8")).await, Code::FailedPrecondition, "node");
         // After the assignment, only the node may change the task's status.
         let say = |state| SetTaskStatusRequest {
             id: made.id.clone(),
             status: Some(TaskStatus { state, ..Default::default() }),
             ..Default::default()
         };
-        assert_code(tasks.set_status(say(512)).await, Code::FailedPrecondition, "");
-        assert_code(tasks.set_status(say(513)).await, Code::InvalidArgument, "unknown state");
+        assert_code(tasks.set_task_status(say(512)).await, Code::FailedPrecondition, "");
+        assert_code(tasks.set_task_status(say(513)).await, Code::InvalidArgument, "unknown state");
         let desired = |number| SetDesiredRequest {
             id: made.id.clone(),
             desired: number,
@@ -180,10 +194,12 @@ fn tasks_follow_their_rules_over_grpc() {
         assert_code(tasks.set_desired(desired(512)).await, Code::FailedPrecondition, "");
         let of = |by| ListTasksRequest { by: Some(by), ..Default::default() };
         for by in [By::Node("7".into()), By::Service("web".into()), By::Desired(640)] {
-            let found = tasks.list(of(by)).await.unwrap().into_inner().tasks;
+            let found = tasks.list_tasks(of(by)).await.unwrap().into_inner().tasks;
             assert_eq!(found.iter().map(|task| &task.id).collect::<Vec<_>>(), [&made.id]);
         }
-        assert!(tasks.list(of(By::Desired(512))).await.unwrap().into_inner().tasks.is_empty());
+        assert!(
+            tasks.list_tasks(of(By::Desired(512))).await.unwrap().into_inner().tasks.is_empty()
+        );
 
         // After a leader with a higher term has acquired the fence, writes with a lower fence are
         // rejected.
@@ -200,41 +216,45 @@ fn tasks_follow_their_rules_over_grpc() {
             })
             .await
             .unwrap();
-        tasks.create(CreateTaskRequest { fence: 5, ..create_task("t2", 2) }).await.unwrap();
+        tasks.create_task(CreateTaskRequest { fence: 5, ..create_task("t2", 2) }).await.unwrap();
         assert_code(tasks.set_desired(fenced(4)).await, Code::Aborted, "term 4");
         tasks.set_desired(fenced(5)).await.unwrap();
         let trim =
             TrimTasksRequest { service: "web".into(), slot: 1, fence: 5, ..Default::default() };
-        assert_eq!(tasks.trim(trim).await.unwrap().into_inner().removed, 0, "it has not ended");
+        assert_eq!(
+            tasks.trim_tasks(trim).await.unwrap().into_inner().removed,
+            0,
+            "it has not ended"
+        );
         tasks
-            .delete(DeleteTaskRequest { id: made.id.clone(), ..Default::default() })
+            .delete_task(DeleteTaskRequest { id: made.id.clone(), ..Default::default() })
             .await
             .unwrap();
         assert_code(
-            tasks.get(GetTaskRequest { id: made.id.clone() }).await,
+            tasks.get_task(GetTaskRequest { id: made.id.clone() }).await,
             Code::NotFound,
             "task",
         );
 
-        let (cause, subject) = (AlertCause::AlertNoCapacity.into(), "web".to_owned());
+        let (cause, subject) = (AlertCause::NoCapacity.into(), "web".to_owned());
         let raise = RaiseAlertRequest {
             cause,
             subject: subject.clone(),
             text: "no node fits".into(),
             ..Default::default()
         };
-        alerts.raise(raise.clone()).await.unwrap();
-        alerts.raise(raise).await.unwrap();
+        alerts.raise_alert(raise.clone()).await.unwrap();
+        alerts.raise_alert(raise).await.unwrap();
         let listed =
-            alerts.list(ListAlertsRequest { all: false }).await.unwrap().into_inner().alerts;
+            alerts.list_alerts(ListAlertsRequest { all: false }).await.unwrap().into_inner().alerts;
         assert_eq!(
             listed.iter().map(|alert| (alert.count, alert.ended)).collect::<Vec<_>>(),
             [(2, 0)]
         );
-        alerts.end(EndAlertRequest { cause, subject, ..Default::default() }).await.unwrap();
+        alerts.end_alert(EndAlertRequest { cause, subject, ..Default::default() }).await.unwrap();
         assert!(
             alerts
-                .list(ListAlertsRequest { all: false })
+                .list_alerts(ListAlertsRequest { all: false })
                 .await
                 .unwrap()
                 .into_inner()
@@ -242,22 +262,29 @@ fn tasks_follow_their_rules_over_grpc() {
                 .is_empty()
         );
         assert_eq!(
-            alerts.list(ListAlertsRequest { all: true }).await.unwrap().into_inner().alerts.len(),
+            alerts
+                .list_alerts(ListAlertsRequest { all: true })
+                .await
+                .unwrap()
+                .into_inner()
+                .alerts
+                .len(),
             1
         );
         let other = RaiseAlertRequest { cause: 99, subject: "x".into(), ..Default::default() };
-        assert_code(alerts.raise(other).await, Code::InvalidArgument, "unknown value");
+        assert_code(alerts.raise_alert(other).await, Code::InvalidArgument, "unknown value");
     });
 }
 
 /// Follows all tasks. Returns their IDs and desired states once the last expected task has arrived.
 async fn follow_tasks(
-    mut tasks: TasksClient<Channel>,
+    mut tasks: TaskServiceClient<Channel>,
     end: tokio::sync::watch::Receiver<Option<String>>,
 ) -> BTreeMap<String, i32> {
     let (mut known, mut after, mut pending) = (BTreeMap::new(), 0, false);
     loop {
-        let Ok(stream) = tasks.watch(WatchTasksRequest { after_revision: after }).await else {
+        let Ok(stream) = tasks.watch_tasks(WatchTasksRequest { after_revision: after }).await
+        else {
             tokio::time::sleep(Duration::from_millis(50)).await;
             continue;
         };
@@ -288,36 +315,36 @@ fn watches_are_complete_after_leader_death() {
         let all = manager.channel(&[&members[0], &members[1], &members[2]]);
         let left = manager.channel(&[&members[1], &members[2]]);
         let (mut tasks, mut state) =
-            (TasksClient::new(all.clone()), StateClient::new(left.clone()));
+            (TaskServiceClient::new(all.clone()), StateServiceClient::new(left.clone()));
         let (last, end) = tokio::sync::watch::channel(None);
         let mut expect = BTreeMap::new();
         for number in 0..5 {
             let id = format!("before-{number}");
-            tasks.create(create_task(&id, number)).await.unwrap();
+            tasks.create_task(create_task(&id, number)).await.unwrap();
             expect.insert(id, 512);
         }
         let followers: Vec<_> = [all, left.clone()]
-            .map(|at| tokio::spawn(follow_tasks(TasksClient::new(at), end.clone())))
+            .map(|at| tokio::spawn(follow_tasks(TaskServiceClient::new(at), end.clone())))
             .into();
-        let mut tasks = TasksClient::new(left);
+        let mut tasks = TaskServiceClient::new(left);
         for number in 0..60_u64 {
             if number == 20 {
                 members[0].running.kill();
             }
             let id = format!("t-{number}");
-            repeat(Code::AlreadyExists, async || tasks.create(create_task(&id, number)).await)
+            repeat(Code::AlreadyExists, async || tasks.create_task(create_task(&id, number)).await)
                 .await;
             expect.insert(id.clone(), 512);
             if number % 3 == 0 {
                 let gone = DeleteTaskRequest { id: id.clone(), ..Default::default() };
-                repeat(Code::NotFound, async || tasks.delete(gone.clone()).await).await;
+                repeat(Code::NotFound, async || tasks.delete_task(gone.clone()).await).await;
                 expect.remove(&id);
             }
         }
         last.send_replace(Some("t-59".to_owned()));
         // One more task, because a follower that is caught up notices the end only with the next
         // change.
-        repeat(Code::AlreadyExists, async || tasks.create(create_task("end", 99)).await).await;
+        repeat(Code::AlreadyExists, async || tasks.create_task(create_task("end", 99)).await).await;
         for follower in followers {
             let mut known = follower.await.unwrap();
             known.remove("end");
@@ -325,11 +352,11 @@ fn watches_are_complete_after_leader_death() {
         }
         // Objects can be watched in the same way.
         let watch = WatchObjectsRequest { kind: "service".into(), after_revision: 0 };
-        let mut steps = state.watch(watch).await.unwrap().into_inner();
+        let mut steps = state.watch_objects(watch).await.unwrap().into_inner();
         let empty = steps.message().await.unwrap().unwrap();
         assert!(empty.objects.is_empty() && !empty.more && empty.revision > 0);
         let create = CreateObjectRequest { object: Some(object("1", "web")), ..Default::default() };
-        let made = state.create(create).await.unwrap().into_inner().object.unwrap();
+        let made = state.create_object(create).await.unwrap().into_inner().object.unwrap();
         let step = steps.message().await.unwrap().unwrap();
         assert_eq!((step.revision, step.objects[0].version), (made.version, made.version));
         let gone = DeleteObjectRequest {
@@ -337,7 +364,7 @@ fn watches_are_complete_after_leader_death() {
             version: made.version,
             ..Default::default()
         };
-        state.delete(gone).await.unwrap();
+        state.delete_object(gone).await.unwrap();
         assert_eq!(steps.message().await.unwrap().unwrap().removed, [key("1")]);
     });
 }

@@ -6,7 +6,7 @@ use prost::Message;
 use prost_types::FileDescriptorSet;
 
 /// The path of the method that only workers may call.
-pub const WORKER_SESSION: &str = "/raftkv.Worker/Session";
+pub const WORKER_SESSION: &str = "/raftkv.v1.WorkerService/Session";
 
 /// The paths of all methods in the generated descriptors.
 pub fn grpc_methods() -> BTreeSet<String> {

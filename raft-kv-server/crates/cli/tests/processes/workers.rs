@@ -12,12 +12,12 @@ use raft_kv::orchestration::{
     Object, ObjectKey, Orchestrator, SystemClock, Task, TaskState, TaskStatus, WorkerState,
 };
 use raft_kv::{Client, Config, Credentials, Node, NodeId, Role};
-use raft_kv_grpc::raftkv::manager_says::Says as FromManager;
-use raft_kv_grpc::raftkv::worker_client::WorkerClient as Stub;
-use raft_kv_grpc::raftkv::worker_says::Says;
+use raft_kv_grpc::raftkv::session_request::Payload as WorkerMessage;
+use raft_kv_grpc::raftkv::session_response::Payload as ManagerMessage;
+use raft_kv_grpc::raftkv::worker_service_client::WorkerServiceClient;
 use raft_kv_grpc::raftkv::{
-    ManagerSays, WorkerEndedWhy, WorkerHeartbeat, WorkerOpen, WorkerReport, WorkerReported,
-    WorkerSays, WorkerTaskStatus, WorkerUpdate,
+    OpenSession, ReportResult, SessionEndReason, SessionRequest, SessionResponse, WorkerHeartbeat,
+    WorkerReport, WorkerTaskStatus, WorkerUpdate,
 };
 use raft_kv_grpc::worker_client::{WorkerClient, channel};
 use raft_kv_server::listener::ClientListener;
@@ -275,45 +275,45 @@ async fn a_worker_learns_once_that_its_session_is_lost_before_it_can_be_down() {
 
 /// A worker session with hand-written messages.
 struct RawSession {
-    outgoing: mpsc::Sender<WorkerSays>,
-    incoming: Streaming<ManagerSays>,
+    outgoing: mpsc::Sender<SessionRequest>,
+    incoming: Streaming<SessionResponse>,
 }
 
 impl RawSession {
     async fn new(entry: &str, own: &Credentials) -> Self {
         let (outgoing, messages) = mpsc::channel(300);
-        let mut stub = Stub::new(channel(entry, own).await.unwrap());
+        let mut stub = WorkerServiceClient::new(channel(entry, own).await.unwrap());
         let incoming = stub.session(ReceiverStream::new(messages)).await.unwrap().into_inner();
         Self { outgoing, incoming }
     }
 
-    async fn send(&self, says: Says) {
-        let _ = self.outgoing.send(WorkerSays { says: Some(says) }).await;
+    async fn send(&self, payload: WorkerMessage) {
+        let _ = self.outgoing.send(SessionRequest { payload: Some(payload) }).await;
     }
 
     async fn opened(entry: &str, own: &Credentials, resume: Bytes) -> (Self, WorkerUpdate) {
         let mut raw = Self::new(entry, own).await;
-        raw.send(Says::Open(WorkerOpen { resume, ..Default::default() })).await;
+        raw.send(WorkerMessage::Open(OpenSession { resume, ..Default::default() })).await;
         loop {
-            if let FromManager::Update(update) = raw.receive().await.expect("an update") {
+            if let ManagerMessage::Update(update) = raw.receive().await.expect("an update") {
                 return (raw, update);
             }
         }
     }
 
     /// The next message. `None` if the session has ended, also with an error.
-    async fn receive(&mut self) -> Option<FromManager> {
+    async fn receive(&mut self) -> Option<ManagerMessage> {
         with_deadline("a message", self.incoming.message())
             .await
             .ok()
             .flatten()
-            .and_then(|says| says.says)
+            .and_then(|payload| payload.payload)
     }
 
-    async fn assert_ended(mut self, why: WorkerEndedWhy) {
+    async fn assert_ended(mut self, why: SessionEndReason) {
         loop {
             match self.receive().await {
-                Some(FromManager::Ended(ended)) => return assert_eq!(ended.why(), why),
+                Some(ManagerMessage::Ended(ended)) => return assert_eq!(ended.reason(), why),
                 Some(_) => {}
                 None => panic!("the session ended without a message"),
             }
@@ -370,9 +370,9 @@ async fn hostile_worker_sessions_are_rejected_uniformly() {
     // A new session ends the older one with a message. Only workers can open a session.
     let (older, _) = RawSession::opened(&entry, &own, Bytes::new()).await;
     let (_newer, _) = RawSession::opened(&entry, &own, Bytes::new()).await;
-    older.assert_ended(WorkerEndedWhy::WorkerEndedTaken).await;
+    older.assert_ended(SessionEndReason::Replaced).await;
     let (manager, _) = raft_kv::certificates::credentials_of(first.node.data_dir()).unwrap();
-    let mut stub = Stub::new(channel(&entry, &manager).await.unwrap());
+    let mut stub = WorkerServiceClient::new(channel(&entry, &manager).await.unwrap());
     let rejected = stub.session(tokio_stream::empty()).await.unwrap_err();
     assert_eq!(rejected.code(), Code::PermissionDenied);
     first.end().await;
@@ -385,12 +385,12 @@ async fn check_reports(entry: &str, own: &Credentials) {
     let of = |id: &str, state: i32| WorkerTaskStatus { id: id.into(), state, ..Default::default() };
     let ids = ["theirs", "nobodys", "", "../mine", "mine/", "%2F", "mine"];
     let statuses = ids.iter().map(|id| of(id, 512)).collect();
-    raw.send(Says::Report(WorkerReport { number: 5, statuses })).await;
+    raw.send(WorkerMessage::Report(WorkerReport { number: 5, statuses })).await;
     loop {
-        if let Some(FromManager::Acknowledged(response)) = raw.receive().await {
-            let mut expect = vec![WorkerReported::NotYours as i32; ids.len() - 1];
-            expect.push(WorkerReported::Taken as i32);
-            assert_eq!((response.number, response.reported), (5, expect));
+        if let Some(ManagerMessage::Acknowledged(response)) = raw.receive().await {
+            let mut expect = vec![ReportResult::NotAssigned as i32; ids.len() - 1];
+            expect.push(ReportResult::Stored as i32);
+            assert_eq!((response.number, response.results), (5, expect));
             break;
         }
     }
@@ -398,33 +398,36 @@ async fn check_reports(entry: &str, own: &Credentials) {
         [vec![of("mine", 800)], vec![of("mine", 1)], vec![of("mine", 192)], vec![of("x", 512); 101]]
     {
         let (raw, _) = RawSession::opened(entry, own, Bytes::new()).await;
-        raw.send(Says::Report(WorkerReport { number: 1, statuses })).await;
-        raw.assert_ended(WorkerEndedWhy::WorkerEndedMistake).await;
+        raw.send(WorkerMessage::Report(WorkerReport { number: 1, statuses })).await;
+        raw.assert_ended(SessionEndReason::ProtocolError).await;
     }
 }
 
 async fn check_protocol_violations(entry: &str, own: &Credentials) {
-    let heartbeat = || Says::Heartbeat(WorkerHeartbeat {});
+    let heartbeat = || WorkerMessage::Heartbeat(WorkerHeartbeat {});
     let raw = RawSession::new(entry, own).await;
     raw.send(heartbeat()).await;
-    raw.assert_ended(WorkerEndedWhy::WorkerEndedMistake).await;
+    raw.assert_ended(SessionEndReason::ProtocolError).await;
     let (raw, _) = RawSession::opened(entry, own, Bytes::new()).await;
-    raw.send(Says::Open(WorkerOpen::default())).await;
-    raw.assert_ended(WorkerEndedWhy::WorkerEndedMistake).await;
+    raw.send(WorkerMessage::Open(OpenSession::default())).await;
+    raw.assert_ended(SessionEndReason::ProtocolError).await;
     // Exceeds the maximum message size.
     let raw = RawSession::new(entry, own).await;
-    raw.send(Says::Open(WorkerOpen {
+    raw.send(WorkerMessage::Open(OpenSession {
         resume: vec![0; 2 * 1024 * 1024].into(),
         ..Default::default()
     }))
     .await;
-    raw.assert_ended(WorkerEndedWhy::WorkerEndedMistake).await;
+    raw.assert_ended(SessionEndReason::ProtocolError).await;
     // More heartbeats than requested are processed one after another.
     let (mut raw, _) = RawSession::opened(entry, own, Bytes::new()).await;
     for _ in 0..200 {
         raw.send(heartbeat()).await;
     }
     for _ in 0..200 {
-        assert!(matches!(raw.receive().await, Some(FromManager::Beat(_) | FromManager::Update(_))));
+        assert!(matches!(
+            raw.receive().await,
+            Some(ManagerMessage::Beat(_) | ManagerMessage::Update(_))
+        ));
     }
 }

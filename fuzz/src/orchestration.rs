@@ -145,11 +145,11 @@ impl KeyValueStore for TestStore {
         Ok(NoEvents)
     }
 
-    async fn session_lease_grant(&self, _: Duration) -> Result<LeaseId, Error> {
+    async fn grant_session_lease(&self, _: Duration) -> Result<LeaseId, Error> {
         Ok(1)
     }
 
-    async fn lease_keep_alive(&self, _: LeaseId) -> Result<(), Error> {
+    async fn keep_lease_alive(&self, _: LeaseId) -> Result<(), Error> {
         Ok(())
     }
 

@@ -90,7 +90,7 @@ struct Run {
 impl Run {
     async fn all_steps(&mut self) -> Result<(), String> {
         // Members of other suites keep their whole history, for the checkers.
-        self.client.retention_set(Retention::default()).await.map_err(text)?;
+        self.client.set_retention(Retention::default()).await.map_err(text)?;
 
         self.roll_back_too_much().await?;
         self.return_without_room().await?;
@@ -109,7 +109,7 @@ impl Run {
     /// As under `raft-kv etcd`, the history fills the disks until an operator compacts it.
     async fn compact_unlimited_history(&mut self) -> Result<(), String> {
         let unlimited = Retention::default().bytes(HistoryBytes::Unlimited);
-        self.client.retention_set(unlimited).await.map_err(text)?;
+        self.client.set_retention(unlimited).await.map_err(text)?;
         self.fill(UPDATES, &[]).await?;
 
         let revision = self.client.info().await.map_err(text)?.0.revision;
@@ -125,7 +125,7 @@ impl Run {
     /// The rollback is sent to a member that has room for it, but another member has none.
     async fn roll_back_too_much(&mut self) -> Result<(), String> {
         self.write_bytes(56 * MIB).await?;
-        self.client.point_create("full", NewPoint::default()).await.map_err(text)?;
+        self.client.create_point("full", NewPoint::default()).await.map_err(text)?;
         self.delete_all().await?;
 
         self.cluster.disk(FULLEST)?.leave_free(50 * MIB)?;
@@ -137,7 +137,7 @@ impl Run {
         self.log("a rollback without room was rejected");
 
         self.cluster.disk(FULLEST)?.free_space()?;
-        self.client.point_remove("full").await.map(drop).map_err(text)
+        self.client.remove_point("full").await.map(drop).map_err(text)
     }
 
     /// A member misses more writes than it has room for. It must wait for space instead of exiting.
@@ -166,7 +166,7 @@ impl Run {
     async fn expire(&mut self, count: usize) -> Result<(), String> {
         let mut leases = Vec::new();
         for _ in 0..count {
-            leases.push(self.client.lease_grant(LEASE_TTL).await.map_err(text)?);
+            leases.push(self.client.grant_lease(LEASE_TTL).await.map_err(text)?);
         }
         self.fill(SMALL, &leases).await?;
 
@@ -181,7 +181,7 @@ impl Run {
         let mut accepted_at = Instant::now();
         let mut bytes = 0;
         while accepted_at.elapsed() < FULL_AFTER {
-            join_all(leases.iter().map(|id| self.client.lease_keep_alive(*id))).await;
+            join_all(leases.iter().map(|id| self.client.keep_lease_alive(*id))).await;
             match self.write(values, leases).await? {
                 0 => sleep(PAUSE).await,
                 written => (accepted_at, bytes) = (Instant::now(), bytes + written),

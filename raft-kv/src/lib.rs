@@ -28,7 +28,6 @@
 //! * [`enroll`] gets a client its certificate; [`certificates`] has the rest. [`backups`],
 //!   [`history`] and [`repair`] protect the data.
 //! * [`logging`]: a log that can't stop the member.
-//! * [`serving`]: parts for a program that serves its own API on a member, as `raft-kv start` does.
 //!
 //! The crate `raft-kv-server` serves workers and etcd clients, and workers link `raft-kv-worker`.
 //! The crate `raft-kv-sim` runs your programs on a simulated cluster, where crashes, partitions and
@@ -95,7 +94,6 @@ pub use service::node::Node;
 /// Users, roles and permissions.
 pub mod auth {
     pub use crate::service::access::auth::hash_password;
-    pub use crate::service::access::token_uses::TokenInUse;
     pub use raft_kv_types::error::AuthRejection;
     pub use raft_kv_types::{
         AuthChange, AuthQuery, AuthQueryResponse, Caller, PasswordHash, Permission, PermissionKind,
@@ -117,7 +115,6 @@ pub mod backups {
     pub use crate::backup::secrets::Encryption;
     pub use crate::backup::summary::BackupSummary;
     pub use crate::backup::verify::verify_backup;
-    pub use crate::service::handlers::snapshot::{Snapshot, SnapshotBlock};
     pub use crate::service::start::check_conversion::{ConversionCheck, check_etcd_conversion};
     pub use crate::service::start::convert::convert_etcd_directory;
     pub use crate::service::start::etcd_folders::{holds_etcd, members_of_converted};
@@ -154,7 +151,7 @@ pub mod certificates {
 pub mod cluster {
     pub use raft_kv_types::error::MemberField;
     pub use raft_kv_types::{
-        ClusterVersion, Index, Member, MemberKind, MemberRecord, MemberRole, RaftRole,
+        ClusterVersion, Index as LogIndex, Member, MemberKind, MemberRecord, MemberRole, RaftRole,
     };
 }
 
@@ -186,11 +183,9 @@ pub mod history {
 pub mod kv {
     pub use crate::client::RangeStream;
     pub use crate::service::handlers::ranges::RangeChunk;
-    pub use crate::service::handlers::watch_set::{RevisionPart, WatchSet};
-    pub use raft_kv_store::read::RangeMeasure;
     pub use raft_kv_types::{
-        CompareField, CompareOp, CompareTarget, IdempotencyKey, KeyCollector, KeyValueRef,
-        LeaseStatus, RevisionEvents, SortOrder, SortTarget, TreeEntry, TreePage, TreeRequest,
+        CompareField, CompareOp, CompareTarget, IdempotencyKey, LeaseStatus, RevisionEvents,
+        SortOrder, SortTarget, TreeEntry, TreePage, TreeRequest,
     };
 }
 
@@ -215,7 +210,6 @@ pub mod monitoring {
 
 /// The quota of a cluster, and its alarms.
 pub mod quota {
-    pub use raft_kv_store::check_room;
     pub use raft_kv_types::{AlarmKind, AlarmRequest, Usage};
 }
 
@@ -235,34 +229,34 @@ pub mod unix_time {
     pub use raft_kv_types::time::{from_millis, from_seconds, to_millis, to_seconds};
 }
 
-/// Certificates and their files, for programs that make TLS connections of their own.
-pub mod tls {
-    pub use raft_kv_net::{
-        ClientCertificate, ClientPolicy, EtcdClientTls, ExternalRights, HandshakeError, HttpsPeer,
-        REPLACED, TlsVersion, UNKNOWN_ROOT,
-    };
-    pub use raft_kv_pki::endpoints::connect_first;
-    pub use raft_kv_pki::{
-        CERT_FILES, ENROLLMENT_NAME, TLS_NAME, certificate_validity, is_renewal_due, write_private,
-    };
-}
-
-/// Parts for a program that serves its own API on a [`LocalMember`]: fair shares of memory and
-/// connections, limits for handshakes and log lines, the stages of a request for traces, sockets in
-/// the data directory, the certificates of other nodes, and background tasks whose failures are reported.
+/// The parts with which `raft-kv-server` and the command line are built. They are not part of the
+/// public API, and can change in any release.
+#[doc(hidden)]
 pub mod serving {
     pub use raft_kv_net::{
         BudgetShare, ConnectionMemory, FairBudget, FairQueue, KnownSources, MemoryPool,
         ResponseQueue, Turn, log_panic, run_handshake, source_of,
     };
-    pub use raft_kv_net::{bind_error, bind_tcp};
+    pub use raft_kv_net::{
+        ClientCertificate, ClientPolicy, EtcdClientTls, ExternalRights, HandshakeError, HttpsPeer,
+        REPLACED, TlsVersion, UNKNOWN_ROOT, bind_error, bind_tcp,
+    };
+    pub use raft_kv_pki::endpoints::connect_first;
+    pub use raft_kv_pki::{
+        CERT_FILES, ENROLLMENT_NAME, TLS_NAME, certificate_validity, is_renewal_due, write_private,
+    };
+    pub use raft_kv_store::check_room;
+    pub use raft_kv_store::read::RangeMeasure;
     pub use raft_kv_types::log_limit::LogLimit;
-    pub use raft_kv_types::{CaResponse, EnrollRequest, ReadmitRequest};
+    pub use raft_kv_types::{CaResponse, EnrollRequest, KeyCollector, KeyValueRef, ReadmitRequest};
 
     pub use crate::client::AdminAction;
     pub use crate::member::disk::local_socket;
     pub use crate::member::health::background_tasks::{BackgroundTasks, NextRound, RoundResult};
     pub use crate::member::health::task_health::TaskError;
     pub use crate::runtime::stages::{Stage, StageRecorder};
+    pub use crate::service::access::token_uses::TokenInUse;
     pub use crate::service::handlers::renewals::{ClusterTrust, TrustWatch};
+    pub use crate::service::handlers::snapshot::{Snapshot, SnapshotBlock};
+    pub use crate::service::handlers::watch_set::{RevisionPart, WatchSet};
 }

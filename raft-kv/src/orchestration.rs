@@ -166,14 +166,14 @@ impl KeyValueStore for Client {
         Client::watch(self, request).await
     }
 
-    async fn session_lease_grant(&self, ttl: Duration) -> Result<LeaseId, Error> {
+    async fn grant_session_lease(&self, ttl: Duration) -> Result<LeaseId, Error> {
         let grant = Command::SessionLeaseGrant { id: 0, ttl: lease_seconds(ttl) };
         let (_, (id, _)) = self.command_for::<(LeaseId, i64)>(grant).await?;
         Ok(id)
     }
 
-    async fn lease_keep_alive(&self, id: LeaseId) -> Result<(), Error> {
-        let (_, status) = Client::lease_keep_alive(self, id).await?;
+    async fn keep_lease_alive(&self, id: LeaseId) -> Result<(), Error> {
+        let (_, status) = Client::keep_lease_alive(self, id).await?;
         status.remaining.map(drop).ok_or(Rejection::LeaseNotFound { id }.into())
     }
 

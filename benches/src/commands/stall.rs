@@ -61,7 +61,7 @@ pub async fn run(args: Args) -> Result {
     let mut rows = Vec::new();
     for changed in if args.all { vec![args.keys] } else { args.changed } {
         let point = format!("p{changed}");
-        client.point_create(&point, NewPoint::default()).await?;
+        client.create_point(&point, NewPoint::default()).await?;
         put_keys(&client, 256, data::spread(changed, args.keys)).await;
         let ((), calm) = run_with_clients(&nodes, args.clients, sleep(CALM)).await?;
         let rollback = timed(client.rollback(&point, Some(PREFIX.into())));
@@ -137,7 +137,7 @@ async fn run_with_clients<R>(
     let members: Vec<Client> = nodes.iter().map(Node::client).collect();
     let client_of = move |caller: u64| members[caller as usize % members.len()].clone();
     let (writer_of, reader_of) = (client_of.clone(), client_of.clone());
-    let lease = client_of(0).lease_grant(LEASE_TTL).await?;
+    let lease = client_of(0).grant_lease(LEASE_TTL).await?;
 
     let puts = Load::start(clients, PAUSE, move |caller, _| {
         put(writer_of(caller), format!("other/{caller}"))
@@ -148,7 +148,7 @@ async fn run_with_clients<R>(
     });
     let renewals = Load::start(1, LEASE_TTL / 4, move |caller, _| {
         let holder = client_of(caller);
-        async move { holder.lease_keep_alive(lease).await }
+        async move { holder.keep_lease_alive(lease).await }
     });
 
     let result = work.await;

@@ -89,7 +89,7 @@ impl Requests {
     }
 
     pub async fn put_small_values(&self) -> Result<(), String> {
-        self.client.lease_grant_with(LEASE, ROLLBACK_TIMEOUT).await.map_err(text)?;
+        self.client.grant_lease_with(LEASE, ROLLBACK_TIMEOUT).await.map_err(text)?;
         let value = random_value(SMALL_BYTES);
         let put = |number| {
             let lease = if number >= SMALL_KEYS - LEASED_KEYS { LEASE } else { 0 };
@@ -138,7 +138,7 @@ impl Requests {
             self.client.txn(Txn { success, ..Txn::default() }).await.map_err(text)?;
 
             // Every member flushes after a change of the membership, even if nothing differs.
-            self.client.member_update(members[0].record.clone()).await.map_err(text)?;
+            self.client.update_member(members[0].record.clone()).await.map_err(text)?;
         }
         Ok(())
     }
@@ -272,7 +272,7 @@ impl Requests {
 
     pub async fn revoke_large_lease(&self) -> Result<(), String> {
         let left = self.count(SMALL).await? - LEASED_KEYS;
-        unless_unknown(self.client.lease_revoke(LEASE).await)?;
+        unless_unknown(self.client.revoke_lease(LEASE).await)?;
         self.await_count(SMALL, left).await
     }
 
@@ -285,7 +285,7 @@ impl Requests {
     /// Returns the revision of the point.
     pub async fn create_point(&self) -> Result<Revision, String> {
         let (_, point) =
-            self.client.point_create(POINT, NewPoint::default()).await.map_err(text)?;
+            self.client.create_point(POINT, NewPoint::default()).await.map_err(text)?;
         Ok(point.revision)
     }
 

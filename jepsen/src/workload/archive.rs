@@ -174,7 +174,7 @@ impl Administrator {
     /// Returns the revision.
     async fn write_leased(&mut self) -> Option<i64> {
         let connection = self.client.connection().await?;
-        let request = PutRequest::new(KEY, "").with_lease(connection.lease_grant(TTL).await.ok()?);
+        let request = PutRequest::new(KEY, "").with_lease(connection.grant_lease(TTL).await.ok()?);
         Some(connection.put_with(request).await.ok()?.0.revision)
     }
 

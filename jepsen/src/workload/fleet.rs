@@ -125,7 +125,7 @@ impl Fleet {
         for round in 1_usize.. {
             let point = format!("fleet-{round}");
             let has_point = round % 2 == 1
-                && self.client.point_create(&point, NewPoint::default()).await.is_ok();
+                && self.client.create_point(&point, NewPoint::default()).await.is_ok();
             let previous = std::mem::replace(&mut image, format!("v{round}"));
             self.deploy("web", &image, REPLICAS, None).await?;
             if !self.managers.is_empty() {
@@ -195,7 +195,7 @@ impl Fleet {
 
             let prefix = format!("w{host}-");
             for worker in workers.iter().filter(|worker| worker.name.starts_with(&prefix)) {
-                self.client.node_remove(worker.id).await.map_err(|error| error.to_string())?;
+                self.client.remove_node(worker.id).await.map_err(|error| error.to_string())?;
             }
         }
 
@@ -241,7 +241,7 @@ impl Fleet {
     }
 
     async fn manager_token(&self) -> Result<String, String> {
-        let token = self.client.token_create(Role::Client, IssuedFor::Orchestrator, "", None, None);
+        let token = self.client.create_token(Role::Client, IssuedFor::Orchestrator, "", None, None);
         Ok(token.await.map_err(|error| error.to_string())?.1)
     }
 
@@ -348,7 +348,7 @@ impl Fleet {
     async fn remove_point(&mut self, point: &str) -> Result<(), String> {
         let began = Instant::now();
         loop {
-            match self.client.point_remove(point).await {
+            match self.client.remove_point(point).await {
                 Ok(_) | Err(Error::Rejected(Rejection::Invalid { .. })) => return Ok(()),
                 Err(error) => {
                     self.wait(began, &format!("{point} can't be removed: {error}")).await?

@@ -79,7 +79,7 @@ async fn grant(client: &mut RecordingClient, lease: i64, ttl: i64) -> bool {
     let invoke = event(Function::Grant, lease).with_detail(&ttl);
     let operation = async |connection: Client| {
         let (header, _, ttl) =
-            connection.lease_grant_with(lease, Duration::from_secs(ttl.unsigned_abs())).await?;
+            connection.grant_lease_with(lease, Duration::from_secs(ttl.unsigned_abs())).await?;
         Ok((header, ttl.as_secs()))
     };
     let answer = |end: &mut Event, ttl| end.detail = Some(Detail::new(&ttl));
@@ -94,7 +94,7 @@ async fn attach(client: &mut RecordingClient, lease: i64, number: usize) {
 
 /// Whether the lease is still alive.
 async fn keep_alive(client: &mut RecordingClient, lease: i64) -> bool {
-    let operation = async |connection: Client| match connection.lease_keep_alive(lease).await {
+    let operation = async |connection: Client| match connection.keep_lease_alive(lease).await {
         Ok((header, status)) => {
             Ok((header, status.remaining.map_or(-1, |ttl| ttl.as_secs().cast_signed())))
         }

@@ -67,7 +67,7 @@ async fn run(mut client: RecordingClient, of: &'static Workload, fenced: bool) {
         }
         // If this fails, the lease expires.
         if let Some(connection) = client.connection().await {
-            let _ = connection.lease_revoke(lease).await;
+            let _ = connection.revoke_lease(lease).await;
         }
     }
 }
@@ -94,7 +94,7 @@ async fn acquire(client: &mut RecordingClient, of: &Workload) -> Option<(i64, i6
     if holder(client, of).await != Ok(None) {
         return None;
     }
-    let lease = client.connection().await?.lease_grant(TTL).await.ok()?;
+    let lease = client.connection().await?.grant_lease(TTL).await.ok()?;
     let lock = lock_key(of.prefix);
     let value = client.process().to_string();
     let put = TxnOp::Put(PutRequest::new(lock.clone(), value.clone()).with_lease(lease));

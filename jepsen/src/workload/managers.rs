@@ -43,7 +43,7 @@ async fn run(mut client: RecordingClient) {
     while !client.is_over() {
         client.think().await;
         let Some(connection) = client.connection().await else { continue };
-        let Ok(lease) = connection.lease_grant(TTL).await else { continue };
+        let Ok(lease) = connection.grant_lease(TTL).await else { continue };
         let won = campaign(&mut client, lease).await;
         for term in won.into_iter().flat_map(|term| [term; CHANGES]).chain(former) {
             write(&mut client, term).await;
@@ -51,7 +51,7 @@ async fn run(mut client: RecordingClient) {
         }
         former = won.or(former);
         // If this fails, the lease expires.
-        let _ = connection.lease_revoke(lease).await;
+        let _ = connection.revoke_lease(lease).await;
     }
 }
 

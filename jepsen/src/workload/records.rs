@@ -43,14 +43,14 @@ pub async fn read(client: &Client) -> Result<(Header, Records), Error> {
         records.insert(format!("user {name}"), String::new());
     }
     for role in names(client, AuthQuery::Roles).await? {
-        let (_, permissions) = client.auth_query(AuthQuery::Role(role.clone())).await?;
+        let (_, permissions) = client.query_auth(AuthQuery::Role(role.clone())).await?;
         records.insert(format!("role {role}"), format!("{permissions:?}"));
     }
     Ok((header, records))
 }
 
 async fn names(client: &Client, query: AuthQuery) -> Result<Vec<String>, Error> {
-    match client.auth_query(query).await?.1 {
+    match client.query_auth(query).await?.1 {
         AuthQueryResponse::Names(names) => Ok(names),
         other => unreachable!("the names are {other:?}"),
     }
@@ -60,9 +60,9 @@ async fn names(client: &Client, query: AuthQuery) -> Result<Vec<String>, Error> 
 /// needs.
 pub async fn locked_out(client: &Client) -> Result<Vec<String>, Error> {
     let (users, root) = (names(client, AuthQuery::Users).await?, || "root".to_owned());
-    client.auth_change(AuthChange::UserAdd { name: root(), password: None }).await?;
-    client.auth_change(AuthChange::UserGrant { name: root(), role: root() }).await?;
-    client.auth_change(AuthChange::enable()).await?;
+    client.change_auth(AuthChange::UserAdd { name: root(), password: None }).await?;
+    client.change_auth(AuthChange::UserGrant { name: root(), role: root() }).await?;
+    client.change_auth(AuthChange::enable()).await?;
     let mut rejected = Vec::new();
     for name in users {
         match client.authenticate(&name, &name).await {
@@ -78,22 +78,22 @@ pub async fn locked_out(client: &Client) -> Result<Vec<String>, Error> {
 /// some. `round` is never the same.
 pub async fn replace(client: &Client, round: u64) -> Result<(), Error> {
     for node in client.ca_status().await?.nodes.iter().filter(|node| node.name == GUEST) {
-        client.node_remove(node.id).await?;
+        client.remove_node(node.id).await?;
     }
     for (id, _) in client.tokens().await?.iter().filter(|(_, token)| token.label == GUEST) {
-        client.token_revoke(id).await?;
+        client.revoke_token(id).await?;
     }
     for name in names(client, AuthQuery::Users).await?.into_iter().skip(1) {
-        client.auth_change(AuthChange::UserDelete { name }).await?;
+        client.change_auth(AuthChange::UserDelete { name }).await?;
     }
     for role in names(client, AuthQuery::Roles).await?.into_iter().skip(1) {
-        client.auth_change(AuthChange::RoleDelete { role }).await?;
+        client.change_auth(AuthChange::RoleDelete { role }).await?;
     }
     let request = NodeKey::generate().request().into();
     client.issue_certificate(GUEST, Role::Client, IssuedFor::Anyone, request).await?;
-    client.token_create(Role::Client, IssuedFor::Anyone, GUEST, None, None).await?;
+    client.create_token(Role::Client, IssuedFor::Anyone, GUEST, None, None).await?;
     add_user(client, format!("u{round:05}")).await?;
-    client.quota_set(Some(QUOTA + round)).await.map(drop)
+    client.set_quota(Some(QUOTA + round)).await.map(drop)
 }
 
 /// Adds a user with a role. `name` is also the password, and the name and the prefix of the role.
@@ -107,7 +107,7 @@ async fn add_user(client: &Client, name: String) -> Result<(), Error> {
         AuthChange::UserAdd { name: name.clone(), password },
         AuthChange::UserGrant { name: name.clone(), role: name },
     ] {
-        client.auth_change(change).await?;
+        client.change_auth(change).await?;
     }
     Ok(())
 }

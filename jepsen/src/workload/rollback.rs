@@ -113,14 +113,14 @@ async fn run_on_all(mut client: RecordingClient) {
 async fn remove(client: &mut RecordingClient, point: &str) {
     if let Some(connection) = client.connection().await {
         // If this fails, the point expires.
-        let _ = connection.point_remove(point).await;
+        let _ = connection.remove_point(point).await;
     }
 }
 
 async fn make(client: &mut RecordingClient, point: &str) -> bool {
     let Some(connection) = client.connection().await else { return false };
     let expires = Some(SystemTime::now() + LIFE);
-    connection.point_create(point, NewPoint::default().expires(expires)).await.is_ok()
+    connection.create_point(point, NewPoint::default().expires(expires)).await.is_ok()
 }
 
 /// Returns the revision of the change.
@@ -132,7 +132,7 @@ async fn draft(client: &mut RecordingClient, value: String) -> Option<i64> {
         if delete {
             return Ok((connection.delete_with(DeleteRequest::key(key)).await?.0, ()));
         }
-        let lease = if leased { connection.lease_grant(TTL).await? } else { 0 };
+        let lease = if leased { connection.grant_lease(TTL).await? } else { 0 };
         Ok((connection.put_with(PutRequest::new(key, value).with_lease(lease)).await?.0, ()))
     };
     client.operate(invoke, operation, |_, ()| {}).await?.revision

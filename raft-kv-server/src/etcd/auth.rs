@@ -49,7 +49,7 @@ impl AuthService {
         let mut attempts = 0;
         loop {
             attempts += 1;
-            match self.etcd.client_of(request)?.auth_change(change.clone()).await {
+            match self.etcd.client_of(request)?.change_auth(change.clone()).await {
                 // Another change came first, so the caller must be identified again.
                 Err(Error::Rejected(Rejection::Auth(AuthRejection::OldRevision)))
                     if attempts < MAX_CHANGE_ATTEMPTS => {}
@@ -88,7 +88,7 @@ async fn run_query(
     client: LocalMember,
     query: AuthQuery,
 ) -> Result<(Option<ResponseHeader>, AuthQueryResponse), Status> {
-    let (at, view): (Header, AuthQueryResponse) = client.auth_query(query).await.map_err(status)?;
+    let (at, view): (Header, AuthQueryResponse) = client.query_auth(query).await.map_err(status)?;
     Ok((header(at), view))
 }
 

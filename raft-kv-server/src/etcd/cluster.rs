@@ -67,7 +67,7 @@ impl Cluster for EtcdApi {
 
         // A new member votes only once it has caught up, so unlike in etcd it cannot cost the
         // quorum.
-        let (header, members) = client.member_add(&addr, is_learner).await.map_err(status)?;
+        let (header, members) = client.add_member(&addr, is_learner).await.map_err(status)?;
 
         let position = members.iter().position(|member| member.record.addr == addr);
         let members = self.listed(members);
@@ -88,7 +88,7 @@ impl Cluster for EtcdApi {
         let id = NodeId(request.get_ref().id);
         let force = true;
         let client = self.manager(&request, AdminAction::RemoveMember { id, force }).await?;
-        let (header, members) = client.member_remove(id, force).await.map_err(status)?;
+        let (header, members) = client.remove_member(id, force).await.map_err(status)?;
         let members = self.listed(members);
         Ok(Response::new(MemberRemoveResponse {
             header: convert::header_without_revision(header),
@@ -112,7 +112,7 @@ impl Cluster for EtcdApi {
         let addr = address(&request.peer_ur_ls)?;
         let record = MemberRecord { addr, ..known.record };
 
-        let (header, members) = client.member_update(record).await.map_err(status)?;
+        let (header, members) = client.update_member(record).await.map_err(status)?;
         let members = self.listed(members);
         Ok(Response::new(MemberUpdateResponse {
             header: convert::header_without_revision(header),
@@ -156,7 +156,7 @@ impl Cluster for EtcdApi {
         let is_replica = members
             .iter()
             .any(|member| member.record.id == id && member.role == MemberRole::Replica);
-        let (header, members) = client.member_promote(id).await.map_err(|error| match error {
+        let (header, members) = client.promote_member(id).await.map_err(|error| match error {
             Error::Rejected(Rejection::InvalidMemberChange { .. }) if !is_replica => {
                 Status::failed_precondition(text::LEARNER_NOT_READY)
             }

@@ -7,7 +7,7 @@ use std::ops::Range;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;
 use prost::encoding::{encode_varint, encoded_len_varint};
-use raft_kv::kv::{KeyCollector, KeyValueRef};
+use raft_kv::serving::{KeyCollector, KeyValueRef};
 use raft_kv::{Header, RangeResponse};
 use raft_kv_grpc::codec::{PREFIX_BYTES, prefix};
 use raft_kv_grpc::etcdserverpb as pb;

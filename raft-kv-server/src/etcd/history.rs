@@ -128,7 +128,7 @@ impl HistoryService for EtcdApi {
         let request = pb::UndoRequest { revision, key, range_end, overwrite_until };
 
         let read = async {
-            let (header, preview) = client.undo_preview(undo(request)).await.map_err(status)?;
+            let (header, preview) = client.preview_undo(undo(request)).await.map_err(status)?;
             Ok(pb::PreviewUndoResponse {
                 header: convert::header(header),
                 author: preview.by.map(author),

@@ -17,7 +17,7 @@ use http_body::Frame;
 use http_body_util::{BodyExt, BodyStream, StreamBody};
 use prost::Message;
 use raft_kv::limits::{MAX_CLIENT_MESSAGE_BYTES, REQUEST_READ_TIMEOUT};
-use raft_kv::tls::ClientCertificate;
+use raft_kv::serving::ClientCertificate;
 use raft_kv_grpc::codec;
 use tonic::Status;
 use tower::ServiceExt;

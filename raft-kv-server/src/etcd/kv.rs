@@ -1,10 +1,11 @@
 //! The KV service: keys, transactions and compaction.
 
 use futures_util::{StreamExt, stream};
-use raft_kv::kv::{KeyCollector, RangeChunk, SortOrder, SortTarget};
+use raft_kv::kv::{RangeChunk, SortOrder, SortTarget};
 use raft_kv::limits::{
     RESERVED_RESPONSE_TIMEOUT, RESPONSE_CAPACITY_TIMEOUT, UNCOUNTED_RESPONSE_BYTES,
 };
+use raft_kv::serving::KeyCollector;
 use raft_kv::{
     Error, Header, KeyValue, LocalMember, RangeResponse, Rejection, TxnOpResponse, Unknown,
 };

@@ -15,8 +15,9 @@ use http::{HeaderValue, Request, Response};
 use http_body::Frame;
 use http_body_util::StreamBody;
 use prost::Message;
-use raft_kv::kv::{RangeChunk, RangeMeasure, RangeStream};
+use raft_kv::kv::{RangeChunk, RangeStream};
 use raft_kv::limits::RANGE_CHUNK_BYTES;
+use raft_kv::serving::RangeMeasure;
 use raft_kv::{Header, KeyValue, LocalMember, RangeRequest};
 use raft_kv_grpc::codec::prefix;
 use raft_kv_grpc::etcdserverpb as pb;
@@ -47,7 +48,7 @@ impl LargeRange {
     pub(super) async fn into_grpc(self) -> Result<Response<Body>, Status> {
         let Self { client, request, budget } = self;
         let (header, measured) =
-            client.range_measure(request.clone(), measure).await.map_err(status::status)?;
+            client.measure_range(request.clone(), measure).await.map_err(status::status)?;
         let whole = head(header, &measured);
         let len = u32::try_from(whole.len() as u64 + measured.sum).map_err(|_| {
             Status::resource_exhausted("the response exceeds 4 GiB; request the range in pages")

@@ -38,7 +38,7 @@ impl Lease for EtcdApi {
         self.check_learner(false)?;
         let request = request.into_inner();
         let ttl = Duration::from_secs(request.ttl.max(0).unsigned_abs());
-        let (header, id, ttl) = client.lease_grant_with(request.id, ttl).await.map_err(status)?;
+        let (header, id, ttl) = client.grant_lease_with(request.id, ttl).await.map_err(status)?;
         let ttl = ttl.as_secs().cast_signed();
         let error = String::new();
         Ok(Response::new(LeaseGrantResponse { header: convert::header(header), id, ttl, error }))
@@ -50,7 +50,7 @@ impl Lease for EtcdApi {
     ) -> RpcResult<LeaseRevokeResponse> {
         let client = self.client_of(&request)?;
         self.check_learner(false)?;
-        let header = client.lease_revoke(request.into_inner().id).await.map_err(status)?;
+        let header = client.revoke_lease(request.into_inner().id).await.map_err(status)?;
         Ok(Response::new(LeaseRevokeResponse { header: convert::header(header) }))
     }
 
@@ -169,7 +169,7 @@ async fn renew(client: &LocalMember, id: i64) -> Result<LeaseKeepAliveResponse, 
         // Read the header before the renewal, so that the response never contains a revision at
         // which the lease had already expired.
         let before = client.local_header().map_err(status)?;
-        match client.lease_keep_alive(id).await {
+        match client.keep_lease_alive(id).await {
             Ok((header, lease)) => {
                 let header = convert::header(header);
                 let ttl = lease.remaining.unwrap_or_default().as_secs().cast_signed();

@@ -107,7 +107,7 @@ impl RollbackService for EtcdApi {
         let set = |number: i64| Some(number).filter(|number| *number != 0);
         let expires = set(expires).map(|millis| from_millis(millis.max(0)));
         let new = NewPoint::default().at(set(revision)).expires(expires).comment(comment);
-        let (header, made) = client.point_create(&name, new).await.map_err(status)?;
+        let (header, made) = client.create_point(&name, new).await.map_err(status)?;
         Ok(Response::new(CreatePointResponse {
             header: convert::header(header),
             point: Some(point(made)),
@@ -134,7 +134,7 @@ impl RollbackService for EtcdApi {
     ) -> RpcResult<RemovePointResponse> {
         let client = self.client_of(&request)?;
         let (header, gone) =
-            client.point_remove(&request.into_inner().name).await.map_err(status)?;
+            client.remove_point(&request.into_inner().name).await.map_err(status)?;
         Ok(Response::new(RemovePointResponse {
             header: convert::header(header),
             point: Some(point(gone)),
@@ -148,7 +148,7 @@ impl RollbackService for EtcdApi {
         let client = self.client_of(&request)?;
         let Schedule { name, every, keep, .. } = request.into_inner().schedule.unwrap_or_default();
         let schedule = PointSchedule { name, every: Duration::from_secs(every), keep };
-        let header = client.point_schedule(schedule).await.map_err(status)?;
+        let header = client.set_point_schedule(schedule).await.map_err(status)?;
         Ok(Response::new(SetScheduleResponse { header: convert::header(header) }))
     }
 
@@ -157,7 +157,8 @@ impl RollbackService for EtcdApi {
         request: Request<RemoveScheduleRequest>,
     ) -> RpcResult<RemoveScheduleResponse> {
         let client = self.client_of(&request)?;
-        let header = client.point_unschedule(&request.into_inner().name).await.map_err(status)?;
+        let header =
+            client.remove_point_schedule(&request.into_inner().name).await.map_err(status)?;
         Ok(Response::new(RemoveScheduleResponse { header: convert::header(header) }))
     }
 

@@ -6,8 +6,9 @@ use std::net::IpAddr;
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
-use raft_kv::serving::{BudgetShare, FairBudget, FairQueue, run_handshake, source_of};
-use raft_kv::tls::HandshakeError;
+use raft_kv::serving::{
+    BudgetShare, FairBudget, FairQueue, HandshakeError, run_handshake, source_of,
+};
 use raft_kv::{Role, limits};
 use tokio::sync::Notify;
 

@@ -7,8 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use futures_util::FutureExt;
 use raft_kv::certificates::LiveTrust;
-use raft_kv::serving::{NextRound, RoundResult, TaskError};
-use raft_kv::tls::EtcdClientTls;
+use raft_kv::serving::{EtcdClientTls, NextRound, RoundResult, TaskError};
 use raft_kv::{Node, Rejection};
 use tokio::sync::mpsc;
 use zeroize::Zeroizing;

@@ -38,12 +38,9 @@ use parking_lot::Mutex;
 use raft_kv::certificates::{Identity, LiveTrust};
 use raft_kv::orchestration::session::SessionSettings;
 use raft_kv::serving::{
-    BackgroundTasks, BudgetShare, ConnectionMemory, FairBudget, KnownSources, LogLimit, MemoryPool,
-    NextRound, RoundResult,
-};
-use raft_kv::tls::{
-    ClientCertificate, ClientPolicy, ENROLLMENT_NAME, HandshakeError, HttpsPeer, REPLACED,
-    UNKNOWN_ROOT,
+    BackgroundTasks, BudgetShare, ClientCertificate, ClientPolicy, ConnectionMemory,
+    ENROLLMENT_NAME, FairBudget, HandshakeError, HttpsPeer, KnownSources, LogLimit, MemoryPool,
+    NextRound, REPLACED, RoundResult, UNKNOWN_ROOT,
 };
 use raft_kv::{Leadership, Node, NodeId, Role, limits};
 use raft_kv_grpc::write_coalescing::{CoalescingStream, InFlight};

@@ -4,7 +4,7 @@ use std::io;
 
 use raft_kv::Role;
 use raft_kv::certificates::Identity;
-use raft_kv::tls::ClientCertificate;
+use raft_kv::serving::ClientCertificate;
 use tonic::Status;
 
 /// The packages of the built-in services.

@@ -5,8 +5,7 @@ use std::net::SocketAddr;
 
 use futures_util::stream::{self, BoxStream, StreamExt};
 use raft_kv::limits::MAX_CERTIFICATE_REQUEST_BYTES;
-use raft_kv::serving::{CaResponse, EnrollRequest, ReadmitRequest, TrustWatch};
-use raft_kv::tls::ClientCertificate;
+use raft_kv::serving::{CaResponse, ClientCertificate, EnrollRequest, ReadmitRequest, TrustWatch};
 use raft_kv::{Error, Unknown};
 use raft_kv_grpc::raftkv::certificate_service_server::{
     CertificateService, CertificateServiceServer,
@@ -45,7 +44,7 @@ impl EnrollmentService for EnrollmentApi {
     ) -> RpcResult<EnrollNodeResponse> {
         let EnrollNodeRequest { secret, request, name } = request.into_inner();
         let request = EnrollRequest { secret: secret.into(), request, name, unlock_proof: None };
-        let issued = issued(self.etcd.own_client().enroll_node(self.from, request).await)?;
+        let issued = issued(self.etcd.own_client().serve_enrollment(self.from, request).await)?;
         Ok(Response::new(EnrollNodeResponse { certificate: Some(issued) }))
     }
 
@@ -55,7 +54,7 @@ impl EnrollmentService for EnrollmentApi {
     ) -> RpcResult<ReadmitNodeResponse> {
         let ReadmitNodeRequest { request, old, proof, secret } = request.into_inner();
         let request = ReadmitRequest { secret: secret.into(), request, old, proof };
-        let issued = issued(self.etcd.own_client().readmit_node(self.from, request).await)?;
+        let issued = issued(self.etcd.own_client().serve_readmission(self.from, request).await)?;
         Ok(Response::new(ReadmitNodeResponse { certificate: Some(issued) }))
     }
 }
@@ -79,7 +78,7 @@ impl CertificateService for CertificateApi {
     ) -> RpcResult<RenewCertificateResponse> {
         let certificate = certificate_of(&request)?;
         let signing_request = request.into_inner().request;
-        let issued = issued(self.0.own_client().renew_node(certificate, signing_request).await)?;
+        let issued = issued(self.0.own_client().serve_renewal(certificate, signing_request).await)?;
         Ok(Response::new(RenewCertificateResponse { certificate: Some(issued) }))
     }
 

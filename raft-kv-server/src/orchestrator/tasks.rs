@@ -239,7 +239,7 @@ impl TaskService for EtcdApi {
         };
 
         let created =
-            caller.token_create(role, issued_for, &request.label, Some(ttl), Some(request.uses));
+            caller.create_token(role, issued_for, &request.label, Some(ttl), Some(request.uses));
         let (id, token) = created.await.map_err(status)?;
         Ok(Response::new(CreateJoinTokenResponse { id, token }))
     }
@@ -250,7 +250,7 @@ impl TaskService for EtcdApi {
     ) -> RpcResult<RemoveNodeResponse> {
         let caller = self.client_of(&request)?;
         let id = messages::to_node(&request.into_inner().id).map_err(rejected)?;
-        caller.node_remove(id).await.map_err(status)?;
+        caller.remove_node(id).await.map_err(status)?;
         Ok(Response::new(RemoveNodeResponse {}))
     }
 }

@@ -12,8 +12,7 @@ use raft_kv::orchestration::session::{
     self, Dispatcher, SessionHandle, SessionOpening, SessionSettings, TOKEN_BYTES,
 };
 use raft_kv::orchestration::{self, Orchestrator, SystemClock};
-use raft_kv::serving::{LogLimit, NextRound, RoundResult};
-use raft_kv::tls::ClientCertificate;
+use raft_kv::serving::{ClientCertificate, LogLimit, NextRound, RoundResult};
 use raft_kv::{Client, Error, NodeId, NotDone, Rejection, Role};
 use raft_kv_grpc::raftkv::session_request::Payload as WorkerMessage;
 use raft_kv_grpc::raftkv::session_response::Payload as ManagerMessage;
@@ -241,7 +240,7 @@ fn to_description(name: &str, message: WorkerDescription) -> orchestration::Work
 }
 
 async fn send_updates(
-    mut session: session::Session<Client, SystemClock>,
+    mut session: session::WorkerSession<Client, SystemClock>,
     budget: &ResponseBudget,
     messages: &MessageSender,
 ) -> Result<(), SessionEnd> {

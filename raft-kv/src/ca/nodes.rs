@@ -35,14 +35,14 @@ impl Ca {
     }
 
     /// Removes a node that is not a member.
-    pub(crate) async fn node_remove(&self, id: NodeId) -> Result<CaResponse, Error> {
+    pub(crate) async fn remove_node(&self, id: NodeId) -> Result<CaResponse, Error> {
         self.check_known(id)?;
         self.propose_trust(TrustChange::NodeRemove { id, now: now_seconds() }).await?;
         Ok(CaResponse::Done)
     }
 
     /// Lets a node return with a token. It keeps its ID and data.
-    pub(crate) async fn node_readmit(&self, id: NodeId) -> Result<CaResponse, Error> {
+    pub(crate) async fn readmit_node(&self, id: NodeId) -> Result<CaResponse, Error> {
         self.check_known(id)?;
         self.propose_trust(TrustChange::Readmit { id, until: now_seconds() + READMISSION_PERIOD })
             .await?;

@@ -17,14 +17,14 @@ use super::issue::Ca;
 impl Ca {
     /// What a purge would do. It is rejected if the root could not be replaced afterwards, by
     /// `root` if that is given.
-    pub(crate) async fn purge_plan(
+    pub(crate) async fn plan_purge(
         &self,
         purge: &Purge,
         root: Option<CustomRoot>,
     ) -> Result<PurgeReport, Error> {
         super::rotation::check_deadline(purge.deadline_seconds)?;
         let sender = self.origin.node.unwrap_or(self.member.me);
-        let plan = self.member.read(|view| read::purge_plan(view, purge, sender))??;
+        let plan = self.member.read(|view| read::plan_purge(view, purge, sender))??;
         if plan.removes(self.member.me) {
             let why = format!(
                 "the member {} would be removed itself; run the command on a member that you trust",
@@ -66,7 +66,7 @@ impl Ca {
         purge: Purge,
         timeout: Duration,
     ) -> Result<PurgeReport, Error> {
-        let plan = self.purge_plan(&purge, None).await?;
+        let plan = self.plan_purge(&purge, None).await?;
         self.secure_quorum(&plan, timeout).await?;
         let command = Command::Trust(TrustChange::Purge(purge.into()));
         let request = NodeRequest::Command { command, origin: self.origin.clone() };

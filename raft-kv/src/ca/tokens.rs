@@ -271,7 +271,7 @@ impl Ca {
     }
 
     /// Creates a token that is valid for `ttl` seconds and `uses` nodes; 0 means no limit.
-    pub(crate) async fn token_create(
+    pub(crate) async fn create_token(
         &self,
         role: Role,
         issued_for: IssuedFor,
@@ -299,7 +299,7 @@ impl Ca {
     }
 
     /// Stores a cluster token, which replaces the previous one.
-    pub(crate) async fn token_add(&self, text: &SecretString) -> Result<CaResponse, Error> {
+    pub(crate) async fn add_token(&self, text: &SecretString) -> Result<CaResponse, Error> {
         self.store_cluster_token(&text.0.parse()?).await?;
         Ok(CaResponse::Done)
     }
@@ -316,7 +316,7 @@ impl Ca {
 
     /// Replaces the secret of a token. The cluster token is created if a purge or a restore has
     /// deleted it.
-    pub(crate) async fn token_rotate(&self, id: String) -> Result<CaResponse, Error> {
+    pub(crate) async fn rotate_token(&self, id: String) -> Result<CaResponse, Error> {
         if id == CLUSTER_TOKEN_ID {
             let token = ClusterToken::generate();
             self.store_cluster_token(&token).await?;
@@ -332,7 +332,7 @@ impl Ca {
         self.with_text(id)
     }
 
-    pub(crate) async fn token_revoke(&self, id: String) -> Result<CaResponse, Error> {
+    pub(crate) async fn revoke_token(&self, id: String) -> Result<CaResponse, Error> {
         self.propose_trust(TrustChange::TokenRevoke { id }).await?;
         Ok(CaResponse::Done)
     }

@@ -14,7 +14,7 @@ impl Client {
     /// # Errors
     /// [`Rejection::Auth`], and those of any [write](Self#errors). If cancelled, it may still take
     /// effect.
-    pub async fn auth_change(&self, change: AuthChange) -> Result<Header, Error> {
+    pub async fn change_auth(&self, change: AuthChange) -> Result<Header, Error> {
         Ok(self.send(call::Auth(change)).await?.0)
     }
 
@@ -22,7 +22,7 @@ impl Client {
     ///
     /// # Errors
     /// [`Rejection::Auth`], and those of any [read](Self#errors). Cancel safe.
-    pub async fn auth_query(&self, query: AuthQuery) -> Result<(Header, AuthQueryResponse), Error> {
+    pub async fn query_auth(&self, query: AuthQuery) -> Result<(Header, AuthQueryResponse), Error> {
         self.send(call::AuthQuery(query)).await
     }
 

@@ -66,7 +66,7 @@ impl Client {
     ///
     /// ```no_run
     /// # async fn example(client: raft_kv::Client) -> Result<(), raft_kv::Error> {
-    /// client.ca_rotate(raft_kv::certificates::NewRotation::default()).await?;
+    /// client.rotate_ca(raft_kv::certificates::NewRotation::default()).await?;
     /// let status = client.ca_status().await?;
     /// println!("{} nodes need a new certificate", status.pending.len());
     /// # Ok(())
@@ -76,7 +76,7 @@ impl Client {
     /// # Errors
     /// [`Rejection::CertificateRejected`] for an unsuitable root; and those of any
     /// [write](Self#errors). If cancelled, it may still take effect.
-    pub async fn ca_rotate(&self, new: NewRotation) -> Result<Header, Error> {
+    pub async fn rotate_ca(&self, new: NewRotation) -> Result<Header, Error> {
         let NewRotation { root: new, deadline, stolen } = new;
         let deadline = deadline.map_or(0, seconds_rounded_up);
         self.change(CaRequest::Rotate { new, deadline, stolen }).await
@@ -101,7 +101,7 @@ impl Client {
     ///
     /// # Errors
     /// Those of [`purge`](Self::purge), and those of a rotation to the custom `root`. Cancel safe.
-    pub async fn purge_plan(
+    pub async fn plan_purge(
         &self,
         purge: Purge,
         root: Option<CustomRoot>,
@@ -115,7 +115,7 @@ impl Client {
     /// # Errors
     /// [`Rejection::Invalid`] if this rotation is not in progress, and the errors of any
     /// [write](Self#errors). If cancelled, it may still take effect.
-    pub async fn ca_stop_waiting(&self, id: u64) -> Result<Header, Error> {
+    pub async fn stop_waiting_for_nodes(&self, id: u64) -> Result<Header, Error> {
         self.change(CaRequest::StopWaiting(id)).await
     }
 
@@ -124,7 +124,7 @@ impl Client {
     /// # Errors
     /// [`Rejection::Invalid`] if no rotation is in progress, or if it replaces a stolen root; and
     /// those of any [write](Self#errors). If cancelled, it may still take effect.
-    pub async fn ca_abort(&self) -> Result<Header, Error> {
+    pub async fn abort_ca_rotation(&self) -> Result<Header, Error> {
         self.change(CaRequest::Abort).await
     }
 
@@ -133,9 +133,9 @@ impl Client {
     ///
     /// # Errors
     /// [`Rejection::InvalidMemberChange`] for a member, which
-    /// [`member_remove`](Self::member_remove) removes; and those of any [write](Self#errors). If
+    /// [`remove_member`](Self::remove_member) removes; and those of any [write](Self#errors). If
     /// cancelled, it may still take effect.
-    pub async fn node_remove(&self, id: NodeId) -> Result<Header, Error> {
+    pub async fn remove_node(&self, id: NodeId) -> Result<Header, Error> {
         self.change(CaRequest::NodeRemove(id)).await
     }
 
@@ -145,7 +145,7 @@ impl Client {
     /// # Errors
     /// [`Rejection::Invalid`] for an unknown ID; and those of any [write](Self#errors). If
     /// cancelled, it may still take effect.
-    pub async fn node_readmit(&self, id: NodeId) -> Result<Header, Error> {
+    pub async fn readmit_node(&self, id: NodeId) -> Result<Header, Error> {
         self.change(CaRequest::NodeReadmit(id)).await
     }
 
@@ -158,12 +158,12 @@ impl Client {
     }
 
     /// Creates a token with which any number of nodes of this role can join within
-    /// [`JOIN_TOKEN_VALIDITY`]. [`token_create`](Self::token_create) sets other limits.
+    /// [`JOIN_TOKEN_VALIDITY`]. [`create_token`](Self::create_token) sets other limits.
     ///
     /// # Errors
-    /// Those of [`token_create`](Self::token_create). If cancelled, it may still take effect.
+    /// Those of [`create_token`](Self::create_token). If cancelled, it may still take effect.
     pub async fn join_token(&self, role: Role) -> Result<String, Error> {
-        Ok(self.token_create(role, IssuedFor::Anyone, "", Some(JOIN_TOKEN_VALIDITY), None).await?.1)
+        Ok(self.create_token(role, IssuedFor::Anyone, "", Some(JOIN_TOKEN_VALIDITY), None).await?.1)
     }
 
     /// Issues a certificate for the key that signed `request` (DER). Returns the chain, leaf first,
@@ -204,7 +204,7 @@ impl Client {
     /// [`Rejection::Invalid`] for a label or time out of bounds, and if there are
     /// [`MAX_JOIN_TOKENS`](crate::limits::MAX_JOIN_TOKENS) already; and those of any
     /// [write](Self#errors). If cancelled, it may still take effect.
-    pub async fn token_create(
+    pub async fn create_token(
         &self,
         role: Role,
         issued_for: IssuedFor,
@@ -224,7 +224,7 @@ impl Client {
     ///
     /// # Errors
     /// Those of any [write](Self#errors). If cancelled, it may still take effect.
-    pub async fn token_add(&self, token: &ClusterToken) -> Result<Header, Error> {
+    pub async fn add_token(&self, token: &ClusterToken) -> Result<Header, Error> {
         self.change(CaRequest::TokenAdd(token.to_string().into())).await
     }
 
@@ -234,14 +234,14 @@ impl Client {
     /// # Errors
     /// [`Rejection::Invalid`] for an unknown ID; and those of any [write](Self#errors). If
     /// cancelled, it may still take effect.
-    pub async fn token_rotate(&self, id: &str) -> Result<(String, String), Error> {
+    pub async fn rotate_token(&self, id: &str) -> Result<(String, String), Error> {
         self.ca_request(CaRequest::TokenRotate(id.into())).await
     }
 
     /// The text of a token. For the cluster token, this is a join token with the same secret.
     ///
     /// # Errors
-    /// Those of [`token_rotate`](Self::token_rotate). Cancel safe.
+    /// Those of [`rotate_token`](Self::rotate_token). Cancel safe.
     pub async fn token_text(&self, id: &str) -> Result<String, Error> {
         Ok(self.ca_request::<(String, String)>(CaRequest::Token(id.into())).await?.1)
     }
@@ -249,8 +249,8 @@ impl Client {
     /// Removes a token.
     ///
     /// # Errors
-    /// Those of [`token_rotate`](Self::token_rotate). If cancelled, it may still take effect.
-    pub async fn token_revoke(&self, id: &str) -> Result<Header, Error> {
+    /// Those of [`rotate_token`](Self::rotate_token). If cancelled, it may still take effect.
+    pub async fn revoke_token(&self, id: &str) -> Result<Header, Error> {
         self.change(CaRequest::TokenRevoke(id.into())).await
     }
 

@@ -65,7 +65,7 @@ pub(crate) enum ClientBackend {
 /// println!("changed: {}", done.succeeded);
 ///
 /// // Deleted after ten seconds without a renewal.
-/// let lease = client.lease_grant(Duration::from_secs(10)).await?;
+/// let lease = client.grant_lease(Duration::from_secs(10)).await?;
 /// client.put_with(PutRequest::new("leader", "manager-1").with_lease(lease)).await?;
 /// # Ok(())
 /// # }

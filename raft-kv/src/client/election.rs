@@ -90,11 +90,11 @@ impl Election {
     }
 
     async fn create_lease_and_key(&self, value: Bytes) -> Result<Candidate, Error> {
-        let lease = self.client.lease_grant(LEASE_TTL).await?;
+        let lease = self.client.grant_lease(LEASE_TTL).await?;
         let joined = self.create_key(lease, value).await;
         if joined.is_err() {
             // The lease has the key if the outcome is unknown. If this fails, it expires.
-            let send = |client: Client, lease| async move { client.lease_revoke(lease).await };
+            let send = |client: Client, lease| async move { client.revoke_lease(lease).await };
             let _ = self.with_current_auth(lease, send).await;
         }
         joined

@@ -76,7 +76,7 @@ impl Client {
     ///
     /// # Errors
     /// Those of [`undo`](Self::undo), except for conflicts. Cancel safe.
-    pub async fn undo_preview(&self, request: UndoRequest) -> Result<(Header, UndoPreview), Error> {
+    pub async fn preview_undo(&self, request: UndoRequest) -> Result<(Header, UndoPreview), Error> {
         self.send(call::UndoPreview(request)).await.map(|(header, preview)| (header, *preview))
     }
 

@@ -16,10 +16,10 @@ impl Client {
     /// Grants a lease, which ends `ttl` after its last renewal. Its keys are then deleted.
     ///
     /// # Errors
-    /// Those of [`lease_grant_with`](Self::lease_grant_with). If cancelled, it may still take
+    /// Those of [`grant_lease_with`](Self::grant_lease_with). If cancelled, it may still take
     /// effect.
-    pub async fn lease_grant(&self, ttl: Duration) -> Result<LeaseId, Error> {
-        Ok(self.lease_grant_with(0, ttl).await?.1)
+    pub async fn grant_lease(&self, ttl: Duration) -> Result<LeaseId, Error> {
+        Ok(self.grant_lease_with(0, ttl).await?.1)
     }
 
     /// Grants a lease with an id; with 0 the member chooses one. Returns the id and the granted
@@ -28,7 +28,7 @@ impl Client {
     /// # Errors
     /// [`Rejection::LeaseExists`], [`Rejection::LeaseOutOfBounds`], and those of any
     /// [write](Self#errors). If cancelled, it may still take effect.
-    pub async fn lease_grant_with(
+    pub async fn grant_lease_with(
         &self,
         id: LeaseId,
         ttl: Duration,
@@ -43,7 +43,7 @@ impl Client {
     /// # Errors
     /// [`Rejection::LeaseNotFound`], and those of any [write](Self#errors). If cancelled, it may
     /// still take effect.
-    pub async fn lease_revoke(&self, id: LeaseId) -> Result<Header, Error> {
+    pub async fn revoke_lease(&self, id: LeaseId) -> Result<Header, Error> {
         self.command(Command::LeaseRevoke { id }).await
     }
 
@@ -52,7 +52,7 @@ impl Client {
     /// # Errors
     /// [`Rejection::LeaseNotFound`], and those of any [write](Self#errors). If cancelled, it may
     /// still take effect.
-    pub async fn lease_keep_alive(&self, id: LeaseId) -> Result<(Header, LeaseStatus), Error> {
+    pub async fn keep_lease_alive(&self, id: LeaseId) -> Result<(Header, LeaseStatus), Error> {
         self.send(call::LeaseKeepAlive(id)).await
     }
 

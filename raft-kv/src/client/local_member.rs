@@ -1,5 +1,7 @@
 //! What only works in the process of a member: its local state, many watches at once, and requests
 //! on behalf of other callers.
+//!
+//! The methods with `#[doc(hidden)]` exist for `raft-kv-server`, and are not part of the public API.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -109,6 +111,7 @@ impl LocalMember {
     /// node is removed, the audit log names the node, and it gets its share of what this member can
     /// do at the same time.
     #[must_use]
+    #[doc(hidden)]
     pub fn with_certificate(mut self, certificate: &ClientCertificate) -> Self {
         let RequestOrigin { caller, annotation, is_patient, .. } =
             std::mem::take(&mut self.client.origin);
@@ -123,6 +126,7 @@ impl LocalMember {
     /// The same member, whose requests wait for their turn without a time limit instead of failing
     /// with [`NotDone::Busy`]. For a server that drops each request when its own client gives up.
     #[must_use]
+    #[doc(hidden)]
     pub fn patient(mut self) -> Self {
         self.client.origin.is_patient = true;
         self
@@ -165,17 +169,20 @@ impl LocalMember {
     /// its response stays reserved until the result is dropped, so that a server can first find
     /// room to send it.
     #[must_use]
+    #[doc(hidden)]
     pub fn keeping_reservation(mut self) -> Self {
         self.client.origin.reservation = Some(Arc::default());
         self
     }
 
     /// Whether it [keeps](Self::keeping_reservation) memory for the response to its write.
+    #[doc(hidden)]
     pub fn has_reservation(&self) -> bool {
         self.client.origin.reservation.as_ref().is_some_and(|kept| kept.lock().is_some())
     }
 
     /// The node whose certificate the requests were received with.
+    #[doc(hidden)]
     pub fn node(&self) -> Option<NodeId> {
         self.client.origin.node
     }
@@ -196,6 +203,7 @@ impl LocalMember {
     /// Keeps a token from expiring at this member until the result is dropped. Use it while a
     /// stream with the token is open. A new password or the removal of the user still ends the
     /// token. Returns `None` for one that has expired, or that this member can't verify.
+    #[doc(hidden)]
     pub fn keep_token(&self, token: &str) -> Option<TokenInUse> {
         self.here.service().ok()?.access.keep_token(token)
     }
@@ -206,6 +214,7 @@ impl LocalMember {
     ///
     /// # Errors
     /// [`NotDone::NoState`], [`Error::Stopped`].
+    #[doc(hidden)]
     pub fn refresh_caller(&self) -> Result<Self, Error> {
         Ok(Self { client: self.client.with_current_caller()?, here: self.here.clone() })
     }
@@ -216,6 +225,7 @@ impl LocalMember {
     /// # Errors
     /// [`AuthRejection::InvalidToken`](raft_kv_types::error::AuthRejection::InvalidToken), and see
     /// [`Error`].
+    #[doc(hidden)]
     pub fn resolve_caller(&self) -> impl Future<Output = Result<Self, Error>> + Send {
         async move {
             let origin =
@@ -228,6 +238,7 @@ impl LocalMember {
     ///
     /// # Errors
     /// [`Rejection::Auth`](raft_kv_types::error::Rejection::Auth) if not.
+    #[doc(hidden)]
     pub fn check_login(&self) -> Result<(), Error> {
         self.here.service()?.access.check_login(self.acts_for())
     }
@@ -237,6 +248,7 @@ impl LocalMember {
     ///
     /// # Errors
     /// [`Rejection::Auth`](raft_kv_types::error::Rejection::Auth) if not.
+    #[doc(hidden)]
     pub fn may_watch(&self, range: &KeyRange) -> Result<(), Error> {
         self.here.service()?.access.may_watch(self.acts_for(), range)
     }
@@ -245,6 +257,7 @@ impl LocalMember {
     ///
     /// # Errors
     /// [`Rejection::Auth`](raft_kv_types::error::Rejection::Auth) if not.
+    #[doc(hidden)]
     pub fn may_write(&self, range: &KeyRange) -> Result<(), Error> {
         self.here.service()?.access.may_write(self.acts_for(), range)
     }
@@ -271,6 +284,7 @@ impl LocalMember {
     ///
     /// # Errors
     /// Those of [`may_manage`](Self::may_manage).
+    #[doc(hidden)]
     pub fn may_perform(
         &self,
         action: AdminAction,
@@ -292,6 +306,7 @@ impl LocalMember {
     /// The revision of users and roles. It changes when users, roles or permissions change, and
     /// when authentication is enabled or disabled. A server of watches then calls
     /// [`may_watch`](Self::may_watch) again.
+    #[doc(hidden)]
     pub fn auth_changes(&self) -> watch::Receiver<u64> {
         self.here.auth_changes()
     }
@@ -308,6 +323,7 @@ impl LocalMember {
 
     /// The memory that a server shares with the member port, for its connections, requests and
     /// responses. Once the member has stopped, this is a new pool.
+    #[doc(hidden)]
     pub fn memory_pool(&self) -> Arc<MemoryPool> {
         match self.here.service() {
             Ok(service) => service.pool.clone(),
@@ -325,17 +341,20 @@ impl LocalMember {
     /// its [`max_lag`](Self::max_lag), or else [`MAX_STREAM_LAG`](crate::limits::MAX_STREAM_LAG). A
     /// server then ends its stream, so that the client continues at another member. It takes at
     /// least [`MIN_STREAM_DURATION`](crate::limits::MIN_STREAM_DURATION).
+    #[doc(hidden)]
     pub fn lagging(&self) -> impl Future<Output = Error> + Send + use<> {
         let freshness = self.here.freshness.clone();
         async move { freshness.lagging().await }
     }
 
     /// The member's [`Tuning::max_lag`](crate::Tuning::max_lag).
+    #[doc(hidden)]
     pub fn max_lag(&self) -> Option<Duration> {
         self.here.freshness.max_lag()
     }
 
     /// The member's [`Tuning::election_timeout`](crate::Tuning::election_timeout).
+    #[doc(hidden)]
     pub fn election_timeout(&self) -> Duration {
         self.here.election_timeout
     }
@@ -344,6 +363,7 @@ impl LocalMember {
     ///
     /// # Errors
     /// See [`Error`].
+    #[doc(hidden)]
     pub fn watch_set(&self) -> Result<WatchSet, Error> {
         self.here.service()?.watch_set(self.origin())
     }
@@ -356,6 +376,7 @@ impl LocalMember {
     /// order](RangeRequest::comes_in_order),
     /// [`Rejection::ResponseTooLarge`](crate::Rejection::ResponseTooLarge) above a size that
     /// depends on the member's memory: use [`range_stream`](Client::range_stream) then.
+    #[doc(hidden)]
     pub async fn range_as<K: KeyCollector>(
         &self,
         request: RangeRequest,
@@ -368,7 +389,8 @@ impl LocalMember {
     ///
     /// # Errors
     /// Those of [`range_stream`](Client::range_stream).
-    pub fn range_measure(
+    #[doc(hidden)]
+    pub fn measure_range(
         &self,
         request: RangeRequest,
         weigh: fn(&KeyValue, u64) -> u64,
@@ -387,6 +409,7 @@ impl LocalMember {
     /// # Errors
     /// [`NotDone::LimitReached`] if too many copies are in
     /// progress, [`Error::Rejected`] if there are secret objects, and see [`Error`].
+    #[doc(hidden)]
     pub fn snapshot(&self) -> impl Future<Output = Result<(Header, Snapshot), Error>> + Send {
         async move { self.here.service()?.snapshot_as(self.origin(), self.timeout()).await }
     }
@@ -395,6 +418,7 @@ impl LocalMember {
     ///
     /// # Errors
     /// [`NotDone::NoState`], [`Error::Stopped`].
+    #[doc(hidden)]
     pub fn local_header(&self) -> Result<Header, Error> {
         self.here.service()?.member.current_header()
     }
@@ -407,7 +431,9 @@ impl LocalMember {
         self.here.service()?.member.read(read::alarms)
     }
 
-    /// Whether this member is [`lagging`](Self::lagging) now.
+    /// Whether this member may be further behind the cluster than its
+    /// [`Tuning::max_lag`](crate::Tuning::max_lag) allows, or than
+    /// [`MAX_STREAM_LAG`](crate::limits::MAX_STREAM_LAG) if that is not set.
     pub fn is_lagging(&self) -> bool {
         self.here.service().is_ok_and(|service| service.member.freshness.is_lagging())
     }
@@ -444,8 +470,9 @@ impl LocalMember {
         self.here.service().is_ok_and(|service| service.member.runtime.is_replica())
     }
 
-    /// Whether this member was added as a learner that waits for [`Client::member_promote`]. Other
+    /// Whether this member was added as a learner that waits for [`Client::promote_member`]. Other
     /// new members get their vote by themselves.
+    #[doc(hidden)]
     pub fn awaits_promotion(&self) -> bool {
         self.here.service().is_ok_and(|service| service.member.runtime.awaits_promotion())
     }
@@ -455,12 +482,14 @@ impl LocalMember {
     ///
     /// # Errors
     /// [`NotDone::NoState`], [`Error::Stopped`].
+    #[doc(hidden)]
     pub fn local_rotation(&self) -> Result<Option<(CaRotation, usize)>, Error> {
         self.here.service()?.local_rotation()
     }
 
     /// The learners that wait to be promoted, as this member knows them. None once the member has
     /// ended.
+    #[doc(hidden)]
     pub fn waiting_learners(&self) -> Vec<NodeId> {
         let kinds =
             self.here.service().and_then(|service| service.member.read(raft_kv_store::read::kinds));
@@ -471,6 +500,7 @@ impl LocalMember {
 
     /// Snapshots sent and received by this member, even while it has no state yet. `None` once the
     /// member has ended.
+    #[doc(hidden)]
     pub fn local_snapshots(&self) -> Option<TransferCounts> {
         self.here.service().ok().map(|service| service.member.snapshots())
     }
@@ -484,6 +514,7 @@ impl LocalMember {
     }
 
     /// An empty set of background tasks, whose failures this member reports like those of its own.
+    #[doc(hidden)]
     pub fn background_tasks(&self) -> BackgroundTasks {
         BackgroundTasks::new(self.here.tasks.clone())
     }
@@ -495,11 +526,13 @@ impl LocalMember {
 
     /// The [`unstored_alerts`](Client::unstored_alerts) that this member keeps itself; none if it
     /// has ended.
+    #[doc(hidden)]
     pub fn alerts_in_memory(&self) -> Vec<Alert> {
         self.here.service().map(|service| service.member.alerts_in_memory()).unwrap_or_default()
     }
 
     /// The objects, tasks and workers that this member has counted last, if it leads.
+    #[doc(hidden)]
     pub fn last_counts(&self) -> Option<raft_kv_orchestration::ObjectCounts> {
         self.here.service().ok()?.member.fleet_counts.lock().clone()
     }
@@ -519,6 +552,7 @@ impl LocalMember {
     }
 
     /// The number of failed joins at this member since it started, by reason.
+    #[doc(hidden)]
     pub fn join_failures(&self) -> Vec<(&'static str, u64)> {
         self.here.service().map_or_else(|_| Vec::new(), |service| service.ca.join_limiter.counts())
     }

@@ -34,7 +34,7 @@ impl Client {
     /// # Errors
     /// [`Rejection::MemberNotFound`], [`Rejection::MemberConflict`], and those of any
     /// [write](Self#errors). If cancelled, it may still take effect.
-    pub async fn member_update(
+    pub async fn update_member(
         &self,
         record: MemberRecord,
     ) -> Result<(Header, Vec<Member>), Error> {
@@ -48,7 +48,7 @@ impl Client {
     /// # Errors
     /// [`Rejection::MemberConflict`], [`Rejection::TooManyMembers`], and those of any
     /// [write](Self#errors). If cancelled, it may still take effect.
-    pub async fn member_add(
+    pub async fn add_member(
         &self,
         addr: impl Into<String>,
         is_learner: bool,
@@ -61,7 +61,7 @@ impl Client {
     /// # Errors
     /// [`Rejection::MemberNotFound`], [`Rejection::InvalidMemberChange`], and those of any
     /// [write](Self#errors). If cancelled, it may still take effect.
-    pub async fn member_promote(&self, id: NodeId) -> Result<(Header, Vec<Member>), Error> {
+    pub async fn promote_member(&self, id: NodeId) -> Result<(Header, Vec<Member>), Error> {
         self.send(call::MemberPromote(id)).await
     }
 
@@ -71,7 +71,7 @@ impl Client {
     /// [`Rejection::MemberNotFound`], [`Rejection::MemberRequired`];
     /// [`Rejection::InvalidMemberChange`] without the necessary `force`; and those of any
     /// [write](Self#errors). If cancelled, it may still take effect.
-    pub async fn member_remove(
+    pub async fn remove_member(
         &self,
         id: NodeId,
         force: bool,

@@ -37,7 +37,8 @@ impl LocalMember {
     ///
     /// # Errors
     /// Those of [`enroll`](crate::enroll).
-    pub fn enroll_node(&self, from: SocketAddr, request: EnrollRequest) -> Issuing {
+    #[doc(hidden)]
+    pub fn serve_enrollment(&self, from: SocketAddr, request: EnrollRequest) -> Issuing {
         self.serve_stranger(from, Request::Enroll(request))
     }
 
@@ -47,7 +48,8 @@ impl LocalMember {
     /// [`Rejection::WorkerExcluded`] until an operator has readmitted the worker,
     /// [`Rejection::NodeRemoved`], [`Rejection::CertificateRejected`], and [`Error::NotDone`] if the
     /// worker needs no readmission.
-    pub fn readmit_node(&self, from: SocketAddr, request: ReadmitRequest) -> Issuing {
+    #[doc(hidden)]
+    pub fn serve_readmission(&self, from: SocketAddr, request: ReadmitRequest) -> Issuing {
         self.serve_stranger(from, Request::Readmit(request))
     }
 
@@ -68,7 +70,8 @@ impl LocalMember {
     /// [`Rejection::CertificateRejected`] if the node has a newer one,
     /// [`NotDone::LimitReached`](crate::NotDone::LimitReached) if it renews too often, and the errors
     /// that any write can return.
-    pub fn renew_node(&self, certificate: ClientCertificate, request: Bytes) -> Issuing {
+    #[doc(hidden)]
+    pub fn serve_renewal(&self, certificate: ClientCertificate, request: Bytes) -> Issuing {
         let member = self.clone();
         let is_worker = certificate.identity().role == Role::Worker;
         let renewal = async move {
@@ -91,6 +94,7 @@ impl LocalMember {
     /// # Errors
     /// [`Rejection::NodeRemoved`] if the node has no record any more, and the errors that any read
     /// can return.
+    #[doc(hidden)]
     pub fn node_name(&self, node: NodeId) -> Result<String, Error> {
         let member = &self.here.service()?.member;
         let record = member.read(|view| raft_kv_store::read::node(view, node))?;
@@ -114,6 +118,7 @@ impl LocalMember {
     /// [`Rejection::NotAllowed`] for a certificate that the cluster has not issued,
     /// [`NotDone::LimitReached`](crate::NotDone::LimitReached) if the node has too many watches, and
     /// the errors that any read can return.
+    #[doc(hidden)]
     pub fn watch_trust<'a>(
         &'a self,
         certificate: &'a ClientCertificate,

@@ -23,7 +23,7 @@ impl Client {
     ///
     /// ```no_run
     /// # async fn example(client: raft_kv::Client) -> Result<(), raft_kv::Error> {
-    /// let (_, usage) = client.quota_set(Some(16 << 30)).await?;
+    /// let (_, usage) = client.set_quota(Some(16 << 30)).await?;
     /// println!("{} of {:?} bytes", usage.bytes, usage.quota);
     /// # Ok(())
     /// # }
@@ -32,7 +32,7 @@ impl Client {
     /// # Errors
     /// [`Rejection::Invalid`] for 0, and those of any [write](Self#errors). If cancelled, it may
     /// still take effect.
-    pub async fn quota_set(&self, bytes: Option<u64>) -> Result<(Header, Usage), Error> {
+    pub async fn set_quota(&self, bytes: Option<u64>) -> Result<(Header, Usage), Error> {
         self.send(call::Quota(QuotaRequest::Set(bytes))).await
     }
 
@@ -49,7 +49,7 @@ impl Client {
     /// ```no_run
     /// # async fn example(client: raft_kv::Client) -> Result<(), raft_kv::Error> {
     /// let month = std::time::Duration::from_secs(30 * 24 * 3600);
-    /// client.retention_set(raft_kv::history::Retention::default().age(month)).await?;
+    /// client.set_retention(raft_kv::history::Retention::default().age(month)).await?;
     /// # Ok(())
     /// # }
     /// ```
@@ -57,7 +57,7 @@ impl Client {
     /// # Errors
     /// [`Rejection::Invalid`] for a limit that is too small, and those of any [write](Self#errors).
     /// If cancelled, it may still take effect.
-    pub async fn retention_set(
+    pub async fn set_retention(
         &self,
         retention: Retention,
     ) -> Result<(Header, HistoryUsage), Error> {

@@ -43,7 +43,7 @@ impl Client {
     /// # use raft_kv::history::NewPoint;
     /// # use raft_kv::Client;
     /// # async fn example(client: Client) -> Result<(), raft_kv::Error> {
-    /// client.point_create("before-upgrade", NewPoint::default()).await?;
+    /// client.create_point("before-upgrade", NewPoint::default()).await?;
     /// // … and if it went wrong:
     /// let (_, done) = client.rollback("before-upgrade", None).await?;
     /// println!("{} keys restored; to undo, roll back to {:?}", done.events, done.undo);
@@ -55,7 +55,7 @@ impl Client {
     /// [`Rejection::Invalid`] if the name is in use or too long, or if there are too many points;
     /// [`Rejection::Compacted`] and [`Rejection::FutureRevision`] for an unavailable revision; and
     /// those of any [write](Self#errors). If cancelled, it may still take effect.
-    pub async fn point_create(
+    pub async fn create_point(
         &self,
         name: &str,
         new: NewPoint,
@@ -78,7 +78,7 @@ impl Client {
     /// # Errors
     /// [`Rejection::ObjectNotFound`] for an unknown name; and those of any [write](Self#errors). If
     /// cancelled, it may still take effect.
-    pub async fn point_remove(&self, name: &str) -> Result<(Header, RollbackPoint), Error> {
+    pub async fn remove_point(&self, name: &str) -> Result<(Header, RollbackPoint), Error> {
         let change = PointChange::Remove { name: name.to_owned() };
         self.command_for(Command::Point(change)).await
     }
@@ -96,7 +96,7 @@ impl Client {
     /// # Errors
     /// [`Rejection::Invalid`] for values out of bounds; and those of any [write](Self#errors). If
     /// cancelled, it may still take effect.
-    pub async fn point_schedule(&self, schedule: PointSchedule) -> Result<Header, Error> {
+    pub async fn set_point_schedule(&self, schedule: PointSchedule) -> Result<Header, Error> {
         self.command(Command::Point(PointChange::SetSchedule(schedule))).await
     }
 
@@ -105,7 +105,7 @@ impl Client {
     /// # Errors
     /// [`Rejection::ObjectNotFound`] for an unknown name; and those of any [write](Self#errors). If
     /// cancelled, it may still take effect.
-    pub async fn point_unschedule(&self, name: &str) -> Result<Header, Error> {
+    pub async fn remove_point_schedule(&self, name: &str) -> Result<Header, Error> {
         self.command(Command::Point(PointChange::RemoveSchedule { name: name.to_owned() })).await
     }
 
@@ -154,7 +154,7 @@ impl Client {
     ///
     /// # Errors
     /// Those of [`rollback`](Self::rollback), also for lack of space. Cancel safe.
-    pub async fn rollback_check(
+    pub async fn check_rollback(
         &self,
         point: &str,
         prefix: Option<Bytes>,

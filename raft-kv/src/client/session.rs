@@ -74,15 +74,15 @@ pub struct Lock {
 
 impl Client {
     /// Starts a session. If this process dies or is cut off, its locks are released after `ttl`,
-    /// which is rounded as by [`lease_grant_with`](Self::lease_grant_with). Call it within a Tokio
+    /// which is rounded as by [`grant_lease_with`](Self::grant_lease_with). Call it within a Tokio
     /// runtime.
     ///
     /// # Errors
-    /// Those of [`lease_grant_with`](Self::lease_grant_with). If it is cancelled, a lease may
+    /// Those of [`grant_lease_with`](Self::grant_lease_with). If it is cancelled, a lease may
     /// remain until it expires.
     pub async fn session(&self, ttl: Duration) -> Result<Session, Error> {
         let asked = Instant::now();
-        let (_, lease, ttl) = self.lease_grant_with(0, ttl).await?;
+        let (_, lease, ttl) = self.grant_lease_with(0, ttl).await?;
         let (sender, alive) = watch::channel(());
         let client = self.clone();
         #[expect(clippy::disallowed_methods, reason = "`log_panic` reports a panic")]
@@ -93,7 +93,7 @@ impl Client {
             }
             drop(sender);
             // If this fails, the lease expires.
-            let _ = client.lease_revoke(lease).await;
+            let _ = client.revoke_lease(lease).await;
         }));
         let runtime = Handle::current();
         Ok(Session(Arc::new(SessionState {
@@ -112,7 +112,7 @@ async fn renew(client: &Client, lease: LeaseId, ttl: Duration, mut renewed: Inst
     loop {
         sleep_until(renewed + ttl / 3).await;
         let asked = Instant::now();
-        let renewal = async { client.with_current_caller()?.lease_keep_alive(lease).await };
+        let renewal = async { client.with_current_caller()?.keep_lease_alive(lease).await };
         match timeout_at(renewed + ttl, renewal).await {
             Ok(Ok(_)) => renewed = asked,
             Ok(Err(Error::Rejected(Rejection::LeaseNotFound { .. }))) => return,

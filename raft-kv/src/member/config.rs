@@ -216,7 +216,7 @@ pub struct Tuning {
     pub auth_token_ttl: Duration,
     /// Limits on the history, for a program that takes them from its options as etcd does. They
     /// become the cluster's if nobody has chosen any yet, or if they differ from those of its last
-    /// start. Other programs use [`Client::retention_set`](crate::Client::retention_set).
+    /// start. Other programs use [`Client::set_retention`](crate::Client::set_retention).
     pub retention: Option<Retention>,
     /// The quota in bytes, or 0 for none, for a program that takes it from its options as etcd
     /// does. It becomes the cluster's at each start.
@@ -391,7 +391,7 @@ setters!(Overrides {
 });
 
 /// Admits members the way etcd does: the members in the initial list, and members that
-/// [`member_add`](crate::Client::member_add) has announced. A peer certificate that names hosts is
+/// [`add_member`](crate::Client::add_member) has announced. A peer certificate that names hosts is
 /// accepted only from those hosts.
 ///
 /// This is weaker than a token. Without certificates, any process can join in the place of such a

@@ -459,7 +459,7 @@ mod tests {
         let nodes = cluster(dir.path(), &["a"]).await;
         let (local, mut reconciler) = (nodes[0].local(), AlertReconciler::new(nodes[0].local()));
         local.put("k", "v".repeat(900)).await.unwrap();
-        local.quota_set(Some(1000)).await.unwrap();
+        local.set_quota(Some(1000)).await.unwrap();
         let rejected = Error::Rejected(Rejection::EmptyKey);
         assert_eq!(
             reconciler.store(std::future::ready(Err(rejected.clone()))).await,

@@ -73,7 +73,7 @@ pub fn survey_recovery(
 
         // The log has not been applied yet, so the state may not know a node that the purge names.
         let planned = checkpoint::inspect(&dir.join("state"), |view| {
-            read::purge_plan(view, &purge, recovery.old_id)
+            read::plan_purge(view, &purge, recovery.old_id)
         });
         recovery.purged = planned?.transpose()?.and_then(Result::ok);
     }

@@ -211,11 +211,11 @@ impl Service {
             // History and rollback points
             History(request) => history::history(member, origin, request, timeout).await,
             Diff(request) => history::diff(member, origin, request, timeout).await,
-            UndoPreview(request) => history::undo_preview(member, origin, request, timeout).await,
+            UndoPreview(request) => history::preview_undo(member, origin, request, timeout).await,
             HistoryLimits(limits) => retention::retention(member, origin, limits, timeout).await,
             Points => rollback_points::points(member, timeout).await,
             RollbackCheck { point, prefix, secrets } => {
-                history::rollback_check(member, origin, point, prefix, secrets, timeout).await
+                history::check_rollback(member, origin, point, prefix, secrets, timeout).await
             }
 
             // Members
@@ -226,7 +226,7 @@ impl Service {
             }
             MemberPromote(id) => self.promote_member(origin, id, timeout).await,
             MemberRemove { id, force } => self.remove_member(origin, id, force, timeout).await,
-            MemberUpdate(new) => maintenance::member_update(member, origin, new, timeout).await,
+            MemberUpdate(new) => maintenance::update_member(member, origin, new, timeout).await,
             MemberAddresses(addresses) => maintenance::member_addresses(member, origin, addresses),
             MoveLeader(to) => self.move_leader(to, timeout).await,
 
@@ -243,8 +243,8 @@ impl Service {
             RecordBackup(report) => self.record_backup(origin, report, timeout).await,
 
             // Users, certificates and secrets
-            Auth(change) => access.auth_change(origin, change, timeout).await,
-            AuthQuery(query) => access.auth_query(query, timeout).await,
+            Auth(change) => access.change_auth(origin, change, timeout).await,
+            AuthQuery(query) => access.query_auth(query, timeout).await,
             Authenticate { name, password } => {
                 access.authenticate(origin, name, password.0, timeout).await
             }

@@ -64,7 +64,7 @@ impl Node {
     }
 
     /// The address for other members and clients that this member was started with. The cluster's
-    /// record of it can be changed with [`member_update`](crate::Client::member_update).
+    /// record of it can be changed with [`update_member`](crate::Client::update_member).
     pub fn addr(&self) -> &str {
         &self.service.member.addr
     }
@@ -76,6 +76,7 @@ impl Node {
 
     /// The socket for the etcd API, bound before the node started. The first call returns it, later
     /// calls return `None`. `ClientListener` of the crate `raft-kv-server` serves the API on it.
+    #[doc(hidden)]
     pub fn client_listener(&self) -> Option<TcpListener> {
         self.client_listener.lock().take()
     }

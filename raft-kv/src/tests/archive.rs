@@ -238,8 +238,8 @@ async fn changes_without_a_revision_are_restored_and_later_revocations_are_kept(
     let mut archiver = Archiver::start(&client, &folder, plan(Some(&key)));
     archiver.full(FullReason::First).await;
     let begins = verify_archive(&folder, Some(&key)).unwrap().begins;
-    client.auth_change(AuthChange::UserAdd { name: "early".into(), password: None }).await.unwrap();
-    client.quota_set(Some(1 << 20)).await.unwrap();
+    client.change_auth(AuthChange::UserAdd { name: "early".into(), password: None }).await.unwrap();
+    client.set_quota(Some(1 << 20)).await.unwrap();
     let node = issued(&nodes[0], "stolen", IssuedFor::Anyone).await.identity().unwrap().node;
     // Only the record that the archiver is alive makes the archive grow in time.
     let idle = SystemTime::now().max(begins);
@@ -248,9 +248,9 @@ async fn changes_without_a_revision_are_restored_and_later_revocations_are_kept(
     })
     .await;
     let moment = last_millisecond().await;
-    client.auth_change(AuthChange::UserDelete { name: "early".into() }).await.unwrap();
-    client.node_remove(node).await.unwrap();
-    client.quota_set(None).await.unwrap();
+    client.change_auth(AuthChange::UserDelete { name: "early".into() }).await.unwrap();
+    client.remove_node(node).await.unwrap();
+    client.set_quota(None).await.unwrap();
     archiver.stop().await;
     // These revocations are then known only from a later full backup.
     let mut archiver =
@@ -264,7 +264,7 @@ async fn changes_without_a_revision_are_restored_and_later_revocations_are_kept(
     assert_eq!(made.kept_revocations, revoked);
     let then = open(&data_dir).await;
     assert_eq!(then.client().quota().await.unwrap().1.quota, Some(1 << 20));
-    assert!(then.client().node_remove(node).await.is_err(), "it is removed already");
+    assert!(then.client().remove_node(node).await.is_err(), "it is removed already");
     then.shutdown().await.unwrap();
     let (made, _) = restored(dir.path(), "end", &folder, RestoreTo::End, Some(&key)).await.unwrap();
     assert!(made.kept_revocations.is_empty());
@@ -316,7 +316,7 @@ async fn a_rotation_continues_after_a_restore_from_a_backup_and_from_an_archive(
     let behind = issued(&nodes[0], "behind", IssuedFor::Anyone).await;
     let mut archiver = Archiver::start(&client, &folder, plan(Some(&key)));
     archiver.full(FullReason::First).await;
-    client.ca_rotate(NewRotation::default().deadline(Duration::from_secs(3600))).await.unwrap();
+    client.rotate_ca(NewRotation::default().deadline(Duration::from_secs(3600))).await.unwrap();
     let target = eventually("the rotation waits only for the client", async || {
         let status = client.ca_status().await.ok()?;
         Some(status.rotation?.target)
@@ -405,7 +405,7 @@ async fn an_archiver_that_falls_behind_the_retention_starts_again() {
         client.put(key, "v").await.unwrap();
     }
     let retention = crate::history::Retention::UNLIMITED.revisions(1);
-    let last = client.retention_set(retention).await.unwrap().0.revision;
+    let last = client.set_retention(retention).await.unwrap().0.revision;
     let mut archiver = Archiver::start(&client, &folder, plan(None));
     archiver.full(FullReason::Gap).await;
     archiver.stop().await;

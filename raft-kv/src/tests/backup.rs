@@ -168,7 +168,7 @@ async fn an_encrypted_backup_keeps_the_root_and_known_clients() {
     let own = nodes[0].client();
     let token = own.join_token(Role::Manager).await.unwrap();
     let id = |credentials: &Credentials| credentials.identity().unwrap().node;
-    own.node_remove(id(&removed)).await.unwrap();
+    own.remove_node(id(&removed)).await.unwrap();
     own.put("k", "v").await.unwrap();
     let (file, key) = (dir.path().join("backup"), BackupKey::generate());
     // A client needs an administrator's certificate for a backup, with or without the keys.
@@ -330,14 +330,14 @@ async fn a_locked_cluster_stays_locked_and_users_keep_their_passwords() {
     let hash = hash_password("secret").unwrap();
     for (name, role) in [("root", "root")] {
         let add = AuthChange::UserAdd { name: name.into(), password: Some(hash.clone().into()) };
-        client.auth_change(add).await.unwrap();
-        let _ = client.auth_change(AuthChange::RoleAdd { role: role.into() }).await;
+        client.change_auth(add).await.unwrap();
+        let _ = client.change_auth(AuthChange::RoleAdd { role: role.into() }).await;
         client
-            .auth_change(AuthChange::UserGrant { name: name.into(), role: role.into() })
+            .change_auth(AuthChange::UserGrant { name: name.into(), role: role.into() })
             .await
             .unwrap();
     }
-    client.auth_change(AuthChange::enable()).await.unwrap();
+    client.change_auth(AuthChange::enable()).await.unwrap();
     let (_, old_token) = client.authenticate("root", "secret").await.unwrap();
     let unlock = client.autolock(true).await.unwrap().key.unwrap();
     let unlock: crate::certificates::UnlockKey = unlock.0.parse().unwrap();
@@ -392,9 +392,9 @@ async fn an_archive_has_the_data_keys_and_changes_without_a_revision() {
     let mut archiver = Archiver::start(&client, &archive, super::archive::plan(Some(&key)));
     archiver.archived(client.put("k", "before").await.unwrap()).await;
     let (name, password) = (String::from("root"), Some(hash_password("secret").unwrap().into()));
-    client.auth_change(AuthChange::UserAdd { name: name.clone(), password }).await.unwrap();
-    client.auth_change(AuthChange::UserGrant { name: name.clone(), role: name }).await.unwrap();
-    client.auth_change(AuthChange::enable()).await.unwrap();
+    client.change_auth(AuthChange::UserAdd { name: name.clone(), password }).await.unwrap();
+    client.change_auth(AuthChange::UserGrant { name: name.clone(), role: name }).await.unwrap();
+    client.change_auth(AuthChange::enable()).await.unwrap();
     let unlock = client.autolock(true).await.unwrap().key.unwrap().0.parse().unwrap();
     eventually("the keys are replaced", async || {
         let status = client.lock_status().await.ok()?;

@@ -192,7 +192,7 @@ async fn certificates_outlive_restores_a_recovery_and_rotations() {
         status.nodes.iter().any(|node| node.id == id && status.is_excluded(node))
     };
     assert!(is_excluded().await);
-    own.node_readmit(id).await.unwrap();
+    own.readmit_node(id).await.unwrap();
     readmit_in(&stopped, &own.join_token(Role::Client).await.unwrap(), &endpoints).await.unwrap();
     assert!(!is_excluded().await);
     works(&stopped).await;

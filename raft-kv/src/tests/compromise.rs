@@ -22,7 +22,7 @@ async fn the_token_alone_enrolls() -> bool {
     let nodes = cluster(dir.path(), &["a"]).await;
     let (own, token, endpoints) =
         (nodes[0].client(), ClusterToken::generate(), [nodes[0].addr().to_owned()]);
-    own.token_add(&token).await.unwrap();
+    own.add_token(&token).await.unwrap();
     let key: UnlockKey = own.autolock(true).await.unwrap().key.unwrap().0.parse().unwrap();
     let token = token.to_string();
     if enroll(&token, &endpoints, "attacker").await.is_ok() {
@@ -72,7 +72,7 @@ async fn a_replaced_certificate_grants_nothing_through_any_protocol() {
         let member = nodes[0].local().acting_as(caller).with_certificate(&certificate);
         member.put("k", "v").await.unwrap();
         let added =
-            member.auth_change(AuthChange::UserAdd { name: "u".into(), password: None }).await;
+            member.change_auth(AuthChange::UserAdd { name: "u".into(), password: None }).await;
         assert_eq!(added.is_ok(), is_current, "{added:?}");
     }
 }
@@ -89,7 +89,7 @@ async fn a_new_data_key_ends_all_logins() {
     };
     let grant = AuthChange::UserGrant { name: "root".into(), role: "root".into() };
     for change in [add, grant, AuthChange::enable()] {
-        own.auth_change(change).await.unwrap();
+        own.change_auth(change).await.unwrap();
     }
     let (_, old) = own.authenticate("root", "p").await.unwrap();
     assert!(own.autolock(true).await.unwrap().settled);

@@ -121,7 +121,7 @@ async fn no_cluster_is_created_while_another_member_of_the_list_is_called() {
 
     let removed = a.id();
     a.shutdown().await.unwrap();
-    retried(async || c.client().member_remove(removed, true).await).await;
+    retried(async || c.client().remove_member(removed, true).await).await;
     b.shutdown().await.unwrap();
     listed.iter().for_each(|config| fs::remove_dir_all(&config.data_dir).unwrap());
 

@@ -52,7 +52,7 @@ async fn a_controller_continues_on_the_next_leader_and_follows_a_rollback() {
     let orchestrator = cluster.node(other).orchestrator();
     orchestrator.save("web", &Service { replicas: 3 }).await.unwrap();
     wait_for_tasks(cluster.node(other), 3).await;
-    orchestrator.store().point_create("three", NewPoint::default()).await.unwrap();
+    orchestrator.store().create_point("three", NewPoint::default()).await.unwrap();
 
     cluster.crash(leader);
     controllers.remove(leader).await.unwrap();

@@ -19,10 +19,10 @@ async fn a_removed_member_stops_with_a_reason() {
     let gone = nodes.pop().unwrap();
     // Without force, only a voter that does not respond is removed.
     for node in &nodes {
-        let refused = node.client().member_remove(gone.id(), false).await.unwrap_err().to_string();
+        let refused = node.client().remove_member(gone.id(), false).await.unwrap_err().to_string();
         assert!(refused.contains("--force"), "{refused}");
     }
-    let (_, members) = nodes[1].client().member_remove(gone.id(), true).await.unwrap();
+    let (_, members) = nodes[1].client().remove_member(gone.id(), true).await.unwrap();
     assert_eq!(members.len(), 2);
     let Error::Stopped(why) = gone.stopped().await else { panic!("the member stops") };
     assert!(why.contains("removed"), "{why}");
@@ -46,10 +46,10 @@ async fn the_leader_can_be_removed_and_the_last_voter_cannot() {
     let nodes = cluster(dir.path(), &["a", "b"]).await;
     let leader = nodes[0].leadership().borrow().leader.unwrap();
     let other = nodes.iter().find(|node| node.id() != leader).unwrap();
-    let (_, members) = other.client().member_remove(leader, true).await.unwrap();
+    let (_, members) = other.client().remove_member(leader, true).await.unwrap();
     assert_eq!(members.len(), 1);
     other.client().put("k", "v").await.unwrap();
-    let refused = other.client().member_remove(other.id(), false).await.unwrap_err().to_string();
+    let refused = other.client().remove_member(other.id(), false).await.unwrap_err().to_string();
     assert!(refused.contains("only voter"), "{refused}");
 }
 
@@ -61,7 +61,7 @@ async fn a_member_that_does_not_respond_is_removed_without_force() {
     let id = gone.id();
     gone.shutdown().await.unwrap();
     let removed = eventually("the member is removed", async || {
-        nodes[0].client().member_remove(id, false).await.ok()
+        nodes[0].client().remove_member(id, false).await.ok()
     });
     assert_eq!(removed.await.1.len(), 2);
 }

@@ -164,7 +164,7 @@ async fn member_that_was_off_gets_the_new_data_key() {
     let client = a.client();
     for (node, wrong) in [(&a, "127.0.0.3:8"), (&b, "127.0.0.3:9")] {
         let known = record(&client, node.id()).await.unwrap();
-        client.member_update(MemberRecord { addr: wrong.into(), ..known }).await.unwrap();
+        client.update_member(MemberRecord { addr: wrong.into(), ..known }).await.unwrap();
     }
     client.autolock(true).await.unwrap();
     eventually("the data key is replaced", async || {
@@ -188,10 +188,10 @@ async fn a_wrong_address_does_not_cut_a_member_off() {
     let (right, wrong) = (b.addr().to_owned(), "127.0.0.3:9");
     let known = record(&a.client(), b.id()).await.unwrap();
     let taken = MemberRecord { addr: a.addr().to_owned(), ..known.clone() };
-    a.client().member_update(taken).await.unwrap_err();
-    a.client().member_update(MemberRecord { addr: wrong.into(), ..known }).await.unwrap();
+    a.client().update_member(taken).await.unwrap_err();
+    a.client().update_member(MemberRecord { addr: wrong.into(), ..known }).await.unwrap();
     recorded(&a.client(), &b, wrong).await;
-    let refused = a.client().member_remove(b.id(), false).await.unwrap_err().to_string();
+    let refused = a.client().remove_member(b.id(), false).await.unwrap_err().to_string();
     assert!(refused.contains("responds and votes"), "{refused}");
 
     // This member has to connect to the other one again, and then depends on it for a quorum.

@@ -363,7 +363,7 @@ async fn removed_client_is_rejected_by_all_members() {
         open.push((watch, idle, other));
     }
     let began = Instant::now();
-    nodes[1].client().node_remove(id_of(&gone)).await.unwrap();
+    nodes[1].client().remove_node(id_of(&gone)).await.unwrap();
     for (watch, idle, other) in &mut open {
         let ended = async { while watch.next().await.is_ok_and(|batch| batch.is_some()) {} };
         tokio::time::timeout(SHORT_TIME, ended).await.expect("its streams end");
@@ -375,7 +375,7 @@ async fn removed_client_is_rejected_by_all_members() {
         assert_rejected(dial(node, &gone, ConnectionPurpose::Client).await, "was removed");
         assert_rejected(dial(node, &gone, ConnectionPurpose::Peer).await, "does not allow");
     }
-    assert_rejected(nodes[2].client().node_remove(id_of(&gone)).await, "was removed");
+    assert_rejected(nodes[2].client().remove_node(id_of(&gone)).await, "was removed");
     // The certificate is also rejected after a restart.
     let (node, data) = (nodes.remove(0), dir.path().join("manager-alpha"));
     node.shutdown().await.unwrap();
@@ -397,8 +397,8 @@ async fn removed_member_is_rejected_by_all_others() {
     let (out, id) = (nodes[2].service().member.trust.credentials(), nodes[2].id());
     let client = recorded_credentials(&nodes[0], Role::Client, "tool").await;
     let own = nodes[0].client();
-    assert_rejected(own.node_readmit(NodeId(77)).await, "there is no node");
-    own.node_readmit(id_of(&client)).await.unwrap();
+    assert_rejected(own.readmit_node(NodeId(77)).await, "there is no node");
+    own.readmit_node(id_of(&client)).await.unwrap();
     let status = own.ca_status().await.unwrap();
     let record = status.nodes.iter().find(|node| node.id == id_of(&client)).unwrap();
     let left = record.readmit.unwrap().duration_since(status.now).unwrap().as_secs();
@@ -407,9 +407,9 @@ async fn removed_member_is_rejected_by_all_others() {
         dial(&nodes[0], &out, ConnectionPurpose::Client).await.unwrap(),
         dial(&nodes[1], &out, ConnectionPurpose::Client).await.unwrap(),
     ];
-    assert_rejected(own.node_remove(id).await, "`raft-kv member rm`");
-    assert_rejected(own.member_remove(id, false).await, "--force");
-    own.member_remove(id, true).await.unwrap();
+    assert_rejected(own.remove_node(id).await, "`raft-kv member rm`");
+    assert_rejected(own.remove_member(id, false).await, "--force");
+    own.remove_member(id, true).await.unwrap();
     for stream in streams {
         assert_closes(&stream).await;
     }
@@ -421,7 +421,7 @@ async fn removed_member_is_rejected_by_all_others() {
             assert_rejected(dial(node, &out, purpose).await, "was removed");
         }
     }
-    assert_rejected(own.node_readmit(id).await, "must join again");
+    assert_rejected(own.readmit_node(id).await, "must join again");
     drop(nodes.pop());
     end(nodes).await;
 }
@@ -510,7 +510,7 @@ async fn a_change_on_behalf_of_a_removed_node_is_rejected() {
     let on_behalf = node.local().with_certificate(&certificate).unrestricted();
     on_behalf.put("k", "before").await.unwrap();
 
-    node.client().node_remove(id_of(&caller)).await.unwrap();
+    node.client().remove_node(id_of(&caller)).await.unwrap();
     assert_rejected(on_behalf.put("k", "after").await, "was removed");
 }
 

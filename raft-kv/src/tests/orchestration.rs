@@ -37,7 +37,7 @@ async fn check_rollback_of_a_bad_deployment(client: &Client) {
     let orchestrator = Orchestrator::new(client.clone(), SystemClock).fenced(fence);
     let good = orchestrator.create(service("v1")).await.unwrap();
     assert_eq!(orchestrator.object(&good.key).await.unwrap().unwrap(), good);
-    client.point_create("v1", NewPoint::default()).await.unwrap();
+    client.create_point("v1", NewPoint::default()).await.unwrap();
     let bad = Object { version: good.version, ..service("v2") };
     let stale = bad.clone();
     let bad = orchestrator.update(bad).await.unwrap();

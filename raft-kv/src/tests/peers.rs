@@ -50,7 +50,7 @@ async fn the_first_list_admits_each_member_once() {
     end([lost]).await;
     assert!(ask(&nodes[0], "c", &addr).await.is_err());
 
-    retried(async || nodes[0].client().member_remove(id, true).await).await;
+    retried(async || nodes[0].client().remove_member(id, true).await).await;
     let why = ask(&nodes[0], "c", &addr).await.unwrap_err().to_string();
     assert!(why.contains("does not expect it"), "{why}");
     end(nodes).await;
@@ -66,7 +66,7 @@ fn a_peer_joins_only_other_peers_and_also_from_behind_nat() {
             let node = Node::start(if admits_peers { with_peers(config, &[]) } else { config })
                 .await
                 .unwrap();
-            retried(async || node.client().member_add(addr, false).await).await;
+            retried(async || node.client().add_member(addr, false).await).await;
             let joined = ask(&node, "b", addr).await;
             end([node]).await;
             joined.is_ok()
@@ -111,7 +111,7 @@ async fn an_announced_learner_keeps_its_id_and_waits_for_its_promotion() {
     let start = async |name, is_learner| {
         let config = with_peers(config(dir.path(), name), &[first.addr().to_owned()]);
         let (_, members) =
-            retried(async || client.member_add(config.listen_addr.to_string(), is_learner).await)
+            retried(async || client.add_member(config.listen_addr.to_string(), is_learner).await)
                 .await;
         let id = members.iter().find(|member| member.record.is_announced()).unwrap().record.id;
         // No certificate with this ID is accepted yet.
@@ -133,7 +133,7 @@ async fn an_announced_learner_keeps_its_id_and_waits_for_its_promotion() {
         members.iter().any(|it| it.record.name == "b" && it.role == MemberRole::Learner),
         "{members:?}"
     );
-    retried(async || client.member_promote(learner.id()).await).await;
+    retried(async || client.promote_member(learner.id()).await).await;
     wait_for_voters(&client, 3).await;
     end([first, learner, voter]).await;
 }

@@ -59,7 +59,7 @@ async fn enable(client: &Client) {
     let roles = [role("ra", "a/"), role("rb", "b/")].into_iter().flatten();
     let grants = [grant("alice", "ra"), grant("bob", "rb"), AuthChange::enable()];
     for change in users.into_iter().chain(roles).chain(grants) {
-        client.auth_change(change).await.unwrap();
+        client.change_auth(change).await.unwrap();
     }
 }
 
@@ -105,8 +105,8 @@ async fn a_token_works_on_all_members_until_the_password_changes() {
             assert_eq!(value(&alice, "a/x").await.as_deref(), Some("1"));
             refused(alice.put("b/x", "1").await, AuthRejection::Denied);
             refused(alice.get("b/x").await, AuthRejection::Denied);
-            refused(alice.auth_query(AuthQuery::Users).await, AuthRejection::Denied);
-            refused(alice.member_remove(nodes[2].id(), false).await, AuthRejection::Denied);
+            refused(alice.query_auth(AuthQuery::Users).await, AuthRejection::Denied);
+            refused(alice.remove_member(nodes[2].id(), false).await, AuthRejection::Denied);
             refused(alice.join_token(Role::Manager).await, AuthRejection::Denied);
             refused(alice.may_manage().await, AuthRejection::Denied);
             refused(alice.may_orchestrate().await, AuthRejection::Denied);
@@ -119,7 +119,7 @@ async fn a_token_works_on_all_members_until_the_password_changes() {
         let (name, password) = ("alice".into(), Some(hash_password("a").unwrap().into()));
         nodes[(round + 1) % 3]
             .local()
-            .auth_change(AuthChange::UserPassword { name, password })
+            .change_auth(AuthChange::UserPassword { name, password })
             .await
             .unwrap();
         for node in &nodes {
@@ -142,12 +142,12 @@ async fn a_token_works_on_all_members_until_the_password_changes() {
         refused(by(&stranger).put("a/x", "1").await, AuthRejection::NoUser);
         refused(by(&stranger).get("a/x").await, AuthRejection::NoUser);
         refused(by(&stranger).members().await, AuthRejection::NoUser);
-        let (_, status) = by(&stranger).auth_query(AuthQuery::Status).await.unwrap();
+        let (_, status) = by(&stranger).query_auth(AuthQuery::Status).await.unwrap();
         assert!(matches!(status, AuthQueryResponse::Status { enabled: true, .. }));
     }
     let forged = own.caller(Some("raftkv1.AAAA.AAAA"), None);
     refused(forged, AuthRejection::InvalidToken);
-    own.auth_change(AuthChange::Disable).await.unwrap();
+    own.change_auth(AuthChange::Disable).await.unwrap();
     acting(&nodes[0], None, None).put("a/x", "1").await.unwrap();
     shut_down(nodes).await;
 }
@@ -168,22 +168,22 @@ async fn only_administrators_can_administer_the_cluster() {
     }
     let root = [user("root", Some("r")), grant("root", "root"), AuthChange::enable()];
     for change in root.clone() {
-        refused(plain.auth_change(change).await, AuthRejection::NotAdministrator);
+        refused(plain.change_auth(change).await, AuthRejection::NotAdministrator);
     }
     refused(plain.join_token(Role::Manager).await, AuthRejection::NotAdministrator);
-    refused(plain.member_remove(node.id(), true).await, AuthRejection::NotAdministrator);
+    refused(plain.remove_member(node.id(), true).await, AuthRejection::NotAdministrator);
     node.client().put("_rk/o/x/1", "v").await.unwrap();
     let tasks_and_state = DeleteRequest::prefix("_rk/");
     refused(plain.delete_with(tasks_and_state.clone()).await, AuthRejection::ReservedKeys);
     admin.delete_with(tasks_and_state).await.unwrap();
     admin.join_token(Role::Manager).await.unwrap();
     for change in root {
-        admin.auth_change(change).await.unwrap();
+        admin.change_auth(change).await.unwrap();
     }
     refused(plain.get("k").await, AuthRejection::NoUser);
     refused(plain.join_token(Role::Manager).await, AuthRejection::NoUser);
     assert_eq!(value(&admin, "k").await.as_deref(), Some("v"));
-    admin.auth_change(AuthChange::Disable).await.unwrap();
+    admin.change_auth(AuthChange::Disable).await.unwrap();
     // The rights come from the record of the node, so they survive a restart.
     node.shutdown().await.unwrap();
     let node = open(&dir.path().join("a")).await;
@@ -244,15 +244,15 @@ async fn a_certificate_acts_only_as_the_user_it_was_issued_for() {
     for change in
         [AuthChange::UserDelete { name: "bob".into() }, user("bob", None), grant("bob", "rb")]
     {
-        own.auth_change(change).await.unwrap();
+        own.change_auth(change).await.unwrap();
     }
     refused(bob.get("b/x").await, AuthRejection::NoUser);
     let next = new_client(&node, "tool", IssuedFor::user("bob")).await;
     assert_eq!(value(&next, "b/x").await.as_deref(), Some("1"));
     // The role root makes an administrator while access control is enabled.
     let root = new_client(&node, "tool", IssuedFor::user("root")).await;
-    root.auth_change(AuthChange::Disable).await.unwrap();
-    refused(root.auth_change(AuthChange::enable()).await, AuthRejection::NotAdministrator);
+    root.change_auth(AuthChange::Disable).await.unwrap();
+    refused(root.change_auth(AuthChange::enable()).await, AuthRejection::NotAdministrator);
     stranger.put("a/x", "2").await.unwrap();
     node.shutdown().await.unwrap();
 }
@@ -315,7 +315,7 @@ async fn alarms_and_member_records_can_be_changed_through_any_member() {
         addr: nodes[1].addr().into(),
         client_url: String::new(),
     };
-    let (_, members) = one.member_update(record.clone()).await.unwrap();
+    let (_, members) = one.update_member(record.clone()).await.unwrap();
     assert!(members.iter().any(|member| member.record == record), "{members:?}");
     two.alarm(AlarmRequest::Deactivate(alarm.0, AlarmKind::Corrupt)).await.unwrap();
     assert_eq!(value(&one, "k").await.as_deref(), Some("v"));
@@ -329,21 +329,21 @@ async fn long_lived_clients_continue_after_user_changes() {
     let nodes = cluster(dir.path(), &["a"]).await;
     let own = nodes[0].local();
     enable(&own).await;
-    let lease = own.lease_grant(Duration::from_secs(60)).await.unwrap();
+    let lease = own.grant_lease(Duration::from_secs(60)).await.unwrap();
     let bob = acting(&nodes[0], None, Some(&certificate(&nodes[0], IssuedFor::user("bob")).await));
-    own.auth_change(AuthChange::RoleAdd { role: "later".into() }).await.unwrap();
+    own.change_auth(AuthChange::RoleAdd { role: "later".into() }).await.unwrap();
     refused(bob.put("b/x", "1").await, AuthRejection::OldRevision);
-    bob.lease_keep_alive(lease).await.unwrap();
+    bob.keep_lease_alive(lease).await.unwrap();
     bob.refresh_caller().unwrap().put("b/x", "1").await.unwrap();
     refused(bob.refresh_caller().unwrap().put("a/x", "1").await, AuthRejection::Denied);
-    own.auth_change(AuthChange::UserDelete { name: "bob".into() }).await.unwrap();
-    refused(bob.lease_keep_alive(lease).await, AuthRejection::Denied);
+    own.change_auth(AuthChange::UserDelete { name: "bob".into() }).await.unwrap();
+    refused(bob.keep_lease_alive(lease).await, AuthRejection::Denied);
     refused(bob.refresh_caller().unwrap().put("b/x", "1").await, AuthRejection::Denied);
     // The caller is not the new user with the same name.
     for change in [user("bob", None), grant("bob", "rb")] {
-        own.auth_change(change).await.unwrap();
+        own.change_auth(change).await.unwrap();
     }
-    refused(bob.lease_keep_alive(lease).await, AuthRejection::OldRevision);
+    refused(bob.keep_lease_alive(lease).await, AuthRejection::OldRevision);
     refused(bob.refresh_caller().unwrap().put("b/x", "1").await, AuthRejection::OldRevision);
     shut_down(nodes).await;
 }
@@ -365,12 +365,12 @@ async fn the_history_shows_only_what_a_user_may_read() {
         refused(alice.history(HistoryRequest::new(range.clone())).await, AuthRejection::Denied);
         refused(alice.diff(diff(range.clone())).await, AuthRejection::Denied);
         let undo = UndoRequest::new(other).range(range);
-        refused(alice.undo_preview(undo.clone()).await, AuthRejection::Denied);
+        refused(alice.preview_undo(undo.clone()).await, AuthRejection::Denied);
         refused(alice.undo(undo).await, AuthRejection::Denied);
     }
-    own.point_create("p", NewPoint::default()).await.unwrap();
-    refused(alice.rollback_check("p", None, Default::default()).await, AuthRejection::Denied);
-    alice.rollback_check("p", Some("a/".into()), Default::default()).await.unwrap();
+    own.create_point("p", NewPoint::default()).await.unwrap();
+    refused(alice.check_rollback("p", None, Default::default()).await, AuthRejection::Denied);
+    alice.check_rollback("p", Some("a/".into()), Default::default()).await.unwrap();
     refused(alice.tree(TreeRequest::default()).await, AuthRejection::Denied);
     assert_eq!(alice.tree(TreeRequest::default().prefix("a/")).await.unwrap().1.entries.len(), 1);
     assert_eq!(alice.diff(diff(KeyRange::prefix("a/"))).await.unwrap().1.changes.len(), 1);
@@ -413,10 +413,10 @@ async fn an_orchestrator_changes_tasks_and_state_but_administers_nothing() {
     refused(plain.seal_secret("db", "text".into()).await, AuthRejection::NotOrchestrator);
     refused(manager.join_token(Role::Worker).await, AuthRejection::NotAdministrator);
 
-    let session = own.session_lease_grant(std::time::Duration::from_secs(60)).await.unwrap();
+    let session = own.grant_session_lease(std::time::Duration::from_secs(60)).await.unwrap();
     own.put_with(crate::PutRequest::new("_rk/a/5", "").with_lease(session)).await.unwrap();
-    refused(plain.lease_keep_alive(session).await, AuthRejection::ReservedKeys);
+    refused(plain.keep_lease_alive(session).await, AuthRejection::ReservedKeys);
     let (denied, allowed) =
-        tokio::join!(plain.lease_revoke(session), manager.lease_revoke(session));
+        tokio::join!(plain.revoke_lease(session), manager.revoke_lease(session));
     assert!(denied.is_err() && allowed.is_ok(), "{denied:?} {allowed:?}");
 }

@@ -122,7 +122,7 @@ async fn large_rollback_is_atomic_for_readers_and_watchers() {
     let revision = nodes[0].service().member.read(raft_kv_store::read::current_revision).unwrap();
 
     let (_, token) =
-        near.token_create(Role::Client, IssuedFor::Anyone, "watcher", None, Some(1)).await.unwrap();
+        near.create_token(Role::Client, IssuedFor::Anyone, "watcher", None, Some(1)).await.unwrap();
     let credentials = enroll(&token, &[nodes[2].addr().to_owned()], "watcher").await.unwrap();
     let far = connect(&nodes[2], &credentials).await.unwrap();
     let request = WatchRequest {
@@ -189,11 +189,11 @@ async fn a_client_cannot_remove_the_undo_points_of_another_with_its_name() {
     let dir = tempfile::tempdir().unwrap();
     let node = cluster(dir.path(), &["one"]).await.remove(0);
     let (near, addr) = (node.client(), [node.addr().to_owned()]);
-    near.point_create("p", NewPoint::default()).await.unwrap();
+    near.create_point("p", NewPoint::default()).await.unwrap();
     let mut undo = Vec::new();
     for rollbacks in [1, crate::limits::MAX_UNDO_POINTS] {
         let (_, token) =
-            near.token_create(Role::Client, IssuedFor::Anyone, "ann", None, Some(1)).await.unwrap();
+            near.create_token(Role::Client, IssuedFor::Anyone, "ann", None, Some(1)).await.unwrap();
         let client =
             Client::connect(&addr, enroll(&token, &addr, "ann").await.unwrap()).await.unwrap();
         for _ in 0..rollbacks {

@@ -30,7 +30,7 @@ async fn writes_over_the_quota_are_rejected_before_they_are_proposed() {
     let (one, two) = (nodes[0].client(), nodes[1].client());
     assert_eq!(usage(&one).await, Usage { bytes: 0, keys: 0, quota: Some(8 << 30) });
     one.put("key", "12345").await.unwrap();
-    let set = two.quota_set(Some(10)).await.unwrap().1;
+    let set = two.set_quota(Some(10)).await.unwrap().1;
     assert_eq!(set, Usage { bytes: 8, keys: 1, quota: Some(10) });
     // Wait until this member has applied the change, so that nothing else is in progress when
     // entries are counted.
@@ -58,12 +58,12 @@ async fn writes_over_the_quota_are_rejected_before_they_are_proposed() {
         one.put("key", "7654321").await.unwrap();
         one.delete("key").await.unwrap();
     }
-    two.quota_set(None).await.unwrap();
+    two.set_quota(None).await.unwrap();
     one.put("key", "x".repeat(100)).await.unwrap();
     assert_eq!(usage(&two).await, Usage { bytes: 103, keys: 1, quota: None });
     let (_, info) = two.info().await.unwrap();
     assert_eq!((info.usage.bytes, info.usage.quota, info.disk_low), (103, None, vec![]));
-    let refused = one.quota_set(Some(0)).await.unwrap_err();
+    let refused = one.set_quota(Some(0)).await.unwrap_err();
     assert!(matches!(refused, Error::Rejected(Rejection::Invalid { .. })), "{refused}");
     shut_down(nodes).await;
 }
@@ -74,7 +74,7 @@ async fn writes_over_the_quota_are_rejected_before_they_are_proposed() {
 async fn concurrent_writes_never_exceed_the_quota() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a", "b"]).await;
-    nodes[0].client().quota_set(Some(500)).await.unwrap();
+    nodes[0].client().set_quota(Some(500)).await.unwrap();
     let ask = |n: usize| {
         let client = nodes[n % 2].client().with_timeout(Duration::from_secs(60));
         tokio::spawn(async move { client.put(format!("k{n:02}"), "1234567").await })
@@ -90,12 +90,12 @@ async fn concurrent_writes_never_exceed_the_quota() {
     let used = usage(&nodes[1].client()).await;
     assert_eq!((taken, used), (50, Usage { bytes: 500, keys: 50, quota: Some(500) }));
     // A repeated request is not checked against the quota again.
-    nodes[1].client().quota_set(Some(510)).await.unwrap();
+    nodes[1].client().set_quota(Some(510)).await.unwrap();
     let once = IdempotencyKey { client: 7, seq: 1 };
     let client = nodes[0].client();
     let again = || client.txn_once(once, Txn::new().then([TxnOp::put("new", "7654321")]));
     let done = again().await.unwrap();
-    nodes[1].client().quota_set(Some(1)).await.unwrap();
+    nodes[1].client().set_quota(Some(1)).await.unwrap();
     assert_eq!(again().await.unwrap().0.revision, done.0.revision);
     shut_down(nodes).await;
 }
@@ -113,7 +113,7 @@ async fn a_delete_or_rollback_that_could_fill_the_disk_of_another_member_is_reje
     let configs = [config(dir.path(), "a"), with_free_space(config(dir.path(), "b"), &free)];
     let nodes = cluster_of(configs).await;
     let client = nodes[0].client();
-    client.point_create("empty", NewPoint::default()).await.unwrap();
+    client.create_point("empty", NewPoint::default()).await.unwrap();
     for prefix in ["k/a", "k/b"] {
         let puts = (0..125).map(|n| TxnOp::put(format!("{prefix}{n:08000}"), ""));
         client.txn(Txn::new().then(puts)).await.unwrap();
@@ -123,7 +123,7 @@ async fn a_delete_or_rollback_that_could_fill_the_disk_of_another_member_is_reje
     short(&client, 1).await;
     for error in [
         client.delete_with(DeleteRequest::prefix("k/")).await.unwrap_err(),
-        client.rollback_check("empty", None, Default::default()).await.unwrap_err(),
+        client.check_rollback("empty", None, Default::default()).await.unwrap_err(),
         client.rollback("empty", None).await.unwrap_err(),
     ] {
         assert!(matches!(error, Error::Rejected(Rejection::NoDiskRoom { .. })), "{error}");
@@ -163,7 +163,7 @@ async fn low_disk_space_blocks_writes_until_space_is_free() {
     let [first, second] = cluster_of(configs).await.try_into().unwrap();
     let (one, two) = (first.client(), second.client());
     one.put("k", "v").await.unwrap();
-    one.point_create("p", NewPoint::default()).await.unwrap();
+    one.create_point("p", NewPoint::default()).await.unwrap();
     let (ids, refused) = (
         [first.id(), second.id()],
         Error::from(Rejection::AlarmActive { kind: AlarmKind::DiskLow }),
@@ -179,14 +179,14 @@ async fn low_disk_space_blocks_writes_until_space_is_free() {
             [(ids[1], AlarmKind::DiskLow)]
         );
         assert_eq!(client.put("k", "w").await.unwrap_err(), refused);
-        assert_eq!(client.lease_grant(Duration::from_secs(60)).await.unwrap_err(), refused);
-        client.session_lease_grant(Duration::from_secs(60)).await.unwrap();
+        assert_eq!(client.grant_lease(Duration::from_secs(60)).await.unwrap_err(), refused);
+        client.grant_session_lease(Duration::from_secs(60)).await.unwrap();
     }
     // Reads work, and so do requests that free space.
     assert_eq!(value(&two, "k").await.as_deref(), Some("v"));
     let gone = two.delete_with(DeleteRequest::key("k")).await.unwrap();
-    assert_eq!(one.undo_preview(UndoRequest::new(gone.0.revision)).await.unwrap_err(), refused);
-    assert_eq!(one.rollback_check("p", None, Default::default()).await.unwrap_err(), refused);
+    assert_eq!(one.preview_undo(UndoRequest::new(gone.0.revision)).await.unwrap_err(), refused);
+    assert_eq!(one.check_rollback("p", None, Default::default()).await.unwrap_err(), refused);
     one.compact(gone.0.revision, true).await.unwrap();
 
     // Each member has its own alarm, and an alarm raised manually is only cleared manually.

@@ -58,7 +58,7 @@ async fn replicas_serve_clients_until_they_are_too_far_behind() {
         assert_eq!(event.kv.mod_revision, revision);
         retried(|| client.range(local())).await;
         client.put("through", "a replica").await.unwrap();
-        let refused = client.member_promote(replica.id()).await.unwrap_err();
+        let refused = client.promote_member(replica.id()).await.unwrap_err();
         assert!(refused.to_string().contains("never votes"), "{refused}");
     }
     voters_become(&voter.client(), &["voter"]).await;

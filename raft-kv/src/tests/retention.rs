@@ -20,7 +20,7 @@ async fn one_key_under_a_small_quota_does_not_fill_the_store() {
     let nodes = cluster(dir.path(), &["a"]).await;
     let client = nodes[0].client();
     assert_eq!(client.retention().await.unwrap().1.retention, Retention::default());
-    client.quota_set(Some(1 << 20)).await.unwrap();
+    client.set_quota(Some(1 << 20)).await.unwrap();
     for _ in 0..700 {
         client.put("key", vec![7; VALUE_BYTES]).await.unwrap();
     }
@@ -40,7 +40,7 @@ async fn a_new_leader_compacts_old_revisions() {
     let client = nodes[0].client();
     client.put("key", "value").await.unwrap();
     let (header, _) =
-        client.retention_set(Retention::default().age(Duration::from_secs(1))).await.unwrap();
+        client.set_retention(Retention::default().age(Duration::from_secs(1))).await.unwrap();
     make_leader(&client, &nodes[1]).await;
     let is_compacted = async || client.info().await.unwrap().1.compacted >= header.revision;
     until("the history is compacted", is_compacted).await;
@@ -75,11 +75,11 @@ async fn the_oldest_points_are_removed_when_all_keep_too_much() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a"]).await;
     let client = nodes[0].client();
-    client.quota_set(Some(2 << 20)).await.unwrap();
+    client.set_quota(Some(2 << 20)).await.unwrap();
     let add_points = async |numbers: std::ops::Range<u64>| {
         for number in numbers {
             client.put("k", vec![7; (1 << 20) - 1]).await.unwrap();
-            client.point_create(&format!("p{number:02}"), NewPoint::default()).await.unwrap();
+            client.create_point(&format!("p{number:02}"), NewPoint::default()).await.unwrap();
         }
     };
     let oldest = async || client.points().await.unwrap().1.points[0].name.clone();
@@ -108,8 +108,8 @@ async fn keys_that_come_and_go_fill_nothing_under_a_point_and_an_archive() {
     let [dir, archive] = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let nodes = cluster(dir.path(), &["a"]).await;
     let client = nodes[0].client();
-    client.quota_set(Some(QUOTA)).await.unwrap();
-    client.point_create("point", NewPoint::default()).await.unwrap();
+    client.set_quota(Some(QUOTA)).await.unwrap();
+    client.create_point("point", NewPoint::default()).await.unwrap();
     // The history is compacted in whole revisions, so it can exceed its limit by one of them.
     let most_state = 2 * QUOTA + MIN_HISTORY_BYTES;
     let churn = async {

@@ -15,7 +15,7 @@ async fn replace(dir: &Path, old: Node, name: &str) -> Node {
     wait_for_voters(&old.client(), 4).await;
     make_leader(&old.client(), &new).await;
 
-    retried(async || new.client().member_remove(old.id(), true).await).await;
+    retried(async || new.client().remove_member(old.id(), true).await).await;
     end([old]).await;
     new
 }

@@ -48,7 +48,7 @@ async fn a_rollback_applies_on_all_members_and_can_be_undone() {
         one.put(key, text).await.unwrap();
     }
     let new = NewPoint::default().comment("before the mistake");
-    let (_, point) = two.point_create("good", new).await.unwrap();
+    let (_, point) = two.create_point("good", new).await.unwrap();
     assert_eq!((point.name.as_str(), point.author.as_str()), ("good", "b"));
     let listed = three.points().await.unwrap().1;
     assert_eq!(listed.points, std::slice::from_ref(&point));
@@ -105,7 +105,7 @@ async fn a_rollback_applies_on_all_members_and_can_be_undone() {
     assert_eq!(value(&two, "k/created").await.as_deref(), Some("new"));
     assert_eq!(next(&mut watch).await.events.len(), 3);
 
-    one.point_remove("good").await.unwrap();
+    one.remove_point("good").await.unwrap();
     let gone = two.rollback("good", None).await.unwrap_err().to_string();
     assert!(gone.contains("good"), "{gone}");
 }
@@ -128,9 +128,9 @@ async fn scheduled_points_are_created_and_expired_ones_removed() {
     client.put("k", "v").await.unwrap();
     let schedule =
         PointSchedule { name: "hourly".into(), every: Duration::from_secs(3600), keep: 2 };
-    client.point_schedule(schedule).await.unwrap();
+    client.set_point_schedule(schedule).await.unwrap();
     let soon = SystemTime::now() + Duration::from_millis(1500);
-    client.point_create("short", NewPoint::default().expires(soon)).await.unwrap();
+    client.create_point("short", NewPoint::default().expires(soon)).await.unwrap();
     let names = || async {
         let list = client.points().await.unwrap().1;
         list.points.into_iter().map(|point| point.name).collect::<Vec<_>>()
@@ -140,7 +140,7 @@ async fn scheduled_points_are_created_and_expired_ones_removed() {
         names.len() == 1 && names[0].starts_with("hourly-")
     })
     .await;
-    client.point_unschedule("hourly").await.unwrap();
+    client.remove_point_schedule("hourly").await.unwrap();
     assert_eq!(names().await.len(), 1, "the points of the schedule remain");
     assert_eq!(client.points().await.unwrap().1.schedules, []);
 }

@@ -81,14 +81,14 @@ impl History {
         let mut now = Moment::default();
         for name in USERS {
             let password = Some(hash_password(name).unwrap().into());
-            client.auth_change(AuthChange::UserAdd { name: name.into(), password }).await.unwrap();
+            client.change_auth(AuthChange::UserAdd { name: name.into(), password }).await.unwrap();
             now.passwords.insert(name, name.into());
         }
         client
-            .auth_change(AuthChange::UserGrant { name: "root".into(), role: "root".into() })
+            .change_auth(AuthChange::UserGrant { name: "root".into(), role: "root".into() })
             .await
             .unwrap();
-        client.auth_change(AuthChange::enable()).await.unwrap();
+        client.change_auth(AuthChange::enable()).await.unwrap();
         let first = dir.join("first");
         let refused = client.backup(&first, None, false).await.unwrap_err().to_string();
         assert!(refused.contains("2 passwords"), "{refused}");
@@ -124,7 +124,7 @@ impl History {
             Step::Put(key) => drop(client.put(key.to_string(), value).await.unwrap()),
             Step::Delete(key) => drop(client.delete(key.to_string()).await.unwrap()),
             Step::PutWithLease(key) => {
-                let lease = client.lease_grant(LEASE_TTL).await.unwrap();
+                let lease = client.grant_lease(LEASE_TTL).await.unwrap();
                 client
                     .put_with(PutRequest::new(key.to_string(), value).with_lease(lease))
                     .await
@@ -133,7 +133,7 @@ impl History {
             Step::Password(name) => {
                 let password = Some(hash_password(&value).unwrap().into());
                 client
-                    .auth_change(AuthChange::UserPassword { name: name.into(), password })
+                    .change_auth(AuthChange::UserPassword { name: name.into(), password })
                     .await
                     .unwrap();
                 self.now.passwords.insert(name, value);
@@ -232,7 +232,7 @@ async fn restore_and_use(file: &Path, plan: RestorePlan, then: &Moment) {
     assert_eq!(lasting(&all(&client).await), lasting(&then.keys), "{context}");
     for kv in lasting(&then.keys).iter().filter(|kv| kv.lease != 0) {
         assert_eq!(
-            client.lease_keep_alive(kv.lease).await.unwrap().1.granted,
+            client.keep_lease_alive(kv.lease).await.unwrap().1.granted,
             LEASE_TTL,
             "{context}"
         );

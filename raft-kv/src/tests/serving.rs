@@ -69,18 +69,18 @@ async fn a_lease_expires_unless_it_is_renewed() {
     let node = Node::create(config(dir.path(), "a")).await.unwrap();
     let client = node.client();
     eventually("the member leads", async || client.get("x").await.ok()).await;
-    let (_, id, ttl) = client.lease_grant_with(0, Duration::from_secs(1)).await.unwrap();
+    let (_, id, ttl) = client.grant_lease_with(0, Duration::from_secs(1)).await.unwrap();
     assert_eq!(ttl, Duration::from_secs(2));
     client.put_with(PutRequest { lease: id, ..put("leased", "v") }).await.unwrap();
     for _ in 0..6 {
         tokio::time::sleep(Duration::from_millis(500)).await;
-        client.lease_keep_alive(id).await.unwrap();
+        client.keep_lease_alive(id).await.unwrap();
     }
     assert!(value(&client, "leased").await.is_some());
     let (_, status) = client.lease_time_to_live(id, true).await.unwrap();
     assert_eq!(status.keys, ["leased"]);
     until("the key is gone", async || value(&client, "leased").await.is_none()).await;
-    assert!(client.lease_keep_alive(id).await.is_err());
+    assert!(client.keep_lease_alive(id).await.is_err());
     node.shutdown().await.unwrap();
 }
 

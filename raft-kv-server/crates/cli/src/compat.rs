@@ -7,8 +7,7 @@ use std::path::PathBuf;
 use raft_kv::certificates::UnlockKey;
 use raft_kv::config::{KeyPairFiles, PeerCertificates, Peers};
 use raft_kv::repair::{RecoverOptions, RecoverStatus, recover_from_quorum_loss};
-use raft_kv::serving::bind_error;
-use raft_kv::tls::{ClientPolicy, ExternalRights, TlsVersion};
+use raft_kv::serving::{ClientPolicy, ExternalRights, TlsVersion, bind_error};
 use raft_kv_server::api::ApiOptions;
 use raft_kv_server::listener::socket::{ListenUrl, Socket};
 

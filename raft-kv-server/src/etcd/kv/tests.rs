@@ -5,7 +5,7 @@ use futures_util::StreamExt;
 use raft_kv::auth::{AuthChange, Permission, PermissionKind};
 use raft_kv::certificates::{Identity, IssuedFor, NodeKey};
 use raft_kv::cluster::RaftRole;
-use raft_kv::tls::ClientCertificate;
+use raft_kv::serving::ClientCertificate;
 use raft_kv::{Client, Config, KeyRange, Leadership, Node, Role, Tuning};
 use raft_kv_grpc::etcdserverpb as pb;
 use raft_kv_grpc::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -45,7 +45,7 @@ impl TestCluster {
     }
 
     pub(crate) async fn auth(&self, change: AuthChange) {
-        self.node.local().auth_change(change).await.unwrap();
+        self.node.local().change_auth(change).await.unwrap();
     }
 
     /// See [`enable_auth`]. `bob` gets the keys from `b` to `c`.
@@ -72,7 +72,7 @@ pub(crate) async fn enable_auth(client: &Client, range: KeyRange) -> ClientCerti
         grant("bob", "b"),
         AuthChange::enable(),
     ] {
-        client.auth_change(change).await.unwrap();
+        client.change_auth(change).await.unwrap();
     }
     certificate_of(client, "bob").await
 }
@@ -394,7 +394,7 @@ async fn only_a_learner_that_waits_for_its_promotion_rejects_requests() {
 
     let addr = test_kit::free_addr().unwrap();
     let client = one.node.client();
-    client.member_add(&addr.to_string(), true).await.unwrap();
+    client.add_member(&addr.to_string(), true).await.unwrap();
     let token = client.join_token(Role::Manager).await.unwrap();
     let config =
         Config::new(one.dir.path().join("two"), "two", addr).join(token, [one.node.addr()]);

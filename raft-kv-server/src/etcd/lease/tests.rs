@@ -4,7 +4,7 @@ use futures_util::stream;
 use raft_kv::PutRequest;
 use raft_kv::auth::{AuthChange, hash_password};
 use raft_kv::limits::DEFAULT_REQUEST_TIMEOUT;
-use raft_kv::tls::ClientCertificate;
+use raft_kv::serving::ClientCertificate;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Code;

@@ -10,7 +10,7 @@ use raft_kv::backups::EtcdSnapshot;
 use raft_kv::certificates::Identity;
 use raft_kv::cluster::RaftRole;
 use raft_kv::config::FreeSpace;
-use raft_kv::tls::ClientCertificate;
+use raft_kv::serving::ClientCertificate;
 use raft_kv::{Role, Tuning};
 use raft_kv_grpc::etcdserverpb::alarm_request::AlarmAction as Action;
 use tonic::Code;

@@ -7,9 +7,8 @@
 
 use bytes::{Bytes, BytesMut};
 use prost::Message;
-use raft_kv::kv::{RevisionPart, WatchSet};
 use raft_kv::limits::{MAX_JSON_WATCH_MESSAGE_BYTES, MAX_WATCH_MESSAGE_BYTES};
-use raft_kv::serving::LogLimit;
+use raft_kv::serving::{LogLimit, RevisionPart, WatchSet};
 use raft_kv::{Error, Event, Header, Rejection, Revision};
 use raft_kv_grpc::codec;
 use raft_kv_grpc::etcdserverpb::WatchResponse;

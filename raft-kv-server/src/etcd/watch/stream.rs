@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::time::Duration;
 
-use raft_kv::kv::{RevisionEvents, WatchSet};
+use raft_kv::kv::RevisionEvents;
+use raft_kv::serving::WatchSet;
 use raft_kv::{Error, Header, KeyRange, LocalMember, NotDone, Revision, WatchBatch, limits};
 use raft_kv_grpc::etcdserverpb::watch_request::RequestUnion;
 use raft_kv_grpc::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};

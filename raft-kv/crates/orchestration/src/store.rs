@@ -49,7 +49,7 @@ pub trait KeyValueStore: Clone + Send + Sync + 'static {
 
     /// Grants the lease for a member's worker sessions, even while space is short. The store
     /// chooses the ID.
-    fn session_lease_grant(
+    fn grant_session_lease(
         &self,
         ttl: Duration,
     ) -> impl Future<Output = Result<LeaseId, Error>> + Send;
@@ -57,7 +57,7 @@ pub trait KeyValueStore: Clone + Send + Sync + 'static {
     /// Renews a lease. Returns
     /// [`Rejection::LeaseNotFound`](raft_kv_types::error::Rejection::LeaseNotFound) if it has
     /// ended.
-    fn lease_keep_alive(&self, id: LeaseId) -> impl Future<Output = Result<(), Error>> + Send;
+    fn keep_lease_alive(&self, id: LeaseId) -> impl Future<Output = Result<(), Error>> + Send;
 
     /// Encrypts the spec of the [secret](crate::ObjectKey::is_secret) with this ID.
     fn seal_secret(

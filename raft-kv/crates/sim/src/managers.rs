@@ -166,7 +166,7 @@ impl Manager {
     /// Waits for the lock, and schedules for a while. The lock is then released, or left to expire.
     async fn campaign(&self) -> Result<(), Error> {
         let store = self.orchestrator.store();
-        let lease = store.lease_grant(LOCK_TTL).await?;
+        let lease = store.grant_lease(LOCK_TTL).await?;
         let put = PutRequest::new(format!("{LOCK_PREFIX}{lease:x}"), "").with_lease(lease);
         let (joined, _) = store.txn(Txn::new().then([TxnOp::Put(put)])).await?;
         loop {
@@ -184,7 +184,7 @@ impl Manager {
         while self.chance(8) > 0 && self.renew(lease).await? {
             self.schedule(&fenced).await?;
         }
-        if self.chance(2) == 0 { store.lease_revoke(lease).await } else { Ok(()) }
+        if self.chance(2) == 0 { store.revoke_lease(lease).await } else { Ok(()) }
     }
 
     /// Waits for one step, and renews the lease. Returns whether to continue.
@@ -192,7 +192,7 @@ impl Manager {
         if !self.wait(0).await {
             return Ok(false);
         }
-        self.orchestrator.store().lease_keep_alive(lease).await.map(|()| true)
+        self.orchestrator.store().keep_lease_alive(lease).await.map(|()| true)
     }
 
     /// Changes the service now and then, and gives one of its slots a new task if it has none.

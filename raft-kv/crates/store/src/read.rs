@@ -54,7 +54,7 @@ pub use crate::tables::format::separate_value;
 use crate::tables::format::{StoredValue, load, load_meta, meta};
 use crate::tables::{StateView, Table};
 pub use crate::trust::{
-    had_other_members, node, nodes, predecessors, purge_plan, revocation, revoked_members,
+    had_other_members, node, nodes, plan_purge, predecessors, revocation, revoked_members,
     rotation_action, seal_step, sealing, standing, token, tokens, trusted,
 };
 use crate::{history, members, trust};
@@ -362,7 +362,7 @@ pub fn diff(view: &dyn StateView, request: &DiffRequest) -> StateResult<DiffPage
 
 /// Returns what an undo would do now. Rejected like the undo itself, except for conflicts and lack
 /// of space.
-pub fn undo_preview(view: &dyn StateView, request: &UndoRequest) -> StateResult<UndoPreview> {
+pub fn preview_undo(view: &dyn StateView, request: &UndoRequest) -> StateResult<UndoPreview> {
     split_rejection(undo::preview(view, request))
 }
 

@@ -56,13 +56,13 @@ pub async fn deploy(
     }
     let new = NewPoint::default().comment("before a deployment of the example orchestrator");
     for old in points(store).await?.iter().rev().skip(KEPT_POINTS - 1) {
-        match store.store().point_remove(&old.name).await {
+        match store.store().remove_point(&old.name).await {
             // Another deployment has removed it first.
             Ok(_) | Err(Error::Rejected(Rejection::ObjectNotFound { .. })) => {}
             Err(error) => return Err(error),
         }
     }
-    store.store().point_create(&point, new.expires(store.clock().now() + POINT_LIFETIME)).await?;
+    store.store().create_point(&point, new.expires(store.clock().now() + POINT_LIFETIME)).await?;
     replace(store, project, &wanted, None).await?;
     Ok(Some(point))
 }

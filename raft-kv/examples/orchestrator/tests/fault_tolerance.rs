@@ -355,7 +355,7 @@ async fn workers_that_a_backup_with_an_older_root_locks_out_return_with_their_ta
     let (client, key) = (cluster.client().await, BackupKey::generate());
     client.backup(cluster.path("backup").as_path(), Some(&key), false).await.unwrap();
 
-    client.ca_rotate(NewRotation::default()).await.unwrap();
+    client.rotate_ca(NewRotation::default()).await.unwrap();
     let roots =
         |worker| fs::read_to_string(cluster.path(&format!("w{worker}/certificate/cacert.pem")));
     let has_one_root = |worker| roots(worker).is_ok_and(|pem| pem.matches("BEGIN").count() == 1);

@@ -238,7 +238,7 @@ async fn failed_logins_are_logged_without_passwords() {
         AuthChange::UserGrant { name: "root".into(), role: "root".into() },
         AuthChange::enable(),
     ] {
-        node.client().auth_change(change).await.unwrap();
+        node.client().change_auth(change).await.unwrap();
     }
     let identity = Identity { cluster: node.cluster(), node: OTHER, role: Role::Client };
     let certificate = ClientCertificate::new(identity, Default::default())

@@ -314,7 +314,7 @@ impl AccessControl {
     }
 
     /// Changes users, roles or permissions.
-    pub(crate) async fn auth_change(
+    pub(crate) async fn change_auth(
         &self,
         origin: &RequestOrigin,
         mut change: AuthChange,
@@ -333,7 +333,7 @@ impl AccessControl {
     }
 
     /// Reads users, roles or permissions.
-    pub(crate) async fn auth_query(&self, query: AuthQuery, timeout: Duration) -> ServiceResult {
+    pub(crate) async fn query_auth(&self, query: AuthQuery, timeout: Duration) -> ServiceResult {
         self.member.barrier(timeout).await?;
         let view = self.member.read(|view| raft_kv_store::auth::query(view, &query))??;
         Ok((self.member.current_header()?, Response::Auth(view)))

@@ -50,22 +50,22 @@ impl Service {
             CaRequest::UnlockKeyRotate(key) => ca.rotate_unlock_key(key, timeout).await?,
 
             CaRequest::PurgePlan { purge, root } => {
-                CaResponse::Purge(ca.purge_plan(&purge, root).await?.into())
+                CaResponse::Purge(ca.plan_purge(&purge, root).await?.into())
             }
             CaRequest::Purge(purge) => CaResponse::Purge(ca.purge(purge, timeout).await?.into()),
             CaRequest::Keys => CaResponse::Keys(self.member.keyring.handed()),
 
             CaRequest::Tokens => ca.token_list()?,
             CaRequest::TokenCreate { role, issued_for, label, ttl, uses } => {
-                ca.token_create(role, issued_for, label, ttl, uses).await?
+                ca.create_token(role, issued_for, label, ttl, uses).await?
             }
-            CaRequest::TokenAdd(text) => ca.token_add(&text).await?,
-            CaRequest::TokenRotate(id) => ca.token_rotate(id).await?,
-            CaRequest::TokenRevoke(id) => ca.token_revoke(id).await?,
+            CaRequest::TokenAdd(text) => ca.add_token(&text).await?,
+            CaRequest::TokenRotate(id) => ca.rotate_token(id).await?,
+            CaRequest::TokenRevoke(id) => ca.revoke_token(id).await?,
             CaRequest::Token(id) => ca.with_text(id)?,
 
-            CaRequest::NodeRemove(id) => ca.node_remove(id).await?,
-            CaRequest::NodeReadmit(id) => ca.node_readmit(id).await?,
+            CaRequest::NodeRemove(id) => ca.remove_node(id).await?,
+            CaRequest::NodeReadmit(id) => ca.readmit_node(id).await?,
             CaRequest::FindMember(id) => CaResponse::Member(self.member.find_member(id)?),
 
             CaRequest::Renew { .. } | CaRequest::Watch => return Err(needs_connection()),

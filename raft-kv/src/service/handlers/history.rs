@@ -41,7 +41,7 @@ pub(crate) async fn diff(
     page.await.map(|(header, page)| (header, Response::Diff(page)))
 }
 
-pub(crate) async fn undo_preview(
+pub(crate) async fn preview_undo(
     member: &MemberContext,
     origin: &RequestOrigin,
     request: UndoRequest,
@@ -51,7 +51,7 @@ pub(crate) async fn undo_preview(
     let disk_limit = member.runtime.disk_outlook().await?.limit;
     let preview = origin.read_latest(member, timeout, move |view, caller| {
         read_authorized(view, caller, &AccessRequest::Command(&undo), true, || {
-            let preview = match read::undo_preview(view, &request)? {
+            let preview = match read::preview_undo(view, &request)? {
                 Ok(preview) => preview,
                 rejected => return Ok(rejected),
             };
@@ -63,7 +63,7 @@ pub(crate) async fn undo_preview(
     preview.await.map(|(header, preview)| (header, Response::UndoPreview(Box::new(preview))))
 }
 
-pub(crate) async fn rollback_check(
+pub(crate) async fn check_rollback(
     member: &MemberContext,
     origin: &RequestOrigin,
     point: String,

@@ -65,7 +65,7 @@ pub(crate) fn member_addresses(
 }
 
 /// Changes a member's name or address. Returns the members.
-pub(crate) async fn member_update(
+pub(crate) async fn update_member(
     member: &MemberContext,
     origin: &RequestOrigin,
     record: MemberRecord,

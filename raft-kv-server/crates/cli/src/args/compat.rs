@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use raft_kv::tls::TlsVersion;
+use raft_kv::serving::TlsVersion;
 use raft_kv_server::listener::socket::ListenUrl;
 
 #[derive(Args, Debug)]

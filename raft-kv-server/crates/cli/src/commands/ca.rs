@@ -28,7 +28,7 @@ pub async fn run(args: &CaArgs, output: &mut Output) -> Result<(), Failure> {
     match &args.command {
         CaCommand::Rotate(args) => rotate(connect, client, args, output).await,
         CaCommand::Abort { detach } => {
-            client.ca_abort().await?;
+            client.abort_ca_rotation().await?;
             RotationFollower::new(connect, client).run(!detach, output).await.map(drop)
         }
         CaCommand::Status { watch: true } => {
@@ -76,7 +76,7 @@ async fn rotate(
     let waits_for_all = args.deadline.is_some() || args.cross_cert.is_some();
     let skipped = if waits_for_all { BTreeSet::new() } else { unattended.ids() };
 
-    client.ca_rotate(NewRotation::default().root(custom_root).deadline(args.deadline)).await?;
+    client.rotate_ca(NewRotation::default().root(custom_root).deadline(args.deadline)).await?;
     let follower = RotationFollower::after(connect, client, &before).without_waiting_for(skipped);
     let after = follower.run(!args.detach, output).await?;
 

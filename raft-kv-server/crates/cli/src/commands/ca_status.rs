@@ -387,7 +387,7 @@ impl<'a> RotationFollower<'a> {
 
         if is_ours && is_pointless {
             // After a failure, the next round tries again, and the deadline still applies.
-            let _ = self.client.ca_stop_waiting(rotation.id).await;
+            let _ = self.client.stop_waiting_for_nodes(rotation.id).await;
         }
     }
 

@@ -12,7 +12,7 @@ use raft_kv::certificates::{
     IssuedFor, NodeKey, PemFiles, RenewalStatus, read_credentials_in, readmit_in, renew_once,
     write_credentials,
 };
-use raft_kv::tls::CERT_FILES;
+use raft_kv::serving::CERT_FILES;
 use raft_kv::unix_time::to_seconds;
 use raft_kv::{Client, Credentials, Error, Rejection, Role};
 use raft_kv_worker::certificate as worker;

@@ -1,6 +1,6 @@
 //! `check`: shows the damage in the data directory of a stopped member, and what to do about it.
 
-use raft_kv::cluster::Index;
+use raft_kv::cluster::LogIndex;
 use raft_kv::repair::{CheckReport, LogSummary, Problem, Severity, check_data_dir};
 use raft_kv::{ClusterId, NodeId, Revision, Term};
 use serde::Serialize;
@@ -93,9 +93,9 @@ struct ReportJson<'a> {
 struct LogJson {
     cluster: ClusterId,
     member: NodeId,
-    boundary: Index,
+    boundary: LogIndex,
     last_term: Term,
-    last_index: Index,
+    last_index: LogIndex,
     term: Term,
     whole: bool,
 }
@@ -103,7 +103,7 @@ struct LogJson {
 #[derive(Serialize)]
 struct StateJson {
     cluster: ClusterId,
-    applied: Index,
+    applied: LogIndex,
     applied_term: Term,
     revision: Revision,
     checksum: String,

@@ -63,7 +63,7 @@ pub(super) async fn run(
         return Err(root_is_known());
     }
 
-    let plan = client.purge_plan(purge.clone(), root.clone()).await?;
+    let plan = client.plan_purge(purge.clone(), root.clone()).await?;
     if !args.yes {
         let unattended = UnattendedNodes::find(connect, &client, &before).await?;
         let remaining = unattended.without(|id| plan.removes(id));
@@ -83,7 +83,7 @@ pub(super) async fn run(
     if root.is_some() {
         wait_for_data_key(&client).await?;
         let rotation = NewRotation::default().root(root).deadline(args.deadline).stolen(true);
-        client.ca_rotate(rotation).await?;
+        client.rotate_ca(rotation).await?;
     }
     let rotated = match RotationFollower::after(connect, client, &before).run(true, output).await {
         // After an incomplete rotation, the root is replaced, although nodes are excluded.

@@ -233,7 +233,7 @@ pub async fn undo(args: &UndoArgs, output: &mut Output) -> Result<(), Failure> {
     let given = args.reason.text.as_ref().map_or(String::new(), |text| format!(": {text}"));
     let reason = format!("undo of revision {revision}{given}");
     let client = connect(&args.connect).await?.with_reason(reason);
-    let (_, preview) = client.undo_preview(request.clone()).await?;
+    let (_, preview) = client.preview_undo(request.clone()).await?;
     if args.dry_run {
         let force = if preview.conflicting_keys > 0 && !args.force {
             " if you confirm or add --force"

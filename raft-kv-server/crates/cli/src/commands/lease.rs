@@ -35,7 +35,7 @@ async fn grant(
     output: &mut Output,
 ) -> Result<(), Failure> {
     let requested = Duration::from_secs(seconds.max(0).unsigned_abs());
-    let (header, id, ttl) = client.lease_grant_with(id, requested).await?;
+    let (header, id, ttl) = client.grant_lease_with(id, requested).await?;
 
     output.print(
         || Summary::LeaseGranted {
@@ -48,7 +48,7 @@ async fn grant(
 }
 
 async fn revoke(client: &Client, id: LeaseId, output: &mut Output) -> Result<(), Failure> {
-    let header = client.lease_revoke(id).await?;
+    let header = client.revoke_lease(id).await?;
     output.print(
         || Summary::LeaseRevoked { id: lease_json(id), revision: header.revision },
         || format!("lease {} revoked", lease_text(id)),
@@ -90,7 +90,7 @@ async fn keep_alive(
     let mut granted = Duration::ZERO;
     let mut missed = 0;
     loop {
-        let renewed = match client.lease_keep_alive(id).await {
+        let renewed = match client.keep_lease_alive(id).await {
             Ok((_, status)) => Ok(existing(status, id)?),
             Err(error) => Err(Failure::from(error)),
         };

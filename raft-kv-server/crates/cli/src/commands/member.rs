@@ -6,7 +6,7 @@ use raft_kv::certificates::CLUSTER_TOKEN_ID;
 use raft_kv::cluster::{Member, MemberField, MemberRecord, MemberRole};
 use raft_kv::config::{check_addr, check_name};
 use raft_kv::monitoring::Info;
-use raft_kv::quota::check_room;
+use raft_kv::serving::check_room;
 use raft_kv::{Client, NodeId, Rejection};
 
 use crate::args::{ConnectArgs, MemberArgs, MemberCommand, parse_endpoint};
@@ -67,13 +67,13 @@ async fn update(
     let record = known.ok_or(Rejection::MemberNotFound { id })?.record;
 
     let what = format!("now has the address {addr}");
-    let (_, members) = client.member_update(MemberRecord { addr, ..record }).await?;
+    let (_, members) = client.update_member(MemberRecord { addr, ..record }).await?;
     print_change(client, id, &what, &members, output).await
 }
 
 async fn promote(client: &Client, member: &str, output: &mut Output) -> Result<(), Failure> {
     let id = resolve(client, member).await?;
-    let (_, members) = client.member_promote(id).await?;
+    let (_, members) = client.promote_member(id).await?;
     print_change(client, id, "is now a voter", &members, output).await
 }
 
@@ -92,7 +92,7 @@ async fn remove(
         found => found?,
     };
 
-    let (_, remaining) = client.member_remove(id, force).await?;
+    let (_, remaining) = client.remove_member(id, force).await?;
     let what = "is permanently removed; its data directory can be deleted";
     print_change(client, id, what, &remaining, output).await
 }

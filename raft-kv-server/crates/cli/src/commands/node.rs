@@ -27,7 +27,7 @@ pub async fn run(args: &NodeArgs, output: &mut Output) -> Result<(), Failure> {
         }
         NodeCommand::Rm { node } => {
             let node = nodes.find(node)?;
-            client.node_remove(node.id()).await?;
+            client.remove_node(node.id()).await?;
             let id = node.id();
             let name = node.name();
             output.print(
@@ -62,7 +62,7 @@ async fn readmit(
     node: &NodeView,
     output: &mut Output,
 ) -> Result<(), Failure> {
-    client.node_readmit(node.id()).await?;
+    client.readmit_node(node.id()).await?;
     let id = node.id();
     let name = node.name();
     let what = match node.role() {

@@ -27,7 +27,7 @@ pub async fn run(args: &PasswdArgs, output: &mut Output) -> Result<(), Failure> 
     let client = connect(&args.connect).await?;
     let hash = hash_password(&password)?.into();
     client
-        .auth_change(AuthChange::UserPassword { name: name.clone(), password: Some(hash) })
+        .change_auth(AuthChange::UserPassword { name: name.clone(), password: Some(hash) })
         .await?;
     // As in etcd, the change has no effect on such a user.
     if let Err(Error::Rejected(Rejection::Auth(AuthRejection::Failed))) =

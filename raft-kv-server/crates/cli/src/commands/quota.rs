@@ -18,7 +18,7 @@ use crate::output::retention::{history_json, history_text};
 pub async fn run(args: &QuotaArgs, output: &mut Output) -> Result<(), Failure> {
     let client = connect(&args.connect).await?;
     let (header, usage) = match &args.command {
-        QuotaCommand::Set { quota } => client.quota_set(quota.0).await?,
+        QuotaCommand::Set { quota } => client.set_quota(quota.0).await?,
         QuotaCommand::History(limits) => return history(&client, limits, output).await,
     };
     output.print(|| QuotaJson { usage, revision: header.revision }, || usage_text(&usage))
@@ -38,7 +38,7 @@ async fn history(
             revisions: limits.revisions.map_or(before.revisions, |revisions| revisions.0),
             bytes: limits.bytes.unwrap_or(before.bytes),
         };
-        (_, usage) = client.retention_set(new).await?;
+        (_, usage) = client.set_retention(new).await?;
     }
     output.print(|| history_json(&usage), || history_text(&usage))
 }

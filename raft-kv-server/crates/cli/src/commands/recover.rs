@@ -5,7 +5,7 @@
 use std::path::Path;
 
 use raft_kv::certificates::PurgeReport;
-use raft_kv::cluster::{Index, Member, MemberRole};
+use raft_kv::cluster::{LogIndex, Member, MemberRole};
 use raft_kv::repair::{
     RecoverOptions, RecoverStatus, Recovery, recover_from_quorum_loss, survey_recovery,
 };
@@ -104,9 +104,9 @@ struct OldEpochJson<'a> {
     others: Vec<OtherMemberJson<'a>>,
     without_log: bool,
     term: Term,
-    last_durable: Index,
-    last_committed: Index,
-    applied: Index,
+    last_durable: LogIndex,
+    last_committed: LogIndex,
+    applied: LogIndex,
     uncertain: u64,
     revision: Revision,
 }

@@ -81,7 +81,7 @@ async fn create_point(
     new: NewPoint,
     output: &mut Output,
 ) -> Result<(), Failure> {
-    let (_, point) = client.point_create(name, new).await?;
+    let (_, point) = client.create_point(name, new).await?;
     output.print(
         || point_json(&point),
         || format!("created rollback point {} at revision {}\n", point.name, point.revision),
@@ -114,7 +114,7 @@ async fn show_point(client: &Client, name: &str, output: &mut Output) -> Result<
 }
 
 async fn remove_point(client: &Client, name: &str, output: &mut Output) -> Result<(), Failure> {
-    let (_, point) = client.point_remove(name).await?;
+    let (_, point) = client.remove_point(name).await?;
     output.print(
         || Summary::PointRemoved { name: &point.name, removed: true },
         || format!("rollback point {} removed\n", point.name),
@@ -136,7 +136,7 @@ async fn schedule(
         )));
     };
 
-    client.point_schedule(PointSchedule { name: name.to_owned(), every, keep }).await?;
+    client.set_point_schedule(PointSchedule { name: name.to_owned(), every, keep }).await?;
     output.print(
         || Summary::Scheduled { name, every: every.as_secs(), keep },
         || {
@@ -147,7 +147,7 @@ async fn schedule(
 }
 
 async fn unschedule(client: &Client, name: &str, output: &mut Output) -> Result<(), Failure> {
-    client.point_unschedule(name).await?;
+    client.remove_point_schedule(name).await?;
     output.print(
         || Summary::Unscheduled { name, ended: true },
         || format!("schedule {name} removed; its rollback points stay\n"),
@@ -325,7 +325,7 @@ async fn preview(
     let is_dry_run = purpose == Preview::DryRun;
     if is_dry_run && let Some(point) = target.point_name() {
         let prefix = Some(prefix.clone()).filter(|prefix| !prefix.is_empty());
-        client.rollback_check(point, prefix, secrets).await?;
+        client.check_rollback(point, prefix, secrets).await?;
     } else if is_dry_run {
         output.advise("without a rollback point, a dry run does not check limits or permissions");
     }

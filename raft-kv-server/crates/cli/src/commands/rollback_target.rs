@@ -89,11 +89,11 @@ impl Target {
             .at(revision)
             .expires(SystemTime::now() + ROLLBACK_TIMEOUT)
             .comment("temporary point for a rollback");
-        client.point_create(&name, point).await?;
+        client.create_point(&name, point).await?;
 
         let result = client.rollback_with(&name, prefix, secrets).await;
         // Only administrators can remove points. If this fails, the point expires.
-        let _ = client.point_remove(&name).await;
+        let _ = client.remove_point(&name).await;
         Ok(result?.1)
     }
 }

@@ -36,7 +36,7 @@ pub async fn run(args: &TokenArgs, output: &mut Output) -> Result<(), Failure> {
             let issued_for = to_issued_for(issued_for);
 
             let client = connect(connection).await?;
-            let (id, text) = client.token_create(role, issued_for, label, expires.0, *uses).await?;
+            let (id, text) = client.create_token(role, issued_for, label, expires.0, *uses).await?;
             print_token(&client, &id, role, &text, secret_output, output).await
         }
         TokenCommand::Add { token_file, connection } => {
@@ -60,7 +60,7 @@ async fn add(
     };
     let token = text.parse::<ClusterToken>()?;
 
-    connect(connection).await?.token_add(&token).await?;
+    connect(connection).await?.add_token(&token).await?;
     output.print(
         || Summary::Added { id: CLUSTER_TOKEN_ID, added: true },
         || {
@@ -94,7 +94,7 @@ async fn rotate(
     } else {
         role_of_token(&client, token).await?
     };
-    let (id, text) = client.token_rotate(token).await?;
+    let (id, text) = client.rotate_token(token).await?;
     print_token(&client, &id, role, &text, secret_output, output).await?;
 
     if let Some(file) = token_file {
@@ -108,7 +108,7 @@ async fn revoke(connection: &ConnectArgs, token: &str, output: &mut Output) -> R
     // This fails if no token has the ID.
     role_of_token(&client, token).await?;
 
-    client.token_revoke(token).await?;
+    client.revoke_token(token).await?;
     output.print(
         || Summary::Revoked { id: token, revoked: true },
         || format!("token {token} revoked: nodes can no longer join with it"),

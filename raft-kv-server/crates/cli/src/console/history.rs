@@ -191,7 +191,7 @@ async fn change_content(console: &Console, fields: &Fields) -> Result<Markup, Fa
     })
 }
 
-pub async fn undo_preview(console: Shared, fields: Fields) -> Response {
+pub async fn preview_undo(console: Shared, fields: Fields) -> Response {
     console.page(HISTORY, undo_content(&console, &fields).await)
 }
 
@@ -199,7 +199,7 @@ async fn undo_content(console: &Console, fields: &Fields) -> Result<Markup, Fail
     let scope = Scope::of(fields)?;
     let revision = fields.revision("revision")?;
     let (_, preview) =
-        console.client.undo_preview(UndoRequest::new(revision).range(scope.range.clone())).await?;
+        console.client.preview_undo(UndoRequest::new(revision).range(scope.range.clone())).await?;
     let has_conflicts = preview.conflicting_keys > 0;
     Ok(html! {
         h1 { "Undo revision " (revision) }

@@ -55,7 +55,7 @@ fn pages(console: Console) -> Router {
         .route("/delete", post(keys::delete))
         .route("/history", get(history::timeline))
         .route("/change", get(history::change))
-        .route("/undo", get(history::undo_preview).post(history::undo))
+        .route("/undo", get(history::preview_undo).post(history::undo))
         .route("/rollback", get(history::rollback_preview).post(history::rollback))
         .route("/points", get(points::page).post(points::create))
         .route("/tasks", get(tasks::overview))

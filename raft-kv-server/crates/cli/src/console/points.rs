@@ -18,7 +18,7 @@ pub async fn create(console: Shared, body: Bytes) -> Response {
     let form = Fields::parse(&body);
     let (name, comment) = (form.text("name"), form.text("comment"));
 
-    match console.client.point_create(name, NewPoint::default().comment(comment)).await {
+    match console.client.create_point(name, NewPoint::default().comment(comment)).await {
         Ok(_) => console.next_page(POINTS, Ok("points".to_owned())),
         Err(error) => console.error_page(POINTS, &error.into(), create_form(name, comment)),
     }

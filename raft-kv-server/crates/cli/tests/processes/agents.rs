@@ -8,7 +8,7 @@ use std::time::Duration;
 use raft_kv::certificates::{NewRotation, credentials_of};
 use raft_kv::orchestration::session::SessionSettings;
 use raft_kv::orchestration::{Orchestrator, SystemClock, Task, WorkerState};
-use raft_kv::tls::{ENROLLMENT_NAME, TLS_NAME};
+use raft_kv::serving::{ENROLLMENT_NAME, TLS_NAME};
 use raft_kv::{Role, testing};
 use raft_kv_grpc::worker_client::{channel, connect};
 use raft_kv_pki::tls::enrollment_tls_config;
@@ -89,7 +89,7 @@ async fn a_worker_enrolls_follows_a_rotation_and_calls_its_manager() {
         }
     });
     let mut cache = orchestrator.cache().await.unwrap();
-    client.ca_rotate(NewRotation::default()).await.unwrap();
+    client.rotate_ca(NewRotation::default()).await.unwrap();
     with_deadline("the worker runs a task with a certificate of the new root", async {
         while client.ca_status().await.unwrap().rotation.is_some() {
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -102,7 +102,7 @@ async fn a_worker_enrolls_follows_a_rotation_and_calls_its_manager() {
     })
     .await;
 
-    client.node_remove(id).await.unwrap();
+    client.remove_node(id).await.unwrap();
     let ended = with_deadline("a removed worker ends", working).await.unwrap();
     assert!(ended.to_string().contains("was removed"), "{ended}");
 }
@@ -269,7 +269,7 @@ async fn a_worker_behind_a_load_balancer_needs_one_connection_and_learns_no_addr
 
     let certificate = || std::fs::read(dir.path().join("cert.pem")).unwrap();
     let old = certificate();
-    client.ca_rotate(NewRotation::default()).await.unwrap();
+    client.rotate_ca(NewRotation::default()).await.unwrap();
     work_until("a new certificate", &mut agent, |_| certificate() != old).await;
     work_until("one connection", &mut agent, |it| it.manager().is_some() && connections() == 1)
         .await;

@@ -127,7 +127,7 @@ fn no_secret_is_stored_unencrypted() {
         let grant = AuthChange::UserGrant { name: "root".into(), role: "root".into() };
         let enable = AuthChange::enable();
         for change in [add("root"), add("alice"), grant, enable] {
-            client.auth_change(change).await.unwrap();
+            client.change_auth(change).await.unwrap();
         }
         client.authenticate("root", "a password").await.unwrap();
         client.authenticate("root", "another").await.unwrap_err();
@@ -370,12 +370,12 @@ fn key_rotation_survives_killed_members() {
         for number in 0..users {
             let name = format!("user{number}");
             let password = Some(hash.clone().into());
-            client.auth_change(AuthChange::UserAdd { name, password }).await.unwrap();
+            client.change_auth(AuthChange::UserAdd { name, password }).await.unwrap();
         }
         let root = AuthChange::UserAdd { name: "root".into(), password: Some(hash.clone().into()) };
         let grant = AuthChange::UserGrant { name: "root".into(), role: "root".into() };
         for change in [root, grant, AuthChange::enable()] {
-            client.auth_change(change).await.unwrap();
+            client.change_auth(change).await.unwrap();
         }
     });
     let created = cli(&members[0], "", &["token", "create", "manager"]).json();

@@ -52,9 +52,9 @@ async fn client_of(data_dir: &Path) -> Client {
 
 async fn add_user(client: &Client, name: &str, role: &str) {
     let password = Some(hash_password("password").unwrap().into());
-    client.auth_change(AuthChange::UserAdd { name: name.into(), password }).await.unwrap();
+    client.change_auth(AuthChange::UserAdd { name: name.into(), password }).await.unwrap();
     client
-        .auth_change(AuthChange::UserGrant { name: name.into(), role: role.into() })
+        .change_auth(AuthChange::UserGrant { name: name.into(), role: role.into() })
         .await
         .unwrap();
 }
@@ -62,11 +62,11 @@ async fn add_user(client: &Client, name: &str, role: &str) {
 /// Adds the users root and app, which may use the key `k`.
 async fn enable_authentication(client: &Client) {
     let permission = Permission { kind: PermissionKind::ReadWrite, range: KeyRange::key("k") };
-    client.auth_change(AuthChange::RoleAdd { role: "app".into() }).await.unwrap();
-    client.auth_change(AuthChange::RoleGrant { role: "app".into(), permission }).await.unwrap();
+    client.change_auth(AuthChange::RoleAdd { role: "app".into() }).await.unwrap();
+    client.change_auth(AuthChange::RoleGrant { role: "app".into(), permission }).await.unwrap();
     add_user(client, "app", "app").await;
     add_user(client, "root", "root").await;
-    client.auth_change(AuthChange::enable()).await.unwrap();
+    client.change_auth(AuthChange::enable()).await.unwrap();
 }
 
 /// All that the attacker has.
@@ -187,7 +187,7 @@ async fn one_command_takes_the_cluster_back() {
     let folder = folder.path();
     let own = client_of(&members[0].data_dir).await;
     let cluster_token = ClusterToken::generate();
-    own.token_add(&cluster_token).await.unwrap();
+    own.add_token(&cluster_token).await.unwrap();
     enable_authentication(&own).await;
     let app = ClientFiles::issue(&members[0], "app", folder, &["--user", "app"]);
     let laptop = ClientFiles::issue(&members[0], "laptop", folder, &["--admin"]);

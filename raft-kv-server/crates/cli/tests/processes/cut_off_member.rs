@@ -124,8 +124,8 @@ fn grpc_clients_are_sent_elsewhere() {
     block_on(async {
         let (client, channel) =
             (cluster.healthy_client().await, cluster.admin.channel(&[&cluster.last]));
-        let holder = client.lease_grant(LONG_TTL).await.unwrap();
-        let waiter = client.lease_grant(LONG_TTL).await.unwrap();
+        let holder = client.grant_lease(LONG_TTL).await.unwrap();
+        let waiter = client.grant_lease(LONG_TTL).await.unwrap();
         let renew = async || {
             let requests =
                 stream::iter([LeaseKeepAliveRequest { id: waiter }]).chain(stream::pending());
@@ -201,7 +201,7 @@ fn clients_of_the_crate_continue_elsewhere() {
     let cluster = Cluster::start();
     block_on(async {
         let client = cluster.healthy_client().await;
-        let lease = client.lease_grant(LONG_TTL).await.unwrap();
+        let lease = client.grant_lease(LONG_TTL).await.unwrap();
         let renewer = cluster.client_of_last().await;
         let mut watch = cluster.client_of_last().await.watch_key("k").await.unwrap();
         let (archiver, (status, mut statuses)) =
@@ -219,7 +219,7 @@ fn clients_of_the_crate_continue_elsewhere() {
             statuses.wait_for(Option::is_some).await.unwrap();
             cluster.cut_off();
             let revision = client.put("k", "after the cut").await.unwrap();
-            renewer.lease_keep_alive(lease).await.unwrap();
+            renewer.keep_lease_alive(lease).await.unwrap();
             let event = watch.next().await.unwrap().unwrap();
             assert_eq!(event.kv.mod_revision, revision);
             statuses.wait_for(|archived| *archived >= Some(revision)).await.unwrap();

@@ -71,7 +71,7 @@ impl HostileWorkerFixture {
         let client = first.node.client();
         client.put_with(PutRequest::new("user/key", "user-value")).await.unwrap();
         client
-            .token_create(Role::Manager, IssuedFor::Anyone, "new-manager", None, None)
+            .create_token(Role::Manager, IssuedFor::Anyone, "new-manager", None, None)
             .await
             .unwrap();
         let dispatcher = Dispatcher::new(orch.clone(), SessionSettings::default());

@@ -34,7 +34,7 @@ async fn lock_has_one_holder_at_a_time() {
         async move { service.lock(Request::new(LockRequest { name: "l".into(), lease })).await }
     };
     for lease in [1, 2, 3, 4] {
-        member.kv.lease_grant_with(lease, Duration::from_secs(60)).await.unwrap();
+        member.kv.grant_lease_with(lease, Duration::from_secs(60)).await.unwrap();
     }
     let first = lock(1).await.unwrap().into_inner();
     assert_eq!(first.key, "l/1");
@@ -50,7 +50,7 @@ async fn lock_has_one_holder_at_a_time() {
     gone.abort();
     until_keys(&member, "l/", 3).await;
     // A caller whose lease expires while it waits does not get the lock.
-    member.kv.lease_revoke(2).await.unwrap();
+    member.kv.revoke_lease(2).await.unwrap();
     assert!(!third.is_finished() && !second.is_finished());
     service.unlock(Request::new(UnlockRequest { key: first.key })).await.unwrap();
     assert_eq!(
@@ -77,7 +77,7 @@ async fn election_has_one_leader() {
     };
     let name = || Request::new(LeaderRequest { name: "e".into() });
     for lease in [1, 2] {
-        member.kv.lease_grant_with(lease, Duration::from_secs(60)).await.unwrap();
+        member.kv.grant_lease_with(lease, Duration::from_secs(60)).await.unwrap();
     }
     assert_eq!(
         rejection(service.leader(name()).await),
@@ -125,7 +125,7 @@ async fn waiting_callers_are_checked_again_when_permissions_change() {
     let bob = enable_auth(&member.kv, KeyRange::prefix("l/")).await;
     let service = &member.service;
     for lease in [1, 2, 3] {
-        member.kv.lease_grant_with(lease, Duration::from_secs(60)).await.unwrap();
+        member.kv.grant_lease_with(lease, Duration::from_secs(60)).await.unwrap();
     }
     service.lock(by(&bob, LockRequest { name: "l".into(), lease: 1 })).await.unwrap();
     let (etcd, request) = (service.clone(), by(&bob, LockRequest { name: "l".into(), lease: 2 }));
@@ -140,14 +140,14 @@ async fn waiting_callers_are_checked_again_when_permissions_change() {
     for number in 0..30 {
         member
             .kv
-            .auth_change(AuthChange::RoleAdd { role: format!("other{number}") })
+            .change_auth(AuthChange::RoleAdd { role: format!("other{number}") })
             .await
             .unwrap();
     }
     until_keys(&member, "l/", 3).await;
     assert!(!lock.is_finished() && !campaign.is_finished());
     let revoke = AuthChange::UserRevoke { name: "bob".into(), role: "b".into() };
-    member.kv.auth_change(revoke).await.unwrap();
+    member.kv.change_auth(revoke).await.unwrap();
     let denied = (Code::PermissionDenied, "etcdserver: permission denied".to_owned());
     let ended = async |waits: tokio::task::JoinHandle<Result<(), Status>>| {
         tokio::time::timeout(TIMEOUT, waits).await.expect("it ends").unwrap()
@@ -162,7 +162,7 @@ async fn waiting_callers_are_checked_again_when_permissions_change() {
 async fn a_lock_that_exceeds_the_quota_leaves_no_lease() {
     let member = TestMember::new().await;
     let bob = enable_auth(&member.kv, KeyRange::span("a", "z")).await;
-    member.kv.quota_set(Some(1)).await.unwrap();
+    member.kv.set_quota(Some(1)).await.unwrap();
 
     let locked = member.service.lock(by(&bob, LockRequest { name: "full".into(), lease: 0 })).await;
     assert!(locked.unwrap_err().message().contains("space exceeded"));

@@ -23,7 +23,7 @@ async fn after_rollback() -> (TestMember, Revision) {
             .put_all(["a", "b"].map(|prefix| (format!("{prefix}/{number}"), vec![1; VALUE_BYTES])))
             .await;
     }
-    member.kv.point_create("good", Default::default()).await.unwrap();
+    member.kv.create_point("good", Default::default()).await.unwrap();
     member.kv.delete_with(DeleteRequest::prefix("a/")).await.unwrap();
     member.kv.delete_with(DeleteRequest::prefix("b/")).await.unwrap();
 

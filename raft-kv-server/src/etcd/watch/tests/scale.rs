@@ -5,7 +5,7 @@ use std::time::Instant;
 use http_body_util::BodyExt;
 use raft_kv::certificates::Identity;
 use raft_kv::limits::MAX_KEY_BYTES;
-use raft_kv::tls::ClientCertificate;
+use raft_kv::serving::ClientCertificate;
 use raft_kv::{Error, NodeId, NotDone, Role};
 use raft_kv_grpc::codec;
 use tower::Service;

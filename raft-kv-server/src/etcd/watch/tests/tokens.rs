@@ -22,7 +22,7 @@ async fn logged_in(member: &TestMember) -> String {
         AuthChange::UserGrant { name: "root".into(), role: "root".into() },
         AuthChange::enable(),
     ] {
-        member.kv.auth_change(change).await.unwrap();
+        member.kv.change_auth(change).await.unwrap();
     }
     member.kv.authenticate("root", "p").await.unwrap().1
 }
@@ -47,7 +47,7 @@ async fn invalid_tokens_cancel_watchers() {
     let password = Some(hash_password("q").unwrap().into());
     member
         .kv
-        .auth_change(AuthChange::UserPassword { name: "root".into(), password })
+        .change_auth(AuthChange::UserPassword { name: "root".into(), password })
         .await
         .unwrap();
     assert_eq!(kind(&root.next().await), format!("canceled 0, compacted 0 {BAD_TOKEN}"));
@@ -73,7 +73,7 @@ async fn streams_without_a_login_end_once_one_is_required() {
     assert!(stays(&mut root).await);
     let password = Some(hash_password("q").unwrap().into());
     let change = AuthChange::UserPassword { name: "root".into(), password };
-    member.kv.auth_change(change).await.unwrap();
+    member.kv.change_auth(change).await.unwrap();
     root.await;
 }
 
@@ -87,7 +87,7 @@ async fn a_token_does_not_expire_while_its_stream_is_open() {
     assert_eq!(stream.created(watch("k")).await, 0);
     tokio::time::sleep(2 * ttl).await;
     assert!(member.kv.caller(Some(&idle), None).is_err());
-    member.kv.auth_change(AuthChange::RoleAdd { role: "r".into() }).await.unwrap();
+    member.kv.change_auth(AuthChange::RoleAdd { role: "r".into() }).await.unwrap();
     assert_eq!(stream.created(watch("l")).await, 1, "the first watcher is not canceled");
 }
 
@@ -117,7 +117,7 @@ async fn errors_unrelated_to_tokens_cancel_no_watcher() {
     assert_eq!(client.created(watch("k")).await, 0);
     *fails.lock() = Some(Status::unavailable("etcdserver: no leader"));
     let role = AuthChange::RoleAdd { role: "r".into() };
-    member.kv.auth_change(role).await.unwrap();
+    member.kv.change_auth(role).await.unwrap();
     let ended = client.next_or_end().await.unwrap().unwrap_err();
     assert_eq!((ended.code(), ended.message()), (Code::Unavailable, "etcdserver: no leader"));
 }

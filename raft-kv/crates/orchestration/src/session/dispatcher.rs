@@ -17,7 +17,7 @@ use super::presence::Presence;
 use super::registry::{SessionId, SessionRegistry, TaskChange};
 use super::report_queue::ReportQueue;
 use super::types::{SessionOpening, SessionSettings};
-use super::worker_session::Session;
+use super::worker_session::WorkerSession;
 use super::worker_state::WorkerView;
 use super::write_limiter::WriteLimiter;
 use crate::store::{Clock, KeyValueStore, WatchStream};
@@ -122,7 +122,7 @@ impl<S: KeyValueStore, C: Clock> Dispatcher<S, C> {
     /// [`Rejection::InUse`] if another process has the worker's session,
     /// [`Rejection::TooManySessions`], [`Rejection::Invalid`] for the description,
     /// [`NotDone::LimitReached`] if the node has written too much, and errors of the store.
-    pub async fn open(&self, opening: SessionOpening) -> Result<Session<S, C>, Error> {
+    pub async fn open(&self, opening: SessionOpening) -> Result<WorkerSession<S, C>, Error> {
         let (inner, node) = (&self.0, opening.node);
         let _turn = inner.openings.turn(node).await;
 
@@ -135,7 +135,7 @@ impl<S: KeyValueStore, C: Clock> Dispatcher<S, C> {
         let signal = inner.registry.add(node, id, inner.settings.max_sessions)?;
         // From here on, dropping the session also removes it from the registry, for example after
         // an error.
-        let mut session = Session::new(inner.clone(), sealer.clone(), node, id, signal);
+        let mut session = WorkerSession::new(inner.clone(), sealer.clone(), node, id, signal);
 
         // The description is stored before the session, because the session makes the worker ready.
         // A worker's first description must never be delayed by the write limit, but later

@@ -31,6 +31,6 @@ pub use dispatcher::Dispatcher;
 pub use node_monitor::{NodeMonitor, is_outage, monitor_nodes};
 pub use token::TOKEN_BYTES;
 pub use types::{AssignedTask, RequiredObject, SessionOpening, SessionSettings, SessionUpdate};
-pub use worker_session::{Session, SessionHandle};
+pub use worker_session::{SessionHandle, WorkerSession};
 
 pub use crate::layout::node_with_session;

@@ -247,7 +247,7 @@ impl<S: KeyValueStore, C: Clock> Presence<S, C> {
 
         let confirmed = self.clock.uptime();
         let ttl = self.settings.heartbeat * slowdown * MEMBER_LEASE_HEARTBEATS;
-        let id = self.store.session_lease_grant(ttl).await?;
+        let id = self.store.grant_session_lease(ttl).await?;
         self.state.lock().leases.insert(slowdown, MemberLease { id, confirmed });
         Ok(id)
     }
@@ -273,7 +273,7 @@ impl<S: KeyValueStore, C: Clock> Presence<S, C> {
         };
 
         let sent = self.clock.uptime();
-        match self.store.lease_keep_alive(id).await {
+        match self.store.keep_lease_alive(id).await {
             Ok(()) => {
                 let leases = &mut self.state.lock().leases;
                 if let Some(lease) = leases.get_mut(&slowdown).filter(|lease| lease.id == id) {

@@ -28,7 +28,7 @@ const TURN_TIME: Duration = Duration::from_millis(50);
 /// A worker session. It ends when dropped. The node still counts as connected until its heartbeats
 /// time out.
 #[derive(Debug)]
-pub struct Session<S: KeyValueStore, C: Clock> {
+pub struct WorkerSession<S: KeyValueStore, C: Clock> {
     handle: SessionHandle<S, C>,
     sealer: Arc<TokenSealer>,
     signal: watch::Receiver<SessionSignal>,
@@ -65,14 +65,14 @@ struct SessionContext<S: KeyValueStore, C: Clock> {
     description: Mutex<Option<WorkerDescription>>,
 }
 
-impl<S: KeyValueStore, C: Clock> Drop for Session<S, C> {
+impl<S: KeyValueStore, C: Clock> Drop for WorkerSession<S, C> {
     fn drop(&mut self) {
         let context = &self.handle.0;
         context.inner.registry.remove(context.node, context.id);
     }
 }
 
-impl<S: KeyValueStore, C: Clock> Session<S, C> {
+impl<S: KeyValueStore, C: Clock> WorkerSession<S, C> {
     pub(super) fn new(
         inner: Arc<DispatcherInner<S, C>>,
         sealer: Arc<TokenSealer>,

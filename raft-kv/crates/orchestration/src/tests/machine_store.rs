@@ -114,11 +114,11 @@ impl KeyValueStore for MachineStore {
         Ok(EmptyWatch)
     }
 
-    async fn session_lease_grant(&self, _: Duration) -> Result<LeaseId, Error> {
+    async fn grant_session_lease(&self, _: Duration) -> Result<LeaseId, Error> {
         unreachable!("the typed layer uses no leases")
     }
 
-    async fn lease_keep_alive(&self, _: LeaseId) -> Result<(), Error> {
+    async fn keep_lease_alive(&self, _: LeaseId) -> Result<(), Error> {
         unreachable!("the typed layer uses no leases")
     }
 

@@ -64,7 +64,7 @@ impl MemberStore {
     ///
     /// # Errors
     /// Those of a client.
-    pub async fn lease_grant(&self, ttl: Duration) -> Result<LeaseId, Error> {
+    pub async fn grant_lease(&self, ttl: Duration) -> Result<LeaseId, Error> {
         self.grant(|id| Command::LeaseGrant { id, ttl: lease_seconds(ttl) }).await
     }
 
@@ -72,7 +72,7 @@ impl MemberStore {
     ///
     /// # Errors
     /// Those of a client.
-    pub async fn lease_revoke(&self, id: LeaseId) -> Result<(), Error> {
+    pub async fn revoke_lease(&self, id: LeaseId) -> Result<(), Error> {
         self.change(Command::LeaseRevoke { id }).await.map(drop)
     }
 
@@ -115,11 +115,11 @@ impl KeyValueStore for MemberStore {
         Ok(MemberEvents { mailbox: self.mailbox.clone(), key, batches })
     }
 
-    async fn session_lease_grant(&self, ttl: Duration) -> Result<LeaseId, Error> {
+    async fn grant_session_lease(&self, ttl: Duration) -> Result<LeaseId, Error> {
         self.grant(|id| Command::SessionLeaseGrant { id, ttl: lease_seconds(ttl) }).await
     }
 
-    async fn lease_keep_alive(&self, id: LeaseId) -> Result<(), Error> {
+    async fn keep_lease_alive(&self, id: LeaseId) -> Result<(), Error> {
         match self.ask(NodeRequest::Lease { id, renew: true }).await? {
             (_, NodeResponse::Lease(status)) if status.remaining.is_none() => {
                 Err(Rejection::LeaseNotFound { id }.into())

@@ -150,7 +150,7 @@ fn an_undo_keeps_leased_keys_and_tasks_and_names_them() {
         [grant, put_leased("a", 1), put("b", ""), put("_rk/t/1", ""), delete(KeyRange::all())],
     );
     let preview =
-        bench.view(|view| read::undo_preview(view, &UndoRequest::new(5))).unwrap().unwrap();
+        bench.view(|view| read::preview_undo(view, &UndoRequest::new(5))).unwrap().unwrap();
     assert_eq!(preview.kept_keys, KeptCounts { leased: 1, observed: 1, control: 0 });
     let mut kept = Vec::from_iter(preview.kept.iter().map(|kept| readable(&kept.key)));
     kept.sort();

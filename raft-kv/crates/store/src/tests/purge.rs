@@ -80,7 +80,7 @@ fn a_purge_leaves_the_attacker_no_credential() {
     let (mut bench, purge) = after_a_compromise();
     let login =
         Caller::User { name: "app".into(), revision: bench.view(auth::status).unwrap().revision };
-    let planned = bench.view(|view| read::purge_plan(view, &purge, VOTER)).unwrap().unwrap();
+    let planned = bench.view(|view| read::plan_purge(view, &purge, VOTER)).unwrap().unwrap();
     let report = bench.purge(&purge).unwrap();
     assert_eq!(report, planned);
     for id in [7, 8, 9, 20, 21, 22, 23, 24, 30] {
@@ -178,13 +178,13 @@ fn a_stolen_member_leaves_no_other_member_or_key_behind() {
     let (mut bench, purge) = after_a_compromise();
     let after = ConfState { learners: vec![NodeId(40)], ..bench.machine.applied().conf };
     bench.configure(ConfChange::AddLearner(member(NodeId(40), "without-record")), after);
-    let plan = |bench: &Bench| bench.view(|view| read::purge_plan(view, &purge, VOTER)).unwrap();
+    let plan = |bench: &Bench| bench.view(|view| read::plan_purge(view, &purge, VOTER)).unwrap();
     assert!(plan(&bench).unwrap().removes(NodeId(40)));
 
     bench.ask(Command::MemberUpdate(member(STOLEN, "other"))).unwrap();
     bench.ask(Command::MemberUpdate(member(NodeId(40), "n9"))).unwrap();
     let renamed =
-        bench.view(|view| read::purge_plan(view, &purge.clone().remove(Vec::new()), VOTER));
+        bench.view(|view| read::plan_purge(view, &purge.clone().remove(Vec::new()), VOTER));
     assert!(renamed.unwrap().unwrap().removes(STOLEN));
     bench.ask(Command::MemberUpdate(member(NodeId(40), "without-record"))).unwrap();
     bench.ask(Command::MemberUpdate(member(STOLEN, "n9"))).unwrap();

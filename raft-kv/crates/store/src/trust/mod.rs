@@ -22,7 +22,7 @@ pub(crate) use nodes::{
     store_epoch_member,
 };
 pub(crate) use purge::purge;
-pub use purge::{purge_plan, revoked_members};
+pub use purge::{plan_purge, revoked_members};
 pub use records::{
     ends_key, had_other_members, node, node_key, nodes, revocation, token, token_key, tokens,
     trusted, trusted_key,

@@ -44,7 +44,7 @@ pub(super) fn validate(purge: &Purge) -> Result<(), Rejection> {
 }
 
 /// Returns what `purge` would do if the node `sender` sent it.
-pub fn purge_plan(view: &dyn StateView, purge: &Purge, sender: NodeId) -> StateResult<PurgeReport> {
+pub fn plan_purge(view: &dyn StateView, purge: &Purge, sender: NodeId) -> StateResult<PurgeReport> {
     split_rejection(plan(view, purge, sender, None))
 }
 

@@ -12,7 +12,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     // A write returns when a majority of the members has it on disk.
     client.put("services/web", "web:1").await?;
-    client.point_create("before-deploy", NewPoint::default()).await?;
+    client.create_point("before-deploy", NewPoint::default()).await?;
 
     client.put("services/web", "web:broken").await?;
     client.put("services/debug", "shell:1").await?;
@@ -21,7 +21,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     client.rollback("before-deploy", None).await?;
     show("rolled back", &client).await?;
 
-    client.point_remove("before-deploy").await?;
+    client.remove_point("before-deploy").await?;
     Ok(node.shutdown().await?)
 }
 

@@ -16,7 +16,7 @@ use raft_kv::backups::{
 };
 use raft_kv::certificates::{ClusterToken, read_custom_root};
 use raft_kv::history::Moment;
-use raft_kv::tls::write_private;
+use raft_kv::serving::write_private;
 use tokio::task::spawn_blocking;
 use zeroize::Zeroizing;
 

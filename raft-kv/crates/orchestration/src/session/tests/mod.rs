@@ -17,7 +17,7 @@ use raft_kv_types::time::from_millis;
 use test_store::{TestClock, TestStore};
 
 use super::{
-    AssignedTask, Dispatcher, RequiredObject, Session, SessionSettings, SessionUpdate,
+    AssignedTask, Dispatcher, RequiredObject, SessionSettings, SessionUpdate, WorkerSession,
     monitor_nodes,
 };
 use crate::session::SessionOpening;
@@ -27,7 +27,7 @@ use crate::types::{
 use crate::{Orchestrator, Reported};
 
 type Orch = Orchestrator<TestStore, TestClock>;
-type Opened = Session<TestStore, TestClock>;
+type Opened = WorkerSession<TestStore, TestClock>;
 
 /// Runs a test on this thread, with paused time.
 pub(crate) fn run<T>(test: impl Future<Output = T>) -> T {
@@ -403,8 +403,9 @@ async fn many_sessions_take_turns_to_send_their_changes() {
         sessions.push(session);
     }
     let began = tokio::time::Instant::now();
-    let updates =
-        futures_util::future::try_join_all(sessions.iter_mut().map(Session::next)).await.unwrap();
+    let updates = futures_util::future::try_join_all(sessions.iter_mut().map(WorkerSession::next))
+        .await
+        .unwrap();
     assert!(updates.iter().all(|update| update.tasks.len() == 1));
     assert!((150..1000).contains(&began.elapsed().as_millis()), "three turns");
 }

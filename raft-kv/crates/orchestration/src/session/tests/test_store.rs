@@ -283,7 +283,7 @@ impl KeyValueStore for TestStore {
         })
     }
 
-    async fn session_lease_grant(&self, ttl: Duration) -> Result<LeaseId, Error> {
+    async fn grant_session_lease(&self, ttl: Duration) -> Result<LeaseId, Error> {
         let mut state = self.0.lock();
         state.header()?;
         let id = state.leases.keys().last().map_or(1, |last| last + 1);
@@ -291,7 +291,7 @@ impl KeyValueStore for TestStore {
         Ok(id)
     }
 
-    async fn lease_keep_alive(&self, id: LeaseId) -> Result<(), Error> {
+    async fn keep_lease_alive(&self, id: LeaseId) -> Result<(), Error> {
         let mut state = self.0.lock();
         state.header()?;
         if state.leases.contains_key(&id) {

@@ -111,7 +111,8 @@ impl Memory {
 }
 
 impl Default for Memory {
-    /// [`DEFAULT_MEMORY_BYTES`], or what the machine or the cgroup has if that is less.
+    /// [`DEFAULT_MEMORY_BYTES`]. On Linux, it is the memory of the machine or the limit of the cgroup
+    /// if that is less.
     fn default() -> Self {
         Self(
             limits_below(Path::new("/"))

@@ -594,7 +594,7 @@ fn print_join_command(node: &Node, output: &mut Output) -> Result<(), Failure> {
 
 /// The hostname as the name of a member, or `member` if there is none.
 fn default_member_name() -> String {
-    member_name(&std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default())
+    member_name(&dns_lookup::get_hostname().unwrap_or_default())
 }
 
 /// Replaces the characters of `hostname` that a member's name must not contain.

@@ -3,10 +3,9 @@
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
-use std::os::fd::OwnedFd;
 
 use raft_kv_types::error::{Error, NotDone, Rejection};
-use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, listen, socket_with, sockopt};
+use socket2::{Domain, Socket, Type};
 
 /// The length of the queue of pending TCP connections. The kernel lowers this value to its own
 /// limit.
@@ -20,13 +19,13 @@ pub fn bind_tcp(addr: SocketAddr) -> io::Result<TcpListener> {
     if !addr.ip().is_unspecified() {
         return TcpListener::bind(addr);
     }
-    let Some(socket) = dual_stack_socket(SocketType::STREAM) else {
+    let Some(socket) = dual_stack_socket(Type::STREAM) else {
         return TcpListener::bind((Ipv4Addr::UNSPECIFIED, addr.port()));
     };
 
-    sockopt::set_socket_reuseaddr(&socket, true)?;
-    bind(&socket, &SocketAddr::from((Ipv6Addr::UNSPECIFIED, addr.port())))?;
-    listen(&socket, BACKLOG)?;
+    socket.set_reuse_address(true)?;
+    socket.bind(&SocketAddr::from((Ipv6Addr::UNSPECIFIED, addr.port())).into())?;
+    socket.listen(BACKLOG)?;
     Ok(socket.into())
 }
 
@@ -55,18 +54,18 @@ pub(crate) fn bind_udp(addr: SocketAddr) -> io::Result<UdpSocket> {
     if !addr.ip().is_unspecified() {
         return UdpSocket::bind(addr);
     }
-    let Some(socket) = dual_stack_socket(SocketType::DGRAM) else {
+    let Some(socket) = dual_stack_socket(Type::DGRAM) else {
         return UdpSocket::bind((Ipv4Addr::UNSPECIFIED, addr.port()));
     };
 
-    bind(&socket, &SocketAddr::from((Ipv6Addr::UNSPECIFIED, addr.port())))?;
+    socket.bind(&SocketAddr::from((Ipv6Addr::UNSPECIFIED, addr.port())).into())?;
     Ok(socket.into())
 }
 
 /// Creates a dual-stack socket, or returns `None` if the system does not support IPv6.
-fn dual_stack_socket(kind: SocketType) -> Option<OwnedFd> {
-    let socket = socket_with(AddressFamily::INET6, kind, SocketFlags::CLOEXEC, None).ok()?;
-    sockopt::set_ipv6_v6only(&socket, false).ok()?;
+fn dual_stack_socket(kind: Type) -> Option<Socket> {
+    let socket = Socket::new(Domain::IPV6, kind, None).ok()?;
+    socket.set_only_v6(false).ok()?;
     Some(socket)
 }
 

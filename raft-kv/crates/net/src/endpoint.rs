@@ -138,10 +138,7 @@ impl Endpoint {
             quinn::Endpoint::new(stateless_reset_config(&live), Some(server), socket, quinn_runtime)
         };
         let socket = bind_udp(listen).and_then(|socket| {
-            rustix::net::sockopt::set_socket_recv_buffer_size(
-                &socket,
-                limits::SOCKET_BUFFER_BYTES,
-            )?;
+            socket2::SockRef::from(&socket).set_recv_buffer_size(limits::SOCKET_BUFFER_BYTES)?;
             Ok(socket)
         });
         let quinn = socket

@@ -159,7 +159,8 @@ impl Measure {
         }
     }
 
-    /// What the process has read or written since its start.
+    /// What the process has read or written since its start. Only Linux reports this; elsewhere the
+    /// result is 0, and only the elapsed time is shown.
     fn bytes(self) -> u64 {
         let name = match self {
             Self::Time => return 0,

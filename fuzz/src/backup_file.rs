@@ -9,7 +9,7 @@ use std::io::{Read, Write};
 use arbitrary::{Result, Unstructured};
 use aws_lc_rs::digest::{SHA256, digest};
 use bytes::{Bytes, BytesMut};
-use raft_kv_formats::backup::{BackupError, BackupReader, BackupWriter};
+use raft_kv_formats::backup::{BackupReader, BackupWriter, FormatError};
 use raft_kv_formats::messages::BackupInfo;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::{ClusterId, NodeId};
@@ -37,7 +37,7 @@ fn write(content: &[u8]) -> Vec<u8> {
 }
 
 /// Reads the whole content of a file, or returns its error.
-fn read(file: &[u8]) -> Result<Vec<u8>, BackupError> {
+fn read(file: &[u8]) -> Result<Vec<u8>, FormatError> {
     let mut opener = BackupReader::new(file, None)?;
     let mut content = Vec::new();
     let ended = opener.read_to_end(&mut content);

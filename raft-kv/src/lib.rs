@@ -105,6 +105,7 @@ pub mod auth {
 pub mod backups {
     pub use crate::backup::archive::plan::{ArchiveEvent, ArchivePlan, ArchiveStatus, FullReason};
     pub use crate::backup::archive::read::{ArchiveGap, ArchiveSummary, verify_archive};
+    pub use crate::backup::error::BackupError;
     pub use crate::backup::etcd_snapshot::{EtcdSnapshot, EtcdSummary, is_etcd_snapshot};
     pub use crate::backup::export::{ExportSummary, export_backup};
     pub use crate::backup::incremental::{ArchiveEnd, RestoreTo};

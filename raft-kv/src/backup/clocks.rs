@@ -61,12 +61,7 @@ pub(crate) fn misdated(revision: Revision, stamped: i64, dated: i64) -> Option<S
 }
 
 fn wrong_clock(why: String, next: &str) -> StorageFailure {
-    StorageFailure {
-        file: "the clock of this machine".into(),
-        why,
-        next: next.into(),
-        is_damage: false,
-    }
+    StorageFailure::new("the clock of this machine", why, next)
 }
 
 #[cfg(test)]

@@ -5,17 +5,17 @@
 use std::io::{self, Read};
 
 use bytes::Bytes;
-use raft_kv_formats::backup::{BackupError, BackupReader};
+use raft_kv_formats::backup::{BackupReader, FormatError};
 use raft_kv_formats::messages::BackupInfo;
 use raft_kv_pki::BackupKey;
 use raft_kv_types::SealingKeys;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Rejection, StorageFailure};
 
+use super::error::BackupError;
 use super::incremental::open_backup;
 use super::location::Location;
 use super::summary::{BackupSummary, backup_error};
-use crate::member::start_error::StartError;
 
 /// The name of the file with the data keys.
 pub(crate) const KEYS: &str = "keys";
@@ -34,13 +34,13 @@ fn is_plain_name(name: &str) -> bool {
 /// length. Returns the data keys as well, if there are any.
 ///
 /// # Errors
-/// [`StartError::Rejected`] if the file is not a backup, or if the key is missing or wrong.
-/// [`StartError::Storage`] for damage, with its offset, and for errors of `take`.
+/// [`BackupError::Rejected`] if the file is not a backup, or if the key is missing or wrong.
+/// [`BackupError::Damaged`] for damage, with its offset, and for errors of `take`.
 pub(crate) fn read_all(
     file: &Location,
     key: Option<&BackupKey>,
     mut take: impl FnMut(&str, u64, &mut dyn Read) -> Result<(), StorageFailure>,
-) -> Result<(BackupSummary, Option<SealingKeys>), StartError> {
+) -> Result<(BackupSummary, Option<SealingKeys>), BackupError> {
     let mut opener = open_backup(file, key)?;
     let info = opener.info().clone();
     let encrypted = opener.encrypted();
@@ -60,7 +60,7 @@ pub(crate) fn read_all(
             (BackupReadError::Take(failed), _) => failed.into(),
             (_, Some(fault)) => backup_error(fault, file),
             (BackupReadError::Content(why), None) => {
-                backup_error(BackupError::Damaged { offset: 0, why }, file)
+                backup_error(FormatError::Damaged { offset: 0, why }, file)
             }
         });
     }
@@ -68,7 +68,7 @@ pub(crate) fn read_all(
     let totals = opener.finish().map_err(|fault| backup_error(fault, file))?;
     found
         .check(&info, totals.content)
-        .map_err(|why| backup_error(BackupError::Damaged { offset: 0, why }, file))?;
+        .map_err(|why| backup_error(FormatError::Damaged { offset: 0, why }, file))?;
     let summary = BackupSummary { info, encrypted, file_bytes: totals.file, digest: totals.digest };
     Ok((summary, found.keys))
 }

@@ -6,17 +6,17 @@ use std::fs::{self, File, TryLockError};
 use std::io::BufReader;
 use std::path::{Path, PathBuf};
 
-use raft_kv_formats::backup::BackupError;
+use raft_kv_formats::backup::FormatError;
 use raft_kv_formats::etcd::{EtcdReader, EtcdRecord, WalEnd, has_v2_keys, is_database, read_wal};
 use raft_kv_formats::etcd_directory::EtcdDirectory;
 use raft_kv_pki::BackupKey;
 use raft_kv_types::Revision;
 use serde::{Deserialize, Serialize};
 
+use super::error::BackupError;
 use super::location::{Location, invalid_backup};
 use super::summary::backup_error;
 use crate::member::disk::files::failed;
-use crate::member::start_error::StartError;
 
 /// What a snapshot in etcd's format contains.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
@@ -58,9 +58,9 @@ impl EtcdSnapshot {
     /// with `spawn_blocking`. `key` is the one that the caller expects its backups to be made with.
     ///
     /// # Errors
-    /// [`StartError::Rejected`] if there is a key, or if etcd uses the file.
-    /// [`StartError::Storage`] for damage.
-    pub fn open(path: &Path, key: Option<&BackupKey>) -> Result<Self, StartError> {
+    /// [`BackupError::Rejected`] if there is a key, or if etcd uses the file.
+    /// [`BackupError::Damaged`] for damage.
+    pub fn open(path: &Path, key: Option<&BackupKey>) -> Result<Self, BackupError> {
         let location = Location::from(path);
         let rejected = |why: &str| invalid_backup(&location, why);
 
@@ -95,7 +95,7 @@ impl EtcdSnapshot {
         end: &WalEnd,
         members: Vec<String>,
         is_shared: bool,
-    ) -> Result<EtcdDirectory, StartError> {
+    ) -> Result<EtcdDirectory, BackupError> {
         let failed = |error| backup_error(error, &self.location);
         let cluster = (is_shared && end.has_run).then_some(end.cluster);
         Ok(EtcdDirectory {
@@ -111,15 +111,15 @@ impl EtcdSnapshot {
     }
 
     /// See [`EtcdReader::read_all`].
-    pub(crate) fn read_all(
+    pub(crate) fn read_all<E: From<BackupError>>(
         &mut self,
-        take: impl FnMut(EtcdRecord) -> Result<(), StartError>,
-    ) -> Result<(), StartError> {
+        take: impl FnMut(EtcdRecord) -> Result<(), E>,
+    ) -> Result<(), E> {
         self.reader.read_all(take).map_err(|error| backup_error(error, &self.location))?.map(drop)
     }
 }
 
-fn summarize(reader: &mut EtcdReader<File>) -> Result<EtcdSummary, BackupError> {
+fn summarize(reader: &mut EtcdReader<File>) -> Result<EtcdSummary, FormatError> {
     let mut counts = EtcdSummary::default();
     let Ok(revision) = reader.read_all(|record| {
         match record {
@@ -163,7 +163,7 @@ impl EtcdMember {
 
 /// Reads the members of a database whose log has this `end`. A learner that has never started has
 /// neither data nor a vote, and is left out.
-pub(crate) fn members_of(database: &Path, end: &WalEnd) -> Result<Vec<EtcdMember>, StartError> {
+pub(crate) fn members_of(database: &Path, end: &WalEnd) -> Result<Vec<EtcdMember>, BackupError> {
     let location = Location::from(database);
     // The restore of etcd 3.4 writes the members only into the log.
     let records = if end.has_run {
@@ -214,7 +214,7 @@ pub(crate) fn log_end(member: &Path, is_running: bool) -> Result<WalEnd, String>
             Ok(()) => {}
             // etcd may no longer need this file. The next file says where it begins.
             Err(_) if path != newest => end = None,
-            Err(BackupError::Io(why)) if !is_running => {
+            Err(FormatError::Io(why)) if !is_running => {
                 return Err(format!("{}: {why}", path.display()));
             }
             Err(_) if !is_running => {

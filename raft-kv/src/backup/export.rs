@@ -18,6 +18,7 @@ use raft_kv_types::{EventKind, KeyFamily, KeyValue, Revision, is_user_key, wire_
 use serde::Serialize;
 
 use super::archive::read::{SelectedFiles, select_files};
+use super::error::BackupError;
 use super::etcd_snapshot::is_etcd_snapshot;
 use super::location::{Location, blocking, invalid_backup};
 use super::partial_file::PartialFile;
@@ -25,7 +26,6 @@ use super::restore::{Rebuilt, RestorePlan, rebuild};
 use crate::ca::data_keys::password_of;
 use crate::member::config::Tuning;
 use crate::member::disk::files::{make_folder, remove_folder};
-use crate::member::start_error::StartError;
 
 /// The size of the keys and values that are sorted at once, in bytes.
 const BATCH_BYTES: usize = 256 * 1024;
@@ -64,14 +64,14 @@ type AddRecord<'a> = &'a mut dyn FnMut(EtcdRecord) -> Result<(), StorageFailure>
 /// replaced.
 ///
 /// # Errors
-/// [`StartError`]: the backup is damaged, not a backup, or made with another key; or the file exists or can't be
+/// [`BackupError`]: the backup is damaged, not a backup, or made with another key; or the file exists or can't be
 /// written. No file is left behind.
 pub async fn export_backup(
     backup: impl Into<Location>,
     snapshot: &Path,
     key: Option<&BackupKey>,
     force: bool,
-) -> Result<ExportSummary, StartError> {
+) -> Result<ExportSummary, BackupError> {
     let backup = backup.into();
     if matches!(&backup, Location::Path(path) if is_etcd_snapshot(path)) {
         return Err(invalid_backup(&backup, "it is already a snapshot of etcd; use it as it is"));
@@ -105,7 +105,7 @@ fn write_snapshot(
     plan: &RestorePlan,
     folder: &Path,
     partial: &PartialFile,
-) -> Result<ExportSummary, StartError> {
+) -> Result<ExportSummary, BackupError> {
     let Rebuilt { state, keys, .. } =
         rebuild(&folder.join("state"), &Tuning::default(), files, plan)?;
     let keyring = keys.map(|keys| Keyring::from_keys(keys.keys, keys.active)).transpose()?;
@@ -123,12 +123,8 @@ fn write_snapshot(
 }
 
 fn write_failed(error: io::Error) -> StorageFailure {
-    StorageFailure {
-        file: "the snapshot".into(),
-        why: format!("writing it failed: {error}"),
-        next: "check the free disk space, then try again".into(),
-        is_damage: false,
-    }
+    StorageFailure::io("the snapshot", "writing it", &error)
+        .with_advice("check the free disk space, then try again")
 }
 
 /// Whether a key is meaningful in another raft-kv cluster. That cluster has another root, so no
@@ -163,7 +159,7 @@ impl<'a> Export<'a> {
         scratch: &Path,
         includes: fn(&[u8]) -> bool,
         may_continue: impl Fn(u64) -> Result<(), Error>,
-    ) -> Result<Self, StartError> {
+    ) -> Result<Self, BackupError> {
         let mut summary =
             ExportSummary { revision: read::current_revision(view)?, ..ExportSummary::default() };
         let users_and_roles = users_and_roles(view, keyring, &mut summary.lost_passwords)?;
@@ -209,7 +205,7 @@ impl<'a> Export<'a> {
     pub(crate) fn write(
         &self,
         out: Option<(&mut dyn Write, Layout)>,
-    ) -> Result<Layout, StartError> {
+    ) -> Result<Layout, BackupError> {
         let needs_values = out.is_some();
         let mut writer = EtcdWriter::new(out).map_err(write_failed)?;
         let add = &mut |record| writer.add(record).map_err(write_failed);
@@ -218,7 +214,7 @@ impl<'a> Export<'a> {
             for pair in sorted.scan(SORTED, b"", None) {
                 add(EtcdRecord::Put(self.complete(pair?.1, needs_values)?))?;
             }
-            Ok::<_, StartError>(())
+            Ok::<_, BackupError>(())
         })?;
 
         add_deletes(self.view, self.summary.revision, self.includes, add)?;
@@ -231,7 +227,7 @@ impl<'a> Export<'a> {
     }
 
     /// Fills in the value of a sorted key or, if only its size is needed, the same number of zeros.
-    fn complete(&self, sorted: Bytes, needs_value: bool) -> Result<KeyValue, StartError> {
+    fn complete(&self, sorted: Bytes, needs_value: bool) -> Result<KeyValue, BackupError> {
         let damaged = |_| StorageFailure::damaged("sorted keys", "one can't be decoded");
         let SortedKey { kv, omitted } = SortedKey::from_bytes(sorted).map_err(damaged)?;
         let value = match omitted {
@@ -251,7 +247,7 @@ fn add_deletes(
     revision: Revision,
     includes: fn(&[u8]) -> bool,
     add: AddRecord,
-) -> Result<(), StartError> {
+) -> Result<(), BackupError> {
     let mut next = Some(0);
     while let Some(part) = next {
         let (changes, rest) = read::history(view, (revision, part), revision, PAGE_BYTES)??;
@@ -277,7 +273,7 @@ fn users_and_roles(
     view: &dyn StateView,
     keyring: Option<&Keyring>,
     lost: &mut Vec<String>,
-) -> Result<Vec<EtcdRecord>, StartError> {
+) -> Result<Vec<EtcdRecord>, BackupError> {
     let mut records = Vec::new();
     for name in auth::role_names(view)? {
         let permissions = auth::role(view, &name)?.unwrap_or_default().permissions;

@@ -9,7 +9,7 @@ use std::io::Read;
 use std::time::SystemTime;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use raft_kv_formats::backup::{BackupError, BackupReader};
+use raft_kv_formats::backup::{BackupReader, FormatError};
 use raft_kv_formats::messages::{AuthoredBatch, BackupInfo};
 use raft_kv_pki::BackupKey;
 use raft_kv_store::archive::{Position, RecordChanges};
@@ -22,9 +22,9 @@ use raft_kv_types::{
 use serde::Serialize;
 use time::OffsetDateTime;
 
+use super::error::BackupError;
 use super::location::{Location, invalid_backup};
 use super::summary::{BackupSummary, backup_error};
-use crate::member::start_error::StartError;
 
 /// Larger revisions are not supported in incremental backups. Only rollbacks and deletes of very
 /// many keys create such revisions.
@@ -109,7 +109,7 @@ impl StoredChange {
 pub(crate) fn open_backup(
     file: &Location,
     key: Option<&BackupKey>,
-) -> Result<BackupReader<Box<dyn Read>>, StartError> {
+) -> Result<BackupReader<Box<dyn Read>>, BackupError> {
     BackupReader::new(file.open()?, key).map_err(|fault| backup_error(fault, file))
 }
 
@@ -229,7 +229,7 @@ pub(crate) struct ChangesReader<'a> {
 }
 
 impl<'a> ChangesReader<'a> {
-    pub(crate) fn open(file: &'a Location, key: Option<&BackupKey>) -> Result<Self, StartError> {
+    pub(crate) fn open(file: &'a Location, key: Option<&BackupKey>) -> Result<Self, BackupError> {
         let reader = open_backup(file, key)?;
         match reader.info().since {
             0 => Err(invalid_backup(file, "it is a full backup, not an incremental one")),
@@ -241,15 +241,15 @@ impl<'a> ChangesReader<'a> {
         self.reader.info()
     }
 
-    fn damaged(&mut self, why: &str) -> StartError {
+    fn damaged(&mut self, why: &str) -> BackupError {
         let fault =
-            self.reader.take_error().unwrap_or(BackupError::Damaged { offset: 0, why: why.into() });
+            self.reader.take_error().unwrap_or(FormatError::Damaged { offset: 0, why: why.into() });
         backup_error(fault, self.file)
     }
 
     /// Reads up to `len` bytes. It allocates no more than the file contains, whatever length the
     /// file claims.
-    fn read(&mut self, len: usize) -> Result<Vec<u8>, StartError> {
+    fn read(&mut self, len: usize) -> Result<Vec<u8>, BackupError> {
         let mut bytes = Vec::new();
         match (&mut self.reader).take(len as u64).read_to_end(&mut bytes) {
             Ok(_) => Ok(bytes),
@@ -258,7 +258,7 @@ impl<'a> ChangesReader<'a> {
     }
 
     /// The next item; `None` at the end.
-    pub(crate) fn next(&mut self) -> Result<Option<StoredChange>, StartError> {
+    pub(crate) fn next(&mut self) -> Result<Option<StoredChange>, BackupError> {
         let len = self.read(4)?;
         if len.is_empty() {
             return match self.revision == self.info().revision {
@@ -286,7 +286,7 @@ impl<'a> ChangesReader<'a> {
     }
 
     /// Checks the end of the file, after the last item.
-    pub(crate) fn finish(self) -> Result<BackupSummary, StartError> {
+    pub(crate) fn finish(self) -> Result<BackupSummary, BackupError> {
         let info = self.info().clone();
         let encrypted = self.reader.encrypted();
         let totals = self.reader.finish().map_err(|fault| backup_error(fault, self.file))?;
@@ -328,7 +328,7 @@ impl RestoreTo {
     }
 
     /// Rejects a backup that is newer than this point.
-    pub(crate) fn check_base(self, file: &Location, info: &BackupInfo) -> Result<(), StartError> {
+    pub(crate) fn check_base(self, file: &Location, info: &BackupInfo) -> Result<(), BackupError> {
         let is_newer = match self {
             Self::End => false,
             Self::Revision(to) => info.revision > to,
@@ -347,7 +347,7 @@ impl RestoreTo {
         file: &Location,
         revision: Revision,
         at: i64,
-    ) -> Result<(), StartError> {
+    ) -> Result<(), BackupError> {
         let why = match self {
             Self::Revision(to) if revision < to => {
                 format!("the backups end at revision {revision}, before revision {to}")
@@ -370,12 +370,12 @@ pub(crate) fn check_chain(
     file: &Location,
     info: &BackupInfo,
     before: &Bytes,
-) -> Result<(), StartError> {
+) -> Result<(), BackupError> {
     if before.is_empty() || info.follows == *before {
         return Ok(());
     }
     let why = "it does not continue the previous file; a file of the archive was replaced";
-    Err(backup_error(BackupError::Damaged { offset: 0, why: why.into() }, file))
+    Err(backup_error(FormatError::Damaged { offset: 0, why: why.into() }, file))
 }
 
 /// Rejects changes that do not continue where the previous files end.
@@ -384,7 +384,7 @@ pub(crate) fn check_follows(
     info: &BackupInfo,
     base: &BackupInfo,
     reached: Position,
-) -> Result<(), StartError> {
+) -> Result<(), BackupError> {
     let why = if info.cluster != base.cluster {
         "it belongs to another cluster".to_owned()
     } else if info.start() > reached {

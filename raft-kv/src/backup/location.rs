@@ -10,9 +10,9 @@ use std::sync::Arc;
 
 use raft_kv_types::error::{Rejection, StorageFailure};
 
+use super::error::BackupError;
 #[cfg(feature = "cloud-storage")]
 use super::object::ObjectLocation;
-use crate::member::start_error::StartError;
 
 /// Size of a read from the disk in bytes.
 const READ_BYTES: usize = 256 * 1024;
@@ -88,7 +88,7 @@ impl Location {
     ///
     /// # Errors
     /// The object storage can't be reached or denies access.
-    pub async fn is_folder(&self) -> Result<bool, StartError> {
+    pub async fn is_folder(&self) -> Result<bool, BackupError> {
         match self.clone() {
             Self::Path(path) => Ok(path.is_dir()),
             #[cfg(feature = "cloud-storage")]
@@ -123,7 +123,7 @@ impl Location {
     }
 
     /// Opens the file for reading.
-    pub(crate) fn open(&self) -> Result<Box<dyn Read>, StartError> {
+    pub(crate) fn open(&self) -> Result<Box<dyn Read>, BackupError> {
         match self {
             Self::Path(path) => match File::open(path) {
                 Ok(file) => Ok(Box::new(BufReader::with_capacity(READ_BYTES, file))),
@@ -138,7 +138,7 @@ impl Location {
     }
 
     /// The names of the files in the folder, in any order.
-    pub(crate) fn list(&self) -> Result<Vec<String>, StartError> {
+    pub(crate) fn list(&self) -> Result<Vec<String>, BackupError> {
         match self {
             Self::Path(path) => {
                 let name =
@@ -153,7 +153,7 @@ impl Location {
     }
 
     /// Durably removes these files from the folder.
-    pub(crate) fn remove(&self, names: &[String]) -> Result<(), StartError> {
+    pub(crate) fn remove(&self, names: &[String]) -> Result<(), BackupError> {
         match self {
             Self::Path(path) => {
                 for file in names.iter().map(|name| path.join(name)) {
@@ -169,13 +169,13 @@ impl Location {
     }
 
     /// The error for a stream that is used as an archive.
-    pub(crate) fn not_an_archive(&self) -> StartError {
+    pub(crate) fn not_an_archive(&self) -> BackupError {
         invalid_backup(self, "an archive consists of many files; name a directory instead")
     }
 }
 
 /// The error for a backup that can't be used.
-pub(crate) fn invalid_backup(file: &Location, why: impl Into<String>) -> StartError {
+pub(crate) fn invalid_backup(file: &Location, why: impl Into<String>) -> BackupError {
     Rejection::invalid(format!("backup {file}"), why).into()
 }
 
@@ -185,21 +185,20 @@ pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send 
 }
 
 /// Makes the name of a file or folder durable.
-pub(crate) fn sync_parent(path: &Path) -> Result<(), StartError> {
+pub(crate) fn sync_parent(path: &Path) -> Result<(), BackupError> {
     sync_folder(
         path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new(".")),
     )
 }
 
-fn sync_folder(folder: &Path) -> Result<(), StartError> {
+fn sync_folder(folder: &Path) -> Result<(), BackupError> {
     File::open(folder).and_then(|folder| folder.sync_all()).map_err(failed(folder, "syncing it"))
 }
 
-fn failed(path: &Path, action: &'static str) -> impl FnOnce(io::Error) -> StartError {
+fn failed(path: &Path, action: &'static str) -> impl FnOnce(io::Error) -> BackupError {
     let file = path.display().to_string();
     move |error| {
-        let next = "check the disk and the permissions of the directory".into();
-        StorageFailure { file, why: format!("{action} failed: {error}"), next, is_damage: false }
-            .into()
+        let next = "check the disk and the permissions of the directory";
+        StorageFailure::io(file, action, &error).with_advice(next).into()
     }
 }

@@ -20,7 +20,7 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-use crate::member::start_error::StartError;
+use super::error::BackupError;
 
 /// Size of one download or one part of an upload, in bytes. S3 needs parts of at least 5 MiB.
 const PART_BYTES: u64 = 8 << 20;
@@ -37,7 +37,7 @@ const METADATA_SERVICE: &str = "169.254.169.254";
 /// ```no_run
 /// # use std::sync::Arc;
 /// # use raft_kv::backups::object_store::ObjectStore;
-/// # async fn example(client: raft_kv::Client, bucket: Arc<dyn ObjectStore>) -> Result<(), raft_kv::StartError> {
+/// # async fn example(client: raft_kv::Client, bucket: Arc<dyn ObjectStore>) -> Result<(), raft_kv::backups::BackupError> {
 /// use raft_kv::backups::{BackupKey, Location, ObjectLocation};
 ///
 /// let object = ObjectLocation::new(bucket, "nightly.rkb".into(), "s3://backups/nightly.rkb");
@@ -113,7 +113,7 @@ impl ObjectLocation {
         &self,
         action: &str,
         request: JoinHandle<Result<T, StoreError>>,
-    ) -> Result<T, StartError> {
+    ) -> Result<T, BackupError> {
         match self.runtime.block_on(request) {
             Ok(ended) => ended.map_err(|error| self.failed(action, &error)),
             // `object_store` panics if a setting does not fit into a URL or a header.
@@ -124,11 +124,11 @@ impl ObjectLocation {
         }
     }
 
-    fn rejected(&self, why: impl Into<String>) -> StartError {
+    fn rejected(&self, why: impl Into<String>) -> BackupError {
         Rejection::invalid(format!("location {self}"), why).into()
     }
 
-    fn failed(&self, action: &str, error: &StoreError) -> StartError {
+    fn failed(&self, action: &str, error: &StoreError) -> BackupError {
         let mut cause = error.to_string();
         // Only the innermost error says why a connection has failed.
         let innermost = std::iter::successors(error.source(), |error| (*error).source()).last();
@@ -160,12 +160,12 @@ impl ObjectLocation {
                     "{action} {self} failed; check the bucket, the endpoint and the credentials \
                      ({cause})"
                 );
-                Error::NotDone(NotDone::Unreachable(why)).into()
+                BackupError::ObjectStorage { why }
             }
         }
     }
 
-    pub(super) fn exists(&self) -> Result<bool, StartError> {
+    pub(super) fn exists(&self) -> Result<bool, BackupError> {
         if self.is_root() {
             return Ok(false);
         }
@@ -179,7 +179,7 @@ impl ObjectLocation {
     }
 
     /// The names of the objects directly below this prefix.
-    pub(super) fn list(&self) -> Result<Vec<String>, StartError> {
+    pub(super) fn list(&self) -> Result<Vec<String>, BackupError> {
         let request =
             self.spawn(|store, path| async move { store.list_with_delimiter(Some(&path)).await });
         let objects = self.wait("listing", request)?.objects;
@@ -190,7 +190,7 @@ impl ObjectLocation {
     }
 
     /// Removes objects below this prefix. Another archiver may have removed them already.
-    pub(super) fn remove(&self, names: &[String]) -> Result<(), StartError> {
+    pub(super) fn remove(&self, names: &[String]) -> Result<(), BackupError> {
         let paths: Vec<_> = names.iter().map(|name| Ok(self.join(name).path)).collect();
         let request = self.spawn(|store, _| async move {
             let mut results = store.delete_stream(stream::iter(paths).boxed());
@@ -205,7 +205,7 @@ impl ObjectLocation {
         self.wait("removing objects from", request)
     }
 
-    pub(super) fn open(&self) -> Result<Download, StartError> {
+    pub(super) fn open(&self) -> Result<Download, BackupError> {
         let mut download =
             Download { object: self.clone(), part: Bytes::new(), at: 0, size: 0, e_tag: None };
         download.fetch()?;
@@ -258,7 +258,7 @@ pub(super) struct Download {
 }
 
 impl Download {
-    fn fetch(&mut self) -> Result<(), StartError> {
+    fn fetch(&mut self) -> Result<(), BackupError> {
         let range = Some((self.at..self.at + PART_BYTES).into());
         let options = GetOptions { range, if_match: self.e_tag.take(), ..GetOptions::default() };
         let request = self.object.spawn(|store, path| async move {
@@ -294,13 +294,13 @@ pub(super) struct Upload {
 
 impl Upload {
     /// Makes the object visible. After a failed write, returns the reason.
-    pub(super) fn finish(self) -> Result<(), StartError> {
+    pub(super) fn finish(self) -> Result<(), BackupError> {
         let _ended = self.blocks.blocking_send(None);
         self.object.wait("writing", self.task)
     }
 
     /// Ends the upload without an object. After a failed write, returns the reason.
-    pub(super) fn abort(self) -> Result<(), StartError> {
+    pub(super) fn abort(self) -> Result<(), BackupError> {
         drop(self.blocks);
         self.object.wait("writing", self.task)
     }

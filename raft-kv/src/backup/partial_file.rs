@@ -13,16 +13,16 @@ use raft_kv_formats::messages::BackupInfo;
 use raft_kv_pki::BackupKey;
 use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure};
 
+use super::error::BackupError;
 use super::location::{BackupStream, Location, sync_parent};
 #[cfg(feature = "cloud-storage")]
 use super::object::{ObjectLocation, Upload};
 use super::summary::BackupSummary;
-use crate::member::start_error::StartError;
 
 /// Size of a write to the disk in bytes.
 const WRITE_BYTES: usize = 256 * 1024;
 
-fn refused(file: impl Into<Location>, why: impl Into<String>) -> StartError {
+fn refused(file: impl Into<Location>, why: impl Into<String>) -> BackupError {
     Rejection::invalid(format!("file {}", file.into()), why).into()
 }
 
@@ -31,11 +31,9 @@ fn failed(
     action: &'static str,
 ) -> impl FnOnce(io::Error) -> StorageFailure {
     let file = file.into().to_string();
-    move |error| StorageFailure {
-        file,
-        why: format!("{action} failed: {error}"),
-        next: "check the free disk space, then make the backup again".into(),
-        is_damage: false,
+    move |error| {
+        StorageFailure::io(file, action, &error)
+            .with_advice("check the free disk space, then make the backup again")
     }
 }
 
@@ -61,7 +59,7 @@ impl<W: Write> Write for HashingWriter<W> {
 pub(crate) fn check_encrypted(
     location: &Location,
     key: Option<&BackupKey>,
-) -> Result<(), StartError> {
+) -> Result<(), BackupError> {
     if location.is_in_object_storage() && key.is_none() {
         let why = "backups in object storage must be encrypted; create a key with `raft-kv backup \
                    key`, and pass it with --key-file";
@@ -70,7 +68,7 @@ pub(crate) fn check_encrypted(
     Ok(())
 }
 
-pub(crate) fn exists(file: &Location) -> Result<bool, StartError> {
+pub(crate) fn exists(file: &Location) -> Result<bool, BackupError> {
     match file {
         Location::Path(path) => Ok(fs::symlink_metadata(path).is_ok()),
         #[cfg(feature = "cloud-storage")]
@@ -98,7 +96,7 @@ enum Target {
 }
 
 impl PartialFile {
-    pub(crate) fn create(file: Location, force: bool) -> Result<Self, StartError> {
+    pub(crate) fn create(file: Location, force: bool) -> Result<Self, BackupError> {
         match &file {
             Location::Path(path) if path.is_dir() => {
                 return Err(refused(file, "it is a directory; use the name of a file"));
@@ -163,7 +161,7 @@ impl PartialFile {
         info: BackupInfo,
         key: Option<&BackupKey>,
         blocks: impl IntoIterator<Item = Bytes>,
-    ) -> Result<(Self, BackupSummary), StartError> {
+    ) -> Result<(Self, BackupSummary), BackupError> {
         let file = self.location();
         check_encrypted(&file, key)?;
 
@@ -197,7 +195,7 @@ impl PartialFile {
     }
 
     /// Gives the file its final name.
-    pub(crate) fn finish(self) -> Result<(), StartError> {
+    pub(crate) fn finish(self) -> Result<(), BackupError> {
         if !self.force && exists(&self.location())? {
             let why = "another process has created it in the meantime; choose another name";
             return Err(refused(self.location(), why));
@@ -220,7 +218,7 @@ struct TemporaryFile {
 }
 
 impl TemporaryFile {
-    fn create(file: &Path) -> Result<Self, StartError> {
+    fn create(file: &Path) -> Result<Self, BackupError> {
         let mut path = file.as_os_str().to_owned();
         path.push(".part");
         let path = PathBuf::from(path);
@@ -250,7 +248,7 @@ impl TemporaryFile {
         Ok(Self { path, open, is_renamed: false })
     }
 
-    fn rename(mut self, file: &Path) -> Result<(), StartError> {
+    fn rename(mut self, file: &Path) -> Result<(), BackupError> {
         fs::rename(&self.path, file).map_err(failed(file, "renaming it"))?;
         self.is_renamed = true;
         sync_parent(file)
@@ -273,7 +271,7 @@ fn seal(
     info: BackupInfo,
     key: Option<&BackupKey>,
     blocks: impl IntoIterator<Item = Bytes>,
-) -> Result<BackupSummary, StartError> {
+) -> Result<BackupSummary, BackupError> {
     let fail = |error| failed(file, "writing it")(error);
     let out = HashingWriter {
         out: BufWriter::with_capacity(WRITE_BYTES, out),

@@ -5,7 +5,7 @@
 //! unless asked to.
 
 use bytes::Bytes;
-use raft_kv_formats::backup::BackupError;
+use raft_kv_formats::backup::FormatError;
 use raft_kv_formats::messages::BackupInfo;
 use raft_kv_pki::BackupKey;
 use raft_kv_rocks::state::StateDb;
@@ -16,12 +16,12 @@ use raft_kv_types::time::to_millis;
 use raft_kv_types::{DataKey, Revision, Term};
 
 use super::archive::read::{SelectedFiles, shortened};
+use super::error::BackupError;
 use super::incremental::{
     ArchiveEnd, ChangesReader, RestoreTo, StoredChange, check_chain, check_follows,
 };
 use super::location::Location;
 use super::summary::backup_error;
-use crate::member::start_error::StartError;
 
 /// A state with the changes up to the requested point.
 pub(crate) struct Replayed {
@@ -71,7 +71,7 @@ impl Replayed {
         (files, base): (&SelectedFiles, &BackupInfo),
         to: RestoreTo,
         key: Option<&BackupKey>,
-    ) -> Result<Self, StartError> {
+    ) -> Result<Self, BackupError> {
         to.check_base(&files.full, base)?;
 
         let applied = base.position();
@@ -93,7 +93,7 @@ impl Replayed {
                 Ok(()) => {}
                 // The keys are complete, but the file may hold other changes before the next
                 // revision.
-                Err(StartError::Storage(_))
+                Err(BackupError::Damaged(_) | BackupError::Storage(_))
                     if to == RestoreTo::Revision(this.replay.position().revision) =>
                 {
                     this.records_time.get_or_insert(this.time);
@@ -131,7 +131,7 @@ impl Replayed {
         (files, base): (&SelectedFiles, &BackupInfo),
         to: RestoreTo,
         key: Option<&BackupKey>,
-    ) -> Result<(), StartError> {
+    ) -> Result<(), BackupError> {
         let mut reader = ChangesReader::open(file, key)?;
         let info = reader.info().clone();
         check_follows(file, &info, base, self.read)?;
@@ -150,7 +150,7 @@ impl Replayed {
 
         let mismatch = |failed: StorageFailure| {
             let why = format!("its changes do not match the backup: {}", failed.why);
-            backup_error(BackupError::Damaged { offset: 0, why }, file)
+            backup_error(FormatError::Damaged { offset: 0, why }, file)
         };
         let mut cutoff = Cutoff { to, certain: files.certain, is_passed: !continues_state };
         while let Some(change) = reader.next()? {
@@ -208,14 +208,14 @@ impl Replayed {
     /// the state. Returns these revocations.
     ///
     /// # Errors
-    /// [`StartError::Rejected`] if `undo` is not set and a revocation cannot be preserved, or some
+    /// [`BackupError::Rejected`] if `undo` is not set and a revocation cannot be preserved, or some
     /// may be unknown.
     pub(crate) fn finish(
         mut self,
         later: LaterState,
         with_secrets: bool,
         undo: bool,
-    ) -> Result<Vec<LaterRevocation>, StartError> {
+    ) -> Result<Vec<LaterRevocation>, BackupError> {
         let found = match &later.records {
             Some(records) => {
                 self.state.view(|view| later_revocations(view, records, with_secrets))?
@@ -281,10 +281,10 @@ pub(crate) struct LaterState {
 impl LaterState {
     /// Reads it from the records of a full backup and the incremental backups after it.
     pub(crate) fn read(
-        full: Result<(BackupInfo, Records), StartError>,
+        full: Result<(BackupInfo, Records), BackupError>,
         changes: &[Location],
         key: Option<&BackupKey>,
-    ) -> Result<Self, StartError> {
+    ) -> Result<Self, BackupError> {
         let mut records = None;
         let mut end = (0, 0);
         let mut keys = Vec::new();
@@ -314,7 +314,9 @@ impl LaterState {
 
         let unreadable = match read() {
             Ok(()) => None,
-            Err(StartError::Storage(failed)) => Some(format!("{}: {}", failed.file, failed.why)),
+            Err(BackupError::Damaged(failed) | BackupError::Storage(failed)) => {
+                Some(format!("{}: {}", failed.file, failed.why))
+            }
             Err(error) => return Err(error),
         };
         Ok(Self { records, end, keys, unreadable, ended: None })

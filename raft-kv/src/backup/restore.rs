@@ -14,7 +14,7 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use raft_kv_consensus::log;
-use raft_kv_formats::backup::BackupError;
+use raft_kv_formats::backup::FormatError;
 use raft_kv_pki::{
     BackupKey, ClusterToken, Credentials, DataKeyCipher, Keyring, NodeKey, RootKey, UnlockKey,
     write_private,
@@ -35,6 +35,7 @@ use zeroize::Zeroizing;
 use super::archive::read::{SelectedFiles, select_files};
 use super::clocks::check_past;
 use super::contents::read_all;
+use super::error::BackupError;
 use super::incremental::RestoreTo;
 use super::location::{Location, blocking};
 use super::provisional;
@@ -401,7 +402,7 @@ pub(super) fn rebuild(
     tuning: &Tuning,
     files: &SelectedFiles,
     plan: &RestorePlan,
-) -> Result<Rebuilt, StartError> {
+) -> Result<Rebuilt, BackupError> {
     let key = plan.key.as_ref();
     let mut later = LaterState::default();
     let mut data_keys = Vec::new();
@@ -421,12 +422,12 @@ pub(super) fn rebuild(
 
     let (backup, keys, state) =
         extract_state(root, tuning, &files.full, key).map_err(|error| match error {
-            StartError::Storage(failed)
+            BackupError::Damaged(failed)
                 if files.named != files.full && failed.file == files.full.to_string() =>
             {
                 let next = "use another copy of the file; or, if the archive has an earlier full \
                         backup, move this one out of the archive and restore again";
-                StartError::Storage(StorageFailure { next: next.into(), ..failed })
+                BackupError::Damaged(failed.with_advice(next))
             }
             other => other,
         })?;
@@ -484,7 +485,7 @@ fn extract_state(
     tuning: &Tuning,
     file: &Location,
     key: Option<&BackupKey>,
-) -> Result<(BackupSummary, Option<SealingKeys>, StateDb), StartError> {
+) -> Result<(BackupSummary, Option<SealingKeys>, StateDb), BackupError> {
     let folder = StateDb::empty_generation(root)?;
     let extract = |name: &str, _: u64, content: &mut dyn Read| write(&folder.join(name), content);
     let (summary, keys) = read_all(file, key, extract)?;
@@ -505,7 +506,7 @@ fn extract_state(
 
     checked_state.map_err(|failed| {
         let why = format!("the state in it can't be read: {failed}");
-        backup_error(BackupError::Damaged { offset: 0, why }, file)
+        backup_error(FormatError::Damaged { offset: 0, why }, file)
     })?;
     Ok((summary, keys, state))
 }

@@ -12,9 +12,9 @@ use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{DataKey, RangeRequest, SealedSecret};
 use zeroize::Zeroizing;
 
+use super::error::BackupError;
 use crate::ca::data_keys::OBJECT_KEY;
 use crate::ca::object_key::ObjectCipher;
-use crate::member::start_error::StartError;
 
 /// The number of secrets that are read at once, and their size in bytes.
 const PAGE_KEYS: usize = 1000;
@@ -99,7 +99,7 @@ impl ObjectKeys {
 
     /// Tries to decrypt every secret object. Returns the names of the lost secrets, and keeps only
     /// the keys that this state needs.
-    pub(super) fn try_on(&mut self, view: &dyn StateView) -> Result<Vec<String>, StartError> {
+    pub(super) fn try_on(&mut self, view: &dyn StateView) -> Result<Vec<String>, BackupError> {
         let mut needed = read::sealing(view)?.object_keys.len() as u64;
         let mut lost = Vec::new();
         let mut request = RangeRequest::new(secret_keys());

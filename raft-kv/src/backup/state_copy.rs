@@ -293,10 +293,9 @@ impl StateCopy {
     /// Verifies a data file. A damaged backup could not be restored, and might replace an intact
     /// backup. The member uses the same file, so damage in it also stops the member.
     fn verify(&self, name: &str) -> Result<(), StorageFailure> {
-        let Err(failure) = verify_files(&[self.folder.path.join(name)]) else { return Ok(()) };
+        let Err(mut failure) = verify_files(&[self.folder.path.join(name)]) else { return Ok(()) };
 
-        let file = self.state.data_files()?.0.join(name).display().to_string();
-        let failure = StorageFailure { file, ..failure };
+        failure.file = self.state.data_files()?.0.join(name).display().to_string();
         if failure.is_damage {
             self.state.mark_failed(failure.clone());
         }

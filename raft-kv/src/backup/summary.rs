@@ -1,13 +1,13 @@
 //! What users are told about a backup: its summary, or what is wrong with it.
 
 use bytes::Bytes;
-use raft_kv_formats::backup::BackupError;
+use raft_kv_formats::backup::FormatError;
 use raft_kv_formats::messages::BackupInfo;
-use raft_kv_types::error::{Error, NotDone, StorageFailure};
+use raft_kv_types::error::StorageFailure;
 use serde::Serialize;
 
+use super::error::BackupError;
 use super::location::{Location, invalid_backup};
-use crate::member::start_error::StartError;
 
 /// Summary of an undamaged backup.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
@@ -26,28 +26,29 @@ pub struct BackupSummary {
 }
 
 /// The error for the user, with the name of the backup file.
-pub(crate) fn backup_error(error: BackupError, file: &Location) -> StartError {
+pub(crate) fn backup_error(error: FormatError, file: &Location) -> BackupError {
     match error {
-        BackupError::NotABackup(why) if file.has_archive_name() => {
-            backup_error(BackupError::Damaged { offset: 0, why: why.into() }, file)
+        FormatError::NotABackup(why) if file.has_archive_name() => {
+            backup_error(FormatError::Damaged { offset: 0, why: why.into() }, file)
         }
-        BackupError::NotABackup(why) => invalid_backup(file, why),
-        BackupError::Rejected(rejection) => StartError::Rejected(rejection),
-        BackupError::Damaged { offset, why } => StartError::Storage(StorageFailure {
-            file: file.to_string(),
-            why: format!("the backup is damaged at byte {offset}: {why}"),
-            next: "nothing was restored from it; use another copy of the file, or another backup"
-                .into(),
-            is_damage: false,
-        }),
-        BackupError::Io(why) if file.is_in_object_storage() => {
-            Error::NotDone(NotDone::Unreachable(format!("backup {file}: {why}"))).into()
+        FormatError::NotABackup(why) => invalid_backup(file, why),
+        FormatError::Rejected(rejection) => BackupError::Rejected(rejection),
+        FormatError::Damaged { offset, why } => damaged(
+            file,
+            format!("the backup is damaged at byte {offset}: {why}"),
+            "nothing was restored from it; use another copy of the file, or another backup",
+        ),
+        FormatError::Io(why) if file.is_in_object_storage() => {
+            BackupError::ObjectStorage { why: format!("backup {file}: {why}") }
         }
-        BackupError::Io(why) => StartError::Storage(StorageFailure {
-            file: file.to_string(),
-            why,
-            next: "nothing was restored from it; check the disk and try again".into(),
-            is_damage: false,
-        }),
+        FormatError::Io(why) => {
+            let next = "nothing was restored from it; check the disk and try again";
+            StorageFailure::new(file.to_string(), why, next).into()
+        }
     }
+}
+
+/// The error for a backup or an archive that is damaged or incomplete. `next` says what to do.
+pub(crate) fn damaged(file: &Location, why: String, next: impl Into<String>) -> BackupError {
+    BackupError::Damaged(StorageFailure::new(file.to_string(), why, next))
 }

@@ -6,22 +6,22 @@ use raft_kv_pki::BackupKey;
 use raft_kv_types::error::StorageFailure;
 
 use super::contents::read_all;
+use super::error::BackupError;
 use super::incremental::{ChangesReader, open_backup};
 use super::location::Location;
 use super::summary::BackupSummary;
-use crate::member::start_error::StartError;
 
 /// Reads and checks the whole backup in `file`, in bounded memory. Changes nothing. It blocks, so
 /// async code must call it with `spawn_blocking`.
 ///
 /// # Errors
-/// [`StartError::Rejected`] if the file is not a backup, or if the key is missing or wrong.
-/// [`StartError::Storage`] for damage, with its offset. [`StartError::Cluster`] if the object
+/// [`BackupError::Rejected`] if the file is not a backup, or if the key is missing or wrong.
+/// [`BackupError::Damaged`] for damage, with its offset. [`BackupError::ObjectStorage`] if the object
 /// storage fails.
 pub fn verify_backup(
     file: impl Into<Location>,
     key: Option<&BackupKey>,
-) -> Result<BackupSummary, StartError> {
+) -> Result<BackupSummary, BackupError> {
     let file = &file.into();
 
     // A stream can be opened only once, so it has to contain a full backup.

@@ -31,6 +31,7 @@ use crate::backup::archive::folder::{
 };
 use crate::backup::archive::plan::{ArchiveEvent, ArchivePlan, ArchiveStatus, FullReason};
 use crate::backup::clocks::{agreed_time, misdated};
+use crate::backup::error::BackupError;
 use crate::backup::incremental::{
     ArchiveEnd, Assembled, RevisionAssembler, current_revision_request,
 };
@@ -38,7 +39,6 @@ use crate::backup::location::{Location, invalid_backup};
 use crate::backup::partial_file::check_encrypted;
 use crate::backup::secrets::Encryption;
 use crate::member::clock::now_millis;
-use crate::member::start_error::StartError;
 
 /// First pause after a failure. It doubles up to [`LONGEST_PAUSE`].
 const PAUSE: Duration = Duration::from_millis(500);
@@ -121,7 +121,7 @@ impl Client {
     /// [`retire_archiver`](Self::retire_archiver).
     ///
     /// ```no_run
-    /// # async fn example(client: raft_kv::Client) -> Result<(), raft_kv::StartError> {
+    /// # async fn example(client: raft_kv::Client) -> Result<(), raft_kv::backups::BackupError> {
     /// use std::path::Path;
     ///
     /// use raft_kv::backups::{ArchiveEvent, ArchivePlan};
@@ -139,9 +139,9 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// [`StartError::Rejected`]: the folder can't be used, is in use or contains the archive of another cluster; the
+    /// [`BackupError::Rejected`]: the folder can't be used, is in use or contains the archive of another cluster; the
     /// key is wrong, older than a key compromise, or missing for object storage; or permission is
-    /// missing. Any [`StartError`] if the cluster can't be reached at the start. If it is
+    /// missing. Any [`BackupError`] if the cluster can't be reached at the start. If it is
     /// cancelled, the next archiver continues after the last complete file.
     pub async fn archive(
         &self,
@@ -149,7 +149,7 @@ impl Client {
         plan: &ArchivePlan,
         stop: impl Future<Output = ()>,
         mut on_event: impl FnMut(&ArchiveEvent),
-    ) -> Result<(), StartError> {
+    ) -> Result<(), BackupError> {
         let reporter = ArchiverReporter::new(plan);
         let on_event = |event: &ArchiveEvent| {
             match event {
@@ -181,7 +181,7 @@ impl Client {
         stop: impl Future<Output = ()>,
         reporter: &ArchiverReporter,
         mut on_event: impl FnMut(&ArchiveEvent),
-    ) -> Result<(), StartError> {
+    ) -> Result<(), BackupError> {
         let mut stop = std::pin::pin!(stop);
         self.check_archive_plan(&folder, plan).await?;
 
@@ -231,7 +231,7 @@ impl Client {
         &self,
         folder: &Location,
         plan: &ArchivePlan,
-    ) -> Result<(), StartError> {
+    ) -> Result<(), BackupError> {
         check_encrypted(folder, plan.key.as_ref())?;
         if folder.is_in_object_storage() && !folder.is_folder().await? {
             let why = "it is a single backup; choose another prefix for the archive";
@@ -252,7 +252,7 @@ impl Client {
         progress: &mut ArchiveProgress<'_>,
         mut stop: Pin<&mut S>,
         on_event: &mut impl FnMut(&ArchiveEvent),
-    ) -> Result<(), StartError> {
+    ) -> Result<(), BackupError> {
         // A write that has failed may still have created its file.
         tokio::select! {
             () = stop.as_mut() => return Ok(()),
@@ -268,7 +268,7 @@ impl Client {
             let mut tail = match candidate.take() {
                 Some(entry) => match archive.tail(entry, plan.key.as_ref(), header.cluster).await {
                     Ok(tail) => tail,
-                    Err(StartError::Storage(failed)) => {
+                    Err(BackupError::Damaged(failed) | BackupError::Storage(failed)) => {
                         // Never continue an unreadable file.
                         on_event(&ArchiveEvent::Failed { why: failed.to_string() });
                         let why = "the last file is damaged and can't be continued".into();
@@ -320,7 +320,7 @@ impl Client {
         plan: &ArchivePlan,
         reason: FullReason,
         on_event: &mut impl FnMut(&ArchiveEvent),
-    ) -> Result<ArchiveTail, StartError> {
+    ) -> Result<ArchiveTail, BackupError> {
         let written = self.write_full(&archive.folder, plan.key.as_ref()).await?;
         archive.name_full(written, (reason, plan.key.as_ref()), on_event).await
     }
@@ -329,7 +329,7 @@ impl Client {
         &self,
         folder: &Location,
         key: Option<&BackupKey>,
-    ) -> Result<WrittenFull, StartError> {
+    ) -> Result<WrittenFull, BackupError> {
         let part = create_partial_file(folder, "full")?;
         let before = now_millis();
         let mut content = self.backup_stream(key).await?;
@@ -352,7 +352,7 @@ impl Client {
         progress: &mut ArchiveProgress<'_>,
         mut stop: Pin<&mut S>,
         on_event: &mut impl FnMut(&ArchiveEvent),
-    ) -> Result<StopReason, StartError> {
+    ) -> Result<StopReason, BackupError> {
         archive.prune(plan, on_event).await;
         let start_revision = tail.entry.next();
         let request = WatchRequest { start_revision, ..WatchRequest::new(KeyRange::all()) };
@@ -442,10 +442,10 @@ impl Client {
 async fn record_if_shut_out(
     archive: &ArchiveFolder,
     plan: &ArchivePlan,
-    error: &StartError,
+    error: &BackupError,
     on_event: &mut impl FnMut(&ArchiveEvent),
 ) {
-    let StartError::Rejected(rejection) = error else { return };
+    let BackupError::Rejected(rejection) = error else { return };
     let Some(end) = ArchiveEnd::of(rejection) else { return };
 
     if let Err(error) = archive.record_end(end, plan.key.as_ref()).await {
@@ -457,20 +457,20 @@ async fn record_if_shut_out(
 /// Returns the text to report if the archiver tries again after `error`, or else the error with
 /// which it ends.
 fn retry_or_give_up(
-    error: StartError,
+    error: BackupError,
     folder: &Location,
     plan: &ArchivePlan,
     has_begun: bool,
-) -> Result<String, StartError> {
+) -> Result<String, BackupError> {
     let is_local = matches!(folder, Location::Path(_));
 
     match error {
-        StartError::Rejected(Rejection::BackupKeyOutdated) => Err(error),
-        StartError::Rejected(Rejection::HandshakeFailed { .. }) if has_begun => {
+        BackupError::Rejected(Rejection::BackupKeyOutdated) => Err(error),
+        BackupError::Rejected(Rejection::HandshakeFailed { .. }) if has_begun => {
             Ok(error.to_string())
         }
         // After a key compromise, this can come before the rejection of the key.
-        StartError::Rejected(
+        BackupError::Rejected(
             why @ (Rejection::CertificateRejected { .. } | Rejection::NodeRemoved),
         ) if plan.key.is_some() && is_local => {
             let why = format!(
@@ -480,7 +480,7 @@ fn retry_or_give_up(
             Err(Rejection::invalid("archiver", why).into())
         }
         // Object storage also denies access for a while, for example if a clock is wrong.
-        StartError::Rejected(_) if is_local => Err(error),
+        BackupError::Rejected(_) if is_local => Err(error),
         _ if has_begun => Ok(error.to_string()),
         _ => Err(error),
     }
@@ -522,7 +522,7 @@ impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, '_, F> {
     }
 
     /// Takes the target. If there is none, it is the current state of the cluster.
-    async fn take_target(&mut self) -> Result<Target, StartError> {
+    async fn take_target(&mut self) -> Result<Target, BackupError> {
         if let Some(target) = self.target.take() {
             return Ok(target);
         }
@@ -534,13 +534,13 @@ impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, '_, F> {
     }
 
     /// Archives the current state of the cluster: now, or as soon as its revisions have arrived.
-    async fn look(&mut self) -> Result<(), StartError> {
+    async fn look(&mut self) -> Result<(), BackupError> {
         self.target = Some(self.take_target().await?);
         if self.has_reached_target() { self.close().await } else { Ok(()) }
     }
 
     /// Archives all changes up to now, unless there is a gap before them.
-    async fn catch_up(&mut self, watch: &mut Watch) -> Result<(), StartError> {
+    async fn catch_up(&mut self, watch: &mut Watch) -> Result<(), BackupError> {
         // The first target may be an earlier one.
         for _ in 0..=usize::from(self.target.is_some()) {
             self.look().await?;
@@ -555,10 +555,10 @@ impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, '_, F> {
 
     /// Catches up before the archiver stops. A failure is only reported, unless the cluster has
     /// shut out the archiver, which must be recorded.
-    async fn archive_last_changes(&mut self, watch: &mut Watch) -> Result<(), StartError> {
+    async fn archive_last_changes(&mut self, watch: &mut Watch) -> Result<(), BackupError> {
         let why = match timeout(STOP_TIMEOUT, self.catch_up(watch)).await {
             Ok(Ok(())) => return Ok(()),
-            Ok(Err(StartError::Rejected(why))) if ArchiveEnd::of(&why).is_some() => {
+            Ok(Err(BackupError::Rejected(why))) if ArchiveEnd::of(&why).is_some() => {
                 return Err(why.into());
             }
             Ok(Err(error)) => error.to_string(),
@@ -571,7 +571,7 @@ impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, '_, F> {
 
     /// Writes the waiting revisions to a file, with the other changes among them. Without any
     /// changes, it only records that the archiver is alive.
-    async fn close(&mut self) -> Result<(), StartError> {
+    async fn close(&mut self) -> Result<(), BackupError> {
         let mut target = self.take_target().await?;
         let last_revision = self.last_revision();
         let last_time = self.earliest_time();
@@ -627,7 +627,7 @@ impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, '_, F> {
     async fn take(
         &mut self,
         batch: Option<AuthoredBatch>,
-    ) -> Result<Option<StopReason>, StartError> {
+    ) -> Result<Option<StopReason>, BackupError> {
         let changes = match self.assembler.take(batch, self.archive.now()) {
             Assembled::Whole(changes) => changes,
             Assembled::Gone => {
@@ -680,13 +680,13 @@ impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, '_, F> {
 }
 
 /// Work that goes on while changes are archived.
-type Task<'a, T> = Pin<Box<dyn Future<Output = Result<T, StartError>> + Send + 'a>>;
+type Task<'a, T> = Pin<Box<dyn Future<Output = Result<T, BackupError>> + Send + 'a>>;
 
 fn gap(why: &str, needs_new_full: bool) -> StopReason {
     StopReason::Gap { why: why.into(), needs_new_full }
 }
 
-async fn finished<T>(task: &mut Option<Task<'_, T>>) -> Result<T, StartError> {
+async fn finished<T>(task: &mut Option<Task<'_, T>>) -> Result<T, BackupError> {
     match task {
         Some(task) => task.await,
         None => std::future::pending().await,

@@ -9,11 +9,11 @@ use tokio::sync::mpsc;
 use super::backup_content::BackupContent;
 use super::client::Client;
 use crate::backup::archive::catalog::Catalog;
+use crate::backup::error::BackupError;
 use crate::backup::location::{Location, blocking, invalid_backup};
 use crate::backup::partial_file::{PartialFile, check_encrypted};
 use crate::backup::secrets::Encryption;
 use crate::backup::summary::BackupSummary;
-use crate::member::start_error::StartError;
 
 /// Number of blocks in the queue of the writer.
 const QUEUED_BLOCKS: usize = 4;
@@ -46,9 +46,9 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// [`StartError::Rejected`] without permission, if the file exists, or if the object storage or
-    /// the [content](Encryption::None) needs a key; [`StartError::Cluster`] if no member could send
-    /// the complete backup or the object storage fails; [`StartError::Storage`] if the file can't
+    /// [`BackupError::Rejected`] without permission, if the file exists, or if the object storage or
+    /// the [content](Encryption::None) needs a key; [`BackupError::Cluster`] if no member could send
+    /// the complete backup; [`BackupError::ObjectStorage`] if the upload fails; [`BackupError::Storage`] if the file can't
     /// be written. No file is left behind. If it is cancelled, the backup is either complete or
     /// missing.
     pub async fn backup(
@@ -56,7 +56,7 @@ impl Client {
         file: impl Into<Location>,
         encryption: impl Into<Encryption<'_>>,
         force: bool,
-    ) -> Result<BackupSummary, StartError> {
+    ) -> Result<BackupSummary, BackupError> {
         let encryption = encryption.into();
         let key = encryption.key();
         let part = create(file.into(), key, force).await?;
@@ -82,7 +82,7 @@ async fn create(
     file: Location,
     key: Option<&BackupKey>,
     force: bool,
-) -> Result<PartialFile, StartError> {
+) -> Result<PartialFile, BackupError> {
     check_encrypted(&file, key)?;
     blocking(move || {
         // The object would hide the archive.
@@ -99,7 +99,7 @@ pub(super) async fn write_full(
     part: PartialFile,
     mut content: BackupContent,
     key: Option<&BackupKey>,
-) -> Result<(PartialFile, BackupSummary), StartError> {
+) -> Result<(PartialFile, BackupSummary), BackupError> {
     let (blocks, mut waiting) = mpsc::channel(QUEUED_BLOCKS);
     let (info, key) = (content.info.clone(), key.cloned());
     let writer = blocking(move || {
@@ -115,7 +115,7 @@ pub(super) async fn write_full(
         }
         // An empty block marks the end.
         let _ = blocks.send(Bytes::new()).await;
-        Ok::<_, StartError>(())
+        Ok::<_, BackupError>(())
     };
 
     let (written, sent) = tokio::join!(writer, sender);

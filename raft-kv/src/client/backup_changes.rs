@@ -15,9 +15,9 @@ use tokio::time::Instant;
 
 use super::client::Client;
 use crate::backup::clocks::agreed_time;
+use crate::backup::error::BackupError;
 use crate::backup::incremental::StoredChange;
 use crate::member::clock::now_millis;
-use crate::member::start_error::StartError;
 
 /// How often all records are read if they change faster than a member's journal can tell.
 const MAX_ATTEMPTS: u32 = 3;
@@ -50,7 +50,7 @@ impl Client {
         cluster: ClusterId,
         since: Position,
         key: Option<&BackupKey>,
-    ) -> Result<Target, StartError> {
+    ) -> Result<Target, BackupError> {
         let mut target = self.read_target(since.index, None).await?;
         // Each request for the keys has a line in the audit log.
         if key.is_some() && target.records.iter().any(needs_data_keys) {
@@ -74,7 +74,7 @@ impl Client {
     }
 
     /// The time on which this machine and a member agree, in milliseconds since 1970.
-    pub(super) async fn agreed_time(&self) -> Result<i64, StartError> {
+    pub(super) async fn agreed_time(&self) -> Result<i64, BackupError> {
         let before = now_millis();
         let member_time = self.archive_status().await?.time;
         Ok(agreed_time(before..=now_millis(), member_time)?)
@@ -84,7 +84,7 @@ impl Client {
         &self,
         since: Index,
         key: Option<&BackupKey>,
-    ) -> Result<Target, StartError> {
+    ) -> Result<Target, BackupError> {
         let mut reader = PageReader::new(since);
         let requested = Instant::now();
         while reader.attempts <= MAX_ATTEMPTS {
@@ -112,7 +112,7 @@ impl Client {
                 });
             }
         }
-        Err(StartError::Cluster(Error::NotDone(NotDone::Busy)))
+        Err(BackupError::Cluster(Error::NotDone(NotDone::Busy)))
     }
 }
 

@@ -4,12 +4,14 @@ use std::path::Path;
 
 use raft_kv_types::error::{Error, Rejection, StorageFailure};
 
+use crate::backup::error::BackupError;
+
 /// Why a node did not start. Its data directory is unchanged.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
     /// The configuration, the token or the certificate is invalid.
-    #[error("{0}")]
+    #[error(transparent)]
     Rejected(#[from] Rejection),
     /// The data directory can't be used in its current state.
     #[error("data directory {dir}: {why}")]
@@ -31,16 +33,31 @@ pub enum StartError {
         wrong: bool,
     },
     /// The disk failed, or its content is damaged.
-    #[error("{0}")]
+    #[error(transparent)]
     Storage(#[from] StorageFailure),
     /// The cluster did not accept the node, or the address can't be used.
-    #[error("{0}")]
+    #[error(transparent)]
     Cluster(Error),
+    /// The data from which the member was to be restored or converted is damaged, or cannot be
+    /// downloaded.
+    #[error(transparent)]
+    Backup(BackupError),
 }
 
 impl StartError {
     pub(crate) fn data_dir(dir: &Path, why: impl Into<String>) -> Self {
         Self::DataDir { dir: dir.display().to_string(), why: why.into() }
+    }
+}
+
+impl From<BackupError> for StartError {
+    fn from(error: BackupError) -> Self {
+        match error {
+            BackupError::Rejected(rejection) => Self::Rejected(rejection),
+            BackupError::Storage(failure) => Self::Storage(failure),
+            BackupError::Cluster(error) => Self::Cluster(error),
+            BackupError::Damaged(_) | BackupError::ObjectStorage { .. } => Self::Backup(error),
+        }
     }
 }
 

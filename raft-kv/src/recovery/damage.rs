@@ -98,7 +98,7 @@ pub(crate) fn no_other_member(damage: StorageFailure) -> StartError {
     let next = "nothing was changed, because this member knows no other member to repair itself \
                 from; restore a backup into a new data directory, or replace the files that \
                 `raft-kv check --data-dir DIR` lists and delete the file `damage` in DIR";
-    StartError::Storage(StorageFailure { next: next.into(), ..damage })
+    StartError::Storage(damage.with_advice(next))
 }
 
 /// Retries `request` until the cluster accepts this member, or until it fails with an error that a

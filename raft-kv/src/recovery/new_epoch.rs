@@ -145,7 +145,7 @@ async fn recover_in_steps(
 fn reject_damaged_state(dir: &DataDir) -> Result<(), StorageFailure> {
     verify_state(&dir.join("state")).map_err(|failure| {
         let next = "nothing was changed; recover with another member, or restore a backup";
-        if failure.is_damage { StorageFailure { next: next.into(), ..failure } } else { failure }
+        if failure.is_damage { failure.with_advice(next) } else { failure }
     })
 }
 
@@ -280,7 +280,7 @@ fn look_at_log(
             Err(Rejection::invalid("without-log", why).into())
         }
         Err(_) if options.without_log => Ok(LogInspection::given_up(state)),
-        complete => Ok(complete.map_err(|failed| StorageFailure { next: NEXT.into(), ..failed })?),
+        complete => Ok(complete.map_err(|failed| failed.with_advice(NEXT))?),
     }
 }
 

@@ -13,6 +13,7 @@ use tokio::time::timeout;
 use super::backup::{all, replayed, writer};
 use super::support::{cluster, config, connect, end, eventually, issued, open, until};
 use crate::auth::AuthChange;
+use crate::backup::error::BackupError;
 use crate::backups::{
     ArchiveEvent, ArchivePlan, BackupKey, FullReason, RestorePlan, RestoreTo, RestoredCluster,
     restore_backup, verify_archive,
@@ -33,7 +34,7 @@ pub(super) fn plan(key: Option<&BackupKey>) -> ArchivePlan {
 pub(super) struct Archiver {
     stop: oneshot::Sender<()>,
     events: mpsc::UnboundedReceiver<ArchiveEvent>,
-    task: JoinHandle<Result<(), StartError>>,
+    task: JoinHandle<Result<(), BackupError>>,
 }
 
 impl Archiver {
@@ -83,7 +84,7 @@ impl Archiver {
     /// Returns the error of an archiver that can't continue.
     async fn refused(mut self) -> String {
         match timeout(DEADLINE, &mut self.task).await.expect("the archiver ends").unwrap() {
-            Err(StartError::Rejected(rejection)) => rejection.to_string(),
+            Err(BackupError::Rejected(rejection)) => rejection.to_string(),
             other => panic!("{other:?}"),
         }
     }
@@ -447,7 +448,7 @@ async fn damaged_archives_are_detected_and_not_continued() {
     let check = |part: &str| {
         let found = verify_archive(&folder, None).unwrap_err();
         assert!(
-            matches!(found, StartError::Storage(_)) && found.to_string().contains(part),
+            matches!(found, BackupError::Damaged(_)) && found.to_string().contains(part),
             "{part}: {found}"
         );
     };
@@ -541,7 +542,7 @@ async fn damaged_archives_are_detected_and_not_continued() {
     archiver.stop().await;
     for wrong in [None, Some(BackupKey::generate())] {
         let refused = verify_archive(&secret, wrong.as_ref()).unwrap_err();
-        assert!(matches!(refused, StartError::Rejected(_)), "{refused}");
+        assert!(matches!(refused, BackupError::Rejected(_)), "{refused}");
         let refused =
             Archiver::start(&foreign[0].client(), &secret, plan(wrong.as_ref())).refused().await;
         assert!(refused.contains("key"), "{refused}");

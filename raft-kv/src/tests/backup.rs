@@ -13,6 +13,7 @@ use raft_kv_formats::backup::{BackupReader, BackupWriter};
 
 use super::archive::Archiver;
 use super::support::{cluster, config, connect, end, eventually, issued, open, put, tuning, value};
+use crate::backup::error::BackupError;
 use crate::backups::{BackupKey, RestorePlan, restore_backup, verify_backup};
 use crate::certificates::IssuedFor;
 use crate::config::Overrides;
@@ -175,7 +176,7 @@ async fn an_encrypted_backup_keeps_the_root_and_known_clients() {
     let asking = connect(&nodes[0], &kept).await.unwrap();
     for key in [Some(&key), None] {
         let refused = asking.backup(&file, key, false).await.unwrap_err();
-        assert!(matches!(refused, StartError::Rejected(_)), "{refused}");
+        assert!(matches!(refused, BackupError::Rejected(_)), "{refused}");
     }
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2, "no partial file is left");
     let summary = own.backup(&file, Some(&key), false).await.unwrap();
@@ -267,7 +268,7 @@ async fn damaged_backups_are_rejected_and_existing_data_is_kept() {
             fs::write(&bent, bytes).unwrap();
             let found = verify_backup(&bent, None).unwrap_err();
             assert!(
-                matches!(&found, StartError::Storage(failed) if failed.why.contains("at byte")),
+                matches!(&found, BackupError::Damaged(failed) if failed.why.contains("at byte")),
                 "{found}"
             );
             let place = config(dir.path(), "new");

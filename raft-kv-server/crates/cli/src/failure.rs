@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use raft_kv::auth::AuthRejection;
+use raft_kv::backups::BackupError;
 use raft_kv::repair::StorageFailure;
 use raft_kv::{Error, NotDone, Rejection, StartError, Unknown};
 use serde::Serialize;
@@ -170,8 +171,20 @@ impl From<StartError> for Failure {
             StartError::Rejected(rejection) => rejection.into(),
             StartError::Storage(failed) => failed.into(),
             StartError::Cluster(error) => error.into(),
+            StartError::Backup(error) => error.into(),
             // Nothing was changed. The caller has to use another directory or another command.
             wrong => Self::new(Kind::Rejected, format!("rejected: {wrong}")),
+        }
+    }
+}
+
+impl From<BackupError> for Failure {
+    fn from(error: BackupError) -> Self {
+        match error {
+            BackupError::Rejected(rejection) => rejection.into(),
+            BackupError::Damaged(failure) | BackupError::Storage(failure) => failure.into(),
+            BackupError::Cluster(error) => error.into(),
+            other => Self::new(Kind::NotDone, format!("not done: {other}")),
         }
     }
 }
@@ -229,13 +242,7 @@ mod tests {
             r#"{"error":{"kind":"not_done","message":"not done: the cluster has no leader; try again in a second, or run `raft-kv member ls` to see which members do not respond","retry":true}}"#,
         );
         check(
-            StorageFailure {
-                file: "f".into(),
-                why: "w".into(),
-                next: "n".into(),
-                is_damage: false,
-            }
-            .into(),
+            StorageFailure::new("f", "w", "n").into(),
             5,
             "raft-kv: stopped: f: w; n",
             r#"{"error":{"kind":"stopped","message":"stopped: f: w; n","retry":false}}"#,
@@ -256,12 +263,7 @@ mod tests {
 
     #[test]
     fn startup_errors_are_distinguished() {
-        let storage = StorageFailure {
-            file: "f".into(),
-            why: "w".into(),
-            next: "n".into(),
-            is_damage: false,
-        };
+        let storage = StorageFailure::new("f", "w", "n");
         check(
             StartError::DataDir { dir: "d".into(), why: "another process uses it".into() }.into(),
             1,

@@ -271,6 +271,7 @@ fn table() -> Vec<(Error, Code, &'static str)> {
             Unavailable,
             "etcdserver: unhealthy cluster",
         ),
+        (NotDone::StorageFailed("a file".into()), Unavailable, "etcdserver: unhealthy cluster"),
         (NotDone::Blocked, Unavailable, "[a rollback or a large delete"),
         (NotDone::DiskFull, Unavailable, "[this member has paused"),
         (NotDone::NoState, Unavailable, "etcdserver: no leader"),
@@ -353,7 +354,7 @@ fn table_contains_every_error() {
         (1..=33).chain(40..=42).chain(45..=63).filter(|tag| *tag != auth).map(|tag| vec![1, tag]);
     let all = rejections
         .chain((1..=22).map(|tag| vec![1, auth, tag]))
-        .chain((1..=9).chain(20..=24).map(|tag| vec![2, tag]))
+        .chain((1..=9).chain(20..=25).map(|tag| vec![2, tag]))
         .chain((1..=7).map(|tag| vec![3, tag]))
         .chain([vec![4]]);
     assert_eq!(tags, all.collect());

@@ -103,14 +103,11 @@ impl From<Problem> for StorageFailure {
         };
 
         match problem.severity {
-            Severity::Unseen => Self {
-                file: problem.file,
-                why: description,
-                next: "give this process access to its files (check owner, mode and `ulimit -n`), \
-                     then restart it"
-                    .into(),
-                is_damage: false,
-            },
+            Severity::Unseen => {
+                let next = "give this process access to its files (check owner, mode and \
+                            `ulimit -n`), then restart it";
+                Self::new(problem.file, description, next)
+            }
             _ => Self::damaged(problem.file, description),
         }
     }

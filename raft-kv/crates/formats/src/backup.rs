@@ -15,7 +15,7 @@ use crate::messages::BackupInfo;
 mod reader;
 mod writer;
 
-pub use reader::{BackupError, BackupReader, FileSummary};
+pub use reader::{BackupReader, FileSummary, FormatError};
 pub use writer::{BackupWriter, BlockWriter};
 
 const MAGIC: &[u8; 8] = b"RKVBACKU";

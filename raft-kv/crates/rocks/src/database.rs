@@ -291,12 +291,11 @@ fn reject_unknown_tables(options: &Options, folder: &Path) -> Result<(), Storage
         |name: &String| name == "default" || Table::ALL.iter().any(|table| table.name() == name);
     match names.iter().find(|name| !known(name)) {
         None => Ok(()),
-        Some(name) => Err(StorageFailure {
-            file: folder.display().to_string(),
-            why: format!("it holds a table {name:?} that this version does not know"),
-            next: "it was written by a newer version: start that version, or a later one".into(),
-            is_damage: false,
-        }),
+        Some(name) => Err(StorageFailure::new(
+            folder.display().to_string(),
+            format!("it holds a table {name:?} that this version does not know"),
+            "it was written by a newer version: start that version, or a later one",
+        )),
     }
 }
 
@@ -319,12 +318,11 @@ fn open_failed(folder: &Path, error: &RocksError) -> StorageFailure {
         && text.contains("LOCK")
         && !text.contains("ermission denied")
     {
-        return StorageFailure {
-            file: folder.join("LOCK").display().to_string(),
-            why: "the data directory is in use: another process holds this lock".into(),
-            next: "stop the other process, or give this one a data directory of its own".into(),
-            is_damage: false,
-        };
+        return StorageFailure::new(
+            folder.join("LOCK").display().to_string(),
+            "the data directory is in use: another process holds this lock",
+            "stop the other process, or give this one a data directory of its own",
+        );
     }
 
     let missing_part = error.kind() == ErrorKind::IOError && text.contains("No such file");

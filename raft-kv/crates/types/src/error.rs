@@ -4,8 +4,10 @@
 //! [`Rejection`], and a failing disk returns [`StorageFailure`] and stops the process. A message
 //! never contains a member's address.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use crate::codec::{Malformed, Reader, Sink, Wire};
 use crate::{AlarmKind, LeaseId, NodeId, Revision, wire_enum, wire_struct};
 
 /// Why a request failed. Each variant says what to do next.
@@ -62,9 +64,11 @@ impl Error {
         match self {
             Self::Rejected(rejection) => Self::Rejected(rejection.for_worker()),
             Self::NotDone(why) => Self::NotDone(match why {
-                NotDone::Unreachable(_) | NotDone::Lagging { .. } => NotDone::Unreachable(
-                    "the request can't be served at the moment; try again later".into(),
-                ),
+                NotDone::Unreachable(_) | NotDone::Lagging { .. } | NotDone::StorageFailed(_) => {
+                    NotDone::Unreachable(
+                        "the request can't be served at the moment; try again later".into(),
+                    )
+                }
                 NotDone::NoLeader
                 | NotDone::NotLeader
                 | NotDone::Busy
@@ -162,6 +166,10 @@ pub enum NotDone {
     /// had finished.
     #[error("a rollback or a large delete is blocking this write; try again when it has finished")]
     Blocked,
+    /// The member could not read or write the files of a backup or a snapshot. Another member may
+    /// succeed.
+    #[error("{0}")]
+    StorageFailed(String),
 }
 wire_enum!(NotDone {
     1 => NoLeader,
@@ -178,6 +186,7 @@ wire_enum!(NotDone {
     22 => Lagging { max_lag as micros },
     23 => Blocked,
     24 => DiskFull,
+    25 => StorageFailed(why),
 });
 
 impl NotDone {
@@ -954,8 +963,10 @@ impl From<AuthRejection> for Error {
 ///
 /// The process must stop and nothing is retried: after a failed sync, the content of the disk is
 /// unknown.
-#[derive(Debug, Default, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{file}: {why}; {next}")]
+///
+/// If the operating system reported the failure, its [`std::io::Error`] is the
+/// [source](std::error::Error::source) of this error. RocksDB reports its causes only as text.
+#[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct StorageFailure {
     /// The affected file or directory.
     pub file: String,
@@ -965,10 +976,55 @@ pub struct StorageFailure {
     pub next: String,
     /// Whether the [data is damaged](Self::damaged), in contrast to a failing disk.
     pub is_damage: bool,
+    source: IoSource,
 }
-wire_struct!(StorageFailure { file, why, next, is_damage });
+wire_struct!(StorageFailure { file, why, next, is_damage, source });
+
+impl std::fmt::Display for StorageFailure {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}: {}; {}", self.file, self.why, self.next)
+    }
+}
+
+impl std::error::Error for StorageFailure {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        Some(self.source.0.as_deref()?)
+    }
+}
+
+/// The I/O error behind a [`StorageFailure`]. The failure's text already describes that error, so
+/// the source is neither encoded nor compared.
+#[derive(Debug, Default, Clone)]
+struct IoSource(Option<Arc<std::io::Error>>);
+
+impl PartialEq for IoSource {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for IoSource {}
+
+impl Wire for IoSource {
+    fn encode(&self, _: &mut impl Sink) {}
+
+    fn decode(_: &mut Reader) -> Result<Self, Malformed> {
+        Ok(Self(None))
+    }
+}
 
 impl StorageFailure {
+    /// Creates an error about `file`. `why` says what happened, and `next` says what to do.
+    pub fn new(file: impl Into<String>, why: impl Into<String>, next: impl Into<String>) -> Self {
+        Self { file: file.into(), why: why.into(), next: next.into(), ..Self::default() }
+    }
+
+    /// Returns the same error with other advice on what to do.
+    #[must_use]
+    pub fn with_advice(self, next: impl Into<String>) -> Self {
+        Self { next: next.into(), ..self }
+    }
+
     /// Creates an error for an I/O error on `file` during `action`.
     pub fn io(file: impl Into<String>, action: &str, error: &std::io::Error) -> Self {
         let next = match error.kind() {
@@ -986,12 +1042,14 @@ impl StorageFailure {
                  member and let it join again"
             }
         };
-        Self {
-            file: file.into(),
-            why: format!("{action} failed: {error}"),
-            next: next.into(),
-            is_damage: false,
-        }
+
+        // An `io::Error` cannot be cloned, so it is rebuilt from its code, or from its kind and text.
+        let source = match error.raw_os_error() {
+            Some(code) => std::io::Error::from_raw_os_error(code),
+            None => std::io::Error::new(error.kind(), error.to_string()),
+        };
+        let failure = Self::new(file, format!("{action} failed: {error}"), next);
+        Self { source: IoSource(Some(Arc::new(source))), ..failure }
     }
 
     /// Whether the error with this `message` was caused by a full disk. A failure reaches the program
@@ -1006,13 +1064,12 @@ impl StorageFailure {
     /// Ends a read that has exceeded its limit. The view that set the limit recognizes that by
     /// itself, so this error reaches no user.
     pub fn read_abandoned() -> Self {
-        let why = "the read has exceeded its limit".into();
-        Self { file: String::new(), why, next: String::new(), is_damage: false }
+        Self::new("", "the read has exceeded its limit", "")
     }
 
     /// Creates an error for a `file` whose content is damaged.
     pub fn damaged(file: impl Into<String>, why: impl Into<String>) -> Self {
-        Self { file: file.into(), why: why.into(), next: DAMAGED.into(), is_damage: true }
+        Self { is_damage: true, ..Self::new(file, why, DAMAGED) }
     }
 }
 
@@ -1026,6 +1083,15 @@ const DAMAGED: &str = "the data of this member is damaged; restart it to fetch t
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_storage_failure_keeps_its_io_error_as_the_source() {
+        let missing = std::fs::File::open("/no/such/file").unwrap_err();
+        let failure = StorageFailure::io("file", "opening it", &missing).with_advice("create it");
+
+        let source = std::error::Error::source(&failure).unwrap().downcast_ref::<std::io::Error>();
+        assert_eq!(source.unwrap().raw_os_error(), missing.raw_os_error());
+    }
 
     #[test]
     fn an_error_that_every_member_would_repeat_is_not_transient() {

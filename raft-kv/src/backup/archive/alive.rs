@@ -12,10 +12,10 @@ use raft_kv_pki::BackupKey;
 use raft_kv_types::{ClusterId, NodeId};
 
 use super::catalog::Catalog;
+use crate::backup::error::BackupError;
 use crate::backup::incremental::{ArchiveEnd, ChangesReader, StoredChange, open_backup};
 use crate::backup::location::{ALIVE, Location};
 use crate::backup::partial_file::{PartialFile, exists};
-use crate::member::start_error::StartError;
 
 /// Records that the archive ends at the position and time of `last`.
 pub(crate) fn write(
@@ -23,7 +23,7 @@ pub(crate) fn write(
     last: BackupInfo,
     ended: Option<ArchiveEnd>,
     key: Option<&BackupKey>,
-) -> Result<(), StartError> {
+) -> Result<(), BackupError> {
     let BackupInfo { cluster, revision, index, made, version, follows, .. } = last;
     let since = revision;
     let since_index = index;
@@ -52,7 +52,7 @@ pub(crate) fn write(
 fn read(
     file: &Location,
     key: Option<&BackupKey>,
-) -> Result<(BackupInfo, Option<ArchiveEnd>), StartError> {
+) -> Result<(BackupInfo, Option<ArchiveEnd>), BackupError> {
     let mut reader = ChangesReader::open(file, key)?;
     let mut ended = None;
     while let Some(item) = reader.next()? {
@@ -73,13 +73,13 @@ pub(crate) struct Listing {
 }
 
 impl Listing {
-    pub(crate) fn read(folder: &Location, key: Option<&BackupKey>) -> Result<Self, StartError> {
+    pub(crate) fn read(folder: &Location, key: Option<&BackupKey>) -> Result<Self, BackupError> {
         // Read this file first, because the archiver writes it last.
         let file = folder.join(ALIVE);
         let (recorded, ended) = match exists(&file)?.then(|| read(&file, key)) {
             None => (Err(format!("the file {ALIVE}, which records its end, is missing")), None),
             Some(Ok((info, ended))) => (Ok(info), ended),
-            Some(Err(StartError::Storage(failed))) => {
+            Some(Err(BackupError::Damaged(failed) | BackupError::Storage(failed))) => {
                 (Err(format!("{ALIVE}: {}", failed.why)), None)
             }
             Some(Err(error)) => return Err(error),
@@ -104,7 +104,7 @@ fn is_foreign(
     folder: &Location,
     catalog: &Catalog,
     key: Option<&BackupKey>,
-) -> Result<bool, StartError> {
+) -> Result<bool, BackupError> {
     let mut has_other = false;
 
     for entry in catalog.changes.last().into_iter().chain(catalog.fulls.iter().rev()) {
@@ -112,7 +112,7 @@ fn is_foreign(
             Ok(backup) if backup.info().cluster == cluster => return Ok(false),
             Ok(_) => has_other = true,
             // The error is reported when the file is actually needed.
-            Err(StartError::Storage(_) | StartError::Rejected(_)) => {}
+            Err(BackupError::Damaged(_) | BackupError::Storage(_) | BackupError::Rejected(_)) => {}
             Err(error) => return Err(error),
         }
     }

@@ -16,9 +16,9 @@ use raft_kv_types::error::Rejection;
 use raft_kv_types::time::{from_seconds, to_millis, to_seconds};
 use time::OffsetDateTime;
 
+use crate::backup::error::BackupError;
 use crate::backup::incremental::{RestoreTo, time_text};
 use crate::backup::location::Location;
-use crate::member::start_error::StartError;
 
 /// The extension of all file names.
 const SUFFIX: &str = ".rkb";
@@ -173,7 +173,7 @@ impl Catalog {
     }
 
     /// The files in `folder`. Other files are ignored.
-    pub(crate) fn read(folder: &Location) -> Result<Self, StartError> {
+    pub(crate) fn read(folder: &Location) -> Result<Self, BackupError> {
         Ok(Self::of(folder.list()?.iter().filter_map(|name| ArchiveFile::parse(name))))
     }
 

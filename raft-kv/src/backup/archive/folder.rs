@@ -29,12 +29,12 @@ use super::alive::{self, Listing};
 use super::catalog::{ArchiveFile, Catalog};
 use super::plan::{ArchiveEvent, ArchivePlan, FullReason};
 use crate::backup::clocks::check_past;
+use crate::backup::error::BackupError;
 use crate::backup::incremental::ArchiveEnd;
 use crate::backup::location::{ALIVE, Location, blocking, sync_parent};
 use crate::backup::partial_file::PartialFile;
 use crate::backup::summary::BackupSummary;
 use crate::backup::verify::verify_backup;
-use crate::member::start_error::StartError;
 
 /// Locked by the process that writes to the archive.
 const LOCK: &str = "archive.lock";
@@ -67,7 +67,7 @@ pub(crate) struct ArchiveFolder {
     clock_start: i64,
     clock_set_at: Instant,
     /// The full backup that is being verified, so that older files can be removed.
-    check: Option<(ArchiveFile, JoinHandle<Result<BackupSummary, StartError>>)>,
+    check: Option<(ArchiveFile, JoinHandle<Result<BackupSummary, BackupError>>)>,
     /// The last full backup that was found to be damaged.
     damaged: Option<ArchiveFile>,
     /// No files are removed before this time.
@@ -87,12 +87,12 @@ impl Drop for ArchiveFolder {
     }
 }
 
-fn refused(folder: impl Into<Location>, why: impl Into<String>) -> StartError {
+fn refused(folder: impl Into<Location>, why: impl Into<String>) -> BackupError {
     Rejection::invalid(format!("archive {}", folder.into()), why).into()
 }
 
 /// Creates the folder if it is missing, and locks it.
-fn lock_folder(folder: &Path) -> Result<File, StartError> {
+fn lock_folder(folder: &Path) -> Result<File, BackupError> {
     if !folder.exists() {
         DirBuilder::new()
             .mode(0o700)
@@ -115,7 +115,7 @@ fn lock_folder(folder: &Path) -> Result<File, StartError> {
 
 /// Fails if `folder` no longer leads to the directory in which `lock` was taken. After its file system
 /// has been unmounted, for example, the path leads to the empty directory below the mount point.
-fn check_lock(folder: &Location, lock: &File) -> Result<(), StartError> {
+fn check_lock(folder: &Location, lock: &File) -> Result<(), BackupError> {
     let Location::Path(path) = folder else { return Ok(()) };
     let identity = |file: std::fs::Metadata| (file.dev(), file.ino());
 
@@ -137,7 +137,7 @@ fn check_lock(folder: &Location, lock: &File) -> Result<(), StartError> {
 
 impl ArchiveFolder {
     /// Opens the archive for writing. Call [`reload`](Self::reload) next.
-    pub(crate) fn open(folder: Location) -> Result<Self, StartError> {
+    pub(crate) fn open(folder: Location) -> Result<Self, BackupError> {
         let lock = match &folder {
             Location::Path(path) => Some(Arc::new(Mutex::new(Some(lock_folder(path)?)))),
             #[cfg(feature = "cloud-storage")]
@@ -160,8 +160,8 @@ impl ArchiveFolder {
     /// Runs `access` on another thread, provided that this archiver still holds the lock.
     async fn with_lock<T: Send + 'static>(
         &self,
-        access: impl FnOnce(&Location) -> Result<T, StartError> + Send + 'static,
-    ) -> Result<T, StartError> {
+        access: impl FnOnce(&Location) -> Result<T, BackupError> + Send + 'static,
+    ) -> Result<T, BackupError> {
         let folder = self.folder.clone();
         let lock = self.lock.clone();
         blocking(move || {
@@ -180,14 +180,14 @@ impl ArchiveFolder {
         &self,
         entry: ArchiveFile,
         key: Option<&BackupKey>,
-    ) -> impl Future<Output = Result<BackupSummary, StartError>> + use<> {
+    ) -> impl Future<Output = Result<BackupSummary, BackupError>> + use<> {
         let file = Catalog::file(&self.folder, entry);
         let key = key.cloned();
         blocking(move || verify_backup(file, key.as_ref()))
     }
 
     /// Reads the list of files again.
-    pub(crate) async fn reload(&mut self) -> Result<(), StartError> {
+    pub(crate) async fn reload(&mut self) -> Result<(), BackupError> {
         let listed = self.with_lock(Catalog::read).await?;
         if listed.last() < self.catalog.last() {
             // Files were removed, so their changes are archived again with their original times.
@@ -206,7 +206,7 @@ impl ArchiveFolder {
     pub(crate) fn check_files(
         &self,
         written: Position,
-    ) -> impl Future<Output = Result<(), StartError>> + use<> {
+    ) -> impl Future<Output = Result<(), BackupError>> + use<> {
         let folder = self.folder.clone();
         let full = self.catalog.newest_full();
         blocking(move || {
@@ -219,11 +219,9 @@ impl ArchiveFolder {
                 None => return Ok(()),
             };
 
-            let next =
-                "find out what removes them; the archiver writes them again, or makes a full \
-                 backup"
-                    .into();
-            Err(StorageFailure { file: folder.to_string(), why, next, is_damage: false }.into())
+            let next = "find out what removes them; the archiver writes them again, or makes a full \
+                 backup";
+            Err(StorageFailure::new(folder.to_string(), why, next).into())
         })
     }
 
@@ -236,7 +234,7 @@ impl ArchiveFolder {
     ///
     /// # Errors
     /// The archive already contains later times.
-    pub(crate) fn set_clock(&mut self, now: i64) -> Result<(), StartError> {
+    pub(crate) fn set_clock(&mut self, now: i64) -> Result<(), BackupError> {
         let next = "correct the clocks; if they were wrong when the earlier files were written, start a \
              new archive";
         // After an error, only the times of the files with changes remain.
@@ -250,7 +248,7 @@ impl ArchiveFolder {
     pub(crate) async fn lost_end(
         &self,
         key: Option<&BackupKey>,
-    ) -> Result<Option<String>, StartError> {
+    ) -> Result<Option<String>, BackupError> {
         let folder = self.folder.clone();
         let key = key.cloned();
         let Listing { catalog, end, .. } =
@@ -264,7 +262,7 @@ impl ArchiveFolder {
         &mut self,
         last: BackupInfo,
         key: Option<&BackupKey>,
-    ) -> Result<(), StartError> {
+    ) -> Result<(), BackupError> {
         self.dated = self.dated.max(to_millis(last.made));
         let key = key.cloned();
         self.with_lock(move |folder| {
@@ -279,7 +277,7 @@ impl ArchiveFolder {
         &self,
         why: ArchiveEnd,
         key: Option<&BackupKey>,
-    ) -> Result<(), StartError> {
+    ) -> Result<(), BackupError> {
         let key = key.cloned();
         self.with_lock(move |folder| {
             // Without a recorded end, the archive is empty, or a restore needs a decision anyway.
@@ -301,7 +299,7 @@ impl ArchiveFolder {
         entry: ArchiveFile,
         key: Option<&BackupKey>,
         cluster: ClusterId,
-    ) -> Result<ArchiveTail, StartError> {
+    ) -> Result<ArchiveTail, BackupError> {
         let found = self.verify(entry, key).await?;
         if found.info.cluster != cluster {
             let why = format!(
@@ -325,7 +323,7 @@ impl ArchiveFolder {
         (info, blocks): (BackupInfo, Vec<Bytes>),
         key: Option<&BackupKey>,
         on_event: &mut impl FnMut(&ArchiveEvent),
-    ) -> Result<(), StartError> {
+    ) -> Result<(), BackupError> {
         let info = BackupInfo { follows: tail.digest.clone(), ..info };
         let owned = key.cloned();
         let (entry, backup) = self
@@ -363,7 +361,7 @@ impl ArchiveFolder {
         &mut self,
         plan: &ArchivePlan,
         on_event: &mut impl FnMut(&ArchiveEvent),
-    ) -> Result<(), StartError> {
+    ) -> Result<(), BackupError> {
         let Some(keep) = plan.keep else { return Ok(()) };
         let Some((kept, check)) = self.check.take_if(|(_, check)| check.is_finished()) else {
             let since = self.now() / 1000 - i64::try_from(keep.as_secs()).unwrap_or(i64::MAX);
@@ -377,7 +375,8 @@ impl ArchiveFolder {
         };
 
         if let Err(error) = check.await.expect("reading a backup does not panic") {
-            self.damaged = matches!(error, StartError::Storage(_)).then_some(kept);
+            self.damaged =
+                matches!(error, BackupError::Damaged(_) | BackupError::Storage(_)).then_some(kept);
             return Err(error);
         }
 
@@ -395,7 +394,7 @@ impl ArchiveFolder {
         Ok(())
     }
 
-    async fn remove(&mut self, entries: Vec<ArchiveFile>) -> Result<(), StartError> {
+    async fn remove(&mut self, entries: Vec<ArchiveFile>) -> Result<(), BackupError> {
         let names: Vec<String> = entries.iter().map(|entry| entry.name()).collect();
         self.with_lock(move |folder| folder.remove(&names)).await?;
         entries.into_iter().for_each(|entry| self.catalog.remove(entry));
@@ -408,7 +407,7 @@ impl ArchiveFolder {
         WrittenFull { part, entry, backup }: WrittenFull,
         (reason, key): (FullReason, Option<&BackupKey>),
         on_event: &mut impl FnMut(&ArchiveEvent),
-    ) -> Result<ArchiveTail, StartError> {
+    ) -> Result<ArchiveTail, BackupError> {
         // The time of a full backup is rounded up, and the changes after it must not inherit that
         // time.
         let last = BackupInfo {
@@ -430,7 +429,7 @@ impl ArchiveFolder {
             // too.
             self.reload().await?;
             if let Some(other) = self.catalog.fulls.iter().copied().find(|other| *other != entry)
-                && let Err(error @ StartError::Rejected(_)) =
+                && let Err(error @ BackupError::Rejected(_)) =
                     self.tail(other, key, backup.info.cluster).await
             {
                 self.remove(vec![entry]).await?;
@@ -454,7 +453,7 @@ impl ArchiveFolder {
         &mut self,
         plan: &ArchivePlan,
         reached: Position,
-    ) -> Result<bool, StartError> {
+    ) -> Result<bool, BackupError> {
         let now = self.now() / 1000;
         let every = i64::try_from(plan.full_every.as_secs()).unwrap_or(i64::MAX);
         let is_due = |catalog: &Catalog| {
@@ -475,19 +474,12 @@ impl ArchiveFolder {
 pub(crate) fn create_partial_file(
     folder: &Location,
     name: &str,
-) -> Result<PartialFile, StartError> {
+) -> Result<PartialFile, BackupError> {
     PartialFile::create(folder.join(name), true).map_err(|error| match error {
-        StartError::Rejected(rejection) => {
+        BackupError::Rejected(rejection) => {
             let next = "check the directory's permissions and free space; the archiver retries \
-                        automatically"
-                .into();
-            StorageFailure {
-                file: folder.to_string(),
-                why: rejection.to_string(),
-                next,
-                is_damage: false,
-            }
-            .into()
+                        automatically";
+            StorageFailure::new(folder.to_string(), rejection.to_string(), next).into()
         }
         other => other,
     })
@@ -499,7 +491,7 @@ fn write_changes(
     info: BackupInfo,
     key: Option<&BackupKey>,
     blocks: impl IntoIterator<Item = Bytes>,
-) -> Result<(ArchiveFile, BackupSummary), StartError> {
+) -> Result<(ArchiveFile, BackupSummary), BackupError> {
     let entry = ArchiveFile::new_in(folder, &info);
     let part = create_partial_file(folder, "changes")?.named(Catalog::file(folder, entry));
     raft_kv_types::crash_point!(ArchiveChangesBegun);

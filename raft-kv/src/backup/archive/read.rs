@@ -8,18 +8,18 @@ use bytes::Bytes;
 use raft_kv_formats::messages::{BackupInfo, KeyedContent};
 use raft_kv_pki::BackupKey;
 use raft_kv_store::archive::Position;
-use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::error::Rejection;
 use raft_kv_types::time::{from_seconds, serialize_seconds};
 use raft_kv_types::{ClusterId, Revision};
 use serde::Serialize;
 
 use super::alive::Listing;
 use super::catalog::{ArchiveFile, Catalog, RestoreFiles, missing_file};
+use crate::backup::error::BackupError;
 use crate::backup::incremental::{ArchiveEnd, RestoreTo, time_text};
 use crate::backup::location::{Location, blocking};
-use crate::backup::summary::BackupSummary;
+use crate::backup::summary::{self, BackupSummary};
 use crate::backup::verify::verify_backup;
-use crate::member::start_error::StartError;
 
 /// Summary of an undamaged archive.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
@@ -70,13 +70,13 @@ pub struct ArchiveGap {
     pub before_made: SystemTime,
 }
 
-fn refused(folder: &Location, why: impl Into<String>) -> StartError {
+fn refused(folder: &Location, why: impl Into<String>) -> BackupError {
     Rejection::invalid(format!("archive {folder}"), why).into()
 }
 
-fn read(folder: &Location, key: Option<&BackupKey>) -> Result<Listing, StartError> {
+fn read(folder: &Location, key: Option<&BackupKey>) -> Result<Listing, BackupError> {
     let listing = Listing::read(folder, key).map_err(|error| match error {
-        StartError::Storage(failed) => refused(folder, failed.why),
+        BackupError::Damaged(failed) | BackupError::Storage(failed) => refused(folder, failed.why),
         other => other,
     })?;
     if listing.catalog.is_empty() {
@@ -90,31 +90,19 @@ pub(crate) fn shortened(
     folder: &Location,
     why: &str,
     (revision, time): (Revision, i64),
-) -> StartError {
-    StorageFailure {
-        file: folder.to_string(),
-        why: format!("the archive was shortened: {why}"),
-        next: format!(
-            "get the files from another copy, or restart the archiver; to restore what is left, \
-             use at most --to {revision} or --to {}, or a point from a later full backup on",
-            time_text(time)
-        ),
-        is_damage: false,
-    }
-    .into()
+) -> BackupError {
+    let next = format!(
+        "get the files from another copy, or restart the archiver; to restore what is left, use at \
+         most --to {revision} or --to {}, or a point from a later full backup on",
+        time_text(time)
+    );
+    summary::damaged(folder, format!("the archive was shortened: {why}"), next)
 }
 
-fn damaged(folder: &Location, entry: ArchiveFile, why: impl std::fmt::Display) -> StartError {
-    StorageFailure {
-        file: Catalog::file(folder, entry).to_string(),
-        why: format!("the archive is damaged: {why}"),
-        next:
-            "revisions before this file and after the next full backup can still be restored; if \
-               this is the last file, restart the archiver to make a full backup"
-                .into(),
-        is_damage: false,
-    }
-    .into()
+fn damaged(folder: &Location, entry: ArchiveFile, why: impl std::fmt::Display) -> BackupError {
+    let next = "revisions before this file and after the next full backup can still be restored; \
+                if this is the last file, restart the archiver to make a full backup";
+    summary::damaged(&Catalog::file(folder, entry), format!("the archive is damaged: {why}"), next)
 }
 
 /// The error for an archive whose end can be restored, but whose files before `last` do not all
@@ -125,7 +113,7 @@ fn interrupted(
     catalog: &Catalog,
     breaks: &[String],
     last: Position,
-) -> StartError {
+) -> BackupError {
     let mut why = format!("the archive was shortened: {}", breaks.join("; "));
     for (after, before) in catalog.gaps() {
         why += &format!(
@@ -144,7 +132,7 @@ fn interrupted(
         "get the files from another copy; or, when you no longer need to restore earlier times, \
          remove the full backups before {full}"
     );
-    StorageFailure { file: folder.to_string(), why, next, is_damage: false }.into()
+    summary::damaged(folder, why, next)
 }
 
 /// Reads and verifies every file of the archive in `folder`, and checks that none is missing
@@ -152,13 +140,13 @@ fn interrupted(
 /// time. It blocks, so async code must call it with `spawn_blocking`.
 ///
 /// # Errors
-/// [`StartError::Rejected`] if the folder is not an archive, or if the key is missing or wrong.
-/// [`StartError::Storage`] for the first file that is damaged, or else for the files that are
-/// missing or replaced. [`StartError::Cluster`] if the object storage fails.
+/// [`BackupError::Rejected`] if the folder is not an archive, or if the key is missing or wrong.
+/// [`BackupError::Damaged`] for the first file that is damaged, or else for the files that are
+/// missing or replaced. [`BackupError::ObjectStorage`] if the object storage fails.
 pub fn verify_archive(
     folder: impl Into<Location>,
     key: Option<&BackupKey>,
-) -> Result<ArchiveSummary, StartError> {
+) -> Result<ArchiveSummary, BackupError> {
     let folder = &folder.into();
     loop {
         let listing = read(folder, key)?;
@@ -194,7 +182,7 @@ impl<'a> FileVerifier<'a> {
         }
     }
 
-    fn verify(&mut self, entry: ArchiveFile) -> Result<BackupSummary, StartError> {
+    fn verify(&mut self, entry: ArchiveFile) -> Result<BackupSummary, BackupError> {
         let found = verify_backup(Catalog::file(self.folder, entry), self.key)?;
         let info = &found.info;
         if ArchiveFile::of(info, entry.tag) != entry {
@@ -235,7 +223,7 @@ fn verified(
     folder: &Location,
     Listing { catalog, end, ended }: &Listing,
     key: Option<&BackupKey>,
-) -> Result<ArchiveSummary, StartError> {
+) -> Result<ArchiveSummary, BackupError> {
     let Some(first) = catalog.fulls.first().copied() else {
         let why = "it contains no full backup, and incremental backups alone can't be restored";
         return Err(refused(folder, why));
@@ -319,13 +307,13 @@ pub(crate) struct SelectedFiles {
 /// only file.
 ///
 /// # Errors
-/// [`StartError::Rejected`]: the folder is not an archive, or does not contain the requested point.
-/// [`StartError::Storage`] if a file that leads to it is missing.
+/// [`BackupError::Rejected`]: the folder is not an archive, or does not contain the requested point.
+/// [`BackupError::Damaged`] if a file that leads to it is missing.
 pub(crate) async fn select_files(
     file: Location,
     to: RestoreTo,
     key: Option<&BackupKey>,
-) -> Result<SelectedFiles, StartError> {
+) -> Result<SelectedFiles, BackupError> {
     let stops_early = to != RestoreTo::End;
     if !file.is_folder().await? {
         return Ok(SelectedFiles {

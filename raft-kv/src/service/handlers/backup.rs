@@ -142,7 +142,7 @@ fn write_blocks(
     let mut out = BlockWriter { block: BytesMut::with_capacity(BLOCK), size: BLOCK, emit };
     copy.write(&mut out).and_then(|()| out.flush()).map_err(|error| {
         let why = format!("failed to read the backup: {error}; request a new backup");
-        Error::NotDone(NotDone::Unreachable(why))
+        Error::NotDone(NotDone::StorageFailed(why))
     })
 }
 

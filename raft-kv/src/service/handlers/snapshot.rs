@@ -15,11 +15,11 @@ use raft_kv_types::time::to_millis;
 use raft_kv_types::{BackupReport, Header};
 use tokio::sync::mpsc;
 
+use crate::backup::error::BackupError;
 use crate::backup::export::{Export, outlives_cluster};
 use crate::backup::state_copy::StateCopy;
 use crate::member::context::MemberContext;
 use crate::member::disk::disk_monitor::DiskMonitor;
-use crate::member::start_error::StartError;
 use crate::service::access::origin::RequestOrigin;
 use crate::service::context::Service;
 
@@ -136,11 +136,11 @@ impl Service {
     }
 }
 
-fn for_client(error: StartError) -> Error {
+fn for_client(error: BackupError) -> Error {
     match error {
-        StartError::Rejected(rejection) => rejection.into(),
+        BackupError::Rejected(rejection) => rejection.into(),
         other => {
-            Error::NotDone(NotDone::Unreachable(format!("failed to make the snapshot: {other}")))
+            Error::NotDone(NotDone::StorageFailed(format!("failed to make the snapshot: {other}")))
         }
     }
 }
@@ -150,7 +150,7 @@ fn write_blocks(
     keyring: &Keyring,
     may_continue: impl Fn(u64) -> Result<(), Error>,
     emit: &mut dyn FnMut(SnapshotBlock) -> io::Result<()>,
-) -> Result<(), StartError> {
+) -> Result<(), BackupError> {
     inspect_checkpoint(copy.folder(), |view| {
         let scratch = copy.folder().join("sorted");
         let export =

@@ -203,14 +203,13 @@ impl<F: Files> SegmentPool<F> {
 
 /// The error for a file in a format that this build does not support.
 pub fn unsupported_version<F: Files>(files: &F, name: &str, version: u32) -> StorageFailure {
-    StorageFailure {
-        file: path(files, name),
-        why: format!(
+    StorageFailure::new(
+        path(files, name),
+        format!(
             "it has format {version}, but this version of raft-kv supports only format {VERSION}"
         ),
-        next: "start the version of raft-kv that wrote it".into(),
-        is_damage: false,
-    }
+        "start the version of raft-kv that wrote it",
+    )
 }
 
 /// Fails unless the log belongs to `expected`.
@@ -223,15 +222,14 @@ pub fn check_identity<F: Files>(
     if found == expected {
         return Ok(());
     }
-    Err(StorageFailure {
-        file: path(files, name),
-        why: format!(
+    Err(StorageFailure::new(
+        path(files, name),
+        format!(
             "it belongs to node {} of cluster {}, but this is node {} of cluster {}",
             found.node, found.cluster, expected.node, expected.cluster
         ),
-        next: "start this node with its own data directory".into(),
-        is_damage: false,
-    })
+        "start this node with its own data directory",
+    ))
 }
 
 /// Decodes and checks the header of segment `sequence` from its first bytes.

@@ -16,7 +16,7 @@ use crate::messages::BackupInfo;
 
 /// Why a file can't be read.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum BackupError {
+pub enum FormatError {
     /// The file was modified or truncated at this offset.
     Damaged { offset: u64, why: String },
     /// The file is too short to be a backup, or does not begin like a backup.
@@ -27,7 +27,7 @@ pub enum BackupError {
     Io(String),
 }
 
-impl BackupError {
+impl FormatError {
     fn damaged(offset: u64, why: impl Into<String>) -> Self {
         Self::Damaged { offset, why: why.into() }
     }
@@ -53,23 +53,23 @@ struct CountingReader<R> {
 
 impl<R: Read> CountingReader<R> {
     /// Fills `out`. `what` names the part of the file for the error message.
-    fn exact(&mut self, out: &mut [u8], what: &str) -> Result<(), BackupError> {
+    fn exact(&mut self, out: &mut [u8], what: &str) -> Result<(), FormatError> {
         match self.input.read_exact(out) {
             Ok(()) => {}
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-                return Err(BackupError::damaged(
+                return Err(FormatError::damaged(
                     self.offset,
                     format!("the file is truncated in {what}"),
                 ));
             }
-            Err(error) => return Err(BackupError::Io(format!("reading it failed: {error}"))),
+            Err(error) => return Err(FormatError::Io(format!("reading it failed: {error}"))),
         }
         self.offset += out.len() as u64;
         self.digest.update(out);
         Ok(())
     }
 
-    fn word(&mut self, what: &str) -> Result<u32, BackupError> {
+    fn word(&mut self, what: &str) -> Result<u32, FormatError> {
         let mut bytes = [0; 4];
         self.exact(&mut bytes, what)?;
         Ok(u32::from_le_bytes(bytes))
@@ -98,17 +98,17 @@ pub struct BackupReader<R: Read> {
     /// The digest of the whole file, which is set once its end has been read.
     whole: Bytes,
     /// The cause of the last failed `read`, which an `io::Error` cannot carry.
-    fault: Option<BackupError>,
+    fault: Option<FormatError>,
 }
 
 impl<R: Read> BackupReader<R> {
     /// Reads and verifies the header. `key` must be given if and only if the file is encrypted.
-    pub fn new(input: R, key: Option<&BackupKey>) -> Result<Self, BackupError> {
+    pub fn new(input: R, key: Option<&BackupKey>) -> Result<Self, FormatError> {
         let mut source = CountingReader { input, offset: 0, digest: Context::new(&SHA256) };
         let mut start = [0; 16];
         source.exact(&mut start, "its header").map_err(|error| match error {
-            BackupError::Damaged { .. } => {
-                BackupError::NotABackup("it is too short to be a raft-kv backup")
+            FormatError::Damaged { .. } => {
+                FormatError::NotABackup("it is too short to be a raft-kv backup")
             }
             other => other,
         })?;
@@ -116,19 +116,19 @@ impl<R: Read> BackupReader<R> {
         let word =
             |at: usize| u32::from_le_bytes(start[at..at + 4].try_into().expect("four bytes"));
         if &start[..8] != MAGIC {
-            return Err(BackupError::NotABackup("it is not a raft-kv backup"));
+            return Err(FormatError::NotABackup("it is not a raft-kv backup"));
         }
 
         let len = word(12) as usize;
         if len > MAX_HEAD {
-            return Err(BackupError::damaged(12, "its header is too long"));
+            return Err(FormatError::damaged(12, "its header is too long"));
         }
         let mut head = vec![0; len];
         source.exact(&mut head, "its header")?;
         let raw = [&start[..], &head].concat();
 
         if source.word("its header")? != crc32c::crc32c(&raw) {
-            return Err(BackupError::damaged(0, "the checksum of its header is wrong"));
+            return Err(FormatError::damaged(0, "the checksum of its header is wrong"));
         }
         if word(8) != VERSION {
             let why = format!(
@@ -136,12 +136,12 @@ impl<R: Read> BackupReader<R> {
                  {VERSION}",
                 word(8)
             );
-            return Err(BackupError::Rejected(Rejection::invalid("backup", why)));
+            return Err(FormatError::Rejected(Rejection::invalid("backup", why)));
         }
 
         let FileHeader { info, salt, check } =
             FileHeader::from_bytes(head.into()).map_err(|error| {
-                BackupError::damaged(16, format!("its header can't be decoded: {}", error.what))
+                FormatError::damaged(16, format!("its header can't be decoded: {}", error.what))
             })?;
 
         let encrypted = !salt.is_empty();
@@ -150,7 +150,7 @@ impl<R: Read> BackupReader<R> {
         if !encrypted && key.is_some() {
             let why = "the file is not encrypted, so the key does not prove where it comes from; \
                        if you trust it, omit --key-file and RAFT_KV_BACKUP_KEY";
-            return Err(BackupError::Rejected(Rejection::invalid("backup", why)));
+            return Err(FormatError::Rejected(Rejection::invalid("backup", why)));
         }
         let cipher = if encrypted { Some(cipher_of(&salt, &check, key)?) } else { None };
 
@@ -184,14 +184,14 @@ impl<R: Read> BackupReader<R> {
     }
 
     /// Returns the cause of the last failed read, and clears it.
-    pub fn take_error(&mut self) -> Option<BackupError> {
+    pub fn take_error(&mut self) -> Option<FormatError> {
         self.fault.take()
     }
 
     /// Reads, verifies and decodes the next part.
-    fn next_part(&mut self) -> Result<(), BackupError> {
+    fn next_part(&mut self) -> Result<(), FormatError> {
         let start = self.source.offset;
-        let damaged = |why: &str| BackupError::damaged(start, why);
+        let damaged = |why: &str| FormatError::damaged(start, why);
 
         let mut frame = [0; FRAME];
         self.source.exact(&mut frame, "the header of a part")?;
@@ -212,7 +212,7 @@ impl<R: Read> BackupReader<R> {
         // If the file ends too soon, the length in the part's header may be what is damaged, so
         // report the header's offset.
         self.source.exact(&mut body, "a part").map_err(|fault| match fault {
-            BackupError::Damaged { why, .. } => BackupError::damaged(start, why),
+            FormatError::Damaged { why, .. } => FormatError::damaged(start, why),
             other => other,
         })?;
 
@@ -251,8 +251,8 @@ impl<R: Read> BackupReader<R> {
     }
 
     /// Verifies the trailer against what has been read.
-    fn end(&mut self, body: Bytes, start: u64) -> Result<(), BackupError> {
-        let damaged = |why: &str| BackupError::damaged(start, why);
+    fn end(&mut self, body: Bytes, start: u64) -> Result<(), FormatError> {
+        let damaged = |why: &str| FormatError::damaged(start, why);
         let end =
             FileTrailer::from_bytes(body).map_err(|_| damaged("its last part can't be decoded"))?;
         let digest = self.digest.clone().finish();
@@ -272,20 +272,20 @@ impl<R: Read> BackupReader<R> {
     }
 
     /// Checks that nothing follows the trailer.
-    fn check_end(&mut self) -> Result<(), BackupError> {
+    fn check_end(&mut self) -> Result<(), FormatError> {
         self.whole = Bytes::copy_from_slice(self.source.digest.clone().finish().as_ref());
         match (&mut self.source.input).take(1).read_to_end(&mut Vec::new()) {
             Ok(0) => Ok(()),
-            Ok(_) => Err(BackupError::damaged(
+            Ok(_) => Err(FormatError::damaged(
                 self.source.offset,
                 "it has unexpected data after its end",
             )),
-            Err(error) => Err(BackupError::Io(format!("reading it failed: {error}"))),
+            Err(error) => Err(FormatError::Io(format!("reading it failed: {error}"))),
         }
     }
 
     /// Reads and checks the rest of the file.
-    pub fn finish(mut self) -> Result<FileSummary, BackupError> {
+    pub fn finish(mut self) -> Result<FileSummary, FormatError> {
         if let Some(fault) = self.fault.take() {
             return Err(fault);
         }
@@ -301,14 +301,14 @@ fn cipher_of(
     salt: &[u8],
     check: &[u8],
     key: Option<&BackupKey>,
-) -> Result<BackupCipher, BackupError> {
+) -> Result<BackupCipher, FormatError> {
     let (Ok(salt), Ok(check)) =
         (<[u8; BACKUP_SALT_BYTES]>::try_from(salt), <[u8; BACKUP_CHECK_BYTES]>::try_from(check))
     else {
-        return Err(BackupError::damaged(16, "its salt has the wrong size"));
+        return Err(FormatError::damaged(16, "its salt has the wrong size"));
     };
 
-    let rejected = |why: &str| BackupError::Rejected(Rejection::invalid("backup key", why));
+    let rejected = |why: &str| FormatError::Rejected(Rejection::invalid("backup key", why));
     let key =
         key.ok_or_else(|| rejected("the backup is encrypted; give its key with --key-file"))?;
 

@@ -28,7 +28,7 @@ fn written(content: &[u8], key: Option<&BackupKey>) -> Vec<u8> {
     file
 }
 
-fn read(file: &[u8], key: Option<&BackupKey>) -> Result<Vec<u8>, BackupError> {
+fn read(file: &[u8], key: Option<&BackupKey>) -> Result<Vec<u8>, FormatError> {
     let mut opener = BackupReader::new(file, key)?;
     assert_eq!(opener.info().cluster, ClusterId(1));
     let mut content = Vec::new();
@@ -54,7 +54,7 @@ fn files_round_trip() {
             let mut file = written(&content, key);
             assert_eq!(read(&file, key).unwrap(), content, "{len} bytes");
             file.push(0);
-            assert!(matches!(read(&file, key), Err(BackupError::Damaged { .. })));
+            assert!(matches!(read(&file, key), Err(FormatError::Damaged { .. })));
         }
     }
     let small = written(&vec![7; 2 * PART], None);
@@ -68,12 +68,12 @@ fn encrypted_files_need_their_key() {
     let file = written(&content, Some(&key));
     assert!(!file.windows(8).any(|part| part == b"a secret"));
     for wrong in [None, Some(&other)] {
-        let Err(BackupError::Rejected(rejection)) = read(&file, wrong) else { panic!("it opened") };
+        let Err(FormatError::Rejected(rejection)) = read(&file, wrong) else { panic!("it opened") };
         assert!(rejection.to_string().contains("key"), "{rejection}");
     }
     let forged = read(&written(&content, None), Some(&key));
     assert!(
-        matches!(forged, Err(BackupError::Rejected(_))),
+        matches!(forged, Err(FormatError::Rejected(_))),
         "with a key, every file must be encrypted"
     );
 }
@@ -104,21 +104,21 @@ fn parts_of_encrypted_files_cannot_be_rearranged() {
     assert!(read(&put_together(&[0, 1, 2, 3]), Some(&key)).is_ok());
     for order in [&[1, 0, 2, 3][..], &[0, 1, 3], &[0, 1, 2, 2, 3], &[3], &[0, 1, 2]] {
         let found = read(&put_together(order), Some(&key));
-        assert!(matches!(found, Err(BackupError::Damaged { .. })), "{order:?}: {found:?}");
+        assert!(matches!(found, Err(FormatError::Damaged { .. })), "{order:?}: {found:?}");
     }
 }
 
 #[test]
 fn other_files_are_rejected() {
     for foreign in [&b""[..], b"short", &[1; 600], b"raft-kv copy 1 and some more"] {
-        assert!(matches!(read(foreign, None), Err(BackupError::NotABackup(_))), "{foreign:?}");
+        assert!(matches!(read(foreign, None), Err(FormatError::NotABackup(_))), "{foreign:?}");
     }
     let mut newer = written(b"x", None);
     newer[8] = 2;
     let len = 16 + u32::from_le_bytes(newer[12..16].try_into().unwrap()) as usize;
     let sum = crc32c::crc32c(&newer[..len]).to_le_bytes();
     newer[len..len + 4].copy_from_slice(&sum);
-    let Err(BackupError::Rejected(rejection)) = read(&newer, None) else {
+    let Err(FormatError::Rejected(rejection)) = read(&newer, None) else {
         panic!("it was accepted")
     };
     assert!(rejection.to_string().contains("version 2"), "{rejection}");
@@ -153,7 +153,7 @@ proptest! {
         bent[at] ^= 1 << bit;
         prop_assert!(read(&bent, key).is_err(), "bit {bit} of byte {at}");
         prop_assert!(read(&file[..at], key).is_err(), "cut at {at}");
-        if let Err(BackupError::Damaged { offset, .. }) = read(&bent, key) {
+        if let Err(FormatError::Damaged { offset, .. }) = read(&bent, key) {
             // The reported offset is in the damaged part.
             prop_assert!(offset <= at as u64 && at as u64 - offset <= (PART + TAG + FRAME) as u64, "{offset} for {at}");
         }

@@ -14,7 +14,7 @@ use super::schema::{
     LeaseMessage, MEMBERS, META, PERMISSION_KINDS, PermissionMessage, ROLES, RevisionKey,
     RoleMessage, USERS, UserMessage, WRITTEN_BY_RAFT_KV,
 };
-use crate::backup::BackupError;
+use crate::backup::FormatError;
 use crate::limits::MAX_RAISED_REVISION;
 
 /// The length of a database is a multiple of this. etcd uses the remainder to tell whether a
@@ -24,7 +24,7 @@ const SECTOR_BYTES: u64 = 512;
 /// they are decoded.
 const MAX_AUTH_RECORD_BYTES: usize = 4 * 1024 * 1024;
 
-/// An open snapshot or database. Its methods fail with [`BackupError`] if it is damaged or can't be
+/// An open snapshot or database. Its methods fail with [`FormatError`] if it is damaged or can't be
 /// read.
 pub struct EtcdReader<R> {
     database: Database<R>,
@@ -33,7 +33,7 @@ pub struct EtcdReader<R> {
 
 impl<R: Read + Seek> EtcdReader<R> {
     /// Verifies the checksum, if the file has one.
-    pub fn open(mut file: R) -> Result<Self, BackupError> {
+    pub fn open(mut file: R) -> Result<Self, FormatError> {
         let file_bytes = file.seek(SeekFrom::End(0)).map_err(read_failed(0))?;
         let remainder = file_bytes % SECTOR_BYTES;
         let len = file_bytes - remainder;
@@ -63,24 +63,24 @@ impl<R: Read + Seek> EtcdReader<R> {
     }
 
     /// Whether authentication is enabled.
-    pub fn is_auth_enabled(&mut self) -> Result<bool, BackupError> {
+    pub fn is_auth_enabled(&mut self) -> Result<bool, FormatError> {
         let decode = |value: &[u8]| matches!(value, [0 | 1]).then(|| value == [1]);
         Ok(self.setting(AUTH, AUTH_ENABLED, decode)?.unwrap_or_default())
     }
 
     /// Whether the data comes from raft-kv, so that its reserved keys are tasks and state.
-    pub fn is_from_raft_kv(&mut self) -> Result<bool, BackupError> {
+    pub fn is_from_raft_kv(&mut self) -> Result<bool, FormatError> {
         Ok(self.setting(META, WRITTEN_BY_RAFT_KV, |_| Some(()))?.is_some())
     }
 
     /// The last entry of etcd's log that the database contains.
-    pub fn applied_index(&mut self) -> Result<u64, BackupError> {
+    pub fn applied_index(&mut self) -> Result<u64, FormatError> {
         let decode = |value: &[u8]| value.try_into().ok().map(u64::from_be_bytes);
         Ok(self.setting(META, APPLIED_INDEX, decode)?.unwrap_or_default())
     }
 
     /// The records of the members, in JSON.
-    pub fn members(&mut self) -> Result<Vec<Bytes>, BackupError> {
+    pub fn members(&mut self) -> Result<Vec<Bytes>, FormatError> {
         let mut members = Vec::new();
         let mut cursor = self.bucket(MEMBERS)?;
         while let Some(pair) = self.database.next(&mut cursor)? {
@@ -94,7 +94,7 @@ impl<R: Read + Seek> EtcdReader<R> {
     /// If `is_exact` is false, it covers only the changes since the last compaction. These are the
     /// same on all members that have applied the same entries, whereas each member removes older
     /// changes at its own pace.
-    pub fn digest(&mut self, is_exact: bool) -> Result<Bytes, BackupError> {
+    pub fn digest(&mut self, is_exact: bool) -> Result<Bytes, FormatError> {
         let [_, scheduled] = COMPACTIONS;
         let compacted =
             self.setting(META, scheduled, RevisionKey::decode)?.map_or(0, |key| key.revision);
@@ -119,7 +119,7 @@ impl<R: Read + Seek> EtcdReader<R> {
     pub fn read_all<E>(
         &mut self,
         mut take: impl FnMut(EtcdRecord) -> Result<(), E>,
-    ) -> Result<Result<Revision, E>, BackupError> {
+    ) -> Result<Result<Revision, E>, FormatError> {
         let mut revision = 1;
         // A compaction removes the latest revisions if they only deleted keys, so the current
         // revision may appear only here.
@@ -157,7 +157,7 @@ impl<R: Read + Seek> EtcdReader<R> {
         Ok(Ok(revision))
     }
 
-    fn bucket(&mut self, name: &str) -> Result<Cursor, BackupError> {
+    fn bucket(&mut self, name: &str) -> Result<Cursor, FormatError> {
         let missing = || {
             damaged(0, format!("it lacks the bucket `{name}`, which every database of etcd has"))
         };
@@ -170,14 +170,14 @@ impl<R: Read + Seek> EtcdReader<R> {
         bucket: &str,
         key: &str,
         decode: impl Fn(&[u8]) -> Option<T>,
-    ) -> Result<Option<T>, BackupError> {
+    ) -> Result<Option<T>, FormatError> {
         let cursor = self.bucket(bucket)?;
         let pair = self.database.find(cursor, key)?;
         pair.map(|pair| decode(&pair.value).ok_or_else(|| invalid(bucket, &pair))).transpose()
     }
 }
 
-fn invalid(bucket: &str, pair: &Pair) -> BackupError {
+fn invalid(bucket: &str, pair: &Pair) -> FormatError {
     damaged(pair.offset, format!("a record in the bucket `{bucket}` is invalid"))
 }
 

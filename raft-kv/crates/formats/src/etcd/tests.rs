@@ -8,7 +8,7 @@ use raft_kv_types::PermissionKind::{Read, ReadWrite, Write};
 use raft_kv_types::{KeyRange, KeyValue, Permission, PermissionKind, Revision};
 
 use super::*;
-use crate::backup::BackupError;
+use crate::backup::FormatError;
 
 const REVISION: Revision = 1_000_000;
 const PAGE_BYTES: usize = 4096;
@@ -64,7 +64,7 @@ fn without_checksum(mut file: Vec<u8>) -> Vec<u8> {
     file
 }
 
-fn read(file: &[u8]) -> Result<Vec<EtcdRecord>, BackupError> {
+fn read(file: &[u8]) -> Result<Vec<EtcdRecord>, FormatError> {
     let mut records = Vec::new();
     let Ok(_) = EtcdReader::open(Cursor::new(file))?.read_all(|record| {
         records.push(record);
@@ -113,8 +113,8 @@ fn changed_and_truncated_snapshots_are_rejected() {
     for at in (0..file.len() - 32).step_by(128) {
         let mut changed = file.clone();
         changed[at] ^= 1;
-        assert!(matches!(read(&changed), Err(BackupError::Damaged { .. })), "changed at {at}");
-        assert!(matches!(read(&file[..at]), Err(BackupError::Damaged { .. })), "truncated at {at}");
+        assert!(matches!(read(&changed), Err(FormatError::Damaged { .. })), "changed at {at}");
+        assert!(matches!(read(&file[..at]), Err(FormatError::Damaged { .. })), "truncated at {at}");
     }
 }
 
@@ -136,6 +136,6 @@ fn branch_that_contains_itself_is_rejected() {
     let branch = file.chunks_mut(PAGE_BYTES).find(|page| page[8..10] == [1, 0]).unwrap();
     branch.copy_within(..8, 24);
     assert!(
-        matches!(read(&file), Err(BackupError::Damaged { why, .. }) if why.contains("more than once"))
+        matches!(read(&file), Err(FormatError::Damaged { why, .. }) if why.contains("more than once"))
     );
 }

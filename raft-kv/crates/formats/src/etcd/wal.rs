@@ -10,7 +10,7 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::bbolt::{damaged, read_failed};
-use crate::backup::BackupError;
+use crate::backup::FormatError;
 
 const METADATA: i64 = 1;
 const ENTRY: i64 = 2;
@@ -201,7 +201,7 @@ pub fn has_v2_keys(file: Bytes) -> Option<bool> {
 /// # Errors
 /// Fails if the file cannot be read, or if a record is damaged or incomplete. `end` then reflects
 /// the records before that point.
-pub fn read_wal(mut file: impl BufRead, end: &mut WalEnd) -> Result<(), BackupError> {
+pub fn read_wal(mut file: impl BufRead, end: &mut WalEnd) -> Result<(), FormatError> {
     let mut checksum = 0;
     let mut offset = 0;
     while !file.fill_buf().map_err(read_failed(offset))?.is_empty() {

@@ -40,13 +40,12 @@ pub fn check_supported(cluster_version: ClusterVersion) -> Result<(), StorageFai
     } else {
         "this build is too new: upgrade all members to an intermediate release first"
     };
-    Err(StorageFailure {
-        file: STORE.into(),
-        why: format!(
+    Err(StorageFailure::new(
+        STORE,
+        format!(
             "the cluster version is {cluster_version}, but this build supports only versions \
              {OLDEST} to {supported}"
         ),
-        next: next.into(),
-        is_damage: false,
-    })
+        next,
+    ))
 }

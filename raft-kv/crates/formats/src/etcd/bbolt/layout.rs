@@ -15,7 +15,7 @@ use std::io::{self, Read, Seek};
 use aws_lc_rs::digest::{Context, Digest, SHA256};
 use bytes::{Buf, BufMut};
 
-use crate::backup::BackupError;
+use crate::backup::FormatError;
 
 pub const HEADER_BYTES: usize = 16;
 pub const ELEMENT_BYTES: usize = 16;
@@ -110,14 +110,14 @@ pub fn sha256(file: &mut (impl Read + Seek), len: u64) -> io::Result<Digest> {
     Ok(digest.finish())
 }
 
-pub fn damaged(offset: u64, why: impl Into<String>) -> BackupError {
-    BackupError::Damaged { offset, why: why.into() }
+pub fn damaged(offset: u64, why: impl Into<String>) -> FormatError {
+    FormatError::Damaged { offset, why: why.into() }
 }
 
 /// Describes the error of a read at `offset`.
-pub fn read_failed(offset: u64) -> impl Fn(io::Error) -> BackupError {
+pub fn read_failed(offset: u64) -> impl Fn(io::Error) -> FormatError {
     move |error| match error.kind() {
         io::ErrorKind::UnexpectedEof => damaged(offset, "the file is truncated"),
-        _ => BackupError::Io(format!("reading it failed: {error}")),
+        _ => FormatError::Io(format!("reading it failed: {error}")),
     }
 }

@@ -11,7 +11,7 @@ use super::layout::{
     BRANCH_PAGE, BUCKET_BYTES, ELEMENT_BYTES, HEADER_BYTES, LEAF_PAGE, META_BYTES, Meta, damaged,
     read_failed,
 };
-use crate::backup::BackupError;
+use crate::backup::FormatError;
 
 /// The maximum total size of the pages from a root to a leaf, in bytes. A valid leaf holds only a
 /// few large values, so it stays well below this.
@@ -48,7 +48,7 @@ impl Cursor {
 
 impl<R: Read + Seek> Database<R> {
     /// Opens the database in the first `len` bytes of the file.
-    pub fn open(mut file: R, len: u64) -> Result<Self, BackupError> {
+    pub fn open(mut file: R, len: u64) -> Result<Self, FormatError> {
         // bbolt tolerates one damaged meta page, but falling back to the other can lose the last
         // transaction.
         let first = read_meta(&mut file, 0)?;
@@ -62,7 +62,7 @@ impl<R: Read + Seek> Database<R> {
     }
 
     /// Returns a cursor at the start of the bucket, if it exists.
-    pub fn bucket(&mut self, name: &str) -> Result<Option<Cursor>, BackupError> {
+    pub fn bucket(&mut self, name: &str) -> Result<Option<Cursor>, FormatError> {
         let mut buckets = Cursor::default();
         self.descend(&mut buckets, self.meta.root, 0)?;
         let Some(Pair { mut value, offset, .. }) = self.find(buckets, name)? else {
@@ -84,7 +84,7 @@ impl<R: Read + Seek> Database<R> {
     }
 
     /// Searches a small bucket for a key.
-    pub fn find(&mut self, mut cursor: Cursor, key: &str) -> Result<Option<Pair>, BackupError> {
+    pub fn find(&mut self, mut cursor: Cursor, key: &str) -> Result<Option<Pair>, FormatError> {
         while let Some(pair) = self.next(&mut cursor)? {
             if pair.key == key {
                 return Ok(Some(pair));
@@ -94,7 +94,7 @@ impl<R: Read + Seek> Database<R> {
     }
 
     /// Returns the next pair of a bucket, in ascending order of the keys.
-    pub fn next(&mut self, cursor: &mut Cursor) -> Result<Option<Pair>, BackupError> {
+    pub fn next(&mut self, cursor: &mut Cursor) -> Result<Option<Pair>, FormatError> {
         while let Some(page) = cursor.path.last_mut() {
             let offset = page.offset;
             match page.next()? {
@@ -117,7 +117,7 @@ impl<R: Read + Seek> Database<R> {
 
     /// Reads the page `id` and adds it to the cursor's path. `named_at` is the file offset of the
     /// reference to it, for error messages.
-    fn descend(&mut self, cursor: &mut Cursor, id: u64, named_at: u64) -> Result<(), BackupError> {
+    fn descend(&mut self, cursor: &mut Cursor, id: u64, named_at: u64) -> Result<(), FormatError> {
         if id >= self.meta.pages {
             return Err(damaged(named_at, format!("page {id} does not exist")));
         }
@@ -151,13 +151,13 @@ impl<R: Read + Seek> Database<R> {
     }
 }
 
-fn read_at(file: &mut (impl Read + Seek), offset: u64, out: &mut [u8]) -> Result<(), BackupError> {
+fn read_at(file: &mut (impl Read + Seek), offset: u64, out: &mut [u8]) -> Result<(), FormatError> {
     file.seek(SeekFrom::Start(offset))
         .and_then(|_| file.read_exact(out))
         .map_err(read_failed(offset))
 }
 
-fn read_meta(file: &mut (impl Read + Seek), offset: u64) -> Result<Meta, BackupError> {
+fn read_meta(file: &mut (impl Read + Seek), offset: u64) -> Result<Meta, FormatError> {
     let mut bytes = [0; META_BYTES];
     read_at(file, offset + HEADER_BYTES as u64, &mut bytes)?;
     Meta::decode(&bytes).ok_or_else(|| damaged(offset, "the header of the database is invalid"))
@@ -180,7 +180,7 @@ struct Page {
 }
 
 impl Page {
-    fn new(bytes: Bytes, offset: u64) -> Result<Self, BackupError> {
+    fn new(bytes: Bytes, offset: u64) -> Result<Self, FormatError> {
         let invalid = || damaged(offset, "a page is neither a branch nor a leaf");
         let mut header = bytes.get(8..HEADER_BYTES).ok_or_else(invalid)?;
         let kind = header.get_u16_le();
@@ -195,7 +195,7 @@ impl Page {
         Ok(Self { bytes, offset, is_leaf, count, next_element: 0, next_key })
     }
 
-    fn next(&mut self) -> Result<Option<Element>, BackupError> {
+    fn next(&mut self) -> Result<Option<Element>, FormatError> {
         if self.next_element == self.count {
             return Ok(None);
         }
@@ -225,7 +225,7 @@ impl Page {
     }
 
     /// Returns the next `len` bytes of the page's keys and values.
-    fn take(&mut self, len: u32) -> Result<Bytes, BackupError> {
+    fn take(&mut self, len: u32) -> Result<Bytes, FormatError> {
         let start = self.next_key;
         if len as usize > self.bytes.len() - start {
             return Err(damaged(

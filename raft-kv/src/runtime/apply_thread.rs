@@ -1,9 +1,10 @@
-//! Applies committed entries in order, all that wait in one batch, then notifies watchers, then the
-//! Raft thread. Between batches it removes versions that compaction made obsolete, and makes
-//! checkpoints.
+//! Applies committed entries in order, combining all waiting entries into one batch. It then
+//! notifies the watchers, and finally the Raft thread. Between batches, it removes versions that a
+//! compaction has made obsolete, and creates checkpoints.
 //!
-//! The apply thread does this, because it can take long. A few short entries take less time than
-//! waking it, so the Raft thread applies them itself.
+//! This work normally happens on the apply thread, because it can take a long time. However,
+//! applying a few short entries is faster than waking that thread, so the Raft thread applies such
+//! entries itself.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -35,36 +36,38 @@ use super::threads::{
 use super::watch_registry::WatchRegistry;
 use crate::limits::LOW_DISK_CHECK_INTERVAL;
 
-/// The most messages taken at once.
+/// The maximum number of messages that are taken from the inbox at once.
 const MAX_MESSAGES: usize = 256;
-/// The most entries in one batch of the store.
+/// The maximum number of entries in one batch.
 const MAX_ENTRIES: usize = 1024;
-/// A batch gets no more entries after this time, so that the leader sees the speed of a slow
-/// member.
+/// No more entries are added to a batch after this time. A slow member therefore reports its
+/// progress often enough for the leader to measure its speed.
 const MAX_BATCH_TIME: Duration = Duration::from_millis(100);
 /// How long the thread sleeps when nothing arrives. Only an entry can make more versions obsolete.
 const IDLE: Duration = Duration::from_secs(3600);
-/// While entries keep arriving, one step of removing old versions follows this many changes. A
-/// change leaves up to four records to remove, so the removal keeps up with any writer.
+/// While entries keep arriving, old versions are removed in one step for every this many changes. A
+/// change leaves at most four records to remove, so the removal keeps up with any writer.
 const CHANGES_PER_COLLECTION: usize = raft_kv_store::limits::COMPACT_STEP_KEYS / 4;
-/// The most such steps before the next entries are applied.
+/// The maximum number of removal steps before the next entries are applied.
 const MAX_COLLECTIONS: usize = 100;
-/// The most entries that the Raft thread applies itself at once, the most proposals and keys in
-/// each of them, and their size in bytes. The values of the keys may have to be read from the disk.
+/// The limits on what the Raft thread applies itself: the number of entries, and the proposals,
+/// keys and bytes in each entry. Keys are limited because their values may have to be read from
+/// disk.
 const MAX_DIRECT_ENTRIES: usize = 4;
 const MAX_DIRECT_PROPOSALS: u32 = 4;
 const MAX_DIRECT_KEYS: usize = 12;
 const MAX_DIRECT_BYTES: usize = 16 * 1024;
-/// The Raft thread applies nothing itself after entries that took longer, until some take less.
+/// If applying takes longer than this, the Raft thread stops applying entries itself until it is
+/// fast again.
 const MAX_DIRECT_TIME: Duration = Duration::from_millis(2);
 
-/// Where the Raft thread passes work for the apply stage, in order.
+/// The queue through which the Raft thread passes work to the apply stage, in order.
 pub(super) struct ApplyQueue {
     stage: Arc<Mutex<ApplyStage>>,
     /// See [`ApplyStage::slow`].
     slow: Arc<AtomicBool>,
     to_thread: Sender<ApplyThreadMessage>,
-    /// The last entry that the apply thread got.
+    /// The last entry that was sent to the apply thread.
     sent: Index,
     /// The entries that the Raft thread applies itself.
     direct: Vec<CommittedEntry>,
@@ -107,6 +110,7 @@ impl ApplyQueue {
             ApplyThreadMessage::Work(ApplyWork::Install(meta)) => self.sent = meta.index,
             _ => {}
         }
+
         // The thread runs until it is told to end, or until it has reported a failure.
         let _ = self.to_thread.send(message);
     }
@@ -116,9 +120,9 @@ impl ApplyQueue {
         !self.direct.is_empty()
     }
 
-    /// Applies the short entries. If the apply thread is removing old versions or makes a
-    /// checkpoint, it applies them afterwards. It also does so if they might wait for a flush,
-    /// because too much is in memory.
+    /// Applies the short entries on the calling thread. They are passed to the apply thread instead
+    /// if that thread is busy, or if the write buffer is so full that they might have to wait for a
+    /// flush.
     pub(super) fn apply(&mut self) -> Result<(), StorageFailure> {
         if self.direct.is_empty() {
             return Ok(());
@@ -179,7 +183,8 @@ fn keys_in(command: &Command) -> usize {
     if let Command::Txn(request) = command { in_txn(request) } else { 1 }
 }
 
-/// What applies entries. Locked while something is applied or removed.
+/// The state that is needed to apply entries. It is locked while entries are applied or old
+/// versions are removed.
 pub(super) struct ApplyStage {
     pub(super) applier: Applier<StateDb>,
     pub(super) audit: AuditLines,
@@ -205,12 +210,12 @@ pub(super) struct ApplyStage {
     pub(super) slow: Arc<AtomicBool>,
     pub(super) durations: Histogram,
     pub(super) counts: Arc<super::durations::EventCounts>,
-    /// The number of changes that the removal of old versions has not made up for.
+    /// The number of changes for which no removal step has been taken yet.
     pub(super) uncollected_changes: usize,
 }
 
 impl ApplyStage {
-    /// The apply thread.
+    /// The main loop of the apply thread.
     pub(super) fn run(stage: &Mutex<Self>, inbox: &Receiver<ApplyThreadMessage>) {
         let credit = stage.lock().collection_credit.clone();
         let mut more_to_collect = true;
@@ -221,6 +226,7 @@ impl ApplyStage {
                 false => IDLE,
             };
             let until = Instant::now() + pause;
+
             let Some(arrived) = drain(inbox, until, MAX_MESSAGES) else { break Ok(()) };
             match stage.lock().handle(arrived) {
                 Ok(Some(more)) => more_to_collect = more,
@@ -242,19 +248,20 @@ impl ApplyStage {
             // The Raft thread may have ended in the meantime.
             let _ = stage.back.send(RaftThreadMessage::StorageFailed(failed));
         }
+
         if let Some(flush) = stage.flush.take() {
             let _ = flush.join();
         }
     }
 
-    /// Handles what has arrived, or removes old versions if nothing has. Returns whether there are
-    /// more of them; `None` if the thread is to end.
+    /// Handles the messages that have arrived, or removes old versions if there are none. Returns
+    /// whether more versions may need to be removed, or `None` if the thread should exit.
     fn handle(&mut self, arrived: Vec<ApplyThreadMessage>) -> Result<Option<bool>, StorageFailure> {
         if arrived.is_empty() {
             return self.collect().map(Some);
         }
 
-        // Entries that follow each other share a batch. Anything else ends it.
+        // Consecutive entries share a batch, and any other message completes that batch.
         let mut entries: Vec<CommittedEntry> = Vec::new();
         for item in arrived {
             match item {
@@ -285,7 +292,7 @@ impl ApplyStage {
         Ok(Some(true))
     }
 
-    /// Handles everything except entries. Returns whether the thread is to end.
+    /// Handles any message other than entries. Returns whether the thread should exit.
     fn handle_other(&mut self, item: ApplyThreadMessage) -> Result<bool, StorageFailure> {
         match item {
             ApplyThreadMessage::Work(ApplyWork::Entries(_)) => {
@@ -331,15 +338,17 @@ impl ApplyStage {
         Ok(())
     }
 
-    /// Shows that this stage works, although the applied index stands still.
+    /// Tells the Raft thread that this stage is making progress, although the applied index has not
+    /// advanced.
     fn report_step(&self) {
         // A Raft thread that has ended needs no report.
         let _ = self.back.send(RaftThreadMessage::Input(EngineInput::ApplyStep));
     }
 
-    /// Reports what is in the store to watchers, then to the Raft thread.
+    /// Reports a stored batch to the watchers, and then to the Raft thread.
     fn report(&mut self, mut report: ApplyReport, changes: Vec<RevisionEvents>) {
         self.audit.write(std::mem::take(&mut report.audit));
+
         let events = changes.iter().flat_map(|change| &change.events);
         let changed_keys = self.counts.add(events.map(|event| event.kind));
         // Changes that were made while there was nothing to remove must not count. They would add
@@ -347,6 +356,7 @@ impl ApplyStage {
         if self.applier.has_garbage() {
             self.uncollected_changes += changed_keys;
         }
+
         self.publish(changes, &report.large);
 
         self.announce(&report);
@@ -380,14 +390,16 @@ impl ApplyStage {
         tracing::info!(index = meta.index, revision = report.revision, "installed a snapshot");
 
         self.watches.replaced(report.revision);
+
         self.announce(&report);
         let _ = self.back.send(RaftThreadMessage::Input(EngineInput::Applied(Box::new(report))));
         self.incoming.installed();
         Ok(())
     }
 
-    /// Passes on what changed: free space to admission, the job to blocked writes, users and roles
-    /// to watches, trust data and members to the certificate renewer.
+    /// Notifies the components that depend on the state: admission control of the free space,
+    /// blocked writes of the running job, watches of users and roles, and the certificate renewer
+    /// of roots and members.
     fn announce(&self, report: &ApplyReport) {
         *self.space.lock() = report.space;
         self.own_kind.update(report);
@@ -403,7 +415,8 @@ impl ApplyStage {
         }
     }
 
-    /// Flushes on a thread of its own, because a flush may take seconds and applying continues.
+    /// Starts a flush on its own thread, so that entries can be applied during the seconds that it
+    /// may take.
     fn flush_in_background(&mut self, rewrite: bool) {
         let state = self.state.clone();
         let back = self.back.clone();

@@ -1,8 +1,8 @@
-//! Writes the audit lines of applied entries, and leaves out those that a replay of the log would
-//! repeat.
+//! Writes the audit lines of applied entries. When the log is replayed after a restart, lines that
+//! were already written are skipped.
 //!
-//! A file has the index of the last line. It is written after the lines and is not synced, so a
-//! power cut can repeat a line, with the same index.
+//! A file records the index of the last line. It is written after the lines and is not synced, so a
+//! line may be repeated after a power failure. The repeated line has the same index.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -17,15 +17,16 @@ pub(crate) const AUDITED_FILE: &str = "audited";
 
 pub(super) struct AuditLines {
     file: PathBuf,
-    /// The index is that of this member's log. After a recovery, the directory has another member.
+    /// The member whose log the index refers to. After a recovery, the directory holds another
+    /// member.
     member: NodeId,
     /// The last entry whose lines were written before this start.
     written_before: Index,
 }
 
 impl AuditLines {
-    /// `log_end` is the last entry in the log. If the file is missing or damaged, no line is left
-    /// out.
+    /// Reads the file. `log_end` is the last entry in the log. If the file is missing or damaged,
+    /// no lines are skipped.
     pub(super) fn new(data_dir: &Path, member: NodeId, log_end: Index) -> Self {
         let file = data_dir.join(AUDITED_FILE);
         let text = fs::read_to_string(&file).unwrap_or_default();
@@ -37,8 +38,8 @@ impl AuditLines {
     pub(super) fn write(&self, mut events: Vec<AuditEvent>) {
         events.retain(|event| event.index > self.written_before);
         for AuditEvent { index, action, caller, through, object } in &events {
-            // As text and not with `%`, because only text is escaped: names can contain line
-            // breaks.
+            // The fields are logged as strings rather than with `%`, because only strings are
+            // escaped, and names can contain line breaks.
             let object = Some(object.as_str()).filter(|object| !object.is_empty());
             tracing::info!(target: "audit", action, caller = caller.as_str(), through = through.as_str(), object, index);
         }
@@ -50,7 +51,8 @@ impl AuditLines {
         }
     }
 
-    /// The text has a fixed length, so it replaces the previous one in place, also on a full disk.
+    /// Records the index of the last line. The text has a fixed length and is overwritten in place,
+    /// which works even if the disk is full.
     fn store(&self, index: Index) -> io::Result<()> {
         let mut file = File::options()
             .write(true)

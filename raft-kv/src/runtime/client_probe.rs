@@ -1,16 +1,16 @@
-//! Notices from the Raft thread that the threads which serve clients hang. They belong to the
-//! program, and also run the leader's background tasks.
+//! Lets the Raft thread detect that the threads which serve clients are stuck. Those threads belong
+//! to the embedding program, and they also run the leader's background tasks.
 
 use std::time::{Duration, Instant};
 
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
-/// The time between two probes, and the time that each has.
+/// The interval between probes, which is also the timeout of each probe.
 const INTERVAL: Duration = Duration::from_millis(150);
 
-/// Gives a runtime empty tasks. One that is only busy soon runs them, because tasks from other
-/// threads have a queue of their own.
+/// Spawns empty tasks on a runtime, and checks that they complete. A runtime that is merely busy
+/// runs them soon, because tasks from other threads have their own queue.
 pub(super) struct ClientProbe {
     runtime: Handle,
     task: Option<JoinHandle<()>>,
@@ -23,13 +23,15 @@ impl ClientProbe {
         Self { runtime, task: None, next_check: Instant::now(), hangs: false }
     }
 
-    /// Returns whether the threads hang, if that has changed.
+    /// Returns whether the threads are stuck, or `None` if that has not changed since the last
+    /// call.
     #[expect(clippy::disallowed_methods, reason = "the task is empty")]
     pub(super) fn check(&mut self, now: Instant) -> Option<bool> {
         if now < self.next_check {
             return None;
         }
         self.next_check = now + INTERVAL;
+
         let hangs = self.task.as_ref().is_some_and(|task| !task.is_finished());
         if !hangs {
             self.task = Some(self.runtime.spawn(async {}));

@@ -1,4 +1,4 @@
-//! How long the stages of a request take, and how often things happen.
+//! The latency of each stage of a request, and counters of events.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,7 +18,7 @@ pub struct StageDurations {
     pub commit: Histogram,
     /// Applying a batch of committed entries.
     pub apply: Histogram,
-    /// Until a group of linearizable reads may proceed.
+    /// From the start of a round of linearizable reads until its reads may proceed.
     pub read_index: Histogram,
 }
 
@@ -31,7 +31,7 @@ pub struct EventCounts {
     pub deletes: AtomicU64,
     /// Groups of linearizable reads that have failed.
     pub failed_reads: AtomicU64,
-    /// How often the leader was so busy that it left out a heartbeat.
+    /// The number of heartbeats that the leader skipped because it was too busy.
     pub late_heartbeats: AtomicU64,
 }
 

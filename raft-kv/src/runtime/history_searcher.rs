@@ -1,5 +1,5 @@
-//! Runs the searches of all watchers of a member on one blocking thread, for as long as there are
-//! any.
+//! Runs the history searches of all of a member's watchers on one blocking thread, which exits when
+//! no search is left.
 
 use std::sync::{Arc, Weak};
 
@@ -11,15 +11,15 @@ use raft_kv_types::error::{Error, StorageFailure};
 
 use super::threads::{AbortOnPanic, stopped};
 
-/// The changes in one step. New searches join between two steps.
+/// The number of changes that one step examines. New searches are added between steps.
 const STEP_CHANGES: usize = 16 * 1024;
 
-/// Receives the result of a search. Dropping it ends the search.
+/// A callback that receives the result of a search. Dropping it cancels the search.
 pub(crate) type OnFound = dyn Fn(Result<Matches, Error>) + Send + Sync;
 
 #[derive(Default)]
 pub(crate) struct HistorySearcher {
-    /// The searches that have not begun; `None` while no thread runs.
+    /// The searches that have not begun yet; `None` while the thread is not running.
     inbox: Mutex<Option<Vec<NewSearch>>>,
 }
 
@@ -39,6 +39,7 @@ impl HistorySearcher {
     fn run(&self, state: &StateDb) {
         let _guard = AbortOnPanic;
         let mut search = HistorySearch::default();
+
         while let Some(added) = self.take_added(search.is_empty()) {
             for (query, owner) in added {
                 if let Err(failed) = state.view(|view| search.add(view, query, owner.clone())) {
@@ -46,6 +47,7 @@ impl HistorySearcher {
                 }
             }
             search.cancel(|owner| owner.strong_count() == 0);
+
             match state.view(|view| search.step(view, STEP_CHANGES)) {
                 Ok(ended) => {
                     ended.into_iter().for_each(|(owner, matches)| report(&owner, Ok(matches)))
@@ -58,7 +60,7 @@ impl HistorySearcher {
         }
     }
 
-    /// `None` if the thread is to end.
+    /// Takes the searches that have been added. Returns `None` if the thread should exit.
     fn take_added(&self, is_idle: bool) -> Option<Vec<NewSearch>> {
         let mut inbox = self.inbox.lock();
         inbox.take_if(|added| is_idle && added.is_empty());

@@ -1,8 +1,8 @@
 //! Writes and syncs the Raft log. All waiting writes become one group commit.
 //!
-//! The log thread does this, because a disk can take long. If little is to be written and the disk
-//! is fast, handing it over costs more than the write. A Raft thread whose messages nobody waits
-//! for then writes the log itself.
+//! This normally happens on the log thread, because a disk can be slow. However, if the write is
+//! small and the disk is fast, handing it over costs more than the write itself. The Raft thread
+//! then writes the log directly, provided that nobody is waiting for its messages.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -18,13 +18,15 @@ use raft_kv_types::histogram::Histogram;
 
 use super::threads::{RaftThreadMessage, RaftThreadSender, drain};
 
-/// The most groups in one commit.
+/// The maximum number of groups in one commit.
 const MAX_GROUPS: usize = 1024;
-/// How often the next segment is made ready, and the marker updated to what was acknowledged.
+/// How often the next segment is prepared, and the marker is updated with what has been
+/// acknowledged.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(1);
-/// The most bytes that the Raft thread writes itself.
+/// The maximum number of bytes that the Raft thread writes itself.
 const MAX_DIRECT_BYTES: usize = 16 * 1024;
-/// The Raft thread writes nothing itself after a sync that took longer, until one is faster again.
+/// If a sync takes longer than this, the Raft thread stops writing directly until a sync is fast
+/// again.
 const MAX_DIRECT_SYNC: Duration = Duration::from_millis(2);
 
 /// The log's writer, for the log thread and the Raft thread.
@@ -34,7 +36,7 @@ pub(super) struct SharedLog {
     queued: AtomicUsize,
     /// Whether the last sync took longer than [`MAX_DIRECT_SYNC`].
     slow: AtomicBool,
-    /// Since when the writer waits for the disk.
+    /// When the writer began to wait for the disk; `None` while it is idle.
     pub(super) busy_since: Arc<Mutex<Option<Instant>>>,
     stats: Arc<Mutex<LogStats>>,
     durations: Histogram,
@@ -81,7 +83,7 @@ impl SharedLog {
         done
     }
 
-    /// Makes the next segment ready, and updates the marker.
+    /// Prepares the next segment, and updates the marker.
     fn maintain(&self) -> Result<(), StorageFailure> {
         let mut writer = self.writer.lock();
         self.while_busy(Instant::now(), || writer.prepare().and_then(|()| writer.mark()))?;
@@ -90,7 +92,7 @@ impl SharedLog {
     }
 }
 
-/// Where the Raft thread passes its writes, in order.
+/// The queue through which the Raft thread passes its writes to the log, in order.
 pub(super) struct LogQueue {
     pub(super) log: Arc<SharedLog>,
     pub(super) to_thread: Sender<Vec<LogWrite>>,
@@ -105,8 +107,8 @@ impl LogQueue {
             && writes.iter().map(LogWrite::bytes).sum::<usize>() <= MAX_DIRECT_BYTES
     }
 
-    /// Waits until the writes are on disk. Returns `None` if the log thread was busy: then it
-    /// writes them, as after [`send`](Self::send).
+    /// Writes on the calling thread, and waits until the data is on disk. If the log thread is
+    /// busy, the writes are [sent](Self::send) to it instead, and the result is `None`.
     pub(super) fn write(&self, writes: Vec<LogWrite>) -> Result<Option<Durable>, StorageFailure> {
         if let Some(mut writer) = self.log.writer.try_lock() {
             return self.log.write(&mut writer, writes).map(Some);
@@ -134,6 +136,7 @@ impl LogThread {
             let _ = self.back.send(RaftThreadMessage::StorageFailed(failed));
             return;
         }
+
         // A failure can't be reported any more. The log detects it when it is opened.
         let _ = self.log.writer.lock().mark();
     }
@@ -149,7 +152,7 @@ impl LogThread {
             let now = Instant::now();
             if now >= upkeep_due {
                 self.log.maintain()?;
-                // A slow disk has little time to spare: upkeep gets a fifth of it at most.
+                // On a slow disk, limit the upkeep to a fifth of the time.
                 upkeep_due = Instant::now() + UPKEEP_INTERVAL.max(4 * now.elapsed());
             }
         }
@@ -164,7 +167,7 @@ impl LogThread {
         // Only now may the Raft thread write directly. Earlier, it would overtake these writes.
         self.log.queued.fetch_sub(count, Ordering::Release);
 
-        // The Raft thread may have ended in the meantime. Then no promise is made any more.
+        // If the Raft thread has exited, nothing will be acknowledged, so the proof is not needed.
         let _ = self.back.send(RaftThreadMessage::Input(EngineInput::Durable(written?)));
         Ok(())
     }

@@ -1,9 +1,13 @@
-//! The threads around an engine. They carry values between the pure loop and the disk, the network
-//! and the clients. `raft_thread` makes the decisions, on the thread of `peer_runtime`, which also
-//! serves the connections with other members. `log_thread` writes and syncs the log. `apply_thread`
-//! feeds the state machine and notifies watchers.
+//! The threads that connect the engine, which performs no I/O, to the disk, the network and the
+//! clients:
 //!
-//! A failed disk or a bug in one of the three stops the node. No request is answered after that.
+//! - `raft_thread` runs the engine. It shares the thread of `peer_runtime` with the connections to
+//!   other members.
+//! - `log_thread` writes and syncs the log.
+//! - `apply_thread` feeds the state machine and notifies watchers.
+//!
+//! A disk failure or a bug in any of these threads stops the node, after which it serves no
+//! requests.
 
 mod apply_thread;
 mod audit_lines;
@@ -65,7 +69,7 @@ pub use watch_registry::WatchRegistry;
 
 use crate::limits;
 
-/// What a node's runtime is made of.
+/// The inputs from which a node's runtime is built.
 pub struct RuntimeParts {
     /// The identity and the seed of the engine.
     pub identity: EngineIdentity,
@@ -81,9 +85,9 @@ pub struct RuntimeParts {
     pub disk: Option<DiskMeasurement>,
     /// When the state is flushed and how much of the log is kept.
     pub log_retention: LogRetention,
-    /// The limits for watchers.
+    /// The limits on watchers.
     pub watches: WatchCapacity,
-    /// The limit for leases.
+    /// The maximum number of leases.
     pub max_leases: usize,
 }
 
@@ -115,13 +119,13 @@ pub struct NodeRuntime {
     folder: PathBuf,
     incoming: Arc<IncomingSnapshot>,
     checkpoints: snapshots::CheckpointStore,
-    /// `None` once their end was awaited.
+    /// `None` once the threads have been joined.
     threads: Mutex<Option<RunningThreads>>,
     /// The thread of the Raft loop. It serves connections for as long as this value exists.
     peers: PeerRuntime,
 }
 
-/// What a node's loop runs on.
+/// The handles with which the threads are joined.
 struct RunningThreads {
     /// Closed when the Raft loop has ended.
     raft: Receiver<()>,
@@ -137,14 +141,14 @@ impl RunningThreads {
     }
 }
 
-/// As in etcd, a request has time for two elections.
+/// Returns the timeout of a request. As in etcd, it leaves time for two elections.
 fn request_timeout(election_timeout: Duration) -> Duration {
     limits::DEFAULT_REQUEST_TIMEOUT + 2 * (election_timeout - limits::ELECTION_TIMEOUT)
 }
 
 impl NodeRuntime {
-    /// Starts the threads. The Raft loop runs on `peers`. Call it within the runtime that serves
-    /// clients.
+    /// Starts the threads. The Raft loop runs on `peers`. This must be called within the runtime
+    /// that serves clients, because that runtime is probed for stalls.
     pub fn start(
         parts: RuntimeParts,
         transport: Arc<dyn PeerTransport>,
@@ -161,6 +165,7 @@ impl NodeRuntime {
             watches,
             max_leases,
         } = parts;
+
         let incoming = Arc::new(IncomingSnapshot::new(&folder)?);
         let checkpoints = snapshots::CheckpointStore::new(&folder)?;
         let applier = Applier::open(state.clone(), identity.me, identity.boot)?;
@@ -185,12 +190,14 @@ impl NodeRuntime {
             .with_log_retention(log_retention)
             .with_disk(disk)
             .with_max_leases(max_leases);
+
         let (to_raft, raft_inbox) = unbounded_channel();
         let (to_log, log_inbox) = channel();
         let (to_apply, apply_inbox) = channel();
         let (leadership_sender, leadership) = watch::channel(*engine.leadership());
         let (ended_sender, ended) = watch::channel(None);
         let (collected_sender, collected) = watch::channel(0);
+
         let collection_credit = Arc::new(collection_credit::CollectionCredit::default());
         collection_credit.renew(disk);
         let stale = Arc::new(OnceLock::new());
@@ -204,6 +211,7 @@ impl NodeRuntime {
             log_thread::SharedLog::new(writer, log_stats.clone(), durations.log_sync.clone());
         let log_busy_since = shared_log.busy_since.clone();
         let log_thread = log_thread::LogThread { log: shared_log.clone(), back: to_raft.clone() };
+
         let apply_stage = Arc::new(Mutex::new(apply_thread::ApplyStage {
             applier,
             audit: audit_lines::AuditLines::new(&folder, identity.me, engine.last_index()),
@@ -227,6 +235,7 @@ impl NodeRuntime {
             counts: counts.clone(),
             uncollected_changes: 0,
         }));
+
         let raft_thread = raft_thread::RaftThread {
             engine,
             clock: Instant::now(),
@@ -258,6 +267,7 @@ impl NodeRuntime {
                 apply_thread::ApplyStage::run(&apply_stage, &apply_inbox)
             }),
         ];
+
         let (running, raft) = channel();
         #[expect(clippy::disallowed_methods, reason = "a panic of the task aborts the process")]
         peers.handle().spawn(async move {
@@ -302,7 +312,7 @@ impl NodeRuntime {
         self.election_timeout
     }
 
-    /// The timeout of a client's request, unless the client has another one.
+    /// The default timeout of a client's request.
     pub fn request_timeout(&self) -> Duration {
         request_timeout(self.election_timeout)
     }
@@ -317,6 +327,7 @@ impl NodeRuntime {
         let traced = TracedRequest::of(&request);
         let arrived = Instant::now();
         let message = RaftThreadMessage::Request { request, arrived, timeout, answer, traced };
+
         if self.to_raft.send(message).is_err() {
             return Err(self.why_ended());
         }
@@ -329,9 +340,10 @@ impl NodeRuntime {
         if timeout != self.request_timeout() || StageRecorder::is_active() {
             return Box::pin(self.request(NodeRequest::Barrier, timeout)).await.map(drop);
         }
+
         let (answer, response) = oneshot::channel();
         if let Some(message) = self.waiting_reads.add(answer) {
-            // A loop that has ended drops the message, and the callers are notified.
+            // If the loop has exited, the message is dropped, which notifies the callers.
             let _ = self.to_raft.send(RaftThreadMessage::Reads(message));
         }
         response.await.unwrap_or_else(|_| Err(self.why_ended())).map(drop)
@@ -341,15 +353,17 @@ impl NodeRuntime {
         self.ended.borrow().clone().unwrap_or(Error::NotDone(NotDone::ShuttingDown))
     }
 
-    /// Reads this member's own state, as it is now.
+    /// Reads this member's local state, without contacting other members.
     pub fn read<R>(
         &self,
         read: impl FnOnce(&dyn StateView) -> Result<R, StorageFailure>,
     ) -> Result<R, Error> {
-        // The first snapshot is in the store a moment before it is announced.
+        // The first snapshot is stored a moment before it is announced, and must not be read until
+        // then.
         if !self.has_state() {
             return Err(Error::NotDone(NotDone::NoState));
         }
+
         self.state
             .view(|view| {
                 if raft_kv_store::read::holds_state(view)? {
@@ -362,8 +376,8 @@ impl NodeRuntime {
             .ok_or(Error::NotDone(NotDone::NoState))
     }
 
-    /// Like [`read`](Self::read), but returns `None` if `read` takes longer: if it needs more than
-    /// `keys` records, or if it can't be done [briefly](StateDb::view_briefly).
+    /// Like [`read`](Self::read), but returns `None` if the read would be slow: if it needs more
+    /// than `keys` records, or cannot be done [briefly](StateDb::view_briefly).
     pub fn read_briefly<R>(
         &self,
         mut keys: u64,
@@ -375,6 +389,7 @@ impl NodeRuntime {
             }
             raft_kv_store::read::read_limited(view, &mut keys, read).map(Some)
         });
+
         match result {
             Some(Ok(result)) => result.ok_or(Error::NotDone(NotDone::NoState)),
             Some(Err(failed)) => Err(Error::Stopped(failed.to_string())),
@@ -382,7 +397,7 @@ impl NodeRuntime {
         }
     }
 
-    /// The recent changes that archivers need besides those of keys.
+    /// The recent changes to leases, nodes, users and settings, which archivers need.
     pub fn journal(&self) -> &Journal {
         &self.journal
     }
@@ -402,7 +417,7 @@ impl NodeRuntime {
         self.leadership.clone()
     }
 
-    /// Role, term and leader now.
+    /// The current role, term and leader.
     pub fn current_leadership(&self) -> Leadership {
         *self.leadership.borrow()
     }
@@ -417,8 +432,8 @@ impl NodeRuntime {
         self.collected.clone()
     }
 
-    /// Waits until the job that is running now, such as a large rollback, has ended on this member.
-    /// Returns at once if there is none, and also returns when the member stops.
+    /// Waits until the current job, such as a large rollback, has finished on this member. Returns
+    /// immediately if there is no job, and also returns if the member stops.
     pub async fn job_ended(&self) {
         let mut job = self.job.clone();
         if job.borrow_and_update().is_some() {
@@ -431,20 +446,20 @@ impl NodeRuntime {
         self.auth.clone()
     }
 
-    /// Notifies when members or trust data change: roots, nodes, tokens. Its value rises when a
-    /// node is removed.
+    /// Returns a receiver that is notified when members, roots, nodes or tokens change. Its value
+    /// increases whenever a node is removed.
     pub fn trust_changes(&self) -> watch::Receiver<u64> {
         self.trust.clone()
     }
 
-    /// Whether authentication is enabled, as far as this member has applied. It saves a read of the
-    /// state while it is disabled.
+    /// Whether authentication is enabled, according to the entries that this member has applied.
+    /// While it is disabled, this saves each request a read of the state.
     pub fn auth_enabled(&self) -> bool {
         self.auth_enabled.load(Ordering::Acquire)
     }
 
-    /// The space in use and whether it is low, as far as this member has applied. It saves a read
-    /// of the state while there is plenty.
+    /// The space in use and whether it is running low, according to the entries that this member
+    /// has applied. While there is plenty, this saves each request a read of the state.
     pub fn space(&self) -> SpaceStatus {
         *self.space.lock()
     }
@@ -464,8 +479,8 @@ impl NodeRuntime {
         self.own_kind.awaits_promotion()
     }
 
-    /// The evidence that this member's data directory is an old copy, once the other members have
-    /// reported it. The loop has ended then.
+    /// Returns the evidence that this member's data directory is an outdated copy, if the other
+    /// members have reported any. In that case, the loop has already exited.
     pub fn stale_directory(&self) -> Option<StorageFailure> {
         let stale = self.stale.get()?;
         Some(StorageFailure::damaged(self.folder.display().to_string(), stale.to_string()))
@@ -491,18 +506,19 @@ impl NodeRuntime {
         &self.incoming
     }
 
-    /// The number of checkpoints made for other members since the start.
+    /// The number of checkpoints that have been created for other members since this member
+    /// started.
     pub fn checkpoints_made(&self) -> u64 {
         self.checkpoints.count()
     }
 
-    /// The status of Raft, and the numbers of this member's proposals.
+    /// The status of Raft, and the counts of this member's proposals.
     pub async fn status(&self) -> Result<(RaftStatus, ProposalCounts), Error> {
         self.ask_engine(RaftThreadMessage::RaftStatus).await
     }
 
-    /// The members that will not catch up unless something changes; empty if this member does not
-    /// lead.
+    /// The members that cannot catch up, each with the reason. The result is empty unless this
+    /// member is the leader.
     pub async fn catch_up_problems(&self) -> Result<BTreeMap<NodeId, CatchUpProblem>, Error> {
         self.ask_engine(RaftThreadMessage::CatchUpProblems).await
     }
@@ -512,17 +528,20 @@ impl NodeRuntime {
         self.ask_engine(RaftThreadMessage::LeasesByExpiry).await
     }
 
-    /// Takes a frame from a verified member. Waits while too many bytes are queued.
+    /// Passes a frame from a verified member to the loop. It waits while too many bytes are queued,
+    /// which applies back-pressure to the connection.
     pub async fn frame(&self, from: NodeId, frame: PeerFrame, bytes: usize) {
         while self.inbox_bytes.load(Ordering::Relaxed) > limits::MAX_INBOX_BYTES {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
+
         self.inbox_bytes.fetch_add(bytes, Ordering::Relaxed);
         // A loop that has ended drops the frame.
         let _ = self.to_raft.send(RaftThreadMessage::Frame(from, frame, bytes));
     }
 
-    /// A snapshot has arrived completely in `folder`, which came from [`IncomingSnapshot::start`].
+    /// Reports that a complete snapshot has arrived in `folder`, which [`IncomingSnapshot::start`]
+    /// returned.
     pub fn snapshot_arrived(&self, from: NodeId, message: PeerMessage, folder: PathBuf) {
         let Some(meta) = message.snapshot_meta() else {
             self.incoming.broken(false);
@@ -532,12 +551,12 @@ impl NodeRuntime {
         let _ = self.to_raft.send(RaftThreadMessage::Frame(from, PeerFrame::Raft(message), 0));
     }
 
-    /// The connection to a member broke.
+    /// Reports that the connection to a member was lost.
     pub fn unreachable(&self, id: NodeId) {
         let _ = self.to_raft.send(RaftThreadMessage::Input(EngineInput::Unreachable(id)));
     }
 
-    /// The process of a member has exited, as its host reports.
+    /// Reports that a member's host has confirmed that its process has exited.
     pub fn process_exited(&self, id: NodeId) {
         let _ = self.to_raft.send(RaftThreadMessage::Input(EngineInput::ProcessExited(id)));
     }
@@ -563,25 +582,26 @@ impl NodeRuntime {
         answer.await.map_err(|_| self.why_ended())
     }
 
-    /// Whether the disk has not completed a write of the log for two election timeouts. This needs
-    /// no response of the Raft thread, which may be the one that waits.
+    /// Whether a write to the log has been waiting for the disk for two election timeouts. This
+    /// does not ask the Raft thread, because that thread may be the one that is stuck.
     pub fn is_log_stalled(&self) -> bool {
         self.log_busy_since.lock().is_some_and(|since| since.elapsed() > 2 * self.election_timeout)
     }
 
-    /// The member `to` has received another part of the snapshot that ends at `index`.
+    /// Reports that the member `to` has received another part of the snapshot that ends at `index`.
     pub fn snapshot_progressed(&self, to: NodeId, index: Index) {
         let input = EngineInput::SnapshotProgress { to, index };
         let _ = self.to_raft.send(RaftThreadMessage::Input(input));
     }
 
-    /// The member `to` has refused a snapshot, because it has `free` of the `needed` bytes.
+    /// Reports that the member `to` has refused a snapshot, because only `free` of the `needed`
+    /// bytes are available on its disk.
     pub fn snapshot_does_not_fit(&self, to: NodeId, needed: u64, free: u64) {
         let input = EngineInput::SnapshotDoesNotFit { to, needed, free };
         let _ = self.to_raft.send(RaftThreadMessage::Input(input));
     }
 
-    /// The transfer of a snapshot ended.
+    /// Reports that the transfer of a snapshot has finished, successfully or not.
     pub fn snapshot_sent(&self, to: NodeId, ok: bool) {
         let _ = self.to_raft.send(RaftThreadMessage::Input(EngineInput::SnapshotSent { to, ok }));
     }
@@ -591,14 +611,17 @@ impl NodeRuntime {
         let _ = self.to_raft.send(RaftThreadMessage::Failed(error));
     }
 
-    /// Transfers leadership, answers pending requests, flushes the state and ends the threads.
+    /// Transfers the leadership, responds to pending requests, flushes the state and stops the
+    /// threads.
     pub async fn stop(&self) -> Result<(), Error> {
         let _ = self.to_raft.send(RaftThreadMessage::Input(EngineInput::Stop));
+
         let threads = self.threads.lock().take();
         if let Some(threads) = threads {
             let joined = tokio::task::spawn_blocking(move || threads.join());
             joined.await.expect("joining threads does not panic");
         }
+
         match &*self.ended.borrow() {
             Some(error @ Error::Stopped(_)) => Err(error.clone()),
             _ => Ok(()),
@@ -610,7 +633,9 @@ impl Drop for NodeRuntime {
     /// Waits for the threads: if the process exited while they use RocksDB, it would be aborted.
     fn drop(&mut self) {
         self.fail(Error::NotDone(NotDone::ShuttingDown));
-        // A task of the Raft thread may hold the last reference for a moment.
+
+        // A task on the Raft thread may briefly hold the last reference, and a thread cannot join
+        // itself.
         if let Some(threads) = self.threads.get_mut().take()
             && !self.peers.is_current()
         {

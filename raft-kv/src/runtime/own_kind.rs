@@ -1,4 +1,5 @@
-//! The kind of this member, for requests that have to know it without reading the state.
+//! Caches whether this member is a voter, a learner or a read replica, so that requests need not
+//! read the state to find out.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

@@ -1,6 +1,6 @@
-//! The runtime of the Raft thread. The Raft loop and the connections with other members are tasks
-//! on it. So a frame reaches the loop, and the response reaches the network, without waking another
-//! thread.
+//! The runtime of the Raft thread. Both the Raft loop and the connections to other members run as
+//! tasks on it. A frame therefore reaches the loop, and its response reaches the network, without
+//! waking another thread.
 
 use std::thread::JoinHandle;
 
@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 
 use super::threads::spawn;
 
-/// A thread with a runtime of its own. It ends when this value is dropped, and drops its tasks.
+/// A thread with its own runtime. When this value is dropped, the thread drops its tasks and exits.
 pub struct PeerRuntime {
     handle: Handle,
     /// Dropped to end the thread.
@@ -22,30 +22,31 @@ impl PeerRuntime {
     /// Starts the thread.
     ///
     /// # Errors
-    /// [`Error::Stopped`] if the system has no resources left.
+    /// [`Error::Stopped`] if the system has run out of file descriptors or memory.
     pub fn start() -> Result<Self, Error> {
         let runtime = Builder::new_current_thread().enable_all().build().map_err(|error| {
             Error::Stopped(format!(
                 "failed to start: {error}; free some file descriptors or memory"
             ))
         })?;
+
         let handle = runtime.handle().clone();
         let (running, ended) = oneshot::channel::<()>();
         let thread = spawn("raft-kv raft", move || {
-            // Nothing is ever sent.
+            // This returns when the sender is dropped.
             let _ = runtime.block_on(ended);
-            // Looking up a name can take long, and nobody needs the result.
+            // Do not wait for pending DNS lookups, which can be slow and are no longer needed.
             runtime.shutdown_background();
         });
         Ok(Self { handle, running: Some(running), thread: Some(thread) })
     }
 
-    /// Starts tasks on the thread. They must never block for long.
+    /// The handle with which tasks are spawned on the thread. They must never block for long.
     pub fn handle(&self) -> &Handle {
         &self.handle
     }
 
-    /// Whether this is called on the thread.
+    /// Whether the caller is running on this runtime's thread.
     pub(super) fn is_current(&self) -> bool {
         self.thread
             .as_ref()
@@ -57,7 +58,8 @@ impl Drop for PeerRuntime {
     fn drop(&mut self) {
         let is_current = self.is_current();
         drop(self.running.take());
-        // A task of the thread may hold the last reference for a moment.
+        // A task on this thread may briefly hold the last reference, and a thread cannot join
+        // itself.
         if let Some(thread) = self.thread.take().filter(|_| !is_current) {
             let _ = thread.join();
         }

@@ -1,5 +1,5 @@
-//! The Raft loop. It drains its inbox, calls the engine and carries out what comes back. Frames
-//! go first, so that the network works while the disk does.
+//! The Raft loop. It drains its inbox, calls the engine, and carries out the engine's output.
+//! Frames are sent first, so that the network and the disk work in parallel.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -31,16 +31,17 @@ use super::threads::{ApplyThreadMessage, RaftThreadMessage, stopped};
 use super::waiting_reads::Answer;
 use crate::limits;
 
-/// The most inputs for one call of the engine.
+/// The maximum number of inputs for one call of the engine.
 const MAX_INPUTS: usize = 4096;
-/// The most ticks made up for after a pause. A process that was suspended must not start an
-/// election before it has handled the frames that arrived in the meantime.
+/// The maximum number of missed ticks that are delivered after a pause. A process that was
+/// suspended must not start an election before it has handled the frames that arrived in the
+/// meantime.
 const MAX_TICKS: u32 = 2;
 
-/// The network, as the Raft thread uses it. The methods are called from that thread and must not
-/// block.
+/// The Raft thread's interface to the network. Its methods are called from that thread, and must
+/// not block.
 pub trait PeerTransport: Send + Sync + 'static {
-    /// Sends frames. Those that can't be queued are dropped, and the member is reported as
+    /// Sends frames. If a frame cannot be queued, it is dropped, and its recipient is reported as
     /// unreachable.
     fn send(&self, frames: Vec<(NodeId, PeerFrame)>);
     /// Sends the checkpoint in `folder` with Raft's message. Calls
@@ -55,10 +56,10 @@ pub trait PeerTransport: Send + Sync + 'static {
     fn members(&self, members: &[Member]);
 }
 
-/// The callers that get the response to a request.
+/// The callers that are waiting for the response to a request.
 pub(super) enum Callers {
     One(Answer),
-    /// Linearizable reads that were taken together at this time.
+    /// Linearizable reads that share one request, and the time at which it was made.
     Reads(Vec<Answer>, Instant),
 }
 
@@ -115,6 +116,7 @@ impl RaftThread {
             if timer.deadline() != until {
                 timer.as_mut().reset(until);
             }
+
             tokio::select! {
                 biased;
                 count = self.inbox.recv_many(&mut arrived, MAX_INPUTS) => if count == 0 { return },
@@ -123,16 +125,17 @@ impl RaftThread {
 
             let now = Instant::now();
             let mut inputs = Vec::with_capacity(arrived.len() + 1);
-            // The ticks that an idle engine leaves for the last one were due before anything
-            // arrived. What has arrived comes before all others: a queued heartbeat of the leader
-            // counts before an election timeout.
+            // The order of the inputs matters. Ticks that an idle engine has postponed were due
+            // before any message arrived, so they come first. The messages come before all later
+            // ticks, so that a queued heartbeat from the leader prevents an election timeout.
             add_ticks(&mut inputs, &mut next_tick, now, delayed_ticks);
             if let Err(error) = self.sort(std::mem::take(&mut arrived), now, &mut inputs) {
                 return self.end(error).await;
             }
             inputs.extend(self.client_probe.check(now).map(EngineInput::ClientThreadsHang));
             add_ticks(&mut inputs, &mut next_tick, now, MAX_TICKS);
-            // This thread is far behind. The remaining ticks are dropped.
+
+            // If this thread is still behind, drop the remaining ticks.
             if now >= next_tick {
                 next_tick = now + limits::TICK;
                 let leads = self.leadership.borrow().ready;
@@ -145,13 +148,14 @@ impl RaftThread {
         }
     }
 
-    /// Handles inputs, and does what other threads need not do. Returns an error if the loop must
-    /// end.
+    /// Passes inputs to the engine, and then writes the log and applies entries on this thread if
+    /// that is faster than waking the other threads. Returns an error if the loop must exit.
     async fn handle(&mut self, mut inputs: Vec<EngineInput<Durable>>) -> Result<(), Error> {
         loop {
             let (writes, sends) = self.step(inputs)?;
             if sends && (!writes.is_empty() || self.apply.has_direct()) {
-                // The frames leave first. Their connections have tasks on this thread.
+                // Yield so that the frames are sent first, because their connections run as tasks
+                // on this thread.
                 tokio::task::yield_now().await;
             }
 
@@ -163,8 +167,8 @@ impl RaftThread {
         }
     }
 
-    /// Calls the engine and carries out what comes back. Returns the writes for the log that are
-    /// left to this thread, and whether frames are to be sent.
+    /// Calls the engine and carries out its output. Returns the log writes that this thread should
+    /// perform itself, and whether any frames were queued for sending.
     fn step(&mut self, inputs: Vec<EngineInput<Durable>>) -> Result<(Vec<LogWrite>, bool), Error> {
         let has_received_snapshot = inputs.iter().any(has_snapshot);
         let now = Instant::now();
@@ -184,15 +188,15 @@ impl RaftThread {
         }
 
         if let Some(stale) = effects.stale_directory {
-            // Nothing that this call returned is sent.
+            // A member with outdated data must not send anything that the engine has just produced.
             self.stale.get_or_init(|| stale);
             return Err(Error::Stopped(stale.to_string()));
         }
         self.carry_out(effects)
     }
 
-    /// Turns messages into inputs of the engine. All frames become one input, and so do all
-    /// requests.
+    /// Converts messages into inputs for the engine. All frames are combined into one input, and
+    /// all requests into another.
     fn sort(
         &mut self,
         arrived: Vec<RaftThreadMessage>,
@@ -202,6 +206,7 @@ impl RaftThread {
         let mut frames = Vec::new();
         let mut requests = Vec::new();
         let mut bytes = 0;
+
         for item in arrived {
             match item {
                 RaftThreadMessage::Frame(from, frame, size) => {
@@ -266,7 +271,8 @@ impl RaftThread {
         Ok(())
     }
 
-    /// The error with which the loop ends.
+    /// Records whether the failure was caused by damaged data, and returns the error with which the
+    /// loop exits.
     fn storage_failed(&self, failed: &StorageFailure) -> Error {
         self.has_found_damage.store(failed.is_damage, Ordering::Release);
         stopped(failed)
@@ -279,7 +285,7 @@ impl RaftThread {
         ticket
     }
 
-    /// Records how long the entries took that this step has committed.
+    /// Records the commit latency of the entries that this step has committed.
     fn measure_commits(&mut self, effects: &EngineOutput<LogWrite>, now: Instant) {
         self.commit_timer.appended(self.engine.last_index(), self.engine.leads(), now);
         for work in &effects.apply {
@@ -291,12 +297,13 @@ impl RaftThread {
         }
     }
 
-    /// Whether this thread may wait for the disk. A leader's heartbeats must not.
+    /// Whether this thread may block on the disk. A leader with followers must not, because that
+    /// would delay its heartbeats.
     fn may_wait(&self) -> bool {
         !self.engine.leads() || self.engine.members().len() == 1
     }
 
-    /// Carries out everything in order: see [`step`](Self::step).
+    /// Carries out the engine's output. See [`step`](Self::step) for the result.
     fn carry_out(
         &mut self,
         effects: EngineOutput<LogWrite>,
@@ -337,8 +344,8 @@ impl RaftThread {
             self.leadership.send_replace(leadership);
         }
 
-        // Flushes and snapshots.
-        // This comes first, because a new checkpoint may end at the same entry.
+        // Flushes and snapshots. An unused checkpoint is discarded first, because a new checkpoint
+        // may end at the same entry.
         if let Some(index) = effects.unused_checkpoint {
             self.checkpoints.forget_before(index + 1);
         }
@@ -368,6 +375,7 @@ impl RaftThread {
         }
     }
 
+    /// Publishes why the loop is exiting, and fails all pending requests.
     async fn end(&mut self, error: Error) {
         let clean = matches!(error, Error::NotDone(NotDone::ShuttingDown));
         if !clean {
@@ -376,23 +384,23 @@ impl RaftThread {
 
         self.ended.send_replace(Some(error));
         for (_, callers) in self.callers.drain() {
-            // The other requests may have been done, or may still be done.
+            // These requests may already have been executed, or may still be.
             callers.send(Err(Error::Unknown(Unknown::ShuttingDown)));
         }
         if clean {
             self.apply.send(ApplyThreadMessage::FlushAndEnd);
         }
 
-        // A message that is being sent at this moment would stay in the channel if that were only
-        // dropped, and its caller would wait forever.
+        // If the channel were simply dropped, a message that is being sent at this moment could
+        // remain in it, and its caller would wait forever.
         self.inbox.close();
         while self.inbox.recv().await.is_some() {}
     }
 }
 
-/// Adds the ticks that are due at `now`, at most `most`.
-fn add_ticks(inputs: &mut Vec<EngineInput<Durable>>, next: &mut Instant, now: Instant, most: u32) {
-    for _ in 0..most {
+/// Adds up to `limit` of the ticks that are due at `now`.
+fn add_ticks(inputs: &mut Vec<EngineInput<Durable>>, next: &mut Instant, now: Instant, limit: u32) {
+    for _ in 0..limit {
         if now >= *next {
             inputs.push(EngineInput::Tick);
             *next += limits::TICK;

@@ -1,9 +1,11 @@
 //! The directories of snapshots: checkpoints to send, and the one being received.
 //!
-//! A checkpoint is shared by all transfers and stays until they end. Other checkpoints are removed
-//! as soon as the log no longer reaches back to them. The files of an incoming transfer that broke
-//! stay for a retry, also across a restart, and are removed after a while. A received directory is
-//! installed only if Raft accepted exactly that snapshot.
+//! A checkpoint is shared by all transfers, and is kept until they have finished. Otherwise, it is
+//! removed as soon as the log no longer reaches back to it.
+//!
+//! If an incoming transfer is interrupted, its files are kept for a while so that it can be
+//! resumed, even after a restart. A received directory is installed only if Raft has accepted
+//! exactly that snapshot.
 
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
@@ -18,7 +20,9 @@ use raft_kv_types::{Index, SnapshotMeta};
 #[derive(Default)]
 struct CheckpointDirs {
     newest: Option<(Index, PathBuf)>,
+    /// Checkpoints that are removed once no transfer is running.
     older: Vec<(Index, PathBuf)>,
+    /// The number of running transfers.
     sending: usize,
     count: u64,
 }
@@ -35,8 +39,10 @@ fn clean_directory(folder: &Path, keep: &str) -> Result<(), StorageFailure> {
     let fail = |action: &'static str| {
         move |error| StorageFailure::io(folder.display().to_string(), action, &error)
     };
+
     let made = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(folder);
     made.map_err(fail("creating the directory"))?;
+
     for entry in std::fs::read_dir(folder).map_err(fail("listing the directory"))? {
         let entry = entry.map_err(fail("listing the directory"))?;
         if entry.file_name() != keep {
@@ -58,8 +64,8 @@ impl CheckpointStore {
         self.made.lock().count
     }
 
-    /// Makes a checkpoint of the state as it is at `meta`. Called by one thread only. Other calls
-    /// do not wait for it.
+    /// Creates a checkpoint of the state, which must be at `meta`. Only one thread calls this, and
+    /// the other methods do not wait for it.
     pub(super) fn make(&self, state: &StateDb, meta: &SnapshotMeta) -> Result<(), StorageFailure> {
         self.add(meta.index, |path| state.checkpoint(path))
     }
@@ -72,17 +78,19 @@ impl CheckpointStore {
         if self.made.lock().newest.as_ref().is_some_and(|(newest, _)| *newest == index) {
             return Ok(());
         }
+
         let path = self.folder.join(format!("{index:020}"));
-        // A checkpoint of that index may still exist that is to be removed.
+        // Reuse a checkpoint at this index if it is still waiting to be removed.
         let existing = |made: &mut CheckpointDirs| {
             let at = made.older.iter().position(|(older, _)| *older == index)?;
             Some(made.older.remove(at))
         };
-        let again = existing(&mut self.made.lock());
-        if again.is_none() {
+        let reused = existing(&mut self.made.lock());
+        if reused.is_none() {
             write(&path)?;
             self.made.lock().count += 1;
         }
+
         let mut made = self.made.lock();
         let before = made.newest.replace((index, path));
         made.older.extend(before);
@@ -90,12 +98,14 @@ impl CheckpointStore {
         Ok(())
     }
 
-    /// The checkpoint that was announced with `index`. It stays until [`release`](Self::release); a
-    /// newer one may have been made since. If it is gone, this returns a directory that does not
-    /// exist: sending it fails, and Raft asks for another.
+    /// Returns the checkpoint that was announced with `index`, and keeps it until
+    /// [`release`](Self::release), even if a newer checkpoint is created. If it has already been
+    /// removed, this returns a directory that does not exist. The transfer then fails, and Raft
+    /// asks for another checkpoint.
     pub(super) fn take(&self, index: Index) -> PathBuf {
         let mut made = self.made.lock();
         made.sending += 1;
+
         let mut all = made.newest.iter().chain(&made.older);
         all.find(|(at, _)| *at == index)
             .map_or_else(|| self.folder.join("none"), |(_, path)| path.clone())
@@ -150,8 +160,8 @@ impl IncomingSnapshot {
         Ok(Self { folder, receiving: Mutex::default() })
     }
 
-    /// The directory to receive into, with the files of a transfer that broke. `None` while another
-    /// snapshot is being received.
+    /// Returns the directory into which a snapshot is received. It may contain files from an
+    /// interrupted transfer. Returns `None` while another snapshot is being received.
     pub fn start(&self) -> Option<PathBuf> {
         let mut receiving = self.receiving.lock();
         if receiving.busy {
@@ -167,8 +177,8 @@ impl IncomingSnapshot {
         self.receiving.lock().busy
     }
 
-    /// The transfer broke. With `keep`, its files stay for a retry until [`forget`](Self::forget)
-    /// is called with the number that this returns.
+    /// Records that the transfer was interrupted. If `keep` is set, its files are kept for a retry,
+    /// until [`forget`](Self::forget) is called with the number that this returns.
     pub fn broken(&self, keep: bool) -> u64 {
         if !keep {
             remove_in_background(self.folder.join(PARTIAL));
@@ -178,8 +188,8 @@ impl IncomingSnapshot {
         receiving.counter
     }
 
-    /// Removes the files of the broken transfer with this number, unless another transfer has begun
-    /// since. The number 0 stands for files found at the start.
+    /// Removes the files of the interrupted transfer with this number, unless another transfer has
+    /// begun since. The number 0 refers to files that were found when the member started.
     pub fn forget(&self, counter: u64) {
         let receiving = self.receiving.lock();
         if !receiving.busy && receiving.counter == counter {
@@ -187,24 +197,25 @@ impl IncomingSnapshot {
         }
     }
 
-    /// Removes the files of a broken transfer now, because they may hold data sealed with a retired
-    /// key.
+    /// Removes the files of an interrupted transfer immediately, because they may contain data that
+    /// is sealed with a retired key.
     pub(super) fn forget_broken(&self) {
         let counter = self.receiving.lock().counter;
         self.forget(counter);
     }
 
-    /// All files are there. Raft decides next.
+    /// Records that all files have arrived. Raft then decides whether to install them.
     pub(super) fn complete(&self, meta: SnapshotMeta, folder: PathBuf) {
         self.receiving.lock().complete = Some((meta, folder));
     }
 
-    /// Raft has accepted or ignored the received snapshot.
+    /// Records whether Raft has accepted or ignored the received snapshot.
     pub(super) fn settle(&self, accepted: bool) {
         let mut receiving = self.receiving.lock();
         let Some((meta, folder)) = receiving.complete.take() else {
             return;
         };
+
         if accepted {
             receiving.accepted = Some((meta, folder));
         } else {
@@ -213,7 +224,8 @@ impl IncomingSnapshot {
         }
     }
 
-    /// The accepted snapshot is installed, and the Raft thread knows it.
+    /// Records that the accepted snapshot has been installed, and that the Raft thread has been
+    /// told.
     pub(super) fn installed(&self) {
         self.receiving.lock().busy = false;
     }
@@ -229,8 +241,9 @@ impl IncomingSnapshot {
     }
 }
 
-/// Removes a directory on a thread of its own: the files may be many and large, and callers must
-/// not wait. The name is free at once. What can't be removed now is removed at the next start.
+/// Removes a directory on a separate thread, because it may contain many large files. The directory
+/// is renamed first, so its name can be reused immediately. Anything that cannot be removed now is
+/// removed at the next start.
 fn remove_in_background(folder: PathBuf) {
     // A directory of that name may still be in the process of being removed.
     static COUNTER: AtomicU64 = AtomicU64::new(0);
@@ -241,6 +254,7 @@ fn remove_in_background(folder: PathBuf) {
         }
         return;
     }
+
     super::threads::spawn("raft-kv remove", move || {
         if let Err(error) = std::fs::remove_dir_all(&aside) {
             tracing::warn!(%error, folder = %aside.display(), "failed to remove a directory");

@@ -1,8 +1,10 @@
 //! The stages of traced requests: what each request waited for, and how long.
 //!
-//! A [`StageRecorder`] belongs to the task that serves a request. Without one, a request costs a
-//! single check. The engine has no clock and knows nothing of traces: while a traced request is
-//! pending, the Raft thread looks after each step how far it has come, and notes the time.
+//! A [`StageRecorder`] belongs to the task that serves a request. If the request is not traced, the
+//! only cost is a single check.
+//!
+//! The engine has no clock and knows nothing about traces. Instead, while a traced request is
+//! pending, the Raft thread checks its progress after each step, and records the time.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -17,8 +19,8 @@ use raft_kv_store::EntryData;
 use raft_kv_types::{CommittedEntry, CommittedPayload, Index, RequestId};
 use tokio::task::JoinHandle;
 
-/// The most stages of one request. Only calls that wait for others for a long time, such as
-/// elections, have more; the rest is omitted.
+/// The maximum number of stages that are recorded for one request. Only long-running calls, such as
+/// elections, have more stages, and the rest are omitted.
 const MAX_STAGES: usize = 64;
 
 tokio::task_local! {
@@ -103,7 +105,7 @@ impl Drop for StageInProgress {
 /// A traced request to the node.
 pub(super) struct TracedRequest {
     recorder: StageRecorder,
-    /// The stage of a request that was not proposed.
+    /// The name of the only stage if the request is never proposed.
     waits_for: &'static str,
     begin: Instant,
     attempt: Option<TracedAttempt>,
@@ -115,16 +117,16 @@ struct TracedAttempt {
     seq: u64,
     /// When it was proposed, or forwarded to the leader.
     begin: Instant,
-    /// If this member leads: the last entry that was proposed together with it.
+    /// If this member is the leader, the last entry that was proposed together with the request.
     entry: Option<Index>,
     /// When that entry was on this member's disk.
     synced: Option<Instant>,
-    /// When this member knew that the request is committed.
+    /// When this member learned that the request was committed.
     committed: Option<Instant>,
 }
 
 impl TracedRequest {
-    /// The request, if that of the current task is traced.
+    /// Starts tracing `request`, or returns `None` if the current task is not traced.
     pub(super) fn of(request: &NodeRequest) -> Option<Box<Self>> {
         let recorder = StageRecorder::current()?;
         let waits_for = match request {
@@ -145,6 +147,7 @@ impl TracedRequest {
         let Some(attempt) = &self.attempt else {
             return self.recorder.add(self.waits_for, self.begin, now);
         };
+
         self.recorder.add("queue", self.begin, attempt.begin);
         if let Some(synced) = attempt.synced {
             self.recorder.add("sync", attempt.begin, synced);
@@ -166,8 +169,8 @@ impl TracedRequests {
         self.0.insert(ticket, request);
     }
 
-    /// Notes how far the requests have come, after a step of the engine and before its output is
-    /// carried out.
+    /// Records the progress of each request. This must be called after a step of the engine, and
+    /// before its output is carried out.
     pub(super) fn observe<L: LogView>(
         &mut self,
         engine: &Engine<L>,
@@ -176,6 +179,7 @@ impl TracedRequests {
         if self.0.is_empty() {
             return;
         }
+
         let now = Instant::now();
         let status = engine.status();
         for (ticket, request) in &mut self.0 {
@@ -187,12 +191,14 @@ impl TracedRequests {
                 request.attempt =
                     Some(TracedAttempt { seq, begin: now, entry, synced: None, committed: None });
             }
+
             if let Some(attempt) = &mut request.attempt
                 && attempt.entry.is_some_and(|entry| entry <= status.persisted)
             {
                 attempt.synced.get_or_insert(now);
             }
         }
+
         if self.0.values().any(|request| request.is_uncommitted()) {
             for id in output.apply.iter().flat_map(committed_requests) {
                 let ticket = engine.pending_requests().ticket_of(&id);
@@ -202,6 +208,7 @@ impl TracedRequests {
                 }
             }
         }
+
         for (ticket, _) in &output.answers {
             if let Some(request) = self.0.remove(ticket) {
                 request.answered(now);

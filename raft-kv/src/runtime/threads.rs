@@ -1,4 +1,4 @@
-//! What the threads of a node have in common: their messages, their start, and how they wait.
+//! What the threads of a node share: their messages, how they are started, and how they wait.
 
 use std::collections::BTreeMap;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
@@ -35,7 +35,7 @@ pub(super) enum RaftThreadMessage {
         answer: Answer,
         traced: Option<Box<TracedRequest>>,
     },
-    /// Linearizable reads wait.
+    /// Linearizable reads are waiting.
     Reads(ReadsMessage),
     /// Anything else that the engine handles.
     Input(EngineInput<Durable>),
@@ -55,8 +55,8 @@ pub(super) enum ApplyThreadMessage {
     FlushAndEnd,
 }
 
-/// Aborts the process if it is dropped by a panic: a loop with a bug must not continue with a part
-/// of its threads.
+/// Aborts the process if it is dropped during a panic. After a bug, a member must not continue with
+/// only some of its threads.
 pub(super) struct AbortOnPanic;
 
 impl Drop for AbortOnPanic {
@@ -84,16 +84,17 @@ pub(super) fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> JoinHand
         .expect("the system can start a thread")
 }
 
-/// Takes what has arrived: waits for the first item until `until`, then takes at most `most`
-/// without waiting. Returns `None` when every sender is gone.
-pub(super) fn drain<T>(inbox: &Receiver<T>, until: Instant, most: usize) -> Option<Vec<T>> {
+/// Waits until `until` for the first item, and then takes whatever else has arrived, up to `limit`
+/// items in total. Returns `None` once every sender has been dropped.
+pub(super) fn drain<T>(inbox: &Receiver<T>, until: Instant, limit: usize) -> Option<Vec<T>> {
     let mut all = Vec::new();
     match inbox.recv_timeout(until.saturating_duration_since(Instant::now())) {
         Ok(first) => all.push(first),
         Err(RecvTimeoutError::Timeout) => return Some(all),
         Err(RecvTimeoutError::Disconnected) => return None,
     }
-    while all.len() < most {
+
+    while all.len() < limit {
         match inbox.try_recv() {
             Ok(next) => all.push(next),
             Err(_) => break,

@@ -1,8 +1,8 @@
-//! Linearizable reads that the Raft thread has not taken yet. They share one message to it, and one
-//! request to the engine: the quorum confirms the leader for all of them at once anyway.
+//! Linearizable reads that the Raft thread has not taken yet. They share one message to that thread
+//! and one request to the engine, because a single round confirms the leadership for all of them.
 //!
-//! The round that confirms them starts after the Raft thread has taken them. So it covers every
-//! read that was added before.
+//! That round starts only after the Raft thread has taken the reads, so it is valid for every read
+//! that was added before then.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -22,7 +22,8 @@ type SharedReads = Arc<Mutex<Vec<(Instant, Answer)>>>;
 pub(super) struct WaitingReads(SharedReads);
 
 impl WaitingReads {
-    /// Adds a read. The first one gets a message for the Raft thread, which takes all of them.
+    /// Adds a read. For the first waiting read, this returns a message that must be sent to the
+    /// Raft thread, which then takes all of the reads.
     pub(super) fn add(&self, answer: Answer) -> Option<ReadsMessage> {
         let mut reads = self.0.lock();
         reads.push((Instant::now(), answer));
@@ -30,12 +31,12 @@ impl WaitingReads {
     }
 }
 
-/// A message that reads wait. If the Raft thread has ended, it is dropped, and with it their
-/// callers' channels.
+/// Tells the Raft thread that reads are waiting. If that thread has exited, this message is
+/// dropped, which closes the callers' channels.
 pub(super) struct ReadsMessage(Option<SharedReads>);
 
 impl ReadsMessage {
-    /// Takes all reads that wait now. The next one gets a message again.
+    /// Takes all waiting reads. The next read that is added produces a new message.
     pub(super) fn take(mut self) -> Vec<(Instant, Answer)> {
         self.remove()
     }

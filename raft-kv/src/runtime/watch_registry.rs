@@ -1,6 +1,6 @@
-//! Notifies watchers after a batch is in the store. Watchers then fetch their events themselves:
-//! from the ring of recent changes, or from the store if they are far behind. A watcher that does
-//! not fetch costs nothing but its entry.
+//! Notifies watchers once a batch has been stored. The watchers then fetch their events themselves,
+//! either from the cache of recent changes or, if they are far behind, from the store. A watcher
+//! that does not fetch its events costs only its entry in the registry.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -16,11 +16,11 @@ use tokio::sync::Notify;
 use super::history_searcher::HistorySearcher;
 use crate::limits;
 
-/// Tells the consumer of some watchers which of them may have events. The consumer sorts them into
-/// its queue itself, because no write is published in the meantime.
+/// Tells the consumer of a set of watchers which of them may have events. The consumer adds them to
+/// its own queue, because no write could be published while the registry did that.
 #[derive(Default)]
 pub(crate) struct WatchNotifier {
-    /// The watchers since the consumer last looked, by the IDs that it chose.
+    /// The watchers that were woken since the consumer last checked, by the IDs that it chose.
     pub(crate) woken: Mutex<Vec<i64>>,
     pub(crate) notify: Notify,
 }
@@ -67,12 +67,12 @@ impl RegistryState {
     }
 }
 
-/// What the memory of a node allows its watchers.
+/// The limits on watchers, which depend on the node's memory.
 #[derive(Clone, Copy, Debug)]
 pub struct WatchCapacity {
-    /// Their number.
+    /// The maximum number of watchers.
     pub watchers: usize,
-    /// The matches that all their searches of the history hold together.
+    /// The maximum number of matches that all history searches can hold together.
     pub matches: usize,
     /// The size of the recent events that they share, in bytes.
     pub recent_bytes: usize,
@@ -81,7 +81,7 @@ pub struct WatchCapacity {
 /// All watchers of a node.
 pub struct WatchRegistry {
     inner: Mutex<RegistryState>,
-    /// The watchers that each node has; `None` for those of this process.
+    /// Each node's share of the watchers. `None` stands for this process.
     pub(crate) shares: Arc<FairBudget<Option<NodeId>>>,
     pub(crate) searcher: Arc<HistorySearcher>,
     /// See [`WatchCapacity::matches`].
@@ -128,7 +128,7 @@ impl WatchRegistry {
         inner.notify(woken);
     }
 
-    /// The whole state was replaced: every watcher checks for events again.
+    /// Wakes the watchers after a snapshot has replaced the whole state.
     pub(super) fn replaced(&self, head: Revision) {
         let mut inner = self.lock();
         let woken = inner.hub.advance(head);

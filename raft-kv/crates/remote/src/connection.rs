@@ -1,5 +1,5 @@
-//! Requests to a member elsewhere, over QUIC. A request is sent to another endpoint only if it was
-//! certainly not done, or if repeating it is harmless.
+//! Sends requests to a remote member over QUIC. A request is retried at another endpoint only if it
+//! certainly had no effect, or if repeating it is harmless.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,46 +23,51 @@ use crate::outgoing::{decode_response, unexpected};
 
 /// Pause before the endpoints are tried again.
 const PAUSE: Duration = Duration::from_millis(20);
-/// Pause after a member that has stopped, which takes longer to recover.
+/// The pause after a member has reported that it stopped, because a restart takes longer.
 const LONG_PAUSE: Duration = Duration::from_millis(250);
 /// How long the switch to a new certificate waits for requests on the old connection.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long the switch to a new certificate waits for the new connection. After that, each request
-/// connects by itself.
+/// How long a switch to a new certificate waits for the new connection. After that, each request
+/// makes its own attempt to connect.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a rejected certificate is retried, because its replacement may be on the way.
+/// How long a rejected certificate is retried, because a renewal may be about to replace it.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often a client checks whether the members at its endpoints have new addresses.
 const MEMBERS_INTERVAL: Duration = Duration::from_secs(10);
-/// A warning is logged when this many of those requests in a row have failed.
+/// A warning is logged once this many consecutive checks of the addresses have failed.
 const MEMBERS_FAILURES: u64 = 3;
-/// A lease renewal without a response goes to the next endpoint after this time, which then
-/// doubles.
+/// If a lease renewal gets no response within this time, it is sent to the next endpoint. The
+/// timeout doubles with each attempt.
 const LEASE_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
 /// How often a client that waits for a response checks whether the member knows a leader.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// The size of the requests that are sent at the same time. The rest of a burst waits here, because
-/// a member has limited memory for it. Requests below one unit never wait.
+/// The total size of the requests in flight, in units of [`SENT_UNIT_BYTES`]. The rest of a burst
+/// waits in the client, because a member has limited memory for it. Requests that are smaller than
+/// one unit never wait.
 const SENT_UNITS: usize = 1024;
 const SENT_UNIT_BYTES: usize = 16 * 1024;
 
 /// A client connection over QUIC.
 ///
 /// Its certificate can be replaced while it is in use. Requests in progress complete on the old
-/// connection, which exists until the last of them ends. Later requests use a new connection.
+/// connection, which stays open until the last of them has finished. Later requests use a new
+/// connection.
 pub struct RemoteConnection {
-    /// In the order in which they are tried. Those that failed lately come last.
+    /// The endpoints in the order in which they are tried. Endpoints that failed recently come
+    /// last.
     endpoints: Mutex<Vec<String>>,
     credentials: Mutex<Credentials>,
     /// Counts the changes of the certificate.
     certificates: watch::Sender<u64>,
     current: Mutex<Option<Arc<MemberConnection>>>,
-    /// Why a member has closed the last connection, if it has rejected the current certificate.
+    /// Why a member closed the last connection, if the reason was the current certificate.
     refusal: Mutex<Option<Rejection>>,
-    /// Held while connecting. Requests and watches that fail together need only one new connection.
+    /// Held while connecting, so that requests and watches that fail together share one new
+    /// connection.
     connecting: tokio::sync::Mutex<()>,
-    /// Held shared by each request in progress and exclusively during a change of the certificate.
-    /// The cluster closes the old connection soon after it has seen the new certificate.
+    /// Each request in progress holds a read lock, and a change of the certificate takes the write
+    /// lock. The change waits for these requests because the cluster closes the old connection soon
+    /// after it has seen the new certificate.
     in_progress: RwLock<()>,
     /// Limits the large requests in progress to [`SENT_UNITS`].
     sent: Semaphore,
@@ -76,29 +81,30 @@ pub struct OpenStream {
     pub stream: ResponseStream,
     /// The header of the first message.
     pub header: Header,
-    /// Its content.
+    /// The content of the first message.
     pub first: Response,
     /// The connection, so that it can be closed if the stream fails.
     pub connection: Arc<MemberConnection>,
 }
 
-/// What follows an attempt to send a request to a member.
+/// What to do after an attempt to send a request to a member.
 #[allow(clippy::large_enum_variant, reason = "it is taken apart at once")]
 enum AfterAttempt {
-    /// The caller gets this.
+    /// Return this result to the caller.
     Return(ServiceResult),
-    /// The caller gets this error, and later requests go to another member.
+    /// Return this error to the caller, and send later requests to another member.
     Leave(Error),
-    /// The request goes to another member. The caller gets this error if there is no time for that.
+    /// Send the request to another member, or return this error if there is no time left.
     Retry(Error),
 }
 
 /// Decides whether one request is sent again.
 struct Retries {
-    /// Whether it is harmless if the request is carried out twice.
+    /// Whether the request can safely be executed twice.
     repeatable: bool,
+    /// Whether the client knows another endpoint.
     has_alternative: bool,
-    /// The number of members that were too far behind or paused. Each endpoint is asked once.
+    /// The number of members that were lagging or paused. Each endpoint is asked only once.
     lagging: usize,
 }
 
@@ -133,7 +139,7 @@ impl Retries {
         }
     }
 
-    /// The request was sent, and no response has arrived in time.
+    /// Handles a request that was sent, but got no response in time.
     fn after_deadline(&self) -> AfterAttempt {
         self.timed_out(match self.repeatable {
             true => Error::NotDone(NotDone::Deadline),
@@ -158,9 +164,10 @@ impl RemoteConnection {
         Ok(remote)
     }
 
-    /// Like [`connect`](Self::connect), but the first request connects.
+    /// Like [`connect`](Self::connect), but does not connect until the first request.
     pub fn new(endpoints: &[String], credentials: Credentials) -> Result<Self, Rejection> {
-        // A member would reject it too, but a worker's endpoints are not QUIC ports and stay silent.
+        // A member would reject this certificate too. However, a worker's endpoints are TCP ports,
+        // so a QUIC connection to them would only time out.
         if credentials.identity().is_ok_and(|identity| identity.role == Role::Worker) {
             let why = "it belongs to a worker, which cannot send client requests; use a client \
                        certificate from `raft-kv cert issue`";
@@ -182,7 +189,7 @@ impl RemoteConnection {
         })
     }
 
-    /// The current connection, or a new one.
+    /// Returns the current connection, or opens a new one.
     async fn connection(&self) -> Result<Arc<MemberConnection>, Error> {
         if let Some(connection) = self.open_connection() {
             return Ok(connection);
@@ -200,6 +207,7 @@ impl RemoteConnection {
             MemberConnection::connect(&endpoints, &credentials, ConnectionPurpose::Client)
                 .await
                 .map_err(|error| self.explain(error))?;
+
         *self.refusal.lock() = None;
         self.reorder_endpoints(connection.endpoint(), false);
         let connection = Arc::new(connection);
@@ -211,9 +219,9 @@ impl RemoteConnection {
         Ok(connection)
     }
 
-    /// Replaces a failed handshake, which a stranger can cause, with the rejection that a member
-    /// has sent before. After `ca rotate --stolen`, that is the last thing that this client can
-    /// verify: it does not know the new root.
+    /// If a member has already rejected the certificate, returns that rejection instead of a failed
+    /// handshake, which anyone could have caused. After `ca rotate --stolen`, the rejection is the
+    /// last message that this client can verify, because it does not know the new root.
     fn explain(&self, error: Error) -> Error {
         match (&error, &*self.refusal.lock()) {
             (Error::Rejected(Rejection::HandshakeFailed { .. }), Some(refusal)) => {
@@ -223,7 +231,7 @@ impl RemoteConnection {
         }
     }
 
-    /// The current connection, unless it has ended.
+    /// Returns the current connection, unless it has been closed.
     fn open_connection(&self) -> Option<Arc<MemberConnection>> {
         let current = self.current.lock().clone()?;
         if current.is_closed() {
@@ -233,8 +241,8 @@ impl RemoteConnection {
         Some(current)
     }
 
-    /// The endpoints before this one have failed, and this one too if `failed` is set. They are
-    /// tried last from now on.
+    /// Moves the endpoints that precede `endpoint` to the end of the list, because they have
+    /// failed. If `failed` is set, `endpoint` is moved too.
     fn reorder_endpoints(&self, endpoint: &str, failed: bool) {
         let mut endpoints = self.endpoints.lock();
         if let Some(at) = endpoints.iter().position(|known| known == endpoint) {
@@ -252,7 +260,7 @@ impl RemoteConnection {
         }
     }
 
-    /// Uses another endpoint from the next request on.
+    /// Makes the next request use another endpoint.
     pub fn leave_endpoint(&self) {
         let current = self.current.lock().clone();
         if let Some(current) = current {
@@ -265,13 +273,13 @@ impl RemoteConnection {
         self.credentials.lock().clone()
     }
 
-    /// Changes each time the certificate is replaced.
+    /// Returns a receiver that is notified each time the certificate is replaced.
     pub fn certificates(&self) -> watch::Receiver<u64> {
         self.certificates.subscribe()
     }
 
-    /// Switches to `credentials`. Waits for a short time for requests in progress. New requests
-    /// wait as well, and use the new connection.
+    /// Switches to `credentials`, after waiting briefly for the requests in progress. New requests
+    /// wait for the switch, and then use the new connection.
     pub async fn switch_credentials(&self, credentials: Credentials) {
         let same_leaf = self.credentials.lock().chain == credentials.chain;
         if same_leaf {
@@ -328,7 +336,7 @@ impl RemoteConnection {
             .map_err(|_| Error::NotDone(NotDone::Busy))?;
 
         let has_alternative = self.endpoints.lock().len() > 1;
-        // The lease could end before the request times out.
+        // With the usual timeout, a lease could expire before another member is tried.
         let is_urgent = has_alternative && matches!(call, Request::LeaseKeepAlive(_));
         let mut attempt_timeout = if is_urgent { LEASE_ATTEMPT_TIMEOUT } else { timeout };
         let mut retries = Retries { repeatable, has_alternative, lagging: 0 };
@@ -350,10 +358,11 @@ impl RemoteConnection {
                 };
 
             let attempt_end = deadline.min(Instant::now() + attempt_timeout);
-            let answer = timeout_at(attempt_end, self.ask(&connection, &request, repeatable)).await;
+            let response =
+                timeout_at(attempt_end, self.ask(&connection, &request, repeatable)).await;
             drop(in_progress);
 
-            let next = match answer {
+            let next = match response {
                 Ok(Ok(bytes)) => {
                     retries.after_response(decode_response(bytes), self.endpoints.lock().len())
                 }
@@ -378,26 +387,28 @@ impl RemoteConnection {
         }
     }
 
-    /// Sends a request and waits for its response. If the member becomes silent, later requests use
-    /// another one. If this request can be repeated, it fails then.
+    /// Sends a request and waits for its response. If the member stops responding, later requests
+    /// use another member. A repeatable request then fails at once so that it can be retried,
+    /// whereas any other request keeps waiting.
     async fn ask(
         &self,
         connection: &Arc<MemberConnection>,
         request: &bytes::Bytes,
         repeatable: bool,
     ) -> Result<bytes::Bytes, Error> {
-        let answer = ask(connection, request);
-        tokio::pin!(answer);
+        let response = ask(connection, request);
+        tokio::pin!(response);
+
         tokio::select! {
             biased;
-            answer = &mut answer => return answer,
+            response = &mut response => return response,
             () = connection.silence() => self.discard(connection),
         }
-        if repeatable { Err(Error::Unknown(Unknown::ConnectionLost)) } else { answer.await }
+        if repeatable { Err(Error::Unknown(Unknown::ConnectionLost)) } else { response.await }
     }
 
-    /// Like [`call`](Self::call), for a request that changes nothing. Gives up once the member has
-    /// had no leader for `limit`.
+    /// Like [`call`](Self::call), but for a request that changes nothing. It gives up once the
+    /// member has been without a leader for `limit`.
     pub async fn read_with_leader(
         &self,
         call: Request,
@@ -408,17 +419,18 @@ impl RemoteConnection {
             let mut since = None;
             while since.is_none_or(|since: Instant| since.elapsed() < limit) {
                 tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
-                // A member answers this from its own state.
-                let answered = self.call(Request::Info, timeout).await;
+                // A member responds to this request from its local state, so it works without a
+                // leader.
+                let response = self.call(Request::Info, timeout).await;
                 let is_leaderless =
-                    matches!(&answered, Ok((_, Response::Info(info))) if info.leader.is_none());
+                    matches!(&response, Ok((_, Response::Info(info))) if info.leader.is_none());
                 since = if is_leaderless { since.or_else(|| Some(Instant::now())) } else { None };
             }
         };
 
         tokio::select! {
             biased;
-            answered = self.call(call, timeout) => answered,
+            response = self.call(call, timeout) => response,
             () = leaderless => Err(Error::NotDone(NotDone::NoLeader)),
         }
     }
@@ -473,8 +485,8 @@ impl RemoteConnection {
     }
 }
 
-/// Replaces the endpoints of members that get new addresses, for as long as the client exists.
-/// Otherwise, a client would lose the cluster when the last member has moved.
+/// Keeps the endpoints up to date when members get new addresses, for as long as the client exists.
+/// Otherwise, the client would lose contact with the cluster once every member had moved.
 pub fn follow_members(remote: &Arc<RemoteConnection>) {
     let remote = Arc::downgrade(remote);
     #[expect(clippy::disallowed_methods, reason = "`log_panic` reports a panic")]
@@ -484,6 +496,7 @@ pub fn follow_members(remote: &Arc<RemoteConnection>) {
         loop {
             tokio::time::sleep(MEMBERS_INTERVAL).await;
             let Some(remote) = remote.upgrade() else { return };
+
             match remote.call(Request::Members, DEFAULT_REQUEST_TIMEOUT).await {
                 Ok((_, Response::Members(members))) => {
                     {
@@ -507,7 +520,7 @@ pub fn follow_members(remote: &Arc<RemoteConnection>) {
     }));
 }
 
-/// The endpoints, with the new addresses of members that have moved.
+/// Returns the endpoints, using the new address of each member that has moved.
 fn endpoints_after_moves(endpoints: &[String], before: &[Member], after: &[Member]) -> Vec<String> {
     let current = |endpoint: &String| {
         let member = before.iter().find(|member| member.record.addr == *endpoint)?;
@@ -526,15 +539,16 @@ impl Drop for RemoteConnection {
 }
 
 /// Sends `request` and waits for its single response. Returns [`Error::NotDone`] if the request was
-/// certainly not sent completely. Returns [`Error::Unknown`] if it was sent and no response
-/// arrived, whatever error the connection ended with.
+/// certainly not sent in full. If it was sent but no response arrived, returns [`Error::Unknown`],
+/// regardless of why the connection was closed.
 async fn ask(connection: &MemberConnection, request: &bytes::Bytes) -> Result<bytes::Bytes, Error> {
     let mut stream = send(connection, request).await?;
     stream.finish();
-    let answer = stream.next().await;
-    answer.ok().flatten().ok_or(Error::Unknown(Unknown::ConnectionLost))
+    let response = stream.next().await;
+    response.ok().flatten().ok_or(Error::Unknown(Unknown::ConnectionLost))
 }
 
+/// Sends a request with a streamed response, and returns the stream and its first message.
 async fn begin(
     connection: &MemberConnection,
     request: &bytes::Bytes,
@@ -542,8 +556,8 @@ async fn begin(
     let mut stream = send(connection, request).await?;
     let first =
         stream.next().await.ok().flatten().ok_or(Error::Unknown(Unknown::ConnectionLost))?;
-    let (header, reply) = decode_response(first)?;
-    Ok((stream, header, reply))
+    let (header, response) = decode_response(first)?;
+    Ok((stream, header, response))
 }
 
 async fn send(

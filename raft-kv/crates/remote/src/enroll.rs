@@ -1,4 +1,5 @@
-//! Requests with a token: for a first certificate, or for a new one under the same ID.
+//! Requests that are authorized by a token: for a node's first certificate, or for a new
+//! certificate with the same node ID.
 //!
 //! The secret of a token is sent only to a member of its cluster, so no trust on first use is
 //! needed. The token must never appear in errors or logs.
@@ -31,18 +32,19 @@ use crate::outgoing::send_with_proof;
 /// Pass the result to `Client::connect`, or store it with `write_credentials`.
 ///
 /// # Errors
-/// [`Rejection::InvalidJoinToken`]; [`Rejection::Invalid`] for an invalid name or the name of a
-/// user; [`NotDone::TooManyJoinFailures`].
-/// After [`Error::Unknown`] one use of the token may have been consumed.
+/// - [`Rejection::InvalidJoinToken`] if the token is malformed, expired or unknown.
+/// - [`Rejection::Invalid`] if `name` is invalid, or is the name of a user.
+/// - [`NotDone::TooManyJoinFailures`] after too many attempts with an invalid token.
+/// - [`Error::Unknown`] if no response arrived. One use of the token may have been consumed.
 pub async fn enroll(token: &str, endpoints: &[String], name: &str) -> Result<Credentials, Error> {
     enroll_unlocked(token, None, endpoints, name).await
 }
 
-/// Like [`enroll`]. While autolock is on, the cluster token is only valid together with the
-/// `unlock` key, which is not sent.
+/// Like [`enroll`], for a cluster with autolock. While autolock is on, the cluster token is valid
+/// only together with the `unlock` key. The key itself is never sent.
 ///
 /// # Errors
-/// Those of [`enroll`].
+/// The same as for [`enroll`].
 pub async fn enroll_unlocked(
     token: &str,
     unlock: Option<&UnlockKey>,
@@ -76,7 +78,7 @@ async fn send_with_token<C: Call>(
         remaining.retain(|endpoint| *endpoint != asked);
 
         match send_with_proof(async { Ok(connection) }, &request, JOIN_TIMEOUT).await {
-            // That member is still joining.
+            // This member is still joining, so try the next one.
             Err(Error::NotDone(NotDone::NoState)) if !remaining.is_empty() => {}
             response => return response,
         }
@@ -88,11 +90,13 @@ async fn send_with_token<C: Call>(
 /// from a lost response.
 ///
 /// # Errors
-/// [`Rejection::InvalidJoinToken`]; [`Rejection::NodeRemoved`]; [`Rejection::CertificateRejected`]
-/// for a node that is unknown, has a newer certificate, or was excluded by a CA rotation and not
-/// readmitted;
-/// [`NotDone::TooManyJoinFailures`]. After
-/// [`Error::Unknown`] the cluster may have recorded a key that is lost.
+/// - [`Rejection::InvalidJoinToken`] if the token is malformed, expired or unknown.
+/// - [`Rejection::NodeRemoved`] if the node was removed from the cluster.
+/// - [`Rejection::CertificateRejected`] if the node is unknown, has a newer certificate, or was
+///   excluded by a CA rotation and has not been readmitted.
+/// - [`NotDone::TooManyJoinFailures`] after too many attempts with an invalid token.
+/// - [`Error::Unknown`] if no response arrived. The cluster may then have recorded a key that this
+///   process no longer has.
 pub async fn readmit(
     credentials: &Credentials,
     token: &str,
@@ -101,11 +105,11 @@ pub async fn readmit(
     request_readmission(credentials, &NodeKey::generate(), token, endpoints).await
 }
 
-/// Like [`readmit`], for the files of a client in `dir`. The new key is written to disk
-/// before the request is sent, so a repeat after a lost response succeeds.
+/// Like [`readmit`], but for a client whose files are in `dir`. The new key is written to disk
+/// before the request is sent, so the call can be repeated if the response is lost.
 ///
 /// # Errors
-/// Those of [`readmit`]; [`Error::Stopped`] if files can't be written.
+/// The same as for [`readmit`], and [`Error::Stopped`] if the files cannot be written.
 pub async fn readmit_in(
     dir: &Path,
     token: &str,

@@ -1,11 +1,11 @@
 //! Connects to the cluster that knows a cluster token.
 //!
-//! The token pins no root, so the server at an endpoint can be anyone. It is trusted only after it
-//! has proven on the same connection that it knows the token; see `crypto/token_proof.rs`. Until then,
-//! nothing secret is sent.
+//! A cluster token does not pin a root, so the server at an endpoint could be anyone. The server is
+//! trusted only once it has proven, on the same connection, that it knows the token; see
+//! `crypto/token_proof.rs`. Nothing secret is sent before that.
 //!
-//! The proofs are bound to the TLS session (channel binding, RFC 5056), so a server can't pass one
-//! on.
+//! The proofs are bound to the TLS session (channel binding, RFC 5056), so a man in the middle
+//! cannot relay them.
 
 use std::time::Duration;
 
@@ -25,14 +25,14 @@ use crate::outgoing::{decode_response, unexpected};
 /// to date.
 const TIMEOUT: Duration = DEFAULT_REQUEST_TIMEOUT.saturating_add(Duration::from_secs(5));
 
-/// What the server at an endpoint has said, with a proof that it knows the secret.
+/// The response of a server that has proven that it knows the secret.
 #[derive(Debug)]
 pub enum FoundServer {
-    /// Its cluster knows the token. Requests can be sent on this connection to it.
+    /// The server is a member of the token's cluster. Requests can be sent on this connection.
     Member(MemberConnection),
-    /// It has the data of etcd, and compares it with that of the others.
+    /// The server holds etcd's data, and is comparing it with the other members' data.
     Converting(Box<EtcdDirectory>),
-    /// It waits for the cluster as well.
+    /// The server is also waiting for the cluster to be formed.
     Waiting {
         /// Whether it has the same list of endpoints.
         same_endpoints: bool,
@@ -62,8 +62,8 @@ impl Announcement<'_> {
     }
 }
 
-/// Asks the server at `endpoint` whether its cluster knows `secret`. A member without data says so
-/// with `new_member`.
+/// Asks the server at `endpoint` whether its cluster knows `secret`. A member that has no data yet
+/// introduces itself with `new_member`.
 ///
 /// # Errors
 /// [`Rejection::InvalidJoinToken`] if the server's cluster does not know the secret,
@@ -92,6 +92,7 @@ pub async fn find_cluster(
             }
             other => return Err(unexpected(&other)),
         };
+
         match secret.verify_member(endpoint, &session, &proof) {
             Ok(()) => Ok(found),
             Err(why) => Err(Error::NotDone(NotDone::Unreachable(why))),
@@ -102,8 +103,8 @@ pub async fn find_cluster(
     tokio::time::timeout(TIMEOUT, asked).await.unwrap_or_else(no_response).map_err(untrusted)
 }
 
-/// The error of a server that is not trusted yet. It can only claim not to know the token, and its
-/// text must not forge a line of the log.
+/// Sanitizes an error from a server that is not trusted yet. Such a server may only claim that it
+/// does not know the token, and its text must not be able to forge a log line.
 fn untrusted(error: Error) -> Error {
     let text = error.to_string();
     let is_expected =

@@ -1,4 +1,5 @@
-//! Requests to a member elsewhere, over QUIC. Members and clients share this code; workers use gRPC.
+//! Sends requests to a remote member over QUIC. Members and clients share this code, whereas
+//! workers use gRPC.
 //!
 //! | module | content |
 //! |---|---|

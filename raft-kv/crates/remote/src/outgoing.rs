@@ -1,4 +1,5 @@
-//! Single requests to other members. Clients that send many use a connection with retries instead.
+//! Sends single requests to other members. Clients that send many requests use a [connection with
+//! retries](crate::connection) instead.
 
 use std::time::Duration;
 
@@ -19,7 +20,8 @@ pub async fn send_request<C: Call>(
     send_with_proof(connecting, |_| request, timeout).await
 }
 
-/// Sends a request on a new connection. It is made for the ID of the connection's TLS session.
+/// Sends a request on a new connection. The request is built from the ID of the connection's TLS
+/// session, so that it can contain a proof that is bound to that session.
 pub async fn send_with_proof<C: Call>(
     connecting: impl Future<Output = Result<MemberConnection, Error>>,
     request: impl FnOnce(&TlsSessionId) -> C,
@@ -33,8 +35,8 @@ pub async fn send_with_proof<C: Call>(
     tokio::time::timeout(timeout, asked).await.map_err(|_| Error::Unknown(Unknown::Deadline))?
 }
 
-/// Decodes a response of a member. One that can't be decoded is never taken for a rejection, unless
-/// it says so.
+/// Decodes a member's response. If it comes from a newer build and cannot be decoded, it counts as
+/// a rejection only if its first bytes identify it as one.
 pub fn decode_response(bytes: Bytes) -> ServiceResult {
     ServiceResult::from_bytes(bytes.clone()).unwrap_or_else(|_| match &bytes[..] {
         [0, error @ ..] => Err(Error::of_newer_build(error)),
@@ -42,14 +44,15 @@ pub fn decode_response(bytes: Bytes) -> ServiceResult {
     })
 }
 
-/// The error for a response of the wrong kind to a request that changes nothing. The other side has
-/// a bug or a newer version.
-pub fn unexpected(reply: &impl std::fmt::Debug) -> Error {
-    let what = format!("unexpected response: {reply:?}");
+/// Returns the error for a read-only request that got the wrong kind of response. This means that
+/// the other side has a bug or is a newer version.
+pub fn unexpected(response: &impl std::fmt::Debug) -> Error {
+    let what = format!("unexpected response: {response:?}");
     Error::Rejected(Rejection::Malformed { what: what.chars().take(200).collect() })
 }
 
-/// The header and the content of a response, or the error for a response of another kind.
+/// Returns the header and the content of a response, or an error if the response is of another
+/// kind.
 pub fn content_of<T: FromResponse>(answered: ServiceResult) -> Result<(Header, T), Error> {
     let (header, response) = answered?;
     Ok((

@@ -1,9 +1,9 @@
 //! Renewal of a client's certificate, in its files and in the running client.
 //!
-//! The cluster reports changes of its trusted roots; otherwise the renewal is scheduled by time. A
-//! new certificate is used only after it was written to disk. Its key is written before the request
-//! is sent, so a lost response can be requested again with the same key. The files are never older
-//! than the certificate in use.
+//! A certificate is renewed when it is due, or when the cluster reports a new root. The new key is
+//! written to disk before the request is sent, so a lost response can be requested again with the
+//! same key. The new certificate is also written before it is used, which means that the files are
+//! never older than the certificate in use.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
@@ -29,7 +29,8 @@ use crate::outgoing::{content_of, decode_response, unexpected};
 
 /// Interval between checks of the files, because another process may have renewed them.
 const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// The same if only other processes renew them. A rejected certificate is retried for longer.
+/// The interval between checks if only other processes renew the files. It is shorter than the time
+/// for which a rejected certificate is retried.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum time between two renewals.
 const MIN_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
@@ -97,7 +98,7 @@ pub fn reload(
                     remote.switch_credentials(new).await;
                     sender.send_replace(status);
                 }
-                // It was reported already.
+                // This failure has already been logged.
                 Err(_) if unusable.as_ref() == Some(&new) => {}
                 Err(error) => {
                     tracing::warn!(%error, "the new certificate can't be used; the previous one \
@@ -145,10 +146,12 @@ struct ClientRenewer {
 }
 
 impl ClientRenewer {
-    /// Follows the cluster on one connection. Returns false once the client was dropped.
+    /// Follows the cluster on one connection, and backs off if that fails. Returns false once the
+    /// client has been dropped.
     async fn round(&mut self) -> bool {
         let Err(error) = self.follow().await else { return self.remote.strong_count() > 0 };
         tracing::warn!(%error, "failed to keep the certificate up to date; retrying");
+
         let mut pause = self.backoff.next_pause();
         if error == Error::NotDone(NotDone::Deadline) {
             // The members may be overloaded, so even the first retries are spread widely.
@@ -164,7 +167,7 @@ impl ClientRenewer {
         self.remote.strong_count() > 0
     }
 
-    /// Returns when the certificate was replaced or the connection broke.
+    /// Follows the cluster until the certificate has been replaced or the connection is lost.
     async fn follow(&mut self) -> Result<(), Error> {
         let Some(remote) = self.remote.upgrade() else { return Ok(()) };
         if self.load_replaced_files(&remote).await? {
@@ -180,7 +183,7 @@ impl ClientRenewer {
         self.follow_stream(opened).await
     }
 
-    /// Acts on the roots that the cluster announces, and on the passing of time.
+    /// Renews the certificate when the cluster announces new roots, or when it is due.
     async fn follow_stream(&mut self, opened: OpenStream) -> Result<(), Error> {
         let mut message = opened.first;
         let mut stream = opened.stream;
@@ -188,7 +191,7 @@ impl ClientRenewer {
         loop {
             let Some(remote) = self.remote.upgrade() else { return Ok(()) };
             let is_replaced = self.handle_message(&remote, &message).await?;
-            // A connection alone is no success: the renewal itself may be what fails.
+            // Reset the backoff only now, because the renewal can fail even if connecting succeeds.
             self.backoff.reset();
             if is_replaced || self.load_replaced_files(&remote).await? {
                 return Ok(());
@@ -203,8 +206,8 @@ impl ClientRenewer {
         }
     }
 
-    /// The next message of the cluster, or `message` again when it is time for a check. `None` if
-    /// the member shut down or the connection broke.
+    /// Returns the cluster's next message, or `message` again when it is time for a check. Returns
+    /// `None` if the member has shut down or the connection is lost.
     async fn next(
         &self,
         stream: &mut ResponseStream,
@@ -227,6 +230,7 @@ impl ClientRenewer {
         let Response::Trust(CaResponse::Certificate { roots, issuing, .. }) = message else {
             return Err(unexpected(message));
         };
+
         let credentials = remote.credentials();
         let roots: Vec<Vec<u8>> = roots.iter().map(|root| root.to_vec()).collect();
         let has_migrated = direct_root_of(&credentials)? == Some(*issuing);
@@ -238,6 +242,7 @@ impl ClientRenewer {
             // All clients learn of a new root at the same moment.
             tokio::time::sleep(random_part_of(SPREAD)).await;
         }
+
         // A process that shares the files may have renewed them already.
         if self.load_replaced_files(remote).await? {
             return Ok(true);
@@ -271,18 +276,18 @@ impl ClientRenewer {
 
     /// Switches to the certificate in the files if it is a different one. Returns whether it did.
     async fn load_replaced_files(&mut self, remote: &Arc<RemoteConnection>) -> Result<bool, Error> {
-        let here = remote.credentials();
-        let Ok(there) = read_credentials_in(&self.dir) else { return Ok(false) };
+        let in_use = remote.credentials();
+        let Ok(stored) = read_credentials_in(&self.dir) else { return Ok(false) };
         let same_node =
-            matches!((here.identity(), there.identity()), (Ok(a), Ok(b)) if a.node == b.node);
-        if here.chain == there.chain || !same_node {
+            matches!((in_use.identity(), stored.identity()), (Ok(a), Ok(b)) if a.node == b.node);
+        if in_use.chain == stored.chain || !same_node {
             return Ok(false);
         }
-        self.switch_to(remote, there, true).await?;
+        self.switch_to(remote, stored, true).await?;
         Ok(true)
     }
 
-    /// Uses new credentials. Unless `is_renewed`, only their roots have changed.
+    /// Switches to new credentials. If `is_renewed` is false, only their roots have changed.
     async fn switch_to(
         &mut self,
         remote: &Arc<RemoteConnection>,

@@ -108,15 +108,12 @@ impl WatchRegistry {
 
     /// Publishes the next revisions, and wakes the watchers that they concern.
     pub(super) fn publish(&self, changes: Vec<RevisionEvents>) {
-        let Some(newest) = changes.last().map(|change| change.revision) else { return };
-        let mut inner = self.lock();
+        if changes.is_empty() {
+            return;
+        }
 
-        // A member without watchers need not copy events into the cache. If its first watcher starts
-        // in the past, that watcher reads them from the history.
-        let woken = match inner.hub.is_empty() {
-            true => inner.hub.advance(newest),
-            false => inner.hub.publish(changes),
-        };
+        let mut inner = self.lock();
+        let woken = inner.hub.publish(changes);
         inner.notify(woken);
     }
 

@@ -190,9 +190,9 @@ impl WatchHub {
         woken
     }
 
-    /// Advances to the revision `head` without publishing the revisions in between, for example
-    /// because the store has installed a snapshot. Those revisions must be read from the store.
-    /// Returns the watchers that were idle and must read now.
+    /// Advances to the revision `head` after the store installed a snapshot. The revisions in
+    /// between were not published and must be read. Returns the watchers that were idle and must
+    /// read now.
     pub fn advance(&mut self, head: Revision) -> Vec<WatcherId> {
         let before = self.head();
         assert!(head >= before, "the revision of a store never decreases");

@@ -50,6 +50,7 @@
 //   ca             issues and renews certificates, checks tokens, rotates the root
 //   member         the running member: configuration, data directory, keys, proposals and reads
 //   runtime        the threads around the engine: Raft, log, apply, snapshots
+//   error          the errors of starts and backups
 //   logging        the queue between `tracing` and standard error
 //
 // Invariants: a request takes the same path and passes the same checks, whether it comes from this
@@ -64,6 +65,7 @@
 mod backup;
 mod ca;
 mod client;
+mod error;
 pub mod limits;
 pub mod logging;
 mod member;
@@ -78,9 +80,9 @@ mod text;
 
 pub use bytes::Bytes;
 pub use client::{Client, Events, LocalMember, Watch};
+pub use error::StartError;
 pub use member::config::{Config, Tuning};
 pub use member::memory::Memory;
-pub use member::start_error::StartError;
 pub use raft_kv_pki::Credentials;
 pub use raft_kv_remote::enroll::enroll;
 pub use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
@@ -105,7 +107,6 @@ pub mod auth {
 pub mod backups {
     pub use crate::backup::archive::plan::{ArchiveEvent, ArchivePlan, ArchiveStatus, FullReason};
     pub use crate::backup::archive::read::{ArchiveGap, ArchiveSummary, verify_archive};
-    pub use crate::backup::error::BackupError;
     pub use crate::backup::etcd_snapshot::{EtcdSnapshot, EtcdSummary, is_etcd_snapshot};
     pub use crate::backup::export::{ExportSummary, export_backup};
     pub use crate::backup::incremental::{ArchiveEnd, RestoreTo};
@@ -116,6 +117,7 @@ pub mod backups {
     pub use crate::backup::secrets::Encryption;
     pub use crate::backup::summary::BackupSummary;
     pub use crate::backup::verify::verify_backup;
+    pub use crate::error::BackupError;
     pub use crate::service::start::check_conversion::{ConversionCheck, check_etcd_conversion};
     pub use crate::service::start::convert::convert_etcd_directory;
     pub use crate::service::start::etcd_folders::{holds_etcd, members_of_converted};
@@ -231,8 +233,8 @@ pub mod unix_time {
 }
 
 /// The parts with which `raft-kv-server` and the command line are built. They are not part of the
-/// public API, and can change in any release.
-#[doc(hidden)]
+/// public API, and can change in any release. This module exists only with the feature `serving`.
+#[cfg(any(test, feature = "serving"))]
 pub mod serving {
     pub use raft_kv_net::{
         BudgetShare, ConnectionMemory, FairBudget, FairQueue, KnownSources, MemoryPool,

@@ -23,8 +23,8 @@ use raft_kv_types::{MemberRole, Role};
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 
+use crate::error::StartError;
 use crate::member::config::{Config, Tuning};
-use crate::member::start_error::StartError;
 use crate::service::node::Node;
 
 /// How long a start or an election may take on a busy machine.

@@ -12,10 +12,10 @@ use raft_kv_types::SealingKeys;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Rejection, StorageFailure};
 
-use super::error::BackupError;
 use super::incremental::open_backup;
 use super::location::Location;
 use super::summary::{BackupSummary, backup_error};
+use crate::error::BackupError;
 
 /// The name of the file with the data keys.
 pub(crate) const KEYS: &str = "keys";

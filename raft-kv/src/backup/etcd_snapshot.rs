@@ -13,9 +13,9 @@ use raft_kv_pki::BackupKey;
 use raft_kv_types::Revision;
 use serde::{Deserialize, Serialize};
 
-use super::error::BackupError;
 use super::location::{Location, invalid_backup};
 use super::summary::backup_error;
+use crate::error::BackupError;
 use crate::member::disk::files::failed;
 
 /// What a snapshot in etcd's format contains.

@@ -18,12 +18,12 @@ use raft_kv_types::{EventKind, KeyFamily, KeyValue, Revision, is_user_key, wire_
 use serde::Serialize;
 
 use super::archive::read::{SelectedFiles, select_files};
-use super::error::BackupError;
 use super::etcd_snapshot::is_etcd_snapshot;
 use super::location::{Location, blocking, invalid_backup};
 use super::partial_file::PartialFile;
 use super::restore::{Rebuilt, RestorePlan, rebuild};
 use crate::ca::data_keys::password_of;
+use crate::error::BackupError;
 use crate::member::config::Tuning;
 use crate::member::disk::files::{make_folder, remove_folder};
 

@@ -22,9 +22,9 @@ use raft_kv_types::{
 use serde::Serialize;
 use time::OffsetDateTime;
 
-use super::error::BackupError;
 use super::location::{Location, invalid_backup};
 use super::summary::{BackupSummary, backup_error};
+use crate::error::BackupError;
 
 /// Larger revisions are not supported in incremental backups. Only rollbacks and deletes of very
 /// many keys create such revisions.

@@ -10,9 +10,9 @@ use std::sync::Arc;
 
 use raft_kv_types::error::{Rejection, StorageFailure};
 
-use super::error::BackupError;
 #[cfg(feature = "cloud-storage")]
 use super::object::ObjectLocation;
+use crate::error::BackupError;
 
 /// Size of a read from the disk in bytes.
 const READ_BYTES: usize = 256 * 1024;

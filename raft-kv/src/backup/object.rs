@@ -20,7 +20,7 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-use super::error::BackupError;
+use crate::error::BackupError;
 
 /// Size of one download or one part of an upload, in bytes. S3 needs parts of at least 5 MiB.
 const PART_BYTES: u64 = 8 << 20;

@@ -13,11 +13,11 @@ use raft_kv_formats::messages::BackupInfo;
 use raft_kv_pki::BackupKey;
 use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure};
 
-use super::error::BackupError;
 use super::location::{BackupStream, Location, sync_parent};
 #[cfg(feature = "cloud-storage")]
 use super::object::{ObjectLocation, Upload};
 use super::summary::BackupSummary;
+use crate::error::BackupError;
 
 /// Size of a write to the disk in bytes.
 const WRITE_BYTES: usize = 256 * 1024;

@@ -16,12 +16,12 @@ use raft_kv_types::time::to_millis;
 use raft_kv_types::{DataKey, Revision, Term};
 
 use super::archive::read::{SelectedFiles, shortened};
-use super::error::BackupError;
 use super::incremental::{
     ArchiveEnd, ChangesReader, RestoreTo, StoredChange, check_chain, check_follows,
 };
 use super::location::Location;
 use super::summary::backup_error;
+use crate::error::BackupError;
 
 /// A state with the changes up to the requested point.
 pub(crate) struct Replayed {

@@ -35,7 +35,6 @@ use zeroize::Zeroizing;
 use super::archive::read::{SelectedFiles, select_files};
 use super::clocks::check_past;
 use super::contents::read_all;
-use super::error::BackupError;
 use super::incremental::RestoreTo;
 use super::location::{Location, blocking};
 use super::provisional;
@@ -46,6 +45,7 @@ use crate::ca::data_keys::{TOKEN_KEY, UNLOCK_KEY, new_token_key};
 use crate::ca::initial::initial_authority;
 use crate::ca::issue::{LeafSigner, authority_of, root_key};
 use crate::ca::tokens::cluster_token_record;
+use crate::error::{BackupError, StartError};
 use crate::member::clock::now_millis;
 use crate::member::config::{Config, Tuning};
 use crate::member::context::random;
@@ -53,7 +53,6 @@ use crate::member::disk::data_dir::{DataDir, RESTORING_FILE, create_log, save_cr
 use crate::member::disk::files::{make_folder, remove_folder};
 use crate::member::disk::keystore::Keystore;
 use crate::member::numbering::{unused_revision, unused_term};
-use crate::member::start_error::StartError;
 
 /// Options of a restore.
 #[derive(Clone, Debug)]

@@ -12,9 +12,9 @@ use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{DataKey, RangeRequest, SealedSecret};
 use zeroize::Zeroizing;
 
-use super::error::BackupError;
 use crate::ca::data_keys::OBJECT_KEY;
 use crate::ca::object_key::ObjectCipher;
+use crate::error::BackupError;
 
 /// The number of secrets that are read at once, and their size in bytes.
 const PAGE_KEYS: usize = 1000;

@@ -6,8 +6,8 @@ use raft_kv_formats::messages::BackupInfo;
 use raft_kv_types::error::StorageFailure;
 use serde::Serialize;
 
-use super::error::BackupError;
 use super::location::{Location, invalid_backup};
+use crate::error::BackupError;
 
 /// Summary of an undamaged backup.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]

@@ -6,10 +6,10 @@ use raft_kv_pki::BackupKey;
 use raft_kv_types::error::StorageFailure;
 
 use super::contents::read_all;
-use super::error::BackupError;
 use super::incremental::{ChangesReader, open_backup};
 use super::location::Location;
 use super::summary::BackupSummary;
+use crate::error::BackupError;
 
 /// Reads and checks the whole backup in `file`, in bounded memory. Changes nothing. It blocks, so
 /// async code must call it with `spawn_blocking`.

@@ -8,8 +8,8 @@ use raft_kv_types::{CertificateAuthority, ClusterId};
 
 use super::custom_root::authority_of_custom_root;
 use super::issue::authority_of;
+use crate::error::StartError;
 use crate::member::config::Config;
-use crate::member::start_error::StartError;
 
 /// The certificate authority of a new cluster: with the configured root, or with a generated one.
 pub(crate) fn initial_authority(

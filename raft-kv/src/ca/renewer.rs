@@ -26,6 +26,7 @@ use super::awaited_nodes::AwaitedNodes;
 use super::external_signer::Signer;
 use super::issue::{Ca, CertificateSpec, LeafSigner, roots_of};
 use super::readmit::{ReadmissionSettings, ReadmissionToken};
+use crate::error::StartError;
 use crate::limits::{MAX_NODE_ERROR_BYTES, MAX_VERIFIED_NODES_PER_CHANGE};
 use crate::member::clock::now_seconds;
 use crate::member::config::Tuning;
@@ -33,7 +34,6 @@ use crate::member::context::CATCH_UP_PAUSE;
 use crate::member::disk::keystore::Keystore;
 use crate::member::health::background_tasks::{NextRound, RoundResult};
 use crate::member::network::addresses::{client_url, hosts_of};
-use crate::member::start_error::StartError;
 
 /// Interval between checks during a CA rotation.
 const ROTATION_INTERVAL: Duration = Duration::from_millis(50);

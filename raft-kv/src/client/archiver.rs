@@ -31,13 +31,13 @@ use crate::backup::archive::folder::{
 };
 use crate::backup::archive::plan::{ArchiveEvent, ArchivePlan, ArchiveStatus, FullReason};
 use crate::backup::clocks::{agreed_time, misdated};
-use crate::backup::error::BackupError;
 use crate::backup::incremental::{
     ArchiveEnd, Assembled, RevisionAssembler, current_revision_request,
 };
 use crate::backup::location::{Location, invalid_backup};
 use crate::backup::partial_file::check_encrypted;
 use crate::backup::secrets::Encryption;
+use crate::error::BackupError;
 use crate::member::clock::now_millis;
 
 /// First pause after a failure. It doubles up to [`LONGEST_PAUSE`].

@@ -9,11 +9,11 @@ use tokio::sync::mpsc;
 use super::backup_content::BackupContent;
 use super::client::Client;
 use crate::backup::archive::catalog::Catalog;
-use crate::backup::error::BackupError;
 use crate::backup::location::{Location, blocking, invalid_backup};
 use crate::backup::partial_file::{PartialFile, check_encrypted};
 use crate::backup::secrets::Encryption;
 use crate::backup::summary::BackupSummary;
+use crate::error::BackupError;
 
 /// Number of blocks in the queue of the writer.
 const QUEUED_BLOCKS: usize = 4;

@@ -15,8 +15,8 @@ use tokio::time::Instant;
 
 use super::client::Client;
 use crate::backup::clocks::agreed_time;
-use crate::backup::error::BackupError;
 use crate::backup::incremental::StoredChange;
+use crate::error::BackupError;
 use crate::member::clock::now_millis;
 
 /// How often all records are read if they change faster than a member's journal can tell.

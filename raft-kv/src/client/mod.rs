@@ -27,7 +27,9 @@ pub use certificates::NewRotation;
 pub use client::Client;
 pub use election::{Candidate, CandidateKey, Election};
 pub use events::Events;
-pub use local_member::{AdminAction, LocalMember};
+#[cfg(any(test, feature = "serving"))]
+pub use local_member::AdminAction;
+pub use local_member::LocalMember;
 pub use range_stream::RangeStream;
 pub use rollback_points::NewPoint;
 pub use session::{Lock, Session};

@@ -7,7 +7,7 @@ use raft_kv_net::{bind_error, bind_tcp};
 use raft_kv_types::error::Rejection;
 
 use super::config::{Config, Overrides};
-use super::start_error::StartError;
+use crate::error::StartError;
 use crate::member::disk::data_dir::DataDir;
 use crate::member::network::addresses::{advertised_client, client_url, host_of};
 

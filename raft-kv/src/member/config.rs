@@ -16,7 +16,7 @@ use raft_kv_types::{CustomRoot, MemberKind, Retention, SecretString, setters};
 use zeroize::Zeroizing;
 
 use super::memory::Memory;
-use super::start_error::StartError;
+use crate::error::StartError;
 use crate::limits;
 use crate::member::memory_shares::MemoryShare;
 use crate::member::network::addresses::advertised;

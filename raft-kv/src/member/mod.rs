@@ -14,4 +14,3 @@ pub(crate) mod network;
 pub(crate) mod numbering;
 pub(crate) mod read_limiter;
 pub(crate) mod renewals;
-pub(crate) mod start_error;

@@ -12,6 +12,7 @@ use raft_kv_rocks::check::{StateSummary, check_log, check_state};
 use raft_kv_types::error::StorageFailure;
 
 use super::{damage, replace_directory};
+use crate::error::StartError;
 use crate::member::disk::data_dir::{
     DAMAGE_FILE, DAMAGED_FOLDER, DataDir, ETCD_GUARD_FILE, FIRST_MINUTE_FILE, MEMBERS_FILE,
     RECOVERED_FOLDER, SECOND_CLUSTER_FILE, UNLOCK_SOCKET, is_unfinished,
@@ -21,7 +22,6 @@ use crate::member::disk::keystore::Keystore;
 use crate::member::disk::local_socket::MONITORING_SOCKET;
 use crate::member::disk::metadata_copies;
 use crate::member::disk::metadata_copies::COPIES_FILE;
-use crate::member::start_error::StartError;
 use crate::runtime::AUDITED_FILE;
 
 /// Expected names in a data directory.

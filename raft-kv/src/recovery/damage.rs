@@ -20,10 +20,10 @@ use raft_kv_rocks::check::{check_files, check_log, locate};
 use raft_kv_types::backoff::Backoff;
 use raft_kv_types::error::{Error, Rejection, StorageFailure};
 
+use crate::error::StartError;
 use crate::member::context::MemberContext;
 use crate::member::disk::data_dir::{DAMAGE_FILE, DAMAGED_FOLDER, DataDir};
 use crate::member::disk::files::{failed, make_folder, remove_folder, unless_missing};
-use crate::member::start_error::StartError;
 
 /// The directories of a damaged member that are kept for inspection.
 const KEPT_FOLDERS: [&str; 2] = ["log", "state"];

@@ -34,6 +34,7 @@ use super::replace_directory::StepHook;
 use super::report::{RecoverOptions, RecoverStatus, Recovery};
 use crate::ca::external_signer::Signer;
 use crate::ca::issue::{LeafSigner, roots_of};
+use crate::error::StartError;
 use crate::limits::MAX_RAISED_REVISION;
 use crate::member::config::log_options;
 use crate::member::context::random;
@@ -43,7 +44,6 @@ use crate::member::disk::keyring_file::KEYRING_FILE;
 use crate::member::disk::keystore::Keystore;
 use crate::member::network::addresses::client_url;
 use crate::member::numbering::{unused_revision, unused_term};
-use crate::member::start_error::StartError;
 
 /// Reports what [`recover_from_quorum_loss`] would do. Changes nothing.
 ///

@@ -15,11 +15,11 @@ use raft_kv_types::codec::Wire;
 use raft_kv_types::error::StorageFailure;
 
 use super::report::Recovery;
+use crate::error::StartError;
 use crate::member::disk::data_dir::{DataDir, RECOVERED_FOLDER, RECOVERY_REPORT, is_unfinished};
 use crate::member::disk::files::{failed, make_folder, remove_folder};
 use crate::member::disk::keyring_file::KEYRING_FILE;
 use crate::member::disk::metadata_copies::COPIES_FILE;
-use crate::member::start_error::StartError;
 
 /// Called after each step, so that tests can stop there.
 pub(crate) type StepHook<'a> = dyn FnMut(&str) -> Result<(), StartError> + Send + 'a;

@@ -72,6 +72,7 @@ impl StageRecorder {
     }
 
     /// The stages that have ended.
+    #[cfg(any(test, feature = "serving"))]
     pub fn stages(&self) -> Vec<Stage> {
         self.0.lock().clone()
     }

@@ -20,11 +20,11 @@ use tokio::sync::watch;
 
 use super::context::Service;
 use super::exit_guard::ExitGuard;
+use crate::error::StartError;
 use crate::member::config::Tuning;
 use crate::member::disk::data_dir::{DataDir, read_config_from};
 use crate::member::disk::keystore::Keystore;
 use crate::member::health::background_tasks::BackgroundTasks;
-use crate::member::start_error::StartError;
 use crate::recovery::damage;
 use crate::service::requests_in_progress::RequestsInProgress;
 

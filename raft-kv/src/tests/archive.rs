@@ -13,12 +13,12 @@ use tokio::time::timeout;
 use super::backup::{all, replayed, writer};
 use super::support::{cluster, config, connect, end, eventually, issued, open, until};
 use crate::auth::AuthChange;
-use crate::backup::error::BackupError;
 use crate::backups::{
     ArchiveEvent, ArchivePlan, BackupKey, FullReason, RestorePlan, RestoreTo, RestoredCluster,
     restore_backup, verify_archive,
 };
 use crate::certificates::{IssuedFor, NewRotation};
+use crate::error::BackupError;
 use crate::{Client, Credentials, Node, Revision, StartError};
 
 /// Timeout for each step.

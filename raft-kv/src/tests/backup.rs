@@ -13,10 +13,10 @@ use raft_kv_formats::backup::{BackupReader, BackupWriter};
 
 use super::archive::Archiver;
 use super::support::{cluster, config, connect, end, eventually, issued, open, put, tuning, value};
-use crate::backup::error::BackupError;
 use crate::backups::{BackupKey, RestorePlan, restore_backup, verify_backup};
 use crate::certificates::IssuedFor;
 use crate::config::Overrides;
+use crate::error::BackupError;
 use crate::{
     Client, Credentials, DeleteRequest, Error, EventKind, KeyRange, KeyValue, Node, RangeRequest,
     Revision, Role, StartError, WatchBatch, WatchRequest,

@@ -7,7 +7,8 @@
 //! runs of a similar size are merged. A merge reads and writes keys sequentially, and never touches
 //! the values.
 //!
-//! In return, a read has to search every run. A full buffer typically has between 10 and 30.
+//! In return, a read has to search every run. A full buffer typically has a few dozen, and more if
+//! its keys are very long.
 
 use std::sync::Arc;
 

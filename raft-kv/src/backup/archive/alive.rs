@@ -12,10 +12,10 @@ use raft_kv_pki::BackupKey;
 use raft_kv_types::{ClusterId, NodeId};
 
 use super::catalog::Catalog;
-use crate::backup::error::BackupError;
 use crate::backup::incremental::{ArchiveEnd, ChangesReader, StoredChange, open_backup};
 use crate::backup::location::{ALIVE, Location};
 use crate::backup::partial_file::{PartialFile, exists};
+use crate::error::BackupError;
 
 /// Records that the archive ends at the position and time of `last`.
 pub(crate) fn write(

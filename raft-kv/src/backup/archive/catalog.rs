@@ -16,9 +16,9 @@ use raft_kv_types::error::Rejection;
 use raft_kv_types::time::{from_seconds, to_millis, to_seconds};
 use time::OffsetDateTime;
 
-use crate::backup::error::BackupError;
 use crate::backup::incremental::{RestoreTo, time_text};
 use crate::backup::location::Location;
+use crate::error::BackupError;
 
 /// The extension of all file names.
 const SUFFIX: &str = ".rkb";

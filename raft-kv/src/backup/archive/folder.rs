@@ -29,12 +29,12 @@ use super::alive::{self, Listing};
 use super::catalog::{ArchiveFile, Catalog};
 use super::plan::{ArchiveEvent, ArchivePlan, FullReason};
 use crate::backup::clocks::check_past;
-use crate::backup::error::BackupError;
 use crate::backup::incremental::ArchiveEnd;
 use crate::backup::location::{ALIVE, Location, blocking, sync_parent};
 use crate::backup::partial_file::PartialFile;
 use crate::backup::summary::BackupSummary;
 use crate::backup::verify::verify_backup;
+use crate::error::BackupError;
 
 /// Locked by the process that writes to the archive.
 const LOCK: &str = "archive.lock";

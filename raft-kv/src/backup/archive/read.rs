@@ -15,11 +15,11 @@ use serde::Serialize;
 
 use super::alive::Listing;
 use super::catalog::{ArchiveFile, Catalog, RestoreFiles, missing_file};
-use crate::backup::error::BackupError;
 use crate::backup::incremental::{ArchiveEnd, RestoreTo, time_text};
 use crate::backup::location::{Location, blocking};
 use crate::backup::summary::{self, BackupSummary};
 use crate::backup::verify::verify_backup;
+use crate::error::BackupError;
 
 /// Summary of an undamaged archive.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]

@@ -19,8 +19,8 @@ use super::keystore::Keystore;
 use super::local_socket::MONITORING_SOCKET;
 use super::metadata_copies;
 use super::metadata_copies::COPIES_FILE;
+use crate::error::StartError;
 use crate::member::config::{Tuning, log_options};
-use crate::member::start_error::StartError;
 use crate::runtime::AUDITED_FILE;
 
 /// Exists while a restore is incomplete.

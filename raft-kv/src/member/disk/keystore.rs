@@ -27,7 +27,7 @@ use super::keyring_file::{
     KEYRING_FILE, KeyringFile, StoredMemberKey, with_checksum, without_checksum,
 };
 use super::metadata_copies;
-use crate::member::start_error::StartError;
+use crate::error::StartError;
 
 /// The encryption context of the file's content.
 const CONTENT: &str = "keyring";

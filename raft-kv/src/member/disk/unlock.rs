@@ -13,8 +13,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use super::data_dir::UNLOCK_SOCKET;
 use super::keystore::Keystore;
 use super::local_socket;
+use crate::error::StartError;
 use crate::member::config::UnlockMode;
-use crate::member::start_error::StartError;
 
 /// Maximum length of a message on the socket.
 const MAX_TEXT: u64 = 256;

@@ -15,9 +15,9 @@ use raft_kv_types::time::to_millis;
 use raft_kv_types::{BackupReport, Header};
 use tokio::sync::mpsc;
 
-use crate::backup::error::BackupError;
 use crate::backup::export::{Export, outlives_cluster};
 use crate::backup::state_copy::StateCopy;
+use crate::error::BackupError;
 use crate::member::context::MemberContext;
 use crate::member::disk::disk_monitor::DiskMonitor;
 use crate::service::access::origin::RequestOrigin;

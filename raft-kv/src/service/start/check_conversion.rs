@@ -11,10 +11,10 @@ use super::etcd_folders::{DATABASE, ETCD, KEPT};
 use super::from_etcd::{ClusterFromEtcd, continue_from_etcd};
 use crate::backup::etcd_snapshot::{EtcdMember, EtcdSnapshot, log_end, members_of, v2_warning};
 use crate::backup::location::blocking;
+use crate::error::StartError;
 use crate::member::config::{Config, validate_config};
 use crate::member::disk::data_dir::name_in_the_way;
 use crate::member::disk::files::{failed, remove_folder};
-use crate::member::start_error::StartError;
 
 /// The free space that a member needs besides the converted data, in bytes.
 const SPARE_BYTES: u64 = 256 * 1024 * 1024;

@@ -29,10 +29,10 @@ use super::gate::voters_of_new_cluster;
 use super::wait_log::WaitLog;
 use crate::backup::etcd_snapshot::{EtcdMember, EtcdSnapshot, log_end, members_of, v2_warning};
 use crate::backup::location::blocking;
+use crate::error::StartError;
 use crate::member::client_endpoint::ClientEndpoint;
 use crate::member::config::{Config, validate_config};
 use crate::member::disk::data_dir::holds_member;
-use crate::member::start_error::StartError;
 
 /// How long a member keeps responding after it has refused the conversion, so that the other
 /// members can report the reason too.

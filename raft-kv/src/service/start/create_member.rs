@@ -21,6 +21,7 @@ use crate::ca::initial::initial_authority;
 use crate::ca::issue::LeafSigner;
 use crate::ca::readmit::ReadmissionToken;
 use crate::ca::tokens::cluster_token_record;
+use crate::error::StartError;
 use crate::member::client_endpoint::ClientEndpoint;
 use crate::member::config::{Config, Tuning, log_options, validate_config};
 use crate::member::context::random;
@@ -28,7 +29,6 @@ use crate::member::disk::data_dir::{DataDir, create_log, log_files, save_credent
 use crate::member::disk::disk_monitor::DiskMonitor;
 use crate::member::disk::keystore::Keystore;
 use crate::member::network::addresses::client_url;
-use crate::member::start_error::StartError;
 use crate::recovery::damage;
 use crate::runtime::RuntimeParts;
 

@@ -12,11 +12,11 @@ use std::path::{Path, PathBuf};
 
 use raft_kv_pki::write_private;
 
+use crate::error::StartError;
 use crate::member::disk::data_dir::{
     ETCD_GUARD, ETCD_GUARD_FILE, KEPT_ETCD_FOLDER, MEMBERS_FILE, holds_member,
 };
 use crate::member::disk::files::{failed, remove_folder};
-use crate::member::start_error::StartError;
 
 /// The subdirectory that contains all of etcd's data.
 pub(crate) const ETCD: &str = "member";

@@ -52,8 +52,8 @@ use tokio::task::JoinSet;
 use super::create_member::NewMember;
 use super::forming_listener::{Formation, FormingListener};
 use super::wait_log::WaitLog;
+use crate::error::StartError;
 use crate::member::network::addresses::own_endpoint;
-use crate::member::start_error::StartError;
 
 /// Pause before a server is asked again.
 pub(crate) const PAUSE: Duration = Duration::from_millis(500);

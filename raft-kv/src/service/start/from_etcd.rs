@@ -20,11 +20,11 @@ use crate::backup::location::blocking;
 use crate::backup::provisional;
 use crate::backup::restore::RestorePlan;
 use crate::ca::data_keys::{TOKEN_KEY, new_token_key, password_of};
+use crate::error::StartError;
 use crate::member::config::Config;
 use crate::member::context::random;
 use crate::member::disk::data_dir::{DataDir, RESTORING_FILE};
 use crate::member::numbering::{unused_revision, unused_term};
-use crate::member::start_error::StartError;
 use crate::service::access::auth::check_hash;
 
 /// A cluster that was created from the data of etcd.

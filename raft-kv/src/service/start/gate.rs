@@ -34,11 +34,11 @@ use super::form_cluster::PAUSE;
 use super::rivals::Rivals;
 use super::wait_log::WaitLog;
 use crate::ca::tokens::{belongs_to_cluster, cluster_token_record};
+use crate::error::StartError;
 use crate::member::config::{Peers, Tuning};
 use crate::member::context::MemberContext;
 use crate::member::disk::data_dir::{FIRST_MINUTE_FILE, MEMBERS_FILE, SECOND_CLUSTER_FILE};
 use crate::member::disk::files::remove_file;
-use crate::member::start_error::StartError;
 use crate::runtime::RuntimeParts;
 use crate::service::node::Node;
 

@@ -10,10 +10,10 @@ use raft_kv_types::MemberRecord;
 
 use crate::ca::external_signer::Signer;
 use crate::ca::issue::{LeafSigner, roots_of};
+use crate::error::StartError;
 use crate::member::config::Tuning;
 use crate::member::disk::data_dir::DataDir;
 use crate::member::disk::keystore::Keystore;
-use crate::member::start_error::StartError;
 
 /// Gives a [provisional](NodeConfig::is_provisional) member the name and addresses in `node`, and
 /// issues a certificate for them. This can safely be repeated until `node` has been stored.

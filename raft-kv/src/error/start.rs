@@ -4,7 +4,7 @@ use std::path::Path;
 
 use raft_kv_types::error::{Error, Rejection, StorageFailure};
 
-use crate::backup::error::BackupError;
+use super::BackupError;
 
 /// Why a node did not start. Its data directory is unchanged.
 #[derive(Debug, thiserror::Error)]

@@ -95,17 +95,20 @@ async fn round(
 
     let control = Arc::new(ScrubControl::default());
     let stop = StopOnDrop(control.clone());
-    let round = ScrubRound { state, files, log, rate };
+    let round = ScrubRound { state: state.clone(), files, log, rate };
     let running = control.clone();
     let found = tokio::task::spawn_blocking(move || round.run(&running)).await;
     let Some(mut found) = found.expect("the scrub does not panic") else { return Ok(None) };
     drop(stop);
 
-    // Ignore problems in data files that were deleted during the round.
-    let (_, files) = member.runtime.state().data_files()?;
+    // During the round, compactions may have deleted data files, and a snapshot may have replaced
+    // the whole database. Files that are no longer in use are not damage.
+    let (current_state, files) = member.runtime.state().data_files()?;
     found.retain(|problem| {
         let path = Path::new(&problem.file);
-        !is_data_file(path) || files.iter().any(|file| file == path)
+        let is_replaced = current_state != state && path.starts_with(&state);
+        let is_deleted = is_data_file(path) && !files.iter().any(|file| file == path);
+        !is_replaced && !is_deleted
     });
 
     let mut status = status.lock();

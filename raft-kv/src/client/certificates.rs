@@ -133,8 +133,8 @@ impl Client {
     ///
     /// # Errors
     /// [`Rejection::InvalidMemberChange`] for a member, which
-    /// [`remove_member`](Self::remove_member) removes; and those of any [write](Self#errors). If
-    /// cancelled, it may still take effect.
+    /// [`remove_member`](Self::remove_member) removes; and the errors of any [write](Self#errors).
+    /// If cancelled, it may still take effect.
     pub async fn remove_node(&self, id: NodeId) -> Result<Header, Error> {
         self.change(CaRequest::NodeRemove(id)).await
     }
@@ -161,7 +161,8 @@ impl Client {
     /// [`JOIN_TOKEN_VALIDITY`]. [`create_token`](Self::create_token) sets other limits.
     ///
     /// # Errors
-    /// Those of [`create_token`](Self::create_token). If cancelled, it may still take effect.
+    /// The same errors as [`create_token`](Self::create_token). If cancelled, it may still take
+    /// effect.
     pub async fn join_token(&self, role: Role) -> Result<String, Error> {
         Ok(self.create_token(role, IssuedFor::Anyone, "", Some(JOIN_TOKEN_VALIDITY), None).await?.1)
     }
@@ -241,7 +242,7 @@ impl Client {
     /// The text of a token. For the cluster token, this is a join token with the same secret.
     ///
     /// # Errors
-    /// Those of [`rotate_token`](Self::rotate_token). Cancel safe.
+    /// The same errors as [`rotate_token`](Self::rotate_token). Cancel safe.
     pub async fn token_text(&self, id: &str) -> Result<String, Error> {
         Ok(self.ca_request::<(String, String)>(CaRequest::Token(id.into())).await?.1)
     }
@@ -249,7 +250,8 @@ impl Client {
     /// Removes a token.
     ///
     /// # Errors
-    /// Those of [`rotate_token`](Self::rotate_token). If cancelled, it may still take effect.
+    /// The same errors as [`rotate_token`](Self::rotate_token). If cancelled, it may still take
+    /// effect.
     pub async fn revoke_token(&self, id: &str) -> Result<Header, Error> {
         self.change(CaRequest::TokenRevoke(id.into())).await
     }

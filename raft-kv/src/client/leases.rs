@@ -16,8 +16,8 @@ impl Client {
     /// Grants a lease, which ends `ttl` after its last renewal. Its keys are then deleted.
     ///
     /// # Errors
-    /// Those of [`grant_lease_with`](Self::grant_lease_with). If cancelled, it may still take
-    /// effect.
+    /// The same errors as [`grant_lease_with`](Self::grant_lease_with). If cancelled, it may still
+    /// take effect.
     pub async fn grant_lease(&self, ttl: Duration) -> Result<LeaseId, Error> {
         Ok(self.grant_lease_with(0, ttl).await?.1)
     }

@@ -583,7 +583,7 @@ impl NodeRuntime {
     }
 
     /// Whether a write to the log has been waiting for the disk for two election timeouts. This
-    /// does not ask the Raft thread, because that thread may be the one that is stuck.
+    /// does not ask the Raft thread, because that thread may itself be stuck.
     pub fn is_log_stalled(&self) -> bool {
         self.log_busy_since.lock().is_some_and(|since| since.elapsed() > 2 * self.election_timeout)
     }

@@ -461,5 +461,7 @@ pub fn text(error: impl ToString) -> String {
 }
 
 pub fn message(status: Status) -> String {
-    format!("{:?}: {}", status.code(), status.message())
+    // The message of a transport error does not say what happened, but its source does.
+    let cause = std::error::Error::source(&status).map(|cause| format!(" ({cause:?})"));
+    format!("{:?}: {}{}", status.code(), status.message(), cause.unwrap_or_default())
 }

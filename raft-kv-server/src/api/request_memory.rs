@@ -191,6 +191,14 @@ impl RequestMemory {
         request.map(|inner| GuardedBody(inner, counter))
     }
 
+    /// Reserves memory for `bytes` of the body that have arrived, but that the service has not
+    /// asked for yet. Returns `None` if the caller would then hold more than half of its share.
+    pub(crate) fn reserve_unread(&self, bytes: usize) -> Option<BudgetShare<NodeId>> {
+        let held = self.0.lock();
+        let mut share = held.budget.memory.try_take(held.caller, 0, false)?;
+        share.resize_within(bytes, |free| free / 3).then_some(share)
+    }
+
     /// The charge for this many list items, in bytes.
     fn item_bytes(&self, items: usize) -> usize {
         items.saturating_mul(REQUEST_ITEM_BYTES).min(self.0.lock().budget.max_item_bytes)

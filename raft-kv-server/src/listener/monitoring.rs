@@ -25,9 +25,10 @@ use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 
 use crate::api::EtcdApi;
+use crate::listener::accept::next_connection;
 use crate::listener::client_limits::ConnectionStage;
+use crate::listener::http_server::http_builder;
 use crate::listener::socket::Socket;
-use crate::listener::{http_builder, next_connection};
 use crate::monitoring::{public_router, starting_router};
 
 /// The open listeners. Dropping this value closes them.

@@ -1,0 +1,140 @@
+//! The state that all connections of a client listener share, and the limits on their number.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use raft_kv::certificates::{Identity, LiveTrust};
+use raft_kv::serving::{
+    BudgetShare, ClientPolicy, ConnectionMemory, FairBudget, HandshakeError, KnownSources,
+    MemoryPool,
+};
+use raft_kv::{NodeId, Role, limits};
+use tokio::sync::{Notify, watch};
+use tokio_rustls::rustls::ServerConfig;
+
+use super::client_limits::{
+    ConnectionSlot, ConnectionSlots, ConnectionStage, HandshakeQueue, TOO_MANY,
+};
+use super::own_services::OwnServices;
+use crate::api::EtcdApi;
+use crate::api::request_memory::RequestMemoryBudget;
+use crate::etcd::key_calls::KeyCalls;
+use crate::telemetry::metrics::Metrics;
+#[cfg(feature = "otlp")]
+use crate::telemetry::traces::Tracer;
+
+/// How long responses in progress may take after the listener closes, or after the root of the
+/// client's certificate has been revoked.
+pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Whether a listener still serves its connections.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum ListenerState {
+    Open,
+    Draining,
+    Closed,
+}
+
+/// The services, limits and budgets that all connections of a listener share.
+pub(super) struct ListenerContext {
+    pub(super) trust: LiveTrust,
+    pub(super) tls: Arc<ServerConfig>,
+    /// For the clients that ask for [`ENROLLMENT_NAME`].
+    pub(super) enrollment_tls: Arc<ServerConfig>,
+    pub(super) etcd: EtcdApi,
+    pub(super) policy: ClientPolicy,
+    pub(super) max_streams: u32,
+    /// Serves the frequent calls, and `grpc` all others.
+    pub(super) keys: Arc<KeyCalls>,
+    pub(super) grpc: axum::Router,
+    pub(super) workers: axum::Router,
+    pub(super) certificates: axum::Router,
+    pub(super) own: Arc<OwnServices>,
+    pub(super) pages: axum::Router,
+    pub(super) metrics: Arc<Metrics>,
+    #[cfg(feature = "otlp")]
+    pub(super) tracer: Option<Tracer>,
+    pub(super) stage: watch::Receiver<ListenerState>,
+    pub(super) connections: ConnectionSlots,
+    /// The part of them that workers can use.
+    pub(super) worker_connections: Arc<FairBudget<NodeId>>,
+    /// The memory for requests in progress, except those of workers.
+    pub(super) requests: Arc<RequestMemoryBudget>,
+    /// For the calls that stay open for as long as their clients like, such as watches.
+    pub(super) streams: Arc<RequestMemoryBudget>,
+    pub(super) worker_requests: Arc<RequestMemoryBudget>,
+    pub(super) pool: Arc<MemoryPool>,
+    pub(super) known: KnownSources,
+    pub(super) handshakes: HandshakeQueue,
+    /// Anyone can open such a connection, so they displace only each other.
+    pub(super) enrollments: ConnectionStage,
+    /// Notifies connections that a client was refused because there are too many.
+    pub(super) exhausted: Notify,
+    /// When they were last notified.
+    pub(super) notified: Mutex<Option<Instant>>,
+}
+
+/// What a connection has taken of the limits that it shares with other connections.
+pub(super) struct ClientSlots {
+    _place: ConnectionSlot,
+    pub(super) memory: ConnectionMemory,
+    /// Its part of the connections for workers, if it belongs to a worker.
+    _of_worker: Option<BudgetShare<NodeId>>,
+}
+
+impl ListenerContext {
+    /// Completes when connections run out and one that exists since `begun` must be closed, if it
+    /// is unused.
+    pub(super) async fn needs_connection(&self, begun: Instant) {
+        loop {
+            self.exhausted.notified().await;
+            if begun.elapsed() >= limits::UNUSED_CLIENT_TIMEOUT {
+                return;
+            }
+        }
+    }
+
+    /// Lets unused connections close, because a client was refused.
+    pub(super) fn close_unused(&self) {
+        let mut notified = self.notified.lock();
+        // Not for each client, because this wakes the tasks of all connections.
+        if notified.is_none_or(|at| at.elapsed() >= limits::UNUSED_CLIENT_TIMEOUT) {
+            *notified = Some(Instant::now());
+            self.exhausted.notify_waiters();
+        }
+    }
+
+    /// Exchanges the place of a completed handshake for that of the connection.
+    pub(super) fn admit(
+        &self,
+        handshake: ConnectionSlot,
+        from: IpAddr,
+        peer: Identity,
+    ) -> Result<ClientSlots, HandshakeError> {
+        let refused = |why: &str| HandshakeError::of(TOO_MANY, why);
+        let place = self.connections.admit(handshake, from, peer.role);
+        let memory = self.pool.reserve_connection(from, peer.role, limits::CLIENT_CONNECTION_BYTES);
+        let (Some(place), Some(memory)) = (place, memory) else {
+            self.close_unused();
+            return Err(refused("there are too many connections, or too many from this address"));
+        };
+
+        if peer.role != Role::Worker {
+            return Ok(ClientSlots { _place: place, memory, _of_worker: None });
+        }
+
+        // Each connection lengthens the pauses between two checks of all connections, which delay
+        // the removal of a node.
+        let is_within_limit = |_: &_| {
+            self.worker_connections.used_by(peer.node) <= limits::MAX_CONNECTIONS_PER_WORKER
+        };
+        let of_worker =
+            self.worker_connections.try_take(peer.node, 1, false).filter(is_within_limit);
+        let of_worker = of_worker.ok_or_else(|| {
+            refused("there are too many connections of workers, or too many of this one")
+        })?;
+        Ok(ClientSlots { _place: place, memory, _of_worker: Some(of_worker) })
+    }
+}

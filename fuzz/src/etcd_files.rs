@@ -4,7 +4,8 @@ use std::convert::Infallible;
 use std::io::Cursor;
 use std::sync::LazyLock;
 
-use raft_kv_formats::etcd::{EtcdReader, EtcdRecord, EtcdWriter, has_v2_keys, read_wal};
+use raft_kv_etcd_format::{EtcdReader, EtcdWriter, has_v2_keys, read_wal};
+use raft_kv_formats::state_record::StateRecord;
 use raft_kv_store::{Import, ImportOptions, StateStore, read};
 use raft_kv_types::{KeyRange, KeyValue, Permission, PermissionKind, Revision};
 
@@ -16,7 +17,7 @@ const CHECKSUM_BYTES: usize = 32;
 
 #[derive(PartialEq, Debug)]
 struct Content {
-    records: Vec<EtcdRecord>,
+    records: Vec<StateRecord>,
     revision: Revision,
 }
 
@@ -24,9 +25,9 @@ struct Content {
 static DATABASE: LazyLock<Vec<u8>> = LazyLock::new(|| {
     let permission = Permission { kind: PermissionKind::Write, range: KeyRange::span("a", "b") };
     let mut records = vec![
-        EtcdRecord::Lease { id: 5, ttl: 60 },
-        EtcdRecord::Role { name: "r".into(), permissions: vec![permission] },
-        EtcdRecord::User {
+        StateRecord::Lease { id: 5, ttl: 60 },
+        StateRecord::Role { name: "r".into(), permissions: vec![permission] },
+        StateRecord::User {
             name: "u".into(),
             password_hash: Some(b"hash".into()),
             roles: vec!["r".into()],
@@ -35,7 +36,7 @@ static DATABASE: LazyLock<Vec<u8>> = LazyLock::new(|| {
     for (mod_revision, len) in (2..).zip([0, 10, 3000, 2000, 5000, 1]) {
         let key = format!("k{}", mod_revision % 4).into();
         let value = vec![7; len].into();
-        records.push(EtcdRecord::Put(KeyValue {
+        records.push(StateRecord::Put(KeyValue {
             key,
             create_revision: 2,
             mod_revision,
@@ -44,7 +45,7 @@ static DATABASE: LazyLock<Vec<u8>> = LazyLock::new(|| {
             lease: 5,
         }));
     }
-    records.push(EtcdRecord::Delete { key: "k0".into(), revision: 7 });
+    records.push(StateRecord::Delete { key: "k0".into(), revision: 7 });
     let mut file = write(&Content { records, revision: 7 });
     file.truncate(file.len() - CHECKSUM_BYTES);
     file
@@ -75,10 +76,10 @@ fn check(file: &[u8]) {
     let mut import = Import::open(store.clone(), options).unwrap();
     for record in records {
         match record {
-            EtcdRecord::Lease { id, ttl } => import.lease(id, ttl).unwrap(),
-            EtcdRecord::Put(kv) => import.put(kv).unwrap(),
-            EtcdRecord::Delete { key, revision } => import.delete(key, revision).unwrap(),
-            EtcdRecord::Role { .. } | EtcdRecord::User { .. } => {}
+            StateRecord::Lease { id, ttl } => import.lease(id, ttl).unwrap(),
+            StateRecord::Put(kv) => import.put(kv).unwrap(),
+            StateRecord::Delete { key, revision } => import.delete(key, revision).unwrap(),
+            StateRecord::Role { .. } | StateRecord::User { .. } => {}
         }
     }
     if import.finish().unwrap().is_ok() {

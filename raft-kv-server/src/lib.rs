@@ -31,7 +31,10 @@
 pub mod api;
 pub mod etcd;
 pub mod gateway;
+mod invalid_url;
 pub mod listener;
 pub mod monitoring;
 pub mod orchestrator;
 pub mod telemetry;
+
+pub use invalid_url::InvalidUrl;

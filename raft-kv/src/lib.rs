@@ -50,15 +50,18 @@
 //   ca             issues and renews certificates, checks tokens, rotates the root
 //   member         the running member: configuration, data directory, keys, proposals and reads
 //   runtime        the threads around the engine: Raft, log, apply, snapshots
-//   error          the errors of starts and backups
+//   error          the errors of starts, backups, restores and checks
 //   logging        the queue between `tracing` and standard error
 //
 // Invariants: a request takes the same path and passes the same checks, whether it comes from this
 // process or over QUIC. An error says whether the request was rejected, not done, or has an unknown
 // outcome. A failing disk stops the member.
 //
-// It must not know gRPC, HTTP, etcd's messages or the command line.
+// It must not know gRPC, HTTP, etcd's messages and file formats, or the command line.
 
+// Parts of the crate are reachable only through `serving`. The build with that feature finds the
+// code that is really unused.
+#![cfg_attr(not(any(test, feature = "serving")), allow(dead_code, unused_imports))]
 // These macros can block and panic. `logging` has replacements.
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
@@ -80,7 +83,7 @@ mod text;
 
 pub use bytes::Bytes;
 pub use client::{Client, Events, LocalMember, Watch};
-pub use error::StartError;
+pub use error::{DataDirError, StartError};
 pub use member::config::{Config, Tuning};
 pub use member::memory::Memory;
 pub use raft_kv_pki::Credentials;
@@ -107,8 +110,6 @@ pub mod auth {
 pub mod backups {
     pub use crate::backup::archive::plan::{ArchiveEvent, ArchivePlan, ArchiveStatus, FullReason};
     pub use crate::backup::archive::read::{ArchiveGap, ArchiveSummary, verify_archive};
-    pub use crate::backup::etcd_snapshot::{EtcdSnapshot, EtcdSummary, is_etcd_snapshot};
-    pub use crate::backup::export::{ExportSummary, export_backup};
     pub use crate::backup::incremental::{ArchiveEnd, RestoreTo};
     pub use crate::backup::location::{BackupStream, Location};
     #[cfg(feature = "cloud-storage")]
@@ -117,11 +118,7 @@ pub mod backups {
     pub use crate::backup::secrets::Encryption;
     pub use crate::backup::summary::BackupSummary;
     pub use crate::backup::verify::verify_backup;
-    pub use crate::error::BackupError;
-    pub use crate::service::start::check_conversion::{ConversionCheck, check_etcd_conversion};
-    pub use crate::service::start::convert::convert_etcd_directory;
-    pub use crate::service::start::etcd_folders::{holds_etcd, members_of_converted};
-    pub use crate::service::start::from_etcd::{ClusterFromEtcd, restore_etcd_snapshot};
+    pub use crate::error::{BackupError, RestoreError};
     #[cfg(feature = "cloud-storage")]
     pub use object_store;
     pub use raft_kv_formats::messages::{BackupInfo, KeyedContent};
@@ -250,6 +247,7 @@ pub mod serving {
     };
     pub use raft_kv_store::check_room;
     pub use raft_kv_store::read::RangeMeasure;
+    pub use raft_kv_types::advice::Advice;
     pub use raft_kv_types::log_limit::LogLimit;
     pub use raft_kv_types::{CaResponse, EnrollRequest, KeyCollector, KeyValueRef, ReadmitRequest};
 
@@ -260,6 +258,29 @@ pub mod serving {
     pub use crate::runtime::stages::{Stage, StageRecorder};
     pub use crate::service::access::token_uses::TokenInUse;
     pub use crate::service::handlers::renewals::{ClusterTrust, TrustWatch};
-    pub use crate::service::handlers::snapshot::{Snapshot, SnapshotBlock};
     pub use crate::service::handlers::watch_set::{RevisionPart, WatchSet};
+
+    /// The interface through which `raft-kv-migration` imports and exports the data of etcd.
+    pub mod migration {
+        pub use raft_kv_formats::state_record::StateRecord;
+
+        pub use crate::backup::export::{
+            Export, ExportSummary, ExportedValues, export_backup_with, export_write_failed,
+        };
+        pub use crate::backup::summary::backup_error;
+        pub use crate::member::disk::data_dir::name_in_the_way;
+        pub use crate::member::disk::etcd_guard::{
+            ETCD_DIR, KEPT_ETCD_DIR, MEMBERS_FILE, keep_etcd_out,
+        };
+        pub use crate::member::disk::staging::{Staging, StagingPurpose};
+        pub use crate::service::handlers::export::{ExportStream, SendBlock};
+        pub use crate::service::start::conversion_peers::{
+            ConversionPeers, PeerState, listed_members, review_settings, settle_address,
+        };
+        pub use crate::service::start::gate::voters_of_new_cluster;
+        pub use crate::service::start::import::{
+            ImportedCluster, RecordSource, restore_records, stage_records,
+        };
+        pub use crate::service::start::wait_log::WaitLog;
+    }
 }

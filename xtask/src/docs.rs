@@ -1,13 +1,14 @@
 //! `cargo xtask docs`: builds the documentation site from `docs/` with mdBook. Also compiles the
 //! programs that the site shows to readers who link the crate.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use pulldown_cmark::{CodeBlockKind, Event, Parser, Tag};
+use serde_json::Value;
 
 use crate::tool::Tool;
-use crate::workspace::{Workspace, run_or};
+use crate::workspace::{Workspace, run, run_or};
 use crate::{check, files};
 
 /// Without the web server and the file watcher.
@@ -39,9 +40,11 @@ pub fn build(workspace: &Workspace) -> Result<PathBuf, String> {
     Ok(site.join("index.html"))
 }
 
-/// Writes the programs of the documentation into a project of its own, which gets the newest
-/// versions of all crates, as that of a reader would. Returns the command that builds them, and
-/// starts a cluster.
+/// Writes the programs of the documentation into a project outside the workspace. Like a reader's
+/// project, it uses the packaged crates, the newest versions of their dependencies, and none of the
+/// workspace's settings. Returns the command that builds the programs and starts a cluster.
+///
+/// The project links the prebuilt RocksDB, because compiling it again would take half an hour.
 pub fn linked_program(workspace: &Workspace) -> Result<Command, String> {
     let read = |path: &str| files::read(&workspace.root.join(path));
     let block = |page: &str, language: &str, part: &str| {
@@ -52,20 +55,23 @@ pub fn linked_program(workspace: &Workspace) -> Result<Command, String> {
             .find(|(info, code)| info.starts_with(language) && code.contains(part));
         found.map(|(_, code)| code).ok_or(format!("{page} has no {language} block with {part:?}"))
     };
-    let root = format!("{}/", workspace.root.display());
     let dependencies = [
         block("get-started/link", "toml", "[dependencies]")?,
         block("orchestrate/workers", "toml", "raft-kv-worker")?,
         block("orchestrate/testing", "toml", "[dev-dependencies]")?,
     ];
-    let dependencies = dependencies.concat().replace("../raft-kv/", &root);
-    let package = "[package]\nname = \"manager\"\nedition = \"2024\"\n\n[workspace]\n";
-    let project = workspace.target.join("linked-program");
+    let dependencies: String = dependencies.concat().lines().map(without_path).collect();
+
+    // Cargo would apply the workspace's `.cargo/config.toml` to a project below the checkout.
+    let project = workspace.cache.join("linked-program");
     let write = |path: &str, text: &str| files::write(&project.join(path), text);
     files::remove(&project)?;
     files::create(&project.join("src/bin"))?;
     files::create(&project.join("tests"))?;
-    write("Cargo.toml", &format!("{package}\n{dependencies}"))?;
+
+    let package = "[package]\nname = \"manager\"\nedition = \"2024\"\n\n[workspace]\nexclude = [\"packages\"]\n";
+    let patches = unpack_packages(workspace, &project.join("packages"))?;
+    write("Cargo.toml", &format!("{package}\n{dependencies}\n[patch.crates-io]\n{patches}"))?;
     write("src/main.rs", &block("get-started/link", "rust", "fn main()")?)?;
     write("src/bin/readme.rs", &block("README", "rust", "fn main()")?)?;
     write("src/bin/scheduler.rs", &read("raft-kv/examples/manager/src/main.rs")?)?;
@@ -79,10 +85,47 @@ pub fn linked_program(workspace: &Workspace) -> Result<Command, String> {
     )?;
     write("tests/cluster.rs", CLUSTER_TEST)?;
     write("tests/simulation.rs", &block("orchestrate/testing", "rust", "Simulation")?)?;
+
     let mut command = workspace.cargo();
-    command.args(["test", "--tests", "--manifest-path"]).arg(project.join("Cargo.toml"));
-    command.args(["--config=profile.dev.debug=false", "a_cluster_serves"]);
+    command.current_dir(&project).env("CARGO_TARGET_DIR", workspace.target.join("linked-program"));
+    // `cargo xtask` has set this variable from the workspace's settings.
+    command.env_remove("AWS_LC_SYS_NO_JITTER_ENTROPY");
+    command.args(["test", "--tests", "--config=profile.dev.debug=false", "a_cluster_serves"]);
     Ok(command)
+}
+
+/// Changes a line of a manifest so that it asks for a published version instead of a path.
+fn without_path(line: &str) -> String {
+    match line.split_once(" = { path = ") {
+        Some((name, _)) => format!("{name} = \"*\"\n"),
+        None => format!("{line}\n"),
+    }
+}
+
+/// Packages every crate that would be published, and unpacks the packages into `dir`. Returns the
+/// lines of a `[patch]` table that substitutes them for the registry's crates.
+fn unpack_packages(workspace: &Workspace, dir: &Path) -> Result<String, String> {
+    let is_published =
+        |package: &&Value| package["source"].is_null() && package["publish"].is_null();
+    let packages = workspace.packages()?;
+    let crates: Vec<(&str, &str)> = (packages.iter().filter(is_published))
+        .filter_map(|package| package["name"].as_str().zip(package["version"].as_str()))
+        .collect();
+
+    let mut cargo = workspace.cargo();
+    cargo.args(["package", "--no-verify", "--allow-dirty", "--quiet"]);
+    cargo.args(crates.iter().flat_map(|(name, _)| ["--package", name]));
+    run_or(&mut cargo, "cargo package failed; its output is above")?;
+
+    files::create(dir)?;
+    let mut patches = String::new();
+    for (name, version) in crates {
+        let archive = workspace.target.join(format!("package/{name}-{version}.crate"));
+        // The files in a package have a fixed date, which would hide changes from cargo.
+        run(Command::new("tar").current_dir(dir).arg("-xzmf").arg(archive))?;
+        patches += &format!("{name} = {{ path = {:?} }}\n", dir.join(format!("{name}-{version}")));
+    }
+    Ok(patches)
 }
 
 /// The fenced code blocks of a Markdown file, each with its language.

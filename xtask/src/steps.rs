@@ -196,7 +196,7 @@ const ALL: &[Step] = &[
         command.arg("--workload=register,append,set,lease,tasks,workers");
         succeeds(command.args(["--seconds=30", "--nemesis=upgrade-all"]))
     }),
-    Step("the programs in the documentation, with the newest crates", &[], |run| {
+    Step("the programs in the documentation, built from packaged crates", &[], |run| {
         succeeds(&mut docs::linked_program(run.workspace)?)
     }),
     Step("documentation without warnings", &[], |run| {

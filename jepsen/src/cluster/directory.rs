@@ -124,7 +124,7 @@ impl MemberDirectory {
     /// The member does not answer, or the client is rejected.
     pub async fn channel_as(&self, files: &Path, member: usize) -> Result<Channel, String> {
         let credentials = read_credentials_in(files).map_err(|error| error.to_string())?;
-        channel(&self.members[member].2, &credentials).await
+        channel(&self.members[member].2, &credentials).await.map_err(|error| error.to_string())
     }
 
     /// The address of a member for gRPC.

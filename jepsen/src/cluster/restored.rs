@@ -77,7 +77,7 @@ impl RestoredCluster {
     /// # Errors
     /// The member does not answer, or one side rejects the other.
     pub async fn channel(&self, credentials: &Credentials) -> Result<Channel, String> {
-        channel(&self.grpc_addr, credentials).await
+        channel(&self.grpc_addr, credentials).await.map_err(|error| error.to_string())
     }
 
     /// Reads the keys as they were restored, and waits until those with a lease are gone.

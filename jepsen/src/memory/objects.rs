@@ -1,5 +1,5 @@
-//! The requests of an orchestrator at their largest: objects, their indexes and watches, and workers
-//! that all need the same object.
+//! The requests of an orchestrator at their largest: objects, their indexes and watches, and
+//! workers that all need the same object.
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
@@ -109,10 +109,11 @@ impl Requests {
                 .await
                 .map_err(text)?;
             let node = credentials.identity().map_err(text)?.node;
-            workers.push(WorkerClient::new(endpoints.clone(), &credentials, Bytes::new())?);
+            let worker = WorkerClient::new(endpoints.clone(), &credentials, Bytes::new());
+            workers.push(worker.map_err(text)?);
 
             let task = Task::new("0", number as u64, "").assigned(node);
-            let task = Some(messages::task(Task { refs: vec![ObjectKey::new(ONE, ONE)], ..task }));
+            let task = Some(messages::task(task.refs(vec![ObjectKey::new(ONE, ONE)])));
             let request = pb::CreateTaskRequest { task, ..Default::default() };
             tasks.create_task(request).await.map_err(message)?;
         }

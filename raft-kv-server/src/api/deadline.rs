@@ -42,7 +42,7 @@ pub fn deadline_exceeded() -> Status {
 ///
 /// # Errors
 /// The value of the header if it is invalid.
-pub fn timeout(headers: &HeaderMap) -> Result<Option<Duration>, String> {
+pub(crate) fn timeout(headers: &HeaderMap) -> Result<Option<Duration>, String> {
     let Some(value) = headers.get("grpc-timeout") else { return Ok(None) };
     let text = String::from_utf8_lossy(value.as_bytes());
 

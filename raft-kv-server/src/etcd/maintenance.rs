@@ -15,6 +15,7 @@ use raft_kv_grpc::etcdserverpb::{
     HashResponse, MoveLeaderRequest, MoveLeaderResponse, SnapshotRequest, SnapshotResponse,
     StatusRequest, StatusResponse, alarm_request,
 };
+use raft_kv_migration::stream_snapshot;
 use tonic::{Request, Response, Status};
 
 use super::convert;
@@ -174,7 +175,7 @@ impl Maintenance for EtcdApi {
 
     async fn snapshot(&self, request: Request<SnapshotRequest>) -> RpcResult<Self::SnapshotStream> {
         let client = self.client_of(&request)?;
-        let (header, snapshot) = client.snapshot().await.map_err(status)?;
+        let (header, snapshot) = stream_snapshot(&client).await.map_err(status)?;
         let parts = stream::unfold(snapshot, move |mut snapshot| async move {
             let block = snapshot.next().await?.map_err(status);
             Some((block.map(|block| blob_message(header, block.bytes, block.remaining)), snapshot))

@@ -43,11 +43,11 @@ struct FileSet {
 }
 
 impl FileSet {
-    fn new(settings: &'static str, files: Vec<PathBuf>, add: AddToTls) -> Result<Self, String> {
+    fn new(settings: &'static str, files: Vec<PathBuf>, add: AddToTls) -> Result<Self, Rejection> {
         let mut set = Self { settings, files, add, used: Contents::new(), problem: None };
         match set.read() {
             Ok(_) => Ok(set),
-            Err(why) => Err(format!("{settings}: {why}")),
+            Err(why) => Err(Rejection::invalid(settings, why)),
         }
     }
 
@@ -111,12 +111,13 @@ impl ClientTlsFiles {
     /// Reads the files that are given: the CAs of clients, and the server certificate with its key.
     ///
     /// # Errors
-    /// A message for the operator if a file can't be used, or if only one of the last two is given.
+    /// [`Rejection::Invalid`] if a file cannot be used, or if only one of `etcd_cert` and
+    /// `etcd_key` is given.
     pub fn read(
         client_ca: Option<PathBuf>,
         etcd_cert: Option<PathBuf>,
         etcd_key: Option<PathBuf>,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, Rejection> {
         let mut sets = Vec::new();
         if let Some(file) = client_ca {
             let add: AddToTls = |tls, contents| tls.with_client_ca(&contents[0]);
@@ -129,7 +130,12 @@ impl ClientTlsFiles {
                 sets.push(FileSet::new("etcd-cert, etcd-key", vec![cert, key], add)?);
             }
             (None, None) => {}
-            _ => return Err("--etcd-cert and --etcd-key must be given together".to_owned()),
+            _ => {
+                return Err(Rejection::invalid(
+                    "etcd-cert, etcd-key",
+                    "they must be given together",
+                ));
+            }
         }
         Ok(Self(sets))
     }
@@ -252,10 +258,10 @@ mod tests {
     #[test]
     fn problems_name_the_setting_and_the_file() {
         let missing = || Some(PathBuf::from("no/such/file"));
-        let why = |result: Result<ClientTlsFiles, String>| result.err().expect("it fails");
+        let why =
+            |result: Result<ClientTlsFiles, Rejection>| result.err().expect("it fails").to_string();
         assert!(
-            why(ClientTlsFiles::read(missing(), None, None))
-                .starts_with("client-ca: no/such/file: ")
+            why(ClientTlsFiles::read(missing(), None, None)).contains("client-ca: no/such/file: ")
         );
         let device = Some(PathBuf::from("/dev/null"));
         assert!(

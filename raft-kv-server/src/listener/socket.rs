@@ -12,6 +12,8 @@ use raft_kv::limits::MAX_UNACCEPTED_CLIENTS;
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio_util::either::Either;
 
+use crate::invalid_url::InvalidUrl;
+
 /// Stands for both ends of a Unix socket in limits and in the log.
 const THIS_MACHINE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
@@ -38,24 +40,24 @@ pub struct ListenUrl {
 }
 
 impl FromStr for ListenUrl {
-    type Err = String;
+    type Err = InvalidUrl;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, InvalidUrl> {
         let (scheme, rest) = text.split_once("://").unwrap_or_default();
         let addr = match scheme {
             "http" | "https" => {
                 let addr = rest.trim_end_matches('/').replace("localhost:", "127.0.0.1:");
                 let addr = if addr.starts_with(':') { format!("0.0.0.0{addr}") } else { addr };
                 ListenAddr::Tcp(
-                    addr.parse().map_err(|_| format!("expected IP:PORT instead of {rest}"))?,
+                    addr.parse()
+                        .map_err(|_| InvalidUrl(format!("expected IP:PORT instead of {rest}")))?,
                 )
             }
             "unix" | "unixs" if !rest.is_empty() => ListenAddr::Unix(rest.into()),
             _ => {
-                return Err(
-                    "expected https://IP:PORT, http://IP:PORT, unixs://PATH or unix://PATH"
-                        .to_owned(),
-                );
+                let expected =
+                    "expected https://IP:PORT, http://IP:PORT, unixs://PATH or unix://PATH";
+                return Err(InvalidUrl(expected.to_owned()));
             }
         };
         Ok(Self { addr, is_tls: scheme.ends_with('s') })

@@ -25,6 +25,8 @@ use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
 use tonic::{Code, Status};
 
+use crate::invalid_url::InvalidUrl;
+
 /// The most traces that wait to be sent. Further ones are dropped.
 const MAX_WAITING_TRACES: usize = 1024;
 /// The most traces in one message to the collector.
@@ -39,12 +41,14 @@ const MAX_PATH_BYTES: usize = 100;
 pub struct TraceEndpoint(Uri);
 
 impl FromStr for TraceEndpoint {
-    type Err = String;
+    type Err = InvalidUrl;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, InvalidUrl> {
         let uri = format!("{}/v1/traces", text.trim_end_matches('/')).parse::<Uri>().ok();
         let uri = uri.filter(|uri| uri.scheme_str() == Some("http") && uri.host() != Some(""));
-        uri.map(Self).ok_or_else(|| "expected http://HOST:PORT; https is not supported".to_owned())
+        uri.map(Self).ok_or_else(|| {
+            InvalidUrl("expected http://HOST:PORT; https is not supported".to_owned())
+        })
     }
 }
 

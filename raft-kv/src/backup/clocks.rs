@@ -4,6 +4,7 @@
 use std::ops::RangeInclusive;
 
 use raft_kv_types::Revision;
+use raft_kv_types::advice::Advice;
 use raft_kv_types::error::StorageFailure;
 
 use super::incremental::time_text;
@@ -53,9 +54,10 @@ pub(crate) fn misdated(revision: Revision, stamped: i64, dated: i64) -> Option<S
         format!(
             "the leader gave revision {revision} the impossible time {}, so the archive records \
              it at {}; correct the leader's clock. Changes from this revision onward can only be \
-             restored with --to",
+             restored with {restore_to}",
             time_text(stamped),
-            time_text(dated)
+            time_text(dated),
+            restore_to = Advice::RestoreTo
         )
     })
 }

@@ -1,14 +1,15 @@
-//! Writes a state as a snapshot of etcd, with the current keys, leases, users and roles.
+//! Presents a state as a sequence of records, which the caller encodes in another store's format.
 //!
-//! etcd orders keys by revision, so they are sorted in a second database, without their large
-//! values. A backup is first extracted as for a restore, to a folder next to the snapshot.
+//! The keys are ordered by revision. For this, they are sorted in a second database, without their
+//! large values. A backup is first extracted as for a restore, to a directory next to the output.
 
-use std::io::{self, BufWriter, Write};
+use std::fs::File;
+use std::io;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use raft_kv_formats::etcd::{EtcdRecord, EtcdWriter, Layout};
+use raft_kv_formats::state_record::StateRecord;
 use raft_kv_pki::{BackupKey, Keyring};
 use raft_kv_rocks::state::{StateDb, StateOptions};
 use raft_kv_store::{StateBatch, StateStore, StateView, Table, auth, read};
@@ -18,8 +19,7 @@ use raft_kv_types::{EventKind, KeyFamily, KeyValue, Revision, is_user_key, wire_
 use serde::Serialize;
 
 use super::archive::read::{SelectedFiles, select_files};
-use super::etcd_snapshot::is_etcd_snapshot;
-use super::location::{Location, blocking, invalid_backup};
+use super::location::{Location, blocking};
 use super::partial_file::PartialFile;
 use super::restore::{Rebuilt, RestorePlan, rebuild};
 use crate::ca::data_keys::password_of;
@@ -57,26 +57,31 @@ pub struct ExportSummary {
     pub lost_passwords: Vec<String>,
 }
 
-type AddRecord<'a> = &'a mut dyn FnMut(EtcdRecord) -> Result<(), StorageFailure>;
+type AddRecord<'a> = &'a mut dyn FnMut(StateRecord) -> Result<(), StorageFailure>;
 
-/// Writes the state of a backup, or the newest one of an archive, to the file `snapshot`, for
-/// `etcdutl snapshot restore`. The file is not encrypted. With `force`, an existing one is
-/// replaced.
+/// Whether an export reads large values from the disk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ExportedValues {
+    /// Every record contains its value.
+    Real,
+    /// Large values are replaced by the same number of zeros. This is much faster, and enough to
+    /// compute the size of the output.
+    SizesOnly,
+}
+
+/// Extracts a backup, or the newest state of an archive, and lets `encode` write it to the file
+/// `snapshot`. With `force`, an existing file is replaced. `encode` may block.
 ///
 /// # Errors
-/// [`BackupError`]: the backup is damaged, not a backup, or made with another key; or the file exists or can't be
+/// Fails if the backup is damaged or was made with another key, or if the file exists or cannot be
 /// written. No file is left behind.
-pub async fn export_backup(
-    backup: impl Into<Location>,
+pub async fn export_backup_with(
+    backup: Location,
     snapshot: &Path,
     key: Option<&BackupKey>,
     force: bool,
+    encode: impl FnOnce(&Export, &File) -> Result<(), BackupError> + Send + 'static,
 ) -> Result<ExportSummary, BackupError> {
-    let backup = backup.into();
-    if matches!(&backup, Location::Path(path) if is_etcd_snapshot(path)) {
-        return Err(invalid_backup(&backup, "it is already a snapshot of etcd; use it as it is"));
-    }
-
     // No revision is raised, so the clock need not be right.
     let plan = RestorePlan::default().key(key.cloned()).raise(1);
     let files = select_files(backup, plan.to, key).await?;
@@ -91,7 +96,7 @@ pub async fn export_backup(
         remove_folder(&folder)?;
         make_folder(&folder)?;
 
-        let written = write_snapshot(&files, &plan, &folder, &partial);
+        let written = write_snapshot(&files, &plan, &folder, &partial, encode);
         remove_folder(&folder)?;
         let summary = written?;
         partial.finish()?;
@@ -105,6 +110,7 @@ fn write_snapshot(
     plan: &RestorePlan,
     folder: &Path,
     partial: &PartialFile,
+    encode: impl FnOnce(&Export, &File) -> Result<(), BackupError>,
 ) -> Result<ExportSummary, BackupError> {
     let Rebuilt { state, keys, .. } =
         rebuild(&folder.join("state"), &Tuning::default(), files, plan)?;
@@ -116,13 +122,14 @@ fn write_snapshot(
             Export::prepare(view, keyring.as_ref(), &folder.join("sorted"), is_user_key, |_| {
                 Ok(())
             })?;
-        export.write(Some((&mut BufWriter::new(file), export.write(None)?)))?;
-        file.sync_all().map_err(write_failed)?;
+        encode(&export, file)?;
+        file.sync_all().map_err(export_write_failed)?;
         Ok(export.summary)
     })
 }
 
-fn write_failed(error: io::Error) -> StorageFailure {
+/// Converts an error that occurred while an export was being written.
+pub fn export_write_failed(error: io::Error) -> StorageFailure {
     StorageFailure::io("the snapshot", "writing it", &error)
         .with_advice("check the free disk space, then try again")
 }
@@ -141,12 +148,12 @@ struct SortedKey {
 }
 wire_struct!(SortedKey { kv, omitted });
 
-/// A state that is ready to be written.
-pub(crate) struct Export<'a> {
+/// A state whose records can be read any number of times, always in the same order.
+pub struct Export<'a> {
     view: &'a dyn StateView,
     includes: fn(&[u8]) -> bool,
     sorted: StateDb,
-    users_and_roles: Vec<EtcdRecord>,
+    users_and_roles: Vec<StateRecord>,
     summary: ExportSummary,
 }
 
@@ -201,38 +208,50 @@ impl<'a> Export<'a> {
         }
     }
 
-    /// Writes the snapshot. Call it first without an output to compute the layout.
-    pub(crate) fn write(
+    /// The revision of the state.
+    pub fn revision(&self) -> Revision {
+        self.summary.revision
+    }
+
+    /// Returns whether authentication is enabled.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
+    pub fn is_auth_enabled(&self) -> Result<bool, StorageFailure> {
+        Ok(auth::status(self.view)?.enabled)
+    }
+
+    /// Passes all records to `write`: first the keys in the order of their revisions, and then the
+    /// deletes of the current revision, the leases, the roles and the users.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read, or if `write` fails.
+    pub fn for_each_record(
         &self,
-        out: Option<(&mut dyn Write, Layout)>,
-    ) -> Result<Layout, BackupError> {
-        let needs_values = out.is_some();
-        let mut writer = EtcdWriter::new(out).map_err(write_failed)?;
-        let add = &mut |record| writer.add(record).map_err(write_failed);
+        values: ExportedValues,
+        mut write: impl FnMut(StateRecord) -> io::Result<()>,
+    ) -> Result<(), BackupError> {
+        let add = &mut |record| write(record).map_err(export_write_failed);
 
         self.sorted.view(|sorted| {
             for pair in sorted.scan(SORTED, b"", None) {
-                add(EtcdRecord::Put(self.complete(pair?.1, needs_values)?))?;
+                add(StateRecord::Put(self.complete(pair?.1, values)?))?;
             }
             Ok::<_, BackupError>(())
         })?;
 
         add_deletes(self.view, self.summary.revision, self.includes, add)?;
         add_leases(self.view, add)?;
-        self.users_and_roles.iter().cloned().try_for_each(add)?;
-
-        Ok(writer
-            .finish(self.summary.revision, auth::status(self.view)?.enabled)
-            .map_err(write_failed)?)
+        Ok(self.users_and_roles.iter().cloned().try_for_each(add)?)
     }
 
     /// Fills in the value of a sorted key or, if only its size is needed, the same number of zeros.
-    fn complete(&self, sorted: Bytes, needs_value: bool) -> Result<KeyValue, BackupError> {
+    fn complete(&self, sorted: Bytes, values: ExportedValues) -> Result<KeyValue, BackupError> {
         let damaged = |_| StorageFailure::damaged("sorted keys", "one can't be decoded");
         let SortedKey { kv, omitted } = SortedKey::from_bytes(sorted).map_err(damaged)?;
         let value = match omitted {
             None => return Ok(kv),
-            Some(bytes) if needs_value => {
+            Some(bytes) if values == ExportedValues::Real => {
                 read::separate_value(self.view, &kv.key, kv.mod_revision, bytes)?
             }
             Some(bytes) => vec![0; bytes as usize].into(),
@@ -253,7 +272,7 @@ fn add_deletes(
         let (changes, rest) = read::history(view, (revision, part), revision, PAGE_BYTES)??;
         for event in changes.into_iter().flat_map(|change| change.events) {
             if event.kind == EventKind::Delete && includes(&event.kv.key) {
-                add(EtcdRecord::Delete { key: event.kv.key, revision })?;
+                add(StateRecord::Delete { key: event.kv.key, revision })?;
             }
         }
         next = rest;
@@ -264,7 +283,7 @@ fn add_deletes(
 fn add_leases(view: &dyn StateView, add: AddRecord) -> Result<(), StorageFailure> {
     let mut leases = read::leases(view)?;
     leases.sort_by_key(|(id, _)| id.to_be_bytes());
-    leases.into_iter().try_for_each(|(id, ttl)| add(EtcdRecord::Lease { id, ttl }))
+    leases.into_iter().try_for_each(|(id, ttl)| add(StateRecord::Lease { id, ttl }))
 }
 
 /// Returns the records of all roles and users. Users whose passwords cannot be decrypted are added
@@ -273,11 +292,11 @@ fn users_and_roles(
     view: &dyn StateView,
     keyring: Option<&Keyring>,
     lost: &mut Vec<String>,
-) -> Result<Vec<EtcdRecord>, BackupError> {
+) -> Result<Vec<StateRecord>, BackupError> {
     let mut records = Vec::new();
     for name in auth::role_names(view)? {
         let permissions = auth::role(view, &name)?.unwrap_or_default().permissions;
-        records.push(EtcdRecord::Role { name, permissions });
+        records.push(StateRecord::Role { name, permissions });
     }
 
     for (name, user) in auth::users(view)? {
@@ -288,7 +307,7 @@ fn users_and_roles(
                 None => lost.push(name.clone()),
             }
         }
-        records.push(EtcdRecord::User { name, password_hash, roles: user.roles });
+        records.push(StateRecord::User { name, password_hash, roles: user.roles });
     }
     Ok(records)
 }

@@ -13,6 +13,7 @@ use raft_kv_formats::backup::{BackupReader, FormatError};
 use raft_kv_formats::messages::{AuthoredBatch, BackupInfo};
 use raft_kv_pki::BackupKey;
 use raft_kv_store::archive::{Position, RecordChanges};
+use raft_kv_types::advice::Advice;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::Rejection;
 use raft_kv_types::time::to_millis;
@@ -354,9 +355,10 @@ impl RestoreTo {
             }
             Self::Time(to) if at < to_millis(to) => format!(
                 "it ends at {} with revision {revision}, and lacks any changes between then and \
-                 {}; choose an earlier time, or leave out --to to restore its end",
+                 {}; choose an earlier time, or leave out {restore_to} to restore its end",
                 time_text(at),
-                time_text(to_millis(to))
+                time_text(to_millis(to)),
+                restore_to = Advice::RestoreTo
             ),
             _ => return Ok(()),
         };

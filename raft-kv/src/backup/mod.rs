@@ -8,7 +8,6 @@
 pub(crate) mod archive;
 pub(crate) mod clocks;
 pub(crate) mod contents;
-pub(crate) mod etcd_snapshot;
 pub(crate) mod export;
 pub(crate) mod incremental;
 pub(crate) mod location;

@@ -1,5 +1,5 @@
-//! Writes a backup to a file, an object or a stream. Until the backup is complete and durable, the file is
-//! named `NAME.part`, and the object does not exist.
+//! Writes a backup to a file, an object or a stream. Until the backup is complete and durable, the
+//! file is named `NAME.part`, and the object does not exist.
 
 use std::fs::{self, File, Permissions, TryLockError};
 use std::io::{self, BufWriter, Write};
@@ -11,6 +11,7 @@ use bytes::Bytes;
 use raft_kv_formats::backup::BackupWriter;
 use raft_kv_formats::messages::BackupInfo;
 use raft_kv_pki::BackupKey;
+use raft_kv_types::advice::Advice;
 use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure};
 
 use super::location::{BackupStream, Location, sync_parent};
@@ -61,8 +62,12 @@ pub(crate) fn check_encrypted(
     key: Option<&BackupKey>,
 ) -> Result<(), BackupError> {
     if location.is_in_object_storage() && key.is_none() {
-        let why = "backups in object storage must be encrypted; create a key with `raft-kv backup \
-                   key`, and pass it with --key-file";
+        let why = format!(
+            "backups in object storage must be encrypted; create a key with {}, and pass it with \
+             {}",
+            Advice::NewBackupKey,
+            Advice::BackupKey
+        );
         return Err(Rejection::invalid(format!("location {location}"), why).into());
     }
     Ok(())
@@ -91,7 +96,8 @@ enum Target {
     /// The upload begins when the name and the size are known.
     #[cfg(feature = "cloud-storage")]
     Object(ObjectLocation, Option<Box<Upload>>),
-    /// The bytes go directly to the reader, which recognizes an incomplete backup by its missing end.
+    /// The bytes go directly to the reader, which recognizes an incomplete backup by its missing
+    /// end.
     Stream(BackupStream),
 }
 
@@ -108,7 +114,10 @@ impl PartialFile {
             _ if !force && exists(&file)? => {
                 return Err(refused(
                     file,
-                    "it exists already; choose another name, or replace it with --force",
+                    format!(
+                        "it exists already; choose another name, or replace it with {}",
+                        Advice::Force
+                    ),
                 ));
             }
             _ => {}

@@ -11,6 +11,7 @@ use raft_kv_pki::BackupKey;
 use raft_kv_rocks::state::StateDb;
 use raft_kv_store::StateStore;
 use raft_kv_store::archive::{LaterRevocation, Position, Records, Replay, later_revocations};
+use raft_kv_types::advice::Advice;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::time::to_millis;
 use raft_kv_types::{DataKey, Revision, Term};
@@ -235,7 +236,9 @@ impl Replayed {
         let ended = later.ended.filter(|_| with_secrets);
         lost.extend(ended.map(|why| LaterRevocation::unknown(why.to_string())));
         let remedy = match later.unreadable {
-            _ if ended.is_some() => "Restore with --new-secrets, or use a backup from after that",
+            _ if ended.is_some() => {
+                &format!("Restore with {}, or use a backup from after that", Advice::NewSecrets)
+            }
             Some(_) => {
                 "Get the files from another copy, or move a damaged full backup out of the archive"
             }
@@ -255,9 +258,10 @@ impl Replayed {
             format!(", and also these: {}", kept.join("; "))
         };
         let why = format!(
-            "it would undo later revocations: {}. {remedy}; or add --undo-revocations to undo \
+            "it would undo later revocations: {}. {remedy}; or add {undo_revocations} to undo \
              them{others}",
-            lost.join("; ")
+            lost.join("; "),
+            undo_revocations = Advice::UndoRevocations
         );
         Err(Rejection::invalid("restore", why).into())
     }

@@ -3,8 +3,8 @@
 //!
 //! The new cluster has a new ID, so members of the old cluster cannot connect to it. Clients and
 //! workers can, if the root CA is kept. The whole backup is verified before any of it is used. The
-//! directory holds a member only after everything has been written; until then, the file
-//! `restoring` marks it as incomplete.
+//! directory holds a member only after everything has been written; see
+//! `member/disk/staging.rs`.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -13,16 +13,15 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::SystemTime;
 
-use raft_kv_consensus::log;
 use raft_kv_formats::backup::FormatError;
 use raft_kv_pki::{
     BackupKey, ClusterToken, Credentials, DataKeyCipher, Keyring, NodeKey, RootKey, UnlockKey,
-    write_private,
 };
 use raft_kv_rocks::check::verify_files;
 use raft_kv_rocks::state::StateDb;
 use raft_kv_store::archive::{LaterRevocation, Records};
 use raft_kv_store::{RestoreOptions, RestoreResult, StateMachine, StateStore, check_raise};
+use raft_kv_types::advice::Advice;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::time::{from_millis, serialize_seconds, to_millis};
 use raft_kv_types::{
@@ -45,17 +44,18 @@ use crate::ca::data_keys::{TOKEN_KEY, UNLOCK_KEY, new_token_key};
 use crate::ca::initial::initial_authority;
 use crate::ca::issue::{LeafSigner, authority_of, root_key};
 use crate::ca::tokens::cluster_token_record;
-use crate::error::{BackupError, StartError};
+use crate::error::{BackupError, RestoreError};
 use crate::member::clock::now_millis;
 use crate::member::config::{Config, Tuning};
 use crate::member::context::random;
-use crate::member::disk::data_dir::{DataDir, RESTORING_FILE, create_log, save_credentials};
+use crate::member::disk::data_dir::{DataDir, stage_member};
 use crate::member::disk::files::{make_folder, remove_folder};
-use crate::member::disk::keystore::Keystore;
+use crate::member::disk::staging::{Staging, StagingPurpose};
 use crate::member::numbering::{unused_revision, unused_term};
 
 /// Options of a restore.
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct RestorePlan {
     /// The key that the backup is encrypted with, if any.
     pub key: Option<BackupKey>,
@@ -122,6 +122,7 @@ impl Default for RestorePlan {
 
 /// The result of a restore.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+#[non_exhaustive]
 pub struct RestoredCluster {
     /// The backup it was made from.
     pub backup: BackupSummary,
@@ -162,37 +163,67 @@ pub struct RestoredCluster {
     pub locked: bool,
 }
 
-/// Creates the first member of a new cluster in `config.data_dir`, which must be empty or missing.
-/// Its first [start](crate::Node::start) supplies its name, its addresses and the cluster token.
-/// Those in `config` and `plan` are only defaults, and the name can be empty. No member is
-/// contacted. `file` is a backup, or an archive from which the needed files are selected.
+/// Restores a backup as the first member of a new cluster in `config.data_dir`, which must be empty
+/// or missing. `file` is either a single backup, or an archive from which the necessary files are
+/// selected. No existing member is contacted.
 ///
-/// If the backup is encrypted, the cluster's root CA and secrets are kept. Otherwise, and with
-/// [`RestorePlan::new_secrets`], the cluster
-/// gets a new root CA (or that in [`Config::custom_root`]), all nodes need new certificates, and
-/// users have no passwords until new ones are set. Join tokens for members are removed in both
-/// cases, and the cluster token is replaced by that of `plan`.
+/// The restore does not start the member. Its name, its addresses and the cluster token are set
+/// when you first call [`Node::start`](crate::Node::start). The values in `config` and `plan` are
+/// only defaults, and the name may be empty.
+///
+/// If the backup is encrypted, the cluster keeps its root CA and its secrets. If it is not, or if
+/// [`RestorePlan::new_secrets`] is set, the cluster receives a new root CA, or the root in
+/// [`Config::custom_root`]. All nodes then need new certificates, and users have no passwords until
+/// new ones are set. In both cases, the join tokens for members are removed, and the cluster token
+/// is replaced by [`RestorePlan::cluster_token`].
 ///
 /// # Errors
-/// [`StartError`]: the backup is damaged, not a backup, or made with another key; it does not reach
-/// the requested point, or a later revocation would be undone; a secret object would be lost; the
-/// directory is not empty; or the object storage fails. No member is left behind.
+/// - [`RestoreError::Rejected`] if the file is not a backup, the key is wrong, the archive does not
+///   reach the requested point, or the restore would undo a revocation or lose a secret object.
+/// - [`RestoreError::Backup`] if the backup is damaged, or the object storage fails.
+/// - [`RestoreError::DataDir`] if the directory is not empty, or is in use.
+/// - [`RestoreError::Storage`] if a file cannot be read or written.
 pub async fn restore_backup(
     config: Config,
     file: impl Into<Location>,
     plan: &RestorePlan,
-) -> Result<RestoredCluster, StartError> {
+) -> Result<RestoredCluster, RestoreError> {
     plan.check()?;
     let files = select_files(file.into(), plan.to, plan.key.as_ref()).await?;
     provisional::check(&config)?;
     config.tuning.check()?;
 
-    let dir = DataDir::open(&config.data_dir, true)?;
-    dir.ensure_vacant()?;
-    let begun = format!("restoring {}\n", files.full);
-    write_private(&dir.join(RESTORING_FILE), begun.as_bytes())?;
+    let dir = DataDir::open_vacant(&config.data_dir)?;
+    let staging = Staging::begin(dir.path(), StagingPurpose::Restore)?;
+    let staged = stage_backup(&staging, &config, files, plan).await;
+    finish_restore(&staging, staged)
+}
 
-    make(&dir, &config, files, plan).await.map_err(|error| dir.abandon_restore(error))
+/// Installs a restored member if it was `staged` successfully, and removes its files otherwise.
+pub(crate) fn finish_restore<T>(
+    staging: &Staging,
+    staged: Result<T, RestoreError>,
+) -> Result<T, RestoreError> {
+    match staged {
+        Ok(restored) => {
+            staging.install()?;
+            Ok(restored)
+        }
+        // After a disk failure, as after a crash, the empty staging directory prevents the next
+        // start from bootstrapping an empty cluster. An unreadable backup has its own advice.
+        Err(RestoreError::Storage(failure))
+            if !failure.is_damage && Path::new(&failure.file).starts_with(staging.path()) =>
+        {
+            staging.empty()?;
+            Err(failure
+                .with_advice("check the disk and its free space, then run this again")
+                .into())
+        }
+        Err(error) => {
+            staging.discard()?;
+            Err(error)
+        }
+    }
 }
 
 /// Identity and certificate authority of the old cluster, from the backup.
@@ -210,14 +241,14 @@ struct NewCluster {
     fresh: Option<(CertificateAuthority, DataKeyId)>,
 }
 
-/// Writes the files of the new member into `dir`.
-async fn make(
-    dir: &DataDir,
+/// Writes the files of the new member to the staging directory.
+async fn stage_backup(
+    staging: &Staging,
     config: &Config,
     files: SelectedFiles,
     plan: &RestorePlan,
-) -> Result<RestoredCluster, StartError> {
-    let root = dir.join("state");
+) -> Result<RestoredCluster, RestoreError> {
+    let root = staging.path().join("state");
     let tuning = config.tuning.clone();
     let owned_plan = plan.clone();
     let Rebuilt { backup, state, keys, mut object_keys, time, records_time, revocations, end } =
@@ -263,12 +294,9 @@ async fn make(
     raft_kv_store::await_members(&state, u64::MAX)?;
     drop(state);
 
-    // The configuration comes last: with it, the directory holds a member.
-    create_log(dir.path(), &config.tuning, log::LogIdentity { cluster, node }, applied)?;
     let locked = new_cluster.keys.unlock.is_some();
-    let keystore = Keystore::create(dir.path(), new_cluster.keys, &credentials.key)?;
-    save_credentials(dir, &keystore, &credentials)?;
-    dir.write_config(&provisional::node_config(config, cluster, node, plan.new_secrets))?;
+    let node_config = provisional::node_config(config, cluster, node, plan.new_secrets);
+    stage_member(staging, &config.tuning, &node_config, new_cluster.keys, &credentials, applied)?;
 
     let (kept_revocations, undone_revocations) = describe_revocations(plan, revocations, &removed);
     Ok(RestoredCluster {
@@ -297,7 +325,7 @@ fn raises(
     old: &OldCluster,
     (last_revision, last_term): (Revision, Term),
     now: SystemTime,
-) -> Result<(Revision, Term), StartError> {
+) -> Result<(Revision, Term), RestoreError> {
     let raise = match plan.raise {
         Some(raise) => raise,
         None => unused_revision(last_revision.max(old.revision), now) - old.revision,
@@ -315,9 +343,10 @@ fn check_loss(plan: &RestorePlan, lost_secrets: &[String]) -> Result<(), Rejecti
     }
 
     let why = format!(
-        "the backup has no key for these secret objects: {}. Use a backup that was made with \
-         --key-file, or add --allow-loss and write them again",
-        lost_secrets.join(", ")
+        "the backup has no key for these secret objects: {}. Use a backup that was made with a \
+         key, or add {allow_loss} and write them again",
+        lost_secrets.join(", "),
+        allow_loss = Advice::AllowLoss
     );
     Err(Rejection::invalid("restore", why))
 }
@@ -330,7 +359,7 @@ async fn provisional_credentials(
     keyring: &Keyring,
     member: &MemberRecord,
     now: SystemTime,
-) -> Result<(Credentials, CertifiedNode), StartError> {
+) -> Result<(Credentials, CertifiedNode), RestoreError> {
     let stand_in = authority_of(&RootKey::generate(cluster, now), keyring)?;
     let signer = LeafSigner { keyring, external: None, validity: config.tuning.leaf_validity };
     let roots = [stand_in.root.clone()];
@@ -354,7 +383,7 @@ fn describe_revocations(
 }
 
 /// Returns the ID and a description of the only node with this ID, name or ID prefix.
-fn find_node(state: &StateDb, given: &str) -> Result<(NodeId, String), StartError> {
+fn find_node(state: &StateDb, given: &str) -> Result<(NodeId, String), RestoreError> {
     let describe = |id: NodeId, role: Role, name: &str| (id, format!("{role} {name:?} ({id})"));
     let id = given.parse::<NodeId>().ok().filter(|id| id.to_string() == given);
     if let Some(id) = id {
@@ -464,9 +493,12 @@ pub(super) fn rebuild(
             .chain([&backup.info])
             .map(|info| info.made)
             .fold(time, SystemTime::max);
-        let next = "correct it; if the backups have wrong times, restore with --raise-revision and \
-                    without --to";
-        let checked = check_past(to_millis(dated), now_millis(), next);
+        let next = format!(
+            "correct it; if the backups have wrong times, restore with {} and without {}",
+            Advice::RaiseRevision,
+            Advice::RestoreTo
+        );
+        let checked = check_past(to_millis(dated), now_millis(), &next);
         checked.map_err(|wrong| {
             Rejection::invalid(wrong.file, format!("{}; {}", wrong.why, wrong.next))
         })?;
@@ -538,7 +570,7 @@ fn new_cluster(
     cluster: ClusterId,
     old_cluster: OldCluster,
     keys: Option<SealingKeys>,
-) -> Result<NewCluster, StartError> {
+) -> Result<NewCluster, RestoreError> {
     let OldCluster { sealing, trusted, .. } = old_cluster;
     let Some(mut keys) = keys else {
         let id = sealing.newest + 1;
@@ -550,8 +582,11 @@ fn new_cluster(
     };
 
     if config.custom_root.is_some() {
-        let why = "the cluster keeps the root CA of the backup; add --new-secrets, or replace the \
-                   root with `raft-kv ca rotate` after the start";
+        let why = format!(
+            "the cluster keeps the root CA of the backup; add {}, or replace the root with \
+             `raft-kv ca rotate` after the start",
+            Advice::NewSecrets
+        );
         return Err(Rejection::invalid("root", why).into());
     }
 
@@ -562,8 +597,11 @@ fn new_cluster(
     keys.keys.sort_by_key(|key| key.id);
     keys.keys.dedup_by_key(|key| key.id);
     if needed().any(|id| keys.keys.iter().all(|key| key.id != id)) {
-        let why = "the data key of that point was replaced before it was archived; choose an \
-                   earlier or a later one, or add --new-secrets";
+        let why = format!(
+            "the data key of that point was replaced before it was archived; choose an earlier \
+             or a later one, or add {}",
+            Advice::NewSecrets
+        );
         return Err(Rejection::invalid("restore", why).into());
     }
 
@@ -588,35 +626,17 @@ fn new_cluster(
 
 #[cfg(test)]
 mod tests {
-    use std::fs;
-
     use super::*;
+    use crate::member::disk::data_dir::holds_member;
 
     #[test]
     fn no_empty_cluster_follows_a_restore_on_a_full_disk() {
-        let folder = tempfile::tempdir().unwrap();
-        let dir = DataDir::open(folder.path(), true).unwrap();
-        fs::write(dir.join(RESTORING_FILE), "begun").unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let staging = Staging::begin(dir.path(), StagingPurpose::Restore).unwrap();
 
-        let full = std::io::ErrorKind::StorageFull.into();
-        let file = dir.join("state").display().to_string();
-        dir.abandon_restore(
-            raft_kv_types::error::StorageFailure::io(file, "writing", &full).into(),
-        );
-        assert!(crate::member::disk::data_dir::holds_member(folder.path()));
-    }
-
-    #[test]
-    fn interrupted_restore_leaves_no_member() {
-        let folder = tempfile::tempdir().unwrap();
-        let dir = DataDir::open(&folder.path().join("d"), true).unwrap();
-        fs::write(dir.join(RESTORING_FILE), "begun").unwrap();
-        fs::create_dir(dir.join("state")).unwrap();
-        drop(dir);
-        let refused = DataDir::open(&folder.path().join("d"), false).unwrap_err().to_string();
-        assert!(refused.contains("interrupted") && refused.contains("backup restore"), "{refused}");
-        let dir = DataDir::open(&folder.path().join("d"), true).unwrap();
-        dir.ensure_vacant().unwrap();
-        assert!(!dir.join(RESTORING_FILE).exists() && !dir.join("state").exists());
+        let file = staging.path().join("state").display().to_string();
+        let disk_full = StorageFailure::io(file, "writing", &io::ErrorKind::StorageFull.into());
+        finish_restore::<()>(&staging, Err(disk_full.into())).unwrap_err();
+        assert!(holds_member(dir.path()));
     }
 }

@@ -8,6 +8,7 @@ use raft_kv_formats::messages::KeyedContent;
 use raft_kv_orchestration::{Object, object_of, secret_keys};
 use raft_kv_pki::{BackupKey, DataKeyCipher, Keyring};
 use raft_kv_store::{StateView, auth, read};
+use raft_kv_types::advice::Advice;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{DataKey, RangeRequest, SealedSecret};
 use zeroize::Zeroizing;
@@ -52,8 +53,11 @@ impl<'a> Encryption<'a> {
     pub(crate) fn check(self, content: KeyedContent) -> Result<(), Rejection> {
         if matches!(self, Self::None) && !content.is_empty() {
             let why = format!(
-                "without a key, it can't restore {content}; create a key with `raft-kv backup key` \
-                 and give it with --key-file, or add --allow-loss"
+                "without a key, it can't restore {content}; create a key with {} and give it \
+                 with {}, or add {}",
+                Advice::NewBackupKey,
+                Advice::BackupKey,
+                Advice::BackupWithoutSecrets
             );
             return Err(Rejection::invalid("backup", why));
         }

@@ -11,6 +11,7 @@ use crate::error::BackupError;
 
 /// Summary of an undamaged backup.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+#[non_exhaustive]
 pub struct BackupSummary {
     /// Its description.
     #[serde(flatten)]
@@ -25,8 +26,8 @@ pub struct BackupSummary {
     pub digest: Bytes,
 }
 
-/// The error for the user, with the name of the backup file.
-pub(crate) fn backup_error(error: FormatError, file: &Location) -> BackupError {
+/// Converts the error of a reader into an error that names the backup `file`.
+pub fn backup_error(error: FormatError, file: &Location) -> BackupError {
     match error {
         FormatError::NotABackup(why) if file.has_archive_name() => {
             backup_error(FormatError::Damaged { offset: 0, why: why.into() }, file)
@@ -38,12 +39,12 @@ pub(crate) fn backup_error(error: FormatError, file: &Location) -> BackupError {
             format!("the backup is damaged at byte {offset}: {why}"),
             "nothing was restored from it; use another copy of the file, or another backup",
         ),
-        FormatError::Io(why) if file.is_in_object_storage() => {
-            BackupError::ObjectStorage { why: format!("backup {file}: {why}") }
+        FormatError::Io(failure) if file.is_in_object_storage() => {
+            BackupError::ObjectStorage { why: format!("backup {file}: {}", failure.why) }
         }
-        FormatError::Io(why) => {
-            let next = "nothing was restored from it; check the disk and try again";
-            StorageFailure::new(file.to_string(), why, next).into()
+        FormatError::Io(mut failure) => {
+            failure.file = file.to_string();
+            failure.with_advice("nothing was restored from it; check the disk and try again").into()
         }
     }
 }

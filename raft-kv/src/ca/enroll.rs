@@ -8,6 +8,7 @@ use std::time::SystemTime;
 
 use raft_kv_formats::node_config::check_name;
 use raft_kv_pki::{self as pki, Identity, Sha256Digest, TlsSessionId};
+use raft_kv_types::advice::Advice;
 use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::{
     CLUSTER_TOKEN_ID, CaResponse, CertifiedNode, EnrollRequest, IssuedFor, KeyDigest, NodeId,
@@ -61,8 +62,11 @@ impl Ca {
         session: &TlsSessionId,
         request: EnrollRequest,
     ) -> Result<CaResponse, Error> {
-        let manager = "it is for members; use it with `raft-kv start`, or enroll with a token for \
-                       the role client or worker";
+        let manager = format!(
+            "it is for members; use it with {}, or enroll with a token for the role client or \
+             worker",
+            Advice::Start
+        );
         let unfit = |id: &str, role| match role {
             Role::Manager if id != CLUSTER_TOKEN_ID => Some(manager.to_owned()),
             Role::Worker if port == Port::Member => Some(USE_CLIENT_PORT.to_owned()),
@@ -197,9 +201,10 @@ impl Ca {
             return Err(Rejection::NodeRemoved.into());
         }
         let Some(record) = record else {
-            return bad(
-                "the cluster does not know this node; enroll it again with `raft-kv enroll`",
-            );
+            return bad(format!(
+                "the cluster does not know this node; enroll it again with {}",
+                Advice::Enroll
+            ));
         };
         if !record.uses_key(&proven) {
             return bad("this node has a newer certificate with another key; use that one");

@@ -3,6 +3,7 @@
 use std::time::SystemTime;
 
 use raft_kv_pki::{Keyring, RootKey};
+use raft_kv_types::advice::Advice;
 use raft_kv_types::error::Rejection;
 use raft_kv_types::{CertificateAuthority, ClusterId};
 
@@ -20,18 +21,28 @@ pub(crate) fn initial_authority(
     let external = config.external_signer.is_some();
     let Some(own) = &config.custom_root else {
         if external {
-            let why = "it requires a custom root CA; give its certificate with --ca-cert";
+            let why = format!(
+                "it requires a custom root CA; give its certificate with {}",
+                Advice::RootCertificate
+            );
             return Err(Rejection::invalid("external signer", why).into());
         }
         return Ok(authority_of(&RootKey::generate(cluster, SystemTime::now()), keyring)?);
     };
     let why = match (&own.key, external) {
         (Some(_), true) => {
-            "give either the signing key (--ca-key) or an external signer (--external-signer), not \
-             both"
+            format!(
+                "give either the signing key ({}) or an external signer ({}), not both",
+                Advice::RootKey,
+                Advice::ExternalSigner
+            )
         }
         (None, false) => {
-            "give the signing key with --ca-key, or an external signer with --external-signer"
+            format!(
+                "give the signing key with {}, or an external signer with {}",
+                Advice::RootKey,
+                Advice::ExternalSigner
+            )
         }
         _ => return Ok(authority_of_custom_root(own, keyring)?),
     };

@@ -14,6 +14,7 @@ use raft_kv_pki::{
     key_digest_of,
 };
 use raft_kv_store::{Command, Origin};
+use raft_kv_types::advice::Advice;
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{
     CaResponse, CertificateAuthority, CertifiedNode, ClusterId, IssuedFor, KeyDigest, MemberRecord,
@@ -283,9 +284,12 @@ impl LeafSigner<'_> {
 
     pub(crate) fn external_signer(&self) -> Result<&Signer, Rejection> {
         self.external.ok_or_else(|| Rejection::CertificateRejected {
-            why: "the cluster's signing key is external, and this member has no external signer; \
-                  start it with --external-signer, or use a member that has one"
-                .into(),
+            why: format!(
+                "the cluster's signing key is external, and this member has no external signer; \
+                 start it with {}, or use a member that has one",
+                Advice::ExternalSigner
+            )
+            .into(),
         })
     }
 }

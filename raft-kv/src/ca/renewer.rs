@@ -15,6 +15,7 @@ use raft_kv_pki::tls::check_chain;
 use raft_kv_pki::{self as pki, Credentials, Identity, NodeKey, Subject};
 use raft_kv_rocks::state::StateDb;
 use raft_kv_store::StateStore;
+use raft_kv_types::advice::Advice;
 use raft_kv_types::backoff::Backoff;
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{
@@ -201,7 +202,8 @@ impl MemberRenewer {
         self.apply_credentials(Credentials { replaced_roots, ..new })?;
         tracing::info!("this member was readmitted with a new certificate");
 
-        // The state still lists the old roots, which must not replace the roots that were just received.
+        // The state still lists the old roots, which must not replace the roots that were just
+        // received.
         self.is_caught_up = false;
         Ok(())
     }
@@ -607,12 +609,15 @@ pub(crate) async fn renew_invalid(
             return Ok(credentials);
         }
         let advice = if has_external_key {
-            "start it with --external-signer, or readmit it with a token: `raft-kv start \
-             --token-file FILE`"
+            format!(
+                "start it with {}, or readmit it with a token: {}",
+                Advice::ExternalSigner,
+                Advice::Readmission
+            )
         } else {
-            "readmit it with a token: `raft-kv start --token-file FILE`"
+            format!("readmit it with a token: {}", Advice::Readmission)
         };
-        credentials.check_date(SystemTime::now(), advice)?;
+        credentials.check_date(SystemTime::now(), &advice)?;
         return Ok(credentials);
     };
 

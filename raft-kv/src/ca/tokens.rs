@@ -11,6 +11,7 @@ use raft_kv_pki::{
     ClusterToken, JoinSecret, JoinToken, Keyring, MemberToken, TlsSessionId, TokenClaim,
 };
 use raft_kv_store::StateView;
+use raft_kv_types::advice::Advice;
 use raft_kv_types::error::{Error, Rejection, StorageFailure};
 use raft_kv_types::time::to_seconds;
 use raft_kv_types::{
@@ -152,10 +153,11 @@ impl Ca {
         let why = match proof {
             Some(proof) if key.verify(session, proof) => return Ok(()),
             Some(_) => "it is not the current one of the cluster",
-            None => {
+            None => &format!(
                 "autolock is on, so this token is only valid together with the unlock key; give \
-                 it with --unlock-key-file or RAFT_KV_UNLOCK_KEY"
-            }
+                 it with {}",
+                Advice::UnlockKey
+            ),
         };
         self.record_failed_proof(from);
         Err(Rejection::invalid("unlock key", why).into())

@@ -1,10 +1,11 @@
-//! Provisionally admits members that the local state does not include, or includes with an older key.
+//! Provisionally admits members that the local state does not include, or includes with an older
+//! key.
 //!
 //! While a member is offline, other members may join or renew their certificates. When it returns,
 //! its state is too old to admit them, yet it may need them to obtain a newer state. A member that
-//! has just joined, or is being repaired, is in the same position with no state at all. Neither relies
-//! on the word of a manager that connects to it, because anyone with a stolen root key could make
-//! such a certificate. Instead, a member accepts two kinds of evidence:
+//! has just joined, or is being repaired, is in the same position with no state at all. Neither
+//! relies on the word of a manager that connects to it, because anyone with a stolen root key could
+//! make such a certificate. Instead, a member accepts two kinds of evidence:
 //!
 //! - **Another member confirms the manager and its key.** The manager then gets the same access as
 //!   the member that has confirmed it.
@@ -23,6 +24,7 @@ use futures_util::future::join_all;
 use raft_kv_formats::messages::call;
 use raft_kv_net::Access;
 use raft_kv_remote::outgoing::{send_request, unexpected};
+use raft_kv_types::advice::Advice;
 use raft_kv_types::error::{Error, NotDone};
 use raft_kv_types::log_limit::LogLimit;
 use raft_kv_types::{CaRequest, CaResponse, KeyDigest, MemberRecord, NodeId};
@@ -92,7 +94,8 @@ impl UnknownPeers {
         self.member.runtime.current_leadership().leader.is_some()
     }
 
-    /// Admits a member unless the local state already does. Returns whether that has changed anything.
+    /// Admits a member unless the local state already does. Returns whether that has changed
+    /// anything.
     fn admit(&self, id: NodeId, addr: &str, key: KeyDigest, access: Access) -> bool {
         let is_needed = id != self.member.me && !self.member.trust.knows_key(id, &key);
         let has_changed = is_needed && self.transport.admit_provisionally(id, addr, key, access);
@@ -164,7 +167,8 @@ impl UnknownPeers {
         if self.admit(id, &record.addr, key, access) {
             tracing::info!(
                 member = %id, name = record.name, by = %asked,
-                "this member has no current record of a manager, but another member has confirmed it"
+                "this member has no current record of a manager, but another member has \
+                 confirmed it"
             );
         }
         Ok(())
@@ -184,7 +188,7 @@ impl UnknownPeers {
                 %manager, omitted,
                 "this member has no leader and rejects a manager that it does not know, so it is \
                  probably out of date; restart it with the addresses of the current members in \
-                 `--join`"
+                 {}", Advice::MemberList
             );
         }
     }

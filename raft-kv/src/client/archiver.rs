@@ -14,6 +14,7 @@ use bytes::Bytes;
 use raft_kv_formats::messages::{AuthoredBatch, BackupInfo};
 use raft_kv_pki::BackupKey;
 use raft_kv_store::archive::Position;
+use raft_kv_types::advice::Advice;
 use raft_kv_types::backoff::Backoff;
 use raft_kv_types::error::Rejection;
 use raft_kv_types::time::{from_seconds, to_millis};
@@ -139,10 +140,10 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// [`BackupError::Rejected`]: the folder can't be used, is in use or contains the archive of another cluster; the
-    /// key is wrong, older than a key compromise, or missing for object storage; or permission is
-    /// missing. Any [`BackupError`] if the cluster can't be reached at the start. If it is
-    /// cancelled, the next archiver continues after the last complete file.
+    /// [`BackupError::Rejected`]: the folder can't be used, is in use or contains the archive of
+    /// another cluster; the key is wrong, older than a key compromise, or missing for object
+    /// storage; or permission is missing. Any [`BackupError`] if the cluster can't be reached at
+    /// the start. If it is cancelled, the next archiver continues after the last complete file.
     pub async fn archive(
         &self,
         folder: impl Into<Location>,
@@ -474,8 +475,9 @@ fn retry_or_give_up(
             why @ (Rejection::CertificateRejected { .. } | Rejection::NodeRemoved),
         ) if plan.key.is_some() && is_local => {
             let why = format!(
-                "{why}. After `ca rotate --stolen`, also create a key with `raft-kv backup key \
-                 FILE`, and start a new archive with that"
+                "{why}. After `ca rotate --stolen`, also create a key with {}, and start a new \
+                 archive with that",
+                Advice::NewBackupKey
             );
             Err(Rejection::invalid("archiver", why).into())
         }

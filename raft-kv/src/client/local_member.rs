@@ -1,72 +1,47 @@
 //! What only works in the process of a member: its local state, many watches at once, and requests
 //! on behalf of other callers.
-//!
-//! The methods with `#[doc(hidden)]` exist for `raft-kv-server`, and are not part of the public API.
 
 use std::ops::Deref;
 use std::sync::Arc;
-use std::time::Duration;
 
 use raft_kv_formats::info::BackgroundFailure;
-use raft_kv_formats::messages::Request;
-use raft_kv_net::ClientCertificate;
-use raft_kv_net::MemoryPool;
 use raft_kv_store::read;
-use raft_kv_store::read::RangeMeasure;
 use raft_kv_types::error::Error;
 #[cfg(doc)]
 use raft_kv_types::error::NotDone;
-use raft_kv_types::{
-    AlarmKind, AlarmRequest, Alert, AuthChange, CaRotation, Caller, Header, KeyCollector, KeyRange,
-    KeyValue, Leadership, MemberKind, MemberRecord, NodeId, RangeRequest, RangeResponse,
-    TransferCounts,
-};
+use raft_kv_types::{AlarmKind, Alert, Caller, Leadership, NodeId};
 use tokio::sync::watch;
 
 use super::client::{Client, ClientBackend};
 use super::weak_service::WeakService;
-use crate::member::health::background_tasks::BackgroundTasks;
 use crate::member::health::metrics::MemberMetrics;
 use crate::member::memory::Memory;
 use crate::service::access::origin::RequestOrigin;
-use crate::service::access::token_uses::TokenInUse;
-use crate::service::handlers::snapshot::Snapshot;
-use crate::service::handlers::watch_set::WatchSet;
 use crate::service::memory_use::MemoryUse;
 use crate::service::node::Node;
 use crate::service::opaque::Opaque;
 
-/// What an administrator is about to do: see [`LocalMember::may_perform`].
-#[derive(Clone, Debug)]
-#[allow(missing_docs)]
-pub enum AdminAction {
-    AddMember { addr: String, is_learner: bool },
-    UpdateMember(MemberRecord),
-    PromoteMember(NodeId),
-    RemoveMember { id: NodeId, force: bool },
-    MoveLeader(NodeId),
-    Alarm(AlarmRequest),
-    Auth(AuthChange),
-}
-
-/// The member in this process, from [`Node::local`](crate::service::node::Node::local). It
-/// dereferences to a [`Client`] for ordinary requests.
+/// The member that runs in this process, as returned by
+/// [`Node::local`](crate::service::node::Node::local). It reports the member's local state without
+/// contacting other members, and dereferences to a [`Client`] for ordinary requests.
 ///
-/// A server that accepts requests from others makes them with [`acting_as`](Self::acting_as), so
-/// that the member checks their permissions.
+/// If your program serves requests from its own users, send them with
+/// [`on_behalf_of`](Self::on_behalf_of), so that the history records who asked for each change.
 ///
 /// ```no_run
-/// # async fn example(node: raft_kv::Node, token: &str) -> Result<(), raft_kv::Error> {
+/// # async fn example(node: raft_kv::Node) -> Result<(), raft_kv::Error> {
 /// let local = node.local();
-/// // Only with the permissions of the user of this token.
-/// let user = local.clone().acting_as(local.caller(Some(token), None)?);
-/// user.put("services/web", "replicas=3").await?;
+/// if local.is_lagging() {
+///     println!("this member may be behind the cluster");
+/// }
+///
+/// local.on_behalf_of("alice").put("services/web", "replicas=3").await?;
 /// # Ok(())
 /// # }
 /// ```
 #[derive(Clone)]
 pub struct LocalMember {
-    client: Client,
+    pub(super) client: Client,
     pub(super) here: Opaque<WeakService>,
 }
 
@@ -107,31 +82,6 @@ impl LocalMember {
         self
     }
 
-    /// The same member for requests received with this certificate. They change nothing once its
-    /// node is removed, the audit log names the node, and it gets its share of what this member can
-    /// do at the same time.
-    #[must_use]
-    #[doc(hidden)]
-    pub fn with_certificate(mut self, certificate: &ClientCertificate) -> Self {
-        let RequestOrigin { caller, annotation, is_patient, .. } =
-            std::mem::take(&mut self.client.origin);
-        self.client.origin = RequestOrigin {
-            annotation,
-            is_patient,
-            ..RequestOrigin::new(caller, Some(certificate))
-        };
-        self
-    }
-
-    /// The same member, whose requests wait for their turn without a time limit instead of failing
-    /// with [`NotDone::Busy`]. For a server that drops each request when its own client gives up.
-    #[must_use]
-    #[doc(hidden)]
-    pub fn patient(mut self) -> Self {
-        self.client.origin.is_patient = true;
-        self
-    }
-
     /// The same member with a reason for its changes; see [`Client::with_reason`].
     #[must_use]
     pub fn with_reason(mut self, reason: impl Into<String>) -> Self {
@@ -165,103 +115,6 @@ impl LocalMember {
         client
     }
 
-    /// The same member, for one write that returns keys. The memory that the member reserves for
-    /// its response stays reserved until the result is dropped, so that a server can first find
-    /// room to send it.
-    #[must_use]
-    #[doc(hidden)]
-    pub fn keeping_reservation(mut self) -> Self {
-        self.client.origin.reservation = Some(Arc::default());
-        self
-    }
-
-    /// Whether it [keeps](Self::keeping_reservation) memory for the response to its write.
-    #[doc(hidden)]
-    pub fn has_reservation(&self) -> bool {
-        self.client.origin.reservation.as_ref().is_some_and(|kept| kept.lock().is_some())
-    }
-
-    /// The node whose certificate the requests were received with.
-    #[doc(hidden)]
-    pub fn node(&self) -> Option<NodeId> {
-        self.client.origin.node
-    }
-
-    /// Identifies an external caller: by its token if it sent one, otherwise by its certificate.
-    /// Tokens are ignored while authentication is disabled.
-    ///
-    /// # Errors
-    /// [`AuthRejection::InvalidToken`](raft_kv_types::error::AuthRejection::InvalidToken).
-    pub fn caller(
-        &self,
-        token: Option<&str>,
-        certificate: Option<&ClientCertificate>,
-    ) -> Result<Caller, Error> {
-        self.here.service()?.access.caller(token, certificate)
-    }
-
-    /// Keeps a token from expiring at this member until the result is dropped. Use it while a
-    /// stream with the token is open. A new password or the removal of the user still ends the
-    /// token. Returns `None` for one that has expired, or that this member can't verify.
-    #[doc(hidden)]
-    pub fn keep_token(&self, token: &str) -> Option<TokenInUse> {
-        self.here.service().ok()?.access.keep_token(token)
-    }
-
-    /// The same member with the current revision of users and roles. Use it to continue serving a
-    /// long-lived caller: requests with an outdated revision are rejected. The revision stays
-    /// outdated if the user was deleted and another one has its name.
-    ///
-    /// # Errors
-    /// [`NotDone::NoState`], [`Error::Stopped`].
-    #[doc(hidden)]
-    pub fn refresh_caller(&self) -> Result<Self, Error> {
-        Ok(Self { client: self.client.with_current_caller()?, here: self.here.clone() })
-    }
-
-    /// The same member once its caller's token can be checked: waits until this member has applied
-    /// the changes of users and roles that the token depends on.
-    ///
-    /// # Errors
-    /// [`AuthRejection::InvalidToken`](raft_kv_types::error::AuthRejection::InvalidToken), and see
-    /// [`Error`].
-    #[doc(hidden)]
-    pub fn resolve_caller(&self) -> impl Future<Output = Result<Self, Error>> + Send {
-        async move {
-            let origin =
-                self.here.service()?.access.resolve_origin(self.origin(), self.timeout()).await?;
-            Ok(self.clone().acting_as(origin.caller))
-        }
-    }
-
-    /// Checks whether the caller names a user, if it has to. Does not wait for other members.
-    ///
-    /// # Errors
-    /// [`Rejection::Auth`](raft_kv_types::error::Rejection::Auth) if not.
-    #[doc(hidden)]
-    pub fn check_login(&self) -> Result<(), Error> {
-        self.here.service()?.access.check_login(self.acts_for())
-    }
-
-    /// Checks whether the caller may watch these keys now, by the users and roles in this member's
-    /// state. Does not wait for other members.
-    ///
-    /// # Errors
-    /// [`Rejection::Auth`](raft_kv_types::error::Rejection::Auth) if not.
-    #[doc(hidden)]
-    pub fn may_watch(&self, range: &KeyRange) -> Result<(), Error> {
-        self.here.service()?.access.may_watch(self.acts_for(), range)
-    }
-
-    /// Checks whether the caller may write these keys now. Does not wait for other members.
-    ///
-    /// # Errors
-    /// [`Rejection::Auth`](raft_kv_types::error::Rejection::Auth) if not.
-    #[doc(hidden)]
-    pub fn may_write(&self, range: &KeyRange) -> Result<(), Error> {
-        self.here.service()?.access.may_write(self.acts_for(), range)
-    }
-
     /// Checks whether the caller may change the tasks and the state of an orchestrator.
     ///
     /// # Errors
@@ -279,38 +132,6 @@ impl LocalMember {
         async move { self.here.service()?.access.may_manage(self.origin(), self.timeout()).await }
     }
 
-    /// Like [`may_manage`](Self::may_manage), before `action` is prepared. The audit log shows a
-    /// rejection as if its request had been sent.
-    ///
-    /// # Errors
-    /// Those of [`may_manage`](Self::may_manage).
-    #[doc(hidden)]
-    pub fn may_perform(
-        &self,
-        action: AdminAction,
-    ) -> impl Future<Output = Result<(), Error>> + Send {
-        let request = match action {
-            AdminAction::AddMember { addr, is_learner } => Request::MemberAdd { addr, is_learner },
-            AdminAction::UpdateMember(record) => Request::MemberUpdate(record),
-            AdminAction::PromoteMember(id) => Request::MemberPromote(id),
-            AdminAction::RemoveMember { id, force } => Request::MemberRemove { id, force },
-            AdminAction::MoveLeader(to) => Request::MoveLeader(Some(to)),
-            AdminAction::Alarm(request) => Request::Alarm(request),
-            AdminAction::Auth(change) => Request::Auth(change),
-        };
-        async move {
-            self.here.service()?.access.may_send(self.origin(), &request, self.timeout()).await
-        }
-    }
-
-    /// The revision of users and roles. It changes when users, roles or permissions change, and
-    /// when authentication is enabled or disabled. A server of watches then calls
-    /// [`may_watch`](Self::may_watch) again.
-    #[doc(hidden)]
-    pub fn auth_changes(&self) -> watch::Receiver<u64> {
-        self.here.auth_changes()
-    }
-
     /// The memory limit of this member, or the default once the member has stopped.
     pub fn memory(&self) -> Memory {
         self.here.service().map_or_else(|_| Memory::default(), |service| service.memory)
@@ -321,106 +142,10 @@ impl LocalMember {
         self.here.service().map(|service| service.memory_use()).unwrap_or_default()
     }
 
-    /// The memory that a server shares with the member port, for its connections, requests and
-    /// responses. Once the member has stopped, this is a new pool.
-    #[doc(hidden)]
-    pub fn memory_pool(&self) -> Arc<MemoryPool> {
-        match self.here.service() {
-            Ok(service) => service.pool.clone(),
-            Err(_) => MemoryPool::new(Default::default()),
-        }
-    }
-
     /// Role, term and leader, as they change: see
     /// [`Node::leadership`](crate::service::node::Node::leadership).
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.here.leadership()
-    }
-
-    /// Completes with [`NotDone::Lagging`] when this member may be further behind the cluster than
-    /// its [`max_lag`](Self::max_lag), or else [`MAX_STREAM_LAG`](crate::limits::MAX_STREAM_LAG). A
-    /// server then ends its stream, so that the client continues at another member. It takes at
-    /// least [`MIN_STREAM_DURATION`](crate::limits::MIN_STREAM_DURATION).
-    #[doc(hidden)]
-    pub fn lagging(&self) -> impl Future<Output = Error> + Send + use<> {
-        let freshness = self.here.freshness.clone();
-        async move { freshness.lagging().await }
-    }
-
-    /// The member's [`Tuning::max_lag`](crate::Tuning::max_lag).
-    #[doc(hidden)]
-    pub fn max_lag(&self) -> Option<Duration> {
-        self.here.freshness.max_lag()
-    }
-
-    /// The member's [`Tuning::election_timeout`](crate::Tuning::election_timeout).
-    #[doc(hidden)]
-    pub fn election_timeout(&self) -> Duration {
-        self.here.election_timeout
-    }
-
-    /// Many watches with one consumer, which needs a single task for all of them.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    #[doc(hidden)]
-    pub fn watch_set(&self) -> Result<WatchSet, Error> {
-        self.here.service()?.watch_set(self.origin())
-    }
-
-    /// Like [`range`](Client::range), with the keys in the form `K`. Most keys are passed to it
-    /// directly from the store.
-    ///
-    /// # Errors
-    /// Those of [`range`](Client::range). For keys that [come in
-    /// order](RangeRequest::comes_in_order),
-    /// [`Rejection::ResponseTooLarge`](crate::Rejection::ResponseTooLarge) above a size that
-    /// depends on the member's memory: use [`range_stream`](Client::range_stream) then.
-    #[doc(hidden)]
-    pub async fn range_as<K: KeyCollector>(
-        &self,
-        request: RangeRequest,
-    ) -> Result<(Header, RangeResponse<K>), Error> {
-        self.here.service()?.range_as(self.origin(), request, self.timeout()).await
-    }
-
-    /// Sums `weigh` over all keys that a range request matches, without reading any value. `weigh`
-    /// gets the key with an empty value, and the length of the value in bytes.
-    ///
-    /// # Errors
-    /// Those of [`range_stream`](Client::range_stream).
-    #[doc(hidden)]
-    pub fn measure_range(
-        &self,
-        request: RangeRequest,
-        weigh: fn(&KeyValue, u64) -> u64,
-    ) -> impl Future<Output = Result<(Header, RangeMeasure), Error>> + Send {
-        async move {
-            self.here
-                .service()?
-                .range_measure_as(self.origin(), request, weigh, self.timeout())
-                .await
-        }
-    }
-
-    /// The member's keys, leases and users in etcd's format: see [`Snapshot`]. Requires an
-    /// administrator.
-    ///
-    /// # Errors
-    /// [`NotDone::LimitReached`] if too many copies are in
-    /// progress, [`Error::Rejected`] if there are secret objects, and see [`Error`].
-    #[doc(hidden)]
-    pub fn snapshot(&self) -> impl Future<Output = Result<(Header, Snapshot), Error>> + Send {
-        async move { self.here.service()?.snapshot_as(self.origin(), self.timeout()).await }
-    }
-
-    /// The header of a response sent now, without contacting other members.
-    ///
-    /// # Errors
-    /// [`NotDone::NoState`], [`Error::Stopped`].
-    #[doc(hidden)]
-    pub fn local_header(&self) -> Result<Header, Error> {
-        self.here.service()?.member.current_header()
     }
 
     /// The alarms in this member's state, without contacting other members.
@@ -470,41 +195,6 @@ impl LocalMember {
         self.here.service().is_ok_and(|service| service.member.runtime.is_replica())
     }
 
-    /// Whether this member was added as a learner that waits for [`Client::promote_member`]. Other
-    /// new members get their vote by themselves.
-    #[doc(hidden)]
-    pub fn awaits_promotion(&self) -> bool {
-        self.here.service().is_ok_and(|service| service.member.runtime.awaits_promotion())
-    }
-
-    /// The CA rotation in progress as this member knows it, and the number of pending nodes. Reads
-    /// local state without contacting other members.
-    ///
-    /// # Errors
-    /// [`NotDone::NoState`], [`Error::Stopped`].
-    #[doc(hidden)]
-    pub fn local_rotation(&self) -> Result<Option<(CaRotation, usize)>, Error> {
-        self.here.service()?.local_rotation()
-    }
-
-    /// The learners that wait to be promoted, as this member knows them. None once the member has
-    /// ended.
-    #[doc(hidden)]
-    pub fn waiting_learners(&self) -> Vec<NodeId> {
-        let kinds =
-            self.here.service().and_then(|service| service.member.read(raft_kv_store::read::kinds));
-        let mut kinds = kinds.unwrap_or_default();
-        kinds.retain(|_, kind| *kind == MemberKind::Learner);
-        kinds.into_keys().collect()
-    }
-
-    /// Snapshots sent and received by this member, even while it has no state yet. `None` once the
-    /// member has ended.
-    #[doc(hidden)]
-    pub fn local_snapshots(&self) -> Option<TransferCounts> {
-        self.here.service().ok().map(|service| service.member.snapshots())
-    }
-
     /// What this member has measured since it started: durations, proposals and traffic.
     ///
     /// # Errors
@@ -513,28 +203,19 @@ impl LocalMember {
         self.here.service()?.member.metrics().await
     }
 
-    /// An empty set of background tasks, whose failures this member reports like those of its own.
-    #[doc(hidden)]
-    pub fn background_tasks(&self) -> BackgroundTasks {
-        BackgroundTasks::new(self.here.tasks.clone())
-    }
-
     /// The failing background tasks of another member.
     pub(crate) async fn failures_of(&self, id: NodeId) -> Result<Vec<BackgroundFailure>, Error> {
         self.here.service()?.member.failures_of(id).await
     }
 
-    /// The [`unstored_alerts`](Client::unstored_alerts) that this member keeps itself; none if it
-    /// has ended.
-    #[doc(hidden)]
-    pub fn alerts_in_memory(&self) -> Vec<Alert> {
-        self.here.service().map(|service| service.member.alerts_in_memory()).unwrap_or_default()
-    }
-
-    /// The objects, tasks and workers that this member has counted last, if it leads.
-    #[doc(hidden)]
-    pub fn last_counts(&self) -> Option<raft_kv_orchestration::ObjectCounts> {
-        self.here.service().ok()?.member.fleet_counts.lock().clone()
+    /// Whether the certificate of `node` has been revoked, according to this member's own state.
+    ///
+    /// # Errors
+    /// The errors that any read can return.
+    pub(crate) fn is_node_removed(&self, node: NodeId) -> Result<bool, Error> {
+        let member = &self.here.service()?.member;
+        let standing = member.read(|view| raft_kv_store::read::standing(view, node))?;
+        Ok(standing == raft_kv_types::NodeStanding::Removed)
     }
 
     pub(crate) fn set_counts(&self, counts: Option<raft_kv_orchestration::ObjectCounts>) {
@@ -549,12 +230,6 @@ impl LocalMember {
         if let Ok(service) = self.here.service() {
             change(&mut service.member.unstored_alerts.lock());
         }
-    }
-
-    /// The number of failed joins at this member since it started, by reason.
-    #[doc(hidden)]
-    pub fn join_failures(&self) -> Vec<(&'static str, u64)> {
-        self.here.service().map_or_else(|_| Vec::new(), |service| service.ca.join_limiter.counts())
     }
 }
 
@@ -573,12 +248,5 @@ impl Node {
     /// What only works in this process: local state, and requests on behalf of other callers.
     pub fn local(&self) -> LocalMember {
         LocalMember::new(WeakService::new(self.service()))
-    }
-}
-
-impl WatchSet {
-    /// Changes the set's caller to the one that `client` acts for.
-    pub fn act_as(&mut self, client: &Client) {
-        self.caller = client.acts_for().clone();
     }
 }

@@ -15,10 +15,13 @@ mod history;
 mod leases;
 mod local_member;
 mod members;
+#[cfg(any(test, feature = "serving"))]
 mod node_certificates;
 mod quota;
 mod range_stream;
 mod rollback_points;
+#[cfg(any(test, feature = "serving"))]
+mod server_support;
 mod session;
 mod watch;
 mod weak_service;
@@ -27,10 +30,10 @@ pub use certificates::NewRotation;
 pub use client::Client;
 pub use election::{Candidate, CandidateKey, Election};
 pub use events::Events;
-#[cfg(any(test, feature = "serving"))]
-pub use local_member::AdminAction;
 pub use local_member::LocalMember;
 pub use range_stream::RangeStream;
 pub use rollback_points::NewPoint;
+#[cfg(any(test, feature = "serving"))]
+pub use server_support::AdminAction;
 pub use session::{Lock, Session};
 pub use watch::Watch;

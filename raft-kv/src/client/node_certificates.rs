@@ -37,7 +37,6 @@ impl LocalMember {
     ///
     /// # Errors
     /// Those of [`enroll`](crate::enroll).
-    #[doc(hidden)]
     pub fn serve_enrollment(&self, from: SocketAddr, request: EnrollRequest) -> Issuing {
         self.serve_stranger(from, Request::Enroll(request))
     }
@@ -46,9 +45,8 @@ impl LocalMember {
     ///
     /// # Errors
     /// [`Rejection::WorkerExcluded`] until an operator has readmitted the worker,
-    /// [`Rejection::NodeRemoved`], [`Rejection::CertificateRejected`], and [`Error::NotDone`] if the
-    /// worker needs no readmission.
-    #[doc(hidden)]
+    /// [`Rejection::NodeRemoved`], [`Rejection::CertificateRejected`], and [`Error::NotDone`] if
+    /// the worker needs no readmission.
     pub fn serve_readmission(&self, from: SocketAddr, request: ReadmitRequest) -> Issuing {
         self.serve_stranger(from, Request::Readmit(request))
     }
@@ -68,9 +66,8 @@ impl LocalMember {
     /// # Errors
     /// [`Rejection::NotAllowed`] for a certificate that the cluster has not issued,
     /// [`Rejection::CertificateRejected`] if the node has a newer one,
-    /// [`NotDone::LimitReached`](crate::NotDone::LimitReached) if it renews too often, and the errors
-    /// that any write can return.
-    #[doc(hidden)]
+    /// [`NotDone::LimitReached`](crate::NotDone::LimitReached) if it renews too often, and the
+    /// errors that any write can return.
     pub fn serve_renewal(&self, certificate: ClientCertificate, request: Bytes) -> Issuing {
         let member = self.clone();
         let is_worker = certificate.identity().role == Role::Worker;
@@ -94,21 +91,10 @@ impl LocalMember {
     /// # Errors
     /// [`Rejection::NodeRemoved`] if the node has no record any more, and the errors that any read
     /// can return.
-    #[doc(hidden)]
     pub fn node_name(&self, node: NodeId) -> Result<String, Error> {
         let member = &self.here.service()?.member;
         let record = member.read(|view| raft_kv_store::read::node(view, node))?;
         Ok(record.ok_or(Rejection::NodeRemoved)?.name)
-    }
-
-    /// Whether the certificate of `node` has been revoked, according to this member's own state.
-    ///
-    /// # Errors
-    /// The errors that any read can return.
-    pub(crate) fn is_node_removed(&self, node: NodeId) -> Result<bool, Error> {
-        let member = &self.here.service()?.member;
-        let standing = member.read(|view| raft_kv_store::read::standing(view, node))?;
-        Ok(standing == raft_kv_types::NodeStanding::Removed)
     }
 
     /// Follows the roots and the managers for the node that has presented `certificate`. It learns
@@ -116,9 +102,8 @@ impl LocalMember {
     ///
     /// # Errors
     /// [`Rejection::NotAllowed`] for a certificate that the cluster has not issued,
-    /// [`NotDone::LimitReached`](crate::NotDone::LimitReached) if the node has too many watches, and
-    /// the errors that any read can return.
-    #[doc(hidden)]
+    /// [`NotDone::LimitReached`](crate::NotDone::LimitReached) if the node has too many watches,
+    /// and the errors that any read can return.
     pub fn watch_trust<'a>(
         &'a self,
         certificate: &'a ClientCertificate,

@@ -25,9 +25,8 @@ pub enum BackupError {
     /// A backup is damaged or truncated, or an archive lacks some of its files. Use another copy.
     #[error(transparent)]
     Damaged(StorageFailure),
-    /// A local file could not be read or written. If writing, listing or removing it failed, the
-    /// [`std::io::Error`] is the [source](std::error::Error::source) of this error. A failure to
-    /// read a backup's content is reported only as text.
+    /// A local file could not be read or written. The [`std::io::Error`] is the
+    /// [source](std::error::Error::source) of this error.
     #[error(transparent)]
     Storage(#[from] StorageFailure),
     /// The object storage did not respond, or reported a failure. It is safe to try again later.

@@ -1,62 +1,54 @@
-//! Why a node did not start.
+//! Why a member did not start.
 
 use std::path::Path;
 
 use raft_kv_types::error::{Error, Rejection, StorageFailure};
 
-use super::BackupError;
+use super::DataDirError;
 
-/// Why a node did not start. Its data directory is unchanged.
+/// Why a member did not start. After fixing the cause, it is safe to start the member again.
+///
+/// ```no_run
+/// # async fn example(config: raft_kv::Config) {
+/// use raft_kv::{DataDirError, Node, StartError};
+///
+/// match Node::start(config).await {
+///     Ok(node) => println!("{} is running", node.name()),
+///     Err(StartError::DataDir(DataDirError::Locked { .. })) => eprintln!("the unlock key, please"),
+///     Err(error) => eprintln!("{error}"),
+/// }
+/// # }
+/// ```
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
-    /// The configuration, the token or the certificate is invalid.
+    /// The configuration, the token or the certificate is invalid, or an address is already in use.
     #[error(transparent)]
     Rejected(#[from] Rejection),
-    /// The data directory can't be used in its current state.
-    #[error("data directory {dir}: {why}")]
-    DataDir {
-        /// The directory.
-        dir: String,
-        /// The problem and its solution.
-        why: String,
-    },
-    /// The disk is locked: the cluster's unlock key is needed.
-    #[error(
-        "data directory {dir} is locked{}; set RAFT_KV_UNLOCK_KEY to the unlock key",
-        if *.wrong { ", and the given unlock key is wrong" } else { "" }
-    )]
-    Locked {
-        /// The directory.
-        dir: String,
-        /// Whether a key was given that is not the unlock key.
-        wrong: bool,
-    },
-    /// The disk failed, or its content is damaged.
+    /// The data directory cannot be used in its current state. Invalid settings and disk failures
+    /// are reported as [`Rejected`](Self::Rejected) and [`Storage`](Self::Storage) instead.
+    #[error(transparent)]
+    DataDir(DataDirError),
+    /// The disk failed, or the data on it is damaged.
     #[error(transparent)]
     Storage(#[from] StorageFailure),
-    /// The cluster did not accept the node, or the address can't be used.
+    /// The cluster could not be reached, or could not add the member at the moment.
     #[error(transparent)]
     Cluster(Error),
-    /// The data from which the member was to be restored or converted is damaged, or cannot be
-    /// downloaded.
-    #[error(transparent)]
-    Backup(BackupError),
 }
 
 impl StartError {
     pub(crate) fn data_dir(dir: &Path, why: impl Into<String>) -> Self {
-        Self::DataDir { dir: dir.display().to_string(), why: why.into() }
+        Self::DataDir(DataDirError::unusable(dir, why))
     }
 }
 
-impl From<BackupError> for StartError {
-    fn from(error: BackupError) -> Self {
+impl From<DataDirError> for StartError {
+    fn from(error: DataDirError) -> Self {
         match error {
-            BackupError::Rejected(rejection) => Self::Rejected(rejection),
-            BackupError::Storage(failure) => Self::Storage(failure),
-            BackupError::Cluster(error) => Self::Cluster(error),
-            BackupError::Damaged(_) | BackupError::ObjectStorage { .. } => Self::Backup(error),
+            DataDirError::Rejected(rejection) => Self::Rejected(rejection),
+            DataDirError::Storage(failure) => Self::Storage(failure),
+            other => Self::DataDir(other),
         }
     }
 }

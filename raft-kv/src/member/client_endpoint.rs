@@ -4,6 +4,7 @@ use std::net::{SocketAddr, TcpListener};
 
 use raft_kv_formats::node_config::{NodeConfig, check_client_url};
 use raft_kv_net::{bind_error, bind_tcp};
+use raft_kv_types::advice::Advice;
 use raft_kv_types::error::Rejection;
 
 use super::config::{Config, Overrides};
@@ -26,7 +27,7 @@ impl ClientEndpoint {
         Self::bind(config.client_addr, config.advertise_client_addr.as_deref(), addr)
             .or_else(|busy| {
                 if DataDir::holds_member(&config.data_dir) {
-                    DataDir::open(&config.data_dir, true)?.ensure_vacant()?;
+                    DataDir::open_vacant(&config.data_dir)?;
                 }
                 Err(busy)
             })?
@@ -106,7 +107,7 @@ impl ClientEndpoint {
 }
 
 fn client_listen_error(addr: SocketAddr, error: &std::io::Error) -> StartError {
-    bind_error(format!("--etcd-addr {addr}"), error).into()
+    bind_error(format!("{} {addr}", Advice::ClientAddr), error).into()
 }
 
 #[cfg(test)]

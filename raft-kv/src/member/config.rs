@@ -209,8 +209,6 @@ pub struct Tuning {
     /// How long a member with a cluster token or peers listens for members of an existing cluster
     /// before it serves a new one.
     pub listen_before_create: Duration,
-    /// The name that error messages use for the setting that lists the members.
-    pub list_option: &'static str,
     /// How long the token of a login stays valid at this member without being used; at least
     /// [`limits::MIN_AUTH_TOKEN_TTL`]. Not stored: set it at each start.
     pub auth_token_ttl: Duration,
@@ -237,7 +235,6 @@ setters!(Tuning {
     max_lag: impl Into<Option<Duration>>,
     election_timeout: Duration,
     listen_before_create: Duration,
-    list_option: &'static str,
     auth_token_ttl: Duration,
     retention: impl Into<Option<Retention>>,
     quota: impl Into<Option<u64>>,
@@ -306,7 +303,6 @@ impl Default for Tuning {
             max_lag: None,
             election_timeout: limits::ELECTION_TIMEOUT,
             listen_before_create: limits::LISTEN_BEFORE_CREATE,
-            list_option: "--join",
             auth_token_ttl: limits::AUTH_TOKEN_TTL,
             retention: None,
             quota: None,
@@ -432,14 +428,14 @@ impl Readmission {
         Self(TokenSource::Text(SecretString(token.into())))
     }
 
-    /// Like [`new`](Self::new), with the token in the first line of a regular file. The file is read
-    /// whenever the token is needed, so it can be created or replaced while the member runs.
+    /// Like [`new`](Self::new), with the token in the first line of a regular file. The file is
+    /// read whenever the token is needed, so it can be created or replaced while the member runs.
     pub fn from_file(file: impl Into<PathBuf>) -> Self {
         Self(TokenSource::File(file.into()))
     }
 
-    /// The current token, or `None` if its file cannot be read. Operators often delete the file once
-    /// the member has joined.
+    /// The current token, or `None` if its file cannot be read. Operators often delete the file
+    /// once the member has joined.
     pub(crate) fn token(&self) -> Option<SecretString> {
         match &self.0 {
             TokenSource::Text(token) => Some(token.clone()),
@@ -455,7 +451,7 @@ impl Readmission {
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub enum UnlockMode {
-    /// It fails with [`StartError::Locked`].
+    /// It fails with [`DataDirError::Locked`](crate::DataDirError::Locked).
     #[default]
     Fail,
     /// It uses this key.

@@ -9,19 +9,21 @@ use raft_kv_consensus::log::LogSummary;
 use raft_kv_formats::node_config::{NODE_FILE, NodeConfig};
 use raft_kv_pki::{Credentials, Identity, UnlockKey};
 use raft_kv_rocks::check::{StateSummary, check_log, check_state};
+use raft_kv_types::advice::Advice;
 use raft_kv_types::error::StorageFailure;
 
-use super::{damage, replace_directory};
-use crate::error::StartError;
+use super::{damage, old_epochs};
+use crate::error::DataDirError;
 use crate::member::disk::data_dir::{
-    DAMAGE_FILE, DAMAGED_FOLDER, DataDir, ETCD_GUARD_FILE, FIRST_MINUTE_FILE, MEMBERS_FILE,
-    RECOVERED_FOLDER, SECOND_CLUSTER_FILE, UNLOCK_SOCKET, is_unfinished,
+    DAMAGE_FILE, DAMAGED_FOLDER, DataDir, FIRST_MINUTE_FILE, SECOND_CLUSTER_FILE, UNLOCK_SOCKET,
 };
+use crate::member::disk::etcd_guard::{ETCD_DIR, MEMBERS_FILE};
 use crate::member::disk::keyring_file::KEYRING_FILE;
 use crate::member::disk::keystore::Keystore;
 use crate::member::disk::local_socket::MONITORING_SOCKET;
 use crate::member::disk::metadata_copies;
 use crate::member::disk::metadata_copies::COPIES_FILE;
+use crate::member::disk::staging::{COMMITTED_DIR, is_installing, is_staging_dir};
 use crate::runtime::AUDITED_FILE;
 
 /// Expected names in a data directory.
@@ -30,7 +32,7 @@ const KNOWN_NAMES: [&str; 14] = [
     MEMBERS_FILE,
     FIRST_MINUTE_FILE,
     SECOND_CLUSTER_FILE,
-    ETCD_GUARD_FILE,
+    ETCD_DIR,
     "cert",
     "log",
     "state",
@@ -41,13 +43,14 @@ const KNOWN_NAMES: [&str; 14] = [
     MONITORING_SOCKET,
     UNLOCK_SOCKET,
 ];
-/// The message for a recovery that was interrupted.
-const INTERRUPTED_RECOVERY: &str = "a recovery was interrupted, and the member can't start until \
-                                    it is completed; run `raft-kv recover --data-dir DIR --yes`";
+/// The message for a directory in which a new member was committed, but not completely installed.
+const INTERRUPTED_INSTALLATION: &str = "the process was interrupted while it moved a new member's files into place; the next start \
+     moves the rest";
 const TEMPORARY_FOLDERS: [&str; 3] = ["checkpoints", "incoming", "copies"];
 
 /// The result of [`check_data_dir`].
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
 pub struct CheckReport {
     /// All problems, the most severe first.
     pub problems: Vec<Problem>,
@@ -76,7 +79,7 @@ impl CheckReport {
 /// protected by autolock is checked only if the `unlock` key is given.
 ///
 /// ```no_run
-/// # fn example() -> Result<(), raft_kv::StartError> {
+/// # fn example() -> Result<(), raft_kv::DataDirError> {
 /// let report = raft_kv::repair::check_data_dir("data/manager-1".as_ref(), None)?;
 /// for problem in &report.problems {
 ///     println!("{problem}");
@@ -86,25 +89,23 @@ impl CheckReport {
 /// ```
 ///
 /// # Errors
-/// [`StartError::DataDir`] if the directory contains no member, is in use or is unreadable. Damage
+/// [`DataDirError`] if the directory contains no member, is in use or is unreadable. Damage
 /// is not an error; it is listed in the report.
 pub fn check_data_dir(
     data_dir: &Path,
     unlock: Option<&UnlockKey>,
-) -> Result<CheckReport, StartError> {
+) -> Result<CheckReport, DataDirError> {
     let dir = DataDir::inspect(data_dir)?;
     let mut report = CheckReport::default();
     check_names(data_dir, &mut report);
 
-    if is_unfinished(data_dir) {
-        // Some files have already been replaced and others have not, so neither the old nor the new
-        // member is complete.
-        report.problems.push(Problem::spare(
-            &data_dir.join(RECOVERED_FOLDER),
-            None,
-            INTERRUPTED_RECOVERY,
-        ));
-        report.unseen.push(format!("content of {}: {INTERRUPTED_RECOVERY}", data_dir.display()));
+    if is_installing(data_dir) {
+        // Some files have already been replaced and others have not, so they do not match.
+        let committed = data_dir.join(COMMITTED_DIR);
+        report.problems.push(Problem::spare(&committed, None, INTERRUPTED_INSTALLATION));
+        report
+            .unseen
+            .push(format!("content of {}: {INTERRUPTED_INSTALLATION}", data_dir.display()));
         return Ok(report);
     }
 
@@ -162,10 +163,10 @@ pub fn check_data_dir(
 }
 
 /// Returns the text of an error without the directory, which the report names anyway.
-fn error_text(error: StartError) -> String {
+fn error_text(error: DataDirError) -> String {
     match error {
-        StartError::DataDir { why, .. } => why,
-        StartError::Storage(StorageFailure { why, .. }) => why,
+        DataDirError::Unusable { why, .. } | DataDirError::Inaccessible { why, .. } => why,
+        DataDirError::Storage(StorageFailure { why, .. }) => why,
         other => other.to_string(),
     }
 }
@@ -199,15 +200,16 @@ fn check_names(dir: &Path, report: &mut CheckReport) {
                     recorded.unwrap_or_default()
                 ),
             );
-        } else if let Some(epoch) = replace_directory::epoch_of(name) {
+        } else if let Some(epoch) = old_epochs::epoch_of(name) {
             let what = format!(
                 "data of epoch {epoch}, replaced by a recovery; remove it when it is no longer \
                  needed"
             );
             report.problems.push(Problem::note(&path, what));
-        } else if name == replace_directory::BUILDING || name == RECOVERED_FOLDER {
-            let what = "left over from a recovery and not used; the next recovery removes it";
-            if !is_unfinished(dir) {
+        } else if is_staging_dir(name) {
+            if name != COMMITTED_DIR {
+                let what =
+                    "left over from an interrupted operation and not used; it can be removed";
                 report.problems.push(Problem::note(&path, what));
             }
         } else if !KNOWN_NAMES.contains(&name) {
@@ -267,11 +269,11 @@ fn check_secrets(
                 report.problems.push(problem);
             }
         }
-        Err(StartError::Locked { wrong, .. }) => {
+        Err(DataDirError::Locked { wrong, .. }) => {
             let why = if wrong {
                 "the unlock key is wrong"
             } else {
-                "it is locked; set RAFT_KV_UNLOCK_KEY"
+                &format!("it is locked; set {}", Advice::UnlockKey)
             };
             report.unseen.push(format!("content of {}: {why}", dir.join(KEYRING_FILE).display()));
         }
@@ -381,21 +383,10 @@ mod tests {
         check("epoch-7-2", Some((Severity::Note, "epoch 7")));
         check("epoch-7-1", Some((Severity::Note, "unknown or left-over")));
         check("epoch-x", Some((Severity::Note, "unknown or left-over")));
-        check("recovering", Some((Severity::Note, "left over from a recovery")));
-        check("recovered", Some((Severity::Note, "left over from a recovery")));
+        check("staging.recover", Some((Severity::Note, "left over from an interrupted")));
+        check("staging.complete", None);
         check("damaged", Some((Severity::Note, "replaced")));
         check("damage", Some((Severity::Damage, "its end is missing")));
         check("notes.txt", Some((Severity::Note, "unknown or left-over")));
-    }
-
-    #[test]
-    fn interrupted_recovery_is_no_left_over() {
-        let dir = tempfile::tempdir().unwrap();
-        fs::create_dir(dir.path().join("recovered")).unwrap();
-        fs::write(dir.path().join("recovered/report"), "").unwrap();
-        let mut report = CheckReport::default();
-        check_names(dir.path(), &mut report);
-        assert_eq!(report.problems, Vec::new(), "an incomplete recovery is not a left-over file");
-        assert!(is_unfinished(dir.path()));
     }
 }

@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use raft_kv_consensus::check::{Problem, Severity};
 use raft_kv_pki::write_private;
 use raft_kv_rocks::check::{check_files, check_log, locate};
+use raft_kv_types::advice::Advice;
 use raft_kv_types::backoff::Backoff;
 use raft_kv_types::error::{Error, Rejection, StorageFailure};
 
@@ -95,9 +96,12 @@ pub(crate) fn log_damage(dir: &DataDir, damage: &StorageFailure) {
 
 /// Returns the error for a damaged member that has no other member to get the data from.
 pub(crate) fn no_other_member(damage: StorageFailure) -> StartError {
-    let next = "nothing was changed, because this member knows no other member to repair itself \
-                from; restore a backup into a new data directory, or replace the files that \
-                `raft-kv check --data-dir DIR` lists and delete the file `damage` in DIR";
+    let next = format!(
+        "nothing was changed, because this member knows no other member to repair itself from; \
+         restore a backup into a new data directory, or replace the files that {} lists and \
+         delete the file `damage` in DIR",
+        Advice::Check
+    );
     StartError::Storage(damage.with_advice(next))
 }
 

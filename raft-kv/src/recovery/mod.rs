@@ -4,6 +4,6 @@
 pub(crate) mod check;
 pub(crate) mod damage;
 pub(crate) mod new_epoch;
-pub(crate) mod replace_directory;
+pub(crate) mod old_epochs;
 pub(crate) mod report;
 pub(crate) mod scrub;

@@ -1,14 +1,11 @@
 //! Recovery from permanent quorum loss: one surviving member continues alone, as a new epoch of the
 //! cluster.
 //!
-//! A recovery works on the data directory of a stopped member. It builds the new epoch's directory
-//! next to the old content, commits to it with a single rename, and then moves the old content to a
-//! separate directory.
+//! A recovery works on the data directory of a stopped member. It builds the new epoch's member in
+//! a staging directory, and keeps the old member's files in a subdirectory.
 //!
 //! The member receives a new Raft ID, so that no ID belongs to both epochs. As a result, messages,
-//! votes and acknowledgements from one epoch cannot be mistaken for the other epoch's. The old
-//! content must not change before the rename, and at no point may a member be able to start from a
-//! mixture of old and new content.
+//! votes and acknowledgements from one epoch cannot be mistaken for the other epoch's.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -23,18 +20,18 @@ use raft_kv_rocks::check::verify_state;
 use raft_kv_rocks::checkpoint;
 use raft_kv_rocks::state::StateDb;
 use raft_kv_store::{NewEpoch, StateMachine, StateStore, StateView, read};
+use raft_kv_types::advice::Advice;
 use raft_kv_types::error::{Error, Rejection, StorageFailure};
 use raft_kv_types::{
     CommittedPayload, ConfChange, ConfState, Member, MemberRecord, MemberRole, NodeId, Revision,
     SnapshotMeta,
 };
 
-use super::replace_directory;
-use super::replace_directory::StepHook;
+use super::old_epochs;
 use super::report::{RecoverOptions, RecoverStatus, Recovery};
 use crate::ca::external_signer::Signer;
 use crate::ca::issue::{LeafSigner, roots_of};
-use crate::error::StartError;
+use crate::error::DataDirError;
 use crate::limits::MAX_RAISED_REVISION;
 use crate::member::config::log_options;
 use crate::member::context::random;
@@ -42,22 +39,19 @@ use crate::member::disk::data_dir::{DataDir, create_log, log_files, write_config
 use crate::member::disk::files::{failed, make_folder};
 use crate::member::disk::keyring_file::KEYRING_FILE;
 use crate::member::disk::keystore::Keystore;
+use crate::member::disk::staging::{Staging, StagingPurpose};
 use crate::member::network::addresses::client_url;
 use crate::member::numbering::{unused_revision, unused_term};
 
-/// Reports what [`recover_from_quorum_loss`] would do. Changes nothing.
+/// Reports what [`recover_from_quorum_loss`] would do, without starting a recovery.
 ///
 /// # Errors
-/// [`StartError`] if the directory contains no member, or is in use, locked or damaged.
+/// [`DataDirError`] if the directory contains no member, or is in use, locked or damaged.
 pub fn survey_recovery(
     data_dir: &Path,
     options: &RecoverOptions,
-) -> Result<RecoverStatus, StartError> {
-    let dir = DataDir::open_for_recovery(data_dir)?;
-    if let Some(unfinished) = replace_directory::unfinished(&dir)? {
-        return Ok(RecoverStatus::Unfinished(unfinished));
-    }
-
+) -> Result<RecoverStatus, DataDirError> {
+    let dir = DataDir::open(data_dir)?;
     reject_damaged_state(&dir)?;
     let summary = checkpoint::inspect(&dir.join("state"), read_summary)?;
     let member = StoppedMember::look(&dir, summary, options)?;
@@ -81,12 +75,12 @@ pub fn survey_recovery(
     Ok(RecoverStatus::Possible(recovery))
 }
 
-/// Creates a new epoch of the cluster with only the member in `data_dir`, or completes an
-/// interrupted recovery. The certificates of the other members are revoked; those of clients and
+/// Creates a new epoch of the cluster with only the member in `data_dir`.
+/// The certificates of the other members are revoked; those of clients and
 /// workers stay valid.
 ///
 /// ```no_run
-/// # async fn example() -> Result<(), raft_kv::StartError> {
+/// # async fn example() -> Result<(), raft_kv::DataDirError> {
 /// use std::path::Path;
 ///
 /// use raft_kv::repair::{RecoverOptions, RecoverStatus, recover_from_quorum_loss, survey_recovery};
@@ -103,25 +97,13 @@ pub fn survey_recovery(
 /// # Errors
 /// The same as for [`survey_recovery`]. It also fails if no certificate can be issued, because the
 /// external signer fails or the root key is encrypted with a data key that this member does not
-/// have. After an error, either the directory is unchanged or another call completes the recovery.
+/// have. After an error or a crash, the directory contains either the unchanged old member or the
+/// complete new member.
 pub async fn recover_from_quorum_loss(
     data_dir: &Path,
     options: &RecoverOptions,
-) -> Result<RecoverStatus, StartError> {
-    recover_in_steps(data_dir, options, &mut |_| Ok(())).await
-}
-
-async fn recover_in_steps(
-    data_dir: &Path,
-    options: &RecoverOptions,
-    step: &mut StepHook<'_>,
-) -> Result<RecoverStatus, StartError> {
-    let dir = DataDir::open_for_recovery(data_dir)?;
-    if let Some(unfinished) = replace_directory::unfinished(&dir)? {
-        replace_directory::finish(&dir, &unfinished, step)?;
-        return Ok(RecoverStatus::Done(unfinished));
-    }
-
+) -> Result<RecoverStatus, DataDirError> {
+    let dir = DataDir::open(data_dir)?;
     reject_damaged_state(&dir)?;
     let path = dir.join("state");
     let state = match path.exists() {
@@ -134,10 +116,10 @@ async fn recover_in_steps(
         return Ok(RecoverStatus::Alone(member.recovery));
     };
 
-    let recovery = build(&dir, member, state, options, step).await?;
-    replace_directory::decide(&dir, &recovery)?;
-    step("decided")?;
-    replace_directory::finish(&dir, &recovery, step)?;
+    let staging = Staging::begin(dir.path(), StagingPurpose::Recover)?;
+    let recovery = build(&dir, staging.path(), member, state, options).await?;
+    staging.set_old_member_aside(&recovery.set_aside)?;
+    staging.install()?;
     Ok(RecoverStatus::Done(recovery))
 }
 
@@ -191,11 +173,11 @@ impl StoppedMember {
         dir: &DataDir,
         summary: Option<Result<Option<StateSummary>, StorageFailure>>,
         options: &RecoverOptions,
-    ) -> Result<Self, StartError> {
+    ) -> Result<Self, DataDirError> {
         let node_config = dir.read_config()?;
         let keystore = Keystore::open(dir.path(), options.unlock.as_ref())?;
 
-        let unusable = |why: &str| StartError::data_dir(dir.path(), why);
+        let unusable = |why: &str| DataDirError::unusable(dir.path(), why);
         let Some(StateSummary {
             applied: state,
             members,
@@ -253,9 +235,12 @@ fn look_at_log(
     node_config: &NodeConfig,
     state: &SnapshotMeta,
     options: &RecoverOptions,
-) -> Result<LogInspection<FolderFiles>, StartError> {
-    const NEXT: &str = "recover another member, or restore a backup; if neither is possible, \
-                        --without-log continues with the state alone";
+) -> Result<LogInspection<FolderFiles>, DataDirError> {
+    let advice = format!(
+        "recover another member, or restore a backup; if neither is possible, {} continues with \
+         the state alone",
+        Advice::WithoutLog
+    );
     let path = dir.join("log");
     let file = path.display().to_string();
     let identity = log::LogIdentity { cluster: node_config.cluster, node: node_config.node };
@@ -280,7 +265,7 @@ fn look_at_log(
             Err(Rejection::invalid("without-log", why).into())
         }
         Err(_) if options.without_log => Ok(LogInspection::given_up(state)),
-        complete => Ok(complete.map_err(|failed| failed.with_advice(NEXT))?),
+        complete => Ok(complete.map_err(|failed| failed.with_advice(advice))?),
     }
 }
 
@@ -322,21 +307,17 @@ fn follow(
     Ok((conf, members))
 }
 
-/// Builds the new epoch's directory next to the old content.
+/// Writes the new epoch's member to the directory `fresh`.
 async fn build(
     dir: &DataDir,
+    fresh: &Path,
     found: StoppedMember,
     old: StateDb,
     options: &RecoverOptions,
-    step: &mut StepHook<'_>,
-) -> Result<Recovery, StartError> {
-    let fresh = replace_directory::begin(dir)?;
-    step("begun")?;
-
+) -> Result<Recovery, DataDirError> {
     let state_dir = fresh.join("state");
     old.copy_to(&state_dir)?;
     drop(old);
-    step("copied")?;
 
     let state = StateDb::open(&state_dir, options.tuning.memory.state_options())?;
     let mut machine = StateMachine::open(state.clone())?.expect("the state was looked at");
@@ -344,10 +325,8 @@ async fn build(
     if !found.keystore.keyring().holds(state.view(read::sealing)?.active) {
         let why = "this member has not received the newest data key; recover another member, or \
                    restore a backup";
-        return Err(StartError::data_dir(dir.path(), why));
+        return Err(DataDirError::unusable(dir.path(), why));
     }
-
-    step("carried out")?;
 
     let me = MemberRecord {
         id: NodeId(random()),
@@ -370,13 +349,11 @@ async fn build(
         None => machine.begin_epoch(&epoch).map(|_| None)?,
     };
     let boundary = machine.applied();
-    step("new epoch")?;
 
     let closed_fences = state.view(read::fence_count)?;
     drop((machine, state));
 
-    write_member(dir, &fresh, &found, (&credentials, &me), boundary, options)?;
-    step("written")?;
+    write_member(dir, fresh, &found, (&credentials, &me), boundary, options)?;
 
     Ok(Recovery {
         new_id: me.id,
@@ -384,7 +361,7 @@ async fn build(
         new_revision: revision,
         closed_fences,
         purged,
-        set_aside: replace_directory::free_name(dir, found.recovery.epoch),
+        set_aside: old_epochs::free_name(dir, found.recovery.epoch),
         ..found.recovery
     })
 }
@@ -408,9 +385,12 @@ fn raised(kept: Revision, options: &RecoverOptions) -> Result<Revision, Rejectio
 fn external_signer(
     is_needed: bool,
     options: &RecoverOptions,
-) -> Result<Option<Signer>, StartError> {
+) -> Result<Option<Signer>, DataDirError> {
     if is_needed && options.external_signer.is_none() {
-        let why = "the cluster's signing key is external; give the signer with --external-signer";
+        let why = format!(
+            "the cluster's signing key is external; give the signer with {}",
+            Advice::ExternalSigner
+        );
         return Err(Rejection::invalid("external signer", why).into());
     }
     Ok(options.external_signer.as_ref().map(Signer::new).transpose()?)
@@ -422,7 +402,7 @@ async fn certify(
     state: &StateDb,
     me: &MemberRecord,
     options: &RecoverOptions,
-) -> Result<(Credentials, raft_kv_types::CertifiedNode), StartError> {
+) -> Result<(Credentials, raft_kv_types::CertifiedNode), DataDirError> {
     let trusted = state.view(read::trusted)?;
     let authority = trusted.issuing_root();
     let signer = external_signer(authority.key.is_none(), options)?;
@@ -455,8 +435,7 @@ async fn certify(
     Ok((credentials, node))
 }
 
-/// Writes all of the new member's files except the state. The `node` file is written last, because
-/// it marks the member as complete.
+/// Writes all of the new member's files except the state.
 fn write_member(
     dir: &DataDir,
     fresh: &Path,
@@ -464,7 +443,7 @@ fn write_member(
     (credentials, me): (&Credentials, &MemberRecord),
     boundary: SnapshotMeta,
     options: &RecoverOptions,
-) -> Result<(), StartError> {
+) -> Result<(), DataDirError> {
     let old = dir.join(KEYRING_FILE);
     let keyring = std::fs::read(&old).map_err(failed(&old, "reading it"))?;
     write_private(&fresh.join(KEYRING_FILE), &keyring)?;

@@ -3,7 +3,6 @@
 use raft_kv_pki::UnlockKey;
 use raft_kv_types::{
     ClusterId, Index, Member, MemberRole, NodeId, Purge, PurgeReport, Revision, Term, setters,
-    wire_struct,
 };
 
 use crate::member::config::{ExternalSigner, Tuning};
@@ -89,27 +88,6 @@ pub struct Recovery {
     /// by the state alone without the log.
     pub purged: Option<PurgeReport>,
 }
-wire_struct!(Recovery {
-    cluster,
-    name,
-    addr,
-    old_id,
-    new_id,
-    role,
-    epoch,
-    others,
-    without_log,
-    last_term,
-    last_index,
-    committed,
-    applied,
-    revision,
-    kept_revision,
-    new_revision,
-    closed_fences,
-    set_aside,
-    purged
-});
 
 impl Recovery {
     /// The number of entries on this member's disk that are not known to be committed. They are
@@ -126,8 +104,6 @@ pub enum RecoverStatus {
     Possible(Recovery),
     /// This member forms a quorum on its own and can start normally. Nothing was changed.
     Alone(Recovery),
-    /// An earlier recovery was interrupted. Another call completes it.
-    Unfinished(Recovery),
     /// The new epoch was created, and the member can start.
     Done(Recovery),
 }

@@ -20,7 +20,7 @@ use tokio::sync::watch;
 
 use super::context::Service;
 use super::exit_guard::ExitGuard;
-use crate::error::StartError;
+use crate::error::DataDirError;
 use crate::member::config::Tuning;
 use crate::member::disk::data_dir::{DataDir, read_config_from};
 use crate::member::disk::keystore::Keystore;
@@ -76,7 +76,7 @@ impl Node {
 
     /// The socket for the etcd API, bound before the node started. The first call returns it, later
     /// calls return `None`. `ClientListener` of the crate `raft-kv-server` serves the API on it.
-    #[doc(hidden)]
+    #[cfg(any(test, feature = "serving"))]
     pub fn client_listener(&self) -> Option<TcpListener> {
         self.client_listener.lock().take()
     }
@@ -142,14 +142,14 @@ impl Node {
     /// again. Returns false if it has stopped for another reason.
     ///
     /// # Errors
-    /// [`StartError`]: the directory can't be emptied.
-    pub async fn leave_lost_cluster(self) -> Result<bool, StartError> {
+    /// [`DataDirError`]: the directory can't be emptied.
+    pub async fn leave_lost_cluster(self) -> Result<bool, DataDirError> {
         if !self.service.member.has_lost_cluster.load(Ordering::Acquire) {
             return Ok(false);
         }
         let path = self.data_dir().to_path_buf();
         let _ = self.shutdown().await;
-        let dir = DataDir::open(&path, false)?;
+        let dir = DataDir::open(&path)?;
         let state = StateDb::open(&dir.join("state"), Tuning::default().memory.state_options())?;
         // Data may have arrived just before the end. Then it must be kept.
         let has_data = state.view(raft_kv_store::read::holds_state)?;
@@ -217,28 +217,28 @@ impl std::fmt::Debug for Node {
 /// The name and the addresses that the member in `data_dir` remembers.
 ///
 /// # Errors
-/// [`StartError`]: the directory holds no member or can't be read.
-pub fn stored_config(data_dir: &Path) -> Result<NodeConfig, StartError> {
-    read_config_from(data_dir).map_err(|why| StartError::data_dir(data_dir, why))
+/// [`DataDirError`]: the directory holds no member or can't be read.
+pub fn stored_config(data_dir: &Path) -> Result<NodeConfig, DataDirError> {
+    read_config_from(data_dir)
 }
 
 /// The credentials of a member on this machine, and the address at which processes on this machine
 /// reach it, from its data directory.
 ///
 /// # Errors
-/// [`StartError`]: the directory holds no member or can't be read.
-pub fn credentials_of(data_dir: &Path) -> Result<(Credentials, String), StartError> {
+/// [`DataDirError`]: the directory holds no member or can't be read.
+pub fn credentials_of(data_dir: &Path) -> Result<(Credentials, String), DataDirError> {
     credentials_unlocked(data_dir, None)
 }
 
 /// Like [`credentials_of`], for a member whose disk may be locked.
 ///
 /// # Errors
-/// Those of [`credentials_of`], and [`StartError::Locked`] without the correct unlock key.
+/// Those of [`credentials_of`], and [`DataDirError::Locked`] without the correct unlock key.
 pub fn credentials_unlocked(
     data_dir: &Path,
     unlock: Option<&UnlockKey>,
-) -> Result<(Credentials, String), StartError> {
+) -> Result<(Credentials, String), DataDirError> {
     let node_config = stored_config(data_dir)?;
     let credentials = Keystore::open(data_dir, unlock)?.load()?;
     Ok((credentials, node_config.local_addr().to_string()))

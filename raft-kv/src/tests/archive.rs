@@ -13,13 +13,14 @@ use tokio::time::timeout;
 use super::backup::{all, replayed, writer};
 use super::support::{cluster, config, connect, end, eventually, issued, open, until};
 use crate::auth::AuthChange;
+use crate::backups::RestoreError;
 use crate::backups::{
     ArchiveEvent, ArchivePlan, BackupKey, FullReason, RestorePlan, RestoreTo, RestoredCluster,
     restore_backup, verify_archive,
 };
 use crate::certificates::{IssuedFor, NewRotation};
 use crate::error::BackupError;
-use crate::{Client, Credentials, Node, Revision, StartError};
+use crate::{Client, Credentials, Node, Revision};
 
 /// Timeout for each step.
 const DEADLINE: Duration = Duration::from_secs(60);
@@ -125,7 +126,7 @@ async fn restored(
     folder: &Path,
     to: RestoreTo,
     key: Option<&BackupKey>,
-) -> Result<(RestoredCluster, PathBuf), StartError> {
+) -> Result<(RestoredCluster, PathBuf), RestoreError> {
     let place = config(dir, name);
     let plan = RestorePlan::default().key(key.cloned()).to(to);
     Ok((restore_backup(place.clone(), folder, &plan).await?, place.data_dir))

@@ -357,7 +357,7 @@ async fn a_locked_cluster_stays_locked_and_users_keep_their_passwords() {
         assert_eq!((restored.locked, restored.kept_root), (key.is_some(), key.is_some()));
         if key.is_some() {
             let locked = Node::open(&place.data_dir, Overrides::default(), tuning()).await;
-            assert!(matches!(locked, Err(StartError::Locked { .. })));
+            assert!(matches!(locked, Err(StartError::DataDir(crate::DataDirError::Locked { .. }))));
         }
         let overrides = Overrides::default().unlocking(UnlockMode::Key(unlock.clone()));
         let node = Node::open(&place.data_dir, overrides, tuning()).await.unwrap();

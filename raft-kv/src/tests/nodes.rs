@@ -281,7 +281,7 @@ async fn new_member_with_a_future_certificate_gets_another_one_with_its_token() 
         pki::issue(&root, &subject, &key.public(), ahead, pki::LEAF_VALIDITY, &mut rand::rng());
     let joined = Joined { chain: vec![leaf.unwrap().into()], ..joined };
     let settings = new.node_config(joined.cluster, joined.node);
-    store_joined_member(&new.dir, &tuning(), &key, joined, settings).unwrap();
+    store_joined_member(&new.staging, &tuning(), &key, joined, settings).unwrap();
     drop(new);
     end([alpha]).await;
 
@@ -592,7 +592,8 @@ async fn workers_learn_nothing_about_managers() {
     }
     assert!(voters(&nodes[0].client()).await == 3, "a worker has changed the membership");
 
-    // The watch that the client port serves: behind a relay, without a leader, and after a shutdown.
+    // The watch that the client port serves: behind a relay, without a leader, and after a
+    // shutdown.
     let local = nodes[0].local();
     let key = pki::key_digest_of(&worker.chain[0]).unwrap();
     let certificate = ClientCertificate::new(worker.identity().unwrap(), key);
@@ -702,10 +703,10 @@ async fn open_watch_keeps_the_data_directory_locked() {
     let watch = node.client().watch(WatchRequest::new(KeyRange::all())).await.unwrap();
     let place = dir.path().join("manager-alpha");
     drop(node);
-    let busy = DataDir::open(&place, false).unwrap_err().to_string();
+    let busy = DataDir::open(&place).unwrap_err().to_string();
     assert!(busy.contains("another process uses it"), "{busy}");
     drop(watch);
-    eventually("the directory is free", async || DataDir::open(&place, false).ok()).await;
+    eventually("the directory is free", async || DataDir::open(&place).ok()).await;
     open(&place).await.shutdown().await.unwrap();
 }
 
@@ -728,7 +729,7 @@ fn a_dropped_member_leaves_no_open_database() {
                 });
             }
         });
-        let taken = DataDir::open(&dir.path().join(name), false);
+        let taken = DataDir::open(&dir.path().join(name));
         assert!(taken.is_ok(), "{taken:?}");
     }
 }
@@ -745,7 +746,7 @@ async fn shutdown_releases_the_data_directory() {
         node.shutdown().await.unwrap();
         let asked = client.get("key").await;
         assert!(matches!(asked, Err(Error::NotDone(NotDone::ShuttingDown))), "{asked:?}");
-        let taken = DataDir::open(&place, false);
+        let taken = DataDir::open(&place);
         assert!(taken.is_ok(), "{taken:?}");
         drop(taken);
         node = open(&place).await;

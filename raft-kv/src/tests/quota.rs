@@ -9,11 +9,13 @@ use super::support::{
     cluster, cluster_of, committed, config, end, eventually, free_space, put, retried, shut_down,
     tuning, until, value,
 };
+use crate::backups::BackupError;
 use crate::config::{FreeSpace, Overrides};
 use crate::history::{NewPoint, UndoRequest};
 use crate::kv::IdempotencyKey;
 use crate::orchestration::KeyValueStore;
 use crate::quota::{AlarmKind, AlarmRequest, Usage};
+use crate::serving::migration::{Export, ExportedValues, SendBlock, StateRecord};
 use crate::{
     Client, Config, DeleteRequest, Error, Node, NotDone, PutRequest, Rejection, Txn, TxnOp,
 };
@@ -243,6 +245,14 @@ async fn the_leader_clears_the_alarm_of_a_stopped_member() {
     shut_down([third, second, first]).await;
 }
 
+/// Encodes an export as the values of its keys, in many small blocks.
+fn send_values(export: &Export, send: SendBlock<Vec<u8>>) -> Result<(), BackupError> {
+    export.for_each_record(ExportedValues::Real, |record| match record {
+        StateRecord::Put(kv) => kv.value.chunks(32 * 1024).try_for_each(|part| send(part.to_vec())),
+        _ => Ok(()),
+    })
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn a_paused_member_sends_an_outdated_etcd_snapshot_only_without_a_quorum() {
@@ -263,11 +273,11 @@ async fn a_paused_member_sends_an_outdated_etcd_snapshot_only_without_a_quorum()
     let deleted = client.delete_with(DeleteRequest::key("k")).await.unwrap().0.revision;
 
     let member = c.local();
-    let snapshot = member.snapshot().await;
+    let snapshot = member.export(send_values).await;
     assert!(matches!(snapshot, Err(Error::NotDone(_))), "{snapshot:?}");
 
     end([a, b]).await;
-    let (header, _) = retried(async || member.snapshot().await).await;
+    let (header, _) = retried(async || member.export(send_values).await).await;
     assert!(header.revision < deleted);
     end([c]).await;
 }
@@ -283,7 +293,7 @@ async fn a_stalled_download_is_cancelled_if_it_holds_old_files_on_a_low_disk() {
     for key in ["k/1", "k/2", "k/3", "k/4"] {
         client.put(key, vec![7; 1 << 20]).await.unwrap();
     }
-    let (_, mut snapshot) = nodes[0].local().snapshot().await.unwrap();
+    let (_, mut snapshot) = nodes[0].local().export(send_values).await.unwrap();
 
     let deleted = client.delete_with(DeleteRequest::prefix("k/")).await.unwrap().0.revision;
     client.compact(deleted, true).await.unwrap();

@@ -120,7 +120,7 @@ pub fn manifest(path: &str, text: &str) -> Vec<Finding> {
         section = if line.starts_with('[') { line } else { section };
         let name = line.split([' ', '.']).next().and_then(|name| name.strip_prefix("raft-kv-"));
         if section != "[dev-dependencies]"
-            && name.is_some_and(|name| !["server", "grpc", "worker"].contains(&name))
+            && name.is_some_and(|name| !["server", "grpc", "worker", "migration"].contains(&name))
         {
             findings.push(Finding::new(
                 path,

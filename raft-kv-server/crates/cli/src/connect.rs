@@ -225,7 +225,12 @@ pub fn channel_to<'a>(
     let ConnectionPlan { identity, .. } = plan(args)?;
     let credentials = load_credentials(&identity)?;
     let urls: Vec<_> = urls.into_iter().filter(|url| !url.is_empty()).collect();
-    manager_channel(&urls, &credentials).map_err(Failure::rejected)
+    if urls.is_empty() {
+        return Err(Failure::rejected(
+            "no member serves gRPC: all of them run with --etcd-addr off",
+        ));
+    }
+    Ok(manager_channel(&urls, &credentials)?)
 }
 
 /// Connects once and uses the default timeouts if no timeout is given. Otherwise repeats `connect`
@@ -330,8 +335,8 @@ fn reloader(identity: ClientIdentity) -> impl Fn() -> Option<Credentials> {
     }
 }
 
-/// The addresses of the member in `data_dir` and of the other members that it knows. Its own address
-/// comes first, so the others are used only if it does not respond.
+/// The addresses of the member in `data_dir` and of the other members that it knows. Its own
+/// address comes first, so the others are used only if it does not respond.
 fn members_in(data_dir: &Path) -> Result<Vec<String>, Failure> {
     let node = raft_kv::config::stored_config(data_dir)?;
     Ok(node.others(&[node.local_addr().to_string()]))

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use raft_kv::auth::AuthRejection;
-use raft_kv::backups::BackupError;
+use raft_kv::backups::{BackupError, RestoreError};
 use raft_kv::repair::StorageFailure;
-use raft_kv::{Error, NotDone, Rejection, StartError, Unknown};
+use raft_kv::{DataDirError, Error, NotDone, Rejection, StartError, Unknown};
 use serde::Serialize;
 
 /// What a failure means for the caller. It determines the exit code and the `kind` in JSON.
@@ -171,9 +171,32 @@ impl From<StartError> for Failure {
             StartError::Rejected(rejection) => rejection.into(),
             StartError::Storage(failed) => failed.into(),
             StartError::Cluster(error) => error.into(),
-            StartError::Backup(error) => error.into(),
+            StartError::DataDir(error) => error.into(),
+            other => Self::rejected(format!("rejected: {other}")),
+        }
+    }
+}
+
+impl From<DataDirError> for Failure {
+    fn from(error: DataDirError) -> Self {
+        match error {
+            DataDirError::Rejected(rejection) => rejection.into(),
+            DataDirError::Storage(failure) => failure.into(),
             // Nothing was changed. The caller has to use another directory or another command.
-            wrong => Self::new(Kind::Rejected, format!("rejected: {wrong}")),
+            other => Self::rejected(format!("rejected: {other}")),
+        }
+    }
+}
+
+impl From<RestoreError> for Failure {
+    fn from(error: RestoreError) -> Self {
+        match error {
+            RestoreError::Rejected(rejection) => rejection.into(),
+            RestoreError::Backup(error) => error.into(),
+            RestoreError::DataDir(error) => error.into(),
+            RestoreError::Storage(failure) => failure.into(),
+            RestoreError::Unavailable(error) => error.into(),
+            other => Self::rejected(format!("rejected: {other}")),
         }
     }
 }
@@ -265,7 +288,7 @@ mod tests {
     fn startup_errors_are_distinguished() {
         let storage = StorageFailure::new("f", "w", "n");
         check(
-            StartError::DataDir { dir: "d".into(), why: "another process uses it".into() }.into(),
+            DataDirError::InUse { dir: "d".into() }.into(),
             1,
             "raft-kv: rejected: data directory d: another process uses it",
             r#"{"error":{"kind":"rejected","message":"rejected: data directory d: another process uses it","retry":false}}"#,

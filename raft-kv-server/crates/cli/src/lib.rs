@@ -27,6 +27,7 @@
 
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
+mod advice;
 mod args;
 mod bytes_arg;
 mod commands;
@@ -52,6 +53,8 @@ use std::process::ExitCode;
 
 /// Runs the command line of this process.
 pub fn main() -> ExitCode {
+    raft_kv::serving::Advice::use_names(advice::option_name);
+
     match etcd_command::options_in(std::env::args_os()) {
         Some(options) => etcd_command::main(&options),
         None => run::main(),

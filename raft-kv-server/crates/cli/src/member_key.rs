@@ -1,14 +1,14 @@
 //! The unlock key with which a command reads the certificate of the member on this machine.
 //!
-//! Most commands take the key from the environment. An archiver runs unattended, and storing the key
-//! for it would defeat autolock. It therefore asks the running member, which tells the key to the
-//! owner of its data directory, and keeps it in memory.
+//! Most commands take the key from the environment. An archiver runs unattended, and storing the
+//! key for it would defeat autolock. It therefore asks the running member, which tells the key to
+//! the owner of its data directory, and keeps it in memory.
 
 use std::path::Path;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use raft_kv::StartError;
+use raft_kv::DataDirError;
 use raft_kv::certificates::{UnlockKey, credentials_unlocked, running_unlock_key};
 use tokio::time::sleep;
 
@@ -18,7 +18,8 @@ use crate::secret::read_unlock_key;
 /// How often an archiver checks whether it still has the right key.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The key that the member has told this process. Like the environment, it applies to every connection.
+/// The key that the member has told this process. Like the environment, it applies to every
+/// connection.
 static KEY_FROM_MEMBER: Mutex<Option<UnlockKey>> = Mutex::new(None);
 
 /// The unlock key that this process knows, if any.
@@ -36,7 +37,8 @@ pub async fn wait_for_key(data_dir: &Path) {
     }
 
     tracing::warn!(
-        "waiting for the member in {} to be started and unlocked, because its certificate is needed",
+        "waiting for the member in {} to be started and unlocked, because its certificate is \
+         needed",
         data_dir.display()
     );
     while !fetch_if_needed(data_dir).await {
@@ -56,7 +58,7 @@ pub async fn follow_key(data_dir: &Path) -> ! {
 /// certificate is reported when it is read.
 async fn fetch_if_needed(data_dir: &Path) -> bool {
     let Ok(known) = unlock_key() else { return true };
-    if !matches!(credentials_unlocked(data_dir, known.as_ref()), Err(StartError::Locked { .. })) {
+    if !matches!(credentials_unlocked(data_dir, known.as_ref()), Err(DataDirError::Locked { .. })) {
         return true;
     }
 

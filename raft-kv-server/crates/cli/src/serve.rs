@@ -6,15 +6,18 @@ use std::path::Path;
 use std::pin::pin;
 use std::time::Duration;
 
-use raft_kv::backups::{convert_etcd_directory, holds_etcd, members_of_converted};
 use raft_kv::certificates::{UnlockKey, is_locked};
 use raft_kv::cluster::{MemberKind, RaftRole};
 use raft_kv::config::{Overrides, Readmission, UnlockMode, holds_member};
 use raft_kv::limits::{MAX_NAME_BYTES, WATCH_PROGRESS_INTERVALS};
 use raft_kv::orchestration::session::SessionSettings;
 use raft_kv::repair::StorageFailure;
+use raft_kv::serving::Advice;
 use raft_kv::serving::{ClientPolicy, bind_error, bind_tcp};
 use raft_kv::{ClusterId, Config, Memory, Node, NodeId, Tuning};
+use raft_kv_migration::{
+    ConversionScope, convert_etcd_directory, holds_etcd, members_of_converted,
+};
 use raft_kv_server::api::EtcdApi;
 use raft_kv_server::listener::monitoring::MonitoringListener;
 use raft_kv_server::listener::socket::Socket;
@@ -35,7 +38,7 @@ use crate::secret::{JOIN_TOKEN, read_join_token, read_unlock_key};
 use crate::settings::{check, variables};
 use crate::signals::{Signals, ignore_hangups};
 use crate::standard_stream::is_standard_stream;
-use crate::{compat, self_restart, service_status};
+use crate::{advice, compat, self_restart, service_status};
 
 /// The exit code after a second signal. As after a crash, nothing is flushed.
 const EXIT_IMMEDIATELY: i32 = 130;
@@ -58,6 +61,9 @@ pub async fn start(settings: Settings, output: &mut Output) -> Result<(), Failur
 async fn run(mut settings: Settings, output: &mut Output) -> Result<(), Failure> {
     output.never_wait();
     variables::log_unknown();
+    if settings.compat.is_on() {
+        Advice::use_names(advice::etcd_option_name);
+    }
 
     // Containers of etcd commonly run as root on a volume of another user.
     if !settings.compat.is_on() {
@@ -176,13 +182,16 @@ fn report_ready(
 /// Converts the data of etcd, if there is any, and adapts the settings to the members that etcd
 /// had.
 async fn convert(settings: &mut Settings, monitoring: &MonitoringListener) -> Result<(), Failure> {
-    let is_alone = settings.compat.force_new_cluster == Some(true);
     if holds_etcd(&settings.data_dir) {
+        let scope = match settings.compat.force_new_cluster {
+            Some(true) => ConversionScope::ThisMemberOnly,
+            Some(false) | None => ConversionScope::AllMembers,
+        };
         report_waiting(
             monitoring,
             "the member converts the data of etcd, or waits for the others to compare it",
         );
-        convert_etcd_directory(new_member(settings)?, is_alone).await?;
+        convert_etcd_directory(new_member(settings)?, scope).await?;
         settings.no_create = true;
     }
     if let Some(members) = members_of_converted(&settings.data_dir)? {
@@ -261,10 +270,8 @@ pub fn config(
 fn tuning(settings: &Settings) -> Tuning {
     let usual = Tuning::default();
     let leaf_validity = settings.cert_validity.unwrap_or(usual.leaf_validity);
-    let list_option = if settings.compat.is_on() { "--initial-cluster" } else { usual.list_option };
     usual
         .memory(settings.memory.map_or_else(Memory::default, Memory))
-        .list_option(list_option)
         .leaf_validity(leaf_validity)
         .snapshot_rate(settings.snapshot_rate)
         .scrub_bytes_per_second(settings.scrub_rate)

@@ -12,6 +12,7 @@ use raft_kv_pki::endpoints::connect_first;
 use raft_kv_pki::limits::NEXT_ENDPOINT_DELAY;
 use raft_kv_pki::tls::manager_tls_config;
 use raft_kv_pki::{Credentials, TLS_NAME};
+use raft_kv_types::error::Rejection;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
@@ -47,13 +48,12 @@ impl EtcdEndpoint {
     /// Parses `http://HOST:PORT` or `https://HOST:PORT`. Without a scheme, it is `https`.
     ///
     /// # Errors
-    /// A message that says what is wrong.
-    pub fn parse(given: &str) -> Result<Self, String> {
+    /// [`Rejection::Invalid`] if the scheme, the host or the port is invalid.
+    pub fn parse(given: &str) -> Result<Self, Rejection> {
         let bad = |why: &str| {
             let shown = without_password(given);
-            format!(
-                "invalid endpoint {shown:?}: {why}; expected http://HOST:PORT or https://HOST:PORT"
-            )
+            let why = format!("{why}; expected http://HOST:PORT or https://HOST:PORT");
+            Rejection::invalid(format!("endpoint {shown:?}"), why)
         };
         let (tls, rest) = match given.split_once("://") {
             Some(("http", rest)) => (false, rest),
@@ -125,13 +125,15 @@ fn connection(stream: impl Stream + 'static) -> Box<dyn Stream> {
 /// client's certificate and key.
 ///
 /// # Errors
-/// A message with the file and the reason.
+/// [`Rejection::Invalid`] if a file cannot be read or parsed. The error names the file.
 pub fn tls_config(
     cacert: &Path,
     identity: Option<(&Path, &Path)>,
-) -> Result<Arc<ClientConfig>, String> {
-    let wrong = |path: &Path, why: &dyn std::fmt::Display| format!("{}: {why}", path.display());
-    let chain = |path: &Path| -> Result<Vec<CertificateDer<'static>>, String> {
+) -> Result<Arc<ClientConfig>, Rejection> {
+    let wrong = |path: &Path, why: &dyn std::fmt::Display| {
+        Rejection::invalid(format!("file {}", path.display()), why.to_string())
+    };
+    let chain = |path: &Path| -> Result<Vec<CertificateDer<'static>>, Rejection> {
         let certs = CertificateDer::pem_file_iter(path).map_err(|error| wrong(path, &error))?;
         let certs: Vec<_> = certs.collect::<Result<_, _>>().map_err(|error| wrong(path, &error))?;
         if certs.is_empty() { Err(wrong(path, &"it contains no certificate")) } else { Ok(certs) }
@@ -144,7 +146,7 @@ pub fn tls_config(
         rustls::crypto::aws_lc_rs::default_provider(),
     ))
     .with_safe_default_protocol_versions()
-    .map_err(|error| error.to_string())?
+    .expect("the default provider supports the default versions")
     .with_root_certificates(roots);
     let mut config = match identity {
         None => builder.with_no_client_auth(),
@@ -199,10 +201,10 @@ pub fn channel(endpoints: &[EtcdEndpoint], tls: Option<Arc<ClientConfig>>) -> Ch
 /// the scheme of its URL says: the URLs only tell where to connect.
 ///
 /// # Errors
-/// A message that says what is wrong with a URL or with the credentials.
-pub fn manager_channel(urls: &[&str], credentials: &Credentials) -> Result<Channel, String> {
+/// Fails if `urls` is empty, or if a URL or the credentials are invalid.
+pub fn manager_channel(urls: &[&str], credentials: &Credentials) -> Result<Channel, Rejection> {
     if urls.is_empty() {
-        return Err("no member serves gRPC: all of them run with --etcd-addr off".into());
+        return Err(Rejection::invalid("endpoints", "no member serves the etcd API"));
     }
 
     let mut endpoints = Vec::new();
@@ -210,7 +212,7 @@ pub fn manager_channel(urls: &[&str], credentials: &Credentials) -> Result<Chann
         endpoints
             .push(EtcdEndpoint { server_name: Some(TLS_NAME.into()), ..EtcdEndpoint::parse(url)? });
     }
-    let tls = manager_tls_config(credentials).map_err(|error| error.to_string())?;
+    let tls = manager_tls_config(credentials)?;
     Ok(channel(&endpoints, Some(tls)))
 }
 
@@ -221,7 +223,7 @@ mod tests {
     fn check(given: &str, expect: Result<&str, &str>) {
         match (EtcdEndpoint::parse(given), expect) {
             (Ok(endpoint), Ok(expect)) => assert_eq!(endpoint.to_string(), expect),
-            (Err(why), Err(part)) => assert!(why.contains(part), "{why}"),
+            (Err(why), Err(part)) => assert!(why.to_string().contains(part), "{why}"),
             (got, expect) => panic!("{given}: {got:?}, not {expect:?}"),
         }
     }

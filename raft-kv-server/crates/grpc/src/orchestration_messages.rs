@@ -215,18 +215,18 @@ pub fn task(task: Task) -> TaskRecord {
 pub fn to_task(task: Option<TaskRecord>) -> Read<Task> {
     let task = needed(task, "task")?;
     let node = Some(task.node).filter(|node| !node.is_empty());
-    Ok(Task {
-        id: task.id,
-        node: node.as_deref().map(to_node).transpose()?,
-        labels: to_labels(task.labels),
-        refs: task.refs.into_iter().map(to_reference).collect(),
-        desired: to_state(task.desired)?,
-        status: to_status(task.status)?,
-        version: task.version,
-        created: to_time(task.created),
-        updated: to_time(task.updated),
-        ..Task::new(task.service, task.slot, task.spec)
-    })
+
+    let mut read = Task::new(task.service, task.slot, task.spec)
+        .id(task.id)
+        .node(node.as_deref().map(to_node).transpose()?)
+        .labels(to_labels(task.labels))
+        .refs(task.refs.into_iter().map(to_reference).collect())
+        .desired(to_state(task.desired)?)
+        .status(to_status(task.status)?);
+    read.version = task.version;
+    read.created = to_time(task.created);
+    read.updated = to_time(task.updated);
+    Ok(read)
 }
 
 /// A node as a message.
@@ -269,18 +269,16 @@ pub fn to_node_record(node: Option<NodeInfo>) -> Read<Worker> {
         Ok(NodeAvailability::Unspecified) => return Err(missing("availability")),
         Err(_) => return Err(unknown_value("availability", node.availability)),
     };
-    Ok(Worker {
-        id: to_node(&node.id)?,
-        name: node.name,
-        labels: to_labels(node.labels),
-        availability,
-        description: node.description,
-        state: WorkerState::Unknown,
-        since: to_time(node.since),
-        problem: node.problem,
-        departure: None,
-        version: node.version,
-    })
+
+    // The state and the departure are set by managers, not by requests.
+    let mut worker = Worker::new(to_node(&node.id)?, node.name);
+    worker.labels = to_labels(node.labels);
+    worker.availability = availability;
+    worker.description = node.description;
+    worker.since = to_time(node.since);
+    worker.problem = node.problem;
+    worker.version = node.version;
+    Ok(worker)
 }
 
 /// Reads a change of a batch.
@@ -418,6 +416,8 @@ pub fn cause(kind: AlertKind) -> AlertCause {
         AlertKind::WorkerUnhealthy => AlertCause::WorkerUnhealthy,
         AlertKind::DuplicateWorker => AlertCause::DuplicateWorker,
         AlertKind::BackupOverdue => AlertCause::BackupOverdue,
+        // A test ensures that every kind is listed above.
+        _ => AlertCause::Unspecified,
     }
 }
 
@@ -439,6 +439,13 @@ mod tests {
     use raft_kv_types::error::{NotDone, Unknown};
 
     use super::*;
+
+    #[test]
+    fn every_kind_of_alert_has_a_cause() {
+        for kind in AlertKind::ALL {
+            assert_ne!(cause(kind), AlertCause::Unspecified, "{kind:?}");
+        }
+    }
 
     #[test]
     fn an_error_of_a_newer_build_keeps_its_class() {

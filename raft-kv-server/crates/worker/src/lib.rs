@@ -38,6 +38,7 @@ use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use raft_kv_grpc::worker_client::ConnectError;
 pub use raft_kv_grpc::worker_client::{Changes, Ended, Reporter};
 use raft_kv_grpc::worker_client::{WorkerClient, channel};
 pub use raft_kv_orchestration::session::{AssignedTask, RequiredObject};
@@ -79,7 +80,8 @@ pub struct Config {
 
 impl Config {
     /// A worker that keeps its certificate and the list of its started tasks in `dir`, which is
-    /// created if necessary. `name` is used when the worker enrolls, and stays its name from then on.
+    /// created if necessary. `name` is used when the worker enrolls, and stays its name from then
+    /// on.
     pub fn new(dir: impl Into<PathBuf>, name: impl Into<String>) -> Self {
         Self {
             dir: dir.into(),
@@ -90,9 +92,9 @@ impl Config {
         }
     }
 
-    /// Adds the address of a manager for clients: `HOST:PORT`, usually with the port 2379. It can be
-    /// that of a TCP load balancer. A worker that reaches a manager directly learns of the others,
-    /// and of later ones.
+    /// Adds the address of a manager for clients: `HOST:PORT`, usually with the port 2379. It can
+    /// be that of a TCP load balancer. A worker that reaches a manager directly learns of the
+    /// others, and of later ones.
     pub fn manager(mut self, addr: impl Into<String>) -> Self {
         self.managers.push(addr.into());
         self
@@ -170,9 +172,9 @@ pub enum Error {
     /// and call [`Agent::next`] again.
     #[error("this worker is locked out: {0}")]
     LockedOut(ClusterError),
-    /// A TLS connection can't be set up.
-    #[error("{0}")]
-    Connection(String),
+    /// No connection to a manager could be established.
+    #[error(transparent)]
+    Connection(ConnectError),
 }
 
 impl From<Rejection> for Error {
@@ -218,8 +220,7 @@ impl Agent {
         credentials.check_date(SystemTime::now(), RENEWAL_ADVICE)?;
 
         let Config { dir, name, managers: given, description, .. } = config;
-        let mut session = WorkerClient::new(given.clone(), &credentials, description)
-            .map_err(Error::Connection)?;
+        let mut session = WorkerClient::new(given.clone(), &credentials, description)?;
         session.inherit(journal::read(&dir)?);
         if let Some(instance) = instance_of(&lock) {
             session.set_instance(instance);
@@ -366,7 +367,7 @@ impl Agent {
         self.order_managers();
         let Standing { credentials: current, failed, .. } = self.standing.borrow().clone();
         if current != self.credentials {
-            self.session.renew(&current).map_err(Error::Connection)?;
+            self.session.renew(&current)?;
             self.id = check_role(&current)?;
             self.credentials = current;
         }
@@ -410,7 +411,8 @@ impl Agent {
         self.session.set_endpoints(all);
     }
 
-    /// The ID by which managers assign tasks to this worker. It changes if the worker enrolls again.
+    /// The ID by which managers assign tasks to this worker. It changes if the worker enrolls
+    /// again.
     pub fn id(&self) -> NodeId {
         self.id
     }

@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 
 use aws_lc_rs::digest;
 use futures_util::StreamExt;
-use raft_kv::backups::EtcdSnapshot;
 use raft_kv::certificates::Identity;
 use raft_kv::cluster::RaftRole;
 use raft_kv::config::FreeSpace;
 use raft_kv::serving::ClientCertificate;
 use raft_kv::{Role, Tuning};
 use raft_kv_grpc::etcdserverpb::alarm_request::AlarmAction as Action;
+use raft_kv_migration::EtcdSnapshot;
 use tonic::Code;
 
 use super::super::kv::tests::{TestCluster, by, by_member, certificate_of, etcd_error, rejection};

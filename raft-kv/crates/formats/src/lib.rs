@@ -6,7 +6,7 @@
 //! | [`messages`] | the table of requests, each with its response and its policy |
 //! | [`info`] | what a member reports about itself and its view of the cluster |
 //! | [`backup`] | the format of backup files, with its reader and writer |
-//! | [`etcd`] | the snapshots of etcd, with their reader and writer |
+//! | [`state_record`] | the records of an export or an import |
 //! | [`node_config`] | the file `node`, and the checks of names and addresses |
 //! | [`limits`] | the limits of the crates below |
 //!
@@ -21,9 +21,8 @@
 
 #[allow(missing_docs)]
 pub mod backup;
-pub mod etcd;
-pub mod etcd_directory;
 pub mod info;
 pub mod limits;
 pub mod messages;
 pub mod node_config;
+pub mod state_record;

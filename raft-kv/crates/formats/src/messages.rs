@@ -81,7 +81,7 @@ mod tests {
             Response::MemberAddresses(vec![(NodeId(1), "h:1".into())]),
             Response::FoundCluster { proof: Bytes::from_static(b"p") },
             Response::NoCluster { proof: "proof".into(), same_endpoints: true },
-            Response::Converting { proof: Bytes::new(), directory: Box::default() },
+            Response::Converting { proof: Bytes::new(), directory: Bytes::new() },
             Response::LeaderReport(Default::default()),
             Response::Alerts(vec![Alert::new(
                 AlertKind::DiskLow,

@@ -6,13 +6,14 @@
 //! Normally the replicated state decides. However, a member that was offline may meet managers that
 //! have joined or renewed their certificates in the meantime, and it needs them in order to catch
 //! up. A member without a state knows no managers at all. Both can admit a manager *provisionally*,
-//! until their own state is up to date. A provisional admission never overrides what the local state
-//! knows, such as a removal.
+//! until their own state is up to date. A provisional admission never overrides what the local
+//! state knows, such as a removal.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
 use raft_kv_pki::{Identity, certificate_validity};
+use raft_kv_types::advice::Advice;
 use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::{KeyDigest, NodeId, NodeStanding, Role};
 use tokio::time::Instant;
@@ -164,7 +165,7 @@ impl LiveTrust {
         let (me, node) = (self.identity().node, peer.node);
         // A manager that has joined is far more common than a forged certificate.
         let is_manager = peer.role.is_member();
-        let advice = format!("restart {me} with the address of {node} in `--join`");
+        let advice = format!("restart {me} with the address of {node} in {}", Advice::MemberList);
 
         let why = match denial {
             // These say nothing about the node, which must not give up because of them.

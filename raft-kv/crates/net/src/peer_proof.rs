@@ -14,6 +14,7 @@ use aws_lc_rs::digest::{SHA256, digest};
 use bytes::Bytes;
 use raft_kv_pki::tls::{provider, root_store};
 use raft_kv_pki::{Prover, TlsSessionId, TokenClaim, common_name_of, proven};
+use raft_kv_types::advice::Advice;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::Rejection;
 use raft_kv_types::wire_struct;
@@ -145,7 +146,7 @@ impl PeerKeys {
 
         let invalid = |error: webpki::Error| match unusable_leaf(leaf) {
             Some(why) => why.to_owned(),
-            None => format!("is not valid with --peer-trusted-ca-file ({error})"),
+            None => format!("is not valid with {} ({error})", Advice::PeerRoots),
         };
         let cert = EndEntityCert::try_from(leaf).map_err(invalid)?;
 

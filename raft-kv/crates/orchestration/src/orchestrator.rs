@@ -32,6 +32,7 @@ pub struct Orchestrator<S, C> {
 
 /// A change in a batch.
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub enum Change {
     /// See [`Orchestrator::create`].
     Create(Object),

@@ -296,6 +296,7 @@ pub fn spec_digest(spec: &[u8]) -> String {
 
 /// A unit of work on one node. It is created once and runs at most once.
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub struct Task {
     /// Unique and never reused.
     pub id: String,
@@ -510,6 +511,7 @@ impl WorkerDescription {
 
 /// A worker as the orchestrator sees it. The records of its certificates are stored elsewhere.
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub struct Worker {
     /// The ID in the node's certificate.
     pub id: NodeId,
@@ -571,3 +573,19 @@ impl Worker {
         Self { state, ..self }
     }
 }
+
+// Other crates cannot list all fields of a `non_exhaustive` type, so the compiler does not remind
+// them of a new field. If this stops compiling, add the new field to the conversions in
+// `grpc/src/orchestration_messages.rs`, and then here.
+const _: fn(Task, Worker) = |task, worker| {
+    #[rustfmt::skip]
+    let Task {
+        id: _, service: _, slot: _, node: _, labels: _, refs: _, spec: _, desired: _, status: _,
+        version: _, created: _, updated: _,
+    } = task;
+    #[rustfmt::skip]
+    let Worker {
+        id: _, name: _, labels: _, availability: _, description: _, state: _, since: _, problem: _,
+        departure: _, version: _,
+    } = worker;
+};

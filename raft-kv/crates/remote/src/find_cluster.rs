@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use raft_kv_formats::etcd_directory::EtcdDirectory;
+use bytes::Bytes;
 use raft_kv_formats::messages::{Request, Response, WaitingMember};
 use raft_kv_net::MemberConnection;
 use raft_kv_net::limits::{DEFAULT_REQUEST_TIMEOUT, NEXT_ENDPOINT_DELAY};
@@ -30,8 +30,9 @@ const TIMEOUT: Duration = DEFAULT_REQUEST_TIMEOUT.saturating_add(Duration::from_
 pub enum FoundServer {
     /// The server is a member of the token's cluster. Requests can be sent on this connection.
     Member(MemberConnection),
-    /// The server holds etcd's data, and is comparing it with the other members' data.
-    Converting(Box<EtcdDirectory>),
+    /// The server is converting the data of another store. Only the converter can decode this
+    /// description of its directory.
+    Converting(Bytes),
     /// The server is also waiting for the cluster to be formed.
     Waiting {
         /// Whether it has the same list of endpoints.

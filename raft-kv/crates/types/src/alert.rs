@@ -6,6 +6,7 @@ use crate::{wire_enum, wire_struct};
 
 /// The kind of an alert.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[non_exhaustive]
 pub enum AlertKind {
     /// No node has enough resources for a task. Raised by the orchestrator.
     NoCapacity,

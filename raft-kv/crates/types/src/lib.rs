@@ -29,6 +29,7 @@ use std::str::FromStr;
 
 use bytes::Bytes;
 
+pub mod advice;
 mod alert;
 mod auth;
 pub mod backoff;

@@ -10,6 +10,7 @@ use crate::backup::summary::BackupSummary;
 
 /// Options of an archive.
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct ArchivePlan {
     /// The encryption key, if the files are to be encrypted.
     pub key: Option<BackupKey>,
@@ -65,6 +66,7 @@ pub enum FullReason {
 
 /// Progress of an archive.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub struct ArchiveStatus {
     /// The last revision that was written to a file.
     pub archived: Revision,

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use raft_kv_formats::messages::{BackupInfo, KeyedContent};
 use raft_kv_pki::BackupKey;
 use raft_kv_store::archive::Position;
+use raft_kv_types::advice::Advice;
 use raft_kv_types::error::Rejection;
 use raft_kv_types::time::{from_seconds, serialize_seconds};
 use raft_kv_types::{ClusterId, Revision};
@@ -23,6 +24,7 @@ use crate::error::BackupError;
 
 /// Summary of an undamaged archive.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+#[non_exhaustive]
 pub struct ArchiveSummary {
     /// The cluster it belongs to.
     pub cluster: ClusterId,
@@ -57,6 +59,7 @@ pub struct ArchiveSummary {
 
 /// Revisions that are missing in an archive, because they were compacted before they were archived.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
+#[non_exhaustive]
 pub struct ArchiveGap {
     /// The last revision before the gap.
     pub after: Revision,
@@ -92,9 +95,11 @@ pub(crate) fn shortened(
     (revision, time): (Revision, i64),
 ) -> BackupError {
     let next = format!(
-        "get the files from another copy, or restart the archiver; to restore what is left, use at \
-         most --to {revision} or --to {}, or a point from a later full backup on",
-        time_text(time)
+        "get the files from another copy, or restart the archiver; to restore what is left, use \
+         at most {restore_to} {revision} or {restore_to} {}, or a point from a later full backup \
+         on",
+        time_text(time),
+        restore_to = Advice::RestoreTo
     );
     summary::damaged(folder, format!("the archive was shortened: {why}"), next)
 }
@@ -307,8 +312,8 @@ pub(crate) struct SelectedFiles {
 /// only file.
 ///
 /// # Errors
-/// [`BackupError::Rejected`]: the folder is not an archive, or does not contain the requested point.
-/// [`BackupError::Damaged`] if a file that leads to it is missing.
+/// [`BackupError::Rejected`]: the folder is not an archive, or does not contain the requested
+/// point. [`BackupError::Damaged`] if a file that leads to it is missing.
 pub(crate) async fn select_files(
     file: Location,
     to: RestoreTo,

@@ -34,3 +34,8 @@ pub(crate) fn remove_folder(path: &Path) -> Result<(), StorageFailure> {
 pub(crate) fn remove_file(path: &Path) -> Result<(), StorageFailure> {
     unless_missing(fs::remove_file(path)).map_err(failed(path, "removing it"))
 }
+
+/// Makes the names of a directory's entries durable.
+pub(crate) fn sync_dir(path: &Path) -> Result<(), StorageFailure> {
+    fs::File::open(path).and_then(|dir| dir.sync_all()).map_err(failed(path, "syncing it"))
+}

@@ -27,7 +27,8 @@ use super::keyring_file::{
     KEYRING_FILE, KeyringFile, StoredMemberKey, with_checksum, without_checksum,
 };
 use super::metadata_copies;
-use crate::error::StartError;
+use super::staging::current_path;
+use crate::error::DataDirError;
 
 /// The encryption context of the file's content.
 const CONTENT: &str = "keyring";
@@ -88,9 +89,9 @@ impl OpenKeyring {
     }
 }
 
-fn read(dir: &Path) -> Result<KeyringFile, StartError> {
-    let path = dir.join(KEYRING_FILE);
-    let wrong = |why: String| StartError::data_dir(dir, why);
+fn read(dir: &Path) -> Result<KeyringFile, DataDirError> {
+    let path = current_path(dir, KEYRING_FILE);
+    let wrong = |why: String| DataDirError::unusable(dir, why);
     let bytes = fs::read(&path).map_err(|error| {
         wrong(format!(
             "its file `{KEYRING_FILE}` can't be read: {error}; the member can't start without it: \
@@ -125,7 +126,7 @@ impl Keystore {
         dir: &Path,
         keys: SealingKeys,
         node_key: &[u8],
-    ) -> Result<Self, StartError> {
+    ) -> Result<Self, DataDirError> {
         let keyring = Keyring::from_keys(keys.keys.clone(), keys.active)?;
         let (version, unlock) = match &keys.unlock {
             Some((version, key)) => (*version, UnlockKey::from_bytes(key.key.as_ref())),
@@ -150,18 +151,23 @@ impl Keystore {
         Ok(Self { dir: dir.into(), keyring, open: Mutex::new(open) })
     }
 
+    /// Returns the keystore for the same files, after they have been moved to `dir`.
+    pub(crate) fn moved_to(self, dir: &Path) -> Self {
+        Self { dir: dir.into(), ..self }
+    }
+
     /// Whether the member in `dir` needs the unlock key to start.
-    pub(crate) fn is_locked(dir: &Path) -> Result<bool, StartError> {
+    pub(crate) fn is_locked(dir: &Path) -> Result<bool, DataDirError> {
         Ok(matches!(read(dir)?.member_key, StoredMemberKey::Wrapped { .. }))
     }
 
     /// Opens the file of an existing member.
     ///
     /// # Errors
-    /// [`StartError::Locked`] if the unlock key is missing or wrong.
-    pub(crate) fn open(dir: &Path, unlock: Option<&UnlockKey>) -> Result<Self, StartError> {
+    /// [`DataDirError::Locked`] if the unlock key is missing or wrong.
+    pub(crate) fn open(dir: &Path, unlock: Option<&UnlockKey>) -> Result<Self, DataDirError> {
         let file = read(dir)?;
-        let locked = |wrong: bool| StartError::Locked { dir: dir.display().to_string(), wrong };
+        let locked = |wrong: bool| DataDirError::Locked { dir: dir.into(), wrong };
         let member_key = match &file.member_key {
             StoredMemberKey::Clear(key) => key.clone(),
             StoredMemberKey::Wrapped { key, .. } => {
@@ -175,7 +181,7 @@ impl Keystore {
             plain.and_then(|plain| KeyringContent::from_bytes(Bytes::copy_from_slice(&plain)).ok());
         let Some(content) = content else {
             let why = format!("its file `{KEYRING_FILE}` is damaged; {DAMAGED}");
-            return Err(StartError::data_dir(dir, why));
+            return Err(DataDirError::unusable(dir, why));
         };
 
         let keyring = Keyring::from_keys(content.keys.keys.clone(), content.keys.active)?;
@@ -342,7 +348,7 @@ impl Keystore {
     }
 
     /// Reads this member's certificate, its key and the trusted roots.
-    pub(crate) fn load(&self) -> Result<Credentials, StartError> {
+    pub(crate) fn load(&self) -> Result<Credentials, DataDirError> {
         let dir = self.dir.join("cert");
         let at = |name: &str| dir.join(name);
         let open = self.open.lock();
@@ -423,7 +429,7 @@ mod tests {
         assert!(!dir.path().join("cert").join("key.pem").exists());
         assert!(Keystore::is_locked(dir.path()).unwrap());
         let refused = |unlock| match Keystore::open(dir.path(), unlock) {
-            Err(StartError::Locked { wrong, .. }) => wrong,
+            Err(DataDirError::Locked { wrong, .. }) => wrong,
             _ => panic!("it opened"),
         };
         assert!(!refused(None));

@@ -13,7 +13,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use super::data_dir::UNLOCK_SOCKET;
 use super::keystore::Keystore;
 use super::local_socket;
-use crate::error::StartError;
+use crate::error::DataDirError;
 use crate::member::config::UnlockMode;
 
 /// Maximum length of a message on the socket.
@@ -25,16 +25,16 @@ const OPENED: &str = "opened";
 const SHOW: &str = "show";
 const RUNNING: &str = "running";
 
-fn failed(dir: &Path, error: &std::io::Error) -> StartError {
+fn failed(dir: &Path, error: &std::io::Error) -> DataDirError {
     let why = format!("its socket `{UNLOCK_SOCKET}` can't be used: {error}");
-    StartError::data_dir(dir, why)
+    DataDirError::unusable(dir, why)
 }
 
 /// Opens the keyring in `dir`, as `unlocking` says. The directory must be locked by this process.
 pub(crate) async fn open_keystore(
     dir: &Path,
     unlocking: &UnlockMode,
-) -> Result<Keystore, StartError> {
+) -> Result<Keystore, DataDirError> {
     match unlocking {
         UnlockMode::Fail => Keystore::open(dir, None),
         UnlockMode::Key(key) => Keystore::open(dir, Some(key)),
@@ -47,7 +47,7 @@ pub(crate) async fn open_keystore(
     }
 }
 
-async fn wait(dir: &Path) -> Result<Keystore, StartError> {
+async fn wait(dir: &Path) -> Result<Keystore, DataDirError> {
     let listener = local_socket::listen(dir, UNLOCK_SOCKET).map_err(|error| failed(dir, &error))?;
     tracing::warn!(
         "this member is locked and waits for the unlock key; run `raft-kv autolock unlock \
@@ -67,7 +67,7 @@ async fn wait(dir: &Path) -> Result<Keystore, StartError> {
 
             let keystore = text
                 .parse::<UnlockKey>()
-                .map_err(StartError::from)
+                .map_err(DataDirError::from)
                 .and_then(|key| Keystore::open(dir, Some(&key)));
             let answer = match &keystore {
                 Ok(_) => OPENED.to_owned(),
@@ -82,7 +82,7 @@ async fn wait(dir: &Path) -> Result<Keystore, StartError> {
 
         match tokio::time::timeout(TIMEOUT, handed).await {
             Ok(Some(Ok(keystore))) => return Ok(keystore),
-            Ok(Some(Err(error @ StartError::Storage(_)))) => return Err(error),
+            Ok(Some(Err(error @ DataDirError::Storage(_)))) => return Err(error),
             Ok(Some(Err(error))) => tracing::warn!(%error, "still locked"),
             Ok(None) | Err(_) => {}
         }
@@ -92,9 +92,9 @@ async fn wait(dir: &Path) -> Result<Keystore, StartError> {
 /// Sends the unlock key to the locked member that is waiting in `data_dir`.
 ///
 /// # Errors
-/// [`StartError`]: no member is waiting there, or the key is wrong.
-pub async fn unlock(data_dir: &Path, key: &UnlockKey) -> Result<(), StartError> {
-    let wrong = |why: &str| Err(StartError::data_dir(data_dir, why));
+/// [`DataDirError`]: no member is waiting there, or the key is wrong.
+pub async fn unlock(data_dir: &Path, key: &UnlockKey) -> Result<(), DataDirError> {
+    let wrong = |why: &str| Err(DataDirError::unusable(data_dir, why));
     match ask(data_dir, &key.to_text()).await {
         Ok(answer) if answer == OPENED => Ok(()),
         Ok(answer) if answer.is_empty() => wrong("the member does not respond"),
@@ -150,7 +150,7 @@ pub async fn running_unlock_key(data_dir: &Path) -> Option<UnlockKey> {
 /// Whether the member in `data_dir` needs the unlock key to start.
 ///
 /// # Errors
-/// [`StartError`]: the directory holds no member, or is damaged.
-pub fn is_locked(data_dir: &Path) -> Result<bool, StartError> {
+/// [`DataDirError`]: the directory holds no member, or is damaged.
+pub fn is_locked(data_dir: &Path) -> Result<bool, DataDirError> {
     Keystore::is_locked(data_dir)
 }

@@ -17,6 +17,7 @@ use crate::runtime::{EventCounts, StageDurations};
 
 /// What a member has measured since its start. The histograms are those that it records into.
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct MemberMetrics {
     /// The write requests of this member's clients.
     pub proposals: ProposalCounts,

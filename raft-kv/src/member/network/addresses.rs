@@ -4,6 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use raft_kv_formats::node_config::check_addr;
 use raft_kv_pki::endpoints::resolve;
+use raft_kv_types::advice::Advice;
 use raft_kv_types::error::{Error, NotDone, Rejection};
 
 /// The address for other members: the advertised one, or else the detected one.
@@ -32,24 +33,28 @@ pub(crate) fn detect_addr(listen: SocketAddr) -> Result<String, Error> {
     match addresses[..] {
         [only] => Ok(SocketAddr::new(only, listen.port()).to_string()),
         [] => Err(Error::NotDone(NotDone::Unreachable(
-            "this machine has no address that others can connect to; wait for the network to come \
-             up, or set --advertise-addr HOST:PORT"
-                .into(),
+            format!(
+                "this machine has no address that others can connect to; wait for the network to \
+                 come up, or set {}",
+                Advice::AdvertiseAddr
+            )
+            .into(),
         ))),
         _ => {
             let found: Vec<String> = addresses.iter().map(ToString::to_string).collect();
             let why = format!(
                 "it can't be derived from the listen address {listen}, because this machine has \
-                 several addresses: {}; set it with --advertise-addr HOST:PORT",
-                found.join(", ")
+                 several addresses: {}; set it with {advertise_addr}",
+                found.join(", "),
+                advertise_addr = Advice::AdvertiseAddr
             );
             Err(Rejection::invalid("advertise address", why).into())
         }
     }
 }
 
-/// Whether `addr`, which was detected at an earlier start, can still lead to this member. A host name
-/// is assumed to do so, because DNS often lags behind a restart.
+/// Whether `addr`, which was detected at an earlier start, can still lead to this member. A host
+/// name is assumed to do so, because DNS often lags behind a restart.
 pub(crate) fn is_still_own(listen: SocketAddr, addr: &str) -> bool {
     match addr.parse() {
         Ok(addr) => is_own(listen, &machine_addresses(), addr),

@@ -10,6 +10,7 @@ use raft_kv_formats::messages::call;
 use raft_kv_formats::node_config::{NodeConfig, check_addr};
 use raft_kv_net::Endpoint;
 use raft_kv_store::Command;
+use raft_kv_types::advice::Advice;
 use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::{ConfChange, Header, Member, MemberKind, MemberRecord, NodeId};
 use rand::Rng;
@@ -127,7 +128,8 @@ impl MemberContext {
             if let Some(voter) = voter
                 && self.responds(&voter.record).await
             {
-                let why = "responds and votes; to remove it anyway, use `--force`".into();
+                let why = format!("responds and votes; to remove it anyway, use {}", Advice::Force)
+                    .into();
                 return Err(Rejection::InvalidMemberChange { id, why }.into());
             }
         }

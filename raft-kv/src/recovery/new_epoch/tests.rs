@@ -1,5 +1,4 @@
-//! Interrupts a recovery after every step. The directory then holds the old member, or the new one
-//! after a repeated call.
+//! Recovers stopped members. `member/disk/staging.rs` tests what happens after an interruption.
 
 use std::fs;
 use std::path::Path;
@@ -8,8 +7,6 @@ use raft_kv_types::RangeRequest;
 use test_kit::copy;
 
 use super::*;
-use crate::member::config::{Config, Overrides};
-use crate::member::disk::data_dir::is_unfinished;
 use crate::service::node::Node;
 use crate::tests::support::{cluster, config, end, eventually, open, put, tuning, value};
 
@@ -27,7 +24,7 @@ async fn survivor(dir: &Path) -> std::path::PathBuf {
     }
     drop(nodes);
     let image = dir.join("a");
-    eventually("the directory is free", async || DataDir::open(&image, false).ok()).await;
+    eventually("the directory is free", async || DataDir::open(&image).ok()).await;
     image
 }
 
@@ -46,75 +43,27 @@ async fn serves_everything(dir: &Path, recovery: &Recovery) {
     node.shutdown().await.unwrap();
 }
 
-fn cut(at: usize, steps: &mut usize) -> Result<(), StartError> {
-    *steps += 1;
-    match *steps > at {
-        true => Err(Rejection::invalid("test", "killed here").into()),
-        false => Ok(()),
-    }
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn interrupted_recovery_can_be_completed() {
+async fn a_recovery_keeps_the_old_member_and_never_reuses_a_revision() {
     let folder = tempfile::tempdir().unwrap();
     let image = survivor(folder.path()).await;
-    let RecoverStatus::Possible(before) = survey_recovery(&image, &options()).unwrap() else {
-        panic!()
-    };
+    let survey = survey_recovery(&image, &options()).unwrap();
+    let RecoverStatus::Possible(before) = survey else { panic!("{survey:?}") };
     assert_eq!((before.others.len(), before.epoch, before.role), (1, 1, Some(MemberRole::Voter)));
-    let (mut at, mut highest) = (0, 0);
-    loop {
-        let dir = folder.path().join(format!("killed-{at}"));
+
+    let mut highest = 0;
+    for name in ["first-copy", "second-copy"] {
+        let dir = folder.path().join(name);
         copy(&image, &dir);
-        let mut steps = 0;
-        let ended = recover_in_steps(&dir, &options(), &mut |_| cut(at, &mut steps)).await;
-        if let Ok(RecoverStatus::Done(recovery)) = ended {
-            assert!(at > 12, "there are more steps than {at}");
-            serves_everything(&dir, &recovery).await;
-            break;
+        let status = recover_from_quorum_loss(&dir, &options()).await.unwrap();
+        let RecoverStatus::Done(recovery) = status else { panic!("{status:?}") };
+
+        assert!(recovery.new_revision > highest, "an earlier recovery of this disk has used it");
+        highest = recovery.new_revision;
+        for part in ["log", "state", "cert", "keyring", "node"] {
+            assert!(dir.join(&recovery.set_aside).join(part).exists(), "{part} is kept");
         }
-        assert_eq!(steps, at + 1);
-        match survey_recovery(&dir, &options()).unwrap() {
-            RecoverStatus::Possible(same) => {
-                assert_eq!(same, before, "nothing was changed");
-                assert_eq!(
-                    fs::read(dir.join("node")).unwrap(),
-                    fs::read(image.join("node")).unwrap()
-                );
-            }
-            RecoverStatus::Unfinished(recovery) => {
-                let refused = Node::open(&dir, Overrides::default(), tuning()).await.unwrap_err();
-                assert!(refused.to_string().contains("raft-kv recover"), "{refused}");
-                let refused = Node::create(Config { data_dir: dir.clone(), ..config(&dir, "x") })
-                    .await
-                    .unwrap_err();
-                assert!(refused.to_string().contains("raft-kv recover"), "{refused}");
-                assert_ne!(recovery.new_id, before.old_id);
-            }
-            // Only the very last step comes after completion.
-            RecoverStatus::Alone(_) => assert!(!is_unfinished(&dir)),
-            RecoverStatus::Done(_) => unreachable!("a survey changes nothing"),
-        }
-        match recover_from_quorum_loss(&dir, &options()).await.unwrap() {
-            RecoverStatus::Done(recovery) => {
-                assert!(
-                    recovery.new_revision > highest,
-                    "an earlier recovery of this disk has used it"
-                );
-                highest = recovery.new_revision;
-                assert!(!dir.join("recovered").exists() && !dir.join("recovering").exists());
-                for part in ["log", "state", "cert", "keyring", "node"] {
-                    assert!(dir.join(&recovery.set_aside).join(part).exists(), "{part} is kept");
-                }
-                if at % 4 == 0 {
-                    serves_everything(&dir, &recovery).await;
-                }
-            }
-            RecoverStatus::Alone(alone) => assert_eq!(alone.epoch, 2),
-            other => panic!("{other:?}"),
-        }
-        fs::remove_dir_all(&dir).unwrap();
-        at += 1;
+        serves_everything(&dir, &recovery).await;
     }
 }
 
@@ -170,7 +119,7 @@ async fn damaged_log_is_discarded_only_on_request() {
     ] {
         damage(&dir.join("log")).unwrap();
         let damaged = recover_from_quorum_loss(&dir, &options()).await.unwrap_err();
-        let StartError::Storage(failed) = damaged else { panic!("{damaged}") };
+        let DataDirError::Storage(failed) = damaged else { panic!("{damaged}") };
         assert!(failed.next.contains("--without-log"), "{failed}");
         assert!(survey_recovery(&dir, &options()).is_err());
     }

@@ -2,6 +2,7 @@
 
 pub(crate) mod backup;
 pub(crate) mod ca_requests;
+pub(crate) mod export;
 pub(crate) mod history;
 pub(super) mod info;
 pub(crate) mod join;
@@ -16,7 +17,6 @@ pub(crate) mod renewals;
 pub(super) mod retention;
 pub(crate) mod rollback_points;
 pub(super) mod secret_objects;
-pub(crate) mod snapshot;
 pub(crate) mod watch;
 pub(super) mod watch_history;
 pub(crate) mod watch_set;

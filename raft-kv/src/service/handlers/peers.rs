@@ -16,6 +16,7 @@ use raft_kv_formats::messages::{JoinRequest, Response};
 use raft_kv_net::PeerProver;
 use raft_kv_pki::{Prover, TlsSessionId, TokenClaim};
 use raft_kv_store::read;
+use raft_kv_types::advice::Advice;
 use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::{Member, MemberRole, NodeId};
 
@@ -36,8 +37,9 @@ pub(crate) async fn prove_to_peer(
     session: TlsSessionId,
     proof: Bytes,
 ) -> Result<Response, Error> {
-    let peers =
-        peers.ok_or_else(|| not_yet("it admits only members with a token; set RAFT_KV_TOKEN"))?;
+    let peers = peers.ok_or_else(|| {
+        not_yet(format!("it admits only members with a token; set {}", Advice::Token))
+    })?;
     // Failures cost a signature check, and the reading of files.
     ca.join_limiter.admit(from, Instant::now())?;
     let certificates = peers.certificates.clone();
@@ -66,8 +68,11 @@ pub(crate) async fn place_of_peer(
     }
     ca.member.barrier(ca.member.runtime.request_timeout()).await?;
     if ca.member.read(read::sealing)?.stolen > 0 {
-        let why = "after a key compromise, it needs a token; create one with `raft-kv token \
-                   create manager`, and set RAFT_KV_TOKEN";
+        let why = format!(
+            "after a key compromise, it needs a token; create one with `raft-kv token create \
+             manager`, and set {}",
+            Advice::Token
+        );
         return Err(Rejection::invalid("new member", why).into());
     }
     announce_first_members(ca, peers).await?;

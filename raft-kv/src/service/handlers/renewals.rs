@@ -10,6 +10,7 @@ use futures_util::future::BoxFuture;
 use raft_kv_formats::messages::ServiceResult;
 use raft_kv_net::{ClientCertificate, RequestStream};
 use raft_kv_pki as pki;
+use raft_kv_types::advice::Advice;
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{CaResponse, NodeId, RootDigest};
 use tokio::sync::watch;
@@ -53,9 +54,10 @@ pub(crate) async fn renew(
         return rejected("a member renews its own certificate while it is running");
     }
     let Some(record) = record else {
-        return rejected(
-            "the cluster does not know this node; enroll it again with `raft-kv enroll`",
-        );
+        return rejected(&format!(
+            "the cluster does not know this node; enroll it again with {}",
+            Advice::Enroll
+        ));
     };
     match ca.renewed(&record, shown, request).await {
         Ok(issued) => ca.response(issued.into()),
@@ -125,8 +127,8 @@ impl TrustWatch {
         Ok(watch)
     }
 
-    /// Returns the current state at first, and then waits until it has changed. `None` if the member
-    /// lags or has ended: the node should go to another one. Don't call it again then.
+    /// Returns the current state at first, and then waits until it has changed. `None` if the
+    /// member lags or has ended: the node should go to another one. Don't call it again then.
     ///
     /// # Errors
     /// [`Error::Stopped`] if the member's state can't be read.

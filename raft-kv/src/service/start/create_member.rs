@@ -13,6 +13,7 @@ use raft_kv_pki::{ClusterToken, Credentials, Keyring, NodeKey, Prover};
 use raft_kv_remote::outgoing::{send_request, send_with_proof};
 use raft_kv_rocks::state::StateDb;
 use raft_kv_store::{Genesis, StateMachine, StateStore};
+use raft_kv_types::advice::Advice;
 use raft_kv_types::error::{Error, Rejection, StorageFailure};
 use raft_kv_types::{ClusterId, Member, MemberRecord, NodeId, SnapshotMeta};
 
@@ -25,9 +26,10 @@ use crate::error::StartError;
 use crate::member::client_endpoint::ClientEndpoint;
 use crate::member::config::{Config, Tuning, log_options, validate_config};
 use crate::member::context::random;
-use crate::member::disk::data_dir::{DataDir, create_log, log_files, save_credentials};
+use crate::member::disk::data_dir::{DataDir, log_files, stage_member};
 use crate::member::disk::disk_monitor::DiskMonitor;
 use crate::member::disk::keystore::Keystore;
+use crate::member::disk::staging::{Staging, StagingPurpose};
 use crate::member::network::addresses::client_url;
 use crate::recovery::damage;
 use crate::runtime::RuntimeParts;
@@ -42,6 +44,7 @@ pub(crate) struct NewMember {
     pub(crate) client_endpoint: ClientEndpoint,
     pub(crate) signer: Option<Signer>,
     pub(crate) dir: DataDir,
+    pub(crate) staging: Staging,
 }
 
 /// A cluster whose state exists, but whose first member is not complete yet.
@@ -56,7 +59,7 @@ impl NewCluster {
     /// Creates the state, which the caller may then fill with data.
     pub(crate) async fn begin(
         config: &Config,
-        dir: &DataDir,
+        staging: &Staging,
         member: MemberRecord,
         token: Option<&ClusterToken>,
         voters: usize,
@@ -81,28 +84,24 @@ impl NewCluster {
         let tokens = Vec::from_iter(token.map(|token| cluster_token_record(token, &keyring)));
         let genesis = Genesis { cluster, member, authority, node, tokens, voters: voters as u64 };
 
-        // Nothing has been written up to this point.
-        dir.begin_data()?;
-        let state = StateDb::open(&dir.join("state"), config.tuning.memory.state_options())?;
+        let state =
+            StateDb::open(&staging.path().join("state"), config.tuning.memory.state_options())?;
         StateMachine::create(&state, &genesis)?;
         Ok(Self { state, keyring, identity, credentials })
     }
 
-    /// Writes the other files of the first member.
+    /// Writes the other files of the first member, which can then be installed.
     pub(crate) fn complete(
         self,
         tuning: &Tuning,
-        dir: &DataDir,
+        staging: &Staging,
         node: &NodeConfig,
     ) -> Result<Keystore, StartError> {
-        let Self { state, keyring, identity, credentials } = self;
-        create_log(dir.path(), tuning, identity, state.view(raft_kv_store::read::applied)?)?;
+        let Self { state, keyring, credentials, .. } = self;
+        let applied = state.view(raft_kv_store::read::applied)?;
         drop(state);
 
-        let keystore = Keystore::create(dir.path(), keyring.handed(), &credentials.key)?;
-        save_credentials(dir, &keystore, &credentials)?;
-        dir.write_config(node)?;
-        Ok(keystore)
+        Ok(stage_member(staging, tuning, node, keyring.handed(), &credentials, applied)?)
     }
 }
 
@@ -129,11 +128,11 @@ impl NewMember {
         let addr = validate_config(&config)?;
         let client_endpoint = ClientEndpoint::for_new_member(&config, &addr)?;
 
-        let dir = DataDir::open(&config.data_dir, true)?;
-        dir.ensure_vacant()?;
+        let dir = DataDir::open_vacant(&config.data_dir)?;
         check_listen_addr(config.listen_addr)?;
+        let staging = Staging::begin(dir.path(), StagingPurpose::Create)?;
 
-        Ok(Self { config, addr, addr_source, client_endpoint, signer, dir })
+        Ok(Self { config, addr, addr_source, client_endpoint, signer, dir, staging })
     }
 
     /// Asks the cluster at the other end of `connecting` to add this member, authenticating with
@@ -183,10 +182,14 @@ impl NewMember {
         token: Option<&ClusterToken>,
         voters: usize,
     ) -> Result<(NodeConfig, Keystore), StartError> {
-        let Self { config, dir, .. } = self;
+        let Self { config, dir, staging, .. } = self;
         if config.no_create {
-            let why = "it is empty, and --no-create forbids a new cluster; check the path and its \
-                       volume, or add --join and a token to join the existing cluster";
+            let why = format!(
+                "it is empty, and {} forbids a new cluster; check the path and its volume, or \
+                 add {} and a token to join the existing cluster",
+                Advice::NoCreate,
+                Advice::MemberList
+            );
             return Err(StartError::data_dir(dir.path(), why));
         }
         if config.kind.is_some() {
@@ -201,9 +204,11 @@ impl NewMember {
             addr: self.addr.clone(),
             client_url,
         };
-        let begun = NewCluster::begin(config, dir, member, token, voters).await?;
+        let begun = NewCluster::begin(config, staging, member, token, voters).await?;
         let node_config = self.node_config(begun.identity.cluster, begun.identity.node);
-        let keystore = begun.complete(&config.tuning, dir, &node_config)?;
+        let keystore = begun.complete(&config.tuning, staging, &node_config)?;
+
+        staging.install()?;
         Ok((node_config, keystore))
     }
 
@@ -214,11 +219,10 @@ impl NewMember {
     }
 }
 
-/// Stores the response to a join request: the credentials, an empty log and, last of all, the
-/// `node` file, which marks the member as complete. The name and the addresses in that file are
-/// taken from `settings`.
+/// Installs a member with the credentials from a join response, an empty log and no state. Its name
+/// and addresses are taken from `settings`.
 pub(crate) fn store_joined_member(
-    dir: &DataDir,
+    staging: &Staging,
     tuning: &Tuning,
     key: &NodeKey,
     joined: Joined,
@@ -226,17 +230,15 @@ pub(crate) fn store_joined_member(
 ) -> Result<(NodeConfig, Keystore), StartError> {
     let credentials = Credentials::new(key, &joined.chain, &joined.roots);
     credentials.check()?;
-    let keystore = Keystore::create(dir.path(), joined.keys, &credentials.key)?;
-    save_credentials(dir, &keystore, &credentials)?;
-
-    let identity = log::LogIdentity { cluster: joined.cluster, node: joined.node };
-    create_log(dir.path(), tuning, identity, SnapshotMeta::default())?;
 
     let addr_of = |member: &Member| (member.record.id, member.record.addr.clone());
     let members = joined.members.iter().map(addr_of).collect();
     let node_config =
         NodeConfig { cluster: joined.cluster, node: joined.node, members, ..settings };
-    dir.write_config(&node_config)?;
+
+    let applied = SnapshotMeta::default();
+    let keystore = stage_member(staging, tuning, &node_config, joined.keys, &credentials, applied)?;
+    staging.install()?;
     Ok((node_config, keystore))
 }
 
@@ -345,8 +347,8 @@ async fn rejoin(
     if endpoints.is_empty() {
         return Err(damage::no_other_member(damage));
     }
-    let advice = "readmit it with a token: `raft-kv start --token-file FILE`";
-    credentials.check_date(SystemTime::now(), advice)?;
+    let advice = format!("readmit it with a token: {}", Advice::Readmission);
+    credentials.check_date(SystemTime::now(), &advice)?;
 
     let key = NodeKey::generate();
     let request = call::Rejoin {
@@ -366,7 +368,8 @@ async fn rejoin(
     damage::keep_damaged_files(dir, &damage)?;
     dir.clear()?;
     let old = node.node;
-    let (node_config, keystore) = store_joined_member(dir, tuning, &key, joined, node)?;
+    let staging = Staging::begin(dir.path(), StagingPurpose::Create)?;
+    let (node_config, keystore) = store_joined_member(&staging, tuning, &key, joined, node)?;
     tracing::warn!(
         %old, new = %node_config.node,
         "rejoined with a new id; the other members will send the state"

@@ -46,6 +46,7 @@ use raft_kv_formats::messages::Joined;
 use raft_kv_net::MemberConnection;
 use raft_kv_pki::{JoinToken, NodeKey, Prover};
 use raft_kv_remote::find_cluster::{Announcement, FoundServer, find_cluster};
+use raft_kv_types::advice::Advice;
 use raft_kv_types::error::{Error, Rejection};
 use tokio::task::JoinSet;
 
@@ -67,13 +68,14 @@ pub(crate) async fn find_own_endpoint(
     endpoints: &[String],
     wait: bool,
 ) -> Result<Option<String>, StartError> {
-    let mut log = WaitLog::new();
+    let mut log = WaitLog::default();
     loop {
         match own_endpoint(listen, endpoints).await {
             Err(Error::NotDone(why)) if wait => log.write(|| {
                 format!(
-                    "the addresses in --join, to determine which address is its own ({why}); or \
-                     set --advertise-addr"
+                    "the addresses in {}, to determine which address is its own ({why}); or set {}",
+                    Advice::MemberList,
+                    Advice::AdvertiseAddr
                 )
             }),
             Err(Error::NotDone(_)) => return Ok(None),
@@ -91,7 +93,7 @@ pub(crate) async fn join_cluster(
     endpoints: &[String],
 ) -> Result<(NodeKey, Joined), StartError> {
     let mut endpoints = new.other_endpoints(endpoints);
-    let mut log = WaitLog::new();
+    let mut log = WaitLog::default();
     loop {
         match new.ask_to_join(&token.secret, MemberConnection::join(&endpoints, token)).await {
             Err(error) => {
@@ -162,7 +164,6 @@ pub(crate) async fn form_cluster(
         // A member that only joins does not announce itself.
         own: own_position.filter(|_| !new.config.no_create),
         can_create: new.config.kind.is_none(),
-        list_option: new.config.tuning.list_option,
         converting: None.into(),
     });
 
@@ -266,7 +267,7 @@ async fn join_or_create(
     let mut members = BTreeSet::new();
     // Once this is set, this member never creates a cluster, even if it cannot join yet.
     let mut found_cluster = false;
-    let mut log = WaitLog::new();
+    let mut log = WaitLog::default();
 
     loop {
         for caller in listener.callers() {
@@ -342,18 +343,19 @@ fn warn_if_alone(formation: &Formation) {
             "creating a new cluster, because {0} lists no other member and no member has \
              contacted this one. If this member belongs to an existing cluster, stop it now, \
              empty its data directory, and add the other members to {0}",
-            formation.list_option
+            Advice::MemberList
         );
     }
 }
 
 /// Describes what a member is waiting for while it has neither joined nor created a cluster.
 fn describe_wait<'a>(
-    Formation { endpoints, own, can_create, list_option, .. }: &Formation,
+    Formation { endpoints, own, can_create, .. }: &Formation,
     addr: &str,
     missing: &[usize],
     obstacles: impl Iterator<Item = (&'a String, &'a Option<Obstacle>)>,
 ) -> String {
+    let list_option = Advice::MemberList;
     let reason = |(position, (server, obstacle)): (usize, (&String, &Option<Obstacle>))| {
         let why = match obstacle.as_ref()? {
             Obstacle::NoData if own.is_some() && missing.contains(&position) => format!(
@@ -401,7 +403,6 @@ mod tests {
                 endpoints,
                 own,
                 can_create: true,
-                list_option: "--join",
                 converting: None.into(),
             };
             let obstacles = [

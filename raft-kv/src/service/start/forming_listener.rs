@@ -11,13 +11,13 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use raft_kv_formats::etcd_directory::EtcdDirectory;
 use raft_kv_formats::messages::{Request, Response, WaitingMember};
 use raft_kv_net::{
     AcceptedConnection, Endpoint, JoinConn, LiveTrust, check_listen_addr, log_panic,
 };
 use raft_kv_pki::{Prover, TlsSessionId, TokenClaim};
 use raft_kv_types::Header;
+use raft_kv_types::advice::Advice;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone};
 use raft_kv_types::log_limit::LogLimit;
@@ -71,11 +71,9 @@ pub(crate) struct Formation {
     pub(crate) own: Option<usize>,
     /// Whether this member is an ordinary voter.
     pub(crate) can_create: bool,
-    /// See [`Tuning::list_option`](crate::Tuning::list_option).
-    pub(crate) list_option: &'static str,
-    /// The etcd directory that this member is converting, if any. Such a member makes no
-    /// announcements.
-    pub(crate) converting: Mutex<Option<EtcdDirectory>>,
+    /// A description of the directory that this member is converting, if any. Such a member makes
+    /// no announcements.
+    pub(crate) converting: Mutex<Option<Bytes>>,
 }
 
 impl Formation {
@@ -207,7 +205,7 @@ impl FormingMembers {
 
         let proof = prover.prove(TokenClaim::Member, session);
         if let Some(directory) = self.formation.converting.lock().clone() {
-            return Ok(Response::Converting { proof, directory: directory.into() });
+            return Ok(Response::Converting { proof, directory });
         }
 
         let Some(WaitingMember { endpoints, position, can_create, is_searching }) = new_member
@@ -231,7 +229,7 @@ impl FormingMembers {
             tracing::warn!(
                 %from, omitted, own = self.formation.endpoints.join(","),
                 "a new member has a different list of addresses in {}, so no cluster is created; \
-                 give all members the same list in the same order", self.formation.list_option
+                 give all members the same list in the same order", Advice::MemberList
             );
         }
     }
@@ -277,7 +275,6 @@ mod tests {
                 endpoints: Vec::new(),
                 own: None,
                 can_create: true,
-                list_option: "",
                 converting: Mutex::default(),
             }),
             announcements: Mutex::new(Announcements(Vec::new())),

@@ -28,6 +28,7 @@ use raft_kv_net::Endpoint;
 use raft_kv_pki::{Keyring, MemberToken, write_private};
 use raft_kv_store::{StateStore, StateView, read};
 use raft_kv_types::CLUSTER_TOKEN_ID;
+use raft_kv_types::advice::Advice;
 use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure};
 
 use super::form_cluster::PAUSE;
@@ -35,9 +36,10 @@ use super::rivals::Rivals;
 use super::wait_log::WaitLog;
 use crate::ca::tokens::{belongs_to_cluster, cluster_token_record};
 use crate::error::StartError;
-use crate::member::config::{Peers, Tuning};
+use crate::member::config::Peers;
 use crate::member::context::MemberContext;
-use crate::member::disk::data_dir::{FIRST_MINUTE_FILE, MEMBERS_FILE, SECOND_CLUSTER_FILE};
+use crate::member::disk::data_dir::{FIRST_MINUTE_FILE, SECOND_CLUSTER_FILE};
+use crate::member::disk::etcd_guard::MEMBERS_FILE;
 use crate::member::disk::files::remove_file;
 use crate::runtime::RuntimeParts;
 use crate::service::node::Node;
@@ -71,7 +73,6 @@ impl Gate {
         token: Option<&str>,
         peers: Option<&Peers>,
         list: MemberList,
-        Tuning { list_option, .. }: &Tuning,
     ) -> Result<Self, StartError> {
         if let Ok(why) = fs::read_to_string(folder.join(SECOND_CLUSTER_FILE)) {
             return Err(StartError::data_dir(folder, why));
@@ -105,21 +106,18 @@ impl Gate {
                     if others > 0
                         && !state.view(|view| belongs_to_cluster(&token, view, keyring))? =>
                 {
-                    return Err(old_token(node, list_option).into());
+                    return Err(old_token(node).into());
                 }
                 _ => {}
             }
 
-            raft_kv_store::await_members(
-                state,
-                voters_of_restored_cluster(others, list_option) as u64,
-            )?;
+            raft_kv_store::await_members(state, voters_of_restored_cluster(others) as u64)?;
         }
 
         if others > 0
             && state.view(|view| is_started_too_early(view, keyring, valid_token.as_ref()))?
         {
-            let error = started_too_early(folder, list_option);
+            let error = started_too_early(folder);
             // Without a token, nothing proves that the others belong to another cluster.
             if valid_token.is_some() {
                 return Err(error);
@@ -207,7 +205,8 @@ fn is_alone(view: &dyn StateView) -> Result<bool, StorageFailure> {
     Ok(read::holds_state(view)? && read::joined_members(view)? == 1)
 }
 
-fn old_token(node: &NodeConfig, list_option: &str) -> Rejection {
+fn old_token(node: &NodeConfig) -> Rejection {
+    let list_option = Advice::MemberList;
     let what = if node.distrusts_token {
         "an attacker may know it"
     } else {
@@ -221,7 +220,8 @@ fn old_token(node: &NodeConfig, list_option: &str) -> Rejection {
     Rejection::invalid("token", why)
 }
 
-fn started_too_early(data_dir: &Path, list_option: &str) -> StartError {
+fn started_too_early(data_dir: &Path) -> StartError {
+    let list_option = Advice::MemberList;
     let dir = data_dir.display();
     let why = format!(
         "this member has a cluster of its own, because it was started before {list_option} listed \
@@ -282,7 +282,8 @@ fn called_by(addr: &str) -> String {
 }
 
 /// Returns the size of a majority of a list that has this many `others` besides this member.
-fn voters_of_restored_cluster(others: usize, list_option: &str) -> usize {
+fn voters_of_restored_cluster(others: usize) -> usize {
+    let list_option = Advice::MemberList;
     if others == 0 {
         return 1;
     }
@@ -314,7 +315,7 @@ fn is_started_too_early(
 
 /// Returns the number of voters and replicas that a new cluster needs before it accepts changes:
 /// the first member and a majority of the others. `members` is the length of the list.
-pub(crate) fn voters_of_new_cluster(members: usize) -> usize {
+pub fn voters_of_new_cluster(members: usize) -> usize {
     if members < 2 { 1 } else { (members - 1) / 2 + 2 }
 }
 
@@ -323,7 +324,7 @@ pub(crate) fn voters_of_new_cluster(members: usize) -> usize {
 async fn wait_until_formed(node: &Node) -> Result<(), StartError> {
     let member = &node.service.member;
     let formed = async {
-        let mut log = WaitLog::new();
+        let mut log = WaitLog::default();
         while let Ok(Some(voters)) = member.read(read::forming) {
             log.write(|| {
                 format!("more members: the new cluster accepts changes when it has {voters}")

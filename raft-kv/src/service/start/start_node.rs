@@ -13,6 +13,7 @@ use raft_kv_pki::{self as pki, ClusterToken, Credentials, MemberToken, NodeKey};
 use raft_kv_remote::find_cluster::connect_with_token;
 use raft_kv_rocks::state::StateDb;
 use raft_kv_store::StateStore;
+use raft_kv_types::advice::Advice;
 use raft_kv_types::{NodeStanding, TrustState};
 use tokio::sync::{mpsc, watch};
 
@@ -302,9 +303,8 @@ impl Node {
         readmission: Option<Readmission>,
     ) -> Result<Self, StartError> {
         let settings = new.node_config(joined.cluster, joined.node);
-        new.dir.begin_data()?;
         let (node_config, keystore) =
-            store_joined_member(&new.dir, &new.config.tuning, key, joined, settings)?;
+            store_joined_member(&new.staging, &new.config.tuning, key, joined, settings)?;
 
         let joined_through = endpoints.to_vec();
         let startup = Startup { joined_through, ..Startup::of_new_member(new, readmission) };
@@ -328,7 +328,7 @@ impl Node {
         tuning.check()?;
         let signer = overrides.external_signer.as_ref().map(Signer::new).transpose()?;
 
-        let dir = DataDir::open(data_dir, false)?;
+        let dir = DataDir::open(data_dir)?;
         metadata_copies::restore_damaged(dir.path());
         let mut node_config = dir.read_config()?;
         dir.repair_modes()?;
@@ -403,15 +403,7 @@ impl Node {
                 .await?;
 
         let text = token.as_ref().map(|token| &*token.text.0);
-        let gate = Gate::enter(
-            &parts,
-            &node,
-            &keystore.keyring(),
-            text,
-            admitted.as_ref(),
-            list,
-            &tuning,
-        )?;
+        let gate = Gate::enter(&parts, &node, &keystore.keyring(), text, admitted.as_ref(), list)?;
 
         // Load the certificates again, because a rejoin replaces them.
         let credentials = renew_invalid(
@@ -561,7 +553,8 @@ async fn update_addresses(node: &mut NodeConfig, overrides: &Overrides) -> Resul
     Ok(())
 }
 
-/// Makes the member advertise `addr`, and tell the cluster about it whatever the cluster has recorded.
+/// Makes the member advertise `addr`, and tell the cluster about it whatever the cluster has
+/// recorded.
 fn announce(node: &mut NodeConfig, addr: String, source: AddrSource) {
     node.advertise_addr = addr;
     node.addr_source = source;
@@ -576,8 +569,9 @@ fn warn_of_missing_signer(service: &Service, state: &StateDb) {
     let needs_signer = state.view(raft_kv_store::read::trusted).is_ok_and(has_external_key);
     if needs_signer && service.ca.external_signer.is_none() {
         tracing::warn!(
-            "the cluster's signing key is external, but this member has no --external-signer: it \
-             can't renew its certificate or let nodes join"
+            "the cluster's signing key is external, but this member was started without {}: it \
+             can't renew its certificate or let nodes join",
+            Advice::ExternalSigner
         );
     }
 }

@@ -8,16 +8,19 @@ const FIRST: Duration = Duration::from_secs(2);
 const INTERVAL: Duration = Duration::from_secs(60);
 
 /// The time at which the next message is due.
-pub(crate) struct WaitLog(Instant);
+#[derive(Debug)]
+pub struct WaitLog(Instant);
 
-impl WaitLog {
+impl Default for WaitLog {
     /// Creates the log for a wait that begins now.
-    pub(crate) fn new() -> Self {
+    fn default() -> Self {
         Self(Instant::now() + FIRST)
     }
+}
 
+impl WaitLog {
     /// Writes a line if it is time for one. `what` completes the sentence *waiting for …*.
-    pub(crate) fn write(&mut self, what: impl FnOnce() -> String) {
+    pub fn write(&mut self, what: impl FnOnce() -> String) {
         let now = Instant::now();
         if now >= self.0 {
             self.0 = now + INTERVAL;

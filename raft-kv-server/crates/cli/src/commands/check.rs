@@ -179,14 +179,10 @@ mod tests {
         let clean = CheckReport::default();
         assert_eq!(as_text(&clean), "no damage found\n");
         let file = Path::new("log/segment");
-        let report = CheckReport {
-            problems: vec![
-                Problem::damage(file, 64, "the record that begins here is damaged"),
-                Problem::note(Path::new("x"), "left over"),
-            ],
-            unseen: vec!["keyring: it is locked".into()],
-            ..CheckReport::default()
-        };
+        let mut report = CheckReport::default();
+        report.problems.push(Problem::damage(file, 64, "the record that begins here is damaged"));
+        report.problems.push(Problem::note(Path::new("x"), "left over"));
+        report.unseen.push("keyring: it is locked".into());
         assert_eq!(
             as_text(&report),
             "\

@@ -44,7 +44,7 @@ pub async fn run(args: RecoverArgs, output: &mut Output) -> Result<(), Failure> 
         || as_text(&status, data_dir, margin) + &compromise_text(&status, &args.compromise),
     )?;
     match status {
-        RecoverStatus::Possible(_) | RecoverStatus::Unfinished(_) if !args.dry_run => {
+        RecoverStatus::Possible(_) if !args.dry_run => {
             Err(Failure::rejected("nothing was changed; add --yes to perform the recovery"))
         }
         _ => Ok(()),
@@ -79,7 +79,6 @@ fn parts(status: &RecoverStatus) -> (&'static str, &Recovery) {
     match status {
         RecoverStatus::Possible(recovery) => ("possible", recovery),
         RecoverStatus::Alone(recovery) => ("alone", recovery),
-        RecoverStatus::Unfinished(recovery) => ("unfinished", recovery),
         RecoverStatus::Done(recovery) => ("done", recovery),
     }
 }
@@ -188,12 +187,6 @@ fn as_text(status: &RecoverStatus, data_dir: &Path, margin: Option<i64>) -> Stri
             format!(
                 "would start epoch {next} of cluster {cluster} with {name} ({old_id}) as its only \
                  member\n"
-            )
-        }
-        RecoverStatus::Unfinished(_) => {
-            format!(
-                "an earlier recovery to epoch {next} of cluster {cluster} with {name} as its only \
-                 member was interrupted\n"
             )
         }
         RecoverStatus::Done(_) => {

@@ -218,9 +218,15 @@ mod tests {
 
     use super::*;
 
+    fn worker_in(id: NodeId, state: WorkerState) -> Worker {
+        let mut worker = Worker::new(id, "w");
+        worker.state = state;
+        worker
+    }
+
     #[test]
     fn neither_lost_nor_ended_tasks_count_as_running() {
-        let worker = |id, state| (NodeId(id), Worker { state, ..Worker::new(NodeId(id), "w") });
+        let worker = |id, state| (NodeId(id), worker_in(NodeId(id), state));
         let task = |slot, node, state| {
             let mut task = Task::new("web", slot, "").node(NodeId(node));
             task.status.state = state;
@@ -257,7 +263,7 @@ mod tests {
         ] {
             let mut task = Task::new("web", 1, "").node(worker.map(|_| NodeId(1)));
             (task.status.state, task.status.message) = (state, "note".into());
-            let worker = worker.map(|state| Worker { state, ..Worker::new(NodeId(1), "w") });
+            let worker = worker.map(|state| worker_in(NodeId(1), state));
             assert_eq!(why_not_running(&task, worker.as_ref()).as_deref(), expect);
         }
     }

@@ -4,7 +4,7 @@
 use std::ffi::OsString;
 use std::path::Path;
 
-use raft_kv::backups::{ConversionCheck, check_etcd_conversion};
+use raft_kv_migration::{ConversionCheck, check_etcd_conversion};
 
 use crate::failure::{Failure, Kind};
 use crate::settings::{self, check};

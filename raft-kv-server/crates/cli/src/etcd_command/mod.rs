@@ -87,7 +87,7 @@ fn start_words(words: &[String]) -> Result<Vec<String>, Failure> {
     let options = read_options(words)?;
     let data_dir = translate::data_dir(&options);
     let has_member = raft_kv::config::holds_member(Path::new(&data_dir))
-        || raft_kv::backups::holds_etcd(Path::new(&data_dir));
+        || raft_kv_migration::holds_etcd(Path::new(&data_dir));
     let stored = raft_kv::config::stored_config(Path::new(&data_dir)).ok();
     let last_addr =
         stored.as_ref().map(|stored| &*stored.advertise_addr).filter(|addr| !addr.is_empty());

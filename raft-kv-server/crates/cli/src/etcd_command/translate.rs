@@ -199,7 +199,7 @@ impl StartCommand<'_> {
     }
 
     /// The different URLs of an option, or of its default value.
-    fn urls<U: FromStr<Err = String> + PartialEq>(
+    fn urls<U: FromStr<Err: std::fmt::Display> + PartialEq>(
         &mut self,
         option: &str,
         default: &str,

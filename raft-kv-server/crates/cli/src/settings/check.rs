@@ -4,7 +4,7 @@ use std::fs::File;
 use std::net::SocketAddr;
 use std::path::Path;
 
-use raft_kv::StartError;
+use raft_kv::DataDirError;
 use raft_kv::certificates::{CustomRoot, MemberToken, is_locked, read_custom_root};
 use raft_kv::cluster::MemberKind;
 use raft_kv::config::{ExternalSigner, check_advertised, stored_config};
@@ -43,7 +43,7 @@ pub fn problems(settings: &Settings) -> Vec<String> {
         return problems;
     }
     problems.extend(kind(settings).err());
-    if !raft_kv::backups::holds_etcd(&settings.data_dir) {
+    if !raft_kv_migration::holds_etcd(&settings.data_dir) {
         problems.extend(new_cluster(settings).err());
     }
     problems.extend(unreadable("token-file", settings.token_file.as_deref()));
@@ -132,7 +132,7 @@ fn unusable_token(settings: &Settings) -> Option<String> {
 
 /// Rejects the data directory of a member with another name than the given one: one of both is
 /// misspelled.
-pub fn member_name(settings: &Settings) -> Result<(), StartError> {
+pub fn member_name(settings: &Settings) -> Result<(), DataDirError> {
     // A file that can't be read is reported, or repaired, when the directory is opened.
     match (&settings.listen.name, stored_config(&settings.data_dir)) {
         (Some(name), Ok(stored)) if stored.name != *name && !stored.is_provisional => {
@@ -140,7 +140,7 @@ pub fn member_name(settings: &Settings) -> Result<(), StartError> {
                 "it holds the member {}, not {name}; correct the name or the directory",
                 stored.name
             );
-            Err(StartError::DataDir { dir: settings.data_dir.display().to_string(), why })
+            Err(DataDirError::Unusable { dir: settings.data_dir.clone(), why })
         }
         _ => Ok(()),
     }
@@ -150,7 +150,7 @@ pub fn member_name(settings: &Settings) -> Result<(), StartError> {
 pub fn client_tls(settings: &Settings) -> Result<ClientTlsFiles, Failure> {
     let Settings { client_ca, etcd_cert, etcd_key, .. } = settings;
     ClientTlsFiles::read(client_ca.clone(), etcd_cert.clone(), etcd_key.clone())
-        .map_err(Failure::usage)
+        .map_err(|rejection| Failure::usage(rejection.to_string()))
 }
 
 /// The custom CA of a new cluster.

@@ -209,13 +209,12 @@ fn killed_restore_can_be_repeated() {
         .cli(&["backup", "create", path_str(&file), "--key-file", path_str(&key)])
         .assert_success();
     let points = [
-        "restoring",
+        "staging.restore",
+        "staging.restore/state/db-00000001/CURRENT",
+        "staging.restore/log/marker",
+        "staging.restore/keyring",
+        "staging.complete",
         "state",
-        "state/db-00000001/CURRENT",
-        "log",
-        "log/marker",
-        "keyring",
-        "cert",
         "node",
     ];
     let mut highest = first.revision();
@@ -224,7 +223,7 @@ fn killed_restore_can_be_repeated() {
         let mut words = restore_args(&file, &dir, &listen);
         words.extend(["--key-file", path_str(&key)]);
         kill_when(command(&words), || dir.join(point).exists());
-        if !dir.join("node").exists() {
+        if dir.join("staging.restore").exists() {
             let ended = raft_kv(&["start", "--data-dir", path_str(&dir)]);
             ended.assert_fails(1, &["interrupted", "raft-kv backup restore"]);
             raft_kv(&words).assert_success();
@@ -233,7 +232,7 @@ fn killed_restore_can_be_repeated() {
         let revision = new.revision();
         assert!(revision > highest, "killed at {point}: revision {revision} was used before");
         highest = revision;
-        assert!(!dir.join("restoring").exists());
+        assert!(!dir.join("staging.restore").exists());
         drop(new);
         fs::remove_dir_all(&dir).unwrap();
     }

@@ -214,7 +214,7 @@ fn directory_of_one_stopped_etcd_is_converted() {
     etcd.process.stop().unwrap();
     let original = fs::read(dir.join("member/snap/db")).unwrap();
     // What a crash before the decision leaves.
-    fs::create_dir_all(dir.join("converting/state")).unwrap();
+    fs::create_dir_all(dir.join("staging.convert/state")).unwrap();
     let member = start().unwrap();
     assert_eq!(expected["header"]["revision"], member.revision());
     assert!(
@@ -226,8 +226,10 @@ fn directory_of_one_stopped_etcd_is_converted() {
     member.stop();
 
     // What a crash after the decision leaves.
-    fs::create_dir(dir.join("converting")).unwrap();
-    fs::rename(dir.join("state"), dir.join("converting/state")).unwrap();
+    fs::create_dir(dir.join("staging.convert")).unwrap();
+    for part in ["spare", "log", "state", "cert", "keyring", "node"] {
+        fs::rename(dir.join(part), dir.join("staging.convert").join(part)).unwrap();
+    }
     assert_eq!(start().unwrap().value("/app/a"), "3");
 }
 

@@ -129,10 +129,10 @@ fn killed_recovery_can_be_repeated() {
     assert_eq!(status(&recover(&whole, &["--yes"]).json()), "done");
     let takes = began.elapsed();
     let paths = [
-        "recovering",
-        "recovering/state",
-        "recovering/log/marker",
-        "recovered",
+        "staging.recover",
+        "staging.recover/state",
+        "staging.recover/log/marker",
+        "staging.complete",
         "epoch-1",
         "epoch-1/node",
     ];
@@ -141,19 +141,15 @@ fn killed_recovery_can_be_repeated() {
         let dir = folder.path().join(format!("killed-{number}"));
         copy(&image, &dir);
         kill_during_recovery(&dir, &moment);
-        let decided = dir.join("recovered/report").exists();
-        if decided {
-            let refused = Member::start(&["start"], &dir)
-                .expect_err("a member does not start during a recovery");
-            refused.assert_fails(1, &["raft-kv recover"]);
-            recover(&dir, &[]).assert_fails(1, &["nothing was changed"]);
-        }
+        // After the commit point, the command only finishes the installation of the new member.
+        let is_committed = dir.join("staging.complete").exists() || dir.join("epoch-1").exists();
         let answer = recover(&dir, &["--yes"]).json();
-        // The recovery may have completed before it was killed.
-        let expect = if decided { &["done"][..] } else { &["done", "alone"] };
-        assert!(expect.contains(&status(&answer)), "{moment:?}: {answer}");
-        if number % 3 == 0 && status(&answer) == "done" {
-            restart_and_check(&dir, &answer["new"]["id"]).running.kill();
+        let expected = if is_committed { "alone" } else { "done" };
+        assert_eq!(status(&answer), expected, "{moment:?}: {answer}");
+
+        if number % 2 == 0 {
+            let epoch = if is_committed { "old" } else { "new" };
+            restart_and_check(&dir, &answer[epoch]["id"]).running.kill();
         }
         fs::remove_dir_all(&dir).unwrap();
     }

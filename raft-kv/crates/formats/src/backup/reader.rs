@@ -5,8 +5,10 @@ use std::io::{self, Read};
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::Bytes;
 use raft_kv_pki::{BACKUP_CHECK_BYTES, BACKUP_SALT_BYTES, BackupCipher, BackupKey};
+use raft_kv_types::advice::Advice;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::Rejection;
+use raft_kv_types::error::StorageFailure;
 
 use super::{
     CONTENT, END, FRAME, FileHeader, FileTrailer, LZ4, MAGIC, MAX_HEAD, PART, PLAIN, TAG, VERSION,
@@ -23,11 +25,16 @@ pub enum FormatError {
     NotABackup(&'static str),
     /// The file is intact as far as it was read, but this reader can't use it.
     Rejected(Rejection),
-    /// An I/O error.
-    Io(String),
+    /// The file could not be read. The caller adds the file's name to the failure.
+    Io(StorageFailure),
 }
 
 impl FormatError {
+    /// Creates the error for a failed read.
+    pub fn io(error: &std::io::Error) -> Self {
+        Self::Io(StorageFailure::io("", "reading it", error))
+    }
+
     fn damaged(offset: u64, why: impl Into<String>) -> Self {
         Self::Damaged { offset, why: why.into() }
     }
@@ -62,7 +69,7 @@ impl<R: Read> CountingReader<R> {
                     format!("the file is truncated in {what}"),
                 ));
             }
-            Err(error) => return Err(FormatError::Io(format!("reading it failed: {error}"))),
+            Err(error) => return Err(FormatError::io(&error)),
         }
         self.offset += out.len() as u64;
         self.digest.update(out);
@@ -148,8 +155,11 @@ impl<R: Read> BackupReader<R> {
         // Anyone can write an unencrypted file, so such a header must not be able to turn off the
         // authentication that the key provides.
         if !encrypted && key.is_some() {
-            let why = "the file is not encrypted, so the key does not prove where it comes from; \
-                       if you trust it, omit --key-file and RAFT_KV_BACKUP_KEY";
+            let why = format!(
+                "the file is not encrypted, so the key does not prove where it comes from; if \
+                 you trust it, use it without {}",
+                Advice::BackupKey
+            );
             return Err(FormatError::Rejected(Rejection::invalid("backup", why)));
         }
         let cipher = if encrypted { Some(cipher_of(&salt, &check, key)?) } else { None };
@@ -280,7 +290,7 @@ impl<R: Read> BackupReader<R> {
                 self.source.offset,
                 "it has unexpected data after its end",
             )),
-            Err(error) => Err(FormatError::Io(format!("reading it failed: {error}"))),
+            Err(error) => Err(FormatError::io(&error)),
         }
     }
 
@@ -309,8 +319,9 @@ fn cipher_of(
     };
 
     let rejected = |why: &str| FormatError::Rejected(Rejection::invalid("backup key", why));
-    let key =
-        key.ok_or_else(|| rejected("the backup is encrypted; give its key with --key-file"))?;
+    let key = key.ok_or_else(|| {
+        rejected(&format!("the backup is encrypted; give its key with {}", Advice::BackupKey))
+    })?;
 
     let cipher = key.cipher(&salt);
     if cipher.check() != check {

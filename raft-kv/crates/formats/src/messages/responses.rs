@@ -18,7 +18,6 @@ use raft_kv_types::{
 };
 use serde::Serialize;
 
-use crate::etcd_directory::EtcdDirectory;
 use crate::info::Info;
 
 /// The content of one kind of response.
@@ -97,7 +96,7 @@ responses! {
     33 => ArchivedRecords(records: ArchivedRecords),
     34 => Secret(content: Result<raft_kv_types::SecretBytes, raft_kv_types::Unreadable>),
     /// The responding member has a data directory of etcd. The proof is as for `FoundCluster`.
-    35 => Converting { proof: Bytes, directory: Box<EtcdDirectory> },
+    35 => Converting { proof: Bytes, directory: Bytes },
 }
 
 // The results of commands and of requests to the certificate authority are one level deeper.

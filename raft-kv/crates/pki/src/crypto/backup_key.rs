@@ -10,6 +10,7 @@ use std::time::SystemTime;
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use aws_lc_rs::hkdf::{HKDF_SHA256, KeyType, Salt};
+use raft_kv_types::advice::Advice;
 use raft_kv_types::error::Rejection;
 use raft_kv_types::time::to_millis;
 use rand::RngCore;
@@ -92,7 +93,8 @@ impl FromStr for BackupKey {
     type Err = Rejection;
 
     fn from_str(text: &str) -> Result<Self, Rejection> {
-        key_from_text(PREFIX, text, "backup key", "`raft-kv backup key FILE` creates one").map(Self)
+        let advice = format!("{} creates one", Advice::NewBackupKey);
+        key_from_text(PREFIX, text, "backup key", &advice).map(Self)
     }
 }
 

@@ -13,6 +13,7 @@ use std::str::FromStr;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use data_encoding::{BASE32_NOPAD, BASE32_NOPAD_NOCASE};
+use raft_kv_types::advice::Advice;
 use raft_kv_types::error::Rejection;
 use rand::RngCore;
 
@@ -116,7 +117,10 @@ impl FromStr for JoinToken {
             return Err(bad("it does not start with RAFTKV-; `raft-kv token create` creates one"));
         };
         if text.starts_with(CLUSTER_PREFIX) {
-            return Err(bad("it is a cluster token, which is only for members: `raft-kv start`"));
+            return Err(bad(&format!(
+                "it is a cluster token, which is only for members: {}",
+                Advice::Start
+            )));
         }
 
         let (version, rest) = rest.split_once('-').unwrap_or((rest, ""));

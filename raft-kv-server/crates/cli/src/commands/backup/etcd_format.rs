@@ -3,11 +3,11 @@
 use std::path::Path;
 
 use raft_kv::Config;
-use raft_kv::backups::{
-    BackupKey, ClusterFromEtcd, EtcdSnapshot, EtcdSummary, ExportSummary, Location, RestorePlan,
-    export_backup, restore_etcd_snapshot,
-};
+use raft_kv::backups::{BackupKey, Location, RestorePlan};
 use raft_kv::limits::ORCHESTRATION_PREFIX;
+use raft_kv_migration::{
+    ClusterFromEtcd, EtcdSnapshot, EtcdSummary, ExportSummary, export_backup, restore_etcd_snapshot,
+};
 use tokio::task::spawn_blocking;
 
 use super::location::location;

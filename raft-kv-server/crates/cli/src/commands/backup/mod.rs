@@ -11,12 +11,13 @@ mod summary;
 use std::path::Path;
 
 use raft_kv::backups::{
-    BackupKey, Encryption, Location, RestorePlan, RestoreTo, RestoredCluster, is_etcd_snapshot,
-    restore_backup, verify_backup,
+    BackupKey, Encryption, Location, RestorePlan, RestoreTo, RestoredCluster, restore_backup,
+    verify_backup,
 };
 use raft_kv::certificates::{ClusterToken, read_custom_root};
 use raft_kv::history::Moment;
 use raft_kv::serving::write_private;
+use raft_kv_migration::is_etcd_snapshot;
 use tokio::task::spawn_blocking;
 use zeroize::Zeroizing;
 

@@ -11,7 +11,7 @@ use super::layout::{
     BRANCH_PAGE, BUCKET_BYTES, ELEMENT_BYTES, HEADER_BYTES, LEAF_PAGE, META_BYTES, Meta, damaged,
     read_failed,
 };
-use crate::backup::FormatError;
+use raft_kv_formats::backup::FormatError;
 
 /// The maximum total size of the pages from a root to a leaf, in bytes. A valid leaf holds only a
 /// few large values, so it stays well below this.

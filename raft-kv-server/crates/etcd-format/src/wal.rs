@@ -10,7 +10,7 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::bbolt::{damaged, read_failed};
-use crate::backup::FormatError;
+use raft_kv_formats::backup::FormatError;
 
 const METADATA: i64 = 1;
 const ENTRY: i64 = 2;

@@ -1,11 +1,8 @@
-//! The snapshot that clients of the etcd API get. It has etcd's format, and is made while it is
-//! sent.
+//! Streams a member's state to a client in another store's format, while it is being encoded.
 
 use std::io;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
-use raft_kv_formats::backup::BlockWriter;
 use raft_kv_formats::messages::Request;
 use raft_kv_pki::Keyring;
 use raft_kv_rocks::checkpoint::inspect_checkpoint;
@@ -29,30 +26,21 @@ const READ_AHEAD: usize = 16;
 /// quorum.
 const ELECTIONS_TO_AWAIT: u32 = 3;
 
-/// A part of a [`Snapshot`].
+/// The function with which an encoder sends its next block. It blocks while the reader is behind.
+pub type SendBlock<'a, T> = &'a mut dyn FnMut(T) -> io::Result<()>;
+
+/// The blocks of an export that is in progress. An export is not encrypted, and contains the hashes
+/// of the users' passwords. Dropping this value cancels the export and removes its files.
 #[derive(Debug)]
-pub struct SnapshotBlock {
-    /// At most [`Snapshot::BLOCK_BYTES`]. The last block is the SHA-256 of all others.
-    pub bytes: Bytes,
-    /// The size of the following blocks in bytes, without the last one.
-    pub remaining: u64,
-}
+pub struct ExportStream<T>(mpsc::Receiver<Result<T, Error>>);
 
-/// A snapshot for `etcdutl` that is being read. It is not encrypted, and has the hashes of the
-/// passwords. Dropping it removes its files.
-#[derive(Debug)]
-pub struct Snapshot(mpsc::Receiver<Result<SnapshotBlock, Error>>);
-
-impl Snapshot {
-    /// Size of a block in bytes, as in etcd.
-    pub const BLOCK_BYTES: usize = 32 * 1024;
-
-    /// The next block, or `None` after the last one. The first one takes a pass over all keys.
-    /// Cancel safe.
+impl<T> ExportStream<T> {
+    /// Returns the next block, or `None` after the last block. The first block is delayed by a pass
+    /// over all keys. This method is cancel safe.
     ///
     /// # Errors
     /// [`Error::NotDone`] if the state could not be read completely.
-    pub async fn next(&mut self) -> Option<Result<SnapshotBlock, Error>> {
+    pub async fn next(&mut self) -> Option<Result<T, Error>> {
         self.0.recv().await
     }
 }
@@ -69,17 +57,19 @@ async fn record_snapshot(member: &MemberContext, time: i64) {
 }
 
 impl Service {
-    /// Starts to send a snapshot. The caller must be an administrator.
-    pub(crate) async fn snapshot_as(
+    /// Starts an export, which `encode` turns into blocks. The caller must be an administrator.
+    pub(crate) async fn export_as<T: Send + 'static>(
         &self,
         origin: &RequestOrigin,
         timeout: Duration,
-    ) -> Result<(Header, Snapshot), Error> {
+        encode: impl FnOnce(&Export, SendBlock<T>) -> Result<(), BackupError> + Send + 'static,
+    ) -> Result<(Header, ExportStream<T>), Error> {
         let request = Request::Backup { key_created: None };
         self.access.may_send(origin, &request, timeout).await?;
         let mut audit =
             self.audit.begin(&self.access.resolve_origin(origin, timeout).await?, &request);
         audit.authorized();
+
         let started = async {
             self.catch_up_for_snapshot(timeout).await?;
             let copy = self.state_copies.copy(&self.member, origin.node, false).await?;
@@ -88,6 +78,7 @@ impl Service {
                            protect; use `raft-kv backup create` with a key";
                 return Err(Rejection::invalid("snapshot", why).into());
             }
+
             let header = self.member.header(copy.info.revision);
             let (keyring, disk) = (self.member.keyring.clone(), self.member.disk.clone());
             let (blocks, received) = mpsc::channel(READ_AHEAD);
@@ -100,7 +91,8 @@ impl Service {
                     false => check_room_to_sort(&disk, sorted_bytes),
                 };
                 let is_complete = copy.stream(&disk, &blocks, |copy, emit| {
-                    write_blocks(copy, &keyring, may_continue, emit).map_err(for_client)
+                    let encode = |export: &Export| encode(export, emit);
+                    export_copy(copy, &keyring, may_continue, encode).map_err(for_client)
                 });
 
                 // The client must not wait for the record, which needs a quorum.
@@ -109,8 +101,9 @@ impl Service {
                     runtime.block_on(record_snapshot(&member, time));
                 }
             });
-            Ok((header, Snapshot(received)))
+            Ok((header, ExportStream(received)))
         };
+
         let started = started.await;
         audit.end(&started);
         started
@@ -145,25 +138,17 @@ fn for_client(error: BackupError) -> Error {
     }
 }
 
-fn write_blocks(
+fn export_copy(
     copy: &StateCopy,
     keyring: &Keyring,
     may_continue: impl Fn(u64) -> Result<(), Error>,
-    emit: &mut dyn FnMut(SnapshotBlock) -> io::Result<()>,
+    encode: impl FnOnce(&Export) -> Result<(), BackupError>,
 ) -> Result<(), BackupError> {
     inspect_checkpoint(copy.folder(), |view| {
         let scratch = copy.folder().join("sorted");
         let export =
             Export::prepare(view, Some(keyring), &scratch, outlives_cluster, may_continue)?;
-
-        let layout = export.write(None)?;
-        let mut remaining = layout.bytes();
-        let emit = |bytes: Bytes| {
-            remaining = remaining.saturating_sub(bytes.len() as u64);
-            emit(SnapshotBlock { bytes, remaining })
-        };
-        let mut out = BlockWriter { block: BytesMut::new(), size: Snapshot::BLOCK_BYTES, emit };
-        export.write(Some((&mut out, layout))).map(drop)
+        encode(&export)
     })?
 }
 

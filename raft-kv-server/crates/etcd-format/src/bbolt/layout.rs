@@ -15,7 +15,7 @@ use std::io::{self, Read, Seek};
 use aws_lc_rs::digest::{Context, Digest, SHA256};
 use bytes::{Buf, BufMut};
 
-use crate::backup::FormatError;
+use raft_kv_formats::backup::FormatError;
 
 pub const HEADER_BYTES: usize = 16;
 pub const ELEMENT_BYTES: usize = 16;
@@ -118,6 +118,6 @@ pub fn damaged(offset: u64, why: impl Into<String>) -> FormatError {
 pub fn read_failed(offset: u64) -> impl Fn(io::Error) -> FormatError {
     move |error| match error.kind() {
         io::ErrorKind::UnexpectedEof => damaged(offset, "the file is truncated"),
-        _ => FormatError::Io(format!("reading it failed: {error}")),
+        _ => FormatError::io(&error),
     }
 }

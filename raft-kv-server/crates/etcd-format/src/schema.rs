@@ -3,9 +3,9 @@
 
 use bytes::{Buf, BufMut, Bytes};
 use prost::Message;
-use raft_kv_types::{KeyValue, LeaseId, Permission, PermissionKind, Revision};
+use raft_kv_types::{PermissionKind, Revision};
 
-use crate::limits::MAX_RAISED_REVISION;
+use raft_kv_formats::limits::MAX_RAISED_REVISION;
 
 pub const KEYS: &str = "key";
 pub const META: &str = "meta";
@@ -29,23 +29,6 @@ pub const AUTH_ENABLED: &str = "authEnabled";
 /// The kinds of permissions, indexed by their protobuf numbers.
 pub const PERMISSION_KINDS: [PermissionKind; 3] =
     [PermissionKind::Read, PermissionKind::Write, PermissionKind::ReadWrite];
-
-/// One record of a snapshot.
-#[derive(Clone, PartialEq, Eq, Debug)]
-#[allow(missing_docs)]
-pub enum EtcdRecord {
-    /// A lease, with its granted time to live in seconds.
-    Lease { id: LeaseId, ttl: i64 },
-    /// A role.
-    Role { name: String, permissions: Vec<Permission> },
-    /// A user. `password_hash` is a bcrypt hash; it is `None` if the user cannot have a password,
-    /// and empty if no password is set.
-    User { name: String, password_hash: Option<Vec<u8>>, roles: Vec<String> },
-    /// A version of a key.
-    Put(KeyValue),
-    /// The deletion of a key.
-    Delete { key: Bytes, revision: Revision },
-}
 
 /// A key in [`KEYS`].
 #[derive(Clone, Copy, Default)]

@@ -4,17 +4,18 @@
 use std::convert::Infallible;
 use std::io::Cursor;
 
+use raft_kv_formats::state_record::StateRecord;
 use raft_kv_types::PermissionKind::{Read, ReadWrite, Write};
 use raft_kv_types::{KeyRange, KeyValue, Permission, PermissionKind, Revision};
 
 use super::*;
-use crate::backup::FormatError;
+use raft_kv_formats::backup::FormatError;
 
 const REVISION: Revision = 1_000_000;
 const PAGE_BYTES: usize = 4096;
 
-fn put(revision: Revision, value_bytes: usize) -> EtcdRecord {
-    EtcdRecord::Put(KeyValue {
+fn put(revision: Revision, value_bytes: usize) -> StateRecord {
+    StateRecord::Put(KeyValue {
         key: format!("key-{revision}").into(),
         create_revision: 1,
         mod_revision: revision,
@@ -24,31 +25,31 @@ fn put(revision: Revision, value_bytes: usize) -> EtcdRecord {
     })
 }
 
-fn role(permissions: &[(PermissionKind, &'static str, &'static str)]) -> EtcdRecord {
+fn role(permissions: &[(PermissionKind, &'static str, &'static str)]) -> StateRecord {
     let permissions = permissions
         .iter()
         .map(|&(kind, key, end)| Permission { kind, range: KeyRange::span(key, end) });
-    EtcdRecord::Role { name: "role".into(), permissions: permissions.collect() }
+    StateRecord::Role { name: "role".into(), permissions: permissions.collect() }
 }
 
-fn sample() -> Vec<EtcdRecord> {
+fn sample() -> Vec<StateRecord> {
     vec![
-        EtcdRecord::Lease { id: 5, ttl: 60 },
-        EtcdRecord::Lease { id: -5, ttl: 70 },
+        StateRecord::Lease { id: 5, ttl: 60 },
+        StateRecord::Lease { id: -5, ttl: 70 },
         role(&[(Write, "a", "b")]),
-        EtcdRecord::User { name: "a".into(), password_hash: None, roles: vec!["role".into()] },
-        EtcdRecord::User {
+        StateRecord::User { name: "a".into(), password_hash: None, roles: vec!["role".into()] },
+        StateRecord::User {
             name: "b".into(),
             password_hash: Some(b"hash".into()),
             roles: Vec::new(),
         },
         put(2, 0),
         put(3, 5000),
-        EtcdRecord::Delete { key: "key-2".into(), revision: 3 },
+        StateRecord::Delete { key: "key-2".into(), revision: 3 },
     ]
 }
 
-fn write(records: &[EtcdRecord]) -> Vec<u8> {
+fn write(records: &[StateRecord]) -> Vec<u8> {
     let pass = |mut writer: EtcdWriter| {
         records.iter().for_each(|record| writer.add(record.clone()).unwrap());
         writer.finish(REVISION, true).unwrap()
@@ -64,7 +65,7 @@ fn without_checksum(mut file: Vec<u8>) -> Vec<u8> {
     file
 }
 
-fn read(file: &[u8]) -> Result<Vec<EtcdRecord>, FormatError> {
+fn read(file: &[u8]) -> Result<Vec<StateRecord>, FormatError> {
     let mut records = Vec::new();
     let Ok(_) = EtcdReader::open(Cursor::new(file))?.read_all(|record| {
         records.push(record);

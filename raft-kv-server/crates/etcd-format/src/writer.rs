@@ -6,12 +6,13 @@
 use std::io::{self, Write};
 
 use prost::Message;
+use raft_kv_formats::state_record::StateRecord;
 use raft_kv_types::{KeyValue, Permission, PermissionKind, Revision};
 
 use super::bbolt::{DatabaseWriter, Layout};
 use super::schema::{
-    ALL_BUCKETS, AUTH, AUTH_ENABLED, COMPACTIONS, EtcdRecord, KEYS, KeyValueMessage, LEASES,
-    LeaseMessage, META, PermissionMessage, ROLES, RevisionKey, RoleMessage, USERS, UserMessage,
+    ALL_BUCKETS, AUTH, AUTH_ENABLED, COMPACTIONS, KEYS, KeyValueMessage, LEASES, LeaseMessage,
+    META, PermissionMessage, ROLES, RevisionKey, RoleMessage, USERS, UserMessage,
     UserOptionsMessage, WRITTEN_BY_RAFT_KV,
 };
 
@@ -36,21 +37,21 @@ impl<'a> EtcdWriter<'a> {
 
     /// Adds a record. Users and roles must be ordered by name, leases by their IDs as unsigned
     /// numbers, and the changes of keys by revision.
-    pub fn add(&mut self, record: EtcdRecord) -> io::Result<()> {
+    pub fn add(&mut self, record: StateRecord) -> io::Result<()> {
         match record {
-            EtcdRecord::Lease { id, ttl } => self.database.put(
+            StateRecord::Lease { id, ttl } => self.database.put(
                 LEASES,
                 &id.to_be_bytes(),
                 &LeaseMessage { id, ttl }.encode_to_vec(),
             ),
-            EtcdRecord::Role { name, permissions } => {
+            StateRecord::Role { name, permissions } => {
                 let role = RoleMessage {
                     name,
                     permissions: permissions.into_iter().map(permission).collect(),
                 };
                 self.database.put(ROLES, role.name.as_bytes(), &role.encode_to_vec())
             }
-            EtcdRecord::User { name, password_hash, roles } => {
+            StateRecord::User { name, password_hash, roles } => {
                 let options = Some(UserOptionsMessage { no_password: password_hash.is_none() });
                 let user = UserMessage {
                     name,
@@ -60,7 +61,7 @@ impl<'a> EtcdWriter<'a> {
                 };
                 self.database.put(USERS, user.name.as_bytes(), &user.encode_to_vec())
             }
-            EtcdRecord::Put(KeyValue {
+            StateRecord::Put(KeyValue {
                 key,
                 create_revision,
                 mod_revision,
@@ -72,7 +73,7 @@ impl<'a> EtcdWriter<'a> {
                     KeyValueMessage { key, create_revision, mod_revision, version, value, lease };
                 self.add_change(mod_revision, &message)
             }
-            EtcdRecord::Delete { key, revision } => {
+            StateRecord::Delete { key, revision } => {
                 self.add_change(revision, &KeyValueMessage { key, ..KeyValueMessage::default() })
             }
         }

@@ -7,51 +7,46 @@
 //!
 //! An update is only applied to the state for which it was made.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::io;
+mod connect;
+mod reporter;
+mod session_connection;
+
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hyper_util::rt::TokioIo;
-use parking_lot::Mutex;
 use raft_kv_orchestration::limits::{
     DEFAULT_HEARTBEAT, MANAGER_TIMEOUT_PERCENT, MAX_CLAIMS, MAX_DESCRIPTION_BYTES,
-    MAX_ORCHESTRATION_NAME_BYTES, MAX_PROBLEM_BYTES, MAX_RECONNECT_PAUSE_PERCENT,
-    MAX_STATUSES_PER_REPORT,
+    MAX_PROBLEM_BYTES, MAX_RECONNECT_PAUSE_PERCENT,
 };
 use raft_kv_orchestration::session::{AssignedTask, RequiredObject, SessionUpdate};
 use raft_kv_orchestration::{Claim, ObjectKey, TaskReport, TaskState, TaskStatus, mutation};
-use raft_kv_pki::endpoints::connect_first;
-use raft_kv_pki::tls::{manager_tls_config, tls_failure};
-use raft_kv_pki::{Credentials, TLS_NAME};
+use raft_kv_pki::Credentials;
+use raft_kv_pki::tls::manager_tls_config;
 use raft_kv_types::backoff::Backoff;
 use raft_kv_types::error::Rejection;
 use rand::seq::SliceRandom;
 use rustls::ClientConfig;
-use rustls::pki_types::ServerName;
-use tokio::sync::{Notify, mpsc, watch};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
-use tokio_rustls::TlsConnector;
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::transport::{Channel, Endpoint};
-use tonic::{Status, Streaming};
+use tokio::time::{Instant, sleep, sleep_until};
+use tonic::transport::Channel;
 
-use crate::endpoints::connect_tcp;
+pub use self::connect::{ConnectError, channel, connect, connect_with_pings};
+pub use self::reporter::Reporter;
+use self::session_connection::{
+    FailureCause, Leaving, OpenFailure, SessionAttempt, SessionConnection, send_reports,
+};
 use crate::raftkv::session_request::Payload as WorkerMessage;
 use crate::raftkv::session_response::Payload as ManagerMessage;
-use crate::raftkv::worker_service_client::WorkerServiceClient;
 use crate::raftkv::{
-    CloseSession, OpenSession, SessionEndReason, SessionRequest, SessionResponse,
-    WorkerDescription, WorkerHeartbeat, WorkerReport,
+    CloseSession, OpenSession, SessionEndReason, SessionResponse, WorkerDescription,
 };
 pub use crate::started_tasks::Changes;
 use crate::started_tasks::StartedTasks;
 use crate::worker_messages;
 
-/// Shortest timeout for a connection. Other endpoints are tried in the meantime.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Initial pause before the next endpoint is tried. It doubles up to
 /// [`MAX_RECONNECT_PAUSE_PERCENT`].
 const PAUSE: Duration = Duration::from_millis(100);
@@ -60,15 +55,13 @@ const PAUSE: Duration = Duration::from_millis(100);
 const MAX_SLOWNESS: u32 = 8;
 /// After this many heartbeat intervals at another endpoint, the worker tries its first one again.
 const RETURN_INTERVALS: std::ops::Range<f64> = 5.0..15.0;
-/// Another worker has the same certificate and instance if this many sessions in a row are taken at once. A
-/// single one can be taken by an earlier request of this worker, which a slow manager has carried
-/// out late.
+/// Another worker has the same certificate and instance if this many sessions in a row are taken at
+/// once. A single one can be taken by an earlier request of this worker, which a slow manager has
+/// carried out late.
 const MAX_TAKEN_SESSIONS: u32 = 5;
 /// The certificate is suspected after this many refusals. A manager that stops or is full causes
 /// some, too.
 const MIN_REFUSALS: u32 = 3;
-/// Maximum size of a received message, in bytes.
-const MAX_MESSAGE: usize = 64 * 1024 * 1024;
 
 /// The longest pause between two attempts to open a session, for this heartbeat interval.
 fn longest_pause(heartbeat: Duration) -> Duration {
@@ -159,96 +152,6 @@ pub enum Ended {
     Closed,
 }
 
-/// Reports the status of tasks. Clones belong to the same worker.
-#[derive(Clone, Debug, Default)]
-pub struct Reporter(Arc<PendingReports>);
-
-#[derive(Debug, Default)]
-struct PendingReports {
-    /// The newest status of each task that no manager has acknowledged.
-    statuses: Mutex<BTreeMap<String, TaskReport>>,
-    more: Notify,
-    /// They outlast the reports, for a cluster that has lost these in a restore.
-    started: Mutex<StartedTasks>,
-}
-
-impl Reporter {
-    /// Reports the status of a task. The report is repeated until it is stored. A later status
-    /// replaces it. Its texts are [truncated](TaskStatus::truncate). A state that only managers can
-    /// set is logged and not sent: a worker reports those from `Accepted` to `Rejected`.
-    ///
-    /// Pass a `TaskState`, or for details `TaskStatus::from(state).error(…)`. The manager sets the
-    /// time.
-    pub fn report(&self, id: impl Into<String>, status: impl Into<TaskStatus>) {
-        let (id, mut status) = (id.into(), status.into());
-        if !worker_messages::is_reportable(status.state) || id.len() > MAX_ORCHESTRATION_NAME_BYTES
-        {
-            return tracing::warn!(
-                task = id,
-                state = status.state.as_str(),
-                "a worker can't report this status"
-            );
-        }
-        status.truncate();
-        let report = self.0.started.lock().report(id, status);
-        self.0.statuses.lock().extend(report.map(|report| (report.id.clone(), report)));
-        self.0.more.notify_one();
-    }
-
-    /// Number of statuses that are not acknowledged yet.
-    pub fn waiting(&self) -> usize {
-        self.0.statuses.lock().len()
-    }
-}
-
-#[derive(Debug)]
-struct SessionConnection {
-    channel: Channel,
-    outgoing: mpsc::Sender<SessionRequest>,
-    incoming: Streaming<SessionResponse>,
-    endpoint: String,
-    opened: Instant,
-    beat_at: Instant,
-    /// When the worker began to wait for a response, unless a message has arrived since.
-    asked: Option<Instant>,
-    /// When the requests were sent for which a `beat` is due, the oldest first.
-    unanswered: VecDeque<Instant>,
-    /// Set if it only lasts until another session is open. The manager still gets the heartbeats
-    /// until then.
-    leaving: Option<Leaving>,
-    /// Whether a whole update has arrived.
-    has_updated: bool,
-    unacknowledged: Option<SentReport>,
-    /// The problem that the manager has last been told about.
-    problem: String,
-    has_sent_close: bool,
-}
-
-impl SessionConnection {
-    /// When the worker looks for another session, unless the manager has responded by then. `None`
-    /// if the worker expects no response, or is leaving already.
-    fn response_deadline(&self, timeout: Duration) -> Option<Instant> {
-        let asked = self.asked?;
-        self.leaving.is_none().then(|| asked + timeout)
-    }
-
-    /// Sends a heartbeat, and schedules the next one after `interval`.
-    fn send_heartbeat(&mut self, interval: Duration) -> SessionEvent {
-        self.beat_at = Instant::now() + interval;
-        // The wait counts from the first heartbeat without a response.
-        self.asked.get_or_insert_with(Instant::now);
-        self.unanswered.push_back(Instant::now());
-
-        let is_sent = self.send(WorkerMessage::Heartbeat(WorkerHeartbeat {}));
-        if is_sent { SessionEvent::Nothing } else { SessionEvent::Disconnected }
-    }
-
-    /// Sends a message. Returns whether the session is intact.
-    fn send(&self, payload: WorkerMessage) -> bool {
-        self.outgoing.try_send(SessionRequest { payload: Some(payload) }).is_ok()
-    }
-}
-
 async fn sleep_until_or_never(deadline: Option<Instant>) {
     match deadline {
         // The timer of a deadline that has passed may not have fired yet.
@@ -268,19 +171,6 @@ async fn next_opened<T: 'static>(requests: &mut JoinSet<T>) -> T {
     }
 }
 
-#[derive(Clone, Copy, PartialEq, Debug)]
-enum Leaving {
-    /// The manager is late. If it is only overloaded, new sessions would add to the load.
-    UnlessItResponds,
-    ForGood,
-}
-
-#[derive(Debug)]
-struct SentReport {
-    number: u64,
-    statuses: Vec<TaskReport>,
-}
-
 enum SessionEvent {
     Nothing,
     Changed,
@@ -288,124 +178,28 @@ enum SessionEvent {
     Ended(Ended),
 }
 
-/// Everything that a request for a session needs.
-struct SessionAttempt {
-    tls: Arc<ClientConfig>,
-    endpoints: Vec<String>,
-    open: OpenSession,
-    response_timeout: Duration,
-    /// When the next endpoint is tried, too. It must leave time for that one before the session
-    /// ends.
-    next_delay: Duration,
-}
-
-#[derive(Debug)]
-struct OpenFailure {
-    /// The endpoint that has accepted the connection, if any.
-    endpoint: Option<String>,
-    why: String,
-    cause: FailureCause,
-}
-
-#[derive(Clone, Copy, PartialEq, Debug)]
-enum FailureCause {
-    Unreachable,
-    /// The handshake has failed, or the manager has closed the connection after it. That is all
-    /// that TLS 1.3 shows of a rejected certificate.
-    Refused,
-    /// The manager has accepted the connection, but has not responded in time.
-    Late,
-}
-
-impl SessionAttempt {
-    /// Opens a session at the first endpoint that accepts a connection. Returns it with its first
-    /// message.
-    async fn send(self) -> Result<(SessionConnection, ManagerMessage), OpenFailure> {
-        let Self { tls, endpoints, open, response_timeout, next_delay } = &self;
-        let time = CONNECT_TIMEOUT.max(*next_delay * 4);
-        let connect_to = |index: usize| async move {
-            let endpoint = &endpoints[index];
-            Ok((endpoint.clone(), connect(endpoint, tls.clone(), TLS_NAME, time).await?))
-        };
-        // Only one of the connections gets a session: a second one would end the first.
-        let connected = connect_first(endpoints.len(), *next_delay, connect_to).await;
-        let (endpoint, channel) = connected.map_err(|errors: Vec<ConnectError>| {
-            let is_refused = errors.iter().any(|error| error.rejection.is_some());
-            let cause = if is_refused { FailureCause::Refused } else { FailureCause::Unreachable };
-            OpenFailure { endpoint: None, why: ConnectError::describe(&errors), cause }
-        })?;
-
-        let (outgoing, receiver) = mpsc::channel(16);
-        let problem = open.description.as_ref().map(|it| it.problem.clone()).unwrap_or_default();
-        let open = SessionRequest { payload: Some(WorkerMessage::Open(open.clone())) };
-        outgoing.try_send(open).expect("space for the first message");
-        let sent = Instant::now();
-        let response = async {
-            let mut stub =
-                WorkerServiceClient::new(channel.clone()).max_decoding_message_size(MAX_MESSAGE);
-            let mut incoming = stub.session(ReceiverStream::new(receiver)).await?.into_inner();
-            let first = incoming.message().await?.and_then(|message| message.payload);
-            Ok::<_, Status>((
-                incoming,
-                first.ok_or_else(|| Status::unavailable("the stream has ended"))?,
-            ))
-        };
-        let failure = |why: &str, cause| OpenFailure {
-            endpoint: Some(endpoint.clone()),
-            why: why.into(),
-            cause,
-        };
-        let (incoming, first) = timeout(*response_timeout, response)
-            .await
-            .map_err(|_| failure("no response", FailureCause::Late))?
-            .map_err(|status| match std::error::Error::source(&status) {
-                Some(_) => failure(status.message(), FailureCause::Refused),
-                // The manager has sent it, and so has accepted the certificate.
-                None => failure(status.message(), FailureCause::Unreachable),
-            })?;
-        let opened = Instant::now();
-        let beat_at = opened + DEFAULT_HEARTBEAT;
-        let connection = SessionConnection {
-            channel,
-            outgoing,
-            incoming,
-            endpoint,
-            opened,
-            beat_at,
-            asked: None,
-            unanswered: [sent].into(),
-            leaving: None,
-            has_updated: false,
-            unacknowledged: None,
-            problem,
-            has_sent_close: false,
-        };
-        Ok((connection, first))
-    }
-}
-
 impl WorkerClient {
     /// Creates the client of a worker that presents `credentials` and connects to one of
     /// `endpoints` (`HOST:PORT`). It does not connect yet.
     ///
     /// # Errors
-    /// A message that says what is wrong with the arguments.
+    /// Fails if `endpoints` is empty, the description exceeds [`MAX_DESCRIPTION_BYTES`], or the
+    /// credentials are invalid.
     pub fn new(
         mut endpoints: Vec<String>,
         credentials: &Credentials,
         description: Bytes,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, Rejection> {
         if endpoints.is_empty() {
-            return Err("the list of endpoints is empty".into());
+            return Err(Rejection::invalid("endpoints", "the list is empty"));
         }
         if description.len() > MAX_DESCRIPTION_BYTES {
-            return Err(format!(
-                "the description has more than {MAX_DESCRIPTION_BYTES} bytes; shorten it"
-            ));
+            let why = format!("it has more than {MAX_DESCRIPTION_BYTES} bytes; shorten it");
+            return Err(Rejection::invalid("description", why));
         }
         endpoints.shuffle(&mut rand::rng());
         Ok(Self {
-            tls: manager_tls_config(credentials).map_err(|error| error.to_string())?,
+            tls: manager_tls_config(credentials)?,
             failed: None,
             endpoints,
             backoff: Backoff::new(PAUSE, longest_pause(DEFAULT_HEARTBEAT)),
@@ -528,9 +322,9 @@ impl WorkerClient {
     /// Replaces the certificate and reconnects.
     ///
     /// # Errors
-    /// A message that says what is wrong with the credentials.
-    pub fn renew(&mut self, credentials: &Credentials) -> Result<(), String> {
-        self.tls = manager_tls_config(credentials).map_err(|error| error.to_string())?;
+    /// Fails if the credentials are invalid.
+    pub fn renew(&mut self, credentials: &Credentials) -> Result<(), Rejection> {
+        self.tls = manager_tls_config(credentials)?;
         self.leave(Leaving::ForGood);
         Ok(())
     }
@@ -701,7 +495,8 @@ impl WorkerClient {
         let mut event = SessionEvent::Nothing;
         match result {
             Ok((_, ManagerMessage::Ended(_))) | Err(_) if self.has_lasting_session() => {}
-            // The connection is not shared, so that a copy of a worker does not renew its certificate.
+            // The connection is not shared, so that a copy of a worker does not renew its
+            // certificate.
             Ok((_, ManagerMessage::Ended(ended))) if ended.reason() == SessionEndReason::InUse => {
                 self.wait_for_other_process();
             }
@@ -786,7 +581,10 @@ impl WorkerClient {
             // After a pause of this process, the response may be waiting.
             biased;
             result = opening => self.opened(result),
-            () = sleep_until(connection.beat_at) => connection.send_heartbeat(self.beat),
+            () = sleep_until(connection.beat_at) => {
+                let is_sent = connection.send_heartbeat(self.beat);
+                if is_sent { SessionEvent::Nothing } else { SessionEvent::Disconnected }
+            }
             message = connection.incoming.message() => {
                 connection.asked = None;
                 match message {
@@ -922,136 +720,5 @@ impl WorkerClient {
         } else {
             SessionEvent::Nothing
         }
-    }
-}
-
-/// Sends the waiting statuses. Returns whether the session is intact.
-fn send_reports(connection: &mut SessionConnection, reporter: &Reporter, number: &mut u64) -> bool {
-    let mut waiting = reporter.0.statuses.lock();
-    if waiting.is_empty() {
-        return true;
-    }
-    let ids: Vec<String> = waiting.keys().take(MAX_STATUSES_PER_REPORT).cloned().collect();
-    let statuses = Vec::from_iter(ids.iter().filter_map(|id| waiting.remove(id)));
-    *number += 1;
-    let sent = statuses.iter().cloned().map(worker_messages::status).collect();
-    let report = WorkerReport { number: *number, statuses: sent };
-    connection.unacknowledged = Some(SentReport { number: *number, statuses });
-    connection.send(WorkerMessage::Report(report))
-}
-
-/// Opens a gRPC channel to the client listener of a manager with `credentials`. It connects again
-/// by itself, with the same certificate.
-///
-/// # Errors
-/// A message that says why the connection failed.
-pub async fn channel(endpoint: &str, credentials: &Credentials) -> Result<Channel, String> {
-    let tls = manager_tls_config(credentials).map_err(|error| error.to_string())?;
-    connect(endpoint, tls, TLS_NAME, Duration::MAX).await.map_err(|error| error.why)
-}
-
-/// Why there is no connection to an endpoint.
-#[derive(Debug)]
-pub struct ConnectError {
-    /// The endpoint and the reason, for people.
-    pub why: String,
-    /// Set if the TLS handshake has failed. Anyone at the endpoint can cause that.
-    pub rejection: Option<Rejection>,
-}
-
-impl ConnectError {
-    /// The reasons of several endpoints in one line.
-    pub fn describe(errors: &[Self]) -> String {
-        Vec::from_iter(errors.iter().map(|error| error.why.as_str())).join("; ")
-    }
-
-    fn new(endpoint: &str, error: &(dyn std::error::Error + 'static)) -> Self {
-        let causes = || std::iter::successors(Some(error), |error| error.source());
-        let rejection = causes().find_map(|cause| tls_failure(cause.downcast_ref()?));
-        let why = match &rejection {
-            Some(rejection) => rejection.to_string(),
-            None => causes().last().unwrap_or(error).to_string(),
-        };
-        Self { why: format!("{endpoint}: {why}"), rejection }
-    }
-}
-
-/// Connects to `endpoint` (`HOST:PORT`) within `time`, and asks for the TLS server `name`.
-///
-/// # Errors
-/// [`ConnectError`].
-pub async fn connect(
-    endpoint: &str,
-    tls: Arc<ClientConfig>,
-    name: &'static str,
-    time: Duration,
-) -> Result<Channel, ConnectError> {
-    connect_with(Endpoint::from_static(ORIGIN), endpoint, tls, name, time).await
-}
-
-/// Like [`connect`], for a connection that carries no session and therefore no heartbeats. HTTP/2
-/// pings close it if the manager hangs or the network fails.
-///
-/// # Errors
-/// [`ConnectError`].
-pub async fn connect_with_pings(
-    endpoint: &str,
-    tls: Arc<ClientConfig>,
-    name: &'static str,
-    time: Duration,
-) -> Result<Channel, ConnectError> {
-    // A rotation after a key compromise does not wait for the workers of a manager that hangs, so
-    // they have to fail over quickly.
-    const PING_INTERVAL: Duration = Duration::from_secs(3);
-    const PING_TIMEOUT: Duration = Duration::from_secs(5);
-
-    let origin = Endpoint::from_static(ORIGIN)
-        .http2_keep_alive_interval(PING_INTERVAL)
-        .keep_alive_timeout(PING_TIMEOUT)
-        .keep_alive_while_idle(true);
-    connect_with(origin, endpoint, tls, name, time).await
-}
-
-/// The URI that tonic puts into requests. The connector chooses the address, and adds TLS.
-const ORIGIN: &str = "http://raft-kv";
-
-async fn connect_with(
-    origin: Endpoint,
-    endpoint: &str,
-    tls: Arc<ClientConfig>,
-    name: &'static str,
-    time: Duration,
-) -> Result<Channel, ConnectError> {
-    let target = endpoint.to_owned();
-    let connector = tower::service_fn(move |_: http::Uri| {
-        let (target, tls) = (target.clone(), tls.clone());
-        async move {
-            let stream = connect_tcp(&target).await?;
-            let name = ServerName::try_from(name).map_err(io::Error::other)?;
-            TlsConnector::from(tls).connect(name, stream).await.map(TokioIo::new)
-        }
-    });
-
-    match timeout(time, origin.connect_with_connector(connector)).await {
-        Ok(connected) => connected.map_err(|error| ConnectError::new(endpoint, &error)),
-        Err(_) => Err(ConnectError { why: format!("{endpoint}: no response"), rejection: None }),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use raft_kv_orchestration::TaskState;
-    use raft_kv_orchestration::limits::MAX_STATUS_TEXT_BYTES;
-
-    use super::*;
-
-    #[test]
-    fn nothing_is_reported_that_would_end_the_session() {
-        let reporter = Reporter::default();
-        let status = |state| TaskStatus::from(state).error("x".repeat(2 << 20));
-        reporter.report("a", status(TaskState::Failed));
-        reporter.report("b", status(TaskState::Pending));
-        assert_eq!(reporter.waiting(), 1);
-        assert_eq!(reporter.0.statuses.lock()["a"].status.error.len(), MAX_STATUS_TEXT_BYTES);
     }
 }

@@ -6,17 +6,15 @@ use std::fs::{self, File, TryLockError};
 use std::io::BufReader;
 use std::path::{Path, PathBuf};
 
+use raft_kv::Revision;
+use raft_kv::backups::{BackupError, BackupKey, Location, RestoreError};
+use raft_kv::serving::migration::{RecordSource, StateRecord, backup_error};
+use raft_kv_etcd_format::{EtcdReader, WalEnd, has_v2_keys, is_database, read_wal};
 use raft_kv_formats::backup::FormatError;
-use raft_kv_formats::etcd::{EtcdReader, EtcdRecord, WalEnd, has_v2_keys, is_database, read_wal};
-use raft_kv_formats::etcd_directory::EtcdDirectory;
-use raft_kv_pki::BackupKey;
-use raft_kv_types::Revision;
 use serde::{Deserialize, Serialize};
 
-use super::location::{Location, invalid_backup};
-use super::summary::backup_error;
-use crate::error::BackupError;
-use crate::member::disk::files::failed;
+use crate::choose_directory::EtcdDirectory;
+use crate::errors::{failed, invalid_backup};
 
 /// What a snapshot in etcd's format contains.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
@@ -110,11 +108,33 @@ impl EtcdSnapshot {
         })
     }
 
-    /// See [`EtcdReader::read_all`].
-    pub(crate) fn read_all<E: From<BackupError>>(
+    /// Like [`open`](Self::open) without a key, but on a thread that may block.
+    pub(crate) async fn open_in_background(path: &Path) -> Result<Self, BackupError> {
+        let path = path.to_owned();
+        let opened = tokio::task::spawn_blocking(move || Self::open(&path, None)).await;
+        opened.expect("reading a snapshot does not panic")
+    }
+}
+
+impl RecordSource for EtcdSnapshot {
+    const STORE: &str = "etcd";
+
+    fn revision(&self) -> Revision {
+        self.summary.revision
+    }
+
+    fn is_auth_enabled(&self) -> bool {
+        self.summary.auth_enabled
+    }
+
+    fn may_have_reserved_keys(&self) -> bool {
+        self.summary.from_raft_kv
+    }
+
+    fn read_all(
         &mut self,
-        take: impl FnMut(EtcdRecord) -> Result<(), E>,
-    ) -> Result<(), E> {
+        take: impl FnMut(StateRecord) -> Result<(), RestoreError>,
+    ) -> Result<(), RestoreError> {
         self.reader.read_all(take).map_err(|error| backup_error(error, &self.location))?.map(drop)
     }
 }
@@ -123,11 +143,11 @@ fn summarize(reader: &mut EtcdReader<File>) -> Result<EtcdSummary, FormatError> 
     let mut counts = EtcdSummary::default();
     let Ok(revision) = reader.read_all(|record| {
         match record {
-            EtcdRecord::Lease { .. } => counts.leases += 1,
-            EtcdRecord::Role { .. } => counts.roles += 1,
-            EtcdRecord::User { .. } => counts.users += 1,
-            EtcdRecord::Put(_) => counts.versions += 1,
-            EtcdRecord::Delete { .. } => {}
+            StateRecord::Lease { .. } => counts.leases += 1,
+            StateRecord::Role { .. } => counts.roles += 1,
+            StateRecord::User { .. } => counts.users += 1,
+            StateRecord::Put(_) => counts.versions += 1,
+            StateRecord::Delete { .. } => {}
         }
         Ok::<_, Infallible>(())
     })?;
@@ -214,8 +234,8 @@ pub(crate) fn log_end(member: &Path, is_running: bool) -> Result<WalEnd, String>
             Ok(()) => {}
             // etcd may no longer need this file. The next file says where it begins.
             Err(_) if path != newest => end = None,
-            Err(FormatError::Io(why)) if !is_running => {
-                return Err(format!("{}: {why}", path.display()));
+            Err(FormatError::Io(failure)) if !is_running => {
+                return Err(format!("{}: {}", path.display(), failure.why));
             }
             Err(_) if !is_running => {
                 return Err(format!("{} has a damaged or incomplete record", path.display()));

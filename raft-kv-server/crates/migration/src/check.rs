@@ -4,17 +4,17 @@
 use std::fs::{self, File};
 use std::path::Path;
 
-use raft_kv_net::{PeerProver, check_listen_addr};
+use raft_kv::Config;
+use raft_kv::backups::RestoreError;
+use raft_kv::serving::migration::{
+    ETCD_DIR, KEPT_ETCD_DIR, Staging, StagingPurpose, name_in_the_way, review_settings,
+};
 use rustix::fs::{Access, access, statvfs};
 
-use super::etcd_folders::{DATABASE, ETCD, KEPT};
-use super::from_etcd::{ClusterFromEtcd, continue_from_etcd};
-use crate::backup::etcd_snapshot::{EtcdMember, EtcdSnapshot, log_end, members_of, v2_warning};
-use crate::backup::location::blocking;
-use crate::error::StartError;
-use crate::member::config::{Config, validate_config};
-use crate::member::disk::data_dir::name_in_the_way;
-use crate::member::disk::files::{failed, remove_folder};
+use crate::errors::{failed, unusable};
+use crate::etcd_dir::DATABASE;
+use crate::restore::{ClusterFromEtcd, stage_database};
+use crate::snapshot::{EtcdMember, EtcdSnapshot, log_end, members_of, v2_warning};
 
 /// The free space that a member needs besides the converted data, in bytes.
 const SPARE_BYTES: u64 = 256 * 1024 * 1024;
@@ -31,7 +31,7 @@ pub struct ConversionCheck {
     pub warnings: Vec<String>,
 }
 
-/// Checks whether [`convert_etcd_directory`](crate::backups::convert_etcd_directory) would succeed
+/// Checks whether [`convert_etcd_directory`](crate::convert_etcd_directory) would succeed
 /// with `config` and with the data in a recent `snapshot`.
 ///
 /// The snapshot is converted on trial in `scratch`, which must not exist yet. That directory is
@@ -41,16 +41,12 @@ pub async fn check_etcd_conversion(
     snapshot: &Path,
     scratch: &Path,
 ) -> ConversionCheck {
-    let mut check = ConversionCheck::default();
-    let addr = check.note(validate_config(&config));
-    check.note(check_listen_addr(config.listen_addr));
-    if let Some(peers) = &config.peers {
-        check.note(PeerProver::read(peers.certificates.as_ref()));
-    }
+    let (addr, problems) = review_settings(&config);
+    let mut check = ConversionCheck { problems, ..ConversionCheck::default() };
 
     check.note(check_directory(&config.data_dir));
     if let Some(addr) = addr {
-        let members = check.check_members(&config.data_dir.join(ETCD), snapshot, &addr);
+        let members = check.check_members(&config.data_dir.join(ETCD_DIR), snapshot, &addr);
         check.note(members);
     }
 
@@ -99,16 +95,18 @@ impl ConversionCheck {
 }
 
 /// Checks the permissions, the names of files, and the free space.
-fn check_directory(dir: &Path) -> Result<(), StartError> {
-    let rejected = |why: String| Err(StartError::data_dir(dir, why));
-    let database = dir.join(ETCD).join(DATABASE);
+fn check_directory(dir: &Path) -> Result<(), RestoreError> {
+    let rejected = |why: String| Err(unusable(dir, why));
+    let database = dir.join(ETCD_DIR).join(DATABASE);
     let size = File::open(&database).and_then(|file| file.metadata());
     let size = size.map_err(failed(&database, "opening the database of etcd"))?.len();
 
     if let Err(error) = access(dir, Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK) {
         return rejected(format!("this user can't write to it: {error}; run as the user of etcd"));
     }
-    if let Some(name) = name_in_the_way(dir).or(dir.join(KEPT).exists().then_some(KEPT)) {
+    if let Some(name) =
+        name_in_the_way(dir).or(dir.join(KEPT_ETCD_DIR).exists().then_some(KEPT_ETCD_DIR))
+    {
         return rejected(format!("`{name}` is in the way; move it away"));
     }
 
@@ -117,8 +115,8 @@ fn check_directory(dir: &Path) -> Result<(), StartError> {
     if free < needed {
         let [free, needed] = [free, needed].map(|bytes| bytes >> 20);
         return rejected(format!(
-            "its disk has {free} MiB free, and a second copy of the data may need {needed} MiB; free \
-             some, or run `etcdctl defrag`"
+            "its disk has {free} MiB free, and a second copy of the data may need {needed} MiB; \
+             free some, or run `etcdctl defrag`"
         ));
     }
     Ok(())
@@ -128,15 +126,17 @@ async fn convert_copy(
     config: Config,
     snapshot: &Path,
     scratch: &Path,
-) -> Result<ClusterFromEtcd, StartError> {
-    let path = snapshot.to_owned();
-    let snapshot = blocking(move || EtcdSnapshot::open(&path, None)).await?;
+) -> Result<ClusterFromEtcd, RestoreError> {
+    let snapshot = EtcdSnapshot::open_in_background(snapshot).await?;
 
     // This fails if the directory exists, so the cleanup below never removes anything else.
     fs::create_dir(scratch)
         .map_err(failed(scratch, "creating a directory for a trial conversion"))?;
-    let config = Config { data_dir: scratch.into(), ..config };
-    let converted = continue_from_etcd(&config, snapshot, 1).await;
-    remove_folder(scratch)?;
+    let converted = match Staging::begin(scratch, StagingPurpose::Convert) {
+        Ok(staging) => stage_database(&config, &staging, snapshot, 1).await,
+        Err(failure) => Err(failure.into()),
+    };
+
+    fs::remove_dir_all(scratch).map_err(failed(scratch, "removing it"))?;
     converted
 }

@@ -6,16 +6,17 @@ use std::io::{Read, Seek, SeekFrom};
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::Bytes;
 use prost::Message;
+use raft_kv_formats::state_record::StateRecord;
 use raft_kv_types::{KeyRange, KeyValue, Permission, PermissionKind, Revision};
 
 use super::bbolt::{Cursor, Database, Pair, SHA256_BYTES, damaged, read_failed, sha256};
 use super::schema::{
-    APPLIED_INDEX, AUTH, AUTH_ENABLED, COMPACTIONS, EtcdRecord, KEYS, KeyValueMessage, LEASES,
-    LeaseMessage, MEMBERS, META, PERMISSION_KINDS, PermissionMessage, ROLES, RevisionKey,
-    RoleMessage, USERS, UserMessage, WRITTEN_BY_RAFT_KV,
+    APPLIED_INDEX, AUTH, AUTH_ENABLED, COMPACTIONS, KEYS, KeyValueMessage, LEASES, LeaseMessage,
+    MEMBERS, META, PERMISSION_KINDS, PermissionMessage, ROLES, RevisionKey, RoleMessage, USERS,
+    UserMessage, WRITTEN_BY_RAFT_KV,
 };
-use crate::backup::FormatError;
-use crate::limits::MAX_RAISED_REVISION;
+use raft_kv_formats::backup::FormatError;
+use raft_kv_formats::limits::MAX_RAISED_REVISION;
 
 /// The length of a database is a multiple of this. etcd uses the remainder to tell whether a
 /// checksum follows.
@@ -118,7 +119,7 @@ impl<R: Read + Seek> EtcdReader<R> {
     /// first. Returns the current revision, or the first error of `take`.
     pub fn read_all<E>(
         &mut self,
-        mut take: impl FnMut(EtcdRecord) -> Result<(), E>,
+        mut take: impl FnMut(StateRecord) -> Result<(), E>,
     ) -> Result<Result<Revision, E>, FormatError> {
         let mut revision = 1;
         // A compaction removes the latest revisions if they only deleted keys, so the current
@@ -181,20 +182,20 @@ fn invalid(bucket: &str, pair: &Pair) -> FormatError {
     damaged(pair.offset, format!("a record in the bucket `{bucket}` is invalid"))
 }
 
-fn lease(pair: &Pair) -> Option<EtcdRecord> {
+fn lease(pair: &Pair) -> Option<StateRecord> {
     let LeaseMessage { id, ttl } = Message::decode(&*pair.value).ok()?;
-    (id != 0 && *pair.key == id.to_be_bytes()).then_some(EtcdRecord::Lease { id, ttl })
+    (id != 0 && *pair.key == id.to_be_bytes()).then_some(StateRecord::Lease { id, ttl })
 }
 
-fn user(pair: &Pair) -> Option<EtcdRecord> {
+fn user(pair: &Pair) -> Option<StateRecord> {
     let UserMessage { name, password_hash, roles, options } = Message::decode(&*pair.value).ok()?;
     let password_hash = options.is_none_or(|options| !options.no_password).then_some(password_hash);
-    (pair.key == name).then_some(EtcdRecord::User { name, password_hash, roles })
+    (pair.key == name).then_some(StateRecord::User { name, password_hash, roles })
 }
 
 /// Decodes a role that permits the same as in etcd, but in which every range is valid and appears
 /// only once.
-fn role(pair: &Pair) -> Option<EtcdRecord> {
+fn role(pair: &Pair) -> Option<StateRecord> {
     let RoleMessage { name, permissions } = Message::decode(&*pair.value).ok()?;
 
     let mut kinds = BTreeMap::new();
@@ -216,24 +217,24 @@ fn role(pair: &Pair) -> Option<EtcdRecord> {
     let permissions = kinds
         .into_iter()
         .map(|((key, end), kind)| Permission { kind, range: KeyRange { key, end } });
-    (pair.key == name).then(|| EtcdRecord::Role { name, permissions: permissions.collect() })
+    (pair.key == name).then(|| StateRecord::Role { name, permissions: permissions.collect() })
 }
 
 /// Decodes and validates one version of a key, or its deletion.
-fn change(at: RevisionKey, message: &[u8]) -> Option<EtcdRecord> {
+fn change(at: RevisionKey, message: &[u8]) -> Option<StateRecord> {
     let KeyValueMessage { key, create_revision, mod_revision, version, value, lease } =
         Message::decode(message).ok()?;
     if key.is_empty() {
         return None;
     }
     if at.is_delete {
-        return Some(EtcdRecord::Delete { key, revision: at.revision });
+        return Some(StateRecord::Delete { key, revision: at.revision });
     }
 
     let is_valid = mod_revision == at.revision
         && (1..=mod_revision).contains(&create_revision)
         && (1..=MAX_RAISED_REVISION).contains(&version);
-    is_valid.then_some(EtcdRecord::Put(KeyValue {
+    is_valid.then_some(StateRecord::Put(KeyValue {
         key,
         create_revision,
         mod_revision,

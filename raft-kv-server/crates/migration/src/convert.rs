@@ -16,24 +16,24 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use raft_kv_formats::etcd_directory::{EtcdDirectory, choose_directory, is_restored_majority};
-use raft_kv_net::PeerProver;
-use raft_kv_pki::{ClusterToken, Prover};
-use raft_kv_remote::find_cluster::{FoundServer, find_cluster};
+use raft_kv::Config;
+use raft_kv::backups::RestoreError;
+use raft_kv::config::holds_member;
+use raft_kv::serving::migration::{
+    ConversionPeers, ETCD_DIR, KEPT_ETCD_DIR, PeerState, WaitLog, listed_members, settle_address,
+    voters_of_new_cluster,
+};
+use raft_kv_types::advice::Advice;
+use raft_kv_types::codec::Wire;
 
-use super::etcd_folders::{DATABASE, ETCD, EtcdFolders, KEPT};
-use super::form_cluster::{PAUSE, find_own_endpoint};
-use super::forming_listener::{Formation, FormingListener};
-use super::from_etcd::continue_from_etcd;
-use super::gate::voters_of_new_cluster;
-use super::wait_log::WaitLog;
-use crate::backup::etcd_snapshot::{EtcdMember, EtcdSnapshot, log_end, members_of, v2_warning};
-use crate::backup::location::blocking;
-use crate::error::StartError;
-use crate::member::client_endpoint::ClientEndpoint;
-use crate::member::config::{Config, validate_config};
-use crate::member::disk::data_dir::holds_member;
+use crate::choose_directory::{EtcdDirectory, choose_directory, is_restored_majority};
+use crate::errors::unusable;
+use crate::etcd_dir::{DATABASE, EtcdDataDir};
+use crate::restore::stage_database;
+use crate::snapshot::{EtcdMember, EtcdSnapshot, log_end, members_of, v2_warning};
 
+/// The pause between two rounds of questions to the other members.
+const PAUSE: Duration = Duration::from_millis(500);
 /// How long a member keeps responding after it has refused the conversion, so that the other
 /// members can report the reason too.
 const LINGER: Duration = Duration::from_secs(10);
@@ -41,25 +41,36 @@ const LINGER: Duration = Duration::from_secs(10);
 /// later must join with an empty directory.
 const WAIT_FOR_RESTORED: Duration = Duration::from_secs(10);
 
-/// Converts a directory that [holds etcd's data](crate::backups::holds_etcd), in cooperation with
+/// Which members take part in a conversion.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ConversionScope {
+    /// All members of the etcd cluster compare their directories.
+    AllMembers,
+    /// The other members are ignored, as with etcd's `--force-new-cluster`.
+    ThisMemberOnly,
+}
+
+/// Converts a directory that [holds etcd's data](crate::holds_etcd), in cooperation with
 /// the other members.
 ///
 /// It waits without a time limit for all members, or for a majority if their directories were
-/// restored from a snapshot. If `is_alone` is true, the other members are ignored, as with etcd's
-/// `--force-new-cluster`.
+/// restored from a snapshot.
 ///
-/// Afterwards, the directory either [holds a member](crate::config::holds_member) or is ready to
+/// Afterwards, the directory either [holds a member](raft_kv::config::holds_member) or is ready to
 /// join the converted cluster. In both cases, start it with the member list from
-/// [`members_of_converted`](crate::backups::members_of_converted). If the future is dropped,
+/// [`members_of_converted`](crate::members_of_converted). If the future is dropped,
 /// another call resumes the conversion.
 ///
 /// # Errors
-/// [`StartError::DataDir`] if the directories differ or may lack an acknowledged write, and the
-/// same errors as [`restore_etcd_snapshot`](crate::backups::restore_etcd_snapshot).
-pub async fn convert_etcd_directory(mut config: Config, is_alone: bool) -> Result<(), StartError> {
-    let folders = EtcdFolders::lock(&config.data_dir)?;
-    if folders.is_decided() {
-        folders.complete()?;
+/// [`RestoreError::DataDir`] if the directories differ or may lack an acknowledged write, and the
+/// same errors as [`restore_etcd_snapshot`](crate::restore_etcd_snapshot).
+pub async fn convert_etcd_directory(
+    mut config: Config,
+    scope: ConversionScope,
+) -> Result<(), RestoreError> {
+    let data_dir = EtcdDataDir::lock(&config.data_dir)?;
+    if data_dir.is_decided() {
+        data_dir.complete()?;
         if holds_member(&config.data_dir) {
             return Ok(());
         }
@@ -69,66 +80,39 @@ pub async fn convert_etcd_directory(mut config: Config, is_alone: bool) -> Resul
         "found the data of etcd in {}; checking and converting it",
         config.data_dir.display()
     );
-    if config.advertise_addr.is_none() {
-        config.advertise_addr =
-            find_own_endpoint(config.listen_addr, listed(&config), false).await?;
-    }
 
     // Validate the settings now, so that the member does not fail to start after the conversion.
-    let addr = validate_config(&config)?;
-    ClientEndpoint::for_new_member(&config, &addr)?;
+    let addr = settle_address(&mut config).await?;
+    let conversion = Arc::new(Conversion { config, addr, data_dir });
 
-    let conversion = Arc::new(Conversion { config, addr, folders });
     let reader = conversion.clone();
-    let (database, own) = blocking(move || reader.read(is_alone)).await?;
+    let read = tokio::task::spawn_blocking(move || reader.read(scope)).await;
+    let (database, own) = read.expect("reading a data directory does not panic")?;
 
-    let formation = Arc::new(Formation {
-        prover: conversion.prover(&own)?,
-        endpoints: own.members.clone(),
-        own: None,
-        can_create: false,
-        list_option: conversion.config.tuning.list_option,
-        converting: Some(own).into(),
-    });
+    let has_other_members = own.members.len() > 1;
+    let can_authenticate = conversion.config.join.is_some() || conversion.config.peers.is_some();
+    if has_other_members && !can_authenticate {
+        let why = "it has several members, which need `raft-kv etcd` or a cluster token";
+        return Err(conversion.refusal(why));
+    }
 
-    let listener = FormingListener::open(conversion.config.listen_addr, formation.clone())?;
-    let converted = conversion.run(&formation, &listener, database).await;
+    let peers = ConversionPeers::open(&conversion.config, own.members.clone(), own.to_bytes())?;
+    let converted = conversion.run(&peers, own, database).await;
 
-    if let Some(error) = converted.as_ref().err().filter(|_| formation.endpoints.len() > 1) {
+    if let Err(error) = &converted
+        && has_other_members
+    {
         tracing::error!("{}", error.to_string().lines().next().unwrap_or_default());
         tokio::time::sleep(LINGER).await;
     }
-    listener.close().await;
+    peers.close().await;
     converted
-}
-
-/// Returns the member addresses that are listed in the settings.
-fn listed(config: &Config) -> &[String] {
-    match (&config.join, &config.peers) {
-        (Some(join), _) => &join.endpoints,
-        (None, Some(peers)) => &peers.members,
-        (None, None) => &[],
-    }
-}
-
-/// Sets [`EtcdDirectory::is_converted`] in the responses to the other members.
-fn set_converted(formation: &Formation, is_converted: bool) {
-    if let Some(own) = formation.converting.lock().as_mut() {
-        own.is_converted = is_converted;
-    }
-}
-
-/// Sets [`EtcdDirectory::is_put_aside`] in the responses to the other members.
-fn set_put_aside(formation: &Formation) {
-    if let Some(own) = formation.converting.lock().as_mut() {
-        own.is_put_aside = true;
-    }
 }
 
 struct Conversion {
     config: Config,
     addr: String,
-    folders: EtcdFolders,
+    data_dir: EtcdDataDir,
 }
 
 /// The members' responses in one round.
@@ -143,8 +127,8 @@ struct Round<'a> {
 
 impl Conversion {
     /// Verifies and describes this member's directory. This function blocks.
-    fn read(&self, is_alone: bool) -> Result<(EtcdSnapshot, EtcdDirectory), StartError> {
-        let original = self.folders.original();
+    fn read(&self, scope: ConversionScope) -> Result<(EtcdSnapshot, EtcdDirectory), RestoreError> {
+        let original = self.data_dir.original();
         let mut database = EtcdSnapshot::open(&original.join(DATABASE), None)?;
         let end = log_end(&original, false).map_err(|why| {
             self.refusal(&format!(
@@ -153,7 +137,7 @@ impl Conversion {
             ))
         })?;
         if let Some(warning) = v2_warning(&original, &end) {
-            tracing::warn!("{warning}. They stay in `{KEPT}`");
+            tracing::warn!("{warning}. They stay in `{KEPT_ETCD_DIR}`");
         }
 
         let known = members_of(&original.join(DATABASE), &end)?;
@@ -166,10 +150,11 @@ impl Conversion {
             ));
         };
 
+        let is_alone = scope == ConversionScope::ThisMemberOnly;
         let is_shared = known.len() > 1 && !is_alone;
         let mut members = BTreeSet::from([self.addr.clone()]);
         if !is_shared {
-            members.extend(listed(&self.config).iter().filter(|_| !is_alone).cloned());
+            members.extend(listed_members(&self.config).iter().filter(|_| !is_alone).cloned());
         } else if known_as != self.addr {
             return Err(self.refusal(&format!(
                 "the others know this member at {known_as}, but it advertises {}",
@@ -180,41 +165,32 @@ impl Conversion {
         }
 
         let own = database.describe(&end, members.into_iter().collect(), is_shared)?;
-        Ok((database, EtcdDirectory { is_learner, is_put_aside: self.folders.is_decided(), ..own }))
-    }
-
-    fn prover(&self, own: &EtcdDirectory) -> Result<Box<dyn Prover>, StartError> {
-        Ok(match (&self.config.join, &self.config.peers) {
-            (Some(join), _) => Box::new(join.token.0.parse::<ClusterToken>()?.secret()),
-            (None, Some(peers)) => Box::new(PeerProver::read(peers.certificates.as_ref())?),
-            (None, None) if own.members.len() == 1 => Box::new(ClusterToken::generate().secret()),
-            (None, None) => {
-                return Err(self.refusal(
-                    "it has several members, which need `raft-kv etcd` or a cluster token",
-                ));
-            }
-        })
+        Ok((
+            database,
+            EtcdDirectory { is_learner, is_put_aside: self.data_dir.is_decided(), ..own },
+        ))
     }
 
     /// Polls all members in rounds, and takes the steps listed in the module documentation.
     async fn run(
         &self,
-        formation: &Formation,
-        listener: &FormingListener,
+        peers: &ConversionPeers,
+        mut own: EtcdDirectory,
         database: EtcdSnapshot,
-    ) -> Result<(), StartError> {
+    ) -> Result<(), RestoreError> {
+        let members = own.members.clone();
         let mut unconverted = Some(database);
-        let mut log = WaitLog::new();
+        let mut log = WaitLog::default();
         let began = Instant::now();
 
         loop {
-            let Round { directories, running, missing } = self.ask_all(formation).await;
+            let Round { directories, running, missing } = self.ask_all(peers, &members, &own).await;
             if let Some(addr) = running {
-                if self.folders.is_decided() {
+                if self.data_dir.is_decided() {
                     return Ok(());
                 }
                 // That member may have lost its disk and bootstrapped an empty cluster.
-                listener.call(addr).await;
+                peers.claim(addr).await;
                 return Err(self.other_cluster(addr));
             }
 
@@ -235,36 +211,38 @@ impl Conversion {
             if chosen != self.addr {
                 // This member was chosen in an earlier round, but no longer is.
                 if unconverted.is_none() {
-                    set_converted(formation, false);
+                    own.is_converted = false;
+                    peers.describe(own.to_bytes());
                     return Err(self.choice_changed(chosen));
                 }
 
                 let is_converted =
                     all.iter().all(|(addr, directory)| *addr != chosen || directory.is_converted);
-                if is_converted && !self.folders.is_decided() {
-                    self.folders.decide(&formation.endpoints)?;
-                    set_put_aside(formation);
+                if is_converted && !self.data_dir.is_decided() {
+                    self.data_dir.decide(&members)?;
+                    own.is_put_aside = true;
+                    peers.describe(own.to_bytes());
                 }
                 log.write(|| format!("{chosen}, which converts the data of etcd"));
                 tokio::time::sleep(PAUSE).await;
                 continue;
             }
 
-            if self.folders.is_decided() {
+            if self.data_dir.is_decided() {
                 return Err(self.refusal(
                     "it was put aside for a cluster of raft-kv, which may have had newer data",
                 ));
             }
             if let Some(database) = unconverted.take() {
-                let members = formation.endpoints.len();
-                let voters =
-                    if is_restored { members / 2 + 1 } else { voters_of_new_cluster(members) };
+                let count = members.len();
+                let voters = if is_restored { count / 2 + 1 } else { voters_of_new_cluster(count) };
                 self.convert(database, voters).await?;
-                set_converted(formation, true);
+                own.is_converted = true;
+                peers.describe(own.to_bytes());
                 continue;
             }
             if all.iter().all(|(addr, directory)| *addr == chosen || directory.is_put_aside) {
-                return self.folders.decide(&formation.endpoints);
+                return self.data_dir.decide(&members);
             }
             tokio::time::sleep(PAUSE).await;
         }
@@ -272,35 +250,37 @@ impl Conversion {
 
     /// Builds the first member next to etcd's data. The cluster accepts changes once it has this
     /// number of `voters`.
-    async fn convert(&self, database: EtcdSnapshot, voters: usize) -> Result<(), StartError> {
-        let config = Config { data_dir: self.folders.building(), ..self.config.clone() };
-        let converted = continue_from_etcd(&config, database, voters).await?;
+    async fn convert(&self, database: EtcdSnapshot, voters: usize) -> Result<(), RestoreError> {
+        let staging = self.data_dir.begin_staging()?;
+        let converted = stage_database(&self.config, &staging, database, voters).await?;
 
-        // If a new file would replace other data, fail before any member puts its data aside.
-        self.folders.new_files()?;
         tracing::info!("converted the data of etcd: {converted}");
         Ok(())
     }
 
-    async fn ask_all<'a>(&self, formation: &'a Formation) -> Round<'a> {
+    async fn ask_all<'a>(
+        &self,
+        peers: &ConversionPeers,
+        members: &'a [String],
+        own: &EtcdDirectory,
+    ) -> Round<'a> {
         let ask = async |addr: &String| {
-            let own = formation.converting.lock().clone();
-            match own.filter(|_| *addr == self.addr) {
-                Some(own) => Ok(FoundServer::Converting(own.into())),
-                None => find_cluster(&*formation.prover, addr, None).await,
+            if *addr == self.addr {
+                return Ok(PeerState::Converting(own.to_bytes()));
             }
+            peers.ask(addr).await
         };
+        let responses = join_all(members.iter().map(ask)).await;
 
         let mut round = Round::default();
-        for (addr, found) in
-            formation.endpoints.iter().zip(join_all(formation.endpoints.iter().map(ask)).await)
-        {
-            match found {
-                Ok(FoundServer::Converting(directory)) => {
-                    round.directories.push((addr, *directory))
-                }
-                Ok(FoundServer::Member(_)) => round.running = Some(addr),
-                Ok(FoundServer::Waiting { .. }) => {}
+        for (addr, response) in members.iter().zip(responses) {
+            match response {
+                Ok(PeerState::Converting(encoded)) => match EtcdDirectory::from_bytes(encoded) {
+                    Ok(directory) => round.directories.push((addr, directory)),
+                    Err(error) => round.missing.push(format!("{addr}: {error}")),
+                },
+                Ok(PeerState::Running) => round.running = Some(addr),
+                Ok(PeerState::Empty) => {}
                 Err(error) => round.missing.push(format!("{addr}: {error}")),
             }
         }
@@ -312,34 +292,37 @@ impl Conversion {
             "all members of etcd to run raft-kv, so that their data can be compared. If a member \
              has lost its data, start it with an empty directory and all members in {0}. If a \
              member no longer exists, remove it from etcd and from {0} ({1})",
-            self.config.tuning.list_option,
+            Advice::MemberList,
             missing.join("; ")
         )
     }
 
-    fn choice_changed(&self, chosen: &str) -> StartError {
+    fn choice_changed(&self, chosen: &str) -> RestoreError {
         let why = format!(
             "{chosen} has got other data during the conversion. Nothing was changed; start again"
         );
-        StartError::data_dir(&self.config.data_dir, why)
+        unusable(&self.config.data_dir, why)
     }
 
-    fn other_cluster(&self, addr: &str) -> StartError {
+    fn other_cluster(&self, addr: &str) -> RestoreError {
         let why = format!(
             "it contains the data of etcd, but {addr} already belongs to a raft-kv cluster. \
              Nothing was changed.\nIf that cluster is empty or outdated, stop it, move its data \
              away, and start every member with the full member list.\nIf it holds your current \
              data, move this directory away to join it"
         );
-        StartError::data_dir(&self.config.data_dir, why)
+        unusable(&self.config.data_dir, why)
     }
 
     /// Returns the error for a directory that cannot be converted in place, with the steps for
     /// using a snapshot instead.
-    fn refusal(&self, why: &str) -> StartError {
-        let state = match self.folders.is_decided() {
+    fn refusal(&self, why: &str) -> RestoreError {
+        let state = match self.data_dir.is_decided() {
             true => {
-                format!("To use it again, delete the file `{ETCD}`, and give `{KEPT}` that name.")
+                format!(
+                    "To use it again, delete the file `{ETCD_DIR}`, and give `{KEPT_ETCD_DIR}` \
+                     that name."
+                )
             }
             false => "Nothing was changed.".to_owned(),
         };
@@ -352,6 +335,6 @@ impl Conversion {
              --name NAME --initial-advertise-peer-urls URL --initial-cluster ALL_MEMBERS\n  \
              4. Start raft-kv on all of them."
         );
-        StartError::data_dir(&self.config.data_dir, why)
+        unusable(&self.config.data_dir, why)
     }
 }

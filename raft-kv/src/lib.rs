@@ -18,16 +18,18 @@
 //! # }
 //! ```
 //!
-//! * [`Node`] runs a member. [`Config::join`] lets it join an existing cluster.
-//!   [`Node::leadership`] reports when it leads; the term serves as a fencing token.
-//! * [`Client`] reads, writes and watches keys, from the member's process or from anywhere else
-//!   ([`Client::connect`]). [`LocalMember`] offers what only works in the member's process.
-//! * [`Error`] says whether a request was rejected, certainly not done, or has an unknown outcome.
-//! * [`orchestration`]: objects, tasks and controllers of an orchestrator, on top of the store.
-//! * [`locks`]: sessions, locks and elections. [`testing`]: a cluster in one line.
-//! * [`enroll`] gets a client its certificate; [`certificates`] has the rest. [`backups`],
-//!   [`history`] and [`repair`] protect the data.
-//! * [`logging`]: a log that can't stop the member.
+//! | To do this | Use |
+//! |---|---|
+//! | Run a member, or join an existing cluster | [`Node::start`], [`Config::join`] |
+//! | Read, write and watch keys | [`Client`], from [`Node::client`] or [`Client::connect`] |
+//! | Find out whether a failed request is safe to retry | [`Error`] |
+//! | Run code only on the leader | [`Node::leadership`], [`Node::controller`] |
+//! | Store an orchestrator's objects and tasks | [`orchestration`] |
+//! | Acquire a lock, or run an election | [`locks`] |
+//! | Back up, restore or roll back the data | [`backups`], [`history`], [`repair`] |
+//! | Obtain a certificate, or rotate the root CA | [`enroll`], [`certificates`] |
+//! | Write log messages without blocking the member | [`logging`] |
+//! | Start a cluster in a test | [`testing`] |
 //!
 //! The crate `raft-kv-server` serves workers and etcd clients, and workers link `raft-kv-worker`.
 //! The crate `raft-kv-sim` runs your programs on a simulated cluster, where crashes, partitions and
@@ -96,7 +98,22 @@ pub use raft_kv_types::{
 };
 pub use service::node::Node;
 
-/// Users, roles and permissions.
+/// Users, roles and permissions, which work as in etcd. Read them with [`Client::query_auth`], and
+/// change them with [`Client::change_auth`].
+///
+/// ```no_run
+/// # async fn example(client: raft_kv::Client) -> Result<(), raft_kv::Error> {
+/// use raft_kv::KeyRange;
+/// use raft_kv::auth::{AuthChange, Permission, PermissionKind};
+///
+/// let role = String::from("service-reader");
+/// client.change_auth(AuthChange::RoleAdd { role: role.clone() }).await?;
+///
+/// let permission = Permission { kind: PermissionKind::Read, range: KeyRange::prefix("services/") };
+/// client.change_auth(AuthChange::RoleGrant { role, permission }).await?;
+/// # Ok(())
+/// # }
+/// ```
 pub mod auth {
     pub use crate::service::access::auth::hash_password;
     pub use raft_kv_types::error::AuthRejection;
@@ -105,8 +122,28 @@ pub mod auth {
     };
 }
 
-/// Backups and archives: their locations and plans, and how to verify and restore them.
-/// [`Client::backup`](crate::Client::backup) makes one.
+/// Backups and continuous archives.
+///
+/// [`Client::backup`] writes a single backup, and [`Client::archive`] keeps writing every change.
+/// The functions in this module verify and restore both, without a running cluster.
+///
+/// ```no_run
+/// # async fn example(client: raft_kv::Client) -> Result<(), Box<dyn std::error::Error>> {
+/// use raft_kv::backups::{BackupKey, RestorePlan, restore_backup, verify_backup};
+/// use raft_kv::{Config, Node};
+///
+/// // Store the key in a safe place. Without it, the backup cannot be restored.
+/// let key = BackupKey::generate();
+/// client.backup("nightly.rkb", Some(&key), false).await?;
+/// verify_backup("nightly.rkb", Some(&key))?;
+///
+/// // Later, on a new machine:
+/// let config = Config::new("data/restored", "manager-1", "192.0.2.1:2380".parse()?);
+/// restore_backup(config.clone(), "nightly.rkb", &RestorePlan::default().key(key)).await?;
+/// let node = Node::start(config).await?;
+/// # Ok(())
+/// # }
+/// ```
 pub mod backups {
     pub use crate::backup::archive::plan::{ArchiveEvent, ArchivePlan, ArchiveStatus, FullReason};
     pub use crate::backup::archive::read::{ArchiveGap, ArchiveSummary, verify_archive};
@@ -127,6 +164,29 @@ pub mod backups {
 }
 
 /// Certificates and their files, join tokens, CA rotations and autolock.
+///
+/// A cluster is its own certificate authority. It issues a certificate to every member, worker and
+/// client, and these certificates are renewed automatically. The following example replaces the
+/// root CA while the cluster keeps serving requests:
+///
+/// ```no_run
+/// # async fn example(client: raft_kv::Client) -> Result<(), raft_kv::Error> {
+/// use std::time::Duration;
+///
+/// use raft_kv::certificates::NewRotation;
+///
+/// client.rotate_ca(NewRotation::default()).await?;
+/// loop {
+///     let status = client.ca_status().await?;
+///     if status.rotation.is_none() {
+///         break;
+///     }
+///     println!("{} nodes still need a new certificate", status.pending.len());
+///     tokio::time::sleep(Duration::from_secs(1)).await;
+/// }
+/// # Ok(())
+/// # }
+/// ```
 pub mod certificates {
     pub use crate::ca::custom_root::read_custom_root;
     pub use crate::client::NewRotation;
@@ -147,7 +207,19 @@ pub mod certificates {
     };
 }
 
-/// The members of a cluster and their roles.
+/// The members of a cluster, and their roles.
+///
+/// ```no_run
+/// # async fn example(client: raft_kv::Client) -> Result<(), raft_kv::Error> {
+/// use raft_kv::cluster::MemberRole;
+///
+/// let (_, members) = client.members().await?;
+/// for member in members.iter().filter(|member| member.role == MemberRole::Voter) {
+///     println!("{} votes, at {}", member.record.name, member.record.addr);
+/// }
+/// # Ok(())
+/// # }
+/// ```
 pub mod cluster {
     pub use raft_kv_types::error::MemberField;
     pub use raft_kv_types::{
@@ -155,7 +227,22 @@ pub mod cluster {
     };
 }
 
-/// The less common settings of a member, and checks that a program can make before it starts one.
+/// The less common settings of a member, and checks that a program can make before it starts a
+/// member. The main settings are in [`Config`] and [`Tuning`].
+///
+/// ```no_run
+/// # fn example() -> Result<(), raft_kv::DataDirError> {
+/// use std::path::Path;
+///
+/// use raft_kv::config::{holds_member, stored_config};
+///
+/// let data_dir = Path::new("data/manager-1");
+/// if holds_member(data_dir) {
+///     println!("restarting {}", stored_config(data_dir)?.name);
+/// }
+/// # Ok(())
+/// # }
+/// ```
 pub mod config {
     pub use crate::member::config::{
         ClusterToJoin, ExternalSigner, FreeSpace, Overrides, Peers, Readmission, UnlockMode,
@@ -168,7 +255,20 @@ pub mod config {
     pub use raft_kv_net::{KeyPairFiles, PeerCertificates};
 }
 
-/// The history of keys with its authors, differences, undo, and rollback points.
+/// The history of keys and its authors, differences between revisions, undo, and rollback points.
+///
+/// ```no_run
+/// # async fn example(client: raft_kv::Client) -> Result<(), raft_kv::Error> {
+/// use raft_kv::history::NewPoint;
+///
+/// client.create_point("before-upgrade", NewPoint::default()).await?;
+/// client.put("services/web", "image=web:2").await?;
+///
+/// // The upgrade has failed, so restore every key to its earlier value.
+/// client.rollback("before-upgrade", None).await?;
+/// # Ok(())
+/// # }
+/// ```
 pub mod history {
     pub use crate::client::NewPoint;
     pub use raft_kv_types::{
@@ -180,6 +280,22 @@ pub mod history {
 }
 
 /// The less common parts of requests for keys and leases, and of their responses.
+///
+/// ```no_run
+/// # async fn example(client: raft_kv::Client) -> Result<(), raft_kv::Error> {
+/// use raft_kv::RangeRequest;
+/// use raft_kv::kv::{SortOrder, SortTarget};
+///
+/// // Read the ten services that were changed most recently.
+/// let request = RangeRequest {
+///     sort_target: SortTarget::Mod,
+///     sort_order: SortOrder::Descend,
+///     ..RangeRequest::prefix("services/").limit(10)
+/// };
+/// let (_, newest) = client.range(request).await?;
+/// # Ok(())
+/// # }
+/// ```
 pub mod kv {
     pub use crate::client::RangeStream;
     pub use crate::service::handlers::ranges::RangeChunk;
@@ -189,12 +305,31 @@ pub mod kv {
     };
 }
 
-/// Sessions, locks and elections. Begin with [`Client::session`](crate::Client::session).
+/// Sessions, locks and elections. Start with [`Client::session`].
+///
+/// ```no_run
+/// # async fn example(client: raft_kv::Client) -> Result<(), raft_kv::Error> {
+/// let session = client.session(std::time::Duration::from_secs(10)).await?;
+/// let lock = session.lock("garbage-collection").await?;
+/// // Only one process at a time reaches this point.
+/// lock.unlock().await?;
+/// # Ok(())
+/// # }
+/// ```
 pub mod locks {
     pub use crate::client::{Candidate, CandidateKey, Election, Lock, Session};
 }
 
-/// What a member reports about itself, and what it measures.
+/// A member's status and measurements, as returned by [`Client::info`] and
+/// [`LocalMember::metrics`].
+///
+/// ```no_run
+/// # async fn example(client: raft_kv::Client) -> Result<(), raft_kv::Error> {
+/// let (header, info) = client.info().await?;
+/// println!("{} is at revision {}; the leader is {:?}", info.member, header.revision, info.leader);
+/// # Ok(())
+/// # }
+/// ```
 pub mod monitoring {
     pub use crate::member::health::metrics::MemberMetrics;
     pub use crate::member::memory_shares::MemoryShare;
@@ -208,12 +343,37 @@ pub mod monitoring {
     pub use raft_kv_types::{CatchUpProblem, StateHash, TransferCounts, TransferStatus};
 }
 
-/// The quota of a cluster, and its alarms.
+/// The limit on the size of a cluster's data, and the alarms that make it reject writes.
+///
+/// ```no_run
+/// # async fn example(client: raft_kv::Client) -> Result<(), raft_kv::Error> {
+/// client.set_quota(Some(8 << 30)).await?;
+///
+/// let (_, usage) = client.quota().await?;
+/// println!("{} of {:?} bytes are in use", usage.bytes, usage.quota);
+/// # Ok(())
+/// # }
+/// ```
 pub mod quota {
     pub use raft_kv_types::{AlarmKind, AlarmRequest, Usage};
 }
 
-/// Checks of a data directory, and the recovery from the loss of a quorum.
+/// Checks the data directory of a stopped member, and recovers a cluster that has permanently lost
+/// its quorum.
+///
+/// ```no_run
+/// # async fn example() -> Result<(), raft_kv::DataDirError> {
+/// use std::path::Path;
+///
+/// use raft_kv::repair::{RecoverOptions, check_data_dir, recover_from_quorum_loss};
+///
+/// let survivor = Path::new("data/manager-1");
+/// if !check_data_dir(survivor, None)?.is_damaged() {
+///     recover_from_quorum_loss(survivor, &RecoverOptions::default()).await?;
+/// }
+/// # Ok(())
+/// # }
+/// ```
 pub mod repair {
     pub use crate::recovery::check::{CheckReport, check_data_dir};
     pub use crate::recovery::new_epoch::{recover_from_quorum_loss, survey_recovery};
@@ -224,7 +384,14 @@ pub mod repair {
     pub use raft_kv_types::error::StorageFailure;
 }
 
-/// Conversions between [`SystemTime`](std::time::SystemTime) and numbers since 1970.
+/// Converts between [`SystemTime`](std::time::SystemTime) and the Unix timestamps that some
+/// responses contain.
+///
+/// ```
+/// use raft_kv::unix_time::{from_seconds, to_millis};
+///
+/// assert_eq!(to_millis(from_seconds(60)), 60_000);
+/// ```
 pub mod unix_time {
     pub use raft_kv_types::time::{from_millis, from_seconds, to_millis, to_seconds};
 }

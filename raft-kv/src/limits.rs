@@ -1,6 +1,11 @@
-//! All limits of the product. A request that exceeds a limit gets a typed error or must wait; it
-//! never causes a crash. Each inner crate defines those that it enforces, and checks them against
-//! each other at compile time.
+//! All limits of raft-kv. A request that exceeds a limit is either rejected with a typed error or
+//! made to wait. Each inner crate defines the limits that it enforces, and checks at compile time
+//! that they are consistent.
+//!
+//! ```
+//! let key = "services/web";
+//! assert!(key.len() <= raft_kv::limits::MAX_KEY_BYTES);
+//! ```
 //!
 //! The manual's page *Limits* is generated from these files: a `//` line is a heading there.
 

@@ -1,13 +1,15 @@
-//! Tasks and state of a container orchestrator: a typed layer on top of key-value transactions.
+//! The tasks and state of a container orchestrator, as a typed layer on top of key-value
+//! transactions.
 //!
-//! The orchestrator's managers store the desired state here as [`Object`]s (services, networks,
-//! secrets or other kinds) and the resulting work as [`Task`]s. Workers receive their own tasks and
-//! report their status. Each call is one transaction with one revision, so that an object changes
-//! together with its indexes or not at all. The state machine below knows nothing of these types.
+//! Managers store the desired state as [`Object`]s, such as services, networks and secrets, and the
+//! resulting work as [`Task`]s. Each worker receives its own tasks, and reports their status. Every
+//! call is a single transaction with a single revision, so an object and its indexes always change
+//! together.
 //!
-//! Everything is generic over a [`KeyValueStore`] and a [`Clock`]. In a manager's process these are
-//! a [`Client`] and the system clock; in the simulator they are a simulated client and simulated
-//! time. The code must never read a clock, generate a random number or wait in any other way.
+//! The types in this module are generic over a [`KeyValueStore`] and a [`Clock`]. A manager uses a
+//! [`Client`] and the system clock, while the simulator substitutes a simulated client and
+//! simulated time. For your code to run in the simulator, it must not read the time, generate
+//! random numbers or wait in any other way.
 //!
 //! | to | use |
 //! |---|---|
@@ -96,8 +98,8 @@ use crate::client::{Client, Watch};
 use crate::service::node::Node;
 use raft_kv_remote::outgoing::unexpected;
 
-/// What a [`Controller`] works with. It has all methods of an [`Orchestrator`], with fenced writes,
-/// and:
+/// The handle that a [`Controller`] passes to your function. It has all methods of an
+/// [`Orchestrator`], with fenced writes, as well as the following:
 ///
 /// - `state()`: the [`CachedState`] when the call began;
 /// - `placements()`: the least loaded worker for each new task;
@@ -117,20 +119,21 @@ use raft_kv_remote::outgoing::unexpected;
 /// }
 /// ```
 ///
-/// The state does not show the writes of this call; that of the next one does. Once another member
-/// has taken over, writes fail with [`Rejection::Fenced`]. The call can then be dropped at any
-/// `await`, so make changes that belong together in one [transaction](Orchestrator::transact).
+/// The state does not include the current call's writes, but the next call's state does. Once
+/// another member has taken over, writes fail with [`Rejection::Fenced`], and the call can be
+/// dropped at any `await`. Therefore, make changes that belong together in a single
+/// [transaction](Orchestrator::transact).
 pub type Leader<S = Client, C = SystemClock> = raft_kv_orchestration::Leader<S, C>;
 
 impl Node {
-    /// The tasks and state in this member's cluster. Keep it and clone it: clones share what they
-    /// need to repeat a transaction.
+    /// Returns the typed API for the cluster's tasks and state. Keep the result and clone it,
+    /// because clones share the state that is needed to retry a transaction safely.
     pub fn orchestrator(&self) -> Orchestrator<Client, SystemClock> {
         Orchestrator::new(self.client(), SystemClock)
     }
 
-    /// A controller that runs while this member leads. Use the same `name` on all members. Its
-    /// failures become alerts and metrics.
+    /// Creates a controller that runs while this member is the leader. Use the same `name` on all
+    /// members. The controller's failures are reported as alerts and metrics.
     pub fn controller(&self, name: &str) -> Controller<Client, SystemClock> {
         let controller = Controller::new(name, self.orchestrator(), self.leadership());
         self.service().member.controllers.lock().push(Box::new(controller.observer()));
@@ -142,7 +145,8 @@ impl KeyValueStore for Client {
     type Watch = Watch;
 
     async fn range(&self, request: RangeRequest) -> Result<(Header, RangeResponse), Error> {
-        // Never in parts: the member's own tasks must not collect a range of any size.
+        // Do not fall back to streaming, because the member's own tasks must not load an unbounded
+        // range into memory.
         self.send(call::Range(request)).await
     }
 

@@ -1,4 +1,5 @@
-//! A real cluster in the process of a test, on the loopback interface and in a temporary directory.
+//! Runs a real cluster inside a test's process, on the loopback interface and in a temporary
+//! directory.
 //!
 //! ```
 //! # #[tokio::main]
@@ -14,7 +15,8 @@
 //! # }
 //! ```
 //!
-//! For partitions, wrong clocks and runs that repeat exactly, use the crate `raft-kv-sim`.
+//! To test partitions or clock skew, or for runs that are exactly reproducible, use the crate
+//! `raft-kv-sim` instead.
 
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
@@ -33,7 +35,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 type Failure = Box<dyn std::error::Error + Send + Sync>;
 
-/// The members of a [`cluster`], numbered from 0. Dropping it stops them and deletes their data.
+/// The members of a [`cluster`], numbered from 0. Dropping this value stops them and deletes their
+/// data.
 #[derive(Debug)]
 pub struct TestCluster {
     /// `None` for a member that has crashed.
@@ -42,14 +45,15 @@ pub struct TestCluster {
     dir: TempDir,
 }
 
-/// Starts a cluster, and waits until all its members vote. Each has a free port for a
-/// `ClientListener`.
+/// Starts a cluster with this number of `members`, and waits until all of them are voters. Each
+/// member has a free port for a `ClientListener`.
 ///
 /// # Errors
-/// What has kept a member from starting or voting for a minute.
+/// Fails if a member cannot start, or does not become a voter, within a minute.
 pub async fn cluster(members: usize) -> std::io::Result<TestCluster> {
     let mut cluster =
         TestCluster { nodes: Vec::new(), addrs: Vec::new(), dir: tempfile::tempdir()? };
+
     for number in 0..members {
         let deadline = Instant::now() + TIMEOUT;
         // Another process can take the free port first.
@@ -75,7 +79,7 @@ impl TestCluster {
     /// The member with this number.
     ///
     /// # Panics
-    /// If there is none, or if it has crashed.
+    /// Panics if there is no such member, or if it has crashed.
     pub fn node(&self, number: usize) -> &Node {
         self.nodes[number].as_ref().expect("the member has crashed; restart it first")
     }
@@ -88,7 +92,7 @@ impl TestCluster {
     /// Waits until a running member leads, and returns its number.
     ///
     /// # Panics
-    /// If there is no leader for a minute.
+    /// Panics if there is still no leader after a minute.
     pub async fn leader(&self) -> usize {
         let deadline = Instant::now() + TIMEOUT;
         let leads = |node: &Option<Node>| {
@@ -104,15 +108,16 @@ impl TestCluster {
         }
     }
 
-    /// Stops a member without telling the others. Its controllers end.
+    /// Stops a member and its controllers without telling the other members.
     pub fn crash(&mut self, number: usize) {
         self.nodes[number] = None;
     }
 
-    /// Starts a member again, with its data. If it is running, it crashes first.
+    /// Restarts a member with its existing data. If the member is still running, it is crashed
+    /// first.
     ///
     /// # Errors
-    /// What has kept it from starting for a minute.
+    /// Returns the last error if the member cannot start within a minute.
     pub async fn restart(&mut self, number: usize) -> Result<&Node, StartError> {
         self.crash(number);
         let deadline = Instant::now() + TIMEOUT;
@@ -132,6 +137,7 @@ impl TestCluster {
             let first = self.node(0);
             config = config.join(first.client().join_token(Role::Manager).await?, [first.addr()]);
         }
+
         self.nodes.push(Some(Node::start(config).await?));
         self.addrs.push(addr);
         Ok(())

@@ -1,6 +1,7 @@
-//! The nodes that a rotation after a key compromise waits for: those that are connected, or were
-//! since it began. They are about to renew, and would be excluded otherwise. Waiting for any others
-//! would only help the attacker.
+//! Decides which nodes a rotation waits for after a key compromise. It waits only for nodes that
+//! are connected, or that have been connected since the rotation began, because those nodes are
+//! about to renew their certificates and would otherwise be excluded. Waiting for any other node
+//! would only give the attacker more time.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -14,9 +15,10 @@ use raft_kv_types::{CaRequest, CaResponse, KeyFamily, Member, NodeId, RangeReque
 
 use crate::member::context::MemberContext;
 
-/// How long a leader waits for all nodes. Some may be between two connections.
+/// How long the leader waits for all nodes at first, because some may be in the middle of
+/// reconnecting.
 const RECONNECT_TIME: Duration = Duration::from_secs(2);
-/// How long a member has to name its clients.
+/// How long another member may take to list its clients.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What the leader knows about the nodes of one rotation.
@@ -27,11 +29,12 @@ pub(crate) struct AwaitedNodes {
 }
 
 impl AwaitedNodes {
+    /// Starts to track the connected nodes for `rotation`.
     pub(super) async fn find(member: &MemberContext, rotation: u64) -> Result<Self, Error> {
         Ok(Self { rotation, since: Instant::now(), connected: connected_nodes(member).await? })
     }
 
-    /// Whether one of the `pending` nodes is worth waiting for.
+    /// Whether any of the `pending` nodes is worth waiting for.
     pub(super) async fn include_any(
         &mut self,
         member: &MemberContext,
@@ -42,29 +45,30 @@ impl AwaitedNodes {
         if self.since.elapsed() < RECONNECT_TIME || has_any(&self.connected) {
             return Ok(true);
         }
+
         self.connected.extend(connected_nodes(member).await?);
         Ok(has_any(&self.connected))
     }
 }
 
-/// The members that respond, the clients that renew through them, and the workers with a session.
+/// Returns the members that respond, the clients that renew their certificates through those
+/// members, and the workers that have a session.
 async fn connected_nodes(member: &MemberContext) -> Result<BTreeSet<NodeId>, Error> {
     let with_clients = |Member { record, .. }| async move {
-        let clients = match record.id == member.me {
-            true => member.renewals.watching_nodes(),
-            false => {
-                match member
-                    .ask_member(record.id, call::Trust(CaRequest::Status), RESPONSE_TIMEOUT)
-                    .await
-                {
-                    Ok(CaResponse::Status(status)) => status.renewing,
-                    _ => return Vec::new(),
-                }
+        let clients = if record.id == member.me {
+            member.renewals.watching_nodes()
+        } else {
+            let request = call::Trust(CaRequest::Status);
+            match member.ask_member(record.id, request, RESPONSE_TIMEOUT).await {
+                Ok(CaResponse::Status(status)) => status.renewing,
+                _ => return Vec::new(),
             }
         };
         [clients, vec![record.id]].concat()
     };
+
     let others = join_all(member.read(read::members)?.into_iter().map(with_clients)).await;
+
     let request = RangeRequest::new(KeyFamily::Session.keys()).keys_only();
     let (_, sessions) = member.read(|view| read::range(view, &request))??;
     let workers = sessions.kvs.iter().filter_map(|kv| node_with_session(&kv.key));

@@ -1,8 +1,9 @@
-//! Renews certificates of clients and workers.
+//! Renews the certificates of clients and workers.
 //!
-//! The certificate of the connection identifies the node, and it must have the key of the node's
-//! newest certificate. With a stolen root key anyone can make a certificate in the name of a node,
-//! but nobody else has the node's key. Role and name come only from the node's record.
+//! A node is identified by the certificate that it connects with, which must contain the same key
+//! as the node's newest recorded certificate. This check matters after a compromise: anyone with a
+//! stolen root key can create a certificate in a node's name, but only the node has the node's key.
+//! The role and the name are always taken from the node's record.
 
 use raft_kv_pki::{self as pki, Sha256Digest};
 use raft_kv_types::error::{Error, Rejection};
@@ -11,12 +12,12 @@ use raft_kv_types::{CertifiedNode, KeyDigest, TrustChange};
 use super::issue::{Ca, CertificateSpec, IssuedCertificate};
 use crate::limits::MAX_NODE_ERROR_BYTES;
 
-fn bad<T>(why: &str) -> Result<T, Error> {
+fn reject_certificate<T>(why: &str) -> Result<T, Error> {
     Err(Rejection::CertificateRejected { why: why.into() }.into())
 }
 
 impl Ca {
-    /// Issues a new certificate for a node that has shown the key `shown`.
+    /// Issues a new certificate to a node that has authenticated with the key `shown`.
     pub(crate) async fn renewed(
         &self,
         record: &CertifiedNode,
@@ -25,23 +26,26 @@ impl Ca {
     ) -> Result<IssuedCertificate, Error> {
         let requested = KeyDigest::of(&pki::request_public_key(request)?);
         if record.key != shown && !record.is_repeated_request(&shown, &requested) {
-            return bad(
+            return reject_certificate(
                 "this node has a newer certificate; use that one, or get a new one with `raft-kv \
                         cert issue` or a token",
             );
         }
+
         self.issue_request(&CertificateSpec::next_of(record, shown), request).await
     }
 
-    /// Records in the log why a node has no new certificate, once for each reason.
+    /// Records in the Raft log why a node did not receive a new certificate. The same reason is not
+    /// recorded twice in a row.
     pub(crate) async fn note_failure(&self, record: &CertifiedNode, error: &Error) {
         let Error::Rejected(rejection) = error else { return };
         let mut text = rejection.to_string();
         while text.len() > MAX_NODE_ERROR_BYTES {
             text.pop();
         }
+
         if text != record.error {
-            // Errors are ignored, because the next failure is recorded as well.
+            // If this proposal fails, the node's next failure triggers another attempt.
             let _ = self.propose_trust(TrustChange::Failed { id: record.id, error: text }).await;
         }
     }

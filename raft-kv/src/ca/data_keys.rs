@@ -1,6 +1,6 @@
-//! Data keys, which encrypt the cluster's secrets, on this member. It stores new data keys, removes
-//! old ones, and locks its disk if autolock is on. The leader also advances the replacement of data
-//! keys, whose rules are in the store's `trust/sealing`.
+//! Manages this member's copy of the data keys, which encrypt the cluster's secrets. The member
+//! stores new data keys, removes old keys, and locks its disk if autolock is enabled. The leader
+//! also drives the rotation of data keys, according to the rules in the store's `trust/sealing`.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -62,43 +62,52 @@ fn encryption_context(place: &SecretLocation) -> String {
 }
 
 impl Ca {
-    /// Does everything that is due.
+    /// Runs one round of the background task: brings this member's keys up to date with the state
+    /// and, on the leader, advances a rotation of the data key.
     pub(crate) async fn update_data_keys(&self) -> RoundResult {
         let mut changes = self.member.runtime.trust_changes();
         changes.mark_unchanged();
+
         // A member that has just joined needs its keys as soon as it has a state.
         if let Err(Error::NotDone(NotDone::NoState)) = self.member.current_header() {
             return Ok(NextRound::on_change(changes, BUSY_INTERVAL));
         }
+
         let sealing = self.member.read(raft_kv_store::read::sealing)?;
         let missing = |id: DataKeyId| !self.member.keyring.holds(id);
         if missing(sealing.active) || sealing.old.is_some_and(missing) {
             self.fetch_key(sealing.active, |_| true).await?;
         }
+
         if self.member.keyring.active() < sealing.active {
             self.on_disk(|keystore| keystore.activate(sealing.active))?;
             tracing::info!(key = sealing.active, "activated a new data key");
         }
-        // Lock the disk before storing the next key, so that the key is never on it in plaintext. A
-        // damaged unlock key must not keep a stolen data key in use, though.
+
+        // Lock the disk before storing the next key, so that the key never reaches the disk in
+        // plaintext. However, a damaged unlock key must not keep a stolen data key in use, so any
+        // error is returned only at the end of the round.
         let locked = self.lock_disk(&sealing);
-        // If the next key is lost, the leader must still get to replace it.
+
+        // This error is also deferred: if the next key is lost, the leader must still get the
+        // chance to replace it.
         let stored = match &sealing.next {
             Some(next) => self.store_next(next).await,
             None => Ok(()),
         };
+
         let oldest = sealing.old.unwrap_or(sealing.active);
         if self.member.keyring.handed().keys.iter().any(|key| key.id < oldest) {
             self.on_disk(|keystore| keystore.forget_before(oldest))?;
         }
+
         if self.member.leads() {
             self.advance_key_replacement(sealing.version).await?;
         }
+
         locked.and(stored)?;
-        Ok(NextRound::on_change(
-            changes,
-            if sealing.is_settled() { IDLE_INTERVAL } else { BUSY_INTERVAL },
-        ))
+        let interval = if sealing.is_settled() { IDLE_INTERVAL } else { BUSY_INTERVAL };
+        Ok(NextRound::on_change(changes, interval))
     }
 
     /// Locks or unlocks this member's disk if the unlock key has changed.
@@ -119,7 +128,7 @@ impl Ca {
         &self,
         change: impl FnOnce(&Keystore) -> Result<T, StorageFailure>,
     ) -> Result<T, Error> {
-        // This blocks only for a short time: the file is small and changes rarely.
+        // Blocking is acceptable here, because the file is small and rarely changes.
         change(&self.member.keystore).map_err(|failed| {
             let error = Error::Stopped(failed.to_string());
             self.member.runtime.fail(error.clone());
@@ -130,11 +139,13 @@ impl Ca {
     /// Stores the next data key and then reports it to the cluster.
     async fn store_next(&self, next: &PendingDataKey) -> Result<(), Error> {
         if !self.member.keyring.holds(next.id) {
+            // Not even the proposer has stored the key yet, so there is no member to fetch it from.
             if next.stored.is_empty() {
                 return Ok(());
             }
             self.fetch_key(next.id, |member| next.stored.contains(&member)).await?;
         }
+
         if !next.stored.contains(&self.member.me) {
             self.propose_trust(TrustChange::KeyStored { id: next.id, node: self.member.me })
                 .await?;
@@ -142,7 +153,8 @@ impl Ca {
         Ok(())
     }
 
-    /// Fetches a data key, and the earlier ones in use, from the first of the members that has it.
+    /// Fetches the data key `id`, and any earlier keys that are still in use, from the first member
+    /// that returns it.
     async fn fetch_key(
         &self,
         id: DataKeyId,
@@ -153,6 +165,7 @@ impl Ca {
             let id = member.record.id;
             id != self.member.me && may_have_it(id)
         });
+
         let missing = || Error::from(Rejection::invalid(DATA_KEY, "no other member returned it"));
         let members = &members;
         let ask = |at: usize| async move {
@@ -160,8 +173,10 @@ impl Ca {
             keys.retain(|key| key.id <= id);
             if keys.iter().any(|key| key.id == id) { Ok(keys) } else { Err(missing()) }
         };
+
         let keys = connect_first(members.len(), NEXT_ENDPOINT_DELAY, ask).await;
         let keys = keys.map_err(|mut errors| errors.pop().unwrap_or_else(missing))?;
+
         self.on_disk(|keystore| keystore.add(&keys))?;
         tracing::info!(key = id, "fetched a data key from another member");
         Ok(())
@@ -169,7 +184,7 @@ impl Ca {
 
     async fn ask_for_keys(&self, member: &MemberRecord) -> Result<SealingKeys, Error> {
         let others = self.member.others.upgrade().ok_or(Error::NotDone(NotDone::ShuttingDown))?;
-        // This compares the key of the member with its record.
+        // The dialer checks the member's public key against the member's record.
         let connecting = others.dialer(&member.addr, member.id);
         match send_request(connecting, call::Trust(CaRequest::Keys), FETCH_TIMEOUT).await? {
             CaResponse::Keys(keys) => Ok(keys),
@@ -177,8 +192,8 @@ impl Ca {
         }
     }
 
-    /// As the leader: advances the replacement of a data key. `locked` is the version of the unlock
-    /// key that this round has dealt with.
+    /// Advances the rotation of the data key by one step. Only the leader calls this. `locked` is
+    /// the version of the unlock key that the current round has already handled.
     async fn advance_key_replacement(&self, locked: u64) -> Result<(), Error> {
         let now = now_seconds();
         match self.member.read(|view| {
@@ -186,7 +201,7 @@ impl Ca {
         })? {
             DataKeyAction::Settled | DataKeyAction::Wait { .. } => Ok(()),
             DataKeyAction::Activate(id) => {
-                // Otherwise this member is still fetching it.
+                // This member may still be fetching the key.
                 let Some(key) = self.member.keyring.key(id) else { return Ok(()) };
                 let token_key = key.seal(TOKEN_KEY, new_token_key().as_ref());
                 self.propose_trust(TrustChange::KeyActivate { id, token_key }).await
@@ -200,10 +215,12 @@ impl Ca {
                     // This member will have both keys soon.
                     return Ok(());
                 }
+
                 let mut items = Vec::with_capacity(secrets.len());
                 for (place, old) in secrets {
                     let what = encryption_context(&place);
-                    // One that can't be decrypted is lost. It must not keep a stolen key in use.
+                    // A secret that cannot be decrypted is already lost, and must not keep a stolen
+                    // key in use.
                     let plain = self.member.keyring.open(&what, &old).unwrap_or_else(|error| {
                         tracing::error!(secret = place.secret().name(), %error, "a damaged secret is replaced by random bytes");
                         rand::random::<[u8; 32]>().to_vec()
@@ -222,19 +239,21 @@ impl Ca {
         }
     }
 
-    /// Creates the next data key, with at least the number `id`. It is stored only once the log has
-    /// given it that number, so that no two keys have the same.
+    /// Creates the next data key, whose number is at least `id`. The key is stored only after the
+    /// log has assigned its number, so that two keys never share a number.
     async fn create_data_key(&self, id: DataKeyId, locked: u64) -> Result<(), Error> {
         let sealing = self.member.read(raft_kv_store::read::sealing)?;
-        // The disk must be locked first. A key that this member has is not lost, and only waits for
-        // others.
+        // The disk must be locked first. Also, if this member holds the pending key, that key is
+        // not lost and is merely waiting for the other members.
         let is_waiting = sealing.next.is_some_and(|next| self.member.keyring.holds(next.id));
         if locked < sealing.version || is_waiting {
             return Ok(());
         }
+
         // After a recovery without the log, the keyring may be ahead of the state.
         let id =
             self.member.keyring.handed().keys.iter().map(|key| key.id + 1).fold(id, DataKeyId::max);
+
         self.propose_trust(TrustChange::KeyNext { id, now: now_seconds() }).await?;
         self.on_disk(|keystore| keystore.add(&[DataKey::generate(id)]))
     }
@@ -247,27 +266,32 @@ impl Ca {
         Ok(Some(UnlockKey::from_bytes(&bytes).ok_or_else(damaged)?))
     }
 
-    /// Once autolock is on, tells the owner of the data directory `dir` the unlock key.
+    /// Waits until autolock is enabled, and then serves the unlock key on a local socket to the
+    /// owner of the data directory `dir`.
     pub(crate) async fn serve_unlock_key(self: Arc<Self>, dir: PathBuf) {
         let current =
             || self.unlock_key(&self.member.read(raft_kv_store::read::sealing).ok()?).ok()?;
+
         let mut changes = self.member.runtime.trust_changes();
         while current().is_none() {
-            // The data key for it may arrive without another change.
+            // Poll as well, because the data key that decrypts the unlock key may arrive without
+            // another change to the state.
             if let Ok(Err(_)) = tokio::time::timeout(IDLE_INTERVAL, changes.changed()).await {
                 return;
             }
         }
+
         if let Err(error) = serve_key(&dir, current).await {
             tracing::warn!(%error, "`raft-kv autolock show-key` needs a certificate, because the \
                                     local socket has failed");
         }
     }
 
-    /// The keys for a new member.
+    /// Returns the keys that a new member needs.
     pub(crate) fn handed_keys(&self) -> Result<SealingKeys, Error> {
         let sealing = self.member.read(raft_kv_store::read::sealing)?;
         let unlock = self.unlock_key(&sealing)?;
+
         let key = |unlock: UnlockKey| {
             let bytes = unlock.as_bytes().try_into().expect("an unlock key has 32 bytes");
             (sealing.version, DataKey { id: sealing.version, key: Zeroizing::new(bytes) })
@@ -275,12 +299,13 @@ impl Ca {
         Ok(SealingKeys { unlock: unlock.map(key), ..self.member.keyring.handed() })
     }
 
-    /// Turns autolock on or off. Does nothing if it already is.
+    /// Enables or disables autolock. Does nothing if autolock is already in the requested state.
     pub(crate) async fn autolock(&self, on: bool, timeout: Duration) -> Result<CaResponse, Error> {
         let sealing = self.member.read(raft_kv_store::read::sealing)?;
         if on == sealing.unlock.is_some() {
             return self.lock_status(on);
         }
+
         if on {
             return self.lock_with(UnlockKey::generate(), &sealing, timeout).await;
         }
@@ -299,10 +324,13 @@ impl Ca {
             let why = "there is none, because autolock is off; `raft-kv autolock on` creates one";
             return Err(Rejection::invalid(UNLOCK_KEY, why).into());
         }
+
         let key = key.map_or_else(|| Ok(UnlockKey::generate()), |key| key.0.parse())?;
         self.lock_with(key, &sealing, timeout).await
     }
 
+    /// Makes `key` the unlock key, and waits for most of `timeout` until the data key has been
+    /// replaced.
     async fn lock_with(
         &self,
         key: UnlockKey,
@@ -311,10 +339,12 @@ impl Ca {
     ) -> Result<CaResponse, Error> {
         let sealed = self.member.keyring.seal(UNLOCK_KEY, key.as_bytes());
         let change = TrustChange::Unlock { key: Some(sealed), version: sealing.version };
+
         let mut changes = self.member.runtime.trust_changes();
-        // The change also requests a new data key. The leader replaces it, even if this member
-        // fails.
+        // This change also requests a new data key. The leader completes that rotation even if this
+        // member fails.
         self.propose_trust(change).await?;
+
         let settled = async {
             while !self.member.read(raft_kv_store::read::sealing)?.is_settled() {
                 if changes.changed().await.is_err() {
@@ -323,6 +353,7 @@ impl Ca {
             }
             Ok::<_, Error>(())
         };
+
         // If this takes too long, respond with the new key and an unsettled status.
         if let Ok(ended) = tokio::time::timeout(timeout.mul_f64(0.8), settled).await {
             ended?;
@@ -330,7 +361,7 @@ impl Ca {
         self.lock_status(true)
     }
 
-    /// The status of autolock, with the unlock key if requested.
+    /// Returns the status of autolock, including the unlock key if requested.
     pub(crate) fn lock_status(&self, with_key: bool) -> Result<CaResponse, Error> {
         let (sealing, step) = self.member.read(|view| {
             Ok((
@@ -338,6 +369,7 @@ impl Ca {
                 raft_kv_store::read::seal_step(view, now_seconds(), 1)?,
             ))
         })?;
+
         let key = if with_key { self.unlock_key(&sealing)? } else { None };
         let pending = if let DataKeyAction::Wait { pending } = step { pending } else { Vec::new() };
         let status = AutolockStatus {

@@ -1,10 +1,10 @@
-//! The external signer: a command, provided by the operator, that has access to the signing key if
-//! the cluster has not.
+//! The external signer is a command that the operator provides to sign certificates when the
+//! cluster does not hold the signing key.
 //!
-//! It runs without a shell, gets one JSON document on standard input, and writes a PEM certificate
-//! to standard output. Its output is not trusted: it is compared with the request before it is
-//! used. Its running time and output size are limited, and its whole process group is killed at the
-//! end.
+//! The command runs without a shell. It receives one JSON document on standard input, and writes a
+//! PEM certificate to standard output. The output is not trusted, and is compared with the request
+//! before it is used. The command's running time and output size are limited, and its whole process
+//! group is killed afterwards.
 
 use std::io::{Read, Write};
 use std::os::unix::process::CommandExt;
@@ -27,16 +27,17 @@ use tokio::sync::oneshot;
 use crate::limits::{MAX_CONCURRENT_SIGNERS, MAX_SIGNER_OUTPUT_BYTES, SIGNER_TIMEOUT};
 use crate::member::config::ExternalSigner;
 
-/// Maximum number of bytes of its standard error that are logged.
-const MAX_LOGGED: usize = 8 * 1024;
-/// Interval between checks whether the command has ended.
-const PAUSE: Duration = Duration::from_millis(5);
+/// The maximum number of bytes that are logged from the command's standard error.
+const MAX_LOGGED_BYTES: usize = 8 * 1024;
+/// How often to check whether the command has exited.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// An external signer in use. Clones share the limit of concurrent runs.
+/// A configured external signer. Clones share the limit on concurrent runs.
 #[derive(Clone, Debug)]
 pub(crate) struct Signer {
     command: Arc<Vec<String>>,
-    /// The turns of the nodes that need a certificate. The cluster itself is node 0.
+    /// Shares the signer fairly among the nodes that need a certificate. The cluster's own requests
+    /// use node ID 0.
     turns: Arc<FairQueue<NodeId>>,
     deadline: Duration,
 }
@@ -61,14 +62,14 @@ fn pem(tag: &str, der: &[u8]) -> String {
     pem::encode_config(&pem::Pem::new(tag, der), config)
 }
 
-/// Encodes a JSON object from fields whose values are JSON already.
+/// Encodes a JSON object from fields whose values are already encoded as JSON.
 fn object(fields: &[(&str, String)]) -> String {
     let fields: Vec<String> =
         fields.iter().map(|(name, value)| format!("\"{name}\":{value}")).collect();
     format!("{{{}}}", fields.join(","))
 }
 
-/// Encodes a JSON string in ASCII.
+/// Encodes a JSON string, using only ASCII characters.
 fn quoted(text: &str) -> String {
     let mut json = String::from("\"");
     for c in text.chars() {
@@ -91,11 +92,12 @@ impl Signer {
     /// Checks and stores the command.
     ///
     /// # Errors
-    /// [`Rejection::Invalid`] if the command is empty.
+    /// Returns [`Rejection::Invalid`] if the command is empty.
     pub(crate) fn new(given: &ExternalSigner) -> Result<Self, Rejection> {
         if given.command.first().is_none_or(String::is_empty) {
             return Err(refused("its command is empty; set a program"));
         }
+
         let command = Arc::new(given.command.clone());
         let turns = Arc::new(FairQueue::new(MAX_CONCURRENT_SIGNERS, MAX_CONCURRENT_SIGNERS / 2));
         Ok(Self { command, turns, deadline: SIGNER_TIMEOUT })
@@ -109,15 +111,17 @@ impl Signer {
         wanted: &LeafRequest<'_>,
     ) -> Result<Bytes, Rejection> {
         let LeafRequest { subject, public_key, from, until, .. } = *wanted;
+
         let mut fields = subject_fields(subject);
         let names = pki::leaf_host_names(&subject.hosts);
         let alternative: Vec<String> = names.iter().map(|name| openssl_name(name)).collect();
         let usages = if subject.role.is_member() { "clientAuth,serverAuth" } else { "clientAuth" };
-        let written: String =
+        let subject_text: String =
             fields.iter().map(|(field, value)| format!("/{field}={value}")).collect();
-        fields.push(("text", written));
+        fields.push(("text", subject_text));
         let fields: Vec<_> = fields.iter().map(|(field, value)| (*field, quoted(value))).collect();
         let names: Vec<String> = names.iter().map(|name| quoted(name)).collect();
+
         let document = object(&[
             ("version", "1".into()),
             ("kind", quoted("leaf")),
@@ -134,9 +138,11 @@ impl Signer {
             ("node", quoted(&subject.node.to_string())),
             ("role", quoted(subject.role.as_str())),
         ]);
+
         let answer = self.ask(subject.node, document.into_bytes()).await?;
         let [leaf] = <[Bytes; 1]>::try_from(answer_certificates(&answer)?)
             .map_err(|_| refused("it returned several certificates instead of one"))?;
+
         let now = SystemTime::now();
         pki::check_external_leaf(&leaf, subject, public_key, (from, until), now).map_err(
             |rejection| refused(format!("its certificate is not accepted: {rejection}")),
@@ -144,12 +150,13 @@ impl Signer {
         Ok(leaf)
     }
 
-    /// Requests a cross-signed certificate: the active root signs the other authority, whose
-    /// request (CSR in DER) and certificate are given. Returns it with its chain to the active
-    /// root. The caller must verify it.
+    /// Requests a cross-signed certificate, in which the active root certifies another authority.
+    /// `request` is that authority's certificate signing request, and `other` is its certificate,
+    /// both in DER form. Returns the new certificate with its chain to the active root. The caller
+    /// must verify it.
     pub(crate) async fn cross(
         &self,
-        in_force: &CertificateAuthority,
+        active: &CertificateAuthority,
         request: &[u8],
         other: &[u8],
         until: SystemTime,
@@ -160,10 +167,11 @@ impl Signer {
             ("kind", quoted("cross")),
             ("csr_pem", quoted(&pem("CERTIFICATE REQUEST", request))),
             ("certificate_pem", quoted(&pem("CERTIFICATE", other))),
-            ("issuer_pem", quoted(&pem("CERTIFICATE", in_force.signing_certificate()))),
+            ("issuer_pem", quoted(&pem("CERTIFICATE", active.signing_certificate()))),
             ("not_before", to_seconds(from).to_string()),
             ("not_after", to_seconds(until).to_string()),
         ]);
+
         let answer = self.ask(NodeId(0), document.into_bytes()).await?;
         Ok(answer_certificates(&answer)?.concat().into())
     }
@@ -173,9 +181,11 @@ impl Signer {
         let turn = self.turns.turn(node, 1).await;
         let command = self.command.clone();
         let deadline = self.deadline;
+
         let (answer, mut answered) = oneshot::channel();
         let cancelled = Arc::new(AtomicBool::new(false));
         let guard = CancelOnDrop(cancelled.clone());
+
         let run = move || {
             let done = run(&command, document, deadline, &cancelled);
             drop(turn);
@@ -184,6 +194,7 @@ impl Signer {
         #[expect(clippy::disallowed_methods, reason = "this function waits for the result")]
         let started = thread::Builder::new().name("signer".into()).spawn(run);
         started.map_err(|error| refused(format!("it can't be started: {error}")))?;
+
         let done =
             (&mut answered).await.map_err(|_| refused("its thread has exited unexpectedly"))?;
         drop(guard);
@@ -191,7 +202,8 @@ impl Signer {
     }
 }
 
-/// Tells the running command's thread that the caller was dropped, so that it kills the command.
+/// Tells the thread that runs the command that the caller's future was dropped, so that the thread
+/// kills the command.
 struct CancelOnDrop(Arc<AtomicBool>);
 
 impl Drop for CancelOnDrop {
@@ -200,7 +212,8 @@ impl Drop for CancelOnDrop {
     }
 }
 
-/// The subject with the field names of `openssl`, in the order of the cluster's own certificates.
+/// Returns the subject's fields, with OpenSSL's field names and in the order that the cluster's own
+/// certificates use.
 fn subject_fields(subject: &Subject) -> Vec<(&'static str, String)> {
     let id = subject.node.to_string();
     let mut fields = if subject.role == Role::Client {
@@ -231,8 +244,9 @@ fn answer_certificates(answer: &[u8]) -> Result<Vec<Bytes>, Rejection> {
 struct SignerProcess(Child);
 
 impl SignerProcess {
-    /// Whether the command has exited. It is not reaped yet, so that its process ID stays valid.
-    fn has_ended(&self) -> bool {
+    /// Whether the command has exited. This does not reap the process, so its ID cannot be reused
+    /// before its process group is killed.
+    fn has_exited(&self) -> bool {
         let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
         !matches!(waitid(WaitId::Pid(Pid::from_child(&self.0)), options), Ok(None))
     }
@@ -252,17 +266,21 @@ impl Drop for SignerProcess {
 fn start(command: &[String]) -> Result<SignerProcess, Rejection> {
     let (program, arguments) =
         command.split_first().expect("the command was checked by `Signer::new`");
+
     let mut started = Command::new(program);
     started.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    // A separate process group, so that it can be killed as a whole and gets no signals meant for
-    // the member.
+
+    // Use a separate process group, so that the command can be killed together with its children,
+    // and does not receive signals that are meant for the member.
     started.process_group(0);
+
     for (name, _) in std::env::vars_os() {
         // The configuration of this process may contain secrets.
         if name.to_string_lossy().starts_with("RAFT_KV") {
             started.env_remove(name);
         }
     }
+
     let child = started
         .spawn()
         .map_err(|error| refused(format!("{program:?} can't be started: {error}")))?;
@@ -278,11 +296,11 @@ fn run(
 ) -> Result<Vec<u8>, Rejection> {
     let until = Instant::now() + deadline;
     let mut running = start(command)?;
+
     let mut stdin = running.0.stdin.take();
-    let stdout = running.0.stdout.take();
-    let stderr = running.0.stderr.take();
-    let stdout = stdout.expect("piped");
-    let stderr = stderr.expect("piped");
+    let stdout = running.0.stdout.take().expect("piped");
+    let stderr = running.0.stderr.take().expect("piped");
+
     // The command may exit without reading its input.
     let writer = thread::spawn(move || stdin.take().map(|mut stdin| stdin.write_all(&document)));
     let too_large = Arc::new(AtomicBool::new(false));
@@ -294,8 +312,9 @@ fn run(
         read.map(|_| answer)
     });
     let logger = thread::spawn(move || log(stderr));
-    let why = loop {
-        if running.has_ended() {
+
+    let abort_reason = loop {
+        if running.has_exited() {
             break None;
         }
         if too_large.load(Ordering::Relaxed) {
@@ -310,16 +329,18 @@ fn run(
         if cancelled.load(Ordering::Relaxed) {
             break Some("the request was cancelled".into());
         }
-        thread::sleep(PAUSE);
+        thread::sleep(POLL_INTERVAL);
     };
+
     let status =
         running.end().map_err(|error| refused(format!("it can't be waited for: {error}")))?;
-    // All pipes are closed now.
+    // The process group has been killed, so all pipes are closed and the threads will finish.
     let answer = reader.join().expect("the thread does not panic");
     let _ = writer.join();
     let _ = logger.join();
-    if let Some(why) = why {
-        return Err(refused(why));
+
+    if let Some(abort_reason) = abort_reason {
+        return Err(refused(abort_reason));
     }
     // A command that writes too much may fail because of the closed pipe. Report the real reason.
     if too_large.load(Ordering::Relaxed) {
@@ -333,11 +354,12 @@ fn run(
     answer.map_err(|error| refused(format!("its output can't be read: {error}")))
 }
 
-/// Logs the beginning of the standard error. Reads the rest too, so that the command does not
-/// block.
+/// Logs the beginning of the command's standard error, and discards the rest so that the command
+/// does not block on a full pipe.
 fn log(mut stderr: impl Read) {
     let mut output = Vec::new();
-    let _ = (&mut stderr).take(MAX_LOGGED as u64).read_to_end(&mut output);
+    let _ = (&mut stderr).take(MAX_LOGGED_BYTES as u64).read_to_end(&mut output);
+
     static RUNS: LogLimit = LogLimit::new();
     if !output.is_empty()
         && let Some(omitted) = RUNS.admit()
@@ -347,6 +369,7 @@ fn log(mut stderr: impl Read) {
             tracing::warn!(omitted, "external signer: {}", line.escape_debug());
         }
     }
+
     let _ = std::io::copy(&mut stderr, &mut std::io::sink());
 }
 

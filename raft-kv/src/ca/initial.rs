@@ -12,14 +12,15 @@ use super::issue::authority_of;
 use crate::error::StartError;
 use crate::member::config::Config;
 
-/// The certificate authority of a new cluster: with the configured root, or with a generated one.
+/// Returns the certificate authority for a new cluster. It uses the configured root, or else a
+/// newly generated root.
 pub(crate) fn initial_authority(
     config: &Config,
     cluster: ClusterId,
     keyring: &Keyring,
 ) -> Result<CertificateAuthority, StartError> {
     let external = config.external_signer.is_some();
-    let Some(own) = &config.custom_root else {
+    let Some(custom) = &config.custom_root else {
         if external {
             let why = format!(
                 "it requires a custom root CA; give its certificate with {}",
@@ -29,7 +30,8 @@ pub(crate) fn initial_authority(
         }
         return Ok(authority_of(&RootKey::generate(cluster, SystemTime::now()), keyring)?);
     };
-    let why = match (&own.key, external) {
+
+    let why = match (&custom.key, external) {
         (Some(_), true) => {
             format!(
                 "give either the signing key ({}) or an external signer ({}), not both",
@@ -44,7 +46,7 @@ pub(crate) fn initial_authority(
                 Advice::ExternalSigner
             )
         }
-        _ => return Ok(authority_of_custom_root(own, keyring)?),
+        _ => return Ok(authority_of_custom_root(custom, keyring)?),
     };
     Err(Rejection::invalid("root", why).into())
 }

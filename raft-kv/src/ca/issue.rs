@@ -1,6 +1,7 @@
 //! Issues certificates. Every certificate is recorded in the log before it is handed out.
 //!
-//! Certificates follow X.509 (RFC 5280), and requests for them PKCS #10 (RFC 2986).
+//! Certificates follow X.509 (RFC 5280), and certificate signing requests follow PKCS #10 (RFC
+//! 2986).
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -31,10 +32,10 @@ use crate::member::network::addresses::hosts_of;
 pub(crate) const CA_KEY: &str = "ca key";
 /// The encryption context of a join token's secret.
 pub(crate) const TOKEN_SECRET: &str = "token secret";
-/// No certificate is issued if the certificates above it expire sooner than this.
-const MIN_LEFT: Duration = Duration::from_secs(60);
+/// No certificate is issued if its issuer's chain expires sooner than this.
+const MIN_REMAINING_VALIDITY: Duration = Duration::from_secs(60);
 /// Maximum number of attempts if the root is replaced while a certificate is issued.
-const TRIES: usize = 3;
+const MAX_ATTEMPTS: usize = 3;
 
 /// The cluster's certificate authority on this member.
 #[derive(Clone)]
@@ -46,7 +47,7 @@ pub(crate) struct Ca {
     pub(crate) leaf_validity: Duration,
     /// Signs certificates if the cluster's signing key is kept outside the cluster.
     pub(crate) external_signer: Option<Signer>,
-    /// The sender of the changes that it proposes.
+    /// The sender that is recorded for the changes that this value proposes.
     pub(crate) origin: Origin,
 }
 
@@ -61,13 +62,13 @@ pub(crate) struct CertificateSpec {
     pub name: String,
     /// The rights of a new client. A renewal does not change them.
     pub issued_for: IssuedFor,
-    /// The host names and addresses in it.
+    /// The host names and IP addresses to include in the certificate.
     pub hosts: Vec<String>,
     /// The ID of the token used to request it; empty if there was none.
     pub token: String,
     /// The key of the certificate that the node uses now; `None` for a new node.
     pub replaces: Option<KeyDigest>,
-    /// The time after which its validity is to begin.
+    /// The certificate's validity period should begin after this time.
     pub after: SystemTime,
 }
 
@@ -86,7 +87,7 @@ impl CertificateSpec {
         }
     }
 
-    /// The next certificate of a recorded node, which has shown the key `shown`.
+    /// The next certificate for a known node, which has authenticated with the key `shown`.
     pub(crate) fn next_of(record: &CertifiedNode, shown: KeyDigest) -> Self {
         let named = !record.name.is_empty() || record.role != Role::Client;
         let name = if named { record.name.clone() } else { record.id.to_string() };
@@ -103,7 +104,7 @@ pub(crate) struct IssuedCertificate {
     pub chain: Vec<Bytes>,
     /// The trusted roots (DER).
     pub roots: Vec<Bytes>,
-    /// The root that it leads to.
+    /// The root that the chain leads to.
     pub root: RootDigest,
 }
 
@@ -113,7 +114,7 @@ impl From<IssuedCertificate> for CaResponse {
     }
 }
 
-/// The state's record of an authority whose key is stored in the cluster.
+/// Returns the state's record of an authority whose key is stored in the cluster.
 pub(crate) fn authority_of(
     root: &RootKey,
     keyring: &pki::Keyring,
@@ -128,7 +129,7 @@ pub(crate) fn authority_of(
     })
 }
 
-/// The log's record of a leaf certificate.
+/// Returns the record that is written to the log for a leaf certificate.
 fn record_of(
     leaf: &[u8],
     public_key: &[u8],
@@ -138,13 +139,15 @@ fn record_of(
     let (from, until) = pki::certificate_validity(leaf)?;
     let record = CertifiedNode::new(wanted.node, wanted.role, wanted.name.as_str(), issuer);
     let key = KeyDigest::of(public_key);
+
     Ok(CertifiedNode {
-        // For the first member of a cluster or an epoch. Otherwise the log decides.
+        // This value is used only for the first member of a cluster or an epoch. For other nodes,
+        // the time is set when the entry is applied.
         enrolled: SystemTime::now(),
         key,
         previous_key: wanted.replaces.filter(|previous| *previous != key),
         serial: certificate_serial(leaf)?.into(),
-        // External signers may not back-date certificates.
+        // An external signer does not necessarily backdate its certificates.
         issued: (from + pki::BACK_DATE).min(SystemTime::now()),
         valid_from: from,
         expires: Some(until),
@@ -178,9 +181,11 @@ pub(crate) struct LeafSigner<'a> {
 }
 
 impl LeafSigner<'_> {
-    /// Signs a leaf certificate under `authority`. Returns it with its chain, which leads
-    /// to the authority's root and to earlier ones, and with more leaves for the hosts of a member.
-    /// `request` is the certificate signing request (DER) of the key's owner.
+    /// Signs a leaf certificate under `authority`. `request` is the key owner's certificate signing
+    /// request, in DER form.
+    ///
+    /// Returns the leaf, followed by the chain that leads to the authority's root and to earlier
+    /// roots, and finally by any additional leaves for a member's hosts.
     pub(crate) async fn sign(
         &self,
         authority: &CertificateAuthority,
@@ -191,9 +196,9 @@ impl LeafSigner<'_> {
         self.sign_after(authority, subject, (public_key, request), SystemTime::UNIX_EPOCH).await
     }
 
-    /// Like [`sign`](Self::sign), with a validity that begins later than `after`. By this a
-    /// restored cluster tells a newer certificate from a replaced one, even if both are of the same
-    /// second.
+    /// Like [`sign`](Self::sign), but the validity period begins later than `after`. This lets a
+    /// restored cluster tell a newer certificate from a replaced one, even if both were issued in
+    /// the same second.
     async fn sign_after(
         &self,
         authority: &CertificateAuthority,
@@ -202,23 +207,23 @@ impl LeafSigner<'_> {
         after: SystemTime,
     ) -> Result<Vec<Bytes>, Error> {
         let now = SystemTime::now();
-        // The certificate must not outlive those above it.
+        // The certificate must not outlive its issuers.
         let end = pki::latest_leaf_expiry(authority)?;
         let left = end.duration_since(now).unwrap_or_default().min(self.validity);
-        if left < MIN_LEFT.min(self.validity) {
+        if left < MIN_REMAINING_VALIDITY.min(self.validity) {
             let why = "the signing certificate or its root has expired, or is about to; replace \
                        the root with `raft-kv ca rotate`";
             return Err(Rejection::CertificateRejected { why: why.into() }.into());
         }
 
-        // Certificates are back-dated, so a short delay leaves them valid. A long one is due to a
-        // wrong clock.
+        // Certificates are backdated, so they are still valid immediately if their start is delayed
+        // slightly. A long delay can only be caused by a wrong clock, and is ignored.
         let delay = (after + pki::BACK_DATE + Duration::from_secs(1)).duration_since(now).ok();
         let delay = delay.filter(|delay| *delay < left.min(pki::BACK_DATE) / 2).unwrap_or_default();
         let validity = (now + delay, left - delay);
 
-        // The first leaf identifies the node. Further ones name hosts that only some clients are
-        // shown.
+        // The first leaf identifies the node. Additional leaves name hosts that are revealed only
+        // to some clients.
         let mut leaves = Vec::new();
         for (part, hosts) in pki::split_hosts(&subject.hosts).into_iter().enumerate() {
             if part == 0 || !hosts.is_empty() {
@@ -230,8 +235,9 @@ impl LeafSigner<'_> {
         Ok([leaves, pki::certificates_above_leaf(authority, now)?, hosts].concat())
     }
 
-    /// Makes a certificate for a member that starts alone: the first of a cluster or of an epoch.
-    /// Returns its credentials, which trust `roots`, and the record for the state.
+    /// Creates the certificate for a member that starts alone, as the first member of a cluster or
+    /// an epoch. Returns the member's credentials, which trust `roots`, and its record for the
+    /// state.
     pub(crate) async fn first_member(
         &self,
         authority: &CertificateAuthority,
@@ -251,6 +257,7 @@ impl LeafSigner<'_> {
         Ok((Credentials::new(&key, &chain, roots), record))
     }
 
+    /// Signs a single leaf certificate, and verifies it as a connection would.
     async fn leaf(
         &self,
         authority: &CertificateAuthority,
@@ -270,7 +277,7 @@ impl LeafSigner<'_> {
             }
         };
 
-        // An external signer can return anything.
+        // Verify the result, because an external signer could return anything.
         let trusted_root =
             Credentials { roots: vec![authority.root.to_vec()], ..Credentials::default() };
         let chain: Vec<Vec<u8>> =
@@ -288,8 +295,7 @@ impl LeafSigner<'_> {
                 "the cluster's signing key is external, and this member has no external signer; \
                  start it with {}, or use a member that has one",
                 Advice::ExternalSigner
-            )
-            .into(),
+            ),
         })
     }
 }
@@ -305,7 +311,7 @@ impl Ca {
         LeafSigner { keyring: &self.member.keyring, external, validity: self.leaf_validity }
     }
 
-    /// Checks the requested rights. Only clients can have any, and a user must exist.
+    /// Checks the requested rights. Only clients can have rights, and a named user must exist.
     pub(crate) fn check_issued_for(
         &self,
         role: Role,
@@ -319,9 +325,9 @@ impl Ca {
         Ok(self.member.read(|view| raft_kv_store::auth::issued_for(view, issued_for))??)
     }
 
-    /// Issues a certificate for the key in `request` (a CSR in DER) and returns it once it is
-    /// recorded in the log. Only the key of the request is used, but an external signer gets the
-    /// whole request.
+    /// Issues a certificate for the key in `request`, a certificate signing request in DER form.
+    /// Returns the certificate once it has been recorded in the log. Only the request's key is
+    /// used, although an external signer receives the whole request.
     pub(crate) async fn issue_request(
         &self,
         wanted: &CertificateSpec,
@@ -336,7 +342,7 @@ impl Ca {
         let name = if role == Role::Client { name } else { String::new() };
         let subject = Subject { cluster: self.member.cluster, node, role, name, hosts };
 
-        let mut tries = 0;
+        let mut attempts = 0;
         loop {
             let trusted = self.member.read(raft_kv_store::read::trusted)?;
             let authority = trusted.issuing_root();
@@ -356,8 +362,8 @@ impl Ca {
             };
 
             // A retry helps only if the root was replaced in the meantime.
-            tries += 1;
-            if tries == TRIES {
+            attempts += 1;
+            if attempts == MAX_ATTEMPTS {
                 return Err(error);
             }
             let newer = self.member.read(raft_kv_store::read::trusted)?;
@@ -367,7 +373,7 @@ impl Ca {
         }
     }
 
-    /// Proposes a change of the certificate authority and waits until it is applied here.
+    /// Proposes a change to the certificate authority, and waits until this member has applied it.
     pub(crate) async fn propose_trust(&self, change: TrustChange) -> Result<(), Error> {
         let request =
             NodeRequest::Command { command: Command::Trust(change), origin: self.origin.clone() };

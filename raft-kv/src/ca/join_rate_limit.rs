@@ -1,4 +1,4 @@
-//! Counts failed joins by reason and limits their rate, for each address and in total. Tokens are
+//! Counts failed joins by reason, and limits their rate both per address and in total. Tokens are
 //! never stored here.
 
 use std::net::IpAddr;
@@ -55,10 +55,10 @@ impl Default for JoinRateLimiter {
 }
 
 impl JoinRateLimiter {
-    /// Whether an attempt from this address is allowed now.
+    /// Checks whether an attempt from this address is allowed now.
     ///
     /// # Errors
-    /// [`NotDone::TooManyJoinFailures`], which is counted.
+    /// Returns [`NotDone::TooManyJoinFailures`] if it is not. That refusal is counted too.
     pub(crate) fn admit(&self, from: IpAddr, now: Instant) -> Result<(), Error> {
         let Some(retry_after) = self.recent.wait(&source_of(from), now) else { return Ok(()) };
         self.count(JoinFailure::Limited);

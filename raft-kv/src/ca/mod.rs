@@ -1,6 +1,6 @@
-//! The cluster's certificate authority on this member: issues certificates, updates the trusted
-//! roots and carries out CA rotations. The rules are in the store's `trust`, the certificate
-//! formats in `pki`.
+//! This member's part of the cluster's certificate authority. It issues certificates, updates the
+//! trusted roots, and carries out CA rotations. The rules are in the store's `trust` module, and
+//! the certificate formats are in `pki`.
 
 mod awaited_nodes;
 pub(crate) mod client_renewal;

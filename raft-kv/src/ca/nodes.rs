@@ -12,11 +12,12 @@ use crate::member::clock::now_seconds;
 const READMISSION_PERIOD: i64 = 24 * 3600;
 
 impl Ca {
-    /// Rejects the ID of a node that the cluster does not know, and says whether it was removed.
+    /// Rejects an ID that the cluster does not know. The error says whether the node was removed.
     fn check_known(&self, id: NodeId) -> Result<(), Error> {
         let (record, revoked) = self.member.read(|view| {
             Ok((raft_kv_store::read::node(view, id)?, raft_kv_store::read::revocation(view, id)?))
         })?;
+
         match (record, revoked) {
             (Some(_), _) => Ok(()),
             (None, Some(revoked)) => {

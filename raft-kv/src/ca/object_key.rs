@@ -1,14 +1,15 @@
-//! A key that encrypts the specs of secret objects. It never changes; only the data key that seals
-//! it does.
+//! The cipher for the specs of secret objects. An object key never changes; only the data key that
+//! seals it is rotated.
 
 use raft_kv_pki::DataKeyCipher;
 use raft_kv_types::{DataKey, FIRST_OBJECT_KEY, SealedSecret};
 use zeroize::Zeroizing;
 
+/// One object key, ready for use.
 pub(crate) struct ObjectCipher(DataKey);
 
 impl ObjectCipher {
-    /// The key with this number; `None` if `bytes` has the wrong length.
+    /// Creates the cipher for the object key `number`; `None` if `bytes` has the wrong length.
     pub(crate) fn new(number: u64, bytes: &[u8]) -> Option<Self> {
         Some(Self(DataKey {
             id: FIRST_OBJECT_KEY + number,
@@ -16,7 +17,7 @@ impl ObjectCipher {
         }))
     }
 
-    /// The number of the key that has encrypted this spec.
+    /// The number of the object key that encrypted this spec.
     pub(crate) fn number_of(sealed: &SealedSecret) -> Option<u64> {
         sealed.key()?.checked_sub(FIRST_OBJECT_KEY)
     }
@@ -30,6 +31,8 @@ impl ObjectCipher {
     }
 }
 
+/// The encryption context, which binds a ciphertext to its object so that it cannot be moved to
+/// another object.
 fn context(id: &str) -> String {
     format!("secret object {id}")
 }

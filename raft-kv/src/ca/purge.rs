@@ -1,6 +1,6 @@
-//! Takes the cluster back from an attacker. The member that receives the request proposes the
-//! purge, and the leader does the rest, so that nothing depends on the sender any more. The rules
-//! are in the store's `trust/purge`.
+//! Regains control of the cluster from an attacker. The member that receives the request proposes
+//! the purge, and the leader performs the remaining steps, so the purge completes even if the
+//! sender disappears. The rules are in the store's `trust/purge`.
 
 use std::time::Duration;
 
@@ -15,14 +15,15 @@ use raft_kv_types::{
 use super::issue::Ca;
 
 impl Ca {
-    /// What a purge would do. It is rejected if the root could not be replaced afterwards, by
-    /// `root` if that is given.
+    /// Returns what a purge would do. The purge is rejected if the root could not be replaced
+    /// afterwards, either by `root` or, if that is `None`, by a generated root.
     pub(crate) async fn plan_purge(
         &self,
         purge: &Purge,
         root: Option<CustomRoot>,
     ) -> Result<PurgeReport, Error> {
         super::rotation::check_deadline(purge.deadline_seconds)?;
+
         let sender = self.origin.node.unwrap_or(self.member.me);
         let plan = self.member.read(|view| read::plan_purge(view, purge, sender))??;
         if plan.removes(self.member.me) {
@@ -32,23 +33,28 @@ impl Ca {
             );
             return Err(Rejection::invalid("endpoint", why).into());
         }
+
         self.ready_voters(&plan).await?;
         if root.is_some() || !purge.has_custom_root {
             self.next_authority(&self.member.read(read::trusted)?, root).await?;
         }
+
         Ok(plan)
     }
 
-    /// The voters that stay and respond. Enough of them must be able to store a new data key.
+    /// Returns the voters that would remain after the purge and that currently respond. Fails if
+    /// they are too few to store a new data key.
     async fn ready_voters(&self, plan: &PurgeReport) -> Result<Vec<Member>, Error> {
         let mut staying = self.member.read(read::members)?;
         staying.retain(|it| it.role.votes() && !plan.removes(it.record.id));
+
         let responses = join_all(staying.iter().map(|it| self.member.responds(&it.record))).await;
         let ready = staying
             .iter()
             .zip(responses)
             .filter_map(|(it, responds)| responds.then_some(it.clone()));
         let ready = Vec::from_iter(ready);
+
         let with_data =
             |voters: &[Member]| voters.iter().filter(|it| it.role == MemberRole::Voter).count();
         let majority = staying.len() / 2 + 1;
@@ -57,10 +63,11 @@ impl Ca {
                        --remove, or run `raft-kv recover --stolen` on a member that you trust";
             return Err(Rejection::invalid("members", why).into());
         }
+
         Ok(ready)
     }
 
-    /// Proposes a purge, once the members that stay can go on alone.
+    /// Proposes a purge, after ensuring that the remaining members can continue without the others.
     pub(crate) async fn purge(
         &self,
         purge: Purge,
@@ -68,6 +75,7 @@ impl Ca {
     ) -> Result<PurgeReport, Error> {
         let plan = self.plan_purge(&purge, None).await?;
         self.secure_quorum(&plan, timeout).await?;
+
         let command = Command::Trust(TrustChange::Purge(purge.into()));
         let request = NodeRequest::Command { command, origin: self.origin.clone() };
         let (_, CommandResponse::Purged(mut report)) =
@@ -75,36 +83,42 @@ impl Ca {
         else {
             unreachable!("a purge returns its report");
         };
+
+        // The report lacks the voters that were removed beforehand in order to secure a quorum.
         let removed_earlier: Vec<_> =
             plan.removed.into_iter().filter(|node| !report.removes(node.id)).collect();
         report.removed.extend(removed_earlier);
         Ok(*report)
     }
 
-    /// Makes the voters that stay and respond a quorum, and one of them the leader. If they are too
-    /// few, other voters are removed in the ordinary way, which needs their help.
+    /// Ensures that the remaining, responsive voters form a quorum, and that one of them is the
+    /// leader. If they are too few, other voters are first removed by ordinary membership changes,
+    /// which require those voters to cooperate.
     async fn secure_quorum(&self, plan: &PurgeReport, timeout: Duration) -> Result<(), Error> {
         let member = &self.member;
-        let mut going = member.read(read::members)?;
-        going.retain(|it| it.role.votes() && plan.removes(it.record.id));
+        let mut leaving = member.read(read::members)?;
+        leaving.retain(|it| it.role.votes() && plan.removes(it.record.id));
+
         let ready = self.ready_voters(plan).await?;
         let is_ready = |id: NodeId| ready.iter().any(|it| it.record.id == id);
         let successor = ready.iter().map(|it| it.record.id).max_by_key(|id| *id == member.me);
+
         // Only this member's external signer is known to work.
         let needs_signer = member.read(read::trusted)?.active_root().key.is_none();
         let is_unfit = |leader| plan.removes(leader) || (needs_signer && Some(leader) != successor);
         if member.runtime.current_leadership().leader.is_some_and(is_unfit) {
             member.runtime.request(NodeRequest::Transfer { to: successor }, timeout).await?;
         }
+
         while !member.read(read::applied)?.conf.is_quorum(is_ready)
-            && let Some(voter) = going.pop()
+            && let Some(voter) = leaving.pop()
         {
             member.change_membership(ConfChange::Remove(voter.record.id), timeout).await?;
         }
         Ok(())
     }
 
-    /// As the leader: takes the next step after a purge.
+    /// Takes the next step after a purge. Only the leader calls this.
     pub(crate) async fn complete_purge(&self) -> Result<(), Error> {
         let member = &self.member;
         for id in member.read(read::revoked_members)? {
@@ -112,6 +126,7 @@ impl Ca {
                 .change_membership(ConfChange::Remove(id), member.runtime.request_timeout())
                 .await?;
         }
+
         let (trusted, sealing) =
             member.read(|view| Ok((read::trusted(view)?, read::sealing(view)?)))?;
         let is_due = trusted.rotation_requested && !trusted.awaits_custom_root;

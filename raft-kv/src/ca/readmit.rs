@@ -1,4 +1,4 @@
-//! Requests a new certificate with a token, under the same ID.
+//! Uses a token to request a new certificate for this member, under its existing ID.
 
 use std::time::{Duration, SystemTime};
 
@@ -11,7 +11,7 @@ use raft_kv_types::error::Error;
 
 use crate::member::config::Readmission;
 
-/// How long to wait for a member that accepts or rejects a certificate.
+/// How long to wait for another member to accept or reject a certificate.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Where a member finds its token, and the members to present it to.
@@ -21,15 +21,15 @@ pub(crate) struct ReadmissionSettings {
 }
 
 impl ReadmissionSettings {
-    /// The member's token at this moment, if it has one.
+    /// Returns the member's current token, if it has one.
     pub(crate) fn token(&self) -> Option<ReadmissionToken> {
         let text = self.readmission.token()?;
         Some(ReadmissionToken { text, endpoints: self.endpoints.clone() })
     }
 }
 
-/// A member's token. If the other members do not accept its certificate, it gets another one, and
-/// keeps its ID and data.
+/// A member's token. If the other members do not accept the member's certificate, it uses the token
+/// to obtain a new certificate, and keeps its ID and data.
 #[derive(PartialEq, Eq)]
 pub(crate) struct ReadmissionToken {
     pub(crate) text: SecretString,
@@ -38,30 +38,37 @@ pub(crate) struct ReadmissionToken {
 }
 
 impl ReadmissionToken {
-    /// Whether the certificate is not valid now, or the other members reject it. If they have
-    /// removed this member, another certificate does not help. New members that wait for their
-    /// cluster don't count: they have no certificate that others trust.
+    /// Whether this member needs a new certificate, because its current certificate is outside its
+    /// validity period or is rejected by the other members.
+    ///
+    /// A new certificate would not help if this member has been removed. Rejections by new members
+    /// that are still waiting for a cluster do not count either, because those members have no
+    /// trusted certificate.
     pub(crate) async fn is_needed(&self, credentials: &Credentials) -> bool {
         if credentials.check_date(SystemTime::now(), "").is_err() {
             return true;
         }
+
         let connecting =
             MemberConnection::connect(&self.endpoints, credentials, ConnectionPurpose::Client);
         match tokio::time::timeout(CHECK_TIMEOUT, connecting).await {
             Ok(Err(Error::Rejected(why))) if why.needs_new_credentials() => {}
             _ => return false,
         }
-        // The request reports other errors.
+
+        // If the token is malformed, the subsequent request reports that error.
         let Ok(token) = self.text.0.parse::<MemberToken>() else { return true };
         !matches!(connect_with_token(&token, &self.endpoints).await, Err(Error::NotDone(_)))
     }
 
-    /// Whether the other members have lost their data: some of them wait for a new cluster, and
-    /// none has one. With a join token, no cluster can be formed, so this is always false.
+    /// Whether the other members appear to have lost their data: at least one of them is waiting
+    /// for a new cluster, and none belongs to a cluster. This is always false for a join token,
+    /// which cannot form a cluster.
     pub(crate) async fn finds_no_cluster(&self) -> bool {
         let Ok(MemberToken::Cluster(token)) = self.text.0.parse::<MemberToken>() else {
             return false;
         };
+
         let secret = token.secret();
         let mut is_waiting = false;
         for endpoint in &self.endpoints {

@@ -1,8 +1,9 @@
-//! Renews this member's certificate and updates its trusted roots. On the leader it also advances
+//! Renews this member's certificate and updates its trusted roots. On the leader, it also advances
 //! CA rotations.
 //!
-//! The trusted roots come from the replicated state, never from a peer. A change applies to new
-//! handshakes at once. Open connections that are no longer trusted are closed soon after.
+//! The trusted roots always come from the replicated state, never from a peer. A change takes
+//! effect immediately for new handshakes, and open connections that are no longer trusted are
+//! closed shortly afterwards.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -38,7 +39,7 @@ use crate::member::network::addresses::{client_url, hosts_of};
 
 /// Interval between checks during a CA rotation.
 const ROTATION_INTERVAL: Duration = Duration::from_millis(50);
-/// Interval between checks otherwise, for expiring certificates.
+/// Interval between checks for an expiring certificate while no rotation is in progress.
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 /// First pause after a failed renewal. It doubles up to [`MAX_PAUSE`].
 const FIRST_PAUSE: Duration = Duration::from_millis(500);
@@ -53,25 +54,28 @@ pub(crate) struct MemberRenewer {
     ca: Arc<Ca>,
     endpoint: Endpoint,
     readmission: Option<ReadmissionSettings>,
-    /// The token with which the last attempt at a readmission has failed.
+    /// The token that was used in the last failed attempt at readmission.
     rejected_token: Option<ReadmissionToken>,
     /// The current leaf certificate.
     leaf: Vec<u8>,
-    /// When it is to be renewed.
+    /// When the current certificate is due for renewal.
     due: SystemTime,
     /// Delays renewals after a failure.
     renewals: RetrySchedule,
-    /// The same for requests with the token.
+    /// Delays requests with the token after a failure.
     readmissions: RetrySchedule,
-    /// The hosts of the last renewal. An external signer may omit some of them.
+    /// The hosts that were requested in the last renewal. An external signer may omit some of them
+    /// from the certificate.
     hosts: Vec<String>,
     /// When the last warning about the expiring certificate was logged.
     warned: Option<Instant>,
-    /// Why the last attempt to get a certificate failed, unless one has succeeded since or none is
-    /// needed.
+    /// Why the last attempt to obtain a certificate failed. This is cleared when an attempt
+    /// succeeds, or when no new certificate is needed.
     failure: Option<Error>,
-    /// Whether the state has been up to date. An old one contains outdated roots.
+    /// Whether this member has caught up with the cluster. Until then, its state may contain
+    /// outdated roots.
     is_caught_up: bool,
+    /// The nodes that the leader waits for after a key compromise.
     awaited: Option<AwaitedNodes>,
 }
 
@@ -119,17 +123,18 @@ impl MemberRenewer {
         }
     }
 
-    /// Does everything that is due. While a failed attempt is not repeated yet, its error is
-    /// returned again.
+    /// Runs one round of the background task. While it is backing off after a failure, it keeps
+    /// returning that failure's error.
     pub(crate) async fn round(&mut self) -> RoundResult {
-        // Subscribed first, so that no change during this round is missed.
+        // Subscribe first, so that no change during this round is missed.
         let mut changes = self.ca.member.runtime.trust_changes();
         changes.mark_unchanged();
 
         self.replace_invalid().await;
         self.is_caught_up = self.is_caught_up || self.ca.member.catches_up().await;
 
-        // A running member can be excluded too, if it is cut off during a rotation.
+        // A running member can also be excluded, if it is partitioned from the others during a
+        // rotation.
         let has_leader = self.ca.member.runtime.current_leadership().leader.is_some();
         if !self.is_caught_up || !has_leader {
             self.return_to_cluster().await;
@@ -142,7 +147,7 @@ impl MemberRenewer {
         }
     }
 
-    /// Uses the token of a member that does not get an up-to-date state.
+    /// Tries to rejoin with this member's token, because the member has been unable to catch up.
     async fn return_to_cluster(&mut self) {
         let Some(token) = self.readmission.as_ref().and_then(ReadmissionSettings::token) else {
             return;
@@ -157,7 +162,7 @@ impl MemberRenewer {
             return;
         }
 
-        // A member without data has never voted or stored an entry, so it can leave without harm.
+        // A member without data has never voted or stored an entry, so it can safely leave.
         if matches!(member.current_header(), Err(Error::NotDone(_)))
             && token.finds_no_cluster().await
         {
@@ -185,9 +190,9 @@ impl MemberRenewer {
         }
     }
 
-    /// Requests a new certificate with the token, if the other members do not accept the present
-    /// one: it was issued while a clock was wrong, or the root was replaced while this member was
-    /// off.
+    /// Uses the token to request a new certificate if the other members do not accept the current
+    /// certificate. That happens if it was issued while a clock was wrong, or if the root was
+    /// replaced while this member was offline.
     async fn return_with_token(&mut self, token: &ReadmissionToken) -> Result<(), Error> {
         let member = &self.ca.member;
         let old = member.trust.credentials();
@@ -208,7 +213,8 @@ impl MemberRenewer {
         Ok(())
     }
 
-    /// Follows the state. Returns the pause before the next check.
+    /// Brings this member's roots and certificate up to date with the state. Returns the pause
+    /// before the next check.
     async fn check(&mut self) -> Result<Duration, Error> {
         let trusted = self.ca.member.read(raft_kv_store::read::trusted)?;
         self.ca.member.trust.set_stolen_cross(&trusted.stolen_cross)?;
@@ -227,19 +233,20 @@ impl MemberRenewer {
         }
         self.confirm_new_keys().await?;
 
-        // Enrolling a fleet causes many changes. This lets them accumulate.
+        // Enrolling a fleet causes many changes in quick succession. Pause, so that the next round
+        // handles several at once.
         tokio::time::sleep(self.endpoint.pause_after_pass()).await;
         Ok(pause)
     }
 
-    /// Issues a new certificate for this member's key if the current one is not valid now. It has
-    /// expired, or the clock was ahead when it was issued. The other members reject it, so this
-    /// member can't reach a quorum, and signs by itself. The new certificate is then renewed as
-    /// usual.
+    /// Issues a new certificate for this member's key if the current certificate has expired, or
+    /// was issued while a clock was ahead. The other members reject such a certificate, so this
+    /// member cannot reach a quorum and must sign the replacement itself. The replacement is then
+    /// renewed in the usual way.
     async fn replace_invalid(&mut self) {
         let member = &self.ca.member;
         let credentials = member.trust.credentials();
-        // Without data, it has no signing key.
+        // A member without data has no signing key.
         let is_possible = member.has_state() && !self.renewals.is_pausing();
         if is_valid_now(&credentials) || !is_possible {
             return;
@@ -298,8 +305,8 @@ impl MemberRenewer {
         Ok(())
     }
 
-    /// Stores credentials, and only then uses them: after a crash, the member must still have the
-    /// key that others have seen.
+    /// Saves the credentials before using them, because after a crash the member must still have
+    /// the key that other members have seen.
     fn apply_credentials(&self, credentials: Credentials) -> Result<(), Error> {
         self.ca.on_disk(|keystore| keystore.save(&credentials))?;
         self.ca.member.trust.swap(credentials)?;
@@ -307,13 +314,13 @@ impl MemberRenewer {
         Ok(())
     }
 
-    /// Renews this member's certificate if it is due, if it was issued by a root that is being
-    /// replaced, or if it lacks a host of the member's addresses.
+    /// Renews this member's certificate if it is due, if its root is being replaced, or if it does
+    /// not name all of the member's hosts.
     async fn renew(&mut self, trusted: &TrustState) -> Result<(), Error> {
         let credentials = self.ca.member.trust.credentials();
         let leaf = credentials.chain.first().cloned().unwrap_or_default();
         if self.leaf != leaf {
-            // The time is random, so it is chosen once for each certificate.
+            // The renewal time is randomized, so choose it only once for each certificate.
             let (from, until) = pki::certificate_validity(&leaf)?;
             self.leaf.clone_from(&leaf);
             self.due = due(from, until);
@@ -344,7 +351,8 @@ impl MemberRenewer {
         }
 
         tracing::debug!(?must_migrate, ?is_due, ?lacks_host, "renewing");
-        // If only a host is missing, the key stays the same: members that are off know no other.
+        // If only a host is missing, keep the key, because members that are offline would not
+        // recognize a new key.
         let keep_key = has_migrated && !is_due;
         match self.request_certificate(credentials, hosts.clone(), keep_key).await {
             Ok(()) => {
@@ -359,7 +367,8 @@ impl MemberRenewer {
     }
 
     /// Whether the state records `leaf` as this member's newest certificate, issued by `authority`.
-    /// The last one that was issued may never have arrived here.
+    /// This can be false even after a renewal, because the newest certificate may never have
+    /// reached this member.
     fn is_recorded_under(
         &self,
         authority: &CertificateAuthority,
@@ -389,9 +398,9 @@ impl MemberRenewer {
         pki::leaf_host_names(hosts).iter().all(|name| is_named(name))
     }
 
-    /// Backs off, and records the error in the log, so that the status of a rotation shows it.
+    /// Backs off, and records the error in the Raft log so that the rotation's status shows it.
     async fn record_failure(&mut self, error: Error) {
-        // A character has at most four bytes.
+        // A character takes at most four bytes in UTF-8.
         let text = error.to_string().chars().take(MAX_NODE_ERROR_BYTES / 4).collect();
         self.back_off(error);
 
@@ -400,9 +409,9 @@ impl MemberRenewer {
         let _ = self.ca.propose_trust(failed).await;
     }
 
-    /// Updates the certificates that are sent after the leaf, which `authority` has issued. Those
-    /// that lead to earlier roots expire, and must not be sent after a rotation because of a stolen
-    /// key.
+    /// Updates the certificates that are sent after the leaf, which `authority` issued. The
+    /// cross-signed certificates that lead to earlier roots eventually expire, and must not be sent
+    /// once a stolen root has been replaced.
     fn update_chain(
         &self,
         old: &Credentials,
@@ -420,14 +429,14 @@ impl MemberRenewer {
         }
     }
 
-    /// Logs a warning, once in [`WARN_PAUSE`], if the certificate expires soon and its renewal
-    /// fails.
+    /// Logs a warning if the certificate expires soon and its renewal is failing. The warning is
+    /// repeated at most once per [`WARN_PAUSE`].
     fn warn_of_expiry(&mut self, leaf: &[u8]) -> Result<(), Error> {
         let Some(why) = &self.failure else { return Ok(()) };
         let now = SystemTime::now();
         let (from, until) = pki::certificate_validity(leaf)?;
-        let lately = self.warned.is_some_and(|at| at.elapsed() < WARN_PAUSE);
-        if pki::is_renewal_due(from, until, now) && !lately {
+        let has_warned_recently = self.warned.is_some_and(|at| at.elapsed() < WARN_PAUSE);
+        if pki::is_renewal_due(from, until, now) && !has_warned_recently {
             self.warned = Some(Instant::now());
             let left = until.duration_since(now).unwrap_or_default().as_secs();
             tracing::warn!(
@@ -439,7 +448,7 @@ impl MemberRenewer {
         Ok(())
     }
 
-    /// Gets a new certificate, which is recorded in the log, and uses it.
+    /// Obtains a new certificate, which is recorded in the log, and starts to use it.
     async fn request_certificate(
         &self,
         old: Credentials,
@@ -457,8 +466,9 @@ impl MemberRenewer {
         self.apply_credentials(Credentials { chain, key: key.der().to_vec(), ..old })
     }
 
-    /// Records in the log which nodes use their newest certificates, so that the previous ones
-    /// expire. This member itself has stored its own.
+    /// Records in the log which nodes are using their newest certificates, so that their previous
+    /// certificates stop being accepted. This member includes itself, because it has stored its own
+    /// certificate.
     async fn confirm_new_keys(&self) -> Result<(), Error> {
         let trust = &self.ca.member.trust;
         let mut seen = trust.take_new_keys();
@@ -475,7 +485,7 @@ impl MemberRenewer {
             Ok(confirmed)
         })?;
 
-        // They are tried again until the state includes them.
+        // Put the keys back, so that they are retried until the state includes them.
         confirmed.iter().for_each(|(id, key)| trust.note_new_key(*id, *key));
         for nodes in confirmed.chunks(MAX_VERIFIED_NODES_PER_CHANGE) {
             let change = TrustChange::Confirmed { nodes: nodes.to_vec(), now: now_seconds() };
@@ -484,8 +494,9 @@ impl MemberRenewer {
         Ok(())
     }
 
-    /// Records in the log whose new certificates were verified here. A node counts as migrated only
-    /// then: a certificate that was issued may never have reached it.
+    /// Records in the log which nodes' new certificates this member has verified. Only then does a
+    /// node count as migrated, because a certificate that was issued may never have reached its
+    /// node.
     async fn report_verified(&self, trusted: &TrustState) -> Result<(), Error> {
         self.endpoint.record_certificate();
         let mut seen = self.ca.member.trust.take_seen_certificates();
@@ -526,27 +537,29 @@ impl MemberRenewer {
     }
 }
 
-/// Whether a certificate shows for the first time that a node uses the one in its record.
+/// Whether `seen` is the first evidence that a node uses the certificate in its record.
 ///
-/// Only the newest key counts: after a crash its owner may have lost it and still use an older one.
-/// Several certificates may exist for one key, after a lost response or concurrent requests, and
-/// each of them counts.
+/// Only the newest key counts, because a node may have lost that key in a crash and still be using
+/// an older key. After a lost response or concurrent requests, several certificates may exist for
+/// the newest key, and any of them counts.
 fn verifies(seen: &SeenCertificate, record: &CertifiedNode) -> bool {
     record.issuer == seen.root && record.verified != Some(seen.root) && record.key == seen.key
 }
 
-/// Whether a certificate is valid at this time. One that is not valid yet was issued while a clock
-/// was ahead.
+/// Whether this member's certificate is valid now. If it is not valid yet, it was issued while a
+/// clock was ahead.
 fn is_valid_now(credentials: &Credentials) -> bool {
     let now = SystemTime::now();
     let leaf = credentials.chain.first().map(Vec::as_slice).unwrap_or_default();
     pki::certificate_validity(leaf).is_ok_and(|(from, until)| from <= now && now < until)
 }
 
-/// The replaced roots whose certificates a member accepts until it knows the newest state: it may
-/// need nodes with such a certificate for a quorum. `known` is its state, which can be older than
-/// the trusted roots in the files. The member's own chain leads to every replaced root, unless the
-/// key was stolen.
+/// Returns the replaced roots whose certificates a member accepts until it has caught up, because
+/// it may need nodes with such certificates to form a quorum.
+///
+/// `known` is the member's state, which can be older than the trusted roots in its files. Stolen
+/// roots are recognized and left out because the member's own chain leads to every replaced root
+/// except those.
 pub(crate) fn replaced_roots(known: &TrustState, own: &Credentials) -> Vec<Vec<u8>> {
     let was_not_stolen = |authority: &&CertificateAuthority| {
         let only = Credentials { roots: vec![authority.root.to_vec()], ..Credentials::default() };
@@ -558,8 +571,8 @@ pub(crate) fn replaced_roots(known: &TrustState, own: &Credentials) -> Vec<Vec<u
     signing.filter(|cert| !own.roots.contains(cert)).collect()
 }
 
-/// Issues a new certificate for the key that a member has already, without recording it in the log.
-/// The other members identify the member by its key.
+/// Issues a new certificate for a member's existing key, without recording it in the log. This
+/// works because the other members identify the member by its key.
 async fn reissued(
     credentials: Credentials,
     hosts: Vec<String>,
@@ -573,17 +586,17 @@ async fn reissued(
     Ok(Credentials { chain: chain.iter().map(|cert| cert.to_vec()).collect(), ..credentials })
 }
 
-/// Renews the certificate of a member that is not valid when the member starts, because it expired
-/// while the member was off, or was issued while a clock was ahead. The member can do this itself,
-/// because it has the CA key or its external signer, and the other members know its key.
+/// Renews a member's certificate at startup if it is not valid, because it expired while the member
+/// was offline or was issued while a clock was ahead. The member can do this on its own, because it
+/// holds the CA key or has an external signer, and the other members know its key.
 ///
 /// The certificate is recorded in the log as soon as there is a quorum. A whole cluster can
-/// therefore start again although all of its certificates are invalid.
+/// therefore restart even if all of its certificates are invalid.
 ///
 /// # Errors
-/// [`Rejection::CertificateRejected`] if the member has no data, or if the signing key is external
-/// and there is no external signer. With a token, the member can start nevertheless, and gets a
-/// certificate from another one. Also the reason for which an external signer was rejected.
+/// Returns [`Rejection::CertificateRejected`] if the member has no data, or if the signing key is
+/// external and the member has no external signer. However, a member with a token starts anyway,
+/// and obtains a certificate from another member. Errors from the external signer are returned too.
 pub(crate) async fn renew_invalid(
     keystore: &Keystore,
     external: Option<&Signer>,

@@ -1,11 +1,12 @@
-//! CA rotation: starts and aborts it, and advances it on the leader.
+//! Starts and aborts CA rotations, and advances them on the leader.
 //!
-//! The state machine decides what each step may be (`store/src/trust/rotation.rs`). This file does
-//! what it can't: it generates keys, signs certificates, and reads the clock.
+//! The state machine decides which steps are allowed (`store/src/trust/rotation.rs`). This file
+//! does the work that a deterministic state machine cannot: it generates keys, signs certificates,
+//! and reads the clock.
 //!
-//! *Cross-signing* means that the old root certifies the key of the new one (RFC 5280, §3.2; "new
-//! with old" in RFC 4210, §4.4.1). A certificate of the new root is then also valid for a node that
-//! trusts only the old one. SwarmKit rotates its root in the same way.
+//! *Cross-signing* means that the old root certifies the new root's key (RFC 5280, §3.2; "new with
+//! old" in RFC 4210, §4.4.1). A certificate from the new root is then also accepted by a node that
+//! trusts only the old root. SwarmKit rotates its root in the same way.
 
 use std::time::SystemTime;
 
@@ -21,12 +22,13 @@ use super::custom_root::authority_of_custom_root;
 use super::issue::{Ca, authority_of, root_key};
 use crate::member::clock::now_seconds;
 
-/// Default number of seconds after which a rotation completes without the pending nodes. Their
-/// certificates stay valid, unless a key was stolen. Nodes that renew automatically need less time.
+/// The default number of seconds after which a rotation completes without the pending nodes. Their
+/// certificates stay valid, unless a key was stolen. Nodes that renew automatically need less time
+/// than this.
 const DEFAULT_DEADLINE: u64 = 30;
 /// Maximum deadline in seconds. No certificate is valid for longer.
 const MAX_DEADLINE: u64 = 30 * 24 * 3600;
-/// The default is one second longer for this many nodes.
+/// The default deadline is extended by one second for each group of this many nodes.
 const NODES_PER_SECOND: u64 = 20;
 
 pub(super) fn check_deadline(seconds: u64) -> Result<(), Rejection> {
@@ -37,7 +39,8 @@ pub(super) fn check_deadline(seconds: u64) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Rejects a root that shares a key with a trusted or revoked one, also in its intermediates.
+/// Rejects a new CA if its root or any of its intermediates shares a key with a trusted or revoked
+/// CA.
 fn check_keys_are_new(trusted: &TrustState, authority: &CertificateAuthority) -> Result<(), Error> {
     let keys = pki::ca_key_digests(&authority.root, &authority.via)?;
     let mut old_keys: Vec<_> = trusted.revoked_keys.iter().map(|(key, _)| *key).collect();
@@ -54,12 +57,13 @@ fn check_keys_are_new(trusted: &TrustState, authority: &CertificateAuthority) ->
     Ok(())
 }
 
-/// Whether the new CA must not issue certificates yet, because nodes are still learning of it.
+/// Whether the new CA must not issue certificates yet, because nodes are still learning about it.
 ///
-/// Normally they need not know it in advance, because the active signing CA has cross-signed it. If
-/// it has not, a node that reconnects before the news has reached it would no longer trust any
-/// member. So the first half of the time until the deadline is for the news, and the second half for
-/// the renewals. After a key compromise there is no time for that.
+/// Normally, nodes need not know the new CA in advance, because the active signing CA has
+/// cross-signed it. Without that signature, a node that reconnects before it has learned about the
+/// new CA would no longer trust any member. In that case, the first half of the time until the
+/// deadline is spent announcing the CA, and the second half renewing certificates. After a key
+/// compromise, there is no time for an announcement.
 fn is_announcing(trusted: &TrustState, now: SystemTime) -> bool {
     let Some(rotation) = trusted.rotation.as_ref().filter(|it| !it.stolen && !it.aborting) else {
         return false;
@@ -73,7 +77,7 @@ fn is_announcing(trusted: &TrustState, now: SystemTime) -> bool {
 }
 
 impl Ca {
-    /// Starts a CA rotation, to the root `new` or to a generated one. `deadline` is in seconds; 0
+    /// Starts a CA rotation to the root `new`, or to a generated root. `deadline` is in seconds; 0
     /// selects the default.
     pub(crate) async fn rotate(
         &self,
@@ -93,9 +97,9 @@ impl Ca {
         Ok(DEFAULT_DEADLINE + nodes / NODES_PER_SECOND)
     }
 
-    /// Starts a rotation that was requested in the state `trusted`. Every change of that state
-    /// voids the proposal. If the change was only a step of an earlier rotation, the proposal is
-    /// made again. That ends, because a rotation has few steps.
+    /// Starts a rotation that was requested when the state was `trusted`. Any change to that state
+    /// invalidates the proposal. If the change was merely a step of an earlier rotation, the
+    /// proposal is retried. The loop terminates because a rotation has only a few steps.
     pub(crate) async fn rotate_from(
         &self,
         mut trusted: TrustState,
@@ -112,7 +116,7 @@ impl Ca {
                 trusted.roots.iter().any(|old| old.digest == root.digest)
             };
             let is_purged = current.rotation_requested && !trusted.rotation_requested;
-            // Somebody else has asked for a rotation, which the caller knows nothing of.
+            // Someone else has requested a rotation that the caller does not know about.
             let is_overtaken = is_purged || !current.roots.iter().all(is_known);
             // If the state has not changed, the request itself was rejected.
             let is_unchanged = current.trust_revision == trusted.trust_revision;
@@ -142,7 +146,8 @@ impl Ca {
         self.propose_trust(TrustChange::Rotate { id, authority, deadline, stolen, now }).await
     }
 
-    /// The custom root or a generated one, cross-signed by the active one.
+    /// Returns the next authority, cross-signed by the active root. It uses `custom` if given, and
+    /// otherwise a generated root.
     pub(super) async fn next_authority(
         &self,
         trusted: &TrustState,
@@ -183,13 +188,13 @@ impl Ca {
     async fn custom_authority(
         &self,
         trusted: &TrustState,
-        own: CustomRoot,
+        custom: CustomRoot,
     ) -> Result<CertificateAuthority, Error> {
-        let authority = authority_of_custom_root(&own, &self.member.keyring)?;
+        let authority = authority_of_custom_root(&custom, &self.member.keyring)?;
         check_keys_are_new(trusted, &authority)?;
 
         let signing = authority.signing_certificate();
-        let cross = match (&own.cross, root_key(&authority, &self.member.keyring)?) {
+        let cross = match (&custom.cross, root_key(&authority, &self.member.keyring)?) {
             (Some(cross), _) => pki::check_cross_certificate(
                 cross,
                 signing,
@@ -251,14 +256,14 @@ impl Ca {
         self.propose_trust(TrustChange::Abort { deadline, now }).await
     }
 
-    /// As the leader: takes the next step of a CA rotation.
+    /// Takes the next step of a CA rotation. Only the leader calls this.
     pub(crate) async fn advance_rotation(
         &self,
         awaited: &mut Option<AwaitedNodes>,
     ) -> Result<(), Error> {
-        // After a key compromise, the state machine would settle as soon as a quorum has new
-        // certificates, and exclude the rest. So until the deadline, the leader waits for the nodes
-        // that are connected.
+        // After a key compromise, the state machine would allow the rotation to settle as soon as a
+        // quorum has new certificates, which would exclude all other nodes. The leader therefore
+        // waits for the connected nodes until the deadline.
         let trusted = self.member.read(raft_kv_store::read::trusted)?;
         match trusted.rotation.as_ref().filter(|it| it.stolen && SystemTime::now() < it.deadline) {
             Some(rotation) if awaited.as_ref().is_some_and(|it| it.rotation == rotation.id) => {}

@@ -1,7 +1,7 @@
-//! Join tokens: created, listed and replaced on request, and checked when a node uses one.
+//! Creates, lists and rotates join tokens, and checks the tokens that nodes present.
 //!
-//! A request with a wrong secret reveals nothing: it is compared with every token in constant time,
-//! and only a correct secret gets a specific error. Secrets are never logged.
+//! A request with a wrong secret reveals nothing: the secret is compared with every token in
+//! constant time, and only a correct secret leads to a specific error. Secrets are never logged.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant, SystemTime};
@@ -46,10 +46,10 @@ pub(crate) fn cluster_token_record(
 fn secret_of(record: &TokenRecord, keyring: &Keyring) -> Result<JoinSecret, Error> {
     let text = keyring.open(TOKEN_SECRET, &record.secret)?;
     let text = String::from_utf8(text).ok().and_then(|text| JoinSecret::from_text(&text));
-    text.ok_or_else(|| bad("the stored token is damaged; rotate it"))
+    text.ok_or_else(|| invalid_token("the stored token is damaged; rotate it"))
 }
 
-/// Whether the token is one of the cluster with this state. It may have expired.
+/// Whether `token` belongs to the cluster whose state is `view`. An expired token counts too.
 pub(crate) fn belongs_to_cluster(
     token: &MemberToken,
     view: &dyn StateView,
@@ -60,7 +60,7 @@ pub(crate) fn belongs_to_cluster(
         MemberToken::Cluster(token) => {
             let secret = token.secret();
             let known = raft_kv_store::read::token(view, CLUSTER_TOKEN_ID)?;
-            // One that can't be decrypted could be the same.
+            // If the stored token cannot be decrypted, assume that it matches.
             let differs =
                 |record: &TokenRecord| secret_of(record, keyring).is_ok_and(|it| it != secret);
             known.is_some_and(|record| !differs(&record))
@@ -79,14 +79,16 @@ pub(crate) struct AcceptedToken {
     secret: JoinSecret,
 }
 
-fn bad(why: impl Into<String>) -> Error {
+fn invalid_token(why: impl Into<String>) -> Error {
     Rejection::InvalidJoinToken { why: why.into() }.into()
 }
 
-/// The error for every unknown secret.
+/// The error for any unknown secret. It is always the same, so that it reveals nothing.
 fn unknown() -> Error {
-    bad("it is unknown or was replaced; create a new token on a member with `raft-kv token \
-         create`, or with `raft-kv token rotate cluster` for a cluster token")
+    invalid_token(
+        "it is unknown or was replaced; create a new token on a member with `raft-kv token \
+         create`, or with `raft-kv token rotate cluster` for a cluster token",
+    )
 }
 
 /// Why a token with a correct secret can't be used.
@@ -101,14 +103,14 @@ fn unusable(record: &TokenRecord, now: SystemTime) -> Option<(JoinFailure, &'sta
 }
 
 impl Ca {
-    /// Checks the token that a node has sent. `unfit` returns an error text if a token with this ID
-    /// and role does not suit the request. Failures are counted and limit the rate of further
-    /// attempts.
+    /// Checks the token that a node has sent. Given the token's ID and role, `why_unsuitable`
+    /// returns an explanation if that token does not suit the request. Failures are counted, and
+    /// limit the rate of further attempts.
     pub(crate) async fn check_token(
         &self,
         from: IpAddr,
         secret: &SecretString,
-        unfit: impl FnOnce(&str, Role) -> Option<String>,
+        why_unsuitable: impl FnOnce(&str, Role) -> Option<String>,
     ) -> Result<AcceptedToken, Error> {
         let failed = |why, error| {
             self.join_limiter.failed(from, why, Instant::now());
@@ -121,7 +123,7 @@ impl Ca {
         };
         self.admit(from, &secret)?;
 
-        // Rejects a token that was rotated before this request.
+        // Catch up first, so that a token that was rotated before this request is rejected.
         self.member.barrier(self.member.runtime.request_timeout()).await?;
         // Other requests from this address may have failed in the meantime.
         self.admit(from, &secret)?;
@@ -130,16 +132,17 @@ impl Ca {
             return Err(failed(JoinFailure::Unknown, unknown()));
         };
         if let Some((failure, why)) = unusable(&record, SystemTime::now()) {
-            return Err(failed(failure, bad(why)));
+            return Err(failed(failure, invalid_token(why)));
         }
-        if let Some(why) = unfit(&id, record.role) {
-            return Err(failed(JoinFailure::Role, bad(why)));
+        if let Some(why) = why_unsuitable(&id, record.role) {
+            return Err(failed(JoinFailure::Role, invalid_token(why)));
         }
         Ok(AcceptedToken { id, role: record.role, issued_for: record.issued_for, secret })
     }
 
-    /// While autolock is on, rejects a node with a token for members that has not proven the unlock
-    /// key. Such a token gives all secrets, and is stored on the disks that autolock protects.
+    /// While autolock is enabled, rejects a node that presents a member token without proving that
+    /// it knows the unlock key. Such a token gives access to all secrets, and it is stored on the
+    /// very disks that autolock protects.
     pub(crate) fn check_unlock_proof(
         &self,
         from: IpAddr,
@@ -163,11 +166,12 @@ impl Ca {
         Err(Rejection::invalid("unlock key", why).into())
     }
 
-    /// Proves to a node that this cluster knows its cluster token, if the node proves the same.
+    /// Proves to a node that this cluster knows the node's cluster token, after the node has proved
+    /// the same.
     ///
-    /// An outdated state is sufficient for that, because the token is [checked](Self::check_token)
-    /// again when the node joins. So the members of a cluster without a quorum respond as well, and
-    /// a new member waits for them instead of creating another cluster.
+    /// A stale state is sufficient here, because the token is [checked](Self::check_token) again
+    /// when the node joins. This lets a cluster respond even without a quorum, so a new member
+    /// waits for that cluster instead of bootstrapping a second one.
     pub(crate) async fn prove_token(
         &self,
         from: IpAddr,
@@ -178,8 +182,8 @@ impl Ca {
         let mut found = find()?;
         if found.is_none() {
             self.join_limiter.admit(from, Instant::now())?;
-            // The token may be newer than the state of this member. The node waits only a little
-            // longer than this.
+            // The token may be newer than this member's state. The node's own timeout is only
+            // slightly longer than this timeout.
             self.member.barrier(DEFAULT_REQUEST_TIMEOUT).await?;
             found = find()?;
         }
@@ -190,15 +194,16 @@ impl Ca {
         };
         let Some((_, record)) = found else { return failed(JoinFailure::Unknown, unknown()) };
         if let Some((failure, why)) = unusable(&record, SystemTime::now()) {
-            return failed(failure, bad(why));
+            return failed(failure, invalid_token(why));
         }
 
         let proof = secret_of(&record, &self.member.keyring)?.prove(TokenClaim::Member, session);
         Ok(Response::FoundCluster { proof })
     }
 
-    /// Rejects an attempt after too many failures from its address, unless this member knows the
-    /// token as valid. So nobody can lock out others at the same address.
+    /// Rejects an attempt after too many failures from its address, unless this member already
+    /// knows that the token is valid. This exception keeps an attacker from locking out other nodes
+    /// that share its address.
     fn admit(&self, from: IpAddr, secret: &JoinSecret) -> Result<(), Error> {
         let Err(limited) = self.join_limiter.admit(from, Instant::now()) else { return Ok(()) };
         match self.find_token(|own| own == secret)? {
@@ -225,7 +230,7 @@ impl Ca {
         if secret == accepted.secret { Ok(()) } else { Err(unknown()) }
     }
 
-    /// The token whose secret matches. `matches` must take constant time.
+    /// Returns the token whose secret matches. `matches` must run in constant time.
     fn find_token(
         &self,
         matches: impl Fn(&JoinSecret) -> bool,
@@ -237,7 +242,8 @@ impl Ca {
             match secret_of(&record, &self.member.keyring) {
                 Ok(own) if matches(&own) => matching = Some((id, record)),
                 Ok(_) => {}
-                // The client must not learn of this, and the other tokens must still work.
+                // Only log this, because the client must not learn about it, and the other tokens
+                // must keep working.
                 Err(error) => tracing::error!(token = id, %error, "failed to decrypt a join token"),
             }
         }
@@ -290,7 +296,7 @@ impl Ca {
             _ => Some(created.checked_add(Duration::from_secs(ttl)).ok_or_else(too_long)?),
         };
 
-        // Short enough to type. The state machine rejects an ID that is in use.
+        // The ID is short enough to type. The state machine rejects an ID that is already in use.
         let id = format!("{role}-{:08x}", random::<u64>() as u32);
         let uses = Some(uses).filter(|uses| *uses > 0);
         let secret = self.fresh_secret();
@@ -300,7 +306,7 @@ impl Ca {
         self.with_text(id)
     }
 
-    /// Stores a cluster token, which replaces the previous one.
+    /// Stores a cluster token, which replaces the previous cluster token.
     pub(crate) async fn add_token(&self, text: &SecretString) -> Result<CaResponse, Error> {
         self.store_cluster_token(&text.0.parse()?).await?;
         Ok(CaResponse::Done)

@@ -77,7 +77,8 @@ impl UnknownPeers {
 
     async fn end_admissions_when_caught_up(&self) {
         loop {
-            // The state is only sure to include the managers that were admitted before the check.
+            // Only managers that were admitted before the check are certain to be in the state
+            // afterwards.
             let provisional = self.member.trust.provisional_managers();
 
             if provisional.is_empty() {
@@ -94,8 +95,7 @@ impl UnknownPeers {
         self.member.runtime.current_leadership().leader.is_some()
     }
 
-    /// Admits a member unless the local state already does. Returns whether that has changed
-    /// anything.
+    /// Admits a member unless the local state already admits it. Returns whether anything changed.
     fn admit(&self, id: NodeId, addr: &str, key: KeyDigest, access: Access) -> bool {
         let is_needed = id != self.member.me && !self.member.trust.knows_key(id, &key);
         let has_changed = is_needed && self.transport.admit_provisionally(id, addr, key, access);
@@ -149,9 +149,9 @@ impl UnknownPeers {
         join_all(others.iter().map(ask)).await;
     }
 
-    /// Admits the manager `id` if the member `asked` confirms it. Exactly that member must respond,
-    /// even if another one now has its address, because a member of an old epoch would confirm the
-    /// members of that epoch.
+    /// Admits the manager `id` if the member `asked` confirms it. The response must come from
+    /// exactly that member, not from whichever member now has its address, because a member of an
+    /// old epoch would confirm the members of that epoch.
     async fn ask_member_about(&self, id: NodeId, asked: NodeId, addr: &str) -> Result<(), Error> {
         let connecting = timeout(TIMEOUT, self.transport.others.dialer(addr, asked));
         let connection = connecting.await.map_err(|_| Error::NotDone(NotDone::Deadline))??;

@@ -1,11 +1,13 @@
-//! The archiver. It watches the cluster and writes the changes to a new file whenever enough bytes
-//! or time have accumulated. It makes full backups regularly and after gaps, and removes obsolete
-//! files.
+//! The archiver. It watches the cluster, and writes the changes to a new file whenever enough bytes
+//! have accumulated or enough time has passed. It also makes full backups, both regularly and after
+//! gaps, and removes obsolete files.
 //!
-//! Files get their final name only after they are complete and durable. The files are the only
-//! state, so after any failure the archiver starts again from the folder. It must never continue
-//! after a revision that can't be restored from the files, and never write keys without first
-//! asking for the other changes up to them: a revocation would be missing that came before them.
+//! A file receives its final name only once it is complete and durable. The files are the
+//! archiver's only state, so after any failure it starts again from what is in the directory.
+//!
+//! The archiver must never continue after a revision that cannot be restored from the files. Before
+//! it writes keys, it must also fetch all other changes up to their revision, or an earlier
+//! revocation could be missing from the archive.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -41,16 +43,16 @@ use crate::backup::secrets::Encryption;
 use crate::error::BackupError;
 use crate::member::clock::now_millis;
 
-/// First pause after a failure. It doubles up to [`LONGEST_PAUSE`].
+/// The first pause after a failure. It doubles up to [`LONGEST_PAUSE`].
 const PAUSE: Duration = Duration::from_millis(500);
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
-/// Minimum time between two files, unless the size limit is reached.
+/// The minimum time between two files, unless the size limit is reached.
 const SHORTEST: Duration = Duration::from_millis(10);
-/// It looks for removed files after this multiple of [`ArchivePlan::every`], or after
+/// The archiver checks for removed files at this multiple of [`ArchivePlan::every`], or every
 /// [`LONGEST_CHECK_PAUSE`] if that is shorter.
 const CHECK_FACTOR: u32 = 30;
 const LONGEST_CHECK_PAUSE: Duration = Duration::from_secs(300);
-/// How long an archiver that is stopped tries to archive the last changes.
+/// How long an archiver keeps trying to archive the last changes after it is told to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Revisions that are not in a file yet.
@@ -62,20 +64,22 @@ struct PendingChanges {
 
 struct PendingRevision {
     revision: Revision,
-    /// Its time, in milliseconds since 1970.
+    /// The time of the revision, in milliseconds since the Unix epoch.
     at: i64,
     block: Bytes,
 }
 
-/// What an archiver has achieved. It outlasts failures.
+/// The progress of an archiver, which is kept when it retries after a failure.
 struct ArchiveProgress<'a> {
-    /// Whether the archiver has had a file to continue. Failures are retried from then on.
+    /// Whether the archiver has found or written a file to continue from. Failures before that
+    /// point are fatal, while later failures are retried.
     has_begun: bool,
-    /// The last revision in a file, and the last one that the cluster is known to have.
+    /// The last revision that is in a file.
     archived: Revision,
+    /// The last revision that the cluster is known to have.
     revision: Revision,
-    /// The files have all changes that were acknowledged before this time, or else the archiver
-    /// started then.
+    /// The files contain all changes that were acknowledged before this time. Initially, this is
+    /// when the archiver started.
     complete_at: Instant,
     reporter: &'a ArchiverReporter,
 }
@@ -94,28 +98,31 @@ impl ArchiveProgress<'_> {
     }
 }
 
-/// Why the archiver stopped to follow the changes.
+/// Why the archiver stopped following the changes.
 enum StopReason {
     Stopped,
     /// The next revisions were compacted or are too large.
     Gap {
         why: String,
-        /// Whether the archiver makes a full backup even if the archive has a later one.
+        /// Whether a new full backup is needed even if the archive already contains a later one.
         needs_new_full: bool,
     },
 }
 
 impl Client {
-    /// Archives the cluster continuously into `folder` until `stop` completes. It starts with a
-    /// full backup, followed by files with the changes, or continues where the existing files end.
-    /// The folder is created if it does not exist.
+    /// Continuously archives the cluster to `folder` until `stop` completes. A new archive begins
+    /// with a full backup, which is followed by files that contain the changes. If the archive
+    /// already exists, the archiver continues where its files end. The directory is created if
+    /// necessary.
     ///
-    /// [`restore_backup`](crate::backups::restore_backup) and
-    /// [`verify_archive`](crate::backups::verify_archive) read archives. Only one archiver can use
-    /// a folder, but several can use the same prefix in object storage; each then writes all
-    /// changes. Events are passed to `on_event`. Requires the same permissions as
-    /// [`backup`](Self::backup). Later failures of the disk, the object storage or the cluster are
-    /// reported as events and retried indefinitely.
+    /// To read an archive, use [`restore_backup`](crate::backups::restore_backup) or
+    /// [`verify_archive`](crate::backups::verify_archive). Only one archiver at a time can use a
+    /// local directory. Several archivers can share a prefix in object storage, in which case each
+    /// of them writes all changes.
+    ///
+    /// The archiver needs the same permissions as [`backup`](Self::backup), and reports what it
+    /// does to `on_event`. Once it has started successfully, it reports failures of the disk, the
+    /// object storage or the cluster as events, and retries indefinitely.
     ///
     /// The archiver reports its progress to the cluster. From then on, the cluster raises the alert
     /// `backup-overdue` whenever the reports stop, until you call
@@ -140,10 +147,13 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// [`BackupError::Rejected`]: the folder can't be used, is in use or contains the archive of
-    /// another cluster; the key is wrong, older than a key compromise, or missing for object
-    /// storage; or permission is missing. Any [`BackupError`] if the cluster can't be reached at
-    /// the start. If it is cancelled, the next archiver continues after the last complete file.
+    /// Returns [`BackupError::Rejected`] if the directory is unusable, is in use or contains
+    /// another cluster's archive, or if the caller lacks permission. The key is also rejected if it
+    /// is wrong, predates a key compromise, or is missing for object storage. Any other
+    /// [`BackupError`] means that the archiver could not start, for example because the cluster is
+    /// unreachable.
+    ///
+    /// If the future is dropped, the next archiver continues after the last complete file.
     pub async fn archive(
         &self,
         folder: impl Into<Location>,
@@ -174,7 +184,8 @@ impl Client {
         result
     }
 
-    /// Archives until it is stopped, or until a failure occurs that a retry cannot cure.
+    /// Archives until the archiver is stopped, or until a failure occurs that a retry cannot
+    /// resolve.
     async fn archive_with_retries(
         &self,
         folder: Location,
@@ -227,7 +238,7 @@ impl Client {
         }
     }
 
-    /// Rejects a location that is no archive, and a missing key where one is needed.
+    /// Rejects a location that is not an archive, and a plan that lacks a required key.
     async fn check_archive_plan(
         &self,
         folder: &Location,
@@ -259,6 +270,7 @@ impl Client {
             () = stop.as_mut() => return Ok(()),
             reloaded = archive.reload() => reloaded?,
         }
+
         let (header, _) = self.range(current_revision_request()).await?;
         archive.set_clock(self.agreed_time().await?)?;
 
@@ -314,7 +326,7 @@ impl Client {
         }
     }
 
-    /// Makes a full backup, which the next incremental one may continue.
+    /// Makes a full backup, from which the next incremental backup can continue.
     async fn full(
         &self,
         archive: &mut ArchiveFolder,
@@ -332,11 +344,14 @@ impl Client {
         key: Option<&BackupKey>,
     ) -> Result<WrittenFull, BackupError> {
         let part = create_partial_file(folder, "full")?;
+
         let before = now_millis();
         let mut content = self.backup_stream(key).await?;
+
         // Use the same clock as for changes, rounded up to a time at which the whole state existed.
         let made = agreed_time(before..=now_millis(), to_millis(content.info.made))?;
         content.info.made = from_seconds(made / 1000 + 1);
+
         let entry = ArchiveFile::new_in(folder, &content.info);
         let (part, backup) =
             write_full(part.named(Catalog::file(folder, entry)), content, key).await?;
@@ -439,7 +454,8 @@ impl Client {
     }
 }
 
-/// Records the end of the archive if `error` means that the cluster has shut out the archiver.
+/// Records the end of the archive if `error` means that the cluster has revoked the archiver's
+/// access.
 async fn record_if_shut_out(
     archive: &ArchiveFolder,
     plan: &ArchivePlan,
@@ -455,8 +471,8 @@ async fn record_if_shut_out(
     }
 }
 
-/// Returns the text to report if the archiver tries again after `error`, or else the error with
-/// which it ends.
+/// Decides whether the archiver retries after `error`. Returns the message to report if it does,
+/// and the final error if it does not.
 fn retry_or_give_up(
     error: BackupError,
     folder: &Location,
@@ -470,7 +486,7 @@ fn retry_or_give_up(
         BackupError::Rejected(Rejection::HandshakeFailed { .. }) if has_begun => {
             Ok(error.to_string())
         }
-        // After a key compromise, this can come before the rejection of the key.
+        // After a key compromise, the certificate may be rejected before the backup key is.
         BackupError::Rejected(
             why @ (Rejection::CertificateRejected { .. } | Rejection::NodeRemoved),
         ) if plan.key.is_some() && is_local => {
@@ -481,7 +497,7 @@ fn retry_or_give_up(
             );
             Err(Rejection::invalid("archiver", why).into())
         }
-        // Object storage also denies access for a while, for example if a clock is wrong.
+        // Object storage can deny access temporarily, for example if a clock is wrong.
         BackupError::Rejected(_) if is_local => Err(error),
         _ if has_begun => Ok(error.to_string()),
         _ => Err(error),
@@ -498,10 +514,10 @@ struct ArchiveSession<'a, 'r, F> {
     progress: &'a mut ArchiveProgress<'r>,
     assembler: RevisionAssembler,
     waiting: PendingChanges,
-    /// The state at which the next file ends, unless it gets too large. No waiting revision is
-    /// after it.
+    /// The state at which the next file will end, unless the file grows too large first. All
+    /// waiting revisions are at or before this state.
     target: Option<Target>,
-    /// A full backup that gets its name when the changes that lead to it are in a file.
+    /// A finished full backup. It receives its final name once all changes before it are in a file.
     full: Option<WrittenFull>,
     /// Whether a revision with an impossible time was reported.
     has_reported_clock: bool,
@@ -523,11 +539,13 @@ impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, '_, F> {
         self.target.as_ref().is_some_and(|target| target.position.revision == self.last_revision())
     }
 
-    /// Takes the target. If there is none, it is the current state of the cluster.
+    /// Removes and returns the target. If none is set, the cluster's current state is returned
+    /// instead.
     async fn take_target(&mut self) -> Result<Target, BackupError> {
         if let Some(target) = self.target.take() {
             return Ok(target);
         }
+
         let mut target =
             self.client.target(self.cluster, self.tail.entry.to, self.plan.key.as_ref()).await?;
         self.archive.set_clock(target.time)?;
@@ -543,7 +561,7 @@ impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, '_, F> {
 
     /// Archives all changes up to now, unless there is a gap before them.
     async fn catch_up(&mut self, watch: &mut Watch) -> Result<(), BackupError> {
-        // The first target may be an earlier one.
+        // If a target is already set, it may be out of date, so a second round is needed.
         for _ in 0..=usize::from(self.target.is_some()) {
             self.look().await?;
             while self.target.is_some() {
@@ -571,8 +589,8 @@ impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, '_, F> {
         Ok(())
     }
 
-    /// Writes the waiting revisions to a file, with the other changes among them. Without any
-    /// changes, it only records that the archiver is alive.
+    /// Writes the waiting revisions to a file, interleaved with the other changes. If nothing has
+    /// changed, this only records that the archiver is alive.
     async fn close(&mut self) -> Result<(), BackupError> {
         let mut target = self.take_target().await?;
         let last_revision = self.last_revision();
@@ -616,6 +634,7 @@ impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, '_, F> {
             let last = BackupInfo { follows, ..target.info(since, since, target.time) };
             self.archive.record_alive(last, key).await?;
         }
+
         self.progress.complete_at = target.requested;
         self.progress.reporter.note_progress(target.time, key.and(Some(target.root)));
 
@@ -649,7 +668,9 @@ impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, '_, F> {
                 )));
             }
         };
+
         for change in changes {
+            // Keep the times in order and out of the future, even if the leader's clock was wrong.
             let (revision, time) = (change.events.revision, change.time);
             let latest = self.target.as_ref().map_or(i64::MAX, |it| it.time);
             let at = time.min(latest).min(self.archive.now()).max(self.earliest_time());
@@ -657,6 +678,7 @@ impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, '_, F> {
                 self.has_reported_clock = true;
                 self.report_failure(why);
             }
+
             let block = change.blocks(at);
             self.waiting.bytes += block.len() as u64;
             self.waiting.revisions.push(PendingRevision { revision, at, block });
@@ -681,7 +703,7 @@ impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, '_, F> {
     }
 }
 
-/// Work that goes on while changes are archived.
+/// Work that runs concurrently with the archiving of changes.
 type Task<'a, T> = Pin<Box<dyn Future<Output = Result<T, BackupError>> + Send + 'a>>;
 
 fn gap(why: &str, needs_new_full: bool) -> StopReason {

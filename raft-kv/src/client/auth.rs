@@ -12,8 +12,8 @@ impl Client {
     /// Changes users, roles or permissions.
     ///
     /// # Errors
-    /// [`Rejection::Auth`], and those of any [write](Self#errors). If cancelled, it may still take
-    /// effect.
+    /// Returns [`Rejection::Auth`]. The [common errors](Self#errors) for writes also apply. If
+    /// cancelled, it may still take effect.
     pub async fn change_auth(&self, change: AuthChange) -> Result<Header, Error> {
         Ok(self.send(call::Auth(change)).await?.0)
     }
@@ -21,16 +21,17 @@ impl Client {
     /// Reads users, roles or permissions.
     ///
     /// # Errors
-    /// [`Rejection::Auth`], and those of any [read](Self#errors). Cancel safe.
+    /// Returns [`Rejection::Auth`]. The [common errors](Self#errors) for reads also apply. Cancel
+    /// safe.
     pub async fn query_auth(&self, query: AuthQuery) -> Result<(Header, AuthQueryResponse), Error> {
         self.send(call::AuthQuery(query)).await
     }
 
-    /// Creates a token for a user with a password. All members accept it at once.
+    /// Logs in with a password, and returns a token that all members accept immediately.
     ///
     /// # Errors
-    /// [`AuthRejection::Failed`](raft_kv_types::error::AuthRejection::Failed), and those of any
-    /// [read](Self#errors). Cancel safe.
+    /// Returns [`AuthRejection::Failed`](raft_kv_types::error::AuthRejection::Failed). The [common
+    /// errors](Self#errors) for reads also apply. Cancel safe.
     pub async fn authenticate(
         &self,
         name: &str,

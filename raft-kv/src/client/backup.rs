@@ -15,17 +15,18 @@ use crate::backup::secrets::Encryption;
 use crate::backup::summary::BackupSummary;
 use crate::error::BackupError;
 
-/// Number of blocks in the queue of the writer.
+/// The maximum number of blocks that wait for the writer.
 const QUEUED_BLOCKS: usize = 4;
 
 impl Client {
-    /// Writes a backup of the cluster to a file with mode 0600, to an object, or to a stream. It
-    /// includes every write that was acknowledged before the call. The cluster then records the
-    /// backup in [`Info::backups`](crate::monitoring::Info::backups).
+    /// Writes a backup of the cluster to a file with mode 0600, to an object, or to a stream. The
+    /// backup contains every write that was acknowledged before the call. Once it is complete, the
+    /// cluster records it in [`Info::backups`](crate::monitoring::Info::backups).
     ///
-    /// With a key the backup is encrypted and includes the data keys, so that a restored cluster
-    /// keeps its root CA. Every backup requires an administrator. An existing file is replaced only
-    /// with `force`.
+    /// If you pass a key, the backup is encrypted and includes the cluster's data keys, so that a
+    /// restored cluster keeps its root CA and its secrets. Store the key separately, because you
+    /// need it to restore the backup. An existing file is replaced only if `force` is set. The
+    /// caller must be an administrator.
     ///
     /// ```no_run
     /// # async fn example(client: raft_kv::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -46,11 +47,14 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// [`BackupError::Rejected`] without permission, if the file exists, or if the object storage or
-    /// the [content](Encryption::None) needs a key; [`BackupError::Cluster`] if no member could send
-    /// the complete backup; [`BackupError::ObjectStorage`] if the upload fails; [`BackupError::Storage`] if the file can't
-    /// be written. No file is left behind. If it is cancelled, the backup is either complete or
-    /// missing.
+    /// - [`BackupError::Rejected`] if the caller lacks permission, the file already exists, or a
+    ///   key is missing. A key is required for object storage, and for [secrets](Encryption::None).
+    /// - [`BackupError::Cluster`] if no member could send the complete backup.
+    /// - [`BackupError::ObjectStorage`] if the upload fails.
+    /// - [`BackupError::Storage`] if the file cannot be written.
+    ///
+    /// A failed backup leaves no file behind. If the future is dropped, the backup is either
+    /// complete or missing.
     pub async fn backup(
         &self,
         file: impl Into<Location>,
@@ -67,8 +71,10 @@ impl Client {
             Some(_) => Some(self.archive_status().await?.root),
             None => None,
         };
+
         let content = self.backup_stream(key).await?;
         encryption.check(content.info.needs_key)?;
+
         let (part, summary) = write_full(part, content, key).await?;
         blocking(|| part.finish()).await?;
 
@@ -85,7 +91,7 @@ async fn create(
 ) -> Result<PartialFile, BackupError> {
     check_encrypted(&file, key)?;
     blocking(move || {
-        // The object would hide the archive.
+        // An object with the same name would hide the archive.
         if file.is_in_object_storage() && !Catalog::read(&file)?.is_empty() {
             return Err(invalid_backup(&file, "it is an archive; choose another name"));
         }

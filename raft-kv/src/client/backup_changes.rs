@@ -1,6 +1,6 @@
-//! Collects what goes into an incremental backup: the events of keys from a watch, and the changes
-//! of leases, nodes, users and settings from a member's journal, in the order in which they
-//! happened.
+//! Collects the contents of an incremental backup, in the order in which the changes happened.
+//! Changes to keys come from a watch. Changes to *records* (leases, nodes, users and settings) come
+//! from a member's journal.
 
 use std::collections::VecDeque;
 
@@ -19,32 +19,34 @@ use crate::backup::incremental::StoredChange;
 use crate::error::BackupError;
 use crate::member::clock::now_millis;
 
-/// How often all records are read if they change faster than a member's journal can tell.
+/// How many times all records are read again if they change faster than a member's journal can
+/// track.
 const MAX_ATTEMPTS: u32 = 3;
 
-/// A state of the cluster, with the changes of records that lead to it. A backup has reached it
-/// when it also has the events up to its revision.
+/// A state of the cluster, together with the record changes that lead to it. A backup has reached
+/// this state once it also contains all events up to the state's revision.
 pub(super) struct Target {
     header: Header,
     pub(super) position: Position,
-    /// When it was the current state, in milliseconds since 1970.
+    /// When this was the current state, in milliseconds since the Unix epoch.
     pub(super) time: i64,
-    /// It has all changes that were acknowledged before this time.
+    /// The state includes all changes that were acknowledged before this time.
     pub(super) requested: Instant,
     records: VecDeque<RecordChanges>,
-    /// The last entry whose changes were taken.
+    /// The index of the last log entry whose changes have been taken.
     pub(super) taken: Index,
-    /// Whether the member knew only all records, and not when they changed.
+    /// Whether the member could send only the current records, and not the times at which they
+    /// changed.
     is_approximate: bool,
     keys: Option<SealingKeys>,
     pub(super) needs_key: KeyedContent,
-    /// The root that is active in it, or was until shortly before.
+    /// The root that is active in this state, or that was active until shortly before it.
     pub(super) root: RootDigest,
 }
 
 impl Client {
-    /// The current state of `cluster`, for a backup that continues after `since`. With a `key`, it
-    /// has the data keys if they may have changed.
+    /// Returns the current state of `cluster`, for a backup that continues after `since`. If a
+    /// `key` is given, the result includes the data keys whenever they may have changed.
     pub(super) async fn target(
         &self,
         cluster: ClusterId,
@@ -52,10 +54,12 @@ impl Client {
         key: Option<&BackupKey>,
     ) -> Result<Target, BackupError> {
         let mut target = self.read_target(since.index, None).await?;
-        // Each request for the keys has a line in the audit log.
+        // Ask for the keys only if necessary, because each such request is written to the audit
+        // log.
         if key.is_some() && target.records.iter().any(needs_data_keys) {
             target = self.read_target(since.index, key).await?;
         }
+
         if target.header.cluster != cluster || target.position.revision < since.revision {
             let why = "it belongs to another cluster; after a restore, start with a full backup or \
                        a new archive";
@@ -73,7 +77,8 @@ impl Client {
         Ok(self.send(call::ArchivedRecords { page, key_created: None }).await?.1)
     }
 
-    /// The time on which this machine and a member agree, in milliseconds since 1970.
+    /// Returns the time on which this machine and a member agree, in milliseconds since the Unix
+    /// epoch.
     pub(super) async fn agreed_time(&self) -> Result<i64, BackupError> {
         let before = now_millis();
         let member_time = self.archive_status().await?.time;
@@ -87,12 +92,14 @@ impl Client {
     ) -> Result<Target, BackupError> {
         let mut reader = PageReader::new(since);
         let requested = Instant::now();
+
         while reader.attempts <= MAX_ATTEMPTS {
             let key_created = key.filter(|_| reader.request.from.is_none()).map(BackupKey::created);
             let before = now_millis();
             let (header, ArchivedRecords { page, keys, time, needs_key, root }) = self
                 .send(call::ArchivedRecords { page: reader.request.clone(), key_created })
                 .await?;
+
             let position = page.position;
             if let Some(changes) = reader.add(page) {
                 let is_approximate = changes.iter().any(|changes| changes.is_complete);
@@ -112,18 +119,19 @@ impl Client {
                 });
             }
         }
+
         Err(BackupError::Cluster(Error::NotDone(NotDone::Busy)))
     }
 }
 
 impl Target {
-    /// Whether changes of records have not been taken yet.
+    /// Whether there are record changes that have not been taken yet.
     pub(super) fn has_records(&self) -> bool {
         !self.records.is_empty()
     }
 
-    /// The description of a file with the changes from `since` to `to`, which was current at
-    /// `time`.
+    /// Describes a file that contains the changes from `since` to `to`. The state `to` was current
+    /// at `time`.
     pub(super) fn info(&self, since: Position, to: Position, time: i64) -> BackupInfo {
         BackupInfo {
             cluster: self.header.cluster,
@@ -149,7 +157,7 @@ impl Target {
         self.keys.clone().map(|keys| StoredChange::Keys(keys).block())
     }
 
-    /// Takes the changes of records that came before `revision`, which existed at the time `at`.
+    /// Takes the record changes that precede `revision`, which existed at the time `at`.
     pub(super) fn records_before(&mut self, revision: Revision, at: i64) -> Vec<Bytes> {
         let count = self.records.partition_point(|changes| changes.position.revision < revision);
         let encode = |changes: RecordChanges| {
@@ -160,7 +168,7 @@ impl Target {
         self.records.drain(..count).map(encode).collect()
     }
 
-    /// Takes the changes of records that came after the last revision.
+    /// Takes the record changes that follow the last revision.
     pub(super) fn last_records(&mut self) -> Vec<Bytes> {
         self.records_before(Revision::MAX, self.time)
     }

@@ -16,7 +16,7 @@ use crate::service::handlers::backup::BlockReceiver;
 /// A transfer without progress for this long is aborted.
 const STALL_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
 
-/// Timeout of the first response. Creating the files needs a flush of the member's state.
+/// The timeout for the first response. It is long because the member must first flush its state.
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 
 enum BackupSource {
@@ -28,15 +28,17 @@ enum BackupSource {
 pub(crate) struct BackupContent {
     pub(crate) info: BackupInfo,
     source: BackupSource,
+    /// The number of announced bytes that have not arrived yet.
     left: u64,
 }
 
 impl BackupContent {
-    /// The next block; `None` at the end.
+    /// Returns the next block, or `None` at the end of the backup.
     pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, Error> {
         let lost = Error::NotDone(NotDone::Unreachable(
             "the connection broke before the backup was complete; create a new backup".into(),
         ));
+
         let block = match &mut self.source {
             BackupSource::Local(sent) => sent.recv().await.transpose()?,
             BackupSource::Remote(opened) => {
@@ -53,6 +55,9 @@ impl BackupContent {
                 }
             }
         };
+
+        // A backup that is longer or shorter than announced must not be mistaken for a complete
+        // one.
         let len = block.as_ref().map_or(0, |block| block.len() as u64);
         match self.left.checked_sub(len) {
             Some(left) if block.is_some() || left == 0 => self.left = left,
@@ -63,7 +68,8 @@ impl BackupContent {
 }
 
 impl Client {
-    /// Requests the content of a backup from a member. It must be encrypted with `key`.
+    /// Requests the contents of a backup from a member. If a `key` is given, the contents include
+    /// the data keys, so the caller must encrypt them with it.
     pub(crate) async fn backup_stream(
         &self,
         key: Option<&BackupKey>,

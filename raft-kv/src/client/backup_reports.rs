@@ -26,7 +26,7 @@ impl Client {
     /// it again. Requires an administrator.
     ///
     /// # Errors
-    /// The errors of any [write](Self#errors). If cancelled, it may still take effect.
+    /// Only the [common errors](Self#errors) for writes. If cancelled, it may still take effect.
     pub async fn retire_archiver(&self) -> Result<Header, Error> {
         Ok(self.send(call::RecordBackup(BackupReport::ArchiverRetired)).await?.0)
     }

@@ -1,4 +1,4 @@
-//! The client's methods for nodes, join tokens and autolock.
+//! The client's methods for the certificate authority, nodes, join tokens and autolock.
 
 use std::time::Duration;
 
@@ -20,19 +20,19 @@ use raft_kv_types::{
 use super::client::Client;
 use crate::limits::JOIN_TOKEN_VALIDITY;
 
-/// Options of a CA rotation.
+/// The options for [`Client::rotate_ca`].
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct NewRotation {
-    /// The new root; by default the cluster generates one.
+    /// The new root CA. By default, the cluster generates one.
     pub root: Option<CustomRoot>,
-    /// The time after which the rotation completes without the nodes that are still pending; `None`
-    /// or zero for 30 seconds, and one more for every 20 nodes. These nodes can use their
-    /// certificates until they expire.
+    /// How long to wait for nodes that have not renewed their certificates. `None` or zero selects
+    /// the default of 30 seconds, plus one second for every 20 nodes. A node that misses the
+    /// deadline can still use its certificate until that expires.
     pub deadline: Option<Duration>,
-    /// Complete as soon as most members and all connected nodes have new certificates, and exclude
-    /// all others, because the key of the old root was stolen. This replaces no other secret; see
-    /// [`Client::purge`].
+    /// Set this if the old root's key was stolen. The rotation then completes as soon as most
+    /// members and all connected nodes have new certificates, and all other nodes are excluded. No
+    /// other secret is replaced; use [`Client::purge`] for that.
     pub stolen: bool,
 }
 
@@ -52,55 +52,61 @@ impl Client {
         self.send(call::Trust(call)).await
     }
 
-    /// The status of the cluster's certificate authority: its roots, its nodes, and the progress of
-    /// a CA rotation with the nodes that are pending.
+    /// Returns the status of the cluster's certificate authority: its roots, its nodes and, during
+    /// a CA rotation, the progress and the nodes that are still pending.
     ///
     /// # Errors
-    /// Those of any [read](Self#errors). Cancel safe.
+    /// Only the [common errors](Self#errors) for reads. Cancel safe.
     pub async fn ca_status(&self) -> Result<CaStatus, Error> {
         self.ca_request(CaRequest::Status).await
     }
 
-    /// Starts to replace the cluster's root certificate. [`ca_status`](Self::ca_status) shows the
-    /// progress.
+    /// Starts to replace the cluster's root CA, and returns without waiting for the rotation to
+    /// complete. The cluster keeps serving requests, and nodes renew their certificates
+    /// automatically. The rotation is complete when [`ca_status`](Self::ca_status) no longer
+    /// reports it.
     ///
     /// ```no_run
     /// # async fn example(client: raft_kv::Client) -> Result<(), raft_kv::Error> {
+    /// use std::time::Duration;
+    ///
     /// client.rotate_ca(raft_kv::certificates::NewRotation::default()).await?;
-    /// let status = client.ca_status().await?;
-    /// println!("{} nodes need a new certificate", status.pending.len());
+    /// while client.ca_status().await?.rotation.is_some() {
+    ///     tokio::time::sleep(Duration::from_secs(1)).await;
+    /// }
     /// # Ok(())
     /// # }
     /// ```
     ///
     /// # Errors
-    /// [`Rejection::CertificateRejected`] for an unsuitable root; and those of any
-    /// [write](Self#errors). If cancelled, it may still take effect.
+    /// Returns [`Rejection::CertificateRejected`] for an unsuitable root. The [common
+    /// errors](Self#errors) for writes also apply. If cancelled, it may still take effect.
     pub async fn rotate_ca(&self, new: NewRotation) -> Result<Header, Error> {
         let NewRotation { root: new, deadline, stolen } = new;
         let deadline = deadline.map_or(0, seconds_rounded_up);
         self.change(CaRequest::Rotate { new, deadline, stolen }).await
     }
 
-    /// Takes the cluster back from an attacker. When this returns, the attacker's nodes, all tokens
-    /// and all logins are invalid. The cluster then replaces its data key and its root by itself;
-    /// [`ca_status`](Self::ca_status) shows the progress. If autolock is on, [replace the unlock
-    /// key](Self::set_unlock_key) after that.
+    /// Takes the cluster back from an attacker. When this call returns, the attacker's nodes, all
+    /// tokens and all logins are invalid. The cluster then automatically replaces its data key and
+    /// its root CA, and [`ca_status`](Self::ca_status) shows the progress. If autolock is enabled,
+    /// [replace the unlock key](Self::set_unlock_key) afterwards.
     ///
-    /// It can be repeated.
+    /// It is safe to repeat a purge.
     ///
     /// # Errors
-    /// [`Rejection::ObjectNotFound`] for an unknown node or user; [`Rejection::Invalid`] if the
-    /// member that receives the request would be removed, or if too few voters stay; and those of
-    /// any [write](Self#errors). If cancelled, it may still take effect.
+    /// Returns [`Rejection::ObjectNotFound`] for an unknown node or user; [`Rejection::Invalid`] if
+    /// the member that receives the request would be removed, or if too few voters stay. The
+    /// [common errors](Self#errors) for writes also apply. If cancelled, it may still take effect.
     pub async fn purge(&self, purge: Purge) -> Result<PurgeReport, Error> {
         self.ca_request(CaRequest::Purge(purge)).await
     }
 
-    /// What [`purge`](Self::purge) would do. Changes nothing.
+    /// Reports what [`purge`](Self::purge) would do, without changing anything.
     ///
     /// # Errors
-    /// Those of [`purge`](Self::purge), and those of a rotation to the custom `root`. Cancel safe.
+    /// The same as for [`purge`](Self::purge), and for a [rotation](Self::rotate_ca) to the custom
+    /// `root`. Cancel safe.
     pub async fn plan_purge(
         &self,
         purge: Purge,
@@ -113,8 +119,8 @@ impl Client {
     /// passed. `id` is the [number of the rotation](crate::certificates::CaRotation::id).
     ///
     /// # Errors
-    /// [`Rejection::Invalid`] if this rotation is not in progress, and the errors of any
-    /// [write](Self#errors). If cancelled, it may still take effect.
+    /// Returns [`Rejection::Invalid`] if this rotation is not in progress. The [common
+    /// errors](Self#errors) for writes also apply. If cancelled, it may still take effect.
     pub async fn stop_waiting_for_nodes(&self, id: u64) -> Result<Header, Error> {
         self.change(CaRequest::StopWaiting(id)).await
     }
@@ -122,8 +128,9 @@ impl Client {
     /// Aborts a CA rotation and returns to the active root.
     ///
     /// # Errors
-    /// [`Rejection::Invalid`] if no rotation is in progress, or if it replaces a stolen root; and
-    /// those of any [write](Self#errors). If cancelled, it may still take effect.
+    /// Returns [`Rejection::Invalid`] if no rotation is in progress, or if it replaces a stolen
+    /// root. The [common errors](Self#errors) for writes also apply. If cancelled, it may still
+    /// take effect.
     pub async fn abort_ca_rotation(&self) -> Result<Header, Error> {
         self.change(CaRequest::Abort).await
     }
@@ -132,19 +139,19 @@ impl Client {
     /// close its connections.
     ///
     /// # Errors
-    /// [`Rejection::InvalidMemberChange`] for a member, which
-    /// [`remove_member`](Self::remove_member) removes; and the errors of any [write](Self#errors).
-    /// If cancelled, it may still take effect.
+    /// Returns [`Rejection::InvalidMemberChange`] for a member, which
+    /// [`remove_member`](Self::remove_member) removes. The [common errors](Self#errors) for writes
+    /// also apply. If cancelled, it may still take effect.
     pub async fn remove_node(&self, id: NodeId) -> Result<Header, Error> {
         self.change(CaRequest::NodeRemove(id)).await
     }
 
-    /// Lets a node whose certificate is no longer trusted return with a token, within a day.
-    /// Removed nodes can't return.
+    /// Allows a node whose certificate is no longer trusted to return with a token during the next
+    /// 24 hours. A node that has been removed cannot return.
     ///
     /// # Errors
-    /// [`Rejection::Invalid`] for an unknown ID; and those of any [write](Self#errors). If
-    /// cancelled, it may still take effect.
+    /// Returns [`Rejection::Invalid`] for an unknown ID. The [common errors](Self#errors) for
+    /// writes also apply. If cancelled, it may still take effect.
     pub async fn readmit_node(&self, id: NodeId) -> Result<Header, Error> {
         self.change(CaRequest::NodeReadmit(id)).await
     }
@@ -167,13 +174,13 @@ impl Client {
         Ok(self.create_token(role, IssuedFor::Anyone, "", Some(JOIN_TOKEN_VALIDITY), None).await?.1)
     }
 
-    /// Issues a certificate for the key that signed `request` (DER). Returns the chain, leaf first,
-    /// and the roots to trust. `issued_for` decides what the certificate allows; the name is only
-    /// for display.
+    /// Issues a certificate for the key that signed `request`, a certificate signing request in DER
+    /// form. Returns the certificate chain, leaf first, and the roots to trust. `issued_for`
+    /// determines the certificate's permissions, while `name` is used only for display.
     ///
     /// # Errors
-    /// [`Rejection::CertificateRejected`]; [`Rejection::Invalid`] for an unknown user; and those of
-    /// any [write](Self#errors). If cancelled, it may still take effect.
+    /// Returns [`Rejection::CertificateRejected`]; [`Rejection::Invalid`] for an unknown user. The
+    /// [common errors](Self#errors) for writes also apply. If cancelled, it may still take effect.
     pub async fn issue_certificate(
         &self,
         name: &str,
@@ -185,26 +192,28 @@ impl Client {
         Ok(self.send(call).await?.1)
     }
 
-    /// The join tokens by ID, without their secrets.
+    /// Returns the join tokens with their IDs, but without their secrets.
     ///
     /// # Errors
-    /// Those of any [read](Self#errors). Cancel safe.
+    /// Only the [common errors](Self#errors) for reads. Cancel safe.
     pub async fn tokens(&self) -> Result<Vec<(String, TokenRecord)>, Error> {
         self.ca_request(CaRequest::Tokens).await
     }
 
-    /// Creates a join token for nodes of `role`, valid for `ttl` and `uses` nodes; `None` or zero
-    /// means no limit. `label` is a description of at most
-    /// [`MAX_NAME_BYTES`](crate::limits::MAX_NAME_BYTES). Clients that enroll with it get a
-    /// certificate for `issued_for`. Returns the token's ID and text.
+    /// Creates a join token for nodes of `role`, and returns the token's ID and its text.
+    ///
+    /// The token expires after `ttl`, or after `uses` nodes have used it. `None` or zero means no
+    /// limit. `label` is a description of at most
+    /// [`MAX_NAME_BYTES`](crate::limits::MAX_NAME_BYTES). Clients that enroll with the token
+    /// receive the permissions of `issued_for`.
     ///
     /// A use is counted when a node gets its certificate, even if the node fails to join after
     /// that.
     ///
     /// # Errors
-    /// [`Rejection::Invalid`] for a label or time out of bounds, and if there are
-    /// [`MAX_JOIN_TOKENS`](crate::limits::MAX_JOIN_TOKENS) already; and those of any
-    /// [write](Self#errors). If cancelled, it may still take effect.
+    /// Returns [`Rejection::Invalid`] for a label or time out of bounds, and if there are
+    /// [`MAX_JOIN_TOKENS`](crate::limits::MAX_JOIN_TOKENS) already. The [common
+    /// errors](Self#errors) for writes also apply. If cancelled, it may still take effect.
     pub async fn create_token(
         &self,
         role: Role,
@@ -219,27 +228,29 @@ impl Client {
         self.ca_request(CaRequest::TokenCreate { role, issued_for, label, ttl, uses }).await
     }
 
-    /// Adds a cluster token, with which members can [join](crate::Config::join). Its ID is
-    /// [`CLUSTER_TOKEN_ID`]. It replaces the previous one, which every member rejects after the
-    /// response.
+    /// Sets the cluster token, with which members can [join](crate::Config::join). Its ID is
+    /// [`CLUSTER_TOKEN_ID`]. Once this call returns, every member rejects the previous cluster
+    /// token.
     ///
     /// # Errors
-    /// Those of any [write](Self#errors). If cancelled, it may still take effect.
+    /// Only the [common errors](Self#errors) for writes. If cancelled, it may still take effect.
     pub async fn add_token(&self, token: &ClusterToken) -> Result<Header, Error> {
         self.change(CaRequest::TokenAdd(token.to_string().into())).await
     }
 
-    /// Replaces the secret of a token. After the response, every member rejects the old one. The
-    /// remaining time and uses stay the same. Returns the token's ID and new text.
+    /// Replaces a token's secret, and returns the token's ID and its new text. Once this call
+    /// returns, every member rejects the old secret. The token's remaining time and uses are
+    /// unchanged.
     ///
     /// # Errors
-    /// [`Rejection::Invalid`] for an unknown ID; and those of any [write](Self#errors). If
-    /// cancelled, it may still take effect.
+    /// Returns [`Rejection::Invalid`] for an unknown ID. The [common errors](Self#errors) for
+    /// writes also apply. If cancelled, it may still take effect.
     pub async fn rotate_token(&self, id: &str) -> Result<(String, String), Error> {
         self.ca_request(CaRequest::TokenRotate(id.into())).await
     }
 
-    /// The text of a token. For the cluster token, this is a join token with the same secret.
+    /// Returns the text of a token. For the cluster token, it returns a join token with the same
+    /// secret.
     ///
     /// # Errors
     /// The same errors as [`rotate_token`](Self::rotate_token). Cancel safe.
@@ -256,46 +267,48 @@ impl Client {
         self.change(CaRequest::TokenRevoke(id.into())).await
     }
 
-    /// The status of autolock and of the replacement of keys.
+    /// Returns whether autolock is enabled, and how far the replacement of keys has progressed.
     ///
     /// # Errors
-    /// Those of any [read](Self#errors). Cancel safe.
+    /// Only the [common errors](Self#errors) for reads. Cancel safe.
     pub async fn lock_status(&self) -> Result<AutolockStatus, Error> {
         self.ca_request(CaRequest::AutolockStatus).await
     }
 
-    /// Turns autolock on or off. If it is on, the members' disks are locked and the response
-    /// contains the unlock key. Does nothing if it already is.
+    /// Enables or disables autolock. While it is enabled, a member needs the unlock key to start,
+    /// and the response contains that key. Nothing changes if autolock is already in the requested
+    /// state.
     ///
     /// # Errors
-    /// Those of any [write](Self#errors). If cancelled, it may still take effect.
+    /// Only the [common errors](Self#errors) for writes. If cancelled, it may still take effect.
     pub async fn autolock(&self, on: bool) -> Result<AutolockStatus, Error> {
         self.ca_request(CaRequest::Autolock(on)).await
     }
 
-    /// The status with the unlock key, which is `None` while autolock is off.
+    /// Returns the autolock status together with the unlock key, which is `None` if autolock is
+    /// disabled.
     ///
     /// # Errors
-    /// Those of any [read](Self#errors). Cancel safe.
+    /// Only the [common errors](Self#errors) for reads. Cancel safe.
     pub async fn unlock_key(&self) -> Result<AutolockStatus, Error> {
         self.ca_request(CaRequest::UnlockKey).await
     }
 
-    /// Replaces the unlock key. The response contains the new one.
+    /// Replaces the unlock key with a random key, which the response contains.
     ///
     /// # Errors
-    /// [`Rejection::Invalid`] while autolock is off, and those of any [write](Self#errors). If
-    /// cancelled, it may still take effect.
+    /// Returns [`Rejection::Invalid`] while autolock is off. The [common errors](Self#errors) for
+    /// writes also apply. If cancelled, it may still take effect.
     pub async fn rotate_unlock_key(&self) -> Result<AutolockStatus, Error> {
         self.ca_request(CaRequest::UnlockKeyRotate(None)).await
     }
 
-    /// Replaces the unlock key by `key`. The caller can store it first, so that a lost response
-    /// does not lose it.
+    /// Replaces the unlock key with `key`. Unlike [`rotate_unlock_key`](Self::rotate_unlock_key),
+    /// this lets you store the new key first, so that it is not lost together with a lost response.
     ///
     /// # Errors
-    /// Those of [`rotate_unlock_key`](Self::rotate_unlock_key). If cancelled, it may still take
-    /// effect.
+    /// The same as for [`rotate_unlock_key`](Self::rotate_unlock_key). If cancelled, it may still
+    /// take effect.
     pub async fn set_unlock_key(&self, key: &UnlockKey) -> Result<AutolockStatus, Error> {
         self.ca_request(CaRequest::UnlockKeyRotate(Some(key.to_text().into()))).await
     }

@@ -31,7 +31,7 @@ use crate::service::access::origin::RequestOrigin;
 use crate::service::opaque::Opaque;
 
 /// How much longer a client waits than the member that serves its request. Otherwise, the client's
-/// own timeout would hide the member's error, which says more.
+/// own timeout would hide the member's more informative error.
 const RESPONSE_MARGIN: Duration = Duration::from_secs(1);
 
 pub(crate) enum ClientBackend {
@@ -39,12 +39,13 @@ pub(crate) enum ClientBackend {
     Remote(Arc<RemoteConnection>),
 }
 
-/// A client of the cluster: of the member in this process, from
-/// [`Node::client`](crate::service::node::Node::client), or of members elsewhere, from
-/// [`connect`](Self::connect). Clones share one connection.
+/// A client of the cluster. Use [`Node::client`](crate::service::node::Node::client) for the member
+/// in this process, or [`connect`](Self::connect) for remote members. Clones are cheap, and share
+/// one connection.
 ///
-/// The short methods take keys and values and return the plain result. The others take a request
-/// with all options, and also return a [`Header`] with the current revision.
+/// Simple methods such as [`put`](Self::put) take keys and values, and return a plain result.
+/// Methods such as [`put_with`](Self::put_with) take a request with all options, and also return a
+/// [`Header`] with the current revision.
 ///
 /// ```no_run
 /// # async fn example(client: raft_kv::Client) -> Result<(), raft_kv::Error> {
@@ -57,14 +58,14 @@ pub(crate) enum ClientBackend {
 /// let (header, first) = client.range(RangeRequest::prefix("services/").limit(10)).await?;
 /// println!("{} of {} services at revision {}", first.kvs.len(), first.count, header.revision);
 ///
-/// // Only if nobody has changed it since.
+/// // Update the key only if nobody has changed it since it was read.
 /// let txn = Txn::new()
 ///     .when([Compare::mod_revision("services/web").equals(web.mod_revision)])
 ///     .then([TxnOp::put("services/web", "replicas=5")]);
 /// let (_, done) = client.txn(txn).await?;
 /// println!("changed: {}", done.succeeded);
 ///
-/// // Deleted after ten seconds without a renewal.
+/// // This key is deleted unless its lease is renewed within ten seconds.
 /// let lease = client.grant_lease(Duration::from_secs(10)).await?;
 /// client.put_with(PutRequest::new("leader", "manager-1").with_lease(lease)).await?;
 /// # Ok(())
@@ -72,27 +73,28 @@ pub(crate) enum ClientBackend {
 /// ```
 ///
 /// # Errors
-/// Each method lists its own errors. Besides those:
+/// Each method lists the errors that are specific to it. The following errors are common to all
+/// methods:
 ///
-/// | error | of | cause | what to do |
+/// | Error | Returned by | Cause | What to do |
 /// |---|---|---|---|
-/// | [`Rejection::HandshakeFailed`] | any call | client and server do not trust each other, or a stranger has the address | try again; check the certificates if it lasts |
-/// | [`Rejection::NodeRemoved`] | any call | the client was removed | enroll again |
-/// | [`Rejection::CertificateRejected`] | any call | a certificate has expired, or is no longer trusted | get a new one |
-/// | [`Rejection::NotAllowed`], [`Rejection::Auth`] | any call | the role or the user lacks the permission | use another identity |
-/// | [`Error::NotDone`] | any call | no member, no leader, overload, or a rate limit | repeat it after a pause |
-/// | [`Error::Stopped`] | any call | the member has failed | exit, or use another member |
-/// | [`Error::Unknown`] | reads | the response was lost or late | repeat it |
-/// | [`Rejection::ResponseTooLarge`] | sorted or filtered reads, transactions | too much data | read in pages |
-/// | [`Error::Unknown`] | writes | the response was lost or late, or the member has stopped | read the state, or use [`txn_once`](Self::txn_once) |
-/// | [`Rejection::QuotaExceeded`], [`Rejection::NoDiskRoom`], [`Rejection::AlarmActive`] | writes | lack of space, or damage | delete keys, or end the alarm |
-/// | [`Rejection::RequestTooLarge`] | writes | too much data | divide it |
+/// | [`Rejection::HandshakeFailed`] | any call | The client and the server do not trust each other, or another server uses the address. | Retry. If the error persists, check the certificates. |
+/// | [`Rejection::NodeRemoved`] | any call | The client was removed from the cluster. | Enroll again. |
+/// | [`Rejection::CertificateRejected`] | any call | A certificate has expired, or is no longer trusted. | Obtain a new certificate. |
+/// | [`Rejection::NotAllowed`], [`Rejection::Auth`] | any call | The certificate's role or the user lacks permission. | Use another identity. |
+/// | [`Error::NotDone`] | any call | No member is reachable, there is no leader, or the member is overloaded. | Retry with backoff. |
+/// | [`Error::Stopped`] | any call | The member has failed. | Exit, or use another member. |
+/// | [`Error::Unknown`] | reads | The response was lost, or did not arrive in time. | Retry. |
+/// | [`Rejection::ResponseTooLarge`] | sorted or filtered reads, transactions | The response exceeds the size limit. | Read the keys in pages. |
+/// | [`Error::Unknown`] | writes | The response was lost or late, or the member has stopped. | Read the current state, or use [`txn_once`](Self::txn_once). |
+/// | [`Rejection::QuotaExceeded`], [`Rejection::NoDiskRoom`], [`Rejection::AlarmActive`] | writes | The cluster is out of space, or its data is damaged. | Delete keys, or clear the alarm. |
+/// | [`Rejection::RequestTooLarge`] | writes | The request exceeds the size limit. | Split the request. |
 ///
-/// A write that may have been applied is never sent twice.
+/// The client never resends a write that may already have been applied.
 ///
 /// # Cancellation
-/// Dropping the future of a call leaves the client usable. A cancelled write is like one that has
-/// failed with [`Error::Unknown`]: it may still take effect, also after later writes.
+/// The client remains usable if you drop the future of a call. Cancelling a write has the same
+/// effect as [`Error::Unknown`]: the write may still take effect, even after later writes.
 #[derive(Clone)]
 pub struct Client {
     backend: Opaque<ClientBackend>,
@@ -120,10 +122,12 @@ impl Client {
         }
     }
 
-    /// Connects to the first of `endpoints` (`https://host:port` or `host:port`) that responds. One
-    /// that does not respond within 200 ms does not delay the next one. The client switches to the
-    /// others when its member fails. If a member gets a new address, the client uses that one from
-    /// then on.
+    /// Connects to the first of `endpoints` that responds. Each endpoint has the form
+    /// `https://host:port` or `host:port`. If an endpoint does not respond within 200 ms, the next
+    /// endpoint is tried in parallel.
+    ///
+    /// When its member fails, the client fails over to another member. It also follows members that
+    /// move to new addresses.
     ///
     /// # Errors
     /// [`Error::Rejected`] if a certificate or an endpoint is invalid, [`Error::NotDone`] if no
@@ -135,8 +139,8 @@ impl Client {
         Ok(Self::new(ClientBackend::Remote(remote)))
     }
 
-    /// Like [`connect`](Self::connect), with the certificate in `dir` (`cacert.pem`, `cert.pem`,
-    /// `key.pem`), which is renewed for as long as the client or a clone of it exists.
+    /// Like [`connect`](Self::connect), but reads `cacert.pem`, `cert.pem` and `key.pem` from
+    /// `dir`, and renews the certificate for as long as the client or one of its clones exists.
     ///
     /// The certificate is renewed at a random time between 50 and 80 % of its lifetime, and at once
     /// when the cluster's root is replaced. All files change atomically
@@ -145,8 +149,8 @@ impl Client {
     /// certificate.
     ///
     /// # Errors
-    /// Those of [`connect`](Self::connect), and [`Rejection::Invalid`] if a file can't be read.
-    /// Cancel safe.
+    /// The same as for [`connect`](Self::connect), and [`Rejection::Invalid`] if a file can't be
+    /// read. Cancel safe.
     pub async fn connect_renewing(endpoints: &[String], dir: &Path) -> Result<Self, Error> {
         let client = Self::connect(endpoints, read_credentials_in(dir)?).await?;
         if let ClientBackend::Remote(remote) = client.backend() {
@@ -155,12 +159,12 @@ impl Client {
         Ok(client)
     }
 
-    /// Like [`connect`](Self::connect), with credentials that another process renews, such as those
-    /// of a member. `load` reads them again every second. It returns `None` if they can't be read
-    /// now.
+    /// Like [`connect`](Self::connect), but for credentials that another process renews, such as a
+    /// member's credentials. `load` is called every second to read them again, and should return
+    /// `None` if they are temporarily unreadable.
     ///
     /// # Errors
-    /// Those of [`connect`](Self::connect). Cancel safe.
+    /// The same as for [`connect`](Self::connect). Cancel safe.
     pub async fn connect_reloading(
         endpoints: &[String],
         credentials: Credentials,
@@ -173,7 +177,7 @@ impl Client {
         Ok(client)
     }
 
-    /// The status of certificate renewal; `None` unless the client was made by
+    /// Returns the status of the certificate's renewal, or `None` unless the client was created by
     /// [`connect_renewing`](Self::connect_renewing) or
     /// [`connect_reloading`](Self::connect_reloading).
     pub fn renewals(&self) -> Option<tokio::sync::watch::Receiver<RenewalStatus>> {
@@ -183,18 +187,18 @@ impl Client {
         }
     }
 
-    /// The same client with another timeout for requests, at most [`limits::MAX_TIMEOUT`]. A
-    /// member elsewhere applies its own as well: [`limits::DEFAULT_REQUEST_TIMEOUT`], or more
-    /// if it has a longer election timeout.
+    /// Returns this client with a different request timeout, which is capped at
+    /// [`limits::MAX_TIMEOUT`]. A remote member also applies its own timeout. That is
+    /// [`limits::DEFAULT_REQUEST_TIMEOUT`], or longer if the member has a longer election timeout.
     #[must_use]
     pub fn with_timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout.min(limits::MAX_TIMEOUT);
         self
     }
 
-    /// The same client with a limit on how long its reads wait for a leader. They then fail with
-    /// [`NotDone::NoLeader`](raft_kv_types::error::NotDone::NoLeader). An election usually takes
-    /// one to two seconds. Clients of the member in this process ignore the limit.
+    /// Returns this client with a limit on how long its reads wait for a leader before they fail
+    /// with [`NotDone::NoLeader`](raft_kv_types::error::NotDone::NoLeader). An election usually
+    /// takes one to two seconds. The limit has no effect on a client of the member in this process.
     #[must_use]
     pub fn with_leader_timeout(mut self, timeout: Duration) -> Self {
         self.leader_timeout = Some(timeout);
@@ -221,8 +225,8 @@ impl Client {
         &self.origin.caller
     }
 
-    /// The same client with the current revision of users and roles. A member elsewhere looks them
-    /// up for each request.
+    /// Returns this client with the current revision of users and roles. A remote client is
+    /// unchanged, because its member looks them up for each request.
     pub(super) fn with_current_caller(&self) -> Result<Self, Error> {
         let mut client = self.clone();
         if let (ClientBackend::Local(here), caller @ Caller::User { .. }) =
@@ -257,13 +261,13 @@ impl Client {
         }
     }
 
-    /// Sends any request, also one that no method can express.
+    /// Sends an arbitrary request, even if no other method can express it.
     #[cfg(feature = "test-hooks")]
     pub fn call_for_test(&self, request: Request) -> BoxFuture<'_, ServiceResult> {
         self.call(request)
     }
 
-    /// Adds the client's reason to a command for a member elsewhere.
+    /// Adds the client's reason to a command for a remote member.
     fn add_reason(&self, mut call: Request) -> Request {
         if let (Request::Command { reason, .. }, Some(annotation)) =
             (&mut call, &self.origin.annotation)
@@ -273,11 +277,11 @@ impl Client {
         call
     }
 
-    /// Writes a key. Returns the revision of the write.
+    /// Writes a key, and returns the revision of the write.
     ///
     /// # Errors
-    /// [`Rejection::KeyTooLarge`], [`Rejection::ValueTooLarge`], and those of any
-    /// [write](Self#errors). If cancelled, it may still take effect.
+    /// Returns [`Rejection::KeyTooLarge`] or [`Rejection::ValueTooLarge`]. The [common
+    /// errors](Self#errors) for writes also apply. If cancelled, it may still take effect.
     pub async fn put(
         &self,
         key: impl AsRef<[u8]>,
@@ -287,20 +291,21 @@ impl Client {
         Ok(self.put_with(request).await?.0.revision)
     }
 
-    /// One key with its value and revisions, or `None`. The read is linearizable.
+    /// Returns a key with its value and revisions, or `None` if it does not exist. The read is
+    /// linearizable.
     ///
     /// # Errors
-    /// Those of any [read](Self#errors). Cancel safe.
+    /// Only the [common errors](Self#errors) for reads. Cancel safe.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<KeyValue>, Error> {
         let (_, response) = self.range(RangeRequest::key(bytes(key))).await?;
         Ok(response.kvs.into_iter().next())
     }
 
-    /// All keys that start with `prefix`, sorted. Use [`range_stream`](Self::range_stream) if they
-    /// may not fit in memory.
+    /// Returns all keys that start with `prefix`, in ascending order. If they may not fit in
+    /// memory, use [`range_stream`](Self::range_stream) instead.
     ///
     /// # Errors
-    /// Those of any [read](Self#errors). Cancel safe.
+    /// Only the [common errors](Self#errors) for reads. Cancel safe.
     pub async fn get_prefix(&self, prefix: impl AsRef<[u8]>) -> Result<Vec<KeyValue>, Error> {
         Ok(self.range(RangeRequest::prefix(bytes(prefix))).await?.1.kvs)
     }
@@ -308,20 +313,20 @@ impl Client {
     /// Deletes a key. Returns whether it existed.
     ///
     /// # Errors
-    /// Those of any [write](Self#errors). If cancelled, it may still take effect.
+    /// Only the [common errors](Self#errors) for writes. If cancelled, it may still take effect.
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<bool, Error> {
         Ok(self.delete_with(DeleteRequest::key(bytes(key))).await?.1.deleted > 0)
     }
 
-    /// Watches one key from now on.
+    /// Watches one key for future changes.
     ///
     /// # Errors
-    /// Those of [`watch`](Self::watch). Cancel safe.
+    /// The same as for [`watch`](Self::watch). Cancel safe.
     pub async fn watch_key(&self, key: impl AsRef<[u8]>) -> Result<Events, Error> {
         Ok(self.watch(WatchRequest::key(bytes(key))).await?.into_events())
     }
 
-    /// Watches the keys that start with `prefix` from now on.
+    /// Watches all keys that start with `prefix` for future changes.
     ///
     /// ```no_run
     /// # async fn example(client: raft_kv::Client) -> Result<(), raft_kv::Error> {
@@ -334,18 +339,19 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// Those of [`watch`](Self::watch). Cancel safe.
+    /// The same as for [`watch`](Self::watch). Cancel safe.
     pub async fn watch_prefix(&self, prefix: impl AsRef<[u8]>) -> Result<Events, Error> {
         Ok(self.watch(WatchRequest::prefix(bytes(prefix))).await?.into_events())
     }
 
-    /// Reads keys. Reads are linearizable unless the request is serializable. The response is in
-    /// the memory of this process, whatever its size.
+    /// Reads a range of keys. The read is linearizable unless the request is marked as
+    /// serializable. The whole response is loaded into memory, however large it is.
     ///
     /// # Errors
-    /// [`Rejection::Compacted`], [`Rejection::FutureRevision`], [`Rejection::ResponseTooLarge`] for
-    /// a sorted or filtered range above [`limits::MAX_RESPONSE_BYTES`], and those of any
-    /// [read](Self#errors). Cancel safe.
+    /// Returns [`Rejection::Compacted`], [`Rejection::FutureRevision`],
+    /// [`Rejection::ResponseTooLarge`] for a sorted or filtered range above
+    /// [`limits::MAX_RESPONSE_BYTES`]. The [common errors](Self#errors) for reads also apply.
+    /// Cancel safe.
     pub async fn range(&self, request: RangeRequest) -> Result<(Header, RangeResponse), Error> {
         match self.send(call::Range(request.clone())).await {
             Err(Error::Rejected(Rejection::ResponseTooLarge { .. }))
@@ -357,8 +363,9 @@ impl Client {
         }
     }
 
-    /// Reads a range of any size in parts, all at one revision, in key order. Use
-    /// [`range`](Self::range) if the response is small, sorted or filtered.
+    /// Reads a range of any size in chunks. All chunks show the same revision, and arrive in key
+    /// order. Use [`range`](Self::range) instead if the response is small, or must be sorted or
+    /// filtered.
     ///
     /// ```no_run
     /// # async fn example(client: raft_kv::Client) -> Result<(), raft_kv::Error> {
@@ -374,8 +381,9 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// [`Rejection::Compacted`], [`Rejection::FutureRevision`], [`Rejection::Invalid`] if the
-    /// request has a sort order or a filter, and those of any [read](Self#errors). Cancel safe.
+    /// Returns [`Rejection::Compacted`], [`Rejection::FutureRevision`], [`Rejection::Invalid`] if
+    /// the request has a sort order or a filter. The [common errors](Self#errors) for reads also
+    /// apply. Cancel safe.
     pub async fn range_stream(&self, request: RangeRequest) -> Result<RangeStream, Error> {
         match self.backend() {
             ClientBackend::Local(here) => {
@@ -389,13 +397,13 @@ impl Client {
         }
     }
 
-    /// One page of the keys and folders below a prefix, with their sizes. Unlike a range, it takes
-    /// the same time for any number of keys. The read is linearizable; different pages may show
-    /// different revisions.
+    /// Lists one page of the keys and folders below a prefix, with their sizes. Unlike a range,
+    /// this takes the same time however many keys there are. Each page is a linearizable read, so
+    /// different pages may show different revisions.
     ///
     /// # Errors
-    /// [`Rejection::Auth`] without permission to read the prefix, and those of any
-    /// [read](Self#errors). Cancel safe.
+    /// Returns [`Rejection::Auth`] without permission to read the prefix. The [common
+    /// errors](Self#errors) for reads also apply. Cancel safe.
     pub async fn tree(&self, request: TreeRequest) -> Result<(Header, TreePage), Error> {
         self.send(call::Tree(request)).await
     }
@@ -416,9 +424,9 @@ impl Client {
         content_of(self.call(request).await)
     }
 
-    /// Runs a transaction at most once for each [`IdempotencyKey`]: a repeat gets the first
-    /// response again. Use it to resolve an unknown outcome by repeating the request. It can read
-    /// only single keys, not ranges.
+    /// Runs a transaction at most once for each [`IdempotencyKey`]. If you repeat the call, it
+    /// returns the first response again, so you can safely retry after an unknown outcome. The
+    /// transaction can read only single keys, not ranges.
     ///
     /// A transaction without a write in either branch is simply executed again, so a repeat can
     /// return newer values.
@@ -440,9 +448,9 @@ impl Client {
     /// Writes a key, with options.
     ///
     /// # Errors
-    /// [`Rejection::LeaseNotFound`], [`Rejection::KeyNotFound`] with `ignore_value` or
-    /// `ignore_lease`, exceeded size limits, and those of any [write](Self#errors). If cancelled,
-    /// it may still take effect.
+    /// Returns [`Rejection::LeaseNotFound`], [`Rejection::KeyNotFound`] with `ignore_value` or
+    /// `ignore_lease`, exceeded size limits. The [common errors](Self#errors) for writes also
+    /// apply. If cancelled, it may still take effect.
     pub async fn put_with(&self, request: PutRequest) -> Result<(Header, PutResponse), Error> {
         self.command_for(Command::Put(request)).await
     }
@@ -450,7 +458,7 @@ impl Client {
     /// Deletes a range of keys.
     ///
     /// # Errors
-    /// Those of any [write](Self#errors). If cancelled, it may still take effect.
+    /// Only the [common errors](Self#errors) for writes. If cancelled, it may still take effect.
     pub async fn delete_with(
         &self,
         request: DeleteRequest,
@@ -458,13 +466,13 @@ impl Client {
         self.command_for(Command::Delete(request)).await
     }
 
-    /// Runs a transaction. A read-only transaction creates no log entry. The conditions and ranges
-    /// of any other one can read at most
-    /// [`MAX_TXN_READ_KEYS`](crate::limits::MAX_TXN_READ_KEYS) keys.
+    /// Runs a transaction. A read-only transaction does not create a log entry. In a transaction
+    /// that writes, the conditions and ranges can read at most
+    /// [`MAX_TXN_READ_KEYS`](crate::limits::MAX_TXN_READ_KEYS) keys in total.
     ///
     /// # Errors
-    /// [`Rejection::DuplicateKey`], exceeded limits, and those of any [write](Self#errors). If
-    /// cancelled, it may still take effect.
+    /// Returns [`Rejection::DuplicateKey`], exceeded limits. The [common errors](Self#errors) for
+    /// writes also apply. If cancelled, it may still take effect.
     pub async fn txn(&self, request: Txn) -> Result<(Header, TxnResponse), Error> {
         if request.is_read_only() {
             return self.send(call::ReadTxn(request)).await;
@@ -472,23 +480,24 @@ impl Client {
         self.command_for(Command::Txn(request)).await
     }
 
-    /// Removes versions of keys that were replaced before `revision`. With `physical` it waits
-    /// until this member has removed them from its store.
+    /// Removes the versions of keys that were replaced before `revision`. If `physical` is set, the
+    /// call also waits until the responding member has removed them from its store.
     ///
     /// # Errors
-    /// [`Rejection::Compacted`], [`Rejection::FutureRevision`], and those of any
-    /// [write](Self#errors). If cancelled, it may still take effect.
+    /// Returns [`Rejection::Compacted`] or [`Rejection::FutureRevision`]. The [common
+    /// errors](Self#errors) for writes also apply. If cancelled, it may still take effect.
     pub async fn compact(&self, revision: Revision, physical: bool) -> Result<Header, Error> {
         Ok(self.send(call::Compact { revision, physical }).await?.0)
     }
 
-    /// Removes a [fence](crate::orchestration::Fence) that a wrong term holds. Any term can then
-    /// acquire it, also that of a former leader that still runs.
+    /// Removes a [fence](crate::orchestration::Fence) that was acquired with a wrong term.
+    /// Afterwards, any term can acquire the fence, even the term of a former leader that is still
+    /// running.
     ///
     /// # Errors
-    /// [`Rejection::ObjectNotFound`](crate::Rejection::ObjectNotFound);
-    /// [`Rejection::Auth`](crate::Rejection::Auth) unless the caller is an administrator; and those
-    /// of any [write](Self#errors). If cancelled, it may still take effect.
+    /// Returns [`Rejection::ObjectNotFound`](crate::Rejection::ObjectNotFound);
+    /// [`Rejection::Auth`](crate::Rejection::Auth) unless the caller is an administrator. The
+    /// [common errors](Self#errors) for writes also apply. If cancelled, it may still take effect.
     pub async fn reset_fence(&self, name: &str) -> Result<Header, Error> {
         Ok(self.send(call::ResetFence(raft_kv_orchestration::fence_key(name))).await?.0)
     }
@@ -497,8 +506,8 @@ impl Client {
     /// [`Watch::into_events`].
     ///
     /// # Errors
-    /// [`Rejection::EmptyRange`], [`Rejection::NegativeRevision`], and those of any
-    /// [read](Self#errors). Cancel safe.
+    /// Returns [`Rejection::EmptyRange`] or [`Rejection::NegativeRevision`]. The [common
+    /// errors](Self#errors) for reads also apply. Cancel safe.
     pub async fn watch(&self, request: WatchRequest) -> Result<Watch, Error> {
         self.open_watch(request, false).await
     }

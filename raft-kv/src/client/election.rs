@@ -1,8 +1,9 @@
-//! Elections and locks, with the keys that etcd's clients use. Each candidate creates its own key
-//! under a prefix, attached to a lease. The one with the oldest key leads, or holds the lock. A
-//! candidate whose key no longer exists must never be reported as the leader.
+//! Elections and locks, using the same keys as etcd's clients. Each candidate creates its own key
+//! under a common prefix, and attaches it to a lease. The candidate with the oldest key is the
+//! leader, or holds the lock. A candidate whose key no longer exists must never be reported as the
+//! leader.
 //!
-//! The protocol is that of the package `concurrency` in etcd's Go client.
+//! The protocol comes from the package `concurrency` in etcd's Go client.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -19,19 +20,19 @@ use super::client::Client;
 use super::watch::Watch;
 use crate::runtime::stages::StageRecorder;
 
-/// TTL of a lease that is granted to a candidate without one. It is not renewed.
+/// The TTL of the lease that is granted to a candidate that has none. This lease is not renewed.
 const LEASE_TTL: Duration = Duration::from_secs(60);
-/// Pause before the users and roles are looked up again. If this member has not received the change
-/// yet, it will with the next heartbeat.
+/// The pause before users and roles are looked up again. If this member has not received a change
+/// yet, it will receive it with the next heartbeat.
 const PAUSE: Duration = Duration::from_millis(5);
-/// Maximum number of lookups. More are only needed if the users change all the time, or if this
-/// member receives no updates.
+/// The maximum number of lookups. More would be needed only if the users changed constantly, or if
+/// this member received no updates.
 const MAX_LOOKUPS: usize = 200;
 
-/// An election or a lock. The value of the leader's key is its proclamation.
+/// An election or a lock. The leader publishes a value in its key, which etcd calls a proclamation.
 ///
-/// Use it to look up or [observe](Self::observe) the leader. To take part, a
-/// [`Session`](crate::locks::Session) is simpler.
+/// Use this type to look up or [observe](Self::observe) the leader. To take part in an election, it
+/// is simpler to use a [`Session`](crate::locks::Session).
 #[derive(Clone, Debug)]
 pub struct Election {
     client: Client,
@@ -50,21 +51,23 @@ pub struct CandidateKey {
     pub lease: LeaseId,
 }
 
-/// A place in the queue. If it is dropped before [`keep`](Self::keep), its key is deleted.
+/// A candidate's place in the queue. If it is dropped without a call to [`keep`](Self::keep), its
+/// key is deleted.
 #[derive(Debug)]
 pub struct Candidate {
     election: Election,
-    /// Its key.
+    /// The candidate's key.
     pub key: CandidateKey,
     /// The header of the request that created or found the key.
     pub header: Header,
-    /// The value of the key, if another call with the same lease has created it.
+    /// The key's existing value, if an earlier call with the same lease has already created the
+    /// key.
     pub earlier_value: Option<Bytes>,
     pub(super) kept: bool,
 }
 
 impl Election {
-    /// The election `name`, with the permissions of `client`.
+    /// Refers to the election `name`. All requests are sent through `client`.
     pub fn new(client: impl Into<Client>, name: impl AsRef<[u8]>) -> Self {
         Self { client: client.into(), keys: KeyRange::prefix([name.as_ref(), b"/"].concat()) }
     }
@@ -74,8 +77,12 @@ impl Election {
         &self.keys
     }
 
-    /// Enters the queue with the key of `lease`, unless it exists. With lease 0, a lease of a
-    /// minute is granted.
+    /// Joins the queue by creating the key for `lease`, unless that key already exists. If `lease`
+    /// is 0, a new lease with a TTL of one minute is granted.
+    ///
+    /// # Errors
+    /// Returns [`Rejection::LeaseNotFound`] if the lease has expired. The [common
+    /// errors](Client#errors) for writes also apply.
     pub async fn join(&self, lease: LeaseId, value: Bytes) -> Result<Candidate, Error> {
         let election = self.clone();
         let join = async move {
@@ -84,7 +91,9 @@ impl Election {
                 lease => election.create_key(lease, value).await,
             }
         };
-        // A separate task, so that a caller who leaves before the response leaves no key behind.
+
+        // Use a separate task, so that a caller that gives up before the response leaves no key
+        // behind.
         let joined = StageRecorder::spawn(join).await;
         joined.unwrap_or(Err(Error::Unknown(Unknown::ShuttingDown)))
     }
@@ -93,7 +102,8 @@ impl Election {
         let lease = self.client.grant_lease(LEASE_TTL).await?;
         let joined = self.create_key(lease, value).await;
         if joined.is_err() {
-            // The lease has the key if the outcome is unknown. If this fails, it expires.
+            // If the outcome is unknown, the key may exist, and revoking the lease deletes it. If
+            // that fails too, the lease expires.
             let send = |client: Client, lease| async move { client.revoke_lease(lease).await };
             let _ = self.with_current_auth(lease, send).await;
         }
@@ -104,12 +114,14 @@ impl Election {
         let key = Bytes::from([&self.keys.key[..], format!("{lease:x}").as_bytes()].concat());
         let put = PutRequest { key: key.clone(), value, lease, ..PutRequest::default() };
         let mut key = CandidateKey { key, created: 0, lease };
+
         let request = Txn {
             failure: vec![TxnOp::Range(RangeRequest::key(key.key.clone()))],
             ..key.if_unchanged(TxnOp::Put(put))
         };
         let send = |client: Client, request| async move { client.txn(request).await };
         let (header, mut response) = self.with_current_auth(request, send).await?;
+
         let earlier = match response.responses.pop() {
             Some(TxnOpResponse::Range(range)) => range.kvs.into_iter().next(),
             _ => None,
@@ -125,13 +137,19 @@ impl Election {
         })
     }
 
-    /// The key of the leader, if there is one.
+    /// Returns the leader's key, or `None` if there are no candidates.
+    ///
+    /// # Errors
+    /// Only the [common errors](Client#errors) for reads.
     pub async fn leader(&self) -> Result<(Header, Option<KeyValue>), Error> {
         self.first_key(self.by_age(SortOrder::Ascend)).await
     }
 
-    /// Reports each leader and the values that it proclaims. Intermediate values can be missed, the
-    /// newest one cannot.
+    /// Calls `report` for each new leader, and for each value that a leader proclaims. Intermediate
+    /// values may be skipped, but the latest value is always reported.
+    ///
+    /// # Errors
+    /// Runs until a read or the watch fails with one of the [common errors](Client#errors).
     pub async fn observe<F>(
         &self,
         report: impl Fn(Header, KeyValue) -> F,
@@ -149,6 +167,7 @@ impl Election {
             if let Some(kv) = leader {
                 report(header, kv).await;
             }
+
             let mut watch = self.watch_after(header, WatchRequest::new(range)).await?;
             'same_leader: while let Some(batch) = watch.next().await? {
                 let changes = match batch {
@@ -188,8 +207,9 @@ impl Election {
             .await
     }
 
-    /// Sends a request with the current users and roles. If they change between the lookup and the
-    /// response, the request is repeated: a caller in the queue can do nothing about it.
+    /// Sends a request with the current revision of users and roles. If they change before the
+    /// response arrives, the request is repeated, because a waiting candidate could not handle that
+    /// error.
     async fn with_current_auth<R: Clone, T, F>(
         &self,
         request: R,
@@ -211,6 +231,9 @@ impl Election {
 
 impl CandidateKey {
     /// Changes the proclaimed value. Returns `None` if the key no longer belongs to this candidate.
+    ///
+    /// # Errors
+    /// Only the [common errors](Client#errors) for writes.
     pub async fn proclaim(&self, client: &Client, value: Bytes) -> Result<Option<Header>, Error> {
         let put =
             PutRequest { key: self.key.clone(), value, lease: self.lease, ..PutRequest::default() };
@@ -219,6 +242,9 @@ impl CandidateKey {
     }
 
     /// Deletes the key, if it still belongs to this candidate.
+    ///
+    /// # Errors
+    /// Only the [common errors](Client#errors) for writes.
     pub async fn resign(&self, client: &Client) -> Result<Header, Error> {
         Ok(client.txn(self.delete()).await?.0)
     }
@@ -237,29 +263,34 @@ impl CandidateKey {
 }
 
 impl Candidate {
-    /// Like [`CandidateKey::proclaim`], as a part of joining.
+    /// Like [`CandidateKey::proclaim`], but through the election's client.
     pub async fn proclaim(&self, value: Bytes) -> Result<Option<Header>, Error> {
         self.key.proclaim(&self.election.client, value).await
     }
 
-    /// Waits until no older candidate is left. Returns `None` if its own key is gone then, because
-    /// its lease has ended.
+    /// Waits until no older candidate is left. Returns `None` if this candidate's own key has
+    /// disappeared by then, for example because its lease has expired.
+    ///
+    /// # Errors
+    /// Only the [common errors](Client#errors) for reads.
     pub async fn wait_until_first(&self) -> Result<Option<Header>, Error> {
         let Self { election, key, .. } = self;
         let newest = election.by_age(SortOrder::Descend);
         let next_older =
             RangeRequest { max_create_revision: key.created - 1, keys_only: true, ..newest };
+
         while let (header, Some(older)) = election.first_key(next_older.clone()).await? {
             let deletes = WatchRequest { no_put: true, ..WatchRequest::key(older.key) };
             let mut watch = election.watch_after(header, deletes).await?;
-            // Anything else is the deletion, or a compaction that may have hidden it.
+            // Any other batch is either the deletion, or a compaction that may have hidden it.
             while let Some(WatchBatch::Progress(_)) = watch.next().await? {}
         }
+
         let (header, own) = election.first_key(RangeRequest::key(key.key.clone())).await?;
         Ok(own.is_some_and(|kv| kv.create_revision == key.created).then_some(header))
     }
 
-    /// Keeps the key in the store, until it is deleted or its lease ends.
+    /// Leaves the key in the store until it is deleted or its lease expires.
     pub fn keep(mut self) -> CandidateKey {
         self.kept = true;
         self.key.clone()
@@ -272,6 +303,7 @@ impl Drop for Candidate {
         if self.kept || self.earlier_value.is_some() {
             return;
         }
+
         let election = self.election.clone();
         let delete = self.key.delete();
         #[expect(
@@ -280,7 +312,6 @@ impl Drop for Candidate {
         )]
         tokio::spawn(async move {
             let send = |client: Client, request| async move { client.txn(request).await };
-            // If this fails, the key is deleted when the lease expires.
             let _ = election.with_current_auth(delete, send).await;
         });
     }

@@ -10,20 +10,21 @@ use raft_kv_types::{Event, WatchBatch};
 
 use super::watch::Watch;
 
-/// The events of a watch, in order and without gaps. It is a [`Stream`].
+/// A [`Stream`] of a watch's events, in order and without gaps.
 ///
-/// It ends only after an error. That is [`Rejection::Compacted`] if events were lost because the
-/// reader was too slow: read the keys again, and watch from the revision after that read.
+/// The stream ends only after an error. If the reader was so slow that events were compacted, that
+/// error is [`Rejection::Compacted`]. In that case, read the keys again, and start a new watch at
+/// the revision after that read.
 pub struct Events(BoxStream<'static, Result<Event, Error>>);
 
 impl Watch {
-    /// The single events of this watch.
+    /// Converts this watch into a stream of individual events.
     pub fn into_events(self) -> Events {
         Events(stream::try_unfold((self, VecDeque::new()), next_event).boxed())
     }
 }
 
-/// A watch, and the events that it has delivered.
+/// A watch, together with the events that have been received from it but not returned yet.
 type Source = (Watch, VecDeque<Event>);
 
 async fn next_event((mut watch, mut events): Source) -> Result<Option<(Event, Source)>, Error> {
@@ -31,13 +32,14 @@ async fn next_event((mut watch, mut events): Source) -> Result<Option<(Event, So
         if let Some(event) = events.pop_front() {
             return Ok(Some((event, (watch, events))));
         }
+
         match watch.next().await? {
             Some(WatchBatch::Changes(changes)) => {
                 events.extend(changes.into_iter().flat_map(|change| change.events))
             }
             Some(WatchBatch::Part(change)) => events.extend(change.events),
             Some(WatchBatch::Progress(_)) => {}
-            // The newest revision that is lost.
+            // `compacted` is still readable, so the revision before it is the newest lost revision.
             Some(WatchBatch::Compacted(compacted)) => {
                 return Err(Rejection::Compacted { requested: compacted - 1, compacted }.into());
             }

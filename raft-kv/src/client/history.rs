@@ -14,10 +14,10 @@ use raft_kv_types::{
 use super::client::Client;
 
 impl Client {
-    /// The same client with a reason, which is recorded with the author of each of its changes.
-    /// Every caller that may read one of the changed keys can read it.
+    /// Returns this client with a reason, which is recorded together with the author of each change
+    /// that it makes. Anyone who may read one of the changed keys can also read the reason.
     ///
-    /// Writes are rejected if the reason has control characters or more than
+    /// Writes are rejected if the reason contains control characters, or is longer than
     /// [`MAX_REASON_BYTES`](crate::limits::MAX_REASON_BYTES).
     ///
     /// ```no_run
@@ -32,11 +32,12 @@ impl Client {
         self
     }
 
-    /// One page of the changes of a key or range, the newest first, with their authors. The read is
-    /// linearizable. To get the next page, pass [`HistoryPage::next`] until there is none.
+    /// Returns one page of the changes to a key or range, newest first, with their authors. The
+    /// read is linearizable. To read the next page, repeat the request with [`HistoryPage::next`]
+    /// in its `page` field.
     ///
-    /// Compacted changes are missing. For a single key, the list ends with those that rollback
-    /// points keep.
+    /// Changes that have been compacted are missing. However, the history of a single key also
+    /// includes the older versions that rollback points have preserved.
     ///
     /// ```no_run
     /// # use raft_kv::history::HistoryRequest;
@@ -53,39 +54,41 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// [`Rejection::Auth`] without permission to read the range, [`Rejection::FutureRevision`]; and
-    /// those of any [read](Self#errors). Cancel safe.
+    /// Returns [`Rejection::Auth`] without permission to read the range, and
+    /// [`Rejection::FutureRevision`] if a revision does not exist yet. The
+    /// [common errors](Self#errors) for reads also apply. Cancel safe.
     pub async fn history(&self, request: HistoryRequest) -> Result<(Header, HistoryPage), Error> {
         self.send(call::History(request)).await
     }
 
-    /// One page of the differences between two revisions, rollback points or times, each with the
-    /// author of its last change. To get the next page, pass [`DiffPage::next`] until there is
-    /// none.
+    /// Returns one page of the differences between two revisions, rollback points or times. Each
+    /// difference names the author of the key's last change. To read the next page, repeat the
+    /// request with [`DiffPage::next`] in its `page` field.
     ///
     /// # Errors
-    /// [`Rejection::Auth`] without permission to read the range. [`Rejection::Compacted`],
-    /// [`Rejection::FutureRevision`], [`Rejection::ObjectNotFound`] or [`Rejection::Invalid`] for a
-    /// state that can't be read; and those of any [read](Self#errors). Cancel safe.
+    /// Returns [`Rejection::Auth`] without permission to read the range. If one of the two states
+    /// cannot be read, returns [`Rejection::Compacted`], [`Rejection::FutureRevision`],
+    /// [`Rejection::ObjectNotFound`] or [`Rejection::Invalid`]. The [common errors](Self#errors)
+    /// for reads also apply. Cancel safe.
     pub async fn diff(&self, request: DiffRequest) -> Result<(Header, DiffPage), Error> {
         self.send(call::Diff(request)).await
     }
 
-    /// What [`undo`](Self::undo) would do now, and which later changes conflict with it. Changes
-    /// nothing.
+    /// Reports what [`undo`](Self::undo) would do now, and which later changes conflict with it,
+    /// without changing anything.
     ///
     /// # Errors
-    /// Those of [`undo`](Self::undo), except for conflicts. Cancel safe.
+    /// The same as for [`undo`](Self::undo), except for conflicts. Cancel safe.
     pub async fn preview_undo(&self, request: UndoRequest) -> Result<(Header, UndoPreview), Error> {
         self.send(call::UndoPreview(request)).await.map(|(header, preview)| (header, *preview))
     }
 
-    /// Writes the keys that a revision changed as they were before it. This is one new revision,
-    /// which can be undone in turn. Returns the number of keys that changed; if there are none, no
-    /// revision is made.
+    /// Returns the keys that a revision changed to their previous values, and returns the number of
+    /// keys that were changed. The undo is a single new revision, which can itself be undone. If no
+    /// key needs to change, no revision is created.
     ///
-    /// A key returns to its lease if that still exists and the caller may use it. Otherwise it has
-    /// none.
+    /// A restored key is attached to its previous lease if that lease still exists and the caller
+    /// may use it. Otherwise, the key has no lease.
     ///
     /// ```no_run
     /// # use raft_kv::history::UndoRequest;
@@ -98,11 +101,14 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// [`Rejection::UndoConflict`] if a key has changed since. [`Rejection::Auth`] without
-    /// permission to read and write the range. [`Rejection::ObjectNotFound`] if the revision
-    /// changed no key in the range. [`Rejection::Invalid`] if it was compacted, changed tasks or
-    /// state, or is larger than a delete may be; and those of any [write](Self#errors). If
-    /// cancelled, it may still take effect.
+    /// - [`Rejection::UndoConflict`] if one of the keys has changed since that revision.
+    /// - [`Rejection::Auth`] if the caller may not read and write the range.
+    /// - [`Rejection::ObjectNotFound`] if the revision changed no key in the range.
+    /// - [`Rejection::Invalid`] if the revision has been compacted, changed tasks or state, or
+    ///   exceeds the size limit for a delete.
+    ///
+    /// The [common errors](Self#errors) for writes also apply. If cancelled, it may still take
+    /// effect.
     pub async fn undo(&self, request: UndoRequest) -> Result<(Header, u64), Error> {
         self.command_for(Command::Undo(request)).await
     }

@@ -13,7 +13,8 @@ use raft_kv_types::{Header, LeaseId, LeaseStatus};
 use super::client::Client;
 
 impl Client {
-    /// Grants a lease, which ends `ttl` after its last renewal. Its keys are then deleted.
+    /// Grants a lease that expires `ttl` after its last renewal. When it expires, its keys are
+    /// deleted.
     ///
     /// # Errors
     /// The same errors as [`grant_lease_with`](Self::grant_lease_with). If cancelled, it may still
@@ -22,12 +23,13 @@ impl Client {
         Ok(self.grant_lease_with(0, ttl).await?.1)
     }
 
-    /// Grants a lease with an id; with 0 the member chooses one. Returns the id and the granted
-    /// time: whole seconds, at least [`MIN_LEASE_TTL`](crate::limits::MIN_LEASE_TTL).
+    /// Grants a lease with the given ID, or with a new ID if `id` is 0. Returns the ID and the
+    /// granted TTL, which is a whole number of seconds and at least
+    /// [`MIN_LEASE_TTL`](crate::limits::MIN_LEASE_TTL).
     ///
     /// # Errors
-    /// [`Rejection::LeaseExists`], [`Rejection::LeaseOutOfBounds`], and those of any
-    /// [write](Self#errors). If cancelled, it may still take effect.
+    /// Returns [`Rejection::LeaseExists`] or [`Rejection::LeaseOutOfBounds`]. The [common
+    /// errors](Self#errors) for writes also apply. If cancelled, it may still take effect.
     pub async fn grant_lease_with(
         &self,
         id: LeaseId,
@@ -41,8 +43,8 @@ impl Client {
     /// Revokes a lease and deletes its keys in one revision.
     ///
     /// # Errors
-    /// [`Rejection::LeaseNotFound`], and those of any [write](Self#errors). If cancelled, it may
-    /// still take effect.
+    /// Returns [`Rejection::LeaseNotFound`]. The [common errors](Self#errors) for writes also
+    /// apply. If cancelled, it may still take effect.
     pub async fn revoke_lease(&self, id: LeaseId) -> Result<Header, Error> {
         self.command(Command::LeaseRevoke { id }).await
     }
@@ -50,16 +52,17 @@ impl Client {
     /// Renews a lease for its full time to live.
     ///
     /// # Errors
-    /// [`Rejection::LeaseNotFound`], and those of any [write](Self#errors). If cancelled, it may
-    /// still take effect.
+    /// Returns [`Rejection::LeaseNotFound`]. The [common errors](Self#errors) for writes also
+    /// apply. If cancelled, it may still take effect.
     pub async fn keep_lease_alive(&self, id: LeaseId) -> Result<(Header, LeaseStatus), Error> {
         self.send(call::LeaseKeepAlive(id)).await
     }
 
-    /// The remaining time of a lease, if it exists, and with `keys` also its keys.
+    /// Returns the remaining time of a lease, if the lease exists. If `keys` is set, the response
+    /// also lists the keys that are attached to it.
     ///
     /// # Errors
-    /// Those of any [read](Self#errors). Cancel safe.
+    /// Only the [common errors](Self#errors) for reads. Cancel safe.
     pub async fn lease_time_to_live(
         &self,
         id: LeaseId,
@@ -68,11 +71,12 @@ impl Client {
         self.send(call::LeaseTimeToLive { id, keys }).await
     }
 
-    /// All leases, with their ids and granted times, in the order in which they expire. Only the
-    /// leader knows of renewals. Other members order the leases by their granted time.
+    /// Returns the ID and the granted TTL of every lease. The leader lists the leases in the order
+    /// in which they will expire. Other members do not know about renewals, and sort by TTL
+    /// instead.
     ///
     /// # Errors
-    /// Those of any [read](Self#errors). Cancel safe.
+    /// Only the [common errors](Self#errors) for reads. Cancel safe.
     pub async fn leases(&self) -> Result<(Header, Vec<(LeaseId, Duration)>), Error> {
         let (header, leases) = self.send(call::Leases).await?;
         Ok((header, leases.into_iter().map(|(id, ttl)| (id, Duration::from_secs(ttl))).collect()))

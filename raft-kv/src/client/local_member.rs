@@ -1,5 +1,5 @@
-//! What only works in the process of a member: its local state, many watches at once, and requests
-//! on behalf of other callers.
+//! The operations that are available only in a member's own process: reading its local state, and
+//! sending requests on behalf of other callers.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -69,29 +69,29 @@ impl LocalMember {
         Self { client: Client::new(ClientBackend::Local(here.clone())), here }
     }
 
-    /// The client for ordinary requests, with the same caller.
+    /// Returns a client for ordinary requests that acts for the same caller.
     pub fn client(&self) -> Client {
         self.client.clone()
     }
 
-    /// The same member acting for another caller: requests that this caller has no permission for
-    /// are rejected.
+    /// Returns this member acting for another caller. Requests are then rejected unless that caller
+    /// has permission for them.
     #[must_use]
     pub fn acting_as(mut self, caller: Caller) -> Self {
         self.client.origin.caller = caller;
         self
     }
 
-    /// The same member with a reason for its changes; see [`Client::with_reason`].
+    /// Returns this member with a reason for its changes; see [`Client::with_reason`].
     #[must_use]
     pub fn with_reason(mut self, reason: impl Into<String>) -> Self {
         self.client = self.client.with_reason(reason);
         self
     }
 
-    /// Like [`unrestricted`](Self::unrestricted), and the history records that the caller acts for
-    /// `user`. That is any name of up to 256 bytes. It is kept apart from a login, because nothing
-    /// has verified it.
+    /// Like [`unrestricted`](Self::unrestricted), but the history also records that the changes
+    /// were made on behalf of `user`, which can be any name of up to 256 bytes. Because raft-kv has
+    /// not verified this name, it is recorded separately from the name of a user who has logged in.
     pub fn on_behalf_of(&self, user: impl Into<String>) -> Client {
         let mut own = self.clone();
         Arc::make_mut(own.client.origin.annotation.get_or_insert_default()).on_behalf_of =
@@ -99,9 +99,9 @@ impl LocalMember {
         own.unrestricted()
     }
 
-    /// A client with all permissions of this member, whose changes still have the caller as their
-    /// author. Use it after you have checked the caller's permissions yourself. Its changes are
-    /// rejected once the caller's node has been removed.
+    /// Returns a client that has all of this member's permissions, but whose changes are still
+    /// attributed to the caller. Use it after you have checked the caller's permissions yourself.
+    /// Its changes are rejected once the caller's node has been removed.
     pub fn unrestricted(&self) -> Client {
         let origin = self.origin();
         let mut annotation = origin.annotation().unwrap_or_default();
@@ -109,6 +109,7 @@ impl LocalMember {
             annotation.user.clone_from(name);
         }
         annotation.node = origin.node.or(annotation.node);
+
         let mut client = self.client.clone();
         client.origin =
             RequestOrigin { annotation: Some(Arc::new(annotation)), ..RequestOrigin::default() };
@@ -118,16 +119,17 @@ impl LocalMember {
     /// Checks whether the caller may change the tasks and the state of an orchestrator.
     ///
     /// # Errors
-    /// [`Rejection::Auth`](raft_kv_types::error::Rejection::Auth) if not.
+    /// Returns [`Rejection::Auth`](raft_kv_types::error::Rejection::Auth) if the caller may not.
     pub fn may_orchestrate(&self) -> impl Future<Output = Result<(), Error>> + Send {
         async move { self.here.service()?.access.may_orchestrate(self.origin(), self.timeout()).await }
     }
 
-    /// Checks whether the caller is an administrator. Needed before operations that do not check it
-    /// themselves.
+    /// Checks whether the caller is an administrator. Call this before any privileged operation of
+    /// your own.
     ///
     /// # Errors
-    /// [`Rejection::Auth`](raft_kv_types::error::Rejection::Auth) if not, and see [`Error`].
+    /// Returns [`Rejection::Auth`](raft_kv_types::error::Rejection::Auth) if the caller is not. The
+    /// [common errors](Client#errors) for reads also apply.
     pub fn may_manage(&self) -> impl Future<Output = Result<(), Error>> + Send {
         async move { self.here.service()?.access.may_manage(self.origin(), self.timeout()).await }
     }
@@ -137,21 +139,21 @@ impl LocalMember {
         self.here.service().map_or_else(|_| Memory::default(), |service| service.memory)
     }
 
-    /// The size and the use of each share of this member's memory; empty once it has stopped.
+    /// Returns the size and current use of each share of this member's memory. The list is empty
+    /// once the member has stopped.
     pub fn memory_use(&self) -> Vec<MemoryUse> {
         self.here.service().map(|service| service.memory_use()).unwrap_or_default()
     }
 
-    /// Role, term and leader, as they change: see
-    /// [`Node::leadership`](crate::service::node::Node::leadership).
+    /// The same as [`Node::leadership`](crate::service::node::Node::leadership).
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.here.leadership()
     }
 
-    /// The alarms in this member's state, without contacting other members.
+    /// Returns the alarms in this member's own state, without contacting other members.
     ///
     /// # Errors
-    /// [`Error::Stopped`].
+    /// Fails if the member has stopped.
     pub fn local_alarms(&self) -> Result<Vec<(NodeId, AlarmKind)>, Error> {
         self.here.service()?.member.read(read::alarms)
     }
@@ -163,21 +165,22 @@ impl LocalMember {
         self.here.service().is_ok_and(|service| service.member.freshness.is_lagging())
     }
 
-    /// Whether this member's disk has not completed a write of the log for two election timeouts.
+    /// Whether a write to this member's log has been in progress for at least two election
+    /// timeouts.
     pub fn is_disk_stalled(&self) -> bool {
         self.here.service().is_ok_and(|service| service.member.runtime.is_log_stalled())
     }
 
-    /// What the controllers of this member have measured.
+    /// Returns the status and measurements of each controller that runs on this member.
     ///
     /// # Errors
-    /// [`Error::Stopped`].
+    /// Fails if the member has stopped.
     pub fn controllers(&self) -> Result<Vec<raft_kv_orchestration::ControllerStatus>, Error> {
         Ok(self.here.service()?.member.controller_statuses())
     }
 
-    /// On the leader: the members whose keys differ from those of others, with the text of the
-    /// alert.
+    /// Returns the members whose keys differ from the other members' keys, each with the text of
+    /// its alert. Only the leader knows of them.
     pub(crate) fn differing_members(&self) -> std::collections::BTreeMap<NodeId, String> {
         self.here
             .service()
@@ -185,20 +188,22 @@ impl LocalMember {
             .unwrap_or_default()
     }
 
-    /// On the leader: the limit on what rollback points keep, in bytes, while they are near it.
+    /// Returns the limit on the data that rollback points preserve, in bytes, if they are close to
+    /// that limit. Only the leader knows this.
     pub(crate) fn points_near_limit(&self) -> Option<u64> {
         *self.here.service().ok()?.member.points_near_limit.lock()
     }
 
-    /// Whether this member is a read replica. For Raft it is a learner, but it serves all requests.
+    /// Whether this member is a read replica. A replica is a learner in Raft, but it serves all
+    /// requests.
     pub fn is_replica(&self) -> bool {
         self.here.service().is_ok_and(|service| service.member.runtime.is_replica())
     }
 
-    /// What this member has measured since it started: durations, proposals and traffic.
+    /// Returns the durations, proposals and traffic that this member has measured since it started.
     ///
     /// # Errors
-    /// [`NotDone::ShuttingDown`], [`Error::Stopped`].
+    /// Fails if the member is shutting down or has stopped.
     pub async fn metrics(&self) -> Result<MemberMetrics, Error> {
         self.here.service()?.member.metrics().await
     }
@@ -240,12 +245,14 @@ impl std::fmt::Debug for LocalMember {
 }
 
 impl Node {
-    /// A client of the cluster through this member.
+    /// Returns a client that sends its requests through this member, with all of the member's
+    /// permissions.
     pub fn client(&self) -> Client {
         self.local().into()
     }
 
-    /// What only works in this process: local state, and requests on behalf of other callers.
+    /// Returns the operations that are available only in this process, such as reading the member's
+    /// local state.
     pub fn local(&self) -> LocalMember {
         LocalMember::new(WeakService::new(self.service()))
     }

@@ -12,19 +12,19 @@ use raft_kv_types::{
 use super::client::Client;
 
 impl Client {
-    /// The members.
+    /// Returns the members of the cluster.
     ///
     /// # Errors
-    /// Those of any [read](Self#errors). Cancel safe.
+    /// Only the [common errors](Self#errors) for reads. Cancel safe.
     pub async fn members(&self) -> Result<(Header, Vec<Member>), Error> {
         self.send(call::Members).await
     }
 
-    /// The members in the state of the member that responds. Works without a leader, but may be
-    /// outdated.
+    /// Returns the members according to the responding member's own state. This works without a
+    /// leader, but the list may be out of date.
     ///
     /// # Errors
-    /// Those of any [read](Self#errors). Cancel safe.
+    /// Only the [common errors](Self#errors) for reads. Cancel safe.
     pub async fn local_members(&self) -> Result<(Header, Vec<Member>), Error> {
         self.send(call::LocalMembers).await
     }
@@ -32,8 +32,8 @@ impl Client {
     /// Changes a member's name or address.
     ///
     /// # Errors
-    /// [`Rejection::MemberNotFound`], [`Rejection::MemberConflict`], and those of any
-    /// [write](Self#errors). If cancelled, it may still take effect.
+    /// Returns [`Rejection::MemberNotFound`] or [`Rejection::MemberConflict`]. The [common
+    /// errors](Self#errors) for writes also apply. If cancelled, it may still take effect.
     pub async fn update_member(
         &self,
         record: MemberRecord,
@@ -41,13 +41,14 @@ impl Client {
         self.send(call::MemberUpdate(record)).await
     }
 
-    /// Announces a member, as etcd's `MemberAdd` does. It is listed without a name until it joins
-    /// with the address `addr` (`host:port`). It votes once it has caught up or, with `is_learner`,
-    /// once it is promoted. A member with a token needs no announcement.
+    /// Announces a new member, as etcd's `MemberAdd` does. The member is listed without a name
+    /// until it joins from the address `addr` (`host:port`). It becomes a voter once it has caught
+    /// up or, if `is_learner` is set, once you promote it. A member that joins with a token does
+    /// not need to be announced.
     ///
     /// # Errors
-    /// [`Rejection::MemberConflict`], [`Rejection::TooManyMembers`], and those of any
-    /// [write](Self#errors). If cancelled, it may still take effect.
+    /// Returns [`Rejection::MemberConflict`] or [`Rejection::TooManyMembers`]. The [common
+    /// errors](Self#errors) for writes also apply. If cancelled, it may still take effect.
     pub async fn add_member(
         &self,
         addr: impl Into<String>,
@@ -59,18 +60,18 @@ impl Client {
     /// Makes a learner a voter. Learners that have caught up become voters automatically.
     ///
     /// # Errors
-    /// [`Rejection::MemberNotFound`], [`Rejection::InvalidMemberChange`], and those of any
-    /// [write](Self#errors). If cancelled, it may still take effect.
+    /// Returns [`Rejection::MemberNotFound`] or [`Rejection::InvalidMemberChange`]. The [common
+    /// errors](Self#errors) for writes also apply. If cancelled, it may still take effect.
     pub async fn promote_member(&self, id: NodeId) -> Result<(Header, Vec<Member>), Error> {
         self.send(call::MemberPromote(id)).await
     }
 
-    /// Removes a member permanently. A voter that responds is removed only with `force`.
+    /// Permanently removes a member. A voter that still responds is removed only if `force` is set.
     ///
     /// # Errors
-    /// [`Rejection::MemberNotFound`], [`Rejection::MemberRequired`];
-    /// [`Rejection::InvalidMemberChange`] without the necessary `force`; and those of any
-    /// [write](Self#errors). If cancelled, it may still take effect.
+    /// Returns [`Rejection::MemberNotFound`], [`Rejection::MemberRequired`];
+    /// [`Rejection::InvalidMemberChange`] without the necessary `force`. The [common
+    /// errors](Self#errors) for writes also apply. If cancelled, it may still take effect.
     pub async fn remove_member(
         &self,
         id: NodeId,
@@ -80,28 +81,30 @@ impl Client {
         self.send(call).await
     }
 
-    /// Moves leadership to a voter, or to the most up-to-date one.
+    /// Transfers the leadership to the voter `to` or, if that is `None`, to the most up-to-date
+    /// voter.
     ///
     /// # Errors
-    /// [`Rejection::InvalidMemberChange`], and those of any [write](Self#errors). If cancelled, it
-    /// may still take effect.
+    /// Returns [`Rejection::InvalidMemberChange`]. The [common errors](Self#errors) for writes also
+    /// apply. If cancelled, it may still take effect.
     pub async fn move_leader(&self, to: Option<NodeId>) -> Result<Header, Error> {
         Ok(self.send(call::MoveLeader(to)).await?.0)
     }
 
-    /// The responding member and its view of the cluster.
+    /// Returns the status of the responding member, and its view of the cluster.
     ///
     /// # Errors
-    /// Those of any [read](Self#errors). Cancel safe.
+    /// Only the [common errors](Self#errors) for reads. Cancel safe.
     pub async fn info(&self) -> Result<(Header, Info), Error> {
         self.send(call::Info).await.map(|(header, info)| (header, *info))
     }
 
-    /// The alerts that the leader keeps in memory: those of a cluster without workers, and those
-    /// that it could not store. Requires the permission to read the stored alerts.
+    /// Returns the alerts that the leader keeps only in memory, either because the cluster has no
+    /// workers or because it could not store them. This requires permission to read the stored
+    /// alerts.
     ///
     /// # Errors
-    /// Those of any [read](Self#errors). Cancel safe.
+    /// Only the [common errors](Self#errors) for reads. Cancel safe.
     pub async fn unstored_alerts(&self) -> Result<Vec<Alert>, Error> {
         Ok(self.send(call::UnstoredAlerts).await?.1)
     }
@@ -109,7 +112,7 @@ impl Client {
     /// Raises, clears or lists alarms. Returns the alarms that are raised afterwards.
     ///
     /// # Errors
-    /// Those of any [write](Self#errors). If cancelled, it may still take effect.
+    /// Only the [common errors](Self#errors) for writes. If cancelled, it may still take effect.
     pub async fn alarm(
         &self,
         request: AlarmRequest,
@@ -117,11 +120,12 @@ impl Client {
         self.send(call::Alarm(request)).await
     }
 
-    /// The responding member's checksum of its key space at a revision; 0 means the current one.
+    /// Returns the responding member's checksum of all keys at `revision`, or at the current
+    /// revision if that is 0.
     ///
     /// # Errors
-    /// [`Rejection::Compacted`], [`Rejection::FutureRevision`], and those of any
-    /// [read](Self#errors). Cancel safe.
+    /// Returns [`Rejection::Compacted`] or [`Rejection::FutureRevision`]. The [common
+    /// errors](Self#errors) for reads also apply. Cancel safe.
     pub async fn hash_kv(&self, revision: Revision) -> Result<(Header, StateHash), Error> {
         self.send(call::HashKv(revision)).await
     }

@@ -1,5 +1,5 @@
-//! The certificates of workers and clients, for a server that serves them on a port of its own. The
-//! checks, the limits and the audit log are the same as on the members' port.
+//! Issues certificates to workers and clients, for a server that accepts their requests on its own
+//! port. The checks, the limits and the audit log are the same as on the member port.
 
 use std::net::SocketAddr;
 
@@ -17,12 +17,12 @@ use crate::service::access::origin::RequestOrigin;
 use crate::service::handlers::renewals::{TrustWatch, no_certificate, renew};
 use crate::service::server::serve_enrollment;
 
-/// Each of these returns a [`CaResponse::Certificate`].
+/// A request that is in progress. It completes with a [`CaResponse::Certificate`].
 type Issuing = BoxFuture<'static, Result<CaResponse, Error>>;
 
-/// Runs a request in a task of its own, as the members' port does. A caller that gives up can then
-/// neither skip the checks after a write, nor get around the limit on concurrent ones.
-fn to_its_end(request: impl Future<Output = ServiceResult> + Send + 'static) -> Issuing {
+/// Runs a request in a separate task, as the member port does. A caller that gives up can then
+/// neither skip the checks that follow a write, nor evade the limit on concurrent requests.
+fn run_to_completion(request: impl Future<Output = ServiceResult> + Send + 'static) -> Issuing {
     #[expect(clippy::disallowed_methods, reason = "the returned future reports a failure")]
     let task = tokio::spawn(request);
     async {
@@ -33,15 +33,15 @@ fn to_its_end(request: impl Future<Output = ServiceResult> + Send + 'static) -> 
 }
 
 impl LocalMember {
-    /// Issues the first certificate of a node that has connected `from` there.
+    /// Issues the first certificate for a node that has connected from the address `from`.
     ///
     /// # Errors
-    /// Those of [`enroll`](crate::enroll).
+    /// The same as for [`enroll`](crate::enroll).
     pub fn serve_enrollment(&self, from: SocketAddr, request: EnrollRequest) -> Issuing {
         self.serve_stranger(from, Request::Enroll(request))
     }
 
-    /// Issues a certificate for a node whose own is no longer trusted.
+    /// Issues a certificate for a node whose current certificate is no longer trusted.
     ///
     /// # Errors
     /// [`Rejection::WorkerExcluded`] until an operator has readmitted the worker,
@@ -53,7 +53,7 @@ impl LocalMember {
 
     fn serve_stranger(&self, from: SocketAddr, call: Request) -> Issuing {
         let member = self.clone();
-        to_its_end(async move {
+        run_to_completion(async move {
             let service = member.here.service()?;
             service.member.replayed().await?;
             serve_enrollment(&service, from, call).await
@@ -81,8 +81,9 @@ impl LocalMember {
             let renewed = renew(&service.ca, certificate, &request);
             service.audit.record(&RequestOrigin::new(caller, certificate), &call, renewed).await
         };
+
         let redact = move |error: Error| if is_worker { error.for_worker() } else { error };
-        to_its_end(renewal.map(move |renewed| renewed.map_err(redact)))
+        run_to_completion(renewal.map(move |renewed| renewed.map_err(redact)))
     }
 
     /// The name that the cluster has recorded with the certificate of a connected node. This is the
@@ -97,8 +98,8 @@ impl LocalMember {
         Ok(record.ok_or(Rejection::NodeRemoved)?.name)
     }
 
-    /// Follows the roots and the managers for the node that has presented `certificate`. It learns
-    /// of the managers only if one of its `endpoints` is an address of this member.
+    /// Watches the roots and the managers for the node that has presented `certificate`. The node
+    /// is told about the managers only if one of its `endpoints` is an address of this member.
     ///
     /// # Errors
     /// [`Rejection::NotAllowed`] for a certificate that the cluster has not issued,

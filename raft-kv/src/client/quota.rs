@@ -9,10 +9,10 @@ use raft_kv_types::{Header, HistoryUsage, QuotaRequest, Retention, Usage};
 use super::client::Client;
 
 impl Client {
-    /// The size of the live keys and values, and the quota.
+    /// Returns the total size of the live keys and values, and the quota.
     ///
     /// # Errors
-    /// Those of any [read](Self#errors). Cancel safe.
+    /// Only the [common errors](Self#errors) for reads. Cancel safe.
     pub async fn quota(&self) -> Result<(Header, Usage), Error> {
         self.send(call::Quota(QuotaRequest::Show)).await
     }
@@ -30,21 +30,21 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// [`Rejection::Invalid`] for 0, and those of any [write](Self#errors). If cancelled, it may
-    /// still take effect.
+    /// Returns [`Rejection::Invalid`] for 0. The [common errors](Self#errors) for writes also
+    /// apply. If cancelled, it may still take effect.
     pub async fn set_quota(&self, bytes: Option<u64>) -> Result<(Header, Usage), Error> {
         self.send(call::Quota(QuotaRequest::Set(bytes))).await
     }
 
-    /// The size of the history, and its limits.
+    /// Returns the size of the history, and its limits.
     ///
     /// # Errors
-    /// Those of any [read](Self#errors). Cancel safe.
+    /// Only the [common errors](Self#errors) for reads. Cancel safe.
     pub async fn retention(&self) -> Result<(Header, HistoryUsage), Error> {
         self.send(call::HistoryLimits(None)).await
     }
 
-    /// Sets the limits on the history. What exceeds them is compacted at once.
+    /// Sets the limits on the history. Any history that exceeds them is compacted immediately.
     ///
     /// ```no_run
     /// # async fn example(client: raft_kv::Client) -> Result<(), raft_kv::Error> {
@@ -55,8 +55,8 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// [`Rejection::Invalid`] for a limit that is too small, and those of any [write](Self#errors).
-    /// If cancelled, it may still take effect.
+    /// Returns [`Rejection::Invalid`] for a limit that is too small. The [common
+    /// errors](Self#errors) for writes also apply. If cancelled, it may still take effect.
     pub async fn set_retention(
         &self,
         retention: Retention,

@@ -17,7 +17,7 @@ enum RangeSource {
     Remote(Arc<RemoteConnection>, Duration),
 }
 
-/// A range read in parts, all at one revision, in key order.
+/// A range that is read in chunks. All chunks show the same revision, and arrive in key order.
 pub struct RangeStream {
     source: RangeSource,
     cursor: RangeCursor,
@@ -34,50 +34,57 @@ impl RangeStream {
         timeout: Duration,
     ) -> Result<Self, Error> {
         check_streamed(&request)?;
-        // Find out the revision and whether it can be read.
+
+        // Read a single key first, to learn the revision and to check that it is readable.
         let first = RangeRequest {
             range: KeyRange::key(request.range.key.clone()),
             keys_only: true,
             ..request.clone()
         };
         let (header, _) = range(&remote, first, timeout).await?;
+
         let mut cursor = RangeCursor::new(request, header);
         // Another member may serve the next part and may not have the revision yet.
         cursor.rest.serializable = false;
         Ok(Self { source: RangeSource::Remote(remote, timeout), cursor })
     }
 
-    /// The next part: at most about 1 MiB, or a single key. `None` after the last part. Cancel
-    /// safe.
+    /// Returns the next chunk, or `None` after the last chunk. A chunk contains either about 1 MiB
+    /// at most, or a single key. Cancel safe.
     ///
     /// # Errors
-    /// [`Rejection::Compacted`] if the stream's revision was compacted in the meantime: start
-    /// again. [`Rejection::Auth`] if the caller may no longer read the range. Otherwise see
-    /// [`Error`].
+    /// Returns [`Rejection::Compacted`] if the stream's revision has been compacted in the
+    /// meantime, in which case you must start again. Returns [`Rejection::Auth`] if the caller may
+    /// no longer read the range. The [common errors](crate::Client#errors) for reads also apply.
     pub async fn next(&mut self) -> Result<Option<RangeChunk>, Error> {
         if self.cursor.ended {
             return Ok(None);
         }
+
         if self.cursor.rest.count_only {
             let count = self.count(self.cursor.rest.clone()).await?;
             return Ok(Some(self.cursor.part(Vec::new(), false, Some(count))));
         }
+
         let (kvs, more) = self.read(self.cursor.next_keys()).await?;
         if more && !self.cursor.is_cut_off(&kvs, more) {
             return Ok(Some(self.cursor.part(kvs, true, None)));
         }
+
+        // The last chunk reports the number of keys in the whole range, including those beyond the
+        // limit.
         let sent = self.cursor.sent() + kvs.len() as i64;
-        let behind = match kvs.last() {
+        let beyond_limit = match kvs.last() {
             Some(last) if more => {
                 let range = range_after(&self.cursor.rest.range, &last.key);
                 self.count(RangeRequest { range, ..self.cursor.rest.clone() }).await?
             }
             _ => 0,
         };
-        Ok(Some(self.cursor.part(kvs, more, Some(sent + behind))))
+        Ok(Some(self.cursor.part(kvs, more, Some(sent + beyond_limit))))
     }
 
-    /// All parts as one response.
+    /// Reads all chunks, and combines them into one response.
     pub(super) async fn read_to_end(mut self) -> Result<(Header, RangeResponse), Error> {
         let mut kvs = Vec::new();
         loop {
@@ -95,6 +102,7 @@ impl RangeStream {
             RangeSource::Local(local) => return local.read(&self.cursor.rest, keys).await,
             RangeSource::Remote(remote, timeout) => (remote, *timeout),
         };
+
         let mut limit = keys as i64;
         loop {
             let page = RangeRequest { limit, ..self.cursor.rest.clone() };

@@ -17,15 +17,16 @@ use raft_kv_types::{
 use super::client::Client;
 use crate::limits::ROLLBACK_TIMEOUT;
 
-/// Options of a new rollback point.
+/// The options for [`Client::create_point`].
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub struct NewPoint {
-    /// The revision to keep; `None` for the current one. An older one must still be readable.
+    /// The revision to preserve, or `None` for the current revision. An older revision must not
+    /// have been compacted yet.
     pub at: Option<Revision>,
-    /// When the point is removed automatically; `None` for never.
+    /// When the point is removed automatically, or `None` to keep it indefinitely.
     pub expires: Option<SystemTime>,
-    /// A description for people.
+    /// A free-form description.
     pub comment: String,
 }
 
@@ -52,9 +53,10 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// [`Rejection::Invalid`] if the name is in use or too long, or if there are too many points;
-    /// [`Rejection::Compacted`] and [`Rejection::FutureRevision`] for an unavailable revision; and
-    /// those of any [write](Self#errors). If cancelled, it may still take effect.
+    /// Returns [`Rejection::Invalid`] if the name is in use or too long, or if there are too many
+    /// points; [`Rejection::Compacted`] and [`Rejection::FutureRevision`] for an unavailable
+    /// revision. The [common errors](Self#errors) for writes also apply. If cancelled, it may still
+    /// take effect.
     pub async fn create_point(
         &self,
         name: &str,
@@ -62,6 +64,7 @@ impl Client {
     ) -> Result<(Header, RollbackPoint), Error> {
         let NewPoint { at, expires, comment } = new;
         let expires = expires.map(to_millis);
+
         // The member that handles the request fills in author and time.
         let name = name.to_owned();
         let author = String::new();
@@ -76,26 +79,27 @@ impl Client {
     /// Removes a rollback point. Later compactions remove the versions that only this point kept.
     ///
     /// # Errors
-    /// [`Rejection::ObjectNotFound`] for an unknown name; and those of any [write](Self#errors). If
-    /// cancelled, it may still take effect.
+    /// Returns [`Rejection::ObjectNotFound`] for an unknown name. The [common errors](Self#errors)
+    /// for writes also apply. If cancelled, it may still take effect.
     pub async fn remove_point(&self, name: &str) -> Result<(Header, RollbackPoint), Error> {
         let change = PointChange::Remove { name: name.to_owned() };
         self.command_for(Command::Point(change)).await
     }
 
-    /// All rollback points and schedules, by name.
+    /// Returns all rollback points and schedules, sorted by name.
     ///
     /// # Errors
-    /// Those of any [read](Self#errors). Cancel safe.
+    /// Only the [common errors](Self#errors) for reads. Cancel safe.
     pub async fn points(&self) -> Result<(Header, PointList), Error> {
         self.send(call::Points).await
     }
 
-    /// Creates rollback points by a schedule. Replaces a schedule with the same name.
+    /// Sets a schedule on which rollback points are created automatically. An existing schedule
+    /// with the same name is replaced.
     ///
     /// # Errors
-    /// [`Rejection::Invalid`] for values out of bounds; and those of any [write](Self#errors). If
-    /// cancelled, it may still take effect.
+    /// Returns [`Rejection::Invalid`] for values out of bounds. The [common errors](Self#errors)
+    /// for writes also apply. If cancelled, it may still take effect.
     pub async fn set_point_schedule(&self, schedule: PointSchedule) -> Result<Header, Error> {
         self.command(Command::Point(PointChange::SetSchedule(schedule))).await
     }
@@ -103,27 +107,28 @@ impl Client {
     /// Removes a schedule. The points that it created are kept.
     ///
     /// # Errors
-    /// [`Rejection::ObjectNotFound`] for an unknown name; and those of any [write](Self#errors). If
-    /// cancelled, it may still take effect.
+    /// Returns [`Rejection::ObjectNotFound`] for an unknown name. The [common errors](Self#errors)
+    /// for writes also apply. If cancelled, it may still take effect.
     pub async fn remove_point_schedule(&self, name: &str) -> Result<Header, Error> {
         self.command(Command::Point(PointChange::RemoveSchedule { name: name.to_owned() })).await
     }
 
-    /// Restores data and objects, or those that begin with `prefix`, to their values at a point.
-    /// Keys with a lease, tasks, workers, alerts, index definitions and fences stay as they are, and are
-    /// counted in the result.
+    /// Restores all keys and objects to their values at a rollback point. If a `prefix` is given,
+    /// only the keys that begin with it are restored. Keys with a lease, tasks, workers, alerts,
+    /// index definitions and fences are left unchanged, and the result says how many there were.
     ///
-    /// This creates one new revision whose events are exactly the
-    /// [differences](crate::history::DiffRequest::since_point). The duration depends on the amount
-    /// of changes since the point. In the meantime, reads see the state before the rollback, and
-    /// only writes that it could revert have to wait. A large rollback skips some revision numbers.
-    /// [`info`](Self::info) reports its progress.
+    /// A rollback creates one new revision, whose events are exactly the
+    /// [differences](crate::history::DiffRequest::since_point). Its duration depends on how much
+    /// has changed since the point, and [`info`](Self::info) reports its progress. In the meantime,
+    /// reads see the state before the rollback, and a write has to wait only if the rollback could
+    /// revert it. A large rollback skips some revision numbers.
     ///
     /// # Errors
-    /// [`Rejection::ObjectNotFound`] for an unknown point, [`Rejection::Invalid`] for a prefix that
-    /// covers only some objects or if it would [bring back a stolen secret](SecretRollback::Check),
-    /// [`Rejection::Auth`] without permission to read and write the range; and those of any
-    /// [write](Self#errors). If cancelled, it may still take effect.
+    /// Returns [`Rejection::ObjectNotFound`] for an unknown point, [`Rejection::Invalid`] for a
+    /// prefix that covers only some objects or if it would [bring back a stolen
+    /// secret](SecretRollback::Check), [`Rejection::Auth`] without permission to read and write the
+    /// range. The [common errors](Self#errors) for writes also apply. If cancelled, it may still
+    /// take effect.
     pub async fn rollback(
         &self,
         point: &str,
@@ -132,10 +137,11 @@ impl Client {
         self.rollback_with(point, prefix, SecretRollback::Check).await
     }
 
-    /// Like [`rollback`](Self::rollback), with a choice for objects of the kind `secret`.
+    /// Like [`rollback`](Self::rollback), but lets you choose what happens to objects of the kind
+    /// `secret`.
     ///
     /// # Errors
-    /// Those of [`rollback`](Self::rollback). If cancelled, it may still take effect.
+    /// The same as for [`rollback`](Self::rollback). If cancelled, it may still take effect.
     pub async fn rollback_with(
         &self,
         point: &str,
@@ -150,10 +156,11 @@ impl Client {
         client.command_for(Command::Point(change)).await
     }
 
-    /// Checks that [`rollback`](Self::rollback) would be accepted now. Changes nothing.
+    /// Checks whether [`rollback`](Self::rollback) would be accepted now, without changing
+    /// anything.
     ///
     /// # Errors
-    /// Those of [`rollback`](Self::rollback), also for lack of space. Cancel safe.
+    /// The same as for [`rollback`](Self::rollback), including a lack of space. Cancel safe.
     pub async fn check_rollback(
         &self,
         point: &str,

@@ -45,9 +45,9 @@ pub enum AdminAction {
     reason = "a declared `Send` is not proved again by each caller; see `Opaque`"
 )]
 impl LocalMember {
-    /// The same member for requests received with this certificate. They change nothing once its
-    /// node is removed, the audit log names the node, and it gets its share of what this member can
-    /// do at the same time.
+    /// Returns this member for requests that were received with `certificate`. The audit log names
+    /// the certificate's node, and the requests count towards that node's share of the member's
+    /// capacity. Once the node has been removed, they can no longer change anything.
     #[must_use]
     pub fn with_certificate(mut self, certificate: &ClientCertificate) -> Self {
         let RequestOrigin { caller, annotation, is_patient, .. } =
@@ -60,24 +60,25 @@ impl LocalMember {
         self
     }
 
-    /// The same member, whose requests wait for their turn without a time limit instead of failing
-    /// with [`NotDone::Busy`]. For a server that drops each request when its own client gives up.
+    /// Returns this member with requests that wait for their turn indefinitely, instead of failing
+    /// with [`NotDone::Busy`]. This suits a server that drops each request when its own client
+    /// gives up.
     #[must_use]
     pub fn patient(mut self) -> Self {
         self.client.origin.is_patient = true;
         self
     }
 
-    /// The same member, for one write that returns keys. The memory that the member reserves for
-    /// its response stays reserved until the result is dropped, so that a server can first find
-    /// room to send it.
+    /// Returns this member for a single write that returns keys. The memory for the write's
+    /// response stays reserved until the returned value is dropped, so that a server can first find
+    /// room to send the response.
     #[must_use]
     pub fn keeping_reservation(mut self) -> Self {
         self.client.origin.reservation = Some(Arc::default());
         self
     }
 
-    /// Whether it [keeps](Self::keeping_reservation) memory for the response to its write.
+    /// Whether memory is being [kept](Self::keeping_reservation) for the response to a write.
     pub fn has_reservation(&self) -> bool {
         self.client.origin.reservation.as_ref().is_some_and(|kept| kept.lock().is_some())
     }
@@ -100,16 +101,17 @@ impl LocalMember {
         self.here.service()?.access.caller(token, certificate)
     }
 
-    /// Keeps a token from expiring at this member until the result is dropped. Use it while a
-    /// stream with the token is open. A new password or the removal of the user still ends the
-    /// token. Returns `None` for one that has expired, or that this member can't verify.
+    /// Prevents a token from expiring at this member until the returned value is dropped. Use this
+    /// while a stream that was opened with the token is open. The token still becomes invalid if
+    /// the user's password changes or the user is removed. Returns `None` if the token has already
+    /// expired, or if this member cannot verify it.
     pub fn keep_token(&self, token: &str) -> Option<TokenInUse> {
         self.here.service().ok()?.access.keep_token(token)
     }
 
-    /// The same member with the current revision of users and roles. Use it to continue serving a
-    /// long-lived caller: requests with an outdated revision are rejected. The revision stays
-    /// outdated if the user was deleted and another one has its name.
+    /// Returns this member with the current revision of users and roles. A long-lived caller needs
+    /// this, because requests with an outdated revision are rejected. If the user has been deleted
+    /// and recreated with the same name, the revision stays outdated.
     ///
     /// # Errors
     /// [`NotDone::NoState`], [`Error::Stopped`].
@@ -117,8 +119,8 @@ impl LocalMember {
         Ok(Self { client: self.client.with_current_caller()?, here: self.here.clone() })
     }
 
-    /// The same member once its caller's token can be checked: waits until this member has applied
-    /// the changes of users and roles that the token depends on.
+    /// Waits until this member has applied the changes to users and roles that the caller's token
+    /// depends on. Returns this member acting for the verified caller.
     ///
     /// # Errors
     /// [`AuthRejection::InvalidToken`](raft_kv_types::error::AuthRejection::InvalidToken), and see
@@ -131,7 +133,7 @@ impl LocalMember {
         }
     }
 
-    /// Checks whether the caller names a user, if it has to. Does not wait for other members.
+    /// Checks that the caller has logged in, if that is required. Does not wait for other members.
     ///
     /// # Errors
     /// [`Rejection::Auth`](raft_kv_types::error::Rejection::Auth) if not.
@@ -156,11 +158,11 @@ impl LocalMember {
         self.here.service()?.access.may_write(self.acts_for(), range)
     }
 
-    /// Like [`may_manage`](Self::may_manage), before `action` is prepared. The audit log shows a
-    /// rejection as if its request had been sent.
+    /// Like [`may_manage`](Self::may_manage), but for a specific `action` that has yet to be
+    /// prepared. A rejection appears in the audit log as if the action's request had been sent.
     ///
     /// # Errors
-    /// Those of [`may_manage`](Self::may_manage).
+    /// The same as for [`may_manage`](Self::may_manage).
     pub fn may_perform(
         &self,
         action: AdminAction,
@@ -196,9 +198,10 @@ impl LocalMember {
     }
 
     /// Completes with [`NotDone::Lagging`] when this member may be further behind the cluster than
-    /// its [`max_lag`](Self::max_lag), or else [`MAX_STREAM_LAG`](crate::limits::MAX_STREAM_LAG). A
-    /// server then ends its stream, so that the client continues at another member. It takes at
-    /// least [`MIN_STREAM_DURATION`](crate::limits::MIN_STREAM_DURATION).
+    /// [`max_lag`](Self::max_lag) allows, or than [`MAX_STREAM_LAG`](crate::limits::MAX_STREAM_LAG)
+    /// if that is not set. A server then closes its stream, so that the client fails over to
+    /// another member. The future takes at least
+    /// [`MIN_STREAM_DURATION`](crate::limits::MIN_STREAM_DURATION) to complete.
     pub fn lagging(&self) -> impl Future<Output = Error> + Send + use<> {
         let freshness = self.here.freshness.clone();
         async move { freshness.lagging().await }
@@ -214,7 +217,7 @@ impl LocalMember {
         self.here.election_timeout
     }
 
-    /// Many watches with one consumer, which needs a single task for all of them.
+    /// Creates a set of watches that a single task can consume.
     ///
     /// # Errors
     /// See [`Error`].
@@ -226,7 +229,7 @@ impl LocalMember {
     /// directly from the store.
     ///
     /// # Errors
-    /// Those of [`range`](Client::range). For keys that [come in
+    /// The same as for [`range`](Client::range). For keys that [come in
     /// order](RangeRequest::comes_in_order),
     /// [`Rejection::ResponseTooLarge`](crate::Rejection::ResponseTooLarge) above a size that
     /// depends on the member's memory: use [`range_stream`](Client::range_stream) then.
@@ -241,7 +244,7 @@ impl LocalMember {
     /// gets the key with an empty value, and the length of the value in bytes.
     ///
     /// # Errors
-    /// Those of [`range_stream`](Client::range_stream).
+    /// The same as for [`range_stream`](Client::range_stream).
     pub fn measure_range(
         &self,
         request: RangeRequest,
@@ -276,8 +279,8 @@ impl LocalMember {
         self.here.service()?.member.current_header()
     }
 
-    /// Whether this member was added as a learner that waits for [`Client::promote_member`]. Other
-    /// new members get their vote by themselves.
+    /// Whether this member was added as a learner, and is waiting for [`Client::promote_member`].
+    /// Other new members become voters automatically.
     pub fn awaits_promotion(&self) -> bool {
         self.here.service().is_ok_and(|service| service.member.runtime.awaits_promotion())
     }
@@ -291,8 +294,8 @@ impl LocalMember {
         self.here.service()?.local_rotation()
     }
 
-    /// The learners that wait to be promoted, as this member knows them. None once the member has
-    /// ended.
+    /// The learners that are waiting to be promoted, according to this member's own state. The list
+    /// is empty once the member has stopped.
     pub fn waiting_learners(&self) -> Vec<NodeId> {
         let kinds =
             self.here.service().and_then(|service| service.member.read(raft_kv_store::read::kinds));
@@ -307,13 +310,14 @@ impl LocalMember {
         self.here.service().ok().map(|service| service.member.snapshots())
     }
 
-    /// An empty set of background tasks, whose failures this member reports like those of its own.
+    /// Creates an empty set of background tasks. The member reports their failures as it does for
+    /// its own tasks.
     pub fn background_tasks(&self) -> BackgroundTasks {
         BackgroundTasks::new(self.here.tasks.clone())
     }
 
-    /// The [`unstored_alerts`](Client::unstored_alerts) that this member keeps itself; none if it
-    /// has ended.
+    /// The [`unstored_alerts`](Client::unstored_alerts) that this member holds. The list is empty
+    /// once the member has stopped.
     pub fn alerts_in_memory(&self) -> Vec<Alert> {
         self.here.service().map(|service| service.member.alerts_in_memory()).unwrap_or_default()
     }

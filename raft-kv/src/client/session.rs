@@ -1,8 +1,9 @@
-//! Sessions, and the locks that they hold. The keys are those of etcd's recipes; see `election.rs`.
+//! Sessions, and the locks that they hold. They use the same keys as etcd's clients; see
+//! `election.rs`.
 //!
-//! A session outlives failed requests, so a key that it leaves behind would block a lock for good.
-//! Therefore the key is created and deleted by tasks of their own, which repeat the request until
-//! it succeeds or the lease ends.
+//! A session outlives failed requests, so a key that it left behind would block a lock permanently.
+//! Keys are therefore created and deleted by separate tasks, which retry until they succeed or the
+//! lease expires.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -24,14 +25,14 @@ use super::election::{Candidate, CandidateKey, Election};
 /// Pause before a failed request is repeated.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// Lets one user of a session at a time take part in an election. All of them would have the same
-/// key.
+/// Lets only one user of a session at a time take part in an election, because all of them would
+/// use the same key.
 type Turn = tokio::sync::Mutex<()>;
 
-/// A lease that renews itself, and holds locks. It is revoked when the last clone and the last
-/// [`Lock`] are dropped.
+/// A lease that is renewed automatically, and that can hold locks. The lease is revoked when the
+/// session's last clone and its last [`Lock`] have been dropped.
 ///
-/// Locks and elections use the keys of etcd's clients, so both exclude each other.
+/// Locks and elections use the same keys as etcd's clients, so a lock also excludes those clients.
 ///
 /// ```no_run
 /// # async fn example(client: raft_kv::Client) -> Result<(), raft_kv::Error> {
@@ -55,7 +56,7 @@ pub struct Session(Arc<SessionState>);
 struct SessionState {
     client: Client,
     lease: LeaseId,
-    /// Its sender is dropped when the lease has ended. Dropping this receiver ends the lease.
+    /// The sender is dropped when the lease has expired. Dropping this receiver revokes the lease.
     alive: watch::Receiver<()>,
     turns: Mutex<HashMap<Vec<u8>, Weak<Turn>>>,
     /// For work that begins in `drop`.
@@ -73,16 +74,17 @@ pub struct Lock {
 }
 
 impl Client {
-    /// Starts a session. If this process dies or is cut off, its locks are released after `ttl`,
-    /// which is rounded as by [`grant_lease_with`](Self::grant_lease_with). Call it within a Tokio
-    /// runtime.
+    /// Starts a session. If this process dies or is cut off from the cluster, its locks are
+    /// released after `ttl`, which is rounded as for [`grant_lease_with`](Self::grant_lease_with).
+    /// Call this method within a Tokio runtime.
     ///
     /// # Errors
-    /// Those of [`grant_lease_with`](Self::grant_lease_with). If it is cancelled, a lease may
-    /// remain until it expires.
+    /// The same as for [`grant_lease_with`](Self::grant_lease_with). If it is cancelled, a lease
+    /// may remain until it expires.
     pub async fn session(&self, ttl: Duration) -> Result<Session, Error> {
         let asked = Instant::now();
         let (_, lease, ttl) = self.grant_lease_with(0, ttl).await?;
+
         let (sender, alive) = watch::channel(());
         let client = self.clone();
         #[expect(clippy::disallowed_methods, reason = "`log_panic` reports a panic")]
@@ -91,10 +93,12 @@ impl Client {
                 () = renew(&client, lease, ttl, asked) => {}
                 () = sender.closed() => {}
             }
+
             drop(sender);
             // If this fails, the lease expires.
             let _ = client.revoke_lease(lease).await;
         }));
+
         let runtime = Handle::current();
         Ok(Session(Arc::new(SessionState {
             client: self.clone(),
@@ -106,8 +110,9 @@ impl Client {
     }
 }
 
-/// Returns when the lease may have ended. `renewed` is when the last successful request was sent,
-/// so this is not later than its end in the cluster.
+/// Renews the lease, and returns as soon as it may have expired. `renewed` is when the last
+/// successful request was sent, so this function never returns later than the lease expires in the
+/// cluster.
 async fn renew(client: &Client, lease: LeaseId, ttl: Duration, mut renewed: Instant) {
     loop {
         sleep_until(renewed + ttl / 3).await;
@@ -123,32 +128,33 @@ async fn renew(client: &Client, lease: LeaseId, ttl: Duration, mut renewed: Inst
 }
 
 impl Session {
-    /// The lease. Attach keys to it that are to end with the session.
+    /// The session's lease. Attach keys to it if they should be deleted when the session ends.
     pub fn lease(&self) -> LeaseId {
         self.0.lease
     }
 
-    /// Waits until the lease was revoked, or could not be renewed in time. The session can't be
-    /// used after that.
+    /// Waits until the lease has been revoked, or could not be renewed in time. After that, the
+    /// session can no longer be used.
     pub async fn lost(&self) {
         let _ = self.0.alive.clone().changed().await;
     }
 
-    /// Waits for the lock `name`, in the order of arrival and through changes of the cluster's
-    /// leader. Drop the future to leave the queue. Users of one session exclude each other, too.
+    /// Waits until it has acquired the lock `name`. Waiters are served in order of arrival, and
+    /// keep their places during a failover. To leave the queue, drop the future. Two users of the
+    /// same session also exclude each other.
     ///
     /// # Errors
-    /// [`Rejection::LeaseNotFound`] if the session is [lost](Self::lost); missing permissions for
-    /// the keys below `name/`.
+    /// Returns [`Rejection::LeaseNotFound`] if the session is [lost](Self::lost), and
+    /// [`Rejection::Auth`] without permission for the keys below `name/`.
     pub async fn lock(&self, name: impl AsRef<[u8]>) -> Result<Lock, Error> {
         self.campaign(name, "").await
     }
 
-    /// Waits until this session leads the election `name`. [`Election::leader`] then returns
-    /// `value`. Otherwise like [`lock`](Self::lock).
+    /// Like [`lock`](Self::lock), but waits until this session leads the election `name`.
+    /// [`Election::leader`] then returns `value`.
     ///
     /// # Errors
-    /// As for [`lock`](Self::lock).
+    /// The same as for [`lock`](Self::lock).
     pub async fn campaign(
         &self,
         name: impl AsRef<[u8]>,
@@ -157,14 +163,16 @@ impl Session {
         let turn = self.while_alive(self.turn(name.as_ref()).lock_owned()).await?;
         let election = Election::new(self.0.client.clone(), name);
         let value = Bytes::copy_from_slice(value.as_ref());
+
         let (sender, joined) = oneshot::channel();
         let session = self.clone();
         #[expect(clippy::disallowed_methods, reason = "`log_panic` reports a panic")]
         self.0.runtime.spawn(log_panic("lock", async move {
             let candidate = session.persist(|| election.join(session.lease(), value.clone())).await;
-            // If the caller has left, the lock is dropped here.
+            // If the caller has given up, the lock is dropped here, which releases it.
             let _ = sender.send(candidate.map(|candidate| Lock::new(session, candidate, turn)));
         }));
+
         let lock = joined.await.map_err(|_| Error::Unknown(Unknown::ShuttingDown))??;
         match self.persist(|| lock.candidate.wait_until_first()).await? {
             Some(_) => Ok(lock),
@@ -199,7 +207,7 @@ impl Session {
     {
         loop {
             match self.while_alive(request()).await? {
-                // This will not pass by itself, but giving up could leave a key behind.
+                // This error will not go away, but giving up could leave a key behind.
                 Err(error @ Error::Unknown(Unknown::UnreadableResponse)) => {
                     static UNREADABLE: LogLimit = LogLimit::new();
                     if let Some(omitted) = UNREADABLE.admit() {
@@ -226,15 +234,16 @@ impl Lock {
         Self { session, candidate, turn: Some(turn) }
     }
 
-    /// A condition that holds as long as the lock is held. Add it to the transactions that the lock
-    /// protects.
+    /// Returns a condition that is true for as long as the lock is held. Add it to every
+    /// transaction that the lock protects.
     pub fn fence(&self) -> Compare {
         let CandidateKey { key, created, .. } = &self.candidate.key;
         Compare::create_revision(key.clone()).equals(*created)
     }
 
-    /// A number that is greater for each later holder, also after a restore. Use it as the term of
-    /// a [`Fence`](crate::orchestration::Fence), or as a fencing token in other systems.
+    /// Returns a number that is greater for each later holder of the lock, even after a restore.
+    /// Use it as the term of a [`Fence`](crate::orchestration::Fence), or as a fencing token in
+    /// other systems.
     pub fn term(&self) -> u64 {
         self.candidate.key.created.unsigned_abs()
     }
@@ -242,13 +251,13 @@ impl Lock {
     /// Replaces the value that observers of the election get. Returns `false` if the lock was lost.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Only the [common errors](Client#errors) for writes.
     pub async fn proclaim(&self, value: impl AsRef<[u8]>) -> Result<bool, Error> {
         Ok(self.candidate.proclaim(Bytes::copy_from_slice(value.as_ref())).await?.is_some())
     }
 
-    /// Waits until the lock may belong to someone else: the session is lost, or the key was deleted
-    /// or can't be read any more.
+    /// Waits until the lock may belong to someone else, because the session is lost, or because the
+    /// key has been deleted or can no longer be read.
     pub async fn lost(&self) {
         let _ = self.session.persist(|| self.deleted()).await;
     }
@@ -261,6 +270,7 @@ impl Lock {
             if found.kvs.first().is_none_or(|kv| kv.create_revision != *created) {
                 return Ok(());
             }
+
             let mut watch = client
                 .watch(WatchRequest::key(key.clone()).from_revision(header.revision + 1))
                 .await?;
@@ -271,7 +281,7 @@ impl Lock {
     /// Releases the lock, and waits until that is committed.
     ///
     /// # Errors
-    /// [`Rejection::LeaseNotFound`] if the session is lost, which releases the lock, too.
+    /// Returns [`Rejection::LeaseNotFound`] if the session is lost, which also releases the lock.
     pub async fn unlock(mut self) -> Result<(), Error> {
         let released = self.session.release(&self.candidate.key).await;
         self.turn = None;

@@ -1,10 +1,11 @@
 //! A watch, on the member in this process or over QUIC.
 //!
-//! A watch over QUIC resumes on another connection if its connection breaks, its member shuts down
-//! or lags, or the certificate is replaced. It continues after the last event that it delivered,
-//! without duplicates or gaps. If the history in between was compacted, it reports that. It always
-//! asks for progress notifications, so that its position keeps up with compaction while its keys do
-//! not change.
+//! If a remote watch loses its connection, its member shuts down or lags, or its certificate is
+//! replaced, it resumes on another connection. It continues after the last event that it delivered,
+//! without duplicates or gaps, and reports it if the history in between has been compacted.
+//!
+//! A remote watch always asks for progress notifications, so that its position keeps ahead of
+//! compaction even while its keys do not change.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,11 +22,11 @@ use crate::service::handlers::watch::LocalWatch;
 use raft_kv_remote::connection::{OpenStream, RemoteConnection};
 use raft_kv_remote::outgoing::{decode_response, unexpected};
 
-/// How long a broken watch looks for a member that serves it.
+/// How long a disconnected watch keeps looking for a member that will serve it.
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// A member that has kept a watch open for this long has served it, even if there was no event.
 const SERVED: Duration = Duration::from_secs(1);
-/// Pause after a member that accepted the watch and closed it at once.
+/// The pause after a member has accepted the watch and closed it immediately.
 const PAUSE: Duration = Duration::from_millis(50);
 
 enum WatchSource {
@@ -33,7 +34,8 @@ enum WatchSource {
     Remote(Box<RemoteWatch>),
 }
 
-/// Watches keys until it is dropped.
+/// A watch on a range of keys, as returned by [`Client::watch`](crate::Client::watch). Dropping it
+/// cancels the watch.
 pub struct Watch {
     source: WatchSource,
     ended: bool,
@@ -63,17 +65,19 @@ impl Watch {
             delivered_events: 0,
             duplicates: 0,
         };
+
         remote_watch.begin(Instant::now() + timeout).await?;
         Ok(Self { source: WatchSource::Remote(Box::new(remote_watch)), ended: false })
     }
 
-    /// The next batch: complete revisions in order, without gaps or duplicates. A revision that is
-    /// too large for memory comes in [parts](WatchBatch::Part). `None` after
-    /// [`WatchBatch::Compacted`]. Cancel safe.
+    /// Returns the next batch. Batches contain complete revisions in order, without gaps or
+    /// duplicates, except that a very large revision arrives in [parts](WatchBatch::Part). Returns
+    /// `None` after [`WatchBatch::Compacted`]. Cancel safe.
     ///
     /// # Errors
-    /// The node in this process has stopped. For a member elsewhere: no member served the watch for
-    /// 30 seconds (the next call tries for another 30), or a member rejected it.
+    /// A local watch fails if its member has stopped. A remote watch fails if a member rejects it,
+    /// or if no member has served it for 30 seconds. In the second case, another call tries for a
+    /// further 30 seconds.
     pub async fn next(&mut self) -> Result<Option<WatchBatch>, Error> {
         Ok(self.next_with_authors().await?.map(|next| next.batch))
     }
@@ -83,6 +87,7 @@ impl Watch {
         if self.ended {
             return Ok(None);
         }
+
         let next = match &mut self.source {
             WatchSource::Local(watch) => watch.next().await?,
             WatchSource::Remote(watch) => watch.next().await?,
@@ -92,7 +97,7 @@ impl Watch {
     }
 }
 
-/// A watch on a member elsewhere.
+/// A watch on a remote member.
 struct RemoteWatch {
     remote: Arc<RemoteConnection>,
     /// Its start revision is the first one that has not been delivered completely.
@@ -110,7 +115,7 @@ struct RemoteWatch {
     duplicates: usize,
 }
 
-/// The time in which no member serves a watch.
+/// A period during which no member serves a watch.
 #[derive(Default)]
 struct Outage {
     since: Option<Instant>,
@@ -140,6 +145,7 @@ impl RemoteWatch {
         if !matches!(opened.first, Response::Done) {
             return Err(unexpected(&opened.first));
         }
+
         if self.request.start_revision == 0 {
             // Fix the start revision now, in case this connection breaks before the first event.
             self.request.start_revision = opened.header.revision + 1;
@@ -159,12 +165,15 @@ impl RemoteWatch {
         if self.outage.tries > 2 {
             tokio::time::sleep(PAUSE).await;
         }
+
         let mut begun = self.begin(deadline).await;
-        // A stranger at the address of a member ends the watch no sooner than silence does.
+        // A failed handshake is retried too, so that an impostor at a member's address cannot end
+        // the watch any sooner than an unreachable member would.
         while begun.as_ref().is_err_and(Error::is_transient) && Instant::now() + PAUSE < deadline {
             tokio::time::sleep(PAUSE).await;
             begun = self.begin(deadline).await;
         }
+
         match begun {
             Ok(()) => self.outage.accepted = Some(Instant::now()),
             Err(_) => self.outage.since = None,
@@ -277,6 +286,7 @@ fn remove_delivered(
         *duplicates -= known;
         !change.events.is_empty()
     };
+
     match batch {
         WatchBatch::Part(mut change) => fresh(&mut change).then_some(WatchBatch::Part(change)),
         WatchBatch::Changes(mut changes) => {

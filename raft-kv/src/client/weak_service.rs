@@ -1,5 +1,6 @@
-//! The weak reference of clients to the member in this process. Clients do not keep the member
-//! alive: once it has ended, its data directory is free, and the remaining clients get the reason.
+//! The weak reference through which clients reach the member in this process. Clients do not keep
+//! the member alive. Once it has stopped, its data directory is free, and the remaining clients
+//! receive the reason as an error.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! The formats of the log. Each event has one line, whatever text from other nodes it contains.
+//! The log formats. Each event produces exactly one line, even if it contains text from other
+//! nodes.
 
 use std::fmt;
 use std::sync::LazyLock;
@@ -13,9 +14,9 @@ use tracing_subscriber::registry::LookupSpan;
 /// The format of the log's lines.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Format {
-    /// For people, and for systemd's journal.
+    /// Plain text, for people and for systemd's journal.
     Text,
-    /// An object with `timestamp`, `level`, `fields` and `target`.
+    /// One JSON object per line, with the fields `timestamp`, `level`, `fields` and `target`.
     Json,
 }
 
@@ -31,11 +32,14 @@ impl Format {
         }
     }
 
-    /// A line of the log itself. It is no event, so that no filter can hide it.
+    /// Formats a message about the log itself. It bypasses `tracing`, so that no filter can hide
+    /// it.
     pub(super) fn line(self, level: Level, message: &str) -> String {
         const TARGET: &str = "raft_kv::logging";
+
         let mut time = String::new();
         SystemTime.format_time(&mut Writer::new(&mut time)).expect("a string takes all text");
+
         match self {
             Self::Text => text_line(level, &format!("{time} {level:>5} {TARGET}: {message}")),
             Self::Json => {
@@ -66,7 +70,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> FormatEvent<S, DefaultFields> for T
     }
 }
 
-/// `text` as one line, in which characters that a terminal would not show are escaped.
+/// Returns `text` as a single line, escaping the characters that a terminal would not display.
 fn text_line(level: Level, text: &str) -> String {
     let mut line = journal_priority(level).to_owned();
     for character in text.chars() {
@@ -78,8 +82,8 @@ fn text_line(level: Level, text: &str) -> String {
     line + "\n"
 }
 
-/// How a line begins from which systemd's journal reads the priority, such as `<3>`. Empty if
-/// standard error does not go to the journal.
+/// Returns the prefix, such as `<3>`, from which systemd's journal reads a line's priority (see
+/// `sd-daemon(3)`). The prefix is empty if standard error is not connected to the journal.
 pub fn journal_priority(level: Level) -> &'static str {
     static IS_JOURNAL: LazyLock<bool> = LazyLock::new(|| {
         std::env::var("JOURNAL_STREAM").is_ok_and(|journal| {
@@ -87,6 +91,7 @@ pub fn journal_priority(level: Level) -> &'static str {
                 .is_ok_and(|stderr| journal == format!("{}:{}", stderr.st_dev, stderr.st_ino))
         })
     });
+
     match level {
         _ if !*IS_JOURNAL => "",
         Level::ERROR => "<3>",

@@ -1,17 +1,17 @@
-//! A log on standard error that never stops or delays the member.
+//! Logging to standard error that never blocks or delays the member.
 //!
-//! raft-kv logs with the crate `tracing`, also while it applies an entry. A subscriber that writes
-//! directly, such as `tracing_subscriber::fmt::init()`, blocks the member when a pipe is full, and
-//! can panic when a disk is. Begin `main` with this instead:
+//! raft-kv logs through the `tracing` crate, even while it is applying an entry. A subscriber that
+//! writes directly, such as `tracing_subscriber::fmt::init()`, blocks the member when a pipe is
+//! full, and can panic when a disk is full. Begin `main` with this instead:
 //!
 //! ```no_run
 //! let _log = raft_kv::logging::init();
 //! ```
 //!
-//! Lines then wait in memory for a thread that writes them. Those that it can't write, or that
-//! exceed [`LOG_QUEUE_BYTES`](crate::limits::LOG_QUEUE_BYTES), are lost: a line marks the gap, and
-//! the member raises an alert. The audit lines of changes have [room of their
-//! own](crate::limits::AUDIT_QUEUE_BYTES), and wait until they can be written.
+//! Lines are then queued in memory, and written by a separate thread. A line is lost if it cannot
+//! be written, or if the queue exceeds [`LOG_QUEUE_BYTES`](crate::limits::LOG_QUEUE_BYTES). The gap
+//! is marked in the log, and the member raises an alert. Audit lines for changes have a [separate
+//! limit](crate::limits::AUDIT_QUEUE_BYTES), and are kept until they can be written.
 
 mod format;
 mod queue;
@@ -36,7 +36,7 @@ static STDERR: OnceLock<Arc<LineQueue>> = OnceLock::new();
 static STDOUT: OnceLock<Arc<LineQueue>> = OnceLock::new();
 static FORMAT: OnceLock<Format> = OnceLock::new();
 
-/// Calls [`flush`] when it is dropped. The log works on afterwards.
+/// Calls [`flush`] when it is dropped. Logging continues to work afterwards.
 #[derive(Debug)]
 #[must_use = "keep it until the end of `main`, or the last lines are lost"]
 pub struct FlushGuard(());
@@ -47,35 +47,38 @@ impl Drop for FlushGuard {
     }
 }
 
-/// Logs events and panics as text. The variable `RUST_LOG` selects the events; the default is
-/// `info`.
+/// Logs events and panics as text. The environment variable `RUST_LOG` selects the events, and
+/// defaults to `info`.
 ///
 /// # Panics
-/// If the process already has a subscriber.
+/// Panics if the process already has a `tracing` subscriber.
 pub fn init() -> FlushGuard {
     init_with(Format::Text, &std::env::var("RUST_LOG").unwrap_or_else(|_| "info".to_owned()))
 }
 
-/// Like [`init`], for the events that `filter` selects. It has the syntax of [`EnvFilter`], as in
-/// `warn,audit=info`. An invalid one is reported, and replaced by `info`.
+/// Like [`init`], but with an explicit format and filter. `filter` uses the syntax of
+/// [`EnvFilter`], for example `warn,audit=info`. An invalid filter is reported, and replaced with
+/// `info`.
 ///
 /// # Panics
-/// If the process already has a subscriber.
+/// Panics if the process already has a `tracing` subscriber.
 pub fn init_with(format: Format, filter: &str) -> FlushGuard {
     let (selected, error) = match EnvFilter::try_new(filter) {
         Ok(selected) => (selected, None),
         Err(error) => (EnvFilter::new("info"), Some(error)),
     };
+
     tracing_subscriber::registry().with(layer(format)).with(selected).init();
     std::panic::set_hook(Box::new(log_panic));
+
     if let Some(error) = error {
         tracing::warn!(filter, %error, "the log filter is invalid; using `info`");
     }
     FlushGuard(())
 }
 
-/// The log as a layer, for a program that builds its own subscriber. Call [`flush`] before it
-/// exits.
+/// Returns the log as a layer, for a program that builds its own subscriber. Call [`flush`] before
+/// the program exits.
 pub fn layer<S: Subscriber + for<'a> LookupSpan<'a>>(format: Format) -> impl Layer<S> {
     FORMAT.get_or_init(|| format);
     format.layer(QueueWriter { queue: stderr(), class: Class::Ordinary })
@@ -99,7 +102,7 @@ pub fn flush() {
     [&STDERR, &STDOUT].into_iter().filter_map(OnceLock::get).for_each(|queue| queue.flush());
 }
 
-/// The number of lines that are missing in the log of this process.
+/// The number of log lines that this process has lost.
 pub fn lost_lines() -> u64 {
     STDERR.get().map_or(0, |queue| queue.lost())
 }
@@ -124,15 +127,17 @@ fn stderr() -> &'static LineQueue {
 }
 
 fn start(stream: impl AsFd + Send + 'static, gap_line: fn(u64) -> String) -> Arc<LineQueue> {
-    // Without a handler, a file that reaches `ulimit -f` ends the process. With one, the write
-    // fails.
+    // By default, the process is killed when a file reaches `ulimit -f`. With a handler installed,
+    // the write fails instead.
     let handler = signal_hook::flag::register(signal_hook::consts::SIGXFSZ, Arc::default());
     handler.expect("this signal can be caught");
-    // Not through `Write`: other threads would wait for the lock of the stream.
+
+    // Bypass `Write`, because a blocked write would hold the stream's lock and stall other threads.
     LineQueue::start(move |bytes| Ok(rustix::io::write(&stream, bytes)?), gap_line)
 }
 
-/// The default hook can block, and a member with a bug would then never exit.
+/// Logs a panic through the queue. The default hook can block, and a member with a bug would then
+/// never exit.
 fn log_panic(panic: &PanicHookInfo<'_>) {
     let mut text =
         format!("thread '{}' {panic}", std::thread::current().name().unwrap_or("<unnamed>"));
@@ -140,12 +145,13 @@ fn log_panic(panic: &PanicHookInfo<'_>) {
     if backtrace.status() == BacktraceStatus::Captured {
         text = format!("{text}\n{backtrace}");
     }
+
     eprint(text.lines().map(|line| format().line(Level::ERROR, line)).collect::<String>());
     flush();
 }
 
-/// Whether an event is the audit line of a change. All others have a field that counts omitted
-/// lines.
+/// Whether an event is the audit line for a change. All other audit lines are rate-limited, and can
+/// be recognized by their `omitted` field.
 fn is_change(event: &Metadata<'_>) -> bool {
     event.target() == "audit" && event.fields().field("omitted").is_none()
 }

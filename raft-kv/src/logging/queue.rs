@@ -1,7 +1,8 @@
-//! Lines that wait for the thread that writes them. Adding one never waits for the destination.
+//! A queue of log lines, which a dedicated thread writes. Adding a line never waits for the
+//! destination.
 //!
-//! The queue of `tracing-appender` would not do: it has one class of lines, limits their number and
-//! not their size, and does not count those whose write has failed.
+//! The queue in `tracing-appender` is not sufficient: it has only one class of lines, it limits
+//! their number rather than their size, and it does not count lines that could not be written.
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind};
@@ -14,23 +15,23 @@ use crate::limits::{AUDIT_QUEUE_BYTES, LOG_FLUSH_TIMEOUT, LOG_QUEUE_BYTES};
 
 /// The pause after a failed write.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// The pause while a destination is full that does not block.
+/// The pause while a non-blocking destination is full.
 const FULL_PAUSE: Duration = Duration::from_millis(5);
-/// For how long a gap is reported as a problem.
+/// How long a gap is reported as a problem.
 const GAP_MEMORY: Duration = Duration::from_secs(60);
 
-/// Each class has its own room in the queue.
+/// The class of a line. Each class has its own size limit in the queue.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Class {
-    /// It is lost if a write fails.
+    /// A line that is discarded if a write fails.
     Ordinary,
-    /// The audit line of a change. It waits until it is written.
+    /// The audit line for a change, which is kept until it has been written.
     Change,
 }
 
 enum Item {
     Line(Class, Vec<u8>),
-    /// So many lines were lost here.
+    /// The number of lines that were lost at this position.
     Gap(u64),
 }
 
@@ -44,13 +45,13 @@ pub(super) struct LineQueue {
 #[derive(Default)]
 struct State {
     items: VecDeque<Item>,
-    /// The size of the items of each class.
+    /// The total size of the queued lines in each class, in bytes.
     bytes: [usize; 2],
     lost: u64,
     last_loss: Option<Instant>,
-    /// Since when the thread tries to write its current item.
+    /// When the thread began to write its current item.
     writing_since: Option<Instant>,
-    /// Why the last write has failed, if it has.
+    /// The error from the last write, if it failed.
     error: Option<io::Error>,
 }
 
@@ -68,6 +69,7 @@ impl LineQueue {
                 shared.write_next(&mut destination, gap_line);
             }
         };
+
         let thread = std::thread::Builder::new().name("raft-kv output".into());
         #[expect(
             clippy::disallowed_methods,
@@ -82,15 +84,17 @@ impl LineQueue {
         self.added.notify_one();
     }
 
-    /// Waits until the queue is empty. It does not wait for a destination that has long been stuck.
+    /// Waits until the queue is empty, unless the destination has already been stuck for a long
+    /// time.
     pub(super) fn flush(&self) {
         let mut state = self.state.lock();
         let timeout = match state.writing_since {
-            // It may work again, which the next attempt shows.
+            // The destination may have recovered, so wait for one more attempt.
             _ if state.error.is_some() => 2 * RETRY_PAUSE,
             Some(since) => LOG_FLUSH_TIMEOUT.saturating_sub(since.elapsed()),
             None => LOG_FLUSH_TIMEOUT,
         };
+
         let is_busy = |state: &mut State| !state.items.is_empty() || state.writing_since.is_some();
         self.written.wait_while_for(&mut state, is_busy, timeout);
     }
@@ -107,6 +111,7 @@ impl LineQueue {
         if state.writing_since.is_some_and(|since| since.elapsed() > LOG_FLUSH_TIMEOUT) {
             return Some("standard error takes no more log lines; check what reads it".to_owned());
         }
+
         let has_gap = state.last_loss.is_some_and(|at| at.elapsed() < GAP_MEMORY);
         has_gap.then(|| "log lines were lost within the last minute".to_owned())
     }
@@ -120,6 +125,7 @@ impl LineQueue {
             Item::Line(_, line) => destination.write_line(line),
             Item::Gap(lost) => destination.write_line(gap_line(*lost).as_bytes()),
         };
+
         let mut state = self.state.lock();
         state.writing_since = None;
         state.error = result.err();
@@ -137,6 +143,7 @@ impl LineQueue {
         let mut state = self.state.lock();
         self.added.wait_while(&mut state, |state| state.items.is_empty());
         state.writing_since = Some(Instant::now());
+
         let item = state.items.pop_front().expect("the wait has ended");
         if let Item::Line(class, line) = &item {
             state.bytes[*class as usize] -= line.len();
@@ -169,7 +176,8 @@ impl State {
         self.push(Item::Gap(1));
     }
 
-    /// When a full disk has a little room again, the audit lines get it.
+    /// Discards the ordinary lines, so that the audit lines get whatever space becomes free on a
+    /// full disk.
     fn drop_ordinary_lines(&mut self) {
         self.bytes = [0; 2];
         for item in std::mem::take(&mut self.items) {
@@ -183,7 +191,7 @@ impl State {
 
 struct Destination<W> {
     write: W,
-    /// Whether it ends with a part of a line.
+    /// Whether the output ends in the middle of a line.
     is_torn: bool,
 }
 

@@ -1,4 +1,4 @@
-//! The configuration of a node.
+//! The configuration of a member.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -42,52 +42,54 @@ use crate::member::network::addresses::advertised;
 pub struct Config {
     /// The data directory. It is created if it does not exist, and no other process may use it.
     pub data_dir: PathBuf,
-    /// A readable name, unique in the cluster; at most [`limits::MAX_NAME_BYTES`].
+    /// A human-readable name of at most [`limits::MAX_NAME_BYTES`], which must be unique in the
+    /// cluster.
     pub name: String,
     /// The UDP address to listen on, for members, joining nodes and clients.
     pub listen_addr: SocketAddr,
-    /// The address (`host:port`) that others connect to. Required if the listen address is
-    /// unspecified and the machine has several addresses.
+    /// The address (`host:port`) that other nodes connect to. It is required if the listen address
+    /// is unspecified, such as `0.0.0.0`, and the machine has several addresses.
     pub advertise_addr: Option<String>,
-    /// The TCP address of the etcd API, which a server in this process serves over TLS. The socket
-    /// is bound when the node starts; [`Node::client_listener`](crate::Node::client_listener)
-    /// returns it. Port 0 selects a free port. `None` for no etcd API.
+    /// The TCP address of the etcd API, or `None` if this member does not serve that API. The
+    /// socket is bound when the member starts, and `ClientListener` from the crate `raft-kv-server`
+    /// serves it. Port 0 selects a free port.
     pub client_addr: Option<SocketAddr>,
     /// The address (`host:port`) that clients of the etcd API connect to. The default is the host
     /// of the advertised address.
     pub advertise_client_addr: Option<String>,
-    /// The URL that the cluster lists for an etcd API on sockets that the program binds itself. Not
-    /// stored: set it at each start.
+    /// The URL that the cluster lists for this member's etcd API, if your program binds the sockets
+    /// for that API itself. This setting is not stored, so set it at every start.
     pub client_url: Option<String>,
-    /// Never presents a certificate with this member's IP addresses to a client, so that workers
-    /// behind a proxy cannot learn them. etcd clients must then connect to a host name. Not stored:
-    /// set it at each start.
+    /// Whether to leave this member's IP addresses out of the certificate that clients see, so that
+    /// workers behind a proxy cannot learn them. etcd clients must then connect by host name. This
+    /// setting is not stored, so set it at every start.
     pub hide_addresses: bool,
-    /// The root CA of a new cluster, as read by
-    /// [`read_custom_root`](crate::certificates::read_custom_root). By default the cluster
-    /// generates one. Ignored when joining.
+    /// The root CA for a new cluster, as returned by
+    /// [`read_custom_root`](crate::certificates::read_custom_root). By default, the cluster
+    /// generates its own root. A member that joins an existing cluster ignores this setting.
     pub custom_root: Option<CustomRoot>,
-    /// Signs certificates if the cluster's signing key is kept outside the cluster. Not stored: set
-    /// it at each start.
+    /// The command that signs certificates, if the signing key is kept outside the cluster. This
+    /// setting is not stored, so set it at every start.
     pub external_signer: Option<ExternalSigner>,
-    /// The token and the endpoints of the cluster that the member joins; see [`join`](Self::join).
-    /// When the member is started again, they are used like [`Overrides::readmission`] and
+    /// The token and the endpoints of the cluster to join; see [`join`](Self::join). When an
+    /// existing member restarts, they serve as [`Overrides::readmission`] and
     /// [`Overrides::endpoints`].
     pub join: Option<ClusterToJoin>,
     /// The token with which the member gets a new certificate if the cluster stops trusting its
     /// current one. The default is the token in [`join`](Self::join).
     pub readmission: Option<Readmission>,
-    /// Lets members join without a token, as in etcd. Not stored: set it at each start.
+    /// Lets members join without a token, as in etcd. This setting is not stored, so set it at
+    /// every start.
     pub peers: Option<Peers>,
-    /// Forbids a new member to create a cluster, or to take part in creating one. Set it once the
-    /// cluster exists: a member that has lost its disk then waits for the other members, however
-    /// long they are away.
+    /// Prevents a new member from bootstrapping a cluster, either alone or with other members. Set
+    /// this once the cluster exists. A member that has lost its disk then waits for the other
+    /// members, however long they are unreachable.
     pub no_create: bool,
-    /// The cluster's unlock key. While autolock is on, a member needs it to join and to start
-    /// again.
+    /// The cluster's unlock key. While autolock is enabled, a member needs this key both to join
+    /// and to restart.
     pub unlock_key: Option<UnlockKey>,
-    /// Lets a new member join as a read replica, or as a learner that waits to be promoted. It is
-    /// ignored when the member is started again.
+    /// Makes a new member join as a read replica, or as a learner that waits to be promoted. An
+    /// existing member ignores this setting.
     pub kind: Option<MemberKind>,
     /// Sizes and rates. The defaults suit most clusters.
     pub tuning: Tuning,
@@ -110,8 +112,8 @@ setters!(Config {
 });
 
 impl Config {
-    /// A node with its data in `data_dir` that listens on `listen_addr`, with defaults for
-    /// everything else.
+    /// Creates the configuration for a member that stores its data in `data_dir` and listens on
+    /// `listen_addr`. All other settings have their defaults.
     pub fn new(
         data_dir: impl Into<PathBuf>,
         name: impl Into<String>,
@@ -138,19 +140,20 @@ impl Config {
         }
     }
 
-    /// Lets [`Node::start`](crate::Node::start) join an existing cluster instead of creating one:
-    /// with a [join token](crate::Client::join_token), through any of `endpoints` (`host:port`).
+    /// Makes [`Node::start`](crate::Node::start) join an existing cluster instead of bootstrapping
+    /// a new one. The member presents a [join token](crate::Client::join_token) to any one of
+    /// `endpoints` (`host:port`).
     ///
-    /// With a [`ClusterToken`](crate::certificates::ClusterToken), the cluster need not exist yet.
-    /// Give all its members the same token and the same list of their advertised addresses. The
-    /// first ordinary voter of the list creates the cluster as soon as all others run and have no
-    /// data either. The cluster accepts changes when most of the others have joined. If
-    /// [`advertise_addr`](Self::advertise_addr) is not set, it is the entry of the list that leads
-    /// to this machine.
+    /// With a [`ClusterToken`](crate::certificates::ClusterToken), the cluster does not have to
+    /// exist yet. Give all members the same token and the same list of their advertised addresses.
+    /// Once all of them are running and none has any data, the first ordinary voter in the list
+    /// bootstraps the cluster. The cluster accepts changes when most of the other members have
+    /// joined. If [`advertise_addr`](Self::advertise_addr) is not set, the member advertises the
+    /// list entry that refers to its own machine.
     ///
-    /// Before it creates a cluster, the member listens for members that are looking for it but are
-    /// not in the list. To be safe even if those members are down, set
-    /// [`no_create`](Self::no_create) once the cluster exists.
+    /// Before it bootstraps a cluster, the member listens for members of an existing cluster that
+    /// are trying to reach it, even if they are not in the list. It cannot detect members that are
+    /// down, so set [`no_create`](Self::no_create) once the cluster exists.
     #[must_use]
     pub fn join(
         mut self,
@@ -163,61 +166,64 @@ impl Config {
     }
 }
 
-/// Checks the configuration of a new node. Returns its advertised address.
+/// Checks the configuration of a new member, and returns its advertised address.
 pub(crate) fn validate_config(config: &Config) -> Result<String, StartError> {
     check_name(&config.name)?;
     config.tuning.check()?;
     Ok(advertised(config.listen_addr, config.advertise_addr.as_deref())?)
 }
 
-/// Settings that rarely need to change.
+/// Settings that rarely need to be changed. None of them is stored in the data directory, so set
+/// them at every start.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Tuning {
-    /// Size of a segment of the Raft log in bytes.
+    /// The size of a segment file of the Raft log, in bytes. The default is
+    /// [`limits::LOG_SEGMENT_BYTES`].
     pub log_segment_bytes: u64,
-    /// The memory for all caches and budgets. Not stored: set it at each start.
+    /// The member's memory limit, which is divided among all of its caches and buffers.
     pub memory: Memory,
-    /// Validity of the certificates that this member issues; at least one second.
+    /// How long the certificates that this member issues are valid. It must be at least one second.
     pub leaf_validity: Duration,
-    /// Bytes of disk space reserved for essential writes. The effective reserve is at most a tenth
-    /// of the disk and at least two log segments. With less free space, the member rejects writes
-    /// that need space.
+    /// The disk space that is reserved for essential writes, in bytes. If less space is free, the
+    /// member rejects writes that need more space. The effective reserve is at most a tenth of the
+    /// disk, and at least two log segments.
     pub disk_reserve_bytes: u64,
-    /// Source of the amount of free disk space.
+    /// How the member finds out how much disk space is free.
     pub free_space: FreeSpace,
-    /// Rate of the scrub in bytes per second. It is raised if a round would not complete within
-    /// `scrub_every`. 0 disables the scrub.
+    /// How fast the scrub rereads the disk to detect corruption, in bytes per second. The rate is
+    /// raised if a round would otherwise take longer than `scrub_every`. 0 disables the scrub.
     pub scrub_bytes_per_second: u64,
-    /// How often the whole disk is read again.
+    /// How often the scrub rereads all of the member's data.
     pub scrub_every: Duration,
     /// How often the leader compares the keys of all members.
     pub compare_every: Duration,
-    /// Total rate of outgoing snapshots in bytes per second; 0 for no limit, otherwise at least
-    /// [`limits::MIN_SNAPSHOT_RATE`]. Not stored: set it at each start.
+    /// The limit on the total rate of outgoing snapshots, in bytes per second. It must be either 0,
+    /// which means no limit, or at least [`limits::MIN_SNAPSHOT_RATE`].
     pub snapshot_rate: u64,
     /// When the state is flushed, and how much of the log is kept for other members.
     pub log_retention: LogRetention,
-    /// Rejects serializable reads while the member may lack writes that were acknowledged longer
-    /// ago than this; at least [`limits::MIN_MAX_LAG`]. It also replaces
-    /// [`limits::MAX_STREAM_LAG`]. Not stored: set it at each start.
+    /// The maximum replication lag. While the member may be further behind than this, it rejects
+    /// serializable reads. It must be at least [`limits::MIN_MAX_LAG`], and also replaces
+    /// [`limits::MAX_STREAM_LAG`].
     pub max_lag: Option<Duration>,
-    /// How long the member waits for its leader before it starts an election, from
-    /// [`limits::ELECTION_TIMEOUT`] to [`limits::MAX_ELECTION_TIMEOUT`]. Choose more than twice the
-    /// time of a slow sync, and the same on all members. Not stored: set it at each start.
+    /// How long the member waits to hear from its leader before it starts an election. It must be
+    /// between [`limits::ELECTION_TIMEOUT`] and [`limits::MAX_ELECTION_TIMEOUT`]. Use the same
+    /// value on all members, and choose more than twice the duration of a slow disk sync.
     pub election_timeout: Duration,
     /// How long a member with a cluster token or peers listens for members of an existing cluster
-    /// before it serves a new one.
+    /// before it starts to serve a new cluster.
     pub listen_before_create: Duration,
-    /// How long the token of a login stays valid at this member without being used; at least
-    /// [`limits::MIN_AUTH_TOKEN_TTL`]. Not stored: set it at each start.
+    /// How long an unused login token remains valid at this member. It must be at least
+    /// [`limits::MIN_AUTH_TOKEN_TTL`].
     pub auth_token_ttl: Duration,
-    /// Limits on the history, for a program that takes them from its options as etcd does. They
-    /// become the cluster's if nobody has chosen any yet, or if they differ from those of its last
-    /// start. Other programs use [`Client::set_retention`](crate::Client::set_retention).
+    /// Limits on the history, for a program that reads them from its options, as etcd does. They
+    /// are applied to the cluster if no limits have been set yet, or if they have changed since
+    /// this member last started. Other programs should call
+    /// [`Client::set_retention`](crate::Client::set_retention) instead.
     pub retention: Option<Retention>,
-    /// The quota in bytes, or 0 for none, for a program that takes it from its options as etcd
-    /// does. It becomes the cluster's at each start.
+    /// The quota in bytes, or 0 for no quota, for a program that reads it from its options, as etcd
+    /// does. It is applied to the cluster at every start.
     pub quota: Option<u64>,
 }
 
@@ -318,14 +324,15 @@ pub(crate) fn log_options(tuning: &Tuning) -> log::LogOptions {
     }
 }
 
-/// The source of a member's free disk space.
+/// How a member finds out how much disk space is free.
 #[derive(Clone, Default)]
 #[non_exhaustive]
 pub enum FreeSpace {
-    /// The file system of its data directory.
+    /// Ask the file system that contains the data directory.
     #[default]
     FileSystem,
-    /// A function of the embedding program, for a limit that the file system does not know.
+    /// Call this function, which returns the free space in bytes. Use it for a limit that the file
+    /// system does not know about.
     Custom(Arc<dyn Fn() -> u64 + Send + Sync>),
 }
 
@@ -338,7 +345,7 @@ impl fmt::Debug for FreeSpace {
     }
 }
 
-/// Changes to the stored configuration when a node is restarted.
+/// The changes that [`Node::open`](crate::Node::open) makes to a member's stored configuration.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Overrides {
@@ -349,8 +356,8 @@ pub struct Overrides {
     pub listen_addr: Option<SocketAddr>,
     /// A new advertised address.
     pub advertise_addr: Option<String>,
-    /// A new address of the etcd API, or `Some(None)` to disable it. The old advertised address is
-    /// no longer used then.
+    /// A new address for the etcd API, or `Some(None)` to disable that API. In both cases, its
+    /// previously advertised address is no longer used.
     pub client_addr: Option<Option<SocketAddr>>,
     /// A new advertised address of the etcd API.
     pub advertise_client_addr: Option<String>,
@@ -358,8 +365,8 @@ pub struct Overrides {
     pub client_url: Option<String>,
     /// See [`Config::hide_addresses`].
     pub hide_addresses: bool,
-    /// Addresses (`host:port`) of other members. They are needed only if none of the members is at
-    /// the address that this one last knew; a single new address is enough.
+    /// The addresses (`host:port`) of other members. They are needed only if all members have moved
+    /// since this member last ran, and one current address is then enough.
     pub endpoints: Vec<String>,
     /// See [`Config::peers`].
     pub peers: Option<Peers>,
@@ -386,18 +393,20 @@ setters!(Overrides {
     external_signer: impl Into<Option<ExternalSigner>>,
 });
 
-/// Admits members the way etcd does: the members in the initial list, and members that
-/// [`add_member`](crate::Client::add_member) has announced. A peer certificate that names hosts is
-/// accepted only from those hosts.
+/// Admits members in the way that etcd does. A member may join if it is in the initial list, or if
+/// [`add_member`](crate::Client::add_member) has announced it. A peer certificate that names hosts
+/// is accepted only from those hosts.
 ///
-/// This is weaker than a token. Without certificates, any process can join in the place of such a
-/// member, and then receives all secrets.
+/// This is less secure than a token. Without certificates, any process can join in place of an
+/// expected member, and then receives all of the cluster's secrets.
 #[derive(Clone, Debug)]
 pub struct Peers {
-    /// The addresses (`host:port`) of the members that form the cluster, as for [`Config::join`]. A
-    /// new member that is not among them only joins. If there are none, it creates a cluster.
+    /// The addresses (`host:port`) of the members that bootstrap the cluster, as for
+    /// [`Config::join`]. A new member that is not in this list can only join. If the list is empty,
+    /// the member bootstraps a cluster on its own.
     pub members: Vec<String>,
-    /// The certificates that members also need. The files are read again for each new member.
+    /// The peer certificates that members must present. The files are read again for each new
+    /// member.
     pub certificates: Option<PeerCertificates>,
 }
 
@@ -422,8 +431,8 @@ enum TokenSource {
 }
 
 impl Readmission {
-    /// Requests a certificate with a join token for managers or the cluster token, from
-    /// [`Overrides::endpoints`] or else from the last known members.
+    /// Uses a join token for managers, or the cluster token. The request is sent to
+    /// [`Overrides::endpoints`] or, if there are none, to the last known members.
     pub fn new(token: impl Into<String>) -> Self {
         Self(TokenSource::Text(SecretString(token.into())))
     }

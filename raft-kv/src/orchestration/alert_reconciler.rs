@@ -1,11 +1,12 @@
-//! The alerts that the leader raises itself, for example for members that do not respond. It checks
-//! their causes periodically, and raises and ends the alerts to match.
+//! The alerts that the leader raises itself, for example about members that do not respond. The
+//! leader checks their causes periodically, and raises or resolves each alert accordingly.
 //!
-//! In a cluster with workers they are stored, so that no alert is lost when the leader changes. The
-//! number of stored alerts is limited, however many nodes are down. In a cluster that never had a
-//! worker, only clients create revisions: the leader keeps its alerts in memory, and clients ask it
-//! for them. It does the same with alerts that the store rejects, for example because the quota is
-//! reached.
+//! In a cluster with workers, alerts are stored as keys, so that they survive a change of leader.
+//! The number of stored alerts is limited, no matter how many nodes are down.
+//!
+//! In a cluster that has never had a worker, only clients may create revisions. There, the leader
+//! keeps its alerts in memory, and clients request them from the leader. It also keeps alerts in
+//! memory if the store rejects them, for example because the quota has been reached.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime};
@@ -49,20 +50,21 @@ const KINDS: [AlertKind; 18] = [
     AlertKind::DuplicateWorker,
     AlertKind::BackupOverdue,
 ];
-/// A follower counts as not responding only if it was inactive at the beginning and at the end of
-/// this time: the leader resets this information regularly.
+/// A follower counts as down only if it is inactive in two samples that are this far apart. One
+/// sample is not enough, because Raft periodically resets the activity flags.
 const SILENCE: Duration = Duration::from_millis(500);
-/// How long before the CA expires there is an alert. It is replaced by hand, and every node needs a
-/// new certificate then.
+/// How long before the CA expires an alert is raised. The notice is long because an operator must
+/// replace the CA manually, and every node then needs a new certificate.
 const CA_NOTICE: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// The alerts that should be active: their kind and subject, with the text.
+/// The alerts that should be active: the text of each alert, by kind and subject.
 type ActiveAlerts = BTreeMap<(AlertKind, String), String>;
 
 /// Checks the causes of alerts on the leader. Only the leader knows which members respond.
 pub struct AlertReconciler {
     leader: LocalMember,
-    /// When each follower last said which of its background tasks are failing, and what it said.
+    /// Each follower's most recent report of its failing background tasks, with the time of that
+    /// report.
     reports: BTreeMap<NodeId, (Instant, Vec<BackgroundFailure>)>,
     crash_loops: CrashLoops,
 }
@@ -79,20 +81,21 @@ impl AlertReconciler {
         self.leader.change_unstored_alerts(Vec::clear);
     }
 
-    /// Whether an alert that is raised here is stored as active.
+    /// Whether the store contains an active alert of a kind that is raised here.
     pub async fn has_stored_alerts(&self) -> Result<bool, Error> {
         let stored = Alerts::new(self.leader.client(), SystemClock).all().await?;
         Ok(stored.iter().any(|alert| alert.ended.is_none() && is_raised_here(alert)))
     }
 
-    /// Updates the alerts in memory. After an error, the last ones remain.
+    /// Updates the alerts in memory. After an error, the previous alerts remain.
     pub async fn keep_in_memory(&mut self) -> Result<(), Error> {
         let active = self.cluster_alerts().await?;
         self.leader.change_unstored_alerts(|alerts| update(alerts, active, SystemTime::now()));
         Ok(())
     }
 
-    /// Updates the stored alerts. After an error, those that are missing there are kept in memory.
+    /// Updates the stored alerts. If that fails, the alerts that are missing from the store are
+    /// kept in memory.
     pub async fn store(
         &mut self,
         fence: impl Future<Output = Result<Fence, Error>>,
@@ -103,10 +106,12 @@ impl AlertReconciler {
         active
             .extend(first_few(AlertKind::CrashLoop, self.crash_loops.check(&orchestrator).await?));
         active.extend(self.cluster_alerts().await?);
+
         let alerts = Alerts::new(self.leader.client(), SystemClock);
         let stored =
             async { alerts.clone().fenced(fence.await?).settle(is_raised_here, &active).await }
                 .await;
+
         if stored.is_ok() {
             active.clear();
         } else {
@@ -114,6 +119,7 @@ impl AlertReconciler {
                 active.remove(&(alert.kind, alert.subject));
             }
         }
+
         self.leader.change_unstored_alerts(|alerts| {
             update(alerts, active, SystemTime::now());
             alerts.retain(|alert| alert.ended.is_none());
@@ -121,8 +127,9 @@ impl AlertReconciler {
         stored
     }
 
-    /// The alerts about duplicate workers that still apply. The member that refuses a duplicate
-    /// raises its alert repeatedly. The leader only ends the alert, because that member may fail.
+    /// Returns the alerts about duplicate workers that still apply. The member that refuses a
+    /// duplicate raises the alert repeatedly, but it is the leader that resolves the alert, because
+    /// that member may fail.
     async fn duplicate_worker_alerts(&self) -> Result<ActiveAlerts, Error> {
         let stored = Alerts::new(self.leader.client(), SystemClock).all().await?;
         let still_applies = |alert: &Alert| {
@@ -131,13 +138,14 @@ impl AlertReconciler {
                 && alert.ended.is_none()
                 && age < DUPLICATE_ALERT_LIFETIME
         };
+
         let recent = stored.into_iter().filter(still_applies);
         Ok(recent.map(|alert| ((alert.kind, alert.subject), alert.text)).collect())
     }
 
-    /// All alerts except those about workers.
+    /// Returns all alerts except the alerts about workers.
     async fn cluster_alerts(&mut self) -> Result<ActiveAlerts, Error> {
-        // It takes two looks to know that a follower is down: see `SILENCE`.
+        // It takes two samples to know that a follower is down; see `SILENCE`.
         let before = self.leader.info().await?.1.followers;
         if before.iter().any(|follower| !follower.active) {
             tokio::time::sleep(SILENCE).await;
@@ -161,6 +169,7 @@ impl AlertReconciler {
         let status = self.leader.ca_status().await?;
         active.extend(expiring_certificates(&status));
         active.extend(expiring_ca(&status));
+
         if status.is_backup_outdated() {
             let text = "the root was replaced after the last backup, so no node would trust a \
                         cluster that is restored from it; run `raft-kv backup create` with a key";
@@ -178,12 +187,14 @@ impl AlertReconciler {
     fn controller_alerts(&self) -> Result<ActiveAlerts, Error> {
         let controllers = self.leader.controllers()?;
         let failing = controllers.into_iter().flat_map(|controller| controller.failing);
-        // A slash marks the alerts of controllers in other processes.
+        // Escape slashes, because a slash in the subject marks an alert from a controller in
+        // another process.
         let failing = failing.map(|(id, text)| (id.replace('/', "%2F"), text));
         Ok(first_few(AlertKind::ControllerFailing, failing.collect()))
     }
 
-    /// Also builds the indexes that a rollback has left without entries.
+    /// Returns the alerts about objects that violate an index. As a side effect, this rebuilds any
+    /// indexes that a rollback has left without entries.
     async fn index_alerts(&self) -> Result<ActiveAlerts, Error> {
         let orchestrator = Orchestrator::new(self.leader.client(), SystemClock);
         let describe = |(kind, conflicts): (String, Vec<String>)| {
@@ -218,13 +229,14 @@ impl AlertReconciler {
         active
     }
 
-    /// Updates the reports of the followers that are up. Without a response, the last report
-    /// remains, until the lack of responses is a failure itself.
+    /// Updates the reports from the followers that are up. If a follower does not respond, its last
+    /// report remains, until the silence has lasted long enough to count as a failure itself.
     async fn ask_for_failures(&mut self, up: &[Follower]) {
         let ids: Vec<NodeId> = up.iter().map(|follower| follower.member).collect();
         self.reports.retain(|id, _| ids.contains(id));
         let asked: Vec<_> = ids.iter().map(|id| self.leader.failures_of(*id)).collect();
         let responses = join_all(asked).await;
+
         for (id, response) in ids.into_iter().zip(responses) {
             let (responded, known) = self.reports.entry(id).or_insert((Instant::now(), Vec::new()));
             match response {
@@ -246,8 +258,8 @@ impl AlertReconciler {
         }
     }
 
-    /// The alerts for failing background tasks. The leader adds that for this task when it is
-    /// asked.
+    /// Returns the alerts about failing background tasks. A failure of this task itself is left
+    /// out, because the leader adds that alert when a client lists the alerts.
     fn task_alerts(&self, info: &Info, members: &[Member]) -> ActiveAlerts {
         let own = info.background_failures.iter().filter(|failure| failure.task != ALERTS_TASK);
         let others =
@@ -261,8 +273,9 @@ impl AlertReconciler {
     }
 }
 
-/// Raises and ends alerts to match `active`. As in the store, there is one for each kind and
-/// subject, and the oldest ended ones are deleted if there are more than [`MAX_ALERTS`].
+/// Raises and resolves alerts so that they match `active`. As in the store, there is one alert for
+/// each kind and subject. If there are more than [`MAX_ALERTS`], the oldest resolved alerts are
+/// deleted.
 fn update(alerts: &mut Vec<Alert>, mut active: ActiveAlerts, now: SystemTime) {
     for alert in alerts.iter_mut().filter(|alert| alert.ended.is_none()) {
         match active.remove(&(alert.kind, alert.subject.clone())) {
@@ -270,10 +283,12 @@ fn update(alerts: &mut Vec<Alert>, mut active: ActiveAlerts, now: SystemTime) {
             None => alert.ended = Some(now),
         }
     }
+
     alerts.retain(|alert| !active.contains_key(&(alert.kind, alert.subject.clone())));
     alerts.extend(
         active.into_iter().map(|((kind, subject), text)| Alert::new(kind, subject, text, now)),
     );
+
     alerts.sort_by_key(|alert| (alert.ended.is_none(), alert.last));
     alerts.drain(..alerts.len().saturating_sub(MAX_ALERTS));
 }
@@ -286,18 +301,21 @@ fn combine(kind: AlertKind, each: Vec<(String, String)>, all: &str, see: &str) -
     each.into_iter().map(|(subject, text)| ((kind, subject), text)).collect()
 }
 
-/// A controller in another process raises and ends its own alerts, with the subject `NAME/ID`.
+/// Whether this module manages `alert`. A controller in another process raises and resolves its own
+/// alerts, whose subjects have the form `NAME/ID`.
 fn is_raised_here(alert: &Alert) -> bool {
     let is_foreign = alert.kind == AlertKind::ControllerFailing && alert.subject.contains('/');
     KINDS.contains(&alert.kind) && !is_foreign
 }
 
-/// Alerts for the first subjects, whose texts come from other programs, and one for all others.
+/// Returns separate alerts for the first few subjects, and one alert for all the others. The texts
+/// come from other programs, so they are shortened if necessary.
 fn first_few(kind: AlertKind, mut each: Vec<(String, String)>) -> ActiveAlerts {
     if each.len() > MAX_SEPARATE_NODE_ALERTS {
         each.truncate(MAX_SEPARATE_NODE_ALERTS);
         each.push(("others".into(), "more objects have this problem".into()));
     }
+
     let shorten = |text: &str| crate::text::shortened(text, MAX_ALERT_TEXT_BYTES).to_owned();
     each.into_iter().map(|(subject, text)| ((kind, subject), shorten(&text))).collect()
 }
@@ -312,7 +330,8 @@ fn worker_alerts(workers: &[Worker]) -> ActiveAlerts {
     let summary = "nodes are down; `raft-kv worker ls` lists them";
     let mut active = combine(AlertKind::NodeDown, down, "nodes", summary);
 
-    // A worker that has shut down needs attention only if it stays away until it is down.
+    // A worker that shut down cleanly needs attention only if it stays away long enough to be
+    // marked as down.
     let is_unhealthy =
         |node: &&Worker| node.state == WorkerState::Unhealthy && node.departure.is_none();
     let explain = |node: &Worker| {
@@ -351,10 +370,12 @@ fn member_alerts(
     let about = |id: NodeId, what: &str| (id.to_string(), format!("member {} {what}", name(id)));
     let down = down.iter().map(|it| about(it.member, "does not respond to the leader")).collect();
     let lagging = up.iter().filter_map(|it| Some(about(it.member, &lag_text(it)?))).collect();
+
     let full = |id: &NodeId| {
         format!("the disk of member {} is nearly full: writes are rejected", name(*id))
     };
     let full = info.disk_low.iter().map(|id| (id.to_string(), full(id))).collect();
+
     let mut active = quota_alert(info.usage);
     for (kind, each, summary) in [
         (AlertKind::MemberDown, down, "members do not respond"),
@@ -382,7 +403,7 @@ fn lag_text(follower: &Follower) -> Option<String> {
     }
 }
 
-/// An alert if more than 80 % of the quota are used.
+/// Returns an alert if more than 80% of the quota is used.
 fn quota_alert(usage: Usage) -> ActiveAlerts {
     let Some(quota) = usage.quota.filter(|quota| usage.bytes > quota / 5 * 4) else {
         return ActiveAlerts::new();
@@ -395,8 +416,8 @@ fn quota_alert(usage: Usage) -> ActiveAlerts {
     ActiveAlerts::from([((AlertKind::QuotaNearlyReached, "cluster".to_owned()), text)])
 }
 
-/// An alert if the archiver has not reported in time. Its text contains no age, because every change
-/// of a stored alert is a write.
+/// Returns an alert if the archiver has not reported in time. The text does not mention the
+/// backup's age, because every change to a stored alert is a write.
 fn overdue_backup(
     backups: &BackupStatus,
     now: SystemTime,
@@ -413,14 +434,16 @@ fn overdue_backup(
     backups.is_overdue(now).then(|| ((AlertKind::BackupOverdue, "cluster".to_owned()), text))
 }
 
-/// Certificates with less than a fifth of their validity left, which should have been renewed. An
-/// expired certificate only matters for members; other nodes may no longer exist.
+/// Returns alerts for certificates that have less than a fifth of their validity left, and so
+/// should already have been renewed. An expired certificate matters only for a member, because any
+/// other node may no longer exist.
 fn expiring_certificates(status: &CaStatus) -> ActiveAlerts {
     let ending = status.nodes.iter().filter_map(|node| {
         let expires = node.expires?;
         let left = expires.duration_since(status.now).unwrap_or_default();
         let valid = expires.duration_since(node.issued).unwrap_or_default();
         let is_due = left < valid / 5 && (!left.is_zero() || node.role.is_member());
+
         let role = node.role;
         let name = named(&node.name, node.id);
         let hours = left.as_secs() / 3600;
@@ -428,11 +451,13 @@ fn expiring_certificates(status: &CaStatus) -> ActiveAlerts {
             format!("the certificate of {role} {name} expires in {hours} h and was not renewed");
         is_due.then(|| (node.id.to_string(), text))
     });
+
     let see = "certificates expire soon; `raft-kv node ls` lists them";
     combine(AlertKind::CertificateExpires, ending.collect(), "certificates", see)
 }
 
-/// Nodes renew their certificates, but these end with that of the CA.
+/// Returns an alert if the CA expires soon. Renewals do not help then, because no certificate
+/// outlives the CA.
 fn expiring_ca(status: &CaStatus) -> Option<((AlertKind, String), String)> {
     let left = status.expires.duration_since(status.now).unwrap_or_default();
     let days = left.as_secs() / (24 * 3600);

@@ -1,5 +1,5 @@
-//! Finds the services whose tasks keep failing. It follows the reports, because managers delete
-//! tasks that have ended.
+//! Finds the services whose tasks keep failing. This module watches the tasks' status reports
+//! instead of listing tasks, because managers delete tasks that have finished.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -13,16 +13,16 @@ use crate::client::Watch;
 use crate::limits::{CRASH_LOOP_FAILURES, CRASH_LOOP_WINDOW};
 use crate::{Client, Error, WatchRequest};
 
-/// How long one check reads reports. The next one continues with the rest.
+/// How long one check may spend reading reports. The next check continues where it stopped.
 const MAX_READING: Duration = Duration::from_millis(500);
-/// After this time without a report, all are read.
+/// If no report arrives for this long, the watch is assumed to have caught up.
 const SILENCE: Duration = Duration::from_millis(10);
 
-/// What a leader has seen since its election.
+/// The task failures that the leader has seen since its election.
 #[derive(Default)]
 pub(super) struct CrashLoops {
     reports: Option<Watch>,
-    /// By service and slot.
+    /// The recent failures, by service and slot.
     slots: BTreeMap<(String, u64), Failures>,
 }
 
@@ -33,7 +33,7 @@ struct Failures {
 }
 
 impl CrashLoops {
-    /// Returns the IDs of these services, with a text for each.
+    /// Returns the ID of each service that is in a crash loop, with a description.
     pub(super) async fn check(
         &mut self,
         orchestrator: &Orchestrator<Client, SystemClock>,
@@ -43,6 +43,7 @@ impl CrashLoops {
             failures.times.retain(|at| at.elapsed() < CRASH_LOOP_WINDOW);
             !failures.times.is_empty()
         });
+
         let mut found = BTreeMap::new();
         for ((id, slot), Failures { times, last_error }) in &self.slots {
             if times.len() >= CRASH_LOOP_FAILURES && !found.contains_key(id) {
@@ -67,6 +68,7 @@ impl CrashLoops {
                 orchestrator.store().watch(WatchRequest::new(KeyFamily::TaskStatus.keys())).await?
             }
         };
+
         let began = Instant::now();
         while began.elapsed() < MAX_READING
             && let Ok(batch) = tokio::time::timeout(SILENCE, reports.next()).await
@@ -83,6 +85,7 @@ impl CrashLoops {
                 }
             }
         }
+
         self.reports = Some(reports);
         Ok(())
     }

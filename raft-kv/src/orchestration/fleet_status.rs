@@ -11,21 +11,23 @@ use crate::{Client, Error, RangeRequest};
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub struct FleetStatus {
-    /// The objects, tasks and workers. With more than [`MAX_TASKS_COUNTED_ON_REQUEST`] tasks, they
-    /// are those that the leader has counted last, which can be minutes ago.
+    /// The numbers of objects, tasks and workers. If there are more than
+    /// [`MAX_TASKS_COUNTED_ON_REQUEST`] tasks, these are the leader's most recent counts, which can
+    /// be several minutes old.
     pub counts: ObjectCounts,
-    /// The controllers, ordered by name: one for each fence.
+    /// The controllers, ordered by name. There is one controller for each fence.
     pub controllers: Vec<KnownController>,
 }
 
-/// A controller that runs, or has run before.
+/// A controller that is running, or has run before.
 #[derive(Clone, PartialEq, Eq, Debug, serde::Serialize)]
 #[non_exhaustive]
 pub struct KnownController {
-    /// Its name, which is that of its fence.
+    /// The controller's name, which is also the name of its fence.
     pub name: String,
-    /// The leading member, if the controller is in its process. Otherwise the value of the winner of
-    /// the election with this name, if that has acquired the fence. `None` if neither is so.
+    /// Where the controller runs. If it runs in the leader's process, this is the leader's name.
+    /// Otherwise, it is the value proclaimed by the winner of the election with the same name,
+    /// provided that the winner has acquired the fence. `None` if neither applies.
     pub runs_on: Option<String>,
 }
 
@@ -34,7 +36,7 @@ impl Client {
     /// read all keys below `_rk/`.
     ///
     /// # Errors
-    /// Those of any [read](Self#errors). Cancel safe.
+    /// Only the [common errors](Self#errors) for reads. Cancel safe.
     pub async fn fleet_status(&self) -> Result<FleetStatus, Error> {
         let (_, leader) = self.send(call::AskLeader).await?;
         let is_large = |counts: &ObjectCounts| {
@@ -47,9 +49,10 @@ impl Client {
 
         let mut controllers = Vec::new();
         for (name, term) in fence_terms(self).await? {
-            let runs_on = match leader.controllers.contains(&name) {
-                true => Some(format!("member {}", leader.name)),
-                false => self.winner(&name, term).await?,
+            let runs_on = if leader.controllers.contains(&name) {
+                Some(format!("member {}", leader.name))
+            } else {
+                self.winner(&name, term).await?
             };
             controllers.push(KnownController { name, runs_on });
         }

@@ -1,5 +1,5 @@
-//! The background tasks for alerts and worker nodes, which work while this member is the leader. In
-//! a cluster without workers they write nothing, so that only clients create revisions.
+//! The background tasks for alerts and workers, which run while this member is the leader. In a
+//! cluster without workers, they write nothing, so that only clients create revisions.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -16,11 +16,11 @@ use crate::member::health::alerts::ALERTS_TASK;
 use crate::member::health::background_tasks::{BackgroundTasks, NextRound, RoundResult};
 use crate::{Client, Error, LocalMember, RangeRequest, Revision, Term, WatchRequest};
 
-/// After it has counted the tasks, the leader pauses for this many times as long.
+/// After counting the tasks, the leader pauses for this multiple of the time that counting took.
 const COUNT_PAUSE_FACTOR: u32 = 20;
 
-/// Starts the tasks that do the leader's work whenever this member leads: they store the states of
-/// workers, raise and end the alerts about the cluster, and count the tasks.
+/// Starts the tasks that do the leader's work whenever this member leads. They store the states of
+/// workers, raise and resolve alerts about the cluster, and count the tasks.
 pub fn start_leader_tasks(
     tasks: &mut BackgroundTasks,
     local: &LocalMember,
@@ -29,13 +29,14 @@ pub fn start_leader_tasks(
     let alerts = (local.clone(), AlertReconciler::new(local.clone()));
     tasks
         .repeat(ALERTS_TASK, alerts, |(local, reconciler)| check_alerts(local, reconciler).boxed());
+
     let workers = WorkerMonitor { local: local.clone(), settings, monitor: None };
     tasks.repeat("worker-monitor", workers, |workers| workers.round().boxed());
     tasks.repeat("task-counts", local.clone(), |local| count_tasks(local).boxed());
 }
 
-/// Runs the round that `work` returns for this member's term, if it leads, and cancels it when that
-/// changes.
+/// If this member is the leader, runs the round that `work` returns for its term. The round is
+/// cancelled if the leadership changes.
 async fn as_leader<F: Future<Output = Result<NextRound, Error>>>(
     local: &LocalMember,
     work: impl FnOnce(Term) -> F,
@@ -45,6 +46,7 @@ async fn as_leader<F: Future<Output = Result<NextRound, Error>>>(
     if now.role != RaftRole::Leader {
         return Ok(NextRound::on_change(leadership, Duration::MAX));
     }
+
     tokio::select! {
         biased;
         Ok(()) = leadership.changed() => Ok(NextRound::now()),
@@ -56,8 +58,10 @@ async fn check_alerts(local: &LocalMember, reconciler: &mut AlertReconciler) -> 
     let mut leadership = local.leadership();
     let checking = &mut *reconciler;
     leadership.mark_unchanged();
+
     let check = |term| async move {
-        // The alerts of the last worker must end after it was removed.
+        // Keep storing alerts after the last worker is removed, until that worker's alerts have
+        // been resolved.
         if without_workers_at(local).await?.is_none() || checking.has_stored_alerts().await? {
             checking.store(acquire_store_fence::<Client>(local, term, SystemTime::now())).await?;
         } else {
@@ -65,6 +69,7 @@ async fn check_alerts(local: &LocalMember, reconciler: &mut AlertReconciler) -> 
         }
         Ok(NextRound::on_change(leadership, ALERT_CHECK_INTERVAL))
     };
+
     let next = as_leader(local, check).await;
     if local.leadership().borrow().role != RaftRole::Leader {
         reconciler.forget();
@@ -100,8 +105,8 @@ async fn count_tasks(local: &LocalMember) -> RoundResult {
 struct WorkerMonitor {
     local: LocalMember,
     settings: SessionSettings,
-    /// The monitor and the term of its fence. It outlives errors, because a new one waits before it
-    /// gives up tasks.
+    /// The monitor, with the term of its fence. It is kept after an error, because a new monitor
+    /// would have to wait before it could give up on any tasks.
     monitor: Option<(Term, NodeMonitor<Client, SystemClock>)>,
 }
 
@@ -126,6 +131,7 @@ impl WorkerMonitor {
                         .with_removal_check(move |node| member.is_node_removed(node))
                 }
             };
+
             let stepped = monitor.step().await;
             *kept = Some((term, monitor));
             stepped?;
@@ -135,7 +141,7 @@ impl WorkerMonitor {
     }
 }
 
-/// The current revision, if the cluster has no workers.
+/// Returns the current revision if the cluster has no workers, and `None` otherwise.
 async fn without_workers_at(client: &Client) -> Result<Option<Revision>, Error> {
     let (header, found) = client
         .range(RangeRequest { count_only: true, ..RangeRequest::new(KeyFamily::Worker.keys()) })
@@ -143,13 +149,14 @@ async fn without_workers_at(client: &Client) -> Result<Option<Revision>, Error> 
     Ok((found.count == 0).then_some(header.revision))
 }
 
-/// The next round begins when a worker may have been added after `revision`, or the leader has
-/// changed.
+/// Schedules the next round for when a worker may have been added after `revision`, or this member
+/// stops being the leader.
 async fn wait_for_worker(local: &LocalMember, revision: Revision) -> Result<NextRound, Error> {
     let mut leadership = local.leadership();
     let mut watch = local
         .watch(WatchRequest::new(KeyFamily::Worker.keys()).from_revision(revision + 1))
         .await?;
+
     Ok(NextRound::when(async move {
         tokio::select! {
             batch = watch.next() => batch.map(drop),

@@ -101,14 +101,9 @@ async fn round(
     let Some(mut found) = found.expect("the scrub does not panic") else { return Ok(None) };
     drop(stop);
 
-    // During the round, compactions may have deleted data files, and a snapshot may have replaced
-    // the whole database. Files that are no longer in use are not damage.
-    let (current_state, files) = member.runtime.state().data_files()?;
+    let (current_state, current_files) = member.runtime.state().data_files()?;
     found.retain(|problem| {
-        let path = Path::new(&problem.file);
-        let is_replaced = current_state != state && path.starts_with(&state);
-        let is_deleted = is_data_file(path) && !files.iter().any(|file| file == path);
-        !is_replaced && !is_deleted
+        is_still_in_use(Path::new(&problem.file), &state, &current_state, &current_files)
     });
 
     let mut status = status.lock();
@@ -121,4 +116,41 @@ async fn round(
         tracing::error!(file, offset, what, "damaged");
     }
     Ok(found.into_iter().next().map(StorageFailure::from))
+}
+
+/// Whether a `file` that a round has read is still part of the member's data. During the round,
+/// compactions may have deleted data files, and a snapshot may have replaced the whole database. A
+/// file that has disappeared in this way is not damage.
+fn is_still_in_use(
+    file: &Path,
+    scrubbed_state: &Path,
+    current_state: &Path,
+    current_files: &[PathBuf],
+) -> bool {
+    let is_replaced = current_state != scrubbed_state && file.starts_with(scrubbed_state);
+    let is_deleted = is_data_file(file) && !current_files.iter().any(|current| current == file);
+    !is_replaced && !is_deleted
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_that_were_replaced_during_a_round_are_not_damage() {
+        let (old, new) = ("state/db-1", "state/db-2");
+        for (file, current_state, expected) in [
+            ("state/db-1/CURRENT", old, true),
+            ("state/db-1/000001.sst", old, true),
+            ("state/db-1/000002.sst", old, false),
+            ("state/db-1/CURRENT", new, false),
+            ("state/db-1/000001.sst", new, false),
+            ("log/marker", new, true),
+        ] {
+            let current_state = Path::new(current_state);
+            let files = [current_state.join("000001.sst")];
+            let is_in_use = is_still_in_use(file.as_ref(), old.as_ref(), current_state, &files);
+            assert_eq!(is_in_use, expected, "{file} with {current_state:?}");
+        }
+    }
 }

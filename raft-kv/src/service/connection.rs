@@ -1,4 +1,4 @@
-//! The caller of a request over QUIC, and the response to it.
+//! Identifies the caller of a QUIC request, and sends the response.
 
 use std::time::Duration;
 
@@ -46,7 +46,7 @@ pub(crate) async fn send_response(stream: &mut RequestStream, answered: ServiceR
     }
 }
 
-/// Encodes what the sender of a request may see of its response.
+/// Encodes a response, leaving out whatever its recipient may not see.
 pub(crate) fn encode_response(stream: &RequestStream, answered: ServiceResult) -> Bytes {
     if stream.identity.is_some() {
         return answered.to_bytes();
@@ -57,7 +57,8 @@ pub(crate) fn encode_response(stream: &RequestStream, answered: ServiceResult) -
     answered.map(|(header, response)| (redact(header), response)).to_bytes()
 }
 
-/// Ends the responses, and waits until the client has received them or has closed the stream.
+/// Finishes the stream, and waits until the client has received the responses or has closed the
+/// stream.
 pub(crate) async fn finish(stream: &mut RequestStream) {
     stream.finish();
     let _ = tokio::time::timeout(LAST_RESPONSE_TIMEOUT, stream.stopped()).await;

@@ -1,5 +1,5 @@
-//! The parts that the handlers of requests work with. Each has its own state, and none knows the
-//! service.
+//! The components that request handlers work with. Each component has its own state, and none of
+//! them refers back to the service.
 
 use std::sync::Arc;
 
@@ -26,13 +26,13 @@ pub(crate) struct Service {
     pub(crate) member: Arc<MemberContext>,
     pub(crate) ca: Arc<Ca>,
     pub(crate) memory: Memory,
-    /// The part of the memory that is for the clients of both ports.
+    /// The memory that the clients of both ports share.
     pub(crate) pool: Arc<MemoryPool>,
     /// Set if members can join without a token.
     pub(crate) peers: Option<Peers>,
-    /// The size of the requests in progress.
+    /// Limits the total size of the requests in progress.
     pub(crate) requests: RequestQueue,
-    /// The same for lease renewals, which must find room while other requests wait.
+    /// A separate queue for lease renewals, which must get through even while other requests wait.
     pub(crate) renewals: RequestQueue,
     /// The writes that wait for a rollback or a large delete.
     pub(crate) blocked_writes: BlockedWrites,
@@ -47,8 +47,8 @@ pub(crate) struct Service {
 }
 
 impl Service {
-    /// The certificate authority for a request. Its changes are rejected if the sender has lost its
-    /// access by the time that they are applied.
+    /// Returns the certificate authority acting on behalf of `origin`. Its changes are rejected if
+    /// the sender has lost access by the time they are applied.
     pub(crate) fn ca_for(&self, origin: &RequestOrigin) -> Ca {
         Ca { origin: origin.for_log(self.member.me), ..Ca::clone(&self.ca) }
     }

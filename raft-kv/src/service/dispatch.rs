@@ -34,7 +34,7 @@ use crate::service::handlers::{
 use crate::service::start::gate::wait_for_voters;
 
 impl Service {
-    /// Serves a request for a caller: from its turn to its line in the audit log.
+    /// Serves a request on behalf of a caller, from queueing it to writing its audit line.
     pub(crate) async fn call_as(
         &self,
         origin: &RequestOrigin,
@@ -42,7 +42,7 @@ impl Service {
         mut timeout: Duration,
     ) -> ServiceResult {
         let reason = take_reason(&mut call);
-        // This comes first, because the checks of the request report a missing ID as an error.
+        // Do this first, because validation would reject a missing ID.
         choose_lease_id(&mut call);
 
         // The time in the queue is taken off the timeout.
@@ -99,7 +99,7 @@ impl Service {
         }
     }
 
-    /// The queue in which a request waits for its turn, and the bytes that it takes there.
+    /// Returns the queue in which a request waits, and the size that it is charged there.
     fn queue_for(&self, call: &Request) -> (&RequestQueue, usize) {
         match call {
             Request::LeaseKeepAlive(_) => (&self.renewals, 0),
@@ -131,9 +131,9 @@ impl Service {
         Ok(())
     }
 
-    /// Serves a [`Request::Range`] for a caller that can stream it, with the keys in the form `K`.
-    /// The caller's permissions are checked on the view that serves it, and the audit log has no
-    /// line for it.
+    /// Serves a [`Request::Range`] for a caller that can stream it, collecting the keys in a `K`.
+    /// The caller's permissions are checked against the view that serves the read. Reads are not
+    /// audited.
     pub(crate) async fn range_as<K: KeyCollector>(
         &self,
         origin: &RequestOrigin,
@@ -156,8 +156,9 @@ impl Service {
 
     /// Serves a request that was admitted.
     ///
-    /// A future is as large as its largest branch, and is moved with each request. So the
-    /// frequent requests have a short cut, and only the others pay for that of [`Self::dispatch`].
+    /// A future is as large as its largest branch, and is moved for each request. The most frequent
+    /// requests therefore take a shortcut, so that only the others pay for the large future of
+    /// [`Self::dispatch`].
     async fn serve(
         &self,
         origin: &RequestOrigin,
@@ -177,8 +178,8 @@ impl Service {
         }
     }
 
-    /// The handler of each request. The table is complete, although [`Self::serve`] takes some
-    /// short cuts.
+    /// Calls the handler for a request. This table is complete, even though [`Self::serve`] handles
+    /// some requests directly.
     async fn dispatch(
         &self,
         origin: &RequestOrigin,
@@ -291,7 +292,8 @@ impl Service {
         info::info(&self.member, scrub, self.memory).await
     }
 
-    /// The alerts that the leader has only in memory. They need the permission of the stored ones.
+    /// Returns the alerts that the leader keeps only in memory. Reading them requires the same
+    /// permission as reading the stored alerts.
     async fn unstored_alerts(&self, origin: &RequestOrigin) -> ServiceResult {
         let stored = KeyFamily::Alert.keys();
         self.member
@@ -368,7 +370,8 @@ impl Service {
                 )
             };
 
-            // A short read is done at once. A long one waits for a thread that may block.
+            // A short read runs immediately on this thread. A long read is moved to a thread that
+            // may block.
             let runtime = &self.member.runtime;
             async move {
                 match runtime.read_briefly(MAX_BRIEF_READ_KEYS, &read)? {
@@ -433,13 +436,13 @@ impl Service {
         let logged = Origin { idempotency_key, annotation, ..origin.for_log(self.member.me) };
         logged.validate()?;
 
-        // A command with a key may be a repeat, which must get the stored response. So its quota is
-        // checked only when it is applied.
+        // A command with an idempotency key may be a retry, which must receive the stored response.
+        // Its quota is therefore checked only when it is applied.
         if idempotency_key.is_none() {
             timeout = quota::check_space(&self.member, origin.node, &command, timeout).await?;
         }
 
-        // The cost of some commands depends on the keys that they meet. It is checked first.
+        // Some commands have a cost that depends on the stored keys, and must be checked first.
         let loaded = self.costly_writes.loaded_bytes(origin, &command, timeout).await?;
         let is_costly =
             loaded > SMALL_RESPONSE_BYTES || raft_kv_store::read::depends_on_keys(&command);
@@ -475,7 +478,7 @@ impl Service {
     }
 }
 
-/// Takes the reason out of a command. It goes into the log together with the author.
+/// Removes the reason from a command, so that it can be logged together with the author.
 fn take_reason(call: &mut Request) -> Option<Arc<Annotation>> {
     match call {
         Request::Command { reason, .. } if !reason.is_empty() => {
@@ -485,8 +488,8 @@ fn take_reason(call: &mut Request) -> Option<Arc<Annotation>> {
     }
 }
 
-/// Gives a new lease a random, positive ID if its client has chosen none. The state machine can't
-/// do that, because it must be deterministic.
+/// Gives a new lease a random, positive ID if its client has not chosen one. The state machine
+/// cannot do this, because it must be deterministic.
 fn choose_lease_id(call: &mut Request) {
     let Request::Command { command, .. } = call else { return };
     if let Command::LeaseGrant { id, .. } | Command::SessionLeaseGrant { id, .. } = command

@@ -1,8 +1,9 @@
 //! Keeps a process from exiting while the state of a dropped member is still being closed.
 //!
-//! The thread that drops the last reference closes the state. That can be one that nothing joins,
-//! such as a controller's. If the process exits in the meantime, the C++ runtime destroys RocksDB's
-//! globals under that thread, and the process ends with a segmentation fault.
+//! The state is closed by whichever thread drops the last reference to it. That can be a thread
+//! that nothing joins, such as a controller's. If the process exits in the meantime, the C++
+//! runtime destroys RocksDB's globals while that thread is using them, and the process crashes with
+//! a segmentation fault.
 
 use std::fs::File;
 use std::sync::{Arc, Weak};
@@ -10,7 +11,8 @@ use std::time::{Duration, Instant};
 
 use tokio::runtime::Handle;
 
-/// The longest wait. A program can keep the state open for ever, for example with a watch.
+/// The maximum wait. It is bounded because a program can keep the state open indefinitely, for
+/// example with a watch.
 const MAX_WAIT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -34,8 +36,8 @@ impl Drop for ExitGuard {
             return;
         }
 
-        // A runtime joins its blocking threads, but drops the work that they have not begun. So the
-        // wait is in a destructor, which runs in both cases.
+        // A runtime joins its blocking threads, but drops any work that they have not started. The
+        // wait is therefore placed in a destructor, which runs in either case.
         let wait = WaitOnDrop(self.lock.clone());
         self.runtime.spawn_blocking(move || drop(wait));
     }

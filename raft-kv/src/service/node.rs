@@ -33,8 +33,10 @@ const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a clean shutdown then waits for readers and flushes of the state.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A running member. Dropping it without [`shutdown`](Self::shutdown) has the effect of a crash: no
-/// data is lost, but the other members notice it only by a timeout.
+/// A running member, as returned by [`start`](Self::start).
+///
+/// Dropping it without calling [`shutdown`](Self::shutdown) has the same effect as a crash. No data
+/// is lost, but the other members notice only after a timeout.
 pub struct Node {
     pub(super) tasks: BackgroundTasks,
     pub(super) service: Arc<Service>,
@@ -43,7 +45,7 @@ pub struct Node {
     pub(super) served: RequestsInProgress,
     pub(super) dir: DataDir,
     pub(super) client_listener: Mutex<Option<TcpListener>>,
-    /// The last field, so that the others have released the state when it is dropped.
+    /// This field is dropped last, after the other fields have released the state.
     pub(super) _exit_guard: ExitGuard,
 }
 
@@ -53,29 +55,31 @@ impl Node {
         &self.service
     }
 
-    /// This member's id.
+    /// This member's ID.
     pub fn id(&self) -> NodeId {
         self.service.member.me
     }
 
-    /// The cluster's id.
+    /// The cluster's ID.
     pub fn cluster(&self) -> ClusterId {
         self.service.member.cluster
     }
 
-    /// The address for other members and clients that this member was started with. The cluster's
-    /// record of it can be changed with [`update_member`](crate::Client::update_member).
+    /// The address that this member advertised to other members and clients when it started. To
+    /// change the cluster's record of this address, use
+    /// [`update_member`](crate::Client::update_member).
     pub fn addr(&self) -> &str {
         &self.service.member.addr
     }
 
-    /// The URL of this member's etcd API, `https://host:port`; empty if it has none.
+    /// The URL of this member's etcd API in the form `https://host:port`, or an empty string if it
+    /// has none.
     pub fn client_url(&self) -> &str {
         &self.service.member.client_url
     }
 
-    /// The socket for the etcd API, bound before the node started. The first call returns it, later
-    /// calls return `None`. `ClientListener` of the crate `raft-kv-server` serves the API on it.
+    /// Takes the socket for the etcd API, which was bound when the member started. Later calls
+    /// return `None`.
     #[cfg(any(test, feature = "serving"))]
     pub fn client_listener(&self) -> Option<TcpListener> {
         self.client_listener.lock().take()
@@ -97,29 +101,34 @@ impl Node {
         self.dir.path()
     }
 
-    /// Role, term and leader, as they change. A manager starts its leader's duties when this
-    /// reports that it leads and is ready. The term serves as a fencing token: each later leader
-    /// has a higher one.
+    /// Returns a channel that reports this member's role, its term and the current leader whenever
+    /// they change. A manager should take up the leader's duties when the member is both the leader
+    /// and ready. The term can serve as a fencing token, because each later leader has a higher
+    /// term.
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.service.member.runtime.leadership()
     }
 
-    /// Syncs, bytes and write batches of the Raft log since the start, for benchmarks.
+    /// The numbers of syncs, bytes and batches that the Raft log has written since the member
+    /// started.
     pub fn log_stats(&self) -> log::LogStats {
         self.service.member.runtime.log_stats()
     }
 
-    /// Waits until the node has stopped without a shutdown: its disk failed, it was removed, or
-    /// [its cluster no longer exists](Self::leave_lost_cluster).
+    /// Waits until the member has stopped unexpectedly, and returns the reason. This happens if its
+    /// disk fails, if it is removed from the cluster, or if [its cluster no longer
+    /// exists](Self::leave_lost_cluster).
     pub async fn stopped(&self) -> Error {
         let mut ended = self.service.member.runtime.ended();
         let error = ended.wait_for(Option::is_some).await.ok().and_then(|error| error.clone());
+
         if let Some(damage) = damage::find_damage(&self.service.member).await {
             damage::record_damage(self.dir.path(), &damage);
             // RocksDB does not report the details of background errors, so report the damage that
             // was found.
             return Error::Stopped(damage.to_string());
         }
+
         error.unwrap_or(Error::Stopped("the node has ended".into()))
     }
 
@@ -128,8 +137,8 @@ impl Node {
         *self.service.scrub_status.lock()
     }
 
-    /// Whether it has stopped because of damage on its disk. The next [`open`](Self::open) then
-    /// gets the data from the other members.
+    /// Whether the member has stopped because its data is damaged. If so, the next start fetches
+    /// the data from the other members.
     pub fn is_damaged(&self) -> bool {
         let member = &self.service.member;
         member.runtime.has_found_damage()
@@ -137,48 +146,57 @@ impl Node {
             || damage::recorded_damage(self.dir.path()).is_some()
     }
 
-    /// Ends a member that has [stopped](Self::stopped) because its cluster no longer exists, before
-    /// it got any data. Its directory is emptied, so that [`start`](Self::start) lets it join
-    /// again. Returns false if it has stopped for another reason.
+    /// Cleans up after a new member that has [stopped](Self::stopped) because its cluster
+    /// disappeared before the member received any data. The data directory is emptied, so that
+    /// [`start`](Self::start) can join again. Returns `false` if the member stopped for another
+    /// reason.
     ///
     /// # Errors
-    /// [`DataDirError`]: the directory can't be emptied.
+    /// Fails if the data directory cannot be emptied.
     pub async fn leave_lost_cluster(self) -> Result<bool, DataDirError> {
         if !self.service.member.has_lost_cluster.load(Ordering::Acquire) {
             return Ok(false);
         }
+
         let path = self.data_dir().to_path_buf();
         let _ = self.shutdown().await;
+
         let dir = DataDir::open(&path)?;
         let state = StateDb::open(&dir.join("state"), Tuning::default().memory.state_options())?;
-        // Data may have arrived just before the end. Then it must be kept.
+
+        // Data may have arrived just before the member stopped, and must then be kept.
         let has_data = state.view(raft_kv_store::read::holds_state)?;
         drop(state);
         if !has_data {
             dir.clear()?;
         }
+
         Ok(true)
     }
 
-    /// Shuts down cleanly: transfers leadership, answers waiting requests, flushes the state and
-    /// closes all connections.
+    /// Shuts the member down cleanly. It transfers the leadership, responds to waiting requests,
+    /// flushes its state, and closes all connections.
     ///
-    /// The data directory is free afterwards, even if clients of this member still exist. An open
-    /// watch, stream or snapshot keeps it in use; the shutdown waits up to two seconds for them.
+    /// Afterwards, the data directory is unlocked, even if clients of this member still exist.
+    /// However, an open watch, stream or snapshot keeps the directory in use, and the shutdown
+    /// waits at most two seconds for those to be dropped.
     ///
     /// # Errors
-    /// [`Error::Stopped`] if the node had failed before.
+    /// Returns [`Error::Stopped`] if the member had already failed.
     pub async fn shutdown(mut self) -> Result<(), Error> {
         let stopped = self.service.member.runtime.stop().await;
+
         // Clients that have not received their response by then get a connection error.
         wait_for(DRAIN_TIMEOUT, || self.served.is_idle()).await;
         self.endpoint.close().await;
         self.tasks.stop().await;
+
         // The socket stays open for a short time. Reject all connections on it and release the
         // state.
         self.service.member.trust.set_standing(|_| NodeStanding::Unavailable);
         self.service.member.trust.set_predecessors(|_| false);
         self.service.member.trust.set_records(|_| None);
+
         let lock = Arc::downgrade(&self.dir.lock());
         drop(self);
         wait_for(CLOSE_TIMEOUT, || lock.strong_count() == 0).await;
@@ -198,7 +216,7 @@ async fn wait_for(timeout: Duration, done: impl Fn() -> bool) {
 
 impl Drop for Node {
     fn drop(&mut self) {
-        // Before the failure, so that no task reacts to it.
+        // Stop the tasks first, so that none of them reacts to the failure.
         self.tasks.abort();
         // After a shutdown this has no effect.
         self.service.member.runtime.fail(Error::NotDone(NotDone::ShuttingDown));
@@ -214,19 +232,20 @@ impl std::fmt::Debug for Node {
     }
 }
 
-/// The name and the addresses that the member in `data_dir` remembers.
+/// Returns the name and the addresses that are stored in a member's data directory. The member may
+/// be running.
 ///
 /// # Errors
-/// [`DataDirError`]: the directory holds no member or can't be read.
+/// Fails if the directory contains no member, or cannot be read.
 pub fn stored_config(data_dir: &Path) -> Result<NodeConfig, DataDirError> {
     read_config_from(data_dir)
 }
 
-/// The credentials of a member on this machine, and the address at which processes on this machine
-/// reach it, from its data directory.
+/// Reads a member's credentials from its data directory. Also returns the address at which other
+/// processes on this machine can reach the member.
 ///
 /// # Errors
-/// [`DataDirError`]: the directory holds no member or can't be read.
+/// Fails if the directory contains no member, or cannot be read.
 pub fn credentials_of(data_dir: &Path) -> Result<(Credentials, String), DataDirError> {
     credentials_unlocked(data_dir, None)
 }
@@ -234,7 +253,7 @@ pub fn credentials_of(data_dir: &Path) -> Result<(Credentials, String), DataDirE
 /// Like [`credentials_of`], for a member whose disk may be locked.
 ///
 /// # Errors
-/// Those of [`credentials_of`], and [`DataDirError::Locked`] without the correct unlock key.
+/// The same as for [`credentials_of`], and [`DataDirError::Locked`] without the correct unlock key.
 pub fn credentials_unlocked(
     data_dir: &Path,
     unlock: Option<&UnlockKey>,

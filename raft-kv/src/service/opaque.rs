@@ -1,14 +1,14 @@
-//! A shared value whose fields the compiler does not look at.
+//! A shared value whose fields are hidden from the compiler's analysis of auto traits.
 
 use std::borrow::Borrow;
 use std::ops::Deref;
 use std::sync::Arc;
 
-/// Like `Arc<T>`, but `Send` and `Sync` by declaration.
+/// Like `Arc<T>`, but declared to be `Send` and `Sync` rather than inferred.
 ///
-/// For each future that holds a client, the compiler otherwise proves both again for all parts of a
-/// member. That takes most of a second for each method of a gRPC service, also in the programs of
-/// users.
+/// Otherwise, the compiler proves both traits for every part of a member, and repeats that proof
+/// for each future that holds a client. This takes most of a second for each method of a gRPC
+/// service, including in users' programs.
 pub(crate) struct Opaque<T>(Arc<dyn Borrow<T> + Send + Sync>);
 
 impl<T: Send + Sync + 'static> Opaque<T> {

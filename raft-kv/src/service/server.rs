@@ -1,5 +1,5 @@
-//! Serves connections of other members, clients and joining nodes over QUIC. Each connection and
-//! each request has its own task, so none can block the Raft loop.
+//! Serves QUIC connections from other members, clients and joining nodes. Each connection and each
+//! request has its own task, so none of them can block the Raft loop.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -74,6 +74,7 @@ async fn serve_request(service: Arc<Service>, mut stream: RequestStream, served:
 
     // Keeps the connection of a rejoining member open until it has the response.
     let mut rejoining = None;
+
     // A shutdown does not wait for a stream, because the stream can last forever.
     let answered = match call {
         Ok(Request::Watch { request, with_authors }) => {
@@ -92,8 +93,8 @@ async fn serve_request(service: Arc<Service>, mut stream: RequestStream, served:
             drop(served);
             return backup::serve(&service, stream, key_created).await;
         }
-        // A rejoining member proves its old ID by its certificate. Other requests are checked by
-        // name.
+        // A rejoining member proves its old ID with its certificate, so this request needs the
+        // connection.
         Ok(ref call @ Request::Rejoin { ref request, ref name, ref addr, ref client_url }) => {
             let requested = RequestedMember {
                 name: name.clone(),
@@ -119,7 +120,7 @@ async fn serve_request(service: Arc<Service>, mut stream: RequestStream, served:
     send_response(&mut stream, answered).await;
 }
 
-/// Reads the request of a stream. Returns `None` if the stream ends without one.
+/// Reads the request from a stream. Returns `None` if the stream is closed without one.
 async fn receive_request(
     service: &Service,
     stream: &mut RequestStream,
@@ -134,10 +135,12 @@ async fn receive_request(
         match &call {
             Request::ReadTxn(txn) | Request::Command { command: Command::Txn(txn), .. } => {
                 raft_kv_store::validate_txn_within(txn, crate::limits::MAX_TXN_OPS)?;
-                // Decoded operations take much more memory than encoded ones. With the upper bound,
-                // the largest transaction still fits into one caller's share.
-                let most = service.pool.sizes.requests / MAX_ITEM_PARTS;
-                stream.charge(frame_bytes + (count_parts(txn) * REQUEST_ITEM_BYTES).min(most))?;
+                // Decoded operations take much more memory than encoded operations. The charge is
+                // capped, so that the largest transaction still fits into one caller's share.
+                let max_charge = service.pool.sizes.requests / MAX_ITEM_PARTS;
+                stream.charge(
+                    frame_bytes + (count_parts(txn) * REQUEST_ITEM_BYTES).min(max_charge),
+                )?;
             }
             Request::Watch { .. } | Request::Trust(CaRequest::Watch) | Request::Backup { .. } => {
                 stream.keep_open()?;
@@ -161,28 +164,29 @@ async fn respond(
     call: Request,
 ) -> Result<(), Error> {
     let is_read = call.policy().effect == Effect::Read;
-    let again = is_read.then(|| call.clone());
+    let repeatable_call = is_read.then(|| call.clone());
     let reservation = (!is_read).then(Arc::default);
+
     let frame =
         encode_response(stream, carry_out(service, stream, call, reservation.clone()).await);
 
     // A write cannot be repeated, so its response keeps `reservation` while it waits for memory.
     let bytes = frame.len();
-    let Some(call) = again.filter(|_| bytes > UNCOUNTED_RESPONSE_BYTES) else {
+    let Some(call) = repeatable_call.filter(|_| bytes > UNCOUNTED_RESPONSE_BYTES) else {
         return stream.send_last(frame).await;
     };
     if let Some(turn) = stream.try_reserve(bytes) {
         return stream.send_reserved(frame, turn).await;
     }
 
-    // A read holds nothing while it waits, and is then executed again.
+    // A read can be repeated, so it releases its response while it waits, and then runs again.
     drop(frame);
     let turn = stream.reserve(bytes).await;
     let frame = encode_response(stream, Box::pin(carry_out(service, stream, call, None)).await);
     stream.send_reserved(frame, turn).await
 }
 
-/// Serves a request with a single response, as for a client in this process.
+/// Serves a request that has a single response, in the same way as for a client in this process.
 async fn carry_out(
     service: &Service,
     stream: &RequestStream,
@@ -197,7 +201,7 @@ async fn carry_out(
     let timeout = service.member.runtime.request_timeout();
     let repeat = matches!(origin.caller, Caller::User { .. }).then(|| call.clone());
     match (service.call_as(&origin, call, timeout).await, repeat) {
-        // Users or roles have changed in the meantime. The certificate says which user it is now.
+        // Users or roles have changed in the meantime, so look up the certificate's user again.
         (Err(Error::Rejected(Rejection::Auth(AuthRejection::OldRevision))), Some(call)) => {
             Box::pin(service.call_as(&current_origin()?, call, timeout)).await
         }
@@ -240,7 +244,7 @@ async fn serve_watch(
     let mut reserved = None;
 
     loop {
-        // A change of users or roles may have taken the permission, or deleted the user that the
+        // A change to users or roles may have revoked the permission, or deleted the user that the
         // certificate was issued for.
         let may_watch = || service.access.may_watch(&caller(service, &stream)?, &range);
         let batch = tokio::select! {
@@ -323,7 +327,8 @@ pub(crate) async fn serve_enrollment(
     from: SocketAddr,
     call: Request,
 ) -> ServiceResult {
-    // No proof is valid for this session, so whatever needs one is refused.
+    // Use a random session ID, for which no proof is valid, so that any request that needs a proof
+    // is refused.
     let session = TlsSessionId(rand::random());
     let mut joiner = Joiner::default();
     let served =
@@ -335,16 +340,16 @@ fn stranger(from: SocketAddr) -> RequestOrigin {
     RequestOrigin { caller: Caller::Anonymous, from: Some(from), ..RequestOrigin::default() }
 }
 
-/// What a node has said or proven on its connection.
+/// What a joining node has claimed or proved on its connection.
 #[derive(Default)]
 struct Joiner {
-    /// It belongs to the list of members that form the cluster.
+    /// The node is in the list of members that bootstrap the cluster.
     is_listed: bool,
-    /// It has no token, and its proof as a peer is valid.
+    /// The node has no token, and has presented a valid proof as a peer.
     is_peer: bool,
 }
 
-/// Handles a request of a node without a certificate of the cluster.
+/// Handles a request from a node that has no certificate from this cluster.
 async fn serve_join_request(
     service: &Arc<Service>,
     port: Port,
@@ -353,12 +358,14 @@ async fn serve_join_request(
     Joiner { is_listed, is_peer }: &mut Joiner,
     call: Request,
 ) -> ServiceResult {
-    // With a join token or with --no-create, a node says nothing about a list.
+    // A node that uses a join token or `--no-create` does not say whether it is listed, so also
+    // check its address.
     *is_listed |=
         matches!(&call, Request::Join(join) if service.member.listed.contains(&join.addr));
     if matches!(call, Request::Join(_) | Request::Enroll(_)) && !*is_listed {
-        // Only members of the list count as voters of a new cluster. The node does not know the
-        // election timeout, and must learn the reason before it gives up.
+        // Only listed members count as voters of a new cluster. Use the default timeout, because
+        // the node does not know the election timeout, and must learn the reason before it gives
+        // up.
         wait_for_voters(&service.member, DEFAULT_REQUEST_TIMEOUT).await?;
     }
 
@@ -378,7 +385,8 @@ async fn serve_join_request(
             } else {
                 prove_to_peer(&service.ca, service.peers.as_ref(), from, *session, proof).await?
             };
-            // Only a proof that was accepted gets here.
+
+            // This point is reached only if the proof was accepted.
             *is_peer = !has_token;
             *is_listed = new_member.is_some();
             Ok((service.member.current_header()?, response))

@@ -464,7 +464,7 @@ async fn damaged_archives_are_detected_and_not_continued() {
     // Earlier files can still be used, but the damaged one may have had a revocation.
     let to = RestoreTo::Revision(files[0].1);
     let refused = restored(dir.path(), "before", &folder, to, None).await.unwrap_err().to_string();
-    assert!(refused.contains("--undo-revocations"), "{refused}");
+    assert!(refused.contains("RestorePlan::undo_revocations"), "{refused}");
     let anyway = RestorePlan::default().to(to).undo_revocations(true);
     assert_eq!(
         restore_backup(config(dir.path(), "before"), &folder, &anyway).await.unwrap().from,

@@ -257,7 +257,7 @@ async fn damaged_backups_are_rejected_and_existing_data_is_kept() {
     let mode = std::os::unix::fs::PermissionsExt::mode(&fs::metadata(&file).unwrap().permissions());
     assert_eq!(mode & 0o777, 0o600);
     let there = client.backup(&file, None, false).await.unwrap_err().to_string();
-    assert!(there.contains("--force"), "{there}");
+    assert!(there.contains("`force`"), "{there}");
     client.backup(&file, None, true).await.unwrap();
     let whole = fs::read(&file).unwrap();
     let bent = dir.path().join("bent");

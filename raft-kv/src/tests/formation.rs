@@ -164,7 +164,7 @@ fn a_member_listens_for_its_cluster_before_it_creates_one() {
 async fn no_create_forbids_a_cluster_also_to_the_others() {
     let dir = tempfile::tempdir().unwrap();
     let alone = Node::start(config(dir.path(), "alone").no_create(true)).await.unwrap_err();
-    assert!(alone.to_string().contains("--no-create"), "{alone}");
+    assert!(alone.to_string().contains("Config::no_create"), "{alone}");
     for forbidding in [0, 1] {
         let mut configs = configs(&dir.path().join(forbidding.to_string()), &["a", "b"]);
         configs[forbidding].no_create = true;

@@ -20,7 +20,7 @@ async fn a_removed_member_stops_with_a_reason() {
     // Without force, only a voter that does not respond is removed.
     for node in &nodes {
         let refused = node.client().remove_member(gone.id(), false).await.unwrap_err().to_string();
-        assert!(refused.contains("--force"), "{refused}");
+        assert!(refused.contains("`force`"), "{refused}");
     }
     let (_, members) = nodes[1].client().remove_member(gone.id(), true).await.unwrap();
     assert_eq!(members.len(), 2);

@@ -408,7 +408,7 @@ async fn removed_member_is_rejected_by_all_others() {
         dial(&nodes[1], &out, ConnectionPurpose::Client).await.unwrap(),
     ];
     assert_rejected(own.remove_node(id).await, "`raft-kv member rm`");
-    assert_rejected(own.remove_member(id, false).await, "--force");
+    assert_rejected(own.remove_member(id, false).await, "`force`");
     own.remove_member(id, true).await.unwrap();
     for stream in streams {
         assert_closes(&stream).await;

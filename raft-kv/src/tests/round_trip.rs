@@ -205,9 +205,9 @@ async fn restore(to: &Path, file: &Path, mut plan: RestorePlan) -> (RestoredClus
         };
         let is_early = plan.to != RestoreTo::End;
         let option = match () {
-            () if why.contains("--undo-revocations") && is_early => &mut plan.undo_revocations,
-            () if why.contains("--new-secrets") && is_early => &mut plan.new_secrets,
-            () if why.contains("--allow-loss") && plan.key.is_none() => &mut plan.allow_loss,
+            () if why.contains("undo_revocations") && is_early => &mut plan.undo_revocations,
+            () if why.contains("new_secrets") && is_early => &mut plan.new_secrets,
+            () if why.contains("allow_loss") && plan.key.is_none() => &mut plan.allow_loss,
             () => panic!("{why}"),
         };
         assert!(!std::mem::replace(option, true), "{why}");

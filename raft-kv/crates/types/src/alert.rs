@@ -20,23 +20,24 @@ pub enum AlertKind {
     DiskLow,
     /// A member does not respond to the leader.
     MemberDown,
-    /// A CA rotation can't complete.
+    /// A CA rotation cannot complete.
     CaRotationBlocked,
     /// The keys and values have nearly reached the quota.
     QuotaNearlyReached,
-    /// A background task of a member fails again and again, or makes no progress.
+    /// A member's background task fails repeatedly, or makes no progress.
     BackgroundTaskFailing,
-    /// Rollback points keep nearly as much as their limit allows.
+    /// The data that rollback points preserve has nearly reached its limit.
     PointsNearLimit,
-    /// A member has other keys than the others at the same revision.
+    /// A member's keys differ from the other members' keys at the same revision.
     DataDiffers,
-    /// A controller fails again and again for an object.
+    /// A controller fails repeatedly for the same object.
     ControllerFailing,
-    /// The tasks of a slot fail again and again.
+    /// The tasks in one slot fail repeatedly.
     CrashLoop,
-    /// Most workers are unreachable, so that none of them becomes down.
+    /// Most workers are unreachable. This suggests a network failure, so none of them is marked as
+    /// down.
     WorkersUnreachable,
-    /// Objects violate an index that is newer than they are.
+    /// Existing objects violate an index that was added later.
     IndexConflict,
     /// The root was replaced after the last backup.
     BackupOutdated,
@@ -80,7 +81,7 @@ impl AlertKind {
         Self::BackupOverdue,
     ];
 
-    /// The name on command lines.
+    /// The name of this kind in commands and their output, such as `node-down`.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::NoCapacity => "no-capacity",
@@ -106,14 +107,14 @@ impl AlertKind {
     }
 }
 
-/// An alert.
+/// A problem that an operator should know about.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Alert {
     /// The kind of problem.
     pub kind: AlertKind,
     /// The affected service, node or member.
     pub subject: String,
-    /// The latest message, for people.
+    /// The most recent human-readable description of the problem.
     pub text: String,
     /// When the alert was first raised since it was last resolved.
     pub first: SystemTime,

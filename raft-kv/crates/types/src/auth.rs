@@ -28,11 +28,12 @@ pub enum Caller {
     },
     /// An external client with an administrator's certificate. Permissions are not checked.
     Administrator,
-    /// Like [`Anonymous`](Self::Anonymous), but while authentication is disabled, it may also
-    /// change tasks and state.
+    /// Like [`Anonymous`](Self::Anonymous), except that it may also change tasks and state while
+    /// authentication is disabled.
     Orchestrator,
-    /// A client with etcd's rights that named no user. While authentication is disabled, it may do
-    /// everything. Unlike an administrator, it is checked again when its command is applied.
+    /// A client that has the same rights as in etcd, and that named no user. While authentication
+    /// is disabled, it may do everything. Unlike an administrator, it is checked again when its
+    /// command is applied.
     EtcdClient,
 }
 wire_enum!(Caller {
@@ -46,7 +47,7 @@ wire_enum!(Caller {
 });
 
 impl Caller {
-    /// Whether the caller has all permissions, whatever users and roles there are.
+    /// Whether the caller has all permissions, regardless of users and roles.
     pub fn is_unrestricted(&self) -> bool {
         matches!(self, Self::Internal | Self::Administrator)
     }
@@ -103,7 +104,7 @@ pub enum AuthChange {
     UserPassword {
         /// The user's name.
         name: String,
-        /// See `UserAdd`.
+        /// The bcrypt hash of the new password, or `None` to remove the password.
         password: Option<PasswordHash>,
     },
     /// Grants a role to a user.
@@ -212,8 +213,8 @@ pub enum AlarmKind {
     NoSpace,
     /// The member's state differs from that of other members.
     Corrupt,
-    /// The member's disk is nearly full. Activated and deactivated automatically. Writes that need
-    /// space are rejected while the member votes.
+    /// The member's disk is nearly full. This alarm is activated and deactivated automatically. If
+    /// the member is a voter, writes that need space are rejected.
     DiskLow,
 }
 wire_enum!(AlarmKind { 1 => NoSpace, 2 => Corrupt, 3 => DiskLow });

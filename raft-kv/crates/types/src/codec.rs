@@ -12,7 +12,7 @@ use bytes::{Buf, Bytes, BytesMut};
 /// level.
 pub const MAX_DEPTH: u32 = 32;
 
-/// The number of items for which a list gets memory before they are decoded.
+/// The maximum number of list items for which memory is allocated before they have been decoded.
 const USUAL_ITEMS: usize = 16;
 
 /// The bytes do not match the format.
@@ -161,6 +161,7 @@ impl Reader {
         if self.depth >= MAX_DEPTH {
             return malformed("nested too deep");
         }
+
         self.depth += 1;
         let value = inner(self);
         self.depth -= 1;
@@ -254,6 +255,7 @@ impl<T: Wire> Wire for Vec<T> {
         if len > input.remaining() {
             return malformed("a list is longer than its bytes");
         }
+
         input.nested(|input| {
             // A long list grows while it is decoded: an item may be much larger in memory than in
             // the input.
@@ -326,8 +328,9 @@ impl Wire for () {
     }
 }
 
-/// Implements [`Wire`] for a struct by encoding the fields in the given order. `as` names the form
-/// of a time; see `types::time`. `+ Default` also implements `Default`, with times in 1970.
+/// Implements [`Wire`] for a struct by encoding its fields in the given order. For a field that
+/// holds a time, `as` selects one of the encodings in `types::time`. Adding `+ Default` also
+/// implements `Default`, with all times set to the Unix epoch.
 #[macro_export]
 macro_rules! wire_struct {
     ($name:ident + Default { $($field:ident $(as $form:ident)?),* $(,)? }) => {
@@ -358,11 +361,13 @@ macro_rules! wire_struct {
     };
 }
 
-/// Like [`wire_struct`], for a report that other builds read. It begins with its length, so it can
-/// grow: an older build skips the fields that it does not know. Fields that are added after a
-/// release go behind a `;`. They have their default if an older build has sent the report.
+/// Like [`wire_struct`], but for a report that other versions must be able to read. The encoding
+/// begins with its length, so an older version can skip the fields that it does not know. List
+/// fields that are added after a release behind a `;`. They take their default values if an older
+/// version has sent the report.
 ///
-/// Not for requests, commands or stored records: a member must never ignore a part of those.
+/// Do not use this macro for requests, commands or stored records, because a member must never
+/// ignore any part of them.
 #[macro_export]
 macro_rules! wire_report {
     ($name:ident + Default { $($field:ident $(as $form:ident)?),* $(,)? $(; $($added:ident),* $(,)?)? }) => {

@@ -1,8 +1,8 @@
 //! Crash points: named places where the process kills itself if an environment variable says so.
 //!
 //! Tests use them to check that the next start recovers from a `kill -9` at that place. They are
-//! only compiled with the feature `test-hooks`; otherwise `crash_point!(…)` does nothing. An
-//! optimized program ignores the variable, also with that feature.
+//! compiled only with the feature `test-hooks`; otherwise, `crash_point!(…)` does nothing. An
+//! optimized build ignores the variable even if it has that feature.
 
 #[cfg(any(test, feature = "test-hooks"))]
 use std::sync::OnceLock;
@@ -50,9 +50,11 @@ fn asked() -> Option<&'static (Point, AtomicU32)> {
     let read = || {
         let asked = crate::mutation::test_variable(VARIABLE)?;
         let (name, passes) = asked.split_once(':').unwrap_or((&asked, "0"));
+
         let known = Point::ALL.iter().find(|(known, _)| *known == name);
         let (_, point) =
             known.unwrap_or_else(|| panic!("{VARIABLE} names no crash point: {name:?}"));
+
         let passes =
             passes.parse().unwrap_or_else(|_| panic!("{VARIABLE} counts no passes: {passes:?}"));
         Some((*point, AtomicU32::new(passes)))

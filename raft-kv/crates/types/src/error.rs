@@ -36,8 +36,8 @@ wire_enum!(Error {
 });
 
 impl Error {
-    /// Stands in for an encoded error whose reason only a newer build knows. The first byte still
-    /// tells whether the request can have changed something.
+    /// Returns a substitute for an encoded error whose reason only a newer version can decode. The
+    /// first byte still shows whether the request may have changed anything.
     pub fn of_newer_build(encoded: &[u8]) -> Self {
         let why = || "the member has given a reason that only a newer client can show".to_owned();
         match encoded {
@@ -126,8 +126,8 @@ pub enum NotDone {
         "this member has paused because its disk is full; free some space on it, or use another member"
     )]
     DiskFull,
-    /// The client already has its share of something that is limited, such as watches. The share is
-    /// smaller if many clients use the same.
+    /// The client has used up its share of a limited resource, such as watches. The share is
+    /// smaller when many clients use the same resource.
     #[error(
         "this client has used up its share of the {what}; close some of them, or try again later"
     )]
@@ -154,7 +154,7 @@ pub enum NotDone {
         /// The time until the next attempt is accepted, in whole seconds.
         retry_after: Duration,
     },
-    /// The member can't tell that its data is as new as its `max_lag` requires.
+    /// The member cannot confirm that its data is as recent as its `max_lag` requires.
     #[error(
         "this member may be more than {max_lag:?} behind the cluster; read from another member"
     )]
@@ -440,15 +440,15 @@ pub enum Rejection {
         /// Why, and what to do.
         why: String,
     },
-    /// No trusted connection came about, and no verified manager has said why. The certificate of
-    /// either side may be wrong, but anyone at the server's address can cause this error. A program
-    /// that runs for long tries again.
+    /// The TLS handshake failed, and no authenticated manager has given a reason. Either side's
+    /// certificate may be wrong, but anyone who controls the server's address can also cause this
+    /// error. A long-running program should therefore retry.
     #[error("certificate rejected: {why}")]
     HandshakeFailed {
         /// Why, and what to do.
         why: String,
     },
-    /// The node was removed from the cluster. No new certificate helps.
+    /// The node has been removed from the cluster, and cannot return with a new certificate.
     #[error(
         "certificate rejected: this node was removed from the cluster; it must join again, a \
          member with an empty data directory"
@@ -509,7 +509,7 @@ pub enum Rejection {
         /// Largest allowed response, in bytes.
         max: u64,
     },
-    /// A raw write below the reserved prefix of tasks and state.
+    /// The request writes directly to a key under the prefix that is reserved for tasks and state.
     #[error(
         "keys with the prefix \"_rk/\" are reserved for tasks and state; use the typed API \
         (raft_kv::orchestration) in a manager's process"
@@ -564,7 +564,7 @@ pub enum Rejection {
         /// The rule that forbids it, and what to do.
         why: String,
     },
-    /// A write by a leader that has been replaced.
+    /// The write comes from a leader that has since been replaced.
     #[error(
         "this write comes from the leader of term {term}, which was replaced in term {held}; stop \
          its tasks"
@@ -575,7 +575,7 @@ pub enum Rejection {
         /// Newest known term.
         held: u64,
     },
-    /// A write under a fence that its term has not acquired, or only before a restore or a
+    /// The write's term has not acquired its fence, or acquired it only before a restore or a
     /// recovery.
     #[error(
         "this term has not acquired the fence since the cluster was created, restored or \
@@ -720,7 +720,7 @@ wire_enum!(Rejection {
     63 => BlockedByJob,
 });
 
-/// What no two members can have in common.
+/// A field whose value must be unique among the members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MemberField {
     /// The address for other members.
@@ -961,8 +961,8 @@ impl From<AuthRejection> for Error {
 
 /// The disk of a node failed, or its data is damaged.
 ///
-/// The process must stop and nothing is retried: after a failed sync, the content of the disk is
-/// unknown.
+/// A member that encounters this error must stop instead of retrying, because the disk's contents
+/// are unknown after a failed sync.
 ///
 /// If the operating system reported the failure, its [`std::io::Error`] is the
 /// [source](std::error::Error::source) of this error. RocksDB reports its causes only as text.
@@ -1061,8 +1061,8 @@ impl StorageFailure {
             .any(|words| message.contains(words))
     }
 
-    /// Ends a read that has exceeded its limit. The view that set the limit recognizes that by
-    /// itself, so this error reaches no user.
+    /// Creates the error that aborts a read which has exceeded its limit. The view that set the
+    /// limit handles it, so it never reaches a user.
     pub fn read_abandoned() -> Self {
         Self::new("", "the read has exceeded its limit", "")
     }

@@ -1,18 +1,19 @@
-//! Durations, counted in buckets. Recording one takes two atomic additions and no lock, so it can
-//! be done for every request.
+//! A histogram of durations. Recording a duration takes two atomic additions and no lock, so it is
+//! cheap enough for every request.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-/// The number of buckets with an upper bound. One more has all longer durations.
+/// The number of buckets that have an upper bound. One additional bucket counts all longer
+/// durations.
 const BOUNDS: usize = 17;
-/// The upper bound of the first bucket in nanoseconds. Each of the following ones is twice as high,
-/// up to 8.192 seconds. These include the bounds of etcd's histograms for the disk.
+/// The upper bound of the first bucket, in nanoseconds. Each further bound is twice the previous
+/// one, up to 8.192 seconds. These bounds include the bounds of etcd's disk histograms.
 const FIRST_BOUND: u64 = 125_000;
 
-/// A histogram of durations. Clones record into the same one.
+/// A histogram of durations. Clones share the same counts.
 #[derive(Clone, Debug, Default)]
 pub struct Histogram(Arc<Counts>);
 
@@ -33,8 +34,8 @@ impl Histogram {
         self.0.sum.fetch_add(nanos, Relaxed);
     }
 
-    /// The upper bound of each bucket in seconds, and how many durations are in it but in none
-    /// before it. The last bound is infinite.
+    /// Returns each bucket's upper bound in seconds, together with its count. The counts are not
+    /// cumulative, and the last bound is infinite.
     pub fn buckets(&self) -> [(f64, u64); BOUNDS + 1] {
         std::array::from_fn(|at| {
             let bound = if at == BOUNDS { f64::INFINITY } else { (FIRST_BOUND << at) as f64 / 1e9 };

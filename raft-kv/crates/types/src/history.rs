@@ -19,16 +19,17 @@ pub enum AuthorKind {
     /// the member's certificate.
     #[default]
     Member,
-    /// A client with a certificate of the cluster.
+    /// A client whose certificate was issued by the cluster.
     Client,
-    /// A client with a certificate of the client CA.
+    /// A client whose certificate was issued by the separate client CA.
     ExternalClient,
     /// The leader deleted the keys of a lease that had expired.
     LeaseExpiry,
 }
 wire_enum!(AuthorKind { 1 => Member, 2 => Client, 3 => ExternalClient, 4 => LeaseExpiry });
 
-/// The author of a revision. Names are those at the time of the change.
+/// The author of a revision. The names are recorded when the change is made, so later renames do
+/// not affect them.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Author {
     /// How the author was identified.
@@ -37,19 +38,20 @@ pub struct Author {
     pub user: String,
     /// The name in the certificate; empty for an expired lease. Names are not unique.
     pub name: String,
-    /// The node that the certificate belongs to; `None` unless the cluster has issued it.
+    /// The node that the certificate belongs to; `None` unless the cluster issued the certificate.
     pub node: Option<NodeId>,
     /// The member that received the request.
     pub member: NodeId,
     /// The reason that the client gave; empty if it gave none.
     pub reason: String,
-    /// The person that a manager says it has acted for, if any. Nothing has verified this name.
+    /// The person on whose behalf a manager claims to have acted, if any. This name is not
+    /// verified.
     pub on_behalf_of: String,
 }
 wire_struct!(Author { kind, user, name, node, member, reason, on_behalf_of });
 
 impl Author {
-    /// Whether `identifier` is the name of the user or of the certificate, or the ID of the node.
+    /// Whether `identifier` matches the user's name, the certificate's name or the node's ID.
     pub fn is(&self, identifier: &str) -> bool {
         self.user == identifier
             || self.name == identifier
@@ -62,15 +64,17 @@ impl fmt::Display for Author {
         if !self.user.is_empty() {
             write!(f, "user {} on ", self.user)?;
         }
+
         match (self.kind, self.node) {
             (AuthorKind::LeaseExpiry, _) => f.write_str("an expired lease"),
             (AuthorKind::Member, _) => write!(f, "member {}", self.name),
-            // Clients can choose their names.
+            // Clients can choose their own names, so the ID is needed to tell them apart.
             (AuthorKind::Client, Some(node)) => write!(f, "client {} ({node})", self.name),
             (AuthorKind::Client | AuthorKind::ExternalClient, _) => {
                 write!(f, "client {}", self.name)
             }
         }?;
+
         if !self.on_behalf_of.is_empty() {
             write!(f, ", on behalf of {:?}", self.on_behalf_of)?;
         }
@@ -88,30 +92,30 @@ pub struct Attribution {
 }
 wire_struct!(Attribution { author, time as millis });
 
-/// What a command's author is recorded with, besides the node and the user that send it. Empty
-/// fields add nothing.
+/// Additional details about a command's author, which are recorded together with the node and the
+/// user that sent the command. Empty fields are ignored.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Annotation {
     /// The reason that the client gave.
     pub reason: String,
-    /// The common name in a certificate of the client CA.
+    /// The common name in a certificate that was issued by the client CA.
     pub common_name: String,
-    /// The user that has sent the request, if a member writes with its own permissions.
+    /// If a member writes with its own permissions on behalf of a caller, the caller's user name.
     pub user: String,
-    /// The node that has sent it in this case.
+    /// If a member writes with its own permissions on behalf of a caller, the caller's node.
     pub node: Option<NodeId>,
     /// See [`Author::on_behalf_of`].
     pub on_behalf_of: String,
 }
 wire_struct!(Annotation { reason, common_name, user, node, on_behalf_of });
 
-/// A change of one key.
+/// A change to one key.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct KeyChange {
     /// The key.
     pub key: Bytes,
-    /// The revision of the change. In a difference, that of the key's last change; 0 if it is no
-    /// longer known.
+    /// The revision of the change. In a diff, this is the revision of the key's last change, or 0
+    /// if that revision is no longer known.
     pub revision: Revision,
     /// The author and time of that revision. `None` if they were compacted.
     pub by: Option<Attribution>,
@@ -119,13 +123,13 @@ pub struct KeyChange {
     pub old: Option<KeyValue>,
     /// The key after the change; `None` if it was deleted.
     pub new: Option<KeyValue>,
-    /// Whether the change is known only because a rollback point keeps it. The previous value and
-    /// some earlier changes are missing then.
+    /// Whether the change has been compacted, and is known only because a rollback point preserves
+    /// it. In that case, the previous value and some earlier changes are missing.
     pub compacted: bool,
 }
 wire_report!(KeyChange { key, revision, by, old, new, compacted });
 
-/// Requests a page of the changes of some keys, the newest first.
+/// Requests one page of the changes to a range of keys, newest first.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct HistoryRequest {
     /// The keys.
@@ -134,14 +138,14 @@ pub struct HistoryRequest {
     pub revision: Revision,
     /// Only changes after this time.
     pub since: Option<SystemTime>,
-    /// Only changes of this author, see [`Author::is`]; empty for all authors.
+    /// Return only this author's changes (see [`Author::is`]). If empty, return everyone's changes.
     pub by: String,
     /// The maximum number of changes in the page; 0 for as many as fit.
     pub limit: u64,
     /// [`HistoryPage::next`] of the previous page; `None` for the first page.
     pub page: Option<Bytes>,
-    /// Whether a range of several keys has, of the reserved ones, only the objects: no tasks,
-    /// workers or status.
+    /// Whether to omit tasks, workers and status from a range of several keys. Of the reserved
+    /// keys, only objects are then returned.
     pub without_tasks: bool,
 }
 wire_struct!(HistoryRequest {
@@ -167,16 +171,16 @@ impl HistoryRequest {
 /// One page of changes.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct HistoryPage {
-    /// The changes, the newest revision first. The list may be empty although more pages follow.
+    /// The changes, newest first. The list may be empty even if more pages follow.
     pub changes: Vec<KeyChange>,
     /// Changes up to this revision were compacted; 0 if none were.
     pub compacted: Revision,
-    /// Where the next page continues; `None` on the last page.
+    /// The token to pass in [`HistoryRequest::page`] for the next page; `None` on the last page.
     pub next: Option<Bytes>,
 }
 wire_report!(HistoryPage { changes, compacted, next });
 
-/// A state of the keys.
+/// Identifies the state of the keys at one moment.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub enum Moment {
     /// The current state.
@@ -186,7 +190,7 @@ pub enum Moment {
     Revision(Revision),
     /// The state at the rollback point with this name.
     Point(String),
-    /// The state at a time, by the clock of the leader at that time.
+    /// The state at a given time, according to the clock of the member that was the leader then.
     Time {
         /// The time.
         at: SystemTime,
@@ -204,7 +208,7 @@ wire_enum!(Moment {
 pub struct DiffRequest {
     /// The keys.
     pub range: KeyRange,
-    /// The state with the old values. It may be the later one.
+    /// The state that provides the old values. It may be later than `to`.
     pub from: Moment,
     /// The state with the new values.
     pub to: Moment,
@@ -215,7 +219,8 @@ pub struct DiffRequest {
     pub page: Option<Bytes>,
     /// Return only the counts, without keys and values.
     pub count_only: bool,
-    /// List only what a rollback would change, and the other differences as [kept](DiffPage::kept).
+    /// List only the differences that a rollback would revert. The others are returned in
+    /// [`DiffPage::kept`].
     pub for_rollback: bool,
 }
 wire_struct!(DiffRequest { range, from, to, limit, page, count_only, for_rollback });
@@ -223,13 +228,14 @@ wire_struct!(DiffRequest { range, from, to, limit, page, count_only, for_rollbac
 setters!(DiffRequest { range: KeyRange, limit: u64, page: impl Into<Option<Bytes>>, count_only: bool, for_rollback: bool });
 
 impl DiffRequest {
-    /// Requests the first page of the differences of all keys.
+    /// Requests the first page of the differences between `from` and `to`, for all keys.
     pub fn new(from: Moment, to: Moment) -> Self {
         Self { range: KeyRange::all(), from, to, ..Self::default() }
     }
 
-    /// Requests the first page of the differences that a rollback to `point` would revert, of all
-    /// keys or of those with a prefix. The rollback creates exactly one event for each.
+    /// Requests the first page of the differences that a rollback to `point` would revert,
+    /// optionally limited to the keys with `prefix`. The rollback creates exactly one event for
+    /// each difference.
     pub fn since_point(point: impl Into<String>, prefix: Option<Bytes>) -> Self {
         let request = Self::new(Moment::Point(point.into()), Moment::Now);
         Self { range: point_range(prefix.as_ref()), for_rollback: true, ..request }
@@ -243,15 +249,16 @@ pub struct DiffPage {
     pub from: Revision,
     /// The revision with the new values.
     pub to: Revision,
-    /// Keys with another value or lease, each once. They are in ascending order if a rollback point
-    /// has the earlier revision. The list may be empty although more pages follow.
+    /// The keys whose value or lease differs. Each key appears once. If the earlier revision
+    /// belongs to a rollback point, the keys are in ascending order. The list may be empty even if
+    /// more pages follow.
     pub changes: Vec<KeyChange>,
-    /// With [`DiffRequest::for_rollback`]: the keys that differ, but that a rollback leaves as they
-    /// are.
+    /// The keys that differ, but that a rollback would leave unchanged. Empty unless
+    /// [`DiffRequest::for_rollback`] is set.
     pub kept: Vec<KeptKey>,
     /// The counts for this page. The sum over all pages is the total.
     pub counts: DiffCounts,
-    /// Where the next page continues; `None` on the last page.
+    /// The token to pass in [`DiffRequest::page`] for the next page; `None` on the last page.
     pub next: Option<Bytes>,
 }
 wire_report!(DiffPage { from, to, changes, kept, counts, next });
@@ -259,23 +266,23 @@ wire_report!(DiffPage { from, to, changes, kept, counts, next });
 /// How many keys differ between two states, by kind of change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct DiffCounts {
-    /// Keys that only the new state has.
+    /// Keys that exist only in the new state.
     pub created: u64,
-    /// Keys with another value or lease.
+    /// Keys whose value or lease differs.
     pub changed: u64,
-    /// Keys that only the old state has.
+    /// Keys that exist only in the old state.
     pub deleted: u64,
     /// Keys that were compared. This can exceed the number of differences, because a key may have
     /// been changed back.
     pub compared: u64,
-    /// Keys that differ, but that a rollback leaves as they are. The other counts do not include
-    /// them.
+    /// Keys that differ, but that a rollback would leave unchanged. They are not included in the
+    /// other counts.
     pub kept: KeptCounts,
 }
 wire_struct!(DiffCounts { created, changed, deleted, compared, kept });
 
 impl DiffCounts {
-    /// The sum of both counts.
+    /// Adds two sets of counts.
     #[must_use]
     pub fn plus(self, other: Self) -> Self {
         Self {
@@ -296,9 +303,9 @@ impl DiffCounts {
 /// Reverts the changes of one revision.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct UndoRequest {
-    /// The revision.
+    /// The revision to revert.
     pub revision: Revision,
-    /// Only its changes of these keys.
+    /// Revert only the changes to the keys in this range.
     pub range: KeyRange,
     /// Later changes up to this revision are overwritten; any other later change is a conflict. Use
     /// [`UndoPreview::revision`] to overwrite exactly the conflicts of that preview.
@@ -315,8 +322,8 @@ impl UndoRequest {
     }
 }
 
-/// What an undo would do. Each list ends after about
-/// `MAX_DIFF_PAGE_BYTES`; the counts are complete.
+/// What an undo would do. Each list is truncated at about `MAX_DIFF_PAGE_BYTES`, but the counts are
+/// always complete.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct UndoPreview {
     /// The current revision, which the preview is based on.
@@ -325,15 +332,17 @@ pub struct UndoPreview {
     pub by: Option<Attribution>,
     /// The number of keys that the undo would change.
     pub keys: u64,
-    /// These changes, from the current values to the restored ones. They have no revision yet.
+    /// The changes that the undo would make, from the current values to the restored values. They
+    /// have no revision yet.
     pub changes: Vec<KeyChange>,
-    /// How many keys of the revision differ, but would stay as they are.
+    /// The number of the revision's keys that differ, but that the undo would leave unchanged.
     pub kept_keys: KeptCounts,
-    /// These keys.
+    /// The keys that are counted in `kept_keys`.
     pub kept: Vec<KeptKey>,
     /// The number of keys with later changes that the undo would overwrite.
     pub conflicting_keys: u64,
-    /// These later changes, from the values of the revision to the current ones.
+    /// The later changes that the undo would overwrite, from the revision's values to the current
+    /// values.
     pub conflicts: Vec<KeyChange>,
 }
 wire_report!(UndoPreview {

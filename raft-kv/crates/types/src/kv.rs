@@ -1,4 +1,4 @@
-//! Keys, values and requests on them, with the semantics of etcd v3.
+//! Keys, values and the requests that read and write them, with the semantics of etcd v3.
 
 use std::time::Duration;
 
@@ -12,8 +12,8 @@ use crate::{LeaseId, Revision, wire_enum, wire_report, wire_struct};
 pub struct KeyValue {
     /// The key.
     pub key: Bytes,
-    /// The revision at which the key was created. It is set again if the key is deleted and created
-    /// again.
+    /// The revision at which the key was created. If the key is deleted and recreated, this is the
+    /// revision of the most recent creation.
     pub create_revision: Revision,
     /// The revision of the last change.
     pub mod_revision: Revision,
@@ -64,15 +64,15 @@ pub trait KeyCollector: Default + Send + 'static {
     /// Adds the next key.
     fn add(&mut self, kv: KeyValueRef<'_>);
 
-    /// Adds the next key, which has memory of its own.
+    /// Adds the next key. A collector that stores owned values can override this to avoid a copy.
     fn add_owned(&mut self, kv: KeyValue) {
         self.add(KeyValueRef::from(&kv));
     }
 
-    /// The first key.
+    /// Returns the first key that was added.
     fn first_key(&self) -> Option<&[u8]>;
 
-    /// The number of keys, and the last one.
+    /// Returns the number of keys that were added, and the last key.
     fn last_key(&self) -> Option<(usize, &[u8])>;
 }
 
@@ -115,7 +115,8 @@ impl KeyRange {
         Self { key: key.into(), end: Bytes::new() }
     }
 
-    /// A copy that can be kept for long: it does not keep a larger message in memory.
+    /// Returns a deep copy, which can be stored without keeping the original message's buffer
+    /// alive.
     pub fn with_own_memory(&self) -> Self {
         Self { key: Bytes::copy_from_slice(&self.key), end: Bytes::copy_from_slice(&self.end) }
     }
@@ -136,6 +137,9 @@ impl KeyRange {
         if key.is_empty() {
             return Self::all();
         }
+
+        // As in etcd's `clientv3.GetPrefixRangeEnd`, increment the last byte that is below 0xff. If
+        // there is no such byte, the range has no end.
         let mut end = key.to_vec();
         while let Some(last) = end.pop() {
             if last < 0xff {
@@ -143,6 +147,7 @@ impl KeyRange {
                 return Self { key, end: end.into() };
             }
         }
+
         Self { key, end: Bytes::from_static(b"\0") }
     }
 
@@ -180,7 +185,7 @@ impl KeyRange {
     }
 }
 
-/// The kind of a change of a key.
+/// The kind of change that was made to a key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum EventKind {
     /// The key was created or updated.
@@ -190,7 +195,7 @@ pub enum EventKind {
 }
 wire_enum!(EventKind { 0 => Put, 1 => Delete });
 
-/// One change of one key.
+/// One change to one key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Event {
     /// The kind of change.
@@ -233,7 +238,7 @@ wire_enum!(SortTarget { 0 => Key, 1 => Version, 2 => Create, 3 => Mod, 4 => Valu
 /// The order in which a range is sorted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum SortOrder {
-    /// By key if the sort target is the key, otherwise ascending.
+    /// Ascending order, whatever the sort target is.
     #[default]
     None,
     /// Smallest first.
@@ -298,13 +303,13 @@ impl RangeRequest {
         bounds.into_iter().any(|bound| bound != 0)
     }
 
-    /// Whether the response has the order in which keys are stored.
+    /// Whether the response is sorted in the order in which keys are stored.
     pub fn in_key_order(&self) -> bool {
         self.sort_target == SortTarget::Key && self.sort_order != SortOrder::Descend
     }
 
-    /// Whether the response has all keys of the range in the order in which they are stored. Only
-    /// such a range can be read in parts.
+    /// Whether the response contains all keys of the range, in the order in which they are stored.
+    /// Only such a range can be read in parts.
     pub fn comes_in_order(&self) -> bool {
         self.in_key_order() && !self.has_filters()
     }
@@ -442,8 +447,8 @@ wire_enum!(TxnOp {
 /// at most one revision.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Txn {
-    /// All conditions must hold for `success` to be executed. Those of nested transactions are also
-    /// evaluated on the state before the outer transaction.
+    /// The conditions, which must all hold for `success` to be executed. The conditions of nested
+    /// transactions are also evaluated against the state before the outer transaction.
     pub compares: Vec<Compare>,
     /// Executed if all conditions hold.
     pub success: Vec<TxnOp>,
@@ -524,7 +529,7 @@ pub struct WatchRequest {
     pub no_delete: bool,
     /// Return the previous version of each key.
     pub prev_kv: bool,
-    /// Send the current revision from time to time while there are no events.
+    /// Send the current revision periodically while there are no events.
     pub progress_notify: bool,
 }
 wire_struct!(WatchRequest { range, start_revision, no_put, no_delete, prev_kv, progress_notify });
@@ -548,15 +553,15 @@ pub enum WatchBatch {
     /// All events up to and including this revision have been sent. The watch can be resumed at the
     /// next one.
     Progress(Revision),
-    /// The requested history has been compacted and the watch has ended. Contains the oldest
+    /// The requested history has been compacted, so the watch is cancelled. Contains the oldest
     /// revision that can still be watched.
     Compacted(Revision),
     /// Some events of one revision, in order. Used for a rollback or a delete that is too large to
     /// be held in memory.
     ///
-    /// The rest of the revision follows before anything else, in further parts. The last message is
-    /// [`Changes`](Self::Changes) that begin with the same revision, or
-    /// [`Progress`](Self::Progress) for it if no event is left for this watcher.
+    /// The rest of the revision follows in further parts, before any other message. The revision is
+    /// completed either by a [`Changes`](Self::Changes) message that begins with the same revision,
+    /// or, if no event is left for this watcher, by a [`Progress`](Self::Progress) message.
     Part(RevisionEvents),
 }
 wire_enum!(WatchBatch {

@@ -1,4 +1,4 @@
-//! The role of a member in Raft, and the leader that it knows.
+//! A member's role in Raft, and its view of who the leader is.
 
 use crate::{NodeId, Term};
 
@@ -17,7 +17,7 @@ pub enum RaftRole {
     Learner,
 }
 
-/// The leadership, as this member knows it.
+/// One member's view of the cluster's leadership.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Leadership {
     /// The current term.
@@ -26,7 +26,7 @@ pub struct Leadership {
     pub role: RaftRole,
     /// The leader, if known.
     pub leader: Option<NodeId>,
-    /// This member leads and has handed out the first entry of its term as committed. Only now does
-    /// `committed` contain everything that earlier leaders have promised.
+    /// Whether this member is the leader, and has committed the first entry of its term. Until
+    /// then, it cannot know which entries earlier leaders committed (section 8 of the Raft paper).
     pub ready: bool,
 }

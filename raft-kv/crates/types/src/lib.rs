@@ -1,4 +1,5 @@
-//! The types that several crates share. All but the public modules are exported from the root.
+//! The types that several crates share. Except for the contents of the public modules, everything
+//! is exported from the crate's root.
 //!
 //! | Module | Holds |
 //! |---|---|
@@ -85,8 +86,8 @@ pub use transfer::*;
 pub use tree::*;
 pub use trust::*;
 
-/// A revision of the store. It is 1 for an empty store and increases by one with every request that
-/// changes anything.
+/// A revision of the store. An empty store has revision 1, and each request that changes any keys
+/// increments it by one.
 pub type Revision = i64;
 /// The ID of a lease.
 pub type LeaseId = i64;
@@ -94,11 +95,11 @@ pub type LeaseId = i64;
 pub type Term = u64;
 /// A Raft log index.
 pub type Index = u64;
-/// The cluster version: what the builds of all members support.
+/// The cluster version, which identifies the features that every member's binary supports.
 pub type ClusterVersion = u32;
 
-/// Escapes the control characters in a text, so that text from another node can't forge a line of a
-/// log.
+/// Escapes the control characters in `text`, so that text from another node cannot forge a log
+/// line.
 pub fn one_line(text: &str) -> String {
     let mut line = String::with_capacity(text.len());
     for character in text.chars() {
@@ -156,12 +157,13 @@ hex_id! {
 }
 
 impl NodeId {
-    /// A shorter prefix would too often be a name, such as `b` or `db`, and select another node.
+    /// Shorter prefixes could easily be confused with names such as `b` or `db`, and select the
+    /// wrong node.
     const MIN_PREFIX_DIGITS: usize = 6;
 
-    /// The nodes that an operator may mean by `given`: the one with this whole ID, or else all with
-    /// this name or with these first digits of an ID, at least six. `describe` returns the ID and
-    /// the name of a node.
+    /// Returns the nodes that an operator may mean by `given`. If `given` is a node's full ID, only
+    /// that node is returned. Otherwise, a node matches if `given` is its name, or at least the
+    /// first six digits of its ID. `describe` returns a node's ID and name.
     pub fn select<'a, T>(
         given: &str,
         nodes: &'a [T],
@@ -171,6 +173,7 @@ impl NodeId {
         if let Some(node) = nodes.iter().find(|node| describe(node).0.to_string() == lower) {
             return vec![node];
         }
+
         let is_prefix =
             |id: Self| lower.len() >= Self::MIN_PREFIX_DIGITS && id.to_string().starts_with(&lower);
         let matches = |(id, name): (Self, &str)| name == given || is_prefix(id);
@@ -179,8 +182,8 @@ impl NodeId {
 }
 
 hex_id! {
-    /// The ID of a cluster. It is chosen at random by `init` and is never 0. Displayed as 16
-    /// hexadecimal digits.
+    /// The ID of a cluster. It is chosen at random when the cluster is created, and is never 0. It
+    /// is displayed as 16 hexadecimal digits.
     ClusterId
 }
 
@@ -197,8 +200,8 @@ pub struct RequestId {
 }
 crate::wire_struct!(RequestId { member, boot, seq });
 
-/// Identifies a request chosen by the client. A retry with the same ID returns the first response
-/// instead of executing the request again.
+/// An identifier that the client chooses for a request. A retry with the same identifier returns
+/// the first response instead of executing the request again.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct IdempotencyKey {
     /// A random number that identifies the client.

@@ -1,4 +1,5 @@
-//! The limits that several crates enforce. A limit of a single crate is in its own `limits.rs`.
+//! The limits that several crates enforce. A limit that only one crate enforces is defined in that
+//! crate's `limits.rs`.
 
 use std::time::Duration;
 
@@ -25,7 +26,8 @@ pub const CHANGE_KEY_COPIES: usize = 8;
 
 // Ranges and watches
 
-/// Size above which the etcd API sends a range while it reads it, in bytes; less with less memory.
+/// Size above which the etcd API streams a range while reading it, in bytes. The threshold is lower
+/// on a member with little memory.
 pub const MAX_RANGE_BYTES: usize = 64 * 1024 * 1024;
 /// Maximum size of a response that cannot be streamed, in bytes. This applies to sorted or filtered
 /// ranges, transactions, previous values, and the keys of a lease. Each key is charged an
@@ -46,11 +48,12 @@ pub const MAX_ADDR_BYTES: usize = 256;
 /// How far the clocks of two machines may differ. Certificates are valid from this long before they
 /// are issued.
 pub const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_secs(48 * 3600);
-/// How long a node may still use its previous certificate after its new one was first seen. Open
-/// connections with the previous one are closed after that.
+/// How long a node may still use its previous certificate after the cluster first sees its new
+/// certificate. After that, connections that use the previous certificate are closed.
 pub const REPLACED_CERTIFICATE_GRACE: Duration = Duration::from_secs(2 * 60);
-/// Maximum number of CA rotations that a node can miss and still reach the members. They send as
-/// many cross-signed certificates with their own; many TLS clients follow no longer chains.
+/// Maximum number of CA rotations that a node can miss and still reach the members. Members send up
+/// to this many cross-signed certificates along with their own, and many TLS clients reject longer
+/// chains.
 pub const MAX_MISSED_ROTATIONS: usize = 6;
 /// Maximum number of intermediate certificates between a node's certificate and its root.
 pub const MAX_INTERMEDIATES: usize = 3;

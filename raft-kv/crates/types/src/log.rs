@@ -1,4 +1,4 @@
-//! Entries of the Raft log and what becomes of them when they are committed.
+//! Entries of the Raft log, before and after they are committed.
 
 use bytes::Bytes;
 
@@ -65,9 +65,9 @@ impl ConfState {
         self.voters.contains(&id)
     }
 
-    /// Whether the members for which `counts` is true are a majority of the voters. Without voters
-    /// there is no majority: a member that has just joined knows none, and must not conclude that
-    /// the others agree.
+    /// Whether the members for which `counts` returns true form a majority of the voters. An empty
+    /// set of voters has no majority: a member that has just joined knows no voters yet, and must
+    /// not conclude that the others agree.
     pub fn is_quorum(&self, counts: impl Fn(NodeId) -> bool) -> bool {
         self.voters.iter().filter(|id| counts(**id)).count() > self.voters.len() / 2
     }
@@ -105,7 +105,8 @@ wire_enum!(ConfChange {
 });
 
 impl ConfChange {
-    /// Adds a member that becomes a voter, or else one of this kind.
+    /// Returns the change that adds a member. If `kind` is `None`, the member becomes a voter once
+    /// it has caught up.
     pub fn add(record: MemberRecord, kind: Option<MemberKind>) -> Self {
         match kind {
             Some(kind) => Self::AddAs(record, kind),
@@ -141,7 +142,7 @@ pub struct CommittedEntry {
 }
 
 impl CommittedEntry {
-    /// About how much memory it takes, in bytes.
+    /// Returns the approximate memory that the entry uses, in bytes.
     pub fn size(&self) -> usize {
         match &self.payload {
             CommittedPayload::Proposals(bytes) => bytes.len() + 32,

@@ -1,17 +1,17 @@
-//! Limits how often a log line is written that others can cause, such as a failed handshake. Lines
-//! that are left out are counted, and the next line reports their number.
+//! Rate-limits log lines that other parties can trigger, such as warnings about failed handshakes.
+//! Suppressed lines are counted, and the next line that is written reports the count.
 
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// The lines of one kind that are written in each [`INTERVAL`].
+/// The maximum number of lines of one kind that are written in each [`INTERVAL`].
 const MAX_LINES: u32 = 10;
 /// The interval of [`MAX_LINES`].
 const INTERVAL: Duration = Duration::from_secs(60);
 
-/// The limit for one kind of log line. Keep it in a `static` beside the line, or in the member that
-/// the lines are about.
+/// The limit for one kind of log line. Store it in a `static` next to the logging statement, or in
+/// the member that the lines refer to.
 ///
 /// ```text
 /// static REFUSED: LogLimit = LogLimit::new();
@@ -30,34 +30,36 @@ struct Lines {
 }
 
 impl LogLimit {
-    /// A limit with nothing written yet.
+    /// Creates a limit under which no lines have been written yet.
     #[expect(clippy::new_without_default, reason = "statics can't call `default`")]
     pub const fn new() -> Self {
         Self(Mutex::new(Lines { interval_start: None, written: 0, omitted: 0 }))
     }
 
-    /// Whether to write a line now: the number of lines that were left out since the last one, or
-    /// none if this one must be left out too.
+    /// Decides whether a line may be written now. If so, returns the number of lines that were
+    /// suppressed since the previous line. Returns `None` if this line must be suppressed too.
     pub fn admit(&self) -> Option<u64> {
         self.admit_at(Instant::now())
     }
 
-    /// Like [`admit`](Self::admit), at this time.
+    /// Like [`admit`](Self::admit), but uses `now` as the current time.
     pub fn admit_at(&self, now: Instant) -> Option<u64> {
         let mut lines = self.0.lock();
         if lines.interval_start.is_none_or(|start| now.duration_since(start) >= INTERVAL) {
             lines.interval_start = Some(now);
             lines.written = 0;
         }
+
         if lines.written == MAX_LINES {
             lines.omitted += 1;
             return None;
         }
+
         lines.written += 1;
         Some(std::mem::take(&mut lines.omitted))
     }
 
-    /// Forgets all earlier lines, for tests that need the next one.
+    /// Forgets all earlier lines, for tests that expect the next line to be written.
     #[cfg(any(test, feature = "test-hooks"))]
     pub fn reset(&self) {
         *self.0.lock() = Self::new().0.into_inner();

@@ -21,13 +21,13 @@ pub struct MemberRecord {
 wire_struct!(MemberRecord { id, name, addr, client_url });
 
 impl MemberRecord {
-    /// Whether it only reserves an ID and an address for a member that has not joined yet.
+    /// Whether this record only reserves an ID and an address for a member that has not joined yet.
     pub fn is_announced(&self) -> bool {
         self.name.is_empty()
     }
 }
 
-/// A change of the members that a client can ask for.
+/// A membership change that a client can request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[allow(missing_docs)]
 pub enum MemberAction {
@@ -37,7 +37,7 @@ pub enum MemberAction {
 }
 wire_enum!(MemberAction { 1 => Add, 2 => Promote, 3 => Remove });
 
-/// One incarnation of a member, from opening its log until the process ends.
+/// One run of a member, from the moment it opens its log until its process exits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct Incarnation {
     /// The number, which is stored in the log and increases with each incarnation. 0 if the log
@@ -83,8 +83,8 @@ pub enum StaleDirectory {
         /// The number of the newest known incarnation.
         newest: u64,
     },
-    /// Other members have a vote or an acknowledgement of this member that its directory does not
-    /// contain.
+    /// Other members have recorded a vote or an acknowledgement from this member that its directory
+    /// does not contain.
     Promised {
         /// The term of the last vote or acknowledgement.
         term: u64,
@@ -114,7 +114,7 @@ impl MemberRole {
     }
 }
 
-/// A member as shown by `member ls`.
+/// A member of the cluster, with its addresses and its role.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Member {
     /// Name and addresses.
@@ -151,13 +151,13 @@ impl Role {
         }
     }
 
-    /// Whether a node with this role may present a certificate with the role `shown`, which must
-    /// have the same or fewer rights.
+    /// Whether a node with this role may present a certificate with the role `shown`. That role
+    /// must not have more rights than the node's own role.
     pub fn covers(self, shown: Self) -> bool {
         self == shown || matches!((self, shown), (Self::Manager, _) | (Self::Client, Self::Worker))
     }
 
-    /// Whether it is the role of a member, which is [`Manager`](Self::Manager).
+    /// Whether this is the role that members have, which is [`Manager`](Self::Manager).
     pub fn is_member(self) -> bool {
         self == Self::Manager
     }

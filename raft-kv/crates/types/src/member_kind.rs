@@ -14,5 +14,5 @@ pub enum MemberKind {
 }
 wire_enum!(MemberKind { 1 => Replica, 2 => Learner });
 
-/// The kinds of the members. Ordinary voters are missing.
+/// The kind of each member. Ordinary voters have no entry.
 pub type MemberKinds = BTreeMap<NodeId, MemberKind>;

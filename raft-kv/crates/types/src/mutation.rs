@@ -1,8 +1,8 @@
 //! Mutations: deliberate bugs that are enabled one at a time, to verify that the checkers can fail.
 //!
-//! Each crate declares its own with [`mutations!`](crate::mutations) in its `mutation.rs`, and
-//! breaks a property behind `mutation!(Name)`. Without the feature `test-hooks`, that is the
-//! constant `false`.
+//! Each crate declares its mutations with [`mutations!`](crate::mutations) in its `mutation.rs`.
+//! The code that breaks a property is guarded by `mutation!(Name)`, which is the constant `false`
+//! unless the feature `test-hooks` is enabled.
 
 /// A deliberate bug. A test or the simulator must detect it.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -30,11 +30,13 @@ pub fn with<R>(mutation: Option<Mutation>, run: impl FnOnce() -> R) -> R {
             ACTIVE.set(self.0);
         }
     }
+
     let _reset = Reset(ACTIVE.replace(mutation));
     run()
 }
 
-/// The value of an environment variable for tests. An optimized program reads none; see `build.rs`.
+/// Reads an environment variable that only tests may set. An optimized build ignores all such
+/// variables; see `build.rs`.
 #[cfg(any(test, feature = "test-hooks"))]
 pub(crate) fn test_variable(name: &str) -> Option<String> {
     if cfg!(all(test_profile, debug_assertions)) { std::env::var(name).ok() } else { None }

@@ -80,22 +80,23 @@ wire_enum!(PointChange {
     6 => Rollback { point, prefix, secrets, author, now },
 });
 
-/// What a rollback does with objects of the kind `secret`.
+/// How a rollback treats objects of the kind `secret`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum SecretRollback {
-    /// It reverts them. It is rejected if one that was replaced or deleted would get a content from
-    /// before a key compromise.
+    /// Revert secrets, but reject the rollback if it would restore a value from before a key
+    /// compromise to a secret that has since been replaced or deleted.
     #[default]
     Check,
-    /// It leaves all of them as they are.
+    /// Leave all secrets unchanged.
     Keep,
-    /// It reverts them in any case.
+    /// Revert secrets, even after a key compromise.
     Revert,
 }
 wire_enum!(SecretRollback { 1 => Check, 2 => Keep, 3 => Revert });
 
 impl SecretRollback {
-    /// Whether this leaves a key as it is: that of a secret, or of its entry in an index.
+    /// Whether a rollback with this setting leaves `key` unchanged, because the key stores a secret
+    /// or one of the secret's index entries.
     pub fn keeps(self, key: &[u8]) -> bool {
         self == Self::Keep
             && matches!(
@@ -171,7 +172,7 @@ impl Default for RollbackPoint {
 }
 
 impl RollbackPoint {
-    /// The prefix of the keys that it keeps; empty for all keys.
+    /// The prefix of the keys that this point preserves; empty if it preserves all keys.
     pub fn prefix(&self) -> Bytes {
         match &self.origin {
             PointOrigin::Rollback { prefix, .. } => prefix.clone(),
@@ -179,9 +180,10 @@ impl RollbackPoint {
         }
     }
 
-    /// The prefix of the keys that a rollback of `wanted` to this point restores; `None` if it
-    /// keeps none of them.
+    /// Returns the prefix of the keys that are restored when the prefix `wanted` is rolled back to
+    /// this point. Returns `None` if the point preserves none of those keys.
     pub fn common_prefix(&self, wanted: Option<&Bytes>) -> Option<Bytes> {
+        // A prefix sorts before every string that starts with it.
         let mut both = [self.prefix(), wanted.cloned().unwrap_or_default()];
         both.sort();
         let [shorter, longer] = both;
@@ -194,19 +196,20 @@ impl RollbackPoint {
 pub enum PointOrigin {
     /// On request. It remains until it is removed or expires.
     Request,
-    /// By a schedule, which removes it once there are enough newer ones.
+    /// By a schedule, which removes the point once there are enough newer points.
     Schedule {
         /// The schedule's name.
         name: String,
     },
-    /// By a rollback, for the state just before it took effect. Rolling back to this point undoes
-    /// it. The newest `MAX_UNDO_POINTS` of these points of each author are kept.
+    /// By a rollback, to preserve the state just before the rollback took effect. Rolling back to
+    /// this point undoes the rollback. Only each author's newest `MAX_UNDO_POINTS` such points are
+    /// kept.
     Rollback {
         /// The name of the point that the rollback restored.
         to: String,
         /// The revision that the rollback created.
         revision: Revision,
-        /// The prefix of the rollback. The point keeps no other keys.
+        /// The prefix that was rolled back. The point preserves only the keys with this prefix.
         prefix: Bytes,
     },
 }
@@ -219,8 +222,8 @@ wire_enum!(PointOrigin {
 /// Creates rollback points at regular intervals and keeps the newest ones.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct PointSchedule {
-    /// The name. The names of its points consist of it and the time, as in
-    /// `hourly-20261122T100000Z`.
+    /// The schedule's name. Its points are named after the schedule and their creation time, for
+    /// example `hourly-20261122T100000Z`.
     pub name: String,
     /// The interval between two points, in whole seconds.
     pub every: Duration,
@@ -265,7 +268,8 @@ pub struct RollbackResult {
     pub to: Revision,
     /// The revision that the rollback created, or the current one if nothing differed.
     pub revision: Revision,
-    /// The number of keys compared: all that changed since the point, and exist then or now.
+    /// The number of keys that were compared. These are the keys that have changed since the point,
+    /// and that either existed then or exist now.
     pub compared: u64,
     /// The number of events, one for each key that was restored. If it is 0, the rollback created
     /// neither a revision nor a point.
@@ -290,7 +294,7 @@ pub struct RollbackProgress {
 wire_report!(RollbackProgress { point, done, total });
 
 impl std::fmt::Display for RollbackProgress {
-    /// As in "rolling back to v41: 2048 of 50000 keys".
+    /// For example, "rolling back to v41: 2048 of 50000 keys".
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "rolling back to {}: ", self.point)?;
         match self.total {

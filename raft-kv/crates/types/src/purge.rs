@@ -1,4 +1,4 @@
-//! The purge, which takes all access away from an attacker in one log entry.
+//! A purge revokes all of an attacker's access in a single log entry.
 
 use std::time::SystemTime;
 
@@ -6,28 +6,28 @@ use serde::Serialize;
 
 use crate::{NodeId, Role, setters, wire_report, wire_struct};
 
-/// What a purge removes besides all tokens, all logins, and all administrators that are not kept.
-/// The node that sends it is always kept.
+/// Specifies what a purge removes. Every purge also removes all tokens, all logins, and all
+/// administrators that are not listed in `keep`. The node that sends the request is always kept.
 ///
-/// Nodes are given by their name, their ID, or its beginning.
+/// A node can be identified by its name, its ID, or a prefix of its ID.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub struct Purge {
     /// The earliest time at which the attacker may have had access, by the leader's clock. Nodes
-    /// and users that were added since then are removed, and so are nodes that got a certificate
-    /// from a member that is removed.
+    /// and users that were added since then are removed. So are nodes whose certificate was issued
+    /// by a member that the purge removes.
     pub since: Option<SystemTime>,
     /// The nodes whose keys were stolen. They may have been removed already.
     pub remove: Vec<String>,
-    /// Nodes that are trusted, even if they are administrators or new.
+    /// Nodes to keep, even if they are administrators or were added after `since`.
     pub keep: Vec<String>,
-    /// Users that are trusted, even if they have the role root or are new.
+    /// Users to keep, even if they have the `root` role or were added after `since`.
     pub keep_users: Vec<String>,
-    /// Whether the sender starts the rotation of the root itself, with a custom one. Otherwise the
-    /// cluster generates a root as soon as it has a new data key.
+    /// Whether the sender will start a rotation to a custom root. Otherwise, the cluster generates
+    /// a new root as soon as it has a new data key.
     pub has_custom_root: bool,
-    /// How many seconds the rotation waits for connected nodes; 0 for 30, and 1 more for every 20
-    /// nodes.
+    /// How long the rotation waits for connected nodes, in seconds. If 0, it waits 30 seconds, plus
+    /// one second for every 20 nodes.
     pub deadline_seconds: u64,
 }
 wire_struct!(Purge {
@@ -46,13 +46,13 @@ setters!(Purge {
 /// A node in a [`PurgeReport`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct ReportedNode {
-    /// Its ID.
+    /// The node's ID.
     pub id: NodeId,
-    /// Its name.
+    /// The node's name.
     pub name: String,
-    /// Its role.
+    /// The node's role.
     pub role: Role,
-    /// Why it is removed or listed, for people.
+    /// A human-readable explanation of why the node is removed or listed.
     pub reason: String,
 }
 wire_report!(ReportedNode { id, name, role, reason });
@@ -69,27 +69,29 @@ impl ReportedNode {
 pub struct PurgeReport {
     /// The nodes that are removed.
     pub removed: Vec<ReportedNode>,
-    /// The nodes that stay and deserve a look: members, administrators, and those with a new
-    /// certificate.
+    /// The remaining nodes that an operator should review: members, administrators, and nodes that
+    /// recently received a certificate.
     pub kept: Vec<ReportedNode>,
-    /// The number of the other nodes that stay.
+    /// The number of remaining nodes that are not listed in `kept`.
     pub other_nodes: u64,
     /// The IDs of the tokens, which are all deleted.
     pub tokens: Vec<String>,
     /// The users that are deleted.
     pub deleted_users: Vec<String>,
-    /// The users that can't log in until they get a new password.
+    /// The users that cannot log in until they are given a new password.
     pub disabled_passwords: Vec<String>,
     /// The users whose passwords stay valid. The attacker may have the hashes.
     pub remaining_passwords: Vec<String>,
-    /// The users that stay, and whose password or roles were changed since the compromise.
+    /// The remaining users whose password or roles have changed since the compromise.
     pub changed_users: Vec<String>,
-    /// The roles that were added or changed since the compromise. They stay as they are.
+    /// The roles that have been added or changed since the compromise. The purge does not modify
+    /// them.
     pub changed_roles: Vec<String>,
-    /// The names of the clients that stay and have an orchestrator's certificate.
+    /// The names of the remaining clients that hold an orchestrator's certificate.
     pub orchestrators: Vec<String>,
-    /// The IDs of the first 10,000 tasks that were created or changed since the compromise. They
-    /// stay. If that time is compacted, all tasks count.
+    /// The IDs of the first 10,000 tasks that have been created or changed since the compromise.
+    /// The purge does not remove them. If the history of that period has been compacted, all tasks
+    /// are included.
     pub tasks: Vec<String>,
     /// The number of all such tasks.
     pub task_count: u64,

@@ -19,7 +19,7 @@ pub struct Usage {
 }
 wire_report!(Usage { bytes, keys, quota });
 
-/// Returns or sets the quota.
+/// Reads or sets the quota.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum QuotaRequest {
     /// Returns the usage and the quota.
@@ -34,7 +34,7 @@ wire_enum!(QuotaRequest { 1 => Show, 2 => Set(quota) });
 pub struct SpaceStatus {
     /// The usage and the quota.
     pub usage: Usage,
-    /// Whether an alarm rejects writes that need space: one activated by an operator, or one for
-    /// low disk space on a voter.
+    /// Whether an alarm is rejecting writes that need space. The alarm was either activated by an
+    /// operator, or raised because a voter is low on disk space.
     pub space_low: bool,
 }

@@ -1,5 +1,5 @@
-//! Constructors of requests, and the builder of transactions. Fields that they leave out have their
-//! default.
+//! Constructors for requests, and a builder for transactions. Any field that a constructor does not
+//! set has its default value.
 
 use bytes::Bytes;
 
@@ -50,7 +50,8 @@ impl PutRequest {
         Self { key: key.into(), value: value.into(), ..Self::default() }
     }
 
-    /// Attaches the key to a lease: it is deleted when the lease ends.
+    /// Attaches the key to a lease, so that the key is deleted when the lease expires or is
+    /// revoked.
     #[must_use]
     pub fn with_lease(self, lease: LeaseId) -> Self {
         Self { lease, ..self }
@@ -88,7 +89,8 @@ impl RangeRequest {
         Self { count_only: true, ..self }
     }
 
-    /// Reads the responding member's state, which may be outdated, without contacting others.
+    /// Reads the responding member's local state, which may be stale, without contacting other
+    /// members.
     #[must_use]
     pub fn serializable(self) -> Self {
         Self { serializable: true, ..self }
@@ -159,7 +161,7 @@ impl TxnOp {
     }
 }
 
-/// A field of a key in a condition. The methods add the value to compare it with.
+/// The field of a key that a condition tests. Call one of its methods to complete the condition.
 #[derive(Debug)]
 pub struct CompareField<T> {
     key: Bytes,
@@ -176,7 +178,7 @@ impl<T> CompareField<T> {
         self.with(CompareOp::Equal, value)
     }
 
-    /// Requires that the field has another value.
+    /// Requires that the field differs from this value.
     pub fn differs_from(self, value: impl Into<T>) -> Compare {
         self.with(CompareOp::NotEqual, value)
     }

@@ -6,12 +6,12 @@ use crate::error::Rejection;
 use crate::limits::{DEFAULT_HISTORY_AGE, MAX_AUTO_HISTORY_BYTES, MIN_HISTORY_BYTES};
 use crate::{setters, wire_enum, wire_report, wire_struct};
 
-/// The limits on the history, a setting of the cluster. A revision is compacted when it exceeds any
-/// of them.
+/// The cluster's limits on its history. A revision is compacted as soon as it exceeds any one of
+/// them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Retention {
-    /// How long a revision is kept, in whole seconds. Only the time in which the cluster has a
-    /// leader counts.
+    /// How long a revision is kept, in whole seconds. Time during which the cluster has no leader
+    /// does not count.
     pub age: Option<Duration>,
     /// How many revisions are kept.
     pub revisions: Option<u64>,
@@ -22,12 +22,12 @@ wire_struct!(Retention { age as seconds_or_none, revisions, bytes });
 
 setters!(Retention { age: impl Into<Option<Duration>>, revisions: impl Into<Option<u64>>, bytes: HistoryBytes });
 
-/// The limit on the size of the history. After a single revision that is larger than this limit,
-/// the history exceeds the limit for an hour, so that this revision can still be rolled back.
+/// The limit on the size of the history. If a single revision is larger than the limit, the history
+/// may exceed the limit for an hour, so that the revision can still be rolled back.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum HistoryBytes {
-    /// As much as the quota, or less if the disk is small or nearly full; within
-    /// [`MIN_HISTORY_BYTES`] and [`MAX_AUTO_HISTORY_BYTES`].
+    /// The same size as the quota, or less if the disk is small or nearly full. The limit is always
+    /// between [`MIN_HISTORY_BYTES`] and [`MAX_AUTO_HISTORY_BYTES`].
     Auto,
     /// This many bytes; at least [`MIN_HISTORY_BYTES`].
     AtMost(u64),
@@ -60,7 +60,8 @@ impl Retention {
     /// Checks that no limit is too small.
     ///
     /// # Errors
-    /// [`Rejection::Invalid`].
+    /// Returns [`Rejection::Invalid`] if the age is below one second, the number of revisions is 0,
+    /// or the size is below [`MIN_HISTORY_BYTES`].
     pub fn validate(&self) -> Result<(), Rejection> {
         if self.age.is_some_and(|age| age.as_secs() == 0) {
             return Err(Rejection::invalid("age of the history", "it must be at least 1 second"));
@@ -78,18 +79,18 @@ impl Retention {
     }
 }
 
-/// The size of the history, its limits, and what keeps more than they allow.
+/// The size of the history, its limits, and the rollback points that keep data beyond those limits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct HistoryUsage {
     /// The size of the readable history in bytes: replaced and deleted values, and a record of each
     /// change.
     pub bytes: u64,
-    /// The setting of the cluster.
+    /// The cluster's retention setting.
     pub retention: Retention,
     /// The limit on `bytes` with the current quota and disks.
     pub max_bytes: Option<u64>,
-    /// The number of rollback points before the oldest readable revision. The versions that they
-    /// keep are not part of `bytes`.
+    /// The number of rollback points that are older than the oldest readable revision. The versions
+    /// that these points preserve are not included in `bytes`.
     pub holding_points: u64,
 }
 wire_report!(HistoryUsage + Default { bytes, retention, max_bytes, holding_points });

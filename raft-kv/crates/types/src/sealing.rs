@@ -10,7 +10,7 @@ use zeroize::Zeroizing;
 use crate::codec::{Malformed, Reader, Sink, Wire, malformed};
 use crate::{NodeId, RootDigest, SealedSecret, SecretString, wire_enum, wire_report, wire_struct};
 
-/// The number of a data key. The first one is 1, and each new one is higher.
+/// The number of a data key. The first key has the number 1, and each new key has a higher number.
 pub type DataKeyId = u64;
 
 /// The prefix of every sealed secret. Data without it was never sealed.
@@ -74,8 +74,8 @@ impl SealedSecret {
     }
 }
 
-/// The next data key, while the members store it. They fetch it from each other: it is never in the
-/// log, so no key reveals a later one.
+/// The next data key, while it is being distributed. Members fetch the key from each other instead
+/// of reading it from the log, so that knowing one key never reveals a later key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PendingDataKey {
     /// The number of the key.
@@ -96,19 +96,23 @@ pub struct SealingState {
     pub old: Option<DataKeyId>,
     /// The next key, while the members store it.
     pub next: Option<PendingDataKey>,
-    /// The highest number that a key was given.
+    /// The highest number that has been assigned to a key.
     pub newest: DataKeyId,
     /// An attacker may know the keys up to this number; 0 if there was no key compromise. Every
     /// purge raises it.
     pub stolen: DataKeyId,
     /// The keys that encrypt objects of the kind `secret`, oldest first. They are never removed,
-    /// because the history and backups need them. One is empty if a restore has lost it.
+    /// because the history and backups need them. An entry is empty if its key was lost in a
+    /// restore.
     pub object_keys: Vec<SealedSecret>,
-    /// How many of these encrypt nothing new, because an attacker may know them.
+    /// The number of object keys, counted from the oldest, that no longer encrypt new data because
+    /// an attacker may know them.
     pub retired_object_keys: u64,
-    /// How many of those were retired after a key compromise, and not only by a restore.
+    /// The number of retired object keys that were retired because of a key compromise, rather than
+    /// only because of a restore.
     pub stolen_object_keys: u64,
-    /// The time of the last purge or restore without the old secrets, in milliseconds since 1970.
+    /// The time of the last purge, or of the last restore that lacked the old secrets, in
+    /// milliseconds since 1970.
     pub purged: Option<i64>,
     /// The cluster's unlock key; `None` while autolock is disabled.
     pub unlock: Option<SealedSecret>,
@@ -132,7 +136,8 @@ wire_struct!(SealingState {
     rotation_requested
 });
 
-/// The ID of the first object key in the header of a ciphertext. Those of data keys are lower.
+/// The ID that identifies the first object key in a ciphertext's header. All data keys have lower
+/// IDs.
 pub const FIRST_OBJECT_KEY: DataKeyId = 1 << 48;
 
 impl Default for SealingState {
@@ -161,7 +166,7 @@ impl SealingState {
         key == self.active || self.old == Some(key)
     }
 
-    /// The number of the key for new secret objects; `None` if one must be added first.
+    /// The number of the key that encrypts new secret objects; `None` if a key must be added first.
     pub fn object_key(&self) -> Option<u64> {
         (self.object_keys.len() as u64)
             .checked_sub(1)
@@ -192,7 +197,8 @@ wire_enum!(SecretLocation {
     1 => Authority(digest), 2 => Token(id), 3 => User(name), 5 => UnlockKey, 6 => ObjectKey(number),
 });
 
-/// A secret that was sealed with the active key. It replaces `old` if that has not changed.
+/// A secret that has been re-encrypted with the active key. It replaces `old`, unless the stored
+/// secret has changed in the meantime.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ResealedSecret {
     /// Where the secret is stored.

@@ -1,17 +1,17 @@
-//! The inventory of all secrets: what each one protects, where it is, and how it is replaced after
-//! a key compromise.
+//! The inventory of all secrets: what each secret protects, where it is stored, and how it is
+//! replaced after a key compromise.
 //!
-//! The page docs/src/reference/threat-model.md is generated from it. The process test `compromise`
-//! does not compile until it tries a new secret.
+//! The page docs/src/reference/threat-model.md is generated from this inventory. If you add a
+//! secret, the process test `compromise` does not compile until it covers that secret too.
 
 use crate::{Role, SecretLocation};
 
 /// How a secret is replaced after a key compromise.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Replacement {
-    /// `raft-kv ca rotate --stolen` does it in this way.
+    /// `raft-kv ca rotate --stolen` replaces the secret. The text describes how.
     Automatic(&'static str),
-    /// Only its owner can do it, in this way.
+    /// Only the secret's owner can replace it. The text describes how.
     ByOwner(&'static str),
 }
 
@@ -30,10 +30,10 @@ macro_rules! secrets {
         }
 
         impl Secret {
-            /// All of them.
+            /// All kinds of secrets.
             pub const ALL: &[Self] = &[$(Self::$variant),*];
 
-            /// The name, as people see it.
+            /// The human-readable name.
             pub fn name(self) -> &'static str {
                 match self { $(Self::$variant => $name,)* }
             }
@@ -43,7 +43,7 @@ macro_rules! secrets {
                 match self { $(Self::$variant => $gives,)* }
             }
 
-            /// The nodes and people that have it.
+            /// The nodes and people that hold the secret.
             pub fn holders(self) -> &'static str {
                 match self { $(Self::$variant => $holders,)* }
             }
@@ -166,7 +166,7 @@ secrets! {
 }
 
 impl Role {
-    /// The nodes that have this role, for people.
+    /// A human-readable description of the nodes that have this role.
     pub fn holders(self) -> &'static str {
         match self {
             Self::Manager => "voter or read replica",
@@ -174,7 +174,7 @@ impl Role {
         }
     }
 
-    /// What an attacker with such a node can do until the node is removed.
+    /// What an attacker who controls such a node can do until the node is removed.
     pub fn attacker_can(self) -> &'static str {
         match self {
             Self::Manager => {

@@ -1,6 +1,7 @@
-//! Setters for options to which more fields may be added.
+//! Builder-style setters for option structs that may gain fields later.
 
-/// Adds a method for each field. It returns the options with the field changed.
+/// Adds a setter for each field. The setter consumes the options, and returns them with that field
+/// changed.
 #[macro_export]
 macro_rules! setters {
     ($name:ident { $($field:ident: $value:ty),* $(,)? }) => {

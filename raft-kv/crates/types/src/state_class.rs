@@ -1,8 +1,9 @@
 //! The classes of replicated state, and the table of what each operation does with each class.
 //!
-//! A new class, operation or family of keys does not compile until it has its cells here.
-//! Operations that select state ask this table, and a test of the store compares the others with
-//! it. The page docs/src/reference/state.md is generated from it.
+//! A new class, operation or key family does not compile until it has entries in the table.
+//! Operations that select state consult the table directly, and a test in the store checks that the
+//! other operations agree with it. The page docs/src/reference/state.md is generated from the
+//! table.
 
 use bytes::Bytes;
 use serde::Serialize;
@@ -24,17 +25,17 @@ macro_rules! listed {
         }
 
         impl $name {
-            /// All of them, in the order of their declaration.
+            /// All variants, in declaration order.
             pub const ALL: &[Self] = &[$(Self::$variant),*];
 
-            /// The name, as people see it.
+            /// The human-readable name.
             pub fn name(self) -> &'static str {
                 match self {
                     $(Self::$variant => $text,)*
                 }
             }
 
-            /// A sentence that describes it.
+            /// A sentence that describes this variant.
             pub fn description(self) -> &'static str {
                 match self {
                     $(Self::$variant => concat!($($doc),+).trim_start(),)*
@@ -45,7 +46,7 @@ macro_rules! listed {
 }
 
 listed! {
-    /// What a piece of replicated state is for. This decides what operations do with it.
+    /// The purpose of a piece of replicated state, which determines how each operation treats it.
     StateClass {
         /// Keys without a lease, outside `_rk/`.
         UserData = "data",
@@ -81,7 +82,7 @@ wire_enum!(StateClass {
 });
 
 listed! {
-    /// Something that is done with the replicated state as a whole, or with a part of any class.
+    /// An operation that affects the whole replicated state, or that can affect state of any class.
     Operation {
         /// A key counts as leased if it has a lease now, or had one at the rollback point.
         Rollback = "rollback",
@@ -144,8 +145,8 @@ impl StateClass {
         match key.starts_with(ORCHESTRATION_PREFIX.as_bytes()) {
             _ if lease != 0 => Self::Leased,
             false => Self::UserData,
-            // A manager's process can write other reserved keys. To leave them alone is the safe
-            // choice.
+            // A manager's process can also write reserved keys that belong to no family. The safe
+            // choice is to leave those keys alone.
             true => KeyFamily::of(key).map_or(Self::Observed, KeyFamily::class),
         }
     }
@@ -167,6 +168,7 @@ impl StateClass {
             Operation::Restore         => [Kept,     Kept,     Kept,    Kept,    Closed,  Kept,    Replaced, Kept,    Deleted],
             Operation::Recover         => [Kept,     Kept,     Kept,    Kept,    Closed,  Kept,    Replaced, Kept,    Deleted],
         };
+
         match self {
             Self::UserData => data,
             Self::Desired => desired,
@@ -187,8 +189,8 @@ pub fn is_user_key(key: &[u8]) -> bool {
 }
 
 listed! {
-    /// The reserved keys that have the same first part after [`ORCHESTRATION_PREFIX`]. The name is
-    /// that part.
+    /// A group of reserved keys that share the first path segment after [`ORCHESTRATION_PREFIX`].
+    /// That segment is the family's name.
     KeyFamily {
         /// Objects.
         Object = "o",
@@ -241,7 +243,7 @@ impl KeyFamily {
         Self::ALL.iter().copied().find(|family| family.name().as_bytes() == first)
     }
 
-    /// Its keys that have further parts.
+    /// The range of this family's keys that have more segments after its name.
     pub fn keys(self) -> KeyRange {
         KeyRange::prefix(format!("{ORCHESTRATION_PREFIX}{}/", self.name()))
     }
@@ -266,19 +268,21 @@ impl KeyFamily {
         }
     }
 
-    /// Whether its keys can be written while space is lacking. Without them a full cluster could
-    /// neither change its leading manager, nor keep track of its workers, nor stop their tasks.
-    /// Their size is limited, and so is their number: by a limit of their own, or by that of the
-    /// workers or tasks.
+    /// Whether this family's keys can be written even when space is short. Without these keys, a
+    /// full cluster could not elect a new leading manager, keep track of its workers, or stop their
+    /// tasks.
+    ///
+    /// The exemption is safe because each key's size is limited. The number of keys is also
+    /// limited, either directly or by the number of workers or tasks.
     pub fn is_essential(self) -> bool {
         match self {
             Self::Fence | Self::SessionKey => true,
             Self::Worker | Self::Session | Self::Restore | Self::Alert => true,
             Self::Task | Self::TaskStatus | Self::TaskByNode | Self::TaskByDesired => true,
-            // It takes the place of a task that is deleted.
+            // This record replaces a task that is being deleted.
             Self::SlotFailures => true,
-            // They are written when a task is created, and only then. So new tasks need space,
-            // except those that a worker claims after a restore.
+            // These keys are written only when a task is created. As a result, creating a task
+            // requires free space, unless a worker claims the task after a restore.
             Self::TaskBySlot | Self::TaskByLabel => false,
             Self::Object | Self::ObjectIndex | Self::ObjectStatus => false,
             Self::IndexDefinition => false,
@@ -289,14 +293,15 @@ impl KeyFamily {
 /// The value of a key of [`KeyFamily::Fence`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct FenceRecord {
-    /// The highest term that has acquired the fence. It never falls.
+    /// The highest term that has acquired the fence. It never decreases.
     pub term: u64,
-    /// Whether the cluster was restored or recovered since. Higher terms may have been lost then.
+    /// Whether the cluster has been restored or recovered since the fence was acquired, in which
+    /// case higher terms may have been lost.
     pub is_closed: bool,
 }
 wire_struct!(FenceRecord { term, is_closed });
 
-/// A key that differs, and that a rollback or an undo leaves as it is.
+/// A key that differs, but that a rollback or an undo leaves unchanged.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct KeptKey {
     /// The key.
@@ -306,7 +311,7 @@ pub struct KeptKey {
 }
 wire_struct!(KeptKey { key, class });
 
-/// How many keys differ that a rollback or an undo leaves as they are, by class.
+/// The number of differing keys that a rollback or an undo leaves unchanged, by class.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct KeptCounts {
     /// See [`StateClass::Leased`].
@@ -322,7 +327,8 @@ impl KeptCounts {
     /// Counts one key of `class`.
     ///
     /// # Panics
-    /// If no key of this class is ever kept.
+    /// Panics unless `class` is `Leased`, `Observed` or `Control`, because no other keys are ever
+    /// kept.
     pub fn add(&mut self, class: StateClass) {
         match class {
             StateClass::Leased => self.leased += 1,
@@ -332,7 +338,7 @@ impl KeptCounts {
         }
     }
 
-    /// The sum of both counts.
+    /// Adds two sets of counts.
     #[must_use]
     pub fn plus(self, other: Self) -> Self {
         Self {
@@ -342,20 +348,21 @@ impl KeptCounts {
         }
     }
 
-    /// The number of all these keys.
+    /// The total across all classes.
     pub fn total(self) -> u64 {
         self.leased + self.observed + self.control
     }
 }
 
 impl std::fmt::Display for KeptCounts {
-    /// As in "1 key with a lease; 4 keys of tasks, workers or alerts".
+    /// For example, "1 key with a lease; 4 keys of tasks, workers or alerts".
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let parts = [
             (self.leased, "with a lease"),
             (self.observed, "of tasks, workers or alerts"),
             (self.control, "of fences or index definitions"),
         ];
+
         let parts = parts.into_iter().filter(|(keys, _)| *keys > 0);
         let parts = parts
             .map(|(keys, what)| format!("{keys} key{} {what}", if keys == 1 { "" } else { "s" }));

@@ -1,6 +1,5 @@
-//! Converts times. The log, the state and messages store them as whole seconds or milliseconds
-//! since
-//! 1970. Everywhere else they are a [`SystemTime`] or a [`Duration`].
+//! Conversions between times and numbers. The log, the state and messages store times as whole
+//! seconds or milliseconds since 1970. All other code uses [`SystemTime`] and [`Duration`].
 
 use std::time::{Duration, SystemTime};
 
@@ -25,10 +24,10 @@ pub fn to_seconds(at: SystemTime) -> i64 {
     since_1970(at, |time| time.as_secs().into())
 }
 
-/// Lets serde write a time, which may be optional, in whole seconds since 1970.
+/// Serializes a time, or an optional time, as whole seconds since 1970.
 ///
 /// # Errors
-/// Those of the serializer.
+/// Fails only if the serializer fails.
 pub fn serialize_seconds<S: Serializer>(
     at: &(impl Into<Option<SystemTime>> + Copy),
     serializer: S,
@@ -41,7 +40,8 @@ pub fn from_seconds(seconds: i64) -> SystemTime {
     after_1970(seconds, Duration::from_secs)
 }
 
-/// A time in whole seconds since 1970. `None` means never or unknown, and becomes the latest time.
+/// Converts a time to whole seconds since 1970. `None`, which means never or unknown, becomes
+/// `i64::MAX`.
 pub fn to_seconds_or_max(at: Option<SystemTime>) -> i64 {
     at.map_or(i64::MAX, to_seconds)
 }
@@ -71,7 +71,7 @@ pub fn lease_seconds(ttl: Duration) -> i64 {
     i64::try_from(seconds_rounded_up(ttl)).unwrap_or(i64::MAX)
 }
 
-/// The time without fractions of a millisecond, as it reads back after it was stored.
+/// Truncates a time to whole milliseconds, which is the precision with which it is stored.
 pub fn whole_millis(at: SystemTime) -> SystemTime {
     from_millis(to_millis(at))
 }

@@ -9,7 +9,7 @@ use crate::{NodeId, wire_enum, wire_report};
 /// It is displayed as the cause followed by the remedy, to complete "member X cannot catch up: …".
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CatchUpProblem {
-    /// The member needs a snapshot, but has no room for it beside its old state.
+    /// The member needs a snapshot, but has no room for the snapshot in addition to its old state.
     DiskTooSmall {
         /// The free space that the snapshot needs, in bytes.
         needed: u64,

@@ -9,7 +9,7 @@ use crate::{setters, wire_report, wire_struct};
 pub struct TreeRequest {
     /// The prefix, such as `services/`; empty for all keys.
     pub prefix: Bytes,
-    /// If it is not empty, lists the keys in all folders that contain these bytes after the prefix.
+    /// If not empty, searches all folders for keys that contain these bytes after the prefix.
     pub search: Bytes,
     /// [`TreePage::next`] of the previous page; empty for the first page.
     pub page: Bytes,
@@ -23,14 +23,15 @@ setters!(TreeRequest { prefix: impl Into<Bytes>, search: impl Into<Bytes>, page:
 pub struct TreeEntry {
     /// The key, or the prefix of the folder's keys.
     pub path: Bytes,
-    /// Whether it is a folder. A key that ends with a slash is in the folder with its name.
+    /// Whether this entry is a folder. A key that ends with a slash is listed inside the folder of
+    /// the same name.
     pub is_folder: bool,
     /// The number of keys that were counted.
     pub keys: u64,
     /// The size of these keys and their values, in bytes.
     pub bytes: u64,
-    /// Whether the folder has more than `MAX_COUNTED_FOLDER_KEYS`
-    /// keys, so that the rest was not counted.
+    /// Whether the folder contains more than `MAX_COUNTED_FOLDER_KEYS` keys. If so, the remaining
+    /// keys were not counted.
     pub has_more: bool,
 }
 wire_report!(TreeEntry { path, is_folder, keys, bytes, has_more });
@@ -38,9 +39,10 @@ wire_report!(TreeEntry { path, is_folder, keys, bytes, has_more });
 /// One page of keys and folders.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct TreePage {
-    /// In ascending order. A page of a search may be empty although more pages follow.
+    /// The entries, in ascending order. A page of search results may be empty even if more pages
+    /// follow.
     pub entries: Vec<TreeEntry>,
-    /// Where the next page continues; `None` on the last page.
+    /// The token to pass in [`TreeRequest::page`] for the next page; `None` on the last page.
     pub next: Option<Bytes>,
 }
 wire_report!(TreePage { entries, next });

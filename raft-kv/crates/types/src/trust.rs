@@ -1,8 +1,9 @@
 //! The cluster's certificate authority: trusted roots, nodes with certificates, join tokens, and
 //! the online rotation of the root.
 //!
-//! Certificates are opaque bytes here; the crate `pki` interprets them. Times are by the clock of
-//! the member that proposed the change; in a change they are in seconds since 1970.
+//! Certificates are opaque bytes here; the crate `pki` interprets them. All times come from the
+//! clock of the member that proposed the change. Inside a change, they are given in seconds since
+//! 1970.
 
 use std::fmt;
 use std::time::{Duration, SystemTime};
@@ -98,15 +99,16 @@ impl fmt::Debug for SecretBytes {
     }
 }
 
-/// Why the spec of a secret object is not there.
+/// Why a response does not include the spec of a secret object.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Unreadable {
-    /// The caller is no manager.
+    /// The caller is not a manager.
     Forbidden,
-    /// The cluster can't decrypt it, because it was restored without its keys. Write it again.
+    /// The cluster cannot decrypt the spec, because it was restored without its keys. Write the
+    /// secret again.
     Lost,
-    /// It was not read: an update without a spec returns none.
+    /// The spec was not read, because the request was an update that did not change it.
     Omitted,
 }
 wire_enum!(Unreadable { 1 => Forbidden, 2 => Lost, 3 => Omitted });
@@ -148,28 +150,29 @@ impl From<&str> for SecretString {
 pub struct CertificateAuthority {
     /// The digest of the [signing certificate](Self::signing_certificate), which identifies this CA.
     pub digest: RootDigest,
-    /// The digest of the key that signs certificates: that of the root, or of the first certificate
-    /// in `via`.
+    /// The digest of the key that signs certificates. This is the key of the first certificate in
+    /// `via`, or the root's key if `via` is empty.
     pub signer: KeyDigest,
     /// The root certificate, in DER form.
     pub root: Bytes,
-    /// The intermediate certificates in DER form, starting with the issuing one. Empty if the root
-    /// itself signs.
+    /// The intermediate certificates in DER form, starting with the issuing certificate. Empty if
+    /// the root signs certificates directly.
     pub via: Vec<Bytes>,
-    /// The signing key; `None` if an external signer has it.
+    /// The signing key; `None` if an external signer holds it.
     pub key: Option<SealedSecret>,
-    /// A cross-signed certificate of the signing key, in DER form, with the intermediates that lead
-    /// to its root. It is issued by the root that was active when this one was introduced. The
-    /// cross-signed certificates of that root and of those before it follow.
+    /// A cross-signed certificate for the signing key, in DER form. It was issued by the root that
+    /// was active when this root was introduced, and is followed by the intermediates that lead to
+    /// that root. After those come the cross-signed certificates of all earlier roots.
     ///
-    /// Certificates sent with this chain are also accepted by nodes that trust only an earlier
-    /// root. `None` for the first root, and after the key of the previous one was stolen.
+    /// When a certificate is sent with this chain, nodes that trust only an earlier root also
+    /// accept it. `None` for the first root, and for a root that replaced a stolen root.
     pub cross: Option<Bytes>,
 }
 wire_struct!(CertificateAuthority { digest, signer, root, via, key, cross });
 
 impl CertificateAuthority {
-    /// The certificate that signs the certificates of nodes: the first intermediate, or else the root.
+    /// The certificate that signs the nodes' certificates: the first intermediate, or the root if
+    /// there are no intermediates.
     ///
     /// Nodes and tokens trust this certificate rather than the root, because a company's root also
     /// certifies the CAs of other clusters.
@@ -177,8 +180,9 @@ impl CertificateAuthority {
         self.via.first().unwrap_or(&self.root)
     }
 
-    /// What nodes store of this CA: the signing certificate, followed by the root if that is another
-    /// certificate. The root is only there for third-party clients that read the same file.
+    /// The certificates that nodes store for this CA: the signing certificate, followed by the root
+    /// if the two differ. The root is included only for third-party clients that read the same
+    /// file.
     pub fn published(&self) -> Vec<Bytes> {
         self.via.first().into_iter().chain([&self.root]).cloned().collect()
     }
@@ -187,11 +191,11 @@ impl CertificateAuthority {
 /// The phase of a root rotation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RotationPhase {
-    /// The new root is distributed. Both roots are trusted, and the old one still issues
+    /// The new root is being distributed. Both roots are trusted, and the old root still issues
     /// certificates.
     Introduce,
-    /// Both roots are trusted, and the new one issues certificates. When the rotation settles, only
-    /// the new root is trusted.
+    /// Both roots are trusted, and the new root issues certificates. Once the rotation settles,
+    /// only the new root is trusted.
     Reissue,
 }
 wire_enum!(RotationPhase { 1 => Introduce, 2 => Reissue });
@@ -246,21 +250,25 @@ pub struct TrustState {
     pub roots: Vec<CertificateAuthority>,
     /// The rotation in progress, if any.
     pub rotation: Option<CaRotation>,
-    /// Signing keys of revoked roots, which must not lead to a trusted root any more. Each has the
-    /// time after which none of its certificates is valid.
+    /// The signing keys of revoked roots. Chains that contain these keys are rejected. Each key is
+    /// paired with the time by which all of its certificates will have expired.
     pub revoked_keys: Vec<(KeyDigest, i64)>,
-    /// Replaced roots, the newest first, without their keys. They are not trusted: a certificate of
-    /// such a root is accepted only while it is the newest one of its node.
+    /// Replaced roots, newest first, without their keys. These roots are no longer trusted: a
+    /// certificate that one of them issued is accepted only as long as it is its node's newest
+    /// certificate.
     pub replaced: Vec<CertificateAuthority>,
     /// Whether a purge has requested a rotation that has not begun yet, because it needs a new data
     /// key.
     pub rotation_requested: bool,
-    /// Whether that rotation waits for the operator's root, so that the leader generates none.
+    /// Whether the requested rotation is waiting for a root from the operator. If so, the leader
+    /// does not generate a root.
     pub awaits_custom_root: bool,
-    /// The seconds that this rotation waits for connected nodes; 0 for the default.
+    /// How long the requested rotation will wait for connected nodes, in seconds; 0 for the
+    /// default.
     pub requested_deadline: u64,
-    /// The cross certificates that lead to stolen roots, the newest first. Only nodes that connect
-    /// without a certificate get them, so that an excluded worker recognizes its cluster.
+    /// The cross-signed certificates that lead to stolen roots, newest first. They are sent only to
+    /// nodes that connect without a certificate, so that an excluded worker can still recognize its
+    /// cluster.
     pub stolen_cross: Vec<Bytes>,
 }
 wire_struct!(TrustState {
@@ -289,7 +297,7 @@ impl TrustState {
     /// The root that issues certificates now.
     ///
     /// # Panics
-    /// If there is no root. A state always has one.
+    /// Panics if there is no root, which cannot happen in a valid state.
     pub fn issuing_root(&self) -> &CertificateAuthority {
         let target = match &self.rotation {
             Some(rotation) if rotation.phase == RotationPhase::Reissue => rotation.target,
@@ -301,14 +309,14 @@ impl TrustState {
     /// The active root, whose digest join tokens pin.
     ///
     /// # Panics
-    /// If there is no root. A state always has one.
+    /// Panics if there is no root, which cannot happen in a valid state.
     pub fn active_root(&self) -> &CertificateAuthority {
         self.roots.first().expect("a state always has a root")
     }
 }
 
-/// The rights of a client's certificate. They are in the cluster's record of the node, not in the
-/// certificate, and a renewal does not change them.
+/// The rights that a client's certificate grants. They are stored in the cluster's record of the
+/// node rather than in the certificate, and they stay the same when the certificate is renewed.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub enum IssuedFor {
     /// No user. The certificate gives access to keys, leases and watches while authentication is
@@ -321,12 +329,12 @@ pub enum IssuedFor {
     User {
         /// The user's name.
         name: String,
-        /// The revision of users and roles that added the user. If the user is deleted and added
-        /// again, it has another one.
+        /// The auth revision at which the user was added. It distinguishes this user from a later
+        /// user with the same name.
         created: u64,
     },
-    /// A manager that is no member. Like [`Anyone`](Self::Anyone), but it can also change tasks and
-    /// state, and read secrets.
+    /// A manager that is not a member. It has the same rights as [`Anyone`](Self::Anyone), and can
+    /// also change tasks and state, and read secrets.
     Orchestrator,
 }
 wire_enum!(IssuedFor {
@@ -337,7 +345,7 @@ wire_enum!(IssuedFor {
 });
 
 impl IssuedFor {
-    /// A user, for a request. The member that receives the request adds the revision.
+    /// Names a user in a request. The member that receives the request fills in the revision.
     pub fn user(name: impl Into<String>) -> Self {
         Self::User { name: name.into(), created: 0 }
     }
@@ -368,29 +376,31 @@ pub struct CertifiedNode {
     pub key: KeyDigest,
     /// The public key of its previous certificate; `None` if there was none.
     pub previous_key: Option<KeyDigest>,
-    /// When the newest certificate was first seen in use. Until then, its node may not have
-    /// received it, and uses the previous one.
+    /// When the newest certificate was first seen in use. Until then, the node may not have
+    /// received that certificate, and may still be using the previous one.
     pub replaced: Option<SystemTime>,
     /// The serial number of its newest certificate.
     pub serial: Bytes,
-    /// When it got its first certificate, or later another role or name, by the leader's clock.
+    /// When the node received its first certificate, or last changed its role or name, by the
+    /// leader's clock.
     pub enrolled: SystemTime,
-    /// The other members that have renewed its certificate, each with the last time in milliseconds
-    /// since 1970. Only such a member has checked that the new key is the node's. The ID 0 stands
-    /// for all former members.
+    /// The other members that have renewed this node's certificate, each with the time of its last
+    /// renewal in milliseconds since 1970. A purge needs this list, because only the renewing
+    /// member verified that the new key belongs to the node. The ID 0 stands for all former
+    /// members.
     pub renewed_by: Vec<(NodeId, i64)>,
     /// When its newest certificate was issued.
     pub issued: SystemTime,
-    /// When the validity of its newest certificate begins. That of a renewed one begins later.
+    /// The start of the newest certificate's validity period. It increases with each renewal.
     pub valid_from: SystemTime,
-    /// Whether this record is from a backup, and the node has neither used its key here nor renewed
-    /// it. Never set for an administrator.
+    /// Whether this record was restored from a backup, and the node has neither used its key nor
+    /// renewed it since. This is never set for an administrator.
     pub is_restored: bool,
     /// When its newest certificate expires; `None` if that is not known.
     pub expires: Option<SystemTime>,
-    /// The root of the certificate that a listener last verified for this node. If the newest
-    /// certificate has another root, this is the root of the previous one. It determines whether
-    /// the node has migrated. `None` if neither is known.
+    /// The root of the certificate that a listener most recently verified for this node, which
+    /// determines whether the node has migrated. It differs from `issuer` while the node is still
+    /// using its previous certificate. `None` if the root is not known.
     pub verified: Option<RootDigest>,
     /// The join token that the node used. Empty for the first member and for certificates from
     /// `cert issue`.
@@ -398,8 +408,8 @@ pub struct CertifiedNode {
     /// The last error when the node requested a certificate, with its time; empty if there was
     /// none.
     pub error: String,
-    /// Until when a join token readmits the node under this ID although its certificate is no
-    /// longer trusted; `None` for not at all.
+    /// The time until which the node may rejoin under this ID with a join token, even though its
+    /// certificate is no longer trusted; `None` if it may not.
     pub readmit: Option<SystemTime>,
 }
 wire_struct!(CertifiedNode {
@@ -424,7 +434,7 @@ wire_struct!(CertifiedNode {
     readmit as seconds_or_zero
 });
 
-/// A node that is rejected although its certificate is still valid.
+/// A node that is rejected even though its certificate is still valid.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Revocation {
     /// When the node's last certificate expires, and this record is removed; `i64::MAX` if that is
@@ -444,7 +454,7 @@ pub enum NodeStanding {
     Known(Role),
     /// The node was removed.
     Removed,
-    /// The node is not known, or not yet.
+    /// The node is unknown, possibly because this member has not applied its record yet.
     Unknown,
     /// This member has just joined or is being repaired, and has no records of nodes yet.
     NoState,
@@ -462,7 +472,7 @@ pub struct TokenRecord {
     pub role: Role,
     /// The rights of clients that enroll with it.
     pub issued_for: IssuedFor,
-    /// The secret part of the token. Hidden, because clients never receive it.
+    /// The secret part of the token. It is left empty in responses to clients.
     pub secret: SealedSecret,
     /// A label for display.
     pub label: String,
@@ -484,8 +494,9 @@ wire_struct!(TokenRecord {
 });
 
 impl TokenRecord {
-    /// Whether the token can't be used any more at `now`. This includes a token that expires and
-    /// was created while a clock was ahead: it would be valid for too long.
+    /// Whether the token can no longer be used at `now`. A token with an expiry also counts as
+    /// expired if it was created by a clock that was far ahead, because it would otherwise stay
+    /// valid for too long.
     pub fn has_expired(&self, now: SystemTime) -> bool {
         let too_early =
             self.created.duration_since(now).is_ok_and(|early| early > MAX_CLOCK_DIFFERENCE);
@@ -493,10 +504,10 @@ impl TokenRecord {
     }
 }
 
-/// A change of roots, nodes, tokens or data keys.
+/// A change to roots, nodes, tokens or data keys.
 ///
-/// Applying it never fails, and a rejected change changes nothing. `now` is the time at the
-/// proposer.
+/// A change is either applied in full or rejected without any effect. `now` is the time on the
+/// member that proposed it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum TrustChange {
     /// Starts to replace the active root. This is also possible during a rotation; the new root of
@@ -518,7 +529,7 @@ pub enum TrustChange {
         /// The number of the rotation.
         id: u64,
     },
-    /// Moves the deadline of a rotation forward to the present.
+    /// Moves a rotation's deadline to the present, so that it stops waiting for pending nodes.
     StopWaiting {
         /// The number of the rotation.
         id: u64,
@@ -532,9 +543,9 @@ pub enum TrustChange {
         /// The time at the proposer.
         now: i64,
     },
-    /// Ends a rotation. From then on, only its target root is trusted. Nodes that have not renewed
-    /// their certificate can use it until it expires, unless the key of its root was stolen.
-    /// Rejected while the rotation must wait for a node.
+    /// Completes a rotation. From then on, only its target root is trusted. Nodes that have not
+    /// renewed their certificates can use them until they expire, unless the old root's key was
+    /// stolen. This change is rejected while the rotation must still wait for a node.
     Settle {
         /// The number of the rotation.
         id: u64,
@@ -556,14 +567,14 @@ pub enum TrustChange {
     },
     /// Records that listeners verified these certificates.
     VerifiedCertificates {
-        /// The nodes and the serial numbers of their certificates. A certificate that is not the
-        /// newest one of its node is ignored.
+        /// The nodes and the serial numbers of their certificates. An entry is ignored unless it
+        /// refers to the node's newest certificate.
         nodes: Vec<(NodeId, Bytes)>,
     },
     /// Records that listeners saw these nodes use the keys of their newest certificates. Their
     /// previous certificates are then accepted for a short time only.
     Confirmed {
-        /// The nodes and their keys. A key that is not the newest one of its node is ignored.
+        /// The nodes and their keys. An entry is ignored unless it refers to the node's newest key.
         nodes: Vec<(NodeId, KeyDigest)>,
         /// The time at the proposer.
         now: i64,
@@ -626,8 +637,8 @@ pub enum TrustChange {
         /// The time at the proposer.
         now: i64,
     },
-    /// Announces the next data key, which the proposer has. It replaces an earlier one that has not
-    /// become active.
+    /// Announces the next data key, which the proposer holds. It replaces any earlier announcement
+    /// whose key has not become active.
     KeyNext {
         /// The number of the key, which must be higher than all earlier ones.
         id: DataKeyId,
@@ -648,12 +659,12 @@ pub enum TrustChange {
         /// The new key that signs users' tokens, sealed with this data key.
         token_key: SealedSecret,
     },
-    /// Replaces secrets that were sealed with the active key.
+    /// Replaces secrets with versions that are sealed with the active key.
     Reseal {
-        /// The secrets. Those that were changed in the meantime are ignored.
+        /// The secrets. A secret that has changed in the meantime is skipped.
         items: Vec<ResealedSecret>,
     },
-    /// Gives up the previous data key. Rejected while secrets are still sealed with it.
+    /// Discards the previous data key. This is rejected while any secret is still sealed with it.
     KeySettle {
         /// The number of the active key.
         id: DataKeyId,
@@ -662,17 +673,18 @@ pub enum TrustChange {
     Unlock {
         /// The unlock key; `None` disables autolock.
         key: Option<SealedSecret>,
-        /// The version of the current unlock key. Of two concurrent changes, one is rejected.
+        /// The version of the current unlock key. It ensures that only one of two concurrent
+        /// changes succeeds.
         version: u64,
     },
-    /// Takes all access away from an attacker, and requests a new data key and a new root.
+    /// Revokes all of an attacker's access, and requests a new data key and a new root.
     Purge(Box<Purge>),
-    /// Changes nothing, but has all members log the client that asks to add, promote or remove a
-    /// member. The entry of a membership change has no author.
+    /// Changes nothing, but makes every member log which client asked to add, promote or remove a
+    /// member. This is needed because the entry for a membership change has no author.
     MemberRequest {
         /// The member.
         id: NodeId,
-        /// What is to happen to it.
+        /// The requested action.
         action: crate::MemberAction,
     },
     /// Adds a key for objects of the kind `secret`.
@@ -720,14 +732,14 @@ impl TrustChange {
     }
 }
 
-/// A custom root certificate, provided by the user instead of created by the cluster.
+/// A root certificate that you provide, instead of letting the cluster generate a root.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct CustomRoot {
     /// The root certificate, in DER form.
     pub root: Bytes,
     /// The intermediate certificates in DER form, starting with the issuing one.
     pub via: Vec<Bytes>,
-    /// The signing key, as PKCS #8 in DER form; `None` if an external signer has it.
+    /// The signing key, as PKCS #8 in DER form; `None` if an external signer holds it.
     pub key: Option<Bytes>,
     /// A cross-signed certificate of the signing key, issued by the active root, followed by the
     /// intermediates that lead to that root. In DER form. `None` if the cluster or its external
@@ -777,7 +789,7 @@ pub enum CaRequest {
         /// How many times the token can be used; 0 for no limit.
         uses: u64,
     },
-    /// Stores the cluster token with this text instead of the previous one.
+    /// Replaces the cluster token with this token.
     TokenAdd(SecretString),
     /// Replaces the secret of a join token.
     TokenRotate(String),
@@ -789,13 +801,13 @@ pub enum CaRequest {
     NodeRemove(NodeId),
     /// Allows a node to rejoin with a join token while keeping its ID and data.
     NodeReadmit(NodeId),
-    /// Issues a new certificate to the node that sends the request with its current one.
+    /// Issues a new certificate to a node, which authenticates with its current certificate.
     Renew {
         /// The certificate signing request, in DER form. Only its public key is used.
         request: Bytes,
     },
-    /// Streams changes of the trusted roots. Each response equals that to `Renew`, without a
-    /// certificate chain.
+    /// Streams changes to the trusted roots. Each response has the same form as the response to
+    /// `Renew`, but contains no certificate chain.
     Watch,
     /// Asks whether a node is a member, because the requesting member does not know it yet. Only
     /// for members; answered from the applied state of the member that receives the request.
@@ -806,18 +818,18 @@ pub enum CaRequest {
     Autolock(bool),
     /// Returns the unlock key.
     UnlockKey,
-    /// Replaces the unlock key by this one, or by one that the cluster generates. The data keys are
-    /// rotated.
+    /// Replaces the unlock key with the given key, or with a generated key if none is given. The
+    /// data keys are also rotated.
     UnlockKeyRotate(Option<SecretString>),
     /// Returns the data keys. Only for members.
     Keys,
-    /// Takes all access away from an attacker.
+    /// Revokes all of an attacker's access.
     Purge(Purge),
     /// Returns what this purge would do.
     PurgePlan {
         /// The purge.
         purge: Purge,
-        /// The custom root that is to follow it.
+        /// The custom root that would be introduced after the purge.
         root: Option<CustomRoot>,
     },
 }
@@ -867,8 +879,8 @@ pub enum CaResponse {
         chain: Vec<Bytes>,
         /// All trusted roots, in DER form.
         roots: Vec<Bytes>,
-        /// The root that issues certificates now. A node with a certificate of another root must
-        /// renew it.
+        /// The root that issues certificates now. A node whose certificate was issued by another
+        /// root must renew it.
         issuing: RootDigest,
     },
     /// The request succeeded and has no other result.
@@ -889,23 +901,23 @@ wire_enum!(CaResponse {
     30 => Lock(status), 31 => Keys(keys), 32 => Purge(report),
 });
 
-/// The state of the certificate authority, as shown by `ca status`.
+/// The state of the cluster's certificate authority.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CaStatus {
     /// The trust revision, which increases with every change of the trusted roots.
     pub trust_revision: u64,
-    /// The trusted CAs, starting with the active one. Each is its signing certificate in DER form,
-    /// followed by its root if that is another certificate.
+    /// The trusted CAs, starting with the active CA. Each entry contains the signing certificate in
+    /// DER form, followed by the root if the two differ.
     pub roots: Vec<Vec<Bytes>>,
     /// The digests of their signing certificates, in the same order.
     pub digests: Vec<RootDigest>,
-    /// The digests of replaced roots. Nodes that have no newer certificate can still use those that
-    /// these roots issued.
+    /// The digests of replaced roots. A node that has no newer certificate can still use a
+    /// certificate from one of these roots.
     pub replaced: Vec<RootDigest>,
-    /// When the first certificate of the active CA expires: its root, or an intermediate. All other
-    /// certificates expire with it.
+    /// The earliest expiry among the active CA's root and intermediates. No node's certificate is
+    /// valid beyond this time.
     pub expires: SystemTime,
-    /// Whether an external signer has the signing key.
+    /// Whether an external signer holds the signing key.
     pub external: bool,
     /// The rotation in progress, if any.
     pub rotation: Option<CaRotation>,
@@ -915,12 +927,12 @@ pub struct CaStatus {
     pub nodes: Vec<CertifiedNode>,
     /// Nodes that must still migrate before the rotation settles.
     pub pending: Vec<NodeId>,
-    /// Clients and workers that are connected to the responding member and renew their certificates
-    /// by themselves.
+    /// Clients and workers that are connected to the responding member, and that renew their
+    /// certificates automatically.
     pub renewing: Vec<NodeId>,
-    /// The root that was active in the last backup with a key, if there was one.
+    /// The root that was active when the last encrypted backup was made, if there is such a backup.
     pub backup_root: Option<RootDigest>,
-    /// The time at the leader when it answered.
+    /// The leader's time when it responded.
     pub now: SystemTime,
 }
 wire_report!(CaStatus + Default {
@@ -939,13 +951,13 @@ wire_report!(CaStatus + Default {
     now as seconds
 });
 
-/// Time after its deadline at which a rotation is blocked. One that can complete has completed by
-/// then.
+/// How long after its deadline a rotation counts as blocked. A rotation that can complete will have
+/// done so by then.
 const BLOCKED_AFTER: Duration = Duration::from_secs(5);
 
 impl CaStatus {
-    /// Whether backups were made, but none since the root was replaced. Nodes that have followed
-    /// the rotation don't trust a cluster that is restored from those.
+    /// Whether all existing backups predate the last replacement of the root. Nodes that have
+    /// followed the rotation would not trust a cluster that is restored from such a backup.
     pub fn is_backup_outdated(&self) -> bool {
         self.rotation.is_none()
             && self.backup_root.is_some_and(|root| !self.digests.contains(&root))
@@ -959,10 +971,11 @@ impl CaStatus {
         self.rotation.as_ref().is_some_and(is_late) && !self.pending.is_empty()
     }
 
-    /// Whether the certificate that the node uses is not accepted any more: the key of its root was
-    /// stolen, or the node missed more than
-    /// [`MAX_MISSED_ROTATIONS`](crate::limits::MAX_MISSED_ROTATIONS). If it has received a newer
-    /// certificate that was not seen in use yet, the exclusion ends when it connects with that one.
+    /// Whether the certificate that `node` uses is no longer accepted, either because its root's
+    /// key was stolen, or because the node has missed more than
+    /// [`MAX_MISSED_ROTATIONS`](crate::limits::MAX_MISSED_ROTATIONS) rotations. If the node has
+    /// already received a newer certificate, it stops being excluded when it first connects with
+    /// that certificate.
     pub fn is_excluded(&self, node: &CertifiedNode) -> bool {
         !node
             .has_accepted_root(|root| self.digests.contains(&root) || self.replaced.contains(&root))
@@ -1024,10 +1037,11 @@ impl CertifiedNode {
         }
     }
 
-    /// Whether the node may connect with a certificate for this public key at `now`: the newest
-    /// one, or the previous one until shortly after the newest was first used.
+    /// Whether the node may connect at `now` with a certificate for `key`. The newest key is always
+    /// accepted. The previous key is accepted until shortly after the newest key was first used.
     pub fn accepts_key(&self, key: &KeyDigest, now: SystemTime) -> bool {
-        // A time in the future is that of a wrong clock.
+        // If the recorded time is in the future, a clock was wrong. Measuring the distance in both
+        // directions keeps that from extending the grace period indefinitely.
         let distance =
             |at: SystemTime| now.duration_since(at).unwrap_or_else(|early| early.duration());
         let recently = |at| distance(at) < REPLACED_CERTIFICATE_GRACE;
@@ -1044,33 +1058,35 @@ impl CertifiedNode {
         self.key == *requested && self.key != *shown && self.uses_key(shown)
     }
 
-    /// Whether the node may have got a certificate for this key, valid from this time, after the
-    /// backup that this record is from. It may then connect with it, too.
+    /// Whether the node may have received a certificate for `key`, valid from `valid_from`, after
+    /// the backup from which this record was restored. If so, it may connect with that certificate
+    /// too.
     pub fn may_have_renewed_to(&self, key: &KeyDigest, valid_from: SystemTime) -> bool {
         let is_newer = valid_from > self.valid_from && self.previous_key != Some(*key);
         self.is_restored && is_newer
     }
 
-    /// Whether this is the key that the node uses, as far as is known: the newest one, or the
-    /// previous one if the node may not have received the newest certificate.
+    /// Whether the node may be using `key`. This is true for the newest key, and also for the
+    /// previous key if the node may not have received its newest certificate.
     pub fn uses_key(&self, key: &KeyDigest) -> bool {
         self.key == *key || self.is_unconfirmed() && self.previous_key == Some(*key)
     }
 
-    /// The root of the certificate that the node uses, as far as is known. It may not have received
-    /// the newest one.
+    /// The root of the certificate that the node is believed to use. This can differ from `issuer`,
+    /// because the node may not have received its newest certificate.
     pub fn root_in_use(&self) -> RootDigest {
         self.verified.filter(|_| self.is_unconfirmed()).unwrap_or(self.issuer)
     }
 
-    /// Whether the roots of its newest certificate and of the one in use are both accepted.
-    /// Otherwise it is excluded, and a join token alone does not bring it back.
+    /// Whether `is_accepted` holds both for the root of the node's newest certificate and for the
+    /// root of the certificate in use. Otherwise, the node is excluded, and a join token alone does
+    /// not readmit it.
     pub fn has_accepted_root(&self, is_accepted: impl Fn(RootDigest) -> bool) -> bool {
         is_accepted(self.issuer) && is_accepted(self.root_in_use())
     }
 
-    /// Whether a use of this key must be recorded, because it ends the acceptance of others: of the
-    /// previous key, or of those that the node may have got after a backup.
+    /// Whether a use of `key` must be recorded, because other keys then stop being accepted: the
+    /// previous key, or keys that the node may have received after a backup.
     pub fn is_confirmed_by(&self, key: &KeyDigest) -> bool {
         self.key == *key && (self.is_unconfirmed() || self.is_restored)
     }

@@ -1,5 +1,5 @@
-//! The limits of requests for keys. They determine the result of an entry, so changing one changes
-//! the meaning of the log.
+//! Validates requests against the limits on keys and values. These limits determine the result of a
+//! log entry, so changing one changes the meaning of existing logs.
 
 use crate::error::Rejection;
 use crate::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
@@ -44,7 +44,7 @@ impl Compare {
     }
 }
 
-/// Rejects a range without a first key, or with too long bounds.
+/// Rejects a range whose first key is empty, or whose bounds are too long.
 pub fn key_range(range: &KeyRange) -> Result<(), Rejection> {
     if range.key.is_empty() {
         return Err(Rejection::EmptyKey);
@@ -53,8 +53,8 @@ pub fn key_range(range: &KeyRange) -> Result<(), Rejection> {
     range_len(range)
 }
 
-/// Rejects a range whose key or bounds are too long. A bound may have one byte more than a key:
-/// the page after a key begins at that key with a zero appended.
+/// Rejects a range whose key or bounds are too long. A bound may be one byte longer than a key,
+/// because the page after a key begins at that key with a zero byte appended.
 pub fn range_len(range: &KeyRange) -> Result<(), Rejection> {
     if range.is_single() {
         return key_len(&range.key);
@@ -82,7 +82,7 @@ fn at_most(len: usize, max: usize) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Whether a name consists of letters, digits, `-`, `_` and `.`, as those of nodes must.
+/// Whether `name` contains only ASCII letters, digits, `-`, `_` and `.`, as a node's name must.
 pub fn is_plain_name(name: &str) -> bool {
     name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
 }

@@ -32,14 +32,11 @@ pub(crate) fn detect_addr(listen: SocketAddr) -> Result<String, Error> {
 
     match addresses[..] {
         [only] => Ok(SocketAddr::new(only, listen.port()).to_string()),
-        [] => Err(Error::NotDone(NotDone::Unreachable(
-            format!(
-                "this machine has no address that others can connect to; wait for the network to \
+        [] => Err(Error::NotDone(NotDone::Unreachable(format!(
+            "this machine has no address that others can connect to; wait for the network to \
                  come up, or set {}",
-                Advice::AdvertiseAddr
-            )
-            .into(),
-        ))),
+            Advice::AdvertiseAddr
+        )))),
         _ => {
             let found: Vec<String> = addresses.iter().map(ToString::to_string).collect();
             let why = format!(

@@ -128,8 +128,7 @@ impl MemberContext {
             if let Some(voter) = voter
                 && self.responds(&voter.record).await
             {
-                let why = format!("responds and votes; to remove it anyway, use {}", Advice::Force)
-                    .into();
+                let why = format!("responds and votes; to remove it anyway, use {}", Advice::Force);
                 return Err(Rejection::InvalidMemberChange { id, why }.into());
             }
         }

@@ -120,7 +120,7 @@ async fn damaged_log_is_discarded_only_on_request() {
         damage(&dir.join("log")).unwrap();
         let damaged = recover_from_quorum_loss(&dir, &options()).await.unwrap_err();
         let DataDirError::Storage(failed) = damaged else { panic!("{damaged}") };
-        assert!(failed.next.contains("--without-log"), "{failed}");
+        assert!(failed.next.contains("RecoverOptions::without_log"), "{failed}");
         assert!(survey_recovery(&dir, &options()).is_err());
     }
     assert!(!dir.join("log").exists(), "a survey creates nothing");

@@ -1,9 +1,9 @@
-//! The audit log: one line for each administrative request, each failed login, and each node that
-//! gets a certificate. `docs/src/operate/monitoring.md` describes it for operators.
+//! The audit log contains one line for each administrative request, each failed login, and each
+//! certificate that is issued. `docs/src/operate/monitoring.md` describes it for operators.
 //!
-//! The policy of a request decides whether it has a line. The member that receives a request writes
-//! it, when the outcome is known. The store's `audit` adds the lines that all members write. A line
-//! never contains a password, a token or a key.
+//! A request's policy determines whether the request is logged. The member that receives the
+//! request writes the line once the outcome is known. The store's `audit` module adds the lines
+//! that every member writes. A line never contains a password, a token or a key.
 
 use std::sync::Arc;
 
@@ -25,8 +25,8 @@ use crate::limits::MAX_AUDIT_FIELD_BYTES;
 use crate::member::context::MemberContext;
 use crate::text::shortened;
 
-/// The line of a request, if it has one. It is written when this value is dropped, so that a caller
-/// can't avoid it by giving up.
+/// The audit line for a request, if the request is logged. The line is written when this value is
+/// dropped, so a caller cannot avoid it by cancelling the request.
 #[must_use = "the line needs the result of the request"]
 pub(crate) struct AuditEntry<'a>(Option<Box<AuditLine<'a>>>);
 
@@ -37,7 +37,7 @@ struct AuditLine<'a> {
     caller: String,
     from: String,
     object: String,
-    /// The limit for failures of callers without permission.
+    /// Rate-limits the lines about failed requests from callers without permission.
     limit: &'a LogLimit,
     authorized: bool,
     is_rejected: bool,
@@ -47,14 +47,15 @@ struct AuditLine<'a> {
 }
 
 impl AuditEntry<'_> {
-    /// The caller has permission for the request, so the line is always written.
+    /// Notes that the caller has permission for the request, which exempts the line from the rate
+    /// limit.
     pub(crate) fn authorized(&mut self) {
         if let Some(line) = &mut self.0 {
             line.authorized = true;
         }
     }
 
-    /// Writes the line.
+    /// Writes the line with the request's result.
     pub(crate) fn end<T>(mut self, result: &Result<T, Error>) {
         let Some(line) = &mut self.0 else { return };
         match result {
@@ -71,7 +72,7 @@ impl AuditEntry<'_> {
         }
     }
 
-    /// Writes the line, with the token or the node that the request has created.
+    /// Writes the line, naming the token or the node that the request created.
     pub(crate) fn answered(mut self, answered: &ServiceResult) {
         if let (Some(line), Ok((_, response))) = (&mut self.0, answered) {
             line.add_created(response);
@@ -83,7 +84,7 @@ impl AuditEntry<'_> {
 impl AuditLine<'_> {
     fn add_created(&mut self, response: &Response) {
         let node = match response {
-            // The object of other requests for tokens is the ID.
+            // For all other token requests, the object already is the token's ID.
             Response::Trust(CaResponse::Token { id, .. }) if self.object != *id => {
                 self.object = format!("{id} ({})", self.object);
                 return;
@@ -96,12 +97,14 @@ impl AuditLine<'_> {
                 .map(|identity| identity.node),
             _ => None,
         };
+
         let Some(node) = node else { return };
         self.object = self.log.node_label(node, None);
+
         if let Ok((_, Some(record))) = self.log.member.node_records(node)
             && self.caller == JOINING_NODE
         {
-            // The records of clients do not name the cluster token.
+            // A client's record has no token ID if the client enrolled with the cluster token.
             let is_cluster_token = record.token.is_empty() && self.action == "enroll";
             let token = if is_cluster_token { CLUSTER_TOKEN_ID } else { record.token.as_str() };
             if !token.is_empty() {
@@ -121,14 +124,18 @@ impl Drop for AuditLine<'_> {
                 None => return,
             }
         }
-        // As text and not with `%`, because only text is escaped: names can contain line breaks.
+
+        // Record the fields as strings instead of with `%`, because only strings are escaped, and
+        // names can contain line breaks.
         let action = self.action;
         let from = self.from.as_str();
         let [caller, object, result] = [&self.caller, &self.object, &self.result]
             .map(|text| shortened(text, MAX_AUDIT_FIELD_BYTES));
         let object = Some(object).filter(|object| !object.is_empty());
+
         if level == Level::INFO && self.authorized && self.is_change {
-            // Without the field `omitted`, the log keeps it when it has to drop others.
+            // The missing `omitted` field tells the log to keep this line even when it drops
+            // others.
             tracing::info!(target: "audit", action, caller, from, object, result);
         } else if level == Level::INFO {
             tracing::info!(target: "audit", action, caller, from, object, result, omitted);
@@ -141,7 +148,8 @@ impl Drop for AuditLine<'_> {
 /// The caller of a request with a join token, until the token is known.
 const JOINING_NODE: &str = "joining node";
 
-/// The owner of a certificate, for example `administrator laptop` or `user alice, client laptop`.
+/// Describes the owner of a certificate, for example `administrator laptop` or `user alice, client
+/// laptop`.
 fn owner(issued_for: &IssuedFor, kind: &str, name: &str) -> String {
     let owner = match issued_for {
         IssuedFor::Anyone => kind.to_owned(),
@@ -152,18 +160,17 @@ fn owner(issued_for: &IssuedFor, kind: &str, name: &str) -> String {
     if name.is_empty() { owner } else { format!("{owner} {name}") }
 }
 
-/// Writes the lines of this member's requests.
+/// Writes the audit lines for the requests that this member receives.
 pub(crate) struct AuditLog {
     member: Arc<MemberContext>,
     pub(crate) limits: AuditLimits,
 }
 
-/// The limits for lines of the audit log that callers without permission can cause, one for each
-/// kind.
+/// Separate rate limits for each kind of audit line that a caller without permission can trigger.
 pub(crate) struct AuditLimits {
     /// Wrong passwords.
     logins: LogLimit,
-    /// Invalid tokens of users.
+    /// Invalid login tokens.
     tokens: LogLimit,
     /// Rejected join tokens, and other failed joins.
     joins: LogLimit,
@@ -191,20 +198,27 @@ impl AuditLog {
         Self { member, limits: AuditLimits::new() }
     }
 
-    /// Begins the line of a request. The token of the caller must be resolved.
+    /// Begins the audit line for a request. The caller's token must already have been resolved to a
+    /// user.
     pub(crate) fn begin(&self, origin: &RequestOrigin, request: &Request) -> AuditEntry<'_> {
-        let described = request.policy();
-        let Some(level) = described.audit else { return AuditEntry(None) };
-        // The process itself reads all the time, for example to check for alerts.
+        let policy = request.policy();
+        let Some(level) = policy.audit else { return AuditEntry(None) };
+
+        // Skip this process's own reads. It reads constantly, for example to check for alerts.
         let is_internal = origin.from.is_none() && origin.caller == Caller::Internal;
-        if is_internal && level == Level::DEBUG && described.permission.is_privileged() {
+        if is_internal && level == Level::DEBUG && policy.permission.is_privileged() {
             return AuditEntry(None);
         }
-        let is_root = |name| matches!(self.member.read(|view| raft_kv_store::auth::user(view, name)), Ok(Some(user)) if user.is_root());
+
+        let is_root = |name| {
+            let user = self.member.read(|view| raft_kv_store::auth::user(view, name));
+            matches!(user, Ok(Some(user)) if user.is_root())
+        };
         let level = match request {
             Request::Authenticate { name, .. } if is_root(name) => Level::INFO,
             _ => level,
         };
+
         let (action, object) = self.action(request);
         let limit = match request {
             Request::Authenticate { .. } => &self.limits.logins,
@@ -214,8 +228,9 @@ impl AuditLog {
             | Request::FindCluster { .. } => &self.limits.joins,
             _ => &self.limits.requests,
         };
+
         let is_change =
-            described.effect != Effect::Read && !matches!(request, Request::Authenticate { .. });
+            policy.effect != Effect::Read && !matches!(request, Request::Authenticate { .. });
         self.entry(origin, level, (action, object), limit, is_change)
     }
 
@@ -258,7 +273,7 @@ impl AuditLog {
             object,
             limit,
             authorized: false,
-            // If the caller gives up, the outcome stays unknown.
+            // If the caller cancels the request, the outcome remains unknown.
             result: "unknown".into(),
             is_rejected: false,
             is_change,
@@ -274,10 +289,12 @@ impl AuditLog {
                 IssuedFor::Anyone
             }
         };
+
         if let Some(name) = &origin.common_name {
             let source = if name.is_empty() { "no common name" } else { "client CA" };
             return format!("{} ({source})", owner(&acts_for, Role::Client.as_str(), name));
         }
+
         match (origin.node, origin.from) {
             (Some(node), _) => self.node_label(node, Some(&acts_for)),
             (None, Some(_)) => JOINING_NODE.into(),
@@ -286,8 +303,8 @@ impl AuditLog {
         }
     }
 
-    /// A node with its ID, for example `member node2 (a068a3c116c41a72)`. `acts_for` replaces what
-    /// its certificate was issued for.
+    /// Describes a node, for example `member node2 (a068a3c116c41a72)`. If `acts_for` is given, it
+    /// is shown instead of the rights that the node's certificate was issued for.
     fn node_label(&self, id: NodeId, acts_for: Option<&IssuedFor>) -> String {
         let (issued_for, kind, name) = match self.member.node_records(id) {
             Ok((Some(member), _)) => (IssuedFor::Anyone, "member", member.name),
@@ -297,7 +314,8 @@ impl AuditLog {
         format!("{} ({id})", owner(acts_for.unwrap_or(&issued_for), kind, &name))
     }
 
-    /// The name of a request, and the object that it is about; empty if that is the cluster.
+    /// Returns the name of a request, and the object that it affects. The object is empty if the
+    /// request affects the whole cluster.
     fn action(&self, request: &Request) -> (&'static str, String) {
         let node = |id: &NodeId| self.node_label(*id, None);
         let none = String::new;
@@ -388,7 +406,7 @@ impl AuditLog {
                 if key_created.is_some() { "with data keys".into() } else { none() },
             ),
             Request::Trust(request) => self.ca_action(request),
-            // The other requests have no line. A test checks that.
+            // The other requests are not logged, which a test verifies.
             _ => ("request", none()),
         }
     }
@@ -427,8 +445,8 @@ impl AuditLog {
         }
     }
 
-    /// The name of a user who logs in. Unknown names are not logged, because some people type their
-    /// password there.
+    /// Returns the name to log for a login attempt. Unknown names are not logged, because people
+    /// sometimes type their password in place of their name.
     fn user_label(&self, name: &str) -> String {
         let known = self.member.read(|view| raft_kv_store::auth::user(view, name));
         if matches!(known, Ok(Some(_))) { name.to_owned() } else { "unknown user".into() }

@@ -1,8 +1,10 @@
-//! Authentication at this member: callers, tokens, and the requests that read and change users and
-//! roles. Only the store's `auth` decides on permissions.
+//! Authentication on this member: identifying callers, issuing login tokens, and serving the
+//! requests that read and change users and roles. Permissions are decided only by the store's
+//! `auth` module.
 //!
-//! Reads are authorized on the view that serves them. Writes are authorized on the current state,
-//! so that a rejected write needs no log entry, and again when they are applied.
+//! A read is authorized against the same view that serves it. A write is authorized twice: first
+//! against the current state, so that a rejected write needs no log entry, and again when it is
+//! applied.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,45 +35,48 @@ use crate::limits::{MAX_BCRYPT_COST, MAX_PASSWORD_BYTES};
 use crate::member::clock::now_millis;
 use crate::member::context::MemberContext;
 
-/// The bcrypt cost of new hashes; each step doubles the time of a check.
+/// The bcrypt cost of new hashes. Each increment doubles the time that a check takes.
 const BCRYPT_COST: u32 = 10;
-/// The hash of an unknown password. Checking it makes a request for an unknown user take as long as
-/// one for a known user.
+/// The hash of a password that nobody knows. Checking it makes a login take as long for an unknown
+/// user as for an existing user.
 const DUMMY_PASSWORD_HASH: &str = "$2b$10$Wm4f9QOzUuQTnfWl7BvZUeTSGvFnS0xJ3uXAnSYlR1i3NdbCNGxxK";
 
-/// Computes the bcrypt hash that a user's password is stored as. It takes about 50 ms, so do not
-/// call it on an async thread.
+/// Computes the bcrypt hash under which a user's password is stored. This takes about 50 ms, so do
+/// not call it on an async thread.
 ///
 /// # Errors
-/// [`Rejection::Invalid`] for a password of more than [`MAX_PASSWORD_BYTES`].
+/// Returns [`Rejection::Invalid`] if the password is longer than [`MAX_PASSWORD_BYTES`].
 pub fn hash_password(password: &str) -> Result<String, Rejection> {
     if password.len() > MAX_PASSWORD_BYTES {
         let why = format!("it is longer than {MAX_PASSWORD_BYTES} bytes, the maximum of bcrypt");
         return Err(Rejection::invalid("password", why));
     }
+
     Ok(bcrypt::hash(password, BCRYPT_COST)
         .expect("the cost is valid and random numbers are available"))
 }
 
 /// Checks that the text is a bcrypt hash with an acceptable cost.
 pub(crate) fn check_hash(hash: &str) -> Result<(), Rejection> {
+    // The format is `$2b$`, a two-digit cost, `$`, and 53 characters of salt and hash.
     let bytes = hash.as_bytes();
     let letter = |byte: &u8| byte.is_ascii_alphanumeric() || b"./".contains(byte);
     let cost = hash.get(4..6).and_then(|cost| cost.parse::<u32>().ok()).unwrap_or(0);
-    let fits = bytes.len() == 60
+    let is_well_formed = bytes.len() == 60
         && bytes.starts_with(b"$2")
         && b"abxy".contains(&bytes[2])
         && bytes[3] == b'$'
         && bytes[6] == b'$'
         && bytes[7..].iter().all(letter);
-    if !fits || !(4..=MAX_BCRYPT_COST).contains(&cost) {
+
+    if !is_well_formed || !(4..=MAX_BCRYPT_COST).contains(&cost) {
         let why = format!("it is not a bcrypt hash with a cost from 4 to {MAX_BCRYPT_COST}");
         return Err(Rejection::invalid("password hash", why));
     }
     Ok(())
 }
 
-/// Authorizes the caller and reads, both on the same view.
+/// Authorizes the caller and then reads, using the same view for both.
 pub(crate) fn read_authorized<R>(
     view: &dyn StateView,
     caller: &Caller,
@@ -82,9 +87,11 @@ pub(crate) fn read_authorized<R>(
     if let Err(rejection) = authorize(view, caller, permission)? {
         return Ok(Err(rejection));
     }
+
     if linearizable && let Err(rejection) = raft_kv_store::read::check_read(view)? {
         return Ok(Err(rejection));
     }
+
     read()
 }
 
@@ -97,7 +104,7 @@ pub(crate) struct AccessControl {
 }
 
 impl AccessControl {
-    /// A token expires when it was not used for `token_ttl`.
+    /// A login token expires once it has not been used for `token_ttl`.
     pub(crate) fn new(
         member: Arc<MemberContext>,
         audit: Arc<AuditLog>,
@@ -116,6 +123,7 @@ impl AccessControl {
         let Caller::Bearer { token } = &origin.caller else {
             return Ok(origin.clone());
         };
+
         self.member.barrier(timeout).await?;
         let resolved = match self.bearer(token) {
             Ok(Some(Caller::Bearer { .. })) => Err(AuthRejection::InvalidToken.into()),
@@ -127,9 +135,8 @@ impl AccessControl {
         resolved.inspect_err(|error| self.audit.invalid_token(origin, error))
     }
 
-    /// Rejects a request that its certificate does not allow, or that its caller has no permission
-    /// for, unless that is checked when the request is served. This is the only such check, for all
-    /// protocols.
+    /// Rejects a request that the caller's certificate or permissions do not allow. Requests that
+    /// are authorized while they are served are let through. All protocols share this one check.
     pub(crate) async fn admit(
         &self,
         origin: &RequestOrigin,
@@ -142,8 +149,8 @@ impl AccessControl {
             Box::pin(require_current_certificate(&self.member, origin, timeout)).await?;
         }
 
-        // Only this process may write the reserved keys. A client of the etcd API may have no
-        // certificate, and so no node.
+        // Only this process may write the reserved keys. Testing for a node is not enough, because
+        // a client of the etcd API may have no certificate.
         let is_external = origin.node.is_some() || *caller != Caller::Internal;
         if is_external
             && let Request::Command { command, .. } = call
@@ -152,8 +159,8 @@ impl AccessControl {
             return Err(first_rejection(call, denied));
         }
 
-        // A request that is not a log command is not authorized again, so check it on an up-to-date
-        // state.
+        // A request that does not go through the log is not authorized a second time, so it must be
+        // checked against an up-to-date state.
         let needs_current_state = authorize_on == AuthorizeOn::UpToDate;
         if needs_current_state && let Some(node) = origin.cluster_node(self.member.me) {
             self.member.barrier(timeout).await?;
@@ -168,7 +175,7 @@ impl AccessControl {
             self.member.barrier(timeout).await?;
         }
 
-        // The cluster and the leases of workers are protected even while authentication is
+        // Cluster administration and workers' leases are protected even while authentication is
         // disabled.
         let is_protected =
             permission.is_privileged() || matches!(permission, AccessRequest::LeaseRenewal(_));
@@ -177,15 +184,15 @@ impl AccessControl {
         }
 
         let verdict = self.member.read(|view| match call {
-            // A stream of lease renewals may last for hours. Changes of users and roles must not
-            // end it.
+            // A stream of lease renewals may last for hours, and unrelated changes to users and
+            // roles must not close it.
             Request::LeaseKeepAlive(_) => still_authorized(view, caller, &permission),
             _ => authorize(view, caller, &permission),
         })?;
         verdict.map_err(|denied| first_rejection(call, denied))
     }
 
-    /// Checks a permission with the users and roles that this member has now.
+    /// Checks a permission against this member's current users and roles.
     fn check_now(&self, caller: &Caller, access: &AccessRequest) -> Result<(), Error> {
         Ok(self.member.read(|view| still_authorized(view, caller, access))??)
     }
@@ -199,7 +206,7 @@ impl AccessControl {
         self.check_now(caller, &AccessRequest::Watch(range))
     }
 
-    /// Rejects a caller that names no user, although authentication is enabled.
+    /// Rejects a caller that has not identified a user while authentication is enabled.
     pub(crate) fn check_login(&self, caller: &Caller) -> Result<(), Error> {
         self.check_now(caller, &AccessRequest::Named)
     }
@@ -239,8 +246,8 @@ impl AccessControl {
         self.check_now(&caller, &AccessRequest::Admin)
     }
 
-    /// Rejects a caller that is not an administrator before it sends `request`. The audit log shows
-    /// that like a rejected request.
+    /// Checks in advance that the caller is an administrator, and so may send `request`. A failure
+    /// appears in the audit log as a rejected request.
     pub(crate) async fn may_send(
         &self,
         origin: &RequestOrigin,
@@ -299,7 +306,8 @@ impl AccessControl {
         Ok(self.member.keyring.open(TOKEN_KEY, &status.token_key)?)
     }
 
-    /// Waits until this member can sign tokens. After a purge, that needs the next data key.
+    /// Waits until this member can sign login tokens. After a purge, that requires the next data
+    /// key.
     async fn wait_for_token_key(&self, timeout: Duration) -> Result<(), Error> {
         let mut changes = self.member.runtime.trust_changes();
         let deadline = tokio::time::Instant::now() + timeout;
@@ -320,7 +328,8 @@ impl AccessControl {
         mut change: AuthChange,
         timeout: Duration,
     ) -> ServiceResult {
-        // The old key of a member that stays is still accepted, and may have been copied.
+        // A remaining member's old key is still accepted during the rotation, and an attacker may
+        // have copied it.
         if self.member.read(raft_kv_store::read::trusted)?.trusts_stolen_root() {
             let why = "users and roles can't be changed while a stolen root is being replaced; \
                        wait for that with `raft-kv ca status --watch`, and try again";
@@ -339,7 +348,7 @@ impl AccessControl {
         Ok((self.member.current_header()?, Response::Auth(view)))
     }
 
-    /// Checks a password and returns a token, which all members accept at once.
+    /// Checks a password and returns a login token, which all members accept immediately.
     pub(crate) async fn authenticate(
         &self,
         origin: &RequestOrigin,
@@ -385,7 +394,7 @@ impl AccessControl {
     /// Tokens are ignored while authentication is disabled.
     ///
     /// # Errors
-    /// [`AuthRejection::InvalidToken`].
+    /// Returns [`AuthRejection::InvalidToken`] if the token is malformed, forged or expired.
     pub(crate) fn caller(
         &self,
         token: Option<&str>,
@@ -404,8 +413,9 @@ impl AccessControl {
         certificate.map_or(Ok(Caller::Anonymous), |certificate| self.owner_of(certificate))
     }
 
-    /// The caller that a certificate stands for. For one of the cluster, only the record of the
-    /// node decides; the name in it gives no rights. For others, the listener's policy does.
+    /// Returns the caller that a certificate represents. If the cluster issued the certificate, its
+    /// rights come only from the node's record, not from the name in the certificate. For a
+    /// certificate from the client CA, the listener's policy decides.
     fn owner_of(&self, certificate: &ClientCertificate) -> Result<Caller, Error> {
         if let Some(name) = certificate.common_name() {
             let has_user = self.member.runtime.auth_enabled() && !name.is_empty();
@@ -473,7 +483,7 @@ impl AccessControl {
         }
 
         let token = token.ok_or_else(invalid)?;
-        // A new password ends the tokens of the old one.
+        // Changing the password invalidates the tokens that were issued for the old password.
         let has_same_password = stored_user.is_some_and(|user| {
             user.password.is_some() && user.password_revision == token.claims.password_revision
         });
@@ -483,8 +493,8 @@ impl AccessControl {
         Ok(Some(Caller::User { name: token.claims.user, revision: status.revision }))
     }
 
-    /// Keeps a token from expiring. Returns `None` if that is too late, or if it is not a token of
-    /// this cluster.
+    /// Keeps a token from expiring. Returns `None` if the token has already expired, or was not
+    /// issued by this cluster.
     pub(crate) fn keep_token(&self, text: &str) -> Option<TokenInUse> {
         let token = Token::read(without_scheme(text))?;
         self.use_token(&token, &self.member.read(status).ok()?).ok()?
@@ -497,7 +507,8 @@ impl AccessControl {
     }
 }
 
-/// The error for a request without permission. As in etcd, invalid arguments are reported first.
+/// Chooses the error for a request that lacks permission. As in etcd, invalid arguments take
+/// precedence.
 fn first_rejection(call: &Request, denied: Rejection) -> Error {
     if let Request::Command { command, .. } = call
         && let Err(invalid) = raft_kv_store::validate(command)
@@ -507,7 +518,7 @@ fn first_rejection(call: &Request, denied: Rejection) -> Error {
     denied.into()
 }
 
-/// The token in the value of the header `Authorization`.
+/// Extracts the token from the value of an `Authorization` header.
 fn without_scheme(text: &str) -> &str {
     text.strip_prefix("Bearer ").unwrap_or(text)
 }

@@ -1,10 +1,9 @@
-//! Authentication tokens, which prove that a password was checked. All members
-//! accept them.
+//! Login tokens, which prove that a password has been checked. All members accept them.
 //!
-//! A token is self-contained and signed with a key that only members have, so members store no
-//! tokens. It becomes invalid when its user's password changes, when the user is deleted, when
-//! authentication is disabled, when the data key is replaced, or when it [is not
-//! used](super::token_uses). Its content must not be used before the signature is checked.
+//! A token is self-contained, and is signed with a key that only members hold, so members need not
+//! store tokens. A token becomes invalid when its user's password changes, the user is deleted,
+//! authentication is disabled, or the data key is replaced. It also [expires](super::token_uses) if
+//! it is not used. Never rely on a token's claims before checking its signature.
 
 use aws_lc_rs::hmac;
 use base64::Engine;
@@ -22,11 +21,11 @@ const PREFIX: &str = "raftkv1.";
 pub(crate) struct Claims {
     /// The user.
     pub(crate) user: String,
-    /// The revision of users and roles at which the password last changed.
+    /// The auth revision at which the password last changed.
     pub(crate) password_revision: u64,
-    /// The revision of users and roles at which the token was created.
+    /// The auth revision at which the token was created.
     pub(crate) revision: u64,
-    /// The data key that has come with the key that signs it.
+    /// The data key that was introduced together with the token's signing key.
     pub(crate) key: DataKeyId,
     /// When it was created, in milliseconds since 1970.
     pub(crate) created: i64,
@@ -54,6 +53,7 @@ impl Token {
         if text.len() > MAX_TOKEN_BYTES {
             return None;
         }
+
         let (claims, signature) = text.strip_prefix(PREFIX)?.split_once('.')?;
         let signed: bytes::Bytes = URL_SAFE_NO_PAD.decode(claims).ok()?.into();
         let signature = URL_SAFE_NO_PAD.decode(signature).ok()?;

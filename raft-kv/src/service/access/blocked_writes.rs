@@ -25,11 +25,12 @@ impl BlockedWrites {
         Self { budget: FairBudget::new(bytes, bytes / 8) }
     }
 
-    /// Waits until a blocked write of `size` bytes should be proposed again. As in any
-    /// [queue](RequestOrigin::queue), the time is taken off `timeout`.
+    /// Waits until a blocked write of `size` bytes should be proposed again. As in any other
+    /// [queue](RequestOrigin::queue), the wait is deducted from `timeout`.
     ///
     /// # Errors
-    /// [`NotDone::Blocked`] if the write times out, or if there is no room for it to keep waiting.
+    /// Returns [`NotDone::Blocked`] if the write times out, or if there is no room for it to keep
+    /// waiting.
     pub(crate) async fn wait(
         &self,
         member: &MemberContext,

@@ -1,8 +1,9 @@
-//! Writes whose cost depends on the stored keys: transactions and deletes with ranges, the end of
-//! leases, rollbacks, and all that read large values.
+//! Limits writes whose cost depends on the stored keys: transactions and deletes with ranges, lease
+//! revocations, rollbacks, and any write that reads large values.
 //!
-//! Every member applies all commands one after another. So the cost of such a write is checked
-//! before it gets into the log, and all those of one member together are limited.
+//! Every member applies all commands sequentially, so one expensive command delays the whole
+//! cluster. The cost of such a write is therefore checked before it enters the log, and the total
+//! cost of one member's writes in progress is limited.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -25,7 +26,7 @@ use crate::runtime::stages::StageRecorder;
 /// Limits the costly writes in progress.
 pub(crate) struct CostlyWrites {
     member: Arc<MemberContext>,
-    /// One turn for each key that they read or delete.
+    /// A write takes one turn for each key that it reads or deletes.
     turns: FairQueue<Option<NodeId>>,
     /// A single turn for rollbacks and for points at older revisions. They can run for minutes, and
     /// must not keep other writes waiting for `turns`.
@@ -44,7 +45,8 @@ impl CostlyWrites {
         }
     }
 
-    /// The size of the values of single keys that a command would read now, in bytes.
+    /// Returns the total size of the individual values that a command would read if it were applied
+    /// now, in bytes.
     pub(crate) async fn loaded_bytes(
         &self,
         sender: &RequestOrigin,
@@ -74,8 +76,8 @@ impl CostlyWrites {
     /// `loaded_bytes` is the result of [`loaded_bytes`](Self::loaded_bytes).
     ///
     /// # Errors
-    /// A rejection if the cost exceeds a limit, [`NotDone::Busy`] if there are too many other
-    /// costly writes, and [`NotDone::Deadline`] if the check took too long.
+    /// Returns a rejection if the cost exceeds a limit, [`NotDone::Busy`] if too many other costly
+    /// writes are in progress, and [`NotDone::Deadline`] if the check took too long.
     pub(crate) async fn apply(
         &self,
         sender: &RequestOrigin,
@@ -88,47 +90,51 @@ impl CostlyWrites {
         raft_kv_store::validate(&command)?;
 
         let since = Instant::now();
-        let is_repeatable = origin.idempotency_key.is_some();
+        let has_idempotency_key = origin.idempotency_key.is_some();
         let node = sender.node;
         let queue_timeout = || sender.queue_timeout(timeout).saturating_sub(since.elapsed());
         let left = || queue_timeout().min(timeout);
 
         let mut keys = self.cost(node, &origin, &command, queue_timeout()).await;
         if matches!(keys, Err(Error::Rejected(_)) | Ok(None)) {
-            // Others may have deleted the keys, which this member may not know yet.
+            // This member may be behind, and another client may already have deleted the keys.
             self.member.barrier(left()).await?;
             keys = self.cost(node, &origin, &command, queue_timeout()).await;
         }
         let keys = match keys {
-            // The members reject it too, and store the rejection for retries.
-            Err(Error::Rejected(_)) if is_repeatable => MAX_TXN_READ_KEYS,
-            // Members can't reject it, because they differ in the deleted keys that they still
-            // have. A rejection that is not stored would be wrong for a retry that arrives later.
-            Ok(None) if is_repeatable => return Err(Error::NotDone(NotDone::Busy)),
+            // Propose it anyway. The members will also reject it, and store the rejection for
+            // retries.
+            Err(Error::Rejected(_)) if has_idempotency_key => MAX_TXN_READ_KEYS,
+            // The members cannot reject this deterministically, because they differ in how many
+            // deleted keys they still hold. A rejection that is not stored would be wrong if a
+            // delayed retry succeeds later, so report a temporary failure instead.
+            Ok(None) if has_idempotency_key => return Err(Error::NotDone(NotDone::Busy)),
             keys => keys?.ok_or_else(too_many_skipped)?,
         };
 
-        // This comes first, so that the wait holds up no write with a small response.
+        // Reserve the memory before taking a turn, so that this wait does not delay writes with
+        // small responses.
         let response_bytes = loaded_bytes + listed_bytes(&command, keys);
-        let reserved = match response_bytes > SMALL_RESPONSE_BYTES {
-            true => Some(self.responses.reserve(sender, response_bytes, queue_timeout()).await?),
-            false => None,
+        let reserved = if response_bytes > SMALL_RESPONSE_BYTES {
+            Some(self.responses.reserve(sender, response_bytes, queue_timeout()).await?)
+        } else {
+            None
         };
 
         let turn = match command {
             Command::Point(_) => self.point_turn.turn(node, 1),
-            // A delete that has more keys than there are turns waits until it is the only one.
+            // A delete with more keys than there are turns takes all turns, and so runs alone.
             _ => self.turns.turn(node, keys.clamp(1, MAX_TXN_READ_KEYS) as usize),
         };
         let turn = tokio::time::timeout(queue_timeout(), turn);
         let turn = turn.await.map_err(|_| Error::NotDone(NotDone::Busy))?;
 
         if matches!(command, Command::Point(_)) {
-            // More keys may have changed while it waited for its turn, and the members do not
-            // limit a rollback when they apply it.
+            // Check again: more keys may have changed during the wait, and the members do not limit
+            // a rollback when they apply it.
             self.member.barrier(left()).await?;
             let checked = self.cost(node, &origin, &command, queue_timeout()).await;
-            if is_repeatable && matches!(checked, Err(Error::Rejected(_)) | Ok(None)) {
+            if has_idempotency_key && matches!(checked, Err(Error::Rejected(_)) | Ok(None)) {
                 return Err(Error::NotDone(NotDone::Busy));
             }
             checked?.ok_or_else(too_many_skipped)?;
@@ -137,10 +143,12 @@ impl CostlyWrites {
         let member = self.member.clone();
         let left = left();
         if left.is_zero() {
-            // Every member would need as long as this check did.
+            // Applying the command would take every member as long as this check took.
             return Err(Error::NotDone(NotDone::Deadline));
         }
-        // A task of its own, because the write goes on if its client disconnects.
+
+        // Use a separate task, because the write continues, and must keep its turn, even if its
+        // client disconnects.
         let applied = StageRecorder::spawn(async move {
             let _turn = turn;
             let response = member.propose(NodeRequest::Command { command, origin }, left).await;
@@ -155,8 +163,8 @@ impl CostlyWrites {
         Ok(response)
     }
 
-    /// The number of keys that a command reads or deletes; `None` if it skips too many deleted
-    /// ones.
+    /// Returns the number of keys that a command reads or deletes, or `None` if it would have to
+    /// skip too many deleted keys.
     async fn cost(
         &self,
         node: Option<NodeId>,
@@ -167,7 +175,7 @@ impl CostlyWrites {
         let origin = origin.clone();
         let command = command.clone();
         let read = move |view: &dyn StateView| match origin.idempotency_key {
-            // It gets the stored response.
+            // A retry only looks up the stored response.
             Some(key) if read::is_repeated(view, key)? => Ok(Ok(Some(1))),
             _ => read::check_cost(view, &origin.caller, &command),
         };
@@ -175,7 +183,8 @@ impl CostlyWrites {
     }
 }
 
-/// The most that the keys of ranges take in the response to a command with this cost, in bytes.
+/// Returns an upper bound on the size of the keys in the response to a command with this cost, in
+/// bytes.
 fn listed_bytes(command: &Command, keys: u64) -> usize {
     match command {
         Command::Txn(_) | Command::Delete(DeleteRequest { prev_kv: true, .. }) => {

@@ -1,11 +1,13 @@
-//! Limits logins. A password check takes tens of milliseconds of CPU time, so it runs on another
-//! thread, and only a few run at the same time.
+//! Limits logins. A password check takes tens of milliseconds of CPU time, so checks run on
+//! separate threads, and only a few run at a time.
 //!
-//! The logins of one client wait for each other, and delay those of others by a single check. After
-//! too many wrong passwords for a user, a client must wait. The user can still log in elsewhere.
+//! Each client's logins are queued behind each other, so a client can delay other clients by at
+//! most one check. After too many wrong passwords for a user, that client must wait, but the user
+//! can still log in from elsewhere.
 //!
-//! A wrong password that is repeated is no new guess, and is rejected without a check. So a program
-//! with an old password does not lock out those that share its certificate and address.
+//! Repeating a wrong password is not a new guess, so it is rejected without a check. This keeps a
+//! program with an outdated password from locking out others that share its certificate and
+//! address.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -23,24 +25,24 @@ use crate::limits::{
     WRONG_PASSWORD_DECAY, WRONG_PASSWORD_DECAY_PER_CLIENT,
 };
 
-/// A client: its certificate and its address. Many users can share one of them.
+/// A client, identified by its certificate and its address. Many users can share one client.
 type LoginClient = (Option<NodeId>, Option<IpAddr>);
 
 /// The number of wrong passwords that are remembered.
-const REMEMBERED: usize = 1024;
+const MAX_REMEMBERED_GUESSES: usize = 1024;
 
 /// The logins at this member.
 pub(crate) struct LoginLimiter {
     checks: FairQueue<LoginClient>,
     /// Wrong passwords by client and user name.
     wrong: Arc<FailureLimiter<(LoginClient, String)>>,
-    /// The latest wrong attempts, as digests with a key that is never stored.
+    /// The most recent wrong guesses. They are kept as HMACs, whose key is never stored.
     known_wrong: Arc<Mutex<VecDeque<hmac::Tag>>>,
     digest_key: hmac::Key,
 }
 
 impl LoginLimiter {
-    /// No logins.
+    /// Creates a limiter that has seen no logins.
     pub(crate) fn new() -> Self {
         let per_client = FailureLimit {
             max: MAX_WRONG_PASSWORDS_PER_CLIENT,
@@ -55,11 +57,13 @@ impl LoginLimiter {
         }
     }
 
-    /// Checks a password for `user` with `is_correct`, once it is the client's turn. `guess`
-    /// consists of all that the result depends on: the password, and the stored hash.
+    /// Waits for the client's turn, and then checks a password for `user` with `is_correct`.
+    /// `guess` must contain everything that the result depends on: the password and the stored
+    /// hash.
     ///
     /// # Errors
-    /// [`NotDone::Busy`] if it was not its turn in time, and [`NotDone::TooManyWrongPasswords`].
+    /// Returns [`NotDone::Busy`] if the client's turn does not come in time, and
+    /// [`NotDone::TooManyWrongPasswords`] if the client must wait.
     pub(crate) async fn check(
         &self,
         client: LoginClient,
@@ -72,32 +76,36 @@ impl LoginLimiter {
             &self.digest_key,
             &[format!("{client:?} {user:?} ").as_bytes(), guess].concat(),
         );
+
         let is_known =
             || self.known_wrong.lock().iter().any(|wrong| wrong.as_ref() == digest.as_ref());
         if is_known() {
             return Ok(false);
         }
+
         let turn = tokio::time::timeout(timeout, self.checks.turn(client, 1)).await;
         let turn = turn.map_err(|_| Error::NotDone(NotDone::Busy))?;
         // The same attempt may have been checked in the meantime.
         if is_known() {
             return Ok(false);
         }
-        // No user has a longer name.
+
+        // Truncate the name to bound the limiter's memory. No real user has a longer name.
         let attempt = (client, user.chars().take(MAX_AUTH_NAME_BYTES).collect::<String>());
         if let Some(retry_after) = self.wrong.wait(&attempt, Instant::now()) {
             return Err(Error::NotDone(NotDone::TooManyWrongPasswords { retry_after }));
         }
+
         let wrong = self.wrong.clone();
         let known_wrong = self.known_wrong.clone();
-        // The check goes on if the client disconnects, and so does its turn.
+        // The check continues if the client disconnects, so the closure holds the turn.
         let check = move || {
             let _turn = turn;
             let correct = is_correct();
             if !correct {
                 wrong.failed(attempt, Instant::now());
                 let mut known_wrong = known_wrong.lock();
-                known_wrong.truncate(REMEMBERED - 1);
+                known_wrong.truncate(MAX_REMEMBERED_GUESSES - 1);
                 known_wrong.push_front(digest);
             }
             correct

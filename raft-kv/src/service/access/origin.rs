@@ -1,4 +1,4 @@
-//! The origin of a request, and reads and writes in its name.
+//! Who sent a request, and helpers that read and write on the sender's behalf.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::member::context::MemberContext;
 use crate::member::read_limiter::read_state;
 use crate::text::shortened;
 
-/// Where a write leaves the memory that was reserved for its response.
+/// The slot in which a write stores the memory reservation for its response.
 pub(crate) type Reservation = Arc<Mutex<Option<Turn>>>;
 
 /// The origin of a request. The default is this process.
@@ -24,19 +24,21 @@ pub(crate) type Reservation = Arc<Mutex<Option<Turn>>>;
 pub(crate) struct RequestOrigin {
     /// The caller whose permissions apply.
     pub(crate) caller: Caller,
-    /// The node whose certificate the request was received with; `None` for a request of this
-    /// process. The nodes share the limits of this member.
+    /// The node whose certificate the request arrived with; `None` for a request from this process.
+    /// This member's limits are shared fairly among nodes.
     pub(crate) node: Option<NodeId>,
-    /// The public key in that certificate, if it is one of the cluster.
+    /// The public key in that certificate, if the cluster issued it.
     pub(crate) key: Option<KeyDigest>,
-    /// The remote address; `None` for a request of this process. Only for the log and for limits.
+    /// The remote address; `None` for a request from this process. It is used only for logging and
+    /// limits.
     pub(crate) from: Option<SocketAddr>,
-    /// The common name in a certificate of the client CA; `None` for a certificate of the cluster.
-    /// In the first case, `node` is only for the limits of this member.
+    /// The common name, if the certificate was issued by the client CA. In that case, `node` is
+    /// used only for this member's limits.
     pub(crate) common_name: Option<Arc<str>>,
-    /// More details about the author of its changes.
+    /// Additional details to record about the author of the request's changes.
     pub(crate) annotation: Option<Arc<Annotation>>,
-    /// Whether it waits in queues until it is cancelled. Its timeout only limits the work.
+    /// Whether the request waits in queues until it is cancelled. If so, its timeout limits only
+    /// the time spent working on it.
     pub(crate) is_patient: bool,
     /// Keeps the memory that was reserved for the response to a write. Without it, that memory is
     /// released when the response is returned.
@@ -58,10 +60,10 @@ impl RequestOrigin {
         if self.is_patient { MAX_TIMEOUT } else { timeout }
     }
 
-    /// Waits for a `turn`. Unless the request is patient, that takes time from its `timeout`.
+    /// Waits for `turn`. Unless the request is patient, the wait is deducted from `timeout`.
     ///
     /// # Errors
-    /// [`NotDone::Busy`] if no time is left.
+    /// Returns [`NotDone::Busy`] if the time runs out.
     pub(crate) async fn queue<T>(
         &self,
         timeout: &mut Duration,
@@ -75,7 +77,7 @@ impl RequestOrigin {
         turn.map_err(|_| Error::NotDone(NotDone::Busy))
     }
 
-    /// What the log has to say about the author besides its node and user, if anything.
+    /// The details to record in the log about the author, in addition to its node and user.
     pub(crate) fn annotation(&self) -> Option<Annotation> {
         let mut annotation = self.annotation.as_deref().cloned();
         if let Some(name) = &self.common_name {
@@ -85,29 +87,29 @@ impl RequestOrigin {
         annotation
     }
 
-    /// The node of the cluster that answers for the request: it changes nothing once the node is
-    /// removed, and leases count for the node. For clients of the client CA, that is this member,
-    /// `me`.
+    /// Returns the node that is accountable for the request. The request has no effect once that
+    /// node is removed, and its leases count toward that node's limits. For a client of the client
+    /// CA, the accountable node is this member, `me`.
     pub(crate) fn cluster_node(&self, me: NodeId) -> Option<NodeId> {
         if self.common_name.is_some() {
             return Some(me);
         }
 
-        // This process may send the request for a node, with its own permissions.
+        // This process may be acting for a node, while using its own permissions.
         let author = self.annotation.as_ref().filter(|author| author.common_name.is_empty());
         self.node.or(author.and_then(|author| author.node))
     }
 
-    /// The origin of a command in the log: the caller, unless it has all permissions, and the node
-    /// that [answers](Self::cluster_node) for it.
+    /// Returns the origin to store with a command in the log. It contains the [accountable
+    /// node](Self::cluster_node), and the caller unless the caller has all permissions.
     pub(crate) fn for_log(&self, me: NodeId) -> Origin {
         let caller =
             if self.caller.is_unrestricted() { Caller::Internal } else { self.caller.clone() };
         Origin { caller, node: self.cluster_node(me), ..Origin::default() }
     }
 
-    /// Waits until a command of this origin is applied. Returns the header of the response, and the
-    /// result.
+    /// Proposes a command on behalf of this origin, and waits until it is applied. Returns the
+    /// response's header and the result.
     pub(crate) async fn propose(
         &self,
         member: &MemberContext,
@@ -119,8 +121,8 @@ impl RequestOrigin {
             .await
     }
 
-    /// Reads for a caller, on a view that includes every write acknowledged before. `read` must
-    /// check the caller's permissions. The header has the revision of that view.
+    /// Performs a linearizable read on behalf of this origin. `read` must check the caller's
+    /// permissions. The header contains the revision that was read.
     pub(crate) async fn read_latest<R: Send + 'static>(
         &self,
         member: &MemberContext,
@@ -138,9 +140,9 @@ impl RequestOrigin {
         Ok((member.header(revision), value))
     }
 
-    /// The author to record for a request: the user, or the node whose certificate was used, or
-    /// this member. Clients choose their names, so the node ID is added: undo points are limited
-    /// for each author.
+    /// Returns the author to record for a request: the user, the node whose certificate was used,
+    /// or this member. A client's node ID is appended, because clients choose their own names, and
+    /// undo points are limited per author.
     pub(crate) fn author(&self, member: &MemberContext) -> Result<String, Error> {
         let mut id = String::new();
         let name = match (&self.caller, self.node) {
@@ -159,7 +161,7 @@ impl RequestOrigin {
         Ok([shortened(&name, MAX_POINT_NAME_BYTES - id.len()), &id].concat())
     }
 
-    /// The source of the connection, if known. Limits count all of its addresses together.
+    /// The connection's source, if known. Limits count all addresses of one source together.
     pub(crate) fn source(&self) -> Option<IpAddr> {
         self.from.map(|from| source_of(from.ip()))
     }

@@ -1,6 +1,6 @@
-//! Gives each request its caller's share of the memory for requests in progress. Otherwise those of
-//! one node could fill the queues in which all requests wait. While the share is used up, a request
-//! waits for its turn.
+//! Admits each request against its caller's share of the memory for requests in progress. Without
+//! this, one node's requests could fill the queues that all requests share. While a caller's share
+//! is used up, its requests wait in line.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use super::origin::RequestOrigin;
 use crate::limits::{MAX_LARGE_WRITE_BYTES, SMALL_REQUEST_BYTES, WAITING_REQUEST_BYTES};
 use crate::member::memory::Memory;
 
-/// How often the first request of a line looks for room.
+/// How often the first request in a line checks whether there is room.
 const RETRY_INTERVAL: Duration = Duration::from_millis(2);
 
 type Share = BudgetShare<Option<NodeId>>;
@@ -24,9 +24,10 @@ pub(crate) type QueueTurn = (Share, Option<Turn>);
 
 pub(crate) struct RequestQueue {
     budget: Arc<FairBudget<Option<NodeId>>>,
-    /// The requests of each caller that wait for the budget. The first one has the turn.
+    /// One line of waiting requests for each caller. The first request in each line holds the turn.
     lines: FairQueue<Option<NodeId>>,
-    /// The bytes of large requests. Few are let in, because nothing can pass them in the log.
+    /// Limits the total size of large requests. Only a few are admitted at a time, because nothing
+    /// can overtake them in the log.
     large: FairQueue<Option<NodeId>>,
 }
 
@@ -41,7 +42,7 @@ impl RequestQueue {
         }
     }
 
-    /// Waits for the share of a request with so many bytes of `content`; see
+    /// Waits until there is room for a request with `content` bytes of keys and values; see
     /// [`RequestOrigin::queue`].
     pub(crate) async fn enter(
         &self,
@@ -56,6 +57,7 @@ impl RequestQueue {
         {
             return Ok((share, None));
         }
+
         Box::pin(origin.queue(timeout, self.take(origin.node, content))).await
     }
 
@@ -65,6 +67,7 @@ impl RequestQueue {
         } else {
             None
         };
+
         let _first = self.lines.turn(node, 1).await;
         loop {
             match self.try_take(node, content) {

@@ -1,10 +1,11 @@
-//! Rejects raw writes from the network to the reserved keys of tasks and state. Only the typed
-//! layer writes them, so that its rules always hold. Reads and watches are allowed if permissions
-//! allow them.
+//! Rejects raw writes from the network to the keys that are reserved for tasks and state. Only the
+//! typed layer may write those keys, so that its invariants always hold. Reads and watches are
+//! allowed, subject to permissions.
 //!
-//! A delete that covers the whole prefix is accepted: it removes all but the control keys, and
-//! breaks no rule. The check does not depend on the state, only on the command. When the delete is
-//! applied, the store's `auth` decides whether the caller may remove existing tasks and state.
+//! A delete that covers the whole reserved prefix is accepted, because it removes everything except
+//! the control keys, and so breaks no invariant. This check depends only on the command, not on the
+//! state. When such a delete is applied, the store's `auth` module decides whether the caller may
+//! remove the existing tasks and state.
 
 use raft_kv_store::Command;
 use raft_kv_types::error::Rejection;
@@ -12,7 +13,8 @@ use raft_kv_types::{KeyRange, Txn, TxnOp, is_user_key};
 
 use crate::limits::ORCHESTRATION_PREFIX;
 
-/// Rejects a command that could write some of the reserved keys, or grants the lease of one.
+/// Rejects a command that could write some of the reserved keys, or that grants a lease for a
+/// reserved key.
 pub fn check(command: &Command) -> Result<(), Rejection> {
     let writes = match command {
         Command::Put(put) => !is_user_key(&put.key),
@@ -43,11 +45,13 @@ fn covers_partially(range: &KeyRange) -> bool {
     let whole = KeyRange::prefix(ORCHESTRATION_PREFIX);
     let start = whole.key;
     let end = whole.end;
+
     let upper = range.upper();
     let is_empty = upper.as_ref().is_some_and(|upper| *upper <= range.key);
-    let meets = range.key < end && upper.as_ref().is_none_or(|upper| *upper > start) && !is_empty;
+    let overlaps =
+        range.key < end && upper.as_ref().is_none_or(|upper| *upper > start) && !is_empty;
     let covers = range.key <= start && upper.as_ref().is_none_or(|upper| *upper >= end);
-    meets && !covers
+    overlaps && !covers
 }
 
 #[cfg(test)]

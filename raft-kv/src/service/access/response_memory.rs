@@ -1,8 +1,9 @@
-//! The memory for large responses. It is reserved before they are built.
+//! Reserves the memory for large responses before they are built.
 //!
-//! The size of a read is not known before. So it first stops at a small limit, and if that is not
-//! enough, it waits for the memory of the largest response and begins again. Whether a request is
-//! rejected never depends on the memory of its member, only how long it waits.
+//! The size of a read is not known in advance. A read therefore first runs with a small limit. If
+//! that is not enough, it reserves memory for the largest possible response, and starts again. This
+//! means that a member's memory affects only how long a request waits, never whether it is
+//! rejected.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,8 +18,8 @@ use crate::member::memory::Memory;
 /// The memory for the responses that are being built.
 pub(crate) struct ResponseMemory {
     bytes: Arc<ResponseQueue>,
-    /// How much a request may read without a reservation, in bytes. The number of concurrent reads
-    /// limits their sum.
+    /// How much a request may read without a reservation, in bytes. The total is bounded by the
+    /// limit on concurrent reads.
     pub(crate) unreserved_bytes: usize,
 }
 
@@ -28,10 +29,11 @@ impl ResponseMemory {
         Self { bytes, unreserved_bytes: memory.unreserved_read_bytes() }
     }
 
-    /// Waits until `bytes` are free, or as many as the largest response has.
+    /// Waits until `bytes` are free, and reserves them. At most [`MAX_RESPONSE_BYTES`] are
+    /// reserved.
     ///
     /// # Errors
-    /// Those of [`RequestOrigin::queue`].
+    /// The same as for [`RequestOrigin::queue`].
     pub(crate) async fn reserve(
         &self,
         origin: &RequestOrigin,
@@ -42,8 +44,8 @@ impl ResponseMemory {
         origin.queue(&mut timeout, turn).await
     }
 
-    /// Builds a response of up to [`MAX_RESPONSE_BYTES`] with `read`, which gets the size at which
-    /// it must stop.
+    /// Builds a response of up to [`MAX_RESPONSE_BYTES`] with `read`, whose argument is the size at
+    /// which it must stop.
     pub(crate) async fn read<R, F: Future<Output = Result<R, Error>>>(
         &self,
         origin: &RequestOrigin,

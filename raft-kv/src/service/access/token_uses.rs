@@ -1,8 +1,8 @@
-//! The expiry of tokens. As with etcd's default tokens, one expires at a member when it was not
-//! used there for its time to live. Its creation counts as a use at all members, and an open stream
-//! as one that lasts.
+//! Tracks the use of login tokens in order to expire them. As with etcd's default tokens, a token
+//! expires on a member when it has not been used there for its time to live. Its creation counts as
+//! a use on all members, and an open stream counts as a continuous use.
 //!
-//! The uses are only in memory. A client whose token a member has forgotten logs in again.
+//! Uses are tracked only in memory. If a member forgets a token, the client logs in again.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -31,9 +31,10 @@ impl Drop for TokenInUse {
 
 /// The tokens that were used at this member.
 pub(crate) struct TokenUses {
-    /// In milliseconds.
+    /// The time to live, in milliseconds.
     ttl: i64,
-    /// By user, and by the time of creation. One user can't displace the tokens of others.
+    /// Tokens by user and creation time. Each user has a separate limit, so one user cannot evict
+    /// other users' tokens.
     users: Mutex<HashMap<String, HashMap<i64, LastUse>>>,
 }
 
@@ -42,12 +43,13 @@ impl TokenUses {
         Self { ttl: i64::try_from(ttl.as_millis()).unwrap_or(i64::MAX), users: Mutex::default() }
     }
 
-    /// Begins a use of a token whose signature was checked. Returns `None` if it has expired at
-    /// `now`.
+    /// Begins a use of a token whose signature has been checked. Returns `None` if the token has
+    /// expired by `now`.
     pub(crate) fn begin(&self, claims: &Claims, now: i64) -> Option<TokenInUse> {
         let is_recent = |time: i64| now.saturating_sub(time) < self.ttl;
         let is_valid =
             |last: &LastUse| Arc::strong_count(last) > 1 || is_recent(last.load(Ordering::Relaxed));
+
         let mut users = self.users.lock();
         let tokens = users.entry(claims.user.clone()).or_default();
         if let Some(last) = tokens.get(&claims.created) {
@@ -56,6 +58,7 @@ impl TokenUses {
         if !is_recent(claims.created) {
             return None;
         }
+
         tokens.retain(|_, last| is_valid(last));
         if tokens.len() >= MAX_TOKENS_PER_USER {
             let unused = tokens.iter().filter(|(_, last)| Arc::strong_count(last) == 1);
@@ -64,6 +67,7 @@ impl TokenUses {
                 tokens.remove(&oldest);
             }
         }
+
         let last = LastUse::new(AtomicI64::new(claims.created));
         tokens.insert(claims.created, last.clone());
         Some(TokenInUse(last))

@@ -7,16 +7,17 @@ use raft_kv_types::{MemberRecord, MemberRole};
 
 use crate::member::context::MemberContext;
 
-/// How many of its endpoints a worker can name to a member.
+/// The maximum number of a worker's endpoints that a member considers.
 const MAX_NAMED_ENDPOINTS: usize = 32;
 
-/// Whether a node that connects to `endpoints` knows where a member is, and so may learn where the
-/// others are.
+/// Whether a node that connects to `endpoints` already knows this member's address, and may
+/// therefore learn the other members' addresses.
 pub(crate) async fn is_direct(member: &MemberContext, mut endpoints: Vec<String>) -> bool {
     endpoints.truncate(MAX_NAMED_ENDPOINTS);
     if endpoints.is_empty() || member.trust.hides_addresses() {
         return false;
     }
+
     let Ok(own) = member.record() else { return false };
     let own = Vec::from_iter(client_addr(&own));
     let is_named = |addrs: &[String]| addrs.iter().any(|addr| endpoints.contains(addr));

@@ -1,5 +1,6 @@
-//! Streams the content of a backup to a client: over QUIC as one request with many responses, in
-//! the same process over a channel. Only a few blocks are in memory, however slow the client is.
+//! Streams a backup to a client. A remote client receives many responses to one QUIC request, and a
+//! client in this process reads from a channel. Only a few blocks are held in memory, no matter how
+//! slow the client is.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -27,14 +28,14 @@ use crate::service::connection::{origin, send_response};
 use crate::service::context::Service;
 
 /// Size of a response in bytes.
-const BLOCK: usize = 256 * 1024;
+const BLOCK_BYTES: usize = 256 * 1024;
 /// Size of a page of archived records in bytes.
-const RECORDS_PAGE: usize = 8 * 1024 * 1024;
+const RECORDS_PAGE_BYTES: usize = 8 * 1024 * 1024;
 /// Number of blocks that are read ahead.
-const AHEAD: usize = 4;
+const READ_AHEAD_BLOCKS: usize = 4;
 
-/// By how many milliseconds the clock of the machine that has created a backup key may be ahead.
-const CLOCK_LEAD: i64 = 60_000;
+/// How far ahead the clock of the machine that created a backup key may be.
+const MAX_CLOCK_LEAD_MILLIS: i64 = 60_000;
 
 /// The blocks of a backup.
 pub(crate) type BlockReceiver = mpsc::Receiver<Result<Bytes, Error>>;
@@ -50,19 +51,23 @@ impl Service {
         let origin = self.access.resolve_origin(origin, timeout).await?;
         let request = Request::Backup { key_created };
         let mut audit = self.audit.begin(&origin, &request);
+
         let started = async {
             self.access.admit(&origin, &request, timeout).await?;
             audit.authorized();
+
             self.member.barrier(timeout).await?;
             let copy =
                 self.state_copies.copy(&self.member, origin.node, key_created.is_some()).await?;
             self.check_backup_key(key_created)?;
+
             let info = copy.info.clone();
-            let (blocks, sent) = mpsc::channel(AHEAD);
+            let (blocks, sent) = mpsc::channel(READ_AHEAD_BLOCKS);
             let member = self.member.clone();
             tokio::task::spawn_blocking(move || copy.stream(&member.disk, &blocks, write_blocks));
             Ok((info, sent))
         };
+
         let started = started.await;
         audit.end(&started);
         started
@@ -72,12 +77,13 @@ impl Service {
         Ok(self.member.read(raft_kv_store::read::trusted)?.active_root().digest)
     }
 
-    /// Rejects a backup key that an attacker may have. Call it after reading the data keys, which
-    /// may follow a purge.
+    /// Rejects a backup key that predates the last purge, because an attacker may have it. Call
+    /// this after reading the data keys, so that a purge in between cannot expose new keys.
     fn check_backup_key(&self, created: Option<i64>) -> Result<(), Error> {
         let purged = self.member.read(raft_kv_store::read::sealing)?.purged;
         let Some((created, purged)) = created.zip(purged) else { return Ok(()) };
-        if (purged..now_millis() + CLOCK_LEAD).contains(&created) {
+
+        if (purged..now_millis() + MAX_CLOCK_LEAD_MILLIS).contains(&created) {
             return Ok(());
         }
         Err(Rejection::BackupKeyOutdated.into())
@@ -95,18 +101,22 @@ impl Service {
         let root = self.active_root()?;
         let journal = self.member.runtime.journal().clone();
         let before = self.member.keyring.handed();
+
         let read = move |view: &dyn StateView| {
-            let page = Page::read(&journal, view, &request, RECORDS_PAGE)?;
+            let page = Page::read(&journal, view, &request, RECORDS_PAGE_BYTES)?;
             Ok(Ok((page, raft_kv_store::read::sealing(view)?, keyed_content(view)?)))
         };
         let (page, sealing, needs_key) =
             read_large(&self.member.runtime, origin.node, timeout, read).await?;
+
         let keys = key_created.map(|_| all_keys(before, self.member.keyring.handed()));
         self.check_backup_key(key_created)?;
-        // A member that was away gets a new key only after it has applied the rotation.
+        // A member that has been offline fetches a new key only after it has applied the rotation,
+        // so it may not have the active key yet.
         if keys.as_ref().is_some_and(|keys| keys.keys.iter().all(|key| key.id != sealing.active)) {
             return Err(Error::NotDone(NotDone::Busy));
         }
+
         Ok((
             self.member.header(page.position.revision),
             Response::ArchivedRecords(ArchivedRecords {
@@ -139,7 +149,8 @@ fn write_blocks(
     copy: &StateCopy,
     emit: &mut dyn FnMut(Bytes) -> io::Result<()>,
 ) -> Result<(), Error> {
-    let mut out = BlockWriter { block: BytesMut::with_capacity(BLOCK), size: BLOCK, emit };
+    let mut out =
+        BlockWriter { block: BytesMut::with_capacity(BLOCK_BYTES), size: BLOCK_BYTES, emit };
     copy.write(&mut out).and_then(|()| out.flush()).map_err(|error| {
         let why = format!("failed to read the backup: {error}; request a new backup");
         Error::NotDone(NotDone::StorageFailed(why))
@@ -160,6 +171,7 @@ pub(crate) async fn serve(
         Ok(begun) => begun,
         Err(error) => return send_response(&mut stream, Err(error)).await,
     };
+
     let mut next = Ok(BackupPart::Begin(info));
     loop {
         let answered: ServiceResult =
@@ -170,6 +182,7 @@ pub(crate) async fn serve(
         if stream.send(answered.to_bytes()).await.is_err() {
             return;
         }
+
         next = match blocks.recv().await {
             Some(block) => block.map(BackupPart::Data),
             None => {

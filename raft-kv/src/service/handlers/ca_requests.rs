@@ -21,8 +21,8 @@ impl Service {
         call: CaRequest,
         timeout: Duration,
     ) -> ServiceResult {
-        // A member that looks for another one may be unable to reach a quorum until it gets the
-        // response.
+        // Skip the barrier for `FindMember`, because the cluster may have no quorum until the
+        // asking member gets this response.
         let needs_current_state = !matches!(call, CaRequest::FindMember(_));
         if needs_current_state {
             self.member.barrier(timeout).await?;
@@ -75,8 +75,9 @@ impl Service {
 
     /// The CA rotation in progress as this member knows it, and the number of pending nodes.
     pub(crate) fn local_rotation(&self) -> Result<Option<(CaRotation, usize)>, Error> {
-        // A member that has just joined has no state yet.
+        // Fail with `NoState` if this member has only just joined.
         self.member.current_header()?;
+
         let now = now_seconds();
         self.member.read(|view| {
             let Some(rotation) = raft_kv_store::read::trusted(view)?.rotation else {
@@ -94,6 +95,7 @@ impl Service {
             let nodes = raft_kv_store::read::nodes(view)?;
             Ok((trusted, nodes, raft_kv_store::read::rotation_action(view, now)?))
         })?;
+
         let pending = verdict.into_pending();
         Ok(CaStatus {
             nodes,

@@ -20,7 +20,7 @@ use crate::member::disk::disk_monitor::DiskMonitor;
 use crate::service::access::origin::RequestOrigin;
 use crate::service::context::Service;
 
-/// Number of blocks that are made ahead.
+/// The number of blocks that are encoded before the reader asks for them.
 const READ_AHEAD: usize = 16;
 /// A snapshot waits this many election timeouts for a leader, before it concludes that there is no
 /// quorum.
@@ -39,7 +39,7 @@ impl<T> ExportStream<T> {
     /// over all keys. This method is cancel safe.
     ///
     /// # Errors
-    /// [`Error::NotDone`] if the state could not be read completely.
+    /// Returns [`Error::NotDone`] if the state could not be read completely.
     pub async fn next(&mut self) -> Option<Result<T, Error>> {
         self.0.recv().await
     }
@@ -86,9 +86,11 @@ impl Service {
             let runtime = tokio::runtime::Handle::current();
             tokio::task::spawn_blocking(move || {
                 let time = to_millis(copy.info.made);
-                let may_continue = |sorted_bytes| match blocks.is_closed() {
-                    true => Err(Error::NotDone(NotDone::Deadline)),
-                    false => check_room_to_sort(&disk, sorted_bytes),
+                let may_continue = |sorted_bytes| {
+                    if blocks.is_closed() {
+                        return Err(Error::NotDone(NotDone::Deadline));
+                    }
+                    check_room_to_sort(&disk, sorted_bytes)
                 };
                 let is_complete = copy.stream(&disk, &blocks, |copy, emit| {
                     let encode = |export: &Export| encode(export, emit);
@@ -109,8 +111,9 @@ impl Service {
         started
     }
 
-    /// Waits until the state has all acknowledged writes. Without a quorum that is impossible, but
-    /// saving the last state of a surviving member is how users of etcd recover a cluster.
+    /// Waits until the state contains all acknowledged writes. Without a quorum that is impossible,
+    /// but the snapshot is taken anyway, because saving a surviving member's last state is how
+    /// etcd's users recover a cluster.
     async fn catch_up_for_snapshot(&self, timeout: Duration) -> Result<(), Error> {
         let runtime = &self.member.runtime;
         let time_to_elect = runtime.election_timeout() * ELECTIONS_TO_AWAIT;
@@ -152,8 +155,8 @@ fn export_copy(
     })?
 }
 
-/// Keeps the sorting of the keys out of the disk's reserve. Merging the files that have been sorted
-/// so far can take their size again.
+/// Stops the sorting before it uses up the disk's reserve. Merging the files that have been sorted
+/// so far can take as much space again.
 fn check_room_to_sort(disk: &DiskMonitor, sorted_bytes: u64) -> Result<(), Error> {
     // A background task reports a disk that cannot be measured.
     let Ok(status) = disk.measure() else { return Ok(()) };

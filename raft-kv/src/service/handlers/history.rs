@@ -1,4 +1,4 @@
-//! Reads the history of keys on this member, and makes the dry runs of undo and rollback.
+//! Reads the history of keys on this member, and performs dry runs of undo and rollback.
 
 use std::time::Duration;
 
@@ -49,13 +49,16 @@ pub(crate) async fn preview_undo(
 ) -> ServiceResult {
     let undo = Command::Undo(request.clone());
     let disk_limit = member.runtime.disk_outlook().await?.limit;
+
     let preview = origin.read_latest(member, timeout, move |view, caller| {
         read_authorized(view, caller, &AccessRequest::Command(&undo), true, || {
             let preview = match read::preview_undo(view, &request)? {
                 Ok(preview) => preview,
                 rejected => return Ok(rejected),
             };
-            // The preview lists the conflicts, and the caller decides about them.
+
+            // Check the undo as if its conflicts were accepted. The preview lists them, and the
+            // caller decides whether to overwrite them.
             let forced = Command::Undo(request.clone().overwrite_until(preview.revision));
             Ok(dry_run(view, caller, &forced, disk_limit)?.map(|()| preview))
         })
@@ -74,11 +77,14 @@ pub(crate) async fn check_rollback(
     let author = origin.author(member)?;
     let now = now_millis();
     let rollback = Command::Point(PointChange::Rollback { point, prefix, author, now, secrets });
+
     // Invalid arguments are reported first, as when the command is applied.
     raft_kv_store::validate(&rollback)?;
-    // Only the check may take long, not the wait for a leader.
+
+    // Wait for a leader with the ordinary timeout. Only the check itself may take longer.
     member.barrier(timeout).await?;
     let disk_limit = member.runtime.disk_outlook().await?.limit;
+
     let checked = origin.read_latest(member, timeout.max(ROLLBACK_TIMEOUT), move |view, caller| {
         let check = || dry_run(view, caller, &rollback, disk_limit);
         read_authorized(view, caller, &AccessRequest::Command(&rollback), true, check)
@@ -86,8 +92,8 @@ pub(crate) async fn check_rollback(
     checked.await.map(|(header, ())| (header, Response::Done))
 }
 
-/// Returns the rejection that an authorized command would get, before it is proposed or when it is
-/// applied.
+/// Returns the rejection that an authorized command would receive, either before it is proposed or
+/// when it is applied.
 fn dry_run(
     view: &dyn StateView,
     caller: &Caller,

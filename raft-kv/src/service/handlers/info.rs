@@ -1,4 +1,4 @@
-//! What a member reports about itself. It needs no leader.
+//! What a member reports about itself. This works even without a leader.
 
 use std::collections::BTreeMap;
 use std::time::SystemTime;
@@ -20,14 +20,17 @@ pub(crate) async fn info(
 ) -> ServiceResult {
     let (status, _) = member.runtime.status().await?;
     let problems = member.runtime.catch_up_problems().await?;
-    // First, so that it is never above the revision.
+
+    // Read the compacted revision first, so that it can never exceed the current revision.
     let compacted = member.read(read::compacted)?;
     let revision = member.read(read::current_revision)?;
+
     let learner = |listed: &Member| listed.record.id == member.me && !listed.role.votes();
     let leaf = member.trust.credentials().chain.first().cloned().unwrap_or_default();
     let (from, ends) = pki::certificate_validity(&leaf)?;
     let stats = member.runtime.log_stats();
     let disk = member.disk.last().unwrap_or_default();
+
     let info = Info {
         cluster: member.cluster,
         member: member.me,

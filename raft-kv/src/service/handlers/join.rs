@@ -1,7 +1,8 @@
-//! Adds members to the cluster: new ones with a join token or as peers, and damaged ones under a
-//! new ID.
+//! Adds members to the cluster. A new member joins with a token or a peer certificate, and a
+//! damaged member rejoins under a new ID.
 //!
-//! A new member starts as a learner, which does not count for the quorum (thesis, §4.2.1).
+//! A new member starts as a learner, which does not count toward the quorum (Ongaro's thesis,
+//! §4.2.1).
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -26,8 +27,9 @@ use crate::member::context::{MemberContext, random};
 use crate::member::network::addresses::hosts_of;
 use crate::service::context::Service;
 
-/// Attempts to add a member again after its old ID was removed, and the pause between them.
+/// How many times to retry adding a member after its old ID has been removed.
 const REJOIN_TRIES: u32 = 20;
+/// The pause between those attempts.
 const REJOIN_PAUSE: Duration = Duration::from_millis(500);
 
 /// Adds a member that has sent a token.
@@ -37,18 +39,18 @@ pub(crate) async fn join(
     session: &TlsSessionId,
     request: JoinRequest,
 ) -> ServiceResult {
-    let unfit = |_: &str, role: Role| {
+    let why_unsuitable = |_: &str, role: Role| {
         (!role.is_member()).then(|| {
             format!("it is for the role {role}; a member needs a token for the role manager")
         })
     };
 
-    let token = service.ca.check_token(from, &request.secret, unfit).await?;
+    let token = service.ca.check_token(from, &request.secret, why_unsuitable).await?;
     service.ca.check_unlock_proof(from, session, request.unlock_proof.as_deref())?;
     admit_new(service, request, Admission::Token(token)).await
 }
 
-/// Adds a member that has proven itself as a peer on this connection.
+/// Adds a member that has authenticated with a peer certificate on this connection.
 pub(crate) async fn join_as_peer(
     service: &Arc<Service>,
     from: IpAddr,
@@ -62,15 +64,17 @@ pub(crate) async fn join_as_peer(
 
 /// Why a member may join.
 enum Admission {
+    /// It presented a valid token.
     Token(AcceptedToken),
-    /// It takes the place of this member, in a cluster that has had no purge.
+    /// It is taking the place of this announced member, in a cluster that has never been purged.
     Peer(NodeId),
+    /// It is an existing member that needs a new ID.
     Rejoin(OldMember),
 }
 
 impl Admission {
-    /// Whether a purge (`ca rotate --stolen`) has happened since this was checked. Each one raises
-    /// `stolen`.
+    /// Whether a purge (`ca rotate --stolen`) has happened since this admission was checked. Every
+    /// purge increases `stolen`.
     fn is_older_than_purge(&self, stolen: DataKeyId) -> bool {
         match self {
             // A purge revokes the token, which is checked again.
@@ -94,13 +98,14 @@ async fn admit_new(
     if let Err(Error::Rejected(Rejection::MemberConflict { owner, .. })) = admitted
         && is_earlier_attempt(service, owner, &requested).await?
     {
-        // The next attempt replaces it.
+        // The next attempt will replace the member that the earlier attempt left behind.
         return Err(Error::NotDone(NotDone::ChangeInProgress));
     }
     admitted
 }
 
-/// Whether the member `id` comes from an interrupted attempt of the node that asks to join now.
+/// Whether the member `id` was left behind by an interrupted attempt of the node that is now asking
+/// to join.
 async fn is_earlier_attempt(
     service: &Service,
     id: NodeId,
@@ -114,7 +119,7 @@ async fn is_earlier_attempt(
     Ok(!service.member.responds(&record).await)
 }
 
-/// While it exists, connections of a member stay open even if its old ID is removed.
+/// Keeps a rejoining member's connections open even after its old ID has been removed.
 pub(crate) struct RejoinGuard {
     member: Arc<MemberContext>,
     node: NodeId,
@@ -137,7 +142,7 @@ impl Drop for RejoinGuard {
     }
 }
 
-/// Adds the member that the connection belongs to under a new ID.
+/// Gives the member on this connection a new ID.
 pub(crate) async fn rejoin(
     service: &Arc<Service>,
     stream: &RequestStream,
@@ -150,8 +155,8 @@ pub(crate) async fn rejoin(
         return Err(Rejection::NotAllowed { role: "client".into() }.into());
     };
 
-    // Do not start without a quorum or after the node has disconnected. The next steps remove its
-    // old ID, after which it could not ask again.
+    // Do not begin without a quorum, or after the node has disconnected. The next steps remove the
+    // node's old ID, after which it could not ask again.
     tokio::select! {
         () = stream.stopped() => return Err(Error::NotDone(NotDone::Deadline)),
         confirmed = service.member.barrier(service.member.runtime.request_timeout()) => confirmed?,
@@ -178,12 +183,14 @@ pub(crate) async fn rejoin(
 
         // Retry temporary failures here. An earlier attempt that is still in progress on another
         // member may hold the name.
-        let taken = matches!(answered, Err(Error::Rejected(Rejection::MemberConflict { .. })));
-        let repeatable = taken || matches!(answered, Err(Error::NotDone(_) | Error::Unknown(_)));
+        let is_name_taken =
+            matches!(answered, Err(Error::Rejected(Rejection::MemberConflict { .. })));
+        let is_temporary =
+            is_name_taken || matches!(answered, Err(Error::NotDone(_) | Error::Unknown(_)));
         let members = service.member.runtime.read(raft_kv_store::read::members)?;
-        // While its old ID exists, the node can ask again by itself.
+        // As long as its old ID exists, the node can retry on its own.
         let can_ask_again = members.iter().any(|member| member.record.id == identity.node);
-        if !repeatable || can_ask_again || tries == REJOIN_TRIES {
+        if !is_temporary || can_ask_again || tries == REJOIN_TRIES {
             return answered;
         }
 
@@ -207,7 +214,7 @@ fn purged() -> Error {
     Rejection::CertificateRejected { why }.into()
 }
 
-/// Name and addresses that a new member asks for.
+/// The name and the addresses that a new member requests.
 #[derive(Clone)]
 pub(crate) struct RequestedMember {
     pub(crate) name: String,
@@ -215,8 +222,8 @@ pub(crate) struct RequestedMember {
     pub(crate) client_url: String,
 }
 
-/// Removes a member with the name and the address of a new one. Its data was lost, or it is a
-/// learner that never started because its join was interrupted.
+/// Removes an old member that has the same name and address as a new member. Either the old member
+/// lost its data, or it is a learner that never started because its join was interrupted.
 ///
 /// Returns `false` and changes nothing if the old member still responds.
 async fn remove_replaced(service: &Service, old: &MemberRecord) -> Result<bool, Error> {
@@ -229,7 +236,7 @@ async fn remove_replaced(service: &Service, old: &MemberRecord) -> Result<bool, 
     let removal = ConfChange::Remove(old.id);
     let timeout = service.member.runtime.request_timeout();
     match service.member.change_membership(removal, timeout).await {
-        // The others may return, so the new member can try again.
+        // The unreachable members may come back, so let the new member try again.
         Err(Error::Rejected(Rejection::MemberRequired { why, .. })) => {
             let why =
                 format!("the old member with this name and address can't be replaced now: {why}");
@@ -239,7 +246,8 @@ async fn remove_replaced(service: &Service, old: &MemberRecord) -> Result<bool, 
     }
 }
 
-/// Waits for other changes of the members, because the certificate is issued already.
+/// Adds a member, waiting for other membership changes to finish if necessary. Failing immediately
+/// would waste the certificate that has already been issued.
 async fn add_in_turn(
     service: &Service,
     change: ConfChange,
@@ -264,7 +272,8 @@ struct Place {
 }
 
 impl Place {
-    /// A member with a new ID, unless `member add` has announced one for this address.
+    /// Finds the place for a new member. It gets a new ID, unless `member add` has already
+    /// announced an ID for its address.
     fn find(
         service: &Service,
         members: &[Member],
@@ -280,11 +289,11 @@ impl Place {
         if let Admission::Peer(id) = admission
             && previous.is_none_or(|record| record.id != *id)
         {
-            // Its place was removed since it was checked.
+            // The announced member was removed after the peer was checked.
             return Err(Error::NotDone(NotDone::ChangeInProgress));
         }
 
-        // Unless it asks for another kind, it continues as what the lost member was.
+        // A replacement has the same kind as the lost member, unless it requests another kind.
         let kinds = service.member.read(raft_kv_store::read::kinds)?;
         let previous_kind = previous.and_then(|record| kinds.get(&record.id).copied());
         let kind = kind.or(previous_kind);
@@ -319,8 +328,8 @@ async fn admit_member(
     let hosts = hosts_of(&addr, &client_url);
     let change = ConfChange::add(MemberRecord { id, name: name.clone(), addr, client_url }, kind);
 
-    // The name and the address were those of the member that is removed for this one. If they are
-    // taken again, the request of another peer has announced the place, which a new attempt finds.
+    // A replacement takes over the removed member's name and address. If they are in use again
+    // afterwards, another peer's request has announced this place, and a new attempt will find it.
     let is_replacement = replaces.is_some();
     let retry_if_announced = |error| match error {
         Error::Rejected(Rejection::MemberConflict { .. }) if is_replacement => {
@@ -336,17 +345,18 @@ async fn admit_member(
     } else if let Some(lost) = replaces {
         member.read(|view| raft_kv_store::read::admit_replacement(view, &change, lost.id))??;
         if !remove_replaced(service, &lost).await? {
-            // The old member has responded, so this is a lasting conflict.
+            // The old member responded, so this conflict is permanent.
             member.read(|view| raft_kv_store::read::admit_change(view, &change))??;
         }
     }
+
     // Wait until this member has applied the removal, so that the name and address are free.
     member.barrier(timeout).await?;
     let admitted = member.read(|view| raft_kv_store::read::admit_change(view, &change))?;
     admitted.map_err(|why| retry_if_announced(why.into()))?;
 
-    // Record the certificate before the member is added: other members may connect to it at once
-    // and must trust it.
+    // Record the certificate before adding the member, because other members may connect to the new
+    // member immediately, and must trust it.
     let token = if let Admission::Token(token) = &admission { Some(token) } else { None };
     let token_id = token.map_or(String::new(), |token| token.id.clone());
     let wanted =
@@ -356,23 +366,26 @@ async fn admit_member(
         service.ca.confirm_token(id, token).await?;
     }
 
-    // A purge can't see a member between its two IDs, so it would not have removed this one.
+    // A purge cannot see a member that is between its old ID and its new ID, so the purge would not
+    // have removed this member.
     let stolen = member.read(raft_kv_store::read::sealing)?.stolen;
     let added = if admission.is_older_than_purge(stolen) {
         Err(purged())
     } else {
         add_in_turn(service, change).await.map_err(retry_if_announced)
     };
+
     if added.is_err() {
-        // Nobody has received the certificate. If the node was added after all, this request is
-        // rejected.
+        // Forget the certificate, which nobody has received. If the member was added after all,
+        // this proposal is rejected.
         let forget = TrustChange::NodeRemove { id, now: now_seconds() };
         let _ = service.ca.propose_trust(forget).await;
     }
     let (_, members) = added?;
 
     let keys = service.ca.handed_keys()?;
-    // After a purge, these may already be the new keys.
+    // After a purge, these may already be the new keys, so check that the member has not been
+    // removed.
     if member.read(|view| raft_kv_store::read::removed(view, id))? {
         return Err(purged());
     }

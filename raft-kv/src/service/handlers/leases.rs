@@ -1,4 +1,4 @@
-//! Requests about leases that need no log entry.
+//! Lease requests that need no log entry.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -20,8 +20,8 @@ pub(crate) async fn keep_alive(
     id: LeaseId,
     timeout: Duration,
 ) -> ServiceResult {
-    // Read the header before the renewal. Otherwise the client could see a successful renewal
-    // at a revision in which the lease had already ended.
+    // Read the header before the renewal. Otherwise, the client could see a successful renewal at a
+    // revision in which the lease had already expired.
     let header = member.current_header()?;
     let status = lease_status(member, NodeRequest::Lease { id, renew: true }, timeout).await?;
     Ok((header, Response::Lease(status)))
@@ -44,6 +44,7 @@ pub(crate) async fn time_to_live(
         });
         status.keys = keys.await?.1;
     }
+
     Ok((member.current_header()?, Response::Lease(status)))
 }
 
@@ -58,8 +59,8 @@ async fn lease_status(
     }
 }
 
-/// Lists all leases in the order in which they expire. Only the leader knows of renewals. Other
-/// members order the leases by their time to live.
+/// Lists all leases in the order in which they expire. Only the leader knows about renewals, so
+/// other members order the leases by their time to live.
 pub(crate) async fn list(
     member: &MemberContext,
     responses: &ResponseMemory,
@@ -73,6 +74,7 @@ pub(crate) async fn list(
         })
     });
     let (header, mut leases) = leases.await?;
+
     let places: HashMap<LeaseId, usize> =
         member.runtime.leases_by_expiry().await?.into_iter().zip(0..).collect();
     leases.sort_by_key(|(id, ttl)| (places.get(id).copied().unwrap_or(usize::MAX), *ttl, *id));

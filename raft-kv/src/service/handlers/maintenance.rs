@@ -29,6 +29,7 @@ pub(crate) async fn alarm(
             None
         }
     };
+
     let mut alarms = member.read(raft_kv_store::read::alarms)?;
     alarms.retain(|(_, kind)| only.is_none_or(|only| only == *kind));
     Ok((member.current_header()?, Response::Alarms(alarms)))
@@ -47,13 +48,15 @@ pub(crate) async fn hash_kv(
     };
     let (current, hash) =
         read_large(&member.runtime, origin.node, origin.queue_timeout(timeout), read).await?;
+
     Ok((member.header(current), Response::Hash(hash)))
 }
 
-/// Learns where other members are, and returns the addresses that this one knows.
+/// Exchanges addresses with another member: records the addresses that it has sent, and returns the
+/// addresses that this member knows.
 ///
-/// It has no barrier: the requesting member may be unable to reach a quorum until it gets the
-/// response.
+/// This does not wait for a barrier, because the cluster may have no quorum until the other member
+/// gets the response.
 pub(crate) fn member_addresses(
     member: &MemberContext,
     origin: &RequestOrigin,
@@ -73,8 +76,10 @@ pub(crate) async fn update_member(
 ) -> ServiceResult {
     check_addr(&record.addr)?;
     check_client_url(&record.client_url)?;
+
     member.barrier(timeout).await?;
     member.read(|view| raft_kv_store::read::admit_update(view, &record))??;
+
     let (header, answer) = origin.propose(member, Command::MemberUpdate(record), timeout).await?;
     let raft_kv_store::CommandResponse::Members(members) = answer else {
         unreachable!("a member update returns the members");

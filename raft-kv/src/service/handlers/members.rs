@@ -12,13 +12,13 @@ use crate::service::access::origin::RequestOrigin;
 use crate::service::context::Service;
 
 impl Service {
-    /// The members, after a linearizable read.
+    /// Returns the members, using a linearizable read.
     pub(crate) async fn members(&self, timeout: Duration) -> ServiceResult {
         self.member.barrier(timeout).await?;
         self.local_members()
     }
 
-    /// The members as this one knows them. It needs no quorum.
+    /// Returns the members according to the local state. This needs no quorum.
     pub(crate) fn local_members(&self) -> ServiceResult {
         let header = self.member.current_header()?;
         Ok((header, Response::Members(self.member.read(raft_kv_store::read::members)?)))
@@ -70,7 +70,7 @@ impl Service {
         Ok((self.member.current_header()?, Response::Done))
     }
 
-    /// Has all members log the client that asks for a membership change.
+    /// Makes every member log which client requested a membership change.
     async fn record_member_request(
         &self,
         origin: &RequestOrigin,
@@ -78,7 +78,8 @@ impl Service {
         action: MemberAction,
     ) -> Result<(), Error> {
         match self.ca_for(origin).propose_trust(TrustChange::MemberRequest { id, action }).await {
-            // The change itself has not been proposed.
+            // The membership change itself has not been proposed yet, so its outcome is not in
+            // doubt.
             Err(Error::Unknown(_)) => Err(Error::NotDone(NotDone::Deadline)),
             recorded => recorded,
         }

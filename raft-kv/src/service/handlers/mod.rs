@@ -1,4 +1,4 @@
-//! What a member does for an admitted request, by subject.
+//! The handlers for admitted requests, grouped by subject.
 
 pub(crate) mod backup;
 pub(crate) mod ca_requests;

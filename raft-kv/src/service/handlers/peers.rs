@@ -1,12 +1,13 @@
 //! Admits members without a token, as etcd does.
 //!
-//! **Property:** such a member joins only in the place of an announced one, and with a
-//! peer certificate for its address if this member has one. So a member that was removed can't
-//! return by itself, and no voter is pushed out. A peer can't enroll clients. After a purge, no
-//! peer is admitted: the attacker still has the certificates.
+//! **Property:** a member without a token can join only in the place of an announced member. If
+//! this member uses peer certificates, the new member must also present a certificate for its
+//! address. As a result, a removed member cannot return on its own, and no voter can be displaced.
+//! A peer cannot enroll clients. After a purge, no peers are admitted at all, because the attacker
+//! still has their certificates.
 //!
-//! The members of the first list are announced while the cluster forms. Later, the list admits
-//! nobody.
+//! The members in the initial list are announced while the cluster is bootstrapping. After that,
+//! the list no longer admits anyone.
 
 use std::net::IpAddr;
 use std::time::Instant;
@@ -24,12 +25,12 @@ use crate::ca::issue::Ca;
 use crate::member::config::Peers;
 use crate::member::context::random;
 
-/// The new member logs the reason, and tries again.
+/// A temporary error. The new member logs the reason, and tries again.
 fn not_yet(why: impl Into<String>) -> Error {
     Error::NotDone(NotDone::Unreachable(why.into()))
 }
 
-/// Checks the proof of a peer, and responds with that of this member.
+/// Checks a peer's proof, and responds with this member's own proof.
 pub(crate) async fn prove_to_peer(
     ca: &Ca,
     peers: Option<&Peers>,
@@ -40,8 +41,9 @@ pub(crate) async fn prove_to_peer(
     let peers = peers.ok_or_else(|| {
         not_yet(format!("it admits only members with a token; set {}", Advice::Token))
     })?;
-    // Failures cost a signature check, and the reading of files.
+    // Rate-limit failures, because each attempt reads files and checks a signature.
     ca.join_limiter.admit(from, Instant::now())?;
+
     let certificates = peers.certificates.clone();
     let respond = move || {
         let prover =
@@ -50,13 +52,14 @@ pub(crate) async fn prove_to_peer(
         prover.verify_source(from, &proof).map_err(not_yet)?;
         Ok(Response::FoundCluster { proof: prover.prove(TokenClaim::Member, &session) })
     };
+
     let response = tokio::task::spawn_blocking(respond)
         .await
         .map_err(|_| Error::NotDone(NotDone::ShuttingDown))?;
     response.inspect_err(|_| ca.record_failed_proof(from))
 }
 
-/// Returns the member whose place a peer may take.
+/// Returns the ID of the announced member whose place this peer may take.
 pub(crate) async fn place_of_peer(
     ca: &Ca,
     peers: Option<&Peers>,
@@ -66,6 +69,7 @@ pub(crate) async fn place_of_peer(
     if kind.is_some() {
         return Err(Rejection::invalid("kind of member", "a read replica needs a token").into());
     }
+
     ca.member.barrier(ca.member.runtime.request_timeout()).await?;
     if ca.member.read(read::sealing)?.stolen > 0 {
         let why = format!(
@@ -75,6 +79,7 @@ pub(crate) async fn place_of_peer(
         );
         return Err(Rejection::invalid("new member", why).into());
     }
+
     announce_first_members(ca, peers).await?;
     let members = ca.member.read(read::members)?;
     let rejected = |why: &str| Err(Rejection::invalid(format!("new member at {addr}"), why).into());
@@ -84,6 +89,7 @@ pub(crate) async fn place_of_peer(
             "the cluster does not expect it; run `etcdctl member add` with its peer URL first",
         );
     };
+
     let was_interrupted = record.name == *name && *role == MemberRole::Learner;
     if !record.is_announced() && !was_interrupted {
         return rejected(
@@ -94,7 +100,8 @@ pub(crate) async fn place_of_peer(
     Ok(record.id)
 }
 
-/// The cluster can't finish forming without a join, so all are announced before that.
+/// Announces the members in the initial list. Bootstrapping cannot finish until a member joins, so
+/// calling this before each join ensures that they are all announced in time.
 async fn announce_first_members(ca: &Ca, peers: Option<&Peers>) -> Result<(), Error> {
     for addr in peers.iter().flat_map(|peers| &peers.members) {
         let is_known =
@@ -102,9 +109,10 @@ async fn announce_first_members(ca: &Ca, peers: Option<&Peers>) -> Result<(), Er
         if is_known || ca.member.read(read::forming)?.is_none() {
             continue;
         }
+
         let timeout = ca.member.runtime.request_timeout();
         match ca.member.announce_member(NodeId(random()), addr.clone(), None, timeout).await {
-            // The request of another peer was faster.
+            // Another peer's request announced this member first.
             Err(Error::Rejected(Rejection::MemberConflict { .. })) => {
                 ca.member.barrier(timeout).await?
             }

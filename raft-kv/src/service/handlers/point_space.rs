@@ -1,5 +1,6 @@
-//! The leader keeps the old versions of rollback points within their limit. It measures them when
-//! they may be near it. Above it, it removes the oldest point.
+//! Keeps the old versions that rollback points preserve within their size limit. The leader
+//! measures them whenever they may be close to the limit, and removes the oldest point if they
+//! exceed it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +17,7 @@ use crate::member::health::background_tasks::{NextRound, RoundResult};
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause between two steps of a scan.
 const SCAN_PAUSE: Duration = Duration::from_millis(5);
-/// The points are measured again when this fraction of the limit was written.
+/// The points are measured again each time `1 / STEPS` of the limit has been written.
 const STEPS: u64 = 16;
 
 pub(crate) struct PointSpaceTask {
@@ -28,9 +29,9 @@ pub(crate) struct PointSpaceTask {
 
 #[derive(Clone, Default)]
 struct Scan {
-    /// The bytes that it has found so far.
+    /// The bytes that the scan has found so far.
     kept: u64,
-    /// Where it continues.
+    /// The key at which the scan continues.
     next: Bytes,
 }
 
@@ -43,9 +44,10 @@ impl PointSpaceTask {
         let leads = self.member.leads();
         let space =
             if leads { self.member.read(read::point_space)? } else { PointSpace::default() };
+
         let limit = space.limit;
-        let near = space.limit / 5 * 4;
-        if space.at_most <= near {
+        let warning_threshold = space.limit / 5 * 4;
+        if space.at_most <= warning_threshold {
             *self = Self::new(self.member.clone());
             *self.member.points_near_limit.lock() = None;
             return Ok(NextRound::after(CHECK_INTERVAL));
@@ -56,26 +58,28 @@ impl PointSpaceTask {
             return Ok(NextRound::after(CHECK_INTERVAL));
         }
 
-        // What a scan has counted for a point that is gone must not cause the removal of another
-        // one.
-        let is_other = limit != self.measured.limit || space.pins != self.measured.pins;
+        // Restart the scan if a point is gone. Otherwise, the bytes that were counted for that
+        // point could cause another point to be removed.
+        let has_changed = limit != self.measured.limit || space.pins != self.measured.pins;
         let has_lost_points =
             self.measured.pins.iter().any(|pin| space.pins.binary_search(pin).is_err());
         let is_outdated =
-            is_other || space.written.abs_diff(self.measured.written) >= limit / STEPS;
+            has_changed || space.written.abs_diff(self.measured.written) >= limit / STEPS;
         if has_lost_points || (self.scan.is_none() && is_outdated) {
             self.measured = space;
             self.scan = Some(Scan::default());
         }
+
         let Some(scan) = self.scan.clone() else { return Ok(NextRound::after(CHECK_INTERVAL)) };
         let (bytes, next) = self.member.read(|view| read::kept_bytes(view, &scan.next))?;
         let kept = scan.kept + bytes;
         if next.is_none() {
-            *self.member.points_near_limit.lock() = (kept > near).then_some(limit);
+            *self.member.points_near_limit.lock() = (kept > warning_threshold).then_some(limit);
             if kept > limit {
                 self.remove_oldest(kept, limit).await?;
             }
         }
+
         self.scan = next.map(|next| Scan { kept, next });
         Ok(NextRound::after(SCAN_PAUSE))
     }
@@ -85,6 +89,7 @@ impl PointSpaceTask {
         let Some(oldest) = points.into_iter().min_by_key(|point| point.revision) else {
             return Ok(());
         };
+
         // Whatever the outcome, the points are measured again before another one is removed.
         *self = Self::new(self.member.clone());
         let name = oldest.name;
@@ -94,6 +99,7 @@ impl PointSpaceTask {
             limit,
             "rollback points exceed their limit; removing the oldest one"
         );
+
         self.member
             .propose(
                 Command::Point(PointChange::Remove { name }),

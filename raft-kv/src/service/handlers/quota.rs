@@ -1,5 +1,5 @@
-//! The quota on this member: reports the usage and rejects writes early, before they are proposed.
-//! The quota is defined in the store's `quota` and enforced when a command is applied.
+//! Reports this member's usage of the quota, and rejects writes early, before they are proposed.
+//! The store's `quota` module defines the quota, and enforces it when a command is applied.
 
 use std::time::{Duration, Instant};
 
@@ -13,11 +13,12 @@ use crate::member::health::background_tasks::{NextRound, RoundResult};
 use crate::member::read_limiter::read_state;
 use crate::service::access::origin::RequestOrigin;
 
-/// Makes [`Tuning::quota`](crate::Tuning::quota) that of the cluster.
+/// Sets the cluster's quota to [`Tuning::quota`](crate::Tuning::quota).
 pub(crate) async fn set_from_options(member: &MemberContext, bytes: u64) -> RoundResult {
     if !member.catches_up().await {
         return Ok(NextRound::after(CATCH_UP_PAUSE));
     }
+
     let bytes = Some(bytes).filter(|bytes| *bytes > 0);
     if member.read(raft_kv_store::read::usage)?.quota != bytes {
         member.propose(Command::Quota { bytes }, member.runtime.request_timeout()).await?;
@@ -26,11 +27,11 @@ pub(crate) async fn set_from_options(member: &MemberContext, bytes: u64) -> Roun
     Ok(NextRound::never())
 }
 
-/// Rejects a command that exceeds the quota, or needs disk space that is low, so
-/// that it needs no log entry. Returns the time that is left of `timeout`.
+/// Rejects a command that would exceed the quota, or that needs space while a disk is nearly full.
+/// Rejecting it here saves a log entry. Returns the remainder of `timeout`.
 ///
-/// Far from the limit it compares only numbers. Otherwise it checks an up-to-date state, so
-/// that space freed by earlier deletes counts.
+/// Far from the limit, this only compares two numbers. Close to the limit, it checks an up-to-date
+/// state, so that space freed by earlier deletes is taken into account.
 pub(crate) async fn check_space(
     member: &MemberContext,
     node: Option<NodeId>,
@@ -39,12 +40,15 @@ pub(crate) async fn check_space(
 ) -> Result<Duration, Error> {
     let SpaceStatus { usage, space_low } = member.runtime.space();
     let size = command.size() as u64;
-    let close = usage.quota.is_some_and(|quota| usage.bytes.saturating_add(size) > quota);
-    if !raft_kv_store::read::needs_space(command) || !(space_low || close) {
+    let is_near_quota = usage.quota.is_some_and(|quota| usage.bytes.saturating_add(size) > quota);
+
+    if !raft_kv_store::read::needs_space(command) || !(space_low || is_near_quota) {
         return Ok(timeout);
     }
+
     // Invalid arguments are reported first, as when the command is applied.
     raft_kv_store::validate(command)?;
+
     let since = Instant::now();
     member.barrier(timeout).await?;
     let command = command.clone();
@@ -67,6 +71,7 @@ pub(crate) async fn quota(
             origin.propose(member, Command::Quota { bytes }, timeout).await?;
         }
     }
+
     let read = |view: &dyn StateView| {
         Ok((raft_kv_store::read::current_revision(view)?, raft_kv_store::read::usage(view)?))
     };

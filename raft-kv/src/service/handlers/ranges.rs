@@ -1,8 +1,8 @@
-//! Range requests at this member: pages that reuse earlier key counts, and ranges of any size as a
-//! stream of parts.
+//! Serves range requests. Paginated requests reuse earlier key counts, and a range of any size can
+//! be streamed in parts.
 //!
-//! No view of the state is held while a client is slow. Every page and every part opens its own
-//! view, at the revision of the first one.
+//! No view of the state is held open while waiting for a slow client. Instead, each page or part
+//! opens its own view, at the revision of the first.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,21 +29,23 @@ use crate::service::context::Service;
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct RangeChunk {
     /// The responding member, and the current revision when the stream began. All parts are read at
-    /// this revision, unless the request names another one.
+    /// this revision, unless the request specifies another revision.
     pub header: Header,
-    /// The keys of this part, in order. `more` and `count` are valid only in the last part: whether
-    /// the limit cut off keys, and the number of keys in the range regardless of the limit.
+    /// The keys in this part, in order. Only the last part has valid values for `more`, which says
+    /// whether the limit cut off any keys, and for `count`, which is the number of keys in the
+    /// range regardless of the limit.
     pub response: RangeResponse,
     /// Whether this is the last part.
     pub last: bool,
 }
 
-/// How a caller wants a range that is too large to be read without a reservation.
+/// How to handle a range that is too large to read without reserving memory.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LargeRange {
-    /// In one response, once there is memory for it.
+    /// Wait for the memory, and return the range in one response.
     Whole,
-    /// If its keys come in order, it is rejected, and the caller reads it in parts.
+    /// Reject the request if its keys are in key order, so that the caller reads it in parts
+    /// instead.
     Streamed,
 }
 
@@ -86,7 +88,7 @@ impl RangeCursor {
         self.keys.min(usize::try_from(self.left).unwrap_or(usize::MAX))
     }
 
-    /// Whether keys are left that the limit cuts off after these.
+    /// Whether the request's limit cuts off the keys that follow `kvs`.
     pub(crate) fn is_cut_off(&self, kvs: &[KeyValue], more: bool) -> bool {
         more && (kvs.len() as i64) >= self.left
     }
@@ -107,7 +109,8 @@ impl RangeCursor {
         self.sent += kvs.len() as i64;
         self.left -= kvs.len() as i64;
 
-        // The next part should have between half of the usual size and all of it.
+        // Adjust the number of keys, so that the next part is between half and all of the target
+        // size.
         let bytes: usize = kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
         if bytes >= RANGE_CHUNK_BYTES {
             self.keys = (kvs.len() / 2).max(1);
@@ -162,8 +165,8 @@ impl LocalRange {
     }
 }
 
-/// Checks the caller's permissions and reads keys, both on the same view. Also returns notes for
-/// the cache of counts, if the request needs a count.
+/// Checks the caller's permissions and reads keys, using the same view for both. If the request
+/// needs a count, this also returns notes for the cache of counts.
 fn read_range<K: KeyCollector>(
     view: &dyn StateView,
     caller: &Caller,
@@ -181,8 +184,9 @@ fn read_range<K: KeyCollector>(
         .map(|(revision, response)| (revision, response, ScanNotes { skipped, updated: known })))
 }
 
-/// Each page reports the number of all remaining keys, as in etcd. Counting them for each page would
-/// make a list quadratic. Without a limit, the keys are counted while they are read.
+/// Whether the request needs a separate count of its keys. As in etcd, each page reports the number
+/// of all remaining keys. Counting them afresh for each page would make listing quadratic, so
+/// counts are cached. Without a limit, the keys are simply counted as they are read.
 fn needs_count(request: &RangeRequest) -> bool {
     !request.range.is_single() && (request.limit > 0 || request.count_only)
 }
@@ -209,7 +213,8 @@ impl Service {
         Ok((self.member.header(revision), response))
     }
 
-    /// Reads up to `max_bytes` of keys from the local state, and uses remembered key counts.
+    /// Reads up to `max_bytes` of keys from the local state, using cached key counts where
+    /// possible.
     async fn counted<K: KeyCollector>(
         &self,
         origin: &RequestOrigin,

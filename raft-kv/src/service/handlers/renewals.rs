@@ -1,5 +1,5 @@
-//! Certificate renewals of clients and workers, and the watch that tells them when they have to
-//! renew. QUIC and gRPC share both.
+//! Renews the certificates of clients and workers, and provides the watch that tells them when to
+//! renew. Both are shared by QUIC and gRPC.
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -22,14 +22,14 @@ use crate::service::connection::{encode_response, send_response};
 use crate::service::context::Service;
 use crate::service::opaque::Opaque;
 
-/// Changes within this period are reported together. Most changes are of nodes, which concern no
-/// client.
+/// Changes within this period are reported together. Most changes affect only individual nodes, and
+/// are of no interest to other clients.
 const BATCH_PERIOD: Duration = Duration::from_millis(20);
-/// Each renewal wakes the watches of all nodes, so the period grows with the number of nodes. Each
-/// watch waits for a random part of it, so that a fleet does not renew at once.
+/// Each renewal wakes every node's watch, so the period grows with the number of nodes. Each watch
+/// waits for a random fraction of it, so that a whole fleet does not renew at the same moment.
 const BATCH_PERIOD_PER_NODE: Duration = Duration::from_millis(20);
 
-/// The error for a caller without a certificate of the cluster.
+/// The error for a caller that has no certificate from this cluster.
 pub(crate) fn no_certificate() -> Rejection {
     Rejection::NotAllowed { role: "missing".into() }
 }
@@ -46,9 +46,11 @@ pub(crate) async fn renew(
 ) -> ServiceResult {
     let certificate = certificate.ok_or_else(no_certificate)?;
     let (identity, shown) = (certificate.identity(), certificate.key().ok_or_else(no_certificate)?);
+
     ca.member.renewals.admit_renewal(identity.node, Instant::now())?;
     pki::request_public_key(request)?;
     ca.member.barrier(ca.member.runtime.request_timeout()).await?;
+
     let (member, record) = ca.member.node_records(identity.node)?;
     if member.is_some() {
         return rejected("a member renews its own certificate while it is running");
@@ -59,6 +61,7 @@ pub(crate) async fn renew(
             Advice::Enroll
         ));
     };
+
     match ca.renewed(&record, shown, request).await {
         Ok(issued) => ca.response(issued.into()),
         Err(error) => {
@@ -74,15 +77,15 @@ pub(crate) async fn renew(
 pub struct ClusterTrust {
     /// All trusted roots, in DER form.
     pub roots: Vec<Bytes>,
-    /// The root that issues certificates now. A node with a certificate of another root must renew
-    /// it.
+    /// The root that issues certificates now. A node whose certificate was issued by another root
+    /// must renew it.
     pub issuing: RootDigest,
     /// The client addresses of the voters, as `HOST:PORT`. Empty if the node may not learn them.
     pub managers: Vec<String>,
 }
 
-/// Follows the [`ClusterTrust`] for one node. While it exists, the node counts as renewing its
-/// certificate automatically, so that a rotation after a key compromise waits for it.
+/// Watches the [`ClusterTrust`] on behalf of one node. While the watch exists, the node counts as
+/// renewing its certificate automatically, so a rotation after a key compromise waits for it.
 pub struct TrustWatch {
     service: Opaque<Weak<Service>>,
     node: NodeId,
@@ -90,7 +93,7 @@ pub struct TrustWatch {
     shows_managers: bool,
     last: Option<ClusterTrust>,
     changes: watch::Receiver<u64>,
-    /// Completes when the member lags or has ended.
+    /// Completes when the member falls behind or stops.
     departure: BoxFuture<'static, ()>,
     _slot: WatchSlot,
 }
@@ -127,11 +130,12 @@ impl TrustWatch {
         Ok(watch)
     }
 
-    /// Returns the current state at first, and then waits until it has changed. `None` if the
-    /// member lags or has ended: the node should go to another one. Don't call it again then.
+    /// Returns the current state on the first call, and waits for a change on each later call.
+    /// Returns `None` if the member has fallen behind or stopped. In that case, the node should
+    /// connect to another member, and must not call this method again.
     ///
     /// # Errors
-    /// [`Error::Stopped`] if the member's state can't be read.
+    /// Returns [`Error::Stopped`] if the member's state cannot be read.
     pub async fn next(&mut self) -> Result<Option<ClusterTrust>, Error> {
         loop {
             // This comes before the state is read, so that no later change is missed.
@@ -154,7 +158,7 @@ impl TrustWatch {
         }
     }
 
-    /// The current state, and for how long further changes are awaited after the next one.
+    /// Returns the current state, and how long to wait for further changes after the next change.
     fn read(&self) -> Result<Option<(ClusterTrust, Duration)>, Error> {
         let Some(service) = self.service.upgrade() else { return Ok(None) };
         let member = &service.member;
@@ -176,7 +180,8 @@ impl std::fmt::Debug for TrustWatch {
     }
 }
 
-/// Serves a [`TrustWatch`] over QUIC, until the client disconnects, or the member lags or ends.
+/// Serves a [`TrustWatch`] over QUIC until the client disconnects, or the member falls behind or
+/// stops.
 pub(crate) async fn follow(service: &Arc<Service>, mut stream: RequestStream) {
     let stopped = stream.stopped();
     let sent = tokio::select! {

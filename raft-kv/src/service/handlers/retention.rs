@@ -1,4 +1,4 @@
-//! The limits on the history on this member: its requests, and the leader's part in enforcing them.
+//! Serves requests about the history's retention, and performs the leader's part in enforcing it.
 //! The store's `history/retention.rs` decides what is compacted.
 
 use std::sync::Arc;
@@ -14,16 +14,17 @@ use crate::member::context::MemberContext;
 use crate::member::health::background_tasks::{NextRound, RoundResult};
 use crate::service::access::origin::RequestOrigin;
 
-/// Interval between two checks of the leader.
+/// Interval between the leader's checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Shortest time between two compactions for the number of revisions, so that readers can keep up.
+/// The minimum time between two compactions that enforce the number of revisions, so that readers
+/// can keep up.
 const COMPACTION_PAUSE: Duration = Duration::from_secs(10);
 
-/// Tells the cluster about this member's options. Then, as the leader, lets the history age and
-/// compacts it.
+/// Reports this member's retention options to the cluster. After that, whenever this member is the
+/// leader, it ages the history and compacts it.
 pub(crate) struct RetentionTask {
     member: Arc<MemberContext>,
-    /// What the options ask for, until the cluster knows it.
+    /// The retention in this member's options, until it has been reported to the cluster.
     options: Option<Retention>,
     last_report: Option<(Term, Instant)>,
 }
@@ -47,10 +48,12 @@ async fn report_options(member: &MemberContext, retention: Retention) -> Result<
     member.barrier(member.runtime.request_timeout()).await?;
     let name = member.record()?.name;
     let before = member.read(RetentionRecord::load)?;
+
     if before.options.get(&name) != Some(&retention) {
         let change = RetentionChange::Options { member: name, retention };
         member.propose(Command::Retention(change), member.runtime.request_timeout()).await?;
     }
+
     let now = member.read(RetentionRecord::load)?.retention;
     if now != retention {
         tracing::warn!(
@@ -63,7 +66,8 @@ async fn report_options(member: &MemberContext, retention: Retention) -> Result<
     Ok(())
 }
 
-/// `last_report` has the term in which this member leads, and the time up to which the history has
+/// Reports the time that has passed to the state machine, which has no clock. `last_report`
+/// contains the term in which this member leads, and the time up to which the history has been
 /// aged.
 async fn report_time(
     member: &MemberContext,
@@ -73,11 +77,13 @@ async fn report_time(
     if leadership.leader != Some(member.me) || !leadership.ready {
         return Ok(());
     }
+
     let term = leadership.term;
     let Some((_, since)) = last_report.filter(|(reported, _)| *reported == term) else {
         *last_report = Some((term, Instant::now()));
         return Ok(());
     };
+
     let elapsed = since.elapsed();
     let is_due = member.read(|view| {
         Ok(is_time_report_due(view, elapsed)?
@@ -86,17 +92,19 @@ async fn report_time(
     if !is_due {
         return Ok(());
     }
+
     let change = RetentionChange::Enforce { term, elapsed };
     let applied =
         member.propose(Command::Retention(change), member.runtime.request_timeout()).await;
-    // If the outcome is unknown, the time may have been counted.
+
+    // Also advance the time if the outcome is unknown, so that it is never counted twice.
     if !matches!(applied, Err(Error::Rejected(_) | Error::NotDone(_))) {
         *last_report = Some((term, Instant::now()));
     }
     applied.map(drop)
 }
 
-/// Sets the limits on the history if there are `new` ones. Returns them with its size.
+/// Sets the history's limits to `new`, if given. Returns the limits and the history's size.
 pub(crate) async fn retention(
     member: &MemberContext,
     origin: &RequestOrigin,

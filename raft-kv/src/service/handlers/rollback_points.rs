@@ -18,8 +18,8 @@ use crate::member::health::task_health::TaskError;
 /// Interval between checks for scheduled and expired points.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// As the leader: creates scheduled points and removes expired ones. Two leaders doing this at the
-/// same time do no harm.
+/// On the leader, creates scheduled points and removes expired points. It is harmless if two
+/// leaders do this at the same time.
 pub(crate) async fn run_schedules(member: &MemberContext) -> RoundResult {
     if member.leads() {
         let now = now_millis();

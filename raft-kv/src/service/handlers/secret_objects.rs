@@ -1,7 +1,8 @@
 //! Encrypts and decrypts the content of objects of the kind `secret`, for managers only.
 //!
-//! They have keys of their own, which the data key seals. So a new data key changes no object, and
-//! the history and rollback points stay readable. The content is bound to the object's ID.
+//! Secrets are encrypted with separate object keys, which are in turn sealed with the data key.
+//! Rotating the data key therefore changes no object, and the history and rollback points stay
+//! readable. Each ciphertext is bound to its object's ID.
 
 use std::time::Duration;
 
@@ -27,18 +28,20 @@ pub(crate) async fn seal_secret(
     plain: &[u8],
     timeout: Duration,
 ) -> ServiceResult {
-    // A purge may have retired the key.
+    // Catch up first, because a purge may have retired the current object key.
     ca.member.barrier(timeout).await?;
     access.may_orchestrate(origin, timeout).await?;
+
     let mut state = ca.member.read(sealing)?;
     if state.object_key().is_none() && state.active > state.stolen {
         let key = ca.member.keyring.seal(OBJECT_KEY, DataKey::generate(0).key.as_ref());
         let added = ca
             .propose_trust(TrustChange::ObjectKey { number: state.object_keys.len() as u64, key });
-        // Nothing that the caller has asked for is changed either way.
+        // Whatever the outcome, the caller's own change has not been made, so it can safely retry.
         added.await.map_err(|_| Error::NotDone(NotDone::Busy))?;
         state = ca.member.read(sealing)?;
     }
+
     let key =
         state.object_key().map(|number| object_key(ca, &state, number)).transpose()?.flatten();
     let sealed = key.ok_or(Error::NotDone(NotDone::Busy))?.seal(id, plain);
@@ -73,11 +76,12 @@ async fn decrypted(
     if number >= ca.member.read(sealing)?.object_keys.len() as u64 {
         ca.member.barrier(timeout).await?;
     }
+
     let key = object_key(ca, &ca.member.read(sealing)?, number)?;
     Ok(key.and_then(|key| key.open(id, sealed)).map(|plain| Bytes::copy_from_slice(&plain)))
 }
 
-/// The key with this number; `None` if there is none, or if a restore has lost it.
+/// Returns the object key with this number; `None` if it does not exist, or was lost in a restore.
 fn object_key(ca: &Ca, state: &SealingState, number: u64) -> Result<Option<ObjectCipher>, Error> {
     let Some(sealed) = state.object_keys.get(number as usize).filter(|key| !key.0.is_empty())
     else {

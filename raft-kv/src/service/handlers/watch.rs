@@ -19,35 +19,38 @@ use crate::service::context::Service;
 
 /// Interval of progress notifications to an idle watch that requested them.
 const WATCH_PROGRESS: Duration = Duration::from_secs(600);
-/// It gets one earlier after this many revisions of other keys, or when its last one is in the
-/// older half of the history. So its client has a position that is not compacted soon.
+/// A notification is sent early after this many revisions of other keys, or when the previous
+/// notification is in the older half of the history. This gives the client a position that will not
+/// be compacted soon.
 const PROGRESS_REVISIONS: Revision = 1000;
-/// The time between two checks of this. It grows while a watch has no events, because there can be
-/// very many such watches.
+/// The interval between two checks for an early notification. It grows while a watch has no events,
+/// because there can be a great many idle watches.
 const PROGRESS_CHECK: Range<Duration> = Duration::from_secs(1)..Duration::from_secs(8);
 /// Maximum number of revisions in a batch with authors.
 const MAX_AUTHORED_REVISIONS: usize = 500;
 
 /// A watch on this member.
 pub(crate) struct LocalWatch {
-    /// The set with this watch alone.
+    /// A set that contains only this watch.
     set: WatchSet,
     /// Whether progress notifications were requested.
     notify: bool,
     /// The revision of the last notification.
     notified: Revision,
-    /// Since when nothing was delivered, when to look next whether a notification is due, and the
-    /// pause before that. They are kept here, because calls can be cancelled.
+    /// When the watch last delivered anything. This and the next two fields are stored here rather
+    /// than in local variables, because calls can be cancelled.
     idle_since: Instant,
+    /// When to check next whether a notification is due.
     next_check: Instant,
+    /// The current interval between those checks.
     pause: Duration,
     /// Set if authors were requested.
     authors: Option<AuthorLookup>,
 }
 
-/// Adds the authors to the batches of a watch. They are read from the state, because the recent
-/// changes in memory have none. If a compaction has removed them in the meantime, the changes have
-/// no authors.
+/// Adds authors to a watch's batches. They are read from the state, because the recent changes in
+/// memory do not include them. If a compaction has removed them in the meantime, the changes are
+/// delivered without authors.
 struct AuthorLookup {
     runtime: Arc<NodeRuntime>,
     caller: Option<NodeId>,
@@ -56,7 +59,7 @@ struct AuthorLookup {
 }
 
 impl AuthorLookup {
-    /// Adds a batch. A long one is divided, because its authors can be much larger than its
+    /// Adds a batch. A long batch is split, because its authors can take much more space than its
     /// changes.
     fn push(&mut self, batch: WatchBatch) {
         match batch {
@@ -77,6 +80,7 @@ impl AuthorLookup {
             Some(WatchBatch::Part(part)) => vec![part.revision],
             _ => return Ok(self.waiting.pop_front().map(AuthoredBatch::from)),
         };
+
         let read = move |view: &dyn StateView| {
             Ok(Ok((read::attributions(view, &revisions)?, read::gaps_before(view, &revisions)?)))
         };
@@ -95,6 +99,7 @@ impl LocalWatch {
             {
                 return Ok(batch);
             }
+
             let batch = self.next_changes().await?;
             match &mut self.authors {
                 Some(lookup) => lookup.push(batch),
@@ -103,8 +108,9 @@ impl LocalWatch {
         }
     }
 
-    /// Takes back the events that [`next`](Self::next) has just returned, so that they need no
-    /// memory until it is called again. Returns whether it has: a watch with authors can't.
+    /// Takes back the events that [`next`](Self::next) has just returned, so that they use no
+    /// memory until it is called again. Returns `false` for a watch with authors, which does not
+    /// support this.
     pub(crate) fn put_back(&mut self) -> bool {
         if self.authors.is_some() {
             return false;
@@ -119,11 +125,13 @@ impl LocalWatch {
         if !self.notify {
             return Ok(self.set.next().await?.1);
         }
+
         let batch = loop {
             if let Ok(next) = tokio::time::timeout_at(self.next_check, self.set.next()).await {
                 self.pause = PROGRESS_CHECK.start;
                 break next?.1;
             }
+
             self.pause = PROGRESS_CHECK.end.min(2 * self.pause);
             self.next_check = Instant::now() + self.pause;
             if let Some(revision) = self.set.progress()
@@ -133,6 +141,7 @@ impl LocalWatch {
                 break WatchBatch::Progress(revision);
             }
         };
+
         self.idle_since = Instant::now();
         self.next_check = self.idle_since + self.pause;
         Ok(batch)
@@ -143,6 +152,7 @@ impl LocalWatch {
         if behind >= PROGRESS_REVISIONS || self.idle_since.elapsed() >= WATCH_PROGRESS {
             return Ok(true);
         }
+
         let compacted = if behind > 0 { self.set.compacted()? } else { 0 };
         Ok(compacted > 0 && self.notified - compacted < behind)
     }
@@ -162,14 +172,17 @@ impl Service {
         if !self.member.has_state() {
             self.member.barrier(timeout).await?;
         }
+
         let mut set = self.watch_set(&self.access.resolve_origin(origin, timeout).await?)?;
         let notify = request.progress_notify;
         set.add(0, request)?;
+
         let authors = with_authors.then(|| AuthorLookup {
             runtime: self.member.runtime.clone(),
             caller: origin.node,
             waiting: VecDeque::new(),
         });
+
         let idle_since = Instant::now();
         let pause = PROGRESS_CHECK.start;
         Ok(LocalWatch {

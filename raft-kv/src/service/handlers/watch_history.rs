@@ -1,7 +1,8 @@
-//! The watchers of one set whose next events are no longer in memory. Each first takes part in the
-//! member's search of the history, and then reads the events that were found for it.
+//! Reads past events from disk for the watchers of one set, once those events are no longer in
+//! memory. Each watcher first joins the member's shared search of the history, and then reads the
+//! events that were found for it.
 //!
-//! A set has one read at a time, and holds no more than its result.
+//! A set runs one read at a time, and holds at most one read's result in memory.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -19,21 +20,23 @@ use tokio::sync::oneshot;
 use crate::limits::WATCH_BATCH_BYTES;
 use crate::runtime::{NodeRuntime, OnFound};
 
-/// The most watchers that one read serves.
+/// The maximum number of watchers that one read serves.
 const READ_WATCHERS: usize = 64;
-/// The most matches that one watcher holds.
+/// The maximum number of matches that one watcher holds.
 const WATCHER_MATCHES: usize = 4096;
 
-/// A watcher's ID in the set, which a later one can have again, and that in the hub.
+/// A watcher's ID in its set, and its ID in the hub. Both are needed, because a later watcher can
+/// reuse the first ID.
 pub(crate) type Ids = (i64, WatcherId);
 type Chunks = VecDeque<(Ids, HistoryChunk)>;
 
 #[derive(Default)]
 pub(crate) struct HistoryReader {
-    /// From their first need of history until they are back at the recent changes.
+    /// The watchers that need history. A watcher stays here until it has caught up with the recent
+    /// changes.
     watchers: HashMap<i64, Behind>,
     found: Arc<Found>,
-    /// Those that have their matches, and wait for a read.
+    /// The watchers whose search has finished, and that are waiting for a read.
     queue: ReadyQueue,
     reading: Option<oneshot::Receiver<Result<Chunks, StorageFailure>>>,
     /// What the last read has returned, and nobody has taken yet.
@@ -66,7 +69,7 @@ impl HistoryReader {
         !self.read.is_empty() || (self.reading.is_none() && !self.queue.is_empty())
     }
 
-    /// The watcher with this `request` needs the history `wanted`. It gets one chunk.
+    /// Requests one chunk of the history `wanted` for the watcher with this `request`.
     pub(crate) fn request(
         &mut self,
         runtime: &NodeRuntime,
@@ -81,18 +84,20 @@ impl HistoryReader {
             watcher.wanted = wanted;
             return self.queue.wake(id);
         }
+
         let found = self.found.clone();
         let on_found: Arc<OnFound> = Arc::new(move |result| {
             found.results.lock().push((ids, result));
             found.waker.wake();
         });
+
         let watches = runtime.watches();
         let max_matches = (watches.max_matches / watches.len()).clamp(1, WATCHER_MATCHES);
         watches.searcher.search(runtime.state(), Query { request, wanted, max_matches }, &on_found);
         self.watchers.insert(id, Behind { in_hub, wanted, matches: None, _search: on_found });
     }
 
-    /// A watcher needs no more history.
+    /// Forgets a watcher that needs no more history.
     pub(crate) fn forget(&mut self, id: i64) {
         if !self.is_idle() && self.watchers.remove(&id).is_some() {
             self.queue.forget(id);
@@ -110,12 +115,13 @@ impl HistoryReader {
         self.read.drain(..).for_each(|((id, _), _)| self.queue.wake(id));
     }
 
-    /// Takes in the searches and the read that have ended. It is ready when
+    /// Collects the results of finished searches and reads. Returns `Poll::Ready` when
     /// [`is_ready`](Self::is_ready) is true.
     pub(crate) fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Error>> {
         if self.is_idle() {
             return Poll::Pending;
         }
+
         self.found.waker.register(context.waker());
         let results = std::mem::take(&mut *self.found.results.lock());
         for (ids, result) in results {
@@ -124,6 +130,7 @@ impl HistoryReader {
                 self.queue.wake(ids.0);
             }
         }
+
         if let Some(Poll::Ready(result)) =
             self.reading.as_mut().map(|reading| reading.poll_unpin(context))
         {
@@ -137,6 +144,7 @@ impl HistoryReader {
                 }
             }
         }
+
         if self.is_ready() { Poll::Ready(Ok(())) } else { Poll::Pending }
     }
 
@@ -144,7 +152,7 @@ impl HistoryReader {
         self.watchers.get_mut(&id).filter(|watcher| watcher.in_hub == in_hub)
     }
 
-    /// Reads a chunk for one watcher, apart from the queue. Its search must have ended.
+    /// Reads a chunk for one watcher, bypassing the queue. The watcher's search must have finished.
     pub(crate) async fn read_for(
         &self,
         runtime: &NodeRuntime,
@@ -164,17 +172,19 @@ impl HistoryReader {
         chunk.map_err(|failed| Error::Stopped(failed.to_string()))
     }
 
-    /// Starts a read for the first watchers in the queue, in the turn of `node`, unless the last
-    /// one is not used up.
+    /// Starts a read for the first watchers in the queue, using `node`'s share of the reads. Does
+    /// nothing until the previous read's result has been consumed.
     pub(crate) fn start_reading(&mut self, runtime: &NodeRuntime, node: Option<NodeId>) {
         if self.reading.is_some() || !self.read.is_empty() || self.queue.is_empty() {
             return;
         }
+
         let request = |id| {
             let Behind { in_hub, wanted, matches, .. } = &self.watchers[&id];
             ((id, *in_hub), *wanted, matches.clone().expect("it is queued after its search"))
         };
         let requests = self.queue.iter().take(READ_WATCHERS).map(request).collect();
+
         let (sender, reading) = oneshot::channel();
         self.reading = Some(reading);
         let watches = runtime.watches().clone();
@@ -196,13 +206,14 @@ impl HistoryReader {
     }
 }
 
-/// Serves the first requests, until their chunks have half the size of a batch.
+/// Serves requests in order, until their chunks add up to half the size of a batch.
 fn read_chunks(
     view: &dyn StateView,
     requests: Vec<(Ids, HistoryRange, Arc<Matches>)>,
 ) -> Result<Chunks, StorageFailure> {
     let mut chunks = Chunks::new();
     let mut bytes = 0;
+
     for (ids, wanted, matches) in requests {
         let chunk = matches.read(view, wanted, WATCH_BATCH_BYTES)?;
         bytes += chunk.bytes();

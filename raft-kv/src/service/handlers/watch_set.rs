@@ -1,6 +1,6 @@
-//! Watches on this member. Those of one consumer form a set. The cost of waiting depends on the
-//! watches with pending events, not on their total number. Events use no memory until the consumer
-//! requests the next batch.
+//! Watches on this member. The watches of one consumer form a set. The cost of waiting depends on
+//! the number of watches with pending events, not on the total number of watches. Events use no
+//! memory until the consumer requests the next batch.
 //!
 //! A set never holds more than one read of history in memory. A busy watch never delays the others.
 
@@ -21,20 +21,21 @@ use crate::runtime::WatchNotifier;
 use crate::service::access::origin::RequestOrigin;
 use crate::service::context::Service;
 
-/// Watches many ranges of keys. Dropping it ends all of them.
+/// Watches many ranges of keys. Dropping the set cancels all of its watches.
 pub struct WatchSet {
     service: Arc<Service>,
     pub(crate) caller: Caller,
     /// The node whose share of this member's watchers is used.
     node: Option<NodeId>,
-    /// Why the node has ended; `None` while it runs.
+    /// Why the member has stopped; `None` while it is running.
     ended: watch::Receiver<Option<Error>>,
     notifier: Arc<WatchNotifier>,
-    /// Watchers that may have events in memory, and room for those that the notifier reports next.
+    /// Watchers that may have events in memory.
     ready: ReadyQueue,
+    /// A reusable buffer for the watchers that the notifier reports next.
     woken: Vec<i64>,
     watchers: HashMap<i64, SetWatcher>,
-    /// Watchers whose start is a future revision, ordered by it.
+    /// Watchers that start at a future revision, ordered by that revision.
     future: BTreeSet<(Revision, i64)>,
     /// Watchers whose batch was put back, until they are resumed.
     paused: BTreeSet<i64>,
@@ -96,18 +97,21 @@ impl WatchSet {
         self.service.member.header(revision)
     }
 
-    /// Adds a watch with an ID that no other watch of the set has. Returns the newest revision
-    /// before the watch. With start revision 0, all its events come after that revision.
+    /// Adds a watch under an ID that is unique within the set. Returns the newest revision before
+    /// the watch was added. If the start revision is 0, all of the watch's events come after that
+    /// revision.
     ///
     /// # Errors
-    /// [`Rejection::EmptyRange`], [`Rejection::NegativeRevision`], no permission,
-    /// [`NotDone::LimitReached`], and see [`Error`].
+    /// Returns [`Rejection::EmptyRange`] or [`Rejection::NegativeRevision`] for an invalid request,
+    /// [`Rejection::Auth`] without permission, and [`NotDone::LimitReached`] if the member has no
+    /// memory for another watch.
     ///
     /// # Panics
-    /// If another watch has the ID.
+    /// Panics if another watch in the set has this ID.
     pub fn add(&mut self, id: i64, request: WatchRequest) -> Result<Header, Error> {
         self.may_watch(&request.range)?;
         assert!(!self.contains(id), "the caller chose a watcher ID that is in use");
+
         let member = &self.service.member;
         let KeyRange { key, end } = &request.range;
         let amount = 1 + (key.len() + end.len()) / limits::WATCHER_KEY_BYTES;
@@ -116,16 +120,19 @@ impl WatchSet {
             let what = "watches that fit into the setting `memory` of this member";
             return Err(Error::NotDone(NotDone::limit_reached(what)));
         };
+
         // A compacted revision is rejected even if the ring still holds it.
         let compacted = if request.start_revision > 0 { self.compacted()? } else { 0 };
         let mut inner = member.runtime.watches().lock();
         inner.hub.compacted(compacted);
         let watcher = inner.add(request, &self.notifier, id)?;
+
         let no_progress_before = inner.hub.no_progress_before(watcher);
         if no_progress_before > 0 {
             self.future.insert((no_progress_before, id));
         }
         self.watchers.insert(id, SetWatcher { id: watcher, no_progress_before, _share: share });
+
         Ok(member.header(inner.hub.head()))
     }
 
@@ -137,16 +144,17 @@ impl WatchSet {
     /// Checks whether the set's caller may watch these keys now.
     ///
     /// # Errors
-    /// [`Rejection::Auth`] if not.
+    /// Returns [`Rejection::Auth`] if it may not.
     pub fn may_watch(&self, range: &KeyRange) -> Result<(), Error> {
         self.service.access.may_watch(&self.caller, range)
     }
 
-    /// Ends a watch. Returns whether it existed.
+    /// Cancels a watch. Returns whether it existed.
     pub fn remove(&mut self, id: i64) -> bool {
         let Some(watcher) = self.watchers.remove(&id) else { return false };
         self.future.remove(&(watcher.no_progress_before, id));
         self.service.member.runtime.watches().lock().remove(watcher.id);
+
         self.queue_woken();
         self.ready.forget(id);
         self.paused.remove(&id);
@@ -154,12 +162,12 @@ impl WatchSet {
         true
     }
 
-    /// The next batch of any watch that has one, in turn. Each watch gets complete revisions in
-    /// order, without gaps or duplicates. A watch that got [`WatchBatch::Compacted`] is removed
-    /// from the set. Cancel safe.
+    /// Returns the next batch, taking turns among the watches that have one. Each watch receives
+    /// complete revisions in order, without gaps or duplicates. A watch that receives
+    /// [`WatchBatch::Compacted`] is removed from the set. Cancel safe.
     ///
     /// # Errors
-    /// The node has stopped, or its disk failed.
+    /// Fails if the member has stopped, or if its disk has failed.
     pub async fn next(&mut self) -> Result<(i64, WatchBatch), Error> {
         loop {
             self.ready().await?;
@@ -175,7 +183,7 @@ impl WatchSet {
     /// uses no memory. Cancel safe.
     ///
     /// # Errors
-    /// Those of [`next`](Self::next).
+    /// The same as for [`next`](Self::next).
     pub async fn ready(&mut self) -> Result<(), Error> {
         while !self.is_ready() {
             tokio::select! {
@@ -202,7 +210,8 @@ impl WatchSet {
 
     /// Adds the watchers that were woken since the last call to the queue.
     fn queue_woken(&mut self) {
-        // Exchanged, because writes wait while this lock is held.
+        // Swap the buffers instead of draining under the lock, because writes wait while it is
+        // held.
         std::mem::swap(&mut self.woken, &mut *self.notifier.woken.lock());
         self.woken.drain(..).for_each(|id| self.ready.wake(id));
     }
@@ -210,16 +219,20 @@ impl WatchSet {
     /// Like [`next`](Self::next), but returns `None` instead of waiting, or after a long search.
     ///
     /// # Errors
-    /// Those of [`next`](Self::next).
+    /// The same as for [`next`](Self::next).
     pub fn try_next(&mut self) -> Result<Option<(i64, WatchBatch)>, Error> {
         let _ = self.history.poll_ready(&mut Context::from_waker(Waker::noop()))?;
+
         self.history_first = !self.history_first;
-        let found = match self.history_first {
-            true => self.supply().or_else(|| self.poll()),
-            false => self.poll().or_else(|| self.supply()),
+        let found = if self.history_first {
+            self.supply().or_else(|| self.poll())
+        } else {
+            self.poll().or_else(|| self.supply())
         };
+
         // Watchers that need the disk must not wait until the others have no more events.
         self.history.start_reading(&self.service.member.runtime, self.node);
+
         self.before_batch.take_if(|_| found.is_none());
         if let Some((id, WatchBatch::Compacted(_))) = found {
             self.remove(id);
@@ -228,7 +241,7 @@ impl WatchSet {
     }
 
     /// Takes back the events that [`try_next`](Self::try_next) has just returned, for a consumer
-    /// that has no room for them. Their watch pauses, and gets them again after
+    /// that has no room for them. Their watch is paused, and receives them again after
     /// [`resume`](Self::resume).
     pub fn put_back(&mut self) {
         if let Some((id, watcher, position)) = self.before_batch.take() {
@@ -244,15 +257,17 @@ impl WatchSet {
         }
     }
 
-    /// Reads from the `revision` of which the watch `id` has just got a [`WatchBatch::Part`], for a
-    /// consumer that needs all of it before any other batch. The first part has the number 0. Parts
-    /// can be read any number of times, until [`skip_parts`](Self::skip_parts) is called.
+    /// Reads one part of a large revision, after the watch `id` has received a [`WatchBatch::Part`]
+    /// of it. This is for a consumer that needs the whole revision before any other batch. Parts
+    /// are numbered from 0, and can be read any number of times until
+    /// [`skip_parts`](Self::skip_parts) is called.
     ///
     /// # Errors
-    /// [`Rejection::Compacted`], and those of [`next`](Self::next).
+    /// Returns [`Rejection::Compacted`] if the revision has been compacted. The errors of
+    /// [`next`](Self::next) also apply.
     ///
     /// # Panics
-    /// If the last batch of the watch was no part.
+    /// Panics if the watch's last batch was not a part.
     pub async fn read_part(
         &self,
         id: i64,
@@ -286,9 +301,9 @@ impl WatchSet {
         self.history.let_go();
     }
 
-    /// The revision up to which every watch of the set has received all events. Send it after all
-    /// delivered batches. `None` if a watch is not synced, waits for a future revision, or if there
-    /// are no watches.
+    /// Returns the revision up to which every watch in the set has received all events. Send it
+    /// after all delivered batches. Returns `None` if the set is empty, or if any watch is behind
+    /// or is waiting for a future revision.
     pub fn progress(&mut self) -> Option<Revision> {
         let inner = self.service.member.runtime.watches().lock();
         let head = inner.hub.head();
@@ -296,6 +311,7 @@ impl WatchSet {
         {
             self.future.pop_first();
         }
+
         // A watcher that is behind is in one of the queues, because notifications happen under this
         // lock.
         (!self.has_queued() && self.paused.is_empty() && self.nearly_synced()).then_some(head)
@@ -319,6 +335,7 @@ impl WatchSet {
         let mut inner = self.service.member.runtime.watches().lock();
         self.before_batch = inner.hub.position(watcher).map(|position| (id, watcher, position));
         let batch = inner.hub.supply(watcher, &chunk);
+
         if inner.hub.is_idle(watcher) {
             self.history.forget(id);
         } else {
@@ -337,6 +354,7 @@ impl WatchSet {
             else {
                 continue;
             };
+
             let mut inner = self.service.member.runtime.watches().lock();
             self.before_batch =
                 inner.hub.position(watcher.id).map(|position| (id, watcher.id, position));
@@ -352,6 +370,7 @@ impl WatchSet {
                 );
                 continue;
             }
+
             self.history.forget(id);
             if !inner.hub.is_idle(watcher.id) {
                 self.ready.wake(id);
@@ -367,7 +386,7 @@ impl WatchSet {
 
 impl Drop for WatchSet {
     fn drop(&mut self) {
-        // A few at a time, because writes are published under the same lock.
+        // Remove the watchers in small batches, because writes are published under the same lock.
         let ids: Vec<WatcherId> = self.watchers.values().map(|watcher| watcher.id).collect();
         for some in ids.chunks(256) {
             let mut inner = self.service.member.runtime.watches().lock();

@@ -425,6 +425,6 @@ mod tests {
         );
         check(Some(0), &[2], &["b:1: it has no data yet; c:1: there"]);
         check(Some(1), &[0, 2], &["which the first ordinary voter", "b:1: it has no data yet"]);
-        check(None, &[0, 1, 2], &["--join lacks x:1"]);
+        check(None, &[0, 1, 2], &["`Config::join` lacks x:1"]);
     }
 }

@@ -1,6 +1,7 @@
 //! The guarantees of the store on RocksDB, and its behavior on a damaged, full or crashed disk.
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
@@ -360,6 +361,53 @@ fn a_key_that_was_never_flushed_leaves_nothing_to_step_over() {
         assert_eq!(read.scan(Table::Live, b"", None).count(), 1);
         assert_eq!(read.skipped(), before);
     });
+}
+
+/// Each key is stored, removed or untouched in each of three places: on disk, in a running flush,
+/// and in later writes. For all 27 combinations, a read must return the newest version.
+#[test]
+fn ranges_merge_the_disk_with_a_running_flush_and_later_writes() {
+    // The first table is buffered in a tree, and the second in sorted runs.
+    for table in [Table::Live, Table::Past] {
+        let (_dir, state) = new_state();
+        let mut model = BTreeMap::new();
+
+        for (place, step) in [("disk", 1), ("flush", 3), ("later", 9)] {
+            for number in 0..27 {
+                let key = format!("{number:02}");
+                match number / step % 3 {
+                    0 => {}
+                    1 => {
+                        write(&state, vec![put(table, &key, place)]);
+                        model.insert(Bytes::from(key), Bytes::from(place));
+                    }
+                    _ => {
+                        write(&state, vec![remove(table, &key)]);
+                        model.remove(key.as_bytes());
+                    }
+                }
+            }
+
+            match place {
+                "disk" => state.flush().unwrap(),
+                "flush" => drop(state.shared.change(StateVersion::begin_flush)),
+                _ => {}
+            }
+        }
+
+        let expected = Vec::from_iter(model);
+        state.view(|view| {
+            let scanned = view.scan(table, b"", None).collect::<Result<Vec<_>, _>>();
+            assert_eq!(scanned.unwrap(), expected, "{table:?}");
+
+            let mut visited = Vec::new();
+            let result = view.visit(table, b"", None, &mut |key, value| {
+                visited.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
+                ControlFlow::Continue(())
+            });
+            assert_eq!((result, visited), (Ok(()), expected), "{table:?}");
+        });
+    }
 }
 
 #[test]

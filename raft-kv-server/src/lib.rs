@@ -3,7 +3,7 @@
 //! requires TLS and a client certificate. Monitoring can have a separate port without either, and
 //! `raft-kv etcd` also serves the APIs over `http://` if its options say so.
 //!
-//! Each module imports only from those below it in this table.
+//! Each module imports only from the modules below it in this table.
 //!
 //! | module | contains |
 //! |---|---|

@@ -49,8 +49,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         .skip_debug(SECRETS)
         .compile_fds(descriptors)?;
 
-    // etcd's gateway ignores unknown fields. In our own services, a misspelled fence would go
-    // unnoticed.
+    // etcd's gateway ignores unknown fields. Our own services reject them, because a misspelled
+    // fence would otherwise go unnoticed.
     pbjson_build::Builder::new()
         .register_descriptors(&encoded)?
         .preserve_proto_field_names()

@@ -1,5 +1,5 @@
-//! The History service, raft-kv's addition to the etcd API: the history of keys, and undo.
-//! This file only converts messages.
+//! The History service, which is raft-kv's addition to the etcd API. It lists past changes and
+//! undoes them. This file only converts messages.
 
 use bytes::Bytes;
 use raft_kv::KeyRange;
@@ -31,11 +31,6 @@ fn moment(moment: Option<pb::Moment>) -> Moment {
         Some(pb::moment::At::Point(name)) => Moment::Point(name),
         Some(pb::moment::At::Time(millis)) => Moment::Time { at: from_millis(millis) },
     }
-}
-
-fn undo(request: pb::UndoRequest) -> UndoRequest {
-    let pb::UndoRequest { revision, key, range_end, overwrite_until } = request;
-    UndoRequest::new(revision).range(keys(key, range_end)).overwrite_until(overwrite_until)
 }
 
 pub(super) fn author(Attribution { author, time }: Attribution) -> pb::Author {
@@ -76,13 +71,14 @@ impl HistoryService for EtcdApi {
         request: Request<pb::ListChangesRequest>,
     ) -> RpcResult<pb::ListChangesResponse> {
         let client = self.client_of(&request)?;
-        let asked = request.into_inner();
-        let request = HistoryRequest::new(keys(asked.key, asked.range_end))
-            .revision(asked.revision)
-            .since((asked.since != 0).then(|| from_millis(asked.since)))
-            .by(asked.by)
-            .limit(asked.limit)
-            .page(page(asked.page));
+        let message = request.into_inner();
+        let request = HistoryRequest::new(keys(message.key, message.range_end))
+            .revision(message.revision)
+            .since((message.since != 0).then(|| from_millis(message.since)))
+            .by(message.by)
+            .limit(message.limit)
+            .page(page(message.page));
+
         let read = async {
             let (header, found) = client.history(request).await.map_err(status)?;
             Ok(pb::ListChangesResponse {
@@ -100,11 +96,12 @@ impl HistoryService for EtcdApi {
         request: Request<pb::DiffHistoryRequest>,
     ) -> RpcResult<pb::DiffHistoryResponse> {
         let client = self.client_of(&request)?;
-        let asked = request.into_inner();
-        let request = DiffRequest::new(moment(asked.from), moment(asked.to))
-            .range(keys(asked.key, asked.range_end))
-            .limit(asked.limit)
-            .page(page(asked.page));
+        let message = request.into_inner();
+        let request = DiffRequest::new(moment(message.from), moment(message.to))
+            .range(keys(message.key, message.range_end))
+            .limit(message.limit)
+            .page(page(message.page));
+
         let read = async {
             let (header, found) = client.diff(request).await.map_err(status)?;
             Ok(pb::DiffHistoryResponse {
@@ -125,10 +122,11 @@ impl HistoryService for EtcdApi {
         let client = self.client_of(&request)?;
         let pb::PreviewUndoRequest { revision, key, range_end, overwrite_until } =
             request.into_inner();
-        let request = pb::UndoRequest { revision, key, range_end, overwrite_until };
+        let request =
+            UndoRequest::new(revision).range(keys(key, range_end)).overwrite_until(overwrite_until);
 
         let read = async {
-            let (header, preview) = client.preview_undo(undo(request)).await.map_err(status)?;
+            let (header, preview) = client.preview_undo(request).await.map_err(status)?;
             Ok(pb::PreviewUndoResponse {
                 header: convert::header(header),
                 author: preview.by.map(author),
@@ -145,7 +143,11 @@ impl HistoryService for EtcdApi {
 
     async fn undo(&self, request: Request<pb::UndoRequest>) -> RpcResult<pb::UndoResponse> {
         let client = self.client_of(&request)?;
-        let (header, keys) = client.undo(undo(request.into_inner())).await.map_err(status)?;
+        let pb::UndoRequest { revision, key, range_end, overwrite_until } = request.into_inner();
+        let request =
+            UndoRequest::new(revision).range(keys(key, range_end)).overwrite_until(overwrite_until);
+
+        let (header, keys) = client.undo(request).await.map_err(status)?;
         Ok(Response::new(pb::UndoResponse { header: convert::header(header), keys }))
     }
 }

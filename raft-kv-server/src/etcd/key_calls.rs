@@ -1,10 +1,9 @@
-//! The frequent calls of the KV service: ranges, puts, deletes and transactions.
+//! A fast path for the KV service's frequent calls: ranges, puts, deletes and transactions.
 //!
 //! tonic copies a message before decoding it, wraps the bodies in several layers, and allocates
-//! memory at each step, which can take longer than the read itself. Here, a message is decoded
-//! where it was received, and the response is encoded directly into the buffer that is sent.
-//! Unusual requests, which arrive in several parts, are compressed or are malformed, are left to
-//! tonic.
+//! memory at each step, which can take longer than the read itself. Here, a message is decoded in
+//! the buffer that received it, and the response is encoded directly into the buffer that is sent.
+//! Requests that arrive in several parts, are compressed or are malformed are left to tonic.
 
 use std::pin::pin;
 
@@ -43,7 +42,7 @@ pub enum KeyCall {
 }
 
 impl KeyCall {
-    /// The call with this path; `None` for all others.
+    /// Returns the call for a request path, or `None` if it is not one of the frequent calls.
     pub fn of(path: &str) -> Option<Self> {
         Some(match path.strip_prefix("/etcdserverpb.KV/")? {
             "Range" => Self::Range,
@@ -64,7 +63,8 @@ pub struct KeyCalls {
     tonic: axum::Router,
 }
 
-/// What was read of an unusual request: the first part of its body, and what came after it.
+/// The part of an unusual request's body that has already been read: its first data frame, and the
+/// frame after it.
 type FirstParts = Box<(Bytes, Option<Result<Frame<Bytes>, BoxError>>)>;
 
 impl KeyCalls {
@@ -115,8 +115,8 @@ impl KeyCalls {
         sender: Sender<'_>,
         message: Bytes,
     ) -> Result<Response<ResponseBody>, Status> {
-        // Box the rarer calls, because the unboxed calls determine the size of this future, which
-        // gets moved.
+        // The largest call would determine the size of this future, which is moved for every
+        // request. The rarer calls are therefore boxed.
         let (message, permit) = match call {
             KeyCall::Range => {
                 match self.kv.range_for(sender, decode(message)?, EncodedKeys::size).await? {
@@ -149,7 +149,7 @@ impl KeyCalls {
     }
 }
 
-/// A body that begins with what was already read of it.
+/// Reassembles a body from the frames that were already read and the rest.
 fn whole_body<B>(
     (first, next): (Bytes, Option<Result<Frame<Bytes>, BoxError>>),
     rest: TimedBody<B>,
@@ -162,8 +162,8 @@ where
     Body::new(StreamBody::new(stream::iter(read).chain(BodyStream::new(rest))))
 }
 
-/// Reads a message that arrives in one piece, without its prefix. The error contains what was read
-/// of any other body.
+/// Reads a message that arrives in one piece, and returns it without its prefix. For any other
+/// body, the error contains what has been read so far.
 async fn read_message<B>(headers: &HeaderMap, body: &mut TimedBody<B>) -> Result<Bytes, FirstParts>
 where
     B: http_body::Body<Data = Bytes> + Unpin,
@@ -194,7 +194,7 @@ where
     message.ok_or_else(|| Box::new((first, None)))
 }
 
-/// Decodes a message. Its keys and values stay where they were received.
+/// Decodes a message without copying its keys and values.
 fn decode<M: Message + Default>(message: Bytes) -> Result<M, Status> {
     M::decode(message).map_err(|error| Status::internal(error.to_string()))
 }

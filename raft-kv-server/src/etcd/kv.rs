@@ -24,8 +24,8 @@ use crate::api::response_stream::ResponseStream;
 use crate::api::status::status;
 use crate::api::{EtcdApi, RpcResult, Sender};
 
-/// The KV service of a member. Serve it through the [routes](crate::listener::routes): its own
-/// response to a large range is empty, and the routes send the keys while reading them.
+/// A member's KV service. Serve it through the [routes](crate::listener::routes), because its own
+/// response to a large range is empty: the routes replace it, and send the keys as they are read.
 #[derive(Clone, Debug)]
 pub struct KvService {
     etcd: EtcdApi,
@@ -37,23 +37,25 @@ impl KvService {
         Self { etcd }
     }
 
-    /// Reserves budget for the response to a completed write. If none is available, the caller gets
-    /// an error that leaves the outcome open.
+    /// Reserves budget for the response to a completed write. If none becomes available, the caller
+    /// receives an error that says that the outcome is unknown.
     async fn reserve(&self, client: &LocalMember, bytes: usize) -> Result<BudgetPermit, Status> {
         if bytes <= UNCOUNTED_RESPONSE_BYTES {
             return Ok(BudgetPermit::default());
         }
 
-        let timeout = match client.has_reservation() {
-            true => RESERVED_RESPONSE_TIMEOUT,
-            false => RESPONSE_CAPACITY_TIMEOUT,
+        let timeout = if client.has_reservation() {
+            RESERVED_RESPONSE_TIMEOUT
+        } else {
+            RESPONSE_CAPACITY_TIMEOUT
         };
         let budget = self.etcd.budget_for(client);
         let unknown = |_| status(Error::Unknown(Unknown::Deadline));
         Box::pin(budget.take_soon(bytes, timeout)).await.map_err(unknown)
     }
 
-    /// Reads keys for `sender`, in the form `K`. `bytes` returns their size in the response.
+    /// Reads keys for `sender` and collects them in a `K`. `bytes` returns their size in the
+    /// response.
     pub(super) async fn range_for<K: KeyCollector>(
         &self,
         sender: Sender<'_>,
@@ -177,7 +179,7 @@ impl Kv for KvService {
                 Ok(self.etcd.with_permit((convert::range_response(header, response), permit)))
             }
             RangeAnswer::TooLarge(large) => {
-                // An empty message, whose body `large_range.rs` replaces.
+                // Respond with an empty message, whose body `large_range.rs` replaces.
                 let mut response = Response::new(PbRangeResponse::default());
                 response.extensions_mut().insert(*large);
                 Ok(response)
@@ -195,13 +197,15 @@ impl Kv for KvService {
         let mut request = convert::range_request(request)?;
         self.etcd.check_learner(request.serializable)?;
         let client = self.etcd.client_of(&identity)?;
+
         let budget = self.etcd.budget_for(&client);
 
         match (request.sort_target, request.sort_order) {
             (SortTarget::Key, SortOrder::Ascend | SortOrder::None) => {
                 request.sort_order = SortOrder::None
             }
-            // etcd accepts a sort target without an order. The sorted keys are a single part.
+            // etcd accepts a sort target without an order. Sorting needs all keys in memory, so
+            // they are sent as a single part.
             (_, SortOrder::None) if !request.has_filters() => {
                 let size = |(_, response): &(_, RangeResponse)| kvs_bytes(&response.kvs);
                 let found = budget.fetch(size, || client.range_as(request.clone())).await;
@@ -261,7 +265,7 @@ fn split<T>(request: Request<T>) -> (Request<()>, T) {
     (Request::from_parts(metadata, extensions, ()), message)
 }
 
-/// Only the last part contains information about the whole range.
+/// Converts a chunk to a message. As in etcd, only the last part has a header.
 fn part(chunk: RangeChunk) -> RangeStreamResponse {
     let mut response = convert::range_response(chunk.header, chunk.response);
     if !chunk.last {

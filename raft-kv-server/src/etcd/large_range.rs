@@ -1,5 +1,5 @@
 //! Unary range requests whose response is too large to hold in memory. The response is sent in
-//! parts while it is being read, so that a response of any size needs a limited amount of memory.
+//! parts as it is read, so it needs a bounded amount of memory regardless of its size.
 //!
 //! A gRPC message starts with its length. The range is therefore read twice at the same revision:
 //! once without values to compute the length, and once to send it. If the second read does not
@@ -66,7 +66,7 @@ impl LargeRange {
         Ok(response)
     }
 
-    /// Starts to send the range as one JSON object. After an error, the object stays incomplete.
+    /// Starts to send the range as one JSON object. An error leaves the object incomplete.
     pub(crate) async fn into_json(self) -> Result<axum::body::Body, Status> {
         let Self { client, request, budget } = self;
         let range = client.range_stream(request).await.map_err(status::status)?;
@@ -117,8 +117,8 @@ where
     }
 }
 
-/// Converts tonic's error for a message that is too large to the code and text of Go's gRPC, which
-/// etcd clients expect.
+/// Converts tonic's error for an oversized message to the code and text that Go's gRPC uses, which
+/// is what etcd clients expect.
 fn with_go_error(response: Response<Body>) -> Response<Body> {
     if !response.headers().contains_key("grpc-status") {
         return response;
@@ -135,7 +135,8 @@ fn message_too_large(status: &Status) -> Option<Status> {
     Some(Status::resource_exhausted(text))
 }
 
-/// The encoded size of `kv` in the response if its value has `value` bytes.
+/// Returns the encoded size of `kv` in the response, assuming that its value has `value` bytes.
+/// Each field takes a one-byte tag, its length and its content.
 fn measure(kv: &KeyValue, value: u64) -> u64 {
     let varint = |number: u64| prost::encoding::encoded_len_varint(number) as u64;
     let mut len = convert::key_value(kv.clone()).encoded_len() as u64;
@@ -167,8 +168,9 @@ async fn open(
     client.range_stream(pinned).await.map_err(status::status)
 }
 
-/// The keys as parts of the message, `left` bytes in total, followed by the trailers. Each part is
-/// read once there is budget for it, and holds that budget until the next part is requested.
+/// Streams the keys as parts of the message, `left` bytes in total, followed by the trailers. Each
+/// part is read once the budget has room for it, and holds that budget until the next part is
+/// requested.
 fn message_parts(
     range: RangeStream,
     left: u64,
@@ -202,10 +204,13 @@ fn message_parts(
     parts.flat_map(stream::iter).map(Ok)
 }
 
-/// The last `left` bytes of a message, and the trailers with `status`. Clients report a status only
-/// after a message that is complete and valid. So the gap becomes a field that they don't know.
+/// Returns the last `left` bytes of a message, followed by the trailers with `status`.
+///
+/// Clients report a status only after a complete and valid message. If the range failed halfway,
+/// the missing bytes are therefore filled with a field that clients do not know, and skip.
 fn end_message(left: u64, status: &Status) -> Vec<Frame<Bytes>> {
-    /// Field 15 with a length, and that length in five bytes of seven bits. Each key takes more.
+    /// The tag of the length-delimited field 15, and its length as a five-byte varint. Any missing
+    /// key is longer than this.
     const FIELD_HEAD_BYTES: u64 = 6;
 
     let mut frames = Vec::new();
@@ -222,7 +227,7 @@ fn end_message(left: u64, status: &Status) -> Vec<Frame<Bytes>> {
     frames
 }
 
-/// Reads a range in parts, each after budget for it is reserved.
+/// Reads a range in chunks, reserving budget for each chunk before it is read.
 pub(super) fn chunks(
     range: RangeStream,
     budget: ResponseBudget,
@@ -240,7 +245,7 @@ pub(super) fn chunks(
     })
 }
 
-/// The piece of the JSON form of a range response that contains the keys of `chunk`.
+/// Returns the piece of a JSON range response that contains the keys of `chunk`.
 fn json_part(RangeChunk { header, response, last }: RangeChunk, is_first: bool) -> Bytes {
     fn append(text: &mut Vec<u8>, message: &impl Serialize) {
         serde_json::to_writer(text, message).expect("these messages have no enums");

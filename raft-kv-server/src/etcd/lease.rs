@@ -21,12 +21,12 @@ use crate::api::{EtcdApi, RpcResult, Sender};
 
 /// Maximum number of concurrent renewals of one stream. The responses keep the order of the
 /// requests.
-const RENEWALS: usize = 64;
-/// Sends a client to another member. It is not etcd's text, at which the Go client would give up
-/// its leases: see [`departure`](crate::api::departure).
+const MAX_CONCURRENT_RENEWALS: usize = 64;
+/// The error that sends a client to another member. It differs from etcd's text, which would make
+/// the Go client give up its leases; see [`departure`](crate::api::departure).
 const LEAVE: &str = "etcdserver: no leader at this member; renew at another one";
 /// Pause before a renewal is retried because the member was overloaded.
-const PAUSE: Duration = Duration::from_millis(20);
+const OVERLOAD_PAUSE: Duration = Duration::from_millis(20);
 
 #[tonic::async_trait]
 impl Lease for EtcdApi {
@@ -36,6 +36,7 @@ impl Lease for EtcdApi {
     ) -> RpcResult<LeaseGrantResponse> {
         let client = self.client_of(&request)?;
         self.check_learner(false)?;
+
         let request = request.into_inner();
         let ttl = Duration::from_secs(request.ttl.max(0).unsigned_abs());
         let (header, id, ttl) = client.grant_lease_with(request.id, ttl).await.map_err(status)?;
@@ -62,12 +63,14 @@ impl Lease for EtcdApi {
         request: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> RpcResult<Self::LeaseKeepAliveStream> {
         self.check_learner(false)?;
-        // A short election must not cost the leases: see `LEAVE`.
+        // A brief election must not make the client give up its leases; see `LEAVE`.
         let checked = self.check_leader(Sender::of(&request));
         checked.map_err(|no_leader| {
             if self.own_client().is_lagging() { no_leader } else { Status::unavailable(LEAVE) }
         })?;
+
         let needs_leader = Sender::of(&request).needs_leader();
+
         // The stream may last for months, so the caller is identified again for each renewal.
         let etcd = self.clone();
         let identity = self.identify(&request);
@@ -76,8 +79,8 @@ impl Lease for EtcdApi {
 
         let mut timeout = self.own_client().timeout();
         if needs_leader {
-            // The leases have little time. The timeout is for a member that hears its leader, but
-            // can't reach it.
+            // The leases may expire soon, so the client must move on quickly. The timeout covers a
+            // member that hears its leader but cannot reach it.
             timeout = 2 * self.election_timeout();
             let leaderless = self.leaderless(self.election_timeout() / 2);
             departure =
@@ -95,6 +98,7 @@ impl Lease for EtcdApi {
         let client = self.client_of(&request)?;
         self.check_learner(false)?;
         let request = request.into_inner();
+
         let read = async {
             let (header, lease) =
                 client.lease_time_to_live(request.id, request.keys).await.map_err(status)?;
@@ -124,7 +128,7 @@ impl Lease for EtcdApi {
     }
 }
 
-/// Ends `responses` with the error of `departure`.
+/// Yields `responses` until `departure` completes, and then ends with its error.
 fn until_departure<T>(
     responses: impl Stream<Item = Result<T, Status>>,
     departure: Departure,
@@ -138,8 +142,8 @@ fn until_departure<T>(
     })
 }
 
-/// Renews the leases in `requests`, each within `timeout`, until a renewal fails or the stream
-/// ends. `client` returns the client that acts for the caller now.
+/// Renews the leases in `requests`, each within `timeout`, until a renewal fails or the stream is
+/// closed. `client` returns a client with the caller's current permissions.
 fn renewals<C, S>(
     client: C,
     timeout: Duration,
@@ -158,12 +162,12 @@ where
                 renewed.unwrap_or_else(|_| Err(status(Error::NotDone(NotDone::Deadline))))
             }
         })
-        .buffered(RENEWALS)
+        .buffered(MAX_CONCURRENT_RENEWALS)
 }
 
-/// Renews a lease. A lease that does not exist is not an error: the response contains a
-/// TTL of 0. If the member is overloaded, the renewal and all following ones of the stream wait.
-/// Repeating a renewal is safe.
+/// Renews a lease. As in etcd, a missing lease is not an error, and is reported with a TTL of 0. If
+/// the member is overloaded, the renewal is retried, which is safe, and the stream's later renewals
+/// wait for it.
 async fn renew(client: &LocalMember, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
     loop {
         // Read the header before the renewal, so that the response never contains a revision at
@@ -178,7 +182,7 @@ async fn renew(client: &LocalMember, id: i64) -> Result<LeaseKeepAliveResponse, 
             Err(Error::Rejected(Rejection::LeaseNotFound { .. })) => {
                 return Ok(LeaseKeepAliveResponse { header: convert::header(before), id, ttl: 0 });
             }
-            Err(Error::NotDone(NotDone::Busy)) => tokio::time::sleep(PAUSE).await,
+            Err(Error::NotDone(NotDone::Busy)) => tokio::time::sleep(OVERLOAD_PAUSE).await,
             Err(error) => return Err(status(error)),
         }
     }

@@ -17,6 +17,7 @@ impl Lock for EtcdApi {
         let wait = AuthorizedWait::of(self, &request);
         let client = self.client_of(&request)?;
         let LockRequest { name, lease } = request.into_inner();
+
         let lock = Election::new(client, &name);
         let waiter = lock.join(lease, Bytes::new()).await.map_err(failed)?;
         let held = wait.until_first(lock.keys(), waiter).await?;
@@ -31,6 +32,7 @@ impl Lock for EtcdApi {
         if key.is_empty() {
             return Err(Status::unknown("etcdserver: key is not provided"));
         }
+
         let delete = DeleteRequest::key(key);
         let (header, _) = client.delete_with(delete).await.map_err(failed)?;
         Ok(Response::new(UnlockResponse { header: convert::header(header) }))

@@ -23,8 +23,8 @@ use crate::api::status::{status, text};
 use crate::api::{EtcdApi, RpcResult};
 use crate::etcd::{ETCD_CLUSTER_VERSION, ETCD_VERSION};
 
-/// The requested kind of alarm, or `None` for all kinds. An unknown number is rejected: treated as
-/// `None`, it would clear every alarm.
+/// Parses the requested kind of alarm, where `None` means all kinds. An unknown number is rejected,
+/// because treating it as `None` would clear every alarm.
 fn kind(alarm: i32) -> Result<Option<AlarmKind>, Status> {
     match AlarmType::try_from(alarm) {
         Ok(AlarmType::Nospace) => Ok(Some(AlarmKind::NoSpace)),
@@ -34,13 +34,13 @@ fn kind(alarm: i32) -> Result<Option<AlarmKind>, Status> {
     }
 }
 
-/// The corresponding alarm in etcd. Members raise and clear `DiskLow` themselves; for etcd
-/// clients it is `NoSpace`.
+/// Maps an alarm to its counterpart in etcd. `DiskLow`, which members raise and clear
+/// automatically, appears to etcd clients as `NoSpace`.
 fn shown(kind: AlarmKind) -> AlarmKind {
     if kind == AlarmKind::DiskLow { AlarmKind::NoSpace } else { kind }
 }
 
-/// The alarms as etcd messages, without duplicates.
+/// Converts alarms to etcd's messages, and removes duplicates.
 fn alarms(raised: impl IntoIterator<Item = (NodeId, AlarmKind)>) -> Vec<AlarmMember> {
     let raised: BTreeSet<_> =
         raised.into_iter().map(|(member, kind)| (member, shown(kind))).collect();
@@ -57,31 +57,36 @@ impl Maintenance for EtcdApi {
     async fn alarm(&self, request: Request<AlarmRequest>) -> RpcResult<AlarmResponse> {
         use alarm_request::AlarmAction as Action;
         use raft_kv::quota::AlarmRequest as StoreAlarm;
+
         let client = self.client_of(&request)?;
         let request = request.into_inner();
         let member = NodeId(request.member_id);
         let kind = kind(request.alarm)?;
         let action = Action::try_from(request.action);
-        let one = kind.unwrap_or(AlarmKind::NoSpace);
+
+        // Check the permission first, even if the request turns out to change nothing.
+        let kind_to_check = kind.unwrap_or(AlarmKind::NoSpace);
         let change = match action {
-            Ok(Action::Activate) => Some(StoreAlarm::Activate(member, one)),
-            Ok(Action::Deactivate) => Some(StoreAlarm::Deactivate(member, one)),
+            Ok(Action::Activate) => Some(StoreAlarm::Activate(member, kind_to_check)),
+            Ok(Action::Deactivate) => Some(StoreAlarm::Deactivate(member, kind_to_check)),
             Ok(Action::Get) | Err(_) => None,
         };
         if let Some(change) = change {
             client.may_perform(AdminAction::Alarm(change)).await.map_err(status)?;
         }
+
         let response = |header, raised: Vec<_>| {
             let alarms = alarms(raised);
             Ok(Response::new(AlarmResponse { header: convert::header(header), alarms }))
         };
         let (header, before) = client.alarm(StoreAlarm::List(None)).await.map_err(status)?;
+
         match (action, kind) {
             (Ok(Action::Get), kind) => response(
                 header,
                 before
                     .into_iter()
-                    .filter(|(_, one)| kind.is_none_or(|kind| kind == shown(*one)))
+                    .filter(|(_, raised)| kind.is_none_or(|kind| kind == shown(*raised)))
                     .collect(),
             ),
             (Ok(Action::Activate), Some(kind)) => {
@@ -90,22 +95,23 @@ impl Maintenance for EtcdApi {
                 response(header, vec![(member, kind)])
             }
             (Ok(Action::Deactivate), kind) => {
-                // Select the alarms to clear; without a kind, all of them. `etcdctl alarm disarm`
-                // does that.
+                // A request without a kind clears all alarms, which is what `etcdctl alarm disarm`
+                // sends.
                 let selected = |&(raised_by, raised): &(NodeId, AlarmKind)| {
                     (member.0 == 0 || raised_by == member)
                         && kind.is_none_or(|kind| kind == shown(raised))
                 };
-                let ended: Vec<_> = before.into_iter().filter(selected).collect();
+                let cleared: Vec<_> = before.into_iter().filter(selected).collect();
+
                 let mut last = header;
-                for (member, kind) in &ended {
+                for (member, kind) in &cleared {
                     last = client
                         .alarm(StoreAlarm::Deactivate(*member, *kind))
                         .await
                         .map_err(status)?
                         .0;
                 }
-                response(last, ended)
+                response(last, cleared)
             }
             (Ok(Action::Activate), None) => response(header, Vec::new()),
             (Err(_), _) => Err(Status::invalid_argument("unknown alarm action")),
@@ -116,6 +122,7 @@ impl Maintenance for EtcdApi {
         let client = self.client_of(&request)?;
         let (header, info) = client.info().await.map_err(status)?;
         let alarms = alarms(client.local_alarms().map_err(status)?);
+
         let mut errors: Vec<String> = Vec::new();
         if info.leader.is_none() {
             errors.push(text::NO_LEADER.into());
@@ -124,10 +131,12 @@ impl Maintenance for EtcdApi {
             let kind = raised.alarm().as_str_name();
             format!("memberID:{} alarm:{kind} ", raised.member_id)
         }));
+
         let signed = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
-        // What the quota counts. Tools compare it with the quota, and defragment if less of it is
-        // in use. `etcdctl` divides by it.
+        // Report the size that the quota counts. Tools compare it with the quota, and defragment if
+        // the size in use is smaller. It must not be 0, because `etcdctl` divides by it.
         let size = info.usage.bytes.max(1);
+
         Ok(Response::new(StatusResponse {
             header: convert::header(header),
             version: ETCD_VERSION.into(),
@@ -176,6 +185,7 @@ impl Maintenance for EtcdApi {
     async fn snapshot(&self, request: Request<SnapshotRequest>) -> RpcResult<Self::SnapshotStream> {
         let client = self.client_of(&request)?;
         let (header, snapshot) = stream_snapshot(&client).await.map_err(status)?;
+
         let parts = stream::unfold(snapshot, move |mut snapshot| async move {
             let block = snapshot.next().await?.map_err(status);
             Some((block.map(|block| blob_message(header, block.bytes, block.remaining)), snapshot))
@@ -189,12 +199,15 @@ impl Maintenance for EtcdApi {
     ) -> RpcResult<MoveLeaderResponse> {
         let client = self.client_of(&request)?;
         let to = NodeId(request.into_inner().target_id);
+
         // Only administrators may learn which member is the leader.
         client.may_perform(AdminAction::MoveLeader(to)).await.map_err(status)?;
+
         let (_, info) = client.info().await.map_err(status)?;
         if info.leader != Some(info.member) {
             return Err(Status::failed_precondition(text::NOT_LEADER));
         }
+
         client.move_leader(Some(to)).await.map_err(|error| match error {
             Error::Rejected(
                 Rejection::InvalidMemberChange { .. } | Rejection::MemberNotFound { .. },

@@ -18,9 +18,9 @@ pub mod maintenance;
 pub mod rollback;
 pub mod watch;
 
-/// The etcd version that this server reports. Clients enable features by it: Kubernetes requires
-/// 3.5.13 for consistent lists from its cache. It is the release whose behavior the services
-/// implement. `raft-kv status` shows the version of raft-kv itself.
+/// The etcd version that this server reports, which is the release whose behavior the services
+/// implement. Clients enable features based on it; for example, Kubernetes requires 3.5.13 to serve
+/// consistent lists from its cache. `raft-kv status` shows raft-kv's own version.
 pub const ETCD_VERSION: &str = "3.7.4";
 /// The cluster version that this server reports to etcd clients.
 pub const ETCD_CLUSTER_VERSION: &str = "3.7.0";

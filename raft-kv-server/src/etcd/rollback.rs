@@ -1,5 +1,5 @@
-//! The Rollback service, raft-kv's addition to the etcd API: rollback points, the differences from
-//! one, and the rollback itself. This file only converts messages.
+//! The Rollback service, which is raft-kv's addition to the etcd API. It manages rollback points,
+//! lists the changes since a point, and rolls back. This file only converts messages.
 
 use std::time::Duration;
 
@@ -75,7 +75,8 @@ fn given(prefix: Bytes) -> Option<Bytes> {
     Some(prefix).filter(|prefix| !prefix.is_empty())
 }
 
-/// The differences in parts. Each is read when the client asks for it and there is budget.
+/// Streams the differences in parts. Each part is read only when the client is ready for it and the
+/// response budget has room.
 fn all_parts(
     client: LocalMember,
     request: raft_kv::history::DiffRequest,
@@ -104,13 +105,15 @@ impl RollbackService for EtcdApi {
     ) -> RpcResult<CreatePointResponse> {
         let client = self.client_of(&request)?;
         let CreatePointRequest { name, revision, expires, comment } = request.into_inner();
-        let set = |number: i64| Some(number).filter(|number| *number != 0);
-        let expires = set(expires).map(|millis| from_millis(millis.max(0)));
-        let new = NewPoint::default().at(set(revision)).expires(expires).comment(comment);
-        let (header, made) = client.create_point(&name, new).await.map_err(status)?;
+        let nonzero = |number: i64| Some(number).filter(|number| *number != 0);
+
+        let expires = nonzero(expires).map(|millis| from_millis(millis.max(0)));
+        let new = NewPoint::default().at(nonzero(revision)).expires(expires).comment(comment);
+
+        let (header, created) = client.create_point(&name, new).await.map_err(status)?;
         Ok(Response::new(CreatePointResponse {
             header: convert::header(header),
-            point: Some(point(made)),
+            point: Some(point(created)),
         }))
     }
 
@@ -133,11 +136,11 @@ impl RollbackService for EtcdApi {
         request: Request<RemovePointRequest>,
     ) -> RpcResult<RemovePointResponse> {
         let client = self.client_of(&request)?;
-        let (header, gone) =
+        let (header, removed) =
             client.remove_point(&request.into_inner().name).await.map_err(status)?;
         Ok(Response::new(RemovePointResponse {
             header: convert::header(header),
-            point: Some(point(gone)),
+            point: Some(point(removed)),
         }))
     }
 

@@ -1,6 +1,6 @@
-//! The three kinds of calls: one response, a stream of responses, and streams in both directions.
-//! Each call invokes the service in this process. A stream is never read faster than its client
-//! reads, and never outlives the client.
+//! Adapters for the three kinds of calls: unary, server-streaming and bidirectional. Each call
+//! invokes the service in this process. A response stream is never read faster than its client
+//! reads it, and never outlives the client.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -33,7 +33,7 @@ use crate::etcd::large_range::LargeRange;
 /// What happens to the service's request stream at the end of the request body.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum AtBodyEnd {
-    /// The stream ends too.
+    /// The request stream is closed too.
     End,
     /// The stream stays open until the client disconnects, so that its watches continue.
     Stay,
@@ -67,7 +67,8 @@ where
 type JsonResponse = BoxFuture<'static, Result<Body, Status>>;
 type UnaryCall = dyn Fn(RequestHead, Bytes) -> Result<JsonResponse, Status> + Send + Sync;
 
-/// It is not generic, so that it is compiled once, and not for each call of the API.
+/// This function is deliberately not generic, so that it is compiled once rather than for every
+/// call in the API.
 fn unary_route(call: Arc<UnaryCall>) -> MethodRouter {
     post(move |request: axum::extract::Request| async move {
         let (parts, body) = request.into_parts();
@@ -78,6 +79,7 @@ fn unary_route(call: Arc<UnaryCall>) -> MethodRouter {
                 async { call(head, whole_body(body, REQUEST_READ_TIMEOUT).await?)?.await };
             before(deadline, response).await.unwrap_or_else(|| Err(deadline_exceeded()))
         };
+
         match result.await {
             Ok(body) => failure::json(StatusCode::OK, body),
             Err(status) => failure::plain(&status),
@@ -99,6 +101,7 @@ where
     post(move |request: axum::extract::Request| async move {
         let (parts, body) = request.into_parts();
         let connection = parts.extensions.get().cloned();
+
         let request = async {
             let head = RequestHead::of(parts)?;
             let deadline = deadline(&head);
@@ -107,6 +110,7 @@ where
                 .unwrap_or_else(|| Err(deadline_exceeded()))?;
             Ok((deadline, head.with(message)))
         };
+
         match request.await {
             Ok((deadline, request)) => {
                 streamed(deadline, call(service, request), None, connection).await
@@ -131,71 +135,78 @@ where
         let (parts, body) = request.into_parts();
         let connection = parts.extensions.get().cloned();
         let memory = parts.extensions.get().cloned();
+
         let head = match RequestHead::of(parts) {
             Ok(head) => head,
             Err(status) => return failure::plain(&status),
         };
+
         let deadline = deadline(&head);
         let mut messages = Messages::of(body, REQUEST_READ_TIMEOUT, memory);
-        // An invalid beginning of the body is reported by the HTTP status. etcd does not respond to
-        // it.
-        let arrives = Instant::now() + REQUEST_READ_TIMEOUT;
-        let arrives = deadline.map_or(arrives, |deadline| deadline.min(arrives));
-        let first = match before(Some(arrives), messages.next::<Q>()).await {
+        // If the body's first message is invalid, report that in the HTTP status. etcd sends no
+        // response at all in this case.
+        let first_deadline = Instant::now() + REQUEST_READ_TIMEOUT;
+        let first_deadline =
+            deadline.map_or(first_deadline, |deadline| deadline.min(first_deadline));
+        let first = match before(Some(first_deadline), messages.next::<Q>()).await {
             None => return failure::plain(&deadline_exceeded()),
             Some(None) => None,
             Some(Some(Ok(first))) => Some(first),
             Some(Some(Err(status))) => return failure::plain(&status),
         };
-        let (here, gone) = oneshot::channel();
-        let requests = requests(first, messages, at_end, gone);
-        streamed(deadline, call(service, head.with(requests)), Some(here), connection).await
+
+        let (connected, disconnected) = oneshot::channel();
+        let requests = requests(first, messages, at_end, disconnected);
+        streamed(deadline, call(service, head.with(requests)), Some(connected), connection).await
     })
 }
 
-/// The messages as a request stream for the service. The stream ends when the client disconnects,
-/// whatever happens to the body.
+/// Turns the body's messages into a request stream for the service. The stream ends when the client
+/// disconnects, regardless of the body's state.
 fn requests<Q: FromJson>(
     first: Option<Q>,
     messages: Messages,
     at_end: AtBodyEnd,
-    gone: oneshot::Receiver<Infallible>,
+    disconnected: oneshot::Receiver<Infallible>,
 ) -> Streaming<Q> {
     let frames = stream::unfold(
-        (first, messages, Some(gone)),
-        move |(first, mut messages, gone)| async move {
-            let mut gone = gone?;
+        (first, messages, Some(disconnected)),
+        move |(first, mut messages, disconnected)| async move {
+            let mut disconnected = disconnected?;
             let next = match first {
                 Some(first) => Some(first),
                 None => tokio::select! {
                     biased;
-                    _ = &mut gone => return None,
-                    // As in etcd, an invalid message ends the stream. The messages before it were
-                    // processed.
+                    _ = &mut disconnected => return None,
+                    // As in etcd, an invalid message closes the stream. The messages before it have
+                    // already been processed.
                     next = messages.next::<Q>() => next.and_then(Result::ok),
                 },
             };
+
             if let Some(message) = next {
                 let frame = Ok::<_, Infallible>(Frame::data(codec::encode(&message)));
-                return Some((frame, (None, messages, Some(gone))));
+                return Some((frame, (None, messages, Some(disconnected))));
             }
+
             if at_end == AtBodyEnd::Stay {
-                let _ = gone.await;
+                let _ = disconnected.await;
             }
             None
         },
     );
+
     let limit = Some(MAX_JSON_REQUEST_BYTES);
     Streaming::new_request(ProstDecoder::<Q>::default(), StreamBody::new(frames), None, limit)
 }
 
-/// The responses, one line each, as fast as the client reads them. Over HTTP/1.1, each line is one
-/// chunk. As in etcd, the HTTP status depends on the first response, so the headers are sent with
-/// it.
+/// Sends one response per line, as fast as the client reads them. Over HTTP/1.1, each line is one
+/// chunk. As in etcd, the HTTP status depends on the first response, so the headers are sent
+/// together with it.
 async fn streamed<A, T>(
     deadline: Option<Instant>,
     call: impl Future<Output = RpcResult<T>>,
-    here: Option<oneshot::Sender<Infallible>>,
+    connected: Option<oneshot::Sender<Infallible>>,
     connection: Option<Arc<Http1Connection>>,
 ) -> Response
 where
@@ -205,6 +216,7 @@ where
     let failed = |status: &Status| {
         failure::json(failure::http_status(status.code()), Body::from(failure::in_stream(status)))
     };
+
     let (mut responses, tracker) = match before(deadline, call).await {
         Some(Ok(mut response)) => {
             let tracker = response.extensions_mut().remove::<SendTracker>();
@@ -213,13 +225,18 @@ where
                 (tracker, _) => tracker,
             };
             (
-                Lines { responses: Some(Box::pin(response.into_inner())), deadline, _here: here },
+                Lines {
+                    responses: Some(Box::pin(response.into_inner())),
+                    deadline,
+                    _connected: connected,
+                },
                 tracker,
             )
         }
         Some(Err(status)) => return failed(&status),
         None => return failed(&deadline_exceeded()),
     };
+
     match responses.next().await {
         None => failure::json(StatusCode::OK, Body::empty()),
         Some(Err(status)) => failed(&status),
@@ -241,8 +258,8 @@ struct Lines<T> {
     /// `None` after the last response.
     responses: Option<Pin<Box<T>>>,
     deadline: Option<Instant>,
-    /// Dropped with the response body, which ends the request stream.
-    _here: Option<oneshot::Sender<Infallible>>,
+    /// Dropped together with the response body, which closes the request stream.
+    _connected: Option<oneshot::Sender<Infallible>>,
 }
 
 impl<A: Serialize, T: Stream<Item = Result<A, Status>>> Lines<T> {
@@ -252,6 +269,7 @@ impl<A: Serialize, T: Stream<Item = Result<A, Status>>> Lines<T> {
             .await
             .unwrap_or_else(|| Some(Err(deadline_exceeded())));
         let line = next.map(|response| response.and_then(|response| line(&response)));
+
         if !matches!(line, Some(Ok(_))) {
             self.responses = None;
         }
@@ -278,7 +296,7 @@ fn deadline(head: &RequestHead) -> Option<Instant> {
     head.timeout.and_then(|timeout| Instant::now().checked_add(timeout))
 }
 
-/// The result of `work`, or `None` if the deadline comes first.
+/// Returns the result of `work`, or `None` if the deadline passes first.
 async fn before<W: Future>(deadline: Option<Instant>, work: W) -> Option<W::Output> {
     match deadline {
         Some(deadline) => timeout_at(deadline, work).await.ok(),

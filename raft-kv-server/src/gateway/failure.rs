@@ -1,5 +1,5 @@
-//! Errors in the format of etcd's gateway: the HTTP status, and JSON with the gRPC code and text.
-//! An error always has a body and a code.
+//! Errors in the format of etcd's gateway: an HTTP status, and a JSON body with the gRPC code and
+//! message.
 
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
@@ -34,11 +34,11 @@ struct StreamError<'a> {
     http_status: &'a str,
 }
 
-/// The HTTP status for a gRPC code.
+/// The HTTP status for a gRPC code, as in grpc-gateway's `HTTPStatusFromCode`.
 pub fn http_status(code: Code) -> StatusCode {
     match code {
         Code::Ok => StatusCode::OK,
-        // The client has closed the request; this status has no name.
+        // nginx's "Client Closed Request", which has no standard name.
         Code::Cancelled => StatusCode::from_u16(499).expect("the status is valid"),
         Code::InvalidArgument | Code::OutOfRange | Code::FailedPrecondition => {
             StatusCode::BAD_REQUEST

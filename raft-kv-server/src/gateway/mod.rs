@@ -25,7 +25,7 @@ use raft_kv_grpc::raftkv::task_service_server::TaskService;
 use raft_kv_grpc::v3electionpb::election_server::Election;
 use raft_kv_grpc::v3lockpb::lock_server::Lock;
 
-/// The path prefixes of the calls. As in etcd, old clients use the second one.
+/// The path prefixes of the calls. etcd also serves the second prefix, for old clients.
 const PREFIXES: [&str; 2] = ["/v3", "/v3beta"];
 
 /// A call: its path without the prefix, and the function that serves it.
@@ -75,7 +75,7 @@ pub fn kv<K: Kv>(kv: &Arc<K>) -> Vec<Route> {
 
 /// The calls of the Watch service.
 pub fn watch<W: Watch>(watch: &Arc<W>) -> Vec<Route> {
-    // A body with a single create request ends long before the first event.
+    // A body with a single create request ends long before the first event arrives.
     let route = both_stream(watch, AtBodyEnd::Stay, |service, request| async move {
         service.watch(request).await
     });

@@ -1,5 +1,5 @@
-//! Converts an HTTP request to a gRPC request: headers to metadata, the timeout, and the body
-//! within its limits. The body is read only as far as the service requests messages.
+//! Converts an HTTP request to a gRPC request: its headers, its timeout and its body. The body has a
+//! size limit, and is read only as fast as the service asks for messages.
 
 use std::error::Error;
 use std::time::Duration;
@@ -50,7 +50,7 @@ impl RequestHead {
     }
 }
 
-/// The header `Authorization`, and all headers that are marked as metadata.
+/// Converts the `Authorization` header, and all headers that are marked as metadata.
 fn metadata(headers: &HeaderMap) -> MetadataMap {
     let mut metadata = MetadataMap::new();
     for (name, value) in headers {
@@ -59,6 +59,7 @@ fn metadata(headers: &HeaderMap) -> MetadataMap {
             None if name == header::AUTHORIZATION => name.as_str(),
             None => continue,
         };
+
         let key = MetadataKey::<Ascii>::from_bytes(name.as_bytes());
         let value = MetadataValue::<Ascii>::try_from(value.as_bytes());
         // Ignore metadata that gRPC cannot represent.
@@ -69,17 +70,17 @@ fn metadata(headers: &HeaderMap) -> MetadataMap {
     metadata
 }
 
-/// The only message of a request, read from the whole body. The body must arrive within this time.
+/// Reads a request's only message from its body, which must arrive `within` the given time.
 pub async fn message<T: FromJson>(body: Body, within: Duration) -> Result<T, Status> {
     decode(&whole_body(body, within).await?)
 }
 
-/// The message in a whole body.
+/// Decodes the message in a complete body.
 pub fn decode<T: FromJson>(body: &[u8]) -> Result<T, Status> {
     json::decode(body, BOUNDS).map_err(rejected)
 }
 
-/// Reads a body, which must arrive within this time.
+/// Reads a complete body, which must arrive `within` the given time.
 pub async fn whole_body(body: Body, within: Duration) -> Result<bytes::Bytes, Status> {
     let body = TimedBody::new(body, within);
     let whole = Limited::new(body, BOUNDS.bytes).collect().await.map_err(|error| {
@@ -93,8 +94,8 @@ pub async fn whole_body(body: Body, within: Duration) -> Result<bytes::Bytes, St
     Ok(whole.to_bytes())
 }
 
-/// The reason why this member has stopped reading a body; `None` if the client has stopped sending
-/// it.
+/// Extracts the reason why this member stopped reading a body. Returns `None` if it was the client
+/// that stopped sending.
 fn status_in(error: &(dyn Error + 'static)) -> Option<Status> {
     let status = error.downcast_ref::<Status>().cloned();
     status.or_else(|| status_in(error.source()?))
@@ -114,30 +115,30 @@ fn rejected(why: JsonError) -> Status {
 pub struct Messages {
     body: Body,
     splitter: Splitter,
-    over: bool,
+    is_finished: bool,
     within: Duration,
     memory: Option<RequestMemory>,
 }
 
 impl Messages {
-    /// Creates the reader for an unread body. A message that has started must arrive within this
-    /// time. Messages that were read no longer count in `memory`.
+    /// Creates the reader for an unread body. Once a message has started, it must arrive `within`
+    /// the given time. Messages that have been read are no longer charged to `memory`.
     pub fn of(body: Body, within: Duration, memory: Option<RequestMemory>) -> Self {
-        Self { body, splitter: Splitter::new(BOUNDS), over: false, within, memory }
+        Self { body, splitter: Splitter::new(BOUNDS), is_finished: false, within, memory }
     }
 
     /// The next message, or `None` at the end.
     pub async fn next<T: FromJson>(&mut self) -> Option<Result<T, Status>> {
         let object = self.next_object().await?;
         let message = object.and_then(|object| json::decode(&object, BOUNDS).map_err(rejected));
-        self.over = message.is_err();
+        self.is_finished = message.is_err();
         Some(message)
     }
 
     async fn next_object(&mut self) -> Option<Result<Bytes, Status>> {
         let mut message_deadline = None;
 
-        while !self.over {
+        while !self.is_finished {
             if let Some(object) = self.splitter.next_object().transpose() {
                 return Some(object.map_err(rejected));
             }
@@ -146,15 +147,15 @@ impl Messages {
             }
 
             if let Err(status) = self.read_frame(&mut message_deadline).await {
-                self.over = true;
+                self.is_finished = true;
                 return Some(Err(status));
             }
         }
         None
     }
 
-    /// Passes the next frame of the body to the splitter. Sets `message_deadline` when it first has
-    /// to wait within a message.
+    /// Passes the next frame of the body to the splitter. Sets `message_deadline` the first time
+    /// that it has to wait in the middle of a message.
     async fn read_frame(&mut self, message_deadline: &mut Option<Instant>) -> Result<(), Status> {
         let frame = if self.splitter.is_between() {
             self.body.frame().await
@@ -182,9 +183,9 @@ impl Messages {
         }
     }
 
-    /// Notes that the client has stopped sending. That is an error only within a message.
+    /// Notes that the client has stopped sending. This is an error only in the middle of a message.
     fn end_body(&mut self) -> Result<(), Status> {
-        self.over = true;
+        self.is_finished = true;
         if self.splitter.is_between() {
             Ok(())
         } else {

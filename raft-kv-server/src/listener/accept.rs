@@ -40,6 +40,7 @@ pub(super) async fn next_connection<T>(
             Ok(accepted) => return accepted,
             Err(error) => error,
         };
+
         if let Some(omitted) = FAILED.admit() {
             tracing::warn!(%error, port, omitted, "failed to accept a connection");
         }
@@ -53,6 +54,7 @@ pub(super) async fn accept(shared: Arc<ListenerContext>, socket: Socket) {
     loop {
         let (stream, from) =
             next_connection("etcd API", |context| socket.poll_accept(context)).await;
+
         let is_known = shared.known.contains(from.ip(), socket::local_ip(&stream));
         if let Some(slot) = shared.connections.accept(from.ip(), is_known) {
             let connection =
@@ -64,6 +66,7 @@ pub(super) async fn accept(shared: Arc<ListenerContext>, socket: Socket) {
             tokio::spawn(start_connection(shared.clone(), connection));
             continue;
         }
+
         shared.metrics.handshake_rejected(TOO_MANY);
         if let Some(omitted) = REFUSED.admit() {
             let open = shared.connections.used();
@@ -84,7 +87,8 @@ struct NewConnection {
     stream: Stream,
     protocols: Protocols,
     from: SocketAddr,
-    /// Whether it comes from this machine, or from an address where a valid certificate was used.
+    /// Whether it comes from this machine, or from an address that has previously presented a valid
+    /// certificate.
     is_known: bool,
     slot: ConnectionSlot,
 }
@@ -93,11 +97,12 @@ struct NewConnection {
 #[allow(clippy::large_enum_variant, reason = "it is taken apart at once")]
 enum Admitted {
     Client(Client),
-    /// It has no certificate, and can only ask for one.
+    /// The client has no certificate, and may only request one.
     Enrollment(TlsStream<Stream>, ConnectionSlot),
 }
 
-/// Identifies the client, with a TLS handshake if its socket requires one or it begins one.
+/// Identifies the client. This involves a TLS handshake if the socket requires TLS, or if the
+/// client begins a handshake.
 async fn admit_client(
     shared: &ListenerContext,
     connection: NewConnection,
@@ -106,8 +111,10 @@ async fn admit_client(
     if let Stream::Left(tcp) = &stream {
         set_options(tcp).map_err(|error| HandshakeError::from_io_error(&error))?;
     }
+
     let mut peer = None;
-    // Our own clients verify the member also on a port that etcd clients use without TLS.
+    // Our own clients verify the member's certificate even on a port that etcd clients use without
+    // TLS.
     let stream = if protocols.tls || socket::begins_with_tls(&stream).await {
         let stream = handshake(shared, stream, from.ip(), is_known).await?;
         if is_for_enrollment(stream.get_ref().1.server_name()) {
@@ -118,6 +125,7 @@ async fn admit_client(
     } else {
         MaybeTls::Right(stream)
     };
+
     let certificate = match &peer {
         Some(peer) => {
             // The certificate chain is valid. The node must also be admitted before anything is
@@ -127,8 +135,10 @@ async fn admit_client(
         }
         None => shared.trust.anonymous_client(from.ip()),
     };
+
     let certificate = certificate.received_from(from).with_rights(shared.policy.rights);
     let slots = shared.admit(slot, from.ip(), certificate.identity())?;
+
     if peer.is_some() {
         shared.known.insert(from.ip());
     }
@@ -145,6 +155,7 @@ async fn start_connection(shared: Arc<ListenerContext>, connection: NewConnectio
     // Subscribe before the handshake, so that no change of trust during the handshake is missed.
     let changed = shared.trust.changed();
     let from = connection.from;
+
     match admit_client(&shared, connection).await {
         Ok(Admitted::Client(client)) => {
             #[expect(
@@ -171,7 +182,7 @@ async fn start_connection(shared: Arc<ListenerContext>, connection: NewConnectio
     }
 }
 
-/// Lets the system close a connection whose client has vanished, or takes no data any more.
+/// Makes the kernel close a connection whose client has vanished, or has stopped accepting data.
 fn set_options(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     sockopt::set_socket_keepalive(stream, true)?;
@@ -182,7 +193,7 @@ fn set_options(stream: &TcpStream) -> io::Result<()> {
     Ok(())
 }
 
-/// Performs a TLS handshake when it is its turn.
+/// Waits for the client's turn, and performs the TLS handshake.
 async fn handshake(
     shared: &ListenerContext,
     stream: Stream,
@@ -201,10 +212,12 @@ async fn handshake(
 
     let accept = async {
         let begun = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
-        let config = match is_for_enrollment(begun.client_hello().server_name()) {
-            true => shared.enrollment_tls.clone(),
-            false => shared.tls.clone(),
+        let config = if is_for_enrollment(begun.client_hello().server_name()) {
+            shared.enrollment_tls.clone()
+        } else {
+            shared.tls.clone()
         };
+
         begun.into_stream(config).await
     };
     shared.handshakes.run(from, is_known, accept).await?.map_err(failed)

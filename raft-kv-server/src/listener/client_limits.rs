@@ -1,5 +1,6 @@
-//! How many clients can be connected, and in which order their TLS handshakes are served. Clients
-//! that connect and then do nothing can't lock out others, from however many addresses they come.
+//! Limits the number of connected clients, and decides in which order their TLS handshakes are
+//! served. Clients that connect and then do nothing cannot lock out others, no matter how many
+//! addresses they use.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -15,15 +16,16 @@ use tokio::sync::Notify;
 /// The value of [`HandshakeError::reason`] for clients that exceed a limit.
 pub const TOO_MANY: &str = "too_many_connections";
 
-/// The number of clients that each stage of a connection holds for each turn. A handshake can last
-/// at least this many turns before newer ones displace it.
+/// How many clients each stage of a connection holds per concurrent handshake. A handshake can
+/// therefore last at least this many turns before newer handshakes displace it.
 const CLIENTS_PER_TURN: usize = 8;
 
-/// The address of a client and, after its handshake, its role. Applications on the machine of a
-/// member do not use the member's share, nor do clients that never complete a handshake.
+/// A client's address and, after its handshake, its role. Including the role keeps applications on
+/// a member's machine, and clients that never complete a handshake, from using up that member's
+/// share.
 type SlotOwner = (IpAddr, Option<Role>);
 
-/// The place of one connection.
+/// The slot that one connection occupies.
 pub type ConnectionSlot = BudgetShare<SlotOwner>;
 
 /// Limits the number of connections, for each address and in total.
@@ -31,17 +33,18 @@ pub type ConnectionSlot = BudgetShare<SlotOwner>;
 pub struct ConnectionSlots(Arc<FairBudget<SlotOwner>>);
 
 impl ConnectionSlots {
-    /// An eighth of the places is reserved for members, and for handshakes from known addresses.
+    /// Creates the slots. An eighth of them is reserved for members, and for handshakes from known
+    /// addresses.
     pub fn new(max_connections: usize) -> Self {
         Self(FairBudget::new(max_connections, max_connections / 8))
     }
 
-    /// Takes the place for a handshake.
+    /// Takes a slot for a handshake.
     pub fn accept(&self, from: IpAddr, is_known: bool) -> Option<ConnectionSlot> {
         self.0.try_take((source_of(from), None), 1, is_known)
     }
 
-    /// Exchanges the place of a handshake for that of a client with a valid certificate.
+    /// Exchanges a handshake's slot for the slot of a client with a valid certificate.
     pub fn admit(
         &self,
         handshake: ConnectionSlot,
@@ -49,7 +52,7 @@ impl ConnectionSlots {
         role: Role,
     ) -> Option<ConnectionSlot> {
         drop(handshake);
-        // Operators on a member's machine use its certificate as well.
+        // This includes operators on a member's machine, who use the member's certificate.
         self.0.try_take((source_of(from), Some(role)), 1, role == Role::Manager)
     }
 
@@ -59,33 +62,34 @@ impl ConnectionSlots {
     }
 }
 
-/// The order in which TLS handshakes are served. If thousands ran at the same time, all of them
-/// would take so long that their clients give up.
+/// Queues TLS handshakes. If thousands ran at the same time, all of them would take so long that
+/// their clients would give up.
 #[derive(Debug)]
 pub struct HandshakeQueue {
     /// Clients that have sent nothing yet.
     silent: ConnectionStage,
     /// Handshakes that have had their turn.
     started: ConnectionStage,
-    /// For this machine, and for addresses where a valid certificate was used.
+    /// The queue for this machine, and for addresses that have presented a valid certificate.
     known: FairQueue<IpAddr>,
     others: FairQueue<IpAddr>,
 }
 
 impl HandshakeQueue {
     /// Creates a queue that serves `handshakes` handshakes at the same time, half of them for known
-    /// addresses. One address can use half of the turns of its kind.
+    /// addresses. A single address can use at most half of the turns in its group.
     pub fn new(handshakes: usize) -> Self {
         let turns = || FairQueue::new(handshakes / 2, handshakes / 4);
         let stage = || ConnectionStage::new(handshakes * CLIENTS_PER_TURN);
         Self { silent: stage(), started: stage(), known: turns(), others: turns() }
     }
 
-    /// Waits for `readable`, which completes when the client has sent something. Before that, it
-    /// gets no turn.
+    /// Waits for `readable`, which completes when the client has sent something. A client gets no
+    /// turn until then.
     ///
     /// # Errors
-    /// [`HandshakeError`] after a timeout, or if too many other clients connected since.
+    /// Returns [`HandshakeError`] after a timeout, or if too many other clients have connected in
+    /// the meantime.
     pub async fn first_data<T>(
         &self,
         readable: impl Future<Output = T>,
@@ -97,7 +101,8 @@ impl HandshakeQueue {
     /// Runs a handshake when it is its turn.
     ///
     /// # Errors
-    /// [`HandshakeError`] after a timeout, or if too many others started since.
+    /// Returns [`HandshakeError`] after a timeout, or if too many other handshakes have started in
+    /// the meantime.
     pub async fn run<T>(
         &self,
         from: IpAddr,
@@ -106,6 +111,7 @@ impl HandshakeQueue {
     ) -> Result<T, HandshakeError> {
         let turns = if is_known { &self.known } else { &self.others };
         let turn = turns.turn(source_of(from), 1).await;
+
         let turn_time = limits::CLIENT_HANDSHAKE_TURN;
         let timeout = limits::CLIENT_HANDSHAKE_TIMEOUT;
         let handshake = run_handshake(turn, turn_time, timeout, handshake);
@@ -118,25 +124,26 @@ fn timed_out() -> HandshakeError {
     HandshakeError::of("deadline", why)
 }
 
-/// Clients at the same stage of their connection. If there are too many, the one that has been
-/// there longest is disconnected. Clients that do not continue thus only displace each other.
+/// The clients that are at the same stage of connecting. If there are too many, the client that has
+/// been there longest is disconnected. Clients that stall therefore displace only each other.
 #[derive(Debug)]
 pub struct ConnectionStage {
-    most: usize,
-    /// In order of arrival. Those that have left are removed when there seem to be too many.
+    max_clients: usize,
+    /// The clients, in order of arrival. Clients that have left are removed lazily, when the stage
+    /// appears to be full.
     clients: Mutex<VecDeque<Weak<Notify>>>,
 }
 
 impl ConnectionStage {
-    /// A stage with at most so many clients.
-    pub fn new(most: usize) -> Self {
-        Self { most, clients: Mutex::default() }
+    /// Creates a stage that holds at most `max_clients` clients.
+    pub fn new(max_clients: usize) -> Self {
+        Self { max_clients, clients: Mutex::default() }
     }
 
     /// Runs `step` for a client that enters this stage.
     ///
     /// # Errors
-    /// [`HandshakeError`] if too many others have entered since.
+    /// Returns [`HandshakeError`] if too many other clients have entered in the meantime.
     pub async fn run<T>(&self, step: impl Future<Output = T>) -> Result<T, HandshakeError> {
         let displaced = self.enter();
         tokio::select! {
@@ -153,14 +160,15 @@ impl ConnectionStage {
     fn enter(&self) -> Arc<Notify> {
         let entered = Arc::new(Notify::new());
         let mut clients = self.clients.lock();
-        if clients.len() >= self.most {
+        if clients.len() >= self.max_clients {
             clients.retain(|client| client.strong_count() > 0);
         }
-        if clients.len() >= self.most
+        if clients.len() >= self.max_clients
             && let Some(oldest) = clients.pop_front().and_then(|client| client.upgrade())
         {
             oldest.notify_one();
         }
+
         clients.push_back(Arc::downgrade(&entered));
         entered
     }
@@ -212,7 +220,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn clients_that_do_not_continue_displace_each_other() {
         let mut queue = HandshakeQueue::new(0);
-        queue.silent.most = 10;
+        queue.silent.max_clients = 10;
         let queue = Arc::new(queue);
         let begun = Instant::now();
         let mut silent = Vec::new();

@@ -1,5 +1,6 @@
-//! The files of the client CA, and of the server certificate for etcd clients. They are read again
-//! when they change, because other programs renew them. Files that can't be used change nothing.
+//! Loads the client CA, and the server certificate for etcd clients. Other programs renew these
+//! files, so they are reloaded when they change. If a new file cannot be used, the previous
+//! certificates stay in use.
 
 use std::path::{Path, PathBuf};
 use std::thread;
@@ -19,7 +20,7 @@ const READ_INTERVAL: Duration = Duration::from_secs(5);
 type Contents = Vec<Zeroizing<Vec<u8>>>;
 type AddToTls = fn(EtcdClientTls, &Contents) -> Result<EtcdClientTls, Rejection>;
 
-/// Reads a regular file. Others, such as pipes, can block forever, or have no end.
+/// Reads a regular file. Other kinds of files, such as pipes, could block forever or never end.
 fn read_file(file: &Path) -> Result<Zeroizing<Vec<u8>>, String> {
     let content = match std::fs::metadata(file) {
         Ok(found) if !found.is_file() => {
@@ -31,9 +32,9 @@ fn read_file(file: &Path) -> Result<Zeroizing<Vec<u8>>, String> {
     content.map(Zeroizing::new).map_err(|error| format!("{}: {error}", file.display()))
 }
 
-/// Some of the files, which are only used together.
+/// A group of files that can only be used together, such as a certificate and its key.
 struct FileSet {
-    /// The settings with their names.
+    /// The names of the settings that specify these files, for messages.
     settings: &'static str,
     files: Vec<PathBuf>,
     add: AddToTls,
@@ -58,17 +59,20 @@ impl FileSet {
         if contents == self.used {
             return Ok(false);
         }
+
         let tls = (self.add)(EtcdClientTls::default(), &contents)
             .map_err(|rejection| format!("{}: {rejection}", self.files[0].display()))?;
         let file = self.files[0].display();
         let now = SystemTime::now();
         if let Err(rejection) = tls.check_server_date(now) {
-            // At the start, there is no better one.
+            // At startup, accept the certificate anyway, because there is no better one to fall
+            // back on.
             if !self.used.is_empty() {
                 return Err(format!("{file}: {rejection}"));
             }
             tracing::warn!(%file, "{rejection}; until then, clients of the etcd API can't connect");
         }
+
         let ignored = tls.ignored_certificates();
         if ignored > 0 {
             tracing::warn!(
@@ -77,6 +81,7 @@ impl FileSet {
                 "some certificates in the file are ignored, because they are not CA certificates"
             );
         }
+
         let invalid = tls.invalid_client_cas(now);
         if invalid > 0 {
             tracing::warn!(
@@ -85,11 +90,12 @@ impl FileSet {
                 "some CAs in the file have expired or are not valid yet; their clients are rejected"
             );
         }
+
         self.used = contents;
         Ok(true)
     }
 
-    /// Like [`read`](Self::read), but keeps the problem.
+    /// Like [`read`](Self::read), but stores any problem instead of returning it.
     fn read_again(&mut self) -> bool {
         let (changed, problem) = match self.read() {
             Ok(changed) => (changed, None),
@@ -104,14 +110,14 @@ impl FileSet {
     }
 }
 
-/// The certificates that the listener for etcd clients uses in addition to those of the cluster.
+/// The certificates that the listener uses for etcd clients, in addition to the cluster's own.
 pub struct ClientTlsFiles(Vec<FileSet>);
 
 impl ClientTlsFiles {
     /// Reads the files that are given: the CAs of clients, and the server certificate with its key.
     ///
     /// # Errors
-    /// [`Rejection::Invalid`] if a file cannot be used, or if only one of `etcd_cert` and
+    /// Returns [`Rejection::Invalid`] if a file cannot be used, or if only one of `etcd_cert` and
     /// `etcd_key` is given.
     pub fn read(
         client_ca: Option<PathBuf>,
@@ -123,6 +129,7 @@ impl ClientTlsFiles {
             let add: AddToTls = |tls, contents| tls.with_client_ca(&contents[0]);
             sets.push(FileSet::new("client-ca", vec![file], add)?);
         }
+
         match (etcd_cert, etcd_key) {
             (Some(cert), Some(key)) => {
                 let add: AddToTls =
@@ -146,17 +153,20 @@ impl ClientTlsFiles {
         })
     }
 
-    /// Uses the certificates for the listener of `node`, and reads the files again until it ends.
-    /// Call this within a tokio runtime.
+    /// Installs the certificates in `node`'s listener, and keeps reloading the files until the node
+    /// stops. Call this within a tokio runtime.
     pub fn keep_current(mut self, node: &Node) {
         if self.0.is_empty() {
             return;
         }
+
         let trust = node.trust();
         let (sender, problems) = mpsc::channel(1);
         trust.set_etcd_client_tls(self.tls());
-        // A file can be on the network, and block for as long as that fails. The process can end
-        // without this thread, but not without those of the runtime.
+
+        // Use a dedicated thread, because a file on a network filesystem can block for as long as
+        // the network is down. The process can exit without waiting for this thread, but not for
+        // the runtime's threads.
         #[expect(clippy::disallowed_methods, reason = "a background task reads its reports")]
         thread::spawn(move || {
             while sender.blocking_send(self.problem()).is_ok() {
@@ -164,6 +174,7 @@ impl ClientTlsFiles {
                 self.read_again(&trust);
             }
         });
+
         let mut tasks = node.local().background_tasks();
         tasks.repeat("certificate-files", problems, |problems| next_problem(problems).boxed());
         tasks.detach();
@@ -182,7 +193,7 @@ impl ClientTlsFiles {
     }
 }
 
-/// Waits until the files were read again.
+/// Waits until the files have been read again.
 async fn next_problem(problems: &mut mpsc::Receiver<Option<String>>) -> RoundResult {
     match problems.recv().await.expect("the thread does not panic") {
         Some(why) => Err(TaskError::Other(format!("{why}; the previous certificates stay in use"))),

@@ -101,7 +101,7 @@ pub(super) async fn serve(
                 tracing::debug!(%error, "a client connection failed");
                 return;
             }
-            Either::Right(ConnectionChange::End) => connection.as_mut().graceful_shutdown(),
+            Either::Right(ConnectionChange::Drain) => connection.as_mut().graceful_shutdown(),
         }
     }
 }
@@ -125,14 +125,14 @@ fn reserve_window(
 
 /// What happens to an open connection.
 enum ConnectionChange {
-    /// It ends after the requests in progress. [`ConnectionWatch::next`] says later when it must be
-    /// closed.
-    End,
+    /// It is drained: the requests in progress may finish. A later call to
+    /// [`ConnectionWatch::next`] reports when it must be closed.
+    Drain,
     /// It is closed now.
     Close,
 }
 
-/// Decides how long an open connection may stay.
+/// Decides how long a connection may stay open.
 struct ConnectionWatch<'a> {
     shared: &'a ListenerContext,
     peer: Option<&'a HttpsPeer>,
@@ -143,19 +143,19 @@ struct ConnectionWatch<'a> {
     connected: Instant,
     /// Whether the client has sent a request.
     used: Arc<AtomicBool>,
-    /// When the connection is closed, once it has to end.
+    /// When the connection will be closed, once it is being drained.
     close_at: Option<tokio::time::Instant>,
 }
 
 impl ConnectionWatch<'_> {
-    /// Waits until the connection must end or be closed.
+    /// Waits until the connection must be drained or closed.
     async fn next(&mut self) -> ConnectionChange {
         loop {
             let recheck = tokio::time::sleep(self.until_recheck());
             tokio::select! {
                 _ = self.stage.changed() => match *self.stage.borrow_and_update() {
                     ListenerState::Open => {}
-                    ListenerState::Draining => return ConnectionChange::End,
+                    ListenerState::Draining => return ConnectionChange::Drain,
                     ListenerState::Closed => return ConnectionChange::Close,
                 },
                 _ = self.changed.changed() => {}
@@ -163,7 +163,8 @@ impl ConnectionWatch<'_> {
                 () = self.http1.aborted() => return ConnectionChange::Close,
                 () = sleep_until_some(self.close_at) => return ConnectionChange::Close,
                 () = self.shared.needs_connection(self.connected), if self.close_at.is_none() => {
-                    // The client can connect again when it has a request.
+                    // Close only unused connections. Their clients can reconnect when they have a
+                    // request.
                     if self.used.load(Ordering::Relaxed) {
                         continue;
                     }
@@ -177,7 +178,8 @@ impl ConnectionWatch<'_> {
         }
     }
 
-    /// The time until the client's certificate may lose its validity without a change of trust.
+    /// The time until the client's certificate could become invalid even if the trusted roots do
+    /// not change.
     fn until_recheck(&self) -> Duration {
         let Some(peer) = self.peer else { return RECHECK_INTERVAL };
         let left = self.shared.trust.check_again_at(peer).duration_since(SystemTime::now());
@@ -209,7 +211,7 @@ impl ConnectionWatch<'_> {
     /// Gives the requests in progress a moment before the connection is closed.
     fn drain(&mut self) -> ConnectionChange {
         self.close_at = Some(tokio::time::Instant::now() + DRAIN_TIMEOUT);
-        ConnectionChange::End
+        ConnectionChange::Drain
     }
 }
 

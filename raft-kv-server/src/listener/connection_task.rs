@@ -1,9 +1,10 @@
 //! Serves an HTTP/2 connection and its short requests in one task.
 //!
-//! hyper starts a task for each request. To schedule it, and to wake the task of the connection
-//! when the response is ready, costs about as much as a simple request itself. [`ConnectionTask`]
-//! polls the requests together with their connection, each only when it was woken. The connection
-//! comes last, so responses that are ready at the same time are written together.
+//! hyper normally spawns a task for each request. Scheduling that task, and waking the connection's
+//! task when the response is ready, costs about as much as serving a simple request.
+//! [`ConnectionTask`] instead polls the requests together with their connection, and polls each
+//! only when it has been woken. The connection is polled last, so responses that are ready at the
+//! same time are written together.
 
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -19,17 +20,17 @@ use parking_lot::Mutex;
 
 use crate::api::unread_response::while_read;
 
-/// Maximum number of requests that a connection serves in its own task at the same time. Further
-/// ones get a task each, so that several processors can serve a busy connection.
+/// Maximum number of concurrent requests that a connection serves in its own task. Any further
+/// requests get a task each, so that several CPU cores can serve a busy connection.
 const MAX_OWN_REQUESTS: u32 = 32;
-/// How often the parts of a task are polled before other tasks have their turn.
+/// How many times the parts of a task are polled before the task yields.
 const MAX_ROUNDS: usize = 8;
 
-// The parts of a task that were woken, as bits. Each of its requests has one, too.
+// One bit for each part of a task that can be woken. Each request has its own bit.
 const REQUESTS: u64 = (1 << MAX_OWN_REQUESTS) - 1;
 const CONNECTION: u64 = 1 << 61;
 const WATCH: u64 = 1 << 62;
-/// Set while the task runs. It then sees by itself what was woken.
+/// Set while the task is running. It then notices woken parts without being woken itself.
 const RUNNING: u64 = 1 << 63;
 
 #[derive(Default)]
@@ -50,7 +51,7 @@ impl Wake for PartWaker {
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        // If another bit is set, the task runs or was already woken.
+        // If another bit is set, the task is running or has already been woken.
         if self.woken.parts.fetch_or(self.part, Ordering::AcqRel) == 0 {
             self.woken.task.wake();
         }
@@ -59,20 +60,20 @@ impl Wake for PartWaker {
 
 type RequestFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// Starts the requests of a connection. The HTTP library calls it with each request directly after
-/// the service was called.
+/// Starts a connection's requests. hyper calls this executor with each request immediately after it
+/// has called the service.
 #[derive(Clone, Default)]
 pub struct RequestStarter(Arc<StartedRequests>);
 
 #[derive(Default)]
 struct StartedRequests {
-    /// Those that the task of the connection has not polled yet.
+    /// The requests that the connection's task has not polled yet.
     own: Mutex<Vec<RequestFuture>>,
     is_next_apart: AtomicBool,
 }
 
 impl RequestStarter {
-    /// Gives the next request a task of its own. For requests that can take long to process, or
+    /// Gives the next request its own task. Use this for requests that can take a long time, or
     /// that respond with a stream.
     pub fn start_next_apart(&self) {
         self.0.is_next_apart.store(true, Ordering::Relaxed);
@@ -94,13 +95,14 @@ impl<F: Future<Output = ()> + Send + 'static> Executor<F> for RequestStarter {
     }
 }
 
-/// The task of a connection, with the requests that it serves itself. They end with it.
+/// A connection's task, with the requests that it serves directly. Dropping the task cancels those
+/// requests.
 pub struct ConnectionTask {
     woken: Arc<WokenParts>,
     connection: Waker,
     watch: Waker,
     started: RequestStarter,
-    /// The bits of `busy` are the places in use.
+    /// The slots for requests. Each set bit in `busy` marks a slot that is in use.
     requests: Vec<RequestPlace>,
     busy: u64,
 }
@@ -119,8 +121,8 @@ impl ConnectionTask {
         Self { woken, connection, watch, started, requests: Vec::new(), busy: 0 }
     }
 
-    /// Serves `connection` and its requests until it ends or `watch` completes. Call it again,
-    /// without waiting for anything else, to continue after `watch`.
+    /// Serves `connection` and its requests until the connection ends or `watch` completes. To
+    /// continue after `watch` has completed, call this again without awaiting anything else.
     pub async fn run<C: Future, W: Future>(
         &mut self,
         mut connection: Pin<&mut C>,
@@ -137,9 +139,11 @@ impl ConnectionTask {
         context: &Context<'_>,
     ) -> Poll<Either<C::Output, W::Output>> {
         self.woken.task.register(context.waker());
+
         for _ in 0..MAX_ROUNDS {
             let woken = self.woken.parts.swap(RUNNING, Ordering::AcqRel);
             self.poll_requests(woken & REQUESTS);
+
             if woken & CONNECTION != 0 {
                 let polled = connection.as_mut().poll(&mut Context::from_waker(&self.connection));
                 if let Poll::Ready(ended) = polled {
@@ -147,18 +151,23 @@ impl ConnectionTask {
                 }
                 self.add_started();
             }
+
             if woken & WATCH != 0 {
                 let polled = watch.as_mut().poll(&mut Context::from_waker(&self.watch));
                 if let Poll::Ready(result) = polled {
                     return Poll::Ready(Either::Right(result));
                 }
             }
+
+            // Go to sleep, unless a part was woken during this round.
             let idle =
                 self.woken.parts.compare_exchange(RUNNING, 0, Ordering::AcqRel, Ordering::Acquire);
             if idle.is_ok() {
                 return Poll::Pending;
             }
         }
+
+        // There is still work to do, but other tasks must get their turn first.
         self.woken.parts.fetch_and(!RUNNING, Ordering::AcqRel);
         context.waker().wake_by_ref();
         Poll::Pending
@@ -168,11 +177,12 @@ impl ConnectionTask {
         while woken != 0 {
             let place = woken.trailing_zeros();
             woken &= woken - 1;
-            // A waker can be used after its request has ended.
+
+            // A waker can fire after its request has finished.
             let RequestPlace { waker, request } = &mut self.requests[place as usize];
             let Some(future) = request else { continue };
             let poll = || future.as_mut().poll(&mut Context::from_waker(waker));
-            // A panic ends only its request, as in a task of its own.
+            // A panic affects only its own request, as it would in a separate task.
             if !matches!(catch_unwind(AssertUnwindSafe(poll)), Ok(Poll::Pending)) {
                 *request = None;
                 self.busy &= !(1 << place);
@@ -180,7 +190,7 @@ impl ConnectionTask {
         }
     }
 
-    /// Gives the started requests their places. They are polled in the next round.
+    /// Assigns slots to the newly started requests. They are polled in the next round.
     fn add_started(&mut self) {
         for request in self.started.0.own.lock().drain(..) {
             let place = self.busy.trailing_ones();
@@ -192,10 +202,12 @@ impl ConnectionTask {
                 tokio::spawn(request);
                 continue;
             }
+
             if place as usize == self.requests.len() {
                 self.requests
                     .push(RequestPlace { waker: waker(1 << place, &self.woken), request: None });
             }
+
             self.requests[place as usize].request = Some(request);
             self.busy |= 1 << place;
             self.woken.parts.fetch_or(1 << place, Ordering::AcqRel);
@@ -205,7 +217,7 @@ impl ConnectionTask {
 
 impl Drop for ConnectionTask {
     fn drop(&mut self) {
-        // A request holds the starter, so one that was not polled yet would keep itself alive.
+        // A request holds a reference to the starter, so an unpolled request would form a cycle.
         drop(std::mem::take(&mut *self.started.0.own.lock()));
     }
 }

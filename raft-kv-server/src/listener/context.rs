@@ -46,7 +46,7 @@ pub(super) struct ListenerContext {
     pub(super) etcd: EtcdApi,
     pub(super) policy: ClientPolicy,
     pub(super) max_streams: u32,
-    /// Serves the frequent calls, and `grpc` all others.
+    /// Serves the most frequent calls. `grpc` serves all others.
     pub(super) keys: Arc<KeyCalls>,
     pub(super) grpc: axum::Router,
     pub(super) workers: axum::Router,
@@ -58,9 +58,9 @@ pub(super) struct ListenerContext {
     pub(super) tracer: Option<Tracer>,
     pub(super) stage: watch::Receiver<ListenerState>,
     pub(super) connections: ConnectionSlots,
-    /// The part of them that workers can use.
+    /// The share of those connections that workers can use.
     pub(super) worker_connections: Arc<FairBudget<NodeId>>,
-    /// The memory for requests in progress, except those of workers.
+    /// The memory for requests in progress, except workers' requests.
     pub(super) requests: Arc<RequestMemoryBudget>,
     /// For the calls that stay open for as long as their clients like, such as watches.
     pub(super) streams: Arc<RequestMemoryBudget>,
@@ -68,7 +68,7 @@ pub(super) struct ListenerContext {
     pub(super) pool: Arc<MemoryPool>,
     pub(super) known: KnownSources,
     pub(super) handshakes: HandshakeQueue,
-    /// Anyone can open such a connection, so they displace only each other.
+    /// Anyone can open an enrollment connection, so these connections displace only each other.
     pub(super) enrollments: ConnectionStage,
     /// Notifies connections that a client was refused because there are too many.
     pub(super) exhausted: Notify,
@@ -85,8 +85,8 @@ pub(super) struct ClientSlots {
 }
 
 impl ListenerContext {
-    /// Completes when connections run out and one that exists since `begun` must be closed, if it
-    /// is unused.
+    /// Completes when connections have run out, and an unused connection that was opened at `begun`
+    /// is old enough to be closed.
     pub(super) async fn needs_connection(&self, begun: Instant) {
         loop {
             self.exhausted.notified().await;
@@ -99,14 +99,15 @@ impl ListenerContext {
     /// Lets unused connections close, because a client was refused.
     pub(super) fn close_unused(&self) {
         let mut notified = self.notified.lock();
-        // Not for each client, because this wakes the tasks of all connections.
+
+        // Rate-limit the notification, because it wakes the task of every connection.
         if notified.is_none_or(|at| at.elapsed() >= limits::UNUSED_CLIENT_TIMEOUT) {
             *notified = Some(Instant::now());
             self.exhausted.notify_waiters();
         }
     }
 
-    /// Exchanges the place of a completed handshake for that of the connection.
+    /// Exchanges the slot of a completed handshake for a connection slot.
     pub(super) fn admit(
         &self,
         handshake: ConnectionSlot,
@@ -114,6 +115,7 @@ impl ListenerContext {
         peer: Identity,
     ) -> Result<ClientSlots, HandshakeError> {
         let refused = |why: &str| HandshakeError::of(TOO_MANY, why);
+
         let place = self.connections.admit(handshake, from, peer.role);
         let memory = self.pool.reserve_connection(from, peer.role, limits::CLIENT_CONNECTION_BYTES);
         let (Some(place), Some(memory)) = (place, memory) else {
@@ -125,8 +127,8 @@ impl ListenerContext {
             return Ok(ClientSlots { _place: place, memory, _of_worker: None });
         }
 
-        // Each connection lengthens the pauses between two checks of all connections, which delay
-        // the removal of a node.
+        // Limit each worker's connections. Each connection lengthens the pause between two checks
+        // of all connections, and that pause delays the removal of a node.
         let is_within_limit = |_: &_| {
             self.worker_connections.used_by(peer.node) <= limits::MAX_CONNECTIONS_PER_WORKER
         };

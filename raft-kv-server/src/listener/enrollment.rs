@@ -1,8 +1,9 @@
-//! The connections of nodes without a trusted certificate. They ask for a server name of their own,
-//! and are served here, apart from all others: nothing but the Enrollment service can be reached.
+//! Serves connections from nodes that have no trusted certificate. These nodes request a special
+//! server name, and are kept apart from all other clients, so they can reach only the Enrollment
+//! service.
 //!
-//! Anyone can open one. So it keeps the place of a handshake, has one small request at a time,
-//! does not last, and makes way for newer ones.
+//! Anyone can open such a connection. It therefore keeps its handshake slot, carries one small
+//! request at a time, is closed after a short time, and is displaced by newer connections.
 
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -22,7 +23,7 @@ use crate::orchestrator::certificates::EnrollmentApi;
 /// How long the last request can take. An external signer may need most of it.
 const RESPONSE_TIMEOUT: Duration = limits::SIGNER_TIMEOUT.saturating_add(Duration::from_secs(10));
 
-/// Serves a connection until it ends, or its time is up.
+/// Serves a connection until it is closed or times out.
 pub(super) async fn serve(etcd: EtcdApi, stream: TlsStream<Stream>, from: SocketAddr) {
     let server = EnrollmentApi::server(etcd, from);
     let service = hyper::service::service_fn(move |request| server.clone().oneshot(request));
@@ -33,7 +34,7 @@ pub(super) async fn serve(etcd: EtcdApi, stream: TlsStream<Stream>, from: Socket
         .initial_connection_window_size(limits::UNVERIFIED_WINDOW_BYTES)
         .serve_connection(TokioIo::new(stream), service);
 
-    // Its errors are those of a stranger, and not worth a line of the log.
+    // Errors from an unauthenticated client are not worth logging.
     let mut connection = pin!(connection);
     if timeout(limits::ENROLLMENT_REQUEST_TIMEOUT, connection.as_mut()).await.is_err() {
         connection.as_mut().graceful_shutdown();

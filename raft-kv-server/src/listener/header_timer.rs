@@ -1,6 +1,6 @@
-//! The timer for the headers of HTTP/1.1 requests. hyper starts it as soon as a connection is idle,
-//! and so would close the connections that clients keep for their next request. This one starts
-//! with the request's first byte.
+//! The timeout for the headers of HTTP/1.1 requests. hyper starts its timer as soon as a connection
+//! is idle, and would therefore close connections that clients keep for their next request. This
+//! timer starts with the request's first byte instead.
 
 use std::pin::Pin;
 use std::sync::atomic::Ordering;
@@ -35,11 +35,12 @@ impl Future for HeaderTimeout {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-        // hyper polls this after each read that leaves the headers incomplete, so it needs no waker
-        // before.
+        // hyper polls this future after each read that leaves the headers incomplete, so no waker
+        // is needed before the first byte arrives.
         if !self.has_begun.load(Ordering::Relaxed) {
             return Poll::Pending;
         }
+
         let timeout = self.timeout;
         self.running
             .get_or_insert_with(|| Box::pin(tokio::time::sleep(timeout)))

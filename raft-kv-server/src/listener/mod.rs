@@ -65,7 +65,8 @@ use crate::telemetry::metrics::Metrics;
 
 /// How often to check whether all connections have ended while the listener closes.
 const DRAIN_CHECK_INTERVAL: Duration = Duration::from_millis(5);
-/// How often to check whether responses on the member port wait for stalled ones on this port.
+/// How often to check whether responses on the member port are waiting for memory that stalled
+/// responses on this port hold.
 const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The running client listener. Dropping it without [`close`](Self::close) closes every connection
@@ -84,7 +85,7 @@ impl ClientListener {
     /// tokio runtime.
     ///
     /// # Errors
-    /// As [`ListenerBuilder::open`].
+    /// The same as for [`ListenerBuilder::open`].
     pub fn open(node: &Node) -> io::Result<Self> {
         Self::builder(node).open()
     }
@@ -111,7 +112,9 @@ impl ClientListener {
     /// in progress a moment to finish, and then closes all connections.
     pub async fn close(mut self) {
         self.tasks.abort();
+
         self.stage.send_replace(ListenerState::Draining);
+
         let drained = async {
             while self.connections.used() > 0 {
                 tokio::time::sleep(DRAIN_CHECK_INTERVAL).await;
@@ -147,16 +150,17 @@ pub struct ListenerBuilder {
 }
 
 impl ListenerBuilder {
-    /// Sets the intervals and limits of the workers' sessions. Use the same on all members.
+    /// Sets the intervals and limits of workers' sessions. Use the same settings on all members.
     pub fn workers(self, workers: SessionSettings) -> Self {
         Self { workers, ..self }
     }
 
-    /// Also serves a gRPC service of your own, to callers whose certificate has one of `roles`.
-    /// Others get `PermissionDenied`. [`caller`] returns the identity of the caller.
+    /// Adds a gRPC service of your own, which only callers whose certificate has one of `roles` may
+    /// use. Other callers receive `PermissionDenied`. Use [`caller`] to find out who is calling.
     ///
-    /// The limits on connections and memory apply as for the built-in services. Users and their
-    /// permissions do not: [`EtcdApi::client_of`] returns a client that has those of the caller.
+    /// The limits on connections and memory apply as they do to the built-in services. Users'
+    /// permissions are not checked automatically, but [`EtcdApi::client_of`] returns a client with
+    /// the caller's permissions.
     pub fn grpc<S>(mut self, service: S, roles: &[Role]) -> Self
     where
         S: tower::Service<Request<Body>, Response = Response<Body>, Error = Infallible>
@@ -174,12 +178,13 @@ impl ListenerBuilder {
         Self { socket: Some(socket), ..self }
     }
 
-    /// Also listens on these sockets. On one without TLS, clients have no certificate.
+    /// Also listens on these sockets. Clients on a socket without TLS have no certificate.
     pub fn sockets(self, sockets: Vec<Socket>) -> Self {
         Self { sockets, ..self }
     }
 
-    /// Sets what clients need to connect, and their rights without a certificate of the cluster.
+    /// Sets what a client needs in order to connect, and which rights it has without a certificate
+    /// from the cluster.
     pub fn policy(self, policy: ClientPolicy) -> Self {
         Self { policy, ..self }
     }
@@ -189,7 +194,7 @@ impl ListenerBuilder {
         Self { etcd, ..self }
     }
 
-    /// Admits the clients that `trust` admits, instead of those that the member trusts.
+    /// Admits the clients that `trust` admits, instead of the clients that the member trusts.
     pub fn trust(self, trust: LiveTrust) -> Self {
         Self { trust, ..self }
     }
@@ -197,11 +202,12 @@ impl ListenerBuilder {
     /// Begins to serve. Call it within a tokio runtime.
     ///
     /// # Errors
-    /// The member has no client address, or has had a listener before; two services have the same
-    /// name; the system's error if the socket cannot be used.
+    /// Fails if the member has no client address or has already had a listener, if two services
+    /// have the same name, or if the operating system cannot use the socket.
     pub fn open(self) -> io::Result<ClientListener> {
         let Self { socket, mut sockets, policy, etcd, trust, workers, own } = self;
         own.check_names()?;
+
         let no_socket = "the member has no socket for clients; set `Config::client_addr`, and open \
                          only one listener";
         if let Some(socket) = socket {
@@ -275,8 +281,9 @@ impl Drop for ClientListener {
     }
 }
 
-/// Starts what a member does besides serving clients, which a [`ClientListener`] includes: it
-/// counts its leaders, and does the leader's work while it leads. Call this within a tokio runtime.
+/// Starts the member's background work that is unrelated to serving clients: counting changes of
+/// leader, and doing the leader's work while it leads. A [`ClientListener`] already includes this.
+/// Call it within a tokio runtime.
 pub fn start_leader_tasks(etcd: &EtcdApi, workers: SessionSettings) -> BackgroundTasks {
     let local = etcd.own_client();
     let mut tasks = etcd.own_client().background_tasks();
@@ -285,8 +292,9 @@ pub fn start_leader_tasks(etcd: &EtcdApi, workers: SessionSettings) -> Backgroun
     tasks
 }
 
-/// A round of the task that aborts unread responses while others wait for their memory. A response
-/// on this port does that itself while it waits, but a response on the member port cannot.
+/// Runs one round of the task that aborts unread responses while other responses wait for their
+/// memory. A waiting response on this port does that on its own, but a response on the member port
+/// cannot.
 async fn end_stalled_responses(etcd: &mut EtcdApi) -> RoundResult {
     if etcd.own_client().memory_pool().has_waiting_responses() {
         etcd.budget().end_stalled();
@@ -294,12 +302,13 @@ async fn end_stalled_responses(etcd: &mut EtcdApi) -> RoundResult {
     Ok(NextRound::after(STALL_CHECK_INTERVAL))
 }
 
-/// Counts the leaders until the member stops. One that is elected again counts again.
+/// Counts changes of leader until the member stops. A leader that is re-elected counts again.
 async fn count_leaders(metrics: Arc<Metrics>, mut leadership: watch::Receiver<Leadership>) {
     let mut last = None;
     loop {
         let current = *leadership.borrow_and_update();
         let leader = current.leader.map(|leader| (leader, current.term));
+
         if leader.is_some() && leader != last {
             metrics.leader_seen();
             last = leader;

@@ -1,10 +1,10 @@
-//! The listeners for probes and metrics, whose clients have no certificate: `--metrics-addr` for
-//! Kubernetes and Prometheus, and a Unix socket in the data directory for `raft-kv ready`.
+//! The listeners for probes and metrics, whose clients need no certificate. `--metrics-addr` serves
+//! Kubernetes and Prometheus, and a Unix socket in the data directory serves `raft-kv ready`.
 //!
-//! The first one is open before the member serves requests, so that a member that waits for
-//! something is live, but not ready. They serve only pages that anyone may read. Each connection
-//! serves one request within a limited time. If there are too many connections, the oldest is
-//! closed, so clients that do nothing can't lock out a probe.
+//! The first listener opens before the member serves requests, so that a waiting member is reported
+//! as live but not ready. Both serve only pages that anyone may read. Each connection serves one
+//! request, within a time limit. If there are too many connections, the oldest is closed, so idle
+//! clients cannot lock out a probe.
 
 use std::io;
 use std::sync::Arc;
@@ -36,7 +36,7 @@ use crate::monitoring::{public_router, starting_router};
 pub struct MonitoringListener {
     pages: Arc<Pages>,
     policy: Option<ClientPolicy>,
-    /// The listeners on the ports, until there is a member that reports their health.
+    /// The tasks that listen on the ports, until there is a member to supervise them.
     early: JoinSet<()>,
     tasks: Option<BackgroundTasks>,
 }
@@ -63,15 +63,16 @@ fn acceptor(trust: &LiveTrust, policy: Option<&ClientPolicy>) -> TlsAcceptor {
 }
 
 impl MonitoringListener {
-    /// Serves `sockets` for a member that does not serve requests yet. With TLS, the certificate is
-    /// one that nobody trusts until the member has its own, and clients must satisfy `policy` if
-    /// there is one. Call this within a tokio runtime.
+    /// Serves `sockets` on behalf of a member that is still starting. With TLS, an untrusted
+    /// certificate is used until the member has its own, and clients must satisfy `policy` if one
+    /// is given. Call this within a tokio runtime.
     ///
     /// # Errors
-    /// That certificate can't be created.
+    /// Fails if the temporary certificate cannot be created.
     pub fn open(sockets: Vec<Socket>, policy: Option<ClientPolicy>) -> io::Result<Self> {
         let with_tls = sockets.iter().any(|socket| socket.protocols.tls);
         let trust = with_tls.then(LiveTrust::untrusted).transpose().map_err(io::Error::other)?;
+
         let mut http = http_builder(TokioExecutor::new()).http1_only();
         http.http1().keep_alive(false);
         let pages = Arc::new(Pages {
@@ -79,6 +80,7 @@ impl MonitoringListener {
             tls: trust.as_ref().map(|trust| Mutex::new(acceptor(trust, policy.as_ref()))),
             http,
         });
+
         let mut early = JoinSet::new();
         for socket in sockets {
             let with_tls = socket.protocols.tls;
@@ -106,6 +108,7 @@ impl MonitoringListener {
             *tls.lock() = acceptor(&node.trust(), self.policy.as_ref());
         }
         *self.pages.router.lock() = public_router(etcd);
+
         let tasks = self.tasks.insert(node.local().background_tasks());
         let mut early = std::mem::take(&mut self.early);
         if !early.is_empty() {
@@ -113,6 +116,7 @@ impl MonitoringListener {
                 early.join_next().await.transpose().expect("the listener does not panic");
             });
         }
+
         match local_socket::listen(node.data_dir(), MONITORING_SOCKET) {
             Ok(socket) => {
                 let next = move |context: &mut Context<'_>| socket.poll_accept(context);
@@ -135,6 +139,7 @@ async fn accept<S: AsyncRead + AsyncWrite + Unpin + Send + 'static, A>(
     let connections = Arc::new(ConnectionStage::new(MAX_PROBE_CONNECTIONS));
     loop {
         let (stream, _) = next_connection("monitoring", &mut next).await;
+
         let pages = pages.clone();
         let connections = connections.clone();
         #[expect(
@@ -150,7 +155,7 @@ async fn accept<S: AsyncRead + AsyncWrite + Unpin + Send + 'static, A>(
                 Ok(Err(_)) => "timeout".to_owned(),
                 Err(displaced) => displaced.to_string(),
             };
-            // Port scans and clients without TLS are no problem of the member.
+            // Port scans and clients without TLS do not indicate a problem with the member.
             tracing::debug!(why = failed, "a connection for monitoring failed");
         });
     }

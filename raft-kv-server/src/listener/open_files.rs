@@ -1,5 +1,5 @@
-//! The limit on open files of this process. Each client connection needs one, and the store needs
-//! some at any time: without them, the next flush would fail and stop the member.
+//! This process's limit on open files. Each client connection needs a file descriptor, and some
+//! must always remain for the store. Otherwise, the next flush would fail and stop the member.
 
 use raft_kv::limits::{MAX_CLIENT_CONNECTIONS, RESERVED_FILES};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -15,11 +15,12 @@ pub fn raise_limit() -> usize {
         tracing::warn!(%error, "failed to raise the limit on open files; connections may be refused");
         files = limit.current;
     }
+
     files.and_then(|files| usize::try_from(files).ok()).unwrap_or(usize::MAX)
 }
 
-/// How many client connections a process that may open `files` files can accept. With a low limit,
-/// the store gets three quarters of it.
+/// Returns how many client connections a process can accept if it may open `files` files. If the
+/// limit is low, three quarters of it are left for the store.
 pub fn max_client_connections(files: usize) -> usize {
     let connections = files - RESERVED_FILES.min(files / 4 * 3);
     if connections < MAX_CLIENT_CONNECTIONS {

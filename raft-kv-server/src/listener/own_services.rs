@@ -11,12 +11,12 @@ use tonic::Status;
 const RESERVED_PACKAGES: [&str; 6] =
     ["etcdserverpb.", "v3lockpb.", "v3electionpb.", "raftkv.", "grpc.health.", "grpc.reflection."];
 
-/// The node that has sent a request to a service of
-/// [`ListenerBuilder::grpc`](super::ListenerBuilder::grpc), by its verified certificate. The ID of
-/// a worker is the one that its tasks have.
+/// Returns the verified identity of the node that sent a request to a service that was added with
+/// [`ListenerBuilder::grpc`](super::ListenerBuilder::grpc). A worker's ID is the same ID that its
+/// tasks are assigned to.
 ///
 /// # Errors
-/// `Unauthenticated` if the request has not come through a client listener.
+/// Returns `Unauthenticated` if the request did not arrive through a client listener.
 pub fn caller<T>(request: &tonic::Request<T>) -> Result<Identity, Status> {
     let certificate = request.extensions().get::<ClientCertificate>();
     certificate
@@ -35,7 +35,7 @@ struct OwnService {
 
 /// Whether a caller may use a service.
 pub(super) enum Access {
-    /// With the number of the service.
+    /// Contains the service's position in the list.
     Granted(usize),
     Denied,
 }
@@ -45,7 +45,7 @@ impl OwnServices {
         self.0.push(OwnService { name, roles: roles.to_vec(), router });
     }
 
-    /// Fails if a service would hide another one.
+    /// Fails if one service's name would shadow another service.
     pub fn check_names(&self) -> io::Result<()> {
         for (number, OwnService { name, .. }) in self.0.iter().enumerate() {
             let is_reserved = RESERVED_PACKAGES.iter().any(|package| name.starts_with(package));

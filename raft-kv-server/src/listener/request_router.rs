@@ -143,8 +143,8 @@ impl RequestRouter {
 
     /// Takes the memory for a request; `None` for a probe, which needs none.
     ///
-    /// Workers and streams have budgets of their own, so that they can't take the room of the
-    /// short calls of clients.
+    /// Workers and streams have separate budgets, so that they cannot crowd out clients' short
+    /// calls.
     fn take_memory(
         &self,
         target: RequestTarget,
@@ -196,9 +196,9 @@ enum RequestTarget {
     Rejected,
 }
 
-/// Workers can only open sessions and keep their certificate current, and only workers have
-/// sessions. All other requests of a worker are rejected in the same way,
-/// whether the path exists or not.
+/// Routes a request according to its caller's role. Workers may only open sessions and keep their
+/// certificates current, and only workers may open sessions. All other requests from a worker are
+/// rejected in the same way, whether or not the path exists.
 fn request_target(role: Role, is_grpc: bool, path: &str) -> RequestTarget {
     let for_workers = path.starts_with("/raftkv.v1.WorkerService/");
     let for_certificates = is_grpc
@@ -207,6 +207,7 @@ fn request_target(role: Role, is_grpc: bool, path: &str) -> RequestTarget {
             "/raftkv.v1.CertificateService/RenewCertificate"
                 | "/raftkv.v1.CertificateService/WatchTrust"
         );
+
     match role {
         Role::Worker | Role::Manager | Role::Client if for_certificates => {
             RequestTarget::Certificates
@@ -223,12 +224,13 @@ fn request_target(role: Role, is_grpc: bool, path: &str) -> RequestTarget {
     }
 }
 
-/// Whether a page reports the health of the member. A member that fails it may be restarted.
+/// Whether a page is a health probe. These must always be served, because a member that fails a
+/// probe may be restarted.
 fn is_probe(path: &str) -> bool {
     matches!(path.split('/').nth(1), Some("health" | "livez" | "readyz"))
 }
 
-/// Whether a call of gRPC or of the JSON gateway lasts for as long as its client likes.
+/// Whether a gRPC or JSON call lasts for as long as its client likes.
 ///
 /// The descriptors cannot tell: `Lock` and `Campaign` have a single response, while `Snapshot` is a
 /// stream that ends. A test checks that every streaming method has been classified.

@@ -14,7 +14,7 @@ use tokio_util::either::Either;
 
 use crate::invalid_url::InvalidUrl;
 
-/// Stands for both ends of a Unix socket in limits and in the log.
+/// The address that represents both ends of a Unix socket in limits and in the log.
 const THIS_MACHINE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
 /// A connection, before TLS.
@@ -30,7 +30,7 @@ pub enum ListenAddr {
 }
 
 /// A URL to listen on: `http://IP:PORT`, `https://IP:PORT`, `unix://PATH` or `unixs://PATH`. The
-/// only possible host name is `localhost`.
+/// only host name that is allowed is `localhost`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ListenUrl {
     /// The address.
@@ -86,7 +86,7 @@ impl ListenUrl {
     /// Begins to listen. Call it within a tokio runtime.
     ///
     /// # Errors
-    /// The system's error if the address can't be used.
+    /// Returns the operating system's error if the address cannot be used.
     pub fn bind(&self) -> io::Result<Socket> {
         let listener = match &self.addr {
             ListenAddr::Tcp(addr) => raft_kv::serving::bind_tcp(*addr)?,
@@ -98,7 +98,8 @@ impl ListenUrl {
     }
 }
 
-/// Replaces the socket of a process that has ended, but no other file.
+/// Binds a Unix socket. A socket left behind by a process that has exited is replaced, but no other
+/// file is.
 fn bind_unix(path: &Path) -> io::Result<UnixListener> {
     let is_refused = |error: io::Error| error.kind() == io::ErrorKind::ConnectionRefused;
     if fs::symlink_metadata(path).is_ok_and(|found| found.file_type().is_socket())
@@ -133,14 +134,14 @@ impl Socket {
         Ok(Self { listener, addr, protocols: Protocols { tls, grpc: true } })
     }
 
-    /// Uses a socket that is bound already. Call it within a tokio runtime.
+    /// Uses a socket that is already bound. Call it within a tokio runtime.
     ///
     /// # Errors
-    /// The system's error if it can't be used.
+    /// Returns the operating system's error if the socket cannot be used.
     pub fn tcp(listener: std::net::TcpListener, is_tls: bool) -> io::Result<Self> {
         listener.set_nonblocking(true)?;
-        // The standard library lets only 128 clients wait. The others would try again a second
-        // later, or more.
+        // The standard library sets a backlog of only 128. Any further clients would have to retry
+        // at least a second later.
         rustix::net::listen(&listener, MAX_UNACCEPTED_CLIENTS)?;
         Self::new(Either::Left(TcpListener::from_std(listener)?), is_tls)
     }
@@ -176,7 +177,7 @@ pub(super) fn local_ip(stream: &Stream) -> Option<IpAddr> {
     }
 }
 
-/// Whether a client of a TCP port begins a TLS handshake at once. Nothing is consumed.
+/// Whether a TCP client immediately begins a TLS handshake. No data is consumed.
 pub(super) async fn begins_with_tls(stream: &Stream) -> bool {
     /// The type of the first record (RFC 8446, section 5.1). No HTTP request begins with this byte.
     const HANDSHAKE: u8 = 22;

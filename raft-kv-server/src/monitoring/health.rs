@@ -1,9 +1,10 @@
-//! `/health`, `/livez` and `/readyz` with the texts of etcd, which existing probes expect.
+//! `/health`, `/livez` and `/readyz`, with the same texts as in etcd because existing probes expect
+//! them.
 //!
-//! `/livez` fails if a restart can help, `/readyz` if requests should go to another member.
-//! `/health` comes from etcd 3.4 and checks the whole cluster, unless the query contains
-//! `serializable=true`. No check takes longer than [`CHECK_TIMEOUT`]. The texts contain nothing
-//! that only clients with a certificate may know.
+//! `/livez` fails if a restart could help, and `/readyz` fails if requests should go to another
+//! member. `/health` dates from etcd 3.4, and checks the whole cluster unless the query contains
+//! `serializable=true`. No check takes longer than [`CHECK_TIMEOUT`]. The responses reveal nothing
+//! that requires a certificate.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +22,7 @@ use serde::Serialize;
 use super::shared_result::SharedResult;
 use crate::api::EtcdApi;
 
-/// Any client can request the checks.
+/// Rate-limits the warnings about failed checks, because any client can trigger them.
 static UNHEALTHY: LogLimit = LogLimit::new();
 
 /// Timeout of a check.
@@ -32,7 +33,7 @@ const DISK_STALLED: &str = "the disk of this member does not complete writes";
 /// The member that is checked.
 #[derive(Clone, Debug)]
 pub(super) enum CheckedMember {
-    /// It does not serve requests yet, for this reason. It is live, but not ready.
+    /// The member does not serve requests yet, for this reason. It is live, but not ready.
     Starting(&'static str),
     Running(Arc<RunningMember>),
 }
@@ -51,7 +52,8 @@ enum Check {
     SerializableRead,
     LinearizableRead,
     NonLearner,
-    /// Like `SerializableRead`, but a member without data passes it: a restart does not help.
+    /// Like `SerializableRead`, except that a member without data passes, because a restart would
+    /// not help it.
     OwnData,
 }
 
@@ -73,6 +75,7 @@ pub(super) fn router(member: &CheckedMember) -> Router {
         "/health",
         get(async move |RawQuery(query): RawQuery| health(&old, &Query::new(query)).await),
     );
+
     for (path, checks) in [("/livez", LIVE), ("/readyz", READY)] {
         router = probe(router, path.to_owned(), checks, member);
         for (place, check) in checks.iter().enumerate() {
@@ -121,11 +124,13 @@ async fn health(member: &CheckedMember, query: &Query) -> Response {
         health: if reason.is_none() { "true" } else { "false" },
         reason: reason.as_deref().unwrap_or_default(),
     };
+
     if let (Some(reason), CheckedMember::Running(_)) = (&reason, member)
         && let Some(omitted) = UNHEALTHY.admit()
     {
         tracing::warn!(%reason, omitted, "/health reported an unhealthy member");
     }
+
     let code = if reason.is_none() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     (
         code,
@@ -144,20 +149,24 @@ async fn why_unhealthy(
         CheckedMember::Starting(why) => return Some((*why).to_owned()),
         CheckedMember::Running(member) => &**member,
     };
+
     let excluded = |kind: AlarmKind| query.values("exclude").any(|name| name == alarm_name(kind));
     let raised = alarms(etcd).into_iter().find(|kind| !excluded(*kind));
     if let Some(kind) = raised {
         return Some(format!("ALARM {}", alarm_name(kind)));
     }
+
     if !serializable && etcd.own_client().is_disk_stalled() {
         return Some(DISK_STALLED.into());
     }
     if !serializable && !etcd.has_leader() {
         return Some("RAFT NO LEADER".into());
     }
-    let result = match serializable {
-        true => read(etcd, true).await,
-        false => linearizable_read.get(read(etcd, false)).await,
+
+    let result = if serializable {
+        read(etcd, true).await
+    } else {
+        linearizable_read.get(read(etcd, false)).await
     };
     result.err().map(|error| format!("RANGE ERROR:{}", public_text(error)))
 }
@@ -177,6 +186,7 @@ async fn run(member: &CheckedMember, checks: &[Check], query: &Query) -> Respons
             }
         }
     }
+
     let code = if passed { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     match (passed, query.has("verbose")) {
         (true, false) => text = "ok\n".into(),
@@ -208,6 +218,7 @@ impl Check {
             CheckedMember::Starting(why) => return Err((*why).to_owned()),
             CheckedMember::Running(member) => &**member,
         };
+
         let checked = match self {
             Self::DataCorruption if alarms(etcd).contains(&AlarmKind::Corrupt) => {
                 return Err("alarm activated: CORRUPT".into());
@@ -242,15 +253,15 @@ fn public_text(error: Error) -> String {
     }
 }
 
-/// The smallest possible read.
+/// Performs the smallest possible read.
 async fn read(etcd: &EtcdApi, serializable: bool) -> Result<(), Error> {
     let request =
         RangeRequest { limit: 1, keys_only: true, serializable, ..RangeRequest::prefix("") };
     etcd.own_client().client().with_timeout(CHECK_TIMEOUT).range(request).await.map(drop)
 }
 
-/// The alarms that this member knows. They are read locally, so that probes that do not need a
-/// quorum work without one. If they cannot be read, the read checks fail.
+/// Returns the alarms that this member knows about. They are read locally, so that probes that need
+/// no quorum keep working without one. If the alarms cannot be read, the read checks fail too.
 fn alarms(etcd: &EtcdApi) -> Vec<AlarmKind> {
     let listed = etcd.own_client().local_alarms();
     listed.map(|alarms| alarms.into_iter().map(|(_, kind)| kind).collect()).unwrap_or_default()

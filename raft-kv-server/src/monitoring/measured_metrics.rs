@@ -1,5 +1,5 @@
-//! What the member has measured, as metrics: durations, proposals, the traffic with the others, its
-//! CA and rollback points.
+//! Exposes the member's measurements as metrics: durations, proposals, traffic with other members,
+//! the CA, and rollback points.
 
 use std::sync::atomic::Ordering;
 
@@ -13,10 +13,10 @@ use raft_kv::unix_time::to_seconds;
 
 use crate::telemetry::metrics::{Durations, Labeled, counter, gauge};
 
-/// Batches that take longer to apply are counted as slow, in seconds. This is a bound of the
-/// histograms; etcd's default is 0.1.
+/// Batches that take longer than this to apply count as slow, in seconds. It is the bucket boundary
+/// closest to etcd's default of 0.1.
 const SLOW_APPLY: f64 = 0.128;
-/// The same for linearizable reads; etcd's is 0.5.
+/// The same threshold for linearizable reads. etcd uses 0.5.
 const SLOW_READ: f64 = 0.512;
 
 /// The metrics of the member `own`.
@@ -26,11 +26,14 @@ pub(super) fn measured(registry: &mut Registry, own: NodeId, metrics: &MemberMet
     let help =
         "Write requests of this member's clients that timed out, or whose outcome is unknown";
     counter(registry, "etcd_server_proposals_failed", help, metrics.proposals.failed);
+
     let slow = metrics.stages.apply.buckets().into_iter().filter(|(bound, _)| *bound > SLOW_APPLY);
     let help = "Number of batches of log entries that took longer than 128 ms to apply";
     counter(registry, "etcd_server_slow_apply", help, slow.map(|(_, count)| count).sum());
+
     events(registry, metrics);
     controllers(registry, &metrics.controllers);
+
     for (name, help, histogram) in [
         (
             "raft_kv_request_queue_duration_seconds",
@@ -66,15 +69,18 @@ pub(super) fn measured(registry: &mut Registry, own: NodeId, metrics: &MemberMet
     ] {
         registry.register(name, help, Durations(histogram.clone()));
     }
+
     let help =
         "Whether the data directory still contains damaged data that the member has replaced";
     gauge(registry, "raft_kv_damaged_data", help, i64::from(metrics.damaged_data));
+
     let tasks = metrics.background_tasks.iter();
     let tasks = tasks
         .map(|(name, is_failing)| ([("task", *name)], ConstGauge::new(u32::from(*is_failing))));
     let help = "Whether a background task fails again and again, or makes no progress; `raft-kv \
                 status` says why";
     registry.register("raft_kv_background_task_failing", help, Labeled(tasks.collect()));
+
     peers(registry, own, &metrics.peers);
     if let Some(expires) = metrics.ca_expires {
         let help =
@@ -97,6 +103,7 @@ fn events(registry: &mut Registry, MemberMetrics { stages, counts, .. }: &Member
     let slow = stages.read_index.buckets().into_iter().filter(|(bound, _)| *bound > SLOW_READ);
     let help = "Number of groups of linearizable reads that waited longer than 512 ms";
     counter(registry, "etcd_server_slow_read_indexes", help, slow.map(|(_, count)| count).sum());
+
     for (name, help, count) in [
         ("etcd_mvcc_put", "Number of keys that this member has written", &counts.puts),
         ("etcd_mvcc_delete", "Number of keys that this member has deleted", &counts.deletes),
@@ -122,18 +129,21 @@ fn controllers(registry: &mut Registry, all: &[ControllerStatus]) {
     ) -> Labeled<[(&'static str, String); 1], M> {
         Labeled(all.iter().map(|one| ([("controller", one.name.clone())], metric(one))).collect())
     }
+
     let depths = each(all, |one| ConstGauge::new(one.queue_depth as i64));
     registry.register(
         "raft_kv_controller_queue_depth",
         "Number of keys that wait for a controller",
         depths,
     );
+
     let durations = each(all, |one| Durations(one.durations.clone()));
     registry.register(
         "raft_kv_controller_reconcile_duration_seconds",
         "Time that a controller takes for a key",
         durations,
     );
+
     let errors = each(all, |one| ConstCounter::new(one.errors));
     registry.register(
         "raft_kv_controller_reconcile_errors",
@@ -153,6 +163,7 @@ fn peers(registry: &mut Registry, own: NodeId, peers: &[PeerTraffic]) {
             peers.iter().map(|peer| ([(label, peer.member.to_string())], metric(peer))).collect(),
         )
     }
+
     let sent = each(peers, "To", |peer| ConstCounter::new(peer.sent_bytes));
     registry.register("etcd_network_peer_sent_bytes", "Bytes sent to another member", sent);
     let received = each(peers, "From", |peer| ConstCounter::new(peer.received_bytes));
@@ -161,13 +172,16 @@ fn peers(registry: &mut Registry, own: NodeId, peers: &[PeerTraffic]) {
         "Bytes received from another member",
         received,
     );
+
     let failures = each(peers, "To", |peer| ConstCounter::new(peer.send_failures));
     let help = "How often messages to another member were dropped, most likely because it can't be \
                 reached";
     registry.register("etcd_network_peer_sent_failures", help, failures);
+
     let round_trips = each(peers, "To", |peer| Durations(peer.round_trip.clone()));
     let help = "Round-trip time to another member, measured once a second";
     registry.register("etcd_network_peer_round_trip_time_seconds", help, round_trips);
+
     let active = peers.iter().map(|peer| {
         let labels = [("Local", own.to_string()), ("Remote", peer.member.to_string())];
         (labels, ConstGauge::new(u32::from(peer.connected)))

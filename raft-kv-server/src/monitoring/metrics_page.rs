@@ -1,8 +1,8 @@
 //! `/metrics`: the metrics of the member, the client listener and the process, in the format of
 //! Prometheus.
 //!
-//! Anyone may read them. No label contains a name, an address or a key. The IDs of members are no
-//! secret, because each connection to a member shows its certificate.
+//! Anyone may read these metrics, so no label contains a name, an address or a key. Members' IDs
+//! are not secret, because each member presents its certificate on every connection.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +25,7 @@ use crate::api::EtcdApi;
 use crate::etcd::{ETCD_CLUSTER_VERSION, ETCD_VERSION};
 use crate::telemetry::metrics::{Labeled, counter, encode, gauge};
 
-/// Clock ticks per second in the processor times in /proc; constant on Linux.
+/// The unit of the CPU times in `/proc`, in clock ticks per second. It is constant on Linux.
 const TICKS_PER_SECOND: f64 = 100.0;
 
 /// The page with all metrics of a member.
@@ -40,19 +40,23 @@ pub(super) async fn render(etcd: &EtcdApi) -> String {
         let help = "The highest cluster version that this member supports";
         gauge(&mut registry, "raft_kv_supported_cluster_version", help, info.supported_version);
     }
+
     if let Ok(metrics) = etcd.own_client().metrics().await {
         measured(&mut registry, etcd.member(), &metrics);
     }
     if let Some(counts) = etcd.own_client().local_snapshots() {
         snapshots(&mut registry, &counts);
     }
+
     memory(&mut registry, etcd.own_client().memory(), &etcd.own_client().memory_use());
+
     let rotation = etcd.own_client().local_rotation().unwrap_or_default();
     rotation_metrics(
         &mut registry,
         rotation.as_ref().map(|(rotation, pending)| (rotation.phase, *pending)),
     );
     join_failures(&mut registry, &etcd.own_client().join_failures());
+
     if let Ok(mut open) =
         Alerts::new(etcd.own_client().client(), SystemClock).active_locally().await
     {
@@ -62,9 +66,11 @@ pub(super) async fn render(etcd: &EtcdApi) -> String {
         }
         alerts(&mut registry, &open);
     }
+
     if let Some(counts) = etcd.own_client().last_counts() {
         fleet(&mut registry, &counts);
     }
+
     process(&mut registry, etcd.has_leader());
     etcd.metrics().render() + &encode(&registry)
 }
@@ -142,14 +148,15 @@ fn rotation_metrics(registry: &mut Registry, rotation: Option<(RotationPhase, us
     let help = "The phase of the root rotation: 0 none, 1 the new root is introduced, 2 \
                 certificates are reissued";
     gauge(registry, "raft_kv_ca_rotation_phase", help, phase);
+
     let pending = rotation.map_or(0, |(_, pending)| pending);
     gauge(registry, "raft_kv_ca_pending_nodes", "Nodes that the root rotation waits for", pending);
 }
 
 /// The size of the data, the quota, and the disk space.
 fn storage(registry: &mut Registry, info: &Info) {
-    // Both have the size to which the quota applies, because etcd's alerts compare them with the
-    // quota, and advise to defragment if they differ.
+    // Both metrics report the size that counts toward the quota, because etcd's standard alerts
+    // compare them with the quota, and recommend defragmenting if they differ.
     let live = info.usage.bytes;
     let help = "Size of all live keys and values in bytes, to which the quota applies";
     gauge(registry, "etcd_mvcc_db_total_size_in_bytes", help, live);
@@ -157,21 +164,25 @@ fn storage(registry: &mut Registry, info: &Info) {
     gauge(registry, "etcd_mvcc_db_total_size_in_use_in_bytes", help, live);
     let help = "Size of the state on disk in bytes, including old versions";
     gauge(registry, "raft_kv_state_bytes", help, info.state_bytes);
-    // With any value, etcd's alerts would report that a member without a quota exceeds it.
+
+    // Omit the metric if there is no quota. With any value, etcd's alerts would report that it is
+    // exceeded.
     if let Some(quota) = info.usage.quota {
         let help = "Quota for live keys and values in bytes; missing if there is none";
         gauge(registry, "etcd_server_quota_backend_bytes", help, quota);
     }
+
     gauge(registry, "etcd_debugging_mvcc_keys_total", "Number of live keys", info.usage.keys);
     let help = "Free disk space for the data directory in bytes";
     gauge(registry, "raft_kv_disk_free_bytes", help, info.disk_free);
-    let short = i64::from(info.disk_low.contains(&info.member));
+    let is_low = i64::from(info.disk_low.contains(&info.member));
     gauge(
         registry,
         "raft_kv_disk_low",
         "Whether the alarm for low disk space is raised for this member",
-        short,
+        is_low,
     );
+
     let help = "Number of members with an alarm for low disk space";
     gauge(registry, "raft_kv_disk_low_members", help, info.disk_low.len());
 }
@@ -179,20 +190,25 @@ fn storage(registry: &mut Registry, info: &Info) {
 fn member(registry: &mut Registry, info: &Info) {
     let leads = i64::from(info.leader == Some(info.member));
     gauge(registry, "etcd_server_is_leader", "Whether this member is the leader", leads);
+
     let help = "Number of log entries known to be committed";
     gauge(registry, "etcd_server_proposals_committed_total", help, info.committed);
     let help = "Number of log entries applied";
     gauge(registry, "etcd_server_proposals_applied_total", help, info.applied);
+
     storage(registry, info);
+
     let help = "Time of the data in the last backup, in seconds since 1970; 0 if there is none";
     let last_backup = info.backups.last.map_or(0, to_seconds);
     gauge(registry, "raft_kv_last_backup_timestamp_seconds", help, last_backup);
+
     let help = "The current revision";
     gauge(registry, "etcd_debugging_mvcc_current_revision", help, info.revision);
     let help = "The oldest readable revision";
     gauge(registry, "etcd_debugging_mvcc_compact_revision", help, info.compacted);
     let help = "Number of watchers, including a few of the member itself";
     gauge(registry, "etcd_debugging_mvcc_watcher_total", help, info.watchers);
+
     let id = info.member.to_string();
     for (name, help, label, value) in [
         (
@@ -215,6 +231,7 @@ fn member(registry: &mut Registry, info: &Info) {
             Labeled(vec![([(label, value.to_owned())], ConstGauge::new(1))]),
         );
     }
+
     gauge(registry, "raft_kv_raft_term", "The current Raft term", info.term);
     let help =
         "The epoch of the cluster: 1, plus one for each restore or recovery from quorum loss";
@@ -226,6 +243,7 @@ fn member(registry: &mut Registry, info: &Info) {
         help,
         to_seconds(info.certificate_expires),
     );
+
     let help = "Time of the last complete scrub without damage, in seconds since 1970; 0 for none";
     gauge(
         registry,
@@ -263,6 +281,7 @@ fn snapshots(registry: &mut Registry, counts: &TransferCounts) {
     counter(registry, "raft_kv_snapshot_received_bytes", help, counts.received);
     let help = "Bytes of snapshots that were reused from an interrupted transfer";
     counter(registry, "raft_kv_snapshot_reused_bytes", help, counts.reused);
+
     for (name, help, all) in [
         ("raft_kv_snapshot_sending", "Snapshots that this member is sending", &counts.sending),
         (
@@ -291,21 +310,24 @@ pub(super) fn resident_bytes() -> Option<u64> {
     Some(line.trim().trim_end_matches(" kB").parse::<u64>().ok()? * 1024)
 }
 
-/// The metrics that exist from the beginning: whether there is a leader, and the standard process
-/// metrics of Prometheus client libraries, as far as /proc provides them.
+/// Adds the metrics that exist from startup: whether there is a leader, and those of Prometheus's
+/// standard process metrics that `/proc` provides.
 fn process(registry: &mut Registry, has_leader: bool) {
     gauge(registry, "etcd_server_has_leader", "Whether a leader is known", i64::from(has_leader));
     let help = "Number of log lines that were lost, because standard error failed or was too slow";
     counter(registry, "raft_kv_log_lost_lines", help, raft_kv::logging::lost_lines());
+
     if let Some(resident) = resident_bytes() {
         let help = "Resident memory size in bytes";
         gauge(registry, "process_resident_memory_bytes", help, resident.cast_signed());
     }
+
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
     if let (Some(user), Some(system)) = (stat_field(&stat, 14), stat_field(&stat, 15)) {
         let used = ConstCounter::new((user + system) as f64 / TICKS_PER_SECOND);
         registry.register("process_cpu_seconds", "Processor time used in seconds", used);
     }
+
     let system = std::fs::read_to_string("/proc/stat").unwrap_or_default();
     let boot = system.lines().find_map(|line| line.strip_prefix("btime ")?.parse::<i64>().ok());
     if let (Some(boot), Some(started)) = (boot, stat_field(&stat, 22)) {
@@ -313,6 +335,7 @@ fn process(registry: &mut Registry, has_leader: bool) {
         let started = boot + (started as f64 / TICKS_PER_SECOND) as i64;
         gauge(registry, "process_start_time_seconds", help, started);
     }
+
     if let Ok(files) = std::fs::read_dir("/proc/self/fd") {
         gauge(registry, "process_open_fds", "Number of open file descriptors", files.count());
     }
@@ -321,8 +344,9 @@ fn process(registry: &mut Registry, has_leader: bool) {
     }
 }
 
-/// A field of the line in /proc/self/stat, by its number in `man proc`. The second one, the program
-/// name, can contain any characters, so the fields are counted from its last bracket.
+/// Returns a field of `/proc/self/stat`, numbered as in `proc(5)`. The second field is the
+/// program's name in parentheses, and can contain any character, so fields are counted from the
+/// last parenthesis.
 fn stat_field(stat: &str, number: usize) -> Option<u64> {
     let (_, rest) = stat.rsplit_once(')')?;
     rest.split_whitespace().nth(number - 3)?.parse().ok()

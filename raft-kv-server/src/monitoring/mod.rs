@@ -44,7 +44,7 @@ pub fn public_router(etcd: EtcdApi) -> Router {
     Router::new().route("/metrics", get(metrics)).merge(health).fallback(not_found)
 }
 
-/// The same pages of a member that does not serve requests yet, for the reason `why`.
+/// The same pages for a member that does not serve requests yet. `why` gives the reason.
 pub fn starting_router(why: &'static str) -> Router {
     let metrics = async || metrics_page::response(metrics_page::render_starting());
     let health = health::router(&CheckedMember::Starting(why));

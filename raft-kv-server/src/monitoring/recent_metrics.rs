@@ -19,15 +19,15 @@ pub const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 /// The number of samples that are kept: six hours.
 const MAX_SAMPLES: usize = 6 * 360;
 
-/// What a member measured since the previous sample. Durations are in seconds, and rounded up to
-/// the limit of a bucket; they are `None` if nothing was measured.
+/// What a member has measured since the previous sample. Durations are in seconds, rounded up to a
+/// bucket boundary, and are `None` if nothing was measured.
 #[derive(Clone, Copy, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct Sample {
     /// The end of the interval, in seconds since 1970.
     pub time: i64,
-    /// Completed gRPC calls per second, without streams.
+    /// Completed gRPC calls per second, excluding streams.
     pub requests: f64,
-    /// New revisions per second, of the whole cluster.
+    /// New revisions per second in the whole cluster.
     pub revisions: f64,
     /// The median duration of these calls.
     pub request_p50: Option<f64>,
@@ -45,7 +45,7 @@ pub struct Sample {
 #[derive(Clone, Debug, Default)]
 pub struct RecentMetrics(Arc<Mutex<VecDeque<Sample>>>);
 
-/// Upper limits of durations, each with its count.
+/// The upper bound and the count of each histogram bucket.
 type Buckets = Vec<(f64, u64)>;
 
 /// Counters at one moment.
@@ -74,11 +74,13 @@ impl RecentMetrics {
         let syncs = etcd.own_client().metrics().await?.stages.log_sync.buckets().into();
         let requests = etcd.metrics().rpcs.unary_durations();
         let now = Totals { at: Instant::now(), revision: info.revision, requests, syncs };
+
         if let Some(before) = before {
             let time = to_seconds(SystemTime::now());
             let memory = resident_bytes().unwrap_or_default();
             self.add(Sample { time, memory, disk: info.state_bytes, ..now.since(before) });
         }
+
         *before = Some(now);
         Ok(NextRound::after(SAMPLE_INTERVAL))
     }
@@ -101,9 +103,11 @@ impl Totals {
                 .map(|((limit, now), (_, before))| (*limit, now - before))
                 .collect()
         };
+
         let requests = added(&self.requests, &before.requests);
         let syncs = added(&self.syncs, &before.syncs);
         let seconds = (self.at - before.at).as_secs_f64();
+
         Sample {
             requests: requests.iter().map(|(_, count)| count).sum::<u64>() as f64 / seconds,
             revisions: (self.revision - before.revision) as f64 / seconds,
@@ -115,8 +119,8 @@ impl Totals {
     }
 }
 
-/// The limit of the bucket with this percentile. The last bucket has no limit, and counts as the
-/// one before.
+/// Returns the upper bound of the bucket that contains this percentile. The last bucket is
+/// unbounded, so the previous bucket's bound is used for it.
 fn percentile(buckets: &Buckets, percent: u64) -> Option<f64> {
     let all: u64 = buckets.iter().map(|(_, count)| count).sum();
     let mut counted = 0;
@@ -124,6 +128,7 @@ fn percentile(buckets: &Buckets, percent: u64) -> Option<f64> {
         counted += count;
         counted > 0 && counted * 100 >= all * percent
     })?;
+
     let (limit, _) = buckets[position.min(buckets.len() - 2)];
     Some(limit)
 }

@@ -1,15 +1,15 @@
-//! A result that callers share: anyone can request a page as often as they like, but only one
-//! request at a time does the work, and the others get its result.
+//! Caches an expensive result. Anyone can request a page as often as they like, but only one
+//! request at a time does the work, and the others share its result.
 
 use std::time::Duration;
 
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-/// How long a result is used again.
+/// How long a result is reused.
 const VALIDITY: Duration = Duration::from_millis(500);
 
-/// The last result of something that costs more than its request.
+/// The most recent result of an operation that is expensive compared with requesting it.
 #[derive(Debug)]
 pub(super) struct SharedResult<T>(Mutex<Option<(Instant, T)>>);
 
@@ -28,6 +28,7 @@ impl<T: Clone> SharedResult<T> {
         {
             return result.clone();
         }
+
         let result = work.await;
         *last = Some((Instant::now(), result.clone()));
         result

@@ -1,5 +1,6 @@
-//! The Enrollment and Certificates services, with which a worker or a manager in any language gets
-//! its certificate and keeps it current. The crate `raft-kv` checks and limits each request.
+//! The Enrollment and Certificates services, through which a worker or a manager in any language
+//! obtains its certificate and keeps it current. The `raft-kv` crate checks and rate-limits each
+//! request.
 
 use std::net::SocketAddr;
 
@@ -22,7 +23,7 @@ use super::service::status;
 use super::worker::permission_denied;
 use crate::api::{EtcdApi, RpcResult};
 
-/// The Enrollment service for one connection, which comes `from` there.
+/// The Enrollment service for one connection from the address `from`.
 pub struct EnrollmentApi {
     etcd: EtcdApi,
     from: SocketAddr,

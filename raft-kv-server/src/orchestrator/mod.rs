@@ -1,5 +1,5 @@
-//! The services for an orchestrator's workers and managers. They convert messages and identify the
-//! caller. The module `orchestration` of the crate `raft-kv` decides what a caller may see and
+//! The services for an orchestrator's workers and managers. They only convert messages and identify
+//! the caller. The `orchestration` module in the `raft-kv` crate decides what a caller may see and
 //! change.
 
 pub mod alerts;

@@ -1,5 +1,5 @@
-//! The common part of the services for managers and their clients: the caller's permissions, and
-//! the fence of a leader.
+//! What the services for managers have in common: checking the caller's permissions, and applying a
+//! leader's fence.
 
 use bytes::Bytes;
 use futures_util::stream;
@@ -25,9 +25,10 @@ use crate::api::{CallerIdentity, EtcdApi, RpcResult};
 pub type ClusterOrchestrator = Orchestrator<Client, SystemClock>;
 
 /// Number of items in a page if the request does not specify it.
-const PAGE: u32 = 100;
+const DEFAULT_PAGE_ITEMS: u32 = 100;
 
-/// The status for `error`, with the error itself for the clients of `raft-kv-grpc`.
+/// Converts `error` to a gRPC status. The encoded error is attached for clients that use
+/// `raft-kv-grpc`.
 pub fn status(error: Error) -> Status {
     // The details of a disk failure are only logged.
     let error = if matches!(error, Error::Stopped(_)) {
@@ -43,14 +44,14 @@ pub fn rejected(rejection: Rejection) -> Status {
     status(rejection.into())
 }
 
-/// For reads with the permissions of `client`.
+/// Returns an orchestrator that reads with the permissions of `client`.
 pub fn as_caller(client: &LocalMember) -> ClusterOrchestrator {
     Orchestrator::new(client.clone().into(), SystemClock)
 }
 
 /// A request that changes tasks or state.
 pub trait Fenced {
-    /// The name of its fence, and its term; 0 for no fence.
+    /// The name and the term of the request's fence. The term is 0 if there is no fence.
     fn fence(&self) -> (&str, u64);
 }
 
@@ -70,15 +71,17 @@ fenced! {
     EndAlertRequest AddIndexRequest RemoveIndexRequest
 }
 
-/// For changes. Checks the caller's permission, and then writes with the member's own permissions
-/// and the request's fence. Nobody can write these keys directly.
+/// Prepares a change. After checking the caller's permission, this returns an orchestrator that
+/// writes with the member's own permissions and the request's fence, because no client may write
+/// these keys directly.
 ///
-/// A short request can read and return a large spec, so this also waits for memory.
+/// Even a short request can read and return a large spec, so this also waits for memory.
 pub async fn changing<T: Fenced>(
     etcd: &EtcdApi,
     request: &Request<T>,
 ) -> Result<(ClusterOrchestrator, Reservation), Status> {
-    // Before the check, because the caller may lose its permission while it waits.
+    // Reserve the memory before the check, because the caller may lose its permission while it
+    // waits.
     let reserved = etcd.budget_for(&etcd.client_of(request)?).reserve(RESERVED_CHANGE_BYTES).await;
 
     let own = allowed(etcd, request).await?;
@@ -89,7 +92,7 @@ pub async fn changing<T: Fenced>(
     Ok((orchestrator, reserved))
 }
 
-/// The stored alerts, for changes.
+/// Like [`changing`], but prepares a change to the stored alerts.
 pub async fn alerting<T: Fenced>(
     etcd: &EtcdApi,
     request: &Request<T>,
@@ -102,17 +105,18 @@ pub async fn alerting<T: Fenced>(
     }
 }
 
-/// A client with the member's own permissions, if the caller may change tasks and state.
+/// Returns a client with the member's own permissions, if the caller may change tasks and state.
 pub async fn allowed<T>(etcd: &EtcdApi, request: &Request<T>) -> Result<Client, Status> {
     let caller = etcd.client_of(request)?;
     caller.may_orchestrate().await.map_err(status)?;
+
     Ok(match request.metadata().get("raft-kv-on-behalf-of") {
         Some(user) => caller.on_behalf_of(String::from_utf8_lossy(user.as_encoded_bytes())),
         None => caller.unrestricted(),
     })
 }
 
-/// The name of a fence, for which a message has the empty text if it names none.
+/// Returns a fence's name. An empty name in a message means the default fence.
 pub fn fence_name(given: &str) -> &str {
     if given.is_empty() { "default" } else { given }
 }
@@ -121,20 +125,24 @@ async fn fence_of(own: &Client, (name, term): (&str, u64)) -> Result<Option<Fenc
     if name.is_empty() && term == 0 {
         return Ok(None);
     }
-    // A change never acquires a fence: after a restore, its term may be one of the past that was
-    // lost.
+
+    // A change never acquires a fence, because after a restore its term could belong to the history
+    // that was lost.
     Fence::held_by(own, fence_name(name), term).await.map(Some)
 }
 
 /// The requested page.
 pub fn page(after: Bytes, limit: u32) -> Page {
-    let limit =
-        if limit == 0 { PAGE as usize } else { (limit as usize).min(MAX_KEYS_PER_LIST_STEP) };
+    let limit = if limit == 0 {
+        DEFAULT_PAGE_ITEMS as usize
+    } else {
+        (limit as usize).min(MAX_KEYS_PER_LIST_STEP)
+    };
     Page { after: Some(after).filter(|after| !after.is_empty()), limit }
 }
 
-/// Streams the changes of `subject`. The stream ends with the first error, or when the client
-/// should continue at another member.
+/// Streams the changes to `subject`. The stream ends after the first error, or when the client
+/// should move to another member.
 pub fn stream<R, T: Message + 'static>(
     etcd: &EtcdApi,
     request: &Request<R>,
@@ -192,8 +200,7 @@ impl Steps {
             match step {
                 // This error is temporary, so the stream continues.
                 Err(Error::NotDone(_)) => tokio::time::sleep(ORCHESTRATION_WATCH_RETRY_PAUSE).await,
-                // Some user or role has changed. The stream continues with what the caller may do
-                // now.
+                // A user or a role has changed, so continue with the caller's current permissions.
                 Err(Error::Rejected(Rejection::Auth(AuthRejection::OldRevision))) => {
                     self.changes.set_orchestrator(as_caller(&self.etcd.client_for(&self.caller)?));
                 }

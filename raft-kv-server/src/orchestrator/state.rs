@@ -1,5 +1,5 @@
-//! The State service: an orchestrator's objects. The module `orchestration` of the crate `raft-kv`
-//! enforces the rules.
+//! The State service, for an orchestrator's objects. The `orchestration` module in the `raft-kv`
+//! crate enforces the rules.
 
 use raft_kv::Rejection;
 use raft_kv::limits::RESERVED_PAGE_BYTES;
@@ -73,9 +73,10 @@ impl StateService for EtcdApi {
         }
 
         let read = || async {
-            let found = match name.is_empty() {
-                true => orchestrator.object(&ObjectKey::new(&kind, &id)).await?,
-                false => orchestrator.object_named(&kind, &name).await?,
+            let found = if name.is_empty() {
+                orchestrator.object(&ObjectKey::new(&kind, &id)).await?
+            } else {
+                orchestrator.object_named(&kind, &name).await?
             };
             let missing = || Rejection::ObjectNotFound { what: format!("{kind} {id}{name}") };
             Ok(GetObjectResponse { object: Some(messages::object(found.ok_or_else(missing)?)) })
@@ -91,6 +92,7 @@ impl StateService for EtcdApi {
         let orchestrator = service::as_caller(&client);
         let ListObjectsRequest { kind, label, refers_to, index, after, limit } =
             request.into_inner();
+
         let by = match (label, refers_to, index) {
             (None, None, None) => ObjectBy::All,
             (Some(label), None, None) => ObjectBy::Label(label.name, label.value),
@@ -103,6 +105,7 @@ impl StateService for EtcdApi {
                 )));
             }
         };
+
         let read = async {
             let listed = orchestrator
                 .objects(&kind, by, service::page(after, limit))
@@ -140,9 +143,11 @@ impl StateService for EtcdApi {
         let ApplyRequest { changes, independent, .. } = request.into_inner();
         let changes = changes.into_iter().map(messages::to_change);
         let changes = changes.collect::<Result<Vec<_>, _>>().map_err(rejected)?;
-        let (revision, changed) = match independent {
-            true => (orchestrator.apply_all(changes).await.map_err(status)?, Vec::new()),
-            false => orchestrator.batch(changes).await.map_err(status)?,
+
+        let (revision, changed) = if independent {
+            (orchestrator.apply_all(changes).await.map_err(status)?, Vec::new())
+        } else {
+            orchestrator.batch(changes).await.map_err(status)?
         };
         let changed = changed.into_iter().map(messages::changed).collect();
         Ok(reserved.respond(ApplyResponse { revision, changed }))

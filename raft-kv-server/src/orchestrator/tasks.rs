@@ -1,5 +1,5 @@
-//! The Tasks service: an orchestrator's tasks and nodes. The module `orchestration` of the crate
-//! `raft-kv` enforces the rules.
+//! The Tasks service, for an orchestrator's tasks and nodes. The `orchestration` module in the
+//! `raft-kv` crate enforces the rules.
 
 use std::time::Duration;
 
@@ -51,6 +51,7 @@ impl TaskService for EtcdApi {
         let CreateTaskRequest { task, history, .. } = request.into_inner();
         let task = messages::to_task(task).map_err(rejected)?;
         let change = Change::CreateTask(task, history.map(|keep| keep as usize));
+
         match orchestrator.batch(vec![change]).await.map_err(status)?.1.pop() {
             Some(Changed::Task(task)) => {
                 Ok(reserved.respond(CreateTaskResponse { task: Some(messages::task(task)) }))
@@ -119,6 +120,7 @@ impl TaskService for EtcdApi {
         let orchestrator = service::as_caller(&client);
         let ListTasksRequest { by: which, after, limit } = request.into_inner();
         let which = by(which).map_err(rejected)?;
+
         let read = async {
             let listed =
                 orchestrator.tasks(which, service::page(after, limit)).await.map_err(status)?;
@@ -165,6 +167,7 @@ impl TaskService for EtcdApi {
         let client = self.client_of(&request)?;
         let orchestrator = service::as_caller(&client);
         let ListNodesRequest { after, limit } = request.into_inner();
+
         let read = async {
             let listed = orchestrator.workers(service::page(after, limit)).await.map_err(status)?;
             Ok(ListNodesResponse {

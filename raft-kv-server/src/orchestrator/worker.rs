@@ -31,7 +31,7 @@ use crate::api::response_budget::{BudgetPermit, BudgetedService, ResponseBudget}
 use crate::api::response_stream::ResponseStream;
 use crate::api::{EtcdApi, RpcResult};
 
-/// Maximum number of messages per second in a session; further ones are delayed.
+/// Maximum number of messages per second in a session. Further messages are delayed.
 const MAX_MESSAGES_PER_SECOND: u32 = 100;
 /// Number of messages that are buffered for a worker.
 const QUEUED_MESSAGES: usize = 2;
@@ -49,7 +49,8 @@ type MessageSender = mpsc::Sender<(Result<SessionResponse, Status>, BudgetPermit
 pub struct WorkerApi {
     etcd: EtcdApi,
     dispatcher: Sessions,
-    /// For the updates that are being sent. Slow workers must not hold up other clients.
+    /// The budget for updates that are being sent. It is separate, so that slow workers cannot
+    /// delay other clients.
     budget: ResponseBudget,
 }
 
@@ -62,12 +63,13 @@ impl WorkerApi {
         Self { etcd, dispatcher: Dispatcher::new(orchestrator, settings), budget }
     }
 
-    /// A round of the background task that wakes sessions when their data changes.
+    /// Runs one round of the background task that wakes sessions when their data changes.
     pub(crate) async fn notify_sessions(&self) -> RoundResult {
         Ok(NextRound::when(self.dispatcher.watch().await?))
     }
 
-    /// A round of the background task that keeps the workers ready, and notices silent ones.
+    /// Runs one round of the background task that records heartbeats, and notices workers that have
+    /// gone silent.
     pub(crate) async fn track_heartbeats(&self) -> RoundResult {
         let dispatcher = self.dispatcher.clone();
         Ok(NextRound::when(async move { dispatcher.track_heartbeats().await.map(drop) }))
@@ -81,8 +83,8 @@ impl WorkerApi {
     }
 }
 
-/// The error for callers that are not workers, and for all other requests of a worker. It is always
-/// the same.
+/// The error for a caller that is not a worker, and for any other request from a worker. It is
+/// always the same, so that it reveals nothing.
 pub fn permission_denied() -> Status {
     Status::permission_denied("not permitted with this certificate")
 }
@@ -102,6 +104,7 @@ impl WorkerService for WorkerApi {
         else {
             return Err(permission_denied());
         };
+
         let (messages, stream) = mpsc::channel(QUEUED_MESSAGES);
         let service = Self { budget: self.budget.for_caller(Some(node)), ..self.clone() };
         let response = service.budget.respond_with(ReceiverStream::new(stream));
@@ -122,17 +125,19 @@ async fn serve(
     requests: Streaming<SessionRequest>,
     messages: MessageSender,
 ) {
-    let again = Err(SessionEnd::Why(SessionEndReason::Retry));
+    let retry = Err(SessionEnd::Why(SessionEndReason::Retry));
     let ended = if service.etcd.has_leader() {
         tokio::select! {
             ended = run_session(&service, node, address, requests, &messages) => ended,
-            _ = service.etcd.own_client().lagging() => again,
-            // A session that is still being opened must not replace the worker's next one.
+            _ = service.etcd.own_client().lagging() => retry,
+            // Stop as soon as the worker disconnects. A session that is still being opened must not
+            // replace the worker's next session.
             () = messages.closed() => Ok(()),
         }
     } else {
-        again
+        retry
     };
+
     let why = match ended {
         Ok(()) => return,
         Err(SessionEnd::Why(why)) => why,
@@ -141,6 +146,7 @@ async fn serve(
             worker_messages::why(&error)
         }
     };
+
     let ended = ManagerMessage::Ended(SessionEnded { reason: why.into() });
     // Do not wait for a worker that does not read.
     let _ =
@@ -153,7 +159,7 @@ fn log_failure(node: NodeId, error: &Error) {
     if matches!(error, Error::Rejected(Rejection::SessionReplaced)) {
         tracing::debug!(%node, "a worker has opened a newer session");
     } else if let Some(omitted) = FAILED.admit() {
-        // As text, which is escaped: the error can quote the worker.
+        // Log the error as a string, which is escaped, because it can quote the worker.
         tracing::warn!(%node, error = error.to_string(), omitted, "the session of a worker failed");
     }
 }
@@ -169,7 +175,7 @@ impl From<Error> for SessionEnd {
     }
 }
 
-/// A message could not be read. A slow network or a busy member is no mistake of the worker.
+/// A message could not be read. A slow network or a busy member is not the worker's fault.
 impl From<Status> for SessionEnd {
     fn from(status: Status) -> Self {
         Self::Why(match status.code() {
@@ -187,15 +193,17 @@ async fn run_session(
     mut requests: Streaming<SessionRequest>,
     messages: &MessageSender,
 ) -> Result<(), SessionEnd> {
-    let mistake = || SessionEnd::Why(SessionEndReason::ProtocolError);
+    let protocol_error = || SessionEnd::Why(SessionEndReason::ProtocolError);
     let open = match timeout(OPEN_TIMEOUT, requests.message()).await {
         Ok(Ok(Some(SessionRequest { payload: Some(WorkerMessage::Open(open)) }))) => open,
         Ok(Err(status)) => return Err(status.into()),
-        Ok(_) => return Err(mistake()),
+        Ok(_) => return Err(protocol_error()),
         Err(_) => return Err(SessionEnd::Why(SessionEndReason::HeartbeatTimeout)),
     };
+
     let OpenSession { resume, description, claims, instance } = open;
-    // A worker must not choose its name: an operator who removes it by name might hit another node.
+    // A worker must not choose its own name. Otherwise, an operator who removes it by name might
+    // remove another node.
     let name = etcd.own_client().node_name(node)?;
     let opening = SessionOpening::new(node, "")
         .description(to_description(&name, description.unwrap_or_default()))
@@ -206,29 +214,32 @@ async fn run_session(
 
     if Box::pin(dispatcher.awaits_claims(node)).await? {
         let claims = claims.ok_or(SessionEnd::Why(SessionEndReason::Restored))?;
-        let claims = worker_messages::to_claims(claims).ok_or_else(mistake)?;
+        let claims = worker_messages::to_claims(claims).ok_or_else(protocol_error)?;
         Box::pin(dispatcher.accept_claims(&opening, claims)).await?;
     } else {
-        // They would stay in memory for the whole session.
+        // Drop the claims now, or they would stay in memory for the whole session.
         drop(claims);
     }
 
     // Rare operations are boxed, so that idle sessions need no memory for them.
     let session = Box::pin(dispatcher.open(opening)).await?;
-    let voice = session.handle();
-    let settings = voice.settings();
+    let handle = session.handle();
+    let settings = handle.settings();
     let beat = settings.next_heartbeat(u64::from(node.0 as u32));
-    if !send(messages, beat_of(&voice, beat)).await {
+    if !send(messages, beat_of(&handle, beat)).await {
         return Ok(());
     }
+
     let (reports, received) = mpsc::channel(1);
-    let requests = answer_requests(&voice, &name, &settings, requests, reports, messages);
-    // All are polled all the time. One that stood still could hold a turn for which another waits.
+    let requests = answer_requests(&handle, &name, &settings, requests, reports, messages);
+
+    // Poll all of these continuously. A future that is not polled could hold a turn that another is
+    // waiting for.
     tokio::select! {
         ended = send_updates(session, budget, messages) => ended,
-        ended = try_join(requests, store_reports(&voice, received, messages)) => ended.map(drop),
-        // This member may be cut off, and learn of no changes. An election is over sooner, and so
-        // makes no worker reconnect.
+        ended = try_join(requests, store_reports(&handle, received, messages)) => ended.map(drop),
+        // This member may be partitioned, and would then learn of no changes. An ordinary election
+        // finishes sooner, and so does not make workers reconnect.
         () = etcd.leaderless(settings.heartbeat) => {
             Err(SessionEnd::Why(SessionEndReason::Retry))
         }
@@ -255,15 +266,15 @@ async fn send_updates(
     }
 }
 
-/// Heartbeats do not wait behind a report, so a backlog of reports adds no load and costs no
-/// session.
+/// Stores a worker's reports. This runs separately from the heartbeats, so a backlog of reports
+/// neither adds load nor causes the session to expire.
 async fn store_reports(
-    voice: &SessionHandle<Client, SystemClock>,
+    handle: &SessionHandle<Client, SystemClock>,
     mut reports: mpsc::Receiver<WorkerReport>,
     messages: &MessageSender,
 ) -> Result<(), SessionEnd> {
     while let Some(report) = reports.recv().await {
-        if !send(messages, Box::pin(reported(voice, report)).await?).await {
+        if !send(messages, Box::pin(reported(handle, report)).await?).await {
             return Err(SessionEnd::Why(SessionEndReason::Retry));
         }
     }
@@ -271,24 +282,25 @@ async fn store_reports(
 }
 
 async fn answer_requests(
-    voice: &SessionHandle<Client, SystemClock>,
+    handle: &SessionHandle<Client, SystemClock>,
     name: &str,
     settings: &SessionSettings,
     mut requests: Streaming<SessionRequest>,
     reports: mpsc::Sender<WorkerReport>,
     messages: &MessageSender,
 ) -> Result<(), SessionEnd> {
-    let mut pace = MessageRate::begun();
+    let mut rate = MessageRate::new();
     loop {
         let silent = |_| SessionEnd::Why(SessionEndReason::HeartbeatTimeout);
         let message = timeout(settings.ttl(), requests.message()).await.map_err(silent)?;
         let Some(SessionRequest { payload }) = message? else { return Ok(()) };
-        pace.keep().await;
+        rate.wait_for_next_message().await;
+
         let response = match payload {
             Some(WorkerMessage::Heartbeat(_)) => {
-                Box::pin(renewed(voice, settings.heartbeat)).await?
+                Box::pin(renewed(handle, settings.heartbeat)).await?
             }
-            // It must not wait in memory for its rejection.
+            // Reject an oversized report immediately, so that it does not wait in memory.
             Some(WorkerMessage::Report(report))
                 if report.statuses.len() > MAX_STATUSES_PER_REPORT =>
             {
@@ -298,14 +310,14 @@ async fn answer_requests(
             Some(WorkerMessage::Report(report)) => tokio::select! {
                 biased;
                 _ = reports.send(report) => continue,
-                ended = Box::pin(keep_beating(voice, settings.heartbeat, messages)) => return ended,
+                ended = Box::pin(keep_beating(handle, settings.heartbeat, messages)) => return ended,
             },
             Some(WorkerMessage::Describe(description)) => {
-                Box::pin(voice.describe(to_description(name, description))).await?;
+                Box::pin(handle.describe(to_description(name, description))).await?;
                 continue;
             }
             Some(WorkerMessage::Close(_)) => {
-                Box::pin(voice.close()).await?;
+                Box::pin(handle.close()).await?;
                 return Err(SessionEnd::Why(SessionEndReason::Closed));
             }
             Some(WorkerMessage::Open(_)) | None => {
@@ -318,48 +330,50 @@ async fn answer_requests(
     }
 }
 
-/// Notes a heartbeat. There is a time limit, because this member may have to ask a leader that it
-/// hears, but can't reach.
+/// Records a heartbeat. This has a timeout, because this member may need a leader from which it
+/// receives messages, but which it cannot reach.
 async fn renewed(
-    voice: &SessionHandle<Client, SystemClock>,
+    handle: &SessionHandle<Client, SystemClock>,
     limit: Duration,
 ) -> Result<ManagerMessage, Error> {
-    timeout(limit, voice.heartbeat())
+    timeout(limit, handle.heartbeat())
         .await
         .unwrap_or(Err(Error::NotDone(NotDone::Deadline)))
-        .map(|beat| beat_of(voice, beat))
+        .map(|beat| beat_of(handle, beat))
 }
 
-/// Responds to the heartbeats that wait behind several delayed reports. The worker would take this
-/// member for hung.
+/// Keeps acknowledging heartbeats while the worker's own heartbeats are stuck behind delayed
+/// reports. Otherwise, the worker would conclude that this member has hung.
 async fn keep_beating(
-    voice: &SessionHandle<Client, SystemClock>,
+    handle: &SessionHandle<Client, SystemClock>,
     interval: Duration,
     messages: &MessageSender,
 ) -> Result<(), SessionEnd> {
     loop {
         tokio::time::sleep(interval / 3).await;
-        if !send(messages, renewed(voice, interval).await?).await {
+        if !send(messages, renewed(handle, interval).await?).await {
             return Ok(());
         }
     }
 }
 
-fn beat_of(voice: &SessionHandle<Client, SystemClock>, beat: Duration) -> ManagerMessage {
+fn beat_of(handle: &SessionHandle<Client, SystemClock>, beat: Duration) -> ManagerMessage {
     ManagerMessage::Beat(HeartbeatAck {
         interval_ms: u32::try_from(beat.as_millis()).unwrap_or(u32::MAX),
-        lost_after_ms: u64::try_from(voice.lost_after().as_millis()).unwrap_or(u64::MAX),
+        lost_after_ms: u64::try_from(handle.lost_after().as_millis()).unwrap_or(u64::MAX),
     })
 }
 
 async fn reported(
-    voice: &SessionHandle<Client, SystemClock>,
+    handle: &SessionHandle<Client, SystemClock>,
     report: WorkerReport,
 ) -> Result<ManagerMessage, SessionEnd> {
     let WorkerReport { number, statuses } = report;
+
     let statuses: Option<Vec<_>> = statuses.into_iter().map(worker_messages::to_status).collect();
     let statuses = statuses.ok_or(SessionEnd::Why(SessionEndReason::ProtocolError))?;
-    let reported = voice.report(statuses).await?;
+
+    let reported = handle.report(statuses).await?;
     let reported = reported.into_iter().map(|one| worker_messages::reported(one).into()).collect();
     Ok(ManagerMessage::Acknowledged(ReportAck { number, results: reported }))
 }
@@ -382,19 +396,19 @@ struct MessageRate {
 }
 
 impl MessageRate {
-    fn begun() -> Self {
+    fn new() -> Self {
         Self { second: Instant::now(), count: 0 }
     }
 
     /// Waits until the next second if the limit is reached.
-    async fn keep(&mut self) {
+    async fn wait_for_next_message(&mut self) {
         self.count += 1;
         let end = self.second + Duration::from_secs(1);
         if self.count > MAX_MESSAGES_PER_SECOND {
             sleep_until(end).await;
         }
         if Instant::now() >= end {
-            *self = Self::begun();
+            *self = Self::new();
         }
     }
 }

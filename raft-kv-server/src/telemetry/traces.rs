@@ -1,8 +1,8 @@
-//! OpenTelemetry traces of sampled requests: a span for the request, and one for each stage that it
-//! went through in this member. They contain no keys or values.
+//! OpenTelemetry traces of sampled requests. A trace has one span for the request, and one for each
+//! stage that the request passed through on this member. Traces contain no keys or values.
 //!
-//! A task sends them. If the collector is too slow or does not respond, traces are lost, and
-//! requests are not delayed. Without a [`Tracer`], requests are not looked at.
+//! A background task sends the traces. If the collector is slow or does not respond, traces are
+//! dropped rather than delaying requests. Without a [`Tracer`], requests are not inspected at all.
 
 use std::convert::Infallible;
 use std::error::Error;
@@ -27,13 +27,13 @@ use tonic::{Code, Status};
 
 use crate::invalid_url::InvalidUrl;
 
-/// The most traces that wait to be sent. Further ones are dropped.
+/// The maximum number of traces that wait to be sent. Further traces are dropped.
 const MAX_WAITING_TRACES: usize = 1024;
-/// The most traces in one message to the collector.
+/// The maximum number of traces in one message to the collector.
 const MAX_BATCH_TRACES: usize = 256;
 /// How long the collector can take to respond.
 const SEND_TIMEOUT: Duration = Duration::from_secs(10);
-/// No call has a longer path.
+/// No valid call has a longer path.
 const MAX_PATH_BYTES: usize = 100;
 
 /// Where a collector receives traces.
@@ -52,8 +52,8 @@ impl FromStr for TraceEndpoint {
     }
 }
 
-/// Selects the requests that are traced, and sends their traces. It has a queue of its own, because
-/// that of OpenTelemetry's SDK can drop a part of a trace, and blocks while it shuts down.
+/// Selects the requests to trace, and sends their traces. It uses its own queue, because the queue
+/// in OpenTelemetry's SDK can drop part of a trace, and blocks during shutdown.
 #[derive(Clone, Debug)]
 pub struct Tracer {
     ratio: f64,
@@ -61,8 +61,7 @@ pub struct Tracer {
 }
 
 impl Tracer {
-    /// Starts to send the traces of a member, for the share `ratio` of its requests. Call it within
-    /// a tokio runtime.
+    /// Starts to trace the fraction `ratio` of a member's requests. Call it within a tokio runtime.
     pub fn start(endpoint: TraceEndpoint, ratio: f64, node: &Node) -> Self {
         let resource = Resource::builder_empty().with_attributes([
             KeyValue::new("service.name", "raft-kv"),
@@ -77,18 +76,20 @@ impl Tracer {
         Self { ratio, finished }
     }
 
-    /// Begins the trace of a request, if it is sampled. Only calls of the API are, and not the
-    /// pages for monitoring.
+    /// Begins a request's trace, if the request is sampled. Only API calls are traced, not requests
+    /// for monitoring pages.
     pub fn sample<B>(&self, request: &Request<B>, is_grpc: bool) -> Option<Box<RequestTrace>> {
         let parent = TraceParent::of(request.headers());
         if !parent.map_or_else(|| rand::random_bool(self.ratio), |parent| parent.sampled) {
             return None;
         }
+
         let path = request.uri().path();
         let is_json = request.method() == Method::POST && path.starts_with("/v3");
         if path.len() > MAX_PATH_BYTES || !(is_grpc || is_json) {
             return None;
         }
+
         let (name, attributes) = if is_grpc {
             let call = path.trim_start_matches('/');
             let (service, method) = call.split_once('/')?;
@@ -99,6 +100,7 @@ impl Tracer {
         } else {
             (format!("POST {path}"), vec![("http.request.method", "POST"), ("url.path", path)])
         };
+
         let (trace_id, parent_id) =
             parent.map_or_else(|| (rand::random(), 0), |parent| (parent.trace_id, parent.span_id));
         let span = SpanData {
@@ -110,6 +112,7 @@ impl Tracer {
                 .collect(),
             ..new_span(name, trace_id.into(), parent_id.into())
         };
+
         Some(Box::new(RequestTrace {
             span,
             begin: Instant::now(),
@@ -156,8 +159,8 @@ struct TraceParent {
 }
 
 impl TraceParent {
-    /// Reads the header. Without a valid one, the request has no such span. OpenTelemetry's parser
-    /// would accept short fields and signs.
+    /// Parses the header, and returns `None` if it is missing or invalid. OpenTelemetry's own
+    /// parser is not used, because it accepts short fields and signs.
     fn of(headers: &HeaderMap) -> Option<Self> {
         let mut fields = headers.get("traceparent")?.to_str().ok()?.split('-');
         let mut number = |digits: usize| {
@@ -166,10 +169,12 @@ impl TraceParent {
                 field.len() == digits && field.bytes().all(|byte| byte.is_ascii_hexdigit());
             is_hex.then(|| u128::from_str_radix(field, 16).ok()).flatten()
         };
+
         let version = number(2)?;
         let trace_id = number(32)?;
         let span_id = number(16)?;
         let flags = number(2)?;
+
         let is_valid = version != 0xff && trace_id != 0 && span_id != 0;
         is_valid.then_some(Self { trace_id, span_id: span_id as u64, sampled: flags & 1 == 1 })
     }
@@ -187,14 +192,15 @@ pub struct RequestTrace {
 }
 
 impl RequestTrace {
-    /// Waits for the response. The trace ends when it begins. If the client does not wait for it,
-    /// the trace has no status.
+    /// Waits for the response. The trace ends when the response begins. If the client gives up
+    /// earlier, the trace has no status.
     pub async fn follow<B>(
         mut self: Box<Self>,
         response: impl Future<Output = Result<Response<B>, Infallible>>,
     ) -> Result<Response<B>, Infallible> {
         let stages = self.stages.clone();
         let response = stages.record(response).await?;
+
         let (status, has_failed) = if self.is_grpc {
             let code = Status::from_header_map(response.headers())
                 .map_or(Code::Ok, |status| status.code());
@@ -206,6 +212,7 @@ impl RequestTrace {
                 code.is_server_error(),
             )
         };
+
         self.span.attributes.push(status);
         if has_failed {
             self.span.status = trace::Status::error("");
@@ -225,12 +232,14 @@ impl Drop for RequestTrace {
         static DROPPED: LogLimit = LogLimit::new();
         let time_of = |at: Instant| self.span.start_time + at.saturating_duration_since(self.begin);
         let context = &self.span.span_context;
+
         let mut spans = vec![SpanData { end_time: time_of(Instant::now()), ..self.span.clone() }];
         spans.extend(self.stages.stages().into_iter().map(|stage| SpanData {
             start_time: time_of(stage.begin),
             end_time: time_of(stage.end),
             ..new_span(stage.name.to_owned(), context.trace_id(), context.span_id())
         }));
+
         if let Err(TrySendError::Full(_)) = self.finished.try_send(spans)
             && let Some(omitted) = DROPPED.admit()
         {
@@ -239,8 +248,8 @@ impl Drop for RequestTrace {
     }
 }
 
-/// The exporter's HTTP client. It keeps the cause of a failure, which the exporter only calls a
-/// network error.
+/// The exporter's HTTP client. It remembers the cause of a failure, which the exporter would report
+/// only as a network error.
 #[derive(Clone, Debug)]
 struct CollectorClient {
     http: reqwest::Client,
@@ -250,7 +259,7 @@ struct CollectorClient {
 
 impl CollectorClient {
     fn new() -> Self {
-        // Without TLS, the machine needs no CA certificates.
+        // Configure no roots, so that the machine needs no CA certificates.
         let http =
             reqwest::Client::builder().no_proxy().tls_certs_only([]).timeout(SEND_TIMEOUT).build();
         let http = http.expect("a client without TLS needs nothing from the machine");
@@ -270,14 +279,15 @@ impl HttpClient for CollectorClient {
     }
 }
 
-/// Sends finished traces until the last [`Tracer`] is gone. Those that finish while a message is
-/// under way share the next one.
+/// Sends finished traces until the last [`Tracer`] is dropped. Traces that finish while a message
+/// is in flight are batched into the next message.
 async fn send_traces(
     endpoint: TraceEndpoint,
     resource: Resource,
     mut traces: mpsc::Receiver<Vec<SpanData>>,
 ) {
     static FAILED: LogLimit = LogLimit::new();
+
     let endpoint = endpoint.0.to_string();
     let client = CollectorClient::new();
     let exporter = SpanExporter::builder()
@@ -292,6 +302,7 @@ async fn send_traces(
         }
     };
     exporter.set_resource(&resource);
+
     let mut batch = Vec::new();
     while traces.recv_many(&mut batch, MAX_BATCH_TRACES).await > 0 {
         let spans = batch.drain(..).flatten().collect();

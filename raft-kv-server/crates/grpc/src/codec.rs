@@ -12,9 +12,9 @@ use tonic_prost::{ProstDecoder, ProstEncoder};
 /// Size of the compression flag and the length before each gRPC message, in bytes.
 pub const PREFIX_BYTES: usize = 5;
 /// Initial size of each buffer of a call, and the step by which it grows, in bytes.
-const FIRST: usize = 1024;
+const INITIAL_BUFFER_BYTES: usize = 1024;
 /// Number of encoded bytes after which they are passed to the transport.
-const YIELD: usize = 32 * 1024;
+const YIELD_THRESHOLD_BYTES: usize = 32 * 1024;
 
 /// The prefix of an uncompressed gRPC message with `len` bytes.
 pub fn prefix(len: u32) -> [u8; PREFIX_BYTES] {
@@ -31,7 +31,7 @@ pub fn message_len([_, len @ ..]: [u8; PREFIX_BYTES]) -> usize {
 /// Encodes a gRPC message with its prefix, for calls that bypass tonic.
 ///
 /// # Panics
-/// If the message has 4 GiB or more.
+/// Panics if the message is 4 GiB or larger.
 pub fn encode(message: &impl Message) -> Bytes {
     let len = message.encoded_len();
     let mut encoded = BytesMut::with_capacity(PREFIX_BYTES + len);
@@ -68,10 +68,10 @@ where
     type Decoder = ProstDecoder<U>;
 
     fn encoder(&mut self) -> Self::Encoder {
-        ProstEncoder::new(BufferSettings::new(FIRST, YIELD))
+        ProstEncoder::new(BufferSettings::new(INITIAL_BUFFER_BYTES, YIELD_THRESHOLD_BYTES))
     }
 
     fn decoder(&mut self) -> Self::Decoder {
-        ProstDecoder::new(BufferSettings::new(FIRST, YIELD))
+        ProstDecoder::new(BufferSettings::new(INITIAL_BUFFER_BYTES, YIELD_THRESHOLD_BYTES))
     }
 }

@@ -30,7 +30,8 @@ const CONNECTION_WINDOW: u32 = 16 << 20;
 /// Timeout for establishing a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// An invalid endpoint for an error message. What stands before an `@` can be a password.
+/// Formats an invalid endpoint for an error message. Anything before an `@` is hidden, because it
+/// could be a password.
 pub fn without_password(endpoint: &str) -> String {
     endpoint.rsplit_once('@').map_or_else(|| endpoint.to_owned(), |(_, host)| format!("***@{host}"))
 }
@@ -40,7 +41,7 @@ pub fn without_password(endpoint: &str) -> String {
 pub struct EtcdEndpoint {
     host: String,
     port: u16,
-    /// The name that the server's certificate must have; `None` without TLS.
+    /// The name that the server's certificate must contain; `None` without TLS.
     server_name: Option<String>,
 }
 
@@ -48,40 +49,45 @@ impl EtcdEndpoint {
     /// Parses `http://HOST:PORT` or `https://HOST:PORT`. Without a scheme, it is `https`.
     ///
     /// # Errors
-    /// [`Rejection::Invalid`] if the scheme, the host or the port is invalid.
+    /// Returns [`Rejection::Invalid`] if the scheme, the host or the port is invalid.
     pub fn parse(given: &str) -> Result<Self, Rejection> {
-        let bad = |why: &str| {
+        let invalid = |why: &str| {
             let shown = without_password(given);
             let why = format!("{why}; expected http://HOST:PORT or https://HOST:PORT");
             Rejection::invalid(format!("endpoint {shown:?}"), why)
         };
+
         let (tls, rest) = match given.split_once("://") {
             Some(("http", rest)) => (false, rest),
             Some(("https", rest)) => (true, rest),
-            Some(_) => return Err(bad("unknown scheme")),
+            Some(_) => return Err(invalid("unknown scheme")),
             None => (true, given),
         };
+
         let rest = rest.strip_suffix('/').unwrap_or(rest);
-        let (host, port) = rest.rsplit_once(':').ok_or_else(|| bad("it has no port"))?;
+        let (host, port) = rest.rsplit_once(':').ok_or_else(|| invalid("it has no port"))?;
         let port = port
             .parse()
             .ok()
             .filter(|port| *port > 0)
-            .ok_or_else(|| bad("the port must be from 1 to 65535"))?;
+            .ok_or_else(|| invalid("the port must be from 1 to 65535"))?;
+
         let host = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
         if host.is_empty()
             || host.contains(['/', '@', '?', '#'])
             || host.contains(char::is_whitespace)
         {
-            return Err(bad("the host is not valid"));
+            return Err(invalid("the host is not valid"));
         }
+
         Ok(Self { host: host.to_owned(), port, server_name: tls.then(|| host.to_owned()) })
     }
 
     /// Opens a connection for HTTP/2.
     ///
     /// # Errors
-    /// The connection or its TLS handshake failed, or the endpoint uses TLS and `tls` is `None`.
+    /// Fails if the connection or its TLS handshake fails, or if the endpoint uses TLS and `tls` is
+    /// `None`.
     pub async fn connect(&self, tls: Option<&Arc<ClientConfig>>) -> io::Result<Box<dyn Stream>> {
         let stream = connect_tcp((self.host.as_str(), self.port)).await?;
         let Some(name) = &self.server_name else { return Ok(connection(stream)) };
@@ -125,50 +131,56 @@ fn connection(stream: impl Stream + 'static) -> Box<dyn Stream> {
 /// client's certificate and key.
 ///
 /// # Errors
-/// [`Rejection::Invalid`] if a file cannot be read or parsed. The error names the file.
+/// Returns [`Rejection::Invalid`] if a file cannot be read or parsed. The error names the file.
 pub fn tls_config(
     cacert: &Path,
     identity: Option<(&Path, &Path)>,
 ) -> Result<Arc<ClientConfig>, Rejection> {
-    let wrong = |path: &Path, why: &dyn std::fmt::Display| {
+    let invalid = |path: &Path, why: &dyn std::fmt::Display| {
         Rejection::invalid(format!("file {}", path.display()), why.to_string())
     };
     let chain = |path: &Path| -> Result<Vec<CertificateDer<'static>>, Rejection> {
-        let certs = CertificateDer::pem_file_iter(path).map_err(|error| wrong(path, &error))?;
-        let certs: Vec<_> = certs.collect::<Result<_, _>>().map_err(|error| wrong(path, &error))?;
-        if certs.is_empty() { Err(wrong(path, &"it contains no certificate")) } else { Ok(certs) }
+        let certs = CertificateDer::pem_file_iter(path).map_err(|error| invalid(path, &error))?;
+        let certs: Vec<_> =
+            certs.collect::<Result<_, _>>().map_err(|error| invalid(path, &error))?;
+        if certs.is_empty() { Err(invalid(path, &"it contains no certificate")) } else { Ok(certs) }
     };
+
     let mut roots = RootCertStore::empty();
     for root in chain(cacert)? {
-        roots.add(root).map_err(|error| wrong(cacert, &error))?;
+        roots.add(root).map_err(|error| invalid(cacert, &error))?;
     }
+
     let builder = ClientConfig::builder_with_provider(Arc::new(
         rustls::crypto::aws_lc_rs::default_provider(),
     ))
     .with_safe_default_protocol_versions()
     .expect("the default provider supports the default versions")
     .with_root_certificates(roots);
+
     let mut config = match identity {
         None => builder.with_no_client_auth(),
         Some((cert, key)) => {
-            let secret = PrivateKeyDer::from_pem_file(key).map_err(|error| wrong(key, &error))?;
+            let secret = PrivateKeyDer::from_pem_file(key).map_err(|error| invalid(key, &error))?;
             builder
                 .with_client_auth_cert(chain(cert)?, secret)
-                .map_err(|error| wrong(cert, &error))?
+                .map_err(|error| invalid(cert, &error))?
         }
     };
+
     config.alpn_protocols = vec![b"h2".to_vec()];
     Ok(Arc::new(config))
 }
 
-/// A channel to the first of `endpoints` that accepts a connection. It
-/// reconnects automatically and tries all of them. One that does not respond soon delays the others
-/// only for a moment.
+/// Returns a channel to the first of `endpoints` that accepts a connection. The channel reconnects
+/// automatically, and tries all endpoints. An unresponsive endpoint delays the attempts on the
+/// others only briefly.
 pub fn channel(endpoints: &[EtcdEndpoint], tls: Option<Arc<ClientConfig>>) -> Channel {
     let endpoints: Arc<[EtcdEndpoint]> = endpoints.into();
     let shown = endpoints[0].to_string();
-    // The connector performs the TLS handshake. For the rest of the stack, the connection is a
-    // plain one.
+
+    // The connector performs the TLS handshake, so the rest of the stack treats the connection as
+    // plain HTTP.
     let endpoint = Endpoint::from_shared(shown.replacen("https://", "http://", 1))
         .expect("an endpoint is a valid URI");
     let endpoint = endpoint.origin(shown.parse().expect("an endpoint is a valid URI"));
@@ -178,6 +190,7 @@ pub fn channel(endpoints: &[EtcdEndpoint], tls: Option<Arc<ClientConfig>>) -> Ch
         .keep_alive_timeout(Duration::from_secs(10))
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW);
+
     endpoint.connect_with_connector_lazy(tower::service_fn(move |_: Uri| {
         let endpoints = endpoints.clone();
         let tls = tls.clone();
@@ -191,14 +204,16 @@ pub fn channel(endpoints: &[EtcdEndpoint], tls: Option<Arc<ClientConfig>>) -> Ch
                     Err(_) => Err(format!("{endpoint}: no connection within {CONNECT_TIMEOUT:?}")),
                 }
             };
+
             let connected = connect_first(endpoints.len(), NEXT_ENDPOINT_DELAY, connect).await;
             connected.map(TokioIo::new).map_err(|errors| io::Error::other(errors.join("; ")))
         }
     }))
 }
 
-/// Like [`channel`], to the managers of the cluster of `credentials`. Each is verified, whatever
-/// the scheme of its URL says: the URLs only tell where to connect.
+/// Like [`channel`], but connects to the managers of the cluster that issued `credentials`. The
+/// URLs only say where to connect: every manager is verified with TLS, regardless of its URL's
+/// scheme.
 ///
 /// # Errors
 /// Fails if `urls` is empty, or if a URL or the credentials are invalid.

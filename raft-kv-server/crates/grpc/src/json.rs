@@ -30,7 +30,7 @@ pub enum JsonError {
 /// missing, and whole numbers may have a fraction or an exponent, as in `1.5e3`.
 ///
 /// # Errors
-/// [`JsonError`] if the input is invalid or too large.
+/// Returns [`JsonError`] if the input is invalid or too large.
 pub fn decode<T: DeserializeOwned + Default>(bytes: &[u8], bounds: Bounds) -> Result<T, JsonError> {
     if bytes.len() > bounds.bytes || count_values(bytes) > bounds.values {
         return Err(JsonError::TooLarge);
@@ -38,12 +38,13 @@ pub fn decode<T: DeserializeOwned + Default>(bytes: &[u8], bounds: Bounds) -> Re
     if let Ok(message) = first::<T>(bytes) {
         return Ok(message.unwrap_or_default());
     }
-    // The input is parsed to a tree only if it cannot be decoded without one.
+
+    // Only if direct decoding fails, parse the input into a tree and normalize it.
     let tree = first::<Value>(bytes).map_err(|error| JsonError::Invalid(error.to_string()))?;
     let Some(mut tree) = tree.filter(|tree| !tree.is_null()) else { return Ok(T::default()) };
     normalize(&mut tree);
     serde_path_to_error::deserialize(tree).map_err(|error| {
-        // pbjson tries a number and a string, and then names only a type of its own.
+        // pbjson tries both a number and a string, and its error then names only an internal type.
         let text = error.to_string();
         let unclear = "data did not match any variant of untagged enum Content";
         JsonError::Invalid(
@@ -61,8 +62,8 @@ fn first<T: DeserializeOwned>(bytes: &[u8]) -> Result<Option<T>, serde_json::Err
     serde_json::Deserializer::from_slice(bytes).into_iter().next().transpose()
 }
 
-/// Removes fields that are `null`, and turns whole numbers into integers. The recursion is as deep
-/// as `serde_json` parses, which is limited.
+/// Removes fields that are `null`, and turns whole numbers into integers. The recursion is bounded
+/// by `serde_json`'s limit on nesting.
 fn normalize(value: &mut Value) {
     /// Larger numbers may have lost digits.
     const MAX_EXACT: f64 = (1_u64 << f64::MANTISSA_DIGITS) as f64;
@@ -86,13 +87,13 @@ fn normalize(value: &mut Value) {
 /// Encodes a message as JSON.
 ///
 /// # Errors
-/// An error if an enum field has a number without a name.
+/// Fails if an enum field contains a number that has no name.
 pub fn encode<T: Serialize>(message: &T) -> Result<Bytes, serde_json::Error> {
     serde_json::to_vec(message).map(Bytes::from)
 }
 
-/// Splits a stream of bytes into consecutive JSON objects. It holds no more than one object and the
-/// part of the stream in which the object ends.
+/// Splits a stream of bytes into consecutive JSON objects. It buffers at most one object, plus the
+/// rest of the chunk in which that object ends.
 #[derive(Debug)]
 pub struct Splitter {
     waiting: BytesMut,
@@ -119,8 +120,8 @@ impl Splitter {
     /// The next complete object.
     ///
     /// # Errors
-    /// [`JsonError`] if the stream contains anything but an object, or an object that is too large.
-    /// The stream cannot be used after that.
+    /// Returns [`JsonError`] if the stream contains anything other than objects, or an object that
+    /// is too large. The stream cannot be used afterwards.
     pub fn next_object(&mut self) -> Result<Option<Bytes>, JsonError> {
         if self.depth == 0 {
             let blank = self.waiting.iter().take_while(|byte| byte.is_ascii_whitespace()).count();
@@ -136,6 +137,7 @@ impl Splitter {
                 }
             }
         }
+
         while let Some(byte) = self.waiting.get(self.seen) {
             self.seen += 1;
             if self.closed_by(*byte) {
@@ -152,10 +154,11 @@ impl Splitter {
                 };
             }
         }
+
         if self.waiting.len() > self.bounds.bytes { Err(JsonError::TooLarge) } else { Ok(None) }
     }
 
-    /// Number of bytes that belong to no complete object yet.
+    /// The number of buffered bytes that do not belong to a complete object yet.
     pub fn waiting(&self) -> usize {
         self.waiting.len()
     }

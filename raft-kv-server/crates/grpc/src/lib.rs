@@ -30,7 +30,8 @@ pub mod worker_client;
 pub mod worker_messages;
 pub mod write_coalescing;
 
-/// Shows one harmless field of a message, but not its passwords and tokens.
+/// Implements `Debug` so that it shows one harmless field of a message, and none of its passwords
+/// or tokens.
 macro_rules! hide_secrets {
     ($($message:ident: $shown:ident),*) => {$(
         impl std::fmt::Debug for $message {

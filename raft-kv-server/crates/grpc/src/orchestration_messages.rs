@@ -22,13 +22,15 @@ use crate::raftkv::{
 
 type Read<T> = Result<T, Rejection>;
 
-/// The metadata of a status that contains the [`Error`] behind it.
+/// The metadata key under which a status carries the encoded [`Error`].
 const ERROR: &str = "raft-kv-error-bin";
-/// A longer error quotes its request, and is left out there. Many clients accept 8 KiB of metadata.
+/// A longer error is omitted from the metadata, because many clients accept only 8 KiB of it.
+/// Errors get this long only when they quote their request.
 const MAX_ERROR_BYTES: usize = 2048;
 
-/// Adds `error` to its status. The gRPC code alone does not say whether a change may have been
-/// made. Clients in other languages get the outcome and the name of the error as text.
+/// Attaches `error` to its status, because the gRPC code alone does not say whether a change may
+/// have been made. For clients in other languages, the outcome and the error's name are also
+/// attached as text.
 pub fn with_error(mut status: Status, error: &Error) -> Status {
     let (outcome, details) = match error {
         Error::Rejected(Rejection::Auth(why)) => ("rejected", format!("{why:?}")),
@@ -49,13 +51,14 @@ pub fn with_error(mut status: Status, error: &Error) -> Status {
     status
 }
 
-/// The error that [`with_error`] has added. `None` if the call failed outside the service.
+/// Returns the error that [`with_error`] attached, or `None` if the call failed outside the
+/// service.
 pub fn to_error(status: &Status) -> Option<Error> {
     let encoded = status.metadata().get_bin(ERROR)?.to_bytes().ok()?;
     Some(Error::from_bytes(encoded.clone()).unwrap_or_else(|_| Error::of_newer_build(&encoded)))
 }
 
-/// A required part of a message.
+/// Unwraps a required part of a message.
 ///
 /// # Errors
 /// [`Rejection::Invalid`] if it is missing.
@@ -71,7 +74,7 @@ fn unknown_value(field: &str, number: i32) -> Rejection {
     Rejection::invalid(field, format!("unknown value {number}"))
 }
 
-/// A time as a message: in milliseconds since 1970.
+/// Converts a time to milliseconds since 1970, as messages contain it.
 pub fn time(at: SystemTime) -> u64 {
     to_millis(at).cast_unsigned()
 }
@@ -243,6 +246,7 @@ pub fn node(node: Worker) -> NodeInfo {
         WorkerState::Unreachable => NodePresence::Unreachable,
         WorkerState::Down => NodePresence::Down,
     };
+
     NodeInfo {
         id: node.id.to_string(),
         name: node.name,
@@ -297,12 +301,14 @@ pub fn to_change(change: raftkv::Change) -> Read<Change> {
         | change::Change::DeleteTask(_)
         | change::Change::Adopt(_) => 0,
     };
+
     if fence != 0 {
         return Err(Rejection::invalid(
             "fence",
             "it cannot be set on a single change in a batch; set it on the whole batch",
         ));
     }
+
     Ok(match change {
         change::Change::Create(object) => Change::Create(to_object(Some(object))?),
         change::Change::Update(object) => Change::Update(to_object(Some(object))?),

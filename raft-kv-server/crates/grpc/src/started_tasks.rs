@@ -1,10 +1,11 @@
 //! The tasks that a worker has started, and what it must do after an update.
 //!
-//! A task that is recorded here must never be started again. It stays until the managers remove it.
+//! A task that is recorded here must never be started again. The record is kept until the managers
+//! remove the task.
 //!
-//! A task is identified by its ID together with its creation time, because a manager may use an ID
-//! again. The program knows tasks only by their IDs. A new task is therefore held back until the
-//! program has reported the end of the previous task with that ID.
+//! A task is identified by its ID together with its creation time, because a manager may reuse an
+//! ID. However, the program knows tasks only by their IDs. A new task is therefore held back until
+//! the program has reported the end of the previous task with that ID.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
@@ -19,26 +20,29 @@ use raft_kv_orchestration::{
 pub struct Changes {
     /// IDs of the tasks to start now. No task is listed twice, not even after a restart.
     pub start: Vec<String>,
-    /// IDs of the tasks to stop. Report each when it has ended. It may be no longer among the
-    /// worker's tasks, or have ended unnoticed with an earlier process.
-    pub stop: Vec<String>,
-    /// IDs of the tasks that an earlier process of this worker has started, and whose end the
-    /// managers don't know. Report what has become of each: `Failed`, if it has ended with that
+    /// IDs of the tasks to stop. Report each task once it has stopped. A task in this list may no
+    /// longer be among the worker's tasks, or may have exited unnoticed together with an earlier
     /// process.
+    pub stop: Vec<String>,
+    /// IDs of the tasks that an earlier process of this worker started, and that the managers still
+    /// believe to be running. Report the current state of each task, or `Failed` if it exited
+    /// together with that process.
     pub inherited: Vec<String>,
-    /// IDs of tasks that no longer belong to this node. Their logs can be deleted. If a manager uses
-    /// an ID again, the new task is started by later changes, once you have reported the end of the
+    /// IDs of tasks that no longer belong to this node. Their logs can be deleted. If a manager
+    /// reuses an ID, the new task appears in later changes, once you have reported the end of the
     /// removed task.
     pub removed: Vec<String>,
-    /// IDs of all new and changed tasks, for example to prepare those that are not to run yet.
+    /// IDs of all new and changed tasks. You can use this, for example, to prepare tasks that
+    /// should not run yet.
     pub tasks: Vec<String>,
     /// Keys of new, changed and removed objects.
     pub objects: Vec<ObjectKey>,
-    /// Whether all tasks and objects were sent again, so that the previous ones are obsolete.
+    /// Whether all tasks and objects were sent again, replacing the previous ones.
     pub complete: bool,
-    /// Whether no manager has responded for so long that this worker will soon be down, and its
-    /// tasks replaced. Stop those that must never run twice, and report that; let the others run.
-    /// It is set once for each loss, and nothing else is set with it.
+    /// Whether no manager has responded for so long that this worker will soon be marked as down,
+    /// and its tasks replaced. Stop any tasks that must never run twice and report that, but let
+    /// the other tasks run. This is set once for each lost session, and no other field is set with
+    /// it.
     pub lost: bool,
 }
 
@@ -54,7 +58,7 @@ pub struct StartedTasks {
     held_back: BTreeSet<String>,
 }
 
-/// A program that never reports the end of removed tasks must not run out of memory.
+/// Bounds the memory that is used if a program never reports the end of removed tasks.
 const MAX_STOPPING: usize = 10_000;
 
 #[derive(Debug)]
@@ -91,21 +95,21 @@ impl StartedTask {
 }
 
 impl StartedTasks {
-    /// Those of an earlier process.
+    /// Restores the tasks that an earlier process started.
     pub fn inherit(claims: Vec<Claim>) -> Self {
         let entry = |claim: Claim| (claim.id.clone(), StartedTask { claim, told: Told::Nothing });
         Self { started: claims.into_iter().map(entry).collect(), ..Self::default() }
     }
 
-    /// All of them, those that have not ended first.
+    /// Returns a claim for each task, beginning with the tasks that have not finished.
     pub fn claims(&self) -> Vec<Claim> {
         let mut all = Vec::from_iter(self.started.values().map(|task| task.claim.clone()));
         all.sort_by_key(|claim| claim.state.is_final());
         all
     }
 
-    /// Notes a status that the program has reported, and returns the report for the managers. There
-    /// is none if they have removed the task.
+    /// Records a status that the program has reported, and returns the report for the managers.
+    /// Returns `None` if the managers have removed the task.
     pub fn report(&mut self, id: String, status: TaskStatus) -> Option<TaskReport> {
         if self.stopping.contains(&id) {
             if status.state.is_final() {
@@ -130,7 +134,8 @@ impl StartedTasks {
         self.known.get(&task.id) == Some(&task.created)
     }
 
-    /// Whether a task that was held back can be started now, so that [`decide`](Self::decide) is due.
+    /// Whether a task that was held back can now be started, in which case [`decide`](Self::decide)
+    /// should be called.
     pub fn has_released(&self) -> bool {
         !self.held_back.is_subset(&self.stopping)
     }
@@ -165,7 +170,7 @@ impl StartedTasks {
     }
 
     /// Adds to `changes` what the program must do, now that the worker has these `tasks`. Returns
-    /// the tasks that are to end, and were never started.
+    /// the tasks that should stop but were never started.
     pub fn decide(
         &mut self,
         changes: &mut Changes,
@@ -173,7 +178,8 @@ impl StartedTasks {
     ) -> Vec<String> {
         self.remove_missing(changes, tasks);
 
-        // No ID is both removed and started in the same changes, so their order does not matter.
+        // An ID is never both removed and started in the same changes, so the program can handle
+        // them in any order.
         let mut changed = std::mem::take(&mut self.held_back);
         changed.extend(changes.tasks.drain(..));
         for id in changed.into_iter().filter(|id| tasks.contains_key(id)) {
@@ -189,7 +195,7 @@ impl StartedTasks {
             let id = &task.id;
             self.known.insert(id.clone(), task.created);
             if has_begun(task) {
-                // The record of the earlier process may be lost.
+                // The earlier process's record of this task may have been lost.
                 self.started
                     .entry(id.clone())
                     .or_insert_with(|| StartedTask::of(task, Told::Nothing));

@@ -1,16 +1,17 @@
-//! Combines responses that are ready at the same time into one write. Each response wakes the task
-//! of its connection. Without this module, the task would write that response immediately and be
-//! woken again for the next one, with a system call and a packet for each. Instead, the task first
-//! yields to other tasks that are ready to run, and to the requests that it serves itself (see
-//! `connection_task` in the server). It does so only while other requests are in progress
-//! on its connection, and only as long as this brings more responses.
+//! Combines responses that are ready at the same time into one write.
 //!
-//! The HTTP/2 library h2 copies small frames into one buffer, which becomes one write. A larger
-//! frame ends the buffer and is written separately. The limit is 1 KiB for streams without vectored
-//! writes and 256 bytes for streams with them, so that with vectored writes most responses with a
-//! value would be separate writes. h2 queries the support for vectored writes once, at the start.
-//! This first call returns false, so that h2 uses the higher limit. Later calls return the actual
-//! support.
+//! Each response wakes its connection's task. Without this module, the task would write that
+//! response immediately and be woken again for the next, which costs a system call and a packet
+//! each. Instead, the task first yields to other runnable tasks, and to the requests that it serves
+//! itself (see `connection_task` in the server). It yields only while other requests are in
+//! progress on its connection, and only as long as doing so produces more responses.
+//!
+//! The h2 crate copies small frames into one buffer, which becomes one write, whereas a larger
+//! frame is written separately. The threshold is 1 KiB for streams without vectored writes, but
+//! only 256 bytes for streams with them, so most responses with a value would be separate writes.
+//! h2 asks whether a stream supports vectored writes only once, at the start. This stream answers
+//! `false` to that first call, so that h2 uses the higher threshold, and answers truthfully
+//! afterwards.
 
 use std::cell::Cell;
 use std::io::{self, IoSlice};
@@ -36,7 +37,7 @@ pub type InFlight = Arc<()>;
 /// When the other side of a connection last accepted data.
 pub type LastWrite = Arc<Mutex<Instant>>;
 
-/// Whether the other side of a connection has sent data since it last got some.
+/// Whether the other side of a connection has sent data since it last received any.
 pub type HasUnansweredData = Arc<AtomicBool>;
 
 /// A stream that yields once before the first write after a flush.
@@ -45,8 +46,9 @@ pub struct CoalescingStream<S> {
     stream: S,
     in_flight: InFlight,
     state: WriteState,
-    /// Number of writes until the stream yields again, and its previous starting value.
+    /// The number of writes until the stream yields again.
     writes_until_yield: u32,
+    /// The value from which `writes_until_yield` last started to count down.
     last_writes_until_yield: u32,
     /// Whether the caller has already queried the support of vectored writes.
     vectored_checked: Cell<bool>,
@@ -114,8 +116,8 @@ impl<S> CoalescingStream<S> {
                 return Poll::Pending;
             }
             WriteState::Yielded(before) => {
-                let came = bytes > before;
-                self.last_writes_until_yield = if came {
+                let has_more_data = bytes > before;
+                self.last_writes_until_yield = if has_more_data {
                     0
                 } else {
                     (self.last_writes_until_yield * 2 + 1).min(MAX_WRITES_UNTIL_YIELD)
@@ -123,6 +125,7 @@ impl<S> CoalescingStream<S> {
                 self.writes_until_yield = self.last_writes_until_yield;
             }
         }
+
         self.state = WriteState::Writing;
         Poll::Ready(())
     }

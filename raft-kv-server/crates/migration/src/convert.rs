@@ -62,8 +62,8 @@ pub enum ConversionScope {
 /// another call resumes the conversion.
 ///
 /// # Errors
-/// [`RestoreError::DataDir`] if the directories differ or may lack an acknowledged write, and the
-/// same errors as [`restore_etcd_snapshot`](crate::restore_etcd_snapshot).
+/// Returns [`RestoreError::DataDir`] if the directories differ or may lack an acknowledged write.
+/// The errors of [`restore_etcd_snapshot`](crate::restore_etcd_snapshot) also apply.
 pub async fn convert_etcd_directory(
     mut config: Config,
     scope: ConversionScope,
@@ -317,14 +317,13 @@ impl Conversion {
     /// Returns the error for a directory that cannot be converted in place, with the steps for
     /// using a snapshot instead.
     fn refusal(&self, why: &str) -> RestoreError {
-        let state = match self.data_dir.is_decided() {
-            true => {
-                format!(
-                    "To use it again, delete the file `{ETCD_DIR}`, and give `{KEPT_ETCD_DIR}` \
-                     that name."
-                )
-            }
-            false => "Nothing was changed.".to_owned(),
+        let state = if self.data_dir.is_decided() {
+            format!(
+                "To use it again, delete the file `{ETCD_DIR}`, and give `{KEPT_ETCD_DIR}` that \
+                 name."
+            )
+        } else {
+            "Nothing was changed.".to_owned()
         };
         let why = format!(
             "it contains the data of etcd, which can't be converted in place: {why}.\n\

@@ -1,8 +1,8 @@
 //! A worker's certificate without an [`Agent`](crate::Agent), for programs that run the session
 //! themselves. `raft-kv enroll` and `raft-kv cert renew` use these functions for workers.
 //!
-//! `managers` always lists client addresses, as `HOST:PORT`. `dir` contains `cacert.pem`, `cert.pem`
-//! and `key.pem`.
+//! In this module, `managers` always lists client addresses as `HOST:PORT`, and `dir` contains
+//! `cacert.pem`, `cert.pem` and `key.pem`.
 
 use std::path::Path;
 use std::time::SystemTime;

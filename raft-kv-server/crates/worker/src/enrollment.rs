@@ -1,5 +1,5 @@
-//! The requests of a worker that has no trusted certificate. They have a connection of their own,
-//! on which the worker verifies the manager before it sends anything.
+//! The requests that a worker sends while it has no trusted certificate. They use a separate
+//! connection, on which the worker verifies the manager before sending anything.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,9 +22,9 @@ use rustls::ClientConfig;
 use tonic::Status;
 use tonic::transport::Channel;
 
-/// Timeout of a connection. It is long, because a whole fleet may enroll at once.
+/// The timeout for connecting. It is long, because a whole fleet may enroll at once.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
-/// If an endpoint has not responded after this time, the next one is tried, too.
+/// If an endpoint has not responded after this time, the next endpoint is tried in parallel.
 const NEXT_ENDPOINT_DELAY: Duration = Duration::from_secs(1);
 
 /// Converts the addresses of managers to `HOST:PORT`. There must be at least one.
@@ -48,7 +48,8 @@ pub fn join_token(text: &str) -> Result<JoinToken, Rejection> {
     }
 }
 
-/// Returns the ID in the certificate of a worker. With any other, each session would be rejected.
+/// Returns the ID in a worker's certificate. Certificates for other roles are rejected here,
+/// because the managers would reject every session.
 pub fn check_role(credentials: &Credentials) -> Result<NodeId, Rejection> {
     let identity = credentials.identity()?;
     if identity.role != Role::Worker {
@@ -61,7 +62,7 @@ pub fn check_role(credentials: &Credentials) -> Result<NodeId, Rejection> {
     Ok(identity.node)
 }
 
-/// Requests the first certificate, from a manager whose root `token` pins.
+/// Requests a worker's first certificate from a manager whose root is pinned by `token`.
 pub async fn enroll(
     token: &JoinToken,
     endpoints: &[String],
@@ -73,6 +74,7 @@ pub async fn enroll(
         request: key.request().into(),
         name: name.into(),
     };
+
     let tls = enrollment_tls_config(token);
     let call = |channel| {
         let request = request.clone();
@@ -124,10 +126,12 @@ async fn request_certificate<F>(
 where
     F: Future<Output = Result<Option<IssuedCertificate>, Status>>,
 {
-    // After any other failure, the manager may have consumed a use of the token.
+    // Move on only after these errors. After any other, the manager may have consumed a use of the
+    // token.
     let may_move_on = |error: &Error| {
         matches!(error, Error::NotDone(NotDone::NoState | NotDone::NoLeader | NotDone::Deadline))
     };
+
     let call = |channel| issued_for(key, call(channel));
     call_any(endpoints, &tls, Service::Enrollment, call, may_move_on).await
 }
@@ -139,8 +143,9 @@ pub enum Service {
     Certificates,
 }
 
-/// Makes a `call` to one manager after another, for as long as `may_move_on` accepts its error. A
-/// manager that responds may still be joining, or may be cut off from the others.
+/// Sends `call` to one manager after another, for as long as `may_move_on` accepts the error. This
+/// is needed because a manager that responds may still be joining, or may be partitioned from the
+/// others.
 pub async fn call_any<T, F: Future<Output = Result<T, Error>>>(
     endpoints: &[String],
     tls: &Arc<ClientConfig>,
@@ -185,9 +190,10 @@ pub async fn connect_any(
     tls: &Arc<ClientConfig>,
     service: Service,
 ) -> Result<(String, Channel), Error> {
-    // A manager that is cut off must not get every attempt.
+    // Shuffle the endpoints, so that a partitioned manager does not receive every attempt.
     let mut endpoints = endpoints.to_vec();
     endpoints.shuffle(&mut rand::rng());
+
     let attempt = |at: usize| {
         let endpoint = endpoints[at].clone();
         async move {
@@ -206,7 +212,8 @@ pub async fn connect_any(
     let connected = connect_first(endpoints.len(), NEXT_ENDPOINT_DELAY, attempt).await;
 
     connected.map_err(|errors: Vec<ConnectError>| {
-        // One stranger must not end a worker whose other managers are only away.
+        // Report a rejection only if every endpoint rejected us. A single impostor must not stop a
+        // worker whose other managers are merely unreachable.
         let rejections = errors.iter().map(|error| error.rejection.clone());
         if let Some(rejection) =
             rejections.collect::<Option<Vec<_>>>().and_then(|mut all| all.pop())

@@ -1,5 +1,5 @@
-//! The file of the tasks that a worker has started. It is written before any of them starts, so that
-//! no restart runs one again.
+//! The journal of the tasks that a worker has started. A task is recorded before it starts, so that
+//! it is never run again after a restart.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ use raft_kv_types::error::{Rejection, StorageFailure};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{Instant, sleep_until};
 
-/// Its name, beside the certificate. It holds one `WorkerClaims` message.
+/// The journal's file name, in the certificate's directory. It contains one `WorkerClaims` message.
 const FILE: &str = "started";
 /// If a write takes longer than this, the disk counts as hung.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -22,7 +22,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// has recovered.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Reads the file in `dir`. Without one, no task was started.
+/// Reads the journal in `dir`. If there is no journal, no task has been started.
 pub fn read(dir: &Path) -> Result<Vec<Claim>, Rejection> {
     let path = dir.join(FILE);
     let why = match std::fs::read(&path) {
@@ -46,8 +46,8 @@ pub struct Journal {
 
 enum State {
     Idle,
-    /// The deadline is `None` once it has passed. A write cannot be cancelled, so no other write
-    /// begins before this one has returned.
+    /// A write is in progress. The deadline is `None` once it has passed. A write cannot be
+    /// cancelled, so no other write begins until this write has returned.
     Writing {
         write: JoinHandle<Result<(), StorageFailure>>,
         deadline: Option<Instant>,

@@ -57,17 +57,17 @@ use crate::enrollment::{check_role, enroll, join_token, manager_addrs};
 use crate::journal::{Journal, JournalEvent};
 use crate::renewer::{Renewer, Standing};
 
-/// Pause before the managers are contacted again during a start. It doubles up to
-/// [`MAX_RETRY_PAUSE`], and is shortened at random.
+/// The first pause before the managers are contacted again at startup. It doubles up to
+/// [`MAX_RETRY_PAUSE`], with random jitter.
 const FIRST_RETRY_PAUSE: Duration = Duration::from_millis(200);
 const MAX_RETRY_PAUSE: Duration = Duration::from_secs(10);
-/// After this many failed attempts in a row, a rejected certificate is no longer taken for a
-/// passing fault.
+/// After this many consecutive failures, a rejected certificate is no longer treated as a temporary
+/// problem.
 const MAX_REJECTIONS: u32 = 3;
 /// How long [`Agent::close`] waits for the managers.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The settings of a worker. The same ones work for its first start and for all later ones.
+/// A worker's settings. The same settings work for its first start and for every later start.
 #[derive(Clone)]
 #[must_use]
 pub struct Config {
@@ -79,9 +79,9 @@ pub struct Config {
 }
 
 impl Config {
-    /// A worker that keeps its certificate and the list of its started tasks in `dir`, which is
-    /// created if necessary. `name` is used when the worker enrolls, and stays its name from then
-    /// on.
+    /// Creates the settings for a worker that keeps its certificate and the list of its started
+    /// tasks in `dir`, which is created if necessary. `name` is used when the worker enrolls, and
+    /// does not change afterwards.
     pub fn new(dir: impl Into<PathBuf>, name: impl Into<String>) -> Self {
         Self {
             dir: dir.into(),
@@ -92,9 +92,9 @@ impl Config {
         }
     }
 
-    /// Adds the address of a manager for clients: `HOST:PORT`, usually with the port 2379. It can
-    /// be that of a TCP load balancer. A worker that reaches a manager directly learns of the
-    /// others, and of later ones.
+    /// Adds a manager's client address as `HOST:PORT`, usually with port 2379. This can also be the
+    /// address of a TCP load balancer. A worker that reaches a manager directly learns the
+    /// addresses of all other managers, including managers that join later.
     pub fn manager(mut self, addr: impl Into<String>) -> Self {
         self.managers.push(addr.into());
         self
@@ -106,12 +106,14 @@ impl Config {
         Self { token: Some(token.into()), ..self }
     }
 
-    /// Describes the machine to the managers, in any format and at most 128 KiB.
+    /// Describes the machine to the managers. The description can have any format, and can be up to
+    /// 128 KiB long.
     pub fn description(self, description: impl Into<Bytes>) -> Self {
         Self { description: description.into(), ..self }
     }
 
-    /// Creates the directory, and keeps a second process from taking the session of a healthy one.
+    /// Creates and locks the directory, so that a second process cannot take over a healthy
+    /// process's session.
     fn lock(&self) -> Result<File, Rejection> {
         std::fs::create_dir_all(&self.dir).map_err(|error| self.unwritable(error))?;
         let file = File::create(self.dir.join("lock")).map_err(|error| self.unwritable(error))?;
@@ -153,8 +155,8 @@ impl Config {
     }
 }
 
-/// Why a worker can't start or continue. Failures of managers and of the network are no errors:
-/// they are retried.
+/// Why a worker cannot start or continue. Failures of managers and of the network are not reported
+/// as errors, because they are retried.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
@@ -162,14 +164,16 @@ pub enum Error {
     /// unknown.
     #[error(transparent)]
     Cluster(#[from] ClusterError),
-    /// The managers have ended the session for good.
+    /// The managers have ended the session permanently.
     #[error(transparent)]
     Ended(#[from] Ended),
-    /// A verified manager rejects the certificate. Usually this worker has missed the
+    /// A verified manager rejects the worker's certificate. Usually, the worker has missed the
     /// rotation after a key compromise, or is newer than the backup from which the managers were
-    /// restored. Unlike after other errors, it goes on once an operator has readmitted it, or has
-    /// written a join token into the file `reenroll-token` in its directory. So let the tasks run,
-    /// and call [`Agent::next`] again.
+    /// restored.
+    ///
+    /// Unlike after other errors, the worker continues once an operator has readmitted it, or has
+    /// written a join token to the file `reenroll-token` in its directory. Let the tasks keep
+    /// running, and call [`Agent::next`] again.
     #[error("this worker is locked out: {0}")]
     LockedOut(ClusterError),
     /// No connection to a manager could be established.
@@ -188,12 +192,13 @@ pub struct Agent {
     id: NodeId,
     _lock: File,
     session: WorkerClient,
-    /// Changes that wait until their new tasks are in the journal. They outlive a cancelled call.
+    /// Changes that are waiting for their new tasks to be written to the journal. They survive a
+    /// cancelled call.
     recording: Option<Changes>,
     journal: Journal,
-    /// Why the program cannot run tasks, if it has said so.
+    /// The reason that the program has given for being unable to run tasks, if any.
     own_problem: Option<String>,
-    /// What the session uses.
+    /// The credentials that the session uses.
     credentials: Credentials,
     /// The task that renews the certificate in time, and follows rotations of the root.
     renewer: JoinSet<()>,
@@ -205,12 +210,12 @@ pub struct Agent {
 }
 
 impl Agent {
-    /// Reads the certificate. A new worker enrolls, and waits without a time limit until a manager
-    /// responds.
+    /// Starts a worker with the certificate in its directory. A new worker enrolls first, and waits
+    /// indefinitely until a manager responds.
     ///
     /// # Errors
-    /// [`Error::Cluster`] if there is no manager in `config`, if the token or the certificate is
-    /// invalid, or if the directory can't be used or another worker uses it.
+    /// Returns [`Error::Cluster`] if `config` lists no manager, if the token or the certificate is
+    /// invalid, or if the directory cannot be used or is in use by another worker.
     pub async fn start(mut config: Config) -> Result<Self, Error> {
         config.managers = manager_addrs(&config.managers)?;
 
@@ -250,13 +255,13 @@ impl Agent {
     }
 
     /// Waits until tasks or objects change, or the session is [lost](Changes::lost). The worker
-    /// connects, and sends heartbeats and reports, only during this call. So call it again at once,
-    /// and run the tasks elsewhere. Cancel safe.
+    /// connects, sends heartbeats and delivers reports only during this call, so call it again
+    /// immediately, and run the tasks elsewhere. Cancel safe.
     ///
     /// # Errors
-    /// [`Error::Ended`] if no further session is possible; [`Error::Cluster`] if this
-    /// worker was removed, or its certificate has expired; [`Error::LockedOut`], once each time
-    /// that it happens.
+    /// Returns [`Error::Ended`] if no further session is possible, and [`Error::Cluster`] if this
+    /// worker was removed or its certificate has expired. Returns [`Error::LockedOut`] once each
+    /// time that the worker is locked out.
     pub async fn next(&mut self) -> Result<Changes, Error> {
         loop {
             if let Some(changes) = self.recorded().await? {
@@ -299,7 +304,7 @@ impl Agent {
         tokio::select! {
             biased;
             event = self.journal.next_event() => self.follow_journal(event),
-            // A slow disk must not make this worker down.
+            // Keep sending heartbeats, so that a slow disk does not get this worker marked as down.
             ended = self.session.keep_alive() => return Err(ended),
         }
 
@@ -335,8 +340,8 @@ impl Agent {
         self.session.set_problem(problem.unwrap_or_default());
     }
 
-    /// Tells the managers why this worker cannot run tasks, or with `None` that it can again. While
-    /// it has a problem, the worker is `unhealthy`: it keeps its tasks, but gets no new ones.
+    /// Tells the managers why this worker cannot run tasks. Pass `None` once it can again. While it
+    /// has a problem, the worker is `unhealthy`: it keeps its tasks, but receives no new tasks.
     ///
     /// The agent reports a full or hung disk automatically. Use this method for anything else, such
     /// as a container runtime that is down, and before you stop the tasks for a shutdown.
@@ -371,20 +376,23 @@ impl Agent {
             self.id = check_role(&current)?;
             self.credentials = current;
         }
+
         let Some((error, times)) = failed else {
             self.is_locked_out = false;
             return Ok(());
         };
+
         if error == ClusterError::Rejected(Rejection::NodeRemoved) {
             return Err(error.into());
         }
+
         // While the session works, a failed renewal is no reason to disturb the tasks.
         if self.manager().is_some() {
             return Ok(());
         }
         self.credentials.check_date(SystemTime::now(), RENEWAL_ADVICE)?;
 
-        // A failed handshake does not count: anyone at the address of a manager can cause one.
+        // A failed handshake does not count, because anyone at a manager's address can cause it.
         let is_rejected = matches!(
             error,
             ClusterError::Rejected(
@@ -400,8 +408,8 @@ impl Agent {
         Ok(())
     }
 
-    /// Puts the learned managers first. The order is that of rendezvous hashing: each worker has
-    /// its own, and a new manager moves only those that prefer it.
+    /// Orders the endpoints, with the learned managers first. Rendezvous hashing gives each worker
+    /// its own order, and a new manager attracts only the workers that rank it first.
     fn order_managers(&mut self) {
         let learned = self.standing.borrow().managers.clone();
         let mut all = [&learned[..], &self.given].concat();
@@ -417,7 +425,8 @@ impl Agent {
         self.id
     }
 
-    /// The client address of the manager with which this worker has its session, if it has one now.
+    /// The client address of the manager that currently serves this worker's session, if there is a
+    /// session.
     pub fn manager(&self) -> Option<&str> {
         self.session.endpoint()
     }
@@ -432,7 +441,7 @@ impl Agent {
         self.session.objects()
     }
 
-    /// Reports the status of tasks, from any thread.
+    /// Returns a handle that reports the status of tasks. It can be used from any thread.
     pub fn reporter(&self) -> Reporter {
         self.session.reporter()
     }
@@ -441,7 +450,7 @@ impl Agent {
     /// gRPC services. Connect again after an error: the certificate may have been replaced.
     ///
     /// # Errors
-    /// [`Error::Connection`].
+    /// Returns [`Error::Connection`] if the connection or its TLS handshake fails.
     pub fn connect(
         &self,
         client_addr: &str,
@@ -476,7 +485,8 @@ where
     let mut backoff = Backoff::new(FIRST_RETRY_PAUSE, MAX_RETRY_PAUSE);
     loop {
         match request().await {
-            // Nothing has the key of a certificate that was issued and got lost.
+            // Retrying is safe even if a certificate was issued and lost, because nobody has its
+            // key.
             Err(error @ (ClusterError::NotDone(_) | ClusterError::Unknown(_))) => {
                 tracing::warn!(%error, "no manager responds; retrying")
             }

@@ -1,6 +1,6 @@
-//! The task that keeps a worker's certificate, its roots and its list of managers current, and that
-//! asks for readmission if the worker is refused. Within an agent it shares the session's connection.
-//! Without an agent it opens a connection of its own.
+//! The task that keeps a worker's certificate, roots and list of managers current, and that
+//! requests readmission if the worker is refused. Within an agent, it shares the session's
+//! connection. Without an agent, it opens its own connection.
 //!
 //! Everything is written to disk before it is used, so a restart never goes back to an older
 //! certificate.
@@ -32,28 +32,28 @@ use crate::enrollment::{
     Service, call_any, check_role, connect_any, enroll, error_of, issued_for, join_token, readmit,
 };
 
-/// The file beside the certificate with the address of one manager on each line.
+/// The file in the certificate's directory that lists the managers' addresses, one per line.
 const MANAGERS_FILE: &str = "managers";
 /// The file into which an operator writes a join token, to let a refused worker enroll again.
 const TOKEN_FILE: &str = "reenroll-token";
-/// First pause after a failure. It doubles up to [`MAX_PAUSE`], and is shortened at random.
+/// The first pause after a failure. It doubles up to [`MAX_PAUSE`], with random jitter.
 const FIRST_PAUSE: Duration = Duration::from_millis(200);
 const MAX_PAUSE: Duration = Duration::from_secs(30);
 /// The longest wait before the date is checked again, because the system clock can jump.
 const DATE_CHECK_INTERVAL: Duration = Duration::from_secs(300);
-/// Minimum time between two renewals, in case a new certificate is due already.
+/// The minimum time between two renewals, in case a new certificate is immediately due again.
 const MIN_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What the task has found.
+/// The renewer's current state.
 #[derive(Clone, Debug)]
 pub struct Standing {
-    /// What the files hold.
+    /// The credentials that are stored on disk.
     pub credentials: Credentials,
     /// The client addresses that the worker has learned.
     pub managers: Vec<String>,
     /// The number of new certificates since the task started.
     pub renewed: u64,
-    /// The last error and the number of failures in a row; `None` after a success.
+    /// The last error and the number of consecutive failures; `None` after a success.
     pub failed: Option<(Error, u32)>,
 }
 
@@ -61,7 +61,7 @@ impl Standing {
     /// The standing of a worker that has just read `credentials` from `dir`.
     fn stored(dir: &Path, credentials: Credentials) -> Self {
         let path = dir.join(MANAGERS_FILE);
-        // The given managers may still work.
+        // Continue without the file, because the configured managers may still work.
         let text = std::fs::read_to_string(&path).unwrap_or_else(|error| {
             if error.kind() != std::io::ErrorKind::NotFound {
                 tracing::warn!(%error, path = %path.display(), "the list of managers can't be read");
@@ -139,7 +139,7 @@ impl Renewer {
         self.standing.subscribe()
     }
 
-    /// Runs on the connections of an agent's `session`, until the agent is dropped. `name` is used
+    /// Runs on the connection of an agent's `session`, until the agent is dropped. `name` is used
     /// if the worker has to enroll again.
     pub async fn run_with_session(mut self, mut session: watch::Receiver<Link>, name: String) {
         loop {
@@ -164,7 +164,7 @@ impl Renewer {
         }
     }
 
-    /// Runs on connections of its own, until the task is aborted.
+    /// Runs on its own connections, until the task is aborted.
     pub async fn run_alone(mut self) {
         loop {
             let mut result = match self.connect().await {
@@ -183,7 +183,7 @@ impl Renewer {
         }
     }
 
-    /// Renews the certificate now, on a connection of its own.
+    /// Renews the certificate now, on a separate connection.
     pub async fn renew_once(&mut self) -> Result<(), Error> {
         let (endpoints, service) = (self.endpoints(), Service::Certificates);
         // Both calls are safe to repeat.
@@ -222,7 +222,8 @@ impl Renewer {
     /// Reports a failure, and waits with exponential backoff. A new session ends the wait.
     async fn pause_after(&mut self, error: Error) {
         let failures = self.standing.borrow().failed.as_ref().map_or(0, |(_, times)| *times);
-        // A single failure is usually a manager that has gone, which the session handles.
+        // Do not warn about a single failure. It usually means that a manager has stopped, which
+        // the session handles.
         let is_refused =
             self.link.as_ref().is_some_and(|link| matches!(*link.borrow(), Link::Refused));
         if failures > 0 && is_refused && matches!(error, Error::Rejected(_)) {
@@ -258,11 +259,11 @@ impl Renewer {
         [&self.standing.borrow().managers[..], &self.given].concat()
     }
 
-    /// Acts on what the manager announces, and on the date. Returns when the link has changed, or
-    /// is about to because the certificate has.
+    /// Follows the manager's announcements, and renews the certificate when it is due. Returns when
+    /// the link has changed, or is about to change because the certificate was replaced.
     async fn follow(&mut self, channel: Channel) -> Result<(), Error> {
         let mut manager = CertificateServiceClient::new(channel.clone());
-        // This must not depend on the watch, which a full manager can refuse.
+        // Renew before opening the watch, because a manager that is full can refuse the watch.
         if SystemTime::now() >= self.due {
             return self.renew(channel).await;
         }
@@ -293,8 +294,8 @@ impl Renewer {
         }
     }
 
-    /// Stores and uses the managers and the roots. Returns whether another root issues the
-    /// certificates than the one of this worker.
+    /// Stores and uses the announced managers and roots. Returns whether certificates are now
+    /// issued by a different root than this worker's certificate was.
     async fn learn(&mut self, trust: WatchTrustResponse) -> Result<bool, Error> {
         let WatchTrustResponse { roots, issuing, managers } = trust;
         if !managers.is_empty() && managers != self.standing.borrow().managers {
@@ -352,8 +353,8 @@ impl Renewer {
         Ok(())
     }
 
-    /// Becomes a new node of the cluster whose root the operator's token pins. Nothing else may make
-    /// a worker trust a root that it has retired.
+    /// Enrolls as a new node of the cluster whose root the operator's token pins. This is the only
+    /// way in which a worker may trust a root again after retiring it.
     async fn enroll_again(&mut self, name: &str) -> Result<(), Error> {
         let file = self.dir.join(TOKEN_FILE);
         let unusable = |error| Rejection::invalid("token", format!("{}: {error}", file.display()));
@@ -366,7 +367,7 @@ impl Renewer {
         self.switch_to(new)?;
         tracing::info!("this worker has enrolled again");
 
-        // It must not undo a later removal or exclusion.
+        // Remove the token, so that it cannot undo a later removal or exclusion.
         Ok(std::fs::remove_file(&file).map_err(unusable)?)
     }
 
@@ -380,8 +381,8 @@ impl Renewer {
         self.switch_to(stored)
     }
 
-    /// Uses the certificate in the files if an operator has put another one of this worker there.
-    /// Returns whether that was so.
+    /// Switches to the certificate on disk if an operator has placed another certificate for this
+    /// worker there. Returns whether it switched.
     fn load_replaced_files(&mut self) -> Result<bool, Error> {
         let old = self.credentials();
         let stored = read_credentials_in(&self.dir).ok().filter(|new| new.chain != old.chain);

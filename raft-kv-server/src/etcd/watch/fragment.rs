@@ -1,12 +1,12 @@
-//! Splits large watch responses into fragments for clients that request it. Each fragment contains
-//! at least one event, and all but the last one are marked.
+//! Splits large watch responses into fragments, for clients that request fragmentation. Each
+//! fragment contains at least one event, and all but the last have the `fragment` flag set.
 
 use prost::Message;
 use raft_kv::limits;
 use raft_kv_grpc::etcdserverpb::WatchResponse;
 use raft_kv_grpc::mvccpb::Event;
 
-/// Responses smaller than this are sent whole, in bytes. etcd uses the same limit for gRPC
+/// The size in bytes below which a response is not fragmented. etcd uses the same limit for gRPC
 /// messages.
 pub(super) const WHOLE_BELOW: usize = limits::MAX_REQUEST_BYTES + 512 * 1024;
 
@@ -14,26 +14,30 @@ pub(super) const WHOLE_BELOW: usize = limits::MAX_REQUEST_BYTES + 512 * 1024;
 /// response below the limit stays whole.
 pub(super) fn parts(mut whole: WatchResponse, limit: usize) -> impl Iterator<Item = WatchResponse> {
     let mut events = std::mem::take(&mut whole.events).into_iter().peekable();
-    // The size includes the mark, because the last part is not known in advance.
+    // The size includes the `fragment` flag, because it is not known in advance which part is the
+    // last.
     let empty = WatchResponse { fragment: true, ..whole.clone() }.encoded_len();
-    let mut ended = false;
+    let mut is_finished = false;
+
     std::iter::from_fn(move || {
-        if ended {
+        if is_finished {
             return None;
         }
+
         let mut part = WatchResponse { events: Vec::new(), ..whole.clone() };
         let mut bytes = empty;
-        while let Some(event) = events.next_if(|event| part_is_free(&part, bytes, event, limit)) {
+        while let Some(event) = events.next_if(|event| fits_in_part(&part, bytes, event, limit)) {
             bytes += event_bytes(&event);
             part.events.push(event);
         }
+
         part.fragment = events.peek().is_some();
-        ended = !part.fragment;
+        is_finished = !part.fragment;
         Some(part)
     })
 }
 
-fn part_is_free(part: &WatchResponse, bytes: usize, event: &Event, limit: usize) -> bool {
+fn fits_in_part(part: &WatchResponse, bytes: usize, event: &Event, limit: usize) -> bool {
     part.events.is_empty() || bytes + event_bytes(event) < limit
 }
 

@@ -1,9 +1,9 @@
-//! Sends a revision that is too large to hold in memory, such as that of a rollback.
+//! Sends a revision that is too large to hold in memory, such as a rollback's.
 //!
-//! The stream must send nothing else until it is complete: etcd's Go client joins the fragments of
-//! one response at a time, and drops what arrives between them. A watcher without fragments must
-//! get the revision in one message, because its client resumes after the revision of the last event
-//! that it has seen.
+//! The stream must send nothing else until the revision is complete, because etcd's Go client
+//! reassembles one response at a time and drops whatever arrives between its fragments. A watcher
+//! that did not request fragments must receive the revision in a single message, because its client
+//! resumes after the revision of the last event that it saw.
 
 use bytes::{Bytes, BytesMut};
 use prost::Message;
@@ -19,11 +19,11 @@ use super::{fragment, messages};
 use crate::api::response_budget::{BudgetPermit, ResponseBudget};
 use crate::etcd::convert;
 
-/// Why a watcher has not got the whole revision.
+/// Why a watcher did not receive the whole revision.
 pub(super) enum NotSent {
-    /// The watcher must end. This is the oldest revision that another one can start at.
+    /// The watcher must be cancelled. A new watcher can start at this revision at the earliest.
     Compacted(Revision),
-    /// The stream must end.
+    /// The whole stream must be closed.
     Stream(StreamEnd),
 }
 
@@ -42,7 +42,7 @@ impl From<Error> for NotSent {
     }
 }
 
-/// A revision of which the watcher `id` has got the first part.
+/// A large revision that is about to be sent to the watcher `id`.
 pub(super) struct LargeRevision<'a> {
     pub(super) set: &'a WatchSet,
     pub(super) out: &'a ResponseSink,
@@ -52,7 +52,7 @@ pub(super) struct LargeRevision<'a> {
 }
 
 impl LargeRevision<'_> {
-    /// Sends it as the fragments of one response.
+    /// Sends the revision as the fragments of one response.
     pub(super) async fn send_fragments(&self) -> Result<(), NotSent> {
         let head = self.head();
         let mut next = Some(0);
@@ -73,11 +73,13 @@ impl LargeRevision<'_> {
         Ok(())
     }
 
-    /// Sends it as one message. That begins with its length, so the events are read twice.
+    /// Sends the revision as a single message. A gRPC message starts with its length, so the events
+    /// are read twice: once to measure them, and once to send them.
     pub(super) async fn send_message(&self) -> Result<(), NotSent> {
         let event_bytes = self.measure().await?;
 
-        // In protobuf, messages that follow each other decode as one, with the events of all.
+        // In protobuf, concatenated messages decode as one message that has the events of all of
+        // them.
         let head = self.head().encode_to_vec();
         let len = u32::try_from(head.len() + event_bytes).expect("it is within the limit");
         let beginning = Bytes::from([&codec::prefix(len)[..], &head].concat());
@@ -87,13 +89,13 @@ impl LargeRevision<'_> {
             Framing::WholeMessages => self.send_whole(&beginning, event_bytes).await,
         };
         match sent {
-            // No cancellation can follow half a message.
+            // Part of the message has been sent, so a cancellation cannot follow it.
             Err(NotSent::Compacted(_)) => Err(compacted_while_sent()),
             other => other,
         }
     }
 
-    /// The encoded size of all events.
+    /// Returns the encoded size of all events, or an error if they do not fit into one message.
     async fn measure(&self) -> Result<usize, NotSent> {
         static TOO_LARGE: LogLimit = LogLimit::new();
         let limit = match self.out.framing {
@@ -158,8 +160,8 @@ impl LargeRevision<'_> {
         Ok(self.out.send_encoded(message.freeze(), held).await?)
     }
 
-    /// The response without events. Clients take an empty last fragment for progress, so it names
-    /// no later revision.
+    /// Returns the response without its events. Clients treat an empty last fragment as a progress
+    /// notification, so the header must not name a later revision.
     fn head(&self) -> WatchResponse {
         messages::watch_response(Header { revision: self.revision, ..self.set.header() }, self.id)
     }
@@ -168,7 +170,7 @@ impl LargeRevision<'_> {
         self.set.read_part(self.id, self.revision, number).await
     }
 
-    /// Reads a part when the client has taken the previous one, and there is budget for it.
+    /// Reads a part once the client has consumed the previous one and the budget has room for it.
     async fn read_on_demand(&self, number: u32) -> Result<(RevisionPart, BudgetPermit), NotSent> {
         self.out.wait_for_demand().await?;
         let size = |part: &RevisionPart| messages::event_bytes(&part.events);
@@ -183,8 +185,8 @@ fn only_events(events: Vec<Event>) -> WatchResponse {
     }
 }
 
-/// A compaction has removed events, or their previous values, since they were measured. After this
-/// error, clients resume their watches where they were.
+/// The error for a compaction that removed events, or their previous values, after they were
+/// measured. Clients react to it by resuming their watches where they left off.
 fn compacted_while_sent() -> NotSent {
     NotSent::Stream(
         Status::unavailable("a revision was compacted while it was being sent; watch again").into(),

@@ -20,10 +20,10 @@ pub(super) const DUPLICATE: &str = "mvcc: duplicate watch ID provided on the Wat
 pub(super) const NEGATIVE: &str = "etcdserver: mvcc: required revision has been compacted";
 pub(super) const EMPTY: &str = "mvcc: watcher range is empty";
 
-/// The request of a watcher. An empty key means the smallest possible key. As in etcd, unknown
+/// Converts a create request. An empty key means the smallest possible key. As in etcd, unknown
 /// filters are ignored.
 pub(super) fn request(create: &WatchCreateRequest) -> WatchRequest {
-    // Copies, because the watcher would otherwise keep the whole message in memory.
+    // Copy the keys, because the watcher would otherwise keep the whole message in memory.
     let key = Bytes::copy_from_slice(if create.key.is_empty() { b"\0" } else { &create.key });
     let end = Bytes::copy_from_slice(&create.range_end);
     let filters = |kind: FilterType| create.filters.contains(&(kind as i32));
@@ -37,7 +37,7 @@ pub(super) fn request(create: &WatchCreateRequest) -> WatchRequest {
     }
 }
 
-/// The memory that events take in a response, in bytes.
+/// Returns the memory that events occupy in a response, in bytes.
 pub(super) fn event_bytes(events: &[Event]) -> usize {
     events.iter().map(|event| event.kv.footprint() + convert::kvs_bytes(&event.prev)).sum()
 }
@@ -48,7 +48,7 @@ pub(super) fn bytes(batch: &WatchBatch) -> usize {
         WatchBatch::Changes(changes) => {
             changes.iter().map(|change| event_bytes(&change.events)).sum()
         }
-        // A part is not sent as it is: its revision is read again.
+        // A part is discarded, and its revision is read again under its own budget.
         WatchBatch::Part(_) | WatchBatch::Progress(_) | WatchBatch::Compacted(_) => 0,
     }
 }
@@ -73,8 +73,8 @@ pub(super) fn rejected(header: Header, why: String) -> WatchResponse {
     }
 }
 
-/// etcd's text for an error that rejects or cancels a watcher. Errors about users are prefixed with
-/// the code, because clients compare the whole text.
+/// Returns etcd's text for an error that rejects or cancels a watcher. Authentication errors are
+/// prefixed with the status code, because clients compare the whole text.
 pub(super) fn reason(error: Error) -> String {
     match error {
         Error::Rejected(Rejection::EmptyRange) => EMPTY.into(),
@@ -92,7 +92,7 @@ pub(super) fn reason(error: Error) -> String {
     }
 }
 
-/// A status as text in the format of Go's gRPC. Clients compare the whole text.
+/// Formats a status as Go's gRPC library does, because clients compare the whole text.
 pub(super) fn reason_of(status: &Status) -> String {
     format!("rpc error: code = {:?} desc = {}", status.code(), status.message())
 }

@@ -61,11 +61,14 @@ impl Stream for DecodedResponses {
 }
 
 impl EtcdApi {
-    /// Serves one stream of requests for the caller `identity`, with whole messages. With
-    /// `needs_leader`, the stream ends when this member lags, or has had no leader for three
-    /// election timeouts. Unlike in etcd, this also holds for a new stream, because clients list
-    /// all keys again after this error. The end of the requests does not end the responses: they
-    /// end when they are dropped.
+    /// Serves one watch stream for the caller `identity`, and returns its responses as whole
+    /// messages.
+    ///
+    /// With `needs_leader`, the stream fails when this member lags behind, or has had no leader for
+    /// three election timeouts. Unlike in etcd, a new stream gets the same grace period, because
+    /// clients list all keys again after this error.
+    ///
+    /// The responses continue after the request stream has finished, until they are dropped.
     ///
     /// # Errors
     /// `Unavailable` if the member has stopped. As in etcd, an invalid token is reported in the
@@ -84,7 +87,8 @@ impl EtcdApi {
         Ok(budget.limit(DecodedResponses(responses)))
     }
 
-    /// Starts the task of a stream. Returns its responses, and the budget that they are taken from.
+    /// Starts the task that serves a stream. Returns the stream's responses, and the budget that
+    /// they are charged to.
     fn start_watch(
         &self,
         identity: CallerIdentity,
@@ -124,7 +128,7 @@ impl EtcdApi {
     }
 }
 
-/// For the JSON gateway.
+/// This implementation serves the JSON gateway. gRPC clients use [`WatchService`].
 #[tonic::async_trait]
 impl Watch for EtcdApi {
     type WatchStream = WatchResponses;
@@ -139,8 +143,8 @@ impl Watch for EtcdApi {
     }
 }
 
-/// The service for gRPC. It bypasses tonic's server, which can only send messages that are in
-/// memory as a whole.
+/// The Watch service for gRPC. It bypasses tonic's server, which can only send messages that are
+/// entirely in memory.
 #[derive(Clone, Debug)]
 pub struct WatchService(pub EtcdApi);
 

@@ -14,7 +14,7 @@ use tonic::Status;
 use crate::api::response_budget::BudgetPermit;
 use crate::api::status;
 
-/// Number of items that a stream buffers before it waits for the client.
+/// The number of items that a stream buffers before it waits for the client.
 pub(super) const QUEUED_RESPONSES: usize = 1;
 
 /// An encoded gRPC message or a piece of one, with its budget.
@@ -25,7 +25,7 @@ type Queued = (Result<Bytes, Status>, BudgetPermit);
 pub(super) enum Framing {
     /// A stream of bytes, as gRPC does.
     Pieces,
-    /// One message in each item. Many clients of the JSON gateway need each response in one chunk.
+    /// One whole message per item. Many clients of the JSON gateway need each response in one chunk.
     WholeMessages,
 }
 
@@ -57,7 +57,7 @@ pub(super) fn channel(framing: Framing) -> (ResponseSink, ResponseQueue) {
     (sink, ResponseQueue { responses: receiver, demand })
 }
 
-/// The task's end.
+/// The sending half of the queue, which the stream's task holds.
 pub(super) struct ResponseSink {
     pub(super) framing: Framing,
     responses: mpsc::Sender<Queued>,
@@ -65,8 +65,8 @@ pub(super) struct ResponseSink {
 }
 
 impl ResponseSink {
-    /// Waits until the connection requests data and the queue is empty. No events are fetched
-    /// before that, because those for a client that does not read could not be taken back.
+    /// Waits until the connection asks for data and the queue is empty. Events are not fetched
+    /// before that, because their memory could not be reclaimed from a client that does not read.
     pub(super) async fn wait_for_demand(&self) -> Result<(), StreamEnd> {
         self.demand.clone().wait_for(|demand| *demand).await.map_err(|_| StreamEnd::Gone)?;
         self.responses.reserve().await.map(drop).map_err(|_| StreamEnd::Gone)
@@ -84,7 +84,8 @@ impl ResponseSink {
         self.send_encoded(encoded, held).await
     }
 
-    /// Like [`send`](Self::send), for what the [`Framing`] allows.
+    /// Like [`send`](Self::send), but for bytes that are already encoded. The [`Framing`] decides
+    /// whether they may be part of a message.
     pub(super) async fn send_encoded(
         &self,
         encoded: Bytes,
@@ -105,7 +106,8 @@ impl ResponseSink {
     }
 }
 
-/// The connection's end. It signals when it is read while it is empty.
+/// The receiving half of the queue, which the connection holds. It signals demand when it is polled
+/// while empty.
 #[derive(Debug)]
 pub(super) struct ResponseQueue {
     responses: mpsc::Receiver<Queued>,

@@ -29,11 +29,11 @@ use crate::api::status;
 /// What a stream waits for besides requests and events.
 pub(super) struct EndConditions {
     pub(super) departure: Departure,
-    /// Changes with users, roles or permissions.
+    /// Signals each change to users, roles or permissions.
     pub(super) auth_changes: Option<watch::Receiver<u64>>,
 }
 
-/// Returns the client for the caller, with the current users and roles.
+/// Returns a client that acts for the caller, based on the current users and roles.
 pub(super) type CurrentCaller = Box<dyn Fn() -> Result<LocalMember, Status> + Send + Sync>;
 
 /// The state of a stream.
@@ -43,12 +43,12 @@ pub(super) struct StreamTask {
     budget: StreamBudget,
     current_caller: CurrentCaller,
     watchers: BTreeMap<i64, Watcher>,
-    /// Watchers that requested progress notifications, and whether each was idle since the last
-    /// one.
+    /// The watchers that requested progress notifications, and whether each has been idle since its
+    /// last notification.
     idle_watchers: BTreeMap<i64, bool>,
     /// The first ID to try for a new watcher.
     next_id: i64,
-    /// The client requested progress while events were still to be sent.
+    /// Whether a progress request is waiting for pending events to be sent.
     progress_requested: bool,
 }
 
@@ -102,18 +102,21 @@ impl StreamTask {
         S: Requests<Item = Result<WatchRequest, Status>> + Send,
     {
         let EndConditions { mut departure, mut auth_changes } = ends;
+
         // Spread the notifications, so that the streams of a restarted member do not send them all
         // at once.
         let interval = interval + interval.mul_f64(rand::rng().random_range(0.0..0.1));
         let mut ticks = tokio::time::interval_at(Instant::now() + interval, interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut open = true;
+
+        let mut has_more_requests = true;
         loop {
             tokio::select! {
-                request = requests.next(), if open => match request {
+                request = requests.next(), if has_more_requests => match request {
                     Some(request) => self.request(request?).await?,
-                    // The watchers stay: a client may send all its requests at once.
-                    None => open = false,
+                    // The watchers keep running, because a client may send all its requests at
+                    // once.
+                    None => has_more_requests = false,
                 },
                 next = next_response(&mut self.set, &self.out, &mut self.budget, self.progress_requested) => match next? {
                     NextResponse::Batch(id, batch, held) => self.batch(id, batch, held).await?,
@@ -161,24 +164,28 @@ impl StreamTask {
         if create.start_revision < 0 {
             return Ok(messages::rejected(self.set.header(), messages::NEGATIVE.into()));
         }
-        // Check the token for each watcher: the users may have changed.
+
+        // Check the token again for each new watcher, because the users may have changed.
         if let Some(why) = self.renew_caller().await? {
             return Ok(messages::rejected(self.set.header(), why));
         }
+
         let request = messages::request(&create);
         let range = request.range.clone();
         if let Err(error) = self.set.may_watch(&range) {
             return Ok(messages::rejected(self.set.header(), rejection(error)?));
         }
+
         let id = match create.watch_id {
             0 => self.free_id(),
             id => id,
         };
         if self.set.contains(id) {
-            let empty = range.upper().is_some_and(|end| end <= range.key);
-            let why = if empty { messages::EMPTY } else { messages::DUPLICATE };
+            let is_empty_range = range.upper().is_some_and(|end| end <= range.key);
+            let why = if is_empty_range { messages::EMPTY } else { messages::DUPLICATE };
             return Ok(messages::rejected(self.set.header(), why.into()));
         }
+
         match self.set.add(id, request) {
             Ok(header) => {
                 if create.watch_id == 0 {
@@ -260,15 +267,17 @@ impl StreamTask {
     }
 
     async fn send_large_revision(&mut self, id: i64, revision: Revision) -> Result<(), StreamEnd> {
-        // The other watchers wait, perhaps for long, and hold no events in that time.
+        // The other watchers may have to wait for a long time, and should hold no events meanwhile.
         self.set.let_go();
         let budget = self.budget.for_whole_stream();
 
         let large = LargeRevision { set: &self.set, out: &self.out, budget, id, revision };
-        // Boxed, because thousands of idle streams would otherwise have room for these futures.
-        let sent = match self.watchers[&id].fragment {
-            true => Box::pin(large.send_fragments()).await,
-            false => Box::pin(large.send_message()).await,
+        // These futures are boxed because they are large, and thousands of idle streams would
+        // otherwise reserve room for them.
+        let sent = if self.watchers[&id].fragment {
+            Box::pin(large.send_fragments()).await
+        } else {
+            Box::pin(large.send_message()).await
         };
 
         match sent {
@@ -312,9 +321,9 @@ impl StreamTask {
         Ok(())
     }
 
-    /// Updates the caller's permissions from the current users and roles. Returns the reason if the
-    /// token is no longer valid. Any other error says nothing about the token and ends the stream;
-    /// the client then opens it again with all its watchers.
+    /// Updates the caller's permissions from the current users and roles, and returns the reason if
+    /// the token is no longer valid. Any other error says nothing about the token, so it closes the
+    /// stream, and the client reopens it with all its watchers.
     async fn renew_caller(&mut self) -> Result<Option<String>, StreamEnd> {
         let client = match (self.current_caller)() {
             Ok(client) => client.resolve_caller().await.map_err(status::status),
@@ -337,6 +346,7 @@ impl StreamTask {
     async fn recheck(&mut self) -> Result<(), StreamEnd> {
         // A change of users can also give the caller an identity, or take it away.
         let bad_token = self.renew_caller().await?;
+
         let mut rejected = Vec::new();
         for (id, watcher) in &self.watchers {
             match &bad_token {
@@ -348,6 +358,7 @@ impl StreamTask {
                 }
             }
         }
+
         for (id, reason) in rejected {
             self.cancel(id, reason).await?;
         }
@@ -355,8 +366,8 @@ impl StreamTask {
     }
 }
 
-/// The reason why a watcher is rejected. An error that does not concern the watcher ends the
-/// stream.
+/// Returns the reason to give for rejecting a watcher. An error that does not concern the watcher
+/// closes the stream instead.
 fn rejection(error: Error) -> Result<String, StreamEnd> {
     match error {
         rejected @ (Error::Rejected(_) | Error::NotDone(NotDone::LimitReached { .. })) => {
@@ -373,9 +384,11 @@ enum NextResponse {
     Progress(Revision),
 }
 
-/// Waits until the client has taken the previous response, a watcher has events, and there is
-/// budget for them, in this order. While it waits, it holds nothing: events that arrive in the
-/// meantime stay in the ring buffer or on disk. It can be dropped and called again.
+/// Waits until the client has consumed the previous response, a watcher has events, and the budget
+/// has room for them, in this order.
+///
+/// Nothing is held during the wait: events that arrive in the meantime stay in the ring buffer or
+/// on disk. This function is cancel safe.
 async fn next_response(
     set: &mut WatchSet,
     out: &ResponseSink,
@@ -397,18 +410,21 @@ async fn next_response(
         {
             return Ok(NextResponse::Progress(revision));
         }
+
         tokio::select! {
             biased;
             id = budget.next_ready() => set.resume(id),
             ready = set.ready() => ready?,
         }
+
         if let Some((id, batch)) = set.try_next()? {
             match budget.take_or_wait(id, messages::bytes(&batch)) {
                 Some(held) => return Ok(NextResponse::Batch(id, batch, held)),
                 None => set.put_back(),
             }
         }
-        // A long search found nothing: give other tasks a chance to run.
+
+        // A long search may have found nothing, so give other tasks a chance to run.
         tokio::task::yield_now().await;
     }
 }

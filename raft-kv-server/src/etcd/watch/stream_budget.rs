@@ -1,5 +1,5 @@
-//! The budget for the events of one stream. A watcher whose batch finds none waits, without its
-//! batch, while the other watchers continue.
+//! The response budget for the events of one stream. If a watcher's batch does not fit, the watcher
+//! puts the batch back and waits, while the other watchers continue.
 
 use std::collections::VecDeque;
 
@@ -12,11 +12,12 @@ use crate::api::response_budget::{BudgetPermit, ResponseBudget};
 
 pub(super) struct StreamBudget {
     budget: ResponseBudget,
-    /// The watchers that wait, in order, each with the bytes that it needs.
+    /// The waiting watchers in order, each with the number of bytes that it needs.
     waiting: VecDeque<(i64, usize)>,
-    /// The wait of the first one. The mutex only makes it `Sync`.
+    /// The first waiting watcher's pending request for budget. The mutex only serves to make this
+    /// type `Sync`.
     wait: Mutex<Option<BoxFuture<'static, BudgetPermit>>>,
-    /// The budget of a watcher whose wait has ended, until its next batch.
+    /// The budget that was granted to a waiting watcher, which is kept for its next batch.
     reserved: Option<(i64, BudgetPermit)>,
 }
 
@@ -25,7 +26,8 @@ impl StreamBudget {
         Self { budget, waiting: VecDeque::new(), wait: Mutex::default(), reserved: None }
     }
 
-    /// The budget for a batch of the watcher `id`. If there is none, the watcher waits from now on.
+    /// Takes the budget for a batch of the watcher `id`. If there is not enough, the watcher is
+    /// added to the queue and `None` is returned.
     pub(super) fn take_or_wait(&mut self, id: i64, bytes: usize) -> Option<BudgetPermit> {
         let reserved = self.reserved.take_if(|(owner, _)| *owner == id).map(|(_, permit)| permit);
         let permit = self.budget.try_resize(reserved.unwrap_or_default(), bytes);
@@ -41,30 +43,33 @@ impl StreamBudget {
         permit
     }
 
-    /// Returns the next watcher that has got its budget. Cancel safe.
+    /// Waits until the next watcher in the queue has been granted its budget, and returns its ID.
+    /// This function is cancel safe.
     pub(super) async fn next_ready(&mut self) -> i64 {
         let Some(&(id, bytes)) = self.waiting.front().filter(|_| self.reserved.is_none()) else {
             return std::future::pending().await;
         };
+
         let budget = self.budget.clone();
         let wait = self.wait.get_mut();
         let permit =
             wait.get_or_insert_with(|| async move { budget.take(bytes).await }.boxed()).await;
+
         *wait = None;
         self.waiting.pop_front();
         self.reserved = Some((id, permit));
         id
     }
 
-    /// The budget for a response that all watchers of the stream wait for. They give back what they
-    /// have got so far, because that response may need it.
+    /// Returns the budget for a response that blocks all watchers of the stream. They release what
+    /// they have been granted so far, because that response may need it.
     pub(super) fn for_whole_stream(&mut self) -> &ResponseBudget {
         self.reserved = None;
         *self.wait.get_mut() = None;
         &self.budget
     }
 
-    /// A watcher has ended.
+    /// Releases everything that a cancelled watcher holds or waits for.
     pub(super) fn forget(&mut self, id: i64) {
         self.reserved.take_if(|(owner, _)| *owner == id);
         if self.waiting.front().is_some_and(|(first, _)| *first == id) {

@@ -1,7 +1,7 @@
 //! The metrics of the client listener in the format of Prometheus.
 //!
-//! A metric has the name of one of etcd's metrics only if etcd's alerts and dashboards are right
-//! with it. All labels have a fixed set of values, so that clients cannot create new ones.
+//! A metric reuses one of etcd's names only if etcd's alerts and dashboards work correctly with it.
+//! Every label has a fixed set of values, so clients cannot create new time series.
 
 mod rpc;
 mod values;
@@ -56,9 +56,11 @@ impl Metrics {
             "Number of open client connections",
             Gauge::clone(&connections),
         );
+
         let leaders = Counter::default();
         let help = "Number of leader changes that this member has seen";
         registry.register("etcd_server_leader_changes_seen", help, Counter::clone(&leaders));
+
         Self { rpcs, handshakes_rejected, connections_closed, connections, leaders, registry }
     }
 

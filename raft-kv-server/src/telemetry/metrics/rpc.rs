@@ -1,7 +1,7 @@
 //! The RPCs of the client listener, under the names of etcd's metrics.
 //!
-//! The methods are known from the start. A request therefore needs a single lookup, and clients
-//! can't create labels: calls of other methods are not counted, as in etcd.
+//! All methods are known at startup, so a request needs only one lookup, and clients cannot create
+//! labels. As in etcd, calls to unknown methods are not counted.
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
@@ -68,7 +68,7 @@ struct Families {
     sent: Counter,
 }
 
-/// One method and its metrics. Those of its results are created when they are first needed.
+/// One method and its metrics. The metrics for its results are created on first use.
 #[derive(Debug)]
 struct Method {
     labels: MethodLabels,
@@ -84,8 +84,9 @@ impl Method {
         let handled = std::array::from_fn(|_| OnceLock::new());
         let handling = OnceLock::new();
         let method = Self { labels, started, handled, handling, families: families.clone() };
-        // Dashboards subtract the completed RPCs from the started ones, so both exist from the
-        // start.
+
+        // Dashboards subtract the completed RPCs from the started RPCs, so both counters must exist
+        // from the start.
         method.handled(OK);
         method
     }
@@ -131,6 +132,7 @@ impl RpcMetrics {
         );
         let help = "Bytes sent to gRPC clients";
         registry.register("etcd_network_client_grpc_sent_bytes", help, families.sent.clone());
+
         let add = |labels: MethodLabels| {
             let path = format!("/{}/{}", labels.grpc_service, labels.grpc_method);
             (path, Arc::new(Method::new(labels, &families)))
@@ -188,8 +190,8 @@ fn type_of(method: &MethodDescriptorProto) -> &'static str {
     }
 }
 
-/// An RPC in progress. It counts as completed exactly once: with the status of its response, or as
-/// cancelled if this is dropped before.
+/// An RPC in progress. It is counted as completed exactly once: either with its response's status,
+/// or as cancelled if this value is dropped first.
 #[derive(Debug)]
 pub struct Rpc {
     method: Arc<Method>,

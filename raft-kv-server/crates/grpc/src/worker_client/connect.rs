@@ -16,8 +16,8 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::endpoints::connect_tcp;
 
-/// Opens a gRPC channel to the client listener of a manager with `credentials`. It connects again
-/// by itself, with the same certificate.
+/// Opens a gRPC channel to a manager's client listener, authenticating with `credentials`. The
+/// channel reconnects automatically, with the same certificate.
 ///
 /// # Errors
 /// Fails if the credentials are invalid, or if the connection or its TLS handshake fails.
@@ -33,9 +33,10 @@ pub async fn channel(endpoint: &str, credentials: &Credentials) -> Result<Channe
 #[derive(Debug, thiserror::Error)]
 #[error("{why}")]
 pub struct ConnectError {
-    /// The endpoint and the reason, for people.
+    /// A human-readable message with the endpoint and the reason.
     pub why: String,
-    /// Set if the TLS handshake has failed. Anyone at the endpoint can cause that.
+    /// Set if the TLS handshake failed. This proves nothing about the cluster, because whoever
+    /// answers at the endpoint can cause it.
     pub rejection: Option<Rejection>,
 }
 
@@ -56,10 +57,10 @@ impl ConnectError {
     }
 }
 
-/// Connects to `endpoint` (`HOST:PORT`) within `time`, and asks for the TLS server `name`.
+/// Connects to `endpoint` (`HOST:PORT`) within `time`, requesting the TLS server name `name`.
 ///
 /// # Errors
-/// [`ConnectError`].
+/// Fails if the connection or its TLS handshake fails, or if the time runs out.
 pub async fn connect(
     endpoint: &str,
     tls: Arc<ClientConfig>,
@@ -73,7 +74,7 @@ pub async fn connect(
 /// pings close it if the manager hangs or the network fails.
 ///
 /// # Errors
-/// [`ConnectError`].
+/// The same as for [`connect`].
 pub async fn connect_with_pings(
     endpoint: &str,
     tls: Arc<ClientConfig>,

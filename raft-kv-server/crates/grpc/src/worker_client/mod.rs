@@ -2,10 +2,11 @@
 //! its node, sends heartbeats, and repeats its reports until they are acknowledged. After a
 //! reconnect it resumes with the token of its last state.
 //!
-//! Each worker has its own order of the endpoints, and returns to the first one when that serves
-//! again. So the sessions of a fleet stay spread. It keeps its session until the new one is open.
+//! Each worker orders the endpoints differently, and returns to its first endpoint when that
+//! becomes available again. This keeps a fleet's sessions spread across the managers. A worker
+//! keeps its current session until the new session is open.
 //!
-//! An update is only applied to the state for which it was made.
+//! An update is applied only to the state that it was computed for.
 
 mod connect;
 mod reporter;
@@ -49,18 +50,18 @@ use crate::worker_messages;
 
 /// Initial pause before the next endpoint is tried. It doubles up to
 /// [`MAX_RECONNECT_PAUSE_PERCENT`].
-const PAUSE: Duration = Duration::from_millis(100);
-/// If one manager after the other is late, the cause may be the network or the load. The time for a
-/// response then doubles up to this factor.
+const FIRST_PAUSE: Duration = Duration::from_millis(100);
+/// If several managers in a row respond late, the cause is probably the network or the load. The
+/// response timeout then doubles, up to this factor.
 const MAX_SLOWNESS: u32 = 8;
 /// After this many heartbeat intervals at another endpoint, the worker tries its first one again.
 const RETURN_INTERVALS: std::ops::Range<f64> = 5.0..15.0;
-/// Another worker has the same certificate and instance if this many sessions in a row are taken at
-/// once. A single one can be taken by an earlier request of this worker, which a slow manager has
-/// carried out late.
+/// If this many consecutive sessions are taken over immediately, another worker must have the same
+/// certificate and instance. A single takeover proves nothing, because a slow manager may have
+/// carried out one of this worker's earlier requests late.
 const MAX_TAKEN_SESSIONS: u32 = 5;
-/// The certificate is suspected after this many refusals. A manager that stops or is full causes
-/// some, too.
+/// After this many refusals, the certificate is assumed to be the cause. Fewer are not enough,
+/// because a manager that is stopping or full also refuses connections.
 const MIN_REFUSALS: u32 = 3;
 
 /// The longest pause between two attempts to open a session, for this heartbeat interval.
@@ -72,20 +73,20 @@ fn longest_pause(heartbeat: Duration) -> Duration {
 #[derive(Debug)]
 pub struct WorkerClient {
     tls: Arc<ClientConfig>,
-    /// In the order of preference.
+    /// The endpoints, in order of preference.
     endpoints: Vec<String>,
-    /// The endpoint that has failed last. The next session is opened at the one after it.
+    /// The endpoint that failed most recently. The next session is opened at the endpoint after it.
     failed: Option<String>,
     backoff: Backoff,
-    /// The last interval between heartbeats that a manager has asked for.
+    /// The heartbeat interval that a manager most recently requested.
     beat: Duration,
-    /// The factor of the time that a manager has to respond.
+    /// The factor by which the response timeout is currently multiplied.
     slowness: u32,
-    /// The number of sessions in a row that were taken within one heartbeat interval.
+    /// The number of consecutive sessions that were taken over within one heartbeat interval.
     taken: u32,
-    /// The number of attempts since the last session that were refused.
+    /// The number of refused attempts since the last session.
     refusals: u32,
-    /// Whether a failed attempt since the last session was logged.
+    /// Whether a failed attempt has been logged since the last session.
     has_warned: bool,
     /// Whether a restored cluster has asked for the started tasks.
     must_claim: bool,
@@ -96,38 +97,43 @@ pub struct WorkerClient {
     had_session: bool,
     /// Whether the session is to be closed once all reports are stored.
     is_closing: bool,
+    /// Identifies the state that this worker has received, so that a new session can resume from
+    /// it.
     token: Bytes,
     tasks: BTreeMap<String, AssignedTask>,
     objects: BTreeMap<ObjectKey, RequiredObject>,
+    /// The changes that the caller has not taken yet.
     changes: Changes,
-    /// Whether they end with a whole update, and the session was not lost since.
+    /// Whether `changes` ends with a complete update, and the session has not been lost since.
     has_news: bool,
     /// Whether the session was lost, and the caller does not know yet.
     is_lost: bool,
     reporter: Reporter,
     connection: Option<SessionConnection>,
     link: watch::Sender<Link>,
-    /// The request for a session that is in progress, if any. It outlives a cancelled call of
+    /// The request for a session that is in progress, if any. It survives the cancellation of
     /// `next`.
     opening: JoinSet<Result<(SessionConnection, ManagerMessage), OpenFailure>>,
     /// When the pause before that request ends.
     sends_at: Instant,
-    /// When the first endpoint is tried again, if the session is at another one.
+    /// When to try the first endpoint again, if the session is at another endpoint.
     return_at: Instant,
-    /// When the session is lost, unless a manager responds to a later heartbeat. `None` if there
-    /// is none to lose.
+    /// When the session will be lost, unless a manager acknowledges a later heartbeat. `None` if
+    /// there is no session to lose.
     lost_at: Option<Instant>,
+    /// The number of the last report that was sent.
     number: u64,
 }
 
 /// A worker's connection to its manager.
 #[derive(Clone, Debug)]
 pub enum Link {
-    /// There is none.
+    /// There is no connection.
     Missing,
-    /// There is none, and attempts fail in a way that the certificate may cause.
+    /// There is no connection, and attempts fail in a way that suggests a problem with the
+    /// certificate.
     Refused,
-    /// That of the session. Other calls can share it.
+    /// The session's connection, which other calls can share.
     Open(Channel),
 }
 
@@ -197,12 +203,13 @@ impl WorkerClient {
             let why = format!("it has more than {MAX_DESCRIPTION_BYTES} bytes; shorten it");
             return Err(Rejection::invalid("description", why));
         }
+
         endpoints.shuffle(&mut rand::rng());
         Ok(Self {
             tls: manager_tls_config(credentials)?,
             failed: None,
             endpoints,
-            backoff: Backoff::new(PAUSE, longest_pause(DEFAULT_HEARTBEAT)),
+            backoff: Backoff::new(FIRST_PAUSE, longest_pause(DEFAULT_HEARTBEAT)),
             beat: DEFAULT_HEARTBEAT,
             slowness: 1,
             taken: 0,
@@ -235,14 +242,14 @@ impl WorkerClient {
         &self.tasks
     }
 
-    /// The tasks that this worker has started, and that were not removed since. Store them before
-    /// you [start](Changes::start) any.
+    /// The tasks that this worker has started, and that have not been removed since. Persist this
+    /// list before you [start](Changes::start) any task.
     pub fn started(&self) -> Vec<Claim> {
         self.reporter.0.started.lock().claims()
     }
 
-    /// Takes the tasks that an earlier process has [started](Self::started). Call it before
-    /// [`next`](Self::next). If any may still run, the session of that process is
+    /// Takes over the tasks that an earlier process [started](Self::started). Call this before
+    /// [`next`](Self::next). If any of them may still be running, that process's session counts as
     /// [lost](Changes::lost) unless a manager responds within [`DEFAULT_HEARTBEAT`].
     pub fn inherit(&mut self, started: Vec<Claim>) {
         let may_run = started.iter().any(|task| !task.state.is_final());
@@ -256,27 +263,28 @@ impl WorkerClient {
         self.tasks.get(id).is_some_and(|task| self.reporter.0.started.lock().knows(task))
     }
 
-    /// Replaces the random number by which managers tell this process from others with the same
-    /// certificate. A process that is certain that its predecessor has exited can use the same
-    /// number, and then need not wait for that session to time out.
+    /// Replaces the random number that managers use to tell this process apart from others with the
+    /// same certificate. If a process is certain that its predecessor has exited, it can reuse the
+    /// predecessor's number, and then need not wait for the old session to time out.
     pub fn set_instance(&mut self, instance: u64) {
         self.instance = instance;
     }
 
-    /// Tells the managers why this worker cannot run tasks, or that it can if `problem` is empty.
-    /// They learn of this before any status that is reported later.
+    /// Tells the managers why this worker cannot run tasks. An empty `problem` means that it can.
+    /// The managers learn of this before any status that is reported later.
     pub fn set_problem(&mut self, problem: &str) {
         // The managers keep no more than this.
         self.description.problem = problem.chars().take(MAX_PROBLEM_BYTES).collect();
     }
 
-    /// Shuts the worker down: takes no more tasks, sends the remaining reports, and closes the
-    /// session. This waits for as long as no manager responds.
+    /// Shuts the worker down. It stops accepting tasks, sends its remaining reports, and closes the
+    /// session. This waits indefinitely if no manager responds.
     pub async fn close(&mut self) {
         self.set_problem("it is shutting down");
         self.is_closing = true;
 
-        // Otherwise these tasks would wait until this worker is down.
+        // Reject the tasks that have not started. Otherwise, they would wait until this worker is
+        // marked as down.
         let is_waiting = |task: &&AssignedTask| {
             task.desired == TaskState::Running
                 && task.reported < TaskState::Starting
@@ -307,7 +315,8 @@ impl WorkerClient {
         self.connection.as_ref().map(|connection| connection.endpoint.as_str())
     }
 
-    /// Follows the connection. It also changes with each further attempt while it is refused.
+    /// Returns a channel that reports the state of the connection. While connections are being
+    /// refused, it also fires after each attempt.
     pub fn link(&self) -> watch::Receiver<Link> {
         self.link.subscribe()
     }
@@ -325,12 +334,12 @@ impl WorkerClient {
     /// Fails if the credentials are invalid.
     pub fn renew(&mut self, credentials: &Credentials) -> Result<(), Rejection> {
         self.tls = manager_tls_config(credentials)?;
-        self.leave(Leaving::ForGood);
+        self.leave(Leaving::Permanently);
         Ok(())
     }
 
-    /// Looks for another session. A request in progress may have the old certificate, or wait for a
-    /// manager that hangs.
+    /// Begins to look for another session. Any request in progress is cancelled, because it may use
+    /// the old certificate, or be waiting for a hung manager.
     fn leave(&mut self, leaving: Leaving) {
         self.opening = JoinSet::new();
         if let Some(connection) = &mut self.connection {
@@ -359,8 +368,9 @@ impl WorkerClient {
         }
     }
 
-    /// Keeps the session going while the caller is busy with earlier changes. The next call of
-    /// [`next`](Self::next) returns what has happened. Dropping the future loses nothing.
+    /// Keeps the session alive while the caller is busy with earlier changes. The next call to
+    /// [`next`](Self::next) returns whatever has happened in the meantime. Dropping the future
+    /// loses nothing.
     pub async fn keep_alive(&mut self) -> Ended {
         loop {
             if let Err(ended) = self.step().await {
@@ -374,7 +384,8 @@ impl WorkerClient {
         self.request_session();
         let lost_at = self.lost_at;
         let event = tokio::select! {
-            // After a pause of this process, the messages that wait for it are outdated.
+            // Check the deadline first: if this process was suspended, the messages that are
+            // waiting for it are outdated.
             biased;
             () = sleep_until_or_never(lost_at) => self.lose_session(),
             event = self.next_event() => event,
@@ -386,11 +397,12 @@ impl WorkerClient {
             SessionEvent::Disconnected => {
                 if self.has_lasting_session() {
                     self.failed = self.endpoint().map(str::to_owned);
-                    // If the manager has died, all its workers are at this point.
+                    // If the manager has died, all of its workers reach this point together, so
+                    // spread out their reconnects.
                     if self.connection.as_ref().is_some_and(|it| it.opened.elapsed() > self.beat) {
                         self.restart_backoff(longest_pause(self.beat));
                     }
-                    self.leave(Leaving::ForGood);
+                    self.leave(Leaving::Permanently);
                 }
                 self.disconnect();
             }
@@ -418,7 +430,7 @@ impl WorkerClient {
         changes
     }
 
-    /// Drops all connections, so that the next update is a recent one.
+    /// Drops all connections, so that the next update that arrives is a recent one.
     fn lose_session(&mut self) -> SessionEvent {
         (self.lost_at, self.is_lost, self.has_news) = (None, true, false);
         self.opening = JoinSet::new();
@@ -434,16 +446,18 @@ impl WorkerClient {
         {
             return;
         }
+
         let mut endpoints = self.endpoints.clone();
         let pause = if self.has_lasting_session() {
             endpoints.truncate(1);
-            PAUSE
+            FIRST_PAUSE
         } else {
             let failed =
                 endpoints.iter().position(|endpoint| Some(endpoint) == self.failed.as_ref());
             endpoints.rotate_left(failed.map_or(0, |index| index + 1));
             self.backoff.next_pause()
         };
+
         let claims = || worker_messages::claims(self.started().into_iter().take(MAX_CLAIMS));
         let open = OpenSession {
             resume: self.token.clone(),
@@ -451,6 +465,7 @@ impl WorkerClient {
             claims: self.must_claim.then(claims),
             instance: self.instance,
         };
+
         let request = SessionAttempt {
             tls: self.tls.clone(),
             endpoints,
@@ -458,6 +473,7 @@ impl WorkerClient {
             response_timeout: self.response_timeout(),
             next_delay: self.response_timeout().min(self.beat) / 2,
         };
+
         self.sends_at = Instant::now() + pause;
         #[expect(clippy::disallowed_methods, reason = "`next` waits for the result")]
         self.opening.spawn(async move {
@@ -466,8 +482,8 @@ impl WorkerClient {
         });
     }
 
-    /// Lets the pauses between attempts grow from `first`. The longest pause depends on the
-    /// heartbeat interval, which the managers can change.
+    /// Restarts the backoff with the pause `first`. The longest pause depends on the heartbeat
+    /// interval, which the managers can change.
     fn restart_backoff(&mut self, first: Duration) {
         self.backoff = Backoff::new(first, longest_pause(self.beat));
     }
@@ -487,7 +503,7 @@ impl WorkerClient {
         }
     }
 
-    /// Takes the result of a request for a session.
+    /// Handles the result of a request for a session.
     fn opened(
         &mut self,
         result: Result<(SessionConnection, ManagerMessage), OpenFailure>,
@@ -495,7 +511,7 @@ impl WorkerClient {
         let mut event = SessionEvent::Nothing;
         match result {
             Ok((_, ManagerMessage::Ended(_))) | Err(_) if self.has_lasting_session() => {}
-            // The connection is not shared, so that a copy of a worker does not renew its
+            // Do not share this connection, so that a clone of a worker cannot renew the worker's
             // certificate.
             Ok((_, ManagerMessage::Ended(ended))) if ended.reason() == SessionEndReason::InUse => {
                 self.wait_for_other_process();
@@ -526,6 +542,7 @@ impl WorkerClient {
                 }
             }
         }
+
         self.return_at = Instant::now() + self.beat.mul_f64(rand::random_range(RETURN_INTERVALS));
         event
     }
@@ -539,7 +556,8 @@ impl WorkerClient {
             );
         }
 
-        // The worker is ready, so the tasks that this process has inherited are not being replaced.
+        // The managers consider the worker ready, so they are not replacing the tasks that this
+        // process inherited.
         if !self.had_session && self.lost_at.is_some() {
             self.lost_at = Some(Instant::now() + DEFAULT_HEARTBEAT);
         }
@@ -554,7 +572,8 @@ impl WorkerClient {
             return self.opened(result);
         };
 
-        // A problem goes first, so that the tasks that it makes fail are retried on other workers.
+        // Send a problem before any reports, so that the tasks that fail because of it are retried
+        // on other workers.
         if connection.problem != self.description.problem {
             connection.problem.clone_from(&self.description.problem);
             if !connection.send(WorkerMessage::Describe(self.description.clone())) {
@@ -568,6 +587,7 @@ impl WorkerClient {
         {
             return SessionEvent::Disconnected;
         }
+
         let can_report = connection.unacknowledged.is_none();
         if self.is_closing && can_report && !connection.has_sent_close {
             connection.has_sent_close = true;
@@ -575,10 +595,12 @@ impl WorkerClient {
                 return SessionEvent::Disconnected;
             }
         }
+
         let deadline = connection.response_deadline(response_timeout);
 
         tokio::select! {
-            // After a pause of this process, the response may be waiting.
+            // Check for messages before the deadline: if this process was suspended, the response
+            // may already be waiting.
             biased;
             result = opening => self.opened(result),
             () = sleep_until(connection.beat_at) => {
@@ -597,7 +619,8 @@ impl WorkerClient {
             () = self.reporter.0.more.notified(), if can_report => SessionEvent::Nothing,
             () = sleep_until_or_never(deadline) => {
                 if !connection.has_updated {
-                    // On a slow link, the response is behind a large update, at any manager.
+                    // On a slow link, the response is queued behind a large update, and would be at
+                    // any other manager too.
                     self.slowness = (self.slowness * 2).min(MAX_SLOWNESS);
                 }
                 if mutation::active(mutation::StayWithHungManager) {
@@ -615,7 +638,8 @@ impl WorkerClient {
         let Some(connection) = &mut self.connection else { return SessionEvent::Disconnected };
         match message {
             ManagerMessage::Beat(beat) => {
-                // A request that was sent may have ended this session already.
+                // The manager has responded after all. Stay with it, unless a request for another
+                // session has already been sent, which may have replaced this session.
                 if connection.leaving == Some(Leaving::UnlessItResponds)
                     && Instant::now() < self.sends_at
                 {
@@ -623,21 +647,24 @@ impl WorkerClient {
                     self.opening = JoinSet::new();
                     self.failed = None;
                 }
+
                 if let Some(sent) = connection.unanswered.pop_front() {
                     self.lost_at = sent.checked_add(Duration::from_millis(beat.lost_after_ms));
                 }
+
                 self.must_claim = false;
                 self.had_session = true;
                 if connection.opened.elapsed() >= self.beat {
                     self.taken = 0;
                 }
+
                 self.beat = Duration::from_millis(beat.interval_ms.max(1).into());
                 connection.beat_at = connection.beat_at.min(Instant::now() + self.beat);
                 SessionEvent::Nothing
             }
             ManagerMessage::Acknowledged(acknowledged) => {
-                // Whether a status was stored, outdated or not for this node, it must not be
-                // repeated.
+                // A status must not be sent again, whether it was stored, was outdated, or was not
+                // for this node.
                 if connection
                     .unacknowledged
                     .as_ref()
@@ -650,20 +677,22 @@ impl WorkerClient {
             ManagerMessage::Ended(ended) => match ended.reason() {
                 SessionEndReason::Replaced => {
                     self.taken += 1;
-                    // A request in progress goes on: it is what has taken the session.
+                    // Let any request in progress continue, because it is what took over the
+                    // session.
                     self.disconnect();
-                    match self.taken < MAX_TAKEN_SESSIONS {
-                        true => SessionEvent::Nothing,
-                        false => SessionEvent::Ended(Ended::Taken),
+                    if self.taken < MAX_TAKEN_SESSIONS {
+                        SessionEvent::Nothing
+                    } else {
+                        SessionEvent::Ended(Ended::Taken)
                     }
                 }
                 SessionEndReason::ProtocolError => SessionEvent::Ended(Ended::Mistake),
                 SessionEndReason::Restored => {
                     tracing::info!("the cluster was restored; naming this worker's tasks");
                     self.must_claim = true;
-                    // Scheduling waits for this worker.
+                    // Reconnect quickly, because scheduling is waiting for this worker.
                     self.disconnect();
-                    self.restart_backoff(PAUSE);
+                    self.restart_backoff(FIRST_PAUSE);
                     SessionEvent::Nothing
                 }
                 SessionEndReason::Closed => SessionEvent::Ended(Ended::Closed),
@@ -691,8 +720,10 @@ impl WorkerClient {
             // An update was missed: reconnect and resume from the current state.
             return SessionEvent::Disconnected;
         }
+
         let news = !update.is_empty() || update.applies_to.is_empty();
         self.token = update.results_in;
+
         for id in update.removed {
             self.tasks.remove(&id);
             self.changes.removed.push(id);
@@ -701,6 +732,7 @@ impl WorkerClient {
             self.objects.remove(&key);
             self.changes.objects.push(key);
         }
+
         for object in update.objects {
             self.changes.objects.push(object.key.clone());
             self.objects.insert(object.key.clone(), object);
@@ -709,11 +741,13 @@ impl WorkerClient {
             self.changes.tasks.push(task.id.clone());
             self.tasks.insert(task.id.clone(), task);
         }
+
         if update.more {
             self.has_news = false;
             return SessionEvent::Nothing;
         }
-        self.restart_backoff(PAUSE);
+
+        self.restart_backoff(FIRST_PAUSE);
         self.slowness = 1;
         if news || self.changes != Changes::default() {
             SessionEvent::Changed

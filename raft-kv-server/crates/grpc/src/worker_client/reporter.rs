@@ -20,17 +20,18 @@ pub(super) struct PendingReports {
     /// The newest status of each task that no manager has acknowledged.
     pub(super) statuses: Mutex<BTreeMap<String, TaskReport>>,
     pub(super) more: Notify,
-    /// They outlast the reports, for a cluster that has lost these in a restore.
+    /// The started tasks. They are kept after their reports are acknowledged, in case the cluster
+    /// loses those reports in a restore.
     pub(super) started: Mutex<StartedTasks>,
 }
 
 impl Reporter {
-    /// Reports the status of a task. The report is repeated until it is stored. A later status
-    /// replaces it. Its texts are [truncated](TaskStatus::truncate). A state that only managers can
-    /// set is logged and not sent: a worker reports those from `Accepted` to `Rejected`.
+    /// Reports a task's status. The report is repeated until it has been stored, or until a later
+    /// status replaces it. Its texts are [truncated](TaskStatus::truncate). A worker may report the
+    /// states from `Accepted` to `Rejected`; any other state is logged and not sent.
     ///
-    /// Pass a `TaskState`, or for details `TaskStatus::from(state).error(…)`. The manager sets the
-    /// time.
+    /// Pass either a `TaskState`, or `TaskStatus::from(state).error(…)` to add details. The manager
+    /// sets the time.
     pub fn report(&self, id: impl Into<String>, status: impl Into<TaskStatus>) {
         let (id, mut status) = (id.into(), status.into());
         if !worker_messages::is_reportable(status.state) || id.len() > MAX_ORCHESTRATION_NAME_BYTES
@@ -41,6 +42,7 @@ impl Reporter {
                 "a worker can't report this status"
             );
         }
+
         status.truncate();
         let report = self.0.started.lock().report(id, status);
         self.0.statuses.lock().extend(report.map(|report| (report.id.clone(), report)));

@@ -23,10 +23,10 @@ use crate::raftkv::worker_service_client::WorkerServiceClient;
 use crate::raftkv::{OpenSession, SessionRequest, SessionResponse, WorkerHeartbeat, WorkerReport};
 use crate::worker_messages;
 
-/// Shortest timeout for a connection. Other endpoints are tried in the meantime.
+/// The minimum timeout for connecting. Other endpoints are tried in the meantime.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of a received message, in bytes.
-const MAX_MESSAGE: usize = 64 * 1024 * 1024;
+const MAX_MESSAGE_BYTES: usize = 64 * 1024 * 1024;
 
 #[derive(Debug)]
 pub(super) struct SessionConnection {
@@ -38,10 +38,10 @@ pub(super) struct SessionConnection {
     pub(super) beat_at: Instant,
     /// When the worker began to wait for a response, unless a message has arrived since.
     pub(super) asked: Option<Instant>,
-    /// When the requests were sent for which a `beat` is due, the oldest first.
+    /// When each request that still awaits a `beat` was sent, oldest first.
     pub(super) unanswered: VecDeque<Instant>,
-    /// Set if it only lasts until another session is open. The manager still gets the heartbeats
-    /// until then.
+    /// Set if this session lasts only until another session is open. The manager still receives
+    /// heartbeats until then.
     pub(super) leaving: Option<Leaving>,
     /// Whether a whole update has arrived.
     pub(super) has_updated: bool,
@@ -78,9 +78,10 @@ impl SessionConnection {
 
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub(super) enum Leaving {
-    /// The manager is late. If it is only overloaded, new sessions would add to the load.
+    /// The manager is late, but the worker stays if it responds. If the manager is merely
+    /// overloaded, opening new sessions would add to the load.
     UnlessItResponds,
-    ForGood,
+    Permanently,
 }
 
 #[derive(Debug)]
@@ -95,8 +96,8 @@ pub(super) struct SessionAttempt {
     pub(super) endpoints: Vec<String>,
     pub(super) open: OpenSession,
     pub(super) response_timeout: Duration,
-    /// When the next endpoint is tried, too. It must leave time for that one before the session
-    /// ends.
+    /// How long to wait before also trying the next endpoint. This must leave enough time for that
+    /// endpoint to respond before the session expires.
     pub(super) next_delay: Duration,
 }
 
@@ -111,8 +112,8 @@ pub(super) struct OpenFailure {
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub(super) enum FailureCause {
     Unreachable,
-    /// The handshake has failed, or the manager has closed the connection after it. That is all
-    /// that TLS 1.3 shows of a rejected certificate.
+    /// The handshake failed, or the manager closed the connection right afterwards. With TLS 1.3,
+    /// that is all that a client sees when its certificate is rejected.
     Refused,
     /// The manager has accepted the connection, but has not responded in time.
     Late,
@@ -128,7 +129,9 @@ impl SessionAttempt {
             let endpoint = &endpoints[index];
             Ok((endpoint.clone(), connect(endpoint, tls.clone(), TLS_NAME, time).await?))
         };
-        // Only one of the connections gets a session: a second one would end the first.
+
+        // Open a session on only one of the connections, because a second session would replace the
+        // first.
         let connected = connect_first(endpoints.len(), *next_delay, connect_to).await;
         let (endpoint, channel) = connected.map_err(|errors: Vec<ConnectError>| {
             let is_refused = errors.iter().any(|error| error.rejection.is_some());
@@ -141,9 +144,10 @@ impl SessionAttempt {
         let open = SessionRequest { payload: Some(WorkerMessage::Open(open.clone())) };
         outgoing.try_send(open).expect("space for the first message");
         let sent = Instant::now();
+
         let response = async {
-            let mut stub =
-                WorkerServiceClient::new(channel.clone()).max_decoding_message_size(MAX_MESSAGE);
+            let mut stub = WorkerServiceClient::new(channel.clone())
+                .max_decoding_message_size(MAX_MESSAGE_BYTES);
             let mut incoming = stub.session(ReceiverStream::new(receiver)).await?.into_inner();
             let first = incoming.message().await?.and_then(|message| message.payload);
             Ok::<_, Status>((
@@ -151,6 +155,7 @@ impl SessionAttempt {
                 first.ok_or_else(|| Status::unavailable("the stream has ended"))?,
             ))
         };
+
         let failure = |why: &str, cause| OpenFailure {
             endpoint: Some(endpoint.clone()),
             why: why.into(),
@@ -161,9 +166,10 @@ impl SessionAttempt {
             .map_err(|_| failure("no response", FailureCause::Late))?
             .map_err(|status| match std::error::Error::source(&status) {
                 Some(_) => failure(status.message(), FailureCause::Refused),
-                // The manager has sent it, and so has accepted the certificate.
+                // This status came from the manager, so the manager has accepted the certificate.
                 None => failure(status.message(), FailureCause::Unreachable),
             })?;
+
         let opened = Instant::now();
         let beat_at = opened + DEFAULT_HEARTBEAT;
         let connection = SessionConnection {
@@ -195,9 +201,11 @@ pub(super) fn send_reports(
     if waiting.is_empty() {
         return true;
     }
+
     let ids: Vec<String> = waiting.keys().take(MAX_STATUSES_PER_REPORT).cloned().collect();
     let statuses = Vec::from_iter(ids.iter().filter_map(|id| waiting.remove(id)));
     *number += 1;
+
     let sent = statuses.iter().cloned().map(worker_messages::status).collect();
     let report = WorkerReport { number: *number, statuses: sent };
     connection.unacknowledged = Some(SentReport { number: *number, statuses });

@@ -28,8 +28,8 @@ impl BytesEncoding {
         self.parse_bytes(given.as_bytes()).map_err(|why| Failure::usage(format!("{what}: {why}")))
     }
 
-    /// Decodes the value of `--prefix`. Without the option the prefix is empty, which all keys
-    /// have.
+    /// Decodes the value of `--prefix`. Without the option, the prefix is empty and matches all
+    /// keys.
     pub fn parse_prefix(self, given: Option<&OsString>) -> Result<Bytes, Failure> {
         given.map_or(Ok(Bytes::new()), |prefix| self.parse("PREFIX", prefix))
     }
@@ -49,6 +49,7 @@ pub fn unescape(given: &[u8]) -> Result<Bytes, String> {
             out.push(byte);
             continue;
         }
+
         let (&name, tail) =
             rest.split_first().ok_or("single \\ at the end; write \\\\ for a backslash")?;
         rest = tail;
@@ -74,8 +75,8 @@ pub fn unescape(given: &[u8]) -> Result<Bytes, String> {
     Ok(out.into())
 }
 
-/// Bytes as one readable line: printable text as it is, everything else as escape sequences that
-/// [`unescape`] decodes.
+/// Formats bytes as one readable line. Printable text is kept, and everything else becomes escape
+/// sequences that [`unescape`] decodes.
 pub fn escape(bytes: &[u8]) -> String {
     let mut out = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
@@ -104,6 +105,7 @@ pub fn from_hex(digits: &[u8]) -> Result<Bytes, String> {
             digits.len()
         ));
     }
+
     HEXLOWER_PERMISSIVE.decode(digits).map(Bytes::from).map_err(|error| {
         let pair = &digits[error.position / 2 * 2..][..2];
         format!("invalid hexadecimal: \"{}\"; use 0-9 and a-f", pair.escape_ascii())

@@ -1,6 +1,6 @@
-//! What a member does differently when it takes the place of etcd: its sockets, the rights of its
-//! clients, its peers and its limits. `args/compat.rs` has the settings. Without them, nothing here
-//! may change anything.
+//! How a member behaves differently when it replaces etcd: its sockets, its clients' rights, its
+//! peers and its limits. The settings are in `args/compat.rs`. Without them, nothing in this module
+//! may have any effect.
 
 use std::path::PathBuf;
 
@@ -32,19 +32,23 @@ pub fn client_sockets(compat: &CompatArgs) -> Result<Vec<Socket>, Failure> {
     Ok(sockets)
 }
 
-/// etcd's rules for clients. Warns of the URLs at which other machines need no certificate.
+/// Returns etcd's rules for clients. Warns about each URL at which other machines need no
+/// certificate.
 pub fn client_policy(settings: &Settings) -> Result<Option<ClientPolicy>, Failure> {
     let compat = &settings.compat;
     if !compat.is_on() {
         return Ok(None);
     }
+
     let oldest = compat.tls_min_version.unwrap_or(TlsVersion::V12);
     let newest = compat.tls_max_version.unwrap_or(TlsVersion::V13);
     let mut policy = ClientPolicy::with_tls(oldest..=newest, &compat.cipher_suites)
         .map_err(|rejection| Failure::usage(rejection.to_string()))?;
+
     let name_is_user = compat.client_cert_auth == Some(true);
     policy.requires_certificate = name_is_user || settings.client_ca.is_some();
     policy.rights = ExternalRights::Etcd { name_is_user };
+
     for url in
         compat.client_urls.iter().chain(&compat.client_http_urls).filter(|url| !url.is_local())
     {
@@ -80,6 +84,7 @@ pub fn peers(settings: &Settings) -> Option<Peers> {
     if !settings.compat.is_on() || settings.token_file.is_some() || JOIN_TOKEN.is_in_environment() {
         return None;
     }
+
     let certificates = peer_certificates(&settings.compat);
     if certificates.is_none()
         && !(settings.join.is_empty() && settings.listen.listen_addr().ip().is_loopback())
@@ -114,10 +119,12 @@ pub async fn force_new_cluster(
     settings: &Settings,
     unlock_key: Option<UnlockKey>,
 ) -> Result<(), Failure> {
-    // The operator has asked for it once. Members may have joined since.
+    // Do this only on the first start. The operator asked for it once, and members may have joined
+    // since then.
     if settings.compat.force_new_cluster != Some(true) || self_restart::restarts() > 0 {
         return Ok(());
     }
+
     let options = RecoverOptions::default()
         .unlock(unlock_key)
         .remove_learners(true)

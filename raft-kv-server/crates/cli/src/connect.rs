@@ -1,6 +1,6 @@
-//! Connects to the cluster according to the options and the environment. Without any of them, the
-//! member on this machine is used. An error names exactly the missing options. Every connection is
-//! authenticated; there is no fallback without TLS.
+//! Connects to the cluster according to the options and the environment. If neither specifies
+//! anything, the member on this machine is used. Errors name exactly the options that are missing.
+//! Every connection is authenticated, and there is no fallback without TLS.
 
 use std::ffi::OsString;
 use std::io;
@@ -31,7 +31,8 @@ pub const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 /// A member that needs longer to respond is shown as not responding.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The pause before another attempt. A member replaces its certificate and the files faster.
+/// The pause before another attempt. It is long enough for a member to finish replacing its
+/// certificate files.
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// The members to connect to, and the certificate to present.
@@ -57,8 +58,8 @@ pub async fn connect(args: &ConnectArgs) -> Result<Client, Failure> {
     wait_for_cluster(&plan, args.timeout, async || connect_with(&plan).await).await
 }
 
-/// Like [`connect`], for requests that a member also serves without a leader. If there is still
-/// none at the end of the timeout, they are sent anyway.
+/// Like [`connect`], for requests that a member can serve without a leader. If there is still no
+/// leader when the timeout expires, the requests are sent anyway.
 pub async fn connect_without_leader(args: &ConnectArgs) -> Result<Client, Failure> {
     match connect(args).await {
         Err(failure) if failure == Failure::from(Error::NotDone(NotDone::NoLeader)) => {
@@ -68,8 +69,9 @@ pub async fn connect_without_leader(args: &ConnectArgs) -> Result<Client, Failur
     }
 }
 
-/// The status of a member. If it knows no leader, asks again for a moment, because an election may
-/// be in progress. With a `timeout`, the command has waited for a leader before.
+/// Returns a member's status. If the member knows of no leader, this retries briefly, because an
+/// election may be in progress. With a `timeout`, it does not retry, because the command has
+/// already waited for a leader.
 pub async fn info_after_election(
     timeout: Option<Duration>,
     ask: impl AsyncFn() -> Result<Info, Error>,
@@ -87,8 +89,8 @@ pub async fn info_after_election(
 /// The status of a member and a connection to it, or why it does not respond.
 pub type MemberResponse = Result<(Info, Client), Error>;
 
-/// Connects to each of `endpoints` at the same time. Returns their responses in the same order. A
-/// member that needs too long has not responded.
+/// Connects to all `endpoints` concurrently, and returns their responses in the same order. A
+/// member that takes too long counts as not responding.
 pub async fn connect_each(
     args: &ConnectArgs,
     endpoints: &[String],
@@ -96,6 +98,7 @@ pub async fn connect_each(
     let ConnectionPlan { identity, .. } = plan(args)?;
     let credentials = load_credentials(&identity)?;
     let limit = args.timeout.unwrap_or(MEMBER_TIMEOUT);
+
     let connect = |endpoint: String| {
         let credentials = credentials.clone();
         async move {
@@ -109,11 +112,12 @@ pub async fn connect_each(
             timeout(limit, connect).await.map_err(silent)?
         }
     };
+
     Ok(join_all(endpoints.iter().cloned().map(connect)).await)
 }
 
-/// Connects to some members at the same time. Returns the status of those that respond soon, and
-/// the connections to them.
+/// Connects to the given members concurrently. Returns the status of, and a connection to, each
+/// member that responds quickly.
 pub async fn connect_members(
     args: &ConnectArgs,
     members: impl Iterator<Item = &Member>,
@@ -121,6 +125,7 @@ pub async fn connect_members(
     let (ids, endpoints): (Vec<_>, Vec<_>) =
         members.map(|member| (member.record.id, member.record.addr.clone())).unzip();
     let responses = connect_each(args, &endpoints).await?.into_iter().zip(ids);
+
     // Another member may have this address now.
     let expected = |(response, id): (MemberResponse, NodeId)| {
         response.ok().filter(|(info, _)| info.member == id)
@@ -128,8 +133,8 @@ pub async fn connect_members(
     Ok(responses.filter_map(expected).collect())
 }
 
-/// Asks all members for their status. Returns the responses of those that respond soon, and first
-/// that of the contacted member.
+/// Asks all members for their status. Returns the contacted member's status first, followed by the
+/// status of each other member that responds quickly.
 pub async fn ask_members(
     args: &ConnectArgs,
     contacted: &Info,
@@ -141,14 +146,15 @@ pub async fn ask_members(
 }
 
 /// Like [`connect`], for commands that can run longer than a certificate is valid. If the client's
-/// three files are in one directory under their usual names, their certificate is renewed
-/// automatically. Members renew their own.
+/// three files are in one directory under their usual names, the certificate is renewed
+/// automatically. A member renews its own certificate.
 pub async fn connect_for_long(args: &ConnectArgs) -> Result<Client, Failure> {
     let plan = plan(args)?;
     let connect = async || match plan.identity.folder() {
         Some(folder) => Ok(Client::connect_renewing(&plan.endpoints, &folder).await?),
         None => connect_with(&plan).await,
     };
+
     let client = wait_for_cluster(&plan, args.timeout, connect).await?;
     // Later requests have as much time as the first one.
     Ok(match args.timeout {
@@ -181,7 +187,8 @@ impl ClientIdentity {
     }
 }
 
-/// Logs a warning if the client's certificate expires soon: nothing else renews it.
+/// Logs a warning if the client's certificate expires soon, because nothing renews it
+/// automatically.
 fn warn_before_expiry(credentials: &Credentials) {
     let Some(leaf) = credentials.chain.first() else { return };
     let Ok((from, until)) = certificate_validity(leaf) else { return };
@@ -210,7 +217,8 @@ impl Interceptor for CallTimeout {
 /// A gRPC channel to the members of the cluster, with the certificate and the timeout of `client`.
 pub async fn grpc_channel(args: &ConnectArgs, client: &Client) -> Result<TimedChannel, Failure> {
     let (header, mut members) = client.members().await?;
-    // The member that has just responded has a leader. Another one may be cut off.
+    // Prefer the member that has just responded, because it has a leader. Another member may be
+    // partitioned.
     members.sort_by_key(|member| member.record.id != header.member);
 
     let channel = channel_to(args, members.iter().map(|member| member.record.client_url.as_str()))?;
@@ -225,6 +233,7 @@ pub fn channel_to<'a>(
     let ConnectionPlan { identity, .. } = plan(args)?;
     let credentials = load_credentials(&identity)?;
     let urls: Vec<_> = urls.into_iter().filter(|url| !url.is_empty()).collect();
+
     if urls.is_empty() {
         return Err(Failure::rejected(
             "no member serves gRPC: all of them run with --etcd-addr off",
@@ -233,9 +242,9 @@ pub fn channel_to<'a>(
     Ok(manager_channel(&urls, &credentials)?)
 }
 
-/// Connects once and uses the default timeouts if no timeout is given. Otherwise repeats `connect`
-/// until a member responds, and waits until it knows a leader. The rest of the timeout is for the
-/// request.
+/// Without a timeout, connects once and uses the default timeouts. With a timeout, retries
+/// `connect` until a member responds, and then waits until that member knows of a leader. The rest
+/// of the timeout is left for the request.
 async fn wait_for_cluster(
     plan: &ConnectionPlan,
     timeout: Option<Duration>,
@@ -244,6 +253,7 @@ async fn wait_for_cluster(
     let Some(timeout) = timeout else {
         return Ok(connect().await?.with_leader_timeout(LEADER_TIMEOUT));
     };
+
     let deadline = Instant::now() + timeout.min(MAX_TIMEOUT);
     let client = loop {
         // A member that has only just been started may not have written its files yet.
@@ -261,8 +271,9 @@ async fn wait_for_cluster(
             }
         }
     };
-    // Without a leader, a member keeps each write until there is one. If this command gave up
-    // before, the outcome would be unknown.
+
+    // Wait for a leader here, because a member without a leader holds each write until there is
+    // one. If this command timed out during that wait, the write's outcome would be unknown.
     let mut has_no_leader = false;
     loop {
         match timeout_at(deadline, client.info()).await {
@@ -275,13 +286,13 @@ async fn wait_for_cluster(
         }
         sleep(PAUSE).await;
     }
-    // The same is true for a request without enough time, so it has some even at the end of the
-    // timeout.
+
+    // For the same reason, give the request some time even if the timeout has nearly expired.
     let left = deadline.saturating_duration_since(Instant::now()).max(timeout.min(MEMBER_TIMEOUT));
     Ok(client.with_timeout(left).with_leader_timeout(left))
 }
 
-/// Whether it is certain that `data_dir` holds no member. This is not so if it cannot be read.
+/// Whether `data_dir` certainly holds no member. Returns false if the directory cannot be read.
 fn is_vacant(data_dir: &Path) -> bool {
     !is_denied(data_dir) && !raft_kv::config::holds_member(data_dir)
 }
@@ -312,9 +323,9 @@ async fn connect_with(plan: &ConnectionPlan) -> Result<Client, Failure> {
     Ok(client?)
 }
 
-/// Returns a function that reads the certificate again. It warns if that keeps failing, for example
-/// because the unlock key was replaced. A single failure can be due to files that are just being
-/// written.
+/// Returns a function that rereads the certificate. It warns if that keeps failing, for example
+/// because the unlock key was replaced. A single failure is ignored, because the files may be in
+/// the middle of being written.
 fn reloader(identity: ClientIdentity) -> impl Fn() -> Option<Credentials> {
     let failures = AtomicU64::new(0);
     move || match read_identity(&identity) {
@@ -366,13 +377,14 @@ fn read_identity(identity: &ClientIdentity) -> Result<Credentials, Failure> {
     }
 }
 
-/// The data directory of the member whose certificate is to be used, if it is one of a member.
+/// If a member's certificate is to be used, returns that member's data directory.
 pub fn member_dir(args: &ConnectArgs) -> Option<PathBuf> {
     if let ClientIdentity::Member(dir) = plan(args).ok()?.identity { Some(dir) } else { None }
 }
 
 fn plan(args: &ConnectArgs) -> Result<ConnectionPlan, Failure> {
-    // An empty directory is that of a package, in which no member was started.
+    // The package creates the default directory, so an empty directory means that no member was
+    // started there.
     let usual = default_data_dir();
     let is_used = std::fs::read_dir(&usual).map(|mut entries| entries.next().is_some());
     let has_member = is_used.unwrap_or_else(|error| error.kind() != io::ErrorKind::NotFound);
@@ -391,9 +403,10 @@ fn dir_in_place_of_etcd() -> Option<PathBuf> {
     raft_kv::config::holds_member(&dir).then_some(dir)
 }
 
-/// What the options and the environment specify. Options take precedence over the environment, a
-/// single file over the directory with all three, and `--data-dir` over the whole environment. If
-/// none of them specifies a client certificate, that of the member on this machine is used.
+/// Combines the options and the environment. Options take precedence over the environment, an
+/// individual file over the directory with all three files, and `--data-dir` over the whole
+/// environment. If no client certificate is specified, the certificate of the member on this
+/// machine is used.
 fn plan_from(
     args: &ConnectArgs,
     environment: impl Fn(&str) -> Option<OsString>,
@@ -413,6 +426,7 @@ fn plan_from(
             identity: ClientIdentity::Member(data_dir.clone()),
         });
     }
+
     let set = |name: &str| environment(name).filter(|value| !value.is_empty());
     let folder = set("RAFT_KV_CERT_DIR").map(PathBuf::from);
     let within =
@@ -421,29 +435,33 @@ fn plan_from(
         let given = given.clone().or_else(|| within(cert_dir, at));
         given.or_else(|| set(name).map(PathBuf::from)).or_else(|| within(&folder, at))
     };
+
     let endpoints = given_endpoints(endpoints.as_deref(), &environment)?;
     let cacert = file(cacert, 0, "RAFT_KV_CACERT");
     let cert = file(cert, 1, "RAFT_KV_CERT");
     let key = file(client_key, 2, "RAFT_KV_KEY");
-    let none = cacert.is_none() && cert.is_none() && key.is_none();
+
+    let has_no_files = cacert.is_none() && cert.is_none() && key.is_none();
     let data_dir = set(DATA_DIR_VARIABLE).map(PathBuf::from).or(default_data_dir);
-    if let Some(data_dir) = data_dir.filter(|_| none) {
+    if let Some(data_dir) = data_dir.filter(|_| has_no_files) {
         let endpoints = endpoints.unwrap_or_default();
         return Ok(ConnectionPlan { endpoints, identity: ClientIdentity::Member(data_dir) });
     }
+
     let missing: Vec<&str> = [
         (endpoints.is_none(), "--endpoints (or RAFT_KV_ENDPOINTS)"),
         (
-            none,
+            has_no_files,
             "--cert-dir (or RAFT_KV_CERT_DIR; or one file each with --cacert, --cert and --key)",
         ),
-        (!none && cacert.is_none(), "--cacert (or RAFT_KV_CACERT)"),
-        (!none && cert.is_none(), "--cert (or RAFT_KV_CERT)"),
-        (!none && key.is_none(), "--key (or RAFT_KV_KEY)"),
+        (!has_no_files && cacert.is_none(), "--cacert (or RAFT_KV_CACERT)"),
+        (!has_no_files && cert.is_none(), "--cert (or RAFT_KV_CERT)"),
+        (!has_no_files && key.is_none(), "--key (or RAFT_KV_KEY)"),
     ]
     .into_iter()
     .filter_map(|(is_missing, name)| is_missing.then_some(name))
     .collect();
+
     match (endpoints, cacert, cert, key) {
         (Some(endpoints), Some(cacert), Some(cert), Some(key)) => {
             Ok(ConnectionPlan { endpoints, identity: ClientIdentity::Files { cacert, cert, key } })

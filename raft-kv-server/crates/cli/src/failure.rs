@@ -17,15 +17,15 @@ pub enum Kind {
     Rejected,
     /// The command line is invalid; nothing was sent.
     Usage,
-    /// Certainly not done; the request can be repeated after a pause.
+    /// The request was certainly not executed, and can be retried after a pause.
     NotDone,
-    /// Possibly done; the caller has to check before repeating the request.
+    /// The request may have been executed. The caller has to check before retrying it.
     Unknown,
     /// The member stopped, or its disk failed.
     Stopped,
     /// A key, lease or other object does not exist; nothing was changed.
     NotFound,
-    /// Done, but not for everything that it concerns; the message names the rest.
+    /// The command succeeded for only some of its targets. The message names the others.
     Incomplete,
 }
 
@@ -59,7 +59,7 @@ impl Kind {
 /// Why a command failed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Failure {
-    /// What it means for the caller.
+    /// What the failure means for the caller.
     pub kind: Kind,
     /// What failed, why, and what to do.
     pub message: String,
@@ -71,12 +71,12 @@ impl Failure {
         Self { kind, message: message.into() }
     }
 
-    /// An error in the command line.
+    /// Creates a failure for an invalid command line.
     pub fn usage(message: impl Into<String>) -> Self {
         Self::new(Kind::Usage, message)
     }
 
-    /// The command needs a cargo feature that this build lacks.
+    /// Creates a failure for a command that needs a Cargo feature that this build lacks.
     #[cfg(not(all(feature = "cloud-storage", feature = "otlp")))]
     pub fn missing_feature(feature: &str) -> Self {
         Self::usage(format!(
@@ -85,21 +85,22 @@ impl Failure {
         ))
     }
 
-    /// A command that is refused, and has changed nothing.
+    /// Creates a failure for a command that was rejected and has changed nothing.
     pub fn rejected(message: impl Into<String>) -> Self {
         Self::new(Kind::Rejected, message)
     }
 
-    /// A command about something that does not exist.
+    /// Creates a failure for a command whose target does not exist.
     pub fn not_found(message: impl Into<String>) -> Self {
         Self::new(Kind::NotFound, message)
     }
 
-    /// The line for standard error.
+    /// Formats the failure for standard error.
     pub fn render(&self, json: bool) -> String {
         if !json {
             return format!("raft-kv: {}", crate::terminal_text::escape_hidden(&self.message));
         }
+
         let error = FailureJson {
             kind: self.kind.name(),
             message: &self.message,
@@ -130,6 +131,7 @@ impl From<Error> for Failure {
             Error::Stopped(_) => Kind::Stopped,
             _ => Kind::Unknown,
         };
+
         let advice = match &error {
             Error::NotDone(NotDone::NoLeader) => {
                 ", or run `raft-kv member ls` to see which members do not respond"
@@ -139,6 +141,7 @@ impl From<Error> for Failure {
             Error::Unknown(_) => "; check the result before you repeat the command",
             _ => "",
         };
+
         Self::new(kind, format!("{error}{advice}"))
     }
 }
@@ -212,7 +215,8 @@ impl From<BackupError> for Failure {
     }
 }
 
-/// The first paragraph of an error message of clap. The rest only makes sense on the command line.
+/// Returns the first paragraph of clap's error message. The rest makes sense only on the command
+/// line.
 pub(crate) fn clap_reason(error: &clap::Error) -> String {
     let text = error.to_string();
     let first = text.split("\n\n").next().unwrap_or_default();
@@ -290,8 +294,9 @@ mod tests {
         check(
             DataDirError::InUse { dir: "d".into() }.into(),
             1,
-            "raft-kv: rejected: data directory d: another process uses it",
-            r#"{"error":{"kind":"rejected","message":"rejected: data directory d: another process uses it","retry":false}}"#,
+            "raft-kv: rejected: data directory d: another process uses it; stop that process, or \
+             choose another directory",
+            r#"{"error":{"kind":"rejected","message":"rejected: data directory d: another process uses it; stop that process, or choose another directory","retry":false}}"#,
         );
         for (error, code) in [
             (StartError::Rejected(Rejection::InvalidJoinToken { why: "w".into() }), 1),

@@ -1,5 +1,7 @@
-//! The service that the packages install. Commands use its configuration file by default, so that they
-//! act on the same member, and they take care not to leave files that it cannot read.
+//! The system service that the packages install.
+//!
+//! Commands read the service's configuration file by default, so that they act on the same member.
+//! They also avoid creating files that the service could not read.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -8,19 +10,20 @@ use toml::de::DeTable;
 
 use crate::failure::Failure;
 
-/// The data directory of a member whose settings name no other one.
+/// The data directory of a member that is not configured with another one.
 pub const DEFAULT_DATA_DIR: &str = "/var/lib/raft-kv";
 const INSTALLED_CONFIG: &str = "/etc/raft-kv/raft-kv.toml";
 /// The user under which the service runs.
 pub const SERVICE_USER: &str = "raft-kv";
 
-/// The data directory of the member on this machine, for a command that is not given one.
+/// Returns the data directory of this machine's member, for commands that were not given one.
 pub fn default_data_dir() -> PathBuf {
     data_dir_of(Path::new(INSTALLED_CONFIG))
 }
 
-/// The installed file, if it exists and applies to a member with the `given` data directory. A member
-/// with another directory is an additional one, which must not inherit the service's addresses.
+/// Returns the installed configuration file, if it exists and applies to a member with the `given`
+/// data directory. A member with a different directory is an additional member, which must not
+/// inherit the service's addresses.
 pub fn config_for(given: Option<&Path>) -> Option<&'static Path> {
     let file = Path::new(INSTALLED_CONFIG);
     applies(file, given).then_some(file)
@@ -46,8 +49,8 @@ fn is_same_dir(one: &Path, other: &Path) -> bool {
     resolve(one) == resolve(other)
 }
 
-/// Refuses to write as root into a data directory that belongs to another user. The new files would be
-/// private to root, so the service could not start any more.
+/// Refuses to write as root into a data directory that belongs to another user. Only root could
+/// read the new files, so the service would no longer start.
 pub fn reject_root_in(data_dir: &Path) -> Result<(), Failure> {
     // Other errors of the directory are reported when it is opened.
     let owner = data_dir.metadata().map_or(0, |found| found.uid());
@@ -69,7 +72,7 @@ pub fn is_service_config(config: &Path) -> bool {
         && local_users().iter().any(|(name, _)| name == SERVICE_USER)
 }
 
-/// Whether only a user other than the service's may read the file at `path`.
+/// Returns whether the file at `path` is private to a user other than the service's.
 pub fn is_unreadable_for_service(path: &Path) -> bool {
     const READABLE_BY_GROUP_OR_OTHERS: u32 = 0o044;
 

@@ -1,7 +1,7 @@
 //! The program `raft-kv`.
 
-/// The system's allocator fragments the memory of long-running members; jemalloc keeps its size
-/// stable.
+/// The system allocator fragments the heap of a long-running member, whereas jemalloc keeps its
+/// size stable.
 #[cfg(feature = "jemalloc")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;

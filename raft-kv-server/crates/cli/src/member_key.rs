@@ -1,8 +1,8 @@
 //! The unlock key with which a command reads the certificate of the member on this machine.
 //!
-//! Most commands take the key from the environment. An archiver runs unattended, and storing the
-//! key for it would defeat autolock. It therefore asks the running member, which tells the key to
-//! the owner of its data directory, and keeps it in memory.
+//! Most commands read the key from the environment. An archiver runs unattended, however, and
+//! storing the key for it would defeat autolock. It therefore asks the running member, which
+//! reveals the key to the owner of its data directory. The archiver keeps the key only in memory.
 
 use std::path::Path;
 use std::sync::Mutex;
@@ -18,8 +18,8 @@ use crate::secret::read_unlock_key;
 /// How often an archiver checks whether it still has the right key.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The key that the member has told this process. Like the environment, it applies to every
-/// connection.
+/// The key that this process received from the member. Like a key in the environment, it applies to
+/// every connection.
 static KEY_FROM_MEMBER: Mutex<Option<UnlockKey>> = Mutex::new(None);
 
 /// The unlock key that this process knows, if any.
@@ -30,7 +30,7 @@ pub fn unlock_key() -> Result<Option<UnlockKey>, Failure> {
     }
 }
 
-/// Waits until the certificate in `data_dir` is no longer locked for this process.
+/// Waits until this process can unlock the certificate in `data_dir`.
 pub async fn wait_for_key(data_dir: &Path) {
     if fetch_if_needed(data_dir).await {
         return;
@@ -54,8 +54,8 @@ pub async fn follow_key(data_dir: &Path) -> ! {
     }
 }
 
-/// Returns `false` if a key is needed, and the member cannot provide it. Any other problem with the
-/// certificate is reported when it is read.
+/// Fetches the key from the member if the certificate is locked. Returns `false` if the member
+/// cannot provide it. Any other problem with the certificate is reported when it is read.
 async fn fetch_if_needed(data_dir: &Path) -> bool {
     let Ok(known) = unlock_key() else { return true };
     if !matches!(credentials_unlocked(data_dir, known.as_ref()), Err(DataDirError::Locked { .. })) {

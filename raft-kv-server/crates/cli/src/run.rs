@@ -1,4 +1,4 @@
-//! Runs the command of the command line and converts its result to an exit code.
+//! Runs the command given on the command line, and converts its result to an exit code.
 
 use std::ffi::OsString;
 use std::io::Write;
@@ -22,16 +22,19 @@ use crate::{console, serve, settings};
 pub fn main() -> ExitCode {
     let words: Vec<OsString> = std::env::args_os().collect();
     let parsed = Cli::read(&words);
-    // Keys and values may contain anything.
+
+    // Reject secrets on the command line, except in keys and values, which may contain anything.
     if !parsed.as_ref().is_ok_and(|cli| takes_keys(&cli.command))
         && let Err(failure) = reject_in(words)
     {
         return ExitCode::from(report_failure(&failure, wants_json()));
     }
+
     let cli = match parsed {
         Ok(cli) => cli,
         Err(error) => return report_usage_error(&error),
     };
+
     let json = cli.json;
     let runs_member = runs_member(&cli.command);
     let code = match start(cli) {
@@ -39,18 +42,19 @@ pub fn main() -> ExitCode {
         Err(failure) if runs_member => report_member_failure(&failure, json),
         Err(failure) => report_failure(&failure, json),
     };
+
     if runs_member {
         serve::exit_immediately(code.into());
     }
     ExitCode::from(code)
 }
 
-/// Whether the command runs a member of a cluster, and not a client.
+/// Returns whether the command runs a member of a cluster, as opposed to a client.
 fn runs_member(command: &Command) -> bool {
     matches!(command, Command::Start(_))
 }
 
-/// Whether the arguments contain keys and values of the store.
+/// Returns whether the command's arguments contain the store's keys and values.
 fn takes_keys(command: &Command) -> bool {
     matches!(
         command,
@@ -64,7 +68,7 @@ fn takes_keys(command: &Command) -> bool {
     )
 }
 
-/// Whether the caller asked for JSON, for errors in the command line.
+/// Returns whether the caller asked for JSON. This works even if the command line is invalid.
 fn wants_json() -> bool {
     std::env::args_os().take_while(|word| word != "--").any(|word| word == "--json")
 }
@@ -90,15 +94,15 @@ pub fn report_usage_error(error: &clap::Error) -> ExitCode {
     }
 }
 
-/// Prints the error at the end of standard error.
+/// Prints the error on standard error, and returns the exit code.
 pub fn report_failure(failure: &Failure, json: bool) -> u8 {
     // Standard error may be closed; the exit code is still correct.
     let _ = std::io::stderr().write_all(failure_text(failure, json).as_bytes());
     failure.kind.exit_code()
 }
 
-/// Like [`report_failure`], but returns even if nobody reads the log, so that the member can be
-/// restarted.
+/// Like [`report_failure`], but does not block if nobody reads the log, so that the member can exit
+/// and be restarted.
 pub fn report_member_failure(failure: &Failure, json: bool) -> u8 {
     logging::eprint(failure_text(failure, json));
     logging::flush();
@@ -119,9 +123,11 @@ fn start(mut cli: Cli) -> Result<(), Failure> {
         args.settings = settings::load(args.config.as_deref())?.valid()?;
         log_filter = args.settings.log.clone();
     }
+
     let _log =
         log_to_stderr(log_filter.as_deref(), if runs_member { "info" } else { "warn" }, cli.json);
-    // A client sends only a few requests.
+
+    // A client sends only a few requests, so one thread is enough for it.
     let mut builder = if runs_member {
         let mut builder = tokio::runtime::Builder::new_multi_thread();
         builder.worker_threads(worker_threads());
@@ -135,18 +141,19 @@ fn start(mut cli: Cli) -> Result<(), Failure> {
             format!("failed to start: {error}; free some threads or memory"),
         )
     })?;
+
     let mut output = Output::new(cli.json);
     runtime.block_on(dispatch(cli.command, &mut output))
 }
 
-/// The number of threads that serve the clients of a member. Together with the Raft thread, they
-/// can use all cores. Where this leaves a single one, no response wakes a second one in vain.
+/// Returns the number of threads that serve a member's clients. One core is left for the Raft
+/// thread. On two cores this also avoids waking a second, idle thread for each response.
 fn worker_threads() -> usize {
     std::thread::available_parallelism().map_or(1, |cores| (cores.get() - 1).max(1))
 }
 
-/// The log filter if none is given. Other libraries log only errors, because any
-/// connection can cause some of their warnings.
+/// Returns the log filter that applies if none is given. Other libraries log only errors, because
+/// anyone who can connect could trigger their warnings.
 fn default_filter(level: &str) -> String {
     // The names of this repository's crates begin with `raft`. The audit log has its own target.
     format!("error,raft={level},audit={level}")
@@ -161,8 +168,8 @@ async fn dispatch(command: Command, output: &mut Output) -> Result<(), Failure> 
     match command {
         Command::Start(args) => serve::start(args.settings, output).await,
         Command::Config(args) => config::run(&args, output),
-        // It usually runs without this parser, which could mistake options of etcd for those of
-        // raft-kv.
+        // `etcd` normally bypasses this parser, which could mistake etcd's options for raft-kv's.
+        // It gets here only if it was not the first word.
         Command::Etcd(args) => {
             let options =
                 args.options.iter().map(|option| option.to_string_lossy()).collect::<Vec<_>>();

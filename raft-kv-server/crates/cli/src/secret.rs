@@ -17,17 +17,17 @@ use zeroize::Zeroizing;
 use crate::failure::Failure;
 use crate::standard_stream::is_standard_stream;
 
-/// Maximum number of bytes to read; every secret is shorter.
+/// The maximum number of bytes to read. Every secret is shorter than this.
 const MAX_BYTES: u64 = 1024;
-/// How the secrets begin that raft-kv creates.
+/// The prefixes of the secrets that raft-kv creates.
 const PREFIXES: [&str; 4] =
     ["RAFTKV-1-", "RAFTKV-CLUSTER-", "RAFTKV-UNLOCK-1-", "RAFTKV-BACKUP-1-"];
 
 /// A kind of secret.
 pub struct Secret {
-    /// Its name in messages.
+    /// The secret's name in messages.
     name: &'static str,
-    /// The environment variable that contains it.
+    /// The environment variable that contains the secret.
     pub variable: &'static str,
 }
 
@@ -37,26 +37,28 @@ pub const BACKUP_KEY: Secret = Secret { name: "backup key", variable: "RAFT_KV_B
 pub const SECRETS: [&Secret; 3] = [&JOIN_TOKEN, &UNLOCK_KEY, &BACKUP_KEY];
 
 impl Secret {
-    /// The environment variable with the name of a file that contains it.
+    /// Returns the environment variable that names a file containing the secret.
     pub fn file_variable(&self) -> String {
         format!("{}_FILE", self.variable)
     }
 
-    /// Whether the environment contains it, or names its file.
+    /// Returns whether the environment contains the secret or names its file.
     pub fn is_in_environment(&self) -> bool {
         variable(self.variable).or_else(|| variable(&self.file_variable())).is_some()
     }
 
-    /// The file that contains the secret: the `given` file, or else the file that the environment names.
+    /// Returns the file that contains the secret: the `given` file, or else the file named in the
+    /// environment.
     pub fn file(&self, given: Option<&Path>) -> Option<PathBuf> {
         given.map(Path::to_owned).or_else(|| variable(&self.file_variable()).map(PathBuf::from))
     }
 
-    /// The secret in `file`, or as the environment says if no file is given.
+    /// Reads the secret from `file`, or from the environment if no file is given.
     pub fn read(&self, file: Option<&Path>) -> Result<Option<Zeroizing<String>>, Failure> {
         if let Some(file) = self.file(file) {
             return self.read_file(&file).map(Some);
         }
+
         let Some(text) = variable(self.variable) else { return Ok(None) };
         let text = text.into_string();
         let text =
@@ -64,7 +66,7 @@ impl Secret {
         Ok(Some(Zeroizing::new(text)))
     }
 
-    /// The first line of `file`, or of standard input for `-`.
+    /// Reads the first line of `file`, or of standard input for `-`.
     pub fn read_file(&self, file: &Path) -> Result<Zeroizing<String>, Failure> {
         read_secret_file(self.name, file)
     }
@@ -74,10 +76,12 @@ impl Secret {
 pub fn read_secret_file(name: &str, file: &Path) -> Result<Zeroizing<String>, Failure> {
     let source =
         if is_standard_stream(file) { "standard input".into() } else { file.to_string_lossy() };
-    let read = match is_standard_stream(file) {
-        true => first_line(std::io::stdin().lock()),
-        false => File::open(file).and_then(|file| first_line(BufReader::new(file))),
+    let read = if is_standard_stream(file) {
+        first_line(std::io::stdin().lock())
+    } else {
+        File::open(file).and_then(|file| first_line(BufReader::new(file)))
     };
+
     read.map_err(|error| {
         Failure::usage(format!("failed to read the {name} from {source}: {error}"))
     })
@@ -112,7 +116,7 @@ pub fn contains_secret(text: &OsStr) -> bool {
     PREFIXES.iter().any(|prefix| text.contains(prefix))
 }
 
-/// Rejects a command line that contains a token or key. The error does not repeat it.
+/// Rejects a command line that contains a token or key. The error does not repeat the secret.
 pub fn reject_in(arguments: impl IntoIterator<Item = OsString>) -> Result<(), Failure> {
     if !arguments.into_iter().any(|argument| contains_secret(&argument)) {
         return Ok(());
@@ -124,12 +128,12 @@ pub fn reject_in(arguments: impl IntoIterator<Item = OsString>) -> Result<(), Fa
     )))
 }
 
-/// The unlock key in `file`, or in the environment if no file is given.
+/// Reads the unlock key from `file`, or from the environment if no file is given.
 pub fn read_unlock_key(file: Option<&Path>) -> Result<Option<UnlockKey>, Failure> {
     Ok(UNLOCK_KEY.read(file)?.map(|text| text.parse::<UnlockKey>()).transpose()?)
 }
 
-/// The backup key in `file`, or in the environment if no file is given.
+/// Reads the backup key from `file`, or from the environment if no file is given.
 pub fn read_backup_key(file: Option<&Path>) -> Result<Option<BackupKey>, Failure> {
     Ok(BACKUP_KEY.read(file)?.map(|text| text.parse::<BackupKey>()).transpose()?)
 }

@@ -1,6 +1,7 @@
-//! Restarts a member that stopped because of damage on its disk. The process replaces itself with a
-//! new instance of the program and the same command line, which repairs the data directory as at
-//! every start. After a limited number of restarts the process exits instead, so that its
+//! Restarts a member that stopped because of damage on its disk.
+//!
+//! The process executes itself again with the same command line, which repairs the data directory
+//! as any start does. After a limited number of restarts, the process exits instead, so that its
 //! supervisor sees the exit code.
 
 use std::ffi::OsString;
@@ -14,7 +15,7 @@ use zeroize::Zeroizing;
 
 use crate::failure::{Failure, Kind};
 
-/// The environment variable with the number of restarts so far.
+/// The environment variable that counts the restarts so far.
 pub const RESTART_COUNT: &str = "RAFT_KV_STARTED_AGAIN";
 const MAX_RESTARTS: u32 = 8;
 
@@ -23,17 +24,19 @@ pub fn restarts() -> u32 {
     std::env::var(RESTART_COUNT).ok().and_then(|count| count.parse().ok()).unwrap_or(0)
 }
 
-/// Restarts the member. Returns only if the restart fails; `why` says why the member stopped.
-/// `unlock_key` is what it has read from standard input.
+/// Restarts the member, and returns only if that fails. `why` is the reason why the member stopped.
+/// `unlock_key` is the key that it read from standard input, which is passed on to the new process.
 pub fn restart(why: &str, unlock_key: Option<&UnlockKey>) -> Failure {
     let failed = |more: &str| Failure::new(Kind::Stopped, format!("{why}{more}"));
     if restarts() >= MAX_RESTARTS {
         return failed("; it has already been restarted several times");
     }
+
     let program = match std::env::current_exe() {
         Ok(program) => program,
         Err(error) => return failed(&format!("; failed to restart it: {error}")),
     };
+
     tracing::warn!("restarting this member to fetch its data from the other members");
     raft_kv::logging::flush();
     let error = match command(&program, std::env::args_os().skip(1), unlock_key) {

@@ -42,11 +42,11 @@ use crate::{advice, compat, self_restart, service_status};
 
 /// The exit code after a second signal. As after a crash, nothing is flushed.
 const EXIT_IMMEDIATELY: i32 = 130;
-/// How often to check whether a new member has its data.
+/// How often to check whether a new member has received its data.
 const DATA_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Opens the member in the data directory. If there is none, a new member creates a cluster or
-/// joins one. Then runs the member.
+/// Runs the member in the data directory. If the directory holds no member yet, a new member first
+/// creates a cluster or joins one.
 pub async fn start(settings: Settings, output: &mut Output) -> Result<(), Failure> {
     let Err(mut failure) = run(settings, output).await else { return Ok(()) };
 
@@ -65,12 +65,13 @@ async fn run(mut settings: Settings, output: &mut Output) -> Result<(), Failure>
         Advice::use_names(advice::etcd_option_name);
     }
 
-    // Containers of etcd commonly run as root on a volume of another user.
+    // etcd's containers commonly run as root on a volume that belongs to another user.
     if !settings.compat.is_on() {
         reject_root_in(&settings.data_dir)?;
     }
 
-    // Reading files can block. Until signals are watched, they end the process.
+    // Files are read before the signal handlers are installed. Reading can block, and a signal must
+    // still terminate the process then.
     let client_tls = check::client_tls(&settings)?;
     // An existing member remembers its address.
     if !holds_member(&settings.data_dir) || settings.listen.etcd_addr.is_some() {
@@ -79,8 +80,8 @@ async fn run(mut settings: Settings, output: &mut Output) -> Result<(), Failure>
     check::worker_times(&settings).map_err(Failure::usage)?;
     let policy = compat::client_policy(&settings)?;
     let mut monitoring = open_monitoring(&settings, policy.clone())?;
-    // Fail before anything is written. While the member waits for its cluster, clients should try
-    // another one.
+    // Check that the client ports are free before anything is written, but release them again.
+    // While the member waits for its cluster, clients should be refused and try another member.
     drop(compat::client_sockets(&settings.compat)?);
 
     let mut signals = Signals::new()?;
@@ -169,7 +170,7 @@ fn report_ready(
 
     let has_created_cluster = is_new && settings.join.is_empty();
     if settings.compat.is_on() {
-        // Scripts wait for this line of etcd.
+        // Scripts written for etcd wait for this log line.
         tracing::info!("ready to serve client requests");
     } else if has_created_cluster && !output.json() {
         print_join_command(node, output)?;
@@ -179,8 +180,8 @@ fn report_ready(
     Ok(())
 }
 
-/// Converts the data of etcd, if there is any, and adapts the settings to the members that etcd
-/// had.
+/// Converts etcd's data, if the directory contains any, and adapts the settings to etcd's member
+/// list.
 async fn convert(settings: &mut Settings, monitoring: &MonitoringListener) -> Result<(), Failure> {
     if holds_etcd(&settings.data_dir) {
         let scope = match settings.compat.force_new_cluster {
@@ -194,6 +195,7 @@ async fn convert(settings: &mut Settings, monitoring: &MonitoringListener) -> Re
         convert_etcd_directory(new_member(settings)?, scope).await?;
         settings.no_create = true;
     }
+
     if let Some(members) = members_of_converted(&settings.data_dir)? {
         settings.join = members;
     }
@@ -222,7 +224,7 @@ fn report_waiting(monitoring: &MonitoringListener, why: &'static str) {
     service_status::show(why);
 }
 
-/// The configuration of a new member.
+/// Builds the configuration of a new member.
 pub fn new_member(settings: &Settings) -> Result<Config, Failure> {
     let config = config(&settings.data_dir, &settings.listen, &settings.signer)?
         .custom_root(check::custom_root(settings)?)
@@ -232,10 +234,12 @@ pub fn new_member(settings: &Settings) -> Result<Config, Failure> {
         .readmission(readmission_from_file(settings))
         .kind(check::kind(settings).map_err(Failure::usage)?)
         .tuning(tuning(settings));
+
     if let Some(peers) = compat::peers(settings) {
         let mut config = config.peers(peers);
-        // As in etcd, the members of a list alone decide on a new cluster. A member for local tests
-        // starts at once.
+        // As in etcd, only the listed members decide whether to bootstrap a cluster, so there is no
+        // need to listen for an existing one first. Neither is there for a member on the loopback
+        // interface, which should start immediately.
         let is_local =
             |addr: &str| ["localhost:", "127.", "[::1]"].iter().any(|host| addr.starts_with(host));
         if !settings.join.is_empty() || config.advertise_addr.as_deref().is_none_or(is_local) {
@@ -243,6 +247,7 @@ pub fn new_member(settings: &Settings) -> Result<Config, Failure> {
         }
         return Ok(config);
     }
+
     let token_file = settings.token_file.as_deref();
     if !settings.join.is_empty() {
         return Ok(config.join(read_join_token(token_file)?.as_str(), &settings.join));
@@ -253,7 +258,7 @@ pub fn new_member(settings: &Settings) -> Result<Config, Failure> {
     }
 }
 
-/// The configuration of a new member from the options that `backup restore` has, too.
+/// Builds the part of a new member's configuration that `start` and `backup restore` share.
 pub fn config(
     data_dir: &Path,
     listen: &ListenArgs,
@@ -268,9 +273,9 @@ pub fn config(
 }
 
 fn tuning(settings: &Settings) -> Tuning {
-    let usual = Tuning::default();
-    let leaf_validity = settings.cert_validity.unwrap_or(usual.leaf_validity);
-    usual
+    let defaults = Tuning::default();
+    let leaf_validity = settings.cert_validity.unwrap_or(defaults.leaf_validity);
+    defaults
         .memory(settings.memory.map_or_else(Memory::default, Memory))
         .leaf_validity(leaf_validity)
         .snapshot_rate(settings.snapshot_rate)
@@ -283,11 +288,12 @@ fn tuning(settings: &Settings) -> Tuning {
         .quota(settings.compat.quota.map(|bytes| u64::try_from(bytes).unwrap_or(0)))
 }
 
-/// The settings that replace what an existing member remembers.
+/// Returns the settings that override an existing member's stored configuration.
 fn overrides(settings: &Settings) -> Result<Overrides, Failure> {
     let listen = &settings.listen;
     let is_nameless = raft_kv::config::stored_config(&settings.data_dir)
         .is_ok_and(|stored| stored.name.is_empty());
+
     let mut overrides = Overrides::default()
         .name(listen.name.clone().or_else(|| is_nameless.then(default_member_name)))
         .listen_addr(listen.listen_addr)
@@ -309,7 +315,8 @@ fn readmission(settings: &Settings) -> Option<Readmission> {
         return Some(readmission);
     }
 
-    // A pipe is empty after a restart. Before it, the cluster has accepted the certificate.
+    // A pipe is empty after a restart. The token is not needed then, because the cluster accepted
+    // the certificate before the restart.
     if self_restart::restarts() > 0 {
         return None;
     }
@@ -331,22 +338,21 @@ fn readmission_from_file(settings: &Settings) -> Option<Readmission> {
     can_reread.then(|| Readmission::from_file(file))
 }
 
-/// The unlock key, if the member may need it.
+/// Reads the unlock key, if the member may need it.
 fn unlock_key(settings: &Settings, is_new: bool) -> Result<Option<UnlockKey>, Failure> {
     let file = settings.unlock_key_file.as_deref();
-    let may_be_needed = match is_new {
+    let may_be_needed = if is_new {
         // The file may be configured before autolock is turned on.
-        true => {
-            !settings.join.is_empty()
-                && file.is_none_or(|file| is_standard_stream(file) || file.exists())
-        }
-        false => is_locked(&settings.data_dir).unwrap_or(true),
+        !settings.join.is_empty()
+            && file.is_none_or(|file| is_standard_stream(file) || file.exists())
+    } else {
+        is_locked(&settings.data_dir).unwrap_or(true)
     };
     if may_be_needed { read_unlock_key(file) } else { Ok(None) }
 }
 
-/// How the member is unlocked: with the given key, or else by `raft-kv autolock unlock`. In the
-/// second case, a message says that the member waits.
+/// Decides how the member is unlocked: with the given key, or else by `raft-kv autolock unlock`. In
+/// the second case, prints that the member is waiting.
 fn unlocking(
     data_dir: &Path,
     key: Option<UnlockKey>,
@@ -384,7 +390,7 @@ fn open_monitoring(
     })
 }
 
-/// What the listeners share.
+/// Creates the etcd API that the listeners share.
 fn etcd_api(node: &Node, settings: &Settings) -> EtcdApi {
     let etcd = EtcdApi::new(node.local(), node.cluster(), node.id())
         .with_options(compat::api_options(&settings.compat));
@@ -393,7 +399,8 @@ fn etcd_api(node: &Node, settings: &Settings) -> EtcdApi {
         let start = |endpoint| Tracer::start(endpoint, settings.traces.trace_ratio, node);
         etcd.with_tracer(settings.traces.trace_endpoint.clone().map(start))
     };
-    // As in etcd, 0 means the default, and a short interval is no error.
+
+    // As in etcd, 0 selects the default, and an interval that is too short is not an error.
     let interval = settings.watch_progress_notify_interval;
     let shortest = WATCH_PROGRESS_INTERVALS.0;
     if interval.is_zero() {
@@ -413,14 +420,17 @@ fn open_listener(
     policy: ClientPolicy,
 ) -> Result<Option<ClientListener>, Failure> {
     open_files::raise_limit();
+
     let workers = SessionSettings::default()
         .heartbeat(settings.worker_heartbeat)
         .down_after(settings.worker_down_after)
         .orphan_after(settings.worker_orphan_after);
+
     if node.client_url().is_empty() {
         start_leader_tasks(&etcd, workers).detach();
         return Ok(None);
     }
+
     let sockets = compat::client_sockets(&settings.compat)?;
     let opened = ClientListener::builder(node)
         .sockets(sockets)
@@ -433,15 +443,15 @@ fn open_listener(
     })
 }
 
-/// Waits until the member has its data. One that has just joined gets it from the others.
+/// Waits until the member has its data. A member that has just joined receives it from the others.
 async fn wait_for_data(node: &Node) {
     while node.local().local_header().is_err() {
         tokio::time::sleep(DATA_CHECK_INTERVAL).await;
     }
 }
 
-/// Waits until a new voter has its vote, or has stopped. Before that it is listed as a learner,
-/// which the tools for etcd do not expect.
+/// Waits until a new member has been promoted to a voter, or has stopped. Until then it is listed
+/// as a learner, which tools written for etcd do not expect.
 async fn wait_for_vote(node: &Node) {
     let votes = async {
         wait_for_data(node).await;
@@ -458,13 +468,13 @@ async fn wait_for_vote(node: &Node) {
     }
 }
 
-/// A member without data does not know its kind yet.
+/// Returns the member's kind, or `None` for an ordinary voter or a member that has no data yet.
 async fn kind_of(node: &Node) -> Option<MemberKind> {
     node.client().info().await.ok()?.1.kind
 }
 
-/// Waits until the member stops, or stops it when a signal arrives. Calls `on_ready` when it has
-/// its data.
+/// Waits until the member stops, or stops it when a signal arrives. Calls `on_ready` once the
+/// member has its data.
 async fn serve(
     node: Node,
     listener: Option<ClientListener>,
@@ -477,15 +487,16 @@ async fn serve(
             return Err(self_restart::restart(&why, key_from_input));
         }
 
-        // If the member was removed through itself, the client still receives the response.
+        // If the request to remove this member went through the member itself, closing the listener
+        // gracefully lets the client receive the response.
         if let Some(listener) = listener {
             listener.close().await;
         }
-        // If the directory can't be emptied, the next process tries it again.
+        // If the directory cannot be emptied, the restarted process tries again.
         if node.leave_lost_cluster().await.unwrap_or(true) {
             return Err(self_restart::restart(&why, key_from_input));
         }
-        // For this process, every such error means that the member has stopped.
+        // Whatever the cause, the exit code says that the member has stopped.
         return Err(Failure::new(Kind::Stopped, why));
     }
 
@@ -502,8 +513,8 @@ async fn serve(
     }
 }
 
-/// Returns why the member has stopped itself, or `None` if a signal arrives first. Calls `on_ready`
-/// in the meantime, when the member has its data.
+/// Returns why the member stopped, or `None` if a signal arrives first. In the meantime, calls
+/// `on_ready` once the member has its data.
 async fn wait_for_end(
     node: &Node,
     signals: &mut Signals,
@@ -528,9 +539,9 @@ async fn wait_for_end(
     }
 }
 
-/// Exits the process of a member without running exit functions. They would destroy the locks of
-/// RocksDB's threads, which might still run and then abort the process with another exit code.
-/// Acknowledged data is already on disk.
+/// Exits the process without running exit handlers. They would destroy locks that RocksDB's threads
+/// may still be using, which would abort the process with a different exit code. All acknowledged
+/// data is already on disk.
 pub fn exit_immediately(code: i32) -> ! {
     raft_kv::logging::flush();
     signal_hook::low_level::exit(code)

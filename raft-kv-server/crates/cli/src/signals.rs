@@ -1,4 +1,4 @@
-//! The signals that end a command, and SIGHUP, which does not end a service.
+//! Handles the signals that terminate a command, and SIGHUP, which a service ignores.
 
 use std::io::{self, IsTerminal};
 
@@ -7,7 +7,8 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::failure::{Failure, Kind};
 
-/// SIGINT and SIGTERM. They are watched from before the start, so that none is missed.
+/// Receives SIGINT and SIGTERM. The handlers are installed before the work starts, so that no
+/// signal is missed.
 pub struct Signals {
     interrupt: Signal,
     terminate: Signal,
@@ -29,7 +30,7 @@ impl Signals {
         }
     }
 
-    /// The result of `work`, or `None` if a signal arrives first.
+    /// Runs `work` and returns its result, or `None` if a signal arrives first.
     pub async fn until_signal<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             done = work => Some(done),
@@ -44,12 +45,14 @@ fn watch_for(kind: SignalKind) -> Result<Signal, Failure> {
     })
 }
 
-/// Lets a service run on when it receives SIGHUP, with which many others read their settings again.
-/// In a terminal, the signal says that the terminal was closed, and still ends the process.
+/// Keeps a service running when it receives SIGHUP, which many other programs treat as a request to
+/// reload. In a terminal, the signal means that the terminal was closed, so it still terminates the
+/// process.
 pub fn ignore_hangups() -> Result<(), Failure> {
     if io::stderr().is_terminal() {
         return Ok(());
     }
+
     let mut hangups = watch_for(SignalKind::hangup())?;
     #[expect(clippy::disallowed_methods, reason = "`log_panic` reports a panic")]
     tokio::spawn(log_panic("hangups", async move {

@@ -1,7 +1,6 @@
-//! Makes foreign text safe for a terminal.
+//! Makes untrusted text safe to print on a terminal.
 
-/// Text of several lines for a terminal. Line ends and tabs stay as they are; other hidden
-/// characters become escape sequences.
+/// Replaces invisible characters with escape sequences, except for line breaks and tabs.
 pub fn escape_hidden(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for character in text.chars() {
@@ -14,8 +13,8 @@ pub fn escape_hidden(text: &str) -> String {
     out
 }
 
-/// Characters that a terminal does not show as themselves: control characters, and marks that
-/// reorder or hide the text after them.
+/// Returns whether a terminal would not show the character as itself. This covers control
+/// characters, and marks that reorder or hide the text after them.
 pub fn hidden(character: char) -> bool {
     character.is_control()
         || matches!(character, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{2069}' | '\u{feff}')

@@ -80,7 +80,7 @@ pub struct BackupArchiveArgs {
     pub connect: ConnectArgs,
 }
 
-/// When an archive closes its files, makes full backups, and removes old ones.
+/// When an archiver closes its files, makes full backups, and removes old backups.
 #[derive(Args, Debug)]
 pub struct ArchiveScheduleArgs {
     /// Maximum delay before a change is written to a complete file in the archive

@@ -1,6 +1,6 @@
-//! Parses the command line. The connection options can also precede the command. If a word is
-//! unknown here and has a meaning in etcdctl, Docker Swarm or Consul, the error names the command
-//! that does the same.
+//! Parses the command line. The connection options may also precede the command. If an unknown word
+//! has a meaning in etcdctl, Docker Swarm or Consul, the error names the equivalent raft-kv
+//! command.
 
 use std::ffi::OsString;
 
@@ -76,6 +76,7 @@ impl Cli {
         let mut root = super::help::with_groups(Self::command());
         let parsed = root.try_get_matches_from_mut(words);
         let mut matches = parsed.map_err(|error| with_tip(error, &root, words))?;
+
         if let Some(why) = unused_option(&root, &matches) {
             return Err(root.error(ErrorKind::ArgumentConflict, why));
         }
@@ -83,16 +84,18 @@ impl Cli {
     }
 }
 
-/// Says which option before the command has no effect on it.
+/// Returns an error message if a connection option precedes a command that does not use it.
 fn unused_option(root: &Command, matches: &ArgMatches) -> Option<String> {
     let path = std::iter::successors(matches.subcommand(), |(_, below)| below.subcommand());
     let names: Vec<&str> = path.map(|(name, _)| name).collect();
     let command = names.iter().try_fold(root, |command, name| command.find_subcommand(name))?;
+
     let is_given = |option: &Arg| matches.value_source(option.get_id().as_str()).is_some();
     let option = connection_options().into_iter().filter(is_given).find(|option| {
         let own = command.get_arguments().find(|own| own.get_id() == option.get_id());
         !own.is_some_and(Arg::is_global_set)
     })?;
+
     let name = names.join(" ");
     let option = option.get_long()?.to_owned();
     let has_own = command.get_arguments().any(|own| own.get_long() == Some(option.as_str()));
@@ -103,7 +106,7 @@ fn unused_option(root: &Command, matches: &ArgMatches) -> Option<String> {
     })
 }
 
-/// Adds to the error what the user probably wants.
+/// Adds a tip to the error that suggests what the user probably meant.
 fn with_tip(mut error: clap::Error, root: &Command, words: &[OsString]) -> clap::Error {
     let tip = match (
         error.kind(),
@@ -129,6 +132,7 @@ fn with_tip(mut error: clap::Error, root: &Command, words: &[OsString]) -> clap:
         }
         _ => None,
     };
+
     if let Some(tip) = tip {
         error.remove(ContextKind::SuggestedSubcommand);
         error.remove(ContextKind::SuggestedArg);

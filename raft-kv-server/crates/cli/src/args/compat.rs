@@ -1,5 +1,6 @@
-//! The hidden settings with which `raft-kv etcd` starts a member. Each has the name of etcd's
-//! option, after `compat-`. Without them, a member has the strict defaults of `raft-kv start`.
+//! The hidden settings through which `raft-kv etcd` configures a member. Each is named after an
+//! etcd option, with the prefix `compat-`. Without them, a member has the strict defaults of
+//! `raft-kv start`.
 
 use std::path::PathBuf;
 
@@ -62,7 +63,7 @@ pub struct CompatArgs {
 }
 
 impl CompatArgs {
-    /// Whether the member takes the place of etcd.
+    /// Whether the member is running as a replacement for etcd.
     pub fn is_on(&self) -> bool {
         !self.client_urls.is_empty()
     }

@@ -41,9 +41,9 @@ pub struct ConnectArgs {
     pub timeout: Option<Duration>,
 }
 
-/// The connection options, for the place before the command. They are not global there, so that
-/// only commands that connect to a cluster have them: clap passes each value on to the global
-/// option with the same name.
+/// Returns the connection options that may precede the command. They are not global in that
+/// position, so that only commands that connect to a cluster accept them. clap passes each value on
+/// to the command's own global option with the same name.
 pub(super) fn connection_options() -> Vec<Arg> {
     let options = ConnectArgs::augment_args(Command::default());
     options.get_arguments().map(|option| option.clone().global(false)).collect()

@@ -1,4 +1,4 @@
-//! The addresses of members, as options and environment variables give them.
+//! Parses the addresses of members in options and environment variables.
 
 use raft_kv_grpc::endpoints::without_password;
 
@@ -20,7 +20,7 @@ pub fn parse_endpoints(list: &str) -> Result<Vec<String>, Failure> {
 
 /// Parses one endpoint to `HOST:PORT`. The prefix `https://` and a trailing slash are optional.
 pub fn parse_endpoint(given: &str) -> Result<String, Failure> {
-    let bad = |why: &str| {
+    let invalid = |why: &str| {
         let shown = without_password(given);
         Failure::usage(format!(
             "invalid endpoint {shown:?}: {why}; expected HOST:PORT or https://HOST:PORT"
@@ -28,24 +28,27 @@ pub fn parse_endpoint(given: &str) -> Result<String, Failure> {
     };
     let place = match given.split_once("://") {
         Some(("https", place)) => place,
-        Some(("http", _)) => return Err(bad("plain HTTP is not supported")),
-        Some((scheme, _)) => return Err(bad(&format!("unknown scheme {scheme:?}"))),
+        Some(("http", _)) => return Err(invalid("plain HTTP is not supported")),
+        Some((scheme, _)) => return Err(invalid(&format!("unknown scheme {scheme:?}"))),
         None => given,
     };
+
     let place = place.strip_suffix('/').unwrap_or(place);
     if place.contains(['/', '?', '#', '@']) || place.contains(char::is_whitespace) {
-        return Err(bad("it has more than a host and a port"));
+        return Err(invalid("it has more than a host and a port"));
     }
-    let (host, port) = place.rsplit_once(':').ok_or_else(|| bad("it has no port"))?;
+
+    let (host, port) = place.rsplit_once(':').ok_or_else(|| invalid("it has no port"))?;
     if !matches!(port.parse::<u16>(), Ok(1..)) || !port.bytes().all(|byte| byte.is_ascii_digit()) {
-        return Err(bad("the port must be from 1 to 65535"));
+        return Err(invalid("the port must be from 1 to 65535"));
     }
+
     let bracketed = host.starts_with('[') && host.ends_with(']') && host.len() > 2;
     if host.is_empty() {
-        return Err(bad("it has no host"));
+        return Err(invalid("it has no host"));
     }
     if host.contains([':', '[', ']']) && !bracketed {
-        return Err(bad("an IPv6 address must be in brackets"));
+        return Err(invalid("an IPv6 address must be in brackets"));
     }
     Ok(place.to_owned())
 }

@@ -7,15 +7,16 @@ use crate::output::text::wrap;
 /// What raft-kv does with an option of etcd.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Treatment {
-    /// It works as the text says. `translate.rs` turns it into a setting of `raft-kv start`.
+    /// The option works as the text describes. `translate.rs` turns it into a setting of `raft-kv
+    /// start`.
     Setting(&'static str),
-    /// It is a limit that works as in etcd, up to this number.
+    /// The option is a limit that works as in etcd, up to this number.
     AtMost(usize),
-    /// It has no effect, because raft-kv does by itself what it asks for. The text says what that
-    /// is.
+    /// The option has no effect, because raft-kv handles the matter automatically. The text
+    /// explains how.
     NoEffect(&'static str),
-    /// Only these values are accepted, and those that turn the option off. They have no effect. The
-    /// text says why, and what to do instead.
+    /// The option is accepted only with one of these values, or with a value that turns it off, and
+    /// then has no effect. The text explains why, and what to do instead.
     Rejected(&'static [&'static str], &'static str),
 }
 
@@ -92,7 +93,10 @@ pub const OPTIONS: &[(&[&str], Treatment)] = &[
         NoEffect("members get certificates from the cluster's own CA, and renew them"),
     ),
     (&["initial-cluster-token"], NoEffect("each new cluster gets a random ID")),
-    (&["strict-reconfig-check"], NoEffect("no change of the members can cost the quorum")),
+    (
+        &["strict-reconfig-check"],
+        NoEffect("membership changes that would lose the quorum are rejected"),
+    ),
     (
         &["peer-crl-file"],
         Rejected(&[], "removing a member revokes its certificate; remove the option"),
@@ -103,7 +107,7 @@ pub const OPTIONS: &[(&[&str], Treatment)] = &[
     ),
     (
         &["snapshot-count", "snapshot-catchup-entries", "max-snapshots", "max-wals"],
-        NoEffect("members decide by themselves when to truncate their log"),
+        NoEffect("members truncate their log automatically"),
     ),
     (
         &[
@@ -144,7 +148,7 @@ pub const OPTIONS: &[(&[&str], Treatment)] = &[
     ),
     (
         &["enable-lease-checkpoint", "enable-lease-checkpoint-persist"],
-        NoEffect("leases get their whole time again only when the leader fails"),
+        NoEffect("a lease's time to live is reset only when the leader fails"),
     ),
     (
         &[
@@ -242,7 +246,7 @@ pub fn treatment_of(name: &str) -> Option<Treatment> {
     found.map(|(_, treatment)| *treatment)
 }
 
-/// Why an option can't have this value.
+/// Returns why an option cannot have this value, or `None` if it can.
 pub fn rejection(name: &str, value: &str) -> Option<String> {
     let is_off = ["", "0", "false"].contains(&value);
     match treatment_of(name)? {
@@ -254,13 +258,14 @@ pub fn rejection(name: &str, value: &str) -> Option<String> {
     }
 }
 
-/// The end of the help text.
+/// Returns the text that ends the output of `raft-kv etcd --help`.
 pub fn help() -> String {
     let mut groups = [
         ("Options that take effect:", String::new()),
         ("Options without effect:", String::new()),
         ("Options that are rejected, except with their default value:", String::new()),
     ];
+
     for (names, treatment) in OPTIONS {
         let names = names.iter().map(|name| format!("--{name}")).collect::<Vec<_>>().join(", ");
         let (group, why) = match treatment {
@@ -272,6 +277,7 @@ pub fn help() -> String {
         let (_, text) = &mut groups[group];
         text.push_str(&format!("\n{}\n{}", wrap(&names, "  "), wrap(&why, "          ")));
     }
+
     let introduction = wrap(
         "Environment variables such as ETCD_DATA_DIR, and --config-file, work as they do in etcd. \
          To change a raft-kv setting that etcd does not have, use its environment variable, for \

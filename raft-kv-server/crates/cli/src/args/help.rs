@@ -1,4 +1,4 @@
-//! The help of the program, with its commands in groups.
+//! The program's top-level help, which lists the commands in groups.
 
 use clap::Command;
 
@@ -27,6 +27,7 @@ pub fn with_groups(root: Command) -> Command {
         }
         groups += "\n";
     }
+
     let template =
         format!("{{about}}\n\n{{usage-heading}} {{usage}}\n\n{groups}{{all-args}}{{after-help}}");
     let root = root.mut_subcommands(|command| command.hide(true));

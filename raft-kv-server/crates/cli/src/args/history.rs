@@ -1,4 +1,5 @@
-//! The options of `history`, `diff` and `undo`, and the reason that any change can have.
+//! The options of `history`, `diff` and `undo`, and the `--reason` option that every change
+//! accepts.
 
 use std::ffi::OsString;
 
@@ -17,7 +18,7 @@ pub struct ReasonArg {
 }
 
 impl ReasonArg {
-    /// The client whose changes have this reason.
+    /// Returns a client that records this reason with its changes.
     pub fn of(&self, client: Client) -> Client {
         match &self.text {
             Some(text) => client.with_reason(text),

@@ -1,5 +1,5 @@
-//! The options of `put`, `get`, `del`, `watch` and `txn`. The operations of a transaction take the
-//! same options, without those of the connection.
+//! The options of `put`, `get`, `del`, `watch` and `txn`. The operations in a transaction take the
+//! same options, except for the connection options.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -221,7 +221,8 @@ pub const TXN_HELP: &str = r#"Transactions have the form of `etcdctl txn` (for J
 
   get jobs/7
 
-An empty line ends each of the three blocks, also an empty one. If all compares in the first block
-are true, the requests in the second run; otherwise those in the third run. Compares have version,
-create, mod, value or lease, and = != < or >. Requests take the options of `raft-kv put`, `get` and
-`del`. Text in double quotes can contain the escape sequences \xNN \n \r \t \\ \"."#;
+Each of the three blocks ends with an empty line, even if the block is empty. If all compares in the
+first block are true, the requests in the second block run; otherwise, the requests in the third
+block run. A compare tests version, create, mod, value or lease with = != < or >. Requests take the
+options of `raft-kv put`, `get` and `del`.
+Text in double quotes can contain the escape sequences \xNN \n \r \t \\ \"."#;

@@ -54,7 +54,7 @@ pub enum LeaseCommand {
     Ls,
 }
 
-/// Parses a lease id: hexadecimal, as it is printed.
+/// Parses a lease ID in hexadecimal, as it is printed.
 pub fn parse_lease(text: &str) -> Result<LeaseId, String> {
     let digits = text.strip_prefix("0x").unwrap_or(text);
     match LeaseId::from_str_radix(digits, 16) {

@@ -1,6 +1,6 @@
-//! The command line as types: every command and option, without its behavior, which is in `serve`
-//! and `commands`. Only the syntax is checked here. The cluster checks the limits, so that every
-//! API rejects the same values.
+//! The command line as types: every command and option. Their behavior is in `serve` and
+//! `commands`. Only the syntax is checked here. The cluster checks the limits, so that every API
+//! rejects the same values.
 
 use std::ffi::OsString;
 use std::path::PathBuf;

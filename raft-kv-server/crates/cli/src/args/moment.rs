@@ -1,4 +1,4 @@
-//! A moment: a revision, a time, a duration before now, or a rollback point.
+//! Parses a moment, which is a revision, a time, a duration before now, or a rollback point.
 
 use std::time::SystemTime;
 

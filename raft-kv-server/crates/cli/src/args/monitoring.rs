@@ -51,7 +51,7 @@ pub struct TraceArgs {
     pub trace_ratio: f64,
 }
 
-/// Without traces, no endpoint is valid.
+/// Without the feature `otlp`, no endpoint is valid.
 #[cfg(not(feature = "otlp"))]
 #[derive(Clone, Debug)]
 pub enum TraceEndpoint {}

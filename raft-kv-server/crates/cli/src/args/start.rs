@@ -9,9 +9,9 @@
 //! * A setting that is on or off has the type `bool` and `#[arg(long, action = ArgAction::Set,
 //!   num_args = 0..=1, require_equals = true, default_value = "false", default_missing_value =
 //!   "true")]`, so that an option can also turn it off.
-//! * No setting may require or exclude another one here, because that one can come from another
-//!   place. `settings/check.rs` checks what has to fit together.
-//! * No setting is a secret; it names a file that contains one.
+//! * No setting may require or exclude another setting here, because the other setting can come
+//!   from a different source. `settings/check.rs` checks that settings fit together.
+//! * No setting contains a secret. It names a file that contains the secret instead.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -210,8 +210,8 @@ impl ListenArgs {
         self.etcd_addr.map_or(Some(usual), |given| given.0)
     }
 
-    /// Sets the addresses that are not given to their defaults, which then replace those that an
-    /// existing member remembers.
+    /// Fills in the defaults for addresses that were not given, so that they replace the addresses
+    /// that an existing member remembers.
     pub fn forget_last_start(&mut self) {
         self.listen_addr = Some(self.listen_addr());
         self.etcd_addr = Some(EtcdAddr(self.etcd_addr()));

@@ -25,8 +25,8 @@ pub struct TokenArgs {
     pub command: TokenCommand,
 }
 
-/// The subcommands of `token`. A token is identified by its ID. All but `generate` connect to the
-/// cluster.
+/// The subcommands of `token`. A token is identified by its ID. All subcommands except `generate`
+/// connect to the cluster.
 #[derive(Subcommand, Debug)]
 pub enum TokenCommand {
     /// List the join tokens, without their secrets
@@ -88,7 +88,7 @@ pub enum TokenCommand {
     },
 }
 
-/// How long a join token is valid; `None` for ever.
+/// How long a join token is valid; `None` if it never expires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Validity(pub Option<Duration>);
 

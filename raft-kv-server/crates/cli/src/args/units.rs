@@ -22,8 +22,8 @@ pub fn parse_period(text: &str) -> Result<Duration, String> {
         .ok_or_else(|| "expected at least 1s, such as 90s, 10m, 2h or 1d".to_owned())
 }
 
-/// Parses how much history is kept: a duration, a number of revisions, or `off` for everything. A
-/// bare number is rejected: in etcd, it means hours or revisions, and never seconds.
+/// Parses how much history to keep: a duration, a number of revisions, or `off` to keep everything.
+/// A bare number is rejected, because in etcd it means hours or revisions rather than seconds.
 pub fn parse_retention(text: &str) -> Result<Retention, String> {
     let all = Retention::UNLIMITED;
     let parsed = match text.strip_suffix("revisions") {
@@ -45,7 +45,7 @@ pub fn parse_retention(text: &str) -> Result<Retention, String> {
 /// Parses a size such as `64KiB`, `16MiB` or `2GiB`.
 pub fn parse_size(text: &str) -> Result<u64, String> {
     let size = text.parse::<ByteSize>().map(|size| size.as_u64());
-    // A larger size than this is parsed as this one.
+    // The parser saturates on overflow, so `u64::MAX` means that the size was too large.
     let size = size.ok().filter(|size| *size < u64::MAX);
     size.ok_or_else(|| "expected a size such as 4096, 64KiB, 16MiB or 2GiB".to_owned())
 }

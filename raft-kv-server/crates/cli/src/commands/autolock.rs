@@ -37,8 +37,8 @@ async fn turn_on(args: &UnlockKeyArgs, output: &mut Output) -> Result<(), Failur
     Ok(())
 }
 
-/// Prints the status, which contains the unlock key if the command is there to show it. The key
-/// goes to a file instead if the caller has named one.
+/// Prints the status, which contains the unlock key for commands that show it. If the caller has
+/// named a file, the key is written there instead.
 fn print(
     mut status: AutolockStatus,
     secret_output: SecretOutput,
@@ -47,10 +47,12 @@ fn print(
     let written = key_of(&status).map_or(Ok(false), |key| secret_output.write(key));
     let advice = "Get the key with `raft-kv autolock show-key` before any member stops.";
     let is_in_file = written.inspect_err(|_| output.advise(advice))?;
+
     if is_in_file {
         status.key = None;
     }
     output.print(|| as_json(&status), || as_text(&status))?;
+
     if is_in_file {
         output.advise(
             "Store the file with the unlock key outside the cluster: without it, a member that \
@@ -77,7 +79,9 @@ async fn unlock(args: &UnlockArgs, output: &mut Output) -> Result<(), Failure> {
 async fn show_key(args: &UnlockKeyArgs, output: &mut Output) -> Result<(), Failure> {
     let secret_output = SecretOutput::from_args(&args.to)?;
     let connected = connect(&args.connect).await;
-    // The member's certificate is locked with the key that is asked for.
+
+    // Connecting fails if the member's certificate is locked with the very key that is being
+    // requested, so ask the running member over its local socket.
     if let (Err(_), Some(dir)) = (&connected, member_dir(&args.connect))
         && let Some(key) = raft_kv::certificates::running_unlock_key(&dir).await
     {
@@ -86,6 +90,7 @@ async fn show_key(args: &UnlockKeyArgs, output: &mut Output) -> Result<(), Failu
         return output
             .print(|| json::field("unlock_key", &shown), || shown.clone().unwrap_or_default());
     }
+
     let status = connected?.unlock_key().await?;
     if status.key.is_none() && args.to.out.is_some() {
         let why = "rejected: autolock is off, so there is no unlock key; `raft-kv autolock on` \
@@ -124,10 +129,12 @@ fn as_json(status: &AutolockStatus) -> AutolockJson<'_> {
 }
 
 fn as_text(status: &AutolockStatus) -> String {
-    let mut text = match status.locked {
-        true => "autolock is on: members require the unlock key to start\n".to_owned(),
-        false => "autolock is off: members start without an unlock key\n".to_owned(),
+    let mut text = if status.locked {
+        "autolock is on: members require the unlock key to start\n".to_owned()
+    } else {
+        "autolock is off: members start without an unlock key\n".to_owned()
     };
+
     if let Some(key) = key_of(status) {
         text.push_str(&format!(
             "\
@@ -136,6 +143,7 @@ fn as_text(status: &AutolockStatus) -> String {
             again.\n"
         ));
     }
+
     if !status.settled {
         text.push_str("The data key is being replaced");
         if !status.pending.is_empty() {

@@ -71,8 +71,9 @@ async fn rotate(
     let join_tokens =
         client.tokens().await?.iter().filter(|(id, _)| id != CLUSTER_TOKEN_ID).count();
 
-    // An explicit deadline gives the operator time to renew certificates by hand. With a cross
-    // certificate, a node that misses the rotation may have to enroll again, so it gets the full time.
+    // An explicit deadline gives the operator time to renew certificates manually. With a
+    // cross-signed certificate, a node that misses the rotation may have to enroll again, so it
+    // also gets the full time.
     let waits_for_all = args.deadline.is_some() || args.cross_cert.is_some();
     let skipped = if waits_for_all { BTreeSet::new() } else { unattended.ids() };
 
@@ -88,7 +89,7 @@ async fn rotate(
     Ok(())
 }
 
-/// What the operator has to do after a rotation that has led to the status `after`.
+/// Lists what the operator still has to do, given the status `after` the rotation.
 fn remaining_steps(args: &RotateArgs, after: &CaStatus, join_tokens: usize) -> Vec<String> {
     let mut steps = Vec::new();
 

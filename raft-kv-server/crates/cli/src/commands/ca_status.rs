@@ -21,7 +21,8 @@ use crate::output::text::{date, short_digest};
 pub(super) const DATA_KEY_TIMEOUT: Duration = Duration::from_secs(90);
 /// Interval between two requests for the status of a rotation.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(150);
-/// How long each member has to respond before a rotation. One that does not is taken for stopped.
+/// How long each member has to respond before a rotation. A member that does not respond is assumed
+/// to be stopped.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long requests are retried while the cluster does not respond.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -61,11 +62,12 @@ impl UnattendedNodes {
                 tokio::time::timeout(MEMBER_TIMEOUT, member.ca_status()).await.ok()?.ok()?;
             Some([vec![info.member], status.renewing].concat())
         }));
+
         let renewing: BTreeSet<NodeId> = responses.await.into_iter().flatten().flatten().collect();
         Ok(Self::of(status).without(|id| renewing.contains(&id)))
     }
 
-    /// All nodes with a valid certificate.
+    /// Returns all nodes that have a valid certificate.
     fn of(status: &CaStatus) -> Self {
         let is_valid =
             |node: &&CertifiedNode| !has_expired(status, node) && !status.is_excluded(node);
@@ -99,15 +101,16 @@ impl UnattendedNodes {
         if self.is_empty() {
             return String::new();
         }
+
         let mut text =
             "These nodes are stopped, or do not renew their certificates automatically. "
                 .to_owned();
-        text.push_str(match stolen {
-            true => {
-                "They would lose their access\nat once, and each would have to be readmitted:\n"
-            }
-            false => "They would keep their\naccess until their certificates expire:\n",
+        text.push_str(if stolen {
+            "They would lose their access\nat once, and each would have to be readmitted:\n"
+        } else {
+            "They would keep their\naccess until their certificates expire:\n"
         });
+
         for node in &self.0 {
             let expires = node.expires.map(from_seconds).map_or("unknown".into(), date);
             text.push_str(&format!("  {}, valid until {expires}\n", node.label));
@@ -120,9 +123,9 @@ impl UnattendedNodes {
 pub(super) struct RotationFollower<'a> {
     connect: &'a ConnectArgs,
     client: Client,
-    /// The target root of the rotation at the last request.
+    /// The rotation's target root, as of the last request.
     target: Option<RootDigest>,
-    /// The root that the rotation was started for.
+    /// The root that the rotation was started to replace.
     replaced: Option<RootDigest>,
     /// The nodes that earlier rotations have excluded; `None` before the first request.
     excluded: Option<Vec<String>>,
@@ -135,7 +138,7 @@ pub(super) struct RotationFollower<'a> {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 struct GroupProgress {
     total: usize,
-    /// The names of the nodes that do not have one yet.
+    /// The names of the nodes that do not have a new certificate yet.
     pending: Vec<String>,
 }
 
@@ -172,6 +175,7 @@ impl RotationProgress {
         let named = |which: &dyn Fn(&CertifiedNode) -> bool| {
             status.nodes.iter().filter(|node| which(node)).map(node_label).collect()
         };
+
         let pending = match &status.rotation {
             Some(_) => pending_names(status),
             None => named(&|node| status.replaced.contains(&node.root_in_use())),
@@ -244,6 +248,7 @@ impl RotationProgress {
             [] => String::new(),
             names => format!("; {what}: {}", first_names(names)),
         };
+
         match self.phase {
             "waiting" => format!("waiting    root {root} was stolen. {STOLEN_ROOT_WAITS}\n"),
             "stable" => format!("stable     root {root}\n"),
@@ -292,8 +297,8 @@ impl<'a> RotationFollower<'a> {
         Self { unattended, ..self }
     }
 
-    /// Shows the progress until the rotation has ended, or only once without `wait`. Returns the last
-    /// status.
+    /// Shows the progress until the rotation has finished, or only once if `wait` is false. Returns
+    /// the last status.
     pub(super) async fn run(
         mut self,
         wait: bool,
@@ -363,15 +368,16 @@ impl<'a> RotationFollower<'a> {
             None => {}
         }
 
-        // A fleet gets a line for each tenth.
+        // For a large fleet, print a line only for each tenth of the progress.
         let step = |it: &RotationProgress| {
             (it.phase, it.target, it.blocked, 10 * it.ready() / it.nodes.max(1))
         };
         let is_news = self.shown.as_ref().is_none_or(|shown| {
             let is_minor = progress.pending.len() > SHOWN_NAMES && step(shown) == step(progress);
-            let has_changed = match output.json() {
-                true => shown != progress,
-                false => shown.progress_line() != progress.progress_line(),
+            let has_changed = if output.json() {
+                shown != progress
+            } else {
+                shown.progress_line() != progress.progress_line()
             };
             has_changed && !is_minor
         });
@@ -391,8 +397,8 @@ impl<'a> RotationFollower<'a> {
         }
     }
 
-    /// Requests the status, and retries failures for a while: a rotation also replaces the
-    /// certificates of the member and of this client.
+    /// Requests the status. Failures are retried for a while, because a rotation also replaces the
+    /// member's certificate and this client's certificate.
     async fn status(&mut self) -> Result<CaStatus, Failure> {
         let until = Instant::now() + RETRY_TIMEOUT;
         loop {
@@ -402,11 +408,12 @@ impl<'a> RotationFollower<'a> {
                 Err(error) if error.is_transient() => error.into(),
                 Err(error) => return Err(error.into()),
             };
+
             if Instant::now() >= until {
                 return Err(failure);
             }
             tokio::time::sleep(POLL_INTERVAL).await;
-            // Connects again with the current certificate files.
+            // Reconnect with the current certificate files.
             if let Ok(client) = connect_for_long(self.connect).await {
                 self.client = client;
             }
@@ -447,7 +454,7 @@ fn node_name(node: &CertifiedNode) -> String {
     if node.name.is_empty() { node.id.to_string() } else { node.name.clone() }
 }
 
-/// The beginning of a list that may have a whole fleet.
+/// Formats the first few names of a list, which may contain a whole fleet.
 pub(super) fn first_names(names: &[String]) -> String {
     match names.split_at_checked(SHOWN_NAMES) {
         Some((first, rest)) if !rest.is_empty() => {
@@ -531,6 +538,7 @@ pub(super) fn status_json(status: &CaStatus) -> StatusJson<'_> {
             blocked,
         }
     });
+
     let CaStatus { trust_revision, external, digests: ref roots, ref replaced, .. } = *status;
     let nodes = status.nodes.iter().map(|node| certificate_json(status, node)).collect();
     let expires = to_seconds(status.expires);
@@ -559,6 +567,7 @@ pub(super) fn status_text(status: &CaStatus) -> String {
     for digest in &status.replaced {
         text.push_str(&format!("root       {digest} replaced\n"));
     }
+
     let line = |node: &CertifiedNode| {
         let verified = match node.verified {
             Some(root) if root == node.issuer => "verified",
@@ -586,6 +595,7 @@ pub(super) fn status_text(status: &CaStatus) -> String {
             short_digest(&node.issuer)
         )
     };
+
     text.extend(status.nodes.iter().map(line));
     text
 }

@@ -1,7 +1,7 @@
 //! `cert issue` creates a private key on this machine, has the cluster issue a certificate for it,
-//! and writes three PEM files that only their owner can read. It can also print them as a tar
-//! archive, for machines from which files can't be copied. `cert renew` replaces these files, once
-//! or continuously.
+//! and writes three PEM files that only their owner can read. It can also print the files as a tar
+//! archive, for machines from which files cannot be copied. `cert renew` replaces these files,
+//! either once or continuously.
 
 use std::fs;
 use std::io::{self, IsTerminal};
@@ -29,8 +29,8 @@ use crate::output::text::date;
 use crate::secret::JOIN_TOKEN;
 use crate::standard_stream::is_standard_stream;
 
-/// Number of consecutive rejections after which renewal gives up. A single one can come from a
-/// member that has not yet applied a change.
+/// The number of consecutive rejections after which renewal gives up. A single rejection can come
+/// from a member that has not applied a change yet.
 const MAX_REJECTIONS: u32 = 6;
 
 pub async fn run(args: &CertArgs, output: &mut Output) -> Result<(), Failure> {
@@ -54,8 +54,9 @@ async fn issue(
 ) -> Result<(), Failure> {
     let client = connect(connection).await?;
     let endpoints = join_endpoints(&client.members().await?.1);
-    // Check the destination before the certificate is issued: without its files a certificate is
-    // useless.
+
+    // Check the destination before the certificate is issued, because a certificate is useless if
+    // its files cannot be written.
     let folder = match is_standard_stream(out) {
         true if io::stdout().is_terminal() => {
             return Err(Failure::usage("`--out -` prints a tar archive; add `| tar -x -C DIR`"));
@@ -63,11 +64,13 @@ async fn issue(
         true => SecretOutput::open(None, Overwrite::Refuse).map(|_| None)?,
         false => Some(create_directory(out)?),
     };
+
     let key = NodeKey::generate();
     let (chain, roots) =
         client.issue_certificate(name, Role::Client, issued_for, key.request().into()).await?;
     let credentials = Credentials::new(&key, &chain, &roots);
     credentials.check()?;
+
     let Some(folder) = folder else { return output.write_bytes(&archive(&credentials)) };
     write_credentials(&folder, &credentials)?;
     output.print_data(|| files_json(&folder), || environment(&folder, &endpoints))
@@ -178,7 +181,8 @@ fn report(status: &RenewalStatus, output: &mut Output) -> Result<(), Failure> {
         return output.print(|| status, || renewals_text(status));
     };
     let is_permanent = match error {
-        // An excluded worker waits for an operator, and any stranger can make a handshake fail.
+        // An excluded worker is waiting for an operator, and anyone on the network can make a
+        // handshake fail.
         Error::Rejected(Rejection::WorkerExcluded | Rejection::HandshakeFailed { .. }) => false,
         Error::Rejected(_) => *times >= MAX_REJECTIONS,
         Error::Stopped(_) => true,
@@ -199,8 +203,8 @@ fn renewals_text(renewals: &RenewalStatus) -> String {
     format!("certificate valid until {until}, root {root}{trusted}\n")
 }
 
-/// Creates the directory if necessary. The result is absolute, so that the printed paths are valid
-/// everywhere.
+/// Creates the directory if necessary. Returns its absolute path, so that the printed paths work
+/// from any working directory.
 pub(super) fn create_directory(out: &Path) -> Result<PathBuf, Failure> {
     let unusable = |error| {
         let out = out.display();
@@ -218,16 +222,18 @@ pub(super) fn files_json(folder: &Path) -> Summary<'static> {
     Summary::Files { cacert, cert, key }
 }
 
-/// Lines that a shell can evaluate, so that the following commands find the files and the cluster.
+/// Returns shell commands that let subsequent commands find the certificate files and the cluster.
 pub(super) fn environment(folder: &Path, endpoints: &[String]) -> String {
     let mut single_files = ["RAFT_KV_CACERT", "RAFT_KV_CERT", "RAFT_KV_KEY"].to_vec();
     single_files.retain(|name| std::env::var_os(name).is_some());
-    // They would take precedence over the directory.
+
+    // These variables would take precedence over the directory.
     let unset = if single_files.is_empty() {
         String::new()
     } else {
         format!("unset {}\n", single_files.join(" "))
     };
+
     let mut lines =
         format!("{unset}export RAFT_KV_CERT_DIR={}\n", shell_word(&folder.to_string_lossy()));
     if !endpoints.is_empty() {

@@ -20,11 +20,13 @@ pub async fn run(args: &CheckArgs, output: &mut Output) -> Result<(), Failure> {
     let checked = progress.during("check", Measure::reading(&args.data_dir), check).await;
     let report = checked.expect("the check does not panic")?;
     output.print(|| as_json(&report), || as_text(&report))?;
+
     let damaged =
         report.problems.iter().filter(|problem| problem.severity > Severity::Note).count();
     if damaged == 0 {
         return Ok(());
     }
+
     let action = match report.problems.iter().map(|problem| problem.severity).max() {
         Some(Severity::Damage) => {
             "start the member to fetch its data from the other members; if there are none, restore \

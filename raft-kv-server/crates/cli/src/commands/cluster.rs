@@ -75,7 +75,7 @@ pub(super) fn info_json(info: &Info) -> InfoJson<'_> {
     }
 }
 
-/// The member's part of the text.
+/// The rows of the text that describe the contacted member.
 fn info_rows(info: &Info, role: &str) -> Vec<(&'static str, String)> {
     let leader = match info.leader {
         None => "none known: without a majority of the members, writes fail".to_owned(),
@@ -143,11 +143,12 @@ fn low_disk_text(info: &Info) -> String {
     )
 }
 
-/// Shows the version of this program. Those of the member and the cluster are only shown if a
-/// member responds soon.
+/// Shows this program's version. The member's and the cluster's versions are shown only if a member
+/// responds quickly.
 pub async fn version(args: &VersionArgs, output: &mut Output) -> Result<(), Failure> {
     let limit = args.connect.timeout.unwrap_or(LEADER_TIMEOUT);
     let connection = ConnectArgs { timeout: None, ..args.connect.clone() };
+
     let request = async {
         let client = connect(&connection).await?;
         let (_, info) = client.info().await?;
@@ -155,12 +156,14 @@ pub async fn version(args: &VersionArgs, output: &mut Output) -> Result<(), Fail
     };
     let silent = |_| Err(Failure::new(Kind::NotDone, "no member has responded in time"));
     let response = tokio::time::timeout(limit, request).await.unwrap_or_else(silent);
+
     if let Err(failure) = &response
         && failure.kind != Kind::Usage
     {
         output
             .advise(&format!("The versions of the member and the cluster are unknown: {failure}"));
     }
+
     let client = env!("CARGO_PKG_VERSION");
     let (member, cluster) = response.ok().unzip();
     output.print(

@@ -1,5 +1,5 @@
-//! `completion` and `man`: what shells and `man` know about the command line. Both are generated
-//! from its definition.
+//! `completion` and `man`, which generate shell completions and man pages from the definition of
+//! the command line.
 
 use clap::CommandFactory;
 

@@ -1,7 +1,9 @@
-//! `ca rotate --stolen`: takes the cluster back from an attacker, and reports what is left to do.
+//! `ca rotate --stolen`: regains control of the cluster from an attacker, and reports what is left
+//! to do.
 //!
-//! After the purge, the cluster replaces its data key and its root by itself. Only a custom root
-//! and the unlock key need this command. All steps can be repeated.
+//! After the purge, the cluster replaces its data key and its root automatically. This command is
+//! needed only to supply a custom root and to replace the unlock key. Every step can safely be
+//! repeated.
 
 use std::time::{Instant, SystemTime};
 
@@ -41,6 +43,7 @@ pub(super) fn purge_of(args: &CompromiseArgs) -> Result<Option<Purge>, Failure> 
     if args.since.is_some_and(|since| since > SystemTime::now()) {
         return Err(Failure::usage("--since is in the future; a time without a zone is UTC"));
     }
+
     let purge =
         Purge::default().since(args.since).remove(args.remove.clone()).keep(args.keep.clone());
     Ok(args.stolen.then(|| purge.keep_users(args.keep_user.clone())))
@@ -54,7 +57,7 @@ pub(super) async fn run(
     output: &mut Output,
 ) -> Result<(), Failure> {
     let since = purge.since;
-    // 0 stands for the default deadline, so a given one is at least a second.
+    // A deadline of 0 selects the default, so round an explicit deadline up to at least one second.
     let seconds = args.deadline.map_or(0, |deadline| deadline.as_secs().max(1));
     let purge = purge.has_custom_root(root.is_some()).deadline_seconds(seconds);
 
@@ -80,16 +83,19 @@ pub(super) async fn run(
     print_plan(&plan, since, None, output)?;
 
     let report = client.purge(purge).await.map_err(purge_failure)?;
+
     if root.is_some() {
         wait_for_data_key(&client).await?;
         let rotation = NewRotation::default().root(root).deadline(args.deadline).stolen(true);
         client.rotate_ca(rotation).await?;
     }
+
     let rotated = match RotationFollower::after(connect, client, &before).run(true, output).await {
-        // After an incomplete rotation, the root is replaced, although nodes are excluded.
+        // An incomplete rotation has replaced the root, even though it excluded some nodes.
         Err(failure) if failure.kind != Kind::Incomplete => return Err(failure),
         rotated => rotated.map(drop),
     };
+
     if report.autolock {
         replace_unlock_key(connect, key_output, output).await?;
     }
@@ -146,8 +152,8 @@ fn print_report(
     output.print(|| ReportJson { phase: "done", report, unattended: None }, text)
 }
 
-/// The key reaches the operator before it reaches the cluster. Otherwise a crash could lock
-/// everyone out.
+/// Replaces the unlock key. The new key is delivered to the operator before it is sent to the
+/// cluster, because a crash in between could otherwise lock everyone out.
 async fn replace_unlock_key(
     connect: &ConnectArgs,
     to: SecretOutput,
@@ -156,6 +162,7 @@ async fn replace_unlock_key(
     let client = connect_for_long(connect).await?;
     let key = UnlockKey::generate();
     let text = key.to_text();
+
     if !to.write(&text)? {
         output.print(
             || UnlockKeyJson { phase: "unlock_key", unlock_key: &text },
@@ -166,6 +173,7 @@ async fn replace_unlock_key(
             },
         )?;
     }
+
     client.set_unlock_key(&key).await.map_err(|error| {
         let mut failure = Failure::from(error);
         failure.message +=
@@ -196,13 +204,14 @@ fn node_lines(nodes: &[ReportedNode]) -> String {
     nodes.iter().map(line).collect()
 }
 
-/// A line with the names, unless there are none. The attacker may have chosen them.
+/// Formats a line that lists `names`, or nothing if there are none. The names are escaped, because
+/// the attacker may have chosen them.
 fn names_line(what: &str, names: &[String]) -> String {
     let names: Vec<_> = names.iter().map(|name| name.escape_debug().to_string()).collect();
     if names.is_empty() { String::new() } else { format!("  {what}: {}\n", names.join(", ")) }
 }
 
-/// What a purge removes, below this heading.
+/// Lists what a purge removes, under `heading`.
 pub(super) fn removed_text(report: &PurgeReport, heading: &str) -> String {
     let lines = [
         node_lines(&report.removed),
@@ -222,6 +231,7 @@ fn plan_text(plan: &PurgeReport, since: Option<SystemTime>) -> String {
     if plan.other_nodes > 0 {
         text += &format!("  {}\n", count(plan.other_nodes, "other node"));
     }
+
     text += &suspects_text(plan);
     text += match plan.kept.iter().filter(|node| node.role == Role::Manager).count() {
         1 => {
@@ -232,6 +242,7 @@ fn plan_text(plan: &PurgeReport, since: Option<SystemTime>) -> String {
             "Every kept member gets the new secrets. If its disk was copied, name it with --remove.\n"
         }
     };
+
     if since.is_none() {
         text += "Without --since, any members, clients and users that the attacker has added are \
                  also kept.\n";
@@ -239,7 +250,7 @@ fn plan_text(plan: &PurgeReport, since: Option<SystemTime>) -> String {
     text
 }
 
-/// What stays although it may be the attacker's.
+/// Lists what remains even though it may belong to the attacker.
 fn suspects_text(report: &PurgeReport) -> String {
     let mut tasks = Vec::from_iter(report.tasks.iter().take(SHOWN_TASKS).cloned());
     if report.task_count > tasks.len() as u64 {
@@ -253,7 +264,7 @@ fn suspects_text(report: &PurgeReport) -> String {
         + &names_line("fences since the compromise (`raft-kv state reset-fence`)", &report.fences)
 }
 
-/// What only the operator can do.
+/// Lists the steps that only the operator can take.
 pub(super) fn advice_text(report: &PurgeReport, since: Option<SystemTime>) -> String {
     let mut text = "only you can replace:\n".to_owned();
     for secret in Secret::ALL {
@@ -266,8 +277,10 @@ pub(super) fn advice_text(report: &PurgeReport, since: Option<SystemTime>) -> St
             _ => format!("  {}: {how}\n", secret.name()),
         };
     }
+
     text += "  cluster token, if you use one: `raft-kv token rotate cluster --out FILE`, and copy \
              the file to all members\n";
+
     let switch = |is_on| if is_on { "on" } else { "off" };
     let since = since.map_or("TIME".into(), timestamp);
     format!(

@@ -38,7 +38,7 @@ pub fn run(args: &ConfigArgs, output: &mut Output) -> Result<(), Failure> {
     }
 }
 
-/// The problem with a setting that names a file which the service cannot read. The other checks miss
+/// Returns a problem if a setting names a file that the service cannot read. The other checks miss
 /// this, because an administrator runs them as root.
 fn unreadable_file(SettingValue { name, value, .. }: &SettingValue) -> Option<String> {
     let path = value.as_ref().filter(|_| name.ends_with("-file"))?;
@@ -54,7 +54,8 @@ struct CheckJson<'a> {
     file: Option<&'a str>,
 }
 
-/// Replaces default values by those that the member remembers and would use.
+/// Replaces default values with the values that the member remembers from its last start, and would
+/// use.
 fn add_remembered(values: &mut [SettingValue], settings: &Settings) {
     let Ok(stored) = raft_kv::config::stored_config(&settings.data_dir) else { return };
     let ListenArgs { listen_addr, etcd_addr, .. } = settings.listen;
@@ -63,6 +64,7 @@ fn add_remembered(values: &mut [SettingValue], settings: &Settings) {
         Some((listen, advertised)) => (listen.to_string(), Some(advertised)),
         None => ("off".to_owned(), None),
     };
+
     let remembered = [
         ("name", Some(stored.name)),
         ("listen-addr", Some(stored.listen_addr.to_string()).filter(|_| listen_addr.is_none())),
@@ -70,6 +72,7 @@ fn add_remembered(values: &mut [SettingValue], settings: &Settings) {
         ("etcd-addr", Some(stored_etcd_addr).filter(|_| etcd_addr.is_none())),
         ("advertise-etcd-addr", advertised.filter(|_| etcd_addr.is_none())),
     ];
+
     for (name, value) in remembered {
         let unset =
             |setting: &&mut SettingValue| setting.name == name && setting.source == Source::Default;

@@ -26,7 +26,8 @@ pub async fn run(args: &EnrollArgs, output: &mut Output) -> Result<(), Failure> 
     let token = read_join_token(args.token_file.as_deref())?;
     let unlock = crate::secret::read_unlock_key(args.unlock_key_file.as_deref())?;
 
-    // Check the directory before the token is used: without its files a certificate is useless.
+    // Check the directory before the token is used, because a certificate is useless if its files
+    // cannot be written.
     let folder = create_directory(&args.out)?;
     let request = Enrollment {
         token: &token,

@@ -30,7 +30,7 @@ pub async fn run(connection: &ConnectArgs, output: &mut Output) -> Result<(), Fa
     }
 }
 
-/// The endpoints in the option, or else the addresses of all members.
+/// Returns the endpoints in `--endpoints`, or else the addresses of all members.
 async fn endpoints(args: &ConnectArgs) -> Result<Vec<String>, Failure> {
     if let Some(list) = &args.endpoints {
         return parse_endpoints(list);
@@ -41,12 +41,13 @@ async fn endpoints(args: &ConnectArgs) -> Result<Vec<String>, Failure> {
     Ok(members.into_iter().map(|member| member.record.addr).collect())
 }
 
-/// How long a linearizable read takes, or why it fails. It needs the leader and a quorum.
+/// How long a linearizable read took, or why it failed. Such a read needs the leader and a quorum.
 type HealthCheck = Result<Duration, String>;
 
 async fn check(response: MemberResponse, limit: Duration) -> HealthCheck {
     let client = response.map_err(error_text)?.1.with_timeout(limit).with_leader_timeout(limit);
     let started = Instant::now();
+
     match client.range(RangeRequest::key("health").count_only()).await {
         // A client without permission for the key gets this response from a healthy member.
         Ok(_) | Err(Error::Rejected(_)) => Ok(started.elapsed()),
@@ -54,7 +55,7 @@ async fn check(response: MemberResponse, limit: Duration) -> HealthCheck {
     }
 }
 
-/// The reason without the words for the exit code.
+/// Returns an error's reason, without the prefix that names its outcome.
 fn error_text(error: Error) -> String {
     match error {
         Error::NotDone(why) => why.to_string(),

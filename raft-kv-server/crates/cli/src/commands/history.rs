@@ -34,7 +34,7 @@ const SORT_BYTES: usize = 64 << 20;
 /// What `history` has printed, and why the list ends there.
 struct ListedChanges {
     count: u64,
-    /// The list has reached this compacted revision; 0 if it has ended earlier.
+    /// The compacted revision that the list has reached; 0 if the list ended before that.
     compacted: Revision,
     /// The value of `--page` that continues the list.
     next_page: Option<String>,
@@ -49,7 +49,7 @@ pub async fn history(args: &HistoryArgs, output: &mut Output) -> Result<(), Fail
     let page = page.map_err(|why| Failure::usage(format!("--page: {why}")))?;
 
     let client = connect(&args.connect).await?;
-    // A time may be earlier than the history that is left.
+    // Pass a time on as it is, because it may be earlier than the remaining history.
     let (since, after) = match &args.since {
         Some(Moment::Time { at }) => (Some(*at), None),
         other => (None, given_revision(&client, other.as_ref(), range.clone()).await?),
@@ -74,7 +74,7 @@ pub async fn history(args: &HistoryArgs, output: &mut Output) -> Result<(), Fail
     Ok(())
 }
 
-/// Prints the changes after the revision `after`, the newest first. A `limit` of 0 means all.
+/// Prints the changes after the revision `after`, newest first. A `limit` of 0 prints all of them.
 async fn print_changes(
     client: &Client,
     mut request: HistoryRequest,
@@ -159,12 +159,14 @@ pub async fn diff(args: &DiffArgs, output: &mut Output) -> Result<(), Failure> {
     let range = KeyRange::prefix(args.encoding.parse_prefix(args.prefix.as_ref())?);
     let mut request = DiffRequest::new(args.from.clone(), args.to.clone()).range(range);
     let client = connect(&args.connect).await?;
+
     let mut unsorted = Vec::new();
     let mut bytes = 0;
     let mut counts = DiffCounts::default();
     let mut hidden = 0;
     let (from, to) = loop {
         let (_, page) = client.diff(request.clone()).await?;
+
         let size =
             |kv: &Option<KeyValue>| kv.as_ref().map_or(0, |kv| kv.key.len() + kv.value.len());
         bytes += page
@@ -172,9 +174,11 @@ pub async fn diff(args: &DiffArgs, output: &mut Output) -> Result<(), Failure> {
             .iter()
             .map(|it| size_of_val(it) + size(&it.old) + size(&it.new))
             .sum::<usize>();
+
         unsorted.extend(page.changes);
         counts = counts.plus(page.counts);
         request.page = page.next;
+
         if request.page.is_none() || bytes > SORT_BYTES {
             unsorted.sort_by(|one, other| one.key.cmp(&other.key));
             for change in unsorted.drain(..) {
@@ -193,6 +197,7 @@ pub async fn diff(args: &DiffArgs, output: &mut Output) -> Result<(), Failure> {
             break (page.from, page.to);
         }
     };
+
     let DiffCounts { created, changed, deleted, .. } = counts;
     output.print(
         || Summary::Diff { created, changed, deleted, from, to },
@@ -217,6 +222,7 @@ fn undo_request(args: &UndoArgs) -> Result<UndoRequest, Failure> {
              revisions",
             )
         })?;
+
     let range = match (at, &args.prefix) {
         (Some(_), Some(_)) => return Err(Failure::usage("use either KEY@REVISION or --prefix")),
         (Some(at), None) => {
@@ -224,6 +230,7 @@ fn undo_request(args: &UndoArgs) -> Result<UndoRequest, Failure> {
         }
         (None, prefix) => KeyRange::prefix(args.encoding.parse_prefix(prefix.as_ref())?),
     };
+
     Ok(UndoRequest::new(revision).range(range))
 }
 
@@ -234,6 +241,7 @@ pub async fn undo(args: &UndoArgs, output: &mut Output) -> Result<(), Failure> {
     let reason = format!("undo of revision {revision}{given}");
     let client = connect(&args.connect).await?.with_reason(reason);
     let (_, preview) = client.preview_undo(request.clone()).await?;
+
     if args.dry_run {
         let force = if preview.conflicting_keys > 0 && !args.force {
             " if you confirm or add --force"
@@ -247,6 +255,7 @@ pub async fn undo(args: &UndoArgs, output: &mut Output) -> Result<(), Failure> {
             || preview_text(revision, &preview) + &end,
         );
     }
+
     if preview.conflicting_keys > 0 {
         output.advise(escape_hidden(&preview_text(revision, &preview)).trim_end());
         if !args.force && (output.json() || !confirm("overwrite the later changes?")) {
@@ -257,9 +266,10 @@ pub async fn undo(args: &UndoArgs, output: &mut Output) -> Result<(), Failure> {
             );
             return Err(Failure::rejected(why));
         }
-        // Changes that nobody has seen yet are still conflicts.
+        // Overwrite only the conflicts in the preview. Any later change is still a conflict.
         request.overwrite_until = preview.revision;
     }
+
     let (header, keys) = client.undo(request).await?;
     let made = header.revision;
     output.print(
@@ -322,7 +332,7 @@ fn conflicts_text(preview: &UndoPreview) -> String {
     text + &rest(preview.conflicting_keys, &preview.conflicts)
 }
 
-/// The line for the keys that a list lacks.
+/// The line that counts the keys omitted from a truncated list.
 fn rest(all: u64, listed: &[KeyChange]) -> String {
     match all - listed.len() as u64 {
         0 => String::new(),
@@ -334,6 +344,7 @@ fn heading(revision: Revision, by: Option<&Attribution>) -> String {
     let Some(Attribution { author, time }) = by else {
         return format!("revision {revision}, author unknown\n");
     };
+
     let reason =
         if author.reason.is_empty() { String::new() } else { format!(": {}", author.reason) };
     let at = timestamp(*time);
@@ -359,6 +370,7 @@ fn change_text(change: &KeyChange, indent: &str) -> String {
         ChangeKind::Deleted => '-',
     };
     let mut text = format!("{indent}{sign} {}", escape(&change.key));
+
     let parts = parts_of(change);
     for Part { place, is_line, old, new } in parts.iter().take(MAX_PARTS) {
         text += &match (place.as_str(), old, new) {
@@ -376,6 +388,7 @@ fn change_text(change: &KeyChange, indent: &str) -> String {
             }
         };
     }
+
     if parts.len() > MAX_PARTS {
         text += &format!("\n{indent}    and more");
     } else if change.compacted {

@@ -23,7 +23,7 @@ use crate::output::state_keys::{hidden_note, is_hidden};
 use crate::output::{KvJson, Output, kv_json, kvs_json, kvs_text};
 use raft_kv::history::Moment;
 
-/// The longest text for the largest value: four characters for each byte, as in `\x00`.
+/// The length of the largest value when every byte is escaped with four characters, as in `\x00`.
 const MAX_VALUE_TEXT: usize = 4 * MAX_VALUE_BYTES + 64;
 
 /// The keys that the options select.
@@ -115,9 +115,11 @@ pub async fn put(args: &PutCommand, output: &mut Output) -> Result<(), Failure> 
         Some(word) if word == "-" => read_value(std::io::stdin().lock(), args.encoding)?,
         Some(word) => args.encoding.parse("VALUE", word)?,
     };
+
     let request = put_request(&args.put, args.encoding, value)?;
     let (header, response) =
         args.reason.of(connect(&args.connect).await?).put_with(request).await?;
+
     output.print(
         || PutJson {
             revision: header.revision,
@@ -139,6 +141,7 @@ fn read_value(mut source: impl Read, encoding: BytesEncoding) -> Result<Bytes, F
         |error| Failure::usage(format!("failed to read the value from standard input: {error}"));
     let mut text = Vec::new();
     source.by_ref().take(MAX_VALUE_TEXT as u64 + 1).read_to_end(&mut text).map_err(broken)?;
+
     if text.len() > MAX_VALUE_TEXT {
         let rest = std::io::copy(&mut source, &mut std::io::sink()).map_err(broken)?;
         let len = text.len() as u64 + rest;
@@ -159,16 +162,20 @@ struct GetJson {
 /// with `NotFound`.
 pub async fn get(args: &GetCommand, output: &mut Output) -> Result<(), Failure> {
     let mut request = range_request(&GetArgs { rev: None, ..args.get.clone() }, args.encoding)?;
-    let client = match request.serializable {
-        true => connect_without_leader(&args.connect).await?,
-        false => connect(&args.connect).await?,
+
+    let client = if request.serializable {
+        connect_without_leader(&args.connect).await?
+    } else {
+        connect(&args.connect).await?
     };
     request.revision =
         given_revision(&client, args.get.rev.as_ref(), request.range.clone()).await?.unwrap_or(0);
+
     let is_missing_key =
         |response: &RangeResponse| request.range.is_single() && response.count == 0;
     let (header, response) =
         client.range(request.clone()).await.map_err(|error| range_failure(error, &request))?;
+
     if args.raw {
         for kv in &response.kvs {
             output.write_bytes(&kv.value)?;
@@ -184,6 +191,7 @@ pub async fn get(args: &GetCommand, output: &mut Output) -> Result<(), Failure> 
             || get_text(&request, &response),
         )?;
     }
+
     if is_missing_key(&response) && !request.count_only {
         let key = escape(&request.range.key);
         return Err(Failure::not_found(format!("key {key} does not exist")));
@@ -191,7 +199,8 @@ pub async fn get(args: &GetCommand, output: &mut Output) -> Result<(), Failure> 
     Ok(())
 }
 
-/// Extends the error for a missing leader: with what they have, members can respond without one.
+/// If a read failed because there is no leader, adds a hint that members can still serve their
+/// local state.
 fn range_failure(error: Error, request: &RangeRequest) -> Failure {
     let has_no_leader = error == Error::NotDone(NotDone::NoLeader);
     let mut failure = Failure::from(error);
@@ -207,6 +216,7 @@ fn get_text(request: &RangeRequest, response: &RangeResponse) -> String {
     if request.count_only {
         return response.count.to_string();
     }
+
     let shown: Vec<_> =
         response.kvs.iter().filter(|kv| !is_hidden(&kv.key, &request.range)).cloned().collect();
     let mut text =

@@ -79,8 +79,8 @@ async fn list(client: &Client, output: &mut Output) -> Result<(), Failure> {
     )
 }
 
-/// Renews the lease each third of its time to live, until interrupted or once. A renewal that was
-/// not done is retried while the lease can still exist.
+/// Renews the lease three times per time to live until interrupted, or only `once`. A failed
+/// renewal is retried for as long as the lease can still exist.
 async fn keep_alive(
     client: &Client,
     id: LeaseId,
@@ -89,11 +89,13 @@ async fn keep_alive(
 ) -> Result<(), Failure> {
     let mut granted = Duration::ZERO;
     let mut missed = 0;
+
     loop {
         let renewed = match client.keep_lease_alive(id).await {
             Ok((_, status)) => Ok(existing(status, id)?),
             Err(error) => Err(Failure::from(error)),
         };
+
         match renewed {
             Ok(status) => {
                 granted = status.granted.max(status.remaining.unwrap_or_default());
@@ -114,6 +116,7 @@ async fn keep_alive(
                 tracing::warn!("failed to renew lease {}, retrying: {failure}", lease_text(id));
             }
         }
+
         tokio::time::sleep(renewal_pause(granted)).await;
     }
 }

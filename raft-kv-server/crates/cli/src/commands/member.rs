@@ -1,6 +1,6 @@
-//! `member`: lists, adds, updates, promotes and removes the members of the cluster. Members join
-//! with a token: `add` only checks the name and address of the new member and prints the command to
-//! run on its machine, without a token.
+//! `member`: lists, adds, updates, promotes and removes the cluster's members. Members join with a
+//! token, so `add` only checks the new member's name and address, and prints the command to run on
+//! its machine. That command contains no token.
 
 use raft_kv::certificates::CLUSTER_TOKEN_ID;
 use raft_kv::cluster::{Member, MemberField, MemberRecord, MemberRole};
@@ -18,7 +18,8 @@ use crate::output::json::Summary;
 use crate::output::printed_commands::{connection_options, join_command, steps_to_add};
 use crate::output::{MembersStatus, Output, members_json, members_text};
 
-/// Number of endpoints in a printed join command. With several of them, one is probably up.
+/// The number of endpoints in a printed join command. With several endpoints, at least one is
+/// probably up.
 const JOIN_ENDPOINTS: usize = 3;
 
 pub async fn run(args: &MemberArgs, output: &mut Output) -> Result<(), Failure> {
@@ -99,7 +100,7 @@ async fn remove(
 
 /// Says that the machine of a removed member could join again, if there is a cluster token.
 async fn warn_of_cluster_token(client: &Client, output: &mut Output) {
-    // The contacted member may have removed itself, so an error is no failure of the command.
+    // The contacted member may have removed itself, so an error here does not fail the command.
     let Ok(tokens) = client.tokens().await else { return };
 
     if tokens.iter().any(|(id, _)| id == CLUSTER_TOKEN_ID) {
@@ -110,7 +111,8 @@ async fn warn_of_cluster_token(client: &Client, output: &mut Output) {
     }
 }
 
-/// The members, with what the contacted one, whose status is `info`, and the others report.
+/// Returns the members, together with what each of them reports. `info` is the contacted member's
+/// status.
 pub async fn survey(
     connection: &ConnectArgs,
     client: &Client,
@@ -132,7 +134,7 @@ pub async fn list(client: &Client, leader: Option<NodeId>) -> Result<(Vec<Member
     Ok((client.local_members().await?.1, true))
 }
 
-/// Prints the result of a change. If the leader is unknown, the output is still valid.
+/// Prints the result of a change. The output is valid even if the leader is unknown.
 async fn print_change(
     client: &Client,
     id: NodeId,
@@ -159,6 +161,7 @@ async fn add(
     let addr = parse_endpoint(addr)?;
     let (_, members) = client.members().await?;
     check_available(&members, name, &addr)?;
+
     let command = join_command(Some((name, &addr)), &join_endpoints(&members));
     output.print(
         || Summary::MemberToAdd { name, addr: &addr, command: &command },
@@ -170,6 +173,7 @@ async fn add(
 fn check_available(members: &[Member], name: &str, addr: &str) -> Result<(), Rejection> {
     check_name(name)?;
     check_addr(addr)?;
+
     for Member { record, .. } in members {
         let taken = |field, value: &str| Rejection::MemberConflict {
             field,

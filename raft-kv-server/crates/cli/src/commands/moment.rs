@@ -5,16 +5,18 @@ use raft_kv::{Client, KeyRange, Revision};
 
 use crate::failure::Failure;
 
-/// The revision of a moment. `range` is one that the caller may read.
+/// Returns the revision of a moment. `range` must be a range that the caller may read.
 pub async fn revision_of(
     client: &Client,
     moment: &Moment,
     range: KeyRange,
 ) -> Result<Revision, Failure> {
-    // The request that uses it checks it.
+    // A revision is validated by the request that uses it.
     if let Moment::Revision(revision) = moment {
         return Ok(*revision);
     }
+
+    // An empty diff resolves the moment without reading any keys.
     let nothing = DiffRequest::new(moment.clone(), moment.clone()).range(range).count_only(true);
     Ok(client.diff(nothing).await?.1.from)
 }

@@ -39,16 +39,17 @@ pub async fn run(args: &NodeArgs, output: &mut Output) -> Result<(), Failure> {
             readmit(&client, &nodes.status, nodes.find(node)?, output).await
         }
         NodeCommand::Readmit { node: None, .. } => {
-            let is_late = |node: &&NodeView| {
+            let is_excluded_worker = |node: &&NodeView| {
                 node.role() == Role::Worker && nodes.status.is_excluded(&node.record)
             };
-            let late = Vec::from_iter(nodes.nodes.iter().filter(is_late));
-            if late.is_empty() {
+            let excluded = Vec::from_iter(nodes.nodes.iter().filter(is_excluded_worker));
+            if excluded.is_empty() {
                 return Err(Failure::not_found(
                     "no worker is excluded; `raft-kv node ls` lists all nodes",
                 ));
             }
-            for node in late {
+
+            for node in excluded {
                 readmit(&client, &nodes.status, node, output).await?;
             }
             Ok(())
@@ -65,6 +66,7 @@ async fn readmit(
     client.readmit_node(node.id()).await?;
     let id = node.id();
     let name = node.name();
+
     let what = match node.role() {
         Role::Worker if status.is_excluded(&node.record) => {
             "will rejoin automatically if it runs within one day".into()
@@ -77,6 +79,7 @@ async fn readmit(
             format!("can rejoin within one day, with its data and a join token for the role {role}")
         }
     };
+
     output.print(
         || Summary::NodeReadmitted { id, name, readmitted: true },
         || format!("node {id} ({name}) {what}"),
@@ -125,7 +128,7 @@ struct NodeJson<'a> {
     readmit: Option<i64>,
 }
 
-/// A node, and its role as a voter or learner if it is a member.
+/// A node, together with its Raft role if it is a member.
 pub struct NodeView {
     pub record: CertifiedNode,
     member: Option<MemberRole>,
@@ -147,7 +150,7 @@ impl NodeView {
     }
 }
 
-/// All nodes, with what is needed to show their state.
+/// All nodes, together with the information that is needed to show their state.
 pub struct NodeList {
     pub nodes: Vec<NodeView>,
     pub status: CaStatus,
@@ -169,6 +172,7 @@ impl NodeList {
             let name = member.map(|member| member.record.name.clone());
             NodeView { record: record.clone(), member: member.map(|member| member.role), name }
         };
+
         let mut nodes: Vec<NodeView> = status.nodes.iter().map(shown).collect();
         nodes.sort_by_key(|node| {
             (std::cmp::Reverse(node.member.is_some()), node.role().to_string(), node.id())
@@ -263,6 +267,7 @@ impl NodeList {
         let now = self.status.now;
         let seen =
             record.verified.map_or("never during a rotation".to_owned(), |root| root.to_string());
+
         let mut rows = vec![
             ("id", node.id().to_string()),
             ("name", node.name().to_owned()),
@@ -277,6 +282,7 @@ impl NodeList {
             ("token", text_or(&record.token, "none")),
             ("last error", text_or(&record.error, "none")),
         ];
+
         if record.readmit > Some(now) {
             rows.push(("may rejoin", format!("until {}", timestamp(record.readmit))));
         }

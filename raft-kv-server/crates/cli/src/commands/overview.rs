@@ -1,7 +1,7 @@
-//! The part of `status` about the whole cluster: the members and their lag, alerts, backups, a rotation
-//! of the root, rollback points, and the number of objects, tasks and nodes.
+//! The part of `status` that describes the whole cluster: the members and their lag, alerts,
+//! backups, a rotation of the root, rollback points, and the numbers of objects, tasks and nodes.
 //!
-//! A part is omitted if the caller may not read it. One without a response in time is shown as
+//! A part is omitted if the caller may not read it. A part that does not arrive in time is shown as
 //! unknown.
 
 use std::collections::BTreeMap;
@@ -33,9 +33,9 @@ use crate::output::{MembersStatus, role_word};
 /// Timeout of each part.
 const PART_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The most services that are named because they lack tasks.
+/// The maximum number of services that are named because they lack tasks.
 const SHOWN_SERVICES: usize = 5;
-/// The most alerts that are listed.
+/// The maximum number of alerts that are listed.
 const SHOWN_ALERTS: usize = 10;
 
 /// Information about the whole cluster; a part that is not available is `None` or empty.
@@ -49,8 +49,8 @@ pub struct Overview {
     fleet: Option<Fleet>,
     /// The active alerts.
     alerts: Option<Vec<Alert>>,
-    /// The parts that can't be read, although there is a leader and the caller may read them. Each
-    /// has its name, and the command that reads it alone.
+    /// The parts that could not be read, even though there is a leader and the caller has
+    /// permission. Each is listed with its name, and the command that reads only that part.
     unknown: Vec<(&'static str, &'static str)>,
     /// The name and the failing background tasks of each member that has responded.
     failures: BTreeMap<NodeId, (String, Vec<BackgroundFailure>)>,
@@ -115,7 +115,7 @@ impl<'a> CountsJson<'a> {
     }
 }
 
-/// The orchestrator, and the names of the services that lack the most tasks.
+/// The orchestrator's status, and the names of the services that lack the most tasks.
 struct Fleet {
     status: FleetStatus,
     incomplete: Vec<(String, Replicas)>,
@@ -183,7 +183,8 @@ impl Fleet {
 
 struct NoResponse;
 
-/// The response to a request; `None` if the request is not possible, or is rejected.
+/// Waits for the response to a request. Returns `None` without sending it if it is not `possible`,
+/// and also if it is rejected.
 async fn optional<T>(
     possible: bool,
     request: impl Future<Output = Result<T, Error>>,
@@ -222,6 +223,7 @@ impl Overview {
             optional(has_leader, Fleet::load(client)),
             optional(has_leader, all_alerts(client)),
         );
+
         let parts = [
             members.is_err().then_some(("members", "member ls")),
             trust.is_err().then_some(("rotation", "ca status")),
@@ -230,6 +232,7 @@ impl Overview {
             fleet.is_err().then_some(("tasks", "task ls")),
             alerts.is_err().then_some(("alerts", "alert ls")),
         ];
+
         let (members, stale, infos) = members.unwrap_or_default();
         let mut alerts = alerts.unwrap_or_default();
         alerts.iter_mut().for_each(|all| all.retain(|alert| alert.ended.is_none()));
@@ -239,6 +242,7 @@ impl Overview {
         let followers = leads.map(|info| info.followers.clone()).unwrap_or_default();
         let failures =
             |info: &Info| (info.member, (info.name.clone(), info.background_failures.clone()));
+
         Self {
             failures: infos.iter().chain([info]).map(failures).collect(),
             status: MembersStatus { leader: info.leader, responses: Some(infos), stale },
@@ -257,14 +261,14 @@ impl Overview {
         self.trust.as_ref()?.nodes.iter().find(|node| node.id == member)
     }
 
-    /// The committed entries that a member has, and has not applied yet. `None` if it has not
+    /// The number of committed entries that a member has not applied yet; `None` if it has not
     /// responded.
     fn apply_backlog(&self, member: NodeId) -> Option<u64> {
         let info = self.status.responses.as_ref()?.iter().find(|info| info.member == member)?;
         Some(info.committed.saturating_sub(info.applied))
     }
 
-    /// The JSON of the cluster, together with that of the contacted member.
+    /// The JSON for the cluster, merged with the JSON for the contacted member.
     pub fn json<'a>(&'a self, info: &Info, info_json: impl Serialize) -> impl Serialize {
         let member = |member: &'a Member| {
             let follower = self.followers.get(&member.record.id);
@@ -286,6 +290,7 @@ impl Overview {
                     .map(|(_, all)| all.as_slice()),
             }
         };
+
         OverviewJson {
             info: info_json,
             verdict: self.verdict(info),
@@ -444,17 +449,19 @@ fn version_text(cluster: ClusterVersion, supported: ClusterVersion) -> String {
     }
 }
 
-/// The numbers of objects, tasks and workers, without those that are zero.
+/// The numbers of objects, tasks and workers, omitting counts that are zero.
 fn count_rows(counts: &ObjectCounts) -> Vec<(&'static str, String)> {
     fn list<'a>(all: impl Iterator<Item = (&'a str, u64)>) -> String {
         let known =
             all.filter(|(_, count)| *count > 0).map(|(what, count)| format!("{count} {what}"));
         known.collect::<Vec<_>>().join(", ")
     }
+
     let nodes = WorkerState::ALL.map(|state| {
         let word = if state == WorkerState::Unknown { "never seen" } else { state.as_str() };
         (word, counts.workers_in(state))
     });
+
     let mut rows = vec![
         ("objects", list(counts.objects.iter().map(|(kind, count)| (kind.as_str(), *count)))),
         ("tasks", list(counts.tasks.iter().map(|(state, count)| (state.as_str(), *count)))),

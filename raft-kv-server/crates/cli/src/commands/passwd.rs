@@ -21,15 +21,19 @@ pub async fn run(args: &PasswdArgs, output: &mut Output) -> Result<(), Failure> 
         None if std::io::stdin().is_terminal() => ask(name)?,
         file => read_secret_file("password", file.unwrap_or(Path::new(STANDARD_STREAM)))?,
     };
+
     if password.is_empty() {
         return Err(Failure::usage("the password is empty; nothing was changed"));
     }
+
     let client = connect(&args.connect).await?;
     let hash = hash_password(&password)?.into();
     client
         .change_auth(AuthChange::UserPassword { name: name.clone(), password: Some(hash) })
         .await?;
-    // As in etcd, the change has no effect on such a user.
+
+    // Verify the new password, because as in etcd, the change has no effect on a user that was
+    // added with --no-password.
     if let Err(Error::Rejected(Rejection::Auth(AuthRejection::Failed))) =
         client.authenticate(name, &password).await
     {
@@ -37,6 +41,7 @@ pub async fn run(args: &PasswdArgs, output: &mut Output) -> Result<(), Failure> 
             "rejected: user {name} was added with --no-password, and can't have one"
         )));
     }
+
     output.print(|| json::field("user", name), || format!("the password of {name} is set"))
 }
 

@@ -13,7 +13,7 @@ use crate::args::ReadyArgs;
 use crate::failure::{Failure, Kind};
 use crate::output::{Output, json};
 
-/// Kubernetes ends a probe after a second.
+/// Shorter than Kubernetes' default probe timeout of one second.
 const TIMEOUT: Duration = Duration::from_millis(800);
 const REQUEST: &[u8] = b"GET /readyz?verbose HTTP/1.1\r\nHost: raft-kv\r\n\r\n";
 
@@ -25,9 +25,11 @@ pub async fn run(args: &ReadyArgs, output: &mut Output) -> Result<(), Failure> {
         Ok(Err(error)) => return Err(not_ready(&why_silent(&args.data_dir, &error))),
         Err(_) => return Err(not_ready(&format!("it did not respond within {TIMEOUT:?}"))),
     };
+
     if response.starts_with("HTTP/1.1 200 ") {
         return output.print(|| json::field("ready", true), || "ready".to_owned());
     }
+
     let failed: Vec<&str> = response.lines().filter_map(|line| line.strip_prefix("[-]")).collect();
     Err(not_ready(&format!(
         "{}; `raft-kv member ls` shows which members respond",
@@ -44,7 +46,7 @@ async fn ask(data_dir: &Path) -> io::Result<String> {
     Ok(response)
 }
 
-/// Why no member answers.
+/// Explains why no member responds.
 fn why_silent(data_dir: &Path, error: &io::Error) -> String {
     let dir = data_dir.display();
     match error.kind() {

@@ -1,6 +1,7 @@
-//! `recover`: turns one surviving member of a cluster without quorum into a cluster of one, in a
-//! new epoch. It works on a data directory and contacts no other member. Without `--yes` it changes
-//! nothing and shows what it would do. Possible losses are shown before and after.
+//! `recover`: turns one surviving member of a cluster that has lost its quorum into a single-member
+//! cluster, in a new epoch. It works on a data directory, and contacts no other member. Without
+//! `--yes`, it only shows what it would do. Possible data loss is reported both before and after
+//! the recovery.
 
 use std::path::Path;
 
@@ -35,14 +36,17 @@ pub async fn run(args: RecoverArgs, output: &mut Output) -> Result<(), Failure> 
         .purge(compromise::purge_of(&args.compromise)?);
     let data_dir = args.data_dir.as_path();
     let margin = args.margin;
-    let status = match args.yes {
-        true => recover_from_quorum_loss(data_dir, &options).await?,
-        false => survey_recovery(data_dir, &options)?,
+    let status = if args.yes {
+        recover_from_quorum_loss(data_dir, &options).await?
+    } else {
+        survey_recovery(data_dir, &options)?
     };
+
     output.print(
         || as_json(&status, data_dir),
         || as_text(&status, data_dir, margin) + &compromise_text(&status, &args.compromise),
     )?;
+
     match status {
         RecoverStatus::Possible(_) if !args.dry_run => {
             Err(Failure::rejected("nothing was changed; add --yes to perform the recovery"))
@@ -65,6 +69,7 @@ fn compromise_text(status: &RecoverStatus, args: &CompromiseArgs) -> String {
         }
         _ => return String::new(),
     };
+
     let unlock_key = if report.autolock { " Then run `raft-kv autolock rotate-key`." } else { "" };
     format!(
         "When it starts, the member replaces the data key and the root; `raft-kv ca status \
@@ -136,6 +141,7 @@ fn as_json<'a>(status: &'a RecoverStatus, data_dir: &Path) -> RecoveryJson<'a> {
         addr: &record.addr,
         role: role_word(*role),
     };
+
     let old = OldEpochJson {
         epoch,
         id: recovery.old_id,
@@ -148,6 +154,7 @@ fn as_json<'a>(status: &'a RecoverStatus, data_dir: &Path) -> RecoveryJson<'a> {
         uncertain: recovery.uncertain(),
         revision: recovery.revision,
     };
+
     let id = recovery.new_id;
     let revision = recovery.new_revision;
     let set_aside = data_dir.join(&recovery.set_aside).display().to_string();
@@ -158,6 +165,7 @@ fn as_json<'a>(status: &'a RecoverStatus, data_dir: &Path) -> RecoveryJson<'a> {
         revision,
         set_aside,
     });
+
     RecoveryJson {
         status,
         cluster,
@@ -176,6 +184,7 @@ fn as_text(status: &RecoverStatus, data_dir: &Path, margin: Option<i64>) -> Stri
     let Recovery { name, old_id, new_id, epoch, cluster, .. } = recovery;
     let option = data_dir_option(data_dir);
     let next = epoch + 1;
+
     let mut text = match status {
         RecoverStatus::Alone(_) => {
             return format!(
@@ -196,6 +205,7 @@ fn as_text(status: &RecoverStatus, data_dir: &Path, margin: Option<i64>) -> Stri
             )
         }
     };
+
     text.push_str(&known_state(recovery));
     let others: Vec<String> = recovery
         .others
@@ -209,6 +219,7 @@ fn as_text(status: &RecoverStatus, data_dir: &Path, margin: Option<i64>) -> Stri
         text.push_str(&format!("  {verb} permanently excluded: {}\n", others.join(", ")));
     }
     text.extend(closed_fences(recovery.closed_fences).map(|line| format!("  {line}\n")));
+
     match status {
         RecoverStatus::Done(_) => text.push_str(&format!(
             "  last revision kept: {}, first new revision: {}\n  previous data: {}\n\
@@ -243,6 +254,7 @@ fn known_state(recovery: &Recovery) -> String {
         recovery.applied,
         recovery.revision,
     );
+
     match recovery.uncertain() {
         0 if recovery.without_log => text.push_str(
             "  the log cannot be read: entries that only the log contains are LOST, including \
@@ -258,6 +270,7 @@ fn known_state(recovery: &Recovery) -> String {
              have been acknowledged\n",
         )),
     }
+
     match recovery.role {
         Some(MemberRole::Voter) => text.push_str(
             "  lost: writes that the other members acknowledged while this member was behind, if \
@@ -273,6 +286,7 @@ fn known_state(recovery: &Recovery) -> String {
              Recover another member instead if one survives\n",
         ),
     }
+
     text
 }
 

@@ -1,5 +1,5 @@
-//! `rollback point` and `rollback`: named revisions, and the return to one. The preview of a
-//! rollback comes from the cluster, like the rollback itself.
+//! `rollback point` and `rollback to`: names revisions, and returns to them. Like the rollback
+//! itself, its preview is computed by the cluster.
 
 use std::convert::Infallible;
 use std::io::{self, IsTerminal};
@@ -154,6 +154,8 @@ async fn unschedule(client: &Client, name: &str, output: &mut Output) -> Result<
     )
 }
 
+/// Returns the time that is `time` from now. Absurdly long durations are capped, so that the
+/// addition cannot overflow.
 fn time_from_now(time: Duration) -> SystemTime {
     SystemTime::now() + time.min(Duration::from_secs(i64::MAX as u64 / 10_000))
 }
@@ -271,7 +273,7 @@ async fn show_progress(client: &Client) -> Infallible {
     }
 }
 
-/// The differences to an earlier state, page by page. All pages compare with the same revision.
+/// Pages through the differences from an earlier state. All pages compare the same two revisions.
 struct DiffPages<'a> {
     client: &'a Client,
     /// The request for the next page; `None` after the last one.
@@ -295,6 +297,7 @@ impl<'a> DiffPages<'a> {
     async fn next(&mut self) -> Result<Option<DiffPage>, Failure> {
         let Some(request) = self.request.take() else { return Ok(None) };
         let (_, mut page) = self.client.diff(request.clone()).await?;
+
         self.counts = self.counts.plus(page.counts);
         self.point_revision = page.from;
         self.current_revision = page.to;
@@ -312,8 +315,8 @@ enum Preview {
     Prompt,
 }
 
-/// Shows what a rollback would change and keep, and returns the number of keys that it would change.
-/// All changes have its direction, from now to the target.
+/// Shows what a rollback would change and keep, and returns the number of keys that it would
+/// change. All changes are shown in the rollback's direction, from the current state to the target.
 async fn preview(
     client: &Client,
     target: &Target,
@@ -336,6 +339,7 @@ async fn preview(
     let max_listed = if is_dry_run { u64::MAX } else { MAX_PROMPT_KEYS };
     let mut listed = 0;
     let mut hidden = 0;
+
     while let Some(page) = pages.next().await? {
         for difference in &page.changes {
             if secrets.keeps(&difference.key) {
@@ -346,10 +350,12 @@ async fn preview(
                 }
                 continue;
             }
+
             if !output.json() && is_index_key(&difference.key) {
                 hidden += 1;
                 continue;
             }
+
             listed += 1;
             if listed <= max_listed {
                 output.print(
@@ -358,6 +364,7 @@ async fn preview(
                 )?;
             }
         }
+
         for kept in page.kept.iter().filter(|_| is_dry_run) {
             output.print(|| kept_json(kept), || kept_text(kept))?;
         }
@@ -368,17 +375,21 @@ async fn preview(
         }
     }
 
-    let omitted = match listed > max_listed {
-        true => "… and more; --dry-run lists all keys\n".to_owned(),
-        false => hidden_note(hidden),
+    let omitted = if listed > max_listed {
+        "… and more; --dry-run lists all keys\n".to_owned()
+    } else {
+        hidden_note(hidden)
     };
     let ending = if is_dry_run { "; nothing was changed" } else { "" };
     let from = pages.current_revision;
     let to = pages.point_revision;
+
+    // The diff goes from the target to now, so a rollback deletes what was created, and vice versa.
     let DiffCounts { created, changed, deleted, kept, .. } = pages.counts;
     let mut counts = pages.counts;
     counts.created = deleted;
     counts.deleted = created;
+
     output.print(
         || PreviewJson { counts, from, to },
         || {
@@ -443,6 +454,7 @@ fn difference_text(difference: &KeyChange, purpose: Preview) -> String {
             _ => text,
         }
     };
+
     let old = value(&difference.new);
     let new = value(&difference.old);
     let key = escape(&difference.key);

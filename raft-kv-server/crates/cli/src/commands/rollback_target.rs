@@ -1,7 +1,7 @@
 //! The state that a rollback returns to, for the command line and the console.
 //!
-//! The cluster only rolls back to rollback points. To return to any other revision, we create a
-//! temporary point for it.
+//! The cluster can roll back only to a rollback point. To return to any other revision, this module
+//! creates a temporary point for it.
 
 use std::time::SystemTime;
 
@@ -41,6 +41,7 @@ impl Target {
             }
             moment => revision_of(client, &moment, KeyRange::prefix(prefix.clone())).await?,
         };
+
         if revision < 1 {
             return Err(Failure::usage(format!("invalid revision {revision}; use 1 or higher")));
         }

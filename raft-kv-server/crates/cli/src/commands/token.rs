@@ -1,5 +1,5 @@
-//! `token`, `token create` and `enroll`: manages join tokens, and enrolls clients and workers. Only
-//! commands that create a secret print it, alone on standard output, or write it to a file.
+//! `token`: manages join tokens. A secret is revealed only by the commands that create it, which
+//! either print it alone on standard output or write it to a file.
 
 use std::path::Path;
 use std::time::SystemTime;
@@ -76,7 +76,8 @@ async fn rotate(
     to: &SecretOutputArgs,
     output: &mut Output,
 ) -> Result<(), Failure> {
-    // Updating a member's token file is what this command is for, and makes the old token useless.
+    // Overwriting a member's token file needs no --force. That is this command's purpose, and the
+    // old token becomes useless anyway.
     let holds_cluster_token = |file: &&Path| {
         file.is_file()
             && JOIN_TOKEN.read_file(file).is_ok_and(|old| old.parse::<ClusterToken>().is_ok())
@@ -151,7 +152,8 @@ async fn command(client: &Client, role: Role) -> Result<String, Failure> {
     let members = client.members().await?.1;
     let mut endpoints = join_endpoints(&members);
     if role == Role::Worker {
-        // A worker learns of no other member than the one it connects to.
+        // Give a worker only one address, so that it learns about no member other than the one it
+        // connects to.
         let connected = client.info().await?.0.member;
         let client_addr = |member: &Member| {
             Some(
@@ -163,6 +165,7 @@ async fn command(client: &Client, role: Role) -> Result<String, Failure> {
         // If no member has a client port yet, the operator has to fill in the address.
         endpoints = vec![addr.unwrap_or_else(|| "HOST:2379".to_owned())];
     }
+
     Ok(match role {
         Role::Manager => join_command(None, &endpoints),
         Role::Client | Role::Worker => enroll_command(role, &endpoints),
@@ -179,6 +182,7 @@ async fn print_token(
 ) -> Result<(), Failure> {
     let command = command(client, role).await?;
     let printed = (!secret_output.write(text)?).then_some(text);
+
     output.print(
         || Summary::Token { id, role, token: printed, command: &command },
         || printed.unwrap_or_default().to_owned(),

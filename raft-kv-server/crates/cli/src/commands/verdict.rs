@@ -20,7 +20,7 @@ pub enum Health {
     Healthy,
     /// The cluster has a leader, but something needs attention.
     Degraded,
-    /// The member that was asked knows no leader.
+    /// The contacted member knows of no leader.
     Unavailable,
 }
 
@@ -29,7 +29,7 @@ pub enum Health {
 pub struct Verdict {
     health: Health,
     problems: Vec<String>,
-    /// What is said about a healthy cluster.
+    /// The description of a healthy cluster.
     #[serde(skip)]
     summary: String,
 }

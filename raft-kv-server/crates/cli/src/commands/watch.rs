@@ -22,14 +22,15 @@ pub async fn run(args: &WatchCommand, output: &mut Output) -> Result<(), Failure
         Some(Moment::Revision(first)) => *first,
         Some(moment) => super::moment::revision_of(&client, moment, range.clone()).await? + 1,
     };
+
     let request =
         WatchRequest { range, start_revision, prev_kv: args.prev_kv, ..WatchRequest::default() };
     let watch = client.watch(request).await?;
     print_events(watch, start_revision, args.events.unwrap_or(u64::MAX), output).await
 }
 
-/// The current revision of the store. A watch for new changes starts at a known revision, so that
-/// it can resume on another member. Without a leader, this is the revision of one member.
+/// Returns the store's current revision. A watch for new changes starts at a known revision, so
+/// that it can resume on another member. Without a leader, one member's local revision is used.
 async fn current_revision(client: &Client, range: &KeyRange) -> Result<Revision, Failure> {
     let request = RangeRequest {
         range: range.clone(),
@@ -78,6 +79,7 @@ async fn print_events(
                 }
                 None => return Err(Failure::new(Kind::NotDone, "the member closed the watch")),
             };
+
         for change in changes {
             let revision = change.revision;
             for event in &change.events {
@@ -92,7 +94,7 @@ async fn print_events(
     }
 }
 
-/// The failure of a watch that no member continues, with the revision to resume from.
+/// Builds the error for a watch that no member can continue, including the revision to resume from.
 fn interrupted(error: Error, next: Revision) -> Failure {
     let mut failure = Failure::from(error);
     failure.message.push_str(&format!("; resume with --rev {next}"));

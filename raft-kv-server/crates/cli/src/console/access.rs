@@ -1,9 +1,10 @@
 //! Access control for the console. Every user of the machine can reach its port, and so can every
-//! site in their browsers. They must not be able to read a page or send a form.
+//! website that is open in their browsers. None of them may be able to read a page or submit a
+//! form.
 //!
-//! The printed address has a secret that works once, and is exchanged for a cookie. Browsers send
-//! cookies to all ports of a host, so the cookie is limited to a random path, below which all pages
-//! are.
+//! The printed address contains a single-use secret, which is exchanged for a cookie. Browsers send
+//! a cookie to all ports of a host, so the cookie is restricted to a random path under which all
+//! pages are served.
 
 use std::sync::Arc;
 
@@ -23,7 +24,8 @@ use super::context::Fields;
 const COOKIE: &str = "raft-kv-console";
 const NOT_LOGGED_IN: &str =
     "open the newest address that `raft-kv console` has printed; each one works once\n";
-/// Nothing is loaded from other sites, and they can't embed a page or learn its address.
+/// With these headers, nothing is loaded from other sites, and other sites can neither embed a page
+/// nor learn its address.
 const HEADERS: [(HeaderName, &str); 4] = [
     (
         header::CONTENT_SECURITY_POLICY,
@@ -63,7 +65,7 @@ impl Access {
         Self { read_only, path, session: random_text(), secret }
     }
 
-    /// The secret for the next login, which changes with each one.
+    /// The secret for the next login. It changes after each login.
     pub fn secrets(&self) -> watch::Receiver<String> {
         self.secret.subscribe()
     }
@@ -87,9 +89,11 @@ async fn log_in(State(access): State<Arc<Access>>, fields: Fields) -> Response {
         }
         is_valid
     };
+
     if !access.secret.send_if_modified(replace) {
         return forbidden(NOT_LOGGED_IN);
     }
+
     // With `Strict`, the cookie would be missing after a click on the address in a web terminal.
     let cookie =
         format!("{COOKIE}={}; Path={}; HttpOnly; SameSite=Lax", access.session, access.path);
@@ -106,6 +110,7 @@ async fn check_session(
         request.headers().get_all(header::COOKIE).iter().filter_map(|line| line.to_str().ok());
     let mut cookies =
         cookies.flat_map(|line| line.split("; ")).filter_map(|cookie| cookie.split_once('='));
+
     if !cookies.any(|(name, value)| name == COOKIE && is_same(value, &access.session)) {
         return forbidden(NOT_LOGGED_IN);
     }
@@ -115,8 +120,9 @@ async fn check_session(
     next.run(request).await
 }
 
-/// Whether the request is for this machine, and comes from a page of the console if it has an
-/// origin. A form must have one. The port is not checked, because a tunnel may have another one.
+/// Whether a request is addressed to this machine and, if it has an origin, comes from one of the
+/// console's pages. A form submission must have an origin. The port is not checked, because an SSH
+/// tunnel may use a different port.
 fn is_from_console(method: &Method, headers: &HeaderMap) -> bool {
     let text =
         |name| headers.get(name).map(|value: &HeaderValue| value.to_str().unwrap_or_default());
@@ -127,10 +133,12 @@ fn is_from_console(method: &Method, headers: &HeaderMap) -> bool {
 }
 
 async fn check_site(request: Request, next: Next) -> Response {
-    let mut response = match is_from_console(request.method(), request.headers()) {
-        true => next.run(request).await,
-        false => forbidden("the console only serves its own pages, at 127.0.0.1 or localhost\n"),
+    let mut response = if is_from_console(request.method(), request.headers()) {
+        next.run(request).await
+    } else {
+        forbidden("the console only serves its own pages, at 127.0.0.1 or localhost\n")
     };
+
     response
         .headers_mut()
         .extend(HEADERS.map(|(name, value)| (name, HeaderValue::from_static(value))));

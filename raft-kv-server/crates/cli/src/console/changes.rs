@@ -9,7 +9,7 @@ use super::html::{key_link, link, text, time};
 use crate::bytes_arg::escape;
 use crate::output::value_diff::{ChangeKind, MAX_PARTS, Part, parts_of};
 
-/// The most changes on a page.
+/// The maximum number of changes on a page.
 pub const MAX_CHANGES: usize = 100;
 
 pub fn author(by: Option<&Attribution>) -> Markup {
@@ -23,14 +23,14 @@ pub fn author(by: Option<&Attribution>) -> Markup {
     }
 }
 
-/// A revision with its author. The link shows its change of `key`, or all its changes if that is
-/// empty.
+/// A link to a revision, with its author. The link shows the revision's change to `key`, or all of
+/// its changes if `key` is empty.
 pub fn revision_link(revision: Revision, by: Option<&Attribution>, key: &[u8]) -> Markup {
     let address = link("change", &[("revision", &revision.to_string()), ("key", &escape(key))]);
     html! { a href=(address) { "Revision " (revision) } ", " (author(by)) }
 }
 
-/// What happened to the key, and its name. For an object, that is its kind and its own name.
+/// What happened to a key, followed by its name. An object is named by its kind and its own name.
 pub fn summary(change: &KeyChange) -> Markup {
     let kind = ChangeKind::of(change).name();
     let object = change.new.as_ref().or(change.old.as_ref()).and_then(object_name);
@@ -43,8 +43,8 @@ pub fn summary(change: &KeyChange) -> Markup {
     html! { span class={ "status " (kind) } { (kind) } " " (name) }
 }
 
-/// The differences of the first changes. `all` is the number of changes, including those not in the
-/// list.
+/// The differences for the first changes. `all` is the total number of changes, including any that
+/// are not in the list.
 pub fn differences(changes: &[KeyChange], all: u64, with_authors: bool) -> Markup {
     let shown = &changes[..changes.len().min(MAX_CHANGES)];
     let has_only_index = shown.iter().all(|change| is_index_key(&change.key));

@@ -1,4 +1,5 @@
-//! The page *Cluster*: members, their lag, disks and certificates, and the active alerts.
+//! The *Cluster* page, which shows each member's replication lag, disk usage and certificate, and
+//! the active alerts.
 
 use std::time::{Duration, SystemTime};
 
@@ -20,7 +21,7 @@ use crate::output::backups::backups_text;
 use crate::output::text::size;
 
 /// How long the page waits for the alerts.
-const PART_TIMEOUT: Duration = Duration::from_secs(2);
+const ALERTS_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub async fn page(console: Shared) -> Response {
     console.page(CLUSTER, content(&console).await)
@@ -29,22 +30,27 @@ pub async fn page(console: Shared) -> Response {
 async fn content(console: &Console) -> Result<Markup, Failure> {
     let Console { client, connect, .. } = console;
     let (_, info) = client.info().await?;
+
     let members = member::survey(connect, client, &info);
     let alerts = async {
+        // Reading the alerts needs a leader, but the rest of the page must work without one.
         info.leader?;
-        let named = async {
+        let active_alerts = async {
             let mut alerts = all_alerts(client).await?;
             alerts.retain(|alert| alert.ended.is_none());
             name_subjects(client, &mut alerts).await.map(|()| alerts)
         };
-        tokio::time::timeout(PART_TIMEOUT, named).await.ok()
+        tokio::time::timeout(ALERTS_TIMEOUT, active_alerts).await.ok()
     };
+
     let (members, alerts) = tokio::join!(members, alerts);
     let (mut members, states) = members?;
+
     members.sort_by(|one, other| one.record.name.cmp(&other.record.name));
     let leader = members.iter().find(|member| Some(member.record.id) == info.leader);
     let responding = members.iter().filter(|member| states.responds(member) == Some(true)).count();
     let quota = info.usage.quota.map_or(String::new(), |quota| format!(" of {}", size(quota)));
+
     Ok(html! {
         h1 { "Cluster " span.dim { (info.cluster.to_string()) } }
         #cluster data-live="2" {
@@ -71,10 +77,12 @@ async fn content(console: &Console) -> Result<Markup, Failure> {
 
 fn members_table(members: &[Member], states: &MembersStatus) -> Markup {
     let responses = || states.responses.iter().flatten();
-    // Only the leader knows the progress of the others.
+
+    // Only the leader knows how far its followers have replicated.
     let followers = responses()
         .find(|info| info.leader == Some(info.member))
         .map_or(&[][..], |info| &info.followers);
+
     let row = |member: &Member| {
         let id = member.record.id;
         let reported = |show: fn(&Info) -> Markup| {
@@ -96,6 +104,7 @@ fn members_table(members: &[Member], states: &MembersStatus) -> Markup {
             text(&member.record.addr),
         ]
     };
+
     let header =
         ["Name", "Status", "Lag", "On disk", "Disk free", "Certificate ends", "Version", "Address"];
     table(header, members.iter().map(row), "")
@@ -110,6 +119,7 @@ fn alerts_table(alerts: Option<Result<Vec<Alert>, Error>>) -> Markup {
             text(&alert.text),
         ]
     };
+
     match alerts {
         None => html! { p.dim { "The alerts can't be read at the moment." } },
         Some(Err(failed)) => error(&failed.into()),

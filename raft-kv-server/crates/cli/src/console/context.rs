@@ -1,4 +1,4 @@
-//! What every page gets: the connection to the cluster, and the fields of its request.
+//! The inputs of every page: the connection to the cluster, and the fields of the request.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::args::ConnectArgs;
 use crate::bytes_arg::unescape;
 use crate::failure::Failure;
 
-/// What all pages share.
+/// The state that all pages share.
 pub(super) struct Console {
     pub client: Client,
     pub connect: ConnectArgs,
@@ -23,7 +23,7 @@ pub(super) struct Console {
 
 pub(super) type Shared = axum::extract::State<Arc<Console>>;
 
-/// The parameters of a URL, or the fields of a form. A missing one is empty.
+/// The query parameters of a URL, or the fields of a form. A missing field reads as empty.
 #[derive(Clone, Default)]
 pub(super) struct Fields(HashMap<String, String>);
 
@@ -36,13 +36,13 @@ impl Fields {
         self.0.get(name).map_or("", String::as_str)
     }
 
-    /// Bytes in the form of [`escape`](crate::bytes_arg::escape).
+    /// Returns a field that holds bytes in the notation of [`escape`](crate::bytes_arg::escape).
     pub fn bytes(&self, name: &str) -> Result<Bytes, Failure> {
         unescape(self.text(name).as_bytes())
             .map_err(|why| Failure::usage(format!("invalid {name}: {why}")))
     }
 
-    /// A revision; 0 if it is missing.
+    /// Returns a field that holds a revision, or 0 if the field is missing.
     pub fn revision(&self, name: &str) -> Result<Revision, Failure> {
         match self.text(name) {
             "" => Ok(0),

@@ -1,5 +1,5 @@
-//! The page *History*: the timeline of changes, one revision, and reverting it or everything since.
-//! Both show a preview first.
+//! The *History* page: the timeline of changes, the details of one revision, and the forms that
+//! revert either that revision or everything since. Both forms show a preview first.
 
 use axum::response::Response;
 use base64::Engine;
@@ -22,12 +22,13 @@ use crate::failure::Failure;
 use crate::output::state_keys::is_hidden;
 use crate::output::text::count;
 
-/// The most requests for one page. Each examines 10,000 changes.
+/// The maximum number of requests that the console sends to build one page. Each request examines
+/// up to 10,000 changes.
 const MAX_REQUESTS: usize = 30;
-/// The most keys that the timeline names for one revision.
+/// The maximum number of keys that the timeline lists for one revision.
 const KEYS_PER_REVISION: usize = 5;
 
-/// The keys that a page is about: one key, those with a prefix, or all.
+/// The keys that a page covers: a single key, the keys with a prefix, or all keys.
 struct Scope<'a> {
     key: &'a str,
     prefix: &'a str,
@@ -43,7 +44,7 @@ impl<'a> Scope<'a> {
         Ok(Self { key: fields.text("key"), prefix: fields.text("prefix"), range })
     }
 
-    /// The address of a page about a revision and the same keys.
+    /// Returns the URL of `page` for `revision`, limited to the same keys.
     fn link(&self, page: &str, revision: Revision) -> String {
         link(
             page,
@@ -60,24 +61,27 @@ impl<'a> Scope<'a> {
     }
 }
 
-/// Reads pages until there are enough changes, or `is_complete` says so.
+/// Reads the history until it has `MAX_CHANGES` changes or `is_complete` returns true, and merges
+/// the responses into one page.
 async fn read(
     console: &Console,
     request: HistoryRequest,
     is_complete: impl Fn(&HistoryPage) -> bool,
 ) -> Result<HistoryPage, Failure> {
     let mut all = console.client.history(request.clone().limit(MAX_CHANGES as u64)).await?.1;
+
     for _ in 1..MAX_REQUESTS {
-        let Some(next) =
-            all.next.clone().filter(|_| all.changes.len() < MAX_CHANGES && !is_complete(&all))
-        else {
+        let is_enough = all.changes.len() >= MAX_CHANGES || is_complete(&all);
+        let Some(next) = all.next.clone().filter(|_| !is_enough) else {
             break;
         };
+
         let limit = (MAX_CHANGES - all.changes.len()) as u64;
         let (_, page) = console.client.history(request.clone().limit(limit).page(next)).await?;
         all.changes.extend(page.changes);
         all.next = page.next;
     }
+
     Ok(all)
 }
 
@@ -109,6 +113,7 @@ async fn timeline_content(console: &Console, fields: &Fields) -> Result<Markup, 
     let start =
         PAGE_ENCODING.decode(fields.text("page")).map_err(|_| Failure::usage("invalid page"))?;
     let start = Some(Bytes::from(start)).filter(|start| !start.is_empty());
+
     let without_tasks = scope.key.is_empty() && scope.prefix.is_empty();
     let request = HistoryRequest::new(scope.range.clone())
         .by(by)
@@ -117,6 +122,7 @@ async fn timeline_content(console: &Console, fields: &Fields) -> Result<Markup, 
         .without_tasks(without_tasks);
     let range = request.range.clone();
     let page = read(console, request, |page| page.changes.len() >= MAX_CHANGES / 5).await?;
+
     let older = page.next.map(|next| {
         let next = PAGE_ENCODING.encode(next);
         link(
@@ -130,6 +136,7 @@ async fn timeline_content(console: &Console, fields: &Fields) -> Result<Markup, 
             ],
         )
     });
+
     Ok(html! {
         h1 { "History of " (scope.name()) }
         (filter_form(fields))
@@ -163,17 +170,20 @@ pub async fn change(console: Shared, fields: Fields) -> Response {
 async fn change_content(console: &Console, fields: &Fields) -> Result<Markup, Failure> {
     let scope = Scope::of(fields)?;
     let revision = fields.revision("revision")?;
+
     let has_ended =
         |page: &HistoryPage| page.changes.last().is_some_and(|last| last.revision != revision);
     let mut page =
         read(console, HistoryRequest::new(scope.range.clone()).revision(revision), has_ended)
             .await?;
     page.changes.retain(|change| change.revision == revision);
+
     let Some(first) = page.changes.first() else {
         let why =
             if revision <= page.compacted { "was compacted" } else { "did not change these keys" };
         return Err(Failure::not_found(format!("revision {revision} {why}")));
     };
+
     Ok(html! {
         h1 { "Revision " (revision) }
         p { (author(first.by.as_ref())) }
@@ -200,6 +210,7 @@ async fn undo_content(console: &Console, fields: &Fields) -> Result<Markup, Fail
     let revision = fields.revision("revision")?;
     let (_, preview) =
         console.client.preview_undo(UndoRequest::new(revision).range(scope.range.clone())).await?;
+
     let has_conflicts = preview.conflicting_keys > 0;
     Ok(html! {
         h1 { "Undo revision " (revision) }
@@ -232,6 +243,7 @@ pub async fn undo(console: Shared, body: Bytes) -> Response {
     let undone = async {
         let scope = Scope::of(&form)?;
         let request = UndoRequest::new(form.revision("revision")?).range(scope.range.clone());
+
         let client = console.client.clone().with_reason(form.text("reason"));
         let (header, keys) =
             client.undo(request.clone().overwrite_until(form.revision("seen")?)).await?;
@@ -249,7 +261,8 @@ pub async fn rollback_preview(console: Shared, fields: Fields) -> Response {
 }
 
 async fn rollback_content(console: &Console, fields: &Fields) -> Result<Markup, Failure> {
-    // A rollback is for a prefix, so a key stands for all that start with it.
+    // A rollback always applies to a prefix, so a single key is widened to all keys that start with
+    // it.
     let prefix = if fields.text("key").is_empty() { "prefix" } else { "key" };
     let scope = Scope {
         key: "",
@@ -260,6 +273,7 @@ async fn rollback_content(console: &Console, fields: &Fields) -> Result<Markup, 
     let request = DiffRequest::new(Moment::Now, Moment::Revision(revision.saturating_sub(1)))
         .range(scope.range.clone())
         .for_rollback(true);
+
     let mut changes = Vec::new();
     let mut keys = 0;
     let mut next = None;
@@ -277,6 +291,7 @@ async fn rollback_content(console: &Console, fields: &Fields) -> Result<Markup, 
         }
     }
     changes.sort_by(|one, other| one.key.cmp(&other.key));
+
     let is_changing = !fields.text("changing").is_empty();
     Ok(html! {
         h1 { "Roll back " (scope.name()) }
@@ -288,7 +303,8 @@ async fn rollback_content(console: &Console, fields: &Fields) -> Result<Markup, 
                  confirm again, changes after this preview are reverted, too."
             }
         }
-        // One form, so that the confirmation sees a prefix that was edited but not previewed.
+        // Both buttons share one form, so that the confirmation can detect a prefix that was edited
+        // but not previewed.
         form action="rollback" {
             (hidden("revision", revision)) (hidden("previewed", scope.prefix))
             @if !is_changing { (hidden("seen", seen)) }
@@ -307,7 +323,7 @@ async fn rollback_content(console: &Console, fields: &Fields) -> Result<Markup, 
     })
 }
 
-/// Whether the keys may differ from those at the revision `seen`; never for 0.
+/// Returns whether the keys may have changed since revision `seen`. A `seen` of 0 skips the check.
 async fn has_changed(
     console: &Console,
     scope: &Scope<'_>,
@@ -316,6 +332,7 @@ async fn has_changed(
     if seen == 0 {
         return Ok(false);
     }
+
     let request = DiffRequest::new(Moment::Revision(seen), Moment::Now).range(scope.range.clone());
     let request = request.for_rollback(true).limit(1);
     let (_, page) = console.client.diff(request).await?;
@@ -327,6 +344,7 @@ pub async fn rollback(console: Shared, body: Bytes) -> Response {
     let rolled_back = async {
         let scope = Scope::of(&form)?;
         let revision = form.revision("revision")?;
+        // Show a new preview instead of rolling back something that the user has not seen.
         if scope.prefix != form.text("previewed") {
             return Ok(scope.link("rollback", revision));
         }
@@ -336,6 +354,7 @@ pub async fn rollback(console: Shared, body: Bytes) -> Response {
 
         let prefix = form.bytes("prefix")?;
         let client = console.client.clone().with_reason(form.text("reason"));
+
         let points = client.points().await?.1.points;
         let target = Target::at(points, revision.saturating_sub(1), &prefix);
         let done = target.roll_back(&client, &prefix, SecretRollback::Check).await?;

@@ -1,4 +1,4 @@
-//! The frame of all pages, and the elements that several of them use. maud escapes every text.
+//! The frame around all pages, and the elements that several pages use. maud escapes all text.
 
 use std::time::SystemTime;
 
@@ -12,7 +12,7 @@ use crate::failure::{Failure, Kind};
 use crate::output::text::{Tone, relative_time, timestamp, tone};
 use crate::terminal_text::escape_hidden;
 
-/// A part of the navigation: its page and its name.
+/// An entry in the navigation bar.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Section {
     path: &'static str,
@@ -27,7 +27,7 @@ pub const TASKS: Section = Section { path: "tasks", title: "Tasks and state" };
 pub const TRUST: Section = Section { path: "trust", title: "Trust" };
 pub const PERFORMANCE: Section = Section { path: "performance", title: "Performance" };
 
-/// The address of a page, without empty parameters.
+/// Returns the URL of a page, omitting empty parameters.
 pub fn link(page: &str, parameters: &[(&str, &str)]) -> String {
     let given = parameters.iter().filter(|(_, value)| !value.is_empty());
     match form_urlencoded::Serializer::new(String::new()).extend_pairs(given).finish() {
@@ -42,7 +42,8 @@ pub fn key_link(key: &[u8]) -> Markup {
 }
 
 impl Console {
-    /// A page with this content, or with the error instead. The script tries a failed page again.
+    /// Renders a page that shows either its content or the error. If the error may be temporary,
+    /// `console.js` reloads the page.
     pub fn page(&self, section: Section, content: Result<Markup, Failure>) -> Response {
         match content {
             Ok(content) => self.frame(section, content).into_response(),
@@ -58,7 +59,8 @@ impl Console {
         }
     }
 
-    /// Like [`page`](Self::page). An error is followed by `form`, so that the user can correct it.
+    /// Like [`page`](Self::page), but shows `form` below an input error, so that the user can
+    /// correct the input.
     pub fn page_with_form(
         &self,
         section: Section,
@@ -73,7 +75,7 @@ impl Console {
         }
     }
 
-    /// The response to a form: the next page, or the error.
+    /// Responds to a submitted form with a redirect to the next page, or with the error.
     pub fn next_page(&self, section: Section, address: Result<String, Failure>) -> Response {
         match address {
             Ok(address) => Redirect::to(&address).into_response(),
@@ -130,7 +132,7 @@ pub fn error(failure: &Failure) -> Markup {
     html! { p.notice.bad.error role="alert" { (escape_hidden(&failure.to_string())) } }
 }
 
-/// A status, with the color that it has in a terminal.
+/// Renders a status in the same color as the command line uses.
 pub fn status(text: &str) -> Markup {
     let class = match tone(text) {
         Some(Tone::Bad) => "bad",
@@ -141,17 +143,18 @@ pub fn status(text: &str) -> Markup {
     html! { span class={ "status " (class) } { (text) } }
 }
 
-/// The time until or since `at`. The exact time is its tooltip.
+/// Renders the time until or since `at`, with the exact time as a tooltip.
 pub fn time(at: impl Into<Option<SystemTime>> + Copy) -> Markup {
     html! { time title=(timestamp(at)) { (relative_time(at, SystemTime::now())) } }
 }
 
-/// Important numbers with their names.
+/// Renders a row of labeled key figures.
 pub fn facts<'a>(facts: impl IntoIterator<Item = (&'a str, String)>) -> Markup {
     html! { dl.facts { @for (name, value) in facts { div { dt { (name) } dd { (value) } } } } }
 }
 
-/// A table that scrolls sideways on a narrow screen, or the text `empty` if it has no rows.
+/// Renders a table that scrolls sideways on a narrow screen, or the text `empty` if there are no
+/// rows.
 pub fn table<const COLUMNS: usize>(
     header: [&str; COLUMNS],
     rows: impl IntoIterator<Item = [Markup; COLUMNS]>,
@@ -170,12 +173,12 @@ pub fn table<const COLUMNS: usize>(
     }
 }
 
-/// A text as the content of an element.
+/// Renders text, with invisible characters replaced by escape sequences.
 pub fn text(text: impl ToString) -> Markup {
     html! { (escape_hidden(&text.to_string())) }
 }
 
-/// A field for one line, with its label.
+/// Renders a labeled, single-line input field.
 pub fn input(label: &str, name: &str, value: &str, placeholder: &str) -> Markup {
     html! { label { (label) input name=(name) value=(value) placeholder=(placeholder) autocomplete="off" autocapitalize="off"; } }
 }

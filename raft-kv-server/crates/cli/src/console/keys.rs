@@ -1,6 +1,6 @@
-//! The page *Keys*: the tree of keys, a search, and the value of one key.
+//! The *Keys* page: the key tree, a search, and the value of a single key.
 //!
-//! An edit names the revision that it is based on, and never overwrites a newer one.
+//! An edit carries the revision that it is based on, so it cannot overwrite a newer value.
 
 use axum::response::{IntoResponse, Redirect, Response};
 use bytes::Bytes;
@@ -21,7 +21,8 @@ use crate::output::text::size;
 use crate::terminal_text::escape_hidden;
 use raft_kv::limits::ORCHESTRATION_PREFIX;
 
-/// The most requests for one page of a search. Each reads 100,000 keys.
+/// The maximum number of requests that the console sends for one page of search results. Each
+/// request reads up to 100,000 keys.
 const MAX_SEARCH_REQUESTS: usize = 10;
 
 pub async fn tree(console: Shared, fields: Fields) -> Response {
@@ -48,11 +49,14 @@ fn search_form(console: &Console, fields: &Fields) -> Markup {
 async fn tree_content(console: &Console, fields: &Fields) -> Result<Markup, Failure> {
     let prefix = fields.bytes("prefix")?;
     let request = TreeRequest::default().prefix(prefix.clone()).search(fields.bytes("search")?);
+
     let mut page = console.client.tree(request.clone().page(fields.bytes("page")?)).await?.1;
+    // A search may have to skip many keys before it finds the first match.
     for _ in 1..MAX_SEARCH_REQUESTS {
         let Some(next) = page.next.clone().filter(|_| page.entries.is_empty()) else { break };
         page = console.client.tree(request.clone().page(next)).await?.1;
     }
+
     let row = |entry: &TreeEntry| {
         let more = if entry.has_more { "more than " } else { "" };
         let name = escape(if entry.path == prefix { &prefix } else { &entry.path[prefix.len()..] });
@@ -63,6 +67,7 @@ async fn tree_content(console: &Console, fields: &Fields) -> Result<Markup, Fail
             text(format!("{more}{}", size(entry.bytes))),
         ]
     };
+
     let prefix_text = fields.text("prefix");
     let search = fields.text("search");
     Ok(html! {
@@ -75,7 +80,7 @@ async fn tree_content(console: &Console, fields: &Fields) -> Result<Markup, Fail
     })
 }
 
-/// A key or prefix, with a link to each of its folders.
+/// Renders a key or prefix as breadcrumbs, with a link to each of its folders.
 fn path(path: &[u8]) -> Markup {
     let mut end = 0;
     let parts = path.split_inclusive(|byte| *byte == b'/').map(|part| {
@@ -85,6 +90,7 @@ fn path(path: &[u8]) -> Markup {
             part.ends_with(b"/").then(|| link("keys", &[("prefix", &escape(&path[..end]))])),
         )
     });
+
     html! {
         a href="keys" { "Keys" } " "
         span.key { @for (name, folder) in parts { @if let Some(folder) = folder { a href=(folder) { (name) } } @else { (name) } } }
@@ -95,7 +101,7 @@ fn path(path: &[u8]) -> Markup {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Format {
     Text,
-    /// Indented. An edit is stored as it is written, if it is valid.
+    /// Shown indented. A valid edit is stored exactly as it was typed.
     Json,
     Hex,
 }
@@ -115,7 +121,8 @@ impl Format {
         Self::ALL.into_iter().find(|format| format.name() == name)
     }
 
-    /// The value in this format; `None` if a browser would change it, or hide some of it.
+    /// Formats the value, or returns `None` if a browser would alter or hide part of it in this
+    /// format.
     fn show(self, value: &[u8]) -> Option<String> {
         let text = str::from_utf8(value)
             .ok()
@@ -139,11 +146,13 @@ impl Format {
             let digits: String = edited.split_whitespace().collect();
             return from_hex(digits.as_bytes()).map_err(invalid);
         }
+
         if self == Self::Json {
             serde_json::from_str::<serde::de::IgnoredAny>(edited)
                 .map_err(|error| invalid(error.to_string()))?;
         }
-        // Browsers send each line break as two characters.
+
+        // Browsers submit each line break as CRLF.
         Ok(edited.replace("\r\n", "\n").into())
     }
 }
@@ -153,17 +162,21 @@ fn is_json(text: &str) -> bool {
         && serde_json::from_str::<serde_json::Value>(text).is_ok()
 }
 
-/// Indents valid JSON. Unlike a parser and a printer, this keeps the order of fields and all digits
-/// of numbers, so that an edit changes nothing else. `None` if the result is too large to be saved.
+/// Indents valid JSON, or returns `None` if the result would be too large to save.
+///
+/// Unlike parsing and printing, this preserves the order of fields and every digit of a number, so
+/// an edit changes nothing but what the user typed.
 fn indent_json(json: &str) -> Option<String> {
     let mut out = String::new();
     let mut depth = 0;
     let mut is_quoted = false;
     let mut is_escaped = false;
+
     for character in json.chars() {
         if out.len() > MAX_VALUE_BYTES {
             return None;
         }
+
         if is_quoted {
             out.push(character);
             is_quoted = is_escaped || character != '"';
@@ -172,6 +185,8 @@ fn indent_json(json: &str) -> Option<String> {
             let was_opened = out.ends_with(['{', '[']);
             let closes = matches!(character, '}' | ']');
             depth -= usize::from(closes);
+            // A new line starts after an opening bracket and before a closing one, except in an
+            // empty `{}` or `[]`.
             if was_opened != closes || out.ends_with(',') {
                 out += &format!("\n{}", "  ".repeat(depth));
             } else if out.ends_with(':') {
@@ -196,17 +211,23 @@ async fn key_content(console: &Console, fields: &Fields) -> Result<Markup, Failu
             html! { h1 { "New key" } (editor(fields.text("key"), 0, Format::Text, "", "")) },
         );
     }
+
     let history = link("history", &[("key", fields.text("key"))]);
     let Some(kv) = console.client.get(&key).await? else {
         return Ok(
             html! { h1 { (path(&key)) } p { "This key does not exist. " a href=(history) { "See its history" } "." } },
         );
     };
-    let last = HistoryRequest::new(KeyRange::key(key.clone())).revision(kv.mod_revision).limit(1);
-    let by = console.client.history(last).await?.1.changes.pop().and_then(|change| change.by);
+
+    let last_change =
+        HistoryRequest::new(KeyRange::key(key.clone())).revision(kv.mod_revision).limit(1);
+    let by =
+        console.client.history(last_change).await?.1.changes.pop().and_then(|change| change.by);
     let shown = shown_value(&kv);
-    // Only the typed layer can change tasks and state.
+
+    // Tasks and state can only be changed through their own API.
     let is_editable = !console.read_only && !key.starts_with(ORCHESTRATION_PREFIX.as_bytes());
+
     let show = |format: Format| format.show(if format == Format::Hex { &kv.value } else { &shown });
     let wanted = Format::named(fields.text("format")).into_iter().chain([
         Format::Json,
@@ -217,6 +238,7 @@ async fn key_content(console: &Console, fields: &Fields) -> Result<Markup, Failu
         .filter_map(|format| Some((format, show(format)?)))
         .next()
         .expect("all bytes have a hex form");
+
     let KeyValue { mod_revision, version, lease, .. } = kv;
     Ok(html! {
         h1 { (path(&key)) }
@@ -233,13 +255,15 @@ async fn key_content(console: &Console, fields: &Fields) -> Result<Markup, Failu
     })
 }
 
-/// The form for a value. `revision` is the one that the edit is based on; 0 for a new key.
+/// Renders the form for editing a value. `revision` is the revision that the edit is based on, or 0
+/// for a new key.
 fn editor(key: &str, revision: i64, format: Format, value: &str, reason: &str) -> Markup {
     html! {
         form method="post" action="key" {
             @if revision == 0 { (input("Key", "key", key, "")) } @else { (hidden("key", key)) }
             (hidden("revision", revision)) (hidden("format", format.name()))
-            // Browsers ignore the first line break.
+            // Browsers drop a line break at the start of a text area, so this one protects a value
+            // that starts with its own.
             textarea name="value" aria-label="Value" rows=(value.lines().count().clamp(5, 24) + 1) spellcheck="false" { "\n" (value) }
             .bar {
                 (input("Reason", "reason", reason, "optional"))
@@ -250,13 +274,16 @@ fn editor(key: &str, revision: i64, format: Format, value: &str, reason: &str) -
     }
 }
 
-/// Executes `operation` if the key still has the revision in the form. Returns the new revision.
+/// Executes `operation` if the key is still at the revision given in the form, and returns the new
+/// revision.
 async fn change(console: &Console, form: &Fields, operation: TxnOp) -> Result<i64, Failure> {
     let key = form.bytes("key")?;
     let revision = form.revision("revision")?;
+
     let request = Txn::new().when([Compare::mod_revision(key).equals(revision)]).then([operation]);
     let (header, response) =
         console.client.clone().with_reason(form.text("reason")).txn(request).await?;
+
     let why = match revision {
         0 => "the key exists already, so nothing was changed",
         _ => "the key has changed since you opened it, so nothing was changed; open it again",
@@ -269,21 +296,24 @@ pub async fn save(console: Shared, body: Bytes) -> Response {
     let key = form.bytes("key");
     let revision = form.revision("revision").unwrap_or_default();
     let format = Format::named(form.text("format")).unwrap_or(Format::Text);
+
     let saved = async {
         let put = PutRequest::new(key.clone()?, format.parse(form.text("value"))?);
         change(&console, &form, TxnOp::Put(PutRequest { ignore_lease: revision != 0, ..put })).await
     };
+
     let Err(failure) = saved.await else {
         return Redirect::to(&link("key", &[("key", form.text("key")), ("format", format.name())]))
             .into_response();
     };
-    // The edit is shown again, so that it is not lost.
+
+    // Show the edit again so that the user does not lose it.
     let key = key.unwrap_or_default();
     let edit = editor(form.text("key"), revision, format, form.text("value"), form.text("reason"));
     console.error_page(KEYS, &failure, html! { h1 { "Your edit of " (key_link(&key)) } (edit) })
 }
 
-/// Deletes a key, and shows that change, from where it can be undone.
+/// Deletes a key and redirects to that change, where the user can undo it.
 pub async fn delete(console: Shared, body: Bytes) -> Response {
     let form = Fields::parse(&body);
     let deleted = async {

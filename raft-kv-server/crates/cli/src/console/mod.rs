@@ -1,8 +1,8 @@
 //! `raft-kv console`: web pages about the cluster, served on the loopback interface.
 //!
-//! The console is an ordinary client. It has the permissions of its certificate and no state of its
-//! own. Pages are complete HTML, and changes are forms; `console.js` only reloads the parts that
-//! change.
+//! The console is an ordinary client: it has the permissions of its certificate and stores nothing.
+//! Pages are rendered on the server and changes are submitted as forms. `console.js` only refreshes
+//! the parts of a page that change over time.
 
 mod access;
 mod changes;
@@ -42,12 +42,13 @@ use crate::failure::{Failure, Kind};
 use crate::output::{Output, json};
 use crate::signals::Signals;
 
-/// The largest form, in bytes. A line break in a value takes six.
+/// The size limit for a form, in bytes. A line break in a value is encoded as six bytes.
 const MAX_FORM_BYTES: usize = 7 * MAX_VALUE_BYTES;
 
 fn pages(console: Console) -> Router {
     let file =
         |kind: &'static str, text: &'static str| get(async move || ([(CONTENT_TYPE, kind)], text));
+
     Router::new()
         .route("/cluster", get(cluster::page))
         .route("/keys", get(keys::tree))
@@ -74,11 +75,13 @@ fn pages(console: Console) -> Router {
 pub async fn run(args: &ConsoleArgs, output: &mut Output) -> Result<(), Failure> {
     let mut signals = Signals::new()?;
     let client = connect_for_long(&args.connect).await?;
+
     let unusable = |error| {
         Failure::usage(format!("port {} can't be used: {error}; choose another --port", args.port))
     };
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, args.port)).await.map_err(unusable)?;
     let address = listener.local_addr().map_err(unusable)?;
+
     let console = Console {
         client,
         connect: args.connect.clone(),
@@ -89,11 +92,13 @@ pub async fn run(args: &ConsoleArgs, output: &mut Output) -> Result<(), Failure>
     let mut secrets = access.secrets();
     let mut server =
         std::pin::pin!(axum::serve(listener, access.protect(pages(console))).into_future());
+
     let url_with = |secret: &str| format!("http://{address}/?secret={secret}");
     let url = url_with(&secrets.borrow_and_update());
     output.print(|| json::field("url", &url), || format!("open {url}\n"))?;
     output.advise("The address works once. Press Ctrl-C to end the console.");
     let _login = (!args.no_browser).then(|| LoginFile::open_in_browser(&url));
+
     loop {
         tokio::select! {
             _ = secrets.changed() => {
@@ -107,20 +112,23 @@ pub async fn run(args: &ConsoleArgs, output: &mut Output) -> Result<(), Failure>
     }
 }
 
-/// A private file that leads the browser to the address with the secret. All users of the machine
-/// could read the address in a command line. The file is removed on drop.
+/// A private file that redirects the browser to the URL with the secret. Passing the URL on the
+/// browser's command line would reveal it to every user of the machine. The file is removed on
+/// drop.
 struct LoginFile(PathBuf);
 
 impl LoginFile {
-    /// Opens the desktop's browser, if there is one. Otherwise the user has the printed address.
+    /// Opens the desktop's browser, if there is one. Otherwise, the user can copy the printed URL.
     fn open_in_browser(url: &str) -> Option<Self> {
         ["DISPLAY", "WAYLAND_DISPLAY"].into_iter().find_map(std::env::var_os)?;
+
         let path = std::env::temp_dir()
             .join(format!("raft-kv-console-{:016x}.html", rand::random::<u64>()));
         let mut file = File::options().write(true).create_new(true).mode(0o600).open(&path).ok()?;
         let login = Self(path);
         write!(file, r#"<!DOCTYPE html><meta http-equiv="refresh" content="0; url={url}">"#)
             .ok()?;
+
         let mut command = Command::new("xdg-open");
         command.arg(&login.0).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         #[expect(

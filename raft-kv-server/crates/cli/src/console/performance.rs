@@ -1,4 +1,4 @@
-//! The page *Performance*: plots of the samples that each member keeps of the last hours.
+//! The *Performance* page, which plots the samples that each member keeps for the last few hours.
 
 use std::time::{Duration, SystemTime};
 
@@ -20,14 +20,15 @@ use crate::output::text::timestamp;
 
 /// The periods that can be shown, in seconds. The first is the default.
 const PERIODS: [(&str, i64); 3] = [("1 hour", 3600), ("10 minutes", 600), ("6 hours", 6 * 3600)];
-/// The most points of a line. Each is the highest of the samples that it stands for.
+/// The maximum number of points in a line. Each point is the highest of the samples that it covers.
 const MAX_POINTS: i64 = 180;
-/// A member that needs longer is shown as not responding.
+/// A member that takes longer to answer is shown without data.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
-/// The largest response of a member, in bytes.
+/// The size limit for a member's response, in bytes.
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
 const MIB: f64 = (1 << 20) as f64;
-/// The colors of the members. People with color blindness can tell them apart (Okabe and Ito).
+/// One color per member, from the palette by Okabe and Ito, which people with color blindness can
+/// tell apart.
 const COLORS: [RGBColor; 7] = [
     RGBColor(0x56, 0xb4, 0xe9),
     RGBColor(0xe6, 0x9f, 0x00),
@@ -45,25 +46,33 @@ struct Plot {
 }
 
 const PLOTS: [Plot; 7] = [
-    Plot { title: "gRPC requests per second", value: |it| Some(it.requests), label: number },
-    Plot { title: "Revisions per second", value: |it| Some(it.revisions), label: number },
+    Plot {
+        title: "gRPC requests per second",
+        value: |sample| Some(sample.requests),
+        label: number,
+    },
+    Plot { title: "Revisions per second", value: |sample| Some(sample.revisions), label: number },
     Plot {
         title: "Duration of gRPC requests, median",
-        value: |it| it.request_p50,
+        value: |sample| sample.request_p50,
         label: milliseconds,
     },
     Plot {
         title: "Duration of gRPC requests, 99th percentile",
-        value: |it| it.request_p99,
+        value: |sample| sample.request_p99,
         label: milliseconds,
     },
     Plot {
         title: "Sync of the Raft log, 99th percentile",
-        value: |it| it.sync_p99,
+        value: |sample| sample.sync_p99,
         label: milliseconds,
     },
-    Plot { title: "State on disk", value: |it| Some(it.disk as f64 / MIB), label: mebibytes },
-    Plot { title: "Memory", value: |it| Some(it.memory as f64 / MIB), label: mebibytes },
+    Plot {
+        title: "State on disk",
+        value: |sample| Some(sample.disk as f64 / MIB),
+        label: mebibytes,
+    },
+    Plot { title: "Memory", value: |sample| Some(sample.memory as f64 / MIB), label: mebibytes },
 ];
 
 fn number(value: &f64) -> String {
@@ -78,7 +87,8 @@ fn mebibytes(size: &f64) -> String {
     format!("{} MiB", number(size))
 }
 
-/// The samples of a member; `None` if it does not respond or has no port for etcd clients.
+/// Fetches a member's samples. Returns `None` if the member does not respond or has no port for
+/// etcd clients.
 async fn samples(console: &Console, member: &Member) -> Option<Vec<Sample>> {
     let channel = channel_to(&console.connect, [member.record.client_url.as_str()]).ok()?;
     let request = http::Request::get(RECENT_METRICS_PATH).body(tonic::body::Body::empty()).ok()?;
@@ -93,6 +103,7 @@ pub async fn page(console: Shared, fields: Fields) -> Response {
 async fn content(console: &Console, fields: &Fields) -> Result<Markup, Failure> {
     let (_, period) =
         *PERIODS.iter().find(|(name, _)| *name == fields.text("period")).unwrap_or(&PERIODS[0]);
+
     let (_, mut members) = console.client.local_members().await?;
     members.sort_by(|one, other| one.record.name.cmp(&other.record.name));
     let mut requests = Vec::new();
@@ -101,11 +112,13 @@ async fn content(console: &Console, fields: &Fields) -> Result<Markup, Failure> 
     }
     let all: Vec<_> =
         join_all(requests).await.into_iter().map(|samples| samples.ok().flatten()).collect();
+
     let now = to_seconds(SystemTime::now());
-    // The plots of a new cluster begin with its first sample.
-    let first =
+    // In a new cluster, the plots start at the first sample instead of showing an empty period.
+    let first_sample =
         all.iter().flatten().filter_map(|samples| samples.first()).map(|sample| sample.time).min();
-    let start = first.unwrap_or(now).clamp(now - period, now - 300);
+    let start = first_sample.unwrap_or(now).clamp(now - period, now - 300);
+
     let mut periods = PERIODS;
     periods.sort_by_key(|(_, seconds)| *seconds);
     Ok(html! {
@@ -130,7 +143,7 @@ async fn content(console: &Console, fields: &Fields) -> Result<Markup, Failure> 
                 @for plot in &PLOTS {
                     figure {
                         figcaption { (plot.title) }
-                        // It contains only numbers and times.
+                        // The SVG needs no escaping, because it contains only numbers and times.
                         div role="img" aria-label=(plot.title) { (PreEscaped(draw(plot, &all, start, now).unwrap_or_default())) }
                     }
                 }
@@ -139,8 +152,8 @@ async fn content(console: &Console, fields: &Fields) -> Result<Markup, Failure> 
     })
 }
 
-/// The lines through the samples from `start` to `end`. They are interrupted where samples are
-/// missing.
+/// Returns the line segments through the samples from `start` to `end`. A gap in the samples starts
+/// a new segment.
 fn lines(plot: &Plot, samples: &[Sample], start: i64, end: i64) -> Vec<Vec<(i64, f64)>> {
     let step = ((end - start) / MAX_POINTS).max(SAMPLE_INTERVAL.as_secs() as i64);
     let shown = samples.iter().filter(|sample| (start..=end).contains(&sample.time));
@@ -149,24 +162,28 @@ fn lines(plot: &Plot, samples: &[Sample], start: i64, end: i64) -> Vec<Vec<(i64,
     let highest = |group: &[(i64, f64)]| {
         (group[0].0, group.iter().map(|(_, value)| *value).fold(0.0, f64::max))
     };
+
     let points: Vec<_> =
         points.chunk_by(|one, next| one.0 / step == next.0 / step).map(highest).collect();
     points.chunk_by(|one, next| next.0 - one.0 < 3 * step).map(<[_]>::to_vec).collect()
 }
 
-/// A plot as SVG, with a line for each member. The style sheet sets the colors of texts and axes.
+/// Draws a plot as SVG, with one line per member. The style sheet sets the colors of labels and
+/// axes.
 fn draw(plot: &Plot, members: &[Option<Vec<Sample>>], start: i64, end: i64) -> Option<String> {
     let lines: Vec<_> = members
         .iter()
         .map(|samples| lines(plot, samples.as_deref().unwrap_or_default(), start, end))
         .collect();
     let highest = lines.iter().flatten().flatten().map(|(_, value)| *value).fold(0.0, f64::max);
+
     let mut svg = String::new();
     {
         let area = SVGBackend::with_string(&mut svg, (480, 200)).into_drawing_area();
         let mut builder = ChartBuilder::on(&area);
         builder.margin(10).margin_right(24).x_label_area_size(22).y_label_area_size(76);
-        // The axis counts minutes, so that its labels are whole ones.
+
+        // The axis is in minutes, so that its labels fall on whole minutes.
         let minute = |seconds: i64| seconds as f64 / 60.0;
         let mut chart = builder
             .build_cartesian_2d(
@@ -174,6 +191,7 @@ fn draw(plot: &Plot, members: &[Option<Vec<Sample>>], start: i64, end: i64) -> O
                 0.0..if highest > 0.0 { highest * 1.1 } else { 1.0 },
             )
             .ok()?;
+
         let clock = |minutes: &f64| {
             timestamp(from_seconds((minutes * 60.0) as i64))
                 .get(11..16)
@@ -187,9 +205,11 @@ fn draw(plot: &Plot, members: &[Option<Vec<Sample>>], start: i64, end: i64) -> O
             .y_labels(5)
             .label_style(("sans-serif", 15));
         mesh.x_label_formatter(&clock).y_label_formatter(&plot.label).draw().ok()?;
+
         for (lines, color) in lines.iter().zip(COLORS.iter().cycle()) {
             for line in lines {
                 let points = line.iter().map(|(time, value)| (minute(*time), *value));
+                // A segment with a single point would be invisible without a dot.
                 let dot = if line.len() == 1 { 2 } else { 0 };
                 chart
                     .draw_series(

@@ -1,4 +1,5 @@
-//! The page *Rollback points*: the running rollback, a form for a new point, and all points.
+//! The *Rollback points* page: any rollback in progress, a form for a new point, and the list of
+//! points.
 
 use axum::response::Response;
 use bytes::Bytes;
@@ -55,9 +56,10 @@ fn row(point: &RollbackPoint) -> [Markup; 6] {
     let prefix = escape(&point.prefix());
     let first_reverted = (point.revision + 1).to_string();
     let preview = link("rollback", &[("revision", &first_reverted), ("prefix", &prefix)]);
-    let comment = match prefix.is_empty() {
-        true => point.comment.clone(),
-        false => format!("Covers only the prefix {prefix}"),
+    let comment = if prefix.is_empty() {
+        point.comment.clone()
+    } else {
+        format!("Covers only the prefix {prefix}")
     };
 
     let wrapped = |content: &str| html! { .wrap { (text(content)) } };
@@ -71,7 +73,7 @@ fn row(point: &RollbackPoint) -> [Markup; 6] {
     ]
 }
 
-/// A notice with a progress bar, if a rollback is running.
+/// Renders a notice with a progress bar if a rollback is running.
 pub fn rollback_notice(rollback: Option<&RollbackProgress>) -> Markup {
     html! {
         @if let Some(rollback) = rollback {

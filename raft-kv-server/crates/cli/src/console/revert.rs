@@ -1,4 +1,5 @@
-//! Reverts one object to what it was before a revision, after a preview of its fields.
+//! Reverts one object to its state before a revision, after showing a preview of the changed
+//! fields.
 
 use axum::response::Response;
 use bytes::Bytes;
@@ -13,7 +14,7 @@ use super::html::{TASKS, hidden, link, text};
 use crate::commands::orchestration::{rolled_back, update_object};
 use crate::failure::Failure;
 
-/// The object as it would be, with its current version.
+/// Returns the object as it would be after the revert, but with its current version.
 async fn reverted(console: &Console, fields: &Fields) -> Result<Object, Failure> {
     let orchestrator = Orchestrator::new(console.client.clone(), SystemClock);
     let current =
@@ -31,6 +32,7 @@ async fn preview_content(console: &Console, fields: &Fields) -> Result<Markup, F
     let revision = fields.revision("revision")?;
     let request = DiffRequest::new(Moment::Revision(version), Moment::Revision(revision - 1));
     let (_, page) = console.client.diff(request.range(KeyRange::key(key.stored_key()))).await?;
+
     Ok(html! {
         h1 { "Revert " (text(&key.kind)) " " (text(name)) }
         p { "This restores its spec, labels and references from before revision " (revision) ". No other object changes." }

@@ -1,4 +1,4 @@
-//! An orchestrator's objects, tasks, workers and alerts, as the console has read them last.
+//! The console's cache of an orchestrator's objects, tasks, workers and alerts.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,20 +16,20 @@ use tokio::sync::Mutex;
 use crate::commands::orchestration::all_alerts;
 use crate::failure::Failure;
 
-/// How long the tasks are shown before they are read again.
+/// How long cached data is shown before it is read again.
 const MAX_AGE: Duration = Duration::from_secs(4);
-/// The number of changed objects that are shown.
+/// The number of recently changed objects that are shown.
 const DEPLOYMENTS: usize = 10;
 
-/// The tasks and state that were read last. Reading 10,000 tasks takes long enough to share the
-/// result.
+/// The most recently read tasks and state. Reading 10,000 tasks is slow enough that all pages
+/// should share the result.
 #[derive(Default)]
 pub struct TaskCache(Mutex<Option<(Instant, Arc<Orchestration>)>>);
 
 #[derive(Default)]
 pub struct Orchestration {
     pub fleet: FleetStatus,
-    /// All tasks, unless there are too many.
+    /// All tasks, or none if there are too many to list.
     pub tasks: Vec<Task>,
     pub has_all_tasks: bool,
     /// The failed tasks that were deleted, by service and slot.
@@ -39,7 +39,7 @@ pub struct Orchestration {
     pub objects: BTreeMap<String, Object>,
     /// The active alerts.
     pub alerts: Vec<Alert>,
-    /// The objects that changed last, with the author of that change.
+    /// The most recently changed objects, each with the author of its last change.
     pub deployments: Vec<(Object, Option<Attribution>)>,
 }
 
@@ -52,12 +52,12 @@ impl Orchestration {
         self.fleet.counts.services.get(service).copied()
     }
 
-    /// The cause of an active alert of a service.
+    /// Returns the cause of a service's active alert, if it has one.
     pub fn problem_of(&self, id: &str) -> Option<AlertKind> {
         self.alerts.iter().find(|alert| alert.subject == id).map(|alert| alert.kind)
     }
 
-    /// The name of a service; its ID if it was deleted.
+    /// Returns the name of a service, or its ID if the service was deleted.
     pub fn service_name<'a>(&'a self, id: &'a str) -> &'a str {
         self.objects.get(id).map_or(id, |object| &object.name)
     }
@@ -69,22 +69,27 @@ impl TaskCache {
         if let Some((_, state)) = cached.as_ref().filter(|(at, _)| at.elapsed() < MAX_AGE) {
             return Ok(state.clone());
         }
+
         let orchestrator = Orchestrator::new(client.clone(), SystemClock);
         let (fleet, workers, failures) = tokio::try_join!(
             client.fleet_status(),
             orchestrator.workers(Page::all()),
             orchestrator.deleted_failures(),
         )?;
+
         let has_all_tasks =
             fleet.counts.tasks.values().sum::<u64>() <= MAX_TASKS_COUNTED_ON_REQUEST;
-        let tasks = match has_all_tasks {
-            true => orchestrator.tasks(TaskBy::All, Page::all()).await?.items,
-            false => Vec::new(),
+        let tasks = if has_all_tasks {
+            orchestrator.tasks(TaskBy::All, Page::all()).await?.items
+        } else {
+            Vec::new()
         };
+
         let mut objects = Vec::new();
         for kind in fleet.counts.objects.keys() {
             objects.extend(orchestrator.objects(kind, ObjectBy::All, Page::all()).await?.items);
         }
+
         objects.sort_by_key(|object| -object.version);
         let mut deployments = Vec::new();
         for object in objects.iter().take(DEPLOYMENTS) {
@@ -94,12 +99,16 @@ impl TaskCache {
             let change = client.history(request).await?.1.changes.pop();
             deployments.push((object.clone(), change.and_then(|change| change.by)));
         }
+
         let workers = workers.items.into_iter().map(|worker| (worker.id, worker)).collect();
-        // If objects of several kinds have the same ID, tasks mean the service.
+        // Objects of different kinds can share an ID, and a task then refers to the service.
+        // Services are sorted last so that they replace the others in the map.
         objects.sort_by_key(|object| object.key.kind == "service");
         let objects = objects.into_iter().map(|object| (object.key.id.clone(), object)).collect();
+
         let mut alerts = all_alerts(client).await?;
         alerts.retain(|alert| alert.ended.is_none());
+
         let state = Arc::new(Orchestration {
             fleet,
             tasks,

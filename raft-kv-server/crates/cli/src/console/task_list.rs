@@ -1,5 +1,5 @@
-//! What the pages about tasks share: how a task's state is shown and counted, and the tables of
-//! tasks and alerts.
+//! Code that the task pages share: how a task's state is shown and counted, and the tables of tasks
+//! and alerts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,13 +12,13 @@ use super::context::Fields;
 use super::html::{link, status, table, text, time};
 use super::task_cache::Orchestration;
 
-/// The most rows of a table.
+/// The maximum number of rows in a table.
 const MAX_ROWS: usize = 100;
 /// The columns by which tasks can be sorted.
 const ORDERS: [&str; 4] = ["service", "worker", "state", "changed"];
 
-/// The state that all pages show and count. What a worker has reported last is outdated once it is
-/// gone.
+/// Returns the state that all pages show and count for a task. Once a worker is disconnected, the
+/// state that it last reported is no longer reliable.
 pub fn shown_state(task: &Task, worker: Option<&Worker>) -> &'static str {
     match worker.map(|worker| worker.state) {
         _ if task.status.state.is_final() => task.status.state.as_str(),
@@ -28,10 +28,12 @@ pub fn shown_state(task: &Task, worker: Option<&Worker>) -> &'static str {
     }
 }
 
-/// Why a task is not running; `None` if it runs. `worker` is the record of its node.
+/// Explains why a task is not running, or returns `None` if it is. `worker` is the worker that the
+/// task is assigned to.
 pub fn why_not_running(task: &Task, worker: Option<&Worker>) -> Option<String> {
     let status = &task.status;
     let details = [&status.error, &status.message].into_iter().find(|text| !text.is_empty());
+
     let cause = match (status.state, worker) {
         (state, _) if state.is_final() => match status.exit_code {
             Some(code) => format!("it exited with code {code}"),
@@ -50,20 +52,22 @@ pub fn why_not_running(task: &Task, worker: Option<&Worker>) -> Option<String> {
         (state, _) if state <= TaskState::Assigned => "its worker has not accepted it yet".into(),
         _ => "its worker is starting it".into(),
     };
+
     Some(details.map_or(cause.clone(), |details| format!("{cause}: {details}")))
 }
 
-/// The number of these tasks that run.
+/// Counts the running tasks among `tasks`.
 pub fn running<'a>(state: &Orchestration, tasks: impl IntoIterator<Item = &'a Task>) -> usize {
     tasks.into_iter().filter(|task| shown_state(task, state.worker_of(task)) == "running").count()
 }
 
-/// How many tasks of a service run. Without tasks and without a wanted number, that is neither good
-/// nor bad.
+/// Renders how many of a service's tasks are running. A service that has no tasks and no desired
+/// count is shown in a neutral color.
 pub fn replicas(state: &Orchestration, service: &str) -> Markup {
     let (replicas, problem) = (state.replicas_of(service), state.problem_of(service));
     let is_bad = problem.is_some() || replicas.is_some_and(|replicas| replicas.missing() > 0);
     let is_good = !is_bad && replicas.is_some();
+
     html! {
         span.status.good[is_good].bad[is_bad] {
             @match replicas {
@@ -85,7 +89,7 @@ pub fn worker_link(worker: Option<&Worker>) -> Markup {
     html! { a href=(link("worker", &[("id", &id)])) { (text(if worker.name.is_empty() { &id } else { &worker.name })) } }
 }
 
-/// The alerts whose subject `is_shown` accepts.
+/// Renders the alerts for whose subject `is_shown` returns true.
 pub fn alerts(state: &Orchestration, is_shown: impl Fn(&str) -> bool) -> Markup {
     let subject = |alert: &Alert| match state
         .workers
@@ -96,6 +100,7 @@ pub fn alerts(state: &Orchestration, is_shown: impl Fn(&str) -> bool) -> Markup 
         None => text(&alert.subject),
         worker => worker_link(worker),
     };
+
     html! {
         @for alert in state.alerts.iter().filter(|alert| is_shown(&alert.subject)) {
             p.notice.bad { strong { (alert.kind.as_str()) } " " (subject(alert)) ": " (text(&alert.text)) " (" (time(alert.first)) ")" }
@@ -103,11 +108,12 @@ pub fn alerts(state: &Orchestration, is_shown: impl Fn(&str) -> bool) -> Markup 
     }
 }
 
-/// Removes the tasks that have ended and have a successor, and returns those that failed, by
-/// service and slot.
+/// Removes the finished tasks that have been replaced, and returns the failed ones among them,
+/// grouped by service and slot.
 fn take_replaced<'a>(tasks: &mut Vec<&'a Task>) -> BTreeMap<(&'a str, u64), Vec<&'a Task>> {
     let mut failed = BTreeMap::<_, Vec<&Task>>::new();
     let mut shown = BTreeSet::new();
+
     tasks.sort_by_key(|task| std::cmp::Reverse(task.created));
     tasks.retain(|&task| {
         let slot = (task.service.as_str(), task.slot);
@@ -120,8 +126,8 @@ fn take_replaced<'a>(tasks: &mut Vec<&'a Task>) -> BTreeMap<(&'a str, u64), Vec<
     failed
 }
 
-/// The table of the slots of `tasks` on `page`, with tabs for their states. `fields` selects a
-/// state and the order.
+/// Renders a table with one row per slot of `tasks`, and tabs that link back to `page`. `fields`
+/// selects the state to show and the sort order.
 pub fn task_table(
     state: &Orchestration,
     mut tasks: Vec<&Task>,
@@ -140,6 +146,7 @@ pub fn task_table(
         };
         Some((count, last_error))
     };
+
     let wanted = fields.text("state");
     let order = fields.text("sort");
     let address = |wanted: &str, order: &str| {
@@ -153,9 +160,11 @@ pub fn task_table(
             ],
         )
     };
+
     let mut counts = BTreeMap::<_, usize>::new();
     tasks.iter().for_each(|task| *counts.entry(state_of(task)).or_default() += 1);
     tasks.retain(|task| wanted.is_empty() || wanted == state_of(task));
+
     tasks.sort_by_key(|task| {
         (state.service_name(&task.service), task.slot, std::cmp::Reverse(task.created))
     });
@@ -164,11 +173,13 @@ pub fn task_table(
         "worker" => tasks.sort_by_key(|task| state.worker_of(task).map(|worker| &worker.name)),
         "state" => tasks.sort_by_key(|task| state_of(task)),
         "changed" => tasks.sort_by_key(|task| std::cmp::Reverse(task.status.at.max(task.updated))),
+        // By default, the tasks with problems come first.
         _ => tasks.sort_by_key(|task| {
             (state_of(task) == "running" && restarts(task).is_none())
                 || task.desired != TaskState::Running
         }),
     }
+
     let row = |task: &&Task| {
         let (count, last_error) = restarts(task).unwrap_or_default();
         let is_looping = count > 0 && state.problem_of(&task.service) == Some(AlertKind::CrashLoop);
@@ -182,6 +193,7 @@ pub fn task_table(
             text(why_not_running(task, state.worker_of(task)).unwrap_or(last_error)),
         ]
     };
+
     html! {
         nav.tabs aria-label="State" {
             a href=(address("", order)) aria-current=[wanted.is_empty().then_some("true")] { "all" }

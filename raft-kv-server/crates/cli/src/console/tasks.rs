@@ -1,4 +1,4 @@
-//! The page *Tasks and state*, and those of one service, task or worker.
+//! The *Tasks and state* page, and the pages for a single service, task or worker.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,9 +35,10 @@ pub async fn overview(console: Shared, fields: Fields) -> Response {
 fn overview_content(state: &Orchestration, fields: &Fields) -> Markup {
     let search = fields.text("search").to_lowercase();
     let matches = |name: &str| name.to_lowercase().contains(&search);
-    let mut of_worker = BTreeMap::<_, usize>::new();
+
+    let mut running_by_worker = BTreeMap::<_, usize>::new();
     for task in &state.tasks {
-        *of_worker.entry(task.node).or_default() += running(state, [task]);
+        *running_by_worker.entry(task.node).or_default() += running(state, [task]);
     }
 
     let counts = &state.fleet.counts;
@@ -45,7 +46,7 @@ fn overview_content(state: &Orchestration, fields: &Fields) -> Markup {
     let ids =
         BTreeSet::from_iter(objects.map(|object| &object.key.id).chain(counts.services.keys()));
     let mut services = Vec::from_iter(ids.iter().filter(|id| matches(state.service_name(id))));
-    // What needs attention comes first in each table.
+    // In each table, the rows that need attention come first.
     services.sort_by_key(|id| {
         let is_complete = state.replicas_of(id).is_some_and(|replicas| replicas.missing() == 0);
         (is_complete && state.problem_of(id).is_none(), state.service_name(id))
@@ -54,11 +55,13 @@ fn overview_content(state: &Orchestration, fields: &Fields) -> Markup {
     let mut workers: Vec<_> =
         state.workers.values().filter(|worker| matches(&worker.name)).collect();
     workers.sort_by_key(|worker| (worker.state == WorkerState::Ready, &worker.name));
+
     let is_found = |task: &&Task| {
         matches(&task.id)
             || matches(state.service_name(&task.service))
             || state.worker_of(task).is_some_and(|worker| matches(&worker.name))
     };
+
     let service_row = |id: &&&String| {
         let changed =
             state.objects.get(**id).map_or_else(|| text("deleted"), |object| time(object.updated));
@@ -69,7 +72,7 @@ fn overview_content(state: &Orchestration, fields: &Fields) -> Markup {
         [text(name), runs_on.as_ref().map_or_else(not_running, text)]
     };
     let worker_row = |worker: &&Worker| {
-        let running = of_worker.get(&Some(worker.id)).copied().unwrap_or_default();
+        let running = running_by_worker.get(&Some(worker.id)).copied().unwrap_or_default();
         [
             worker_link(Some(worker)),
             html! { (status(worker.state.as_str())) " " span.dim { (text(&worker.problem)) } },
@@ -85,10 +88,12 @@ fn overview_content(state: &Orchestration, fields: &Fields) -> Markup {
         };
         [text(&object.key.kind), text(&object.name), change]
     };
+
     let running: u64 = counts.services.values().map(|replicas| replicas.running).sum();
     let wanted =
         counts.services.values().map(|replicas| replicas.wanted).fold(0, u64::saturating_add);
     let ready = state.workers.values().filter(|worker| worker.state == WorkerState::Ready).count();
+
     html! {
         h1 { "Tasks and state" }
         #summary data-live="5" {
@@ -126,17 +131,20 @@ pub async fn service(console: Shared, fields: Fields) -> Response {
 async fn service_content(console: &Console, fields: &Fields) -> Result<Markup, Failure> {
     let state = console.tasks.get(&console.client).await?;
     let id = fields.text("id");
-    // The cache may be older than the changes on this page.
+
+    // Read the object again, because the cache may be older than the changes shown on this page.
     let current = match state.objects.get(id) {
         Some(cached) => store(console).object(&cached.key).await?,
         None => None,
     };
     let object = current.as_ref();
+
     let tasks = store(console).tasks(TaskBy::Service(id.into()), Page::all()).await?.items;
     let tasks = Vec::from_iter(&tasks);
     if object.is_none() && tasks.is_empty() {
         return Err(Failure::not_found(format!("no service has the ID {id:?}")));
     }
+
     let mut changes = Vec::new();
     if let Some(object) = object {
         let key = KeyRange::key(object.key.stored_key());
@@ -147,6 +155,7 @@ async fn service_content(console: &Console, fields: &Fields) -> Result<Markup, F
             .1
             .changes;
     }
+
     Ok(html! {
         h1 { "Service " (text(state.service_name(id))) }
         #service data-live="5" {
@@ -190,6 +199,7 @@ async fn task_content(console: &Console, id: &str) -> Result<Markup, Failure> {
     let task = &task.ok_or_else(|| {
         Failure::not_found(format!("no task has the ID {id:?}; it may have been deleted"))
     })?;
+
     let worker = state.worker_of(task);
     Ok(html! {
         h1 { "Task " (service_link(state, &task.service)) " #" (task.slot) }
@@ -219,8 +229,10 @@ async fn worker_content(console: &Console, fields: &Fields) -> Result<Markup, Fa
     let worker = state.workers.values().find(|worker| worker.id.to_string() == id);
     let worker =
         worker.ok_or_else(|| Failure::not_found(format!("no worker has the ID {id:?}")))?;
+
     let tasks = store(console).tasks(TaskBy::Worker(worker.id), Page::all()).await?.items;
     let tasks = Vec::from_iter(&tasks);
+
     Ok(html! {
         h1 { "Worker " (text(&worker.name)) }
         #worker data-live="5" {
@@ -251,7 +263,8 @@ fn labels(labels: &[(String, String)]) -> Markup {
     html! { @if !labels.is_empty() { h2 { "Labels" } p.key { (text(labels_text(labels.to_vec()))) } } }
 }
 
-/// Bytes in the orchestrator's own format, unless there are none.
+/// Renders bytes in the orchestrator's own format, such as a spec. Renders nothing if they are
+/// empty.
 fn content(title: &str, bytes: &[u8]) -> Markup {
     let shown = match serde_json::from_slice::<serde_json::Value>(bytes) {
         Ok(json) => format!("{json:#}"),

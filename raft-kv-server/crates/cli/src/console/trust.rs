@@ -1,4 +1,4 @@
-//! The page *Trust*: the root certificate and its rotation, the nodes, and the join tokens. It
+//! The *Trust* page: the root certificate and its rotation, the nodes, and the join tokens. It
 //! shows no secrets.
 
 use axum::response::Response;
@@ -11,7 +11,7 @@ use crate::commands::node::{NodeList, NodeView, role_text};
 use crate::failure::Failure;
 use crate::output::text::{date, short_digest};
 
-/// The most nodes that are listed.
+/// The maximum number of nodes that are listed.
 const MAX_NODES: usize = 200;
 
 pub async fn page(console: Shared) -> Response {
@@ -22,8 +22,11 @@ async fn content(console: &Console) -> Result<Markup, Failure> {
     let list = NodeList::load(&console.client).await?;
     let tokens = console.client.tokens().await?;
     let ca = &list.status;
+
     let mut nodes: Vec<_> = list.nodes.iter().collect();
+    // Nodes that need attention come first.
     nodes.sort_by_cached_key(|node| list.state(node) == "valid");
+
     let node_row = |node: &&NodeView| {
         [
             text(node.name()),
@@ -44,6 +47,7 @@ async fn content(console: &Console) -> Result<Markup, Failure> {
             text(&token.label),
         ]
     };
+
     let ready = nodes.len().saturating_sub(ca.pending.len());
     Ok(html! {
         h1 { "Trust" }

@@ -1,5 +1,5 @@
-//! `etcd --check`: finds what would keep this member from taking the place of an etcd that still
-//! runs.
+//! `etcd --check`, which finds anything that would prevent this member from replacing an etcd
+//! member. The etcd member can keep running during the check.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -17,15 +17,18 @@ pub fn run(options: &[String], snapshot: &Path) -> Result<(), Failure> {
     let settings = settings::load_for(&Vec::from_iter(words.map(OsString::from)))?.valid()?;
 
     let failures = [check::client_tls(&settings).err(), compat::client_policy(&settings).err()];
-    let mut problems = Vec::from_iter(failures.into_iter().flatten().map(|it| it.message));
+    let mut problems =
+        Vec::from_iter(failures.into_iter().flatten().map(|failure| failure.message));
     problems.extend(check::worker_times(&settings).err());
 
-    // The snapshot's disk has room for it. A temporary folder may be in memory.
+    // The check needs room for a copy of the data. By default it uses the snapshot's disk, because
+    // the system's temporary directory may be in memory.
     let name = format!("raft-kv-check-{:08x}", rand::random::<u32>());
     let scratch = match std::env::var_os("TMPDIR") {
-        Some(folder) => Path::new(&folder).join(name),
+        Some(dir) => Path::new(&dir).join(name),
         None => snapshot.with_file_name(name),
     };
+
     let runtime = tokio::runtime::Runtime::new().map_err(|error| {
         Failure::new(Kind::Stopped, format!("failed to start threads: {error}"))
     })?;
@@ -35,7 +38,7 @@ pub fn run(options: &[String], snapshot: &Path) -> Result<(), Failure> {
         Ok::<_, Failure>(Signals::new()?.until_signal(check).await)
     });
     let Some(ConversionCheck { converted, problems: found, warnings, .. }) = checked? else {
-        // This waits for the threads that still write to the folder.
+        // Dropping the runtime waits for the threads that are still writing to the directory.
         drop(runtime);
         return Err(interrupted(&scratch));
     };

@@ -1,6 +1,6 @@
-//! `etcd`: starts a member like etcd, so that it can take the place of etcd in a manifest, a chart
-//! or a service. The options are translated to those of `raft-kv start`, with which the process
-//! then replaces itself.
+//! The `etcd` command, which accepts etcd's options so that raft-kv can replace etcd in a manifest,
+//! a chart or a service. The options are translated for `raft-kv start`, and the process then
+//! executes that command in its own place.
 
 mod check;
 mod translate;
@@ -24,7 +24,7 @@ use crate::secret::{JOIN_TOKEN, reject_in};
 /// The only option that etcd does not have.
 const CHECK: &str = "--check";
 
-/// The options of etcd, if this process was started as `etcd` or as `raft-kv etcd`.
+/// Returns etcd's options if this process was started as `etcd` or as `raft-kv etcd`.
 pub fn options_in(words: impl IntoIterator<Item = OsString>) -> Option<Vec<OsString>> {
     let mut words = words.into_iter();
     let program = words.next()?;
@@ -59,32 +59,38 @@ pub fn main(words: &[OsString]) -> ExitCode {
         )),
         _ => Err(run(&words)),
     };
-    result
-        .map_or_else(|it| ExitCode::from(report_member_failure(&it, false)), |()| ExitCode::SUCCESS)
+    result.map_or_else(
+        |failure| ExitCode::from(report_member_failure(&failure, false)),
+        |()| ExitCode::SUCCESS,
+    )
 }
 
-/// Replaces this process by the member. Returns only if that fails.
+/// Replaces this process with `raft-kv start`. Returns only if that fails.
 fn run(words: &[String]) -> Failure {
     let log = log_to_stderr(None, "info", false);
     let words = match start_words(words) {
         Ok(words) => words,
         Err(failure) => return failure,
     };
+
     let command = words.iter().map(|word| shell_word(word)).collect::<Vec<_>>().join(" ");
     tracing::info!("the options of etcd mean: raft-kv start {command}");
     drop(log);
+
     let error = match std::env::current_exe() {
-        // In an image, the program can have the name of etcd, too.
+        // In a container image, the binary itself may be named `etcd`. Setting `arg0` keeps it from
+        // entering this command again.
         Ok(program) => Command::new(program).arg0("raft-kv").arg("start").args(words).exec(),
         Err(error) => error,
     };
     Failure::new(Kind::Stopped, format!("failed to start the member: {error}"))
 }
 
-/// The options of `raft-kv start`.
+/// Translates etcd's options into the options of `raft-kv start`.
 fn start_words(words: &[String]) -> Result<Vec<String>, Failure> {
     reject_in(words.iter().map(OsString::from))?;
     let options = read_options(words)?;
+
     let data_dir = translate::data_dir(&options);
     let has_member = raft_kv::config::holds_member(Path::new(&data_dir))
         || raft_kv_migration::holds_etcd(Path::new(&data_dir));
@@ -93,10 +99,12 @@ fn start_words(words: &[String]) -> Result<Vec<String>, Failure> {
         stored.as_ref().map(|stored| &*stored.advertise_addr).filter(|addr| !addr.is_empty());
     let machine =
         Machine { has_member, last_addr, has_token: JOIN_TOKEN.is_in_environment(), free_port };
+
     let translated = translate(&options, machine).map_err(|problems| {
         let problems = problems.join("\n  ");
         Failure::usage(format!("can't take the place of etcd with these options:\n  {problems}"))
     })?;
+
     let ignored = without_effect(&options);
     if !ignored.is_empty() {
         let ignored = ignored.join(", ");
@@ -111,8 +119,8 @@ fn free_port(addr: SocketAddr) -> Option<u16> {
     Some(UdpSocket::bind(addr).ok()?.local_addr().ok()?.port())
 }
 
-/// The options from the configuration file or, if there is none, from the command line and the
-/// environment.
+/// Reads the options from the configuration file or, if none is given, from the command line and
+/// the environment.
 fn read_options(words: &[String]) -> Result<EtcdOptions, Failure> {
     let given = translate::parse_words(words).map_err(Failure::usage)?;
     let variables = std::env::vars_os().filter_map(|(name, value)| {
@@ -123,8 +131,10 @@ fn read_options(words: &[String]) -> Result<EtcdOptions, Failure> {
     if !unknown.is_empty() {
         tracing::warn!("unknown environment variables of etcd: {}", unknown.join(", "));
     }
+
     options.extend(given);
     options.retain(|_, value| !value.is_empty());
+
     let Some(file) = options.remove("config-file") else {
         return Ok(options);
     };

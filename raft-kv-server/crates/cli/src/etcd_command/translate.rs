@@ -1,5 +1,5 @@
-//! Translates the options of etcd to those of `raft-kv start`. This is pure: the caller reads files
-//! and the environment.
+//! Translates etcd's options into the options of `raft-kv start`. This module does no I/O; the
+//! caller reads files and the environment.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -19,10 +19,10 @@ use crate::settings::variables::is_from_kubernetes;
 
 const PREFIX: &str = "ETCD_";
 
-/// The options of etcd, with their values. Names have no prefix `experimental-`.
+/// etcd's options and their values, by name. The prefix `experimental-` is removed from names.
 pub type EtcdOptions = BTreeMap<String, String>;
 
-/// Reads the words of etcd's command line. As in Go, an option begins with one or two dashes.
+/// Parses etcd's command line. As in Go's `flag` package, an option starts with one or two dashes.
 pub fn parse_words(words: &[String]) -> Result<EtcdOptions, String> {
     let mut options = EtcdOptions::new();
     let mut words = words.iter().peekable();
@@ -33,9 +33,10 @@ pub fn parse_words(words: &[String]) -> Result<EtcdOptions, String> {
                 "{word} is not an option of etcd; clients connect to members directly"
             ));
         };
+
         let (name, value) = match option.split_once('=') {
             Some((name, value)) => (name, value.to_owned()),
-            // An option without a value turns something on.
+            // An option without a value is a boolean that is turned on.
             None => {
                 match words.next_if(|next| !next.starts_with('-') || next.parse::<i64>().is_ok()) {
                     Some(value) => (option, value.clone()),
@@ -43,6 +44,7 @@ pub fn parse_words(words: &[String]) -> Result<EtcdOptions, String> {
                 }
             }
         };
+
         let name = name.strip_prefix("experimental-").unwrap_or(name);
         if name != "config-file" && treatment_of(name).is_none() {
             return Err(format!("etcd has no option --{name}"));
@@ -52,8 +54,8 @@ pub fn parse_words(words: &[String]) -> Result<EtcdOptions, String> {
     Ok(options)
 }
 
-/// Reads etcd's environment variables. The others that begin like them are returned, too, except
-/// those that Kubernetes sets for a service with the name `etcd`.
+/// Parses etcd's environment variables. Also returns the names of unknown variables that start with
+/// `ETCD_`, except for the ones that Kubernetes sets for a service named `etcd`.
 pub fn parse_environment(
     variables: impl Iterator<Item = (String, String)>,
 ) -> (EtcdOptions, Vec<String>) {
@@ -63,6 +65,7 @@ pub fn parse_environment(
         let Some(name) = variable.strip_prefix(PREFIX) else { continue };
         let name = name.to_lowercase().replace('_', "-");
         let name = name.strip_prefix("experimental-").unwrap_or(&name);
+
         if name == "config-file" || treatment_of(name).is_some() {
             options.insert(name.to_owned(), value);
         } else if !is_from_kubernetes(&variable) {
@@ -72,18 +75,21 @@ pub fn parse_environment(
     (options, unknown)
 }
 
-/// Reads etcd's configuration file. As in etcd, unknown keys and empty values have no effect.
+/// Parses etcd's configuration file. As in etcd, unknown keys and empty values are ignored.
 pub fn parse_file(text: &str) -> Result<EtcdOptions, String> {
     let values: BTreeMap<String, Value> =
         serde_yaml_ng::from_str(text).map_err(|error| error.to_string())?;
+
     let mut options = EtcdOptions::new();
     for (key, value) in values {
         let key = key.strip_prefix("experimental-").unwrap_or(&key).to_owned();
-        let (own, allowed) = match key.as_str() {
+        // Three sections of the file are nested. Their keys are flattened into the names of the
+        // corresponding command-line options.
+        let (section_prefix, allowed_prefix) = match key.as_str() {
             "client-transport-security" => ("", "client-cert-"),
             "peer-transport-security" => ("peer-", "peer-cert-"),
             "discovery-config" => ("", ""),
-            // Durations are in nanoseconds.
+            // In the file, a duration that is written as a number is in nanoseconds.
             "watch-progress-notify-interval" if value.is_number() => {
                 options.insert(key, format!("{value}ns"));
                 continue;
@@ -94,10 +100,11 @@ pub fn parse_file(text: &str) -> Result<EtcdOptions, String> {
             }
         };
         for (key, value) in value.as_object().into_iter().flatten() {
-            let prefix = if key.starts_with("allowed-") { allowed } else { own };
+            let prefix = if key.starts_with("allowed-") { allowed_prefix } else { section_prefix };
             options.insert(format!("{prefix}{key}"), text_of(value));
         }
     }
+
     options.retain(|name, value| !value.is_empty() && treatment_of(name).is_some());
     Ok(options)
 }
@@ -107,7 +114,7 @@ fn text_of(value: &Value) -> String {
         Value::Null => String::new(),
         Value::String(text) => text.clone(),
         Value::Array(items) => items.iter().map(text_of).collect::<Vec<_>>().join(","),
-        // Such as 8e9.
+        // A whole number may be written as a float, such as 8e9.
         Value::Number(number) if number.is_f64() => number.as_f64().unwrap_or_default().to_string(),
         other => other.to_string(),
     }
@@ -118,15 +125,15 @@ fn text_of(value: &Value) -> String {
 pub struct Machine<'a> {
     /// Whether the data directory holds a member of raft-kv.
     pub has_member: bool,
-    /// The address that this member has advertised so far.
+    /// The address that this member advertised when it last ran.
     pub last_addr: Option<&'a str>,
-    /// Whether the environment has a token.
+    /// Whether a join token is set in the environment.
     pub has_token: bool,
-    /// Chooses a UDP port for an address with the port 0.
+    /// Chooses a free UDP port for an address whose port is 0.
     pub free_port: fn(SocketAddr) -> Option<u16>,
 }
 
-/// The data directory, which has the name of the member by default.
+/// Returns the data directory, which is named after the member by default.
 pub fn data_dir(options: &EtcdOptions) -> String {
     options.get("data-dir").cloned().unwrap_or_else(|| format!("{}.etcd", name(options)))
 }
@@ -135,7 +142,8 @@ fn name(options: &EtcdOptions) -> &str {
     options.get("name").map_or("default", String::as_str)
 }
 
-/// The command line of `raft-kv` that does the same, or everything that prevents it.
+/// Returns the equivalent options of `raft-kv start`, or every problem that prevents the
+/// translation.
 pub fn translate(options: &EtcdOptions, machine: Machine) -> Result<Vec<String>, Vec<String>> {
     let mut command = StartCommand { options, words: Vec::new(), problems: Vec::new() };
     for (name, value) in options {
@@ -143,6 +151,7 @@ pub fn translate(options: &EtcdOptions, machine: Machine) -> Result<Vec<String>,
             command.problems.push(format!("--{name}={value}: {why}"));
         }
     }
+
     command.set("name", name(options).to_owned());
     command.set("data-dir", data_dir(options));
     command.add_client_urls();
@@ -151,16 +160,18 @@ pub fn translate(options: &EtcdOptions, machine: Machine) -> Result<Vec<String>,
     command.add_client_tls();
     command.add_limits();
     command.add_compaction();
+
     if let Some(interval) = options.get("watch-progress-notify-interval") {
         command.set("watch-progress-notify-interval", interval.clone());
     }
     command.add_time("election-timeout", "ms", ELECTION_TIMEOUT.as_millis() as u64);
     command.add_time("auth-token-ttl", "s", MIN_AUTH_TOKEN_TTL.as_secs());
     command.add_log();
+
     if command.problems.is_empty() { Ok(command.words) } else { Err(command.problems) }
 }
 
-/// The options that have no effect.
+/// Returns the names of the given options that have no effect in raft-kv.
 pub fn without_effect(options: &EtcdOptions) -> Vec<&str> {
     let names = options.keys().map(String::as_str);
     names
@@ -170,6 +181,7 @@ pub fn without_effect(options: &EtcdOptions) -> Vec<&str> {
         .collect()
 }
 
+/// Collects the options of `raft-kv start`, and the problems found along the way.
 struct StartCommand<'a> {
     options: &'a EtcdOptions,
     words: Vec<String>,
@@ -181,24 +193,25 @@ impl StartCommand<'_> {
         self.words.push(format!("--{setting}={value}"));
     }
 
-    /// Sets the hidden setting that stands for an option.
+    /// Sets the hidden `--compat-…` setting that corresponds to one of etcd's options.
     fn set_compat(&mut self, option: &str, value: impl ToString) {
         self.set(&format!("compat-{option}"), value.to_string());
     }
 
-    /// The value of an option, if it is given and valid.
+    /// Parses the value of an option. Returns `None` if the option is absent, or if it is invalid,
+    /// in which case a problem is recorded.
     fn parse<T>(&mut self, option: &str, parse: impl Fn(&str) -> Result<T, String>) -> Option<T> {
         let text = self.options.get(option)?;
         parse(text).map_err(|why| self.problems.push(format!("--{option}={text}: {why}"))).ok()
     }
 
-    /// Passes on an option that is on or off. Returns whether it is given, and on.
+    /// Passes on a boolean option, and returns whether it is set to true.
     fn add_switch(&mut self, option: &str) -> bool {
         self.parse(option, parse_switch).inspect(|is_on| self.set_compat(option, is_on))
             == Some(true)
     }
 
-    /// The different URLs of an option, or of its default value.
+    /// Parses the URLs in an option, or in `default` if it is absent. Duplicates are dropped.
     fn urls<U: FromStr<Err: std::fmt::Display> + PartialEq>(
         &mut self,
         option: &str,
@@ -218,7 +231,7 @@ impl StartCommand<'_> {
 
     fn add_client_urls(&mut self) {
         self.set("etcd-addr", "off".to_owned());
-        let mut all: Vec<ListenUrl> = Vec::new();
+        let mut all_urls: Vec<ListenUrl> = Vec::new();
         for (option, default) in [
             ("listen-client-urls", "http://localhost:2379"),
             ("listen-client-http-urls", ""),
@@ -232,47 +245,55 @@ impl StartCommand<'_> {
                 );
             }
             for url in urls {
-                if let Some(other) = all.iter().find(|other| other.addr == url.addr) {
+                if let Some(other) = all_urls.iter().find(|other| other.addr == url.addr) {
                     self.problems.push(format!(
                         "--{option}: {url} has the address of {other}; use another port"
                     ));
                 }
-                all.push(url);
+                all_urls.push(url);
             }
         }
+
         let given =
             self.options.get("advertise-client-urls").and_then(|urls| urls.split(',').next());
         let given = given.map(|url| url.trim().trim_end_matches('/').to_owned());
-        if let Some(url) = given.or(all.first().map(ToString::to_string)) {
+        if let Some(url) = given.or(all_urls.first().map(ToString::to_string)) {
             self.set_compat("advertise-client-urls", url);
         }
     }
 
-    /// Sets the one address on which the member listens for others. Returns the one that it
-    /// advertises.
+    /// Sets the single address on which the member listens for its peers, and returns the address
+    /// that it advertises.
     fn add_peer_addresses(
         &mut self,
         advertised: Option<String>,
         machine: Machine,
     ) -> Option<String> {
         let urls: Vec<ListenUrl> = self.urls("listen-peer-urls", "http://localhost:2380");
-        // etcd needs the options `--initial-…` only once.
-        let has_port = |addr: &str, url: &ListenUrl| matches!(url.addr, ListenAddr::Tcp(it) if addr.ends_with(&format!(":{}", it.port())));
+
+        // etcd reads its `--initial-…` options only on the first start, so they may be gone by now.
+        // In that case, the member keeps the address that it advertised before.
+        let has_port = |addr: &str, url: &ListenUrl| match url.addr {
+            ListenAddr::Tcp(listen) => addr.ends_with(&format!(":{}", listen.port())),
+            ListenAddr::Unix(_) => false,
+        };
         let last_addr = machine.last_addr.filter(|addr| urls.iter().any(|url| has_port(addr, url)));
         let advertised = advertised.or(last_addr.map(str::to_owned));
         let advertised_addr = advertised.as_ref().and_then(|addr| addr.parse::<SocketAddr>().ok());
         let listen = peer_listen_addr(&urls, advertised_addr);
         let mut listen =
             listen.map_err(|why| self.problems.push(format!("--listen-peer-urls: {why}"))).ok()?;
+
         if listen.port() == 0 {
             listen.set_port((machine.free_port)(listen).unwrap_or(0));
         }
         self.set("listen-addr", listen.to_string());
+
         let advertised = match advertised {
             Some(name) if advertised_addr.is_none() => name,
             _ => {
                 let mut addr = advertised_addr.unwrap_or(listen);
-                // etcd accepts this for a member that stays alone.
+                // etcd accepts an unspecified address for a single-member cluster.
                 if addr.ip().is_unspecified() {
                     addr.set_ip(Ipv4Addr::LOCALHOST.into());
                 }
@@ -283,7 +304,7 @@ impl StartCommand<'_> {
         Some(advertised)
     }
 
-    /// The own address, and the members that form or have formed the cluster.
+    /// Sets this member's address, and the list of members that form the cluster.
     fn add_members(&mut self, machine: Machine) {
         let mut others = self.initial_cluster();
         let listed = others.remove(name(self.options));
@@ -295,16 +316,16 @@ impl StartCommand<'_> {
         }
 
         let advertised = self.urls::<PeerUrl>("initial-advertise-peer-urls", "").into_iter().next();
-        let own = self.add_peer_addresses(advertised.map(|url| url.addr).or(listed), machine);
+        let own_addr = self.add_peer_addresses(advertised.map(|url| url.addr).or(listed), machine);
 
         let is_forced = self.add_switch("force-new-cluster");
         if is_forced && machine.has_member {
             return;
         }
-        self.add_join(own, others.into_values().collect(), machine);
+        self.add_join(own_addr, others.into_values().collect(), machine);
     }
 
-    /// The addresses in `--initial-cluster`, by the names of the members.
+    /// Returns the addresses in `--initial-cluster`, by member name.
     fn initial_cluster(&mut self) -> BTreeMap<String, String> {
         let text = self.options.get("initial-cluster").cloned().unwrap_or_default();
         let mut members = BTreeMap::new();
@@ -312,7 +333,7 @@ impl StartCommand<'_> {
         for entry in text.split(',').map(str::trim).filter(|entry| !entry.is_empty()) {
             let parsed = entry.split_once('=').ok_or("expected NAME=URL".to_owned());
             match parsed.and_then(|(name, url)| Ok((name, url.parse::<PeerUrl>()?.addr))) {
-                // A member can have several URLs. The first one counts.
+                // A member can be listed with several URLs, of which only the first is used.
                 Ok((name, addr)) => {
                     members.entry(name.to_owned()).or_insert(addr);
                 }
@@ -322,9 +343,10 @@ impl StartCommand<'_> {
         members
     }
 
-    /// Sets `--join`. The members that form a cluster need the same list, so it is sorted.
-    fn add_join(&mut self, own: Option<String>, mut join: BTreeSet<String>, machine: Machine) {
-        if let Some(addr) = &own {
+    /// Sets `--join`. Members that bootstrap a cluster together need identical lists, so the list
+    /// is sorted.
+    fn add_join(&mut self, own_addr: Option<String>, mut join: BTreeSet<String>, machine: Machine) {
+        if let Some(addr) = &own_addr {
             join.remove(addr);
         }
         let exists = self.parse("initial-cluster-state", |state| match state {
@@ -336,13 +358,14 @@ impl StartCommand<'_> {
         let has_other_members = !join.is_empty();
         if has_other_members {
             if !cluster_exists {
-                join.extend(own);
+                join.extend(own_addr);
             }
             self.set("join", join.into_iter().collect::<Vec<_>>().join(","));
             return;
         }
 
-        // The data of etcd has no address yet. It becomes a new cluster.
+        // A member that has run before needs no `--join`. etcd's data has no stored address, so it
+        // continues below and becomes a new cluster.
         if machine.last_addr.is_some() {
             return;
         }
@@ -351,20 +374,22 @@ impl StartCommand<'_> {
                 "--initial-cluster-state=existing: add the other members to --initial-cluster";
             self.problems.push(problem.to_owned());
         } else if machine.has_token
-            && let Some(addr) = own
+            && let Some(addr) = own_addr
         {
-            // The new cluster knows the token, so that others can join it later.
+            // Joining its own address registers the token with the new cluster, so that other
+            // members can join later.
             self.set("join", addr);
         }
     }
 
-    /// As in etcd, the certificates count only with `https://`.
+    /// Passes on the peer certificates. As in etcd, they are used only with `https://` URLs.
     fn add_peer_tls(&mut self, machine: Machine) {
         let options = self.options;
         let has = |option: &&str| options.contains_key(*option);
         if !options.get("listen-peer-urls").is_some_and(|urls| urls.contains("https://")) {
             return self.set_compat("peer-tls", false);
         }
+
         let restrictions =
             ["peer-trusted-ca-file", "peer-cert-allowed-cn", "peer-cert-allowed-hostname"];
         let is_required = self.parse("peer-client-cert-auth", parse_switch) == Some(true)
@@ -372,13 +397,15 @@ impl StartCommand<'_> {
         if !is_required || machine.has_token {
             return;
         }
+
         for option in ["peer-trusted-ca-file", "peer-cert-file", "peer-key-file"]
             .into_iter()
-            .filter(|it| !has(it))
+            .filter(|option| !has(option))
         {
             self.problems
                 .push(format!("--{option} is missing: members need it to verify each other"));
         }
+
         self.add_switch("peer-skip-client-san-verification");
         let files =
             ["peer-cert-file", "peer-key-file", "peer-client-cert-file", "peer-client-key-file"];
@@ -395,12 +422,14 @@ impl StartCommand<'_> {
                 self.set(setting, file.clone());
             }
         }
+
         self.add_switch("client-cert-auth");
         for option in ["tls-min-version", "tls-max-version"] {
             if self.parse(option, parse_tls_version).is_some() {
                 self.set_compat(option, &self.options[option]);
             }
         }
+
         if let Some(suites) = self.options.get("cipher-suites") {
             self.set_compat("cipher-suites", suites);
         }
@@ -415,7 +444,7 @@ impl StartCommand<'_> {
             "max-concurrent-streams",
             "max-learners",
         ] {
-            // With 0, etcd uses a default.
+            // In etcd, 0 selects the default.
             if let Some(number) =
                 self.parse(option, parse_number::<i64>).filter(|number| *number != 0)
             {
@@ -430,22 +459,23 @@ impl StartCommand<'_> {
         let is_number = keep.bytes().all(|byte| byte.is_ascii_digit());
         let is_off =
             keep.trim_matches('0').is_empty() || parse_duration(keep) == Ok(Duration::ZERO);
+
         let keep = match mode {
             _ if is_off => "off".to_owned(),
             "revision" => format!("{keep} revisions"),
-            // In etcd, numbers are hours.
+            // In etcd, a number without a unit means hours.
             _ if is_number => format!("{keep}h"),
             _ => keep.to_owned(),
         };
         self.set("auto-compaction-retention", keep);
     }
 
-    /// Sets the setting with the name of an option, whose value is a number of `unit`. A smaller
-    /// number than `least` is raised. With 0, etcd uses a default.
-    fn add_time(&mut self, option: &str, unit: &str, least: u64) {
+    /// Passes on an option whose value is a duration in `unit`. A value below `minimum` is raised
+    /// to it, and 0 selects the default, as in etcd.
+    fn add_time(&mut self, option: &str, unit: &str, minimum: u64) {
         if let Some(number) = self.parse(option, parse_number::<u64>).filter(|number| *number != 0)
         {
-            self.set(option, format!("{}{unit}", number.max(least)));
+            self.set(option, format!("{}{unit}", number.max(minimum)));
         }
     }
 
@@ -456,6 +486,7 @@ impl StartCommand<'_> {
             Some("error" | "dpanic" | "panic" | "fatal") => "error",
             _ => "",
         };
+
         if !level.is_empty() {
             self.set("log", level.to_owned());
         }
@@ -465,12 +496,13 @@ impl StartCommand<'_> {
     }
 }
 
-/// As in Go and YAML 1.1, underscores can group the digits.
+/// Parses an integer. As in Go and YAML 1.1, underscores may separate the digits.
 fn parse_number<T: FromStr>(text: &str) -> Result<T, String> {
     text.replace('_', "").parse().map_err(|_| "expected a whole number".to_owned())
 }
 
-/// As in Go. A file can also have the words of YAML 1.1.
+/// Parses a boolean as Go does. The words of YAML 1.1 are accepted too, because they may appear in
+/// a configuration file.
 fn parse_switch(text: &str) -> Result<bool, String> {
     match &*text.to_lowercase() {
         "true" | "t" | "1" | "yes" | "on" => Ok(true),
@@ -500,7 +532,8 @@ impl FromStr for PeerUrl {
     }
 }
 
-/// A member has one socket for the others, which connect only to its advertised address.
+/// Chooses the address to listen on. Unlike etcd, a member has a single socket for its peers, which
+/// connect only to its advertised address.
 fn peer_listen_addr(
     urls: &[ListenUrl],
     advertised: Option<SocketAddr>,
@@ -510,12 +543,16 @@ fn peer_listen_addr(
         ListenAddr::Unix(_) => Err("members need an IP address; use https://IP:PORT"),
     };
     let addrs = urls.iter().map(tcp).collect::<Result<Vec<_>, _>>()?;
+
     if let Some(addr) = advertised.filter(|addr| addrs.contains(addr)) {
         return Ok(addr);
     }
-    let outward: Vec<SocketAddr> =
+
+    let external: Vec<SocketAddr> =
         addrs.iter().copied().filter(|addr| !addr.ip().is_loopback()).collect();
-    let (([addr], _) | ([], [addr, ..])) = (&outward[..], &addrs[..]) else {
+    // Use the only external address or, if all addresses are on the loopback interface, the first
+    // one.
+    let (([addr], _) | ([], [addr, ..])) = (&external[..], &addrs[..]) else {
         return Err("a member listens for its peers on one address; list only the address that \
                     they use");
     };

@@ -1,7 +1,8 @@
-//! The parts of the JSON output that all commands share; `docs/src/reference/json.md` describes it.
+//! The parts of the JSON output that all commands share. The format is described in
+//! `docs/src/reference/json.md`.
 //!
-//! A type of the library is printed as it serializes itself. Every other result is a [`Summary`],
-//! or has a type beside its command.
+//! The library's types are printed with their own serialization. Every other result is a
+//! [`Summary`], or has a type next to its command.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -146,7 +147,7 @@ pub enum Summary<'a> {
     },
 }
 
-/// The JSON of a result, with its fields in alphabetical order.
+/// Converts a result to JSON, with its fields in alphabetical order.
 pub fn value(result: impl Serialize) -> Value {
     serde_json::to_value(result).expect("results have texts as keys and paths")
 }
@@ -164,7 +165,7 @@ pub fn list<T>(name: &str, items: impl Iterator<Item = T>) -> BTreeMap<&str, Vec
 /// A field whose name depends on its value, for `#[serde(flatten)]`.
 pub type BytesField = BTreeMap<String, String>;
 
-/// Bytes as the field `name` if they are text, otherwise as `name_base64`.
+/// Returns `bytes` in the field `name` if they are valid UTF-8, and in `name_base64` otherwise.
 pub fn bytes(name: &str, bytes: &[u8]) -> BytesField {
     BTreeMap::from([match std::str::from_utf8(bytes) {
         Ok(text) => (name.to_owned(), text.to_owned()),
@@ -172,7 +173,7 @@ pub fn bytes(name: &str, bytes: &[u8]) -> BytesField {
     }])
 }
 
-/// A text, or `null` if it is empty.
+/// Maps an empty string to `null`.
 pub fn unless_empty(text: &str) -> Option<&str> {
     Some(text).filter(|text| !text.is_empty())
 }

@@ -1,4 +1,4 @@
-//! The keys that a rollback or an undo leaves as they are.
+//! Output for the keys that a rollback or an undo leaves unchanged.
 
 use raft_kv::backups::{KeptCounts, KeptKey};
 use serde::Serialize;
@@ -22,7 +22,7 @@ pub fn kept_text(kept: &KeptKey) -> String {
     format!("= {}\t({})\n", escape(&kept.key), kept.class.name())
 }
 
-/// A line that begins with `verb` and counts the keys; nothing if there are none.
+/// Returns a line that starts with `verb` and counts the keys, or nothing if there are none.
 pub fn kept_summary(verb: &str, counts: KeptCounts) -> String {
     if counts.total() == 0 { String::new() } else { format!("{verb} unchanged: {counts}\n") }
 }

@@ -35,7 +35,7 @@ const STALE_LIST: &str =
 /// Standard output in the format that the caller selected.
 pub struct Output {
     json: bool,
-    /// Whether it is a terminal with colors, and `NO_COLOR` is not set.
+    /// Whether standard output is a terminal that supports colors, and `NO_COLOR` is not set.
     has_colors: bool,
     destination: Destination,
 }
@@ -56,13 +56,13 @@ impl Output {
         Self { json, has_colors, destination: Destination::StandardOutput(out) }
     }
 
-    /// For a service, whose output only reports on its work: like its log, the output is lost if it
-    /// can't be written.
+    /// Makes writes non-blocking, for a service whose output only reports on its work. As with the
+    /// log, output that cannot be written is dropped.
     pub fn never_wait(&mut self) {
         self.destination = Destination::Queue;
     }
 
-    /// For a command that uses standard output for a backup.
+    /// Redirects results to standard error, for a command that writes a backup to standard output.
     pub fn use_standard_error(&mut self) {
         self.destination = Destination::StandardError;
     }
@@ -84,14 +84,16 @@ impl Output {
         } else {
             text().into().render(self.has_colors)
         };
+
         if !line.is_empty() && !line.ends_with('\n') {
             line.push('\n');
         }
+
         self.write_bytes(line.as_bytes())
     }
 
-    /// Like [`print`](Self::print), for a text that another program reads. Only a terminal gets it
-    /// escaped.
+    /// Like [`print`](Self::print), but for text that another program reads. The text is escaped
+    /// only on a terminal.
     pub fn print_data<J: Serialize>(
         &mut self,
         value: impl FnOnce() -> J,
@@ -103,8 +105,8 @@ impl Output {
         self.write_bytes(format!("{}\n", text().trim_end_matches('\n')).as_bytes())
     }
 
-    /// Prints what to do next, for a person. It goes to standard error, so that standard output
-    /// contains only the result. Programs get the same information in JSON.
+    /// Tells the user what to do next. The advice goes to standard error, so that standard output
+    /// contains only the result. Programs find the same information in the JSON output.
     pub fn advise(&self, text: &str) {
         if !self.json {
             logging::eprint(format!("{text}\n"));
@@ -127,7 +129,7 @@ impl Output {
             }
         };
 
-        // On a terminal, a warning comes before the result.
+        // On a terminal, pending warnings should appear before the result.
         if out.is_terminal() {
             logging::flush();
         }
@@ -177,6 +179,7 @@ pub fn kv_json(kv: &KeyValue, with_value: bool) -> KvJson {
     let key = json::bytes("key", &kv.key);
     let value = with_value.then(|| json::bytes("value", &kv.value));
     let fields = raft_kv::orchestration::describe(kv).and_then(|fields| fields.parse().ok());
+
     KvJson {
         key,
         value,
@@ -193,8 +196,8 @@ pub fn kvs_json(kvs: &[KeyValue], with_value: bool) -> Vec<KvJson> {
     kvs.iter().map(|kv| kv_json(kv, with_value)).collect()
 }
 
-/// A key-value pair as a line of text. A tab separates the key and the value; both are escaped and
-/// contain none.
+/// Formats a key-value pair as a line of text. A tab separates the key from the value, and tabs
+/// within either are escaped.
 pub fn kv_text(kv: &KeyValue, with_value: bool) -> String {
     if with_value {
         format!("{}\t{}\n", escape(&kv.key), escape(&shown_value(kv)))
@@ -246,6 +249,7 @@ pub fn event_text(revision: Revision, event: &Event) -> String {
         .prev
         .as_ref()
         .map_or(String::new(), |prev| format!("\t(was {})", escape(&shown_value(prev))));
+
     match event.kind {
         EventKind::Put => {
             format!(
@@ -289,7 +293,7 @@ pub fn role_word(role: MemberRole) -> &'static str {
 #[derive(Default)]
 pub struct MembersStatus {
     pub leader: Option<NodeId>,
-    /// The status of the members that respond, if they were asked.
+    /// The status of each member that responded, or `None` if the members were not asked.
     pub responses: Option<Vec<Info>>,
     /// Whether the list comes from the state of a single member.
     pub stale: bool,
@@ -300,7 +304,8 @@ impl MembersStatus {
         Some(self.responses.as_ref()?.iter().any(|info| info.member == member.record.id))
     }
 
-    /// Whether a member that has been started responds neither to this command nor to the leader.
+    /// Returns whether a member that has been started responds neither to this command nor to the
+    /// leader.
     pub fn is_down(&self, member: &Member) -> bool {
         let followers = self.leader_info().map_or(&[][..], |leader| &leader.followers);
         let is_heard_by_leader =
@@ -331,8 +336,8 @@ impl MembersStatus {
         followers.iter().find(|follower| follower.member == member.record.id)?.problem
     }
 
-    /// The lines below a table of `members`: why some cannot catch up, and whether the table may be
-    /// outdated.
+    /// Returns the notes below a table of `members`, which say why a member cannot catch up and
+    /// whether the table may be outdated.
     pub fn notes(&self, members: &[Member]) -> String {
         let note = |member: &Member| {
             let problem = self.problem_of(member)?;
@@ -342,7 +347,7 @@ impl MembersStatus {
         members.iter().filter_map(note).chain(stale).collect()
     }
 
-    /// The role of a member, and what is unusual about it.
+    /// Describes a member's role, and anything unusual about its state.
     pub fn text(&self, member: &Member) -> String {
         let is_leader = Some(member.record.id) == self.leader;
         let mut text = if is_leader { "leader" } else { role_word(member.role) }.to_owned();
@@ -351,17 +356,20 @@ impl MembersStatus {
         let is_heard_by_leader =
             self.snapshot_for(member).is_some_and(|transfer| transfer.done > 0)
                 || self.problem_of(member).is_some();
+
         if member.record.is_announced() {
             text.push_str(", not started");
         } else if self.responds(member) == Some(false) && !is_heard_by_leader {
             text.push_str(", not responding");
         }
+
         if self.problem_of(member).is_some() {
             text.push_str(", cannot catch up");
         }
         if let Some(transfer) = self.snapshot_for(member) {
             text.push_str(&format!(", {} % of a snapshot", transfer.percent()));
         }
+
         text
     }
 }

@@ -1,4 +1,4 @@
-//! Commands that are printed for a person to run next. They can be copied to a shell as they are.
+//! Commands that are printed for the user to run next. They can be pasted into a shell unchanged.
 
 use std::path::{Path, PathBuf};
 
@@ -17,7 +17,7 @@ pub fn shell_word(word: &str) -> String {
     }
 }
 
-/// The option for a data directory; empty for the usual directory.
+/// Returns the `--data-dir` option, or nothing for the default directory.
 pub fn data_dir_option(data_dir: &Path) -> String {
     if data_dir == default_data_dir() {
         return String::new();
@@ -25,7 +25,7 @@ pub fn data_dir_option(data_dir: &Path) -> String {
     format!(" --data-dir {}", shell_word(&data_dir.to_string_lossy()))
 }
 
-/// The connection options of this command, for one that is run in the same place.
+/// Returns this command's connection options, for another command that is run on the same machine.
 pub fn connection_options(args: &ConnectArgs) -> String {
     let path =
         |file: &Option<PathBuf>| file.as_ref().map(|file| file.to_string_lossy().into_owned());
@@ -37,14 +37,15 @@ pub fn connection_options(args: &ConnectArgs) -> String {
         ("cert", path(&args.cert)),
         ("key", path(&args.client_key)),
     ];
+
     let given = options.into_iter().filter_map(|(name, value)| Some((name, value?)));
     given.fold(String::new(), |text, (name, value)| {
         format!("{text} --{name} {}", shell_word(&value))
     })
 }
 
-/// How to add a member: with a token, which a command with these `options` creates here, and then
-/// with `join_command` on its machine.
+/// Explains how to add a member: first create a token here, using the connection `options`, and
+/// then run `join_command` on the new member's machine.
 pub fn steps_to_add(member: &str, options: &str, join_command: &str) -> String {
     format!(
         "To add {member}, create a join token and copy it to its machine:\n  \
@@ -53,8 +54,9 @@ pub fn steps_to_add(member: &str, options: &str, join_command: &str) -> String {
     )
 }
 
-/// The command that joins a new member, to be run on its machine. The file `token` there contains
-/// the join token. `name_and_addr` contains the member's name and address if they are known.
+/// Returns the command that joins a new member. It is run on the new member's machine, where the
+/// file `token` contains the join token. `name_and_addr` holds the member's name and address, if
+/// they are known.
 pub fn join_command(name_and_addr: Option<(&str, &str)>, endpoints: &[String]) -> String {
     let mut command =
         format!("raft-kv start --join {} --token-file token", shell_word(&endpoints.join(",")));
@@ -65,6 +67,7 @@ pub fn join_command(name_and_addr: Option<(&str, &str)>, endpoints: &[String]) -
         }
         command.push_str(&format!(" --advertise-addr {}", shell_word(addr)));
     }
+
     command
 }
 

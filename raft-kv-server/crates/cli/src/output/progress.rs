@@ -1,5 +1,5 @@
-//! Shows the progress of commands that can take long: on a terminal one line on standard error,
-//! which is removed at the end. Scripts get nothing.
+//! Shows the progress of slow commands as a line on standard error, which is removed at the end.
+//! Nothing is shown unless standard error is a terminal.
 
 use std::fs;
 use std::io::IsTerminal;
@@ -10,9 +10,9 @@ use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 
 use crate::terminal_text::escape_hidden;
 
-/// Commands that are faster show no progress.
+/// A command that finishes within this time shows no progress.
 const QUIET_TIME: Duration = Duration::from_secs(1);
-/// Interval between measurements of a command.
+/// How often a command's progress is measured.
 const MEASURE_INTERVAL: Duration = Duration::from_millis(100);
 
 pub struct Progress {
@@ -36,12 +36,12 @@ impl Progress {
         self.draw(template, stage, done, total);
     }
 
-    /// Shows a stage whose progress is unknown, with the time so far.
+    /// Shows the elapsed time of a stage whose progress is unknown.
     pub fn wait(&mut self, stage: &str) {
         self.draw("{msg:8} {elapsed}", stage, 0, None);
     }
 
-    /// Shows on a terminal how `work` proceeds.
+    /// Runs `work`, and shows its progress if standard error is a terminal.
     pub async fn during<T>(
         mut self,
         stage: &str,
@@ -51,6 +51,7 @@ impl Progress {
         if self.json || !std::io::stderr().is_terminal() {
             return work.await;
         }
+
         let before = measure.bytes();
         let show = async {
             tokio::time::sleep(QUIET_TIME).await;
@@ -68,17 +69,20 @@ impl Progress {
                 tokio::time::sleep(MEASURE_INTERVAL).await;
             }
         };
+
         tokio::select! {
             result = work => result,
             never = show => never,
         }
     }
 
-    /// indicatif limits the rate of updates, and draws nothing unless standard error is a terminal.
+    /// Updates the line. indicatif limits the rate of redraws, and draws nothing unless standard
+    /// error is a terminal.
     fn draw(&mut self, template: &str, message: &str, done: u64, total: Option<u64>) {
         if self.json {
             return;
         }
+
         let bar = self.bar.get_or_insert_with(ProgressBar::no_length);
         bar.set_style(
             ProgressStyle::with_template(template).expect("it is a constant").progress_chars("#."),
@@ -91,7 +95,7 @@ impl Progress {
     }
 }
 
-/// Several progress bars below each other. Dropping this value removes them.
+/// Several progress bars, one below the other. Dropping this value removes them.
 pub struct ProgressGroup {
     all: MultiProgress,
     bars: Vec<ProgressBar>,
@@ -134,20 +138,20 @@ impl ProgressGroup {
     }
 }
 
-/// How to measure the progress of a command that does nothing else: by what this process reads or
-/// writes.
+/// How to measure the progress of a command. Because the process does nothing else, its I/O
+/// counters are a good estimate.
 #[derive(Clone, Copy)]
 pub enum Measure {
     /// Only the time is known.
     Time,
-    /// It reads about this many bytes.
+    /// The command reads about this many bytes.
     Read(u64),
-    /// It writes an unknown number of bytes.
+    /// The command writes an unknown number of bytes.
     Written,
 }
 
 impl Measure {
-    /// For a command that reads a file, or all files in a directory.
+    /// Returns the measure for a command that reads a file, or all files in a directory.
     pub fn reading(path: &Path) -> Self {
         Self::Read(bytes_in(path))
     }
@@ -159,8 +163,8 @@ impl Measure {
         }
     }
 
-    /// What the process has read or written since its start. Only Linux reports this; elsewhere the
-    /// result is 0, and only the elapsed time is shown.
+    /// Returns the number of bytes that the process has read or written since it started. Only
+    /// Linux reports this. Elsewhere the result is 0, and only the elapsed time is shown.
     fn bytes(self) -> u64 {
         let name = match self {
             Self::Time => return 0,

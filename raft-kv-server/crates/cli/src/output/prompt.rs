@@ -1,8 +1,8 @@
-//! Asks for confirmation before a change that is hard to take back.
+//! Asks for confirmation before a change that is hard to undo.
 
 use std::io::{self, IsTerminal, Write};
 
-/// Asks the person at the terminal. Without one, the answer is no.
+/// Asks the user a yes-or-no question. Without a terminal, the answer is no.
 pub fn confirm(question: &str) -> bool {
     let mut answer = String::new();
     io::stdin().is_terminal()

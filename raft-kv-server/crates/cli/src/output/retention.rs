@@ -36,10 +36,13 @@ pub fn history_text(usage: &HistoryUsage) -> String {
         max_bytes.map(|bytes| format!("{}{auto}", size(bytes))),
     ];
     let limits: Vec<String> = limits.into_iter().flatten().collect();
-    let mut text = match limits.is_empty() {
-        true => format!("{}, no limit", size(bytes)),
-        false => format!("{}, limited to {}", size(bytes), limits.join(" and ")),
+
+    let mut text = if limits.is_empty() {
+        format!("{}, no limit", size(bytes))
+    } else {
+        format!("{}, limited to {}", size(bytes), limits.join(" and "))
     };
+
     if holding_points > 0 {
         text +=
             &format!("; older versions are kept for {}", count(holding_points, "rollback point"));

@@ -1,5 +1,5 @@
-//! Where a command puts the secret that it creates or shows: standard output, or the file of
-//! `--out`. No other user can read the file at any time.
+//! The destination of a secret that a command creates or shows: standard output, or the file named
+//! by `--out`. Other users cannot read that file at any time.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -25,7 +25,7 @@ pub enum Overwrite {
 }
 
 impl Overwrite {
-    /// What the option `--force` asks for.
+    /// Converts the value of `--force`.
     pub fn if_forced(force: bool) -> Self {
         if force { Self::Allow } else { Self::Refuse }
     }
@@ -43,7 +43,7 @@ impl Overwrite {
     }
 }
 
-/// A file under its temporary name, which is removed on drop.
+/// A file that still has its temporary name. It is removed on drop.
 struct PartialFile {
     path: PathBuf,
     partial: PathBuf,
@@ -68,8 +68,8 @@ impl SecretOutput {
         Self::open(args.out.as_deref(), Overwrite::if_forced(args.force))
     }
 
-    /// Writes the secret to the file. Returns `false` if there is none, and the caller has to print
-    /// the secret.
+    /// Writes the secret to the file. Returns `false` if there is no file, in which case the caller
+    /// has to print the secret.
     pub fn write(self, secret: &str) -> Result<bool, Failure> {
         let Some(file) = self.0 else { return Ok(false) };
         file.finish(secret).map_err(|error| {
@@ -88,16 +88,21 @@ impl PartialFile {
             let path = path.display();
             Failure::rejected(format!("rejected: cannot write to {path}: {why}"))
         };
-        // Renaming a file to the name of a device, such as /dev/stdout, would replace the device.
+
+        // Renaming the file to the name of a device, such as `/dev/stdout`, would replace the
+        // device.
         if fs::symlink_metadata(path).is_ok_and(|found| !found.is_file()) {
             return Err(fail(
                 "it is not a regular file; choose another name with --out FILE".into(),
             ));
         }
+
         let mut partial = path.as_os_str().to_owned();
         partial.push(format!(".{}.part", std::process::id()));
         let partial = PathBuf::from(partial);
-        // A file left by a killed process may be open in another one.
+
+        // A file left behind by a killed process is not reused, because another process may have
+        // opened it.
         let _ = fs::remove_file(&partial);
         let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&partial);
         let file = file.map_err(|error| fail(error.to_string()))?;
@@ -109,8 +114,9 @@ impl PartialFile {
         (&self.file).write_all(format!("{secret}\n").as_bytes())?;
         self.file.sync_all()?;
         fs::rename(&self.partial, &self.path)?;
-        let folder = self.path.parent().filter(|folder| !folder.as_os_str().is_empty());
-        File::open(folder.unwrap_or(Path::new(".")))?.sync_all()
+
+        let dir = self.path.parent().filter(|dir| !dir.as_os_str().is_empty());
+        File::open(dir.unwrap_or(Path::new(".")))?.sync_all()
     }
 }
 
@@ -121,13 +127,14 @@ impl Drop for PartialFile {
     }
 }
 
-/// Rejects a file that other users can read, such as one that a shell has created for `>`. They may
-/// have opened it already, so it would be too late to change its mode.
+/// Rejects standard output if it is a file that other users can read, as is usual after a shell's
+/// `>`. Changing the file's mode would be too late, because they may have opened it already.
 fn check_standard_output() -> Result<(), Failure> {
     let file = io::stdout().as_fd().try_clone_to_owned().map(File::from);
     let metadata = file.and_then(|file| file.metadata()).map_err(|error| {
         Failure::rejected(format!("rejected: cannot use standard output: {error}"))
     })?;
+
     if metadata.is_file() && metadata.permissions().mode() & 0o044 != 0 {
         return Err(Failure::usage(
             "standard output is a file that other users can read, and this command prints a \

@@ -7,18 +7,18 @@ use raft_kv::{KeyRange, KeyValue};
 
 use super::text::count;
 
-/// The value as people see it: for tasks and state, its fields as JSON.
+/// Returns a value as it is shown to people. The fields of tasks and state are decoded into JSON.
 pub fn shown_value(kv: &KeyValue) -> Cow<'_, [u8]> {
     describe(kv).map_or(Cow::Borrowed(&kv.value), |fields| Cow::Owned(fields.into_bytes()))
 }
 
-/// Whether text leaves out a key of the requested range. It leaves out index keys, unless the range
-/// begins with one.
+/// Returns whether text output omits a key. Index keys are omitted unless the requested range
+/// starts with an index key.
 pub fn is_hidden(key: &[u8], requested: &KeyRange) -> bool {
     is_index_key(key) && !is_index_key(&requested.key)
 }
 
-/// The line that says how many keys were left out, if there are any.
+/// Returns a line that says how many keys were omitted, or nothing if none were.
 pub fn hidden_note(keys: usize) -> String {
     match keys {
         0 => String::new(),

@@ -13,9 +13,9 @@ use time::OffsetDateTime;
 use crate::bytes_arg::escape;
 use crate::terminal_text::escape_hidden;
 
-/// The most characters in a line of prose.
+/// The maximum number of characters in a line of prose.
 const WIDTH: usize = 100;
-/// Words in a status that have a tone. The first tone that fits is used.
+/// The words that give a status its tone. The first matching tone is used.
 const STATUS_TONES: [(Tone, &str); 3] = [
     (
         Tone::Bad,
@@ -34,13 +34,13 @@ pub enum Tone {
     Good,
 }
 
-/// Text whose only control sequences are colors and bold letters. [`Text::render`] removes them if
+/// Text whose only control sequences are for colors and bold type. [`Text::render`] removes them if
 /// necessary.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Text(String);
 
 impl Text {
-    /// The text for a terminal with colors, or for everything else.
+    /// Returns the text, with its colors removed unless `has_colors` is set.
     pub fn render(self, has_colors: bool) -> String {
         if has_colors || !self.0.contains('\u{1b}') {
             self.0
@@ -71,7 +71,7 @@ impl<T: Into<Text>> Add<T> for Text {
     }
 }
 
-/// A table. The column STATUS has colors.
+/// Formats a table. The cells of a column named `STATUS` are colored.
 pub fn table<const COLUMNS: usize>(
     header: [&str; COLUMNS],
     rows: impl IntoIterator<Item = [String; COLUMNS]>,
@@ -85,25 +85,28 @@ pub fn table<const COLUMNS: usize>(
     })
 }
 
-/// Names and their values, one in each line.
+/// Formats names and values, one pair per line.
 pub fn fields<'a>(rows: impl IntoIterator<Item = (&'a str, String)>) -> Text {
     align(rows.into_iter().map(|(name, value)| [name.to_owned(), value]), |_, _, _| Style::new())
 }
 
-/// Aligns rows in columns that are separated by at least two spaces. Cells are escaped, so that no
-/// value can add a row. `style` gets the row, the column and the text of a cell.
+/// Aligns rows in columns that are separated by at least two spaces. Cells are escaped, so that a
+/// value cannot forge another row. `style` receives the row, the column and the text of a cell.
 fn align<const COLUMNS: usize>(
     rows: impl IntoIterator<Item = [String; COLUMNS]>,
     style: impl Fn(usize, usize, &str) -> Style,
 ) -> Text {
     let escaped = |row: [String; COLUMNS]| row.map(|cell| escape(cell.as_bytes()));
     let rows: Vec<[String; COLUMNS]> = rows.into_iter().map(escaped).collect();
+
     let width =
         |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
     let widths: [usize; COLUMNS] = std::array::from_fn(width);
+
     let mut text = String::new();
     for (number, row) in rows.iter().enumerate() {
-        // The position in the line. Empty cells at its end leave no spaces.
+        // The current position in the line. Padding is written before a cell, so empty cells at the
+        // end leave no trailing spaces.
         let mut end = 0;
         for (column, cell) in row.iter().enumerate().filter(|(_, cell)| !cell.is_empty()) {
             let start: usize = widths[..column].iter().map(|width| width + 2).sum();
@@ -132,7 +135,7 @@ fn status_style(status: &str) -> Style {
     }
 }
 
-/// Breaks a text into lines that begin with `start`.
+/// Breaks text into lines that each begin with `start`.
 pub fn wrap(text: &str, start: &str) -> String {
     let mut lines: Vec<String> = Vec::new();
     for word in text.split(' ') {
@@ -144,7 +147,7 @@ pub fn wrap(text: &str, start: &str) -> String {
     lines.join("\n")
 }
 
-/// A text, or `instead` if it is empty.
+/// Returns `text`, or `instead` if `text` is empty.
 pub fn text_or(text: &str, instead: &str) -> String {
     if text.is_empty() { instead } else { text }.to_owned()
 }
@@ -159,7 +162,7 @@ pub fn short_digest(digest: &RootDigest) -> String {
     digest.to_string()[..12].to_owned()
 }
 
-/// A size in the largest unit that fits, rounded to one decimal.
+/// Formats a size in the largest unit that fits, rounded to one decimal place.
 pub fn size(bytes: u64) -> String {
     ByteSize(bytes).to_string().replace(".0 ", " ")
 }
@@ -180,7 +183,7 @@ pub fn date(at: SystemTime) -> String {
     text.split_once('T').map_or(text.clone(), |(date, _)| date.to_owned())
 }
 
-/// The time until `at`, or since then.
+/// Formats the time until or since `at`, such as "in 2 days" or "3 hours ago".
 pub fn relative_time(at: impl Into<Option<SystemTime>>, now: SystemTime) -> String {
     match at.into().map(|at| at.duration_since(now)) {
         None => "never".to_owned(),
@@ -189,7 +192,7 @@ pub fn relative_time(at: impl Into<Option<SystemTime>>, now: SystemTime) -> Stri
     }
 }
 
-/// A UTC time, followed by the time until it or since then.
+/// Formats a UTC time, followed by the time until or since then.
 pub fn both_times(at: impl Into<Option<SystemTime>>, now: SystemTime) -> String {
     at.into()
         .map_or("never".to_owned(), |at| format!("{} ({})", timestamp(at), relative_time(at, now)))
@@ -209,13 +212,14 @@ pub fn count(number: u64, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
-/// What a restore or a recovery means for this number of fences; `None` if there are none.
+/// Explains what a restore or a recovery means for the cluster's fences, or returns `None` if there
+/// are none.
 pub fn closed_fences(fences: u64) -> Option<String> {
     let what = "managers can write again after they have acquired their fence with a higher term";
     (fences > 0).then(|| format!("this closes {}: {what}", count(fences, "fence")))
 }
 
-/// A duration in seconds, exactly, in the form that options accept.
+/// Formats a duration exactly, to the second, in the form that options accept, such as `1h30m`.
 pub fn exact(time: Duration) -> String {
     let mut left = time.as_secs();
     let mut text = String::new();

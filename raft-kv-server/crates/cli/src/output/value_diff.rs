@@ -1,5 +1,5 @@
-//! The difference between two values, for people. JSON is compared field by field and text line by
-//! line.
+//! Describes the difference between two values for a human reader. JSON is compared field by field,
+//! and text line by line.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,23 +13,23 @@ use super::state_keys::shown_value;
 use crate::bytes_arg::escape;
 use crate::output::lease_text;
 
-/// The most parts that are shown for one key.
+/// The maximum number of parts that are shown for one key.
 pub const MAX_PARTS: usize = 50;
 /// JSON that is nested more deeply is compared as a whole.
 const MAX_DEPTH: usize = 16;
-/// The most characters that are shown of a value or a part of it.
+/// The maximum number of characters that are shown of a value or a part of it.
 const MAX_CHARS: usize = 200;
-/// The characters that are shown before the first difference in a long value.
+/// The number of characters that are shown before the first difference in a long value.
 const CONTEXT_CHARS: usize = 40;
-/// After this time, the comparison of lines gives a coarser result.
+/// After this time, the line diff settles for a coarser result.
 const LINE_DIFF_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// A part that differs between two values. Its texts are escaped and shortened.
+/// A part that differs between two values. The old and the new text are escaped and shortened.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Part {
-    /// The path of a field as in jq, or the number of a line. Empty for the whole value.
+    /// The path of a field in jq's notation, or a line number. Empty for the whole value.
     pub place: String,
-    /// Whether it is a line of a text.
+    /// Whether the part is a line of text.
     pub is_line: bool,
     /// `None` if the part was added.
     pub old: Option<String>,
@@ -43,13 +43,15 @@ impl Part {
             old.chars().zip(new.chars()).take_while(|(a, b)| a == b).count()
         };
         let common = old.as_ref().zip(new.as_ref()).map_or(0, common);
+
+        // If the first difference would be cut off, start shortly before it.
         let start = if common + CONTEXT_CHARS > MAX_CHARS { common - CONTEXT_CHARS } else { 0 };
         let [old, new] = [old, new].map(|text| text.map(|text| shorten(&text, start)));
         Self { place, is_line: false, old, new }
     }
 }
 
-/// At most [`MAX_CHARS`] characters from `start` on, with marks for the missing ones.
+/// Returns at most [`MAX_CHARS`] characters from `start` on, with an ellipsis for each omitted end.
 fn shorten(text: &str, start: usize) -> String {
     let mut rest = text.chars().skip(start);
     let shown: String = rest.by_ref().take(MAX_CHARS).collect();
@@ -83,11 +85,12 @@ impl ChangeKind {
     }
 }
 
-/// The parts of the value that a change made different, and its lease if that changed. If there are
-/// more than [`MAX_PARTS`], not all of them are returned.
+/// Returns the parts of the value that a change modified, and the lease if it changed too. The list
+/// may be cut off once it exceeds [`MAX_PARTS`].
 pub fn parts_of(change: &KeyChange) -> Vec<Part> {
     let [old, new] = [&change.old, &change.new].map(|kv| kv.as_ref().map(shown_value));
     let mut parts = parts(old.as_deref(), new.as_deref());
+
     if let Some((old, new)) =
         change.old.as_ref().zip(change.new.as_ref()).filter(|(old, new)| old.lease != new.lease)
     {
@@ -97,24 +100,25 @@ pub fn parts_of(change: &KeyChange) -> Vec<Part> {
     parts
 }
 
-/// The parts that differ. `None` stands for a key that does not exist.
+/// Returns the parts that differ. `None` stands for a key that does not exist.
 fn parts(old: Option<&[u8]>, new: Option<&[u8]>) -> Vec<Part> {
     let mut parts = Vec::new();
     if let (Some(Ok(old)), Some(Ok(new))) = (old.map(str::from_utf8), new.map(str::from_utf8)) {
         add_fields("", 0, (old, new), &mut parts);
-        // Equal fields can be written differently.
+        // Fall back to lines if the values are not JSON, or differ only in their formatting.
         if parts.is_empty() && [old, new].iter().any(|text| text.trim_end().contains('\n')) {
             add_lines(old, new, &mut parts);
         }
     }
+
     if parts.is_empty() && old != new {
         parts.push(Part::new(String::new(), old.map(escape), new.map(escape)));
     }
     parts
 }
 
-/// Adds the differing fields if both texts are JSON objects, or both arrays. Returns whether they
-/// are. Fields are compared as they are written, because a parsed number may lose digits.
+/// If both texts are JSON objects, or both are arrays, adds the fields that differ and returns
+/// true. Fields are compared as text, because parsing a number may lose digits.
 fn add_fields(path: &str, depth: usize, (old, new): (&str, &str), parts: &mut Vec<Part>) -> bool {
     type Object<'a> = BTreeMap<String, &'a RawValue>;
     let mut add = |step: &dyn Fn() -> String, old: Option<&&RawValue>, new: Option<&&RawValue>| {
@@ -122,20 +126,22 @@ fn add_fields(path: &str, depth: usize, (old, new): (&str, &str), parts: &mut Ve
         if old == new || parts.len() > MAX_PARTS {
             return;
         }
+
         let path = shorten(&format!("{path}{}", step()), 0);
-        if !old
+        let is_compared_by_field = old
             .zip(new)
-            .is_some_and(|both| depth < MAX_DEPTH && add_fields(&path, depth + 1, both, parts))
-        {
-            // Line breaks in JSON are never part of a string.
+            .is_some_and(|both| depth < MAX_DEPTH && add_fields(&path, depth + 1, both, parts));
+        if !is_compared_by_field {
+            // A line break in JSON cannot be part of a string, so joining the lines is safe.
             let one_line = |text: &str| text.lines().map(str::trim).collect();
             parts.push(Part::new(path, old.map(one_line), new.map(one_line)));
         }
     };
+
     if let (Ok(old), Ok(new)) = (from_str::<Object>(old), from_str::<Object>(new)) {
         for name in old.keys().chain(new.keys()).collect::<BTreeSet<_>>() {
             let is_word =
-                !name.is_empty() && name.chars().all(|it| it.is_ascii_alphanumeric() || it == '_');
+                !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
             let step = || {
                 if is_word {
                     format!(".{name}")

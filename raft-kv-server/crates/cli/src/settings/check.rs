@@ -1,4 +1,5 @@
-//! Finds what would keep a member from starting, although each setting is valid.
+//! Finds problems that would keep a member from starting even though each setting is valid on its
+//! own.
 
 use std::fs::File;
 use std::net::SocketAddr;
@@ -16,11 +17,11 @@ use crate::failure::Failure;
 use crate::secret::{JOIN_TOKEN, missing_join_token};
 use crate::standard_stream::is_standard_stream;
 
-/// The problem of a new member with a token, but without a list of members.
+/// The error for a new member that has a token but no list of members.
 pub const MISSING_JOIN: &str = "a token is given, but no member to join: add `--join HOST:PORT,…` \
                                 to join a cluster, or start without the token to create one";
 
-/// Checks the files, and what has to fit together.
+/// Checks the files that the settings name, and the settings that depend on each other.
 pub fn problems(settings: &Settings) -> Vec<String> {
     let mut problems: Vec<String> = listeners(settings).err().into_iter().collect();
     if settings.data_dir.exists() && !settings.data_dir.is_dir() {
@@ -30,11 +31,14 @@ pub fn problems(settings: &Settings) -> Vec<String> {
         problems.push("advertise-etcd-addr is set, but etcd-addr is off".to_owned());
     }
     problems.extend(worker_times(settings).err());
+
     let ListenArgs { advertise_addr, advertise_etcd_addr, .. } = &settings.listen;
     problems.extend(unreachable("advertise-addr", advertise_addr.as_deref()));
     problems.extend(unreachable("advertise-etcd-addr", advertise_etcd_addr.as_deref()));
     problems.extend(client_tls(settings).err().map(|failure| failure.message));
     problems.extend(signer(&settings.signer).err().map(|failure| failure.message));
+
+    // The remaining checks depend on whether the member already exists.
     if raft_kv::config::holds_member(&settings.data_dir) {
         problems.extend(member_name(settings).err().map(|error| error.to_string()));
         if is_locked(&settings.data_dir).unwrap_or(false) {
@@ -42,10 +46,12 @@ pub fn problems(settings: &Settings) -> Vec<String> {
         }
         return problems;
     }
+
     problems.extend(kind(settings).err());
     if !raft_kv_migration::holds_etcd(&settings.data_dir) {
         problems.extend(new_cluster(settings).err());
     }
+
     problems.extend(unreadable("token-file", settings.token_file.as_deref()));
     let has_token = settings.token_file.is_some() || JOIN_TOKEN.is_in_environment();
     match (has_token, settings.join.is_empty()) {
@@ -54,11 +60,12 @@ pub fn problems(settings: &Settings) -> Vec<String> {
         (true, false) => problems.extend(unusable_token(settings)),
         (false, true) => {}
     }
+
     problems.extend(custom_root(settings).err().map(|failure| format!("ca-cert: {failure}")));
     problems
 }
 
-/// The variables with which a container of etcd names its data or its cluster.
+/// The variables that configure the data directory or the cluster of an etcd container.
 const ETCD_VARIABLES: [&str; 6] = [
     "ETCD_DATA_DIR",
     "ETCD_CONFIG_FILE",
@@ -68,13 +75,15 @@ const ETCD_VARIABLES: [&str; 6] = [
     "ETCD_ADVERTISE_CLIENT_URLS",
 ];
 
-/// Rejects a new cluster in the environment of etcd. Its clients would find an empty store.
+/// Refuses to create a cluster in an environment that is set up for etcd, because etcd's clients
+/// would find an empty store.
 pub fn new_cluster(settings: &Settings) -> Result<(), String> {
     let is_set = |name: &&str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
     let set = Vec::from_iter(ETCD_VARIABLES.into_iter().filter(is_set));
     if set.is_empty() || settings.compat.is_on() || !settings.join.is_empty() {
         return Ok(());
     }
+
     Err(format!(
         "`raft-kv start` would create an empty cluster, but etcd's variables are set ({}). To \
          replace etcd, run `raft-kv etcd` or the `-etcd` image; for a new cluster, unset them",
@@ -90,17 +99,17 @@ pub fn kind(settings: &Settings) -> Result<Option<MemberKind>, String> {
     Ok(settings.replica.then_some(MemberKind::Replica))
 }
 
-/// Rejects the same address for both listeners for TCP.
+/// Rejects settings that give both TCP listeners the same address.
 pub fn listeners(settings: &Settings) -> Result<(), String> {
     match (settings.listen.etcd_addr(), settings.monitoring.metrics_addr) {
-        (Some(etcd), Some(metrics)) if is_same(etcd, metrics) => {
+        (Some(etcd), Some(metrics)) if addresses_conflict(etcd, metrics) => {
             Err(format!("metrics-addr and etcd-addr have the same address, {metrics}"))
         }
         _ => Ok(()),
     }
 }
 
-/// Rejects a time to down that is over before an outage of the network can be recognized.
+/// Rejects a `worker-down-after` that would expire before a network outage can be recognized.
 pub fn worker_times(settings: &Settings) -> Result<(), String> {
     let shortest = settings.worker_heartbeat * MIN_DOWN_AFTER_HEARTBEATS;
     if settings.worker_down_after.is_some_and(|time| time < shortest) {
@@ -112,14 +121,15 @@ pub fn worker_times(settings: &Settings) -> Result<(), String> {
     Ok(())
 }
 
-/// Why the members in the settings can't be joined with the token. A file that can't be read is
-/// another problem.
+/// Explains why the token cannot be used to join the listed members. An unreadable token file is
+/// reported separately.
 fn unusable_token(settings: &Settings) -> Option<String> {
     let file = settings.token_file.as_deref();
     let members = &settings.join;
     // Standard input can only be read once.
     let token =
         if file.is_some_and(is_standard_stream) { None } else { JOIN_TOKEN.read(file).ok()? };
+
     match token?.parse::<MemberToken>() {
         Ok(MemberToken::Join(_)) => None,
         Ok(MemberToken::Cluster(_)) => {
@@ -130,8 +140,8 @@ fn unusable_token(settings: &Settings) -> Option<String> {
     }
 }
 
-/// Rejects the data directory of a member with another name than the given one: one of both is
-/// misspelled.
+/// Rejects a data directory whose member has a different name from the configured one, because
+/// either the name or the directory must be wrong.
 pub fn member_name(settings: &Settings) -> Result<(), DataDirError> {
     // A file that can't be read is reported, or repaired, when the directory is opened.
     match (&settings.listen.name, stored_config(&settings.data_dir)) {
@@ -146,14 +156,14 @@ pub fn member_name(settings: &Settings) -> Result<(), DataDirError> {
     }
 }
 
-/// The certificates for etcd clients that do not use those of the cluster.
+/// Reads the certificates for etcd clients that do not use the cluster's CA.
 pub fn client_tls(settings: &Settings) -> Result<ClientTlsFiles, Failure> {
     let Settings { client_ca, etcd_cert, etcd_key, .. } = settings;
     ClientTlsFiles::read(client_ca.clone(), etcd_cert.clone(), etcd_key.clone())
         .map_err(|rejection| Failure::usage(rejection.to_string()))
 }
 
-/// The custom CA of a new cluster.
+/// Reads the custom root CA for a new cluster.
 pub fn custom_root(settings: &Settings) -> Result<Option<CustomRoot>, Failure> {
     match (&settings.ca_cert, &settings.ca_key) {
         (Some(cert), key) => Ok(Some(read_custom_root(cert, key.as_deref(), None)?)),
@@ -173,8 +183,8 @@ fn unreadable(name: &str, file: Option<&Path>) -> Option<String> {
     Some(format!("{name}: {}: {error}", file.display()))
 }
 
-/// Whether only one of two listeners can be opened.
-fn is_same(one: SocketAddr, other: SocketAddr) -> bool {
+/// Returns whether two listeners with these addresses would conflict.
+fn addresses_conflict(one: SocketAddr, other: SocketAddr) -> bool {
     let is_any = one.ip().is_unspecified() || other.ip().is_unspecified();
     one.port() != 0 && one.port() == other.port() && (is_any || one.ip() == other.ip())
 }
@@ -207,7 +217,7 @@ mod tests {
     fn listeners_need_different_addresses() {
         let check = |one: &str, other: &str, expect: bool| {
             assert_eq!(
-                is_same(one.parse().unwrap(), other.parse().unwrap()),
+                addresses_conflict(one.parse().unwrap(), other.parse().unwrap()),
                 expect,
                 "{one} {other}"
             );

@@ -1,6 +1,6 @@
-//! The configuration file in the package and the table of settings in the documentation, generated
-//! from the options of `raft-kv start`. The test compares both with the files. With
-//! `UPDATE_EXPECTED=1` it writes them.
+//! Generates the packaged configuration file and the documentation's table of settings from the
+//! options of `raft-kv start`. The test compares both with the checked-in files, or rewrites the
+//! files if `UPDATE_EXPECTED=1` is set.
 
 use std::fs;
 
@@ -33,25 +33,26 @@ const HEAD: &str = r#"# Settings of the raft-kv member on this machine.
 #   systemctl restart raft-kv                                  # applies changes
 "#;
 
-/// The help text without what it says about the default and the environment, and with the names
-/// that settings have in the file.
+/// Returns the help text without its notes on the default and the environment, and with option
+/// names spelled as they are in the file.
 fn meaning(arg: &Arg) -> String {
     let help = arg.get_help().expect("every setting has a help text").to_string();
     help.split(" [").next().unwrap_or_default().replace("--", "")
 }
 
-/// The value of a setting that is not given, or its description.
+/// Returns a setting's default value, or a description of it.
 fn default_value(arg: &Arg) -> Option<String> {
     let value = arg.get_default_values().first().map(|value| value.to_string_lossy().into_owned());
     value.or_else(|| default_text(arg)).map(|value| value.replace("--", ""))
 }
 
-/// The default value in the form that the file has. `None` if there is only a description.
+/// Returns the default value as it is written in the file, or `None` if there is only a
+/// description.
 fn valid_default(arg: &Arg) -> Option<String> {
     default_value(arg).filter(|value| !value.contains(' '))
 }
 
-/// A setting in the file, with its default or with the form of its value.
+/// Formats a line of the file that assigns a setting its default, or a placeholder.
 fn assignment(arg: &Arg) -> String {
     let form = || arg.get_value_names().map(|names| names[0].to_string());
     let value = valid_default(arg).or_else(form).unwrap_or_default();
@@ -62,6 +63,7 @@ fn assignment(arg: &Arg) -> String {
     } else {
         format!("\"{value}\"")
     };
+
     format!("{} = {value}", name_of(arg))
 }
 
@@ -99,6 +101,7 @@ fn check(path: &str, text: &str) {
 fn documents_contain_all_settings() {
     let file = packaged_file();
     check(PACKAGED_FILE, &file);
+
     let path = format!("{}/../../../{PAGE}", env!("CARGO_MANIFEST_DIR"));
     let page = fs::read_to_string(path).unwrap();
     let (before, rest) = page.split_once(TABLE[0]).unwrap();
@@ -112,11 +115,13 @@ fn packaged_file_is_valid() {
     let with_default = known.get_arguments().filter(|arg| valid_default(arg).is_some());
     let defaults: Vec<String> = with_default.map(assignment).collect();
     assert!(defaults.contains(&"metrics-tls = false".to_owned()), "{defaults:?}");
+
     let file = packaged_file();
     assert!(defaults.iter().all(|line| file.contains(&format!("\n#{line}\n"))));
-    let folder = tempfile::tempdir().unwrap();
+
+    let dir = tempfile::tempdir().unwrap();
     for text in [file, defaults.join("\n")] {
-        let path = folder.path().join("raft-kv.toml");
+        let path = dir.path().join("raft-kv.toml");
         fs::write(&path, text).unwrap();
         let mut problems = Vec::new();
         super::file::read(&path, &known, &mut problems);

@@ -13,9 +13,9 @@ use toml::de::{DeTable, DeValue};
 use super::options::{check_words, name_of};
 use crate::secret::contains_secret;
 
-/// Two names of at least this similarity are probably the same, one of them misspelled.
+/// An unknown name that is at least this similar to a known name is probably a misspelling of it.
 const SIMILAR: f64 = 0.8;
-/// Larger files are not read. Devices have no end.
+/// The size limit for the file. Without one, reading a device such as `/dev/zero` would never end.
 const MAX_BYTES: u64 = 64 << 10;
 
 /// The values of settings by name, as words of a command line.
@@ -29,7 +29,7 @@ fn read_text(path: &Path) -> io::Result<String> {
     String::from_utf8(bytes).map_err(io::Error::other)
 }
 
-/// Reads the valid values of a file, and adds what is wrong in it to `problems`.
+/// Returns the valid values in a file, and appends its errors to `problems`.
 pub fn read(path: &Path, known: &Command, problems: &mut Vec<String>) -> Values {
     let text = match read_text(path) {
         Ok(text) => text,
@@ -38,16 +38,18 @@ pub fn read(path: &Path, known: &Command, problems: &mut Vec<String>) -> Values 
             return Values::new();
         }
     };
+
     let (values, errors) = parse(&text, known);
     problems
         .extend(errors.iter().map(|(line, why)| format!("{}, line {line}: {why}", path.display())));
     values
 }
 
-/// The valid values, and the errors with their lines.
+/// Returns the valid values, and the errors with their line numbers.
 fn parse(text: &str, known: &Command) -> (Values, Vec<(usize, String)>) {
     let line = |at: usize| text.bytes().take(at).filter(|byte| *byte == b'\n').count() + 1;
     let (table, errors) = DeTable::parse_recoverable(text);
+
     if !errors.is_empty() {
         let describe = |error: &toml::de::Error| {
             let line = line(error.span().map_or(0, |span| span.start));
@@ -59,6 +61,7 @@ fn parse(text: &str, known: &Command) -> (Values, Vec<(usize, String)>) {
         errors.dedup();
         return (Values::new(), errors);
     }
+
     let mut values = Values::new();
     let mut errors = Vec::new();
     for (key, value) in table.get_ref() {
@@ -68,11 +71,13 @@ fn parse(text: &str, known: &Command) -> (Values, Vec<(usize, String)>) {
             Err(why) => errors.push((line(key.span().start), why)),
         }
     }
+
     errors.sort();
     (values, errors)
 }
 
-/// An invalid line with quotes around its text or the texts in its list, if that makes it valid.
+/// Suggests a correction for an invalid line by quoting its value, or the items of its list.
+/// Returns `None` if that does not make the line valid.
 fn with_quotes(line: &str) -> Option<String> {
     let (name, value) = line.split('#').next()?.split_once('=')?;
     let quoted = |text: &str| format!("\"{}\"", text.trim());
@@ -80,6 +85,7 @@ fn with_quotes(line: &str) -> Option<String> {
         Some(list) => format!("[{}]", list.split(',').map(quoted).collect::<Vec<_>>().join(", ")),
         None => quoted(value),
     };
+
     let corrected = format!("{} = {value}", name.trim());
     let is_valid = |line: &str| DeTable::parse(line).is_ok();
     let is_correct =
@@ -94,6 +100,7 @@ fn words_of(name: &str, value: &DeValue, known: &Command) -> Result<Vec<OsString
             similar.map(|similar| format!("; did you mean {similar}?")).unwrap_or_default();
         return Err(format!("unknown setting {name}{advice}"));
     };
+
     let words = match value {
         DeValue::Array(items) if matches!(arg.get_action(), ArgAction::Append) => {
             items.iter().map(|item| word_of(item.get_ref(), arg)).collect()
@@ -104,13 +111,14 @@ fn words_of(name: &str, value: &DeValue, known: &Command) -> Result<Vec<OsString
     checked.map_err(|why| format!("{name}: {why}"))
 }
 
-/// A value as it is written on the command line.
+/// Converts a value to the form that it has on the command line.
 fn word_of(value: &DeValue, arg: &Arg) -> Result<OsString, String> {
     let parsed = arg.get_value_parser().type_id();
     let is_switch = parsed == TypeId::of::<bool>();
     let is_number = [TypeId::of::<u64>(), TypeId::of::<f64>(), TypeId::of::<Duration>()]
         .iter()
         .any(|id| parsed == *id);
+
     match value {
         DeValue::String(text) => Ok(text.to_string().into()),
         DeValue::Boolean(on) if is_switch => Ok(on.to_string().into()),
@@ -127,7 +135,7 @@ fn word_of(value: &DeValue, arg: &Arg) -> Result<OsString, String> {
     }
 }
 
-/// The name that was probably meant by an unknown one.
+/// Returns the known name that the user probably meant by `name`.
 pub fn similar_name<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     let known = known.map(|other| (strsim::jaro_winkler(name, other), other));
     let (similarity, nearest) = known.max_by(|(a, _), (b, _)| a.total_cmp(b))?;

@@ -1,7 +1,8 @@
-//! The settings of a member from everywhere: options, the environment, the configuration file and
-//! defaults, in this order of precedence. `args/start.rs` defines them as options. The values from
-//! other places become the default values of these options, so that all of them are parsed in the
-//! same way.
+//! Loads a member's settings from options, the environment, the configuration file and the
+//! defaults, in this order of precedence.
+//!
+//! `args/start.rs` defines the settings as options. Values from the other sources become the
+//! defaults of these options, so that all values are parsed in the same way.
 
 pub mod check;
 #[cfg(test)]
@@ -48,7 +49,7 @@ impl Source {
     }
 }
 
-/// A setting with its value as text, for people.
+/// A setting with its value as text, for display.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SettingValue {
     pub name: String,
@@ -60,12 +61,12 @@ pub struct SettingValue {
 #[derive(Debug)]
 pub struct LoadedSettings {
     settings: Settings,
-    /// All settings, for people.
+    /// All settings, for display.
     pub values: Vec<SettingValue>,
     /// The configuration file that was read, if any.
     pub file: Option<PathBuf>,
-    /// What is wrong in the environment and in the configuration file. The settings lack these
-    /// values.
+    /// The errors in the environment and the configuration file. The affected values are missing
+    /// from `settings`.
     problems: Vec<String>,
 }
 
@@ -93,14 +94,14 @@ pub fn invalid_settings(problems: &[String]) -> Failure {
 /// The values of settings from the environment and the configuration file, by name.
 type GivenValues = BTreeMap<String, (Vec<OsString>, Source)>;
 
-/// The settings for this process, which runs `start` or `config` with the configuration file
-/// `file`. The default is the file in `RAFT_KV_CONFIG`, or else the [installed] one.
+/// Loads the settings of this process, which runs `start` or `config` with the configuration file
+/// `file`. The default is the file named by `RAFT_KV_CONFIG`, or else the [installed] file.
 pub fn load(file: Option<&Path>) -> Result<LoadedSettings, Failure> {
     let words: Vec<OsString> = std::env::args_os().collect();
     let environment = |name: &str| std::env::var_os(name);
     let loaded = load_from(&words, file, &environment)?;
 
-    // In place of etcd, a member has only the options that etcd had.
+    // A member that replaces etcd uses only etcd's options, so the installed file does not apply.
     if loaded.file.is_some() || loaded.settings.compat.is_on() {
         return Ok(loaded);
     }
@@ -114,7 +115,7 @@ pub fn load(file: Option<&Path>) -> Result<LoadedSettings, Failure> {
     }
 }
 
-/// The settings for this command line, and the environment of this process.
+/// Loads the settings from this command line and the environment of this process.
 pub fn load_for(words: &[OsString]) -> Result<LoadedSettings, Failure> {
     load_from(words, None, &|name| std::env::var_os(name))
 }
@@ -128,11 +129,14 @@ fn load_from(
     let known = settings_command();
     let mut given = GivenValues::new();
     let mut problems = Vec::new();
+
     let file = file.map(Path::to_owned).or_else(|| set(variables::CONFIG).map(PathBuf::from));
     if let Some(file) = &file {
         let values = file::read(file, &known, &mut problems);
         given.extend(values.into_iter().map(|(name, words)| (name, (words, Source::File))));
     }
+
+    // The environment overrides the file.
     for name in known.get_arguments().map(name_of) {
         if let Some((variable, value)) = variables::find(name, &set) {
             let words = vec![value];
@@ -144,18 +148,22 @@ fn load_from(
             given.remove(name);
         }
     }
+
     let invalid = |error: clap::Error| Failure::usage(error.to_string());
     let matches =
         with_defaults(Cli::command(), &given).try_get_matches_from(words).map_err(invalid)?;
     let mut options = &matches;
-    while let Some((_, of_subcommand)) = options.subcommand() {
-        options = of_subcommand;
+    while let Some((_, subcommand_options)) = options.subcommand() {
+        options = subcommand_options;
     }
+
     let mut settings = Settings::from_arg_matches(options).map_err(invalid)?;
     if file.is_some() {
-        // If a line was removed from the file, its setting has the default again.
+        // Removing a line from the file restores the setting's default, instead of keeping the
+        // value from the last start.
         settings.listen.forget_last_start();
     }
+
     let visible = known.get_arguments().filter(|arg| !arg.is_hide_set());
     let values = visible.map(|arg| setting_value(arg, options, &given, &set)).collect();
     Ok(LoadedSettings { settings, values, file, problems })
@@ -185,6 +193,7 @@ fn setting_value(
         Some(ValueSource::CommandLine) => Source::Flag,
         _ => given.get(&name).map_or(Source::Default, |(_, source)| *source),
     };
+
     if source == Source::Default
         && let Some(variable) = variables::secret_for(&name, environment)
     {
@@ -194,6 +203,7 @@ fn setting_value(
             source: Source::Environment,
         };
     }
+
     let words = options
         .get_raw(id)
         .map(|words| words.map(|word| word.to_string_lossy()).collect::<Vec<_>>());
@@ -201,7 +211,7 @@ fn setting_value(
     SettingValue { name, value, source }
 }
 
-/// The default value that the help text names.
+/// Returns the default value that the help text mentions.
 fn default_text(arg: &Arg) -> Option<String> {
     let help = arg.get_help()?.to_string();
     Some(help.split_once("[default: ")?.1.split_once(']')?.0.to_owned())

@@ -1,4 +1,4 @@
-//! The settings as options of a command line, which is how every value is parsed.
+//! The settings as command-line options, which is how values from every source are parsed.
 
 use std::ffi::OsString;
 
@@ -8,7 +8,7 @@ use crate::args::Settings;
 use crate::failure::clap_reason;
 use crate::secret::contains_secret;
 
-/// A command that has nothing but the settings as options.
+/// Returns a command whose only options are the settings.
 pub(super) fn settings_command() -> Command {
     Settings::augment_args(Command::new("settings").no_binary_name(true))
 }
@@ -17,11 +17,13 @@ pub(super) fn name_of(arg: &Arg) -> &str {
     arg.get_long().expect("every setting has a name")
 }
 
-/// Parses words like those of a command line. The error says what is expected.
+/// Validates the values of a setting as if they were given on the command line. The error says what
+/// was expected.
 pub(super) fn check_words(known: &Command, name: &str, words: &[OsString]) -> Result<(), String> {
     if words.iter().any(|word| contains_secret(word)) {
         return Err("expected the name of a file, not the secret itself".into());
     }
+
     let options = words.iter().map(|word| {
         let mut option = OsString::from(format!("--{name}="));
         option.push(word);

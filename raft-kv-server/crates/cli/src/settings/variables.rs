@@ -15,9 +15,9 @@ use crate::self_restart::RESTART_COUNT;
 pub(super) type Environment<'a> = &'a dyn Fn(&str) -> Option<OsString>;
 
 const PREFIX: &str = "RAFT_KV_";
-/// Names the configuration file.
+/// The variable that names the configuration file.
 pub const CONFIG: &str = "RAFT_KV_CONFIG";
-/// Used by tests and tools of this repository.
+/// The variables that this repository's tests and tools use.
 const DEVELOPMENT: [&str; 2] = ["RAFT_KV_CACHE", "RAFT_KV_TEST_NAMESPACE_DIR"];
 
 /// The environment variable of a setting.
@@ -25,23 +25,24 @@ fn variable_of(setting: &str) -> String {
     format!("{PREFIX}{}", setting.to_uppercase().replace('-', "_"))
 }
 
-/// The variable that is set for a setting, with its value.
+/// Returns the name and value of the variable that sets `setting`, if there is one.
 pub fn find(setting: &str, environment: Environment) -> Option<(String, OsString)> {
-    let usual = (setting == "log").then(|| "RUST_LOG".to_owned());
-    std::iter::once(variable_of(setting)).chain(usual).find_map(|name| {
+    let alias = (setting == "log").then(|| "RUST_LOG".to_owned());
+    std::iter::once(variable_of(setting)).chain(alias).find_map(|name| {
         let value = environment(&name)?;
         Some((name, value))
     })
 }
 
-/// The variable that is set to the secret itself, for a setting that names its file. It takes
-/// precedence over the configuration file.
+/// For a setting that names a secret's file, returns the variable that contains the secret itself,
+/// if it is set. That variable takes precedence over the configuration file.
 pub fn secret_for(setting: &str, environment: Environment) -> Option<String> {
     let name = variable_of(setting).strip_suffix("_FILE")?.to_owned();
     environment(&name).is_some().then_some(name)
 }
 
-/// Logs a warning for each variable that no command knows: its name is probably misspelled.
+/// Logs a warning for each `RAFT_KV_` variable that no command knows, because it is probably
+/// misspelled.
 pub fn log_unknown() {
     let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
     unknown(names).iter().for_each(|warning| tracing::warn!("{warning}"));
@@ -50,10 +51,11 @@ pub fn log_unknown() {
 fn unknown(names: impl Iterator<Item = String>) -> Vec<String> {
     let known = known();
     let warning = |name: String| {
-        let own = name
+        let suffix = name
             .strip_prefix(PREFIX)
             .filter(|_| !known.contains(&name) && !is_from_kubernetes(&name))?;
-        let similar = similar_name(own, known.iter().filter_map(|name| name.strip_prefix(PREFIX)));
+        let similar =
+            similar_name(suffix, known.iter().filter_map(|name| name.strip_prefix(PREFIX)));
         let advice =
             similar.map(|similar| format!("; did you mean {PREFIX}{similar}?")).unwrap_or_default();
         Some(format!("unknown environment variable {name}{advice}"))
@@ -61,13 +63,13 @@ fn unknown(names: impl Iterator<Item = String>) -> Vec<String> {
     names.filter_map(warning).collect()
 }
 
-/// Kubernetes sets variables for every service. For one with the name `raft-kv` these are
-/// `RAFT_KV_SERVICE_HOST`, `RAFT_KV_PORT`, `RAFT_KV_PORT_2379_TCP_ADDR` and others.
+/// Returns whether Kubernetes may have set this variable. For a service named `raft-kv`, Kubernetes
+/// sets `RAFT_KV_SERVICE_HOST`, `RAFT_KV_PORT`, `RAFT_KV_PORT_2379_TCP_ADDR` and others.
 pub fn is_from_kubernetes(name: &str) -> bool {
     name.ends_with("_SERVICE_HOST") || name.ends_with("_PORT") || name.contains("_PORT_")
 }
 
-/// The variables of all settings, and all that the help texts name.
+/// Returns the variables of all settings, and every variable that a help text mentions.
 fn known() -> BTreeSet<String> {
     let mut known = BTreeSet::from([CONFIG, RESTART_COUNT].map(str::to_owned));
     known.extend(DEVELOPMENT.map(str::to_owned));

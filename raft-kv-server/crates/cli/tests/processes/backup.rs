@@ -246,7 +246,7 @@ fn with_a_key_an_unencrypted_backup_is_rejected() {
     one.cli(&["backup", "create", path_str(&file)]).assert_success();
     verify(&file, &[]).assert_success();
     let with_key = ["--key-file", path_str(&key)];
-    verify(&file, &with_key).assert_fails(1, &["not encrypted", "omit --key-file"]);
+    verify(&file, &with_key).assert_fails(1, &["not encrypted", "without --key-file"]);
     let (dir, listen) = (folder.path().join("new"), free_address());
     raft_kv(&[&restore_args(&file, &dir, &listen)[..], &with_key].concat())
         .assert_fails(1, &["not encrypted"]);

@@ -1,5 +1,5 @@
-//! `backup archive`, and `backup verify` of an archive: options and output. The
-//! crate `raft-kv` decides what is archived and when.
+//! `backup archive`, and `backup verify` for an archive. This file handles only options and output;
+//! the `raft-kv` crate decides what is archived and when.
 
 use raft_kv::Revision;
 use raft_kv::backups::{
@@ -123,7 +123,7 @@ fn event_json(event: &ArchiveEvent) -> EventJson<'_> {
     }
 }
 
-/// Only completed work is printed: the progress and the failures are logged.
+/// Returns the line to print for completed work. Progress and failures are logged instead.
 fn event_text(event: &ArchiveEvent) -> String {
     match event {
         ArchiveEvent::Full { file, backup, reason: why } => format!(
@@ -170,12 +170,14 @@ fn archive_text(folder: &Location, found: &ArchiveSummary) -> Text {
         let to = timestamp(gap.before_made);
         ("gap", format!("revisions {} to {}, from {from} to {to}", gap.after + 1, gap.before - 1))
     });
+
     let rows = [
         ("cluster", found.cluster.to_string()),
         ("revisions", format!("{} to {}", found.from, found.to)),
         ("times", format!("{begins} to {ends}")),
         ("files", format!("{}, {changes} with changes, {bytes}", count(fulls, "full backup"))),
     ];
+
     let ended = found
         .ended
         .map(|why| ("ENDED", format!("{why}; see `raft-kv backup restore --new-secrets`")));

@@ -84,6 +84,7 @@ pub(super) async fn restore(
 
 fn restored_text(made: &ClusterFromEtcd, plan: &RestorePlan, data_dir: &Path) -> String {
     let ClusterFromEtcd { backup, node, cluster, revision, .. } = made;
+
     let mut lines = vec![
         format!(
             "created member {node} of the new cluster {cluster} from revision {} of etcd; its \
@@ -92,6 +93,7 @@ fn restored_text(made: &ClusterFromEtcd, plan: &RestorePlan, data_dir: &Path) ->
         ),
         format!("it has {}, {}", count(made.keys, "key"), other_content(backup)),
     ];
+
     if plan.new_secrets {
         lines.push("users have no password until you run `raft-kv passwd USER`".into());
     }
@@ -108,6 +110,7 @@ pub(super) async fn export(args: &BackupExportArgs, output: &mut Output) -> Resu
             "a snapshot is not encrypted, so it is not uploaded; give the name of a file",
         ));
     };
+
     let key = read_backup_key(args.key_file.as_deref())?;
     let export = export_backup(location(&args.backup)?, &snapshot, key.as_ref(), args.force);
     let summary = Progress::new(output.json()).during("export", Measure::Written, export).await?;
@@ -117,6 +120,7 @@ pub(super) async fn export(args: &BackupExportArgs, output: &mut Output) -> Resu
 fn exported_text(summary: &ExportSummary, snapshot: &Path) -> String {
     let file = shell_word(&snapshot.to_string_lossy());
     let keys = count(summary.keys, "key");
+
     let mut lines = vec![format!(
         "wrote {keys} at revision {} to {file}, which is not encrypted",
         summary.revision

@@ -67,6 +67,7 @@ fn key(file: &Path, output: &mut Output) -> Result<(), Failure> {
              with it",
         ));
     }
+
     let text = Zeroizing::new(format!("{}\n", BackupKey::generate().to_text()));
     write_private(file, text.as_bytes())?;
     output.print(
@@ -99,13 +100,16 @@ async fn create(args: &BackupCreateArgs, output: &mut Output) -> Result<(), Fail
 async fn verify(args: BackupVerifyArgs, output: &mut Output) -> Result<(), Failure> {
     let file = source(&args.file, args.key_file.as_deref())?;
     let key = read_backup_key(args.key_file.as_deref())?;
+
     if is_etcd_snapshot(&args.file) {
         return etcd_format::verify(&args.file, key, output).await;
     }
+
     let measure = Measure::reading(&args.file);
     if file.is_folder().await? {
         return archive::verify(file, measure, key, output).await;
     }
+
     let progress = Progress::new(output.json());
     let read = file.clone();
     let verify = spawn_blocking(move || verify_backup(read, key.as_ref()));
@@ -118,6 +122,7 @@ async fn run_restore(args: BackupRestoreArgs, output: &mut Output) -> Result<(),
     reject_root_in(&args.data_dir)?;
     let backup = source(&args.file, args.key_file.as_deref())?;
     let plan = RestorePlan::default().key(read_backup_key(args.key_file.as_deref())?);
+
     let to = match args.to {
         Some(Moment::Time { at }) => RestoreTo::Time(at),
         Some(Moment::Revision(revision)) => RestoreTo::Revision(revision),
@@ -130,6 +135,7 @@ async fn run_restore(args: BackupRestoreArgs, output: &mut Output) -> Result<(),
             return Err(Failure::usage(why));
         }
     };
+
     let token = JOIN_TOKEN.read(args.token_file.as_deref())?;
     let token = token.map(|token| token.parse::<ClusterToken>()).transpose()?;
     let plan = plan
@@ -140,6 +146,7 @@ async fn run_restore(args: BackupRestoreArgs, output: &mut Output) -> Result<(),
         .new_secrets(args.new_secrets)
         .allow_loss(args.allow_loss)
         .cluster_token(token);
+
     let custom_root = args.ca_cert.as_deref();
     let custom_root =
         custom_root.map(|cert| read_custom_root(cert, args.ca_key.as_deref(), None)).transpose()?;
@@ -147,9 +154,11 @@ async fn run_restore(args: BackupRestoreArgs, output: &mut Output) -> Result<(),
         serve::config(&args.data_dir, &args.listen, &args.signer)?.custom_root(custom_root);
     // The restore may run on another host than the member.
     config.name = args.listen.name.clone().unwrap_or_default();
+
     if is_etcd_snapshot(&args.file) {
         return etcd_format::restore(config, &args.file, &plan, output).await;
     }
+
     let restore = restore_backup(config, backup, &plan);
     let made = Progress::new(output.json()).during("restore", Measure::Written, restore).await?;
     output.print(
@@ -160,6 +169,7 @@ async fn run_restore(args: BackupRestoreArgs, output: &mut Output) -> Result<(),
 
 fn restored_text(made: &RestoredCluster, plan: &RestorePlan, data_dir: &Path) -> String {
     let RestoredCluster { node, cluster, from, revision, .. } = made;
+
     let mut lines = vec![
         format!(
             "created member {node} of the new cluster {cluster} from revision {from}; its revision \
@@ -174,6 +184,7 @@ fn restored_text(made: &RestoredCluster, plan: &RestorePlan, data_dir: &Path) ->
             timestamp(time)
         )
     }));
+
     lines.push(String::from(if made.kept_root {
         "the cluster keeps the root that it had at that time, so client and worker certificates \
          and join tokens stay valid; members need new ones. If any have been stolen since, \
@@ -182,6 +193,7 @@ fn restored_text(made: &RestoredCluster, plan: &RestorePlan, data_dir: &Path) ->
         "no secret of the old cluster was restored: the root is new, every node needs a new \
          certificate, and autolock is off"
     }));
+
     if !made.lost_secrets.is_empty() {
         let names = made.lost_secrets.join(", ");
         lines.push(format!(
@@ -194,6 +206,7 @@ fn restored_text(made: &RestoredCluster, plan: &RestorePlan, data_dir: &Path) ->
             "warning: these users can't log in until you run `raft-kv passwd USER`: {names}"
         ));
     }
+
     lines.extend(made.removed_nodes.iter().map(|node| format!("removed {node}")));
     lines.extend(made.kept_revocations.iter().map(|what| format!("later revocation kept: {what}")));
     lines.extend(
@@ -205,6 +218,7 @@ fn restored_text(made: &RestoredCluster, plan: &RestorePlan, data_dir: &Path) ->
     lines.extend(
         made.locked.then(|| "the member needs the unlock key that the cluster had then".into()),
     );
+
     lines.push(how_to_start(plan, data_dir));
     lines.join("\n")
 }

@@ -12,7 +12,8 @@ use raft_kv::backups::{Location, ObjectLocation};
 
 use crate::failure::Failure;
 
-/// Failed requests are repeated this often, with growing pauses. A wrong endpoint is reported soon.
+/// How many times a failed request is retried, with backoff. The number is small, so that a wrong
+/// endpoint is reported quickly.
 const RETRIES: usize = 5;
 /// No request is repeated after this time.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -22,17 +23,19 @@ pub fn object(scheme: &str, rest: &str) -> Result<Location, Failure> {
     let url = &format!("{scheme}://{rest}");
     let (bucket, name) = rest.split_once('/').unwrap_or((rest, ""));
     if bucket.contains(['@', ':']) || !["s3", "gs", "az"].contains(&scheme) {
-        // The URL is not repeated, because it may contain a secret.
+        // Do not echo the URL, because it may contain a secret.
         return Err(Failure::usage(
             "the URL must be s3://BUCKET/NAME, gs://BUCKET/NAME or az://CONTAINER/NAME; set \
              credentials and endpoints in the environment",
         ));
     }
+
     let invalid = |why: &dyn std::fmt::Display| Failure::usage(format!("invalid URL {url}: {why}"));
     if bucket.is_empty() {
         return Err(invalid(&"it names no bucket"));
     }
     let path = object_store::path::Path::parse(name).map_err(|error| invalid(&error))?;
+
     let retry = RetryConfig {
         max_retries: RETRIES,
         retry_timeout: RETRY_TIMEOUT,
@@ -55,6 +58,7 @@ pub fn object(scheme: &str, rest: &str) -> Result<Location, Failure> {
             .build()
             .map(shared),
     };
+
     let store = store.map_err(|error| {
         Failure::usage(format!(
             "the settings for {url} are invalid: {error}; see \"Use object storage\" in \
@@ -64,12 +68,13 @@ pub fn object(scheme: &str, rest: &str) -> Result<Location, Failure> {
     Ok(Location::Object(ObjectLocation::new(store, path, url)))
 }
 
-/// Rejects an endpoint with which no request could be sent.
+/// Rejects an endpoint to which no request could be sent.
 fn check_endpoint(settings: AmazonS3Builder) -> Result<AmazonS3Builder, Failure> {
     let value = |key| settings.get_config_value(&key);
     let endpoint =
         value(AmazonS3ConfigKey::S3Endpoint).or_else(|| value(AmazonS3ConfigKey::Endpoint));
     let Some(endpoint) = endpoint else { return Ok(settings) };
+
     let allows_http = value(AmazonS3ConfigKey::Client(ClientConfigKey::AllowHttp));
     match endpoint.parse::<http::Uri>().ok().as_ref().and_then(http::Uri::scheme_str) {
         Some("http") if allows_http.is_none_or(|value| value == "false") => {

@@ -16,7 +16,7 @@ pub(super) struct RestoredJson<'a, T> {
     pub data_dir: String,
 }
 
-/// The last lines of a restore.
+/// The instructions that are printed at the end of a restore.
 pub(super) fn how_to_start(plan: &RestorePlan, data_dir: &Path) -> String {
     let dir = shell_word(&data_dir.to_string_lossy());
     let mut text = format!(
@@ -32,9 +32,10 @@ pub(super) fn how_to_start(plan: &RestorePlan, data_dir: &Path) -> String {
 
 /// What an incremental backup contains.
 pub(super) fn changes_text(info: &BackupInfo) -> String {
-    match info.since == info.revision {
-        true => format!("no keys after revision {}", info.since),
-        false => format!("revisions {} to {}", info.since + 1, info.revision),
+    if info.since == info.revision {
+        format!("no keys after revision {}", info.since)
+    } else {
+        format!("revisions {} to {}", info.since + 1, info.revision)
     }
 }
 
@@ -43,6 +44,7 @@ pub(super) fn summary_text(file: &Location, summary: &BackupSummary) -> Text {
     let bytes = size(summary.file_bytes);
     let cluster = ("cluster", info.cluster.to_string());
     let created = ("created", format!("{}, by version {}", timestamp(info.made), info.version));
+
     let rows = if info.since > 0 {
         vec![cluster, ("changes", changes_text(info)), created, ("size", bytes)]
     } else {
@@ -54,7 +56,7 @@ pub(super) fn summary_text(file: &Location, summary: &BackupSummary) -> Text {
     verdict(file, summary.encrypted, info.needs_key) + fields(rows)
 }
 
-/// The first lines about an undamaged backup or archive.
+/// The opening lines of the report on an undamaged backup or archive.
 pub(super) fn verdict(file: &Location, is_encrypted: bool, needs_key: KeyedContent) -> Text {
     if is_encrypted {
         return format!("{file}: valid, encrypted\n").into();

@@ -34,6 +34,7 @@ pub async fn run(args: &TxnCommand, output: &mut Output) -> Result<(), Failure> 
         }
         None => read("standard input", io::stdin().lock())?,
     };
+
     let request = parse(&text)?;
     let (header, response) = args.reason.of(connect(&args.connect).await?).txn(request).await?;
     output.print(
@@ -48,6 +49,7 @@ fn read(name: &str, source: impl Read) -> Result<Vec<u8>, Failure> {
         .take(MAX_TEXT as u64 + 1)
         .read_to_end(&mut text)
         .map_err(|error| Failure::usage(format!("failed to read {name}: {error}")))?;
+
     if text.len() > MAX_TEXT {
         return Err(Failure::usage(format!(
             "{name} is longer than {MAX_TEXT} bytes; split the transaction"
@@ -77,7 +79,7 @@ fn prompt(mut terminal: impl BufRead, mut prompts: impl Write) -> io::Result<Vec
     Ok(text)
 }
 
-/// A transaction is JSON if it begins with a brace.
+/// Parses a transaction. It is treated as JSON if it begins with a brace.
 fn parse(text: &[u8]) -> Result<Txn, Failure> {
     let is_json = text.trim_ascii_start().starts_with(b"{");
     let parsed = if is_json { txn_json::parse(text) } else { txn_text::parse(text) };

@@ -1,4 +1,4 @@
-//! The JSON format of `raft-kv txn`, which is that of `POST /v3/kv/txn`.
+//! The JSON format of `raft-kv txn`, which is the same as for `POST /v3/kv/txn`.
 
 use raft_kv::Txn;
 use raft_kv_grpc::etcdserverpb::TxnRequest;
@@ -6,8 +6,8 @@ use raft_kv_grpc::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use raft_kv_grpc::etcdserverpb::request_op::Request;
 use raft_kv_server::etcd::convert;
 
-/// Parses a transaction. An error says what is wrong. Unlike the gateway, it rejects unknown
-/// fields: with a misspelled `compare`, the transaction would always succeed.
+/// Parses a transaction. Unlike the gateway, this rejects unknown fields, because with a misspelled
+/// `compare` the transaction would always succeed.
 pub fn parse(text: &[u8]) -> Result<Txn, String> {
     let mut json = serde_json::Deserializer::from_slice(text);
     let mut unknown = None;
@@ -15,14 +15,17 @@ pub fn parse(text: &[u8]) -> Result<Txn, String> {
     let request: TxnRequest = request
         .and_then(|request| json.end().map(|()| request))
         .map_err(|error| error.to_string())?;
+
     if let Some(path) = unknown {
         return Err(format!("unknown field `{}`", path.rsplit('.').next().unwrap_or_default()));
     }
+
     check_targets(&request)?;
     convert::txn_request(request).map_err(|status| status.message().to_owned())
 }
 
-/// Rejects a compare whose value is not the one of its target. etcd would compare with 0 instead.
+/// Rejects a compare whose value field does not match its target. etcd would silently compare with
+/// 0 instead.
 fn check_targets(request: &TxnRequest) -> Result<(), String> {
     for compare in &request.compare {
         let (field, target) = match compare.target_union {
@@ -43,6 +46,7 @@ fn check_targets(request: &TxnRequest) -> Result<(), String> {
             ));
         }
     }
+
     request.success.iter().chain(&request.failure).try_for_each(|op| match &op.request {
         Some(Request::RequestTxn(nested)) => check_targets(nested),
         _ => Ok(()),

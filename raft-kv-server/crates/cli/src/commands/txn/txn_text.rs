@@ -31,6 +31,7 @@ pub fn parse(text: &[u8]) -> Result<Txn, String> {
     if text.is_empty() {
         return Err("the transaction is empty; see `raft-kv txn --help`".into());
     }
+
     let mut txn = Txn::default();
     let mut block = 0;
     for (index, line) in text.split(|byte| *byte == b'\n').enumerate() {
@@ -63,8 +64,8 @@ fn split_at_string(text: &[u8]) -> Result<(&[u8], Bytes, &[u8]), String> {
     Ok((&text[..start], unescape(&text[start + 1..end])?, &text[end + 1..]))
 }
 
-/// Splits a line into words as `etcdctl` does: only a quote at the beginning of a word encloses it,
-/// so JSON without spaces needs no quotes.
+/// Splits a line into words as `etcdctl` does. A quote is special only at the beginning of a word,
+/// so JSON without spaces needs no quoting.
 fn words(mut line: &[u8]) -> Result<Vec<OsString>, String> {
     let mut words = Vec::new();
     while let Some(first) = line.first() {
@@ -96,6 +97,7 @@ fn request(line: &[u8]) -> Result<TxnOp, String> {
     if !["put", "get", "del"].iter().any(|name| words[0] == *name) {
         return Err(format!("unknown request {:?}; expected put, get or del", words[0]));
     }
+
     match Request::try_parse_from(words).map_err(|error| clap_reason(&error))? {
         Request::Put(args) => {
             let value = args.value.as_ref().map(|value| Bytes::copy_from_slice(value.as_bytes()));
@@ -112,6 +114,7 @@ fn compare(line: &[u8]) -> Result<Compare, String> {
     let (target, key, rest) = split_at_string(line)?;
     let (op, value, rest) = split_at_string(rest)?;
     let (Some(op), []) = (op.strip_prefix(b")"), rest) else { return Err(EXPECTED_COMPARE.into()) };
+
     let text = String::from_utf8_lossy(&value);
     let number = || text.parse::<i64>().map_err(|_| format!("{text:?} is not an integer"));
     let target = match target.trim_ascii_end() {
@@ -122,6 +125,7 @@ fn compare(line: &[u8]) -> Result<Compare, String> {
         b"lease(" => CompareTarget::Lease(parse_lease(&text)?),
         _ => return Err(EXPECTED_COMPARE.into()),
     };
+
     Ok(Compare { range: KeyRange::key(key), op: compare_op(op.trim_ascii())?, target })
 }
 

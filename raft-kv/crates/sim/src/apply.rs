@@ -1,4 +1,4 @@
-//! How a member applies committed entries: batches, flushes, checkpoints and the transfer of
+//! How a simulated member applies committed entries, flushes, makes checkpoints and transfers
 //! snapshots.
 
 use std::time::Duration;
@@ -18,8 +18,8 @@ use crate::cluster::{COMPARE_EVERY, Cluster, ClusterEvent, ScheduledEvent, Watch
 use crate::member::ApplyTask;
 use crate::scheduler::span;
 
-/// Longest time to install a received snapshot.
-const INSTALL: Duration = Duration::from_millis(600);
+/// The longest time that installing a received snapshot takes.
+const MAX_INSTALL_TIME: Duration = Duration::from_millis(600);
 /// The pause before a snapshot is sent again to a member that had no room for it.
 const DISK_FULL_PAUSE: Duration = Duration::from_secs(1);
 
@@ -31,18 +31,19 @@ impl Cluster {
     }
 
     pub(crate) fn apply_soon(&mut self, host: HostId) {
-        let most = self.hosts[host].speed.apply;
-        let hangs = self.hosts[host].apply_hung_until.saturating_sub(self.now());
+        let max_delay = self.hosts[host].speed.apply;
+        let remaining_hang = self.hosts[host].apply_hung_until.saturating_sub(self.now());
         let process = self.hosts[host].process_mut();
         if !process.applying && !process.apply_queue.is_empty() {
             process.applying = true;
             let incarnation = process.incarnation;
+
             // Replacing a whole state takes longer.
-            let installs =
+            let is_install =
                 matches!(process.apply_queue.front(), Some(ApplyTask::Work(ApplyWork::Install(_))));
-            let most = if installs { most.max(INSTALL) } else { most };
-            let delay = span(&mut self.streams.delays, Duration::from_micros(10), most);
-            self.scheduler.after(hangs + delay, ScheduledEvent::Apply(host, incarnation));
+            let max_delay = if is_install { max_delay.max(MAX_INSTALL_TIME) } else { max_delay };
+            let delay = span(&mut self.streams.delays, Duration::from_micros(10), max_delay);
+            self.scheduler.after(remaining_hang + delay, ScheduledEvent::Apply(host, incarnation));
         }
     }
 
@@ -82,23 +83,26 @@ impl Cluster {
         let outcomes = in_progress.done().outcomes.clone();
         let (mut report, mut changes) = process.applier.finish(in_progress)?;
 
+        // A large revision is not part of `changes`. Publish it in its place among the others, and
+        // insert its events so that the checks see them.
         let incarnation = process.incarnation;
         let mut woken = Vec::new();
-        let mut done = 0;
+        let mut published = 0;
         for large in &report.large {
             let revision = large.revision;
             let at = changes.partition_point(|change| change.revision < revision);
-            woken.extend(process.hub.publish(changes[done..at].to_vec()));
+            woken.extend(process.hub.publish(changes[published..at].to_vec()));
             woken.extend(process.hub.publish_large(large));
             changes.insert(at, process.applier.store().view(|view| read_events(view, revision))?);
-            done = at + 1;
+            published = at + 1;
         }
-        woken.extend(process.hub.publish(changes[done..].to_vec()));
+        woken.extend(process.hub.publish(changes[published..].to_vec()));
         for id in woken {
             let delay =
                 span(&mut self.streams.delays, Duration::from_micros(10), Duration::from_millis(2));
             self.scheduler.after(delay, ScheduledEvent::Watch(WatchKey { host, incarnation, id }));
         }
+
         self.trace.fold(&[report.applied.index, report.revision as u64]);
         self.happened.push(ClusterEvent::Applied {
             host,
@@ -109,6 +113,7 @@ impl Cluster {
             outcomes,
             installed: false,
         });
+
         let has_job = report.job.is_some();
         if has_job {
             self.counts.applies_in_job += 1;
@@ -118,11 +123,13 @@ impl Cluster {
             report.flush_due = self.streams.delays.random_bool(0.3);
             report.flush_overdue = report.flush_due;
         }
+
         if report.trust {
             self.trust_changed(host);
         }
         self.input(host, EngineInput::Applied(Box::new(report)));
-        // The store also flushes on its own when its memory is full, and collects garbage.
+
+        // The real store also flushes when its write buffer is full, and collects garbage.
         if self.streams.delays.random_bool(if has_job { 0.05 } else { 0.02 }) {
             self.hosts[host].visible_state().flush()?;
         }
@@ -146,9 +153,11 @@ impl Cluster {
                 format!("the snapshot up to entry {} that raft accepted is missing", meta.index);
             return Err(StorageFailure::damaged("incoming", why));
         };
+
         self.counts.installs_in_job += u64::from(self.has_job(host));
         self.hosts[host].store.replace(&store.sound);
         self.hosts[host].bitrot.replace(&store.bitrot);
+
         let process = self.hosts[host].process_mut();
         let report = process.applier.installed(meta)?;
         let incarnation = process.incarnation;
@@ -158,6 +167,7 @@ impl Cluster {
                 ScheduledEvent::Watch(WatchKey { host, incarnation, id }),
             );
         }
+
         self.counts.snapshots_installed += 1;
         self.trace.line(self.scheduler.now(), || format!("m{host} installs {meta:?}"));
         self.happened.push(ClusterEvent::Applied {
@@ -188,9 +198,10 @@ impl Cluster {
         let incarnation = process.incarnation;
         let meta = process.applier.applied();
         if self.hosts[host].visible_state().flush().is_err() {
-            // Its state is damaged. The process ends soon.
+            // The state is damaged, so the process is about to exit.
             return;
         }
+
         let delay =
             span(&mut self.streams.delays, Duration::from_millis(1), Duration::from_millis(100));
         self.scheduler.after(delay, ScheduledEvent::Flushed(host, incarnation, Box::new(meta)));
@@ -205,10 +216,11 @@ impl Cluster {
         let meta = message.snapshot_meta().expect("a snapshot message has metadata");
         let time =
             span(&mut self.streams.transfers, Duration::from_millis(2), Duration::from_millis(400));
-        let lost = self.streams.transfers.random_bool(0.1);
+        let is_lost = self.streams.transfers.random_bool(0.1);
+
         let store = process.checkpoint.as_ref().filter(|(at, _)| at.index == meta.index);
         match store {
-            Some((_, store)) if !lost && !self.network.is_cut(from, to) => {
+            Some((_, store)) if !is_lost && !self.network.is_cut(from, to) => {
                 let store = store.snapshot();
                 let message = Box::new(message);
                 self.scheduler.after(time, ScheduledEvent::Snapshot { from, to, message, store });
@@ -227,18 +239,21 @@ impl Cluster {
         message: PeerMessage,
         store: SimStore,
     ) {
-        let cut = self.network.is_parted(from, to) || !self.connected(from, to);
-        let taker =
-            self.running(to).filter(|host| !cut && !self.hosts[*host].removed.contains(&from));
-        let busy = |process: &crate::member::MemberProcess| {
+        let is_cut = self.network.is_parted(from, to) || !self.connected(from, to);
+        let receiver =
+            self.running(to).filter(|host| !is_cut && !self.hosts[*host].removed.contains(&from));
+
+        let is_busy = |process: &crate::member::MemberProcess| {
             process.received_snapshot.whole.is_some()
                 || process.received_snapshot.accepted.is_some()
         };
-        let taker =
-            taker.filter(|host| self.hosts[*host].process.as_ref().is_some_and(|it| !busy(it)));
+        let receiver = receiver.filter(|host| {
+            self.hosts[*host].process.as_ref().is_some_and(|process| !is_busy(process))
+        });
 
         let needed = store.sound.bytes() + self.disk_reserve() / 4;
-        if let Some(free) = taker.map(|host| self.hosts[host].free()).filter(|free| *free < needed)
+        if let Some(free) =
+            receiver.map(|host| self.hosts[host].free()).filter(|free| *free < needed)
         {
             let refusal = EngineInput::SnapshotDoesNotFit { to, needed, free };
             self.scheduler.after(Duration::ZERO, ScheduledEvent::Input(from, refusal));
@@ -246,13 +261,13 @@ impl Cluster {
         }
 
         // The receiver reads the complete snapshot before it replaces its state.
-        let damaged = store.bitrot.has_damage(&store.sound);
-        self.counts.damaged_snapshots += u64::from(taker.is_some() && damaged);
+        let is_damaged = store.bitrot.has_damage(&store.sound);
+        self.counts.damaged_snapshots += u64::from(receiver.is_some() && is_damaged);
         // The sender is notified of the arrival before the snapshot is verified.
-        let ok = taker.is_some();
-        let taker = taker.filter(|_| !damaged);
-        self.counts.snapshots_lost += u64::from(taker.is_none());
-        if let Some(host) = taker {
+        let has_arrived = receiver.is_some();
+        let receiver = receiver.filter(|_| !is_damaged);
+        self.counts.snapshots_lost += u64::from(receiver.is_none());
+        if let Some(host) = receiver {
             let meta = message.snapshot_meta().expect("a snapshot message has metadata");
             let progress = EngineInput::SnapshotProgress { to, index: meta.index };
             self.scheduler.after(Duration::ZERO, ScheduledEvent::Input(from, progress));
@@ -262,7 +277,7 @@ impl Cluster {
             process.frames.push((from, PeerFrame::Raft(message)));
             self.run_engine_soon(host);
         }
-        self.scheduler.after(Duration::from_millis(1), snapshot_sent(from, to, ok));
+        self.scheduler.after(Duration::from_millis(1), snapshot_sent(from, to, has_arrived));
     }
 }
 

@@ -1,6 +1,8 @@
-//! An archive of the cluster: a full backup, then the events of keys and the changes of all other
-//! records, read from any member. The production code replays them, and the result must equal the
-//! original after every step. Files and their encryption are not simulated.
+//! A simulated archive of the cluster: a full backup, followed by the key events and the changes to
+//! all other records, which are read from any member.
+//!
+//! The production code replays the archive, and the result must equal the original after every
+//! step. Files and their encryption are not simulated.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,15 +22,15 @@ use crate::scheduler::{Counts, stream};
 
 /// Interval between the steps of the archiver.
 pub(crate) const INTERVAL: Duration = Duration::from_millis(500);
-/// Small, so that all records need several pages.
+/// The page size is small, so that reading all records takes several pages.
 const PAGE_BYTES: usize = 1024;
 
 /// The archive, and one of the states that can be restored from it.
 pub(crate) struct Archiver {
     random: ChaCha8Rng,
-    /// The last full backup, with all changes since.
+    /// The last full backup, with all later changes replayed on it.
     replayed: Option<(MemoryStore, Replay<MemoryStore>)>,
-    /// The state after one of the steps. Each is equally likely.
+    /// The state after one of the steps, chosen uniformly by reservoir sampling.
     chosen: Option<MemoryStore>,
     steps: u64,
     pub(crate) counts: Counts,
@@ -55,11 +57,13 @@ impl Archiver {
         if !cluster.hosts()[host].runs() || !has_complete_state(cluster, host) {
             return Ok(());
         }
+
         let Some(restored) = self.archive(&cluster.hosts()[host]).map_err(unusable)? else {
             return Ok(());
         };
         restores::check_replayed(cluster.hosts()[host].store(), &restored)?;
         self.counts.add("restores from an archive compared", 1);
+
         self.steps += 1;
         if self.random.random_range(0..self.steps) == 0 {
             self.chosen = Some(restored);
@@ -67,7 +71,8 @@ impl Archiver {
         Ok(())
     }
 
-    /// Returns the state that the archive restores, if it has new changes.
+    /// Archives the new changes, and returns the state that the archive now restores. Returns
+    /// `None` if there were none, or if a full backup was needed.
     fn archive(&mut self, member: &Host) -> Result<Option<MemoryStore>, StorageFailure> {
         let original = member.store();
         let journal = member.process.as_ref().expect("it runs").applier.journal();
@@ -77,6 +82,7 @@ impl Archiver {
             if now.index <= since.index || now.revision < since.revision {
                 return Ok(None);
             }
+
             let history = original.view(|view| {
                 read::history(view, (since.revision + 1, 0), now.revision, usize::MAX)
             })?;
@@ -90,9 +96,10 @@ impl Archiver {
                         break changes;
                     }
                 };
+
                 for records in changes {
                     while let Some(change) =
-                        events.next_if(|it| it.revision <= records.position.revision)
+                        events.next_if(|event| event.revision <= records.position.revision)
                     {
                         replay.revision(change)?;
                     }
@@ -104,15 +111,16 @@ impl Archiver {
                 return Ok(Some(store.snapshot()));
             }
         }
-        // There is no archive yet, or its next changes were compacted.
+
+        // There is no archive yet, or the changes that it needs next were compacted.
         let full = original.snapshot();
         self.replayed = Some((full.clone(), Replay::open(full)?));
         self.counts.add("full backups in an archive", 1);
         Ok(None)
     }
 
-    /// The state at some earlier time, with the revocations of the `newest` one. It must accept
-    /// none of the nodes that were `revoked` at any time.
+    /// Restores the state at some earlier time, with the revocations from the `newest` state. The
+    /// result must not accept any node that was ever `revoked`.
     pub(crate) fn restore(
         &mut self,
         newest: &MemoryStore,
@@ -120,11 +128,13 @@ impl Archiver {
     ) -> Result<Option<MemoryStore>, Violation> {
         let Some(store) = self.chosen.take() else { return Ok(None) };
         let later = store.view(|then| newest.view(|later| later_revocations(then, later, true)));
+
         let mut replay = Replay::open(store.clone()).map_err(unusable)?;
         for revocation in later.map_err(unusable)? {
             let is_kept = replay.keep(&revocation).map_err(unusable)?;
             self.counts.add("later revocations kept in a restore", u64::from(is_kept));
         }
+
         for id in revoked.keys() {
             if let NodeStanding::Known(role) =
                 store.view(|view| read::standing(view, *id)).map_err(unusable)?

@@ -1,10 +1,11 @@
-//! Damage to the ordered store below a member's state: blocks with wrong checksums, and lost files.
+//! Damage to the key-value store underneath a member's state: blocks with wrong checksums, and lost
+//! files.
 //!
-//! It behaves like `raft-kv-rocks`. Every read of a block verifies its checksum, and the first
-//! failure is final. New data written over a damaged block hides the damage.
+//! The simulation behaves like `raft-kv-rocks`. Every read of a block verifies its checksum, and
+//! the first failure is permanent. Overwriting a damaged block hides the damage.
 //!
-//! The [`MemoryStore`] below keeps the correct data for the checks. Clients must never receive it
-//! in place of damaged data.
+//! The underlying [`MemoryStore`] keeps the correct data for the checks. Clients must never receive
+//! it in place of damaged data.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,27 +35,29 @@ struct Damage {
 pub(crate) struct Bitrot(Arc<Mutex<Damage>>);
 
 impl Bitrot {
-    /// Damages a block, or removes a file with a part of a table. Returns whether there was
-    /// any data to damage.
+    /// Damages a block or, if `file` is set, loses a file that holds part of a table. Returns
+    /// whether there was any data to damage.
     pub(crate) fn damage_some(
         &self,
         store: &MemoryStore,
         file: bool,
         random: &mut ChaCha8Rng,
     ) -> bool {
-        let full: Vec<Table> = store.view(|view| {
+        let nonempty: Vec<Table> = store.view(|view| {
             let holds = |table: &Table| view.scan(*table, b"", None).next().is_some();
             Table::ALL.into_iter().filter(holds).collect()
         });
-        if full.is_empty() {
+        if nonempty.is_empty() {
             return false;
         }
-        let table = full[random.random_range(0..full.len())];
+
+        let table = nonempty[random.random_range(0..nonempty.len())];
         let pairs: Vec<(Bytes, Bytes)> =
             store.view(|view| view.scan(table, b"", None).filter_map(Result::ok).collect());
-        let most = if file { pairs.len() } else { BLOCK };
+        let max_records = if file { pairs.len() } else { BLOCK };
         let from = random.random_range(0..pairs.len());
-        let hit = &pairs[from..pairs.len().min(from + most)];
+        let hit = &pairs[from..pairs.len().min(from + max_records)];
+
         let mut damage = self.0.lock();
         for (key, written) in hit {
             damage.blocks.insert((table as usize, key.clone()), written.clone());
@@ -87,13 +90,13 @@ impl Bitrot {
         Self(Arc::new(Mutex::new(Damage { blocks, failure: None })))
     }
 
-    /// Takes over the damage of another store, whose files replace these.
+    /// Adopts the damage of another store, whose files replace this store's files.
     pub(crate) fn replace(&self, other: &Bitrot) {
         let blocks = other.0.lock().blocks.clone();
         *self.0.lock() = Damage { blocks, failure: None };
     }
 
-    /// The process has ended. The next one has not found any damage yet.
+    /// Records that the process has exited. The next process has not found any damage yet.
     pub(crate) fn restart(&self) {
         self.0.lock().failure = None;
     }
@@ -174,8 +177,10 @@ impl StateStore for SimStore {
         let damage = self.bitrot.0.lock();
         if damage.blocks.is_empty() {
             drop(damage);
+
             return self.sound.view(read);
         }
+
         let blocks = damage.blocks.clone();
         let failure_before = damage.failure.clone();
         drop(damage);

@@ -1,9 +1,9 @@
-//! Upgrades: hosts run this build or the next one. Operators upgrade them one by one, sometimes
-//! downgrade one, and install a newer build where a member reports that it needs one.
+//! Upgrades. Each host runs either this build or the next one. Operators upgrade hosts one by one,
+//! sometimes downgrade one, and install the newer build when a member reports that it needs it.
 //!
-//! The next build has a cluster version that is one higher; see
-//! `members/next_version.rs` in the store. A member of this build cannot read what only the next
-//! one understands. It drops such a frame, and such a log entry ends the run.
+//! The next build supports one more cluster version; see `members/next_version.rs` in the store. A
+//! member that runs this build cannot read what only the next build understands. It drops such a
+//! frame, and such a log entry fails the run.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Cluster {
     /// Installs the next build or this one on a host. A running process keeps its build until it
-    /// ends.
+    /// exits.
     pub fn install_build(&mut self, host: HostId, next: bool) {
         self.hosts[host].installed = next;
     }
@@ -70,9 +70,9 @@ pub(crate) struct Upgrader {
     random: ChaCha8Rng,
     /// Probability that a host gets another build at each interval; 0 if this run has no upgrades.
     chance: f64,
-    /// Probability that this is a downgrade.
-    back: f64,
-    over: bool,
+    /// The probability that a change of build is a downgrade.
+    downgrade_chance: f64,
+    is_finishing: bool,
     pub(crate) counts: Counts,
 }
 
@@ -81,13 +81,14 @@ impl Upgrader {
     pub(crate) fn new(seed: u64) -> Self {
         let mut random = stream(seed, "builds");
         let chance = if random.random_bool(0.5) { random.random_range(0.02..0.3) } else { 0.0 };
-        let back = [0.0, 0.1, 0.4][random.random_range(0..3)];
-        Self { random, chance, back, over: false, counts: Counts::default() }
+        let downgrade_chance = [0.0, 0.1, 0.4][random.random_range(0..3)];
+        Self { random, chance, downgrade_chance, is_finishing: false, counts: Counts::default() }
     }
 
-    /// From now on, every host gets the next build, one after the other.
+    /// Ends the random changes. From now on, every host is upgraded to the next build, one after
+    /// the other.
     pub(crate) fn end(&mut self) {
-        self.over = true;
+        self.is_finishing = true;
     }
 
     /// Whether the upgrade, if there was one, is complete and has raised the cluster version.
@@ -96,7 +97,7 @@ impl Upgrader {
             || (0..cluster.hosts().len()).all(|host| cluster.cluster_version(host) > NEWEST)
     }
 
-    /// A process ended. If its build was too old, its host gets a newer one.
+    /// Handles a process that has exited. If its build was too old, its host is upgraded.
     pub(crate) fn stopped(&mut self, cluster: &mut Cluster, host: HostId, why: &StopReason) {
         if matches!(why, StopReason::TooOld(_)) {
             self.counts.add("members that needed a newer build", 1);
@@ -106,30 +107,34 @@ impl Upgrader {
 
     /// May change the build of a host, and sends requests that only the next build understands.
     pub(crate) fn look(&mut self, cluster: &mut Cluster, nemesis: &mut Nemesis) {
-        // Members that could detect an old disk must stay up.
-        let known = self.over || !cluster.hosts().iter().any(Host::is_disk_damaged);
-        if self.chance == 0.0 || !known {
+        // While a disk is damaged, the members that could detect this must stay up.
+        let may_restart = self.is_finishing || !cluster.hosts().iter().any(Host::is_disk_damaged);
+        if self.chance == 0.0 || !may_restart {
             return;
         }
+
         let hosts = cluster.hosts().len();
         self.ask(cluster);
-        if self.over {
-            let all = (0..hosts).all(|host| cluster.hosts()[host].runs()) && cluster.is_complete();
+        if self.is_finishing {
+            let are_all_up =
+                (0..hosts).all(|host| cluster.hosts()[host].runs()) && cluster.is_complete();
             let old = (0..hosts).find(|host| !cluster.hosts()[*host].next);
-            if let Some(host) = old.filter(|_| all) {
+            if let Some(host) = old.filter(|_| are_all_up) {
                 self.replace(cluster, nemesis, host, true);
             }
             return;
         }
+
         if !self.random.random_bool(self.chance) {
             return;
         }
+
         let host = self.random.random_range(0..hosts);
         // No host can be downgraded once the cluster version has been raised.
         let raised = (0..hosts).any(|host| cluster.cluster_version(host) > NEWEST);
-        let back = !raised && self.random.random_bool(self.back);
-        if cluster.hosts()[host].installed == back {
-            self.replace(cluster, nemesis, host, !back);
+        let is_downgrade = !raised && self.random.random_bool(self.downgrade_chance);
+        if cluster.hosts()[host].installed == is_downgrade {
+            self.replace(cluster, nemesis, host, !is_downgrade);
         }
     }
 
@@ -137,6 +142,7 @@ impl Upgrader {
         let fault = if next { Fault::Upgrade } else { Fault::Downgrade };
         nemesis.record_fault(fault, cluster.now(), cluster.now());
         self.counts.add(if next { "hosts upgraded" } else { "hosts downgraded" }, 1);
+
         cluster.install_build(host, next);
         if self.random.random_bool(0.3) { cluster.crash(host, false) } else { cluster.stop(host) }
     }

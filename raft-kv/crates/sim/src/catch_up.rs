@@ -1,9 +1,10 @@
-//! A rolling restart over slow links. One member misses megabytes of writes, and then the next one
-//! stops, so that writes need the member that is behind. Meanwhile, a client may keep reading.
+//! A rolling restart over slow links. One member misses megabytes of writes, and then a second
+//! member stops, so that writes depend on the member that is behind. Meanwhile, a client may keep
+//! reading.
 //!
 //! The leader must send little more than the member lacks, and writes must resume in about the time
-//! that the link needs for it. The scenario has a cluster of its own, because the clusters of other
-//! runs keep so little of their logs that the member would receive a snapshot.
+//! that the link needs to carry it. The scenario uses its own cluster, because the clusters of
+//! other runs keep so little of their logs that the member would receive a snapshot.
 
 use std::time::Duration;
 
@@ -69,6 +70,7 @@ pub(crate) fn check(seed: u64) -> CheckResult {
     if sent > TOLERANCE * missed {
         return violation(CHECK, format!("{sent} bytes were sent for {missed} missed bytes"));
     }
+
     let (took, needed) =
         (cluster.now() - began, Duration::from_secs_f64(missed / bandwidth as f64));
     if took > needed.mul_f64(TOLERANCE) + SLACK {

@@ -1,7 +1,7 @@
-//! Certificates in the simulator, and what the members of a cluster know and request about them.
+//! Simulated certificates, and what the members of a cluster know and request about them.
 //!
-//! A certificate consists of its properties: its node, its root, its serial number, and the roots
-//! that its cross certificates lead to.
+//! There is no cryptography. A certificate consists of its properties: its node, its root, its
+//! serial number, and the roots that its cross certificates lead to.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -31,8 +31,7 @@ pub struct SimCertificate {
     pub signer: KeyDigest,
     /// Its serial number.
     pub serial: u64,
-    /// The earlier roots that its cross certificates lead to, the newest first. The others are
-    /// zero.
+    /// The earlier roots that its cross certificates lead to, newest first. Unused slots are zero.
     pub cross: [RootDigest; MAX_MISSED_ROTATIONS],
 }
 
@@ -45,7 +44,7 @@ impl SimCertificate {
         Self { node, root: authority.digest, signer: authority.signer, serial, cross }
     }
 
-    /// Its key. Each certificate has a new one.
+    /// Returns the certificate's key. Each certificate has a new key.
     pub(crate) fn key(&self) -> KeyDigest {
         let mut key = [0; 32];
         key[..8].copy_from_slice(&self.serial.to_be_bytes());
@@ -66,7 +65,7 @@ impl SimCertificate {
     }
 }
 
-/// A root of the simulator, cross-signed by another one if `cross` names it.
+/// Creates a simulated root, which is cross-signed by the root `cross` if that is given.
 pub fn authority(number: u64, cross: Option<RootDigest>) -> CertificateAuthority {
     let mut digest = [0; 32];
     digest[..8].copy_from_slice(&number.to_be_bytes());
@@ -88,8 +87,8 @@ pub struct TrustSettings {
     pub roots: Vec<RootDigest>,
     /// Keys that are rejected even if their chain leads to a trusted root.
     pub revoked_keys: Vec<KeyDigest>,
-    /// The keys that nodes may still use with a certificate of a replaced root, each with that
-    /// root.
+    /// The keys that nodes may still use with a certificate from a replaced root, each paired with
+    /// that root.
     pub kept: Vec<(KeyDigest, RootDigest)>,
 }
 
@@ -97,10 +96,12 @@ impl TrustSettings {
     /// The trust settings in a state with these nodes, at the time `now`.
     pub fn of(trusted: &TrustState, nodes: &[CertifiedNode], now: i64) -> Self {
         let revoked_keys = trusted.revoked_keys.iter().filter(|(_, until)| *until > now);
-        // As with `CertifiedNode::accepts_key`, the previous key counts: the newest certificate may
-        // never have arrived.
+
+        // As in `CertifiedNode::accepts_key`, the previous key is accepted too, because the newest
+        // certificate may never have arrived.
         let keys = nodes.iter().flat_map(|node| node.previous_key.into_iter().chain([node.key]));
         let kept = keys.flat_map(|key| trusted.replaced.iter().map(move |root| (key, root.digest)));
+
         Self {
             trust_revision: trusted.trust_revision,
             roots: trusted.roots.iter().map(|root| root.digest).collect(),
@@ -109,12 +110,15 @@ impl TrustSettings {
         }
     }
 
-    /// Whether the certificate's chain leads to a trusted root, or its node still has it from a
-    /// replaced one.
+    /// Returns whether the certificate's chain leads to a trusted root, or the certificate is from
+    /// a replaced root and its node may still use it.
     pub fn accepts(&self, certificate: &SimCertificate) -> bool {
-        let leads = |root: &RootDigest| self.roots.contains(root);
-        !self.revoked_keys.contains(&certificate.signer)
-            && (leads(&certificate.root) || certificate.cross.iter().any(leads))
+        let is_trusted = |root: &RootDigest| self.roots.contains(root);
+        let has_trusted_chain =
+            is_trusted(&certificate.root) || certificate.cross.iter().any(is_trusted);
+        let is_revoked = self.revoked_keys.contains(&certificate.signer);
+
+        (has_trusted_chain && !is_revoked)
             || self.kept.contains(&(certificate.key(), certificate.root))
     }
 }
@@ -131,7 +135,7 @@ pub struct SimCredentials {
 /// A connection, with the certificates that both ends presented.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SimConnection {
-    /// The certificate of the end that dialed, and that of the other end.
+    /// The certificates of the dialing end and the accepting end, in that order.
     pub(crate) shown: (SimCertificate, SimCertificate),
 }
 
@@ -152,9 +156,9 @@ pub(crate) enum TrustProposal {
 pub(crate) struct CaState {
     pub(crate) links: BTreeMap<(NodeId, NodeId), SimConnection>,
     pub(crate) proposals: BTreeMap<Ticket, (HostId, u64, TrustProposal)>,
-    /// Hosts on which a certificate is being saved, with the run of the process.
+    /// The hosts that are saving a certificate, each with the incarnation of its process.
     pub(crate) saving_certificate: BTreeMap<HostId, u64>,
-    /// The next check of each host: the run of its process, and the time.
+    /// The next certificate check on each host: the incarnation of its process, and the time.
     pub(crate) certificate_checks: BTreeMap<HostId, (u64, Duration)>,
     /// When a rotation was last requested.
     pub(crate) rotated: Option<Duration>,

@@ -1,8 +1,8 @@
 //! A simulated cluster in one thread: hosts, the network between them and a clock, advanced one
 //! event at a time.
 //!
-//! It moves data between the parts as the production runtime does, and makes no decisions of its
-//! own. [`crate::checks`] judges the results, and [`crate::faults`] chooses the faults.
+//! The cluster moves data between its parts as the production runtime does, and makes no decisions
+//! of its own. [`crate::checks`] judges the results, and [`crate::faults`] chooses the faults.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
@@ -53,7 +53,7 @@ pub struct ClusterOptions {
     pub log_retention: LogRetention,
     /// Size of the buffer of recent changes for watchers, in bytes.
     pub recent_bytes: usize,
-    /// Keys that one step of a rollback processes, at every member.
+    /// The number of keys that one step of a rollback processes, on every member.
     pub step_keys: usize,
     /// Whether to keep the trace as text in addition to its hash.
     pub text: bool,
@@ -80,12 +80,12 @@ impl Default for ClusterOptions {
     }
 }
 
-/// Identifies a watch at one run of a process.
+/// Identifies a watch within one incarnation of a process.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct WatchKey {
     /// The host.
     pub host: HostId,
-    /// The run of the host's process.
+    /// The incarnation of the host's process.
     pub incarnation: u64,
     /// The watcher.
     pub id: WatcherId,
@@ -96,7 +96,7 @@ pub struct WatchKey {
 pub enum ClusterEvent {
     /// A process started.
     Started(HostId),
-    /// A process ended, or could not start.
+    /// A process exited, or could not start.
     Stopped(HostId, StopReason),
     /// A host got a new member.
     Joined(HostId),
@@ -136,7 +136,7 @@ pub enum ClusterEvent {
     },
     /// A member has applied entries, and a job is running afterwards.
     JobInProgress(HostId),
-    /// Damage was found in a member's state. Its process ends soon.
+    /// Damage was found in a member's state. Its process is about to exit.
     DamageFound(HostId),
     /// A request was answered.
     Response(HostId, Ticket, Result<NodeResponse, Error>),
@@ -148,6 +148,8 @@ pub enum ClusterEvent {
     Timer(u64),
 }
 
+/// An event in the scheduler's queue. The `u64` after a host is the incarnation of its process, so
+/// that an event for an earlier process is ignored.
 pub(crate) enum ScheduledEvent {
     Tick(HostId, u64),
     RunEngine(HostId, u64),
@@ -170,7 +172,7 @@ pub(crate) enum ScheduledEvent {
     Timer(u64),
 }
 
-/// Random streams, one for each concern.
+/// Independent random streams, one for each concern.
 pub(crate) struct RandomStreams {
     pub(crate) delays: ChaCha8Rng,
     pub(crate) ids: ChaCha8Rng,
@@ -180,8 +182,8 @@ pub(crate) struct RandomStreams {
     pub(crate) trust: ChaCha8Rng,
     pub(crate) bitrot: ChaCha8Rng,
     pub(crate) gone: ChaCha8Rng,
-    /// Whether hosts report that one of their processes is gone. Some networks do not deliver such
-    /// reports.
+    /// Whether a host tells the others when one of its processes has exited. Some networks do not
+    /// deliver such reports.
     pub(crate) reports_exits: bool,
 }
 
@@ -202,7 +204,7 @@ pub struct ClusterCounts {
     pub removals_noticed: u64,
     /// Times that a member had an unfinished job.
     pub applies_in_job: u64,
-    /// Processes that ended with an unfinished job in their state.
+    /// Processes that exited with an unfinished job in their state.
     pub stops_in_job: u64,
     /// Process starts that found an unfinished job.
     pub starts_in_job: u64,
@@ -226,7 +228,7 @@ pub struct ClusterCounts {
     pub issued: u64,
     /// Members readmitted after they had been excluded.
     pub readmitted: u64,
-    /// Processes that ended because their state was found damaged.
+    /// Processes that exited because damage was found in their state.
     pub damage_found: u64,
     /// Process starts that failed because of damage.
     pub damaged_starts: u64,
@@ -286,6 +288,7 @@ impl Cluster {
             reports_exits: gone.random_bool(0.5),
             gone,
         };
+
         let id = ClusterId(streams.ids.next_u64() | 1);
         let network = Network::new(stream(seed, "network"), options.network);
         let hosts = (0..options.hosts)
@@ -309,8 +312,8 @@ impl Cluster {
         }
     }
 
-    /// Creates a cluster that succeeds another one, starting at time `now`. All hosts but the first
-    /// are empty.
+    /// Creates a cluster that succeeds another cluster, starting at time `now`. All hosts but the
+    /// first are empty.
     pub(crate) fn successor(
         seed: u64,
         options: ClusterOptions,
@@ -320,6 +323,7 @@ impl Cluster {
         let mut cluster = Self::empty(seed, options);
         cluster.id = first.cluster;
         cluster.scheduler.advance_to(now);
+
         // All hosts run the next build, because the state may already have its cluster version.
         cluster.hosts.iter_mut().for_each(|host| host.installed = true);
         cluster.hosts[0].create_successor(&first, cluster.options.log);
@@ -328,11 +332,12 @@ impl Cluster {
         cluster
     }
 
-    /// Replaces a host by one of the preceding cluster, with the data that it had.
+    /// Replaces a host with a host from the preceding cluster, including the data that it had.
     pub(crate) fn replace_host(&mut self, host: HostId, gone: StoppedHost) {
         if self.hosts[host].runs() {
             self.end(host, true, StopReason::Crashed);
         }
+
         self.host_by_id.insert(gone.id, host);
         self.hosts[host].replace_host(gone);
         for other in 0..self.hosts.len() {
@@ -349,6 +354,7 @@ impl Cluster {
     fn start_cluster(&mut self) {
         let _build = raft_kv_store::newer_build::enter(false);
         let member = self.record(0);
+
         let first = authority(1, None);
         let certificate = SimCertificate::of(&first, member.id, self.streams.trust.next_u64());
         let trusted =
@@ -363,6 +369,7 @@ impl Cluster {
                 .into(),
             voters: 1,
         };
+
         self.hosts[0].create(&genesis, self.options.log);
         self.hosts[0].credentials = Some(SimCredentials {
             certificate,
@@ -422,7 +429,8 @@ impl Cluster {
         self.counts
     }
 
-    /// The host whose member leads and is ready. If there are two, the one with the higher term.
+    /// Returns the host whose member is the leader and is ready. If there are two, the higher term
+    /// wins.
     pub fn leader(&self) -> Option<HostId> {
         let leads = |host: &HostId| {
             let leadership = self.hosts[*host].engine()?.leadership();
@@ -466,12 +474,13 @@ impl Cluster {
         self.scheduler.after(delay, ScheduledEvent::Timer(token));
     }
 
-    /// Sends a request to a member. Returns `None` if its process does not run.
+    /// Sends a request to a member. Returns `None` if its process is not running.
     pub fn ask(&mut self, host: HostId, what: NodeRequest, timeout: Duration) -> Option<Ticket> {
         let now = self.now();
         let speed = self.hosts[host].speed;
         let step = self.hosts[host].step;
         let process = self.hosts[host].process.as_mut()?;
+
         let ticket = self.next_ticket;
         self.next_ticket += 1;
         process.pending_requests.insert(ticket);
@@ -499,7 +508,7 @@ impl Cluster {
             .ok_or(Error::NotDone(NotDone::NoState))
     }
 
-    /// Starts a watch at a member. Returns `None` if its process does not run.
+    /// Starts a watch on a member. Returns `None` if its process is not running.
     pub fn watch(
         &mut self,
         host: HostId,
@@ -515,7 +524,7 @@ impl Cluster {
         }))
     }
 
-    /// Cancels a watch. Does nothing if the watch has ended already.
+    /// Cancels a watch. Does nothing if the watch no longer exists.
     pub fn unwatch(&mut self, key: WatchKey) {
         let process = self.hosts[key.host]
             .process
@@ -535,7 +544,7 @@ impl Cluster {
         process.hub.progress(key.id)
     }
 
-    /// Kills a process. With `power`, its host loses power too.
+    /// Kills a process. If `power` is set, its host also loses power.
     pub fn crash(&mut self, host: HostId, power: bool) {
         if self.hosts[host].runs() {
             self.end(host, power, StopReason::Crashed);
@@ -566,7 +575,7 @@ impl Cluster {
             self.hosts[host].disk.restore_files(image, |name| name.starts_with("segment"));
     }
 
-    /// Starts a process that does not run, after `delay`.
+    /// Starts a stopped process after `delay`.
     pub fn restart(&mut self, host: HostId, delay: Duration) {
         let incarnation = self.hosts[host].incarnation;
         self.scheduler.after(delay, ScheduledEvent::Start(host, incarnation));
@@ -581,7 +590,7 @@ impl Cluster {
         }
     }
 
-    /// Suspends a process for `time`. Its clock continues.
+    /// Suspends a process for `time`. Its clock keeps running.
     pub fn pause(&mut self, host: HostId, time: Duration) {
         let until = self.now() + time;
         if let Some(process) = &mut self.hosts[host].process {
@@ -596,7 +605,7 @@ impl Cluster {
         self.hosts[host].speed = Speed { clock, ..speed };
     }
 
-    /// Makes the disk below a host's log hang for `time`.
+    /// Makes the disk that holds a host's log hang for `time`.
     pub fn hang_disk(&mut self, host: HostId, time: Duration) {
         self.hosts[host].hung_until = self.now() + time;
     }
@@ -612,7 +621,7 @@ impl Cluster {
         self.lose(host);
     }
 
-    /// Records that a fault damaged the disk of a host, so that its member may fail.
+    /// Records that a fault damaged a host's disk, so that its member is allowed to fail.
     pub fn mark_disk_damaged(&mut self, host: HostId) {
         self.hosts[host].disk_damaged = true;
     }

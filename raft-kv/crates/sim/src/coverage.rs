@@ -1,4 +1,4 @@
-//! Counters of a run: what was done, and what shows that faults had an effect.
+//! The counters of a run, which show what was done and that the faults had an effect.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,12 +17,13 @@ use crate::managers::LOCK_PREFIX;
 use crate::run::SeedRun;
 use crate::scheduler::Counts;
 
-/// A fault may have effects for this long, for example a stopped process or a missing leader.
+/// How long a fault's effects, such as a stopped process or a missing leader, may outlast it.
 const AFTERMATH: Duration = Duration::from_millis(1500);
-/// A request that takes longer was delayed. Without faults, none takes this long.
+/// A request that takes longer than this counts as delayed. Without faults, no request takes this
+/// long.
 const DELAYED: Duration = Duration::from_millis(300);
 
-/// The counters that show that features have met in runs with [all of them
+/// The counters that show that features have interacted, in runs with [all of them
 /// together](crate::RunOptions::together).
 pub const MEETINGS: [&str; 13] = [
     "rollbacks across the release of a lock",
@@ -42,7 +43,8 @@ pub const MEETINGS: [&str; 13] = [
 
 type IsWanted = fn(&Event) -> bool;
 
-/// Changes for which rollbacks and undos have rules of their own, with the names of both counters.
+/// The changes for which rollbacks and undos have special rules, each with the names of its two
+/// counters.
 const PROTECTED_CHANGES: [(&str, &str, IsWanted); 5] = [
     ("rollbacks across the release of a lock", "undos of the release of a lock", |event| {
         event.kv.key.starts_with(LOCK_PREFIX.as_bytes()) && event.kind == EventKind::Delete
@@ -65,7 +67,7 @@ fn is_of(event: &Event, family: KeyFamily) -> bool {
     KeyFamily::of(&event.kv.key) == Some(family)
 }
 
-/// For each kind of fault, how many overlapped a request that failed or was delayed.
+/// Counts, for each kind of fault, how many overlapped a request that failed or was delayed.
 fn effective_faults(
     spans: &[(Fault, Duration, Duration)],
     history: &[Operation],
@@ -80,15 +82,16 @@ fn effective_faults(
         .filter(hit)
         .map(|operation| (operation.invoked, operation.returned.unwrap_or(Duration::MAX)))
         .collect();
-    let mut matter = BTreeMap::new();
+
+    let mut effective = BTreeMap::new();
     for (fault, from, to) in spans {
         let overlaps =
             |(began, ended): &(Duration, Duration)| *began <= *to + AFTERMATH && ended >= from;
         if hit.iter().any(overlaps) {
-            *matter.entry(*fault).or_default() += 1;
+            *effective.entry(*fault).or_default() += 1;
         }
     }
-    matter
+    effective
 }
 
 impl SeedRun {
@@ -97,7 +100,7 @@ impl SeedRun {
         effective_faults(&self.nemesis.spans, &self.workload.history)
     }
 
-    /// How often a rollback or an undo met each of the [`PROTECTED_CHANGES`].
+    /// Counts how often a rollback or an undo covered each of the [`PROTECTED_CHANGES`].
     pub(crate) fn meetings(&self) -> Counts {
         let InvariantChecks { changes, points, undos, .. } = &self.invariants;
         let mut counts = Counts::default();
@@ -105,6 +108,7 @@ impl SeedRun {
             let events = changes.get(revision).into_iter().flat_map(|change| &change.events);
             events.filter(|event| range.contains(&event.kv.key)).any(is_wanted)
         };
+
         for (rollbacks, undone, is_wanted) in PROTECTED_CHANGES {
             for rolled in &points.rolled {
                 let mut across = rolled.done.to + 1..=rolled.done.revision;
@@ -132,9 +136,10 @@ impl SeedRun {
             self.cluster.hosts().iter().map(|host| of(&host.disk().counts())).sum::<u64>()
         };
         let all = &self.invariants.points.rolled;
-        let many =
+        let count_rollbacks =
             |of: fn(&RollbackRecord) -> bool| all.iter().filter(|rolled| of(rolled)).count() as u64;
         let (renewals, expiries) = self.workload.leases.counts();
+
         vec![
             ("frames sent", network.sent),
             ("frames lost", network.lost),
@@ -175,10 +180,16 @@ impl SeedRun {
             ("members notified of this although it was running", cluster.false_exit_reports),
             ("nodes revoked", self.invariants.revocations.revoked.len() as u64),
             // Rollbacks.
-            ("rollbacks done", many(|it| it.done.events > 0)),
-            ("rollbacks undone", many(|it| it.done.events > 0 && it.is_undo())),
-            ("rollbacks with writes between their steps", many(|it| it.has_concurrent_writes)),
-            ("rollbacks without effect", many(|it| it.done.events == 0)),
+            ("rollbacks done", count_rollbacks(|rollback| rollback.done.events > 0)),
+            (
+                "rollbacks undone",
+                count_rollbacks(|rollback| rollback.done.events > 0 && rollback.is_undo()),
+            ),
+            (
+                "rollbacks with writes between their steps",
+                count_rollbacks(|rollback| rollback.has_concurrent_writes),
+            ),
+            ("rollbacks without effect", count_rollbacks(|rollback| rollback.done.events == 0)),
             ("keys rolled back", all.iter().map(|rolled| rolled.done.events).sum()),
             ("batches applied during a job", cluster.applies_in_job),
             ("rollbacks interrupted by a crash", cluster.stops_in_job),

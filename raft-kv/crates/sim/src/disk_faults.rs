@@ -1,5 +1,5 @@
-//! Disk faults: errors, damaged bits, writes and syncs that never reach the disk, and old content
-//! that returns.
+//! Disk faults: I/O errors, flipped bits, writes and syncs that never reach the disk, and old
+//! content that reappears.
 
 use std::time::Duration;
 
@@ -13,17 +13,19 @@ use crate::fault_kinds::Fault;
 use crate::faults::{Nemesis, QUIET};
 
 impl Nemesis {
+    /// Injects a disk fault on a host. Returns `false` if the fault is not possible or not allowed
+    /// at the moment.
     pub(crate) fn disk(&mut self, cluster: &mut Cluster, fault: Fault, host: HostId) -> bool {
         match fault {
             Fault::WriteError => cluster.hosts()[host].disk().fail_writes(1),
-            // The pages of a failed sync look clean. The power failure that follows at once loses
-            // them.
+            // After a failed sync, the pages look clean. The power failure that immediately follows
+            // loses them.
             Fault::SyncError => {
                 cluster.hosts()[host].disk().fail_syncs(1);
                 self.power_cycle_on_stop.insert(host);
             }
-            // The following faults lose acknowledged data. Only a minority may have them, and the
-            // member is lost.
+            // The remaining faults lose acknowledged data, and with it the member, so they may
+            // affect only a minority.
             _ if Self::is_weakened(cluster, Some(host)) => return false,
             Fault::OldLog => {
                 let member = &cluster.hosts()[host];
@@ -56,8 +58,8 @@ impl Nemesis {
             _ => {
                 let flips =
                     if self.random.random_bool(0.7) { 1 } else { self.random.random_range(2..20) };
-                // The log and its marker verify each other. Only one of them is damaged, and only
-                // once in a run. Otherwise, nothing could detect the damage.
+                // The log and its marker verify each other, so only one of them is damaged, and
+                // only once per run. Otherwise, nothing could detect the damage.
                 if cluster.hosts()[host].is_disk_damaged() {
                     return false;
                 }
@@ -73,6 +75,7 @@ impl Nemesis {
                 }
             }
         }
+
         self.disk_errors.insert(host);
         true
     }
@@ -83,24 +86,26 @@ impl Nemesis {
         if names.is_empty() {
             return false;
         }
-        let newest = self.random.random_bool(0.5);
-        let at = if newest { names.len() - 1 } else { self.random.random_range(0..names.len()) };
+
+        let is_newest = self.random.random_bool(0.5);
+        let at = if is_newest { names.len() - 1 } else { self.random.random_range(0..names.len()) };
         let (name, used) = &names[at];
         if *used > 0 {
             // The end of the newest file has the latest acknowledged entries.
-            let from = if newest { used.saturating_sub(100) } else { 0 };
+            let from = if is_newest { used.saturating_sub(100) } else { 0 };
             disk.flip_at(name, self.random.random_range(from * 8..used * 8));
         }
         *used > 0
     }
 
-    /// Moves a sector of the log to another place, as a misdirected write would. The original place
-    /// is as if it had never been written.
+    /// Moves a sector of the log to another position, as a misdirected write would. The original
+    /// position looks as if it had never been written.
     fn misdirect(&mut self, disk: &SimDisk) -> bool {
         let names = written(disk, "segment");
         let Some((newest, used)) = names.last().filter(|(_, used)| *used > 0) else { return false };
-        // Mostly one of the last sectors, because an older missing write would have been noticed
-        // before.
+
+        // Choose one of the last sectors, because an older missing write would already have been
+        // noticed.
         let sectors = used.div_ceil(SECTOR);
         let from = (sectors - 1 - self.random.random_range(0..sectors.min(4))) * SECTOR;
         let (other, room) = &names[self.random.random_range(0..names.len())];
@@ -108,18 +113,20 @@ impl Nemesis {
         if (newest, from) == (other, to) {
             return false;
         }
+
         let Ok(file) = disk.open(newest) else { return false };
         let mut bytes = vec![0; SECTOR as usize];
         if file.read_at(from, &mut bytes).is_err() {
             return false;
         }
+
         disk.plant(other, to, &bytes);
         disk.plant(newest, from, &vec![0; SECTOR as usize]);
         true
     }
 
-    /// From now on, the disk acknowledges syncs without making data durable. All members that could
-    /// detect the loss must run.
+    /// Makes the disk acknowledge syncs without making the data durable. All members that could
+    /// detect the loss must be running.
     pub(crate) fn begin_to_lie(&mut self, cluster: &mut Cluster, host: HostId) -> bool {
         if Self::is_weakened(cluster, None)
             || !self.lying.is_empty()
@@ -127,10 +134,12 @@ impl Nemesis {
         {
             return false;
         }
-        // The other members do not know at once what a leader has acknowledged to itself.
+        // The leader is spared, because the other members do not immediately know what it has
+        // acknowledged to itself.
         if cluster.leader().is_none_or(|leader| leader == host) {
             return false;
         }
+
         let runs = cluster.other_incarnations(host);
         self.lying.insert(host, (cluster.hosts()[host].id(), runs));
         cluster.mark_disk_damaged(host);
@@ -148,6 +157,7 @@ impl Nemesis {
         if !same || !cluster.all_processes_run() || cluster.other_incarnations(host) != runs {
             return cluster.stop_lying(host);
         }
+
         cluster.cut_power_after_lies(host);
         cluster.restart(host, Duration::from_millis(20));
         self.quiet = cluster.now() + QUIET;
@@ -158,17 +168,19 @@ const SECTOR: u64 = SECTOR_BYTES as u64;
 /// Size of the checksum that ends every sector of the log, even where nothing was written.
 const SEAL_BYTES: usize = 8;
 
-/// The files whose names start with `front`, in order, each with the end of its written part.
-fn written(disk: &SimDisk, front: &str) -> Vec<(String, u64)> {
+/// Returns the files whose names start with `prefix`, in order, each with the offset at which its
+/// written part ends.
+fn written(disk: &SimDisk, prefix: &str) -> Vec<(String, u64)> {
     let mut names: Vec<String> = disk.list().unwrap_or_default();
-    names.retain(|name| name.starts_with(front));
+    names.retain(|name| name.starts_with(prefix));
     names.sort();
+
     let used = |name: &String| {
         let file = disk.open(name)?;
         let mut bytes = vec![0; file.len()? as usize];
         file.read_at(0, &mut bytes)?;
-        let log = |at: usize| at % SECTOR_BYTES < SECTOR_BYTES - SEAL_BYTES;
-        let last = (0..bytes.len()).rfind(|at| bytes[*at] != 0 && log(*at));
+        let is_content = |at: usize| at % SECTOR_BYTES < SECTOR_BYTES - SEAL_BYTES;
+        let last = (0..bytes.len()).rfind(|at| bytes[*at] != 0 && is_content(*at));
         Ok::<_, std::io::Error>(last.map_or(0, |last| last as u64 + 1))
     };
     names.into_iter().map(|name| (name.clone(), used(&name).unwrap_or(0))).collect()

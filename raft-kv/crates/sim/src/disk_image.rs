@@ -1,9 +1,9 @@
-//! The fault "an old image of a whole disk is restored". The log, its marker and the state of a
-//! member return to an earlier time and are consistent with each other. The stale directory check
-//! must detect this while any member knows better.
+//! The fault that restores an old image of a whole disk. A member's log, marker and state all go
+//! back to an earlier time and are consistent with each other. The check for stale directories must
+//! detect this as long as any member knows better.
 //!
-//! An image must not be restored if nobody could detect it. This is the case if every member that
-//! saw the later acknowledgments has restarted since.
+//! An image must not be restored if nobody could detect it, which is the case once every member
+//! that saw the later acknowledgments has restarted.
 
 use raft_kv_consensus::files::sim_disk::DiskImage;
 use raft_kv_store::{MemoryStore, StateStore};
@@ -43,7 +43,7 @@ impl Cluster {
         member.disk_damaged = false;
     }
 
-    /// Cuts the power of a lying disk, while other members remember what its member has
+    /// Cuts the power of a lying disk, while the other members still remember what its member
     /// acknowledged.
     pub(crate) fn cut_power_after_lies(&mut self, host: HostId) {
         let id = self.hosts()[host].id;
@@ -69,8 +69,9 @@ impl Cluster {
         }
     }
 
-    /// Restores an image if other members can detect that it is old, and crashes the member. With
-    /// `restart`, the other members are stopped first, so that only recorded facts remain.
+    /// Crashes a member and restores an old image, provided that other members can detect that it
+    /// is old. If `restart` is set, the other members are stopped first, so that they know only
+    /// what is in their state.
     pub(crate) fn restore_image(&mut self, host: HostId, image: &HostImage, restart: bool) -> bool {
         let now = self.now();
         let others: Vec<HostId> = (0..self.hosts().len()).filter(|other| *other != host).collect();
@@ -79,6 +80,7 @@ impl Cluster {
         if self.hosts()[host].id != image.id || !others.iter().all(ready) {
             return false;
         }
+
         let recorded = |other: &HostId| {
             let incarnations = self.hosts()[*other]
                 .store
@@ -92,6 +94,7 @@ impl Cluster {
         let incarnation = others.iter().map(recorded).min().unwrap_or(0);
         let seen = others.iter().filter_map(|other| self.hosts()[*other].engine());
         let promised = seen.map(|engine| engine.promise_of(image.id)).max().unwrap_or_default();
+
         let known_progress = match restart {
             // No later incarnation is recorded, and no running member has seen a later
             // acknowledgment.
@@ -100,11 +103,13 @@ impl Cluster {
             false if self.other_incarnations(host) != image.processes => return false,
             false => KnownProgress { incarnation, promised, processes: image.processes.clone() },
         };
+
         if restart {
             for other in others {
                 self.stop(other);
             }
         }
+
         self.crash(host, true);
         let member = &mut self.hosts[host];
         member.disk_damaged = true;

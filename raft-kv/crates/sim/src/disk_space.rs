@@ -1,7 +1,7 @@
 //! The space on a host's disk, which its log and its state share, and the task that measures it.
 //!
-//! The state takes as much space as its records. RocksDB's files are not modeled, so the space of a
-//! removed record is free at once. The suite `small-disks` of `jepsen/` tests real files.
+//! The state takes as much space as its records. RocksDB's files are not modeled, so deleting a
+//! record frees its space immediately. The `small-disks` suite in `jepsen/` tests real files.
 
 use std::io;
 
@@ -13,7 +13,7 @@ use crate::HostId;
 use crate::cluster::{Cluster, ScheduledEvent};
 use crate::member::Host;
 
-/// The history may use one of this many parts of a disk, as in production.
+/// As in production, the history may use the disk's size divided by this number.
 const DISK_SHARES: u64 = 8;
 
 impl Host {
@@ -32,7 +32,7 @@ impl Host {
         self.disk_bytes.saturating_sub(self.used())
     }
 
-    /// Leaves the log only the space that the state does not take.
+    /// Limits the log to the space that the state does not use.
     pub(crate) fn limit_log_space(&self) {
         self.disk.set_space(self.disk_bytes.saturating_sub(self.store.bytes()));
     }
@@ -59,14 +59,15 @@ impl Cluster {
         self.hosts[host].limit_log_space();
     }
 
-    /// A member's disk space is low if fewer bytes are free.
+    /// Returns the number of free bytes below which a member's disk space counts as low.
     pub fn disk_reserve(&self) -> u64 {
         self.options.log.segment_bytes * 16
     }
 
     /// Tells a member's engine how much space its disk has, and schedules the next measurement.
     pub(crate) fn measure_disk(&mut self, host: HostId, incarnation: u64) {
-        // On other hosts, old versions are removed only now and then, which tests more.
+        // On hosts with unlimited space, old versions are collected only occasionally, which covers
+        // more cases.
         if self.hosts[host].has_limited_space()
             && let Err(failed) = self.hosts[host].process_mut().applier.collect()
         {

@@ -37,7 +37,7 @@ pub enum Fault {
     Bridge,
     /// A link is cut in one direction.
     OneWay,
-    /// A member is cut off again and again.
+    /// A member is cut off repeatedly.
     Flap,
     /// Frames are lost, delivered twice and reordered.
     BadLinks,
@@ -79,11 +79,10 @@ pub enum Fault {
     KillAll,
     /// All processes are suspended at once.
     PauseAll,
-    /// Each member reaches only its two neighbors. It has a majority, but no other member has the
-    /// same one.
+    /// Each member reaches only its two neighbors, so every member sees a different majority.
     Ring,
-    /// The links of a member are clogged one after the other and freed in another order. No frame
-    /// is lost.
+    /// A member's links are clogged one after the other, and unclogged in a different order. No
+    /// frame is lost.
     Swizzle,
     /// Frames are lost.
     Loss,
@@ -99,7 +98,7 @@ pub enum Fault {
     Replay,
     /// A disk hangs for seconds.
     HungDisk,
-    /// A write to the log lands at the wrong place in it.
+    /// A write to the log lands at the wrong position.
     MisdirectedWrite,
     /// Syncs succeed without making data durable. Then the power fails.
     LyingSync,
@@ -121,9 +120,9 @@ pub enum Fault {
     CrashInRollback,
     /// A member is killed at a step of a CA rotation.
     CrashInRotation,
-    /// A member is off for so long that a CA rotation ends without it.
+    /// A member is down for so long that a CA rotation completes without it.
     LongAbsence,
-    /// A client disappears for good during a CA rotation.
+    /// A client disappears permanently during a CA rotation.
     LostClient,
     /// The CA is rotated.
     ReplaceRoot,
@@ -136,7 +135,7 @@ pub enum Fault {
 }
 
 impl Fault {
-    /// Whether it takes data from a disk without the member's knowledge.
+    /// Returns whether the fault destroys data on a disk without the member's knowledge.
     pub(crate) fn damages_disk(self) -> bool {
         matches!(
             self,
@@ -206,14 +205,14 @@ pub(crate) const ALL: [Fault; 49] = [
     Fault::MarkerFlip,
 ];
 
-/// The critical moments of a run, with the probability of a crash at each.
+/// Chooses the critical moments at which this run may crash a member, each with its probability.
 pub(crate) fn crash_moments(seed: u64) -> BTreeMap<Fault, f64> {
     let mut random = stream(seed, "places");
     let all = [
         (Fault::CrashAtElection, 0.3),
         (Fault::CrashAfterInstall, 0.4),
         (Fault::CrashAtStart, 0.2),
-        // Many entries are applied during a join.
+        // The probability is low because many entries are applied during a join.
         (Fault::CrashInJoin, 0.01),
     ];
     let chosen = all.into_iter().filter(|_| random.random_bool(0.3)).collect::<Vec<_>>();

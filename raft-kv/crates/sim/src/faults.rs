@@ -21,14 +21,14 @@ use crate::member::{Speed, StopReason};
 use crate::network::NetworkOptions;
 use crate::scheduler::{pick, pick_weighted, span, stream};
 
-/// Largest change of a clock, in seconds. Rotations still end in time with it.
-const STEP: i64 = 20;
+/// The largest step of a clock, in seconds. It is small enough for rotations to finish in time.
+const MAX_CLOCK_STEP: i64 = 20;
 
 /// Rates of clocks that are far from correct, in seconds per second.
 const SLOWEST: f64 = 0.7;
 const FASTEST: f64 = 1.5;
 
-/// Time until the new member of a host is removed, too.
+/// The time until a host's new member is removed in turn.
 const CHURN: Duration = Duration::from_secs(2);
 
 /// How long no other fault occurs after an old image was restored.
@@ -86,35 +86,35 @@ pub(crate) struct Nemesis {
     pub(crate) disk_errors: BTreeSet<HostId>,
     /// Hosts that lose power when their process stops because of a failed sync.
     pub(crate) power_cycle_on_stop: BTreeSet<HostId>,
-    /// Old disk images, with the member to which each belongs. If the host has another member by
-    /// now, that member would correctly reject the image.
+    /// Old disk images, each with the member that it belongs to. If the host has a different member
+    /// by now, that member would correctly reject the image.
     pub(crate) log_images: BTreeMap<HostId, (NodeId, DiskImage)>,
     pub(crate) disk_images: BTreeMap<HostId, HostImage>,
-    /// Disks that lie about syncs, with the member and the other processes that ran when this
-    /// began.
+    /// The disks that lie about syncs, each with its member and the incarnations of the other
+    /// processes when the lying began.
     pub(crate) lying: BTreeMap<HostId, (NodeId, Vec<u64>)>,
     /// The probability of a crash at each critical moment of this run.
     pub(crate) crash_moments: BTreeMap<Fault, f64>,
     /// Hosts whose clock runs at an abnormal rate.
     pub(crate) odd_clocks: BTreeSet<HostId>,
     /// No other fault occurs until this time, because the members that can detect an old image must
-    /// run.
+    /// keep running.
     pub(crate) quiet: Duration,
     pub(crate) over: bool,
     /// The time at which the last fault must be over.
     pub(crate) ends: Duration,
     pub(crate) removed_at: Duration,
-    /// Processes that stay stopped until a certain time, once they end.
+    /// For some hosts, the earliest time at which an exited process may be started again.
     pub(crate) stopped_until: BTreeMap<HostId, Duration>,
     pub(crate) counts: BTreeMap<Fault, u64>,
-    /// The faults that were injected, with their beginning and the end of their own duration.
+    /// The faults that were injected, each with its start and end time.
     pub(crate) spans: Vec<(Fault, Duration, Duration)>,
 }
 
 impl Nemesis {
     pub(crate) fn new(seed: u64, normal_network: NetworkOptions, intensity: f64) -> Self {
         let mut random = stream(seed, "faults");
-        // Damage and removal both take members away permanently. A run has only one of the two.
+        // Both damage and removal take members away permanently, so a run has only one of the two.
         let damage = random.random_bool(0.5);
         let mut weights = Vec::new();
         for fault in ALL {
@@ -129,6 +129,7 @@ impl Nemesis {
                 weights.push((fault, weight));
             }
         }
+
         let pause =
             Duration::from_millis(random.random_range(300..6000)).div_f64(intensity.max(0.01));
         Self {
@@ -153,7 +154,8 @@ impl Nemesis {
         }
     }
 
-    /// The fastest rate of any clock, if normal clocks are at most as fast as `sound`.
+    /// Returns the fastest rate of any clock, given that normal clocks run at most at the rate
+    /// `sound`.
     pub(crate) fn fastest_clock(&self, sound: f64) -> f64 {
         let odd = self.weights.iter().any(|(fault, _)| *fault == Fault::ClockRate);
         if odd { FASTEST } else { sound }
@@ -165,7 +167,7 @@ impl Nemesis {
         self.spans.push((fault, from, until));
     }
 
-    /// Once the process of a host ends, it does not start again before `until`.
+    /// Keeps a host's process from restarting before `until`, once it has exited.
     pub(crate) fn keep_stopped(&mut self, host: HostId, until: Duration) {
         self.stopped_until.insert(host, until);
     }
@@ -179,6 +181,7 @@ impl Nemesis {
     pub(crate) fn end(&mut self, cluster: &mut Cluster) -> Vec<HostId> {
         self.over = true;
         self.repair_links(cluster);
+
         for host in 0..cluster.hosts().len() {
             cluster.set_disk_bytes(host, u64::MAX);
             cluster.step_clock(host, 0);
@@ -187,6 +190,7 @@ impl Nemesis {
             disk.fail_writes(0);
             cluster.hang_disk(host, Duration::ZERO);
         }
+
         for host in std::mem::take(&mut self.lying).into_keys() {
             cluster.stop_lying(host);
         }
@@ -195,6 +199,7 @@ impl Nemesis {
             cluster.crash(host, false);
             cluster.set_speed(host, Speed::default());
         }
+
         (0..cluster.hosts().len())
             .filter(|host| cluster.hosts()[*host].is_member() && !cluster.hosts()[*host].runs())
             .collect()
@@ -208,7 +213,7 @@ impl Nemesis {
         }
     }
 
-    /// A process ended. Returns when to start it again, if at all.
+    /// Handles a process that has exited. Returns the delay before it is restarted, if it is.
     pub(crate) fn stopped(
         &mut self,
         cluster: &mut Cluster,
@@ -219,6 +224,7 @@ impl Nemesis {
         if failed_sync && matches!(why, StopReason::Storage(_)) {
             cluster.power_cycle(host);
         }
+
         match why {
             StopReason::Removed => {
                 cluster.join(host);
@@ -227,9 +233,9 @@ impl Nemesis {
             StopReason::Behind | StopReason::Older(_) => None,
             _ if !cluster.hosts()[host].is_member() => None,
             _ => {
-                let most =
+                let max_pause =
                     if self.over { Duration::from_millis(300) } else { Duration::from_secs(5) };
-                let pause = span(&mut self.random, Duration::from_millis(20), most);
+                let pause = span(&mut self.random, Duration::from_millis(20), max_pause);
                 let stopped_until = self.stopped_until.remove(&host).filter(|_| !self.over);
                 let stopped_until = stopped_until
                     .map_or(Duration::ZERO, |until| until.saturating_sub(cluster.now()));
@@ -238,7 +244,7 @@ impl Nemesis {
         }
     }
 
-    /// A timer expired. Returns the timers to set next.
+    /// Handles an expired timer, and returns the timers to set next.
     pub(crate) fn timer_expired(
         &mut self,
         cluster: &mut Cluster,
@@ -285,7 +291,11 @@ impl Nemesis {
             RunTimer::Strobe(host, left) => {
                 cluster.step_clock(
                     host,
-                    if left == 0 { 0 } else { self.random.random_range(-STEP..=STEP) },
+                    if left == 0 {
+                        0
+                    } else {
+                        self.random.random_range(-MAX_CLOCK_STEP..=MAX_CLOCK_STEP)
+                    },
                 );
                 let pause = Duration::from_millis(self.random.random_range(5..400));
                 next.extend((left > 0).then(|| (pause, RunTimer::Strobe(host, left - 1))));
@@ -315,6 +325,7 @@ impl Nemesis {
         if Self::is_weakened(cluster, None) || !cluster.restore_image(host, &image, restart) {
             return;
         }
+
         self.repair_links(cluster);
         self.quiet = cluster.now() + QUIET;
         cluster.restart(host, Duration::from_millis(20));
@@ -328,10 +339,12 @@ impl Nemesis {
         let running = cluster.running_hosts();
         let host = pick(&mut self.random, &running)?;
         let leader = cluster.leader().unwrap_or(host);
+
         let repair_after =
             span(&mut self.random, Duration::from_millis(50), Duration::from_secs(7));
         let mut next = None;
-        let mut lasts = Duration::ZERO;
+        let mut duration = Duration::ZERO;
+
         match fault {
             Fault::Kill => cluster.crash(host, false),
             Fault::KillLeader => cluster.crash(leader, self.random.random_bool(0.5)),
@@ -384,8 +397,8 @@ impl Nemesis {
                 let used = cluster.hosts()[host].used();
                 let spare = if fault == Fault::DiskFull { 0 } else { cluster.disk_reserve() };
                 cluster.set_disk_bytes(host, used + self.random.random_range(0..=spare));
-                let most = Duration::from_secs(9);
-                let pause = span(&mut self.random, Duration::from_millis(50), most);
+                let max_pause = Duration::from_secs(9);
+                let pause = span(&mut self.random, Duration::from_millis(50), max_pause);
                 next = Some((pause, RunTimer::FreeDisk(host)));
             }
             Fault::Bitrot | Fault::LostTable => {
@@ -401,7 +414,7 @@ impl Nemesis {
                 let host = if self.random.random_bool(0.5) { leader } else { host };
                 let time = Duration::from_millis(self.random.random_range(500..6000));
                 cluster.hang_disk(host, time);
-                lasts = time;
+                duration = time;
             }
             Fault::LyingSync => {
                 if !self.begin_to_lie(cluster, host) {
@@ -442,7 +455,8 @@ impl Nemesis {
                     return None;
                 }
                 self.disk_images.insert(host, cluster.image_of(host));
-                // The next run of the process may be recorded, too.
+                // After a restart, the other members may record the next incarnation, which also
+                // reveals the image.
                 if self.random.random_bool(0.7) {
                     cluster.crash(host, false);
                 }
@@ -451,13 +465,14 @@ impl Nemesis {
             }
             Fault::ClockStep => {
                 let host = if self.random.random_bool(0.5) { leader } else { host };
-                cluster.step_clock(host, self.random.random_range(-STEP..=STEP));
+                cluster
+                    .step_clock(host, self.random.random_range(-MAX_CLOCK_STEP..=MAX_CLOCK_STEP));
             }
             Fault::ClockStrobe => {
                 let host = if self.random.random_bool(0.5) { leader } else { host };
                 next =
                     Some((Duration::ZERO, RunTimer::Strobe(host, self.random.random_range(4..30))));
-                lasts = Duration::from_secs(2);
+                duration = Duration::from_secs(2);
             }
             Fault::ClockRate => {
                 let far = if self.random.random_bool(0.5) { FASTEST } else { SLOWEST };
@@ -471,18 +486,19 @@ impl Nemesis {
                 }
                 next =
                     Some((Duration::ZERO, RunTimer::Churn(host, self.random.random_range(1..4))));
-                lasts = CHURN;
+                duration = CHURN;
             }
             other => unreachable!("{other:?} is injected elsewhere"),
         }
-        lasts = next.map_or(lasts, |(delay, _)| delay.max(lasts));
-        self.record_fault(fault, cluster.now(), cluster.now() + lasts);
+
+        duration = next.map_or(duration, |(delay, _)| delay.max(duration));
+        self.record_fault(fault, cluster.now(), cluster.now() + duration);
         next
     }
 
     fn pause(&mut self, cluster: &mut Cluster, host: HostId) {
-        let most = Duration::from_secs(5).min(self.ends.saturating_sub(cluster.now()));
-        let time = span(&mut self.random, Duration::from_millis(1), most);
+        let max_pause = Duration::from_secs(5).min(self.ends.saturating_sub(cluster.now()));
+        let time = span(&mut self.random, Duration::from_millis(1), max_pause);
         cluster.pause(host, time);
     }
 
@@ -499,8 +515,8 @@ impl Nemesis {
         cluster.set_speed(host, speed);
     }
 
-    /// Whether no further member may be taken away: some host is unsound, or a rotation in progress
-    /// could exclude one.
+    /// Returns whether the cluster cannot afford to lose another member, because a host is unsound
+    /// or a rotation in progress could exclude a member.
     pub(crate) fn is_weakened(cluster: &Cluster, except: Option<HostId>) -> bool {
         cluster.may_exclude() || Self::has_unsound_host(cluster, except)
     }
@@ -508,12 +524,13 @@ impl Nemesis {
     /// Whether any host except `except` is unsound. A sound host has a member in its final role,
     /// with an undamaged disk and a trusted certificate.
     ///
-    /// The current configuration must also be on its disk. Otherwise the remaining members could
-    /// not tell that they are a quorum.
+    /// The current configuration must also be on its disk, or the remaining members could not tell
+    /// that they form a quorum.
     pub(crate) fn has_unsound_host(cluster: &Cluster, except: Option<HostId>) -> bool {
         let conf =
             cluster.leader().and_then(|leader| cluster.hosts()[leader].applied()).map(|at| at.conf);
         let Some(conf) = conf else { return true };
+
         let sound = |host: &HostId| {
             let member = &cluster.hosts()[*host];
             let part = if cluster.is_replica(*host) { &conf.learners } else { &conf.voters };
@@ -521,6 +538,7 @@ impl Nemesis {
                 member.is_member() && !member.is_disk_damaged() && part.contains(&member.id());
             sound && member.durable_conf == conf && !cluster.is_excluded(*host)
         };
+
         conf.voters.len() < 3
             || !(0..cluster.hosts().len())
                 .filter(|host| Some(*host) != except)
@@ -532,6 +550,7 @@ impl Nemesis {
         if Self::is_weakened(cluster, None) || now < self.removed_at + Duration::from_secs(12) {
             return false;
         }
+
         self.removed_at = now;
         let victim = self.random.random_range(0..cluster.hosts().len());
         // The response is ignored.

@@ -38,9 +38,10 @@ pub(crate) struct InvariantChecks {
     logs: LogCheck,
     commits: CommitCheck,
     states: StateCheck,
-    /// Leases in committed expiries.
+    /// The leases that are named in committed expiry commands.
     expiring: Vec<LeaseId>,
-    /// Leases that ended, for the check of leases, and whether each expired.
+    /// The leases that were revoked or expired, each with whether it expired. The lease check
+    /// consumes them.
     pub(crate) ended: Vec<(LeaseId, bool)>,
     promised: BTreeMap<HostId, Promise>,
     pub(crate) trust: RotationCheck,
@@ -94,7 +95,7 @@ impl InvariantChecks {
             }
             ClusterEvent::TrustChanged(host) => self.trusted(cluster, *host),
             ClusterEvent::JobInProgress(host) => {
-                // This reads all keys, so it does not happen at every step.
+                // The checksum reads all keys, so it is not computed at every step.
                 self.applies_in_job += 1;
                 if self.applies_in_job.is_multiple_of(8) {
                     self.checksum(cluster, *host)
@@ -115,8 +116,10 @@ impl InvariantChecks {
             let supported = NEWEST + u32::from(cluster.hosts()[host].next);
             self.cluster_versions.started(cluster.hosts()[host].id(), engine.began().0, supported);
         }
+
         self.logs.forget(host);
         self.scan(cluster, host)?;
+
         let promised = self.promised.get(&host).copied().unwrap_or_default();
         match cluster.hosts()[host].log_end() {
             // A disk that was restored from an old image has lost entries. The stale directory
@@ -167,23 +170,28 @@ impl InvariantChecks {
     ) -> CheckResult {
         let Some(engine) = cluster.hosts()[host].engine() else { return Ok(()) };
         let by = engine.leadership().term;
-        let mut news = false;
+
+        let mut has_new_commits = false;
         for entry in entries {
             if self.commits.committed(entry, by)? {
-                news = true;
+                has_new_commits = true;
                 self.record_requests(entry);
                 if let CommittedPayload::Config { change, after, .. } = &entry.payload {
                     self.replicas.configured(change, after)?;
                 }
             }
         }
-        if !news {
+
+        if !has_new_commits {
             return Ok(());
         }
+
+        // A leader of a later term must already have the entries that were just found to be
+        // committed.
         for (host, member) in cluster.hosts().iter().enumerate() {
             let leads = member.engine().map(|engine| engine.leadership());
             if let Some(leadership) =
-                leads.filter(|it| it.leader == Some(member.id()) && it.term > by)
+                leads.filter(|known| known.leader == Some(member.id()) && known.term > by)
             {
                 self.complete(cluster, host, leadership.term)?;
             }
@@ -199,6 +207,7 @@ impl InvariantChecks {
                 return self.space.configured(entry.index, change, after);
             }
         };
+
         let data = EntryData::from_bytes(bytes.clone()).unwrap_or_default();
         self.authors.committed(&data);
         for proposal in data.proposals {
@@ -207,6 +216,7 @@ impl InvariantChecks {
             self.space.committed(entry.index, &proposal);
             self.permissions.committed(&proposal);
             self.revocations.committed(entry.index, &proposal);
+
             match proposal.command {
                 Command::RaiseClusterVersion { to, counted } => {
                     self.cluster_versions.record_proposal(proposal.request, to, &counted)
@@ -231,16 +241,17 @@ impl InvariantChecks {
     /// Checks which members accept each other's certificates now, and which workers count as ready.
     pub(crate) fn probe(&mut self, cluster: &Cluster) -> CheckResult {
         let now = cluster.now();
-        let mut places: Vec<HostId> = Vec::new();
+        let mut hosts: Vec<HostId> = Vec::new();
         let mut members: Vec<MemberTrust> = Vec::new();
         for (host, member) in cluster.hosts().iter().enumerate() {
-            // A removed member is rejected, even if it does not know of its removal yet. That is
-            // correct.
+            // It is correct to reject a removed member, even if it does not know of its removal
+            // yet.
             let removed = cluster.hosts().iter().any(|other| other.removed.contains(&member.id()));
             let Some(credentials) = member.credentials().filter(|_| member.is_member() && !removed)
             else {
                 continue;
             };
+
             let state = cluster.trust_settings(host);
             members.push(MemberTrust {
                 id: member.id(),
@@ -250,14 +261,16 @@ impl InvariantChecks {
                 state,
                 applied: member.applied().unwrap_or_default().index,
             });
-            places.push(host);
+            hosts.push(host);
         }
+
         self.trust.check_members(
             now,
             &members,
             |one, other| cluster.network.is_cut(one, other),
-            |one, other| cluster.rejection(places[one], places[other]),
+            |one, other| cluster.rejection(hosts[one], hosts[other]),
         )?;
+
         let open: Vec<_> = cluster.links().collect();
         self.trust.only_open(&open.iter().map(|(ends, _)| *ends).collect());
         for (ends, shown) in open {
@@ -265,6 +278,7 @@ impl InvariantChecks {
             self.trust.open(now, ends, true, end(ends.0), &shown.1)?;
             self.trust.open(now, ends, false, end(ends.1), &shown.0)?;
         }
+
         self.keys.probe(cluster)?;
         self.check_waiting_rotation(cluster)
     }
@@ -291,10 +305,10 @@ impl InvariantChecks {
         revision: i64,
     ) -> CheckResult {
         self.states.applied(host, at.index, revision)?;
-        // A member that found damage while it published changes has ended already, and has lost
-        // what was not flushed.
-        let ended = !cluster.hosts()[host].runs();
-        if at.index.is_multiple_of(COMPARE_EVERY) && !ended {
+        // A member that found damage while publishing changes has already exited, and has lost what
+        // was not flushed.
+        let has_exited = !cluster.hosts()[host].runs();
+        if at.index.is_multiple_of(COMPARE_EVERY) && !has_exited {
             self.check_state(cluster, host, at.index)?;
             self.checksum(cluster, host)?;
         }
@@ -339,6 +353,7 @@ impl InvariantChecks {
                 self.keys.changed(&change.events)?;
             }
         }
+
         self.keys.leases_changed(leases)?;
         for lease in leases {
             if let LeaseChange::Ended { id } = lease {
@@ -348,7 +363,8 @@ impl InvariantChecks {
         Ok(())
     }
 
-    /// At the end, all members must have applied the same entries and have the same state.
+    /// Checks that, at the end of a run, all members have applied the same entries and have the
+    /// same state.
     pub(crate) fn at_end(&mut self, cluster: &Cluster) -> CheckResult {
         let mut first = None;
         for (host, member) in cluster.hosts().iter().enumerate() {
@@ -362,13 +378,14 @@ impl InvariantChecks {
                 return Err(Violation::new("members converge", detail));
             }
         }
+
         self.keys.at_end()?;
         self.undos.check(&self.changes)?;
         self.check_history(cluster)
     }
 
-    /// Reads the history of all keys from one member. The hashes show that the others have the
-    /// same.
+    /// Reads the history of all keys from one member. The hashes show that the other members have
+    /// the same history.
     fn check_history(&self, cluster: &Cluster) -> CheckResult {
         let mut request = HistoryRequest::new(KeyRange::all()).limit(7);
         let mut listed = Vec::new();

@@ -1,6 +1,6 @@
-//! Joins: a host without a member asks a running member to add it under a new ID, as production
-//! code does for a join and for a rejoin after a lost log. Nothing changes on its disk before the
-//! cluster has agreed.
+//! Joining a cluster. A host without a member asks a running member to add it under a new ID, as
+//! production code does for a join and for a rejoin after losing the log. Nothing changes on its
+//! disk before the cluster has agreed.
 
 use std::time::Duration;
 
@@ -27,6 +27,7 @@ impl Cluster {
         if self.hosts[host].member || self.joining.contains_key(&host) {
             return;
         }
+
         let contacts: Vec<HostId> = (0..self.hosts.len())
             .filter(|contact| {
                 self.hosts[*contact].engine().is_some_and(|engine| !engine.members().is_empty())
@@ -35,11 +36,12 @@ impl Cluster {
         let Some(contact) = pick(&mut self.streams.joins, &contacts) else {
             return self.scheduler.after(PAUSE, ScheduledEvent::Join(host));
         };
+
         let name = self.hosts[host].name.clone();
         let members = self.hosts[contact].engine().expect("the process runs").members();
         let known =
             members.iter().find(|member| member.record.name == name).map(|member| member.record.id);
-        let (step, what) = match (known, self.trusted(contact)) {
+        let (step, request) = match (known, self.trusted(contact)) {
             (Some(id), _) => (JoinStep::Remove, NodeRequest::Conf(ConfChange::Remove(id))),
             (None, Some(trusted)) => {
                 let record = self.record(host);
@@ -51,12 +53,12 @@ impl Cluster {
                 let now = self.wall(contact);
                 let node = certificate.record(Role::Manager, &record.name, now);
                 let change = TrustChange::Issue { node: node.into(), renewal: false, now };
-                let what = NodeRequest::from(Command::Trust(change));
-                (JoinStep::Issue(record, certificate), what)
+                let request = NodeRequest::from(Command::Trust(change));
+                (JoinStep::Issue(record, certificate), request)
             }
             (None, None) => return self.scheduler.after(PAUSE, ScheduledEvent::Join(host)),
         };
-        self.send_join_request(host, contact, step, what);
+        self.send_join_request(host, contact, step, request);
     }
 
     fn send_join_request(
@@ -64,9 +66,9 @@ impl Cluster {
         host: HostId,
         contact: HostId,
         step: JoinStep,
-        what: NodeRequest,
+        request: NodeRequest,
     ) {
-        match self.ask(contact, what, TIMEOUT) {
+        match self.ask(contact, request, TIMEOUT) {
             Some(ticket) => {
                 self.joining.insert(host, PendingJoin { ticket, contact, step });
             }
@@ -83,6 +85,7 @@ impl Cluster {
         let found = self.joining.iter().find(|(_, join)| join.ticket == ticket);
         let Some(host) = found.map(|(host, _)| *host) else { return false };
         let join = self.joining.remove(&host).expect("the join was just found");
+
         match (join.step, result) {
             (JoinStep::Issue(record, certificate), Ok(_)) => {
                 // The certificate is recorded before the member is added, because other members may
@@ -91,12 +94,12 @@ impl Cluster {
                     self.trust_settings(join.contact).expect("the contacted member has a state");
                 let credentials = SimCredentials { certificate, trust_settings };
                 let kind = self.is_replica(host).then_some(MemberKind::Replica);
-                let what = NodeRequest::Conf(ConfChange::add(record.clone(), kind));
+                let request = NodeRequest::Conf(ConfChange::add(record.clone(), kind));
                 self.send_join_request(
                     host,
                     join.contact,
                     JoinStep::Add(record, credentials),
-                    what,
+                    request,
                 );
             }
             (JoinStep::Add(_, credentials), Ok(_)) => self.complete_join(host, credentials),
@@ -124,9 +127,11 @@ impl Cluster {
         let random = stream(self.seed, &format!("disk {host} {id}"));
         let cluster = self.id;
         let options = self.options.log;
+
         self.hosts[host].join(cluster, id, random, options);
         self.hosts[host].credentials = Some(credentials);
         self.host_by_id.insert(id, host);
+
         self.counts.joins += 1;
         self.trace.line(self.scheduler.now(), || format!("m{host} joins as {id}"));
         self.happened.push(ClusterEvent::Joined(host));

@@ -1,5 +1,5 @@
-//! Passes the committed changes of keys to the checks that need nothing else. So these hold for any
-//! workload, and also in a cluster that was restored or recovered.
+//! Passes the committed changes to keys to the checks that need no other input. These checks
+//! therefore hold for any workload, and in a cluster that was restored or recovered.
 
 use raft_kv_store::LeaseChange;
 use raft_kv_types::{Event, Index, Term};
@@ -21,7 +21,7 @@ pub(crate) struct KeyInvariants {
 }
 
 impl KeyInvariants {
-    /// The first member has applied these events.
+    /// Checks events when the first member has applied them.
     pub(crate) fn changed(&mut self, events: &[Event]) -> CheckResult {
         events.iter().try_for_each(|event| {
             self.workers.changed(event);
@@ -30,7 +30,7 @@ impl KeyInvariants {
         })
     }
 
-    /// A member has applied these changes of leases, and all events before them.
+    /// Checks changes to leases that a member has applied, along with all events before them.
     pub(crate) fn leases_changed(&mut self, leases: &[LeaseChange]) -> CheckResult {
         leases.iter().try_for_each(|change| match change {
             LeaseChange::Ended { id } => self.leased_keys.ended(*id),
@@ -38,20 +38,22 @@ impl KeyInvariants {
         })
     }
 
-    /// Checks the workers. The cluster has worked since the last probe if the same leader has
-    /// applied all that it had then.
+    /// Checks the workers. The cluster counts as having worked since the last probe if the same
+    /// leader has applied every entry that it had at that time.
     pub(crate) fn probe(&mut self, cluster: &Cluster) -> CheckResult {
         let leader = cluster.leader().map(|host| &cluster.hosts()[host]);
         let leader =
             leader.filter(|host| !host.is_paused(cluster.now())).and_then(|host| host.engine());
         let status = leader.map(|leader| leader.status());
+
         let before = std::mem::replace(
             &mut self.appended,
-            status.as_ref().map(|it| (it.term, it.last_index)),
+            status.as_ref().map(|status| (status.term, status.last_index)),
         );
         let has_worked = status
             .zip(before)
             .is_some_and(|(now, (term, last))| now.term == term && now.applied >= last);
+
         self.workers.check(cluster.now(), has_worked)
     }
 

@@ -1,5 +1,5 @@
 //! Liveness under a fault that does not heal: one voter stays hung, slow or half connected. The
-//! others must accept writes, keep a renewed lease and deliver events all the same.
+//! other members must still accept writes, keep a renewed lease alive and deliver events.
 //!
 //! The idea is from TigerBeetle's "Simulation Testing for Liveness".
 
@@ -18,13 +18,13 @@ use crate::run::{RECOVERY, SETTLING, SeedRun};
 use crate::scheduler::{pick, stream};
 
 const CHECK: &str = "a lasting fault stops nobody else";
-/// For how long the lease is renewed under the fault.
+/// How long the lease is renewed during the fault.
 const RENEWING: Duration = Duration::from_secs(10);
-/// After that, a write and its events may take this long each.
+/// After that, a write and its events may each take this long.
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// The fault outlasts all checks.
 const FAULT: Duration = Duration::from_secs(16);
-/// No client of the workload has this lease.
+/// A lease ID that no client of the workload uses.
 const LEASE: LeaseId = 1;
 const TTL: i64 = 4;
 
@@ -60,14 +60,16 @@ impl SeedRun {
         if self.options.intensity == 0.0 || random.random_bool(0.5) {
             return Ok(());
         }
+
         // A member that is still catching up would be a second fault.
         self.run_until(self.cluster.now() + SETTLING, |_| false)?;
         let hosts = self.cluster.hosts();
-        // So would one that finds old damage and stops.
+        // A member that finds old damage and stops would be a second fault too.
         let is_sound =
             hosts.iter().all(|host| !host.is_disk_damaged() && !host.has_damaged_state());
         let leader = self.cluster.leader().filter(|_| is_sound && self.cluster.is_complete());
         let Some(leader) = leader else { return Ok(()) };
+
         let victim =
             if random.random_bool(0.6) { leader } else { random.random_range(0..hosts.len()) };
         let fault = pick(&mut random, &LastingFault::ALL).expect("there are faults");
@@ -93,11 +95,14 @@ impl SeedRun {
             }
             self.run_until(self.cluster.now() + Duration::from_millis(500), |_| false)?;
         }
-        // The others could serve beside a hung leader for a while, but no lease would expire.
+
+        // The other members could keep serving under a hung leader for a while, but no lease would
+        // expire.
         let hangs = matches!(fault, LastingFault::HungDisk | LastingFault::HungApply);
         if hangs && granted && self.cluster.leader() == Some(victim) {
             return failed("the leader did not hand over");
         }
+
         if fault != LastingFault::AllApplyNothing {
             if !self.write_succeeds(&others, TIMEOUT)? {
                 return failed("no write succeeded");
@@ -106,6 +111,7 @@ impl SeedRun {
                 return failed("a watch fell behind");
             }
         }
+
         self.run_until(start + FAULT, |_| false)?;
         self.nemesis.repair_links(&mut self.cluster);
         Ok(())
@@ -116,6 +122,7 @@ impl SeedRun {
         let slow = Duration::from_secs(4);
         let id = cluster.hosts()[victim].id();
         let others: Vec<_> = cluster.ids().filter(|other| *other != id).collect();
+
         match fault {
             LastingFault::HungDisk => cluster.hang_disk(victim, FAULT),
             LastingFault::SlowDisk => {
@@ -137,7 +144,7 @@ impl SeedRun {
         }
     }
 
-    /// Whether a watch at each of the hosts soon has all revisions that exist now.
+    /// Returns whether a watch on each of the hosts soon receives all revisions that exist now.
     fn events_arrive(&mut self, hosts: &[HostId]) -> Result<bool, Violation> {
         let head = self.invariants.changes.head();
         let mut watch =

@@ -1,11 +1,11 @@
-//! Runs your own programs on a whole cluster in one thread, over a simulated disk, network and
+//! Runs your own programs on a whole cluster in one thread, with a simulated disk, network and
 //! clock. An hour of cluster time takes seconds, and a seed reproduces every failure.
 //!
-//! Managers run in the processes of the members. Other programs, such as workers, run on machines
-//! of their own. A program is an async function that receives its [`ProgramEnv`]: the store of its
-//! member, a clock, randomness, further tasks, and connections to other machines. It must not use
-//! anything else, and must select among futures only with `tokio::select! { biased; … }`. Then a
-//! run repeats exactly.
+//! Managers run in the members' processes. Other programs, such as workers, run on their own
+//! machines. A program is an async function that receives a [`ProgramEnv`], which provides its
+//! member's store, a clock, randomness, further tasks, and connections to other machines. For a run
+//! to repeat exactly, a program must use nothing else, and must select among futures only with
+//! `tokio::select! { biased; … }`.
 //!
 //! A [`Simulation`] advances programs and cluster one event at a time. It also injects faults:
 //! machines can crash, pause or be disconnected.
@@ -55,8 +55,9 @@
 //! | [`checks`], `*invariants` | one property in each file, and what passes events to them |
 //! | `mutations`, `coverage` | the deliberate bugs that a run must detect, and counts of what happened |
 //!
-//! A seed always gives the same trace, byte for byte. The library must not know real time, threads,
-//! sockets or RocksDB. It turns on the feature `test-hooks`, so it is only for tests.
+//! A seed always produces the same trace, byte for byte, so this crate must not use real time,
+//! threads, sockets or RocksDB. It enables the `test-hooks` feature, and is therefore only for
+//! tests.
 
 mod apply;
 mod archiver;

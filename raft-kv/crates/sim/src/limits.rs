@@ -1,4 +1,4 @@
-//! The limits that this crate enforces, and those of the crates below it.
+//! The limits that this crate and its dependencies enforce.
 
 pub use raft_kv_engine::limits::*;
 pub use raft_kv_orchestration::limits::*;

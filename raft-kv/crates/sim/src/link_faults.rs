@@ -30,6 +30,7 @@ impl Nemesis {
         let mut ids = Self::ids(cluster);
         ids.shuffle(&mut self.random);
         let cut = self.random.random_range(0..=ids.len());
+
         match fault {
             Fault::IsolateLeader => self.isolate(cluster, leader),
             Fault::Isolate => self.isolate(cluster, host),
@@ -48,12 +49,12 @@ impl Nemesis {
                 }
             }
             Fault::Ring if ids.len() > 3 => {
-                let far = |one: usize, other: usize| {
+                let is_far = |one: usize, other: usize| {
                     let apart = one.abs_diff(other);
                     apart.min(ids.len() - apart) > 1
                 };
                 for one in 0..ids.len() {
-                    for other in (0..ids.len()).filter(|other| far(one, *other)) {
+                    for other in (0..ids.len()).filter(|other| is_far(one, *other)) {
                         cluster.network().cut(ids[one], ids[other]);
                     }
                 }
@@ -68,10 +69,11 @@ impl Nemesis {
         true
     }
 
-    /// Clogs the links of a member one after the other, and frees them in another order.
+    /// Clogs a member's links one after the other, and unclogs them in a different order.
     fn swizzle(&mut self, cluster: &mut Cluster, host: HostId) {
         let now = cluster.now();
         let one = cluster.hosts()[host].id();
+
         let mut begins = now;
         for other in Self::ids(cluster).into_iter().filter(|other| *other != one) {
             begins += Duration::from_millis(self.random.random_range(1..600));
@@ -83,7 +85,7 @@ impl Nemesis {
     }
 
     fn bad_links(&mut self, fault: Fault) -> NetworkOptions {
-        let mut chance = |most: f64| self.random.random::<f64>() * most;
+        let mut chance = |max: f64| self.random.random::<f64>() * max;
         let normal_network = self.normal_network;
         match fault {
             Fault::Loss => NetworkOptions { loss: chance(0.4), ..normal_network },

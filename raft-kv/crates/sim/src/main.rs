@@ -1,4 +1,5 @@
-//! Command line of the simulator: runs many seeds on all cores, or a single seed with its trace.
+//! The simulator's command line, which runs many seeds on all cores, or a single seed with its
+//! trace.
 //!
 //! Use it through `cargo xtask sim --seeds N`. Every failure is printed with the command that
 //! replays it.
@@ -40,10 +41,12 @@ struct Arguments {
 fn parse() -> Result<Arguments, String> {
     let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get());
     let mut parsed = Arguments { threads: cores, determinism: 5, ..Arguments::default() };
+
     let split = |word: String| match word.split_once('=') {
         Some((name, value)) => vec![name.to_owned(), value.to_owned()],
         None => vec![word],
     };
+
     let mut words = std::env::args().skip(1).flat_map(split);
     while let Some(word) = words.next() {
         let mut value = || words.next().ok_or(format!("{word} needs a value"));
@@ -78,6 +81,7 @@ fn parse() -> Result<Arguments, String> {
             _ => return Err(format!("unknown argument {word}")),
         }
     }
+
     if parsed.seed.is_none() && parsed.seeds == 0 && !parsed.mutation {
         return Err("give --seeds, --seed or --mutation".to_owned());
     }
@@ -92,13 +96,14 @@ fn main() -> ExitCode {
             return ExitCode::from(2);
         }
     };
+
     quiet_panics();
-    let good = match arguments.seed {
-        Some(seed) => one(seed, &arguments),
+    let has_passed = match arguments.seed {
+        Some(seed) => run_one_seed(seed, &arguments),
         None if arguments.mutation => mutation(&arguments),
-        None => many(&arguments),
+        None => run_many_seeds(&arguments),
     };
-    if good { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if has_passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 fn replay_line(report: &RunReport, options: &RunOptions) -> String {
@@ -109,10 +114,11 @@ fn replay_line(report: &RunReport, options: &RunOptions) -> String {
     format!("cargo xtask sim --seed {}{mutation}{rotate}{together}", report.seed)
 }
 
-fn one(seed: u64, arguments: &Arguments) -> bool {
+fn run_one_seed(seed: u64, arguments: &Arguments) -> bool {
     let began = Instant::now();
     let report = run(seed, &arguments.options);
     let took = began.elapsed();
+
     report.trace.iter().for_each(|line| println!("{line}"));
     print_one(&report);
     let ratio = report.simulated.as_secs_f64() / took.as_secs_f64();
@@ -178,20 +184,22 @@ impl Total {
     }
 }
 
-fn many(arguments: &Arguments) -> bool {
-    // Seeds that have passed before find little.
+fn run_many_seeds(arguments: &Arguments) -> bool {
+    // Seeds that have passed before are unlikely to find anything, so the default start is random.
     let start = arguments.start.unwrap_or_else(|| rand::random::<u32>().into());
     eprintln!("the first seed is {start}; `--start {start}` repeats this run");
 
     let began = Instant::now();
     let total = sweep(arguments, arguments.options, start, arguments.seeds, arguments.keep_going);
     let took = began.elapsed();
+
     let vacuous = find_rare_event(&total, arguments);
     if arguments.json {
         print_json(&total, took);
     } else {
         print_total(&total, took, arguments);
     }
+
     for report in total.failed.iter().take(20) {
         let failure = report.failure.as_ref().expect("it failed");
         println!("FAILED seed {}: {}: {}", report.seed, failure.check, failure.detail);
@@ -200,11 +208,12 @@ fn many(arguments: &Arguments) -> bool {
     if let Some(what) = &vacuous {
         println!("FAILED: an event was too rare in {} seeds: {what}", total.seeds);
     }
+
     total.failed.is_empty() && vacuous.is_none()
 }
 
-/// Returns an event that must occur in a large batch of seeds but did not. Without such events, a
-/// successful run proves nothing.
+/// Returns an event that must occur in a large batch of seeds but was too rare. Without such
+/// events, a successful run proves nothing.
 fn find_rare_event(total: &Total, arguments: &Arguments) -> Option<String> {
     if total.seeds < 200
         || arguments.options.mutation.is_some()
@@ -212,7 +221,8 @@ fn find_rare_event(total: &Total, arguments: &Arguments) -> Option<String> {
     {
         return None;
     }
-    const MUST: [&str; 44] = [
+
+    const REQUIRED_EVENTS: [&str; 44] = [
         "stopped: crashed",
         "stopped: gracefully",
         "stopped: its disk failed",
@@ -258,36 +268,44 @@ fn find_rare_event(total: &Total, arguments: &Arguments) -> Option<String> {
         "user requests allowed by their roles",
         "user requests denied by their roles",
     ];
-    // During a root rotation, the simulator only damages or removes members that the cluster can do
+
+    // During a CA rotation, the simulator damages or removes only members that the cluster can do
     // without.
-    const SELDOM: [&str; 4] = [
+    const RARE_DURING_ROTATIONS: [&str; 4] = [
         "stopped: it was removed",
         "stopped: its log lacked acknowledged entries",
         "bits flipped",
         "members that found their state damaged",
     ];
-    let seldom = |what: &&&str| arguments.options.rotate && SELDOM.contains(*what);
+
+    let is_excused =
+        |what: &&&str| arguments.options.rotate && RARE_DURING_ROTATIONS.contains(*what);
     let too_few =
         |what: &&&str| total.counts.get(**what).is_none_or(|count| *count < total.seeds / 100);
     let together = MEETINGS.iter().filter(|_| arguments.options.together);
-    let missing = MUST.iter().chain(together).filter(|what| !seldom(what)).find(too_few);
+    let missing =
+        REQUIRED_EVENTS.iter().chain(together).filter(|what| !is_excused(what)).find(too_few);
+
     let elections = (total.elections < total.seeds * 3).then(|| "elections".to_owned());
+
     // A type of fault that never has an effect tests nothing.
     let faults = total
         .counts
         .iter()
         .filter_map(|(what, count)| Some((what.strip_prefix("fault: ")?, count)));
-    let vain = faults
+    let ineffective = faults
         .filter(|(_, count)| **count >= 50)
         .find(|(fault, _)| effective_faults(total, fault) == 0);
-    let vain = vain.map(|(fault, _)| format!("{fault} never had an effect"));
+    let ineffective = ineffective.map(|(fault, _)| format!("{fault} never had an effect"));
+
     // In one percent of the runs, faults may have left the cluster without a leader for too long.
     let idle = total
         .counts
         .get("runs in which almost nothing happened")
         .is_some_and(|idle| *idle > total.seeds / 100);
     let idle = idle.then(|| "runs in which enough happened".to_owned());
-    missing.map(|what| (*what).to_owned()).or(elections).or(vain).or(idle)
+
+    missing.map(|what| (*what).to_owned()).or(elections).or(ineffective).or(idle)
 }
 
 fn sweep(
@@ -301,19 +319,21 @@ fn sweep(
     let next = AtomicU64::new(0);
     let stop = AtomicBool::new(false);
     let began = Instant::now();
+
     std::thread::scope(|scope| {
         for _ in 0..arguments.threads {
             scope.spawn(|| {
                 while !stop.load(Ordering::Relaxed) {
-                    let place = next.fetch_add(1, Ordering::Relaxed);
-                    if place >= seeds {
+                    let offset = next.fetch_add(1, Ordering::Relaxed);
+                    if offset >= seeds {
                         return;
                     }
-                    let report = run_checked(start + place, &options, arguments);
+                    let report = run_checked(start + offset, &options, arguments);
                     let failed = report.failure.is_some();
                     if failed && options.mutation.is_none() {
                         eprintln!("failed: {}", replay_line(&report, &options));
                     }
+
                     let mut total = total.lock().expect("no thread panics while it holds the lock");
                     total.add(report);
                     if failed && !keep_going {
@@ -332,9 +352,10 @@ fn sweep(
 /// Runs a seed. Some seeds are run twice to check that both traces are equal.
 fn run_checked(seed: u64, options: &RunOptions, arguments: &Arguments) -> RunReport {
     let mut report = run(seed, options);
-    let again = options.mutation.is_none()
+    // Multiplicative hashing selects the given percentage of seeds, and always the same ones.
+    let is_run_twice = options.mutation.is_none()
         && (seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) % 100 < arguments.determinism;
-    if again && report.failure.is_none() {
+    if is_run_twice && report.failure.is_none() {
         let hash = run(seed, options).trace_hash;
         *report.counts.entry("run twice".to_owned()).or_default() += 1;
         if hash != report.trace_hash {
@@ -345,6 +366,7 @@ fn run_checked(seed: u64, options: &RunOptions, arguments: &Arguments) -> RunRep
             });
         }
     }
+
     if arguments.verbose {
         print_one(&report);
     }
@@ -373,6 +395,7 @@ fn print_total(total: &Total, took: Duration, arguments: &Arguments) {
             println!("{count:>12}  {what} (in {runs} runs)");
         }
     }
+
     let kinds = total.counts.keys().filter(|what| what.starts_with("fault: ")).count();
     let mattered = total.counts.keys().filter(|what| what.starts_with("mattered: ")).count();
     println!("{mattered} of {kinds} types of fault changed or delayed the result of a request");
@@ -422,11 +445,13 @@ fn mutation(arguments: &Arguments) -> bool {
     let mut missed = Vec::new();
     let mut slowest = (Duration::ZERO, None);
     println!("| mutation | seeds | seconds | found by | replay |\n|---|---|---|---|---|");
+
     for mutation in FOUND_BY_SIMULATION {
         let began = Instant::now();
         let together = arguments.options.together || needs_all_features(*mutation);
         let options = RunOptions { mutation: Some(*mutation), together, ..arguments.options };
         let total = sweep(arguments, options, arguments.start.unwrap_or(0), seeds, false);
+
         let first = total.failed.iter().min_by_key(|report| report.seed);
         match first.and_then(|report| Some((report, report.failure.as_ref()?))) {
             Some((report, failure)) => println!(
@@ -444,6 +469,7 @@ fn mutation(arguments: &Arguments) -> bool {
         }
         slowest = slowest.max((began.elapsed(), Some(format!("{mutation:?}"))));
     }
+
     println!(
         "{} of {} mutations found; the slowest took {:.1} s: {}",
         FOUND_BY_SIMULATION.len() - missed.len(),

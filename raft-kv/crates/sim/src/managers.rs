@@ -1,8 +1,8 @@
-//! An orchestrator beside the clients. Each member with keys runs the production code for worker
-//! sessions, and for the store's loop that reports dead workers. Each also runs a worker, and a
-//! scheduler that takes a lock and has a fence of its own.
+//! An orchestrator that runs alongside the clients. Each member runs the production code for worker
+//! sessions, and the store's loop that reports dead workers. Each member also runs a worker, and a
+//! scheduler that takes a lock and has its own fence.
 //!
-//! These programs judge nothing. The checks see what they have done in the committed changes.
+//! These programs check nothing themselves. The checks see their effects in the committed changes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -37,7 +37,7 @@ pub(crate) struct Managers {
 }
 
 impl Managers {
-    /// Programs start with the processes of their members, so none of these may run yet.
+    /// Programs start together with their members' processes, so no process may be running yet.
     pub(crate) fn new(cluster: &Cluster) -> Self {
         let is_over = Arc::new(AtomicBool::new(false));
         let hosts = cluster.hosts().len();
@@ -65,7 +65,8 @@ impl Managers {
         }
     }
 
-    /// All workers and schedulers die, without a last request. The store's own loop continues.
+    /// Kills all workers and schedulers without letting them send a last request. The store's own
+    /// loop continues.
     pub(crate) fn end(&self) {
         self.is_over.store(true, Ordering::Relaxed);
     }
@@ -97,6 +98,7 @@ impl Manager {
                 }
             }
         };
+
         // After an error, a worker or a scheduler starts again like a new process.
         let worker = async {
             while self.wait(self.chance(6000)).await {
@@ -108,6 +110,7 @@ impl Manager {
                 let _ = self.campaign().await;
             }
         };
+
         tokio::join!(biased; dispatcher.run(), monitor, worker, scheduler);
     }
 
@@ -121,7 +124,7 @@ impl Manager {
         !self.is_over.load(Ordering::Relaxed)
     }
 
-    /// Reports dead workers, as the leader of `term` does in production. It ends after a while, as
+    /// Reports dead workers, as the leader of `term` does in production. It stops after a while, as
     /// if a request had failed.
     async fn monitor(&self, term: Term) -> Result<(), Error> {
         let now = self.orchestrator.clock().now();
@@ -142,6 +145,7 @@ impl Manager {
         let mut session = dispatcher.open(SessionOpening::new(node, "worker")).await?;
         let handle = session.handle();
         let mut tasks = Vec::<AssignedTask>::new();
+
         while self.chance(25) > 0 && self.wait(0).await {
             handle.heartbeat().await?;
             tokio::select! {
@@ -149,6 +153,7 @@ impl Manager {
                 update = session.next() => tasks.extend(update?.tasks),
                 () = self.orchestrator.clock().sleep(STEP / 4) => {}
             }
+
             let Some(mut task) = tasks.pop().filter(|task| !task.reported.is_final()) else {
                 continue;
             };
@@ -169,6 +174,7 @@ impl Manager {
         let lease = store.grant_lease(LOCK_TTL).await?;
         let put = PutRequest::new(format!("{LOCK_PREFIX}{lease:x}"), "").with_lease(lease);
         let (joined, _) = store.txn(Txn::new().then([TxnOp::Put(put)])).await?;
+
         loop {
             let (_, queue) = store.range(RangeRequest::new(KeyRange::prefix(LOCK_PREFIX))).await?;
             if queue.kvs.iter().all(|kv| kv.create_revision >= joined.revision) {
@@ -178,7 +184,8 @@ impl Manager {
                 return Ok(());
             }
         }
-        // Revisions make terms that are soon far above those of Raft.
+
+        // Using revisions as terms soon puts them far above Raft's terms.
         let fence = Fence::acquire(store, "scheduler", joined.revision.unsigned_abs()).await?;
         let fenced = self.orchestrator.fenced(fence);
         while self.chance(8) > 0 && self.renew(lease).await? {
@@ -195,7 +202,7 @@ impl Manager {
         self.orchestrator.store().keep_lease_alive(lease).await.map(|()| true)
     }
 
-    /// Changes the service now and then, and gives one of its slots a new task if it has none.
+    /// Occasionally changes the service, and gives one of its slots a new task if it has none.
     async fn schedule(
         &self,
         fenced: &Orchestrator<MemberStore, ProgramClock>,
@@ -210,10 +217,12 @@ impl Manager {
                 }
             };
         }
+
         let slot = self.chance(SLOTS);
         let tasks = fenced.tasks(TaskBy::Slot(SERVICE.into(), slot), Page::all()).await?.items;
         let mut nodes = fenced.workers(Page::all()).await?.items;
         nodes.retain(|node| node.state == WorkerState::Ready);
+
         if !nodes.is_empty() && tasks.iter().all(|task| task.status.state.is_final()) {
             let node = nodes[self.chance(nodes.len() as u64) as usize].id;
             let task = Task::new(SERVICE, slot, spec).node(node);

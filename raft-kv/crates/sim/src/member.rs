@@ -1,8 +1,8 @@
-//! A host and the member on it: the production engine, log writer, state machine and watch hub,
-//! over a simulated disk and a store that loses what was not flushed.
+//! A host and its member: the production engine, log writer, state machine and watch hub, on top of
+//! a simulated disk and a store that loses unflushed data.
 //!
 //! Work that production code does on three threads is split into separate events here, so that
-//! every order that threads can produce may occur. This file makes no decisions that belong to
+//! every interleaving of the threads can occur. This file makes no decisions that belong to
 //! production code.
 
 use std::collections::{BTreeSet, VecDeque};
@@ -35,11 +35,11 @@ use crate::scheduler::stream;
 /// The speed of a host.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Speed {
-    /// Longest usual time of a sync.
+    /// The longest time that a sync usually takes.
     pub sync: Duration,
-    /// Longest usual time of a batch in the state machine.
+    /// The longest time that the state machine usually takes for a batch.
     pub apply: Duration,
-    /// Seconds that its clock advances in a second.
+    /// The rate of the host's clock, in seconds per second.
     pub clock: f64,
 }
 
@@ -49,7 +49,7 @@ impl Default for Speed {
     }
 }
 
-/// Why a process ended.
+/// Why a process exited.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum StopReason {
     /// It was killed, or its host lost power.
@@ -58,7 +58,7 @@ pub enum StopReason {
     Clean,
     /// Its disk failed.
     Storage(StorageFailure),
-    /// At its start, its log lacked entries that it had acknowledged.
+    /// When it started, its log lacked entries that it had acknowledged.
     Behind,
     /// Other members detected that its disk is an older copy.
     Older(StaleDirectory),
@@ -82,7 +82,7 @@ pub(crate) struct ReceivedSnapshot {
     pub(crate) accepted: Option<(SnapshotMeta, SimStore)>,
 }
 
-/// One run of a member's process.
+/// One incarnation of a member's process.
 pub(crate) struct MemberProcess {
     pub(crate) incarnation: u64,
     pub(crate) born: Duration,
@@ -125,14 +125,15 @@ pub struct Host {
     pub(crate) id: NodeId,
     pub(crate) disk: SimDisk,
     pub(crate) store: MemoryStore,
-    /// Whether the next build is installed, and whether it runs. See `builds`.
+    /// Whether the next build is installed, and whether it is the one that is running. See
+    /// `builds`.
     pub(crate) installed: bool,
     pub(crate) next: bool,
     /// Seconds by which its wall clock is ahead of the correct time.
     pub(crate) step: i64,
     /// The damage in its store.
     pub(crate) bitrot: Bitrot,
-    /// Damage that a running process found. The next process does not use the data.
+    /// Damage that a running process has found. The next process refuses to use the data.
     pub(crate) detected_damage: Option<StorageFailure>,
     pub(crate) process: Option<MemberProcess>,
     pub(crate) incarnation: u64,
@@ -142,8 +143,8 @@ pub struct Host {
     pub(crate) hung_until: Duration,
     /// Its apply stage begins no work before this time.
     pub(crate) apply_hung_until: Duration,
-    /// What other members know that is newer than its disk, if an old image of the disk was
-    /// restored.
+    /// If an old image of the disk was restored, what other members know that is newer than that
+    /// image.
     pub(crate) known_progress: Option<KnownProgress>,
     /// Bytes that the log and the state may take. Other data fills the rest of the disk.
     pub(crate) disk_bytes: u64,
@@ -158,7 +159,7 @@ pub struct Host {
     pub(crate) credentials: Option<SimCredentials>,
 }
 
-/// A host that stopped for good, with the data that it had then.
+/// A host that has stopped permanently, with the data that it had at that time.
 pub(crate) struct StoppedHost {
     pub(crate) id: NodeId,
     pub(crate) member: bool,
@@ -265,7 +266,7 @@ impl Host {
         SimStore { sound: self.store.clone(), bitrot: self.bitrot.clone() }
     }
 
-    /// Whether damage was found in its state, so that nothing of it may be served any more.
+    /// Returns whether damage was found in its state, after which none of the state may be served.
     pub fn has_found_damage(&self) -> bool {
         self.bitrot.failure().is_some()
     }
@@ -391,7 +392,8 @@ impl Host {
         );
     }
 
-    /// Replaces this host's member and data by those of a host of the preceding cluster.
+    /// Replaces this host's member and data with the member and data of a host from the preceding
+    /// cluster.
     pub(crate) fn replace_host(&mut self, gone: StoppedHost) {
         let StoppedHost { id, member, disk, store, credentials } = gone;
         let name = std::mem::take(&mut self.name);
@@ -407,6 +409,7 @@ impl Host {
         if let Some(damage) = self.detected_damage.clone() {
             return Err(StopReason::Storage(damage));
         }
+
         let state = StateMachine::open(self.visible_state()).map_err(StopReason::Storage)?;
         let applied = state.map(|machine| machine.applied());
         let identity = log::LogIdentity { cluster: start.cluster, node: self.id };
@@ -416,12 +419,14 @@ impl Host {
             OpenedLog::Ready { log, writer, .. } => (log, writer),
             OpenedLog::Incomplete { .. } => return Err(StopReason::Behind),
         };
+
         let applier = Applier::open(self.visible_state(), self.id, start.boot)
             .map_err(StopReason::Storage)?;
         let applier = applier.with_steps(start.step_keys);
         let report = applier.start().map_err(StopReason::Storage)?;
         let hub =
             WatchHub::new(WatchHubOptions { recent_bytes: start.recent_bytes }, report.revision);
+
         let identity = EngineIdentity {
             me: self.id,
             boot: start.boot,
@@ -431,6 +436,7 @@ impl Host {
         };
         let engine = Engine::new(&identity, log, report).map_err(StopReason::Storage)?;
         let engine = engine.with_disk(Some(self.measure_disk(start.disk_reserve)));
+
         self.incarnation += 1;
         self.process = Some(MemberProcess {
             incarnation: self.incarnation,
@@ -459,13 +465,14 @@ impl Host {
         Ok(())
     }
 
-    /// Ends the process. With `power`, the host loses power too. The store keeps what was flushed
-    /// and a part of the later batches.
+    /// Kills the process. If `power` is set, the host also loses power. The store keeps what was
+    /// flushed, and some of the later batches.
     ///
     /// Returns the requests without a response, and the number of batches that were lost.
     pub(crate) fn kill(&mut self, power: bool, random: &mut ChaCha8Rng) -> (Vec<Ticket>, usize) {
         let pending_requests =
             self.process.take().map(|process| process.pending_requests).unwrap_or_default();
+
         // A power cut that was scheduled earlier may hit a lying disk. It must not lose acknowledged
         // entries, because nothing has made sure that another member can detect the loss.
         if power && self.known_progress.is_none() {
@@ -475,6 +482,7 @@ impl Host {
         self.disk.fail_syncs(0);
         self.disk.fail_writes(0);
         self.bitrot.restart();
+
         let unflushed = self.store.unflushed();
         let keep = random.random_range(0..=unflushed);
         self.store.crash(keep);
@@ -510,10 +518,11 @@ impl MemberProcess {
     /// The inputs for the engine, in the order in which the production loop sorts them.
     pub(crate) fn take_inputs(&mut self) -> Vec<EngineInput<Durable>> {
         let mut ticks = std::mem::take(&mut self.ticks);
-        // Those that were delayed because the engine was idle.
+        // First, the ticks that were deferred because the engine was idle.
         let delayed = ticks.min(self.engine.ticks_together() - 1);
         ticks -= delayed;
         let mut inputs: Vec<_> = (0..delayed).map(|_| EngineInput::Tick).collect();
+
         inputs.append(&mut self.inputs);
         if !self.frames.is_empty() {
             inputs.push(EngineInput::Frames(std::mem::take(&mut self.frames)));
@@ -534,8 +543,8 @@ impl MemberProcess {
         }
     }
 
-    /// The next work for the state machine. It merges queued entries up to a multiple of `stop_at`,
-    /// so that members can be compared there.
+    /// Returns the next task for the state machine. Queued entries are merged up to the next
+    /// multiple of `stop_at`, so that members can be compared at that index.
     ///
     /// An entry that may execute a step of a job is returned alone, so that the checks can tell at
     /// which index the job ended.
@@ -544,15 +553,16 @@ impl MemberProcess {
         while let Some(item) = self.apply_queue.pop_front() {
             match item {
                 ApplyTask::Work(ApplyWork::Entries(mut more)) => {
-                    let ends = |entry: &CommittedEntry| entry.index.is_multiple_of(stop_at);
+                    let is_stop = |entry: &CommittedEntry| entry.index.is_multiple_of(stop_at);
                     let alone = more.iter().position(must_apply_alone);
                     let first = entries.is_empty();
-                    let take = match (more.iter().position(ends), alone) {
+                    let take = match (more.iter().position(is_stop), alone) {
                         (Some(end), Some(alone)) if end < alone => Some(end + 1),
                         (_, Some(0)) if first => Some(1),
                         (_, Some(alone)) => Some(alone),
                         (end, None) => end.map(|end| end + 1),
                     };
+
                     if let Some(take) = take {
                         let rest = more.split_off(take);
                         if !rest.is_empty() {

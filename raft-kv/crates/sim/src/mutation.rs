@@ -1,4 +1,4 @@
-//! The deliberate bugs of this crate and of those below it. Each proves that a checker can fail.
+//! The deliberate bugs of this crate and its dependencies. Each one proves that a check can fail.
 
 pub use raft_kv_engine::mutation::*;
 pub use raft_kv_orchestration::mutation::*;

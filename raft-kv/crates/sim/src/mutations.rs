@@ -1,8 +1,7 @@
-//! The mutations that prove that the checks of a simulated cluster can fail: about one for each
-//! check.
+//! The mutations that prove that the simulator's checks can fail, roughly one per check.
 //!
-//! The code that verifies certificates, tokens and permissions has none. Forged histories prove
-//! those checks.
+//! The code that verifies certificates, tokens and permissions has no mutations. Forged histories
+//! prove those checks instead.
 
 use crate::mutation::{self, Mutation};
 

@@ -4,9 +4,9 @@
 //! Like the production transport, a link has two streams. Bulk frames, such as log entries, wait in
 //! a bounded queue until the link's bandwidth has carried them. Urgent frames overtake them.
 //!
-//! Each stream keeps the order of its frames unless reordering is on. It may lose single frames,
-//! which the production transport loses only together with the connection. Code that tolerates the
-//! former tolerates the latter.
+//! Each stream preserves the order of its frames unless reordering is enabled. It may lose
+//! individual frames, whereas the production transport loses frames only together with the
+//! connection. Code that tolerates the former also tolerates the latter.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,16 +18,17 @@ use rand_chacha::ChaCha8Rng;
 use crate::scheduler::span;
 
 /// Longest delay of a slow frame.
-const SLOWEST: Duration = Duration::from_secs(2);
+const MAX_SLOW_DELAY: Duration = Duration::from_secs(2);
 
 /// Longest time until a frame is delivered again.
-const OLDEST: Duration = Duration::from_secs(8);
+const MAX_REPLAY_DELAY: Duration = Duration::from_secs(8);
 /// Longest time until the transport has resent a damaged frame.
-const AGAIN: Duration = Duration::from_millis(600);
+const MAX_RESEND_DELAY: Duration = Duration::from_millis(600);
 
 /// The bandwidth of a link unless it is changed, in bytes per second: 1 Gbit/s.
 const DEFAULT_BANDWIDTH: u64 = 125_000_000;
-/// The most bytes of bulk frames that wait for one link, as in the outbox of the real transport.
+/// The maximum number of bytes of bulk frames that wait for one link, as in the real transport's
+/// outbox.
 const MAX_QUEUED_BYTES: u64 = 16 << 20;
 
 /// The stream of a link on which a frame travels.
@@ -55,7 +56,7 @@ pub struct NetworkOptions {
     pub loss: f64,
     /// Probability that a frame is delivered twice, if that is allowed for it.
     pub duplicates: f64,
-    /// Probability that a frame does not wait for those before it.
+    /// The probability that a frame may overtake earlier frames.
     pub reorder: f64,
     /// Probability that a frame is damaged in transit, so that the transport drops and resends it.
     pub corrupt: f64,
@@ -174,7 +175,8 @@ impl Network {
         }
     }
 
-    /// Holds back what is sent on a link between `from` and `until`. It arrives after `until`.
+    /// Holds back everything that is sent on a link between `from` and `until`, and delivers it
+    /// after `until`.
     pub fn clog(&mut self, link: (NodeId, NodeId), from: Duration, until: Duration) {
         self.clogs.insert(link, (from, until));
     }
@@ -186,13 +188,13 @@ impl Network {
             return None;
         }
         self.counts.replayed += 1;
-        let at = now + span(&mut self.random, SLOWEST, OLDEST);
+        let at = now + span(&mut self.random, MAX_SLOW_DELAY, MAX_REPLAY_DELAY);
         self.last_replay = self.last_replay.max(at);
         Some(at)
     }
 
-    /// When the last repeated frame arrives. Until then, members may receive messages of former
-    /// leaders.
+    /// Returns when the last replayed frame arrives. Until then, members may receive messages from
+    /// former leaders.
     pub fn last_replay(&self) -> Duration {
         self.last_replay
     }
@@ -218,7 +220,8 @@ impl Network {
         self.counts
     }
 
-    /// Sends a frame. Returns when it arrives: never, once, or twice if it `may_repeat`.
+    /// Sends a frame, and returns its arrival times. It arrives once, never, or twice if it
+    /// `may_repeat`.
     pub fn send(
         &mut self,
         now: Duration,
@@ -271,20 +274,22 @@ impl Network {
         Some(departure)
     }
 
-    /// Returns when a frame arrives that leaves the sender at `now`.
+    /// Returns the arrival time of a frame that leaves the sender at `now`.
     fn arrival(&mut self, now: Duration, link: (NodeId, NodeId), stream: FrameStream) -> Duration {
         let options = self.options;
-        let most = if self.chance(options.slow) { SLOWEST } else { options.most_delay };
-        let mut at = now + span(&mut self.random, options.least_delay, most);
+        let max_delay = if self.chance(options.slow) { MAX_SLOW_DELAY } else { options.most_delay };
+        let mut at = now + span(&mut self.random, options.least_delay, max_delay);
         if self.chance(options.corrupt) {
             self.counts.corrupted += 1;
-            at += span(&mut self.random, options.most_delay, AGAIN);
+            at += span(&mut self.random, options.most_delay, MAX_RESEND_DELAY);
         }
+
         if let Some((_, until)) =
             self.clogs.get(&link).filter(|(from, until)| (*from..*until).contains(&now))
         {
             at = at.max(*until);
         }
+
         let overtakes = self.chance(options.reorder);
         let [last_urgent, last_bulk] = self.last.entry(link).or_default();
         let last = if stream == FrameStream::Urgent { last_urgent } else { last_bulk };
@@ -340,8 +345,8 @@ mod tests {
         let mut network = Network::new(stream(7, "test"), NetworkOptions { replay: 1.0, ..calm });
         assert!(
             network
-                .replays(SLOWEST)
-                .is_some_and(|at| at >= SLOWEST * 2 && at == network.last_replay())
+                .replays(MAX_SLOW_DELAY)
+                .is_some_and(|at| at >= MAX_SLOW_DELAY * 2 && at == network.last_replay())
         );
     }
 

@@ -1,6 +1,7 @@
 //! What operators do with the cluster's CA. They rotate it, sometimes because a key was stolen,
-//! abort rotations, and start another rotation on top. Clients disappear or are revoked, members
-//! stay off during a rotation, and excluded members are readmitted. Leaders crash at each step.
+//! abort rotations, and start a rotation on top of another. Meanwhile, clients disappear or are
+//! revoked, members stay down during a rotation, excluded members are readmitted, and leaders crash
+//! at each step.
 //!
 //! The cluster must remain able to recover: no member may be excluded while another one may be
 //! lost.
@@ -45,14 +46,14 @@ pub(crate) struct Operator {
 }
 
 impl Operator {
-    /// In a quarter of the runs, the CA does not change, unless `always` is set.
+    /// In a quarter of the runs the CA does not change, unless `always` is set.
     pub(crate) fn new(seed: u64, always: bool) -> Self {
         let mut random = stream(seed, "operator");
         let busy = random.random_range(0.03..0.25);
-        let at_all = always || random.random_bool(0.75);
+        let is_active = always || random.random_bool(0.75);
         let chance = if always { busy * 2.0 } else { busy };
         Self {
-            chance: if at_all { chance } else { 0.0 },
+            chance: if is_active { chance } else { 0.0 },
             crash: [0.0, 0.1, 0.4][random.random_range(0..3)],
             roots: 1,
             lost: 0,
@@ -64,7 +65,8 @@ impl Operator {
         }
     }
 
-    /// Stops new actions. Rotations in progress end, and excluded members are readmitted.
+    /// Stops taking new actions. Rotations in progress complete, and excluded members are
+    /// readmitted.
     pub(crate) fn end(&mut self) {
         self.over = true;
     }
@@ -75,9 +77,11 @@ impl Operator {
         if self.over || !self.random.random_bool(self.chance) {
             return;
         }
+
         let Some(host) = pick(&mut self.random, &cluster.running_hosts()) else { return };
         let Some(trusted) = cluster.trusted(host) else { return };
         let rotating = trusted.rotation.is_some();
+
         match self.random.random_range(0..20) {
             0..=2 if self.lost < 3 => {
                 let lifetime = if self.random.random_bool(0.5) {
@@ -112,8 +116,8 @@ impl Operator {
         }
     }
 
-    /// Undoes one of the newest revisions of any client or program. Also admits and revokes
-    /// clients.
+    /// Undoes one of the newest revisions, whichever client or program created it. Also admits and
+    /// revokes clients.
     pub(crate) fn interfere(&mut self, cluster: &mut Cluster) {
         let Some(host) = pick(&mut self.random, &cluster.running_hosts()) else {
             return;
@@ -147,7 +151,7 @@ impl Operator {
         }
     }
 
-    /// Keeps a member off for so long that rotations end without it.
+    /// Keeps a member down for so long that rotations complete without it.
     fn keep_stopped(&mut self, cluster: &mut Cluster, nemesis: &mut Nemesis, host: HostId) {
         if (0..cluster.hosts().len()).all(|host| cluster.hosts()[host].runs())
             && !Nemesis::has_unsound_host(cluster, None)
@@ -168,12 +172,14 @@ impl Operator {
                 self.excluded.remove(&host);
                 continue;
             }
+
             let since = *self.excluded.entry(host).or_insert(now);
             let timeout = Duration::from_millis(self.random.random_range(2500..8000));
             let Some(contact) = cluster.leader().filter(|_| self.over || now - since > timeout)
             else {
                 continue;
             };
+
             let excluded_host = cluster.hosts()[host].id();
             let id = cluster.hosts()[contact].id();
             if !cluster.network.is_parted(excluded_host, id) {
@@ -182,8 +188,8 @@ impl Operator {
         }
     }
 
-    /// The trusted roots changed at a member. If it leads, it or another member may crash shortly
-    /// after.
+    /// Handles a change to a member's trusted roots. If that member is the leader, it or another
+    /// member may crash shortly afterwards.
     pub(crate) fn trust_changed(
         &mut self,
         cluster: &Cluster,
@@ -192,14 +198,16 @@ impl Operator {
         if self.over || cluster.leader() != Some(host) {
             return None;
         }
+
         let epoch = cluster.trusted(host)?.trust_revision;
         if epoch <= self.considered || !self.random.random_bool(self.crash) {
             return None;
         }
+
         self.considered = epoch;
         let delay = Duration::from_micros(self.random.random_range(0..30_000));
         if self.random.random_bool(0.3) {
-            // Another member crashes, when it is about to receive its new certificate.
+            // Another member crashes just as it is about to receive its new certificate.
             self.counts.add("members that crashed at a step of a rotation", 1);
             let other = self.random.random_range(0..cluster.hosts().len());
             return Some((delay, RunTimer::Kill(other)));

@@ -1,6 +1,6 @@
-//! Client requests about rollback points. Clients create points, also for older revisions, remove
-//! and list them, and set schedules. They page through differences, read below the compacted
-//! revision, roll back, and undo rollbacks and other revisions.
+//! Client requests that concern rollback points. Clients create points (including points for older
+//! revisions), remove and list them, and set schedules. They also page through differences, read
+//! below the compacted revision, roll back, and undo rollbacks and other revisions.
 //!
 //! The requests are random and use what earlier responses contained. This module never reads a
 //! member's state.
@@ -79,7 +79,7 @@ impl PointClients {
         self.is_busy() && self.random.random_bool(self.params.share)
     }
 
-    /// Decides whether a member with an unfinished job crashes, and after how many
+    /// Decides whether a member with an unfinished job crashes, and returns the delay in
     /// microseconds.
     pub(crate) fn crashes(&mut self) -> Option<u64> {
         let crashes = self.is_busy() && self.random.random_bool(self.params.crash);

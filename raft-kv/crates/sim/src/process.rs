@@ -1,6 +1,6 @@
-//! Processes the events of a member's process: calls of the engine, frames and log writes.
+//! Processes the events of a member's process: calls to the engine, frames and log writes.
 //!
-//! It replaces `raft-kv/src/runtime` and makes no decisions of its own.
+//! This module takes the place of `raft-kv/src/runtime`, and makes no decisions of its own.
 
 use std::time::Duration;
 
@@ -23,11 +23,11 @@ use crate::network::FrameStream;
 use crate::scheduler::span;
 
 /// A member that has had no leader for this long asks whether it was removed.
-const LEADERLESS: Duration = Duration::from_secs(3);
+const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(3);
 /// Longest pause between two scrubs.
-const SCRUB: Duration = Duration::from_secs(8);
-/// Longest time until a process ends after its state was found damaged.
-const GUARD: Duration = Duration::from_millis(250);
+const MAX_SCRUB_INTERVAL: Duration = Duration::from_secs(8);
+/// The longest time until a process exits after damage was found in its state.
+const MAX_EXIT_DELAY: Duration = Duration::from_millis(250);
 
 impl Cluster {
     pub(crate) fn handle(&mut self, event: ScheduledEvent) {
@@ -42,11 +42,13 @@ impl Cluster {
             else {
                 return;
             };
+
             if process.paused_until > self.now() {
                 let until = process.paused_until;
                 return self.scheduler.at(until, event);
             }
         }
+
         match event {
             ScheduledEvent::Tick(host, incarnation) => self.tick(host, incarnation),
             ScheduledEvent::RunEngine(host, _) => self.turn(host),
@@ -98,6 +100,7 @@ impl Cluster {
         if stale || !self.hosts[host].member {
             return;
         }
+
         let start = StartOptions {
             cluster: self.id,
             boot: self.streams.ids.next_u64() | 1,
@@ -109,6 +112,7 @@ impl Cluster {
             step_keys: self.options.step_keys,
             disk_reserve: self.disk_reserve(),
         };
+
         match self.hosts[host].start(&start) {
             Ok(()) => {
                 let incarnation = self.hosts[host].incarnation;
@@ -130,9 +134,13 @@ impl Cluster {
                 let damaged = matches!(&why, StopReason::Storage(failed) if failed.is_damage);
                 self.counts.damaged_starts += u64::from(damaged);
                 self.trace.line(self.scheduler.now(), || format!("m{host} cannot start: {why:?}"));
-                // A full or failing disk still has its data. A damaged one has lost it.
-                let lost = !matches!(&why, StopReason::Storage(failed) | StopReason::TooOld(failed) if !failed.is_damage);
-                if lost {
+
+                // A full or failing disk still has its data, but a damaged disk has lost it.
+                let has_data = matches!(
+                    &why,
+                    StopReason::Storage(failed) | StopReason::TooOld(failed) if !failed.is_damage
+                );
+                if !has_data {
                     self.lose(host);
                 }
                 self.happened.push(ClusterEvent::Stopped(host, why));
@@ -141,12 +149,12 @@ impl Cluster {
     }
 
     fn scrub_later(&mut self, host: HostId, incarnation: u64) {
-        let delay = span(&mut self.streams.bitrot, Duration::from_millis(500), SCRUB);
+        let delay = span(&mut self.streams.bitrot, Duration::from_millis(500), MAX_SCRUB_INTERVAL);
         self.scheduler.after(delay, ScheduledEvent::Scrub(host, incarnation));
     }
 
-    /// Schedules the end of each process whose state was found damaged. Nothing is served until
-    /// then.
+    /// Schedules the exit of each process in whose state damage was found. The process serves
+    /// nothing in the meantime.
     pub(crate) fn guard(&mut self) {
         for host in 0..self.hosts.len() {
             let member = &mut self.hosts[host];
@@ -159,13 +167,14 @@ impl Cluster {
                 let incarnation = member.incarnation;
                 self.counts.damage_found += 1;
                 self.happened.push(ClusterEvent::DamageFound(host));
-                let delay = span(&mut self.streams.bitrot, Duration::from_micros(10), GUARD);
+                let delay =
+                    span(&mut self.streams.bitrot, Duration::from_micros(10), MAX_EXIT_DELAY);
                 self.scheduler.after(delay, ScheduledEvent::StopDamaged(host, incarnation));
             }
         }
     }
 
-    /// Gives up the data of a host. The host joins again under a new ID.
+    /// Discards a host's data. The host then joins again under a new ID.
     pub(crate) fn lose(&mut self, host: HostId) {
         self.hosts[host].member = false;
         self.scheduler.after(Duration::from_millis(200), ScheduledEvent::Join(host));
@@ -176,9 +185,11 @@ impl Cluster {
             .line(self.scheduler.now(), || format!("m{host} stops: {why:?}, power cut: {power}"));
         self.trace.fold(&[host as u64, u64::from(power)]);
         self.disconnect(host);
+
         self.counts.stops_in_job += u64::from(self.has_job(host));
         let (pending_requests, lost) = self.hosts[host].kill(power, &mut self.streams.crashes);
         self.counts.batches_lost += lost as u64;
+
         let unknown =
             if why == StopReason::Clean { Unknown::ShuttingDown } else { Unknown::ConnectionLost };
         for ticket in pending_requests {
@@ -244,9 +255,10 @@ impl Cluster {
         let Some(process) = &mut self.hosts[host].process else { return };
         process.ticks += 1;
         let is_due = process.ticks >= process.engine.ticks_together();
+
         if process.engine.leadership().leader.is_some() {
             process.leaderless_since = now;
-        } else if now - process.leaderless_since > LEADERLESS {
+        } else if now - process.leaderless_since > LEADERLESS_TIMEOUT {
             process.leaderless_since = now;
             self.ask_whether_removed(host);
         }
@@ -274,12 +286,14 @@ impl Cluster {
         let step = self.hosts[host].step;
         let wall_clock = self.wall_time(host);
         let Some(process) = &mut self.hosts[host].process else { return };
+
         process.engine.set_wall_clock(wall_clock);
         process.engine_due = false;
         let inputs = process.take_inputs();
         let received = process.received_snapshot.whole.is_some();
         let durable = inputs.iter().any(|input| matches!(input, EngineInput::Durable(_)));
         let clock = process.loop_clock(now, &speed, step);
+
         match process.engine.process(clock, inputs) {
             Ok(effects) => {
                 assert_eq!(process.engine.broken_invariant(), None, "on host {host}");
@@ -291,11 +305,13 @@ impl Cluster {
                     );
                 }
                 process.wake = effects.wake;
+
                 if received {
                     let accepted =
                         effects.apply.iter().any(|work| matches!(work, ApplyWork::Install(_)));
                     process.snapshot_processed(accepted);
                 }
+
                 let replaced = process.engine.status().persisted < self.hosts[host].promise.index;
                 if durable || replaced {
                     self.note_promise(host);
@@ -308,8 +324,8 @@ impl Cluster {
 
     /// Records the last log entry that is certainly on the member's disk.
     ///
-    /// It changes when a write is complete. It also changes when a new leader is about to replace
-    /// the end of the log, because a crash may leave only the first of the new entries.
+    /// That entry changes when a write completes. It also changes when a new leader is about to
+    /// replace the end of the log, because a crash may leave only the first of the new entries.
     pub(crate) fn note_promise(&mut self, host: HostId) {
         use raft_kv_consensus::raft::LogView;
         let member = &mut self.hosts[host];
@@ -331,38 +347,45 @@ impl Cluster {
                 return self.end(host, false, StopReason::Removed);
             }
         }
+
         if let Some(older) = effects.stale_directory {
             self.lose(host);
             return self.end(host, false, StopReason::Older(older));
         }
+
         for (to, frame) in effects.frames {
             self.send(id, to, &frame);
         }
         if let Some(leader) = effects.silent_leader {
             self.look_for(id, leader);
         }
+
         if !effects.writes.is_empty() {
             self.happened.push(ClusterEvent::LogWritten(host));
             let process = self.hosts[host].process_mut();
             process.writes.extend(effects.writes);
             self.persist_soon(host);
         }
+
         for work in effects.apply {
             if let ApplyWork::Entries(entries) = &work {
                 self.happened.push(ClusterEvent::Committed(host, entries.clone()));
             }
             self.queue_for_apply(host, ApplyTask::Work(work));
         }
+
         for (ticket, result) in effects.answers {
             let process = self.hosts[host].process_mut();
             if process.pending_requests.remove(&ticket) {
                 self.answer(host, ticket, result);
             }
         }
+
         if let Some(leadership) = effects.leadership {
             self.trace.line(self.scheduler.now(), || format!("m{host} sees {leadership:?}"));
             self.happened.push(ClusterEvent::Leadership(host, leadership));
         }
+
         if let Some(index) = effects.unused_checkpoint {
             self.hosts[host].process_mut().checkpoint.take_if(|(meta, _)| meta.index <= index);
         }
@@ -372,6 +395,7 @@ impl Cluster {
         if effects.flush {
             self.queue_for_apply(host, ApplyTask::Flush);
         }
+
         for (to, message) in effects.snapshots {
             self.send_snapshot(host, to, message);
         }
@@ -380,6 +404,7 @@ impl Cluster {
             let process = self.hosts[host].process_mut();
             process.checkpoint = process.checkpoint.take().filter(|(meta, _)| meta.index >= index);
         }
+
         if effects.stopped {
             // A graceful stop flushes the state.
             self.hosts[host].store.flush().expect("the in-memory store does not fail");
@@ -387,7 +412,8 @@ impl Cluster {
         }
     }
 
-    /// The host of `peer` reports that the peer's process is gone. Some of these reports are false.
+    /// Lets the host of `peer` report whether the peer's process has exited. Some of these reports
+    /// are false.
     fn look_for(&mut self, from: NodeId, peer: NodeId) {
         let parted = self.network.is_parted(from, peer);
         let gone = !parted && self.running(peer).is_none();
@@ -395,6 +421,7 @@ impl Cluster {
         if !streams.reports_exits || (!gone && !streams.gone.random_bool(0.1)) {
             return;
         }
+
         self.counts.exit_reports += u64::from(gone);
         self.counts.false_exit_reports += u64::from(!gone);
         let delay = span(&mut streams.gone, Duration::from_micros(50), Duration::from_millis(20));
@@ -428,14 +455,17 @@ impl Cluster {
         {
             self.happened.push(ClusterEvent::StalePromise(from));
         }
+
         let bytes = frame.to_bytes();
         self.trace.fold_bytes(&bytes);
-        let stream = match frame.urgent() {
-            true => FrameStream::Urgent,
-            false => FrameStream::Bulk { bytes: bytes.len() as u64 },
+        let stream = if frame.urgent() {
+            FrameStream::Urgent
+        } else {
+            FrameStream::Bulk { bytes: bytes.len() as u64 }
         };
         let arrivals =
             self.network.send(self.scheduler.now(), (from, to), stream, may_repeat(frame));
+
         if arrivals[0].is_none() && self.streams.delays.random_bool(0.2) {
             let delay = Duration::from_millis(self.streams.delays.random_range(1..500));
             self.scheduler.after(delay, ScheduledEvent::Input(from, EngineInput::Unreachable(to)));
@@ -446,6 +476,7 @@ impl Cluster {
         {
             self.scheduler.at(at, ScheduledEvent::Frame { from, to, bytes: bytes.clone() });
         }
+
         for at in arrivals.into_iter().flatten() {
             self.scheduler.at(at, ScheduledEvent::Frame { from, to, bytes: bytes.clone() });
         }
@@ -459,6 +490,7 @@ impl Cluster {
         {
             return;
         }
+
         let frame = match PeerFrame::from_bytes(bytes) {
             Ok(frame) => frame,
             // Frames from a newer build may be unreadable. They are dropped, as in production.
@@ -472,12 +504,14 @@ impl Cluster {
             }
             Err(error) => panic!("members of one build cannot decode each other's frames: {error}"),
         };
+
         self.trace.line(self.scheduler.now(), || {
             let from = self.host_by_id.get(&from).map_or("?".into(), |host| format!("m{host}"));
             let mut text = format!("{frame:?}");
             text.truncate(160);
             format!("{from} -> m{host}: {text}")
         });
+
         let process = self.hosts[host].process_mut();
         process.frames.push((from, frame));
         self.run_engine_soon(host);
@@ -501,12 +535,13 @@ impl Cluster {
 
     pub(crate) fn persist(&mut self, host: HostId, incarnation: u64) {
         if self.hosts[host].hung_until > self.now() {
-            // The fault can be ended early.
+            // Check again after a tick at the latest, because the fault can be lifted early.
             let again = self.hosts[host].hung_until.min(self.now() + crate::limits::TICK);
             return self.scheduler.at(again, ScheduledEvent::WriteLog(host, incarnation));
         }
+
         self.hosts[host].limit_log_space();
-        let most = self.hosts[host].speed.sync;
+        let max_sync_time = self.hosts[host].speed.sync;
         let process = self.hosts[host].process_mut();
         let writes = std::mem::take(&mut process.writes);
         match process.writer.write_all(writes) {
@@ -517,7 +552,8 @@ impl Cluster {
                 {
                     return self.failed(host, failed);
                 }
-                let delay = span(&mut self.streams.delays, Duration::from_micros(80), most);
+                let delay =
+                    span(&mut self.streams.delays, Duration::from_micros(80), max_sync_time);
                 self.scheduler.after(delay, ScheduledEvent::Durable(host, incarnation, proof));
             }
             Err(failed) => self.failed(host, failed),
@@ -535,7 +571,7 @@ impl Cluster {
     }
 }
 
-/// The host and the run of the process that the event is for, if any.
+/// Returns the host and the process incarnation that the event is for, if any.
 pub(crate) fn place_of(event: &ScheduledEvent) -> Option<(HostId, u64)> {
     match event {
         ScheduledEvent::Tick(host, incarnation)

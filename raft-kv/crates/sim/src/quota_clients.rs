@@ -23,8 +23,8 @@ impl QuotaClients {
         Self { random: stream(seed, "steward"), share }
     }
 
-    /// The client's next change of the quota, if any. The new quota is above or below the current
-    /// usage, or removed.
+    /// Returns the client's next change to the quota, if any. The quota is set above or below the
+    /// current usage, or removed.
     pub(crate) fn quota(&mut self, cluster: &Cluster, host: HostId) -> Option<Command> {
         if self.share == 0.0 || !self.random.random_bool(self.share) {
             return None;

@@ -1,7 +1,7 @@
 //! Clients that send requests as users, and an administrator who changes roles and permissions at
 //! the same time.
 //!
-//! No request is rejected before it is in the log. `checks/permissions` checks the outcomes.
+//! No request is rejected before it reaches the log. `checks/permissions` checks the outcomes.
 
 use std::time::Duration;
 
@@ -19,7 +19,8 @@ use crate::{HostId, KEYS};
 /// Number of users and roles besides root.
 const USERS: u64 = 3;
 const ROLES: u64 = 4;
-/// So many changes follow each other quickly. Before them, users have hardly any permissions.
+/// The number of initial changes that are sent in quick succession, because users have hardly any
+/// permissions before them.
 const QUICK_CHANGES: u32 = 30;
 /// Maximum number of permissions. With more of them, users would soon be allowed everything.
 const PERMISSIONS: usize = 8;
@@ -79,8 +80,8 @@ impl RbacClients {
         if cluster.ask(host, NodeRequest::from(command), TIMEOUT).is_some() {
             self.steps += 1;
         }
-        let most = if self.steps < QUICK_CHANGES { 50 } else { 1500 };
-        Duration::from_millis(self.random.random_range(10..most))
+        let max_millis = if self.steps < QUICK_CHANGES { 50 } else { 1500 };
+        Duration::from_millis(self.random.random_range(10..max_millis))
     }
 
     /// The administrator's next change. It first creates the users and roles that the contacted

@@ -1,6 +1,6 @@
-//! Client reads of a member's state, with checks that apply at once. The revision of a rollback
-//! point must be readable. The changes of unfinished jobs must be invisible. A member that has found
-//! damage must not answer.
+//! Client reads of a member's state, and the checks that apply immediately: the revision of a
+//! rollback point must be readable, the changes of unfinished jobs must be invisible, and a member
+//! that has found damage must not answer.
 
 use bytes::Bytes;
 use raft_kv_store::read;
@@ -26,6 +26,7 @@ impl Workload {
                 unreachable!("the request is a read")
             }
         };
+
         self.settle(cluster, position, outcome);
         if damage_found && self.history[position].is_ok() {
             let detail =
@@ -43,6 +44,7 @@ impl Workload {
             let revision = read::current_revision(view)?;
             Ok((revision, applied.index, PointList { points, schedules }))
         });
+
         let Ok((revision, index, list)) = found else { return OperationOutcome::NotDone };
         self.point_clients.record_list(&list);
         OperationOutcome::Listed { revision, index, list }
@@ -57,11 +59,13 @@ impl Workload {
         let Moment::Point(name) = &request.from else {
             unreachable!("clients compare with points")
         };
+
         let found = cluster.read(host, |view| {
             let page = read::diff(view, request)?;
             let named = read::point(view, name)?;
             Ok((page, named, read::applied(view)?))
         });
+
         Ok(match found.ok() {
             Some((Ok(page), _, applied)) => {
                 self.point_clients.record_page(request, &page);
@@ -90,6 +94,7 @@ impl Workload {
         if let Ok(read) = &found {
             self.check_point_read(cluster, host, request, read)?;
         }
+
         Ok(match found {
             Ok(Ok((revision, response))) => {
                 if request.revision == 0
@@ -118,44 +123,46 @@ impl Workload {
         let state = cluster.read(host, |view| {
             let has_job = read::has_job(view)?;
             let compacted = read::compacted(view)?;
-            let below = request.revision > 0 && request.revision < compacted;
-            let named = below
+            let is_compacted = request.revision > 0 && request.revision < compacted;
+            let has_point = is_compacted
                 && read::points(view)?.iter().any(|point| {
                     point.revision == request.revision && request.range.is_below(&point.prefix())
                 });
-            Ok((has_job, compacted, named))
+            Ok((has_job, compacted, has_point))
         });
-        let Ok((has_job, compacted, named)) = state else { return Ok(()) };
+
+        let Ok((has_job, compacted, has_point)) = state else { return Ok(()) };
         if has_job {
             self.point_clients.counts.add("reads during an unfinished job", 1);
         }
+
         if request.revision <= 0 || request.revision >= compacted {
             return Ok(());
         }
         match read {
-            Ok(_) if named => {
+            Ok(_) if has_point => {
                 self.point_clients
                     .counts
                     .add("reads at rollback points below the compacted revision", 1);
                 Ok(())
             }
-            Err(Rejection::Compacted { .. }) if !named => Ok(()),
+            Err(Rejection::Compacted { .. }) if !has_point => Ok(()),
             _ => {
                 let detail = format!(
                     "{request:?} is below the compacted revision {compacted} (rollback point: \
-                             {named}), and returned {read:?}"
+                             {has_point}), and returned {read:?}"
                 );
                 violation("rollback points are readable", detail)
             }
         }
     }
 
-    /// Reads from a member with an unfinished job. The job must appear not to have
-    /// begun.
+    /// Reads from a member that has an unfinished job. It must look as if the job had not begun.
     pub(crate) fn read_during_rollback(&mut self, cluster: &Cluster, host: HostId) -> CheckResult {
         if !self.point_clients.reads_during_job() {
             return Ok(());
         }
+
         let request =
             RangeRequest { range: KeyRange::all(), serializable: true, ..RangeRequest::default() };
         let position = self.begin(cluster, OperationInput::Range(request.clone()));
@@ -163,6 +170,7 @@ impl Workload {
         let OperationOutcome::Read(revision, response) = &self.history[position].outcome else {
             return Ok(());
         };
+
         let revision = *revision;
         let kvs = &response.kvs;
         let found = cluster.read(host, |view| {
@@ -176,17 +184,19 @@ impl Workload {
             Ok((keys?, read::history(view, (revision + 1, 0), revision + 1, usize::MAX)?))
         });
         let Ok((leases, later)) = found else { return Ok(()) };
+
         for (id, keys) in leases {
-            let right: Vec<_> =
+            let expected: Vec<_> =
                 kvs.iter().filter(|kv| kv.lease == id).map(|kv| kv.key.clone()).collect();
-            if keys != right {
+            if keys != expected {
                 let detail = format!(
                     "m{host} at revision {revision}: lease {id} has the keys {keys:?}, \
-                                      expected {right:?}"
+                                      expected {expected:?}"
                 );
                 return violation("rollbacks are atomic", detail);
             }
         }
+
         match later {
             Ok((changes, _)) if changes.is_empty() => Ok(()),
             other => violation(

@@ -11,7 +11,7 @@ use rand::Rng;
 use crate::KEYS;
 use crate::cluster::Cluster;
 use crate::scheduler::pick;
-use crate::workload::Workload;
+use crate::workload::{RequestKind, Workload};
 
 impl Workload {
     pub(crate) fn some_lease(&mut self, client: usize) -> Option<LeaseId> {
@@ -40,10 +40,12 @@ impl Workload {
         self.values += 1;
         let prev_kv = self.random.random_bool(0.3);
         let mut value = format!("v{}", self.values);
+
         if self.params.padding > 0 && self.random.random_bool(0.3) {
             let padding = self.random.random_range(0..self.params.padding);
             value.extend(std::iter::repeat_n('.', padding));
         }
+
         PutRequest { key, value: value.into(), lease, prev_kv, ..PutRequest::default() }
     }
 
@@ -53,6 +55,7 @@ impl Workload {
             if old { self.random.random_range((self.newest - 40).max(1)..=self.newest) } else { 0 };
         let range =
             if self.random.random_bool(0.6) { KeyRange::key(self.key()) } else { self.keys() };
+
         RangeRequest {
             range,
             revision,
@@ -68,11 +71,11 @@ impl Workload {
         &mut self,
         cluster: &Cluster,
         client: usize,
-        kind: usize,
+        kind: RequestKind,
     ) -> Option<Command> {
         let now = cluster.now();
         Some(match kind {
-            4 => {
+            RequestKind::Delete => {
                 let range = if self.random.random_bool(0.9) {
                     KeyRange::key(self.key())
                 } else {
@@ -80,8 +83,8 @@ impl Workload {
                 };
                 Command::Delete(DeleteRequest { range, prev_kv: self.random.random_bool(0.5) })
             }
-            5 => Command::Txn(self.txn()),
-            6 => {
+            RequestKind::Txn => Command::Txn(self.txn()),
+            RequestKind::GrantLease => {
                 self.clients[client].made += 1;
                 let id = (client as i64 + 1) << 32 | self.clients[client].made;
                 let ttl = self.random.random_range(2..6);
@@ -93,13 +96,13 @@ impl Workload {
                 self.leases.asked_for(id, ttl, now);
                 Command::LeaseGrant { id, ttl }
             }
-            8 => {
+            RequestKind::RevokeLease => {
                 let id = self.some_lease(client)?;
                 self.clients[client].leases.retain(|lease| *lease != id);
                 self.revoked.push(id);
                 Command::LeaseRevoke { id }
             }
-            9 => {
+            RequestKind::Compact => {
                 let revision = self.newest - self.random.random_range(0..30);
                 if revision < 2 {
                     return None;
@@ -141,6 +144,7 @@ impl Workload {
         let other = self.key();
         let put = self.put(key.clone(), 0);
         let range = |key: &Bytes| TxnOp::get(key.clone());
+
         let mut success = vec![TxnOp::Put(put.clone()), range(&key)];
         if key != other && self.random.random_bool(0.4) {
             let target = CompareTarget::Value(put.value.clone());
@@ -153,6 +157,7 @@ impl Workload {
                 failure: vec![range(&other)],
             }));
         }
+
         let failure = if key != other && self.random.random_bool(0.2) {
             vec![TxnOp::Put(self.put(other, 0))]
         } else {

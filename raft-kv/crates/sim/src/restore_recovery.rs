@@ -1,8 +1,8 @@
-//! What follows the end of a cluster: a new cluster restored from a backup, or a new epoch that one
-//! surviving member begins alone.
+//! What can follow the loss of a cluster: a new cluster that is restored from a backup, or a new
+//! epoch that one surviving member starts alone.
 //!
-//! The data is copied at random times during the run and does not affect it. The new clusters start
-//! after the run has ended and passed its checks. A new cluster must:
+//! The data is copied at random times during the run, without affecting it. The new clusters start
+//! after the run has finished and passed its checks. A new cluster must:
 //!
 //! - have the data of the copied revision
 //! - never use a revision again
@@ -51,7 +51,7 @@ const CHECK: &str = "restored and recovered clusters work";
 const TIMEOUT: Duration = Duration::from_secs(90);
 /// How long faults are injected.
 const DISTURBED: Duration = Duration::from_secs(12);
-/// Number of a root that no run creates.
+/// The number of a root that no run creates.
 const FRESH: u64 = 1 << 40;
 
 /// A copy of a member's state.
@@ -64,7 +64,7 @@ pub(crate) struct StateBackup {
 pub(crate) struct QuorumLoss {
     survivor: HostId,
     machines: Vec<StoppedHost>,
-    /// So many hosts are no quorum in any member's configuration.
+    /// The largest number of hosts that is not a quorum in any member's configuration.
     minority: usize,
     at: Duration,
 }
@@ -94,7 +94,7 @@ impl RestoreRecovery {
         (time(), time())
     }
 
-    /// Copies the state of a running member, if it is complete and undamaged. Returns whether it
+    /// Copies the state of a running member if it is complete and undamaged, and returns whether it
     /// was.
     pub(crate) fn back_up(&mut self, cluster: &Cluster) -> bool {
         let host = self.random.random_range(0..cluster.hosts().len());
@@ -118,6 +118,7 @@ impl RestoreRecovery {
         if !fit || !has_complete_state(cluster, survivor) {
             return false;
         }
+
         let machines = cluster.hosts().iter().map(|host| host.gone(&mut self.random)).collect();
         let voters =
             |host: &Host| host.store().view(read::applied).map_or(0, |at| at.conf.voters.len());
@@ -127,8 +128,8 @@ impl RestoreRecovery {
         true
     }
 
-    /// Runs and checks the clusters that follow the ended one. `changes` are all changes of the
-    /// ended cluster.
+    /// Runs and checks the clusters that succeed the `ended` cluster. `changes` holds all of that
+    /// cluster's changes.
     pub(crate) fn run_successors(
         &mut self,
         seed: u64,
@@ -155,6 +156,7 @@ impl RestoreRecovery {
         let before = read_store(store, read::current_revision)?;
         let rejected = rejected(store, ended)?;
         same_keys(store, 0, changes, before)?;
+
         let original = store.snapshot();
         let members = read_store(store, read::members)?;
         let record = self.record("r0");
@@ -165,6 +167,7 @@ impl RestoreRecovery {
             record.id,
             self.random.next_u64(),
         );
+
         let cluster = ClusterId(self.random.next_u64() | 1);
         let plan = RestoreOptions {
             cluster,
@@ -184,10 +187,12 @@ impl RestoreRecovery {
                 return violation(CHECK, format!("the backup cannot be restored: {rejection}"));
             }
         };
+
         self.counts.add("backups restored", 1);
         restores::check_successor(&original, store)?;
-        let handed = changes.head();
+        let last_used = changes.head();
         check_rejected(store, rejected.into_iter().chain(members.iter().map(|it| it.record.id)))?;
+
         let credentials = credentials(store, certificate, ended.wall(0))?;
         let first = FirstMember {
             cluster,
@@ -196,7 +201,8 @@ impl RestoreRecovery {
             store: store.clone(),
             boundary: restored.applied,
         };
-        let mut successor = Successor::begin(seed ^ 1, ended, first, backup.at, handed)?;
+
+        let mut successor = Successor::begin(seed ^ 1, ended, first, backup.at, last_used)?;
         successor.run_and_check(&mut self.random, Vec::new(), self.has_managers)?;
         self.counts.add("fences acquired again after a restore", successor.reopened_fences());
         self.counts.add("requests completed after a restore", successor.done);
@@ -215,35 +221,38 @@ impl RestoreRecovery {
         lost: QuorumLoss,
     ) -> CheckResult {
         let QuorumLoss { survivor, mut machines, minority, at } = lost;
-        let one = machines.remove(survivor);
+        let surviving = machines.remove(survivor);
         let log = RaftLog::inspect(
-            one.disk.clone(),
+            surviving.disk.clone(),
             ended.options.log,
-            log::LogIdentity { cluster: ended.id, node: one.id },
-            &read_store(&one.store, read::applied)?,
+            log::LogIdentity { cluster: ended.id, node: surviving.id },
+            &read_store(&surviving.store, read::applied)?,
         );
         let log = log.map_err(storage_failure)?;
         if log.incomplete {
             return Ok(());
         }
-        let mut machine = StateMachine::open(one.store.clone())
+
+        let mut machine = StateMachine::open(surviving.store.clone())
             .map_err(storage_failure)?
             .expect("the survivor has a state")
             .with_steps(ended.options.step_keys);
-        let sure =
+        let last_committed =
             raft_kv_engine::replay::apply_log(&log, &mut machine).map_err(storage_failure)?;
         self.counts.add("jobs discarded by a recovery", u64::from(machine.job().is_some()));
         self.counts.add("epochs started", 1);
         let kept = machine.revision();
-        self.counts.add("revisions kept that may not be committed", (kept - sure) as u64);
+        self.counts.add("revisions kept that may not be committed", (kept - last_committed) as u64);
+
         // Everything that was certainly committed must be unchanged. Later entries may differ from
         // those of other members.
-        if read_store(&one.store, read::compacted)? <= sure {
-            same_keys(&one.store, sure, changes, sure)?;
+        if read_store(&surviving.store, read::compacted)? <= last_committed {
+            same_keys(&surviving.store, last_committed, changes, last_committed)?;
         }
-        let rejected = rejected(&one.store, ended)?;
-        let members = read_store(&one.store, read::members)?;
-        let trusted = read_store(&one.store, read::trusted)?;
+
+        let rejected = rejected(&surviving.store, ended)?;
+        let members = read_store(&surviving.store, read::members)?;
+        let trusted = read_store(&surviving.store, read::trusted)?;
         let record = self.record("s0");
         let certificate =
             SimCertificate::of(trusted.issuing_root(), record.id, self.random.next_u64());
@@ -252,28 +261,37 @@ impl RestoreRecovery {
             node: certificate.record(Role::Manager, &record.name, ended.wall(0)),
             term: log.hard.term.max(log.last.term) + RECOVERY_TERMS,
             revision: kept + RECOVERY_REVISIONS,
-            last_committed: sure,
+            last_committed,
         };
-        let original = one.store.snapshot();
+
+        let original = surviving.store.snapshot();
         let boundary = machine.begin_epoch(&epoch).map_err(storage_failure)?;
-        restores::check_successor(&original, &one.store)?;
+        restores::check_successor(&original, &surviving.store)?;
         check_rejected(
-            &one.store,
+            &surviving.store,
             rejected.into_iter().chain(members.iter().map(|it| it.record.id)),
         )?;
-        // The new epoch rejects members that the survivor never knew, without notifying them.
+
+        // The new epoch rejects members that the survivor never knew, but cannot notify them.
         // Operators must wipe such hosts.
         let all = machines.len();
-        let store = one.store.clone();
+        let store = surviving.store.clone();
         let known = |id| store.view(|view| read::standing(view, id)) == Ok(NodeStanding::Removed);
         machines.retain(|machine| !machine.member || known(machine.id));
         self.counts.add("members unknown to the survivor", (all - machines.len()) as u64);
-        let credentials = credentials(&one.store, certificate, ended.wall(0))?;
-        let first =
-            FirstMember { cluster: ended.id, record, credentials, store: one.store, boundary };
+
+        let credentials = credentials(&surviving.store, certificate, ended.wall(0))?;
+        let first = FirstMember {
+            cluster: ended.id,
+            record,
+            credentials,
+            store: surviving.store,
+            boundary,
+        };
         let mut successor = Successor::begin(seed ^ 2, ended, first, at, kept.max(changes.head()))?;
-        // Some hosts of the old epoch, too few for a quorum, return with their data. The others are
-        // empty.
+
+        // Some hosts from the old epoch, too few for a quorum, return with their data. The others
+        // are empty.
         machines.retain(|machine| machine.member && machine.credentials.is_some());
         machines.shuffle(&mut self.random);
         machines.truncate(minority);
@@ -345,7 +363,8 @@ fn check_rejected(store: &MemoryStore, ids: impl Iterator<Item = NodeId>) -> Che
     Ok(())
 }
 
-/// Checks that the state has, at `revision`, the keys that the changes up to `to` have left.
+/// Checks that the state at `revision` has exactly the keys that result from the changes up to
+/// `to`.
 fn same_keys(
     store: &MemoryStore,
     revision: Revision,
@@ -360,10 +379,11 @@ fn same_keys(
             return violation(CHECK, format!("revision {to} cannot be read: {rejection}"));
         }
     };
-    let right = replay(changes.iter().take_while(|change| change.revision <= to));
-    let right: Vec<KeyValue> = right.into_values().collect();
-    if to <= changes.head() && found != right {
-        return violation(CHECK, format!("revision {to} has {found:?}, expected {right:?}"));
+
+    let expected = replay(changes.iter().take_while(|change| change.revision <= to));
+    let expected: Vec<KeyValue> = expected.into_values().collect();
+    if to <= changes.head() && found != expected {
+        return violation(CHECK, format!("revision {to} has {found:?}, expected {expected:?}"));
     }
     Ok(())
 }
@@ -406,17 +426,18 @@ impl Successor {
         ended: &Cluster,
         first: FirstMember,
         at: Duration,
-        handed: Revision,
+        last_used: Revision,
     ) -> Result<Self, Violation> {
         let base = read_store(&first.store, read::current_revision)?;
         let compacted = read_store(&first.store, read::compacted)?;
-        if base <= handed || compacted < handed {
+        if base <= last_used || compacted < last_used {
             let detail = format!(
                 "the new cluster starts at revision {base}, compacted at {compacted}, \
-                                  but revision {handed} was already used"
+                                  but revision {last_used} was already used"
             );
             return violation(CHECK, detail);
         }
+
         let options = ClusterOptions { text: false, replicas: 0, ..ended.options.clone() };
         let old = ended.ids().collect();
         let mut keys = KeyInvariants::default();
@@ -426,6 +447,7 @@ impl Successor {
             prev: None,
         });
         keys.changed(&inherited.collect::<Vec<_>>())?;
+
         Ok(Self {
             cluster: Cluster::successor(seed, options, first, ended.now().max(at)),
             elections: ElectionCheck::default(),
@@ -448,20 +470,22 @@ impl Successor {
     fn run_and_check(
         &mut self,
         random: &mut ChaCha8Rng,
-        back: Vec<StoppedHost>,
+        returning: Vec<StoppedHost>,
         has_managers: bool,
     ) -> CheckResult {
         let begun = self.cluster.now();
         self.managers = has_managers.then(|| Managers::new(&self.cluster));
-        for (place, gone) in back.into_iter().enumerate() {
+        for (place, gone) in returning.into_iter().enumerate() {
             self.cluster.replace_host(place + 1, gone);
         }
         self.run(begun + Duration::from_secs(2))?;
+
         // A watcher resumes at a revision of the former cluster.
         let start_revision = random.random_range(FIRST..=self.base);
         let request = WatchRequest::new(KeyRange::all()).from_revision(start_revision);
         self.watcher =
             self.cluster.watch(0, request).map(|key| key.expect("the watch request is valid"));
+
         let mut number = 0;
         while self.cluster.now() < begun + DISTURBED {
             let host = random.random_range(0..self.cluster.hosts().len());
@@ -473,6 +497,7 @@ impl Successor {
             let pause = Duration::from_millis(random.random_range(10..300));
             self.run(self.cluster.now() + pause)?;
         }
+
         self.managers.iter().for_each(Managers::end);
         let hosts = self.cluster.hosts().len();
         while self.cluster.now() < begun + TIMEOUT {
@@ -489,6 +514,7 @@ impl Successor {
             }
             self.run(self.cluster.now() + Duration::from_millis(500))?;
         }
+
         self.keys.at_end()?;
         let at = |member: &Host| (member.id(), member.runs(), member.applied().map(|at| at.index));
         let members: Vec<_> = self.cluster.hosts().iter().map(at).collect();
@@ -510,8 +536,8 @@ impl Successor {
         let key = Bytes::from(format!("k{}", random.random_range(0..8)));
         let value = Bytes::from(format!("after{number}"));
         let put = PutRequest { key, value: value.clone(), ..PutRequest::default() };
-        let what = NodeRequest::from(Command::Put(put));
-        if let Some(ticket) = self.cluster.ask(host, what, Duration::from_secs(3)) {
+        let request = NodeRequest::from(Command::Put(put));
+        if let Some(ticket) = self.cluster.ask(host, request, Duration::from_secs(3)) {
             self.acknowledged.insert(ticket, value);
         }
     }
@@ -523,7 +549,7 @@ impl Successor {
     }
 
     fn run(&mut self, until: Duration) -> CheckResult {
-        // Advances the time even if there are no other events.
+        // The timer advances the clock even if there are no other events.
         self.cluster.timer(until.saturating_sub(self.cluster.now()), 0);
         let mut happened = Vec::new();
         while self.cluster.next_at().is_some_and(|at| at <= until) {
@@ -558,11 +584,13 @@ impl Successor {
                 if self.old.contains(&self.cluster.hosts()[host].id()) {
                     return Ok(());
                 }
+
                 self.states.applied(host, at.index, revision)?;
                 if at.index.is_multiple_of(COMPARE_EVERY) {
                     let hash = self.cluster.state_hash(host).map_err(storage_failure)?;
                     self.states.hash(host, at.index, hash)?;
                 }
+
                 for change in &changes {
                     if self.changes.made(change, self.cluster.now())? {
                         self.keys.changed(&change.events)?;
@@ -611,8 +639,8 @@ impl Successor {
                 )
             }
             Err(Error::Rejected(Rejection::QuotaExceeded { .. })) => {
-                // The quota is part of the copied data, so this is correct. It is removed, so that
-                // writes succeed.
+                // The quota is part of the copied data, so this rejection is correct. Remove the
+                // quota so that writes can succeed.
                 let command = Command::Quota { bytes: None };
                 self.cluster.ask(0, NodeRequest::from(command), Duration::from_secs(3));
                 Ok(())
@@ -640,6 +668,7 @@ impl Successor {
         if hashes.iter().any(|hash| *hash != hashes[0]) {
             return violation(CHECK, format!("members have different states: {hashes:x?}"));
         }
+
         for (revision, value) in &self.written {
             let wrote = self.changes.get(*revision).and_then(|change| change.events.first());
             if wrote.is_none_or(|event| event.kv.value != *value) {

@@ -52,7 +52,7 @@ pub struct RunOptions {
     pub text: bool,
     /// Whether the run concentrates on CA rotations.
     pub rotate: bool,
-    /// Whether all features run together: also an orchestrator, an archive and revocations.
+    /// Whether all features run together, including an orchestrator, an archive and revocations.
     pub together: bool,
 }
 
@@ -121,7 +121,7 @@ const REJOINING: Duration = Duration::from_secs(60);
 pub(crate) const SETTLING: Duration = Duration::from_secs(3);
 /// How long the cluster is idle at the end. Every lease expires in this time.
 const QUIET: Duration = Duration::from_secs(12);
-/// Interval of the checks which members accept each other's certificates.
+/// How often to check which members accept each other's certificates.
 const PROBE: Duration = Duration::from_millis(200);
 /// How much longer than its TTL a lease may live. A change of leader restarts the TTL.
 const LEASE_SLACK: Duration = Duration::from_secs(4);
@@ -198,14 +198,16 @@ const CATCH_UP_EVERY: u64 = 4;
 
 fn choose_options(seed: u64, text: bool) -> (ClusterOptions, WorkloadParams, PointParams, f64) {
     let mut random = stream(seed, "setting");
-    let ms = |random: &mut ChaCha8Rng, least: u64, most: u64| {
-        Duration::from_millis(random.random_range(least..most))
+    let ms = |random: &mut ChaCha8Rng, min: u64, max: u64| {
+        Duration::from_millis(random.random_range(min..max))
     };
     let network =
         NetworkOptions { most_delay: ms(&mut random, 1, 20), ..NetworkOptions::default() };
+
     let voters = if random.random_bool(0.75) { 3 } else { 5 };
     let replicas = replicas::choose_count(seed, voters);
     let hosts = voters + replicas;
+
     let log_retention = LogRetention {
         flush_bytes: random.random_range(500..20_000),
         flush_after: ms(&mut random, 500, 8000),
@@ -220,12 +222,15 @@ fn choose_options(seed: u64, text: bool) -> (ClusterOptions, WorkloadParams, Poi
         cache_bytes: random.random_range(0..20_000),
     };
     let recent_bytes = random.random_range(0..6000);
+
+    // Each run disables some kinds of request and favors others, but always has puts and reads.
     let mut weights = [12, 6, 3, 3, 2, 5, 2, 4, 1, 1];
     for weight in &mut weights {
         *weight *= [0, 1, 1, 1, 3][random.random_range(0..5)];
     }
     weights[0] += 4;
     weights[1] += 3;
+
     let params = WorkloadParams {
         clients: random.random_range(3..12),
         watchers: random.random_range(2..6),
@@ -235,6 +240,7 @@ fn choose_options(seed: u64, text: bool) -> (ClusterOptions, WorkloadParams, Poi
         named: if random.random_bool(0.5) { 0.3 } else { 0.0 },
         serializable: if random.random_bool(0.5) { 0.3 } else { 0.0 },
     };
+
     let drift = if random.random_bool(0.5) { 0.05 } else { 0.0 };
     let points = PointParams::of(seed);
     let step_keys = points.step_keys;
@@ -259,12 +265,14 @@ impl SeedRun {
         }
         let hosts = setting.hosts;
         let normal_network = setting.network;
+
         let mut cluster = Cluster::new(seed, setting);
         let mut random = stream(seed, "clocks");
         for host in 0..cluster.hosts().len() {
             let clock = 1.0 + (random.random::<f64>() * 2.0 - 1.0) * drift;
             cluster.set_speed(host, Speed { clock, ..Speed::default() });
         }
+
         let nemesis = Nemesis::new(seed, normal_network, options.intensity);
         let workload =
             Workload::new(seed, params, points, hosts, nemesis.fastest_clock(1.0 + drift));
@@ -300,6 +308,7 @@ impl SeedRun {
         }
         self.start_timer(Duration::ZERO, RunTimer::Probe);
         self.form()?;
+
         let ends = self.cluster.now() + self.options.faults;
         self.nemesis.ends = ends;
         self.start_timer(Duration::ZERO, RunTimer::Next);
@@ -313,9 +322,11 @@ impl SeedRun {
         let (backup, loss) = self.restore_recovery.draw(self.options.faults);
         backup.into_iter().for_each(|delay| self.start_timer(delay, RunTimer::Backup));
         loss.into_iter().for_each(|delay| self.start_timer(delay, RunTimer::Lose));
+
         self.run_until(ends, |_| false)?;
         self.heal()?;
         self.finish()?;
+
         let newest = self.cluster.hosts()[0].store();
         let revoked = &self.invariants.revocations.revoked;
         if let Some(store) = self.archiver.restore(newest, revoked)? {
@@ -333,14 +344,15 @@ impl SeedRun {
         if formed { Ok(()) } else { blocked("the cluster did not form") }
     }
 
-    /// Ends all faults. The cluster must serve requests soon after, and have all members back a
-    /// while later.
+    /// Ends all faults. The cluster must serve requests soon afterwards, and must have all its
+    /// members back a while later.
     fn heal(&mut self) -> CheckResult {
         for host in self.nemesis.end(&mut self.cluster) {
             self.cluster.restart(host, Duration::from_millis(100));
         }
         self.operator.end();
         self.healthy = true;
+
         let last = self.cluster.network().last_replay();
         self.run_until(last, |_| false)?;
         let since = self.cluster.now();
@@ -348,10 +360,12 @@ impl SeedRun {
         if !self.write_succeeds(&hosts, RECOVERY)? {
             return blocked("no request passed through the log in time after the faults had ended");
         }
+
         let whole = self.run_until(since + REJOINING, |seed_run| seed_run.cluster.is_complete())?;
         if !whole {
             return blocked("not all members came back after the faults had ended");
         }
+
         self.rotations_end(since)?;
         self.upgrade_ends()?;
         self.outlast_fault()?;
@@ -359,13 +373,14 @@ impl SeedRun {
         self.run_until(until, |_| false).map(drop)
     }
 
-    /// Completes an upgrade that has begun. The cluster version must rise then.
+    /// Completes an upgrade that has begun, after which the cluster version must rise.
     fn upgrade_ends(&mut self) -> CheckResult {
         self.upgrader.end();
         let until = self.cluster.now() + REJOINING;
         if self.run_until(until, |seed_run| seed_run.upgrader.is_done(&seed_run.cluster))? {
             return Ok(());
         }
+
         let levels: Vec<_> = (0..self.cluster.hosts().len())
             .map(|host| self.cluster.cluster_version(host))
             .collect();
@@ -374,8 +389,8 @@ impl SeedRun {
         ))
     }
 
-    /// Waits until all rotations have ended. A rotation without a deadline may continue if it only
-    /// waits for nodes that are gone for good.
+    /// Waits until all rotations have completed. A rotation without a deadline may continue if it
+    /// waits only for nodes that are permanently gone.
     fn rotations_end(&mut self, since: Duration) -> CheckResult {
         let over = |seed_run: &Self| {
             let hosts = 0..seed_run.cluster.hosts().len();
@@ -388,6 +403,7 @@ impl SeedRun {
         if self.run_until(since + REJOINING, over)? {
             return Ok(());
         }
+
         let seen: Vec<_> = (0..self.cluster.hosts().len())
             .map(|host| (self.cluster.trusted(host), self.cluster.is_excluded(host)))
             .collect();
@@ -399,8 +415,8 @@ impl SeedRun {
         self.cluster.hosts()[host].read(|view| read::rotation_action(view, self.cluster.wall(host)))
     }
 
-    /// Whether there is no rotation, or one without a deadline that only waits for nodes that are
-    /// gone for good.
+    /// Returns whether there is no rotation, or only a rotation without a deadline that waits for
+    /// nodes that are permanently gone.
     fn waits_for_lost_nodes(&self, leader: HostId) -> bool {
         match self.verdict(leader) {
             RotationAction::Stable => true,
@@ -430,8 +446,8 @@ impl SeedRun {
         self.retry_until(hosts, &Command::Put(put).into(), time, is_rejected)
     }
 
-    /// Sends a request to the hosts again and again, as a client would. Returns whether a response
-    /// was `wanted` within `time`.
+    /// Sends a request to the hosts repeatedly, as a client would. Returns whether a `wanted`
+    /// response arrived within `time`.
     pub(crate) fn retry_until(
         &mut self,
         hosts: &[HostId],
@@ -460,21 +476,25 @@ impl SeedRun {
         self.run_until(healed + QUIET + Duration::from_secs(20), |seed_run| {
             seed_run.has_converged()
         })?;
+
         let rotten = self.cluster.hosts().iter().position(|host| host.has_damaged_state());
         if let Some(host) = rotten {
             let detail = format!("m{host} continued with a damaged state");
             return Err(Violation::new("damage is found", detail));
         }
         self.invariants.at_end(&self.cluster)?;
+
         let head = self.invariants.changes.head();
         let slowest = self.workload.slowest_watcher();
         if slowest < head {
             return blocked(&format!("a watcher is at revision {slowest}, the store at {head}"));
         }
+
         let waiting = self.workload.waiting();
         if waiting > 0 {
             return blocked(&format!("{waiting} requests were never answered"));
         }
+
         let living = self.cluster.read(0, read::leases).unwrap_or_default();
         let living: Vec<_> = living.into_iter().map(|(id, _)| id).collect();
         self.workload.leases.at_end(&living, healed, LEASE_SLACK, self.cluster.now())?;
@@ -503,13 +523,13 @@ impl SeedRun {
         until: Duration,
         done: impl Fn(&Self) -> bool,
     ) -> Result<bool, Violation> {
-        let mut looked = Duration::ZERO;
+        let mut last_checked = Duration::ZERO;
         while self.cluster.next_at().is_some_and(|at| at <= until) {
             self.cluster.step(&mut self.happened);
             self.handle_events()?;
             // The condition is expensive, so it is not evaluated after every event.
-            if self.cluster.now() > looked + Duration::from_millis(20) {
-                looked = self.cluster.now();
+            if self.cluster.now() > last_checked + Duration::from_millis(20) {
+                last_checked = self.cluster.now();
                 if done(self) {
                     return Ok(true);
                 }
@@ -536,8 +556,8 @@ impl SeedRun {
     }
 
     fn record_lease_ends(&mut self) -> CheckResult {
-        for (id, by_clock) in std::mem::take(&mut self.invariants.ended) {
-            if by_clock && !self.workload.revoked.contains(&id) {
+        for (id, has_expired) in std::mem::take(&mut self.invariants.ended) {
+            if has_expired && !self.workload.revoked.contains(&id) {
                 self.workload.leases.expired(id, self.cluster.now())?;
             } else {
                 self.workload.leases.ended(id);
@@ -565,7 +585,7 @@ impl SeedRun {
             ClusterEvent::Stopped(host, why) => self.stopped(host, &why),
             ClusterEvent::JobInProgress(host) => {
                 self.workload.read_during_rollback(&self.cluster, host)?;
-                // As all faults, these begin when the cluster has formed.
+                // Like all faults, these crashes begin only once the cluster has formed.
                 if !self.healthy
                     && self.nemesis.ends != Duration::MAX
                     && let Some(micros) = self.workload.point_clients.crashes()
@@ -656,11 +676,13 @@ impl SeedRun {
             StopReason::Removed => "stopped: it was removed",
         };
         self.stops.add(kind, 1);
+
         let full = self.cluster.hosts()[host].has_limited_space();
         let excused = full
             || self.cluster.hosts()[host].is_disk_damaged()
             || self.nemesis.take_disk_error(host);
         promises::ended(host, why, excused)?;
+
         self.workload.stopped(host);
         self.upgrader.stopped(&mut self.cluster, host, why);
         if let Some(delay) = self.nemesis.stopped(&mut self.cluster, host, why) {
@@ -673,8 +695,8 @@ impl SeedRun {
         self.workload.history.iter().filter(|operation| operation.is_ok()).count() as u64
     }
 
-    /// Whether almost nothing happened, because faults left no leader in office. Such a run proves
-    /// nothing, so a batch of seeds may have only a few of them.
+    /// Returns whether almost nothing happened, because faults kept the cluster from having a
+    /// leader. Such a run proves nothing, so a batch of seeds may contain only a few of them.
     fn is_idle(&self) -> bool {
         let ok = self.ok();
         let requests = self.workload.history.len() as u64;
@@ -690,6 +712,7 @@ impl SeedRun {
         for (fault, count) in self.effective_fault_counts() {
             counts.insert(format!("mattered: {fault:?}"), count);
         }
+
         let clients = &self.workload.point_clients;
         let recovery = &self.restore_recovery;
         let meetings = self.meetings();
@@ -710,6 +733,7 @@ impl SeedRun {
         counts
             .insert("runs in which almost nothing happened".to_owned(), u64::from(self.is_idle()));
         counts.retain(|_, count| *count > 0);
+
         let at = self.cluster.now();
         let unknown = |operation: &&Operation| operation.outcome == OperationOutcome::Unknown;
         RunReport {

@@ -11,8 +11,8 @@ use std::time::Duration;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-/// The random stream of one concern. Each concern has its own stream, so that an additional draw in
-/// one place does not change all others.
+/// Returns the random stream for one concern. Each concern has its own stream, so that adding a
+/// draw in one place does not change the draws everywhere else.
 ///
 /// The name determines the stream. Renaming a concern changes the trace of every seed.
 pub fn stream(seed: u64, concern: &str) -> ChaCha8Rng {
@@ -21,10 +21,10 @@ pub fn stream(seed: u64, concern: &str) -> ChaCha8Rng {
     random
 }
 
-/// A random duration between two bounds. Short ones are more likely.
-pub fn span(random: &mut ChaCha8Rng, least: Duration, most: Duration) -> Duration {
+/// Returns a random duration between two bounds. Short durations are more likely.
+pub fn span(random: &mut ChaCha8Rng, min: Duration, max: Duration) -> Duration {
     let part: f64 = random.random::<f64>();
-    least + most.saturating_sub(least).mul_f64(part * part)
+    min + max.saturating_sub(min).mul_f64(part * part)
 }
 
 /// One of `items`, if there is any.
@@ -32,7 +32,7 @@ pub(crate) fn pick<T: Copy>(random: &mut ChaCha8Rng, items: &[T]) -> Option<T> {
     (!items.is_empty()).then(|| items[random.random_range(0..items.len())])
 }
 
-/// The position of one of `weights`, with a probability in proportion to its weight.
+/// Picks an index into `weights`, with a probability proportional to its weight.
 pub(crate) fn pick_weighted(
     random: &mut ChaCha8Rng,
     mut weights: impl Iterator<Item = u32> + Clone,

@@ -2,8 +2,8 @@
 //! deleted, or their leases expire. In between, members may crash, one may return after missing the
 //! writes, and a rollback may try to bring back more data than fits.
 //!
-//! No member may stop or overfill its disk, and writes must resume without any further help. The
-//! scenario has a cluster of its own, because the clients of other runs write only a few keys.
+//! No member may stop or overfill its disk, and writes must resume without further help. The
+//! scenario uses its own cluster, because the clients of other runs write only a few keys.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -225,9 +225,10 @@ impl Scenario {
 
         while first < self.keys {
             let delete = DeleteRequest::new(KeyRange::span(key(first), key(first + count)));
-            let command = match in_transactions {
-                true => Command::Txn(Txn::new().then([TxnOp::Delete(delete)])),
-                false => Command::Delete(delete),
+            let command = if in_transactions {
+                Command::Txn(Txn::new().then([TxnOp::Delete(delete)]))
+            } else {
+                Command::Delete(delete)
             };
             match self.ask(command)? {
                 Ok(_) => (first, deadline) = (first + count, self.cluster.now() + GIVE_UP),
@@ -264,7 +265,8 @@ impl Scenario {
             let host = self.running_host();
             self.cluster.crash(host, self.random.random());
             self.cluster.restart(host, PAUSE);
-            // A member that misses many writes can need a snapshot, which is a scenario of its own.
+            // Wait for the member to return. If it missed many writes it could need a snapshot,
+            // which is a separate scenario.
             self.run_for(2 * PAUSE)?;
         }
 

@@ -1,4 +1,4 @@
-//! Crashes at critical moments: after an election, after a snapshot was installed, at a start and
+//! Crashes at critical moments: after an election, after a snapshot was installed, at startup, and
 //! during a join.
 //!
 //! Each run uses some of these moments, each with its own probability.
@@ -13,7 +13,7 @@ use crate::fault_kinds::Fault;
 use crate::faults::{Nemesis, RunTimer};
 
 /// Longest time between the moment and the crash, in microseconds.
-const SOON: u64 = 3000;
+const MAX_DELAY_MICROS: u64 = 3000;
 
 /// The critical moment that an event represents, and the host that it concerns.
 fn crash_moment(cluster: &Cluster, event: &ClusterEvent) -> Option<(Fault, HostId)> {
@@ -49,7 +49,7 @@ impl Nemesis {
         if !self.random.random_bool(chance) {
             return None;
         }
-        let delay = Duration::from_micros(self.random.random_range(0..SOON));
+        let delay = Duration::from_micros(self.random.random_range(0..MAX_DELAY_MICROS));
         self.record_fault(fault, cluster.now(), cluster.now() + delay);
         Some((delay, RunTimer::Kill(host)))
     }

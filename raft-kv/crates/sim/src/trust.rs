@@ -1,8 +1,8 @@
 //! How simulated members use certificates: what each one presents and trusts, and how members keep
 //! both up to date.
 //!
-//! The production state machine decides what members may propose and when. This file replaces `ca/`
-//! and TLS.
+//! The production state machine decides what members may propose, and when. This file takes the
+//! place of `ca/` and TLS.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
@@ -25,13 +25,13 @@ use crate::certificates::{
 use crate::cluster::{Cluster, ClusterEvent, ScheduledEvent};
 use crate::scheduler::span;
 
-/// Interval of a member's checks, during a rotation and otherwise.
-const ROTATING: Duration = Duration::from_millis(100);
-const QUIET: Duration = Duration::from_secs(1);
+/// How often a member checks its certificate during a rotation, and otherwise.
+const INTERVAL_DURING_ROTATION: Duration = Duration::from_millis(100);
+const USUAL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long connections stay open after their root is no longer trusted.
 const GRACE: Duration = Duration::from_millis(400);
 /// Longest usual time until a new certificate is on the disk.
-const SAVING: Duration = Duration::from_millis(60);
+const MAX_SAVE_TIME: Duration = Duration::from_millis(60);
 /// Timeout of a request that changes the CA.
 const TIMEOUT: Duration = Duration::from_secs(7);
 /// The time at which a run begins, in seconds since 1970.
@@ -63,9 +63,9 @@ impl Cluster {
         from_seconds(RUN_START + member.step) + self.now().mul_f64(member.speed.clock)
     }
 
-    /// The time that a member uses for requests about rollback points, in milliseconds since 1970.
-    /// It runs sixty times as fast as the other clocks, and each host is four seconds ahead of the
-    /// one before it.
+    /// Returns the time that a member uses for requests about rollback points, in milliseconds
+    /// since 1970. This clock runs sixty times as fast as the others, and each host is four seconds
+    /// ahead of the previous host.
     pub fn millis(&self, host: HostId) -> i64 {
         let since = self.now().mul_f64(60.0 * self.hosts[host].speed.clock).as_millis() as i64;
         (RUN_START + 60 * self.hosts[host].step) * 1000 + since + 4_000 * host as i64
@@ -98,7 +98,7 @@ impl Cluster {
         }
     }
 
-    /// The same, if the dialed member asks no other member.
+    /// Like [`rejection`](Self::rejection), but the dialed member does not consult other members.
     fn own_handshake_failure(&self, dialer: HostId, server: HostId) -> Option<HandshakeFailure> {
         let (Some(from), Some(to)) =
             (&self.hosts[dialer].credentials, &self.hosts[server].credentials)
@@ -111,6 +111,7 @@ impl Cluster {
         if !to.trust_settings.accepts(&from.certificate) {
             return Some(HandshakeFailure::UntrustedDialer);
         }
+
         match self.hosts[server].read(|view| standing(view, from.certificate.node)) {
             NodeStanding::Known(Role::Manager) => None,
             NodeStanding::Removed => Some(HandshakeFailure::Removed),
@@ -125,11 +126,13 @@ impl Cluster {
             .as_ref()
             .map(|credentials| credentials.certificate.node);
         let Some(stranger) = stranger else { return false };
+
         // A member that has just joined has no state, so it knows no members.
         let members = |host: HostId| {
             let members = self.hosts[host].store.view(read::members);
             members.unwrap_or_default().into_iter().map(|member| member.record.id)
         };
+
         let own = self.hosts[asking].id;
         let asked = members(asking).filter(|id| *id != stranger && *id != own);
         asked.filter_map(|id| self.running(id)).any(|host| {
@@ -147,6 +150,7 @@ impl Cluster {
         else {
             return false;
         };
+
         let open = self.ca.links.get(&(from, to)).map(|link| link.shown.0.serial);
         let shows = self.hosts[dialer]
             .credentials
@@ -156,6 +160,7 @@ impl Cluster {
             // This frame is from a former member of the host.
             return open.is_some();
         };
+
         if open == Some(certificate.serial) {
             return true;
         }
@@ -166,7 +171,8 @@ impl Cluster {
                     .as_ref()
                     .expect("the dialed member was accepted")
                     .certificate;
-                // Frames that a process sent before its end may arrive later.
+                // A frame that a process sent before it exited may arrive later, but opens no
+                // connection.
                 if self.running(from).is_some() {
                     self.ca.links.insert((from, to), SimConnection { shown: (certificate, other) });
                 }
@@ -188,7 +194,7 @@ impl Cluster {
         }
     }
 
-    /// Closes all connections of a process that has ended.
+    /// Closes all connections of a process that has exited.
     pub(crate) fn disconnect(&mut self, host: HostId) {
         let id = self.hosts[host].id;
         self.ca.links.retain(|(from, to), _| *from != id && *to != id);
@@ -214,7 +220,7 @@ impl Cluster {
     /// Checks a member's certificate and trusted roots. The leader also advances rotations.
     pub(crate) fn run_certificate_check(&mut self, host: HostId) {
         let incarnation = self.hosts[host].incarnation;
-        // This check was replaced by another one.
+        // A later check has replaced this one.
         if self
             .ca
             .certificate_checks
@@ -223,10 +229,11 @@ impl Cluster {
         {
             return;
         }
+
         self.ca.certificate_checks.remove(&host);
         let rotating = self.check_certificate(host);
-        let most = if rotating { ROTATING } else { QUIET };
-        let delay = most / 2 + span(&mut self.streams.trust, Duration::ZERO, most / 2);
+        let interval = if rotating { INTERVAL_DURING_ROTATION } else { USUAL_INTERVAL };
+        let delay = interval / 2 + span(&mut self.streams.trust, Duration::ZERO, interval / 2);
         self.check_certificate_after(host, delay);
     }
 
@@ -236,10 +243,12 @@ impl Cluster {
         else {
             return false;
         };
+
         // After a restart, the state may be older than the saved trust settings.
         if trusted.trust_revision < credentials.trust_settings.trust_revision {
             return true;
         }
+
         self.update_trust_settings(host);
         let moved = self.renew(host, &trusted, &credentials.certificate);
         if trusted.rotation.is_some() {
@@ -284,6 +293,7 @@ impl Cluster {
             trusted.rotation.as_ref().is_some_and(|it| it.phase == RotationPhase::Introduce);
         let saving_certificate =
             self.ca.saving_certificate.get(&host) == Some(&self.hosts[host].incarnation);
+
         if newest
             || introducing
             || saving_certificate
@@ -291,6 +301,7 @@ impl Cluster {
         {
             return newest || introducing;
         }
+
         let previous_key = Some(certificate.key());
         let certificate =
             SimCertificate::of(trusted.issuing_root(), id, self.streams.trust.next_u64());
@@ -319,13 +330,15 @@ impl Cluster {
                 seen.insert((other.node, other.root, other.serial));
             }
         }
+
         let conf = self.hosts[host].applied().map(|at| at.conf).unwrap_or_default();
         let alone = conf.voters.len() + conf.learners.len() == 1;
         let own = self.hosts[host].credentials.as_ref().map(|credentials| credentials.certificate);
         seen.extend(
             own.filter(|_| alone).map(|certificate| (id, certificate.root, certificate.serial)),
         );
-        let news = |(id, root, serial): (NodeId, RootDigest, u64)| {
+
+        let newly_verified = |(id, root, serial): (NodeId, RootDigest, u64)| {
             let is_trusted = trusted.roots.iter().any(|known| known.digest == root);
             let record = self
                 .record_of(host, id)
@@ -333,7 +346,8 @@ impl Cluster {
             let newest = |it: &CertifiedNode| it.serial == serial.to_be_bytes()[..];
             record.filter(|it| is_trusted && newest(it)).map(|it| (id, it))
         };
-        let nodes: BTreeMap<_, _> = seen.into_iter().filter_map(news).collect();
+
+        let nodes: BTreeMap<_, _> = seen.into_iter().filter_map(newly_verified).collect();
         if !nodes.is_empty()
             && !self.has_proposed(host, |proposal| matches!(proposal, TrustProposal::Report))
         {
@@ -348,6 +362,7 @@ impl Cluster {
         if !leads || self.has_proposed(host, |proposal| matches!(proposal, TrustProposal::Drive)) {
             return;
         }
+
         let now = self.wall(host);
         let change = match self.hosts[host].read(|view| read::rotation_action(view, now)) {
             RotationAction::Stable | RotationAction::Wait { .. } => return,
@@ -371,8 +386,8 @@ impl Cluster {
 
     fn propose(&mut self, host: HostId, change: TrustChange, proposal: TrustProposal) {
         self.trace.line(self.scheduler.now(), || format!("m{host} proposes {change:?}"));
-        let what = NodeRequest::from(Command::Trust(change));
-        if let Some(ticket) = self.ask(host, what, TIMEOUT) {
+        let request = NodeRequest::from(Command::Trust(change));
+        if let Some(ticket) = self.ask(host, request, TIMEOUT) {
             self.ca.proposals.insert(ticket, (host, self.hosts[host].incarnation, proposal));
         }
     }
@@ -388,8 +403,8 @@ impl Cluster {
         };
         match proposal {
             TrustProposal::Certificate(certificate) if result.is_ok() => {
-                let most = SAVING.max(self.hosts[host].speed.sync);
-                let delay = span(&mut self.streams.trust, Duration::from_micros(50), most);
+                let max_delay = MAX_SAVE_TIME.max(self.hosts[host].speed.sync);
+                let delay = span(&mut self.streams.trust, Duration::from_micros(50), max_delay);
                 self.ca.saving_certificate.insert(host, incarnation);
                 self.scheduler.after(
                     delay,
@@ -404,7 +419,7 @@ impl Cluster {
         true
     }
 
-    /// A member's new certificate is on its disk.
+    /// Switches a member to a new certificate once it is on disk.
     pub(crate) fn install_certificate(&mut self, host: HostId, certificate: SimCertificate) {
         let credentials = self.hosts[host].credentials.as_mut().expect("a member has credentials");
         credentials.certificate = certificate;
@@ -449,6 +464,7 @@ impl Cluster {
             |proposal| matches!(proposal, TrustProposal::Readmission(host, _) if *host == excluded_host),
         );
         let Some(trusted) = self.trusted(contact).filter(|_| !asked) else { return };
+
         let certificate =
             SimCertificate::of(trusted.issuing_root(), id, self.streams.trust.next_u64());
         let now = self.wall(contact);
@@ -463,8 +479,8 @@ impl Cluster {
     fn readmitted(&mut self, contact: HostId, excluded_host: HostId, certificate: SimCertificate) {
         let Some(trust_settings) = self.trust_settings(contact) else { return };
         let member = &mut self.hosts[excluded_host];
-        // The process may have learned of newer roots in the meantime. These are not installed
-        // then.
+        // The process may have learned of newer roots in the meantime, in which case these
+        // credentials are not installed.
         let overtaken = member.credentials.as_ref().is_some_and(|credentials| {
             credentials.trust_settings.trust_revision > trust_settings.trust_revision
         });
@@ -485,9 +501,10 @@ impl Cluster {
         let Some(trusted) = self.trusted(host) else { return };
         let active = trusted.active_root();
         let mut authority = authority(number, Some(active.digest));
-        // The cross certificates that lead to earlier roots follow.
+        // The cross certificates that lead to earlier roots come after the new one.
         let earlier = active.cross.as_deref().unwrap_or_default();
         authority.cross = Some([&active.digest.0[..], earlier].concat().into());
+
         let id =
             trusted.rotation.as_ref().map_or(0, |rotation| rotation.id).max(trusted.trust_revision)
                 + 1;
@@ -500,7 +517,7 @@ impl Cluster {
         );
     }
 
-    /// Requests from a member to abort a rotation.
+    /// Asks a member to abort a rotation.
     pub fn abort_rotation(&mut self, host: HostId, deadline: i64) {
         let now = self.wall(host);
         self.ca.rotated = Some(self.now());
@@ -529,12 +546,12 @@ impl Cluster {
 
     pub(crate) fn request_trust_change(&mut self, host: HostId, change: TrustChange) {
         self.trace.line(self.scheduler.now(), || format!("m{host} is asked to propose {change:?}"));
-        let what = NodeRequest::from(Command::Trust(change));
+        let request = NodeRequest::from(Command::Trust(change));
         // The response is ignored.
-        let _ = self.ask(host, what, TIMEOUT);
+        let _ = self.ask(host, request, TIMEOUT);
     }
 
-    /// The trusted roots or the known nodes changed in a member's state.
+    /// Handles a change to the trusted roots or the known nodes in a member's state.
     pub(crate) fn trust_changed(&mut self, host: HostId) {
         if self.options.text {
             let trusted = self.trusted(host);
@@ -554,10 +571,12 @@ impl Cluster {
     }
 }
 
-/// Whether a node with a valid chain is accepted. A member without a state accepts all of them.
+/// Returns whether a node with a valid chain is accepted. A member without a state accepts every
+/// such node.
 fn standing(view: &dyn StateView, id: NodeId) -> Result<NodeStanding, StorageFailure> {
-    match read::holds_state(view)? {
-        true => read::standing(view, id),
-        false => Ok(NodeStanding::Known(Role::Manager)),
+    if read::holds_state(view)? {
+        read::standing(view, id)
+    } else {
+        Ok(NodeStanding::Known(Role::Manager))
     }
 }

@@ -1,7 +1,7 @@
 //! Clients and watchers. They send random requests to random members and record the responses.
 //!
-//! A request is only retried if it has an `IdempotencyKey`, which lets the cluster recognize the
-//! repetition. Every attempt of such a request belongs to the same record.
+//! A request is retried only if it has an `IdempotencyKey`, which lets the cluster recognize the
+//! retry. All attempts of such a request share one record.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -29,7 +29,7 @@ use crate::rbac_clients::{RbacClients, caller};
 use crate::scheduler::{pick, pick_weighted, span, stream};
 
 /// Interval at which the leader checks whether schedules or expiries of rollback points are due.
-const KEEP: Duration = Duration::from_secs(1);
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of retries of a request.
 const RETRIES: u32 = 4;
 
@@ -44,8 +44,7 @@ pub struct WorkloadParams {
     pub think: Duration,
     /// Maximum number of bytes with which a value is padded.
     pub padding: usize,
-    /// Weights of the requests: put, get, old read, range, delete, transaction, lease, renewal,
-    /// revocation, compaction.
+    /// The relative frequency of each entry in `RequestKind::ALL`.
     pub weights: [u32; 10],
     /// Fraction of the changes that have an `IdempotencyKey`.
     pub named: f64,
@@ -53,12 +52,42 @@ pub struct WorkloadParams {
     pub serializable: f64,
 }
 
+/// What a client's request does.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum RequestKind {
+    Put,
+    Read,
+    Delete,
+    Txn,
+    GrantLease,
+    RenewLease,
+    RevokeLease,
+    Compact,
+}
+
+impl RequestKind {
+    /// The kinds in the order of [`WorkloadParams::weights`]. Reads have three weights, so that a
+    /// run rarely disables them all.
+    const ALL: [Self; 10] = [
+        Self::Put,
+        Self::Read,
+        Self::Read,
+        Self::Read,
+        Self::Delete,
+        Self::Txn,
+        Self::GrantLease,
+        Self::RenewLease,
+        Self::RevokeLease,
+        Self::Compact,
+    ];
+}
+
 /// The purpose of a workload timer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum WorkloadTimer {
     Client(usize),
     Watcher(usize),
-    /// The member checks, if it leads, whether anything is due for rollback points.
+    /// If the member is the leader, it checks whether any scheduled work on rollback points is due.
     PointMaintenance(HostId),
     /// The administrator changes permissions.
     Administrator,
@@ -169,7 +198,7 @@ impl Workload {
         self.pending.len()
     }
 
-    /// A timer expired. Returns the delay until it expires again.
+    /// Handles an expired timer, and returns the delay until it expires again.
     pub(crate) fn timer_expired(
         &mut self,
         cluster: &mut Cluster,
@@ -192,7 +221,7 @@ impl Workload {
             }
             WorkloadTimer::PointMaintenance(host) => {
                 self.keep_schedules(cluster, host);
-                Ok(Some(KEEP))
+                Ok(Some(MAINTENANCE_INTERVAL))
             }
             WorkloadTimer::Administrator => {
                 let host = self.host(cluster);
@@ -217,9 +246,10 @@ impl Workload {
             return Ok(());
         }
         let Some(input) = self.draw(cluster, client, host) else { return Ok(()) };
+
         let position = self.begin(cluster, input.clone());
         let mut pending = PendingRequest { client, position, once: None, retries: 0, name: None };
-        let what = match input {
+        let request = match input {
             OperationInput::Range(request) if request.serializable => {
                 return self.read(cluster, host, position);
             }
@@ -232,7 +262,7 @@ impl Workload {
                 command.into()
             }
         };
-        self.send(cluster, host, what, pending);
+        self.send(cluster, host, request, pending);
         Ok(())
     }
 
@@ -244,9 +274,11 @@ impl Workload {
         if self.point_clients.wants() {
             return self.point_clients.draw(self.newest, cluster.millis(host));
         }
-        match pick_weighted(&mut self.random, self.params.weights.into_iter()).unwrap_or(0) {
-            1..=3 => Some(OperationInput::Range(self.range())),
-            7 => self.some_lease(client).map(OperationInput::KeepAlive),
+
+        let chosen = pick_weighted(&mut self.random, self.params.weights.into_iter()).unwrap_or(0);
+        match RequestKind::ALL[chosen] {
+            RequestKind::Read => Some(OperationInput::Range(self.range())),
+            RequestKind::RenewLease => self.some_lease(client).map(OperationInput::KeepAlive),
             kind => self.command(cluster, client, kind).map(OperationInput::Command),
         }
     }
@@ -273,18 +305,20 @@ impl Workload {
         &mut self,
         cluster: &mut Cluster,
         host: HostId,
-        mut what: NodeRequest,
+        mut request: NodeRequest,
         pending: PendingRequest,
     ) {
         let timeout = Duration::from_millis(self.random.random_range(1500..7000));
         let client = pending.client;
         let position = pending.position;
-        if let NodeRequest::Command { origin, .. } = &mut what {
+
+        if let NodeRequest::Command { origin, .. } = &mut request {
             origin.idempotency_key = pending.once;
             origin.caller =
                 pending.name.as_ref().map(|name| caller(cluster, host, name)).unwrap_or_default();
         }
-        match cluster.ask(host, what, timeout) {
+
+        match cluster.ask(host, request, timeout) {
             Some(ticket) => {
                 self.clients[client].busy = Some(position);
                 self.pending.insert(ticket, pending);
@@ -302,7 +336,7 @@ impl Workload {
         let name = self.rbac_clients.pick();
         let once = named.then(|| {
             self.clients[client].once += 1;
-            // The result that is kept for one user is never returned to another, so each user has
+            // A result that is stored for one user is never returned to another, so each user has
             // separate IDs.
             let user = name.as_ref().map_or(0, |name| u64::from(crc32c::crc32c(name.as_bytes())));
             IdempotencyKey {
@@ -315,7 +349,7 @@ impl Workload {
 
     // ---- responses ----
 
-    /// A request was answered.
+    /// Records the response to a request.
     pub(crate) fn answered(
         &mut self,
         cluster: &mut Cluster,
@@ -327,6 +361,7 @@ impl Workload {
         let client = pending.client;
         let position = pending.position;
         let now = cluster.now();
+
         let outcome = match result {
             Ok(NodeResponse::MayRead) => {
                 self.clients[client].busy = None;
@@ -423,6 +458,7 @@ impl Workload {
             }
             return Ok(());
         }
+
         let host = self.host(cluster);
         let start_revision = self.watchers[position].check.done() + 1;
         let request = WatchRequest { start_revision, ..self.watchers[position].request.clone() };
@@ -434,8 +470,9 @@ impl Workload {
         Ok(())
     }
 
-    /// A member applied entries. If a disk is too small for the history, the cluster compacts it
-    /// without being asked, so the clients' requests no longer tell how far it is compacted.
+    /// Handles entries that a member has applied. If a disk is too small for the history, the
+    /// cluster compacts it without being asked, so the clients' requests no longer tell how far it
+    /// has been compacted.
     pub(crate) fn member_applied(&mut self, cluster: &Cluster, host: HostId) {
         if cluster.hosts().iter().any(|host| host.has_had_limited_space) {
             let compacted = cluster.hosts()[host].read(read::compacted);
@@ -443,7 +480,7 @@ impl Workload {
         }
     }
 
-    /// A watcher received a batch.
+    /// Checks a batch that a watcher has received.
     pub(crate) fn watched(
         &mut self,
         key: WatchKey,
@@ -462,7 +499,7 @@ impl Workload {
         Ok(())
     }
 
-    /// A process ended. Its watchers move to other members.
+    /// Handles a process that has exited. Its watchers move to other members.
     pub(crate) fn stopped(&mut self, host: HostId) {
         for watcher in &mut self.watchers {
             watcher.key = watcher.key.filter(|key| key.host != host);

@@ -1,5 +1,5 @@
-//! The history that members show to people. It must list every change that is not compacted, and
-//! name the member and the user that really made it.
+//! Checks the history that members show to people. It must list every change that has not been
+//! compacted, and name the member and the user that really made it.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +23,7 @@ pub struct AuthorCheck {
 }
 
 impl AuthorCheck {
-    /// An entry was committed for the first time.
+    /// Records an entry that was committed for the first time.
     pub fn committed(&mut self, entry: &EntryData) {
         // A retry returns the revision of the first attempt.
         for proposal in
@@ -35,7 +35,7 @@ impl AuthorCheck {
         }
     }
 
-    /// A member has applied entries with these outcomes.
+    /// Records the outcomes of entries that a member has applied.
     pub fn applied(&mut self, outcomes: &[ProposalResult]) {
         for outcome in outcomes {
             if let (Some(origin), Ok(CommandResponse::Put(_))) =
@@ -57,6 +57,7 @@ impl AuthorCheck {
         let mut expected = revisions
             .filter_map(|revision| changes.get(revision))
             .flat_map(|change| &change.events);
+
         for change in listed {
             let event = expected.next();
             let is_same = event.is_some_and(|event| {
@@ -67,6 +68,7 @@ impl AuthorCheck {
             if !is_same {
                 return violation(CHECK, format!("it lists {change:?}, expected {event:?}"));
             }
+
             let origin = change
                 .by
                 .as_ref()
@@ -82,6 +84,7 @@ impl AuthorCheck {
                 );
             }
         }
+
         expected.next().map_or(Ok(()), |event| violation(CHECK, format!("{event:?} is missing")))
     }
 }

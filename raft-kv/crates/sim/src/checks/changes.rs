@@ -1,4 +1,4 @@
-//! All changes of keys, by revision. Every member that applies a revision must make the same
+//! All changes to keys, by revision. Every member that applies a revision must make the same
 //! changes.
 
 use std::time::Duration;
@@ -25,20 +25,22 @@ impl Default for ChangeHistory {
 }
 
 impl ChangeHistory {
-    /// The changes of a cluster that begins after the revision `before`.
+    /// Creates the history of a cluster that starts after the revision `before`.
     pub fn after(before: Revision) -> Self {
         Self { before, all: Vec::new() }
     }
 
-    /// A member applied this change. Returns whether it is the first one that did.
+    /// Records that a member applied this change. Returns whether it was the first member to do so.
     pub fn made(&mut self, change: &RevisionEvents, now: Duration) -> Result<bool, Violation> {
         if change.events.is_empty() {
             return violation("revisions", format!("revision {} changed nothing", change.revision));
         }
+
         if change.revision == self.head() + 1 {
             self.all.push(Some((change.clone(), now)));
             return Ok(true);
         }
+
         match self.get(change.revision) {
             Some(known) if known == change => Ok(false),
             Some(known) => violation(

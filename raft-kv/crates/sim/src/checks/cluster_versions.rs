@@ -1,5 +1,5 @@
-//! Upgrades: in the order of the log, the cluster version only rises when the newest incarnation of
-//! every member supports it. A member that joined or started later may run an older build.
+//! Checks upgrades. In log order, the cluster version may rise only when the newest incarnation of
+//! every member supports it. A member that joins or starts later may run an older build.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,7 @@ use super::{CheckResult, violation};
 
 const CHECK: &str = "the cluster version rises when all members support it";
 
-/// A proposal to raise the cluster version, with the members at that place in the log.
+/// A proposal to raise the cluster version, with the members at that position in the log.
 #[derive(Debug)]
 struct VersionProposal {
     to: ClusterVersion,
@@ -26,24 +26,24 @@ pub struct ClusterVersionCheck {
     proposals: BTreeMap<RequestId, VersionProposal>,
     /// The highest cluster version so far.
     pub version: ClusterVersion,
-    /// How often it was raised.
+    /// How many times the version was raised.
     pub raised: u64,
-    /// Proposals to raise it that had no effect.
+    /// How many proposals to raise the version had no effect.
     pub rejected: u64,
 }
 
 impl ClusterVersionCheck {
-    /// A member started with a build that supports versions up to `supported`.
+    /// Records that a member started with a build that supports versions up to `supported`.
     pub fn started(&mut self, id: NodeId, incarnation: u64, supported: ClusterVersion) {
         self.supported.insert((id, incarnation), supported);
     }
 
-    /// A change of the configuration was committed.
+    /// Records a committed configuration change.
     pub fn configured(&mut self, conf: &ConfState) {
         self.members = conf.voters.iter().chain(&conf.learners).copied().collect();
     }
 
-    /// A leader's proposal to raise the version was committed.
+    /// Records that a leader's proposal to raise the version was committed.
     pub fn record_proposal(
         &mut self,
         request: RequestId,
@@ -64,11 +64,13 @@ impl ClusterVersionCheck {
             self.rejected += 1;
             return Ok(());
         }
+
         if to <= self.version {
             return Ok(());
         }
         self.version = to;
         self.raised += 1;
+
         for id in members {
             let incarnation = counted
                 .iter()

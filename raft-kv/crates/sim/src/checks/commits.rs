@@ -1,5 +1,6 @@
-//! State machine safety and leader completeness. If one member learned that an entry is committed
-//! at an index, no member learns of a different one there, and every later leader has it.
+//! Checks state machine safety and leader completeness (figure 3 of the Raft paper). Once a member
+//! learns that an entry is committed at an index, no member learns of a different entry there, and
+//! every later leader has it.
 
 use raft_kv_types::{CommittedEntry, CommittedPayload, Index, Term};
 
@@ -35,8 +36,8 @@ impl CommitCheck {
         FIRST - 1 + self.ledger.len() as Index
     }
 
-    /// A member in the term `by` learned that an entry is committed. Returns whether this is the
-    /// first member to do so.
+    /// Records that a member learned in term `by` that an entry is committed. Returns whether it
+    /// was the first member to do so.
     pub fn committed(
         &mut self,
         entry: &CommittedEntry,
@@ -68,20 +69,21 @@ impl CommitCheck {
         }
     }
 
-    /// Checks that a leader of `term` has everything that was committed before its term. `has`
-    /// returns the term that its log has at an index, or `None` before its first entry.
+    /// Checks that a leader of `term` has every entry that was committed before its term. `term_at`
+    /// returns the term of the leader's entry at an index, or `None` before its first entry.
     pub fn leader(
         &self,
         term: Term,
         last: Index,
-        has: impl Fn(Index) -> Option<Term>,
+        term_at: impl Fn(Index) -> Option<Term>,
     ) -> CheckResult {
         let Some(position) = self.ledger.iter().rposition(|known| known.by < term) else {
             return Ok(());
         };
+
         let index = FIRST + position as Index;
         let known = self.ledger[position];
-        let found = has(index);
+        let found = term_at(index);
         if index > last || found.is_some_and(|found| found != known.term) {
             return violation(
                 "leader completeness",

@@ -1,5 +1,5 @@
-//! Election safety: a term has at most one leader, and a member votes for at most one candidate per
-//! term, even if it crashes.
+//! Checks election safety: a term has at most one leader, and a member votes for at most one
+//! candidate per term, even if it crashes.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ pub struct ElectionCheck {
 }
 
 impl ElectionCheck {
-    /// A member reports that it leads.
+    /// Records that a member claims to be the leader of `term`.
     pub fn leads(&mut self, term: Term, id: NodeId) -> CheckResult {
         match *self.leaders.entry(term).or_insert(id) {
             known if known == id => Ok(()),
@@ -26,7 +26,7 @@ impl ElectionCheck {
         }
     }
 
-    /// A member grants its vote.
+    /// Records that a member granted its vote.
     pub fn voted(&mut self, voter: NodeId, term: Term, candidate: NodeId) -> CheckResult {
         match *self.votes.entry((voter, term)).or_insert(candidate) {
             known if known == candidate => Ok(()),
@@ -37,7 +37,7 @@ impl ElectionCheck {
         }
     }
 
-    /// Terms that had a leader.
+    /// Returns the number of terms that had a leader.
     pub fn count(&self) -> u64 {
         self.leaders.len() as u64
     }

@@ -1,5 +1,8 @@
-//! No key outlives the lease that it was written with. It is deleted when the lease ends, and never
-//! returns without it. Programs must not write a value of a key both with and without a lease.
+//! Checks that no key outlives the lease that it was written with. The key is deleted when the
+//! lease expires or is revoked, and never comes back without it.
+//!
+//! For this check to work, a workload must not write the same value to a key both with and without
+//! a lease.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +16,7 @@ const CHECK: &str = "no key outlives its lease";
 /// The keys that have or had a lease.
 #[derive(Debug, Default)]
 pub struct LeasedKeyCheck {
-    /// The keys with a lease now.
+    /// The keys that currently have a lease.
     pub live: BTreeMap<Bytes, LeaseId>,
     /// All keys and values that were written with a lease.
     written: BTreeSet<(Bytes, Bytes)>,
@@ -21,7 +24,7 @@ pub struct LeasedKeyCheck {
 }
 
 impl LeasedKeyCheck {
-    /// A key has changed.
+    /// Records a change to a key.
     pub fn changed(&mut self, Event { kind, kv, .. }: &Event) -> CheckResult {
         self.live.remove(&kv.key);
         let pair = (kv.key.clone(), kv.value.clone());
@@ -42,7 +45,8 @@ impl LeasedKeyCheck {
         Ok(())
     }
 
-    /// A lease has ended. All changes up to then were reported.
+    /// Records that a lease expired or was revoked. All changes up to that point must have been
+    /// reported.
     pub fn ended(&mut self, id: LeaseId) -> CheckResult {
         self.ended.insert(id);
         match self.live.iter().find(|(_, lease)| **lease == id) {

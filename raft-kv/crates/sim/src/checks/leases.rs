@@ -1,5 +1,5 @@
-//! Leases: none expires before its TTL has passed since its last acknowledged renewal. Once the
-//! cluster is healthy, none lives much longer than its TTL.
+//! Checks that no lease expires before its TTL has passed since its last acknowledged renewal, and
+//! that none lives much longer than its TTL once the cluster is healthy.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,7 +14,8 @@ struct TrackedLease {
     /// The lease must not expire before this time.
     safe_until: Duration,
     expired: Option<Duration>,
-    /// When the last request about it was sent or acknowledged. It must have expired a while later.
+    /// When the last request for the lease was sent or acknowledged. The lease must expire within a
+    /// bounded time after that.
     last: Duration,
     ended: bool,
 }
@@ -35,13 +36,13 @@ impl LeaseCheck {
         Self { all: BTreeMap::new(), fastest, renewals: 0, expiries: 0 }
     }
 
-    /// A lease was requested, so it may exist from now on.
+    /// Records that a lease was requested, so it may exist from now on.
     pub fn asked_for(&mut self, id: LeaseId, ttl: i64, now: Duration) {
         let ttl = Duration::from_secs(ttl.max(crate::limits::MIN_LEASE_TTL).unsigned_abs());
         self.all.insert(id, TrackedLease { ttl, last: now, ..TrackedLease::default() });
     }
 
-    /// A grant or renewal that was requested at `invoked` was acknowledged at `now`.
+    /// Records that a grant or renewal that was requested at `invoked` was acknowledged at `now`.
     pub fn acknowledged(&mut self, id: LeaseId, invoked: Duration, now: Duration) -> CheckResult {
         let fastest = self.fastest;
         let Some(lease) = self.all.get_mut(&id) else { return Ok(()) };
@@ -51,7 +52,7 @@ impl LeaseCheck {
         Self::check_lease(id, lease)
     }
 
-    /// The expiry of a lease was applied for the first time.
+    /// Records that the expiry of a lease was applied.
     pub fn expired(&mut self, id: LeaseId, now: Duration) -> CheckResult {
         let Some(lease) = self.all.get_mut(&id) else { return Ok(()) };
         if lease.expired.is_none() {
@@ -62,7 +63,7 @@ impl LeaseCheck {
         Self::check_lease(id, lease)
     }
 
-    /// A lease was revoked.
+    /// Records that a lease was revoked.
     pub fn ended(&mut self, id: LeaseId) {
         if let Some(lease) = self.all.get_mut(&id) {
             lease.ended = true;

@@ -1,5 +1,5 @@
-//! Log matching: if two logs have an entry with the same index and term, the entries are equal, and
-//! so are all entries before them.
+//! Checks log matching: if two logs have an entry with the same index and term, the entries are
+//! equal, and so are all entries before them.
 //!
 //! It suffices to check that index and term identify one entry and the term before it. The rest
 //! follows by induction.
@@ -30,7 +30,7 @@ impl ScannedLog {
         self.terms.get(usize::try_from(index.checked_sub(self.first)?).ok()?).copied()
     }
 
-    /// Keeps what is known of the entries `first..end`. All of them must be known.
+    /// Forgets all entries except `first..end`, which must all be known.
     fn keep(&mut self, first: Index, end: Index) {
         if first >= end {
             *self = Self { first, terms: Vec::new() };
@@ -83,11 +83,14 @@ impl LogCheck {
         if first < seen.first {
             seen = ScannedLog::default();
         }
+
+        // Go back to the last entry that is unchanged since the previous scan.
         while from > first
             && (seen.term(from - 1).is_none() || seen.term(from - 1) != log.term(from - 1)?)
         {
             from -= 1;
         }
+
         seen.keep(first, from);
         let mut before = log.term(from - 1)?.unwrap_or_default();
         let mut verdict = Ok(());
@@ -100,6 +103,7 @@ impl LogCheck {
                 next = entry.index + 1;
             }
         }
+
         self.seen.insert(host, seen);
         Ok(verdict)
     }

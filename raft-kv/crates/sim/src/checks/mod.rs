@@ -1,5 +1,5 @@
-//! Invariants, one property per file. Each check takes plain data and returns a verdict. Its tests
-//! use good and bad histories.
+//! The invariants, with one property per file. Each check takes plain data and returns a verdict,
+//! so it can be tested with hand-written good and bad histories.
 
 pub mod authors;
 pub mod changes;

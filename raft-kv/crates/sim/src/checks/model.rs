@@ -1,5 +1,5 @@
-//! A simple model of the key space: one map without history. Responses and events of the product
-//! are compared with it.
+//! A simple model of the key space: one map without history. The product's responses and events are
+//! compared with it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,10 +35,12 @@ impl KeyValueModel {
     /// Executes a range request.
     pub fn range(&self, request: &RangeRequest) -> RangeResponse {
         let mut kvs: Vec<KeyValue> = self.within(&request.range).cloned().collect();
+
         let count = kvs.len() as i64;
         if request.count_only {
             return RangeResponse { kvs: Vec::new(), more: false, count };
         }
+
         let more = request.limit > 0 && count > request.limit;
         if more {
             kvs.truncate(request.limit as usize);
@@ -69,7 +71,8 @@ impl KeyValueModel {
         PutResponse { prev: prev.filter(|_| request.prev_kv) }
     }
 
-    /// Makes the same puts and deletes as `change`. Returns whether they have the same events.
+    /// Makes the same puts and deletes as `change`, and returns whether they produce the same
+    /// events.
     pub fn repeat(&mut self, change: &RevisionEvents) -> bool {
         let mut events = Vec::new();
         for Event { kind, kv, .. } in &change.events {
@@ -95,17 +98,18 @@ impl KeyValueModel {
         revision: Revision,
         events: &mut Vec<Event>,
     ) -> DeleteResponse {
-        let goes = |kv: &&KeyValue| {
+        let is_deleted = |kv: &&KeyValue| {
             request.range.is_single() || class(&kv.key, [Some(*kv)]) != StateClass::Control
         };
-        let prevs: Vec<KeyValue> = self.within(&request.range).filter(goes).cloned().collect();
+        let prevs: Vec<KeyValue> =
+            self.within(&request.range).filter(is_deleted).cloned().collect();
         events.extend(prevs.iter().filter_map(|prev| self.remove(&prev.key, revision)));
         let deleted = prevs.len() as i64;
         DeleteResponse { deleted, prevs: if request.prev_kv { prevs } else { Vec::new() } }
     }
 
     fn holds(&self, compare: &Compare) -> bool {
-        let one = |kv: Option<&KeyValue>| {
+        let holds_for = |kv: Option<&KeyValue>| {
             let none = KeyValue::default();
             let order = match (&compare.target, kv) {
                 (CompareTarget::Value(_), None) => return false,
@@ -124,9 +128,10 @@ impl KeyValueModel {
                 CompareOp::Less => order.is_lt(),
             }
         };
+
         let mut found = self.within(&compare.range).peekable();
-        // A comparison of a range without keys has the result of one with a missing key.
-        if found.peek().is_none() { one(None) } else { found.all(|kv| one(Some(kv))) }
+        // Comparing an empty range gives the same result as comparing a missing key.
+        if found.peek().is_none() { holds_for(None) } else { found.all(|kv| holds_for(Some(kv))) }
     }
 
     fn txn(
@@ -179,12 +184,13 @@ impl KeyValueModel {
             }
             _ => return None,
         };
+
         Some((events, answer))
     }
 }
 
-/// The class of a key with these versions. It is decided without the product's table, which is
-/// under test.
+/// Returns the class of a key that has had these versions. This deliberately does not use the
+/// product's table, which is under test.
 pub fn class<'a>(
     key: &[u8],
     versions: impl IntoIterator<Item = Option<&'a KeyValue>>,
@@ -198,13 +204,14 @@ pub fn class<'a>(
     }
 }
 
-/// Whether two versions of a key have another value or lease, or only one of them exists.
+/// Returns whether two versions of a key differ in their value or lease, or only one of them
+/// exists.
 pub fn differ(one: Option<&KeyValue>, other: Option<&KeyValue>) -> bool {
     one.map(|kv| (&kv.value, kv.lease)) != other.map(|kv| (&kv.value, kv.lease))
 }
 
-/// The differences between an older state and a newer one, by key: those that a rollback reverts,
-/// and those that it keeps.
+/// Returns the differences between an older and a newer state, by key: first the changes that a
+/// rollback reverts, then the keys that it leaves unchanged.
 pub fn difference(
     then: &KeyValueModel,
     now: &KeyValueModel,
@@ -214,6 +221,7 @@ pub fn difference(
         then.within(range).chain(now.within(range)).map(|kv| &kv.key).collect();
     let mut reverted = Vec::new();
     let mut kept = Vec::new();
+
     for key in keys.into_iter().filter(|key| differ(then.get(key), now.get(key))).cloned() {
         let old = then.get(&key);
         let new = now.get(&key);
@@ -234,7 +242,7 @@ pub fn difference(
     (reverted, kept)
 }
 
-/// The number of these keys, by class.
+/// Counts these keys by class.
 pub fn count(kept: &[KeptKey]) -> KeptCounts {
     let of = |class| kept.iter().filter(|key| key.class == class).count() as u64;
     KeptCounts {

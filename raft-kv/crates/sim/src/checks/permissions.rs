@@ -1,8 +1,8 @@
-//! Users and roles: a request that a user sends succeeds if the user's roles allow it at its place
-//! in the log, and is rejected otherwise.
+//! Checks users and roles. A user's request must succeed if the user's roles allow it at its
+//! position in the log, and must be rejected otherwise.
 //!
-//! A simple model follows the log. Permissions are a list, and a range is covered if a walk along
-//! the list finds no gap.
+//! A simple model follows the log. It keeps permissions in a list, and considers a range covered if
+//! walking along the list finds no gap.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -48,28 +48,31 @@ pub struct PermissionCheck {
 }
 
 impl PermissionCheck {
-    /// A proposal was committed for the first time.
+    /// Records a proposal that was committed for the first time.
     pub fn committed(&mut self, proposal: &Proposal) {
         self.requests.insert(proposal.request, proposal.clone());
     }
 
-    /// A member has applied entries with these outcomes and changes.
+    /// Checks the outcomes of entries that a member has applied, and follows their changes.
     pub fn applied(
         &mut self,
         outcomes: &[ProposalResult],
         changes: &[RevisionEvents],
     ) -> CheckResult {
         let head = self.revision;
-        let mut news = changes.iter().filter(|change| change.revision > head).peekable();
+        let mut new_changes = changes.iter().filter(|change| change.revision > head).peekable();
         for outcome in outcomes {
-            // A job is checked with its first outcome, and a blocked request when it is repeated.
+            // A job is checked at its first outcome. A blocked request is checked when it is
+            // retried.
             if let Some(proposal) = self.requests.remove(&outcome.request)
                 && outcome.result != Err(Rejection::BlockedByJob)
             {
                 let result = outcome.result.as_ref().map(drop).map_err(Clone::clone);
                 self.check_request(&proposal, &result)?;
             }
-            while let Some(change) = news.next_if(|change| change.revision <= outcome.revision) {
+            while let Some(change) =
+                new_changes.next_if(|change| change.revision <= outcome.revision)
+            {
                 self.follow(change);
             }
         }
@@ -95,9 +98,10 @@ impl PermissionCheck {
         let command = &proposal.command;
         if let (Command::Auth(change), Ok(())) = (command, actual) {
             let before = self.model.clone();
-            self.model.take_on(change);
+            self.model.apply(change);
             self.changes += u64::from(before != self.model);
         }
+
         let Caller::User { name, revision } = &proposal.origin.caller else { return Ok(()) };
         let expected = match self.model.users.get(name) {
             _ if !self.model.enabled && self.changes_reserved(command, actual) => {
@@ -112,6 +116,7 @@ impl PermissionCheck {
             Some(_) if self.may(name, command) => None,
             _ => Some(AuthRejection::Denied),
         };
+
         let got = match actual {
             Err(Rejection::Auth(why)) => Some(why.clone()),
             _ => None,
@@ -125,14 +130,15 @@ impl PermissionCheck {
             );
             return violation(CHECK, detail);
         }
+
         if self.model.enabled {
             *(if expected.is_some() { &mut self.denied } else { &mut self.allowed }) += 1;
         }
         Ok(())
     }
 
-    /// Whether a command would change the keys of an orchestrator. If only a rollback point may
-    /// have such keys, the actual outcome decides.
+    /// Returns whether a command would change an orchestrator's keys. If such keys may exist only
+    /// in a rollback point, the model cannot tell, and trusts the actual outcome.
     fn changes_reserved(&self, command: &Command, actual: &Result<(), Rejection>) -> bool {
         let mut reserved = self.leases.keys().filter(|key| class(key, []) != StateClass::UserData);
         match command {
@@ -201,7 +207,7 @@ impl PermissionCheck {
     }
 }
 
-/// Whether users need the role root for a command, also while authentication is disabled.
+/// Returns whether a user needs the root role for a command, even while authentication is disabled.
 fn is_administrative(command: &Command) -> bool {
     !matches!(
         command,
@@ -219,7 +225,7 @@ fn is_administrative(command: &Command) -> bool {
 }
 
 impl RbacModel {
-    fn take_on(&mut self, change: &AuthChange) {
+    fn apply(&mut self, change: &AuthChange) {
         match change.clone() {
             AuthChange::Enable { .. } => self.enabled = true,
             AuthChange::Disable => self.enabled = false,
@@ -241,13 +247,13 @@ impl RbacModel {
             }
             AuthChange::RoleGrant { role, permission } => {
                 let all = self.roles.entry(role).or_default();
-                match all.iter_mut().find(|one| one.range == permission.range) {
-                    Some(one) => one.kind = permission.kind,
+                match all.iter_mut().find(|held| held.range == permission.range) {
+                    Some(held) => held.kind = permission.kind,
                     None => all.push(permission),
                 }
             }
             AuthChange::RoleRevoke { role, range } => {
-                self.roles.entry(role).or_default().retain(|one| one.range != range);
+                self.roles.entry(role).or_default().retain(|held| held.range != range);
             }
         }
     }
@@ -258,12 +264,13 @@ impl RbacModel {
             self.users.get(name).into_iter().flatten().filter_map(|role| self.roles.get(role));
         let all: Vec<&KeyRange> = roles
             .flatten()
-            .filter(|one| one.kind == kind || one.kind == PermissionKind::ReadWrite)
-            .map(|one| &one.range)
+            .filter(|held| held.kind == kind || held.kind == PermissionKind::ReadWrite)
+            .map(|held| &held.range)
             .collect();
+
         let mut at = range.key.clone();
         loop {
-            let Some(on) = all.iter().find(|one| one.contains(&at)) else { return false };
+            let Some(on) = all.iter().find(|held| held.contains(&at)) else { return false };
             match (on.upper(), range.upper()) {
                 (None, _) => return true,
                 (Some(end), Some(wanted)) if end >= wanted => return true,

@@ -1,8 +1,8 @@
-//! Rollback points. A simple model processes every change of points in the order of the log. It
-//! must predict the response of every member, every list at its index, and the target of each
+//! Checks rollback points. A simple model processes every change to the points in log order. It
+//! must predict each member's response, each list of points at its index, and the target of each
 //! rollback.
 //!
-//! [`super::revision_order`] checks how rollbacks change keys, with the records of this check.
+//! [`super::revision_order`] uses this check's records to verify how rollbacks change keys.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -54,17 +54,18 @@ impl RollbackRecord {
 
 struct PendingPointChange {
     index: Index,
-    once: Option<IdempotencyKey>,
+    idempotency_key: Option<IdempotencyKey>,
     change: PointChange,
     outcome: Option<ProposalResult>,
 }
 
-/// A change that has started a job. It takes effect when the job ends.
+/// A change that has started a job. It takes effect when the job finishes.
 struct RunningChange {
     request: RequestId,
-    /// For a rollback, its point at the start. The point may be removed in the meantime.
+    /// For a rollback, the point as it was when the job started. The point may be removed in the
+    /// meantime.
     target: Option<RollbackPoint>,
-    /// The revision at the start, and the newest one since.
+    /// The revision at the start of the job, and the newest revision since then.
     revisions: (Revision, Revision),
 }
 
@@ -74,10 +75,12 @@ type RecordedResult = (Revision, Result<CommandResponse, Rejection>);
 #[derive(Default)]
 pub struct PointCheck {
     requests: BTreeMap<RequestId, PendingPointChange>,
-    kept: BTreeMap<IdempotencyKey, RecordedResult>,
-    front: Index,
+    /// The first result of each request with an idempotency key, which a retry must repeat.
+    first_results: BTreeMap<IdempotencyKey, RecordedResult>,
+    /// The highest index that any member has applied.
+    max_applied: Index,
     running: Option<RunningChange>,
-    /// The same, while its result is being checked.
+    /// The job that has just finished, while its result is being checked.
     ending: Option<RunningChange>,
     points: BTreeMap<String, RollbackPoint>,
     schedules: BTreeMap<String, ScheduleStatus>,
@@ -87,12 +90,12 @@ pub struct PointCheck {
 }
 
 impl PointCheck {
-    /// An entry was committed for the first time. Records its change of points, if it has one.
+    /// Records the change to the points in a newly committed entry, if it has one.
     pub fn committed(&mut self, index: Index, proposal: &raft_kv_store::Proposal) {
         if let Command::Point(change) = &proposal.command {
             let pending = PendingPointChange {
                 index,
-                once: proposal.origin.idempotency_key,
+                idempotency_key: proposal.origin.idempotency_key,
                 change: change.clone(),
                 outcome: None,
             };
@@ -100,10 +103,10 @@ impl PointCheck {
         }
     }
 
-    /// A member has applied entries up to `at`, with these outcomes.
+    /// Checks the outcomes of the entries that a member has applied, up to the index `at`.
     pub fn applied(&mut self, at: Index, outcomes: &[ProposalResult]) -> CheckResult {
         for outcome in outcomes {
-            let is_new = at > self.front;
+            let is_new = at > self.max_applied;
             self.ending = self.running.take_if(|job| is_new && job.request == outcome.request);
             if let Some(RunningChange { revisions: (_, newest), .. }) = &mut self.running {
                 *newest = outcome.revision.max(*newest);
@@ -134,12 +137,14 @@ impl PointCheck {
                     return violation("equal states", detail);
                 }
             }
-            if pending.index <= self.front {
+
+            if pending.index <= self.max_applied {
                 return violation(
                     CHECK,
                     format!("{outcome:?} was missing when other members applied the entry"),
                 );
             }
+
             // Clients that are not administrators cannot use up all points.
             let at_limit = match &pending.change {
                 PointChange::Create { name, .. } => {
@@ -152,42 +157,45 @@ impl PointCheck {
                 Err(Rejection::Invalid { .. }) if at_limit => continue,
                 _ => {}
             }
+
             let index = pending.index;
-            let once = pending.once;
+            let idempotency_key = pending.idempotency_key;
             let change = pending.change.clone();
-            self.record_outcome(index, once, change, outcome)?;
+            self.record_outcome(index, idempotency_key, change, outcome)?;
         }
-        self.front = self.front.max(at);
+
+        self.max_applied = self.max_applied.max(at);
         Ok(())
     }
 
     fn record_outcome(
         &mut self,
         index: Index,
-        once: Option<IdempotencyKey>,
+        idempotency_key: Option<IdempotencyKey>,
         change: PointChange,
         outcome: &ProposalResult,
     ) -> CheckResult {
-        if let Some(once) = once {
+        if let Some(idempotency_key) = idempotency_key {
             let actual = (outcome.revision, outcome.result.clone());
-            match self.kept.get(&once) {
-                Some(kept) if *kept == actual => return Ok(()),
+            match self.first_results.get(&idempotency_key) {
+                Some(first_results) if *first_results == actual => return Ok(()),
                 _ if matches!(outcome.result, Err(Rejection::RequestSuperseded { .. })) => {
                     return Ok(());
                 }
-                Some(kept) => {
+                Some(first_results) => {
                     return violation(
                         CHECK,
                         format!(
-                            "{change:?} returned {kept:?}, but {actual:?} when it was repeated"
+                            "{change:?} returned {first_results:?}, but {actual:?} when it was repeated"
                         ),
                     );
                 }
-                None => drop(self.kept.insert(once, actual)),
+                None => drop(self.first_results.insert(idempotency_key, actual)),
             }
         }
-        let expected = self.carry_out(&change, outcome);
-        let same = match (&expected, &outcome.result) {
+
+        let expected = self.expected_response(&change, outcome);
+        let is_expected = match (&expected, &outcome.result) {
             (Ok(expected), Ok(CommandResponse::Point(actual))) => expected == actual,
             (Err(()), Err(_)) => true,
             // Other checks decide whether an older revision can be read, and whether there is
@@ -200,15 +208,17 @@ impl PointCheck {
             }
             _ => false,
         };
-        if !same {
+
+        if !is_expected {
             return violation(
                 CHECK,
                 format!("{change:?} returned {outcome:?}, expected {expected:?}"),
             );
         }
+
         if let Ok(CommandResponse::Point(reply)) = &outcome.result {
             let prefix = self.restored(&change).unwrap_or_default();
-            self.take_on(&change, reply, outcome.revision);
+            self.apply(&change, reply, outcome.revision);
             if let PointChangeResponse::RolledBack(done) = reply {
                 let has_concurrent_writes =
                     self.ending.as_ref().is_some_and(|job| job.revisions.0 != job.revisions.1);
@@ -225,9 +235,9 @@ impl PointCheck {
         Ok(())
     }
 
-    /// The expected response to a change. The counts of a rollback are taken from the actual
-    /// response.
-    fn carry_out(
+    /// Returns the expected response to a change. The counts of a rollback are taken from the
+    /// actual response.
+    fn expected_response(
         &self,
         change: &PointChange,
         outcome: &ProposalResult,
@@ -275,7 +285,7 @@ impl PointCheck {
         }
     }
 
-    /// The point with this name when the current rollback was started.
+    /// Returns the point with this name, as it was when the current rollback started.
     fn target(&self, name: &str) -> Option<&RollbackPoint> {
         self.ending.as_ref().map_or(self.points.get(name), |job| job.target.as_ref())
     }
@@ -286,7 +296,7 @@ impl PointCheck {
         self.target(point)?.common_prefix(prefix.as_ref())
     }
 
-    fn take_on(&mut self, change: &PointChange, reply: &PointChangeResponse, revision: Revision) {
+    fn apply(&mut self, change: &PointChange, reply: &PointChangeResponse, revision: Revision) {
         match (change, reply) {
             (_, PointChangeResponse::Created(point)) => {
                 self.points.insert(point.name.clone(), point.clone());
@@ -327,16 +337,19 @@ impl PointCheck {
             origin,
         };
         self.points.insert(point.name.clone(), point);
-        // There are too few authors for the limit of all together.
-        let mut undoes: Vec<(Revision, String)> = Vec::new();
+
+        // Only the limit per author is modeled. There are too few authors to reach the overall
+        // limit.
+        let mut undo_points: Vec<(Revision, String)> = Vec::new();
         for point in self.points.values().filter(|point| point.author == author) {
             if let PointOrigin::Rollback { revision, .. } = point.origin {
-                undoes.push((revision, point.name.clone()));
+                undo_points.push((revision, point.name.clone()));
             }
         }
-        undoes.sort();
-        let too_many = undoes.len().saturating_sub(MAX_UNDO_POINTS);
-        for (_, name) in &undoes[..too_many] {
+
+        undo_points.sort();
+        let too_many = undo_points.len().saturating_sub(MAX_UNDO_POINTS);
+        for (_, name) in &undo_points[..too_many] {
             self.points.remove(name);
         }
     }
@@ -353,6 +366,7 @@ impl PointCheck {
             if !due {
                 continue;
             }
+
             status.last = Some(from_millis(now));
             let point = RollbackPoint {
                 name: format!("{name}-{}", stamp(now)),
@@ -364,6 +378,7 @@ impl PointCheck {
                 origin: PointOrigin::Schedule { name: name.clone() },
             };
             self.points.entry(point.name.clone()).or_insert(point);
+
             let ours = PointOrigin::Schedule { name };
             let mut made: Vec<_> =
                 self.points.values().filter(|point| point.origin == ours).collect();
@@ -398,20 +413,22 @@ impl PointCheck {
     pub fn check_lists(&self, history: &[Operation]) -> CheckResult {
         let mut indexes: BTreeMap<Bytes, Index> = BTreeMap::new();
         for pending in self.requests.values() {
-            // If a request was repeated, its first index counts.
+            // If a request was retried, its first index counts.
             let first = indexes.entry(pending.change.to_bytes()).or_insert(pending.index);
             *first = pending.index.min(*first);
         }
-        let mut actual: Vec<(Duration, Index)> = Vec::new();
+
+        let mut acknowledged: Vec<(Duration, Index)> = Vec::new();
         for operation in history {
             if let (OperationInput::Command(Command::Point(change)), OperationOutcome::Done(..)) =
                 (&operation.input, &operation.outcome)
                 && let Some((returned, index)) =
                     operation.returned.zip(indexes.get(&change.to_bytes()))
             {
-                actual.push((returned, *index));
+                acknowledged.push((returned, *index));
             }
         }
+
         for operation in history {
             let OperationOutcome::Listed { index, list, .. } = &operation.outcome else { continue };
             let expected = self.at(*index);
@@ -421,7 +438,8 @@ impl PointCheck {
                     format!("the list at entry {index} is {list:?}, expected {expected:?}"),
                 );
             }
-            let newest = actual.iter().filter(|(returned, _)| *returned < operation.invoked);
+
+            let newest = acknowledged.iter().filter(|(returned, _)| *returned < operation.invoked);
             let newest = newest.map(|(_, index)| *index).max().unwrap_or_default();
             if newest > *index {
                 let detail = format!(

@@ -1,5 +1,5 @@
-//! What only moves forward: the state of a task, and the term of a fence. A deleted task never
-//! returns, and a fence is never deleted.
+//! Checks the values that may only move forward: the state of a task, and the term of a fence. A
+//! deleted task never comes back, and a fence is never deleted.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +26,7 @@ pub fn task_state(event: &Event) -> Option<TaskState> {
 }
 
 impl ProgressCheck {
-    /// A key has changed.
+    /// Checks a change to a key.
     pub fn changed(&mut self, event: &Event) -> CheckResult {
         let key = &event.kv.key;
         match KeyFamily::of(key) {

@@ -1,12 +1,12 @@
-//! Durability: a member that restarts still has everything that was on its disk before. If anything
-//! is missing without a disk fault, the log is at fault.
+//! Checks durability: a member that restarts still has everything that was on its disk before. If
+//! anything is missing without a disk fault, the log has a bug.
 
 use raft_kv_types::NodeId;
 
 use super::{CheckResult, violation};
 use crate::{Promise, StopReason};
 
-/// A member has restarted.
+/// Checks that a restarted member still has what it had promised.
 pub fn kept(host: usize, promised: Promise, has: Promise) -> CheckResult {
     if has < promised {
         return violation(
@@ -17,7 +17,8 @@ pub fn kept(host: usize, promised: Promise, has: Promise) -> CheckResult {
     Ok(())
 }
 
-/// A member that runs on an old copy of its disk sent a vote or an acknowledgment.
+/// Returns the violation for a member that runs on an old copy of its disk, and has sent a vote or
+/// an acknowledgment.
 pub fn old(id: NodeId) -> CheckResult {
     violation(
         "a member with an old copy of its disk acknowledges nothing",
@@ -28,7 +29,7 @@ pub fn old(id: NodeId) -> CheckResult {
     )
 }
 
-/// A process ended. `disk_damaged` says whether a fault damaged its disk.
+/// Checks the reason why a process exited. `disk_damaged` says whether a fault damaged its disk.
 pub fn ended(host: usize, why: &StopReason, disk_damaged: bool) -> CheckResult {
     match why {
         StopReason::Storage(failed) if !disk_damaged => {

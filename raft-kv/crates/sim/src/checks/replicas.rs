@@ -1,4 +1,4 @@
-//! A read replica never votes.
+//! Checks that a read replica never votes.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +13,7 @@ pub struct ReplicaCheck {
 }
 
 impl ReplicaCheck {
-    /// A membership change was committed.
+    /// Checks a committed membership change.
     pub fn configured(&mut self, change: &ConfChange, after: &ConfState) -> CheckResult {
         if let ConfChange::AddAs(record, MemberKind::Replica) = change {
             self.replicas.insert(record.id);

@@ -1,5 +1,6 @@
-//! A restored cluster equals the original at that time, class by class. Only its fences are closed,
-//! and it has other members and no history.
+//! Checks that a restored cluster equals the original at the time of the backup, class by class.
+//! The only differences are that its fences are closed, its members are different, and it has no
+//! history.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,7 +29,7 @@ fn is_fence(kv: &KeyValue) -> bool {
     KeyFamily::of(&kv.key) == Some(KeyFamily::Fence)
 }
 
-/// The keys except for fences, and the other records, by class.
+/// Returns all keys except fences, and all other records, grouped by class.
 fn by_class(store: &MemoryStore) -> BTreeMap<StateClass, BTreeSet<(Table, Bytes, Bytes)>> {
     let mut all = BTreeMap::<_, BTreeSet<_>>::new();
     for kv in keys(store).into_iter().filter(|kv| !is_fence(kv)) {
@@ -51,12 +52,11 @@ fn by_class(store: &MemoryStore) -> BTreeMap<StateClass, BTreeSet<(Table, Bytes,
                 view.scan(table, b"", None).map(|pair| pair.expect("it is in memory"))
             {
                 let value = match (table, &key[..]) {
-                    // Places in the log and the responses to its requests mean nothing in another
-                    // cluster.
+                    // Log positions and stored responses have no meaning in another cluster.
                     (Table::Retries, _) | (Table::Meta, b"applied" | b"erase" | b"retries") => {
                         continue;
                     }
-                    // The record also has sizes of the history.
+                    // This record also contains the size of the history, which may differ.
                     (Table::Meta, b"used") => {
                         read::usage(view).expect("it is in memory").to_bytes()
                     }
@@ -108,13 +108,14 @@ pub fn check_replayed(original: &MemoryStore, replayed: &MemoryStore) -> CheckRe
     compare(original, replayed, &[StateClass::History])
 }
 
-/// Checks the first state of a cluster that was restored or recovered from `original`. Of its
-/// security, only the users and roles are the same, because it rejects the former members.
+/// Checks the first state of a cluster that was restored or recovered from `original`. Among the
+/// security records, only the users and roles stay the same, because the new cluster rejects the
+/// former members.
 pub fn check_successor(original: &MemoryStore, successor: &MemoryStore) -> CheckResult {
     let before = fences(original);
     let after = fences(successor);
     let record = |kv: &KeyValue| FenceRecord::from_bytes(kv.value.clone()).ok();
-    // The writes of a leader compare the revision of its fence.
+    // A leader's writes compare the revision of its fence, so that revision must change.
     let is_closed = |(old, new): (&KeyValue, &KeyValue)| {
         let closed = record(old).map(|old| FenceRecord { is_closed: true, ..old });
         old.key == new.key && new.mod_revision > old.mod_revision && record(new) == closed
@@ -125,6 +126,7 @@ pub fn check_successor(original: &MemoryStore, successor: &MemoryStore) -> Check
             format!("the fences {before:?} have become {after:?}"),
         );
     }
+
     let one = users_and_roles(original);
     let other = users_and_roles(successor);
     if one != other {
@@ -133,6 +135,7 @@ pub fn check_successor(original: &MemoryStore, successor: &MemoryStore) -> Check
             format!("it has the users and roles {other:?} instead of {one:?}"),
         );
     }
+
     compare(
         original,
         successor,

@@ -1,6 +1,6 @@
-//! Linearizability, by revisions. The revisions of the store define an order of
-//! all requests. This order must respect real time. A simple model that executes the requests in
-//! this order must produce every response and every event.
+//! Checks linearizability using revisions. The store's revisions define an order of all requests,
+//! which must respect real time. A simple model that executes the requests in this order must
+//! produce every response and every event.
 //!
 //! It follows that no acknowledged write is lost or executed twice, and no read is stale. Rejected
 //! requests were not executed. A request with an unknown outcome was executed once or not at all.
@@ -40,18 +40,20 @@ pub fn check(
     points.check_lists(history)
 }
 
-/// A request that began after the response to another one must not precede it.
+/// Checks that a request that began after the response to another request is not ordered before it.
 fn real_time(history: &[Operation]) -> CheckResult {
     let mut moments: Vec<(Duration, bool, usize)> = Vec::new();
     for (position, operation) in history.iter().enumerate() {
         if let Some((returned, _)) = operation.returned.zip(revision(operation)) {
-            // Of two events at the same time, the response comes first: that request ended before
-            // the other one began.
+            // If two events have the same time, the response sorts first, because that request
+            // finished before the other one began.
             moments.push((returned, false, position));
             moments.push((operation.invoked, true, position));
         }
     }
     moments.sort_unstable();
+
+    // `floor` holds, for each request, the newest acknowledged revision at the time it began.
     let mut newest: (Revision, usize) = (0, 0);
     let mut floor: BTreeMap<usize, (Revision, usize)> = BTreeMap::new();
     for (_, begins, position) in moments {
@@ -61,14 +63,17 @@ fn real_time(history: &[Operation]) -> CheckResult {
             floor.insert(position, newest);
             continue;
         }
+
         let (before, other) = floor.get(&position).copied().unwrap_or_default();
-        let late = at < before || (at == before && before > 0 && wrote(operation) == Some(true));
-        if late && operation.is_linearizable() {
+        let is_too_early =
+            at < before || (at == before && before > 0 && wrote(operation) == Some(true));
+        if is_too_early && operation.is_linearizable() {
             return fail(format!(
                 "{operation:?} is at revision {at}, but began after {:?} had been answered",
                 history[other]
             ));
         }
+
         if at > newest.0 {
             newest = (at, position);
         }
@@ -97,7 +102,7 @@ fn txn_wrote(response: &TxnResponse) -> bool {
     })
 }
 
-/// Whether a request made a revision. `None` if its response does not say so.
+/// Returns whether a request created a revision, or `None` if its response does not say.
 fn wrote(operation: &Operation) -> Option<bool> {
     let OperationOutcome::Done(_, answer) = &operation.outcome else { return Some(false) };
     match answer {
@@ -113,8 +118,8 @@ fn wrote(operation: &Operation) -> Option<bool> {
     }
 }
 
-/// Finds the request that made each revision, from the responses and from the values, which are
-/// unique.
+/// Finds the request that created each revision, using the responses and the written values, which
+/// are unique.
 fn writers(
     history: &[Operation],
     changes: &ChangeHistory,
@@ -142,6 +147,7 @@ fn writers(
             }
         }
     }
+
     let mut done: BTreeMap<usize, Revision> =
         writers.iter().map(|(revision, position)| (*position, *revision)).collect();
     // The values that a rollback or an undo restores were written by earlier requests.
@@ -154,14 +160,16 @@ fn writers(
         let Some(&position) = authors.get(&event.kv.value) else {
             return fail(format!("no request explains {change:?}"));
         };
+
         let operation = &history[position];
-        let actual =
+        let is_reported_as_not_executed =
             matches!(operation.outcome, OperationOutcome::Rejected(_) | OperationOutcome::NotDone);
-        if actual {
+        if is_reported_as_not_executed {
             return fail(format!(
                 "{operation:?} was reported as not executed, but made {change:?}"
             ));
         }
+
         match done.insert(position, change.revision) {
             Some(before) if before != change.revision => {
                 return fail(format!(
@@ -171,9 +179,11 @@ fn writers(
             }
             _ => {}
         }
+
         if changes.time(change.revision).is_some_and(|time| time < operation.invoked) {
             return fail(format!("{change:?} was made before its request {operation:?}"));
         }
+
         match writers.insert(change.revision, position) {
             Some(other) if other != position => {
                 return fail(format!(
@@ -187,7 +197,8 @@ fn writers(
     Ok(writers)
 }
 
-/// Whether a change is only about the keys of programs, whose requests are not in the history.
+/// Returns whether a change touches only the keys of simulated programs, whose requests are not in
+/// the history.
 fn is_by_programs(change: &RevisionEvents) -> bool {
     change.events.iter().all(|event| !event.kv.key.starts_with(b"k"))
 }
@@ -214,10 +225,12 @@ fn replay(
             reads.entry(at).or_default().push(position);
         }
     }
+
     let mut deletes = Deletes::new(history);
     let mut model = KeyValueModel::default();
     check_reads(history, &model, reads.remove(&(FIRST - 1)), FIRST - 1)?;
     let mut states = vec![model.clone()];
+
     for change in changes.iter() {
         let at = change.revision;
         // A skipped revision has the state before the rollback.
@@ -260,9 +273,11 @@ fn replay(
                 )?;
             }
         }
+
         check_reads(history, &model, reads.remove(&at), at)?;
         states.push(model.clone());
     }
+
     for rolled in points.rolled.iter().filter(|rolled| rolled.done.events == 0) {
         let mut model = state(&states, rolled.done.revision)?.clone();
         let nothing = RevisionEvents { revision: rolled.done.revision, events: Vec::new() };
@@ -295,9 +310,10 @@ fn roll_back(
     if events != actual {
         return fail(format!("{rolled:?} made {change:?}, expected {events:?}"));
     }
+
     let done = &rolled.done;
     let made = events.len() as u64;
-    // Kept keys are counted when their step comes, and may change afterwards.
+    // A kept key is counted when the rollback reaches it, and may change afterwards.
     let kept = if rolled.has_concurrent_writes { done.kept } else { kept };
     if (done.events, done.kept) != (made, kept) || done.compared < made + kept.total() {
         return fail(format!(
@@ -319,12 +335,13 @@ fn differences(
         else {
             continue;
         };
+
         let position =
             |page: &Bytes| DiffPosition::from_bytes(page.clone()).expect("a member has made it");
         let start = input.page.as_ref().map(position);
         let end = page.next.as_ref().map(position);
-        // Later pages compare the revisions of the first one, as long as any point has the earlier
-        // one.
+        // Later pages compare the same revisions as the first page, as long as some point still
+        // holds the earlier revision.
         let is_compared = |point: &RollbackPoint| match &start {
             None => input.from == Moment::Point(point.name.clone()),
             Some(start) => (start.from, start.to) == (page.from, page.to),
@@ -337,6 +354,7 @@ fn differences(
         {
             return fail(format!("{operation:?} does not match its rollback point"));
         }
+
         let then = state(states, page.from)?;
         let now = state(states, page.to)?;
         let (mut expected, mut kept) = difference(then, now, &input.range);
@@ -353,11 +371,13 @@ fn differences(
         };
         expected.retain(|it| is_on_page(&it.key));
         kept.retain(|it| is_on_page(&it.key));
-        let many = |of: fn(&KeyChange) -> bool| expected.iter().filter(|it| of(it)).count() as u64;
+
+        let count_changes =
+            |of: fn(&KeyChange) -> bool| expected.iter().filter(|change| of(change)).count() as u64;
         let counts = DiffCounts {
-            created: many(|it| it.old.is_none()),
-            changed: many(|it| it.old.is_some() && it.new.is_some()),
-            deleted: many(|it| it.new.is_none()),
+            created: count_changes(|change| change.old.is_none()),
+            changed: count_changes(|change| change.old.is_some() && change.new.is_some()),
+            deleted: count_changes(|change| change.new.is_none()),
             compared: page.counts.compared,
             kept: count(&kept),
         };
@@ -365,8 +385,10 @@ fn differences(
             expected.clear();
             kept.clear();
         }
+
         let fits = input.limit == 0 || counts.differing() <= input.limit;
-        let without_author = |it: &KeyChange| KeyChange { revision: 0, by: None, ..it.clone() };
+        let without_author =
+            |change: &KeyChange| KeyChange { revision: 0, by: None, ..change.clone() };
         if !page.changes.iter().map(without_author).eq(expected.iter().cloned())
             || page.kept != kept
             || page.counts != counts
@@ -395,12 +417,14 @@ fn write(operation: &Operation, model: &mut KeyValueModel, change: &RevisionEven
     let OperationInput::Command(command) = &operation.input else {
         return fail(format!("{operation:?} is not a change, but made {change:?}"));
     };
+
     let Some((events, answer)) = model.command(command, change.revision) else {
         return fail(format!("{operation:?} does not change keys, but made {change:?}"));
     };
     if events != change.events {
         return fail(format!("{operation:?} made {change:?}, expected {events:?}"));
     }
+
     match &operation.outcome {
         OperationOutcome::Done(_, actual) if *actual != answer => fail(format!(
             "{operation:?}: expected the response {answer:?} at revision {}",
@@ -441,7 +465,8 @@ fn check_reads(
     Ok(())
 }
 
-/// Explains deletions without a response: deletes with an unknown outcome, and ended leases.
+/// Explains the deletions that no response accounts for: deletes with an unknown outcome, and
+/// expired or revoked leases.
 struct Deletes {
     unknown: Vec<usize>,
 }
@@ -472,6 +497,7 @@ impl Deletes {
             *model = after;
             return Ok(());
         }
+
         let matching = self.unknown.iter().position(|position| {
             let operation = &history[*position];
             let OperationInput::Command(command) = &operation.input else { return false };

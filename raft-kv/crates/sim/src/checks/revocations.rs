@@ -1,5 +1,6 @@
-//! Nothing revoked returns: from the entry that removes a node, every state rejects it.
-//! [`super::trust`] checks the same for roots, and [`super::permissions`] for permissions.
+//! Checks that a revoked node never comes back: from the entry that removes a node onwards, every
+//! state rejects it. [`super::trust`] checks the same for roots, and [`super::permissions`] for
+//! permissions.
 
 use std::collections::BTreeMap;
 
@@ -8,8 +9,8 @@ use raft_kv_types::{Index, NodeId, NodeStanding, RequestId, TrustChange};
 
 use super::{CheckResult, violation};
 
-/// The removals of nodes. Their certificates must outlast the run, because a revocation ends with
-/// them.
+/// The nodes that were removed. Their certificates must outlast the run, because a revocation is
+/// dropped when the certificate expires.
 #[derive(Debug, Default)]
 pub struct RevocationCheck {
     requests: BTreeMap<RequestId, (NodeId, Index)>,
@@ -18,14 +19,14 @@ pub struct RevocationCheck {
 }
 
 impl RevocationCheck {
-    /// An entry was committed for the first time.
+    /// Records an entry that was committed for the first time.
     pub fn committed(&mut self, index: Index, proposal: &Proposal) {
         if let Command::Trust(TrustChange::NodeRemove { id, .. }) = proposal.command {
             self.requests.insert(proposal.request, (id, index));
         }
     }
 
-    /// A member has applied entries with these outcomes.
+    /// Records the outcomes of entries that a member has applied.
     pub fn applied(&mut self, outcomes: &[ProposalResult]) {
         let done = outcomes.iter().filter(|outcome| outcome.result.is_ok());
         self.revoked.extend(done.filter_map(|outcome| self.requests.remove(&outcome.request)));

@@ -1,5 +1,5 @@
-//! Quota and disk space. A simple model processes every command in the order of the log, and every
-//! change of keys. It checks that:
+//! Checks the quota and disk space. A simple model processes every command and every change to keys
+//! in log order, and verifies that:
 //!
 //! - no command raises the size of the live keys above the quota
 //! - no command that needs no space is rejected for lack of space; the keys that report dead
@@ -24,7 +24,7 @@ const CHECK: &str = "quota and disk space";
 
 struct PendingCommand {
     index: Index,
-    once: Option<IdempotencyKey>,
+    idempotency_key: Option<IdempotencyKey>,
     command: Command,
 }
 
@@ -52,8 +52,8 @@ pub struct SpaceCounts {
 pub struct SpaceCheck {
     requests: BTreeMap<RequestId, PendingCommand>,
     confs: BTreeMap<Index, (ConfChange, ConfState)>,
-    named: BTreeSet<IdempotencyKey>,
-    front: Index,
+    seen_idempotency_keys: BTreeSet<IdempotencyKey>,
+    max_applied: Index,
     revision: Revision,
     /// The size of each live key's value.
     values: BTreeMap<Bytes, usize>,
@@ -63,24 +63,28 @@ pub struct SpaceCheck {
     conf: ConfState,
     /// The command that has started the running job.
     job: Option<(RequestId, PendingCommand)>,
-    /// Whether something has happened during that job for which a rollback cannot reserve space:
-    /// the quota or the alarms changed, or leased or reserved keys did.
+    /// Whether something happened during that job that a rollback cannot reserve space for: a
+    /// change to the quota, the alarms, or leased or reserved keys.
     is_job_disturbed: bool,
     /// Counters of this check.
     pub counts: SpaceCounts,
 }
 
 impl SpaceCheck {
-    /// An entry was committed for the first time. Records its command.
+    /// Records the command of a newly committed entry.
     pub fn committed(&mut self, index: Index, proposal: &Proposal) {
         let Proposal { request, origin, command } = proposal;
         self.requests.insert(
             *request,
-            PendingCommand { index, once: origin.idempotency_key, command: command.clone() },
+            PendingCommand {
+                index,
+                idempotency_key: origin.idempotency_key,
+                command: command.clone(),
+            },
         );
     }
 
-    /// A change of the configuration was committed for the first time.
+    /// Records a newly committed configuration change.
     pub fn configured(&mut self, index: Index, change: &ConfChange, after: &ConfState) {
         self.confs.insert(index, (change.clone(), after.clone()));
     }
@@ -90,7 +94,8 @@ impl SpaceCheck {
         self.alarms.iter().any(|(id, kind)| *kind == AlarmKind::DiskLow && self.conf.votes(*id))
     }
 
-    /// A member has applied entries up to `at`, with these outcomes and changes.
+    /// Checks the outcomes and changes of the entries that a member has applied, up to the index
+    /// `at`.
     pub fn applied(
         &mut self,
         at: Index,
@@ -98,27 +103,33 @@ impl SpaceCheck {
         changes: &[RevisionEvents],
     ) -> CheckResult {
         let head = self.revision;
-        let mut news = changes.iter().filter(|change| change.revision > head).peekable();
+        let mut new_changes = changes.iter().filter(|change| change.revision > head).peekable();
         for outcome in outcomes {
             // The command of a job takes effect with the job's last entry.
-            let ended = self.job.take_if(|(id, _)| *id == outcome.request && at > self.front);
+            let ended = self.job.take_if(|(id, _)| *id == outcome.request && at > self.max_applied);
             let is_excused = ended.is_some() && self.is_job_disturbed;
             self.requests.extend(ended.map(|(id, job)| (id, PendingCommand { index: at, ..job })));
 
-            let Some(pending) =
-                self.requests.get(&outcome.request).filter(|pending| pending.index > self.front)
+            let Some(pending) = self
+                .requests
+                .get(&outcome.request)
+                .filter(|pending| pending.index > self.max_applied)
             else {
                 continue;
             };
             self.configure(pending.index - 1);
             let pending =
                 self.requests.remove(&outcome.request).expect("the command was just found");
+
             let before = self.live;
             let mut made = None;
-            while let Some(change) = news.next_if(|change| change.revision <= outcome.revision) {
+            while let Some(change) =
+                new_changes.next_if(|change| change.revision <= outcome.revision)
+            {
                 made = Some(change.revision);
                 self.count(change);
             }
+
             match outcome.result {
                 Err(Rejection::Auth(_) | Rejection::BlockedByJob) => continue,
                 Ok(CommandResponse::JobStarted) => {
@@ -132,21 +143,25 @@ impl SpaceCheck {
                 matches!(pending.command, Command::Quota { .. } | Command::Alarm(_));
 
             // A repeated request returns its original result.
-            if pending.once.is_none_or(|once| self.named.insert(once)) {
+            if pending
+                .idempotency_key
+                .is_none_or(|idempotency_key| self.seen_idempotency_keys.insert(idempotency_key))
+            {
                 let command = &pending.command;
                 match &outcome.result {
                     Ok(_) if is_excused => {}
                     Ok(answer) => {
                         self.done(command, answer, before, made)?;
-                        self.take_on(command, before);
+                        self.apply(command, before);
                     }
                     Err(rejection) => self.rejected(command, rejection)?,
                 }
             }
         }
-        if at > self.front {
+
+        if at > self.max_applied {
             self.configure(at);
-            self.front = at;
+            self.max_applied = at;
         }
         Ok(())
     }
@@ -187,20 +202,22 @@ impl SpaceCheck {
         before: u64,
         made: Option<Revision>,
     ) -> CheckResult {
-        let short = self.is_disk_space_low();
-        let rolls_up = matches!(answer, CommandResponse::Point(PointChangeResponse::RolledBack(_)))
-            && self.live > before;
-        if short && (takes_space(command) || rolls_up) {
+        let is_disk_low = self.is_disk_space_low();
+        let is_growing_rollback =
+            matches!(answer, CommandResponse::Point(PointChangeResponse::RolledBack(_)))
+                && self.live > before;
+        if is_disk_low && (takes_space(command) || is_growing_rollback) {
             let detail = format!("{command:?} succeeded in spite of the alarms {:?}", self.alarms);
             return violation(CHECK, detail);
         }
+
         let Some(quota) = self.quota else { return Ok(()) };
-        let grown = made.is_some()
-            && (takes_space(command) || rolls_up)
+        let grew_over_quota = made.is_some()
+            && (takes_space(command) || is_growing_rollback)
             && self.live > before
             && self.live > quota;
-        let leased = matches!(command, Command::LeaseGrant { .. }) && self.live >= quota;
-        if grown || leased {
+        let leased_over_quota = matches!(command, Command::LeaseGrant { .. }) && self.live >= quota;
+        if grew_over_quota || leased_over_quota {
             let detail = format!(
                 "{command:?} changed the live bytes from {before} to {}, with a quota of \
                                   {quota}",
@@ -208,11 +225,12 @@ impl SpaceCheck {
             );
             return violation(CHECK, detail);
         }
+
         self.counts.shrunk += u64::from(made.is_some() && before > quota);
         Ok(())
     }
 
-    fn take_on(&mut self, command: &Command, live: u64) {
+    fn apply(&mut self, command: &Command, live: u64) {
         match command {
             Command::Quota { bytes } => {
                 self.quota = *bytes;
@@ -230,7 +248,7 @@ impl SpaceCheck {
     }
 
     fn rejected(&mut self, command: &Command, rejection: &Rejection) -> CheckResult {
-        let correct = match rejection {
+        let is_justified = match rejection {
             Rejection::QuotaExceeded { live, quota } => {
                 self.counts.over += 1;
                 // The space that a running rollback has reserved counts as used.
@@ -245,9 +263,10 @@ impl SpaceCheck {
             }
             _ => true,
         };
-        if correct {
+        if is_justified {
             return Ok(());
         }
+
         let live = self.live;
         let quota = self.quota;
         violation(
@@ -293,6 +312,7 @@ fn takes_space(command: &Command) -> bool {
             _ => false,
         })
     }
+
     match command {
         Command::Undo(_)
         | Command::Put(_)
@@ -325,9 +345,10 @@ mod tests {
         ) -> CheckResult {
             self.index += 1;
             let request = RequestId { member: NodeId(1), boot: 1, seq: self.index };
-            self.space
-                .requests
-                .insert(request, PendingCommand { index: self.index, once: None, command });
+            self.space.requests.insert(
+                request,
+                PendingCommand { index: self.index, idempotency_key: None, command },
+            );
             let revision = self.space.revision + i64::from(!events.is_empty());
             let event = |(key, value): &(&'static str, Option<usize>)| {
                 let kv = KeyValue {

@@ -1,5 +1,5 @@
-//! Equal states: members that have applied the same entries have the same revision and the same
-//! hash. The state of a running member never goes back.
+//! Checks that members that have applied the same entries have the same revision and the same hash,
+//! and that a running member's state never moves backward.
 
 use std::collections::BTreeMap;
 
@@ -17,12 +17,12 @@ pub struct StateCheck {
 }
 
 impl StateCheck {
-    /// A process started. Its state may be older than before.
+    /// Records that a process started. Its state may be older than before the restart.
     pub fn started(&mut self, host: usize) {
         self.places.remove(&host);
     }
 
-    /// A member applied entries.
+    /// Checks the position that a member has reached by applying entries.
     pub fn applied(&mut self, host: usize, index: Index, revision: Revision) -> CheckResult {
         let before = self.places.insert(host, (index, revision)).unwrap_or_default();
         if index <= before.0 || revision < before.1 {
@@ -31,6 +31,7 @@ impl StateCheck {
                 format!("m{host} went from {before:?} to {:?}", (index, revision)),
             );
         }
+
         match *self.revisions.entry(index).or_insert(revision) {
             known if known == revision => Ok(()),
             known => violation(

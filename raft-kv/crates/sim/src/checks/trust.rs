@@ -1,5 +1,5 @@
-//! CA rotations must not exclude members unnecessarily, and must leave nothing of the old root. The
-//! invariants are:
+//! Checks CA rotations, which must not exclude members unnecessarily and must leave nothing of the
+//! old root behind. The invariants are:
 //!
 //! - There is always a trusted root.
 //! - All members have the same trusted roots at the same trust revision.
@@ -24,8 +24,8 @@ use super::{CheckResult, violation};
 use crate::certificates::{SimCertificate, TrustSettings};
 use crate::trust::HandshakeFailure;
 
-/// How long a running member may be rejected by another one. Also how long a connection may stay
-/// open after a member's state stopped trusting its root.
+/// How long a running member may be rejected by another member. This is also how long a connection
+/// may stay open after a member's state has stopped trusting its root.
 pub const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Counters of CA rotations.
@@ -71,7 +71,7 @@ pub struct MemberTrust {
 pub struct RotationCheck {
     /// The trusted roots at each trust revision.
     epochs: BTreeMap<u64, TrustState>,
-    /// The replaced roots, with the trust revision without them.
+    /// The replaced roots, each with the first trust revision that lacks it.
     replaced_roots: BTreeMap<RootDigest, (u64, CertificateAuthority)>,
     /// Nodes that were excluded when a rotation settled.
     excluded: BTreeSet<NodeId>,
@@ -89,18 +89,19 @@ pub struct RotationCheck {
     pub counts: RotationCounts,
 }
 
+/// Returns whether a node has moved to the root `target`.
 fn moved(record: &CertifiedNode, target: RootDigest, aborting: bool) -> bool {
     record.issuer == target
         && (record.verified == Some(target) || aborting && record.verified.is_none())
 }
 
 impl RotationCheck {
-    /// A leader proposed to settle a rotation, at the time `now` of its clock.
+    /// Records that a leader proposed to settle a rotation, at the time `now` on its clock.
     pub fn settles(&mut self, rotation: u64, now: i64) {
         self.settling.entry(rotation).or_default().push(now);
     }
 
-    /// A member's state has these trusted roots, these nodes and this configuration.
+    /// Checks the trusted roots, nodes and configuration in a member's state at the index `at`.
     pub fn holds(
         &mut self,
         at: Index,
@@ -114,6 +115,7 @@ impl RotationCheck {
                 format!("none at trust revision {}", trusted.trust_revision),
             );
         }
+
         for node in nodes {
             self.known_at.entry(node.id).and_modify(|known| *known = at.min(*known)).or_insert(at);
             let holder = (node.id, node.issuer);
@@ -125,6 +127,7 @@ impl RotationCheck {
                 );
             }
         }
+
         match self.epochs.get(&trusted.trust_revision) {
             // Data keys may be replaced without a new trust revision.
             Some(known)
@@ -138,11 +141,12 @@ impl RotationCheck {
                 violation("members trust the same roots", detail)
             }
             Some(_) => Ok(()),
-            None => self.news(at, trusted, nodes, conf),
+            None => self.check_new_revision(at, trusted, nodes, conf),
         }
     }
 
-    fn news(
+    /// Checks a trust revision that no member has had before.
+    fn check_new_revision(
         &mut self,
         at: Index,
         trusted: &TrustState,
@@ -154,14 +158,16 @@ impl RotationCheck {
             .range(..trusted.trust_revision)
             .next_back()
             .map(|(_, before)| before.clone());
-        let newest = self.epochs.range(trusted.trust_revision..).next().is_none();
+        let is_newest = self.epochs.range(trusted.trust_revision..).next().is_none();
         self.epochs.insert(trusted.trust_revision, trusted.clone());
         // If a later state is already known, the roots that were replaced since are recorded there.
-        let Some(before) = before.filter(|_| newest) else { return Ok(()) };
+        let Some(before) = before.filter(|_| is_newest) else { return Ok(()) };
+
         let kept = |root: &RootDigest| trusted.roots.iter().any(|known| known.digest == *root);
         for root in before.roots.iter().filter(|root| !kept(&root.digest)) {
             self.replaced_roots.insert(root.digest, (trusted.trust_revision, root.clone()));
         }
+
         let begun = trusted
             .roots
             .iter()
@@ -169,6 +175,7 @@ impl RotationCheck {
         self.counts.introduced += begun.count() as u64;
         self.counts.on_top +=
             u64::from(before.rotation.is_some() && trusted.roots.len() > before.roots.len());
+
         if trusted.trust_revision != before.trust_revision + 1 {
             // Several steps were applied at once, so the nodes excluded in between are unknown. All
             // nodes that have not moved count as excluded.
@@ -177,6 +184,7 @@ impl RotationCheck {
             self.excluded.extend(pending.map(|node| node.id));
             return Ok(());
         }
+
         match &before.rotation {
             Some(ended) if trusted.rotation.is_none() => {
                 self.settled(at, ended, trusted, nodes, conf)
@@ -195,44 +203,50 @@ impl RotationCheck {
     ) -> CheckResult {
         self.counts.settled += 1;
         self.counts.aborted += u64::from(ended.aborting);
+
         let roots: Vec<_> = after.roots.iter().map(|root| root.digest).collect();
         if roots != [ended.target] {
             let detail = format!("after {ended:?} the trusted roots are {roots:?}");
             return violation("only the new root is trusted after a rotation", detail);
         }
+
         let pending: Vec<_> =
-            nodes.iter().filter(|it| !moved(it, ended.target, ended.aborting)).collect();
-        let quorum = |voters: &[NodeId]| {
-            let stands = |id: &&NodeId| {
-                nodes.iter().any(|it| it.id == **id) && pending.iter().all(|it| it.id != **id)
+            nodes.iter().filter(|node| !moved(node, ended.target, ended.aborting)).collect();
+        let has_quorum_moved = |voters: &[NodeId]| {
+            let has_moved = |id: &&NodeId| {
+                nodes.iter().any(|node| node.id == **id)
+                    && pending.iter().all(|node| node.id != **id)
             };
-            voters.is_empty() || voters.iter().filter(stands).count() > voters.len() / 2
+            voters.is_empty() || voters.iter().filter(has_moved).count() > voters.len() / 2
         };
-        if !quorum(&conf.voters) {
+        if !has_quorum_moved(&conf.voters) {
             let detail = format!("{ended:?} settled while {pending:?} had not moved, of {conf:?}");
             return violation("no rotation settles before a quorum has moved", detail);
         }
+
         let times = self.settling.get(&ended.id).cloned().unwrap_or_default();
         let latest = times.iter().copied().max().unwrap_or(i64::MAX);
         // A rotation does not wait for clients whose certificate has expired. A node that became
         // known in this entry may be newer than the decision.
-        let member = |id: NodeId| conf.votes(id) || conf.learners.contains(&id);
-        let counts = |it: &&&CertifiedNode| {
-            (to_seconds_or_max(it.expires) > latest || member(it.id)) && self.known_at[&it.id] < at
+        let is_member = |id: NodeId| conf.votes(id) || conf.learners.contains(&id);
+        let must_wait_for = |node: &&&CertifiedNode| {
+            (to_seconds_or_max(node.expires) > latest || is_member(node.id))
+                && self.known_at[&node.id] < at
         };
-        let awaited: Vec<_> = pending.iter().filter(counts).map(|it| it.id).collect();
+        let awaited: Vec<_> = pending.iter().filter(must_wait_for).map(|node| node.id).collect();
         if !awaited.is_empty() && !ended.stolen && latest < to_seconds(ended.deadline) {
             let detail = format!("{ended:?} settled at {latest} without {awaited:?}");
             return violation("no node is excluded before the deadline", detail);
         }
+
         self.counts.settled_without_all += u64::from(!awaited.is_empty());
         self.counts.excluded +=
-            pending.iter().filter(|it| conf.voters.contains(&it.id)).count() as u64;
-        self.excluded.extend(pending.iter().map(|it| it.id));
+            pending.iter().filter(|node| conf.voters.contains(&node.id)).count() as u64;
+        self.excluded.extend(pending.iter().map(|node| node.id));
         Ok(())
     }
 
-    /// The leader reported that a rotation is waiting.
+    /// Checks the leader's report that a rotation is waiting.
     pub fn waits(
         &mut self,
         pending: &[NodeId],
@@ -250,8 +264,8 @@ impl RotationCheck {
         Ok(())
     }
 
-    /// Checks all members at one moment. `cut` says whether a link is cut, and `rejection` why the
-    /// second member rejects the first one.
+    /// Checks all members at one moment. `cut` returns whether a link is cut, and `rejection`
+    /// returns why the second member rejects the first.
     pub fn check_members(
         &mut self,
         now: Duration,
@@ -259,7 +273,7 @@ impl RotationCheck {
         cut: impl Fn(NodeId, NodeId) -> bool,
         rejection: impl Fn(usize, usize) -> Option<HandshakeFailure>,
     ) -> CheckResult {
-        self.let_back(members);
+        self.forget_readmitted(members);
         for (at, one) in members.iter().enumerate() {
             self.forged(now, one)?;
             for (position, other) in
@@ -273,10 +287,16 @@ impl RotationCheck {
                     || self.excluded.contains(&one.id)
                     || self.excluded.contains(&other.id);
                 let why = if excused { None } else { rejection(at, position) };
-                let news = self.known_at.get(&one.id).is_none_or(|known| other.applied < *known);
+
+                let is_not_yet_known =
+                    self.known_at.get(&one.id).is_none_or(|known| other.applied < *known);
                 match why {
-                    None | Some(HandshakeFailure::Removed) => drop(self.rejected.remove(&ends)),
-                    Some(HandshakeFailure::Unknown) if news => drop(self.rejected.remove(&ends)),
+                    None | Some(HandshakeFailure::Removed) => {
+                        self.rejected.remove(&ends);
+                    }
+                    Some(HandshakeFailure::Unknown) if is_not_yet_known => {
+                        self.rejected.remove(&ends);
+                    }
                     Some(why) => {
                         let since = *self.rejected.entry(ends).or_insert(now);
                         if now - since > TIMEOUT {
@@ -294,19 +314,18 @@ impl RotationCheck {
         Ok(())
     }
 
-    /// Excluded members that have a current certificate and current roots again are checked like
-    /// the others.
-    fn let_back(&mut self, members: &[MemberTrust]) {
+    /// Stops excusing the excluded members that have a current certificate and current roots again.
+    fn forget_readmitted(&mut self, members: &[MemberTrust]) {
         let Some((_, trusted)) = self.epochs.iter().next_back() else { return };
         let target = trusted.issuing_root();
-        let back = |id: &NodeId| {
+        let is_readmitted = |id: &NodeId| {
             members.iter().any(|it| {
                 it.id == *id
                     && it.certificate.root == target.digest
                     && it.trust_settings.trust_revision >= trusted.trust_revision
             })
         };
-        self.excluded.retain(|id| !back(id));
+        self.excluded.retain(|id| !is_readmitted(id));
     }
 
     /// Checks that a member rejects everything signed by a replaced root, once its state says so.
@@ -316,13 +335,14 @@ impl RotationCheck {
         if changed.0 != state.trust_revision || !member.up {
             *changed = (state.trust_revision, now);
         }
-        let acted = now - changed.1 > TIMEOUT;
+        let had_time_to_act = now - changed.1 > TIMEOUT;
+
         for (trust_revision, root) in self.replaced_roots.values() {
             if state.trust_revision < *trust_revision {
                 continue;
             }
             let forged = SimCertificate::of(root, member.id, 0);
-            if state.accepts(&forged) || acted && member.trust_settings.accepts(&forged) {
+            if state.accepts(&forged) || had_time_to_act && member.trust_settings.accepts(&forged) {
                 let detail = format!(
                     "{member:?} accepts {forged:?}, whose root was replaced at trust \
                                       revision {trust_revision}"
@@ -333,7 +353,7 @@ impl RotationCheck {
         Ok(())
     }
 
-    /// Checks an open connection. `judged` is the end that received the certificate `shown`.
+    /// Checks an open connection. `judged` is the member that received the certificate `shown`.
     pub fn open(
         &mut self,
         now: Duration,
@@ -352,6 +372,7 @@ impl RotationCheck {
             self.untrusted_since.remove(&key);
             return Ok(());
         }
+
         let since = *self.untrusted_since.entry(key).or_insert(now);
         if now - since > TIMEOUT {
             let detail = format!(

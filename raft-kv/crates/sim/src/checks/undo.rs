@@ -1,5 +1,5 @@
-//! Undo. It must restore a user's data as it was before its revision, and change nothing else. It
-//! must never overwrite a later change that its request does not allow it to.
+//! Checks undo. It must restore a user's data to what it was before the undone revision, and change
+//! nothing else. It must never overwrite a later change unless the request allows that.
 
 use std::collections::BTreeMap;
 
@@ -27,14 +27,14 @@ fn version_after(event: &Event) -> Option<&KeyValue> {
 }
 
 impl UndoCheck {
-    /// A proposal was committed for the first time.
+    /// Records a proposal that was committed for the first time.
     pub fn committed(&mut self, proposal: &Proposal) {
         if let Command::Undo(request) = &proposal.command {
             self.requests.insert(proposal.request, request.clone());
         }
     }
 
-    /// A member has applied entries with these outcomes.
+    /// Records the outcomes of entries that a member has applied.
     pub fn applied(&mut self, outcomes: &[ProposalResult]) {
         for outcome in outcomes {
             let Some(request) = self.requests.remove(&outcome.request) else { continue };
@@ -45,7 +45,7 @@ impl UndoCheck {
         }
     }
 
-    /// The undos that the state machine has examined, also if it has rejected them.
+    /// Returns the undos that the state machine has examined, even if it rejected them.
     pub fn executed(&self) -> impl Iterator<Item = &UndoRequest> {
         let is_examined = |outcome: &ProposalResult| {
             matches!(
@@ -68,6 +68,7 @@ impl UndoCheck {
 fn check(request: &UndoRequest, outcome: &ProposalResult, changes: &ChangeHistory) -> CheckResult {
     let fail = |why: &str| violation(CHECK, format!("{request:?} returned {outcome:?}: {why}"));
     let events_of = |revision| changes.get(revision).map_or(&[][..], |change| &change.events);
+
     let (before, made) = match outcome.result {
         Ok(CommandResponse::Undone { keys: 0 }) | Err(Rejection::UndoConflict { .. }) => {
             (outcome.revision, &[][..])
@@ -80,6 +81,7 @@ fn check(request: &UndoRequest, outcome: &ProposalResult, changes: &ChangeHistor
         Ok(_) => return fail("its revision has another number of changes"),
         Err(_) => return Ok(()),
     };
+
     let mut has_later_changes = false;
     let mut has_kept_keys = false;
     let mut restored = 0;
@@ -91,6 +93,7 @@ fn check(request: &UndoRequest, outcome: &ProposalResult, changes: &ChangeHistor
             .rev()
             .find_map(|revision| events_of(revision).iter().find(of_key));
         let Some(last) = last else { return fail("it precedes the revision that it undoes") };
+
         let then = undone.prev.as_ref();
         let now = version_after(last);
         match class(&undone.kv.key, [then, now]) {
@@ -102,11 +105,13 @@ fn check(request: &UndoRequest, outcome: &ProposalResult, changes: &ChangeHistor
                 continue;
             }
         }
+
         let is_later = last.kv.mod_revision > request.revision.max(request.overwrite_until);
         has_later_changes |= is_later;
         if outcome.result.is_err() {
             continue;
         }
+
         if made.iter().find(of_key).is_none_or(|written| differ(version_after(written), then)) {
             return fail(&format!("{undone:?} was not reverted"));
         }
@@ -115,6 +120,7 @@ fn check(request: &UndoRequest, outcome: &ProposalResult, changes: &ChangeHistor
             return fail(&format!("it has overwritten {last:?}"));
         }
     }
+
     if outcome.result.is_ok() && restored == 0 && has_kept_keys {
         return fail("it must be rejected, because it can restore nothing");
     }

@@ -1,6 +1,6 @@
-//! Watches: a watcher receives each event once and in order, complete revisions without gaps, and
-//! correct progress notifications. Crashes do not change that, if the watcher resumes after the
-//! last revision that it has.
+//! Checks that a watcher receives each event once and in order, whole revisions without gaps, and
+//! correct progress notifications. This holds across crashes, provided that the watcher resumes
+//! after the last revision that it received.
 
 use raft_kv_types::{Event, EventKind, Revision, RevisionEvents, WatchBatch, WatchRequest};
 
@@ -28,8 +28,8 @@ impl WatchCheck {
         self.done
     }
 
-    /// The watcher starts again, possibly at another member. It discards a revision that it has
-    /// only received in part.
+    /// Records that the watcher starts again, possibly on another member. It discards a revision
+    /// that it has received only in part.
     pub fn resumed(&mut self) {
         self.parts = None;
     }
@@ -54,8 +54,8 @@ impl WatchCheck {
         })
     }
 
-    /// The watcher received a batch. `compacted` is the highest revision up to which the history
-    /// may have been compacted.
+    /// Checks a batch that the watcher received. `compacted` is the highest revision up to which
+    /// the history may have been compacted.
     pub fn handed(
         &mut self,
         changes: &ChangeHistory,
@@ -138,6 +138,7 @@ impl WatchCheck {
                 format!("revision {revision} arrived, but no member has made it"),
             );
         };
+
         let mut owed = self.owed(change);
         for (event, handed) in owed.iter_mut().zip(&handed.events) {
             // At and below the compacted revision, the previous value is no longer available.
@@ -145,12 +146,14 @@ impl WatchCheck {
                 event.prev = None;
             }
         }
+
         if owed != handed.events {
             return violation(
                 "watch",
                 format!("revision {revision} has {:?}, expected {owed:?}", handed.events),
             );
         }
+
         self.done = revision;
         Ok(())
     }

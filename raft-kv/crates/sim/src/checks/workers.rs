@@ -1,5 +1,5 @@
-//! A dead worker is reported in time: once its session has ended, it does not stay `ready` while
-//! the cluster works.
+//! Checks that a dead worker is reported in time. Once its session has expired, it must not stay
+//! `ready` while the cluster is working.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,7 +19,7 @@ pub struct WorkerCheck {
     /// The workers that are reported as ready.
     pub ready: BTreeSet<Bytes>,
     sessions: BTreeSet<Bytes>,
-    /// Since when the cluster could have reported each dead worker.
+    /// For each dead worker, the time since which the cluster could have reported it.
     due: BTreeMap<Bytes, Duration>,
 }
 
@@ -29,7 +29,7 @@ pub fn has_state(event: &Event, state: WorkerState) -> bool {
 }
 
 impl WorkerCheck {
-    /// A key has changed.
+    /// Records a change to a key.
     pub fn changed(&mut self, event: &Event) {
         let key = &event.kv.key;
         let (set, contains) = match KeyFamily::of(key) {
@@ -37,6 +37,7 @@ impl WorkerCheck {
             Some(KeyFamily::Session) => (&mut self.sessions, event.kind == EventKind::Put),
             _ => return,
         };
+
         let worker = key.slice(key.iter().rposition(|byte| *byte == b'/').unwrap_or(0)..);
         self.due.remove(&worker);
         if contains {
@@ -46,12 +47,13 @@ impl WorkerCheck {
         }
     }
 
-    /// Is called regularly. `has_worked` tells whether the cluster could serve requests since the
-    /// last call.
+    /// Must be called regularly. `has_worked` says whether the cluster has been able to serve
+    /// requests since the last call.
     pub fn check(&mut self, now: Duration, has_worked: bool) -> CheckResult {
         if !has_worked {
             self.due.clear();
         }
+
         for worker in self.ready.difference(&self.sessions) {
             let since = *self.due.entry(worker.clone()).or_insert(now);
             if now > since + TIMEOUT {

@@ -12,8 +12,8 @@ use super::executor::{MachineId, ProcessId};
 use super::mailbox::{Connection, Disconnected, Mailbox, ProgramRequest};
 use super::store::MemberStore;
 
-/// What a program receives when its process starts. The program and all tasks that it spawned end
-/// with the process.
+/// What a program receives when its process starts. The program and all tasks that it has spawned
+/// stop when the process exits.
 #[derive(Clone)]
 pub struct ProgramEnv {
     pub(super) mailbox: Mailbox,
@@ -56,7 +56,7 @@ impl ProgramEnv {
         self.mailbox.request(ProgramRequest::Spawn(self.process, Box::pin(work)));
     }
 
-    /// Accepts connections from now on. An earlier listener in this process no longer receives any.
+    /// Accepts connections from now on. Any earlier listener in this process stops receiving them.
     pub fn listen(&self) -> mpsc::UnboundedReceiver<Connection> {
         let (sender, calls) = mpsc::unbounded_channel();
         self.mailbox.request(ProgramRequest::Listen(self.process, sender));

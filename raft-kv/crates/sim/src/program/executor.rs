@@ -1,7 +1,6 @@
-//! Runs tasks one at a time, in the order in which they were woken, in the thread of the
-//! simulation.
+//! Runs tasks one at a time on the simulation's thread, in the order in which they were woken.
 //!
-//! It must never use threads, clocks or randomness of the system.
+//! The executor must never use the system's threads, clocks or randomness.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::pin::Pin;
@@ -10,11 +9,12 @@ use std::task::{Context, Poll, Wake, Waker};
 
 use parking_lot::Mutex;
 
-/// Index of a machine in the simulation. The machines of the members come first, numbered as
-/// [`HostId`](crate::HostId). The others follow in the order in which they were added.
+/// The index of a machine in the simulation. The members' machines come first, with the same
+/// numbers as their [`HostId`](crate::HostId). The other machines follow in the order in which they
+/// were added.
 pub type MachineId = usize;
 
-/// One run of a machine's process.
+/// One incarnation of a machine's process.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct ProcessId {
     pub machine: MachineId,
@@ -26,21 +26,21 @@ pub(super) type TaskFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 type TaskId = u64;
 
-/// The woken tasks in their order, each once.
+/// The woken tasks, in order and without duplicates.
 #[derive(Debug, Default)]
 struct WakeQueue(Mutex<(VecDeque<TaskId>, BTreeSet<TaskId>)>);
 
 impl WakeQueue {
     fn push(&self, id: TaskId) {
-        let (line, known) = &mut *self.0.lock();
+        let (queue, known) = &mut *self.0.lock();
         if known.insert(id) {
-            line.push_back(id);
+            queue.push_back(id);
         }
     }
 
     fn pop(&self) -> Option<TaskId> {
-        let (line, known) = &mut *self.0.lock();
-        let id = line.pop_front()?;
+        let (queue, known) = &mut *self.0.lock();
+        let id = queue.pop_front()?;
         known.remove(&id);
         Some(id)
     }
@@ -81,8 +81,8 @@ impl Executor {
         self.woken.push(id);
     }
 
-    /// Polls the next woken task once. Returns `false` if there is none. The tasks of processes in
-    /// `frozen` stay in the queue.
+    /// Polls the next woken task once, and returns `false` if there is none. Tasks of the processes
+    /// in `frozen` stay in the queue, and `held` is set if there were any.
     pub(super) fn turn(&mut self, frozen: &BTreeSet<ProcessId>, held: &mut bool) -> bool {
         let mut later = Vec::new();
         let mut found = None;
@@ -97,6 +97,7 @@ impl Executor {
             }
         }
         *held |= !later.is_empty();
+
         if let Some(id) = found {
             let task = self.tasks.get_mut(&id).expect("the task was just found");
             let waker = task.waker.clone();
@@ -104,6 +105,7 @@ impl Executor {
                 self.tasks.remove(&id);
             }
         }
+
         later.into_iter().for_each(|id| self.woken.push(id));
         found.is_some()
     }

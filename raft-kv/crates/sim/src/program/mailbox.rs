@@ -1,8 +1,8 @@
-//! The mailbox between programs and the simulation. Programs send requests to it and receive the
-//! responses; they reach nothing else.
+//! The mailbox between programs and the simulation. It is a program's only way to reach the
+//! outside: the program sends requests to it and receives the responses.
 //!
-//! A connection between two programs delivers all messages in order until it breaks. The ends may
-//! notice the break late.
+//! A connection between two programs delivers all messages in order until it breaks. The two ends
+//! may notice the break late.
 
 use std::any::Any;
 use std::collections::VecDeque;
@@ -130,8 +130,8 @@ pub struct Disconnected;
 
 /// One end of a connection. Dropping it closes the connection.
 ///
-/// Both programs must agree on the types of their messages. An unexpected type is a bug in them and
-/// panics.
+/// Both programs must agree on the types of their messages. Receiving an unexpected type is a bug
+/// in the programs, and causes a panic.
 pub struct Connection {
     pub(super) mailbox: Mailbox,
     pub(super) id: LinkId,
@@ -145,12 +145,12 @@ pub struct MessageSender<T> {
     mailbox: Mailbox,
     id: LinkId,
     side: LinkEnd,
-    says: PhantomData<fn(T)>,
+    message_type: PhantomData<fn(T)>,
 }
 
 impl<T> Clone for MessageSender<T> {
     fn clone(&self) -> Self {
-        Self { mailbox: self.mailbox.clone(), says: PhantomData, ..*self }
+        Self { mailbox: self.mailbox.clone(), message_type: PhantomData, ..*self }
     }
 }
 
@@ -173,11 +173,11 @@ impl Connection {
             mailbox: self.mailbox.clone(),
             id: self.id,
             side: self.side,
-            says: PhantomData,
+            message_type: PhantomData,
         }
     }
 
-    /// Receives the next message. No message is lost if this future is dropped.
+    /// Receives the next message. This method is cancel safe.
     ///
     /// # Errors
     /// [`Disconnected`] once it is certain that no more messages arrive.

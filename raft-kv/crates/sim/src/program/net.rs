@@ -1,8 +1,8 @@
 //! The network between programs. It delays messages, keeps their order, and breaks connections at a
 //! cut.
 //!
-//! A program notices a broken connection only after seconds, as in a real network. If the other end
-//! closed the connection, it notices at once.
+//! As in a real network, a program may take seconds to notice a broken connection. It notices
+//! immediately if the other end has closed the connection.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,10 +14,10 @@ use super::executor::{MachineId, ProcessId};
 use super::mailbox::{Connection, LinkEnd, LinkId, Mailbox, ProgramMessage};
 use crate::scheduler::span;
 
-const LEAST: Duration = Duration::from_micros(100);
-const MOST: Duration = Duration::from_millis(3);
+const MIN_DELAY: Duration = Duration::from_micros(100);
+const MAX_DELAY: Duration = Duration::from_millis(3);
 /// A broken connection is noticed within this time.
-const SILENCE: Duration = Duration::from_secs(6);
+const MAX_DETECTION_DELAY: Duration = Duration::from_secs(6);
 
 /// What arrives at an end: a message, or the end of the connection.
 pub(super) struct Arrival {
@@ -65,12 +65,12 @@ impl ProgramNetwork {
 
     /// How long a message takes to another machine.
     pub(super) fn delay(&mut self) -> Duration {
-        span(&mut self.random, LEAST, MOST)
+        span(&mut self.random, MIN_DELAY, MAX_DELAY)
     }
 
     /// How long it takes until a program notices a broken connection.
     pub(super) fn detection_delay(&mut self) -> Duration {
-        span(&mut self.random, Duration::from_millis(1), SILENCE)
+        span(&mut self.random, Duration::from_millis(1), MAX_DETECTION_DELAY)
     }
 
     pub(super) fn connect(
@@ -81,6 +81,7 @@ impl ProgramNetwork {
     ) -> (Connection, Connection) {
         let id = self.next;
         self.next += 1;
+
         let mut ends = BTreeMap::new();
         let mut end = |side, process: ProcessId, peer: MachineId| {
             let (inbox, receiver) = mpsc::unbounded_channel();
@@ -91,6 +92,7 @@ impl ProgramNetwork {
             end(LinkEnd::Caller, caller, called.machine),
             end(LinkEnd::Called, called, caller.machine),
         );
+
         self.links.insert(id, ends);
         both
     }
@@ -117,15 +119,16 @@ impl ProgramNetwork {
         message: Option<ProgramMessage>,
         now: Duration,
     ) -> Vec<(Duration, Arrival)> {
-        let way = self.delay();
+        let delay = self.delay();
         let Some(end) = self.links.get_mut(&link).and_then(|ends| ends.get_mut(&at)) else {
             return Vec::new();
         };
-        end.last = end.last.max(now + way);
+        end.last = end.last.max(now + delay);
         vec![(end.last, Arrival { link, at, message })]
     }
 
-    /// A process ended. The programs connected to it notice sooner or later.
+    /// Handles a process that has exited. The programs that are connected to it notice this sooner
+    /// or later.
     pub(super) fn ended(&mut self, process: ProcessId, now: Duration) -> Vec<(Duration, Arrival)> {
         let of = |ends: &BTreeMap<LinkEnd, LinkEndState>| {
             ends.values().any(|end| end.process == process)
@@ -135,7 +138,7 @@ impl ProgramNetwork {
         all.into_iter().flat_map(|link| self.break_off(link, now)).collect()
     }
 
-    /// Breaks a connection. Each end notices after a time of its own.
+    /// Breaks a connection. Each end notices after its own delay.
     fn break_off(&mut self, link: LinkId, now: Duration) -> Vec<(Duration, Arrival)> {
         if !self.broken.insert(link) {
             return Vec::new();
@@ -151,6 +154,7 @@ impl ProgramNetwork {
     pub(super) fn arrived(&mut self, arrival: Arrival, now: Duration) -> Vec<(Duration, Arrival)> {
         let Arrival { link, at, message } = arrival;
         let Some(ends) = self.links.get_mut(&link) else { return Vec::new() };
+
         let machines =
             (ends[&LinkEnd::Caller].process.machine, ends[&LinkEnd::Called].process.machine);
         match message {

@@ -1,7 +1,7 @@
-//! Runs programs beside a cluster that someone else advances: it takes their requests to the
+//! Runs programs alongside a cluster that the caller advances. It carries their requests to the
 //! members, and the responses back.
 //!
-//! Programs must receive input only at events of the cluster's clock, in an order that the seed
+//! Programs must receive input only at events on the cluster's clock, in an order that the seed
 //! determines.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,11 +26,11 @@ use crate::{Cluster, ClusterEvent, HostId, WatchKey, stream};
 
 /// Interval of progress notifications, for watches that request them.
 const PROGRESS: Duration = Duration::from_secs(1);
-/// Interval of the checks whether a suspended machine resumes.
+/// How often to check whether a suspended machine has resumed.
 const THAW: Duration = Duration::from_millis(5);
-/// Maximum number of polls at one moment. A program that needs more never waits.
-const POLLS: usize = 1_000_000;
-/// The first token of a timer. Lower ones are left to the owner of the cluster.
+/// The maximum number of polls at one instant. A program that needs more is in a busy loop.
+const MAX_POLLS: usize = 1_000_000;
+/// The first timer token. Lower tokens are left to the cluster's owner.
 const FIRST_TIMER: u64 = 1 << 48;
 
 type Program = Box<dyn FnMut(ProgramEnv) -> TaskFuture>;
@@ -124,27 +124,28 @@ impl Programs {
 
     pub(super) fn begin(&mut self, cluster: &Cluster, machine: MachineId) {
         let member = cluster.hosts().get(machine).map(|host| host.id());
-        let it = &mut self.machines[machine];
-        it.incarnation += 1;
-        it.runs = true;
-        it.paused_until = Duration::ZERO;
-        it.leadership = watch::channel(unknown_leadership()).0;
-        let process = ProcessId { machine, incarnation: it.incarnation };
-        let leadership = it.leadership.subscribe();
+        let state = &mut self.machines[machine];
+        state.incarnation += 1;
+        state.runs = true;
+        state.paused_until = Duration::ZERO;
+        state.leadership = watch::channel(unknown_leadership()).0;
+
+        let process = ProcessId { machine, incarnation: state.incarnation };
+        let leadership = state.leadership.subscribe();
         let env = ProgramEnv { mailbox: self.mailbox.clone(), process, member, leadership };
-        let work = it.program.as_mut().unwrap_or(&mut self.manager)(env);
+        let work = state.program.as_mut().unwrap_or(&mut self.manager)(env);
         self.executor.spawn(process, work);
     }
 
     pub(super) fn end(&mut self, cluster: &mut Cluster, machine: MachineId) {
-        let it = &mut self.machines[machine];
-        if !std::mem::take(&mut it.runs) {
+        let state = &mut self.machines[machine];
+        if !std::mem::take(&mut state.runs) {
             return;
         }
-        it.calls = None;
-        let process = ProcessId { machine, incarnation: it.incarnation };
+        state.calls = None;
+        let process = ProcessId { machine, incarnation: state.incarnation };
         self.executor.end(process);
-        self.pending_replies.retain(|_, pending_replies| pending_replies.by() != process);
+        self.pending_replies.retain(|_, reply| reply.by() != process);
         self.watched.retain(|key, _| key.host != machine || machine >= cluster.hosts().len());
         let hangups = self.net.ended(process, cluster.now());
         self.send_out(cluster, hangups);
@@ -257,6 +258,7 @@ impl Programs {
             let timeout = self.net.detection_delay();
             return self.after(cluster, timeout, TimerAction::Refuse(answer));
         };
+
         let process = ProcessId { machine: to, incarnation: self.machines[to].incarnation };
         let (caller, called) = self.net.connect(&self.mailbox, from, process);
         if calls.send(called).is_ok() {
@@ -274,10 +276,11 @@ impl Programs {
             cluster.now(),
             (0..self.machines.len()).map(|machine| self.wall(cluster, machine)).collect(),
         );
+
         let frozen = self.frozen(cluster);
         let mut held = false;
         for turn in 0.. {
-            assert!(turn < POLLS, "a program never waits at {:?}", cluster.now());
+            assert!(turn < MAX_POLLS, "a program never waits at {:?}", cluster.now());
             while let Some(program_request) = self.mailbox.next_request() {
                 self.handle_request(cluster, program_request);
             }
@@ -285,6 +288,7 @@ impl Programs {
                 break;
             }
         }
+
         if held && !std::mem::replace(&mut self.thaws, true) {
             self.after(cluster, THAW, TimerAction::Thaw);
         }
@@ -343,8 +347,8 @@ impl Programs {
                 }
             }
             ProgramRequest::Dial(by, to, answer) => {
-                let way = self.net.delay();
-                self.after(cluster, way, TimerAction::Call(by, to, answer));
+                let delay = self.net.delay();
+                self.after(cluster, delay, TimerAction::Call(by, to, answer));
             }
             ProgramRequest::Send(link, from, message) => {
                 let sent = self.net.send(link, from.other(), Some(message), cluster.now());
@@ -383,6 +387,7 @@ impl Programs {
         if !self.is_member(cluster, by) {
             return Err(Error::Stopped("no member runs on this machine".into()));
         }
+
         // A member that has just joined has no state, so nothing can be watched yet.
         cluster.read(host, |_| Ok(()))?;
         let key = cluster.watch(host, request).ok_or(Error::NotDone(NotDone::NoState))??;
@@ -399,10 +404,10 @@ impl Programs {
         }
     }
 
-    fn after(&mut self, cluster: &mut Cluster, delay: Duration, timer_actions: TimerAction) {
+    fn after(&mut self, cluster: &mut Cluster, delay: Duration, action: TimerAction) {
         let timer = self.timers;
         self.timers += 1;
-        self.timer_actions.insert(timer, timer_actions);
+        self.timer_actions.insert(timer, action);
         cluster.timer(delay, timer);
     }
 }

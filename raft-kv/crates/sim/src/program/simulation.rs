@@ -18,8 +18,8 @@ pub struct Simulation {
 }
 
 impl Simulation {
-    /// Creates a cluster in which the process of each member runs `manager`. Each start of a
-    /// process starts `manager` again.
+    /// Creates a cluster in which each member's process runs `manager`. `manager` is called again
+    /// each time a process starts.
     pub fn new<F, W>(seed: u64, options: ClusterOptions, manager: F) -> Self
     where
         F: FnMut(ProgramEnv) -> W + 'static,
@@ -41,12 +41,13 @@ impl Simulation {
         machine
     }
 
-    /// The machine whose member leads, if one is ready to.
+    /// Returns the machine whose member is the leader, if there is a leader that is ready.
     pub fn leader(&self) -> Option<MachineId> {
         self.cluster.leader()
     }
 
-    /// A hash of everything that happened. Equal for two runs with the same seed and programs.
+    /// Returns a hash of everything that has happened. Two runs with the same seed and programs
+    /// have the same hash.
     pub fn trace_hash(&self) -> u64 {
         self.cluster.trace().hash()
     }
@@ -56,7 +57,7 @@ impl Simulation {
         self.cluster.now()
     }
 
-    /// The correct time of day, which the clocks of machines show until they are set.
+    /// Returns the correct time of day, which each machine's clock shows unless it has been set.
     pub fn time(&self) -> SystemTime {
         from_seconds(RUN_START) + self.now()
     }
@@ -90,7 +91,7 @@ impl Simulation {
         }
     }
 
-    /// Starts a process that does not run.
+    /// Starts a machine's process, unless it is running.
     pub fn start(&mut self, machine: MachineId) {
         if machine < self.cluster.hosts().len() {
             self.cluster.restart(machine, Duration::ZERO);
@@ -104,9 +105,10 @@ impl Simulation {
         self.programs.machines[machine].runs
     }
 
-    /// Suspends a process for `time`. Its clock continues.
+    /// Suspends a process for `time`. Its clock keeps running.
     pub fn pause(&mut self, machine: MachineId, time: Duration) {
-        // When a process resumes, any of its threads may be the first.
+        // When a process resumes, any of its threads may run first, so the program resumes slightly
+        // before the member.
         let until = (self.now() + time).saturating_sub(self.programs.net.delay());
         if machine < self.cluster.hosts().len() {
             self.cluster.pause(machine, time);
@@ -133,8 +135,8 @@ impl Simulation {
         self.cluster.network().heal();
     }
 
-    /// Sets a machine's wall clock, which then runs on. Its difference from the correct
-    /// [`time`](Self::time) is rounded to seconds.
+    /// Sets a machine's wall clock, which keeps running from there. Its offset from the correct
+    /// [`time`](Self::time) is rounded to whole seconds.
     pub fn set_clock(&mut self, machine: MachineId, time: SystemTime) {
         let seconds = to_seconds(time) - to_seconds(self.time());
         if machine < self.cluster.hosts().len() {

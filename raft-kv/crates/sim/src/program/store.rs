@@ -18,8 +18,8 @@ use super::executor::ProcessId;
 use super::mailbox::{Mailbox, ProgramRequest, ReplySender};
 use crate::WatchKey;
 
-/// The store of a program; see [`ProgramEnv::store`](super::ProgramEnv::store). Its requests have
-/// the same timeout as those of a client.
+/// A program's store; see [`ProgramEnv::store`](super::ProgramEnv::store). Its requests have the
+/// same timeout as a client's.
 #[derive(Clone)]
 pub struct MemberStore {
     pub(super) mailbox: Mailbox,
@@ -27,7 +27,7 @@ pub struct MemberStore {
 }
 
 impl MemberStore {
-    /// Sends a request and waits for its reply, which never comes if the process has ended.
+    /// Sends a request and waits for its reply, which never comes if the process has exited.
     async fn call<T>(
         &self,
         request: impl FnOnce(ReplySender<T>) -> ProgramRequest,
@@ -63,7 +63,7 @@ impl MemberStore {
     /// Grants a lease, as any client can.
     ///
     /// # Errors
-    /// Those of a client.
+    /// The same as for a client's request.
     pub async fn grant_lease(&self, ttl: Duration) -> Result<LeaseId, Error> {
         self.grant(|id| Command::LeaseGrant { id, ttl: lease_seconds(ttl) }).await
     }
@@ -71,7 +71,7 @@ impl MemberStore {
     /// Revokes a lease, and deletes its keys.
     ///
     /// # Errors
-    /// Those of a client.
+    /// The same as for a client's request.
     pub async fn revoke_lease(&self, id: LeaseId) -> Result<(), Error> {
         self.change(Command::LeaseRevoke { id }).await.map(drop)
     }
@@ -128,7 +128,7 @@ impl KeyValueStore for MemberStore {
         }
     }
 
-    /// Without keys, it inverts the bits.
+    /// The simulator has no encryption keys, so this only inverts the bits.
     async fn seal_secret(&self, _: &str, plain: bytes::Bytes) -> Result<bytes::Bytes, Error> {
         Ok(plain.iter().map(|byte| !byte).collect())
     }

@@ -1,6 +1,6 @@
-//! A separate wall clock for each member, which a fault can set wrong. `clock.c` makes the
-//! process read its offset from a file. Monotonic time (leases, timeouts) stays correct, as on a
-//! machine whose clock is set.
+//! A separate wall clock for each member, which a fault can skew. `clock.c` makes the process read
+//! its offset from a file. Monotonic time, which leases and timeouts use, stays correct, as it does
+//! on a machine whose clock is set.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use crate::background::Background;
 /// How often the offset in the file is updated while the clock is wrong.
 const TICK: Duration = Duration::from_millis(50);
 
-/// Seconds that the clock is ahead, given the time since the fault began.
+/// Returns how many seconds the clock is ahead, given the time since the fault began.
 pub type ClockOffset = fn(Duration) -> f64;
 
 /// A member's wall clock. It is correct until [`Clock::skew`] is called.
@@ -43,12 +43,12 @@ impl Clock {
         [("LD_PRELOAD", self.library.clone()), ("CLOCK_OFFSET_FILE", self.file.clone())]
     }
 
-    /// Makes the clock wrong by this offset from now on.
+    /// Skews the clock by this offset from now on.
     pub fn skew(&mut self, offset: ClockOffset) {
         self.writer = None;
         let (file, began) = (self.file.clone(), Instant::now());
         self.writer = Some(Background::repeat(move || {
-            // The directory is only removed at the end of a run.
+            // Writing fails only at the end of a run, when the directory has been removed.
             let _ = set(&file, offset(began.elapsed()));
             std::thread::sleep(TICK);
         }));

@@ -26,7 +26,7 @@ use crate::network::{ETCD_PORT, Network, PORT};
 /// The environment variable with a join token.
 const TOKEN: &str = "RAFT_KV_TOKEN";
 
-/// With these options, a silent worker is down within one fault.
+/// With these options, a silent worker is reported as down within the duration of one fault.
 const SHORT_HEARTBEAT: &[&str] = &["--worker-heartbeat", "1s"];
 
 /// With these options, a member has the heartbeat of the fleet's own managers.
@@ -39,7 +39,7 @@ pub enum MemberProgram {
     Server,
     /// `raft-kv`, for a fleet whose managers are its clients.
     FleetServer,
-    /// This manager, which links the crate.
+    /// The manager at this path, which links the crate.
     Manager(PathBuf),
 }
 
@@ -61,7 +61,7 @@ pub struct Member {
     pub id: String,
     /// Another build of `raft-kv` that it runs, if set.
     build: Option<PathBuf>,
-    /// Its process, if it was started and not stopped from here.
+    /// Its process, if it was started and the test has not stopped it.
     process: Option<Process>,
     /// The revision that it served before a crash, until it is restarted.
     served_revision: Option<i64>,
@@ -69,17 +69,18 @@ pub struct Member {
     disk: Option<Disk>,
     /// Its own clock, in runs that change clocks.
     clock: Option<Clock>,
-    /// Its resource limit, while a fault restricts it. Dropped after the process has ended.
+    /// Its resource limit, while a fault restricts it. This field comes after `process`, so it is
+    /// dropped after the process has exited.
     limit: Option<CgroupLimit>,
 }
 
 impl Member {
-    /// The process ID, if the process was started and not stopped from here.
+    /// Returns the process ID, if the process was started and the test has not stopped it.
     pub fn pid(&self) -> Option<u32> {
         self.process.as_ref().map(Process::id)
     }
 
-    /// Whether a process was started that was not stopped from here.
+    /// Returns whether the process was started and the test has not stopped it.
     pub fn is_running(&self) -> bool {
         self.process.is_some()
     }
@@ -88,7 +89,7 @@ impl Member {
         self.process.as_mut().ok_or_else(|| format!("{} is not running", self.name))
     }
 
-    /// Waits until its process has exited by itself. It can then be restarted.
+    /// Waits until its process exits on its own. The member can then be restarted.
     fn await_exit(&mut self, limit: Duration) -> Result<ExitStatus, String> {
         let status = self.process()?.wait(limit)?;
         self.process = None;
@@ -187,8 +188,8 @@ impl Cluster {
         Self::start_cluster(binary, dir, nodes, true, &[], DedicatedResources::NONE, None)
     }
 
-    /// Like [`start_with_etcd`](Self::start_with_etcd), for three members with the least memory.
-    /// Where a control group can be made, the kernel kills a member that needs more.
+    /// Like [`start_with_etcd`](Self::start_with_etcd), for three members with the minimum amount
+    /// of memory. Where a control group can be created, the kernel kills a member that exceeds it.
     ///
     /// # Errors
     /// See [`start`](Self::start).
@@ -209,6 +210,7 @@ impl Cluster {
             return Err(format!("no binary at {}; build raft-kv-cli first", binary.display()));
         }
         fs::create_dir_all(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
+
         let network = resources.network.then(Network::new).transpose()?;
         let mut cluster = Self {
             binary: binary.to_owned(),
@@ -223,20 +225,25 @@ impl Cluster {
             other: None,
             unlock_key: None,
         };
+
         let first = cluster.add(&[], "")?;
         cluster.await_serving(first)?;
-        // Workloads also use rollback points, checksums and tasks.
+
+        // The clients need an administrator's certificate, because workloads also use rollback
+        // points, checksums and tasks.
         let files = cluster.directory().client_files();
         cluster.run_json(
             0,
             &["cert", "issue", "jepsen", "--admin", "--out", &files.to_string_lossy()],
         )?;
+
         if nodes > 1 {
             let token = cluster.join_token(0)?;
             for _ in 1..nodes {
                 cluster.join(&token)?;
             }
         }
+
         cluster.directory = Some(cluster.directory());
         cluster.await_voters()?;
         Ok(cluster)
@@ -329,7 +336,7 @@ impl Cluster {
             self.members[index].process.as_mut().map_or(Ok(()), Process::check_running)?;
             self.disk(index)?.cut()?;
         }
-        // A process may have hit a disk error and ended by itself.
+        // A process may have hit a disk error and exited on its own.
         members.iter().for_each(|&index| self.members[index].process = None);
         Ok(())
     }
@@ -449,6 +456,7 @@ impl Cluster {
     fn add(&mut self, options: &[&str], token: &str) -> Result<usize, String> {
         let index = self.members.len();
         let name = format!("n{}", index + 1);
+
         let host =
             self.network.as_mut().map(|network| network.member_address(index)).transpose()?;
         let address = |port: u16| match &host {
@@ -457,12 +465,14 @@ impl Cluster {
         };
         let addr = address(PORT)?;
         let etcd_addr = if self.etcd { address(ETCD_PORT)? } else { "off".to_owned() };
+
         let file = |suffix: &str| self.dir.join(format!("{name}{suffix}"));
         let disk_bytes = self.resources.disk_bytes.unwrap_or(crate::disk::USUAL_BYTES);
         let create_disk = || Disk::new(&file(".ext4"), &file("-disk"), disk_bytes);
         let disk = self.resources.disks.then(create_disk).transpose()?;
         let clock = self.resources.clocks.then(|| Clock::new(&file(".clock"))).transpose()?;
         let data_dir = disk.as_ref().map_or(self.dir.as_path(), Disk::path).join(&name);
+
         self.members.push(Member {
             name,
             data_dir,
@@ -510,7 +520,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Waits until a member serves under another ID than `old`, because it rejoined the cluster.
+    /// Waits until a member has rejoined the cluster and serves under an ID other than `old`.
     ///
     /// # Errors
     /// This took longer than a minute.

@@ -24,35 +24,38 @@ pub struct Plan {
 pub fn check(history: &[Event], plan: &Plan) -> Verdict {
     let seen = ObservedActivity::in_all(history);
     let mut violations = Vec::new();
-    for &(f, least) in &plan.done {
+    for &(f, minimum) in &plan.done {
         let done = seen.done.get(&f).copied().unwrap_or(0);
-        if done < least {
-            violations.push(format!("{f:?}: {done} done, at least {least} expected"));
+        if done < minimum {
+            violations.push(format!("{f:?}: {done} done, at least {minimum} expected"));
         }
     }
+
     for &fault in &plan.faults {
         if !seen.faults.iter().any(|(event, _)| event.f == Function::Heal && name(event) == fault) {
             violations.push(format!("the fault {fault} was never completed"));
         }
     }
+
     for (number, &(event, before)) in seen.faults.iter().enumerate() {
-        let (when, end, least) = if event.f == Function::Break {
+        let (when, end, minimum) = if event.f == Function::Break {
             let quorum = nemesis::find(name(event)).is_some_and(nemesis::Fault::leaves_quorum);
             ("during", Some(seen.at_end_of(number)), if quorum { plan.during } else { 0 })
         } else {
             ("after", seen.at_end_of_calm(number), plan.after)
         };
-        // Another fault was still active: the time after this one belongs to that fault.
+        // Another fault was still active, so the time after this fault belongs to that one.
         let Some(end) = end else { continue };
         let done = end - before;
-        if done < least {
+        if done < minimum {
             violations.push(format!(
-                "event {}: {done} operations done {when} the fault {}, at least {least} expected",
+                "event {}: {done} operations done {when} the fault {}, at least {minimum} expected",
                 event.index,
                 name(event)
             ));
         }
     }
+
     let faults = seen.faults.iter().filter(|(event, _)| event.f == Function::Break).count();
     let (operations, terms, watches) = (seen.operations, seen.terms.len(), seen.watches);
     let checked = format!(

@@ -2,7 +2,7 @@
 //! loop device. A power cut shuts the file system down without flushing its journal. Unsynced data
 //! is lost, later writes fail, and the next mount replays the journal.
 //!
-//! Only file systems mounted here are unmounted, also during a panic.
+//! Only the file systems that were mounted here are unmounted, even during a panic.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -16,9 +16,9 @@ use rustix::io::Errno;
 pub const USUAL_BYTES: u64 = 2 * 1024 * 1024 * 1024;
 /// Calls the ioctl `FS_IOC_SHUTDOWN`. Perl is installed on every Debian; Rust would need `unsafe`.
 const SHUTDOWN: &str = r#"open(my $f, "<", $ARGV[0]) or die "$!\n"; my $how = pack("L", $ARGV[1]); ioctl($f, 0x8004587d, $how) or die "$!\n";"#;
-/// Flush pending writes first.
+/// The flag of `FS_IOC_SHUTDOWN` that flushes pending writes first.
 const FLUSH: &str = "0";
-/// Write nothing more, not even the file system's journal.
+/// The flag that writes nothing more, not even the file system's journal.
 const NO_FLUSH: &str = "2";
 /// Write limits of the root control group. The per-group limits of newer kernels can't throttle all
 /// users of a disk.
@@ -46,9 +46,11 @@ impl Disk {
         fs::create_dir_all(mount).map_err(|error| failed(mount, error))?;
         // Members run as root here, but must not get the blocks that ext4 reserves for root.
         run("/usr/sbin/mkfs.ext4", &["-q", "-F", "-m0", &text(image)])?;
+
         let mut disk =
             Self { image: image.to_owned(), mount: mount.to_owned(), mounted: false, slowed: None };
         disk.mount()?;
+
         // The ioctl is sent to this file. A directory that stays open would keep the disk busy.
         let probe = disk.probe();
         fs::write(&probe, b"").map_err(|error| failed(&probe, error))?;
@@ -132,7 +134,8 @@ impl Disk {
     /// The file system rejected the request.
     pub fn free_space(&self) -> Result<(), String> {
         let filler = self.filler();
-        // Removing alone frees nothing while a child process that is just starting has the file open.
+        // Truncate the file first. Removing it frees nothing while a child process that is just
+        // starting has it open.
         let emptied = fs::File::options().write(true).truncate(true).open(&filler);
         emptied
             .and_then(|_| fs::remove_file(&filler))
@@ -154,6 +157,7 @@ impl Disk {
                  them with --nemesis"
             )
         };
+
         let number = fs::metadata(&self.mount).map_err(failed)?.dev();
         let device = format!("{}:{}", rustix::fs::major(number), rustix::fs::minor(number));
         fs::write(WRITES, format!("{device} {writes}")).map_err(failed)?;
@@ -177,6 +181,7 @@ impl Disk {
     pub fn remount(&mut self) -> Result<(), String> {
         run("umount", &[&text(&self.mount)])?;
         self.mounted = false;
+
         // A mount namespace that another process created in the meantime keeps the failed file
         // system alive, and mounting the same file would return it.
         let image = text(&self.image);
@@ -193,8 +198,8 @@ impl Drop for Disk {
     fn drop(&mut self) {
         let _ = self.unthrottle();
         if self.mounted {
-            // A lazy unmount: a process that still has a file open must not block the end of the
-            // run.
+            // The unmount is lazy, because a process that still has a file open must not block the
+            // end of the run.
             let _ = run("umount", &["-l", &text(&self.mount)]);
         }
     }
@@ -206,12 +211,13 @@ fn text(path: &Path) -> String {
 
 /// Runs a system tool, and returns its output.
 fn run(tool: &str, words: &[&str]) -> Result<Vec<u8>, String> {
-    let ended = Command::new(tool).args(words).stdin(Stdio::null()).output();
-    let ended = ended.map_err(|error| format!("power cuts need the tool {tool}: {error}"))?;
-    if ended.status.success() {
-        return Ok(ended.stdout);
+    let finished = Command::new(tool).args(words).stdin(Stdio::null()).output();
+    let finished = finished.map_err(|error| format!("power cuts need the tool {tool}: {error}"))?;
+    if finished.status.success() {
+        return Ok(finished.stdout);
     }
-    let output = String::from_utf8_lossy(&ended.stderr);
+
+    let output = String::from_utf8_lossy(&finished.stderr);
     Err(format!(
         "{tool} {}: {}; power cuts need root permissions, loop devices and ext4; exclude them with \
          --nemesis",

@@ -1,5 +1,5 @@
-//! Writes a history in the formats of other checkers, as an independent check of the ones here.
-//! Elle reads lists and Knossos reads registers as Jepsen's EDN.
+//! Writes a history in the formats of other checkers, as an independent check on ours. Elle reads
+//! the lists and Knossos reads the registers, both in Jepsen's EDN format.
 //!
 //! The export must not leave out anything such a checker would examine, and must not judge
 //! anything.

@@ -1,6 +1,6 @@
-//! A proxy for packets between members. The network sends packets to a TUN device, and this process
-//! forwards them according to the link conditions. Members notice only the conditions: addresses,
-//! ports and certificates stay the same.
+//! A proxy for the packets between members. The network routes packets to a TUN device, and this
+//! process forwards them according to each link's conditions. Members notice only the conditions:
+//! addresses, ports and certificates stay the same.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -42,13 +42,15 @@ impl FaultProxy {
         let device = open().map_err(|error: std::io::Error| {
             format!("/dev/net/tun, which network faults need: {error}")
         })?;
+
         let simulator = Arc::new(Mutex::new(LinkSimulator::new(seed)));
         let links = simulator.clone();
         let mut in_transit: BinaryHeap<PacketInTransit> = BinaryHeap::new();
         let (mut number, mut buffer) = (0, vec![0; 1 << 16]);
+
         let carrier = Background::repeat(move || {
             await_packet(&device, in_transit.peek().map(|Reverse((at, ..))| *at));
-            // Reading also fails while the device is down for a moment, when the network is set up.
+            // Reading also fails while the device is briefly down during network setup.
             while let Ok(len) = device.recv(&mut buffer) {
                 let Some(link) = link_of(&buffer[..len]) else { continue };
                 let now = Instant::now();
@@ -61,6 +63,7 @@ impl FaultProxy {
                     in_transit.push(Reverse((at, number, packet)));
                 }
             }
+
             while in_transit.peek().is_some_and(|Reverse((at, ..))| *at <= Instant::now()) {
                 let Some(Reverse((.., packet))) = in_transit.pop() else { break };
                 // A packet that the kernel does not accept is lost, as on any network.
@@ -82,21 +85,24 @@ fn await_packet(device: &Tun, due: Option<Instant>) {
     let _ = poll(&mut [PollFd::new(device, PollFlags::IN)], Some(&pause));
 }
 
-/// The last byte of a member's address is its index plus one.
+/// Returns the link that an IPv4 packet travels on. Bytes 15 and 19 are the last bytes of its
+/// source and destination addresses (RFC 791), each of which is a member's index plus one.
 fn link_of(packet: &[u8]) -> Option<Link> {
     let is_ipv4 = packet.len() >= 20 && packet[0] >> 4 == 4;
     let place = |byte: u8| usize::from(byte).checked_sub(1);
     if is_ipv4 { Some((place(packet[15])?, place(packet[19])?)) } else { None }
 }
 
-/// Corrupts one byte of a UDP payload and removes the checksum, so that the receiver has to detect
-/// it. In other packets any byte after the IP header may change, and the kernel detects it.
+/// Corrupts one byte of a UDP payload and clears the checksum, so that the receiver has to detect
+/// the damage. In other packets, any byte after the IP header may change, and the kernel detects
+/// it.
 fn corrupt(packet: &mut [u8], place: u32) {
     let header = usize::from(packet[0] & 0xf) * 4;
     let content = if packet[9] == UDP { header + 8 } else { header };
     if content >= packet.len() {
         return;
     }
+
     if packet[9] == UDP {
         packet[header + 6..header + 8].fill(0);
     }

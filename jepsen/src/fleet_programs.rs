@@ -1,5 +1,5 @@
-//! The managers and workers of the workload `fleet`. They are this program, started again with a
-//! subcommand, or those of the Go module.
+//! The managers and workers of the `fleet` workload. They are either this program, started again
+//! with a subcommand, or the Go module's programs.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -16,13 +16,14 @@ use tokio::task::JoinSet;
 
 use crate::checker::fleet::{FleetChange, FleetEvent, RunningTask};
 
-/// Short, but enough for fifty workers of an unoptimized build to reconnect on two cores.
+/// The heartbeat is short, but long enough for fifty workers of an unoptimized build to reconnect
+/// on two cores.
 pub(crate) const HEARTBEAT: Duration = Duration::from_secs(2);
 pub(crate) const WORKERS_PER_HOST: usize = 10;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// The example manager of the Go module, and its twin of [`FleetProgram::Host`].
+/// The Go module's example manager, and its counterpart to [`FleetProgram::Host`].
 #[derive(Debug)]
 pub struct GoPrograms {
     pub(crate) manager: PathBuf,
@@ -107,6 +108,7 @@ async fn manager(args: ManagerArgs) -> Result<Infallible, BoxError> {
         }
         None => Node::open(&args.data_dir, Default::default(), Default::default()).await?,
     };
+
     let _listener = ClientListener::builder(&node)
         .workers(SessionSettings::default().heartbeat(HEARTBEAT))
         .open()?;
@@ -135,12 +137,14 @@ async fn work(mut agent: Agent, host: usize, name: String) -> Result<Infallible,
             manager = agent.manager().map(str::to_owned);
             print(FleetChange::Session { worker: name.clone(), manager: manager.clone() });
         }
+
         let Some(changes) = changes.ok().transpose()? else { continue };
-        // The tasks of the previous process have ended with it.
+        // The tasks of the previous process stopped when it exited.
         for id in changes.stop.into_iter().chain(changes.inherited) {
             print(FleetChange::Stop { id: id.clone() });
             agent.reporter().report(id, TaskState::Shutdown);
         }
+
         for id in changes.start {
             let AssignedTask { service, slot, spec, .. } = agent.tasks()[&id].clone();
             let image = String::from_utf8_lossy(&spec).into();

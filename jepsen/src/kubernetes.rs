@@ -1,8 +1,8 @@
 //! Runs the pods of a Helm chart as Kubernetes would, without Kubernetes.
 //!
-//! It does what members can notice: each pod has a network namespace of its own and gets a new
-//! address at each start, of which DNS learns late. Claimed volumes outlive pods. Commands,
-//! environment, files, users and probes are those of the manifests.
+//! Only what members can observe is reproduced. Each pod has its own network namespace and gets a
+//! new address on every start, which DNS reports after a delay. Claimed volumes outlive pods.
+//! Commands, environment, files, users and probes come from the manifests.
 
 mod container;
 mod manifests;
@@ -22,7 +22,7 @@ use test_kit::{CommandOutput, LIMIT, Process, Signal, etcdctl, http_request, run
 
 use crate::network::Network;
 
-/// How long DNS returns the old address of a pod, or none.
+/// How long DNS keeps returning a pod's old address, or none.
 const DNS_DELAY: Duration = Duration::from_secs(1);
 /// The time limit of a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -36,11 +36,11 @@ struct Pod {
     /// The index of its network namespace.
     network: usize,
     address: String,
-    /// Its containers that run until the pod ends.
+    /// The containers that run for as long as the pod does.
     processes: Vec<Process>,
 }
 
-/// The pods and volumes of the objects that were applied. Dropping it ends all pods.
+/// The pods and volumes of the objects that were applied. Dropping it stops all pods.
 pub struct Kubernetes {
     /// The directory for the volumes, the logs and the programs of the images.
     dir: PathBuf,
@@ -59,15 +59,18 @@ impl Kubernetes {
         let (network, etcdctl) = (Network::new()?, etcdctl()?);
         let prepare = || {
             fs::create_dir_all(dir.join("volumes"))?;
-            // The users of the containers can't enter the build directory.
+            // The programs are copied because the containers' users cannot enter the build
+            // directory.
             fs::copy(binary, dir.join("raft-kv"))?;
             fs::copy(etcdctl.get_program(), dir.join("etcdctl"))?;
             fs::write(dir.join("hosts"), "")
         };
         prepare().map_err(|error: io::Error| format!("{}: {error}", dir.display()))?;
+
         let mut mount = Command::new("mount");
         mount.arg("--bind").arg(dir.join("hosts")).arg("/etc/hosts");
         run(&mount, &[])?.success()?;
+
         let (pods, objects) = (BTreeMap::new(), Vec::new());
         Ok(Self { dir: dir.to_owned(), pods, network, objects })
     }
@@ -77,7 +80,7 @@ impl Kubernetes {
         self.pods.keys()
     }
 
-    /// The directory of a volume that nobody has claimed, so that it ends with its pod.
+    /// Returns the directory of an unclaimed volume, which lives only as long as its pod.
     pub fn volume_path(&self, pod: &str, volume: &str) -> PathBuf {
         self.dir.join("volumes").join(format!("{pod}.{volume}"))
     }
@@ -97,11 +100,13 @@ impl Kubernetes {
         let is_hook =
             |object: &Value| object["metadata"]["annotations"]["helm.sh/hook"].is_string();
         let (hooks, objects): (Vec<Value>, Vec<Value>) = rendered.into_iter().partition(is_hook);
+
         for hook in &hooks {
             let name = text(&hook["metadata"]["name"])?;
             self.run_pod(name, &hook["spec"]["template"])?;
             self.stop(&[name.to_owned()])?;
         }
+
         for object in objects {
             let is_same = |other: &Value| {
                 other["kind"] == object["kind"]
@@ -115,14 +120,15 @@ impl Kubernetes {
                 None => self.objects.push(object),
             }
         }
-        // The only hook removes the members of surplus pods.
+
+        // The chart's only hook removes the members of surplus pods.
         self.reconcile(!hooks.is_empty())
     }
 
     /// Deletes the StatefulSet and the Deployment with their pods. All volumes stay.
     ///
     /// # Errors
-    /// A pod does not end.
+    /// A pod does not stop.
     pub fn delete_workloads(&mut self) -> Result<(), String> {
         let is_workload =
             |object: &Value| object["kind"] == "StatefulSet" || object["kind"] == "Deployment";
@@ -132,8 +138,8 @@ impl Kubernetes {
         self.stop(&pods)
     }
 
-    /// Does what the controllers do after a change. `are_removed` says whether the members of
-    /// surplus pods were removed from the cluster.
+    /// Does what Kubernetes's controllers do after a change. `are_removed` says whether the members
+    /// of surplus pods were removed from the cluster.
     fn reconcile(&mut self, are_removed: bool) -> Result<(), String> {
         let set = find(&self.objects, "StatefulSet", None)?.clone();
         let (name, spec) = (text(&set["metadata"]["name"])?, &set["spec"]);
@@ -142,18 +148,23 @@ impl Kubernetes {
         let number = |pod: &str| pod.strip_prefix(name)?.strip_prefix('-')?.parse::<u64>().ok();
         let is_surplus = |pod: &&String| number(pod).is_some_and(|number| number >= replicas);
         let surplus: Vec<String> = self.pods.keys().filter(is_surplus).cloned().collect();
+
         if are_removed {
             surplus.iter().try_for_each(|pod| self.restart_removed(pod))?;
         }
         self.stop(&surplus)?;
+
         let is_missing = |pod: &&String| !self.pods.contains_key(*pod);
         let missing: Vec<String> = wanted.iter().filter(is_missing).cloned().collect();
         self.start(&missing, &spec["template"])?;
+
+        // A rolling update goes from the highest ordinal to the lowest.
         for pod in wanted.iter().rev() {
             if self.pods[pod].template != spec["template"] {
                 self.restart(pod)?;
             }
         }
+
         let is_deployment = |object: &&Value| object["kind"] == "Deployment";
         let deployments: Vec<Value> = self.objects.iter().filter(is_deployment).cloned().collect();
         for deployment in deployments {
@@ -177,8 +188,8 @@ impl Kubernetes {
         self.start(&[pod.to_owned()], &template)
     }
 
-    /// Restarts the container of a removed member, as the kubelet does when it has exited. It must
-    /// exit again, and not return to the cluster.
+    /// Restarts the container of a removed member, as the kubelet does after it exits. The member
+    /// must exit again instead of rejoining the cluster.
     fn restart_removed(&mut self, name: &str) -> Result<(), String> {
         let Pod { template, network, .. } = self.pods.get(name).ok_or("there is no such pod")?;
         let spec = &template["spec"];
@@ -229,6 +240,7 @@ impl Kubernetes {
             let template = template.clone();
             self.pods.insert(pod.clone(), Pod { template, network, address, processes });
         }
+
         if !pods.is_empty() {
             self.update_dns()?;
         }
@@ -243,19 +255,21 @@ impl Kubernetes {
         let port = list(&container["ports"]).find(is_port).ok_or("the probe's port is missing")?;
         let (addr, path) =
             (format!("{}:{}", pod.address, port["containerPort"]), text(&probe["path"])?);
+
         wait_for(&format!("{name} is ready"), LIMIT, || {
             pod.processes.iter_mut().try_for_each(Process::check_running)?;
             Ok(is_served(&addr, path).unwrap_or(false).then_some(()))
         })
     }
 
-    /// Ends pods as a deletion does. Their addresses are never used again.
+    /// Stops pods as a deletion does. Their addresses are never reused.
     fn stop(&mut self, names: &[String]) -> Result<(), String> {
         let mut ending: Vec<Pod> = names.iter().filter_map(|name| self.pods.remove(name)).collect();
         for process in ending.iter_mut().flat_map(|pod| &mut pod.processes) {
             // A removed member has already exited.
             let _ = process.signal(Signal::TERM);
         }
+
         for mut pod in ending {
             pod.processes.iter_mut().try_for_each(|process| process.wait(LIMIT).map(drop))?;
             self.network.delete(pod.network)?;
@@ -267,12 +281,13 @@ impl Kubernetes {
     /// containers of a Deployment.
     ///
     /// # Errors
-    /// A container fails again and again.
+    /// A container keeps failing.
     pub fn run_pod(&mut self, name: &str, template: &Value) -> Result<(), String> {
         let (network, address) = self.network.add()?;
         let (spec, mut processes) = (&template["spec"], Vec::new());
         let is_deployment = spec["restartPolicy"].is_null();
         let first = list(&spec["initContainers"]).map(|it| (it, it["restartPolicy"] == "Always"));
+
         for (container, continues) in
             first.chain(list(&spec["containers"]).map(|it| (it, is_deployment)))
         {
@@ -281,6 +296,7 @@ impl Kubernetes {
                 processes.push(Process::start(&command)?);
                 continue;
             }
+
             let mut last = String::new();
             let completed = wait_for(&format!("{name} has completed"), LIMIT, || {
                 let ended = run(&command, &[])?;
@@ -289,6 +305,7 @@ impl Kubernetes {
             });
             completed.map_err(|why| format!("{why}; the last attempt was {last}"))?;
         }
+
         let template = template.clone();
         self.pods.insert(name.to_owned(), Pod { template, network, address, processes });
         Ok(())

@@ -1,10 +1,8 @@
 //! Tests real `raft-kv` processes under real faults and checks the history that their clients
 //! recorded.
 //!
-//! [`cluster`] runs the members. [`workload`]s use them and record every operation in a
-//! [`history`]. A [`nemesis`] injects faults at the same time. Each [`checker`] checks one property
-//! of the whole history. [`run`] executes these steps in order. Checkers take a history and need no
-//! cluster, so they are tested with histories that contain errors on purpose.
+//! Checkers need only a history and no cluster, so they are tested with histories that contain
+//! deliberate errors.
 
 mod background;
 pub mod clock;

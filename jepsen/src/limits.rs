@@ -1,5 +1,5 @@
-//! Limits the resources of a process, with a control group (version 1) for each member. Before a
-//! limit is dropped, the process must have ended or been moved back.
+//! Limits the resources of a process, with a version 1 control group for each member. Before a
+//! limit is dropped, the process must have exited or been moved out of the group.
 
 use std::fs;
 use std::path::PathBuf;
@@ -16,7 +16,7 @@ pub enum LimitedResource {
 /// A control group with a limit.
 #[derive(Debug)]
 pub struct CgroupLimit {
-    folder: PathBuf,
+    dir: PathBuf,
 }
 
 impl CgroupLimit {
@@ -40,7 +40,8 @@ impl CgroupLimit {
                 )
             }
         };
-        let limit = Self { folder: format!("/sys/fs/cgroup/{kind}/jepsen-{pid}").into() };
+
+        let limit = Self { dir: format!("/sys/fs/cgroup/{kind}/jepsen-{pid}").into() };
         let failed = |path: &PathBuf, error| {
             format!(
                 "{}: {error}; limits need root permissions and cgroup v1; exclude them with \
@@ -48,9 +49,10 @@ impl CgroupLimit {
                 path.display()
             )
         };
-        fs::create_dir(&limit.folder).map_err(|error| failed(&limit.folder, error))?;
+
+        fs::create_dir(&limit.dir).map_err(|error| failed(&limit.dir, error))?;
         for (name, value) in values.into_iter().chain([("cgroup.procs", pid.to_string())]) {
-            let path = limit.folder.join(name);
+            let path = limit.dir.join(name);
             fs::write(&path, value).map_err(|error| failed(&path, error))?;
         }
         Ok(limit)
@@ -61,7 +63,7 @@ impl CgroupLimit {
     /// # Errors
     /// The control group does not report it.
     pub fn times_reached(&self) -> Result<u64, String> {
-        let read = |name: &str| fs::read_to_string(self.folder.join(name));
+        let read = |name: &str| fs::read_to_string(self.dir.join(name));
         let times = match read("memory.failcnt") {
             Ok(count) => count.trim().parse().ok(),
             Err(_) => read("cpu.stat").ok().and_then(|all| {
@@ -70,18 +72,18 @@ impl CgroupLimit {
             }),
         };
         times.ok_or_else(|| {
-            format!("{} does not report whether the limit was reached", self.folder.display())
+            format!("{} does not report whether the limit was reached", self.dir.display())
         })
     }
 }
 
 impl Drop for CgroupLimit {
     fn drop(&mut self) {
-        let inside = fs::read_to_string(self.folder.join("cgroup.procs")).unwrap_or_default();
+        let inside = fs::read_to_string(self.dir.join("cgroup.procs")).unwrap_or_default();
         for pid in inside.lines() {
-            let _ = self.folder.parent().map(|all| fs::write(all.join("cgroup.procs"), pid));
+            let _ = self.dir.parent().map(|all| fs::write(all.join("cgroup.procs"), pid));
         }
-        let _ = fs::remove_dir(&self.folder);
+        let _ = fs::remove_dir(&self.dir);
     }
 }
 
@@ -104,7 +106,7 @@ mod tests {
         assert_eq!(limit.times_reached(), Ok(0));
         assert!(!child.wait().unwrap().success());
         assert!(limit.times_reached().unwrap() > 0);
-        let folder = limit.folder.clone();
+        let folder = limit.dir.clone();
         drop(limit);
         assert!(!folder.exists());
     }

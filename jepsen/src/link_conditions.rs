@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-/// On a slow link a packet that would wait longer than this is dropped, as by a router with a full
-/// queue.
+/// On a slow link, a packet that would wait longer than this is dropped, as it would be by a router
+/// with a full queue.
 const QUEUE: Duration = Duration::from_millis(400);
 /// Extra delay of a reordered packet, in milliseconds.
 const LATE: std::ops::Range<u64> = 5..60;
@@ -61,7 +61,7 @@ pub struct LinkSimulator {
 struct LinkState {
     conditions: LinkConditions,
     since: Instant,
-    /// When everything sent so far has left a slow link.
+    /// When everything that was sent so far will have left a slow link.
     free: Instant,
     /// When the last packet that was not reordered arrives.
     last: Instant,
@@ -88,8 +88,8 @@ impl LinkSimulator {
         self.links.insert(link, LinkState { conditions, since: now, free: now, last: now });
     }
 
-    /// Stops all flapping; other conditions stay. Returns the links that are normal again because
-    /// of that.
+    /// Stops all flapping but keeps other conditions. Returns the links that have no conditions
+    /// left.
     pub fn stop_flapping(&mut self) -> Vec<Link> {
         self.links.values_mut().for_each(|state| state.conditions.flap_interval = None);
         let calm =
@@ -122,6 +122,7 @@ impl LinkSimulator {
         {
             return Vec::new();
         }
+
         if let Some(rate) = conditions.rate {
             let free = state.free.max(now)
                 + Duration::from_secs_f64(bytes as f64 / f64::from(rate.max(1)));
@@ -130,6 +131,7 @@ impl LinkSimulator {
             }
             state.free = free;
         }
+
         let through = if conditions.rate.is_some() { state.free } else { now };
         let mut at = through + conditions.delay + conditions.jitter.mul_f64(self.rng.random());
         if self.rng.random_bool(conditions.reordered) {
@@ -138,6 +140,7 @@ impl LinkSimulator {
             at = at.max(state.last);
             state.last = at;
         }
+
         let corrupted = self.rng.random_bool(conditions.corrupted).then(|| self.rng.random());
         let first = Arrival { at, corrupted };
         if self.rng.random_bool(conditions.duplicated) {

@@ -91,24 +91,28 @@ fn main() -> ExitCode {
     }
 }
 
-/// Returns whether all checks passed. An error means that they could not begin.
+/// Returns whether all checks passed. An error means that the run could not begin.
 fn run_command_line() -> Result<bool, String> {
     let words =
         suite::expand(std::env::args().collect()).map_err(|why| format!("--suite: {why}"))?;
     let args = Args::parse_from(words);
     let runtime = || tokio::runtime::Runtime::new().expect("the runtime starts");
+
     if let Some(program) = args.program {
         return Err(runtime().block_on(program.run()));
     }
+
     if args.list_suites {
         SUITES.iter().for_each(|suite| println!("{suite}"));
         println!("{:12} {}", memory::NAME, memory::ABOUT);
         println!("{:12} {}", small_disks::NAME, small_disks::ABOUT);
         return Ok(true);
     }
+
     if let Some(path) = &args.check {
         return check(path, args.export.as_deref(), args.canary);
     }
+
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let seed = args.seed.unwrap_or(since.as_secs());
     let fresh =
@@ -117,16 +121,17 @@ fn run_command_line() -> Result<bool, String> {
     if dir.read_dir().is_ok_and(|mut entries| entries.next().is_some()) {
         return Err(format!("{} is not empty; choose another --dir", dir.display()));
     }
+
     if args.suite.as_deref() == Some(memory::NAME) {
         let binary = args.bin.unwrap_or_default();
-        let ended = runtime().block_on(until_signal(memory::run(&binary, &dir)));
-        return Ok(conclude(&ended, &dir, args.dir.is_some()));
+        let result = runtime().block_on(until_signal(memory::run(&binary, &dir)));
+        return Ok(conclude(&result, &dir, args.dir.is_some()));
     }
     if args.suite.as_deref() == Some(small_disks::NAME) {
         network::enter(false)?;
         let binary = args.bin.unwrap_or_default();
-        let ended = runtime().block_on(until_signal(small_disks::run(&binary, &dir)));
-        return Ok(conclude(&ended, &dir, args.dir.is_some()));
+        let result = runtime().block_on(until_signal(small_disks::run(&binary, &dir)));
+        return Ok(conclude(&result, &dir, args.dir.is_some()));
     }
 
     let members = usize::from(args.nodes);
@@ -158,27 +163,29 @@ fn run_command_line() -> Result<bool, String> {
         think: Duration::from_millis(args.think),
         seed,
     };
+
     let began = Instant::now();
     let runtime = runtime();
-    let ended = runtime.block_on(async { until_signal(run(&options)).await });
+    let result = runtime.block_on(async { until_signal(run(&options)).await });
     println!(
         "jepsen: {} members, seed {seed}, {:.0} s",
         options.nodes,
         began.elapsed().as_secs_f64()
     );
-    let has_passed = conclude(&ended, &dir, args.dir.is_some());
+
+    let has_passed = conclude(&result, &dir, args.dir.is_some());
     if dir.exists()
-        && let Err(why) = write_report(&options, &args.nemesis, &ended)
+        && let Err(why) = write_report(&options, &args.nemesis, &result)
     {
         eprintln!("jepsen: the report can't be written: {why}");
     }
     Ok(has_passed)
 }
 
-/// Prints the result of a run, and returns whether it has passed. Then its directory is removed,
-/// unless it is to be kept.
-fn conclude(ended: &Result<Vec<Verdict>, String>, dir: &Path, keeps_dir: bool) -> bool {
-    let verdicts = ended.as_deref().inspect_err(|why| println!("  FAILED  {why}"));
+/// Prints the result of a run, and returns whether it passed. If it did, its directory is removed
+/// unless `keeps_dir` is set.
+fn conclude(result: &Result<Vec<Verdict>, String>, dir: &Path, keeps_dir: bool) -> bool {
+    let verdicts = result.as_deref().inspect_err(|why| println!("  FAILED  {why}"));
     let has_passed = verdicts.is_ok_and(show);
 
     if has_passed && !keeps_dir {
@@ -193,7 +200,7 @@ fn conclude(ended: &Result<Vec<Verdict>, String>, dir: &Path, keeps_dir: bool) -
 fn write_report(
     options: &Options,
     nemesis: &str,
-    ended: &Result<Vec<Verdict>, String>,
+    result: &Result<Vec<Verdict>, String>,
 ) -> Result<(), String> {
     let words: Vec<&str> = options.workloads.iter().map(|workload| workload.name).collect();
     let title = report::ReportTitle {
@@ -209,10 +216,11 @@ fn write_report(
             options.think.as_millis(),
             if options.canary { " --canary" } else { "" },
         ),
-        failed: ended.as_ref().err().cloned(),
+        failed: result.as_ref().err().cloned(),
     };
+
     let path = options.dir.join("history.jsonl");
-    let page = report::page(&title, &history::read(&path)?, ended.as_deref().unwrap_or_default());
+    let page = report::page(&title, &history::read(&path)?, result.as_deref().unwrap_or_default());
     let path = options.dir.join("report.html");
     std::fs::write(&path, page).map_err(|error| format!("{}: {error}", path.display()))
 }

@@ -1,7 +1,9 @@
 //! A private network for the run. Each member has a network namespace with its own address, and all
-//! are connected to one bridge. Each direction between two members can be cut: packets go to a MAC
-//! address that does not exist and are lost silently. Each direction can also have link conditions:
-//! packets are then sent through this process, which forwards them.
+//! are connected to one bridge.
+//!
+//! Each direction between two members can be cut, in which case packets go to a MAC address that
+//! does not exist and are silently lost. Each direction can also have link conditions, in which
+//! case packets are routed through this process.
 //!
 //! The machine's own network is not changed, because [`enter`] moves the process into new
 //! namespaces before anything else happens.
@@ -115,7 +117,7 @@ impl Network {
         Ok((member, Self::address(member)))
     }
 
-    /// Deletes a member's namespace with its address. Its processes must have ended.
+    /// Deletes a member's namespace and its address. Its processes must have exited.
     ///
     /// # Errors
     /// The kernel rejected the change.

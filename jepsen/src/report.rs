@@ -31,13 +31,14 @@ pub struct ReportTitle {
 
 /// Renders the report.
 pub fn page(title: &ReportTitle, history: &[Event], verdicts: &[Verdict]) -> String {
-    let red =
+    let has_failed =
         title.failed.is_some() || verdicts.iter().any(|verdict| !verdict.violations.is_empty());
-    let (class, heading) = if red {
+    let (class, heading) = if has_failed {
         ("bad", "A check failed, or the run was not completed")
     } else {
         ("good", "All checks passed")
     };
+
     let mut out = begin("jepsen");
     let _ = write!(
         out,
@@ -47,8 +48,10 @@ pub fn page(title: &ReportTitle, history: &[Event], verdicts: &[Verdict]) -> Str
     if let Some(why) = &title.failed {
         let _ = write!(out, "<pre class=\"bad\">{}</pre>", escape(why));
     }
+
     let operations = History::of(history).operations;
     out += &plots(history, &operations);
+
     out += "<h2>Checks</h2><table>";
     for verdict in verdicts {
         let (class, result) =
@@ -61,6 +64,7 @@ pub fn page(title: &ReportTitle, history: &[Event], verdicts: &[Verdict]) -> Str
     }
     out += "</table>";
     out += &kinds(&operations);
+
     for verdict in verdicts.iter().filter(|verdict| !verdict.violations.is_empty()) {
         let _ = write!(out, "<h2>{}</h2>", escape(verdict.property));
         for violation in verdict.violations.iter().take(SHOWN) {
@@ -84,6 +88,7 @@ fn referenced_event(history: &[Event], violation: &str) -> Option<usize> {
     let numbers =
         words.windows(2).filter(|pair| pair[0].ends_with("event") || pair[0].ends_with("events"));
     let at = numbers.filter_map(|pair| number(pair[1])).find(|at| *at < history.len());
+
     at.or_else(|| {
         let plain = |word: &&str| word.trim_matches([',', ':', ';', '"']).to_owned();
         let words: BTreeSet<String> = words.iter().map(plain).collect();
@@ -96,27 +101,30 @@ fn referenced_event(history: &[Event], violation: &str) -> Option<usize> {
 /// The related events shortly before and after the one that a violation refers to.
 fn surrounding_events(history: &[Event], violation: &str) -> String {
     let Some(at) = referenced_event(history, violation) else { return String::new() };
-    let of = &history[at];
+    let referenced = &history[at];
+
     let concerns = |(_, event): &(usize, &Event)| {
-        let same_key = event.key.is_some() && event.key == of.key;
+        let same_key = event.key.is_some() && event.key == referenced.key;
         // An operation on many keys has no key of its own, so it is matched by its kind.
-        let same_kind = of.key.is_none() && event.f == of.f;
-        event.process == of.process
+        let same_kind = referenced.key.is_none() && event.f == referenced.f;
+        event.process == referenced.process
             || same_key
             || same_kind
             || matches!(event.f, Function::Break | Function::Heal)
     };
+
     let mut before: Vec<_> =
         history[..=at].iter().enumerate().rev().filter(concerns).take(CONTEXT_EVENTS + 1).collect();
     before.reverse();
-    let behind = history.iter().enumerate().skip(at + 1).filter(concerns).take(CONTEXT_EVENTS);
+    let after = history.iter().enumerate().skip(at + 1).filter(concerns).take(CONTEXT_EVENTS);
+
     let line = |(number, event): (usize, &Event)| {
         let json = serde_json::to_string(event).expect("an event is valid JSON");
         let cut: String = json.chars().take(MAX_EVENT_CHARS).collect();
         let more = if cut.len() < json.len() { " …" } else { "" };
         format!("{} {}{more}\n", if number == at { "&gt;" } else { " " }, escape(&cut))
     };
-    before.into_iter().chain(behind).map(line).collect()
+    before.into_iter().chain(after).map(line).collect()
 }
 
 /// A table with the outcomes and latencies of each kind of operation.
@@ -127,10 +135,12 @@ fn kinds(operations: &[Operation]) -> String {
         ends[outcome_index(operation.outcome())] += 1;
         times.extend(operation.done().map(|end| milliseconds(operation.invoke, end)));
     }
+
     let mut out =
         "<h2>Operations</h2><table><tr><th>operation</th><th>done</th><th>rejected</th><th>unknown</th>\
                    <th>median</th><th>maximum</th></tr>"
             .to_owned();
+
     for (f, ([done, refused, unknown], mut times)) in kinds {
         times.sort_by(f64::total_cmp);
         let name = serde_json::to_string(&f).expect("a kind is valid JSON");
@@ -169,6 +179,7 @@ fn bands(history: &[Event]) -> Vec<(String, f64, f64)> {
     let mut open: Vec<(String, f64)> = Vec::new();
     let mut bands = Vec::new();
     let end = history.last().map_or(0.0, seconds);
+
     for event in history {
         match event.f {
             Function::Break => open.push((event.fault(), seconds(event))),
@@ -181,6 +192,7 @@ fn bands(history: &[Event]) -> Vec<(String, f64, f64)> {
             _ => {}
         }
     }
+
     bands.extend(open.into_iter().map(|(name, from)| (name, from, end)));
     bands
 }
@@ -194,6 +206,7 @@ fn plots(history: &[Event], operations: &[Operation]) -> String {
     let length = history.last().map_or(1.0, seconds).max(1.0);
     let mut rates = vec![[0_u64; 3]; length.ceil() as usize + 1];
     let mut times: Vec<Vec<f64>> = vec![Vec::new(); rates.len()];
+
     for operation in operations {
         let Some(end) = operation.end else { continue };
         let second = seconds(end) as usize;
@@ -205,10 +218,12 @@ fn plots(history: &[Event], operations: &[Operation]) -> String {
     for times in &mut times {
         times.sort_by(f64::total_cmp);
     }
+
     let counted =
         |place: usize| -> Vec<f64> { rates.iter().map(|all| all[place] as f64).collect() };
     let at =
         |part: f64| -> Vec<f64> { times.iter().map(|times| percentile(times, part)).collect() };
+
     let bands = bands(history);
     let rate = [
         ("done", "#2a7", counted(0)),
@@ -223,14 +238,17 @@ fn plots(history: &[Event], operations: &[Operation]) -> String {
 type PlotLine<'a> = (&'a str, &'a str, Vec<f64>);
 
 fn plot(title: &str, length: f64, bands: &[(String, f64, f64)], lines: &[PlotLine<'_>]) -> String {
-    let most = lines.iter().flat_map(|(_, _, values)| values.iter().copied()).fold(1.0, f64::max);
+    let highest =
+        lines.iter().flat_map(|(_, _, values)| values.iter().copied()).fold(1.0, f64::max);
     let x = |at: f64| at / length * WIDTH;
-    let y = |value: f64| HEIGHT - value / most * HEIGHT;
+    let y = |value: f64| HEIGHT - value / highest * HEIGHT;
+
     let mut out = format!(
         "<h2>{title}</h2><svg viewBox=\"0 -12 {WIDTH} {}\" width=\"100%\"><text x=\"0\" \
-         y=\"-2\">{most:.0}</text>",
+         y=\"-2\">{highest:.0}</text>",
         HEIGHT + 26.0
     );
+
     for (name, from, to) in bands {
         let _ = write!(
             out,
@@ -241,6 +259,7 @@ fn plot(title: &str, length: f64, bands: &[(String, f64, f64)], lines: &[PlotLin
             escape(name)
         );
     }
+
     for (number, (name, color, values)) in lines.iter().enumerate() {
         let point = |(second, value): (usize, &f64)| {
             format!("{:.1},{:.1}", x(second as f64 + 0.5), y(*value))
@@ -255,6 +274,7 @@ fn plot(title: &str, length: f64, bands: &[(String, f64, f64)], lines: &[PlotLin
             HEIGHT + 12.0
         );
     }
+
     out + &format!(
         "<text x=\"{WIDTH}\" y=\"{}\" text-anchor=\"end\">{length:.0} s</text></svg>",
         HEIGHT + 12.0

@@ -81,26 +81,31 @@ pub async fn run(options: &Options) -> Result<Vec<Verdict>, String> {
         other_build: options.other_binary.is_some(),
         clocks: options.faults.iter().any(|fault| fault.needs.clocks),
     };
+
     let program = options.member_program()?;
     let mut cluster =
         Cluster::start_in(&options.binary, &nodes, options.nodes, resources, program)?;
     if let Some(other) = &options.other_binary {
         cluster.set_other_build(other);
     }
+
     let directory = cluster.directory();
     let recorder = Recorder::new(&options.dir.join("history.jsonl"))?;
     let _flush_guard = recorder.flush_on_drop();
     let state = RunState::new(directory, recorder, options.seed, options.think);
+
     let mut running = RunningClients::start(&state, &options.workloads, options.clients).await?;
     let progress = progress::report(&state.recorder);
-    let broken = inject_faults(options, &mut cluster, &state).await;
+    let injection_result = inject_faults(options, &mut cluster, &state).await;
     running.stop().await?;
-    broken?;
+    injection_result?;
+
     running.final_checks(RECOVERY).await?;
     let exited = cluster.exited();
     if !exited.is_empty() {
         return Err(exited.join("\n"));
     }
+
     drop(progress);
     let history = state.recorder.events();
     let mut verdicts = checker::all(&history, options.canary);
@@ -108,10 +113,10 @@ pub async fn run(options: &Options) -> Result<Vec<Verdict>, String> {
     Ok(verdicts)
 }
 
-/// Aborts the run on Ctrl-C and SIGTERM, so that dropping its values ends the members.
+/// Aborts the run on Ctrl-C or SIGTERM, so that dropping its values kills the members.
 ///
 /// # Errors
-/// Those of `run`, or that it was aborted.
+/// The error from `run`, or a message that the run was aborted.
 pub async fn until_signal<T>(run: impl Future<Output = Result<T, String>>) -> Result<T, String> {
     let mut terminate = signal(SignalKind::terminate()).map_err(|error| error.to_string())?;
     tokio::select! {
@@ -132,13 +137,15 @@ async fn inject_faults(
         sleep(options.duration.saturating_sub(PAUSE_BETWEEN_FAULTS)).await;
         return Ok(());
     }
+
     let mut schedule = Schedule::new(&options.faults, ChaCha8Rng::seed_from_u64(options.seed));
     let rng = ChaCha8Rng::seed_from_u64(!options.seed);
     let mut injector = FaultInjector { began, cluster, state, rng };
-    let mut all_came = false;
-    while !all_came || began.elapsed() < options.duration {
+    let mut has_completed_round = false;
+
+    while !has_completed_round || began.elapsed() < options.duration {
         let ScheduledFault { concurrent, fault, duration } = schedule.next_round();
-        let met = match concurrent {
+        let overlapping = match concurrent {
             Some(concurrent) => Some((concurrent, injector.begin(concurrent).await?)),
             None => None,
         };
@@ -146,10 +153,10 @@ async fn inject_faults(
         let is_long = options.has_fleet() && fault.impact != Impact::Latency;
         sleep(if is_long { fleet::FAULT_DURATION } else { duration }).await;
         injector.end(fault, &victims).await?;
-        if let Some((concurrent, victims)) = met {
+        if let Some((concurrent, victims)) = overlapping {
             injector.end(concurrent, &victims).await?;
         }
-        all_came |= schedule.is_round_over();
+        has_completed_round |= schedule.is_round_over();
     }
     Ok(())
 }
@@ -170,6 +177,7 @@ impl FaultInjector<'_> {
         let mut context =
             FaultContext { cluster: self.cluster, rng: &mut self.rng, state: self.state };
         let victims = tokio::task::block_in_place(|| fault.begin(&mut context, leader))?;
+
         let members = self.cluster.members();
         let names: Vec<&str> =
             victims.iter().filter_map(|&at| Some(members.get(at)?.name.as_str())).collect();
@@ -179,6 +187,7 @@ impl FaultInjector<'_> {
             fault.name,
             names.join(" ")
         );
+
         if fault.leaves_quorum() {
             // The remaining quorum may have to elect a leader first, which takes long on a busy
             // machine.
@@ -193,9 +202,10 @@ impl FaultInjector<'_> {
             FaultContext { cluster: self.cluster, rng: &mut self.rng, state: self.state };
         tokio::task::block_in_place(|| {
             fault.end(&mut context, victims)?;
-            // Until this member votes again, no other may lose its identity.
+            // Until this member is a voter again, no other member may lose its identity.
             if fault.impact == Impact::Identity { context.cluster.await_voters() } else { Ok(()) }
         })?;
+
         let healed = self.state.recorder.operations();
         sleep(PAUSE_BETWEEN_FAULTS).await;
         await_operations(self.state, healed + MIN_OPERATIONS).await;
@@ -224,12 +234,12 @@ async fn leader(cluster: &Cluster, directory: &MemberDirectory) -> Option<usize>
     timeout(Duration::from_secs(2), request).await.ok().flatten()
 }
 
-/// The minimum activity of the run; with less it fails.
+/// Returns the minimum activity of the run. With less than that, the run fails.
 fn plan(options: &Options) -> coverage::Plan {
     let seconds = usize::try_from(options.duration.as_secs()).unwrap_or(usize::MAX / 1000);
     let size = RunSize { seconds, nodes: options.nodes };
     let done = options.workloads.iter().flat_map(|workload| (workload.minimum)(&size)).collect();
-    let least = usize::try_from(MIN_OPERATIONS).expect("a small number");
+    let minimum = usize::try_from(MIN_OPERATIONS).expect("a small number");
     let faults = options.faults.iter().map(|fault| fault.name).collect();
-    coverage::Plan { done, during: least, after: least, faults }
+    coverage::Plan { done, during: minimum, after: minimum, faults }
 }

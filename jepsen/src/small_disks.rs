@@ -1,5 +1,5 @@
-//! The suite `small-disks`: clients fill the real, small volumes of three members again and again. It
-//! needs root and an optimized binary.
+//! The `small-disks` suite, in which clients repeatedly fill the real, small volumes of three
+//! members. It needs root and an optimized binary.
 //!
 //! It fails if a member exits, or if writes do not resume soon after the keys are gone. The
 //! simulator tests the same decisions with many more seeds, but it does not model RocksDB's files.
@@ -142,7 +142,8 @@ impl Run {
 
     /// A member misses more writes than it has room for. It must wait for space instead of exiting.
     async fn return_without_room(&mut self) -> Result<(), String> {
-        // Members that still have garbage would make room by themselves.
+        // Wait for garbage collection first, because a member that still has garbage would make
+        // room on its own.
         sleep(FULL_AFTER).await;
         block_in_place(|| self.cluster.stop(FULLEST))?;
         self.write_bytes(16 * MIB).await?;

@@ -4,7 +4,7 @@
 
 use crate::{memory, small_disks};
 
-/// The suites that follow a script of their own, and therefore have no options.
+/// The suites that follow their own script, and therefore have no options.
 const SCRIPTED: [&str; 2] = [memory::NAME, small_disks::NAME];
 
 /// A named test suite. Its fields are values of command line options.
@@ -121,6 +121,7 @@ pub fn expand(mut words: Vec<String>) -> Result<Vec<String>, String> {
         let inline = words[at].split_once('=').map(|(_, value)| value.to_owned());
         Some(inline.or_else(|| words.get(at + 1).cloned()).unwrap_or_default())
     };
+
     let Some(name) = given("--suite").filter(|name| !SCRIPTED.contains(&name.as_str())) else {
         return Ok(words);
     };
@@ -128,6 +129,7 @@ pub fn expand(mut words: Vec<String>) -> Result<Vec<String>, String> {
         let known: Vec<&str> = SUITES.iter().map(|suite| suite.name).chain(SCRIPTED).collect();
         return Err(format!("unknown suite {name:?}; available: {}", known.join(", ")));
     };
+
     let seconds = given("--seconds").is_none().then_some(["--seconds", SECONDS]);
     let rest =
         [["--nodes", suite.nodes], ["--nemesis", suite.nemesis], ["--workload", suite.workload]];

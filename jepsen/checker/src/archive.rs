@@ -1,4 +1,5 @@
-//! Checks what a cluster holds besides its keys, which [`backup`](super::backup) compares:
+//! Checks everything that a cluster stores besides its keys, which [`backup`](super::backup)
+//! compares:
 //!
 //! - A root, node, token, user or role that was revoked never returns to the original cluster.
 //! - A cluster that is restored from an archive has the revision and the records of that time.
@@ -16,16 +17,18 @@ use crate::workloads::{ArchiveDetail, Records, RestoreDetail};
 /// Runs the check.
 pub fn check(history: &History) -> Verdict {
     let mut violations = Vec::new();
-    let (mut before, mut revoked) = (Records::new(), BTreeSet::new());
+    let mut before = Records::new();
+    let mut revoked = BTreeSet::new();
     for event in history.done(Function::Records) {
         let now: Records = event.detail().unwrap_or_default();
-        let back = now.keys().filter(|name| revoked.remove(*name));
+        let returned = now.keys().filter(|name| revoked.remove(*name));
         violations.extend(
-            back.map(|name| format!("{}: {name} was revoked, and has returned", event.name())),
+            returned.map(|name| format!("{}: {name} was revoked, and has returned", event.name())),
         );
         revoked.extend(before.into_keys().filter(|name| !now.contains_key(name)));
         before = now;
     }
+
     let (mut restores, mut kept) = (0, 0);
     for event in history.done(Function::Restore) {
         let Ok(RestoreDetail { archive: Some(archive), .. }) = event.detail() else { continue };
@@ -37,12 +40,14 @@ pub fn check(history: &History) -> Verdict {
             differences(event, &archive).iter().map(|why| format!("{}: {why}", event.name())),
         );
     }
+
     if revoked.is_empty() || kept == 0 {
         violations.push(
             "no restore that was compared had to keep a revocation, which proves nothing"
                 .to_owned(),
         );
     }
+
     let checked =
         format!("{} revocations; {restores} restores, which had to keep {kept}", revoked.len());
     Verdict {
@@ -59,11 +64,13 @@ fn revoked_later(archive: &ArchiveDetail) -> impl Iterator<Item = &String> {
 fn differences(event: &Event, archive: &ArchiveDetail) -> Vec<String> {
     let ArchiveDetail { between: (from, to), then, last, named, is_undone, .. } = archive;
     let (mut found, revision) = (Vec::new(), event.found_at.unwrap_or(0));
+
     if revision < *from || to.is_some_and(|to| revision > to) {
         found.push(format!(
             "it has revision {revision}, but that time was after {from} and before {to:?}"
         ));
     }
+
     match archive.writes {
         Some((true, _)) => found.push("a fence of the original cluster is still valid".to_owned()),
         Some((_, false)) => found.push("a manager can't acquire its fence again".to_owned()),
@@ -72,25 +79,28 @@ fn differences(event: &Event, archive: &ArchiveDetail) -> Vec<String> {
     found.extend(
         archive.locked_out.iter().map(|name| format!("the password of user {name} is rejected")),
     );
+
     let Some(restored) = &archive.restored else { return found };
     if *is_undone && !revoked_later(archive).any(|name| name.starts_with("root ")) {
         found.push(
             "it could not keep the later revocations, although no root was replaced".to_owned(),
         );
     }
+
     for name in then.keys().chain(restored.keys()).collect::<BTreeSet<_>>() {
-        let (was, is) = (then.get(name), restored.get(name));
-        let is_revoked = was.is_some() && !last.contains_key(name);
+        let (original, now) = (then.get(name), restored.get(name));
+        let is_revoked = original.is_some() && !last.contains_key(name);
         let id = name.split_once(' ').map_or(name.as_str(), |(_, id)| id);
         if is_revoked && !named.iter().any(|revocation| revocation.contains(id)) {
             found.push(format!("{name} was revoked later, but the restore does not say so"));
         }
+
         match is_revoked && !is_undone {
-            true if is.is_some() => {
+            true if now.is_some() => {
                 found.push(format!("{name} was revoked later, and has returned"))
             }
-            false if was != is => {
-                found.push(format!("{name} was {was:?}, but was restored as {is:?}"))
+            false if original != now => {
+                found.push(format!("{name} was {original:?}, but was restored as {now:?}"))
             }
             _ => {}
         }

@@ -1,6 +1,6 @@
 //! Checks that a cluster restored from a backup has exactly the keys of the backup's revision,
-//! according to the watchers of the original cluster. They keep their leases, and end with them.
-//! Only the fences change, because they are closed. A backup must also contain everything
+//! according to the original cluster's watchers. The keys keep their leases and expire with them.
+//! Only the fences change, because they are closed. A backup must also contain everything that was
 //! acknowledged before it was requested.
 
 use std::collections::BTreeMap;
@@ -14,7 +14,10 @@ use crate::workloads::RestoreDetail;
 /// Runs the check.
 pub fn check(history: &History) -> Verdict {
     let log = ChangeLog::of(history.events, "");
-    let (mut violations, mut keys, mut restored) = (Vec::new(), 0, 0);
+    let mut violations = Vec::new();
+    let mut keys = 0;
+    let mut restored = 0;
+
     for event in history.done(Function::Restore) {
         restored += 1;
         match check_restore(&log, event) {
@@ -22,10 +25,11 @@ pub fn check(history: &History) -> Verdict {
             Err(why) => violations.push(format!("event {}: {why}", event.index)),
         }
     }
-    let mut made = 0;
+
+    let mut backups = 0;
     for (observed, backup) in history.operations_with_known_revision(|_| true) {
         let Some(end) = backup.done().filter(|end| end.f == Function::Backup) else { continue };
-        made += 1;
+        backups += 1;
         let (begin, revision) = (backup.invoke.index, end.revision.unwrap_or(0));
         if observed > revision {
             violations.push(format!(
@@ -34,17 +38,19 @@ pub fn check(history: &History) -> Verdict {
             ));
         }
     }
-    let checked = format!("{} backups, {restored} restored with {keys} keys", made);
+
+    let checked = format!("{backups} backups, {restored} restored with {keys} keys");
     Verdict { property: "restored backups match the original data", checked, violations }
 }
 
-/// Compares one restored cluster with the original; returns its number of keys.
+/// Compares one restored cluster with the original, and returns its number of keys.
 fn check_restore(log: &ChangeLog, event: &Event) -> Result<usize, String> {
     if let Some(error) = &event.error {
         return Err(format!("the restore failed: {error}"));
     }
     let RestoreDetail { keys, outliving, .. } = event.detail()?;
     let revision = event.found_at.ok_or("the backup has no revision")?;
+
     let is: BTreeMap<&str, _> = keys
         .iter()
         .map(|(key, value, create, at, version, lease)| {
@@ -56,10 +62,13 @@ fn check_restore(log: &ChangeLog, event: &Event) -> Result<usize, String> {
         Some((key, (it.value?, it.create, it.revision, it.version, it.lease)))
     };
     let was: BTreeMap<&str, _> = log.keys().filter_map(original).collect();
+
     let is_right = |key: &str| match (was.get(key), is.get(key)) {
+        // Closing a fence gives it a new value at a later revision.
         (Some(was), Some(is)) if key.starts_with(FENCES) => is.2 > revision && is.0 != was.0,
         (was, is) => was == is,
     };
+
     if let Some(key) = was.keys().chain(is.keys()).find(|key| !is_right(key)) {
         let (was, is) = (was.get(key), is.get(key));
         let class = KeyClass::of(key, was.or(is).map_or(0, |it| it.4));
@@ -67,6 +76,7 @@ fn check_restore(log: &ChangeLog, event: &Event) -> Result<usize, String> {
             "{class:?}: {key} was {was:?} at revision {revision}, but was restored as {is:?}"
         ));
     }
+
     match outliving.first() {
         Some(key) => Err(format!("{key} has outlived its lease in the restored cluster")),
         None => Ok(keys.len()),

@@ -13,7 +13,9 @@ use crate::workloads::{ACCOUNTS, BANK, TOTAL};
 pub fn check(history: &History) -> Verdict {
     let property = "money is neither created nor lost";
     let log = ChangeLog::of(history.events, BANK);
-    let (mut reads, mut transfers, mut violations) = (0, 0, Vec::new());
+    let mut reads = 0;
+    let mut transfers = 0;
+    let mut violations = Vec::new();
     for end in history.operations.iter().filter_map(|operation| operation.done()) {
         let held = match end.f {
             Function::Balances => {
@@ -31,6 +33,7 @@ pub fn check(history: &History) -> Verdict {
             violations.push(format!("{}: {why}", end.name()));
         }
     }
+
     let mut accounts: BTreeMap<&str, i64> = BTreeMap::new();
     for revision in log.revisions() {
         for (account, amount) in log.changes(revision) {
@@ -41,10 +44,11 @@ pub fn check(history: &History) -> Verdict {
                 "event {}: watchers received revision {revision}: {why}",
                 log.event(revision)
             ));
-            // All later revisions would be wrong as well.
+            // Stop here, because all later revisions would be wrong too.
             break;
         }
     }
+
     let checked = format!("{reads} reads of all accounts and {transfers} transfers");
     Verdict { property, checked, violations }
 }
@@ -67,6 +71,7 @@ fn check_total(amounts: impl Iterator<Item = i64>) -> Result<(), String> {
 fn check_transfer(log: &ChangeLog, end: &Event) -> Result<(), String> {
     let after: BTreeMap<String, i64> = end.detail()?;
     let revision = end.revision.ok_or("the transfer has no revision")?;
+
     let observed = log.changes(revision);
     let same = observed.len() == after.len()
         && after.iter().all(|(account, amount)| {

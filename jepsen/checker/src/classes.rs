@@ -1,7 +1,7 @@
-//! The classes of keys, as the documentation defines them. They are repeated here, so that a
-//! mistake in the store's own table is found.
+//! The classes of keys, as the documentation defines them. They are deliberately repeated here, so
+//! that a mistake in the store's own table is detected.
 
-/// The key of the store's own fence, with which those of all others begin.
+/// The key of the store's own fence, which is also the prefix of all other fences' keys.
 pub const FENCES: &str = "_rk/f";
 
 /// What a key is for.
@@ -20,7 +20,7 @@ pub enum KeyClass {
 }
 
 impl KeyClass {
-    /// The class of a key that is attached to `lease`; 0 for none.
+    /// Returns the class of a key that is attached to `lease`, which is 0 for no lease.
     pub fn of(key: &str, lease: i64) -> Self {
         match key.strip_prefix("_rk/").and_then(|rest| rest.split('/').next()) {
             _ if lease != 0 => Self::Leased,

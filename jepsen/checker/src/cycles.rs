@@ -1,10 +1,13 @@
 //! Checks that transactions on lists are strictly serializable: one order of all transactions
 //! explains every list that was read, and it respects real time.
 //!
-//! The method is Elle's. A list shows the order of its writers, and so which transaction depends on
-//! which. If the dependencies form a cycle, no order exists. Cycles have the names of Adya's
-//! anomalies: G0 (writes only), G1c (writes and reads), G-single (one missed write) and G2
-//! (several). "In time" means that the cycle only exists together with the real-time order.
+//! The method comes from Elle (Kingsbury and Alvaro, 2020). A list shows the order of its writers,
+//! and therefore which transaction depends on which. If the dependencies form a cycle, no order
+//! exists.
+//!
+//! Cycles are named after Adya's anomalies: G0 (writes only), G1c (writes and reads), G-single (one
+//! missed write) and G2 (several missed writes). "In time" means that the cycle exists only
+//! together with the real-time order.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -12,7 +15,7 @@ use crate::Verdict;
 use crate::history::{Function, History, Kind, ListStep, Operation};
 use crate::interning::SharedStr;
 
-/// Why one transaction comes before another, the strongest reason first.
+/// Why one transaction comes before another, with the strongest reason first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Dependency {
     /// It wrote the element before the other's element.
@@ -35,10 +38,12 @@ pub fn check(history: &History) -> Verdict {
         edges: Vec::new(),
         violations: Vec::new(),
     };
+
     let lists = dependencies.collect_lists();
     dependencies.add_list_order(&lists);
     dependencies.add_real_time_order();
     dependencies.find_cycles();
+
     let elements: usize = lists.values().map(|list| list.longest.len()).sum();
     let checked = format!(
         "{} transactions on {} lists with {elements} elements",
@@ -62,8 +67,8 @@ struct ListHistory<'a> {
 /// Collects which transaction comes before which.
 struct DependencyBuilder<'a> {
     transactions: &'a [&'a Operation<'a>],
-    /// Edges from one node to another. Nodes with numbers above all transactions are points in time
-    /// at which a transaction ended.
+    /// The edges between nodes. A node whose number is above all transactions is a point in time at
+    /// which a transaction completed.
     edges: Vec<(usize, usize, Dependency)>,
     violations: Vec<String>,
 }
@@ -99,6 +104,7 @@ impl<'a> DependencyBuilder<'a> {
                     );
                 }
             }
+
             let Some(end) = operation.done() else { continue };
             let mut own: BTreeMap<&str, Vec<SharedStr>> = BTreeMap::new();
             for step in &end.txn {
@@ -127,8 +133,8 @@ impl<'a> DependencyBuilder<'a> {
         lists
     }
 
-    /// The transactions that were certainly done, because they were acknowledged or an element they
-    /// appended was read.
+    /// Returns which transactions were certainly executed, because they were acknowledged or
+    /// because an element that they appended was read.
     fn done(&self, lists: &BTreeMap<&str, ListHistory>) -> Vec<bool> {
         let mut done: Vec<bool> = self.transactions.iter().map(|it| it.done().is_some()).collect();
         for list in lists.values() {
@@ -147,6 +153,7 @@ impl<'a> DependencyBuilder<'a> {
             {
                 self.violations.push(format!("{key} contains {twice} twice"));
             }
+
             let writers: Vec<Option<usize>> = list
                 .longest
                 .iter()
@@ -167,11 +174,13 @@ impl<'a> DependencyBuilder<'a> {
                     }
                 }
             }
-            // Elements that were certainly appended but are in no list that was read come after all
-            // readers.
+
+            // An element that was certainly appended, but appears in no list that was read, comes
+            // after all readers.
             let unread =
                 list.writers.iter().filter(|(element, at)| done[**at] && !seen.contains(*element));
             let unread: Vec<usize> = unread.map(|(_, at)| *at).collect();
+
             for (reader, read) in &list.readers {
                 self.add_reader_order(*reader, key, read, list.longest, &writers);
                 unread.iter().for_each(|&writer| self.edge(*reader, writer, Dependency::ReadWrite));
@@ -200,9 +209,11 @@ impl<'a> DependencyBuilder<'a> {
             );
             return;
         }
+
         if let Some(next) = writers.get(read.len()).copied().flatten() {
             self.edge(reader, next, Dependency::ReadWrite);
         }
+
         for (element, writer) in read.iter().zip(writers) {
             match writer {
                 None => {
@@ -217,6 +228,7 @@ impl<'a> DependencyBuilder<'a> {
                 Some(_) => {}
             }
         }
+
         let Some(writer) = writers[..read.len()].last().copied().flatten() else { return };
         self.edge(writer, reader, Dependency::WriteRead);
         // The transaction saw a state in the middle of another one.
@@ -228,9 +240,9 @@ impl<'a> DependencyBuilder<'a> {
         }
     }
 
-    /// Adds the real-time order. Each point at which a transaction ended precedes the next point,
-    /// and the last point precedes every transaction that begins after it. This takes three edges
-    /// for each transaction, however many run at the same time.
+    /// Adds the real-time order. Each point in time at which a transaction completed precedes the
+    /// next such point, and precedes the transactions that begin right after it. This takes three
+    /// edges per transaction, however many transactions run concurrently.
     fn add_real_time_order(&mut self) {
         let ends = self
             .transactions
@@ -239,6 +251,7 @@ impl<'a> DependencyBuilder<'a> {
             .filter_map(|(at, op)| Some((op.done()?.index, at)));
         let mut ends: Vec<(u64, usize)> = ends.collect();
         ends.sort_unstable();
+
         let mut ends = ends.into_iter().peekable();
         let mut moment = self.transactions.len();
         for (at, operation) in self.transactions.iter().enumerate() {
@@ -261,14 +274,17 @@ impl<'a> DependencyBuilder<'a> {
             ("G1c in time", &[WriteWrite, WriteRead, Time]),
             ("G2 in time", &[WriteWrite, WriteRead, ReadWrite, Time]),
         ];
+
         let graph = DependencyGraph::new(std::mem::take(&mut self.edges), self.transactions.len());
         // The last level contains the edges of all others.
         if graph.cyclic_part(levels[5].1).is_empty() {
             return;
         }
+
         // Only the strongest anomaly is reported, because the weaker ones have the same cause.
         let found = levels.iter().find_map(|(name, allowed)| Some((name, graph.cycle(allowed)?)));
         let (name, cycle) = found.expect("the remaining nodes contain a cycle");
+
         let steps = cycle.iter().map(|(from, why)| format!("{} -{why:?}->", self.name(*from)));
         let steps: Vec<String> = steps.collect();
         let overlooked = cycle.iter().filter(|(_, why)| *why == ReadWrite).count();
@@ -278,7 +294,7 @@ impl<'a> DependencyBuilder<'a> {
     }
 }
 
-/// The dependencies, sorted by source, with the strongest reason for each.
+/// The dependencies, sorted by source, keeping the strongest reason for each pair of nodes.
 struct DependencyGraph {
     edges: Vec<(usize, usize, Dependency)>,
     /// The index at which the edges of each node begin, and the end of the last node's edges.
@@ -291,6 +307,7 @@ impl DependencyGraph {
     fn new(mut edges: Vec<(usize, usize, Dependency)>, transactions: usize) -> Self {
         edges.sort_unstable();
         edges.dedup_by_key(|(from, to, _)| (*from, *to));
+
         let nodes = edges.iter().map(|(from, to, _)| from.max(to) + 1).max().unwrap_or(0);
         let mut starts = vec![0; nodes + 1];
         edges.iter().for_each(|(from, ..)| starts[from + 1] += 1);
@@ -307,35 +324,36 @@ impl DependencyGraph {
     /// everything reachable from them.
     fn cyclic_part(&self, allowed: &[Dependency]) -> BTreeSet<usize> {
         let nodes = self.starts.len() - 1;
-        let mut pointed = vec![0_usize; nodes];
-        (0..nodes).flat_map(|at| self.next(at, allowed)).for_each(|(to, _)| pointed[to] += 1);
-        let mut free: Vec<usize> = (0..nodes).filter(|&at| pointed[at] == 0).collect();
+        let mut in_degree = vec![0_usize; nodes];
+        (0..nodes).flat_map(|at| self.next(at, allowed)).for_each(|(to, _)| in_degree[to] += 1);
+        let mut free: Vec<usize> = (0..nodes).filter(|&at| in_degree[at] == 0).collect();
+
         while let Some(at) = free.pop() {
             for (to, _) in self.next(at, allowed) {
-                pointed[to] -= 1;
-                if pointed[to] == 0 {
+                in_degree[to] -= 1;
+                if in_degree[to] == 0 {
                     free.push(to);
                 }
             }
         }
-        (0..nodes).filter(|&at| pointed[at] > 0).collect()
+        (0..nodes).filter(|&at| in_degree[at] > 0).collect()
     }
 
-    /// The shortest cycle, in transactions, through the first node that has one. Each entry has the
-    /// reason why it precedes the next.
+    /// Returns the shortest cycle through the first node that is on a cycle, with length measured
+    /// in transactions. Each entry includes the reason why it precedes the next.
     fn cycle(&self, allowed: &[Dependency]) -> Option<Vec<(usize, Dependency)>> {
         let left = self.cyclic_part(allowed);
         left.range(..self.transactions).find_map(|&start| {
-            let mut came: BTreeMap<usize, (usize, Dependency)> = BTreeMap::new();
+            let mut predecessors: BTreeMap<usize, (usize, Dependency)> = BTreeMap::new();
             let mut reached = VecDeque::from([start]);
             while let Some(at) = reached.pop_front() {
                 for (to, why) in self.next(at, allowed).filter(|(to, _)| left.contains(to)) {
-                    if came.contains_key(&to) {
+                    if predecessors.contains_key(&to) {
                         continue;
                     }
-                    came.insert(to, (at, why));
+                    predecessors.insert(to, (at, why));
                     if to == start {
-                        return Some(self.path_back(start, &came));
+                        return Some(self.path_back(start, &predecessors));
                     }
                     // Points in time do not count towards the length.
                     if to < self.transactions {
@@ -353,12 +371,12 @@ impl DependencyGraph {
     fn path_back(
         &self,
         start: usize,
-        came: &BTreeMap<usize, (usize, Dependency)>,
+        predecessors: &BTreeMap<usize, (usize, Dependency)>,
     ) -> Vec<(usize, Dependency)> {
         let mut cycle = Vec::new();
         let mut at = start;
         while cycle.is_empty() || at != start {
-            let (from, why) = came[&at];
+            let (from, why) = predecessors[&at];
             if from < self.transactions {
                 cycle.push((from, why));
             }

@@ -1,6 +1,6 @@
 //! Checks that acknowledged writes are not lost. After all faults have ended, each member must
-//! return every element that was successfully added. It must return no element that was never added
-//! or whose addition failed.
+//! return every element that was added successfully. It must not return an element that was never
+//! added, or whose addition failed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,6 +18,7 @@ pub fn check(history: &History) -> Verdict {
         .collect();
     let acknowledged: BTreeSet<&str> =
         added.iter().filter(|(_, kind)| **kind == Kind::Ok).map(|(key, _)| *key).collect();
+
     let mut violations = Vec::new();
     let mut reads = 0;
     for read in history.operations.iter().filter_map(|operation| operation.done()) {
@@ -27,7 +28,8 @@ pub fn check(history: &History) -> Verdict {
         reads += 1;
         let node = read.node.as_deref().unwrap_or("?");
         let held: BTreeSet<&str> = read.elements.iter().map(SharedStr::as_str).collect();
-        let mut say = |elements: Vec<&str>, what: &str| {
+
+        let mut report = |elements: Vec<&str>, what: &str| {
             if let Some(first) = elements.first() {
                 violations.push(format!(
                     "{node}: {} elements {what}, the first is {first}",
@@ -35,19 +37,22 @@ pub fn check(history: &History) -> Verdict {
                 ));
             }
         };
-        say(acknowledged.difference(&held).copied().collect(), "were acknowledged but are lost");
-        let of = |kind: Option<Kind>| {
+
+        report(acknowledged.difference(&held).copied().collect(), "were acknowledged but are lost");
+        let with_outcome = |kind: Option<Kind>| {
             held.iter().copied().filter(|key| added.get(key).copied() == kind).collect()
         };
-        say(of(Some(Kind::Fail)), "exist although adding them failed");
-        say(of(None), "exist but were never added");
+        report(with_outcome(Some(Kind::Fail)), "exist although adding them failed");
+        report(with_outcome(None), "exist but were never added");
         if held.len() < read.elements.len() {
             violations.push(format!("{node}: an element is listed twice"));
         }
     }
+
     if !added.is_empty() && reads == 0 {
         violations.push("there was no final read".to_owned());
     }
+
     let checked = format!("{} acknowledged elements in {reads} final reads", acknowledged.len());
     Verdict { property, checked, violations }
 }

@@ -1,4 +1,4 @@
-//! Checks the election of the managers, and all fences:
+//! Checks the managers' election, and all fences:
 //!
 //! - The winner of an election is the oldest candidate.
 //! - After a change with some term, none with a lower term is made.
@@ -22,10 +22,14 @@ pub fn check(history: &History) -> Verdict {
         .filter_map(|won| check_winner(&candidates, won).err())
         .collect();
     violations.extend(fallen_keys(&ChangeLog::of(history.events, FENCES)));
-    // The highest term that was sent, and that made a change; the latter also at each process's
-    // request.
-    let (mut sent, mut highest, mut known) = (0, 0, BTreeMap::new());
-    let (mut made, mut rejected) = (0, 0);
+
+    // The highest term that was sent, and the highest term that made a change.
+    let mut sent = 0;
+    let mut highest = 0;
+    // For each process, the value of `highest` when its current request began.
+    let mut known = BTreeMap::new();
+    let mut made = 0;
+    let mut rejected = 0;
     for event in history.events.iter().filter(|event| event.f == Function::Fenced) {
         let term: u64 = event.detail().unwrap_or(0);
         match (event.kind, event.swapped) {
@@ -54,11 +58,13 @@ pub fn check(history: &History) -> Verdict {
             (Kind::Fail | Kind::Info, _) => {}
         }
     }
+
     if made == 0 || rejected == 0 {
         violations.push(format!(
             "{made} changes were made and {rejected} rejected, which proves nothing"
         ));
     }
+
     let leaders = history.done(Function::Campaign).count();
     let checked =
         format!("{made} changes by {leaders} leaders; {rejected} of former leaders were rejected");
@@ -72,7 +78,7 @@ fn check_winner(candidates: &ChangeLog, won: &Event) -> Result<(), String> {
             "{}: {term} won at revision {revision}, but the oldest was {oldest:?}",
             won.name()
         )),
-        // The winner's own lease may have ended by then.
+        // The winner's own lease may have expired by then.
         _ => Ok(()),
     }
 }

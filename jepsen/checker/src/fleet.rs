@@ -1,6 +1,6 @@
-//! Checks what the workers of a fleet saw. A task stops only because a user has asked for another
-//! image, or because its own worker was in trouble. A deployment stops one replica at a time. In
-//! the end, each slot has one task.
+//! Checks what the workers of a fleet observed. A task may stop only because a user asked for
+//! another image, or because its own worker had a fault. A deployment stops one replica at a time.
+//! At the end, each slot has exactly one task.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
@@ -11,7 +11,7 @@ use crate::Verdict;
 use crate::history::{Function, History, Kind};
 
 /// How long after its own fault a worker may learn that it has lost its tasks. The cluster may be
-/// unavailable during that time.
+/// unavailable for this long.
 const AFTERMATH: Duration = Duration::from_secs(30);
 
 /// The detail of an event. All processes share one clock, which orders the events.
@@ -28,7 +28,7 @@ pub struct FleetEvent {
 #[serde(rename_all = "kebab-case")]
 #[allow(missing_docs)]
 pub enum FleetChange {
-    /// A user asks for this state of a service. The previous request is complete.
+    /// A user asks for this state of a service. The previous deployment has completed.
     Deploy {
         service: String,
         image: String,
@@ -41,7 +41,7 @@ pub enum FleetChange {
     Stop {
         id: String,
     },
-    /// A worker has its session at this manager now.
+    /// A worker's session has moved to this manager.
     Session {
         worker: String,
         manager: Option<String>,
@@ -72,7 +72,7 @@ pub struct RunningTask {
 struct Deployment {
     image: String,
     replicas: u64,
-    /// The slots whose old task it has stopped, and those whose new task has started.
+    /// The slots whose old task has stopped, and the slots whose new task has started.
     stopped: BTreeSet<u64>,
     started: BTreeSet<u64>,
 }
@@ -82,14 +82,14 @@ struct Deployment {
 pub struct FleetState {
     services: BTreeMap<String, Deployment>,
     running: BTreeMap<String, RunningTask>,
-    /// The hosts that had a fault, with its end.
+    /// The hosts that had a fault, each with the time at which the fault ended.
     troubled: BTreeMap<usize, Option<SystemTime>>,
     /// The manager of each worker.
     pub sessions: BTreeMap<String, Option<String>>,
 }
 
 impl FleetState {
-    /// Takes in the next event. Returns the violation that it is, if any.
+    /// Applies the next event, and returns a violation if it is one.
     pub fn apply(&mut self, FleetEvent { at, change }: FleetEvent) -> Option<String> {
         match change {
             FleetChange::Deploy { service, image, replicas } => {
@@ -121,12 +121,14 @@ impl FleetState {
         if self.troubled.get(&host).is_some_and(|end| end.is_none_or(|end| at < end + AFTERMATH)) {
             return None;
         }
+
         let Some(deployment) = self.services.get_mut(&service).filter(|it| it.image != image)
         else {
             return Some(format!(
                 "the healthy task {service}.{slot} ({id}) on host {host} was stopped"
             ));
         };
+
         deployment.stopped.insert(slot);
         let empty = &deployment.stopped - &deployment.started;
         (empty.len() > 1)
@@ -158,15 +160,18 @@ pub fn check(history: &History) -> Verdict {
             Err(why) => violations.push(why),
         }
     }
+
     events.sort_by_key(|(_, detail)| detail.at);
     let deployments =
         events.iter().filter(|(_, it)| matches!(it.change, FleetChange::Deploy { .. })).count();
     let starts =
         events.iter().filter(|(_, it)| matches!(it.change, FleetChange::Start { .. })).count();
+
     let mut fleet = FleetState::default();
     for (event, detail) in events {
         violations.extend(fleet.apply(detail).map(|why| format!("{}: {why}", event.name())));
     }
+
     violations.extend(fleet.incomplete());
     let checked =
         format!("{starts} tasks of {deployments} deployments on {} workers", fleet.sessions.len());

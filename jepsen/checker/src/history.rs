@@ -1,8 +1,8 @@
 //! The history of a run as its clients saw it: one event when an operation begins and one when it
-//! ends, in one total order.
+//! completes, in a single total order.
 //!
-//! The index is the order in real time. If an operation ended at a lower index than another one
-//! began, it had ended before the other began.
+//! The index reflects real time. If one operation completed at a lower index than another began, it
+//! really did complete before the other began.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -188,7 +188,7 @@ pub struct Event {
     /// Nanoseconds since the history began.
     #[serde(default)]
     pub time: u64,
-    /// The process that runs the operation. After an operation with an unknown outcome a client
+    /// The process that runs the operation. After an operation with an unknown outcome, a client
     /// continues under a new number.
     pub process: i64,
     /// Whether the operation begins, or how it ended.
@@ -240,8 +240,8 @@ pub struct Event {
     pub detail: Option<Detail>,
 }
 
-/// A key or a value as the history shows it. Bytes that are no text are escaped, and so stay
-/// different.
+/// Converts a key or value to the text that the history shows. Bytes that are not valid UTF-8 are
+/// escaped, so that different values stay different.
 pub fn text_of(bytes: &[u8]) -> String {
     std::str::from_utf8(bytes).map_or_else(|_| bytes.escape_ascii().to_string(), str::to_owned)
 }
@@ -320,15 +320,15 @@ impl Event {
     /// commands don't count.
     pub fn is_operation_done(&self) -> bool {
         use Function as F;
-        let look = matches!(self.f, F::Watch | F::FinalRead | F::Hash | F::Members | F::Fleet);
-        let operator = matches!(
+        let is_check = matches!(self.f, F::Watch | F::FinalRead | F::Hash | F::Members | F::Fleet);
+        let is_by_operator = matches!(
             self.f,
             F::Remove | F::Join | F::Backup | F::Restore | F::Evict | F::Visit | F::Token
         );
-        self.kind == Kind::Ok && !look && !operator
+        self.kind == Kind::Ok && !is_check && !is_by_operator
     }
 
-    /// Whether it belongs to a rollback or an undo without a prefix.
+    /// Returns whether the event belongs to a rollback or an undo without a prefix.
     pub fn restores_all_keys(&self) -> bool {
         matches!(self.f, Function::Rollback | Function::Undo) && self.key.as_deref() == Some("")
     }
@@ -420,11 +420,12 @@ impl Recorder {
     /// # Panics
     /// If the file can't be written: a run without a complete history proves nothing.
     pub fn record(&self, event: Event) {
-        // All processes wait for this lock, so only what depends on the order is done while it is
-        // held.
+        // All processes contend for the lock, so the event is serialized first. Only the index and
+        // the time, which depend on the order, are filled in while the lock is held.
         let event = Event { index: 0, time: 0, ..event };
         let text = serde_json::to_string(&event).expect("an event is valid JSON");
         let rest = text.strip_prefix(r#"{"index":0,"time":0"#).expect("index and time come first");
+
         let mut writer = self.writer.lock();
         let (index, time) = (writer.events, self.began.elapsed().as_nanos());
         writeln!(writer.file, r#"{{"index":{index},"time":{time}{rest}"#)
@@ -433,8 +434,8 @@ impl Recorder {
         writer.progress.count(&event);
     }
 
-    /// Returns a guard that flushes the history to its file when it is dropped, however the run
-    /// ends.
+    /// Returns a guard that flushes the history to its file when it is dropped, regardless of how
+    /// the run ends.
     pub fn flush_on_drop(&self) -> FlushGuard {
         FlushGuard(self.clone())
     }
@@ -510,7 +511,7 @@ impl<'a> Operation<'a> {
     }
 }
 
-/// A history with its events paired to operations.
+/// A history whose events are paired into operations.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct History<'a> {
     /// All events, in order.
@@ -544,13 +545,13 @@ impl<'a> History<'a> {
         Self { events, operations, invalid }
     }
 
-    /// The events with which operations of this kind were done.
+    /// Returns the completion events of the successful operations of this kind.
     pub fn done(&self, f: Function) -> impl Iterator<Item = &'a Event> + use<'a> {
         self.events.iter().filter(move |event| event.f == f && event.kind == Kind::Ok)
     }
 
-    /// Each operation with the newest revision that was known before it began, from the events that
-    /// `count` selects.
+    /// Pairs each operation with the newest revision that was known before it began. Only the
+    /// events that `count` selects are considered.
     pub fn operations_with_known_revision(
         &self,
         count: fn(&Event) -> bool,

@@ -16,9 +16,9 @@ use crate::log::ChangeLog;
 use crate::workloads::LEASED;
 
 pub(crate) const SECOND: u64 = 1_000_000_000;
-/// Maximum time for which keys may outlive the TTL. A lost expiry is proposed again after 5 s.
+/// The maximum time for which keys may outlive the TTL. A lost expiry is proposed again after 5 s.
 const MAX_DELAY: u64 = 8 * SECOND;
-/// If no operation was done for this long, no leader was serving.
+/// If no operation completed for this long, no leader was serving.
 const SILENCE: u64 = SECOND;
 
 /// Runs the check.
@@ -35,21 +35,24 @@ pub fn check(history: &History) -> Verdict {
             leases.entry(id).or_default().take(operation);
         }
     }
+
     // Reads of the keys of one lease, or of all leases (`None`).
-    let mut looks: BTreeMap<Option<&str>, Vec<(&Event, &Event)>> = BTreeMap::new();
+    let mut reads: BTreeMap<Option<&str>, Vec<(&Event, &Event)>> = BTreeMap::new();
     for operation in
         history.operations.iter().filter(|operation| operation.invoke.f == Function::Held)
     {
-        let of = looks.entry(operation.invoke.key.as_deref()).or_default();
+        let of = reads.entry(operation.invoke.key.as_deref()).or_default();
         of.extend(operation.done().map(|end| (operation.invoke, end)));
     }
+
     let log = ChangeLog::of(history.events, "");
     for (id, lease) in &mut leases {
-        for (invoke, end) in [Some(*id), None].iter().filter_map(|of| looks.get(of)).flatten() {
+        for (invoke, end) in [Some(*id), None].iter().filter_map(|of| reads.get(of)).flatten() {
             lease.look(id, invoke, end);
         }
         lease.follow(&log);
     }
+
     let served = LeaderPeriods::of(history.events);
     let (mut violations, mut ended, mut renewals) = (without_their_lease(&log), 0, 0);
     for (id, lease) in &leases {
@@ -58,12 +61,13 @@ pub fn check(history: &History) -> Verdict {
         violations
             .extend(lease.violations(&served).into_iter().map(|why| format!("lease {id}: {why}")));
     }
+
     let checked =
         format!("{} leases with {renewals} renewals, {ended} of them expired", leases.len());
     Verdict { property, checked, violations }
 }
 
-/// Finds values that were written with a lease, and later without one. No client does that.
+/// Finds values that were written with a lease and later without one, which no client does.
 fn without_their_lease(log: &ChangeLog) -> Vec<String> {
     let first = |key| {
         let mut leased = BTreeSet::new();
@@ -107,6 +111,7 @@ impl<'a> LeaseHistory<'a> {
         if invoke.f != Function::Attach {
             self.tried = self.tried.max(end.map_or(u64::MAX, |end| end.time));
         }
+
         let Some(end) = operation.done() else { return };
         let ttl: i64 = end.detail().unwrap_or(-1);
         match invoke.f {
@@ -130,11 +135,12 @@ impl<'a> LeaseHistory<'a> {
         if end.elements.iter().any(|key| key.starts_with(&prefix)) {
             self.last_found = self.last_found.max(Some((end.index, invoke.time)));
         }
+
         let missing = self.keys.iter().any(|(key, attached)| {
             *attached < invoke.index && !end.elements.iter().any(|held| held.as_str() == *key)
         });
         if missing {
-            self.is_gone(end.index, end.time);
+            self.record_deletion(end.index, end.time);
         }
     }
 
@@ -143,12 +149,12 @@ impl<'a> LeaseHistory<'a> {
         for key in self.keys.keys().copied().collect::<Vec<_>>() {
             for version in log.versions(key).iter().filter(|version| version.value.is_none()) {
                 self.removed_at.insert(version.revision);
-                self.is_gone(version.event, version.observed);
+                self.record_deletion(version.event, version.observed);
             }
         }
     }
 
-    fn is_gone(&mut self, index: u64, time: u64) {
+    fn record_deletion(&mut self, index: u64, time: u64) {
         if self.gone.is_none_or(|(_, known)| time < known) {
             self.gone = Some((index, time));
         }
@@ -157,6 +163,7 @@ impl<'a> LeaseHistory<'a> {
     fn violations(&self, served: &LeaderPeriods) -> Vec<String> {
         let mut violations = Vec::new();
         let seconds = |time: u64| time as f64 / SECOND as f64;
+
         if let Some((at, gone)) = self.gone {
             let late = self.renewals.iter().find(|(_, requested)| gone < requested + self.ttl);
             if let Some((event, requested)) = late {
@@ -173,6 +180,7 @@ impl<'a> LeaseHistory<'a> {
                 violations.push(format!("event {event}: a key was attached after it had expired"));
             }
         }
+
         if let Some((event, requested)) = self.last_found {
             let since = self.tried.max(served.since(requested));
             if requested > since.saturating_add(self.ttl + MAX_DELAY) {
@@ -184,6 +192,7 @@ impl<'a> LeaseHistory<'a> {
                 ));
             }
         }
+
         if self.removed_at.len() > 1 {
             violations
                 .push(format!("its keys were deleted at several revisions: {:?}", self.removed_at));
@@ -192,7 +201,8 @@ impl<'a> LeaseHistory<'a> {
     }
 }
 
-/// For each time at which a response proves a leader, the time since when that leader has served.
+/// For each time at which a response proves that there was a leader, the time since which that
+/// leader had been serving.
 pub(crate) struct LeaderPeriods(Vec<(u64, u64)>);
 
 impl LeaderPeriods {
@@ -212,8 +222,8 @@ impl LeaderPeriods {
         Self(served)
     }
 
-    /// The time since when the leader has served that was active at `time`; `time` itself if there
-    /// was none.
+    /// Returns the time since which the leader that was active at `time` had been serving, or
+    /// `time` itself if there was none.
     pub(crate) fn since(&self, time: u64) -> u64 {
         let before = self.0.partition_point(|(at, _)| *at <= time);
         match self.0[..before].last() {

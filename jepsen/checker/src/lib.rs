@@ -1,7 +1,8 @@
 //! The properties that a history must have. Each has its own file and one line in `ALL`. A checker
 //! takes the whole history and returns every violation as a sentence that names the events.
 //!
-//! This crate knows nothing of raft-kv: it shares no bug with it, and the fuzz targets can use it.
+//! This crate knows nothing about raft-kv, so it cannot share a bug with it, and the fuzz targets
+//! can use it.
 
 pub mod archive;
 pub mod backup;
@@ -64,13 +65,14 @@ static ALL: [Check; 20] = [
     (&[Function::Evict, Function::Token, Function::Break], trust::check),
 ];
 
-/// Runs every checker that applies to the history. With `canary` the unfenced lock must have
-/// failed.
+/// Runs every checker that applies to the history. If `canary` is set, the unfenced lock is
+/// required to have failed.
 pub fn all(events: &[Event], canary: bool) -> Vec<Verdict> {
     let history = History::of(events);
     let done: BTreeSet<Function> = events.iter().map(|event| event.f).collect();
     let applicable = ALL.iter().filter(|(of, _)| of.iter().any(|f| done.contains(f)));
     let mut checks: Vec<fn(&History) -> Verdict> = applicable.map(|(_, check)| *check).collect();
+
     if !history.invalid.is_empty() {
         checks.push(processes);
     }
@@ -79,7 +81,8 @@ pub fn all(events: &[Event], canary: bool) -> Vec<Verdict> {
     } else if done.contains(&Function::Unfenced) {
         checks.push(locks::unfenced);
     }
-    // Two threads, each of which takes the next checker that has not started.
+
+    // The checkers run on two threads, each of which takes the next checker that has not started.
     let begun = AtomicUsize::new(0);
     let next = || {
         let at = begun.fetch_add(1, Ordering::Relaxed);
@@ -90,6 +93,7 @@ pub fn all(events: &[Event], canary: bool) -> Vec<Verdict> {
         let other = scope.spawn(work);
         [work(), other.join().expect("a checker does not panic")].concat()
     });
+
     verdicts.sort_by_key(|(at, _)| *at);
     verdicts.into_iter().map(|(_, verdict)| verdict).collect()
 }
@@ -116,7 +120,7 @@ fn processes(history: &History) -> Verdict {
 /// Parses a history from lines without their braces, for tests.
 ///
 /// # Panics
-/// If a line is no event.
+/// If a line is not a valid event.
 pub fn events_of(lines: &[impl AsRef<str>]) -> Vec<Event> {
     let text: String = lines.iter().map(|line| format!("{{{}}}\n", line.as_ref())).collect();
     crate::history::parse(&text).unwrap()

@@ -1,11 +1,13 @@
 //! Checks that the operations on each key are linearizable, without using revisions.
 //!
-//! This is a second opinion to [`revision_order`](super::revision_order): it only uses the values
-//! that clients saw and the times of the operations. The search follows Wing and Gong, with Lowe's
-//! cache of visited states. It applies any operation that may come first and continues, and
-//! backtracks when no operation fits. Keys can be searched separately, because a history is
-//! linearizable if it is linearizable for each key. The search is bounded. Keys that exceed the
-//! bound are reported as unchecked, not as correct.
+//! This is a second opinion on [`revision_order`](super::revision_order), because it uses only the
+//! values that clients saw and the times of the operations.
+//!
+//! The search follows Wing and Gong, with Lowe's cache of visited states. It applies any operation
+//! that may come next, and backtracks when no operation fits. Keys can be searched separately,
+//! because a history is linearizable if it is linearizable for each key.
+//!
+//! The search is bounded. Keys that exceed the bound are reported as unchecked, not as correct.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -15,7 +17,7 @@ use rand_chacha::ChaCha8Rng;
 use crate::Verdict;
 use crate::history::{Function, History, Kind, Operation};
 
-/// States of one key that are visited before the search gives up.
+/// The number of states that the search visits for one key before it gives up.
 const MAX_STATES: usize = 2_000_000;
 
 /// Runs the check.
@@ -30,7 +32,10 @@ fn check_within(history: &History, states: usize) -> Verdict {
         let Some(key) = operation.invoke.key.as_deref() else { continue };
         keys.entry(key).or_default().extend(KeyOperation::of(operation));
     }
-    let (mut searched, mut unchecked, mut violations) = (0, Vec::new(), Vec::new());
+
+    let mut searched = 0;
+    let mut unchecked = Vec::new();
+    let mut violations = Vec::new();
     for (key, operations) in &keys {
         match Search::new(operations, states).run() {
             SearchResult::Linearizable => searched += operations.len(),
@@ -45,6 +50,7 @@ fn check_within(history: &History, states: usize) -> Verdict {
             SearchResult::LimitExceeded => unchecked.push(*key),
         }
     }
+
     let mut checked = format!("{searched} operations on {} keys", keys.len() - unchecked.len());
     if !unchecked.is_empty() {
         checked += &format!(
@@ -81,12 +87,13 @@ struct KeyOperation<'a> {
 }
 
 impl<'a> KeyOperation<'a> {
-    /// `None` if the operation neither changed nor observed anything.
+    /// Converts an operation, or returns `None` if it neither changed nor observed anything.
     fn of(operation: &Operation<'a>) -> Option<Self> {
         let invoke = operation.invoke;
         let value = invoke.value.as_deref();
         let expected = invoke.expected.as_deref();
         let done = operation.done();
+
         let action = match (invoke.f, operation.outcome(), done) {
             (_, Kind::Fail, _) => return None,
             (Function::Read, Kind::Ok, Some(end)) => KeyAction::Read(end.value.as_deref()),
@@ -148,8 +155,8 @@ enum SearchResult {
 type SetHash = u128;
 
 struct Search<'c, 'a> {
-    /// First the operations that ended, then those that may take effect at any time or never; each
-    /// group in the order in which they began.
+    /// First the operations that completed, then the operations that may take effect at any time or
+    /// never. Each group is in the order in which its operations began.
     operations: Vec<&'c KeyOperation<'a>>,
     /// Number of operations that ended.
     ended: usize,
@@ -191,8 +198,10 @@ impl<'c, 'a> Search<'c, 'a> {
             operations.iter().partition(|operation| operation.end.is_some());
         let ended = sorted.len();
         sorted.extend(open);
+
         let mut rng = ChaCha8Rng::seed_from_u64(operations.len() as u64);
         let numbers = sorted.iter().map(|_| rng.random()).collect();
+
         let mut writers: HashMap<&str, Vec<usize>> = HashMap::new();
         for (at, operation) in sorted.iter().enumerate().skip(ended) {
             writers
@@ -200,6 +209,7 @@ impl<'c, 'a> Search<'c, 'a> {
                 .or_default()
                 .push(at);
         }
+
         let done = vec![true; sorted.len()];
         let (open, tried) = (HashMap::new(), HashSet::new());
         let mut search =
@@ -228,12 +238,13 @@ impl<'c, 'a> Search<'c, 'a> {
         self.open.get(&value).copied().unwrap_or_default()
     }
 
-    /// Finds the candidates for the next operation: those that began before any remaining operation
-    /// ended.
+    /// Finds the candidates for the next operation, which are the operations that began before any
+    /// remaining operation completed.
     fn frame(&self, value: Value<'a>, mut first: usize) -> SearchFrame<'a> {
         while first < self.ended && self.done[first] {
             first += 1;
         }
+
         let (mut open, mut soonest) = (Vec::new(), u64::MAX);
         for at in first..self.ended {
             if self.operations[at].begin > soonest {
@@ -244,6 +255,7 @@ impl<'c, 'a> Search<'c, 'a> {
                 open.push(at);
             }
         }
+
         open.retain(|&at| self.operations[at].begin < soonest);
         let next = match open.iter().find(|&&at| self.is_free(at, value)) {
             Some(&at) => vec![at],
@@ -252,9 +264,9 @@ impl<'c, 'a> Search<'c, 'a> {
         SearchFrame { value, first, next, chosen: usize::MAX }
     }
 
-    /// Whether this operation can be applied immediately without excluding any order. Either it
-    /// reads the current value and writes nothing, or it overwrites a value that no remaining
-    /// operation reads with one that none reads.
+    /// Returns whether this operation can be applied immediately without ruling out any order. That
+    /// is the case if it reads the current value and writes nothing, or if neither the value that
+    /// it overwrites nor the value that it writes is read by a remaining operation.
     fn is_free(&self, at: usize, now: Value<'a>) -> bool {
         match (self.operations[at].finds(), self.operations[at].writes()) {
             (Some(value), None) => value == now,
@@ -274,9 +286,11 @@ impl<'c, 'a> Search<'c, 'a> {
         operation.writes().is_some() && write == 0 && must_find > itself
     }
 
-    /// The candidates among the operations that may never take effect. One whose value is never
-    /// read can be omitted from any order; one whose value is read can come directly before that
-    /// read. So only those count whose value is read by one of `open`, or by another candidate.
+    /// Returns the candidates among the operations that may never take effect.
+    ///
+    /// If such an operation's value is never read, it can be omitted from any order. If the value
+    /// is read, the operation can come directly before that read. An operation is therefore a
+    /// candidate only if its value is read by one of `open`, or by another candidate.
     fn useful_writes(&self, open: &[usize], now: Value<'a>, soonest: u64) -> Vec<usize> {
         let mut needed: Vec<&str> =
             open.iter().filter_map(|&at| self.operations[at].finds()?).collect();
@@ -300,6 +314,7 @@ impl<'c, 'a> Search<'c, 'a> {
         let (mut set, mut left): (SetHash, usize) = (0, self.ended);
         let mut furthest = FurthestFailure { depth: 0, event: 0, process: 0 };
         let mut frames = vec![self.frame(None, 0)];
+
         while left > 0 {
             let Some(frame) = frames.last_mut() else {
                 return SearchResult::NotLinearizable(furthest);
@@ -313,6 +328,7 @@ impl<'c, 'a> Search<'c, 'a> {
                 }
                 continue;
             };
+
             let operation = self.operations[at];
             let depth = self.ended - left;
             let step = operation.step(frame.value).filter(|_| !self.is_too_early(at, frame.value));
@@ -324,12 +340,14 @@ impl<'c, 'a> Search<'c, 'a> {
                 }
                 continue;
             };
+
             if !self.tried.insert((set ^ self.numbers[at], value)) {
                 continue;
             }
             if self.tried.len() > self.limit {
                 return SearchResult::LimitExceeded;
             }
+
             frame.chosen = at;
             let first = frame.first;
             self.mark(at, true);

@@ -2,8 +2,8 @@
 //! write must come from the client that held the lock at that revision, so fencing tokens never
 //! decrease. A rejected write must have no effect.
 //!
-//! Without fencing this does not hold, and a run with such a lock must detect that. This is the
-//! canary.
+//! Without fencing, this property does not hold, and a run with such a lock must detect the
+//! violation. That run serves as the canary.
 
 use std::collections::HashMap;
 
@@ -36,16 +36,20 @@ pub fn canary(history: &History) -> Verdict {
 fn check_lock(history: &History, prefix: &str, property: &'static str) -> Verdict {
     let (name, guarded) = (lock_key(prefix), guarded_key(prefix));
     let log = ChangeLog::of(history.events, prefix);
-    // Of the versions with the same value, the first one remains.
+
+    // If several versions have the same value, the first one is kept.
     let observed = log.versions(&guarded).iter().rev();
     let observed: HashMap<&str, i64> =
         observed.filter_map(|version| Some((version.value?, version.revision))).collect();
-    // Rollbacks and undos of all keys delete the register or repeat a value, and need no lock.
+
+    // A rollback or an undo of all keys may delete the register or repeat a value without holding
+    // the lock.
     let restores = history.events.iter().any(Event::restores_all_keys);
     let is_first =
         |version: &Version| version.value.is_some_and(|value| observed[value] == version.revision);
     let writes: Vec<&Version> =
         log.versions(&guarded).iter().filter(|it| !restores || is_first(it)).collect();
+
     let mut violations = Vec::new();
     let (mut holders, mut rejected) = (0, 0);
     for operation in &history.operations {
@@ -61,7 +65,8 @@ fn check_lock(history: &History, prefix: &str, property: &'static str) -> Verdic
             _ => {}
         }
     }
-    // This includes writes whose client did not learn the outcome.
+
+    // This also covers the writes whose outcome the client never learned.
     let mut highest = 0;
     for write in &writes {
         let token =
@@ -78,6 +83,7 @@ fn check_lock(history: &History, prefix: &str, property: &'static str) -> Verdic
         }
         highest = highest.max(token);
     }
+
     let writes = writes.len();
     let checked = format!("{writes} writes by {holders} holders; {rejected} were rejected");
     Verdict { property, checked, violations }

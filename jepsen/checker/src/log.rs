@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use crate::history::{Event, Function, Kind};
 
-/// The state of a key from one revision on.
+/// The state of a key from one revision onwards.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Version<'a> {
     /// The revision that wrote or deleted it.
@@ -47,6 +47,7 @@ impl<'a> ChangeLog<'a> {
                 observed.entry((revision, key)).or_insert(event);
             }
         }
+
         let mut log = Self::default();
         for ((revision, key), Event { index: event, time: observed, value, lease, .. }) in observed
         {

@@ -1,5 +1,5 @@
-//! Checks that a removed member stays removed. No member lists it any more, it acknowledges no
-//! operation that begins later, and its ID is never reused. At the end all members must return the
+//! Checks that a removed member stays removed: no member lists it again, it acknowledges no
+//! operation that begins later, and its ID is never reused. At the end, all members must return the
 //! same member list.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,25 +14,29 @@ pub fn check(history: &History) -> Verdict {
     let mut violations = Vec::new();
     let done = || history.operations.iter().filter_map(|it| Some((it.invoke, it.done()?)));
     let of = |f: Function| done().filter(move |(_, end)| end.f == f);
+
     // For each ID, the index of the event after which it was removed.
     let removed: BTreeMap<&str, u64> = of(Function::Remove)
         .filter_map(|(_, end)| Some((end.value.as_deref()?, end.index)))
         .collect();
-    let is_out = |id: &str, invoke: &Event| removed.get(id).is_some_and(|at| *at < invoke.index);
+    let was_removed_before =
+        |id: &str, invoke: &Event| removed.get(id).is_some_and(|at| *at < invoke.index);
+
     for (invoke, end) in done().filter(|(_, end)| needs_others(end.f)) {
-        if let Some(id) = end.member.as_deref().filter(|id| is_out(id, invoke)) {
+        if let Some(id) = end.member.as_deref().filter(|id| was_removed_before(id, invoke)) {
             violations.push(format!(
                 "event {}: {id} acknowledged {:?} after it was removed",
                 end.index, end.f
             ));
         }
     }
+
     // For each ID, the index of the first list that contained it.
     let mut seen: BTreeMap<&str, u64> = BTreeMap::new();
     for (invoke, end) in of(Function::Members) {
         for id in end.elements.iter().filter_map(|one| one.split(' ').next()) {
             seen.entry(id).or_insert(end.index);
-            if is_out(id, invoke) {
+            if was_removed_before(id, invoke) {
                 violations.push(format!(
                     "event {}: {id} is still a member after it was removed",
                     end.index
@@ -40,6 +44,7 @@ pub fn check(history: &History) -> Verdict {
             }
         }
     }
+
     let mut joined = BTreeSet::new();
     for (invoke, end) in of(Function::Join) {
         let id = end.value.as_deref().unwrap_or_default();
@@ -47,6 +52,7 @@ pub fn check(history: &History) -> Verdict {
             violations.push(format!("event {}: the ID {id} was used before", end.index));
         }
     }
+
     let last: Vec<&Event> = of(Function::Members)
         .map(|(_, end)| end)
         .filter(|end| end.key.as_deref() == Some(END))
@@ -62,6 +68,7 @@ pub fn check(history: &History) -> Verdict {
             }
         }
     }
+
     let lists = of(Function::Members).count();
     let checked = format!("{} removed, {} joined, {lists} lists", removed.len(), joined.len());
     Verdict { property, checked, violations }

@@ -1,6 +1,6 @@
 //! Checks that a range returns exactly the keys of its revision, in the requested order and within
-//! the limit. Only compacted and future revisions may be rejected. A change must have exactly its
-//! effect, at its own revision.
+//! the limit. Only compacted and future revisions may be rejected. A change must have exactly the
+//! requested effect, at its own revision.
 
 use std::collections::BTreeMap;
 
@@ -27,6 +27,7 @@ pub fn check(history: &History) -> Verdict {
             violations.push(format!("{}: {why}", end.name()));
         }
     }
+
     let RangeCounts { changes, now, before, rejected } = counts;
     let checked = format!(
         "{now} ranges of the current revision, {before} of older ones, {rejected} rejected; \
@@ -59,22 +60,23 @@ impl Compactions {
             begun.push((operation.invoke.index, revision));
             ended.extend(operation.done().map(|end| (end.index, revision)));
         }
-        Self { begun: so_far(begun), ended: so_far(ended) }
+        Self { begun: running_maximum(begun), ended: running_maximum(ended) }
     }
 
-    /// For an operation that begins at `index`, at least this revision was compacted.
+    /// Returns the revision that had certainly been compacted when an operation began at `index`.
     fn certain(&self, index: u64) -> i64 {
         newest(&self.ended, index)
     }
 
-    /// For an operation that ended at `index`, at most this revision was compacted.
+    /// Returns the highest revision that may have been compacted when an operation completed at
+    /// `index`.
     fn possible(&self, index: u64) -> i64 {
         newest(&self.begun, index)
     }
 }
 
 /// Replaces each revision with the newest one up to that index.
-fn so_far(mut marks: Vec<(u64, i64)>) -> Vec<(u64, i64)> {
+fn running_maximum(mut marks: Vec<(u64, i64)>) -> Vec<(u64, i64)> {
     marks.sort_unstable();
     let mut newest = 0;
     for (_, revision) in &mut marks {
@@ -93,8 +95,9 @@ fn newest(marks: &[(u64, i64)], index: u64) -> i64 {
 fn change(log: &ChangeLog, end: &Event) -> Result<(), String> {
     let (steps, removed): (Vec<ChangeStep>, i64) = end.detail()?;
     let revision = end.revision.ok_or("the change has no revision")?;
+
     if removed == 0 && steps.iter().all(|step| matches!(step, ChangeStep::Delete(..))) {
-        // It has no revision of its own; the response has the newest one.
+        // A change without effect creates no revision, so the response carries the newest one.
         let left = steps.iter().find_map(|step| match step {
             ChangeStep::Delete(from, to) => {
                 log.range(from, to, revision).first().map(|(key, _)| *key)
@@ -105,6 +108,7 @@ fn change(log: &ChangeLog, end: &Event) -> Result<(), String> {
             Err(format!("it deleted nothing, but {key} existed at {revision}"))
         });
     }
+
     let mut expected: BTreeMap<&str, Option<&str>> = BTreeMap::new();
     for step in &steps {
         match step {
@@ -115,6 +119,7 @@ fn change(log: &ChangeLog, end: &Event) -> Result<(), String> {
             }
         }
     }
+
     let observed = log.changes(revision);
     if observed == expected {
         return Ok(());
@@ -133,6 +138,7 @@ fn range(
 ) -> Result<(), String> {
     let (query, result): (RangeQuery, RangeResult) = end.detail()?;
     let (certain, possible) = (compactions.certain(invoke.index), compactions.possible(end.index));
+
     match result {
         RangeResult::Compacted(oldest) => {
             counts.rejected += 1;
@@ -166,7 +172,8 @@ fn range(
                     "revision {revision} was returned, although {certain} had been compacted"
                 ));
             }
-            let there = match query.to.as_str() {
+
+            let expected = match query.to.as_str() {
                 "" => log
                     .at(&query.from, revision)
                     .map(|found| (query.from.as_str(), found))
@@ -174,7 +181,7 @@ fn range(
                     .collect(),
                 to => log.range(&query.from, to, revision),
             };
-            compare(&query, revision, &there, &rows, (more, count))?;
+            compare(&query, revision, &expected, &rows, (more, count))?;
         }
     }
     Ok(())
@@ -194,43 +201,46 @@ fn sort_value<'a>(by: SortKey, key: &'a str, found: &Version<'a>) -> (i64, &'a s
 fn compare(
     query: &RangeQuery,
     revision: i64,
-    there: &[(&str, Version)],
+    expected: &[(&str, Version)],
     rows: &[FoundKey],
     (more, count): (bool, i64),
 ) -> Result<(), String> {
-    if count != there.len() as i64 {
+    if count != expected.len() as i64 {
         return Err(format!(
             "it counted {count} keys at {revision}, but there were {}",
-            there.len()
+            expected.len()
         ));
     }
-    let mut places: Vec<_> = (there.iter())
+
+    let mut sort_values: Vec<_> = (expected.iter())
         .filter(|(_, found)| !query.count && found.revision >= query.since)
         .map(|(key, found)| sort_value(query.by, key, found))
         .collect();
-    places.sort_unstable();
+    sort_values.sort_unstable();
     if query.descend {
-        places.reverse();
+        sort_values.reverse();
     }
+
     let limit = if query.limit > 0 { query.limit as usize } else { usize::MAX };
-    let cut = places.len() > limit;
-    places.truncate(limit);
-    if more != cut || rows.len() != places.len() {
+    let cut = sort_values.len() > limit;
+    sort_values.truncate(limit);
+    if more != cut || rows.len() != sort_values.len() {
         return Err(format!(
             "it returned {} keys at {revision} and reported{} more; expected {}",
             rows.len(),
             if more { "" } else { " no" },
-            places.len()
+            sort_values.len()
         ));
     }
+
     let mut seen = std::collections::BTreeSet::new();
-    for (row, place_of) in rows.iter().zip(&places) {
-        let found = there.iter().find(|(key, _)| *key == row.key);
+    for (row, sort_value_here) in rows.iter().zip(&sort_values) {
+        let found = expected.iter().find(|(key, _)| *key == row.key);
         let same = found.is_some_and(|(key, found)| {
             let value = if query.keys { "" } else { found.value.unwrap_or_default() };
             (row.create, row.modified, row.version) == (found.create, found.revision, found.version)
                 && row.value == value
-                && sort_value(query.by, key, found) == *place_of
+                && sort_value(query.by, key, found) == *sort_value_here
         });
         if !same || !seen.insert(&row.key) {
             return Err(format!("it returned {row:?} at {revision}, expected {found:?}"));

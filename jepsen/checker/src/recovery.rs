@@ -14,8 +14,9 @@ pub fn check(history: &History) -> Verdict {
     let events = history.events;
     let nodes: BTreeSet<&str> = probes(events).filter_map(|event| event.node.as_deref()).collect();
     let mut broken: BTreeMap<String, usize> = BTreeMap::new();
-    let (mut violations, mut slowest, mut cut_short) =
-        (Vec::new(), BTreeMap::<&str, (f64, &str)>::new(), 0);
+    let mut violations = Vec::new();
+    let mut slowest = BTreeMap::<&str, (f64, &str)>::new();
+    let mut cut_short = 0;
     for (at, event) in events.iter().enumerate() {
         let name = || format!("{:?} {:?}", event.value, event.elements);
         if event.f == Function::Break {
@@ -24,14 +25,17 @@ pub fn check(history: &History) -> Verdict {
         if event.f != Function::Heal {
             continue;
         }
+
         let open = broken.entry(name()).or_default();
         *open = open.saturating_sub(1);
         if broken.values().any(|open| *open > 0) {
             continue;
         }
+
         let fault = event.value.as_deref().unwrap_or("?");
         let end = events[at + 1..].iter().position(|event| event.f == Function::Break);
         let calm = &events[at..end.map_or(events.len(), |end| at + 1 + end)];
+
         for node in &nodes {
             let served = probes(calm).find(|probe| probe.node.as_deref() == Some(node));
             let took = (served.or(calm.last()).map_or(event.time, |event| event.time) - event.time)
@@ -52,6 +56,7 @@ pub fn check(history: &History) -> Verdict {
             }
         }
     }
+
     let times: Vec<String> = slowest
         .iter()
         .map(|(fault, (took, node))| format!("{fault} {took:.1} s ({node})"))

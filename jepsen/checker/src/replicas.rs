@@ -1,5 +1,5 @@
-//! Checks that members with the same revision and the same compaction have the same keys. At the
-//! end, without faults and load, this must hold for all members.
+//! Checks that members with the same revision and the same compacted revision have the same keys.
+//! At the end, without faults or load, this must hold for all members.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,12 +30,14 @@ pub fn check(history: &History) -> Verdict {
             end.insert(node, (hash, place));
         }
     }
+
     for (place, of) in hashes.iter().filter(|(_, of)| of.len() > 1) {
         let (event, revision) = (events[place], place.0);
         violations.push(format!(
             "event {event}: members have different keys at revision {revision}: {of:?}"
         ));
     }
+
     let last: BTreeSet<_> = end.values().collect();
     if last.len() != 1 {
         let why = if end.is_empty() {
@@ -45,6 +47,7 @@ pub fn check(history: &History) -> Verdict {
         };
         violations.push(format!("{why}: {end:?}"));
     }
+
     let compared =
         hashes.values().filter(|of| of.values().map(BTreeSet::len).sum::<usize>() > 1).count();
     let checked = format!(

@@ -1,10 +1,13 @@
 //! Checks that the clients' operations are linearizable, using the revisions in their responses.
 //!
-//! Revisions are the order in which the store claims to have worked. Checking a given order is
-//! easy, while finding one is hard. Each write must have its own revision. An operation must not
-//! have a lower revision than one that ended before it began. Replaying the writes in this order
-//! must give every read what it saw. A write with an unknown outcome takes the revision at which it
-//! was seen, or counts as not done.
+//! Revisions give the order in which the store claims to have executed the operations. Checking a
+//! given order is easy, whereas finding one is hard:
+//!
+//! - Each write must have its own revision.
+//! - An operation must not have a lower revision than an operation that completed before it began.
+//! - Replaying the writes in this order must give every read the value that it saw.
+//!
+//! A write with an unknown outcome takes the revision at which it was seen, or counts as not done.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -19,6 +22,7 @@ pub fn check(history: &History) -> Verdict {
     order.gather(&history.operations);
     order.resolve(history);
     order.real_time(history);
+
     let seen = order.resolved.len();
     let reads = order.replay(&history.operations);
     let unresolved =
@@ -58,7 +62,7 @@ fn reads(end: &Event) -> bool {
     end.f == Function::Read || end.swapped == Some(false)
 }
 
-fn words(event: &Event) -> (&str, &str) {
+fn key_and_value(event: &Event) -> (&str, &str) {
     (event.key.as_deref().unwrap_or_default(), event.value.as_deref().unwrap_or_default())
 }
 
@@ -69,7 +73,7 @@ impl<'a> RevisionOrder<'a> {
     }
 
     fn insert(&mut self, invoke: &'a Event, at: &Event, revision: i64) {
-        let (key, value) = words(invoke);
+        let (key, value) = key_and_value(invoke);
         if let Some(other) = self.by_revision.insert(revision, invoke.index) {
             self.violation(
                 at,
@@ -84,7 +88,7 @@ impl<'a> RevisionOrder<'a> {
     /// Collects the writes whose revision is known.
     fn gather(&mut self, operations: &[Operation<'a>]) {
         for (number, operation) in operations.iter().enumerate().filter(|(_, op)| op.writes()) {
-            let (_, value) = words(operation.invoke);
+            let (_, value) = key_and_value(operation.invoke);
             if self.writers.insert(value, number).is_some() {
                 self.violation(operation.invoke, "a value is written twice: bug in the workload");
             }
@@ -111,6 +115,7 @@ impl<'a> RevisionOrder<'a> {
                 self.violation(event, format_args!("{value:?} was never written"));
                 continue;
             };
+
             let operation = &history.operations[writer];
             if operation.invoke.key != event.key {
                 self.violation(event, format_args!("{value:?} was written to another key"));
@@ -131,6 +136,7 @@ impl<'a> RevisionOrder<'a> {
             }
             None => self.resolved.get(&writer).copied(),
         };
+
         match observed {
             Some(revision) if revision == found_at => {}
             Some(revision) => {
@@ -147,7 +153,8 @@ impl<'a> RevisionOrder<'a> {
         }
     }
 
-    /// Checks that no operation has a lower revision than one that ended before it began.
+    /// Checks that no operation has a lower revision than an operation that completed before it
+    /// began.
     fn real_time(&mut self, history: &History<'a>) {
         let operations = history.operations_with_known_revision(|event| event.f != Function::Watch);
         for (number, (floor, operation)) in operations.enumerate() {
@@ -172,7 +179,7 @@ impl<'a> RevisionOrder<'a> {
         self.versions.values_mut().for_each(|versions| versions.sort_unstable());
         let mut count = 0;
         for end in operations.iter().filter_map(Operation::done) {
-            let (key, value) = words(end);
+            let (key, value) = key_and_value(end);
             let revision = end.revision.unwrap_or(0);
             if reads(end) {
                 count += 1;
@@ -193,6 +200,7 @@ impl<'a> RevisionOrder<'a> {
                 self.swapped(end, revision);
             }
         }
+
         for (number, revision) in std::mem::take(&mut self.resolved) {
             if operations[number].invoke.f == Function::Cas {
                 self.swapped(operations[number].invoke, revision);
@@ -203,7 +211,7 @@ impl<'a> RevisionOrder<'a> {
 
     /// A compare-and-set that wrote at a revision must have found the value it expected.
     fn swapped(&mut self, at: &'a Event, revision: i64) {
-        let before = self.newest(words(at).0, revision - 1).map(|(_, value)| value);
+        let before = self.newest(key_and_value(at).0, revision - 1).map(|(_, value)| value);
         if before != at.expected.as_deref() {
             self.violation(at, format_args!("it wrote although the value was {before:?}"));
         }

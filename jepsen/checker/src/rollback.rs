@@ -1,8 +1,9 @@
-//! Checks that a rollback or an undo creates one revision that changes exactly the keys below its
-//! prefix which differ, and which it may restore. The watch events show what it changed.
+//! Checks that a rollback or an undo creates a single revision, which changes exactly the keys
+//! under its prefix that differ and that it may restore. The watch events show what it changed.
 //!
-//! A rollback restores data and desired state. An undo restores only data, and overwrites no later
-//! change. Both leave a key alone that has a lease, or had one in the version to restore.
+//! A rollback restores data and desired state. An undo restores only data, and never overwrites a
+//! later change. Both leave a key unchanged if it has a lease, or had one in the version to
+//! restore.
 
 use std::collections::BTreeMap;
 
@@ -15,13 +16,16 @@ use crate::workloads::RollbackDetail;
 /// Runs the check.
 pub fn check(history: &History) -> Verdict {
     let log = ChangeLog::of(history.events, "");
-    let (mut violations, mut keys, mut kept) = (Vec::new(), 0, 0);
+    let mut violations = Vec::new();
+    let mut keys = 0;
+    let mut kept = 0;
     for event in history.done(Function::Rollback).chain(history.done(Function::Undo)) {
         match check_one(&log, event) {
             Ok(counts) => (keys, kept) = (keys + counts.0, kept + counts.1),
             Err(why) => violations.push(format!("{}: {why}", event.name())),
         }
     }
+
     let [rollbacks, undos] = [Function::Rollback, Function::Undo].map(|f| history.done(f).count());
     let checked = format!(
         "{rollbacks} rollbacks and {undos} undos, which restored {keys} keys and kept {kept}"
@@ -34,10 +38,12 @@ fn check_one(log: &ChangeLog, event: &Event) -> Result<(usize, usize), String> {
     let RollbackDetail { to, events } = event.detail()?;
     let revision = event.revision.ok_or("it has no revision")?;
     let (prefix, is_undo) = (event.key.as_deref().unwrap_or_default(), event.f == Function::Undo);
+
     // Without differences no revision is created, so the newest revision is compared.
     let before = if events == 0 { revision } else { revision - 1 };
     let keys: Vec<&str> =
         if is_undo { log.changes(to + 1).into_keys().collect() } else { log.keys().collect() };
+
     let (mut differ, mut kept) = (BTreeMap::new(), 0);
     for key in keys.into_iter().filter(|key| key.starts_with(prefix)) {
         let value = |revision| log.at(key, revision).and_then(|version| version.value);
@@ -56,6 +62,7 @@ fn check_one(log: &ChangeLog, event: &Event) -> Result<(usize, usize), String> {
             KeyClass::Observed | KeyClass::Leased | KeyClass::Control => kept += 1,
         }
     }
+
     if events == 0 {
         return match differ.keys().next() {
             None => Ok((0, kept)),
@@ -64,6 +71,7 @@ fn check_one(log: &ChangeLog, event: &Event) -> Result<(usize, usize), String> {
             }
         };
     }
+
     let observed = log.changes(revision);
     if let Some(key) =
         differ.keys().chain(observed.keys()).find(|key| differ.get(*key) != observed.get(*key))
@@ -76,6 +84,7 @@ fn check_one(log: &ChangeLog, event: &Event) -> Result<(usize, usize), String> {
             observed.get(key)
         ));
     }
+
     if usize::try_from(events) != Ok(observed.len()) {
         return Err(format!(
             "it reported {events} changed keys, but revision {revision} has {}",

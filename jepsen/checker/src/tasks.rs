@@ -18,6 +18,7 @@ pub fn check(history: &History) -> Verdict {
     // For each process, the state that its task was known to have when the operation began.
     let mut known_states: BTreeMap<i64, usize> = BTreeMap::new();
     let mut lists = 0;
+
     for event in history.events {
         if event.f == Function::Tasks && event.kind == Kind::Ok {
             lists += 1;
@@ -37,6 +38,7 @@ pub fn check(history: &History) -> Verdict {
             Kind::Fail | Kind::Info => {}
         }
     }
+
     for (id, task) in &tasks {
         if task.nodes.len() > 1 {
             violations.push(format!("task {id} was on several nodes: {:?}", task.nodes));
@@ -47,9 +49,11 @@ pub fn check(history: &History) -> Verdict {
             violations.push(format!("task {id} was created and {last}"));
         }
     }
+
     if lists == 0 {
         violations.push("there is no final list of tasks".to_owned());
     }
+
     let made = tasks.values().filter(|task| task.is_made).count();
     let reports = tasks.values().map(|task| task.reports).sum::<usize>();
     let checked = format!("{made} tasks with {reports} accepted reports");

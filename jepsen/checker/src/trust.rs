@@ -1,7 +1,7 @@
 //! Checks that members keep serving trusted clients while the trusted certificates change. Each
-//! member must accept a write within a bounded time as long as no other fault is active. An evicted
-//! client is not served if its request begins more than a second later, and a replaced token is
-//! rejected.
+//! member must accept a write within a bounded time, as long as no other fault is active. An
+//! evicted client must not be served if its request begins more than a second after the eviction,
+//! and a replaced token must be rejected.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,6 +27,7 @@ pub fn check(history: &History) -> Verdict {
     let evicted = evictions(&history.operations, &mut violations);
     let tokens = tokens(&history.operations, &mut violations);
     let longest = pauses(history.events, &mut violations);
+
     let checked = format!(
         "{evicted} clients evicted, {tokens} replaced tokens tried; longest time without a write \
          through a member: {longest:.1} s"
@@ -41,6 +42,7 @@ fn evictions(operations: &[Operation], violations: &mut Vec<String>) -> usize {
     for evicted in evicted {
         count += 1;
         let name = evicted.value.as_deref().unwrap_or_default();
+
         let visits = || {
             let visits = operations.iter().filter(|it| it.invoke.f == Function::Visit);
             visits.filter(|it| it.invoke.value.as_deref() == Some(name))
@@ -77,6 +79,7 @@ fn tokens(operations: &[Operation], violations: &mut Vec<String>) -> usize {
             (operation.invoke.index, operation.invoke.value.as_deref().unwrap_or_default());
         violations.push(format!("event {at}: the token {token} {wrong}"));
     }
+
     if tried[&true] > 0 && tried[&false] == 0 {
         violations.push(
             "only replaced tokens were tried, which may have been rejected for another reason"
@@ -86,7 +89,7 @@ fn tokens(operations: &[Operation], violations: &mut Vec<String>) -> usize {
     tried[&true]
 }
 
-/// A time without a write through one member.
+/// A period without a write through one member.
 #[derive(Clone, Copy)]
 struct Pause {
     /// Its beginning, in nanoseconds.
@@ -95,15 +98,17 @@ struct Pause {
     bound: f64,
 }
 
-/// The longest time without a write through any one member while only faults from `FAULTS` are
-/// active. The first write after another fault may wait for new connections.
+/// Returns the longest time without a write through any one member, while only faults from `FAULTS`
+/// are active. The first write after a different fault may have to wait for new connections.
 fn pauses(history: &[Event], violations: &mut Vec<String>) -> f64 {
     let probes = |event: &&Event| event.f == Function::Probe && event.kind == Kind::Ok;
     let nodes: BTreeSet<&str> =
         history.iter().filter(probes).filter_map(|event| event.node.as_deref()).collect();
+
     let mut open: Vec<&str> = Vec::new();
     let mut pauses: BTreeMap<&str, Pause> = BTreeMap::new();
     let mut longest: f64 = 0.0;
+
     for event in history {
         let name = event.value.as_deref().unwrap_or_default();
         let alone = !open.is_empty() && open.iter().all(|fault| FAULTS.contains(fault));

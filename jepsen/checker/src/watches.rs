@@ -38,7 +38,7 @@ impl<'a> Rollbacks<'a> {
             return true;
         }
 
-        // A shorter prefix is kept for later, because it can explain more gaps.
+        // Use the longest matching prefix, because a shorter one can explain more gaps later.
         let covers = |prefix: &str| events.iter().all(|event| change(event).0.starts_with(prefix));
         let candidates = (0..self.unconfirmed.len()).filter(|at| covers(self.unconfirmed[*at]));
         let found = candidates.max_by_key(|at| self.unconfirmed[*at].len());
@@ -57,12 +57,14 @@ pub fn check(history: &History) -> Verdict {
             observed.push(event);
         }
     }
+
     let acknowledged = acknowledged(history);
     let rollbacks = Rollbacks::of(history);
     for (process, observed) in &mut observed {
         put_in_order(*process, observed, rollbacks.clone(), &mut violations);
         compare(*process, observed, &acknowledged, &mut violations);
     }
+
     for ((one, left), (other, right)) in observed.iter().zip(observed.iter().skip(1)) {
         if let Some(revision) = difference(left, right) {
             violations.push(format!(
@@ -70,6 +72,7 @@ pub fn check(history: &History) -> Verdict {
             ));
         }
     }
+
     let revisions: usize = observed.values().map(|observed| by_revision(observed).count()).sum();
     let checked = format!("{revisions} revisions received by {} watchers", observed.len());
     Verdict { property, checked, violations }
@@ -133,6 +136,7 @@ fn put_in_order(
         }
         last = last.max(revision);
     }
+
     observed.sort_by(|one, other| sort_key(one).cmp(&sort_key(other)));
     for pair in observed.windows(2).filter(|pair| sort_key(pair[0]) == sort_key(pair[1])) {
         let (at, (revision, key)) = (pair[1].index, sort_key(pair[1]));

@@ -7,16 +7,19 @@ use crate::Verdict;
 use crate::history::{Event, Function, History};
 use crate::leases::{LeaderPeriods, SECOND};
 
-/// The session ends after 3 s, or after 6 s if its member is lost, and a lease may be 8 s late. The
-/// rest is for a heartbeat that was still in a suspended member, and for a busy machine.
+/// A session expires after 3 s, or after 6 s if its member is lost, and a lease may expire 8 s
+/// late. The remainder allows for a heartbeat that was held up in a suspended member, and for a
+/// busy machine.
 const BOUND: u64 = 25 * SECOND;
 
 /// Runs the check.
 pub fn check(history: &History) -> Verdict {
     let served = LeaderPeriods::of(history.events);
-    // The last heartbeat of each worker that is not reported yet.
+    // The last heartbeat of each worker that has not been reported yet.
     let mut silent: BTreeMap<&str, &Event> = BTreeMap::new();
-    let (mut violations, mut reported, mut longest) = (Vec::new(), 0, 0);
+    let mut violations = Vec::new();
+    let mut reported = 0;
+    let mut longest = 0;
     for operation in &history.operations {
         let (Some(end), Some(worker)) = (operation.done(), operation.invoke.key.as_deref()) else {
             continue;
@@ -27,6 +30,7 @@ pub fn check(history: &History) -> Verdict {
         let Some(last) = silent.get(worker).filter(|_| end.f == Function::Presence) else {
             continue;
         };
+
         let waited = operation
             .invoke
             .time
@@ -44,6 +48,7 @@ pub fn check(history: &History) -> Verdict {
         }
         silent.remove(worker);
     }
+
     let never = |(worker, last): (&&str, &&Event)| {
         format!("{}: worker {worker} was never reported", last.name())
     };

@@ -46,8 +46,8 @@ pub fn guarded_key(prefix: &str) -> String {
 /// lease.
 pub type RestoredKey = (String, String, i64, i64, i64, i64);
 
-/// The state of a cluster that is no key: roots, nodes, tokens, users and settings. Each entry has
-/// a name such as `token ID`, which is never used again, and a description.
+/// The state of a cluster other than its keys: roots, nodes, tokens, users and settings. Each entry
+/// has a description, and a name such as `token ID` that is never reused.
 pub type Records = BTreeMap<String, String>;
 
 /// What a restored cluster contains.
@@ -56,32 +56,32 @@ pub type Records = BTreeMap<String, String>;
 pub struct RestoreDetail {
     /// Its keys at the start.
     pub keys: Vec<RestoredKey>,
-    /// The keys with a lease that still existed long after that.
+    /// The leased keys that still existed long after the start.
     pub outliving: Vec<String>,
-    /// More, if it was restored from an archive.
+    /// Further details, if the cluster was restored from an archive.
     pub archive: Option<ArchiveDetail>,
 }
 
-/// A cluster that was restored from an archive, beside the original.
+/// A cluster that was restored from an archive, compared with the original.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ArchiveDetail {
-    /// A revision of the original from before the time to restore, and one from after it; `None`
-    /// for the end.
+    /// A revision of the original from before the restored time, and one from after it. The second
+    /// is `None` for a restore to the end of the archive.
     pub between: (i64, Option<i64>),
     /// The records of the original at that time.
     pub then: Records,
-    /// Those at the end of the archive.
+    /// The original's records at the end of the archive.
     pub last: Records,
-    /// Those of the restored cluster; `None` if the restore said that it does not know those of
-    /// that time.
+    /// The restored cluster's records, or `None` if the restore reported that it does not know the
+    /// records of that time.
     pub restored: Option<Records>,
     /// The later revocations that the restore named.
     pub named: Vec<String>,
-    /// Whether it was asked to undo them.
+    /// Whether the restore was asked to undo these revocations.
     pub is_undone: bool,
-    /// Whether a manager of the original could write with a term that it had not acquired again,
-    /// and with one that it had.
+    /// Whether one of the original's managers could write with a term that it had not acquired
+    /// again, and whether it could write with a term that it had.
     pub writes: Option<(bool, bool)>,
     /// The names of the users whose login failed.
     pub locked_out: Vec<String>,
@@ -90,7 +90,7 @@ pub struct ArchiveDetail {
 /// The result of a rollback or an undo.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct RollbackDetail {
-    /// The revision that was restored. For an undo, it is the one before the undone revision.
+    /// The revision that was restored. For an undo, this is the revision before the undone one.
     pub to: i64,
     /// Number of changed keys.
     pub events: i64,

@@ -1,5 +1,5 @@
-//! Unmodified etcd clients against real members. Each client runs as a program of its own, on a
-//! cluster of its own. It receives only the endpoints and three certificate files.
+//! Runs unmodified etcd clients against real members. Each client runs as a separate program
+//! against its own cluster, and receives only the endpoints and three certificate files.
 
 pub mod bugs;
 pub mod etcd_tests;
@@ -21,8 +21,8 @@ pub const MEMBERS: usize = 3;
 /// The server that the clients are tested against, and the directory for their packages.
 #[derive(Clone, Debug)]
 pub struct ClientTestConfig {
-    /// The raft-kv binary. Without it the clients run against one member of etcd, which
-    /// checks the scripts themselves.
+    /// The raft-kv binary. Without it, the clients run against a single etcd member, which tests
+    /// the scripts themselves.
     pub binary: Option<PathBuf>,
     /// Where packages from registries are kept between runs.
     pub tools: PathBuf,

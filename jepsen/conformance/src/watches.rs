@@ -1,8 +1,8 @@
-//! A watch stream on each server: the requests that are sent, everything that is received, and when
-//! both streams have become idle.
+//! A watch stream on each server. It sends requests, records everything that it receives, and
+//! detects when both streams have become idle.
 //!
-//! How a server packs events into responses is its own choice. Each watch's events are compared in
-//! their order.
+//! Each server may pack events into responses as it likes, so the comparison is of each watch's
+//! events in order.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,11 +18,12 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use crate::endpoint::EndpointClient;
 
-/// Longer than the interval of 100 ms in which etcd synchronizes watchers.
+/// Longer than the 100 ms interval at which etcd synchronizes its watchers.
 const IDLE_TIME: Duration = Duration::from_millis(230);
 /// Streams differ if they have not received the same events after this time.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(6);
-/// The wait for a cancellation. A watch ID that does not exist is canceled without a response.
+/// How long to wait for the response to a cancellation. There is none if the watch ID does not
+/// exist.
 const ACKNOWLEDGE_TIMEOUT: Duration = Duration::from_millis(400);
 const CREATE_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -69,17 +70,20 @@ impl StreamLog {
         let revision = response.header.as_ref().map_or(-1, |header| header.revision);
         let progress = !response.created && !response.canceled && response.events.is_empty();
         self.acknowledged += usize::from(response.created || response.canceled || progress);
-        // A watch created with the ID -1 shares it with every rejected watch. Their relative order
-        // is not defined.
+
+        // A watch that was created with the ID -1 shares that ID with every rejected watch, and
+        // their relative order is undefined. Its events are therefore recorded separately.
         let shared = response.watch_id == -1 && !response.events.is_empty();
         let id = if shared { i64::MIN } else { response.watch_id };
         let lines = self.lines.entry(id).or_default();
+
         if response.created {
             lines.push(WatchItem::Created(revision));
         }
         if progress {
             lines.push(WatchItem::Progress(revision));
         }
+
         if let (Some(WatchItem::Event(last)), Some(first), false) =
             (lines.last(), response.events.first(), self.fragment)
         {
@@ -89,6 +93,7 @@ impl StreamLog {
                 self.split = Some(format!("watch {id}: revision {revision} came in two responses"));
             }
         }
+
         self.fragment = response.fragment;
         lines.extend(response.events.into_iter().map(WatchItem::Event));
         if response.canceled {
@@ -112,18 +117,19 @@ impl WatchStream {
         let (sender, receiver) = mpsc::channel(64);
         let request = endpoint.with_token(ReceiverStream::new(receiver), user);
         let mut client = endpoint.watch.clone();
+
         let log = Arc::new(Mutex::new(StreamLog::default()));
-        let kept = Arc::clone(&log);
+        let shared_log = Arc::clone(&log);
         let task = tokio::spawn(async move {
             let follow = async {
                 let mut stream = client.watch(request).await?.into_inner();
                 while let Some(response) = stream.message().await? {
-                    kept.lock().take(response);
+                    shared_log.lock().take(response);
                 }
                 Ok(())
             };
             let end = follow.await.err().unwrap_or_else(|| tonic::Status::ok(""));
-            kept.lock().ended = Some((end.code() as i32, end.message().to_owned()));
+            shared_log.lock().ended = Some((end.code() as i32, end.message().to_owned()));
         });
         Self { log, sender, task }
     }
@@ -136,6 +142,7 @@ impl WatchStream {
         if self.sender.send(request).await.is_err() {
             return;
         }
+
         let began = Instant::now();
         while began.elapsed() < limit && !self.acknowledged_since(before) {
             tokio::time::sleep(POLL_INTERVAL).await;

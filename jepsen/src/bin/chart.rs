@@ -25,7 +25,7 @@ const PAGE: &str = "docs/src/get-started/kubernetes.md";
 /// The pause between two writes.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// A change of the cluster, which returns when its pods are ready.
+/// A change to the cluster, which returns once the cluster's pods are ready.
 type Change<'a> = &'a dyn Fn(&mut Kubernetes) -> Result<(), String>;
 
 /// Tests the Helm chart
@@ -48,11 +48,11 @@ enum Test {
 
 fn main() -> ExitCode {
     let args = Args::parse();
-    let ended = match args.test {
+    let result = match args.test {
         Test::Manifests => check_manifests(),
         Test::Pods => run_pods(&args.bin),
     };
-    match ended {
+    match result {
         Ok(()) => {
             println!("test result: ok. 1 passed; 0 failed; 0 ignored");
             ExitCode::SUCCESS
@@ -77,15 +77,18 @@ fn secret(name: &str, key: &str, content: &str) -> Value {
 fn check_manifests() -> Result<(), String> {
     let chart = Chart::new(Path::new("."))?;
     let usual = chart.render(&json!({}), &[], &read_manifests()?)?;
+
     let (all, image) = (Value::from(usual.as_slice()).to_string(), "localhost/raft-kv:");
     let current = format!("{image}{}\"", env!("CARGO_PKG_VERSION"));
     if all.matches(image).count() != all.matches(&current).count() {
         return Err(format!("Chart.yaml or {PAGE} has another version than raft-kv"));
     }
+
     if !find(&usual, "StatefulSet", None)?["spec"]["persistentVolumeClaimRetentionPolicy"].is_null()
     {
         return Err("`kubectl scale --replicas=0` would delete the data".to_owned());
     }
+
     let values = json!({
         "replicaCount": 5,
         "image": { "repository": "example/raft-kv", "tag": "next", "pullPolicy": "Always" },
@@ -104,6 +107,7 @@ fn check_manifests() -> Result<(), String> {
         "networkPolicy": { "enabled": true },
         "monitoring": { "serviceMonitor": true, "rules": true, "labels": { "release": "prometheus" } },
     });
+
     let objects = chart.render(&values, &[], "")?;
     if find(&objects, "PrometheusRule", None)?["spec"]["groups"]
         .as_array()
@@ -111,8 +115,10 @@ fn check_manifests() -> Result<(), String> {
     {
         return Err("the chart has no alerts".to_owned());
     }
-    // Fewer members than before.
+
+    // Scaling down must render the job that removes members.
     find(&chart.render(&json!({ "replicaCount": 1 }), &objects, "")?, "Job", None)?;
+
     for wrong in [
         json!({ "replicas": 5 }),
         json!({ "settings": { "join": "a:1" } }),
@@ -134,18 +140,19 @@ fn run_pods(binary: &Path) -> Result<(), String> {
     etcdctl()?;
     network::enter(true)?;
     catch_interrupts()?;
+
     let dir = std::env::temp_dir().join(format!("chart-{}", std::process::id()));
-    let ended = Kubernetes::new(binary, &dir).and_then(|mut kubernetes| {
-        let ended = run_cluster(&mut kubernetes, &chart);
-        if ended.is_err() {
+    let result = Kubernetes::new(binary, &dir).and_then(|mut kubernetes| {
+        let result = run_cluster(&mut kubernetes, &chart);
+        if result.is_err() {
             for name in kubernetes.pods() {
                 eprintln!("{name}{}", tail(&dir.join(format!("{name}.log"))));
             }
         }
-        ended
+        result
     });
     let _ = fs::remove_dir_all(&dir);
-    ended
+    result
 }
 
 /// Installs the chart and an application, changes the cluster while the application writes, and
@@ -169,24 +176,26 @@ fn run_cluster(kubernetes: &mut Kubernetes, chart: &Chart) -> Result<(), String>
 
     let members = |count: u64| json!({ "replicaCount": count, "settings": { "log": "info" }, "backup": backup });
     let changes: [(&str, usize, Change<'_>); 6] = [
-        ("a new setting has restarted one member after the other", 3, &|it| {
-            it.upgrade(chart, &members(3))
+        ("a new setting has restarted one member after the other", 3, &|cluster| {
+            cluster.upgrade(chart, &members(3))
         }),
-        ("the first member has lost its volume", 3, &|it| it.replace_volume("raft-kv-0")),
+        ("the first member has lost its volume", 3, &|cluster| cluster.replace_volume("raft-kv-0")),
         ("all machines have restarted at the same time", 3, &Kubernetes::restart_machines),
-        ("two members were added", 5, &|it| it.upgrade(chart, &members(5))),
-        ("two members were removed", 3, &|it| it.upgrade(chart, &members(3))),
-        ("two members were added again", 5, &|it| {
-            ["raft-kv-3", "raft-kv-4"].iter().try_for_each(|pod| it.delete_volume(pod))?;
-            it.upgrade(chart, &members(5))
+        ("two members were added", 5, &|cluster| cluster.upgrade(chart, &members(5))),
+        ("two members were removed", 3, &|cluster| cluster.upgrade(chart, &members(3))),
+        ("two members were added again", 5, &|cluster| {
+            ["raft-kv-3", "raft-kv-4"].iter().try_for_each(|pod| cluster.delete_volume(pod))?;
+            cluster.upgrade(chart, &members(5))
         }),
     ];
+
     for (what, count, change) in changes {
         change(kubernetes)?;
         await_members(kubernetes, count)?;
         writer.await_progress()?;
         done(what);
     }
+
     kubernetes.check_sidecars("myapp")?;
     done(&format!("none of {} acknowledged writes is lost", writer.check()?));
     drop(writer);
@@ -211,7 +220,7 @@ fn await_members(kubernetes: &Kubernetes, count: usize) -> Result<(), String> {
     })
 }
 
-/// A client that writes one key after the other.
+/// A client that writes one key after another.
 struct Writer {
     runtime: Runtime,
     client: Client,
@@ -225,6 +234,7 @@ impl Writer {
         let endpoints = ["raft-kv-members.default.svc:2380".to_owned()];
         let connected = runtime.block_on(Client::connect_renewing(&endpoints, files));
         let client = connected.map_err(|error| error.to_string())?;
+
         let acknowledged = Arc::<Mutex<Vec<String>>>::default();
         let (writer, keys) = (client.clone(), acknowledged.clone());
         runtime.spawn(async move {

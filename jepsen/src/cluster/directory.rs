@@ -13,7 +13,7 @@ use raft_kv::{Client, NodeId};
 use raft_kv_grpc::worker_client::channel;
 use tonic::transport::Channel;
 
-/// See the module documentation.
+/// The addresses, IDs and client certificate with which clients reach the members.
 #[derive(Clone, Debug)]
 pub struct MemberDirectory {
     /// The program `raft-kv`.
@@ -34,7 +34,7 @@ impl MemberDirectory {
         members: impl Iterator<Item = [String; 4]>,
     ) -> Self {
         let (members, ids) = members.map(|[name, addr, grpc, id]| ((name, addr, grpc), id)).unzip();
-        // Commands run in another directory.
+        // The paths must be absolute, because commands run in another directory.
         let [binary, dir] =
             [binary, dir].map(|path| path.canonicalize().unwrap_or_else(|_| path.to_owned()));
         Self { binary, dir, members, ids: Arc::new(RwLock::new(ids)) }

@@ -34,8 +34,8 @@ impl Cluster {
         finished(self.command(index, &self.binary, words).env(TOKEN, token)).success()
     }
 
-    /// Runs a command with a member's data directory. It is repeated while it was certainly not
-    /// done, because a leader may have to be elected first. Returns the response in JSON.
+    /// Runs a command with a member's data directory, and returns its JSON output. The command is
+    /// retried as long as it was certainly not done, because a leader may have to be elected first.
     ///
     /// # Errors
     /// The command failed.
@@ -53,7 +53,7 @@ impl Cluster {
         Ok(self.run_json(self.running_except(&[])?, words)?)
     }
 
-    /// Starts a `raft-kv` command in a member's namespace without waiting for its end.
+    /// Starts a `raft-kv` command in a member's namespace without waiting for it to finish.
     ///
     /// # Errors
     /// The process can't be started.
@@ -85,7 +85,7 @@ impl Cluster {
     }
 }
 
-/// The result of a command. One that could not be run has no exit code.
+/// Runs a command to completion. A command that could not be run has no exit code.
 fn finished(command: &Command) -> CommandOutput {
     let ended = Process::start(command).and_then(|process| process.finish_within(COMMAND_LIMIT));
     ended.unwrap_or_else(CommandOutput::not_run)

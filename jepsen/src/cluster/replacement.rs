@@ -24,7 +24,7 @@ impl Cluster {
         self.set_id(index, String::new());
     }
 
-    /// Waits until a removed member has exited by itself.
+    /// Waits until a removed member exits on its own.
     ///
     /// # Errors
     /// This took longer than a minute.

@@ -1,4 +1,4 @@
-//! Checks that a member does not serve its own past after a crash.
+//! Checks that a member does not serve an older revision after a crash than it did before.
 
 use test_kit::{LIMIT, wait_for};
 
@@ -8,7 +8,8 @@ use super::Cluster;
 const WITHOUT_QUORUM: &str = "starting without a quorum";
 
 impl Cluster {
-    /// Notes the revisions that members serve now. [`restart`](Self::restart) fails if they fall.
+    /// Records the revisions that the members serve now. [`restart`](Self::restart) fails if one of
+    /// them goes down.
     pub fn note_revisions(&mut self, members: &[usize]) {
         for &index in members {
             self.members[index].served_revision = self.served_revision(index);

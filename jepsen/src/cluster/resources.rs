@@ -57,7 +57,8 @@ impl Cluster {
         }
     }
 
-    /// The exit status of a member that has exited by itself, if it has. It can then be restarted.
+    /// Returns the exit status of a member that has exited on its own, if it has. The member can
+    /// then be restarted.
     pub fn take_ended(&mut self, index: usize) -> Option<ExitStatus> {
         let member = &mut self.members[index];
         let status = member.process.as_mut()?.exit_status()?;

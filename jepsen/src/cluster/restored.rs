@@ -15,11 +15,12 @@ use super::MemberDirectory;
 use crate::checker::workloads::{RestoreDetail, RestoredKey};
 use crate::history::text_of;
 
-/// Time within which its leases must end. Nobody renews them, and none has more than a few seconds.
+/// The time within which the restored leases must expire. Nobody renews them, and none has a TTL of
+/// more than a few seconds.
 const EXPIRY_LIMIT: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// See the module documentation. Dropping it kills the member.
+/// A running member that was restored from a backup or an archive. Dropping it kills the member.
 pub struct RestoredCluster {
     /// The result of `backup restore`.
     pub report: Value,
@@ -29,7 +30,7 @@ pub struct RestoredCluster {
 }
 
 impl RestoredCluster {
-    /// Restores a cluster and starts its member `name`. `source` are the file and the options for
+    /// Restores a cluster and starts its member `name`. `source` holds the file and the options for
     /// `backup restore`.
     ///
     /// # Errors
@@ -40,14 +41,16 @@ impl RestoredCluster {
         source: &[&str],
     ) -> Result<Self, CommandOutput> {
         let data_dir = directory.dir().join(name);
-        // An earlier one may be there.
+        // Remove what an earlier restore may have left.
         let _ = std::fs::remove_dir_all(&data_dir);
+
         let address = || free_addr().map(|addr| addr.to_string()).map_err(CommandOutput::not_run);
         let (addr, grpc_addr) = (address()?, address()?);
         let mut restore = directory.command(&[&["backup", "restore"], source].concat());
         restore.args(["--name", name, "--listen-addr", &addr, "--etcd-addr", &grpc_addr]);
         let restored = run(restore.arg("--data-dir").arg(&data_dir), &[]);
         let report = restored.unwrap_or_else(CommandOutput::not_run).result()?;
+
         let mut start = directory.command(&["start"]);
         let member =
             Process::start_in(directory.dir(), name, start.arg("--data-dir").arg(&data_dir));
@@ -80,7 +83,7 @@ impl RestoredCluster {
         channel(&self.grpc_addr, credentials).await.map_err(|error| error.to_string())
     }
 
-    /// Reads the keys as they were restored, and waits until those with a lease are gone.
+    /// Reads the keys as they were restored, and waits until the leased keys have expired.
     ///
     /// # Errors
     /// The member does not answer.

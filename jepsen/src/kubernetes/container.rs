@@ -28,6 +28,7 @@ impl Kubernetes {
             let volume = self.volume(pod, spec, text(&mount["name"])?)?;
             volumes.push((text(&mount["mountPath"])?, volume));
         }
+
         let mut variables: Vec<(&str, String)> = Vec::new();
         for variable in list(&container["env"]) {
             let from = &variable["valueFrom"];
@@ -41,11 +42,13 @@ impl Kubernetes {
             };
             variables.push((text(&variable["name"])?, value));
         }
+
         let id = |name: &str| spec["securityContext"][name].to_string();
         let mut command = self.network.command(network, OsStr::new("setpriv"));
         command.args(["--reuid", &id("runAsUser"), "--regid", &id("runAsGroup"), "--clear-groups"]);
-        // A change of the user cancels the signal that the kernel sends when this process ends.
+        // Changing the user clears the parent-death signal, so it has to be set again.
         command.args(["--pdeathsig", "KILL", "--"]);
+
         let mut words = list(&container["command"]).chain(list(&container["args"]));
         let program = if container["command"].is_null() {
             "raft-kv"
@@ -56,6 +59,7 @@ impl Kubernetes {
         for word in words {
             command.arg(resolve(text(word)?, &variables, &volumes));
         }
+
         command.envs(variables);
         Ok(command)
     }
@@ -70,11 +74,13 @@ impl Kubernetes {
             // The StatefulSet has a template for it.
             None => Some(format!("{name}-{pod}")),
         };
+
         let dir =
             claim.as_ref().map_or_else(|| self.volume_path(pod, name), |claim| self.claimed(claim));
         let group =
             spec["securityContext"]["fsGroup"].as_u64().and_then(|group| u32::try_from(group).ok());
         let failed = |error: io::Error| format!("{}: {error}", dir.display());
+
         // A volume belongs to root. With `fsGroup`, the group may write to it.
         let mode = if claim.is_some() { 0o2775 } else { 0o2777 };
         let prepare = || {
@@ -83,6 +89,7 @@ impl Kubernetes {
             fs::set_permissions(&dir, Permissions::from_mode(mode))
         };
         prepare().map_err(failed)?;
+
         let Some(secret) = volume.and_then(|volume| volume["secret"]["secretName"].as_str()) else {
             return Ok(dir);
         };
@@ -117,11 +124,13 @@ impl Kubernetes {
     }
 }
 
-/// Replaces references to variables, and the path at which a container sees a volume.
+/// Expands `$(NAME)` references, and translates the path at which a container sees a volume to the
+/// real path.
 fn resolve(word: &str, variables: &[(&str, String)], volumes: &[(&str, PathBuf)]) -> String {
     let expand =
         |word: String, (name, value): &(&str, String)| word.replace(&format!("$({name})"), value);
     let word = variables.iter().fold(word.to_owned(), expand);
+
     let path_at = if word.starts_with("--") { word.find('=').map_or(0, |at| at + 1) } else { 0 };
     let (option, path) = word.split_at(path_at);
     let located = volumes.iter().find_map(|(mount, volume)| {

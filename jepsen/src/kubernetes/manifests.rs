@@ -1,4 +1,4 @@
-//! The objects of the Helm chart, and those in the documentation.
+//! The objects of the Helm chart and of the documentation's manifests.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -48,7 +48,7 @@ pub fn documented(page: &str) -> String {
     blocks.filter(|block| block.contains("apiVersion:")).collect::<Vec<_>>().join("\n---\n")
 }
 
-/// The only object of a kind, or the one with this name.
+/// Returns the only object of a kind, or the object with this name.
 ///
 /// # Errors
 /// There is none.

@@ -73,7 +73,7 @@ impl Requests {
         }
     }
 
-    /// Holds one connection to the member port, and sends so many `bursts` on it. Returns only if
+    /// Holds one connection to the member port, and sends `bursts` bursts on it. Returns only if
     /// the connection is refused.
     async fn use_quic(&self, files: &Path, since: Revision, bursts: usize) {
         let Ok(client) = self.directory.connect_as(files, &[self.member]).await else { return };

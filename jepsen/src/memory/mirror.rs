@@ -1,5 +1,5 @@
-//! A watcher that keeps the versions of all keys below a prefix, from events alone. If it misses an
-//! event, a version is skipped, or its keys differ from those of the store.
+//! A watcher that tracks the versions of all keys under a prefix, using only events. If it misses
+//! an event, either a version is skipped or its keys end up differing from the store's.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use tokio::time::sleep;
 
 use super::requests::Requests;
 
-/// How long a watcher may get no event although it lacks some.
+/// How long a watcher that is behind may go without receiving an event.
 const SILENCE: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -41,7 +41,7 @@ struct Seen {
 }
 
 impl Seen {
-    /// Adds an event. That of a delete has the version 0.
+    /// Adds an event. A delete event has version 0.
     fn add(&mut self, key: &[u8], version: i64) {
         self.events += 1;
         let before = match version {
@@ -84,7 +84,8 @@ impl Mirror {
         self.seen.lock().events
     }
 
-    /// Waits until it has the keys of the store, which must not change. Returns what is wrong.
+    /// Waits until the watcher has the same keys as the store, which must not change in the
+    /// meantime. Returns a description of the problem, if there is one.
     pub async fn compare(&self, requests: &Requests) -> Result<Option<String>, String> {
         let request = RangeRequest::prefix(self.prefix).keys_only();
         let (_, stored) =

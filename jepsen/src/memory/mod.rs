@@ -1,9 +1,9 @@
-//! The suite `memory`: three members with the least memory hold several times as much data, and get
-//! each kind of request at its largest. It needs an optimized binary.
+//! The `memory` suite. Three members with the minimum amount of memory hold several times as much
+//! data, and receive each kind of request at its largest. The suite needs an optimized binary.
 //!
-//! It fails if the peak of a member exceeds 90 % of its setting, if a request fails, if a watcher misses an
-//! event, or if a small write times out while no large delete or rollback runs. Unlike the other
-//! suites it records no history, which would be larger than the data.
+//! It fails if a member's peak memory exceeds 90 % of its setting, if a request fails, if a watcher
+//! misses an event, or if a small write times out while no large delete or rollback is running.
+//! Unlike the other suites, it records no history, which would be larger than the data.
 
 mod crowd;
 mod mirror;
@@ -48,7 +48,7 @@ const CUT_OFF: Duration = Duration::from_secs(6);
 const RESUMING_WATCHERS: usize = 8;
 /// How long a large delete runs before a member is killed.
 const UNTIL_KILL: Duration = Duration::from_millis(500);
-/// How often a step checks whether a member has ended.
+/// How often a step checks whether a member has exited.
 const EXIT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs the suite in `dir`, and returns the verdicts.
@@ -96,7 +96,7 @@ struct Run {
     peaks: Vec<Peak>,
 }
 
-/// The most memory that a member had during one step.
+/// A member's peak memory during one step.
 struct Peak {
     step: &'static str,
     member: String,
@@ -201,7 +201,7 @@ impl Run {
         self.cluster.kill(member)
     }
 
-    /// Does `work`, and notes the peaks of the members.
+    /// Runs `work`, and records the members' peaks.
     async fn step(
         &mut self,
         name: &'static str,
@@ -211,7 +211,7 @@ impl Run {
         let mut work = pin!(work);
         let result = loop {
             let done = timeout(EXIT_CHECK_INTERVAL, work.as_mut()).await;
-            // The end of a member explains any other error.
+            // If a member has exited, that explains any other error.
             if let Some(exited) = self.cluster.exited().first() {
                 return Err(format!("{name}: {exited}"));
             }

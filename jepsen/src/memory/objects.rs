@@ -20,7 +20,7 @@ const MANY: &str = "service";
 const OBJECTS: usize = 400;
 /// The kind with one object.
 const ONE: &str = "config";
-/// The number of watches, and of workers, that get that one.
+/// The number of watches, and of workers, that receive that object.
 const RECEIVERS: usize = 300;
 
 impl Requests {

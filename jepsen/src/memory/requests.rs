@@ -1,5 +1,5 @@
-//! The data of the suite, and each kind of request at its largest. All go to one member, with one
-//! certificate. Each function fails if a request fails, or has a wrong response.
+//! The suite's data, and each kind of request at its largest. All requests go to one member and use
+//! one certificate. Each function fails if a request fails or returns a wrong response.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -42,11 +42,11 @@ const LEASE: i64 = 7;
 pub const LARGE: &str = "large/";
 const LARGE_KEYS: usize = 600;
 const LARGE_BYTES: usize = 1 << 20;
-/// The number of them that fit into a response which is built as a whole.
+/// The number of large values that fit into a response that is built in memory.
 const LARGE_PER_RESPONSE: usize = MAX_RESPONSE_BYTES / LARGE_BYTES - 1;
 
-/// The prefix of the longest keys. A few at a time differ only at their end, so that RocksDB's index
-/// needs them whole, and can't store one as its difference from the last.
+/// The prefix of the longest keys. They come in small groups that differ only at the end, so
+/// RocksDB's index has to store them whole and cannot shorten them.
 pub const LONG: &str = "long/";
 const LONG_KEYS: usize = 24_000;
 const ALIKE_KEYS: usize = 3;
@@ -60,7 +60,7 @@ const BURST: usize = 150;
 /// The number of writes in progress while the keys are created.
 pub const WRITERS: usize = 8;
 
-/// The number of flushes that each create a small file of values. Above 256, the files are merged.
+/// The number of flushes that each create a small blob file. Above 256 files, they are merged.
 const FLUSHES: usize = 300;
 /// The values that are written between two of these flushes.
 const FLUSHED_VALUES: usize = 50;
@@ -137,7 +137,7 @@ impl Requests {
             let success = (0..FLUSHED_VALUES).map(put).collect();
             self.client.txn(Txn { success, ..Txn::default() }).await.map_err(text)?;
 
-            // Every member flushes after a change of the membership, even if nothing differs.
+            // Every member flushes after a membership change, even if the change has no effect.
             self.client.update_member(members[0].record.clone()).await.map_err(text)?;
         }
         Ok(())
@@ -174,8 +174,8 @@ impl Requests {
         tokio::try_join!(small(), small(), large, json, long).map(drop)
     }
 
-    /// Requests the largest responses that can't be sent while they are read: with the most bytes,
-    /// and with the most keys.
+    /// Requests the largest responses that cannot be streamed as they are read: one with the most
+    /// bytes, and one with the most keys.
     pub async fn read_largest_responses(&self) -> Result<(), String> {
         let most_keys = MAX_RESPONSE_BYTES / Footprint::Read.of(key(SMALL, 0).len(), 0);
         let most_bytes = span(LARGE, 0..LARGE_PER_RESPONSE);
@@ -218,7 +218,8 @@ impl Requests {
             let key = format!("{number:0width$}", width = WATCHER_KEY_BYTES - 1).into();
             watch_request(pb::WatchCreateRequest { key, ..Default::default() })
         };
-        // One at a time: a stream with requests that are not sent yet would outlive this call.
+        // The requests are sent one at a time, because a stream with unsent requests would outlive
+        // this call.
         let (creates, mut sent) = mpsc::unbounded_channel();
         let sent = stream::poll_fn(move |context| sent.poll_recv(context));
         let mut client = WatchClient::new(self.channel().await?);
@@ -294,7 +295,7 @@ impl Requests {
         expect_keys(self.count(SMALL).await?, small_keys)
     }
 
-    /// Watches from `revision` on, until so many `events` have arrived.
+    /// Watches from `revision` onwards until `events` events have arrived.
     pub async fn resume_watch(
         &self,
         prefix: &'static str,
@@ -437,7 +438,7 @@ fn expect_keys(found: usize, expected: usize) -> Result<(), String> {
     if found == expected { Ok(()) } else { Err(format!("{found} keys instead of {expected}")) }
 }
 
-/// A large delete can outlast the timeout of its request, and goes on.
+/// Ignores an unknown outcome, because a large delete continues after its request has timed out.
 fn unless_unknown<T>(result: Result<T, Error>) -> Result<(), String> {
     match result {
         Ok(_) | Err(Error::Unknown(_)) => Ok(()),

@@ -1,4 +1,4 @@
-//! A client that writes one small key again and again, and notes when that times out.
+//! A client that repeatedly writes one small key, and records when a write times out.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -23,10 +23,10 @@ pub struct SmallWrites {
 #[derive(Default)]
 struct WriteLog {
     step: &'static str,
-    /// Whether writes have to wait now, and whether the one in progress had to.
+    /// Whether writes are expected to wait now, and whether the write in progress was at any time.
     is_paused: bool,
     was_paused: bool,
-    /// Of the writes that did not have to wait.
+    /// The number of writes that were not expected to wait.
     done: u64,
     longest: Duration,
     failures: Vec<String>,
@@ -58,7 +58,7 @@ impl SmallWrites {
         self.log.lock().step = step;
     }
 
-    /// Says whether a delete or a rollback runs that writes have to wait for.
+    /// Sets whether a delete or a rollback that blocks writes is running.
     pub fn expect_pause(&self, is_paused: bool) {
         let mut log = self.log.lock();
         log.is_paused = is_paused;

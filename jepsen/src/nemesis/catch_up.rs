@@ -29,7 +29,8 @@ const ENTRIES: usize = 32;
 const ENTRY_BYTES: usize = 500_000;
 /// The bandwidth of the member's links, in bytes per second.
 const BANDWIDTH: u32 = 2_000_000;
-/// The most that the member may be sent. The rest is for the workloads, heartbeats and lost packets.
+/// The most that the member may be sent. The margin is for the workloads, heartbeats and lost
+/// packets.
 const MAX_SENT_BYTES: u64 = 2 * (ENTRIES * ENTRY_BYTES) as u64;
 
 fn catch_up(context: &mut FaultContext, behind: usize) -> Result<(), String> {
@@ -64,8 +65,8 @@ fn catch_up(context: &mut FaultContext, behind: usize) -> Result<(), String> {
     context.await_all_serving()
 }
 
-/// Appends large entries to the log. Their condition is false, so they create no revision that the
-/// history would lack.
+/// Appends large entries to the log. Their condition is false, so they create no revision that
+/// would be missing from the history.
 fn fill_log(context: &mut FaultContext, via: usize) -> Result<(), String> {
     let mut value = vec![0; ENTRY_BYTES];
     context.rng.fill(&mut value[..]);

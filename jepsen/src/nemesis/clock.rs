@@ -1,5 +1,5 @@
-//! Makes a member's wall clock wrong. Only the validity of certificates may depend on the wall
-//! clock. These errors stay within what certificates allow: new ones are back-dated by two days and
+//! Skews a member's wall clock. Only the validity of certificates may depend on the wall clock, and
+//! these errors stay within what certificates allow: a new certificate is backdated by two days and
 //! valid for 90 days.
 
 use super::Action::Each;

@@ -14,7 +14,7 @@ use crate::workload::RunState;
 const CATCH_UP_LIMIT: Duration = Duration::from_secs(40);
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// See the module documentation.
+/// Everything that a fault can act on.
 pub struct FaultContext<'a> {
     /// The members.
     pub cluster: &'a mut Cluster,
@@ -28,7 +28,7 @@ impl FaultContext<'_> {
     /// Records an operator's action as an operation of a new process. `act` fills in the end event.
     ///
     /// # Errors
-    /// Those of `act`. The outcome is then recorded as unknown.
+    /// The error from `act`. The outcome is then recorded as unknown.
     pub fn record_action<T>(
         &mut self,
         invoke: Event,

@@ -1,5 +1,6 @@
-//! Damages the disk of a stopped member: restores an old image of its whole directory, or flips one
-//! bit of a file. The member must recover by itself, and no acknowledged write may be lost.
+//! Damages the disk of a stopped member, by restoring an old image of its whole directory or by
+//! flipping one bit in a file. The member must recover automatically, and no acknowledged write may
+//! be lost.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -47,10 +48,12 @@ pub(super) fn take_image(cluster: &mut Cluster, index: usize) -> Result<(), Stri
 pub(super) fn put_back(cluster: &mut Cluster, index: usize) -> Result<(), String> {
     let old = cluster.members()[index].id.clone();
     cluster.kill(index)?;
+
     let data = cluster.members()[index].data_dir.clone();
     fs::remove_dir_all(&data).map_err(|error| failed(&data, &error))?;
     let image = image_of(&data);
     fs::rename(&image, &data).map_err(|error| failed(&image, &error))?;
+
     cluster.restart(&[index])?;
     cluster.await_new_id(index, &old)
 }
@@ -59,10 +62,12 @@ pub(super) fn put_back(cluster: &mut Cluster, index: usize) -> Result<(), String
 fn flip_bit(context: &mut FaultContext, index: usize) -> Result<(), String> {
     let FaultContext { cluster, rng, .. } = context;
     cluster.kill(index)?;
+
     let mut files = Vec::new();
     list(&cluster.members()[index].data_dir, &mut files)?;
     files.retain(|path| is_relevant(path) && fs::metadata(path).is_ok_and(|it| it.len() > 0));
-    // Each class of files has the same probability, however many files it has.
+
+    // Each class of file is equally likely, regardless of how many files it has.
     let mut classes: Vec<String> = files.iter().map(|path| class(path)).collect();
     classes.sort();
     classes.dedup();
@@ -70,11 +75,13 @@ fn flip_bit(context: &mut FaultContext, index: usize) -> Result<(), String> {
         classes.get(rng.random_range(0..classes.len().max(1))).ok_or("the member has no files")?;
     files.retain(|path| class(path) == *wanted);
     files.sort();
+
     let path = &files[rng.random_range(0..files.len())];
     let len = fs::metadata(path).map_err(|error| failed(path, &error))?.len();
     // Log segments are allocated larger than their content.
     let end = if wanted == "segment" { len.min(64 * 1024) } else { len };
     let (at, bit) = (rng.random_range(0..end), rng.random_range(0..8));
+
     flip(path, at, bit)?;
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     eprintln!("jepsen:          flipped bit {bit} of byte {at} in {name}");
@@ -92,7 +99,7 @@ fn flip(path: &Path, at: u64, bit: u8) -> Result<(), String> {
     change().map_err(|error| failed(path, &error))
 }
 
-/// Whether the file matters: excludes files that are never read, and logs for people.
+/// Returns whether the file matters. Files that are never read, and human-readable logs, do not.
 fn is_relevant(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let unread = ["lock", "LOCK", "LOG", "IDENTITY"].contains(&&*name);
@@ -107,8 +114,8 @@ fn class(path: &Path) -> String {
     plain.trim_end_matches('-').to_owned()
 }
 
-fn list(folder: &Path, files: &mut Vec<PathBuf>) -> Result<(), String> {
-    for entry in fs::read_dir(folder).map_err(|error| failed(folder, &error))?.flatten() {
+fn list(dir: &Path, files: &mut Vec<PathBuf>) -> Result<(), String> {
+    for entry in fs::read_dir(dir).map_err(|error| failed(dir, &error))?.flatten() {
         let path = entry.path();
         // Files that a repair has set aside are never read again.
         if path.is_dir() && entry.file_name() != "damaged" {
@@ -128,6 +135,7 @@ fn copy(from: &Path, to: &Path) -> Result<(), String> {
     fs::create_dir_all(to).map_err(|error| failed(to, &error))?;
     let mode = fs::metadata(from).map_err(|error| failed(from, &error))?.permissions();
     fs::set_permissions(to, mode).map_err(|error| failed(to, &error))?;
+
     for entry in fs::read_dir(from).map_err(|error| failed(from, &error))?.flatten() {
         let (path, target) = (entry.path(), to.join(entry.file_name()));
         if path.is_dir() {

@@ -1,6 +1,6 @@
 //! Makes a member's disk fail while it runs. The member must reject writes, or exit with the code
-//! for a failed disk; failed writes are not retried. It must recover by itself once the disk works
-//! again.
+//! for a failed disk, because failed writes are not retried. It must recover automatically once the
+//! disk works again.
 
 use std::time::Duration;
 

@@ -36,11 +36,11 @@ pub enum Impact {
 /// What begins or ends a fault.
 #[derive(Clone, Copy, Debug)]
 pub enum Action {
-    /// Is done to one affected member after the other.
+    /// Runs for each affected member in turn.
     Each(fn(&mut FaultContext, usize) -> Result<(), String>),
-    /// Is done to all affected members at once.
+    /// Runs once with all affected members.
     Together(fn(&mut FaultContext, &[usize]) -> Result<(), String>),
-    /// Is done to the whole cluster.
+    /// Runs once for the whole cluster.
     Once(fn(&mut FaultContext) -> Result<(), String>),
 }
 
@@ -48,7 +48,7 @@ impl Action {
     /// Restarts the affected members and waits until they serve.
     pub(super) const RESTART: Self =
         Self::Together(|context, victims| context.cluster.restart(victims));
-    /// The end of a fault that is over as soon as it was injected.
+    /// Does nothing, for a fault that is over as soon as it has been injected.
     pub(super) const NOTHING: Self = Self::Once(|_| Ok(()));
 
     fn run(self, context: &mut FaultContext, victims: &[usize]) -> Result<(), String> {

@@ -54,7 +54,7 @@ fn heal(context: &mut FaultContext, index: usize) -> Result<(), String> {
     Ok(())
 }
 
-/// Requests a backup, which needs to open files.
+/// Lowers the limit, and requests a backup so that the member has to open files.
 fn forbid_files(context: &mut FaultContext, index: usize) -> Result<(), String> {
     allow_files(context, index, Some(1))?;
     let (file, data) =
@@ -63,6 +63,7 @@ fn forbid_files(context: &mut FaultContext, index: usize) -> Result<(), String> 
     let asking = context.cluster.spawn_command(index, data, &words)?;
     std::thread::sleep(FELT);
     drop(asking);
+
     if file.exists() {
         Err("a member that can't open files has created a backup".to_owned())
     } else {
@@ -76,10 +77,11 @@ fn allow_files(context: &mut FaultContext, index: usize, count: Option<u64>) -> 
         .pid()
         .and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?));
     if pid.is_none() {
-        // Without an ID, the limit would be that of this process.
+        // Without a process ID, `prlimit` would change this process's own limit.
         return count
             .map_or(Ok(()), |_| Err("can't limit open files: the member does not run".to_owned()));
     }
+
     let all = rustix::process::getrlimit(Resource::Nofile);
     let limit = Rlimit { current: count.or(all.current), maximum: all.maximum };
     match prlimit(pid, Resource::Nofile, limit) {

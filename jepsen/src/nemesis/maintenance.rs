@@ -1,5 +1,5 @@
-//! Maintenance by operators while the cluster serves: compactions, backups, a quota, and a member
-//! that was away until it needs a snapshot.
+//! Maintenance that operators perform while the cluster serves: compactions, backups, a quota, and
+//! a member that stays down until it needs a snapshot.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -64,6 +64,7 @@ fn compact(context: &mut FaultContext) -> Result<(), String> {
         if revision < 1 {
             return Ok(());
         }
+
         let invoke = Event::new(Function::Compact).with_detail(&revision);
         context.record_action(invoke, |cluster, _| {
             let via = cluster.running_except(&[])?;
@@ -90,9 +91,11 @@ fn back_up(context: &mut FaultContext) -> Result<(), String> {
     let file = file(context).display().to_string();
     context.record_action(Event::new(Function::Backup), |cluster, end| {
         let via = cluster.running_except(&[])?;
+
         let made = cluster.run_json(via, &["backup", "create", &file, "--force"])?;
         let verified = cluster.run_standalone(via, &["backup", "verify", &file, "--json"])?;
         let verified: Value = serde_json::from_str(&verified).map_err(|error| error.to_string())?;
+
         end.revision = made["revision"].as_i64();
         if end.revision.is_none() || verified["revision"] != made["revision"] {
             return Err(format!("the backup {made} was verified as {verified}"));
@@ -113,16 +116,20 @@ fn restore(context: &mut FaultContext) -> Result<(), String> {
     })
 }
 
-/// Members keep their logs for an unavailable member, unless secrets in them are encrypted with a
-/// key that was replaced. Changing autolock therefore truncates the logs at once; by writes alone
-/// this would take minutes.
+/// Stops a member, and makes the others truncate their logs beyond its last entry.
+///
+/// Members keep their logs for an unavailable member, unless the logs contain secrets that are
+/// encrypted with a replaced key. Turning on autolock therefore truncates the logs immediately,
+/// which would take minutes with writes alone.
 fn leave_behind(context: &mut FaultContext, index: usize) -> Result<(), String> {
     context.cluster.kill(index)?;
     let via = context.cluster.running_except(&[index])?;
+
     // This is read after the member was stopped, so the member has no later committed entry.
     let committed = context.cluster.run_json(via, &["status"])?["committed"]
         .as_i64()
         .ok_or("no committed entry")?;
+
     context.cluster.set_autolock(via, true)?;
     let nodes = context.cluster.members().len();
     let cut = until(|| {
@@ -139,12 +146,14 @@ fn leave_behind(context: &mut FaultContext, index: usize) -> Result<(), String> 
         );
         Ok(if settled && first > committed + 1 { Ok(()) } else { Err(behind) })
     });
+
     // Autolock is turned off in any case, because members started later have no key.
     context.cluster.set_autolock(via, false)?;
     cut
 }
 
-/// Repeats `look` until it succeeds. After the time limit the last result is the error.
+/// Repeats `look` until it succeeds. After the time limit, its last result is returned as the
+/// error.
 fn until(mut look: impl FnMut() -> Result<Result<(), String>, String>) -> Result<(), String> {
     let began = Instant::now();
     loop {

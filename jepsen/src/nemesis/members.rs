@@ -56,7 +56,7 @@ pub(super) const FAULTS: &[Fault] = &[
     },
 ];
 
-/// Exit code of a command with an unknown outcome, and of one whose object does not exist.
+/// The exit codes for an unknown outcome, and for an object that does not exist.
 const UNKNOWN: Option<i32> = Some(4);
 const NOT_FOUND: Option<i32> = Some(6);
 
@@ -71,13 +71,14 @@ fn move_leader(context: &mut FaultContext, index: usize) -> Result<(), String> {
     }
 }
 
-/// Removes the member through another one. From the end of this operation on its ID must not appear
-/// again.
+/// Removes the member through another member. Once this operation has completed, the member's ID
+/// must never appear again.
 fn remove_from_cluster(context: &mut FaultContext, index: usize) -> Result<(), String> {
     let id = context.cluster.members()[index].id.clone();
     let invoke = Event::new(Function::Remove).with_value(id.as_str());
     context.record_action(invoke, |cluster, _| {
         let via = cluster.running_except(&[index])?;
+
         let mut unsure = false;
         loop {
             match cluster.run_json(via, &["member", "rm", &id, "--force"]) {

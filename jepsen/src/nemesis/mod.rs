@@ -1,8 +1,8 @@
 //! Injects faults. Related faults share a file and are listed in one table, [`all`]. Each fault is
 //! injected, held for a while and ended; both events are recorded in the history.
 //!
-//! Faults can overlap: while one makes a member unavailable, another that only slows the cluster
-//! down may be active.
+//! Faults can overlap: while one fault makes a member unavailable, another that only slows the
+//! cluster down may be active.
 
 mod catch_up;
 mod clock;
@@ -42,9 +42,11 @@ pub fn all() -> impl Iterator<Item = &'static Fault> {
     machines.into_iter().chain(parts).chain(operators).flatten()
 }
 
-/// Selects faults for a cluster of `nodes` members: names separated by commas, `all` or `none`.
-/// Faults that may change a node's ID must be named explicitly, because the damage may only show
-/// during another fault. Faults that need another build must be named, too, and need `other`.
+/// Selects faults for a cluster of `nodes` members. `list` is `all`, `none`, or names separated by
+/// commas.
+///
+/// Faults that may change a node's ID must be named explicitly, because their damage may show only
+/// during another fault. Faults that need another build must also be named, and require `other`.
 ///
 /// # Errors
 /// A name is unknown, or a fault needs more members or another build.
@@ -61,6 +63,7 @@ pub fn named(list: &str, nodes: usize, other: bool) -> Result<Vec<&'static Fault
         }
         Ok(fault)
     };
+
     match list {
         "none" => Ok(Vec::new()),
         "all" => Ok(all()

@@ -18,8 +18,8 @@ const KILL: Fault = Fault {
     heal: Action::RESTART,
 };
 
-/// SIGSTOP, like a machine that swaps or a virtual machine that is migrated. When it continues, the
-/// process does not know that time has passed.
+/// SIGSTOP, which resembles a machine that is swapping or a virtual machine that is being migrated.
+/// When the process continues, it does not know that time has passed.
 const PAUSE: Fault = Fault {
     name: "pause",
     about: "one member is suspended and resumed",

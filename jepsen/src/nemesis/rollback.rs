@@ -1,7 +1,8 @@
 //! A rollback that is too large for one step, while clients keep working. Many keys are written
-//! after a rollback point, rolled back, restored by the undo, and rolled back again. Each time this
-//! is one revision that watchers receive in parts. `checker::rollback` checks the result. The
-//! workload `workload/rollback` covers small rollbacks.
+//! after a rollback point, rolled back, restored by undoing the rollback, and rolled back again.
+//! Each of these is a single revision that watchers receive in parts.
+//!
+//! `checker::rollback` checks the result, and `workload/rollback` covers small rollbacks.
 
 use raft_kv::{Txn, TxnOp};
 use test_kit::string_field;
@@ -37,6 +38,7 @@ fn write(context: &mut FaultContext) -> Result<(), String> {
     context.cluster.run_on_any(&["rollback", "point", "create", POINT])?;
     let mark = format!("{}-", context.state.process());
     let directory = &context.state.directory;
+
     context.block_on(async {
         let connection = directory.connect(&directory.all_from(0)).await?;
         for first in (0..KEYS).step_by(EACH) {
@@ -44,7 +46,8 @@ fn write(context: &mut FaultContext) -> Result<(), String> {
                 TxnOp::put(format!("{PREFIX}{number:04}"), format!("{mark}{number:0BYTES$}"))
             };
             let request = Txn::new().then((first..first + EACH).map(put));
-            // The outcome of a failed request shows in the difference to the rollback point.
+            // Whether a failed request was executed shows up in the difference from the rollback
+            // point.
             let _ = connection.txn(request).await;
         }
         Ok(())

@@ -47,10 +47,12 @@ impl Schedule {
             self.waiting.shuffle(&mut self.rng);
         }
         let fault = self.waiting.pop().expect("a round has a fault");
+
         // Longer than the maximum election timeout, so that a leader affected by the fault loses
         // its leadership. An isolated leader first has to notice that it has lost its quorum.
         let duration = Duration::from_millis(self.rng.random_range(1800..2600));
         let duration = if fault.needs.network { 2 * duration } else { duration };
+
         let gentle = self.waiting.iter().position(|other| other.impact == Impact::Latency);
         let concurrent = gentle
             .filter(|_| {

@@ -51,6 +51,7 @@ fn attack(context: &mut FaultContext, index: usize) -> Result<(), String> {
         let forged = forge(&root, &subject, &NodeKey::generate())?;
         start_attempts(&mut attempts, context, index, forged);
     }
+
     let mut check = |context: &FaultContext, step: &str| {
         context.await_serving(index)?;
         std::thread::sleep(OBSERVATION_TIME);
@@ -86,6 +87,7 @@ fn install_known_root(context: &mut FaultContext) -> Result<RootKey, String> {
         raft_kv_pki::write_private(&path, content.as_bytes()).map_err(text)?;
         Ok::<_, String>(path.display().to_string())
     };
+
     let (cert, key) = (write("stolen.pem", &pem.cert)?, write("stolen.key", &pem.key)?);
     let rotate = ["ca", "rotate", "--yes", "--detach", "--ca-cert", &cert, "--ca-key", &key];
     context.cluster.run_on_any(&rotate)?;

@@ -49,12 +49,15 @@ fn write_partially(log: &Path, rng: &mut ChaCha8Rng) -> Result<(), String> {
     let failed = |error: std::io::Error| format!("{}: {error}", log.display());
     let files = FolderFiles::open(log).map_err(failed)?;
     let end = RaftLog::end(&files).map_err(|error| error.to_string())?;
+
     let path = log.join(end.file);
     let file = OpenOptions::new().read(true).write(true).open(&path).map_err(failed)?;
     let len = file.metadata().map_err(failed)?.len();
+
     let last = (end.offset - 1) / SECTOR as u64;
     let mut bytes = [0; SECTOR];
     file.read_exact_at(&mut bytes, last * SECTOR as u64).map_err(failed)?;
+
     for number in (last + 1..=last + TORN).take_while(|number| (number + 1) * SECTOR as u64 <= len)
     {
         if rng.random() {

@@ -58,8 +58,9 @@ pub(super) const FAULTS: &[Fault] = &[
 /// A rotation of the root that takes longer than this has failed.
 const LIMIT: Duration = Duration::from_secs(120);
 const PAUSE: Duration = Duration::from_millis(200);
-/// How long a client works before it is evicted, and how long it keeps trying afterwards.
+/// How long a client works before it is evicted.
 const WORK: Duration = Duration::from_millis(1000);
+/// How long the client keeps trying after its eviction.
 const TRIES: Duration = Duration::from_millis(3500);
 /// The prefix of its keys.
 const PREFIX: &str = "x/";
@@ -74,7 +75,7 @@ fn begin(context: &mut FaultContext, steps: &[&str]) -> Result<(), String> {
     Ok(())
 }
 
-/// An inactive client keeps the rotation from completing before it is aborted.
+/// Starts a rotation and aborts it. An inactive client keeps the rotation from completing first.
 fn abort_rotation(context: &mut FaultContext) -> Result<(), String> {
     let (via, name, _) = new_client(context)?;
     begin(context, &["rotate", "abort"])?;
@@ -116,9 +117,11 @@ fn rotate_tokens(context: &mut FaultContext) -> Result<(), String> {
         context.cluster.run_json(via, &["token", "create", "client", "--label", "jepsen"])?;
     let (id, old) = (string_field(&made, "id")?, string_field(&made, "token")?);
     let new = string_field(&context.cluster.run_json(via, &["token", "rotate", &id])?, "token")?;
+
     let made = context.cluster.run_json(via, &["token", "create", "manager"])?;
     let (manager_id, old_manager) = (string_field(&made, "id")?, string_field(&made, "token")?);
     context.cluster.run_json(via, &["token", "rotate", &manager_id])?;
+
     let out_dir = context.cluster.dir().join("nobody");
     let out = out_dir.display().to_string();
     let addr = context.cluster.members()[via].addr.clone();
@@ -128,13 +131,15 @@ fn rotate_tokens(context: &mut FaultContext) -> Result<(), String> {
     let join =
         ["start", "--join", &addr, "--data-dir", &out, "--name", &name, "--listen-addr", &here];
     let join = [&join[..], &["--etcd-addr", "off"]].concat();
+
     try_token(context, &out_dir, (&id, &old), true, &enroll)?;
     try_token(context, &out_dir, (&manager_id, &old_manager), true, &join)?;
     try_token(context, &out_dir, (&id, &new), false, &enroll)?;
+
     for id in [&id, &manager_id] {
         context.cluster.run_json(via, &["token", "revoke", id])?;
     }
-    // Its certificate is not renewed, so a rotation of the root would wait for it.
+    // The enrolled client never renews its certificate, so a later CA rotation would wait for it.
     remove_node(context.cluster, via, &name)
 }
 
@@ -153,6 +158,7 @@ fn try_token(
         swapped: Some(old),
         ..Event::default()
     };
+
     let began = Instant::now();
     context.record_action(invoke, |cluster, end| {
         let _ = std::fs::remove_dir_all(out_dir);
@@ -172,13 +178,16 @@ fn try_token(
 
 fn evict(context: &mut FaultContext) -> Result<(), String> {
     let (via, name, files) = new_client(context)?;
+
     let over = Arc::new(AtomicBool::new(false));
     let (state, done) = (context.state.clone(), over.clone());
     let visitor = name.clone();
     let visit = tokio::spawn(async move { visit(&state, &visitor, &files, &done).await });
+
     std::thread::sleep(WORK);
     let invoke = Event::new(Function::Evict).with_value(name.as_str());
     let evicted = context.record_action(invoke, |cluster, _| remove_node(cluster, via, &name));
+
     std::thread::sleep(TRIES);
     over.store(true, Ordering::Relaxed);
     context.block_on(visit).map_err(|error| error.to_string())?;
@@ -189,7 +198,7 @@ fn remove_node(cluster: &Cluster, via: usize, name: &str) -> Result<(), String> 
     cluster.run_json(via, &["node", "rm", name]).map(drop).map_err(String::from)
 }
 
-/// Writes one small key after the other, through any member that accepts it.
+/// Writes one small key after another, through any member that accepts the client.
 async fn visit(state: &RunState, name: &str, files: &Path, over: &AtomicBool) {
     let (mut connection, mut turn) = (None, 0);
     while !over.load(Ordering::Relaxed) {
@@ -209,6 +218,7 @@ async fn visit(state: &RunState, name: &str, files: &Path, over: &AtomicBool) {
         let done = tokio::time::timeout(WORK, done)
             .await
             .unwrap_or_else(|_| Err("no response".to_owned()));
+
         let error = done.err();
         if error.is_some() {
             connection = None;

@@ -1,4 +1,4 @@
-//! Rolling upgrades: one member after the other is stopped and restarted with another build of
+//! Rolling upgrades: one member after another is stopped and restarted with a different build of
 //! `raft-kv`, while clients keep working.
 
 use std::path::PathBuf;
@@ -14,7 +14,7 @@ pub(super) const FAULTS: &[Fault] = &[
         targets: Targets::All,
         impact: Impact::Member,
         needs: DedicatedResources { other_build: true, ..DedicatedResources::NONE },
-        // The first member keeps the cluster version low, which makes the way back possible.
+        // The first member keeps the cluster version low, which makes the downgrade possible.
         inject: Each(|context, index| if index == 0 { Ok(()) } else { upgrade(context, index) }),
         heal: Each(|context, index| if index == 0 { Ok(()) } else { change(context, index, None) }),
     },
@@ -38,6 +38,6 @@ fn change(context: &mut FaultContext, index: usize, build: Option<PathBuf>) -> R
     context.cluster.stop(index)?;
     context.cluster.change_build(index, build);
     context.cluster.restart(&[index])?;
-    // Each mix of builds must work, and this member must be able to replace the next one.
+    // Every mix of builds must work, and this member must be serving before the next one stops.
     context.await_all_serving()
 }

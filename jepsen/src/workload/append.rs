@@ -11,7 +11,7 @@ use super::{RecordingClient, Runner, Workload};
 use crate::history::{Event, Function, Kind, ListStep};
 use crate::interning::SharedStr;
 
-/// See the module documentation.
+/// The `append` workload.
 pub static WORKLOAD: Workload = Workload {
     name: "append",
     about: "Transactions that read lists and append to them",
@@ -43,6 +43,7 @@ async fn run(mut client: RecordingClient) {
                 }
             })
             .collect();
+
         let invoke = Event { txn: steps.clone(), ..Event::new(Function::Txn) };
         let answer = |end: &mut Event, steps| match steps {
             Some(steps) => end.txn = steps,
@@ -50,8 +51,9 @@ async fn run(mut client: RecordingClient) {
             None => end.kind = Kind::Fail,
         };
         let end = client
-            .operate(invoke, async |connection| carry_out(connection, steps).await, answer)
+            .operate(invoke, async |connection| execute(connection, steps).await, answer)
             .await;
+
         let full = |step: &ListStep| matches!(step, ListStep::R { v: Some(list), .. } if list.len() >= FULL);
         if end.is_some_and(|end| end.txn.iter().any(full)) {
             generation += 1;
@@ -62,14 +64,15 @@ async fn run(mut client: RecordingClient) {
 
 /// Executes the steps. Returns them with what was read, or `None` if a list changed between the
 /// read and the write.
-async fn carry_out(
+async fn execute(
     connection: Client,
     mut steps: Vec<ListStep>,
 ) -> Result<(Header, Option<Vec<ListStep>>), Error> {
     let keys: Vec<SharedStr> =
         steps.iter().map(key).collect::<BTreeSet<_>>().into_iter().cloned().collect();
-    let look = Txn::new().then(keys.iter().map(|key| TxnOp::get(key.to_string())));
-    let (seen, response) = connection.txn(look).await?;
+    let read = Txn::new().then(keys.iter().map(|key| TxnOp::get(key.to_string())));
+    let (seen, response) = connection.txn(read).await?;
+
     let mut compares = Vec::new();
     let mut lists: Vec<Vec<SharedStr>> = Vec::new();
     for (key, response) in keys.iter().zip(response.responses) {
@@ -82,6 +85,7 @@ async fn carry_out(
         let text = kv.map(|kv| String::from_utf8_lossy(&kv.value).into_owned()).unwrap_or_default();
         lists.push(text.split_whitespace().map(SharedStr::from).collect());
     }
+
     let mut changed = BTreeSet::new();
     for step in &mut steps {
         let at =
@@ -94,9 +98,11 @@ async fn carry_out(
             }
         }
     }
+
     if changed.is_empty() {
         return Ok((seen, Some(steps)));
     }
+
     let puts = changed.into_iter().map(|at| TxnOp::put(keys[at].to_string(), lists[at].join(" ")));
     let request = Txn::new().when(compares).then(puts);
     let (header, response) = connection.txn(request).await?;

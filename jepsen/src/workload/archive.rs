@@ -1,6 +1,6 @@
-//! Runs `raft-kv backup archive`, and kills it again and again, while an administrator revokes
-//! access and changes limits. After the last fault, the archive is restored three times: to its
-//! end, to a time just before the last revocations, and to a time among the faults.
+//! Runs `raft-kv backup archive` and kills it repeatedly, while an administrator revokes access and
+//! changes limits. After the last fault, the archive is restored three times: to its end, to a time
+//! just before the last revocations, and to a time during the faults.
 //!
 //! The detail of `records` is [`Records`]. `restore` has the restored revision and a
 //! [`RestoreDetail`], or an error.
@@ -29,7 +29,7 @@ use crate::checker::workloads::{ArchiveDetail, Records, RestoreDetail};
 use crate::cluster::{MemberDirectory, RestoredCluster};
 use crate::history::{Detail, Event, Function};
 
-/// See the module documentation.
+/// The `archive` workload.
 pub static WORKLOAD: Workload = Workload {
     name: "archive",
     about: "An archiver that is killed again and again, revocations, and restores into a second \
@@ -45,15 +45,16 @@ const KEY: &str = "v/leased";
 const TTL: Duration = Duration::from_secs(4);
 /// The archive and its key.
 const ARCHIVE: [&str; 3] = ["archive", "--key-file", "archive.key"];
-/// How long an archiver lives after a mark, and how long none runs after it, in milliseconds.
+/// How long an archiver lives after a mark, and how long the following outage lasts, in
+/// milliseconds.
 const LIFE: std::ops::Range<u64> = 0..4000;
 const OUTAGE: std::ops::Range<u64> = 0..1000;
 /// The records must be the same this long before and after the time of a mark.
 const MARGIN: Duration = Duration::from_millis(500);
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// Repeats a step while no fault is active, until it is `Some`. It is a macro because the compiler
-/// can't prove that the futures of closures which borrow their state are `Send`.
+/// Repeats a step until it returns `Some`, while no fault is active. This is a macro because the
+/// compiler cannot prove that the futures of closures that borrow their state are `Send`.
 macro_rules! persist {
     ($what:literal, $step:expr) => {{
         let began = Instant::now();
@@ -95,6 +96,7 @@ impl Administrator {
         let directory = self.client.state().directory.clone();
         block_in_place(|| test_kit::run(&directory.command(&["backup", "key", ARCHIVE[2]]), &[]))?
             .success()?;
+
         let mut marks = Vec::new();
         while !self.client.is_over() {
             let archiver = self.start_archiver()?;
@@ -104,6 +106,7 @@ impl Administrator {
             drop(archiver);
             sleep(Duration::from_millis(self.client.rng().random_range(OUTAGE))).await;
         }
+
         let mut archiver = self.start_archiver()?;
         self.await_archived(&mut archiver).await?;
         let before =
@@ -116,10 +119,12 @@ impl Administrator {
             records: last.clone(),
         };
         drop(archiver);
+
         for (name, mark) in [("at-end", &end), ("before-end", &before)] {
             let restored = block_in_place(|| restore(&directory, name, mark))?;
             self.examine(&restored, mark, &last).await?;
         }
+
         marks.shuffle(self.client.rng());
         for mark in &marks {
             match block_in_place(|| restore(&directory, "earlier", mark)) {
@@ -139,11 +144,13 @@ impl Administrator {
         Process::start_in(directory.dir(), "archiver", &directory.client_command(&words, member))
     }
 
-    /// Whether `backup verify` says that the archive has the revisions and the time of a mark.
+    /// Returns whether `backup verify` says that the archive covers the revisions and the time of a
+    /// mark.
     fn has_time(&self, mark: &Mark) -> Result<bool, String> {
         let verify =
             self.client.state().directory.command(&[&["backup", "verify"], &ARCHIVE[..]].concat());
         let found = block_in_place(|| test_kit::run(&verify, &[]))?.result()?;
+
         let (from, to) = (Some(mark.between.0), mark.between.1);
         let mut gaps = found["gaps"].as_array().into_iter().flatten();
         // The time of a full backup is rounded up, so it can be later than a mark with a higher
@@ -171,14 +178,14 @@ impl Administrator {
         Some((end.revision?, end.detail().ok()?))
     }
 
-    /// Returns the revision.
+    /// Writes the leased key, and returns the revision.
     async fn write_leased(&mut self) -> Option<i64> {
         let connection = self.client.connection().await?;
         let request = PutRequest::new(KEY, "").with_lease(connection.grant_lease(TTL).await.ok()?);
         Some(connection.put_with(request).await.ok()?.0.revision)
     }
 
-    /// Notes the current state; `None` if the records are changing, or can't be read.
+    /// Records the current state, or returns `None` if the records are changing or cannot be read.
     async fn mark(&mut self) -> Option<Mark> {
         self.write_leased().await?;
         let (from, records) = self.records().await?;
@@ -216,10 +223,12 @@ impl Administrator {
             .filter_map(|it| cluster.report[it].as_array());
         let (state, revision) = (self.client.state(), cluster.source_revision());
         let keys = cluster.keys().await?;
+
         let writes = match mark.time {
             None => Some(try_fence(cluster, &state.directory).await?),
             Some(_) => None,
         };
+
         let archive = ArchiveDetail {
             between: mark.between,
             then: mark.records.clone(),
@@ -232,7 +241,9 @@ impl Administrator {
                 .await
                 .map_err(|error| error.to_string())?,
         };
-        // With the revision in the history, the watchers continue until they have received it.
+
+        // Because the revision is in the history, the watchers continue until they have received
+        // it.
         let end = Event { revision, found_at: revision, ..Event::new(Function::Restore) };
         state.record_done(end.with_detail(&RestoreDetail { archive: Some(archive), ..keys }));
         Ok(())
@@ -257,26 +268,30 @@ fn restore(
     }
 }
 
-/// Acts as a manager of the original cluster, with the certificate that it has there. Returns
-/// whether it can write with a term that it has not acquired again, and with one that it has.
+/// Acts as a manager of the original cluster, using the certificate that it has there. Returns
+/// whether it can write with a term that it has not acquired again, and whether it can write with a
+/// term that it has.
 async fn try_fence(
     cluster: &RestoredCluster,
     directory: &MemberDirectory,
 ) -> Result<(bool, bool), String> {
-    // Terms are revisions, and the original has none as high as this one.
+    // Terms are revisions, and the original cluster has no revision this high.
     let term = cluster.report["revision"].as_u64().unwrap_or_default();
     let credentials =
         read_credentials_in(&directory.client_files()).map_err(|error| error.to_string())?;
+
     let channel =
         persist!("the certificate of a client", cluster.channel(&credentials).await.ok())?;
     if persist!("a write with a closed fence", write(&channel, term).await)? {
         return Ok((true, true));
     }
+
     let mut state = StateServiceClient::new(channel.clone());
     let request = || AcquireFenceRequest { term, ..Default::default() };
     persist!("acquiring the fence again", grpc(state.acquire_fence(request())).await.ok())?;
     let is_open = persist!("a write with the new fence", write(&channel, term).await)?;
-    // A leader of the original may have a higher term than the one that has opened the fence.
+    // A leader of the original cluster may have a higher term than the term that reopened the
+    // fence.
     Ok((persist!("a write with a higher term", write(&channel, term + 1).await)?, is_open))
 }
 

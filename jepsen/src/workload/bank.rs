@@ -13,7 +13,7 @@ use super::{RecordingClient, Runner, Workload};
 use crate::checker::workloads::{ACCOUNTS, BANK, TOTAL};
 use crate::history::{Detail, Event, Function, Kind};
 
-/// See the module documentation.
+/// The `bank` workload.
 pub static WORKLOAD: Workload = Workload {
     name: "bank",
     about: "Transfers between accounts, whose total must not change",
@@ -30,6 +30,7 @@ async fn run(mut client: RecordingClient) {
     while !client.is_over() && !open(&mut client).await {
         client.think().await;
     }
+
     let mut known = 0;
     while !client.is_over() {
         let end = if client.rng().random_bool(0.5) {
@@ -57,6 +58,7 @@ async fn set_balances(
     let puts =
         balances.iter().map(|(account, amount)| TxnOp::put(account.clone(), amount.to_string()));
     let request = Txn::new().when(compares).then(puts);
+
     let mut answered = false;
     let answer = |end: &mut Event, response: raft_kv::TxnResponse| {
         answered = true;
@@ -65,6 +67,7 @@ async fn set_balances(
             end.kind = Kind::Fail;
         }
     };
+
     let invoke = Event::new(Function::Transfer).with_detail(&balances);
     let end =
         client.operate(invoke, async |connection| connection.txn(request).await, answer).await;
@@ -83,16 +86,19 @@ async fn transfer(client: &mut RecordingClient) -> Option<Event> {
     let from = client.rng().random_range(0..ACCOUNTS);
     let to = (from + client.rng().random_range(1..ACCOUNTS)) % ACCOUNTS;
     let part = client.rng().random_range(0.0..1.0);
+
     let connection = client.connection().await?;
-    let look = [from, to].map(|number| TxnOp::get(account(number)));
+    let reads = [from, to].map(|number| TxnOp::get(account(number)));
     // This read is not recorded in the history; only the transfer is.
-    let seen = connection.txn(Txn::new().then(look)).await.ok()?;
+    let seen = connection.txn(Txn::new().then(reads)).await.ok()?;
     let accounts: Vec<KeyValue> = seen.1.responses.into_iter().filter_map(only).collect();
     let [giver, taker] = &accounts[..] else { return None };
+
     let part = (amount(giver) as f64 * part) as i64 + 1;
     if part > amount(giver) {
         return None;
     }
+
     let unchanged = |kv: &KeyValue| Compare::mod_revision(kv.key.clone()).equals(kv.mod_revision);
     let after =
         BTreeMap::from([(name(giver), amount(giver) - part), (name(taker), amount(taker) + part)]);

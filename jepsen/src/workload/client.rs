@@ -62,8 +62,8 @@ impl RunState {
         self.over.load(Ordering::Relaxed)
     }
 
-    /// Returns a function that says whether the time is up in which clients can complete what they
-    /// have begun. That time has no faults, and begins when they have to stop.
+    /// Returns a function that says whether the clients' overtime is used up. Overtime lets clients
+    /// complete what they have begun. It starts when they are told to stop, and has no faults.
     pub fn overtime(&self) -> impl FnMut() -> bool + use<> {
         let (state, mut since) = (self.clone(), None);
         move || state.is_over() && since.get_or_insert_with(Instant::now).elapsed() > OVERTIME
@@ -74,7 +74,8 @@ impl RunState {
         self.processes.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Records an operation of a new process whose time does not matter, after it was done.
+    /// Records an operation that has already completed and whose timing does not matter, under a
+    /// new process.
     pub fn record_done(&self, end: Event) {
         let process = self.process();
         self.recorder.record(Event { process, ..Event::new(end.f) });
@@ -127,7 +128,7 @@ impl RunState {
         Ok(())
     }
 
-    /// Creates a client that prefers the member `home`. With `only` it uses no other member.
+    /// Creates a client that prefers the member `home`. If `only` is set, it uses no other member.
     pub fn client(&self, home: usize, only: bool) -> RecordingClient {
         let process = self.process();
         let rng = ChaCha8Rng::seed_from_u64(self.seed ^ ((process as u64 + 1) << 32));
@@ -183,9 +184,9 @@ impl RecordingClient {
 
     /// Pauses for a random time.
     pub async fn think(&mut self) {
-        let most = self.state.think.as_micros() as u64;
-        if most > 0 {
-            let pause = self.rng.random_range(most / 6..=most);
+        let max_micros = self.state.think.as_micros() as u64;
+        if max_micros > 0 {
+            let pause = self.rng.random_range(max_micros / 6..=max_micros);
             sleep(Duration::from_micros(pause)).await;
         }
     }
@@ -221,7 +222,7 @@ impl RecordingClient {
         self.channel.clone()
     }
 
-    /// A random one of the members that it may use.
+    /// Returns a random member among those that the client may use.
     pub fn any_member(&mut self) -> usize {
         if self.only { self.home } else { self.rng.random_range(0..self.state.directory.len()) }
     }
@@ -231,8 +232,8 @@ impl RecordingClient {
         self.operate(invoke, async |connection| connection.put_with(request).await, |_, _| {}).await
     }
 
-    /// Runs one operation and records its begin and end events; `answer` adds the response to the
-    /// end event. Returns that event if the operation was done.
+    /// Runs one operation, and records its begin and end events. `answer` adds the response to the
+    /// end event, which is returned if the operation succeeded.
     pub async fn operate<T>(
         &mut self,
         invoke: Event,
@@ -243,9 +244,11 @@ impl RecordingClient {
             sleep(PAUSE).await;
             return None;
         };
+
         let home = self.state.directory.name(self.home).into();
         let invoke = Event { process: self.process, node: Some(home), ..invoke };
         self.state.recorder.record(invoke.clone());
+
         let mut end = Event { kind: Kind::Ok, ..invoke };
         match operation(connection).await {
             Ok((header, value)) => {
@@ -268,6 +271,7 @@ impl RecordingClient {
                 }
             }
         }
+
         self.state.recorder.record(end.clone());
         match end.kind {
             Kind::Ok => return Some(end),

@@ -37,6 +37,7 @@ impl RunningClients {
             prepared: JoinSet::new(),
             watchers: JoinSet::new(),
         };
+
         let nodes = state.directory.len();
         // Watchers start first, so that the history they need is not compacted.
         for workload in workloads {
@@ -46,6 +47,7 @@ impl RunningClients {
                 }
             }
         }
+
         for workload in workloads {
             match workload.runner {
                 Runner::Clients(run) => {
@@ -70,11 +72,11 @@ impl RunningClients {
     /// A client panicked, or a workload failed.
     pub async fn stop(&mut self) -> Result<(), String> {
         self.state.over.store(true, Ordering::Relaxed);
-        while let Some(ended) = self.clients.join_next().await {
-            ended.map_err(|error| format!("a client: {error}"))?;
+        while let Some(result) = self.clients.join_next().await {
+            result.map_err(|error| format!("a client: {error}"))?;
         }
-        while let Some(ended) = self.prepared.join_next().await {
-            ended.map_err(|error| format!("a workload: {error}"))??;
+        while let Some(result) = self.prepared.join_next().await {
+            result.map_err(|error| format!("a workload: {error}"))??;
         }
         Ok(())
     }
@@ -85,14 +87,15 @@ impl RunningClients {
     /// # Errors
     /// The cluster has not recovered.
     pub async fn final_checks(&mut self, limit: Duration) -> Result<(), String> {
-        for look in self.workloads.iter().filter_map(|workload| workload.final_check) {
-            look(self.state.clone(), limit).await?;
+        for final_check in self.workloads.iter().filter_map(|workload| workload.final_check) {
+            final_check(self.state.clone(), limit).await?;
         }
+
         let last = self.state.recorder.last_revision().max(1);
         self.state.goal.store(last, Ordering::Relaxed);
         let received = async {
-            while let Some(ended) = self.watchers.join_next().await {
-                ended.map_err(|error| format!("a watcher: {error}"))?;
+            while let Some(result) = self.watchers.join_next().await {
+                result.map_err(|error| format!("a watcher: {error}"))?;
             }
             Ok(())
         };

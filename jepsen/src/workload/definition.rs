@@ -26,8 +26,8 @@ pub struct Workload {
     pub prefix: &'static str,
     /// How it runs.
     pub runner: Runner,
-    /// Operations that must be done in a run of this size, or the run fails. The numbers are far
-    /// below what a slow machine achieves and far above zero.
+    /// The operations that must complete in a run of this size, or the run fails. The numbers are
+    /// far below what a slow machine achieves, but well above zero.
     pub minimum: fn(&RunSize) -> Vec<(Function, usize)>,
     /// The final check, if there is one. It runs after all clients have stopped; an error means
     /// that the cluster has not recovered.
@@ -37,14 +37,14 @@ pub struct Workload {
 /// How a workload runs.
 #[derive(Debug)]
 pub enum Runner {
-    /// By several clients, until the run is over.
+    /// Several clients run it until the run is over.
     Clients(fn(RecordingClient) -> BoxFuture),
-    /// By one task that creates its own clients.
+    /// One task runs it, and creates its own clients.
     Single(fn(RunState) -> BoxFuture),
-    /// By one task, which this function returns when the faults can begin. An error of either fails
-    /// the run.
+    /// One task runs it. The function prepares the workload, and returns that task when the faults
+    /// can begin. An error from either fails the run.
     Prepared(fn(RunState) -> Fallible<Fallible>),
-    /// By watchers of all keys, which stop once they have received the run's last revision. The
+    /// Watchers of all keys run it, and stop once they have received the run's last revision. The
     /// number is the member that a watcher uses first.
     Watchers(fn(&RunState, usize) -> BoxFuture),
 }

@@ -1,10 +1,11 @@
-//! Fifty real workers under the manager of the README. One service has a task on each of them, and
-//! never changes. Another one is deployed and rolled back again and again. The first host of
-//! workers is paused and killed.
+//! Fifty real workers under the README's manager. One service has a task on each worker, and never
+//! changes. Another service is deployed and rolled back repeatedly. The first host of workers is
+//! paused and killed.
 //!
-//! In [`WITH_OUTAGES`], a few, most and all hosts then fall silent together, and return one by one.
-//! To the managers, a paused host is one that the network has cut off. Finally, some workers cannot
-//! write to their disks, and most of the fleet is retired.
+//! In [`WITH_OUTAGES`], a few hosts, then most, and then all of them fall silent together, and
+//! return one by one. To the managers, a paused host looks like a host that the network has cut
+//! off. Finally, some workers lose the ability to write to their disks, and most of the fleet is
+//! retired.
 //!
 //! In [`IN_GO`], the members are plain servers. Two managers in Go are their clients, and are killed
 //! in turn. Every other host has workers in Go.
@@ -32,7 +33,7 @@ use crate::checker::fleet::{FleetChange, FleetEvent, FleetState};
 use crate::fleet_programs::{GoPrograms, HEARTBEAT, WORKERS_PER_HOST};
 use crate::history::{Event, Function};
 
-/// See the module documentation.
+/// The `fleet` workload.
 pub static WORKLOAD: Workload = Workload {
     name: "fleet",
     about: "Real workers whose tasks must keep running; the members are managers that link the \
@@ -61,16 +62,16 @@ pub static IN_GO: Workload = Workload {
     ..WORKLOAD
 };
 
-/// How many hosts are silent, and for how long. None of this may cost a task. A long silence of a
-/// few hosts does, and [`Fleet::disturb_host`] tries that.
+/// How many hosts are silent, and for how long. None of these outages may cause a task to be
+/// replaced. A long silence of only a few hosts does, which [`Fleet::disturb_host`] covers.
 const OUTAGES: [(usize, Duration); 4] =
     [(2, UNTIL_UNREACHABLE), (HOSTS, UNTIL_UNREACHABLE), (3, UNTIL_DOWN), (HOSTS, UNTIL_DOWN)];
 
-/// The time after which a silent worker is down, and a little more.
+/// Slightly more than the time after which a silent worker is down.
 const UNTIL_DOWN: Duration = HEARTBEAT.saturating_mul(10);
-/// The time after which a silent worker is unreachable, and a little more.
+/// Slightly more than the time after which a silent worker is unreachable.
 const UNTIL_UNREACHABLE: Duration = HEARTBEAT.saturating_mul(4);
-/// Minimum duration of a fault. Workers that stay with a lost member are down by then.
+/// The minimum duration of a fault. Workers that stayed with a lost member would be down by then.
 pub const FAULT_DURATION: Duration = HEARTBEAT.saturating_mul(14);
 const HOSTS: usize = 5;
 const WORKERS: usize = HOSTS * WORKERS_PER_HOST;
@@ -88,7 +89,7 @@ struct Fleet {
     hosts: Vec<Process>,
     seen: FleetState,
     go: Option<GoPrograms>,
-    /// Only those in Go: the others are the members.
+    /// The managers that are written in Go. Rust managers are the members themselves.
     managers: Vec<Process>,
 }
 
@@ -106,6 +107,7 @@ async fn prepare(
         let token = fleet.manager_token().await?;
         fleet.managers = vec![fleet.start_manager(0, &token)?, fleet.start_manager(1, &token)?];
     }
+
     for host in 0..HOSTS {
         fleet.hosts.push(fleet.start_host(host)?);
         let began = Instant::now();
@@ -113,6 +115,7 @@ async fn prepare(
             fleet.wait(began, "a worker has no session").await?;
         }
     }
+
     fleet.deploy("stable", "v0", WORKERS as u64, None).await?;
     fleet.deploy("web", "v0", REPLICAS, None).await?;
     fleet.complete().await?;
@@ -128,14 +131,16 @@ impl Fleet {
                 && self.client.create_point(&point, NewPoint::default()).await.is_ok();
             let previous = std::mem::replace(&mut image, format!("v{round}"));
             self.deploy("web", &image, REPLICAS, None).await?;
+
             if !self.managers.is_empty() {
-                // It has its certificate, and needs no token.
+                // The restarted manager already has its certificate, so it needs no token.
                 self.managers[round % 2].kill();
                 self.managers[round % 2] = self.start_manager(round % 2, "")?;
             }
             if round % 3 == 1 {
                 self.disturb_host(round % 2 == 0).await?;
             }
+
             self.complete().await?;
             if has_point {
                 image = previous;
@@ -203,8 +208,8 @@ impl Fleet {
         self.await_ready(kept * WORKERS_PER_HOST).await
     }
 
-    /// Silences the first `hosts` for `time`, with an election towards its end, and lets them
-    /// return one by one. No fault is recorded, so that the checker excuses no stopped task.
+    /// Silences the first `hosts` hosts for `time`, with an election towards the end, and lets them
+    /// return one by one. No fault is recorded, so the checker excuses no stopped task.
     async fn outage(&mut self, hosts: usize, time: Duration) -> Result<(), String> {
         for host in &mut self.hosts[..hosts] {
             host.signal(Signal::STOP)?;
@@ -216,7 +221,7 @@ impl Fleet {
             self.wait(began, &format!("the leader does not move: {error}")).await?;
         }
         if time >= UNTIL_DOWN {
-            // The new leader has to find the outage by itself.
+            // The new leader has to detect the outage on its own.
             sleep(UNTIL_DOWN - UNTIL_UNREACHABLE).await;
         }
 
@@ -281,12 +286,14 @@ impl Fleet {
         } else {
             self.hosts[host].signal(Signal::STOP)?;
         }
+
         self.record_now(if kill {
             FleetChange::Kill { host }
         } else {
             FleetChange::Pause { host }
         });
         sleep(UNTIL_DOWN).await;
+
         if kill {
             self.hosts[host] = self.start_host(host)?;
         } else {
@@ -309,9 +316,11 @@ impl Fleet {
             image: image.into(),
             replicas,
         });
+
         let field = if self.go.is_some() { "command" } else { "image" };
         let spec = serde_json::json!({ field: image, "replicas": replicas }).to_string();
         let wanted = Object::new(ObjectKey::new("service", name), name, spec);
+
         let began = Instant::now();
         while let Err(why) = self.write(wanted.clone(), point).await {
             self.wait(began, &format!("{name} can't be changed: {why}")).await?;
@@ -329,6 +338,7 @@ impl Fleet {
                 .map(drop)
                 .map_err(text);
         }
+
         let stored = Orchestrator::new(self.client.clone(), SystemClock)
             .object(&wanted.key)
             .await
@@ -339,17 +349,20 @@ impl Fleet {
                 Change::Update(messages::object(Object { spec: wanted.spec, ..stored }))
             }
         };
+
         let channel =
             self.run.client(0, false).channel().await.ok_or("a member does not respond")?;
         managers::apply(channel, 0, change).await.map(drop).map_err(text)
     }
 
-    /// After this, a rollback that still waits in a paused member changes nothing.
+    /// Removes a point, so that a rollback that is still waiting in a paused member changes
+    /// nothing.
     async fn remove_point(&mut self, point: &str) -> Result<(), String> {
         let began = Instant::now();
         loop {
             match self.client.remove_point(point).await {
-                Ok(_) | Err(Error::Rejected(Rejection::Invalid { .. })) => return Ok(()),
+                // An earlier attempt with an unknown outcome may already have removed it.
+                Ok(_) | Err(Error::Rejected(Rejection::ObjectNotFound { .. })) => return Ok(()),
                 Err(error) => {
                     self.wait(began, &format!("{point} can't be removed: {error}")).await?
                 }
@@ -392,16 +405,19 @@ impl Fleet {
             if now.is_none() || now != revision {
                 (revision, changed) = (now, Instant::now());
             }
+
             let directory = &self.run.directory;
             let managers = self.seen.sessions.values().flatten();
             let count = |member| {
                 managers.clone().filter(|addr| *addr == directory.grpc_addr(member)).count()
             };
             let sessions: Vec<usize> = (0..directory.len()).map(count).collect();
+
             let is_spread = sessions.iter().all(|count| *count >= WORKERS / sessions.len() / 5);
             if is_spread && sessions.iter().sum::<usize>() == WORKERS && changed.elapsed() > QUIET {
                 return Ok(());
             }
+
             let why = format!(
                 "the last write was {:.1?} ago, and the managers have {sessions:?} sessions",
                 changed.elapsed()
@@ -410,7 +426,8 @@ impl Fleet {
         }
     }
 
-    /// Pauses, and takes in what the workers did. Fails with `why` if the time since `began` is up.
+    /// Pauses, and records what the workers have done. Fails with `why` if the time limit since
+    /// `began` has passed.
     async fn wait(&mut self, began: Instant, why: &str) -> Result<(), String> {
         sleep(POLL_INTERVAL).await;
         self.read_hosts()?;
@@ -431,7 +448,8 @@ impl Fleet {
 
     fn record(&mut self, event: FleetEvent) {
         self.run.record_done(Event::new(Function::Fleet).with_detail(&event));
-        // Only the checker has the events of all hosts in order, and so reports the violations.
+        // Violations are ignored here, because only the checker sees the events of all hosts in
+        // order.
         self.seen.apply(event);
     }
 }

@@ -15,7 +15,7 @@ use super::{RecordingClient, RunState, Runner, Workload};
 use crate::checker::workloads::LEASED;
 use crate::history::{Detail, Event, Function};
 
-/// See the module documentation.
+/// The `lease` workload.
 pub static WORKLOAD: Workload = Workload {
     name: "lease",
     about: "Keys on leases that are renewed for a while and then expire",

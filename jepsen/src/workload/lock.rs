@@ -56,6 +56,7 @@ async fn run(mut client: RecordingClient, of: &'static Workload, fenced: bool) {
             sleep(POLL_INTERVAL).await;
             continue;
         };
+
         let careless = client.rng().random_bool(0.3);
         if careless {
             until_lost(&mut client, of, token).await;
@@ -65,6 +66,7 @@ async fn run(mut client: RecordingClient, of: &'static Workload, fenced: bool) {
             write(&mut client, of, token, count, fenced).await;
             client.think().await;
         }
+
         // If this fails, the lease expires.
         if let Some(connection) = client.connection().await {
             let _ = connection.revoke_lease(lease).await;
@@ -95,10 +97,12 @@ async fn acquire(client: &mut RecordingClient, of: &Workload) -> Option<(i64, i6
         return None;
     }
     let lease = client.connection().await?.grant_lease(TTL).await.ok()?;
+
     let lock = lock_key(of.prefix);
     let value = client.process().to_string();
     let put = TxnOp::Put(PutRequest::new(lock.clone(), value.clone()).with_lease(lease));
     let request = Txn::new().when([Compare::version(lock.clone()).equals(0)]).then([put]);
+
     let end =
         attempt(client, Event::new(Function::Acquire).with_key(lock).with_value(value), request)
             .await?;

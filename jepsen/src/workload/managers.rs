@@ -1,4 +1,4 @@
-//! Managers with an election of their own. The winner changes objects under a fence, whose term is
+//! Managers that run their own election. The winner changes objects under a fence, whose term is
 //! the revision of its candidacy. Former leaders keep trying with their old terms.
 //!
 //! The detail of both operations is the term. In `fenced`, `swapped` is true if the change was
@@ -22,7 +22,7 @@ use super::{RecordingClient, Runner, Workload};
 use crate::checker::workloads::ELECTION;
 use crate::history::{Detail, Event, Function};
 
-/// See the module documentation.
+/// The `managers` workload.
 pub static WORKLOAD: Workload = Workload {
     name: "managers",
     about: "Managers that elect a leader, which changes objects under its fence",
@@ -44,11 +44,13 @@ async fn run(mut client: RecordingClient) {
         client.think().await;
         let Some(connection) = client.connection().await else { continue };
         let Ok(lease) = connection.grant_lease(TTL).await else { continue };
+
         let won = campaign(&mut client, lease).await;
         for term in won.into_iter().flat_map(|term| [term; CHANGES]).chain(former) {
             write(&mut client, term).await;
             client.think().await;
         }
+
         former = won.or(former);
         // If this fails, the lease expires.
         let _ = connection.revoke_lease(lease).await;
@@ -65,7 +67,8 @@ async fn campaign(client: &mut RecordingClient, lease: i64) -> Option<u64> {
     };
     let operation = async |connection: Client| {
         let won = grpc(election.campaign(request)).await?;
-        // As in etcd, the response has the revision of the candidacy, and not that of the victory.
+        // As in etcd, the response has the revision of the candidacy, so read the revision of the
+        // victory separately.
         let (header, _) = connection.range(RangeRequest::key(ELECTION)).await?;
         Ok((header, won.leader.unwrap_or_default().rev))
     };
@@ -78,6 +81,7 @@ async fn write(client: &mut RecordingClient, term: u64) {
     let Some(channel) = client.channel().await else { return };
     let key = ObjectKey::new("service", client.rng().random_range(0..OBJECTS).to_string());
     let (spec, delete) = (client.rng().random::<u64>().to_string(), client.rng().random_bool(0.3));
+
     let operation = async |connection: Client| {
         let change = match Orchestrator::new(connection, SystemClock).object(&key).await? {
             None => {
@@ -91,7 +95,8 @@ async fn write(client: &mut RecordingClient, term: u64) {
                 Change::Update(messages::object(Object { spec: spec.into(), ..object }))
             }
         };
-        // A former leader can't acquire the fence, and tries its change all the same.
+
+        // A former leader cannot acquire the fence, but tries its change anyway.
         let acquire = AcquireFenceRequest { term, ..Default::default() };
         match grpc(StateServiceClient::new(channel.clone()).acquire_fence(acquire)).await {
             Ok(_) | Err(Error::Rejected(Rejection::Fenced { .. })) => {}
@@ -99,6 +104,7 @@ async fn write(client: &mut RecordingClient, term: u64) {
         }
         Ok((Header::default(), apply(channel, term, change).await?))
     };
+
     let invoke = Event::new(Function::Fenced).with_detail(&term);
     client.operate(invoke, operation, |end, is_made| end.swapped = Some(is_made)).await;
 }

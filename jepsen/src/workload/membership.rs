@@ -15,7 +15,7 @@ use crate::checker::workloads::END;
 use crate::history::{Event, Function};
 use crate::interning::SharedStr;
 
-/// See the module documentation.
+/// The `membership` workload.
 pub static WORKLOAD: Workload = Workload {
     name: "membership",
     about: "The member list of each member (always included)",

@@ -53,8 +53,8 @@ pub static ALL: [&Workload; 21] = [
     &membership::WORKLOAD,
 ];
 
-/// Workloads of every run. They cost little and their results are used to check the others:
-/// watchers show what became of operations with an unknown outcome.
+/// The workloads that every run includes. They cost little, and their results are used to check the
+/// others. For example, watchers show what became of operations with an unknown outcome.
 static ALWAYS: [&Workload; 4] =
     [&watch::WORKLOAD, &probe::WORKLOAD, &replicas::WORKLOAD, &membership::WORKLOAD];
 

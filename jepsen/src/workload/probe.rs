@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 use super::{RecordingClient, RunState, Runner, Workload};
 use crate::history::{Event, Function};
 
-/// See the module documentation.
+/// The `probe` workload.
 pub static WORKLOAD: Workload = Workload {
     name: "probe",
     about: "Writes through each member, to measure its recovery (always included)",

@@ -16,7 +16,7 @@ use super::{RecordingClient, Runner, Workload};
 use crate::checker::workloads::{ChangeStep, FoundKey, RANGES, RangeQuery, RangeResult, SortKey};
 use crate::history::{Detail, Event, Function};
 
-/// See the module documentation.
+/// The `ranges` workload.
 pub static WORKLOAD: Workload = Workload {
     name: "ranges",
     about: "Range requests at current and old revisions, during writes and compactions",
@@ -46,7 +46,7 @@ async fn run(mut client: RecordingClient) {
                 change(&mut client, steps).await
             }
             _ => {
-                let query = ask(&mut client, known);
+                let query = random_query(&mut client, known);
                 range(&mut client, query).await
             }
         };
@@ -67,24 +67,27 @@ fn steps(client: &mut RecordingClient, count: u32) -> Vec<ChangeStep> {
         let from = rng.random_range(0..KEYS);
         return vec![ChangeStep::Delete(key(from), key(from + rng.random_range(1..4)))];
     }
+
     let first = rng.random_range(0..KEYS);
     (0..rng.random_range(1..4))
         .map(|step| {
             let name = key((first + step * 5) % KEYS);
             let behind = format!("{name}+");
-            match rng.random_bool(0.2) {
-                true => ChangeStep::Delete(name, behind),
-                false => ChangeStep::Put(name, format!("{process}-{count}-{step}")),
+            if rng.random_bool(0.2) {
+                ChangeStep::Delete(name, behind)
+            } else {
+                ChangeStep::Put(name, format!("{process}-{count}-{step}"))
             }
         })
         .collect()
 }
 
-/// Half of the requests read the current revision, the others old, future or possibly compacted
-/// ones.
-fn ask(client: &mut RecordingClient, known: i64) -> RangeQuery {
+/// Half of the requests read the current revision. The others read old, future or possibly
+/// compacted revisions.
+fn random_query(client: &mut RecordingClient, known: i64) -> RangeQuery {
     let rng = client.rng();
     let from = rng.random_range(0..KEYS);
+
     let to = match rng.random_range(0..4) {
         0 => String::new(),
         1 => key(KEYS),
@@ -96,6 +99,7 @@ fn ask(client: &mut RecordingClient, known: i64) -> RangeQuery {
         18 => rng.random_range(1..=known),
         _ => known + 100_000,
     };
+
     let by = [
         SortKey::Key,
         SortKey::Key,
@@ -104,6 +108,7 @@ fn ask(client: &mut RecordingClient, known: i64) -> RangeQuery {
         SortKey::Mod,
         SortKey::Value,
     ][rng.random_range(0..6)];
+
     RangeQuery {
         from: key(from),
         to,

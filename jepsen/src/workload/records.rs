@@ -1,4 +1,4 @@
-//! Reads and changes the state of a cluster that is no key, as an administrator does.
+//! Reads and changes the state of a cluster other than its keys, as an administrator does.
 
 use raft_kv::auth::{
     AuthChange, AuthQuery, AuthQueryResponse, PasswordHash, Permission, PermissionKind,
@@ -22,6 +22,7 @@ pub async fn read(client: &Client) -> Result<(Header, Records), Error> {
     let mut records = Records::new();
     let (header, usage) = client.quota().await?;
     records.insert("quota".to_owned(), format!("{:?}", usage.quota));
+
     let trust = client.ca_status().await?;
     records.insert(ROTATION.to_owned(), trust.rotation.is_some().to_string());
     records.extend(trust.digests.iter().map(|digest| (format!("root {digest}"), String::new())));
@@ -30,18 +31,21 @@ pub async fn read(client: &Client) -> Result<(Header, Records), Error> {
         let description = (&node.name, node.role, &node.issued_for);
         records.insert(format!("node {}", node.id), format!("{description:?}"));
     }
+
     for (id, token) in client.tokens().await?.iter().filter(|(_, token)| !token.role.is_member()) {
         records.insert(
             format!("token {id}"),
             format!("{:?}", (&token.label, token.created, token.uses)),
         );
     }
+
     for name in names(client, AuthQuery::Users).await? {
-        // A grant is a record of its own, because it can be revoked while the user stays.
+        // Each grant is a separate record, because it can be revoked while the user remains.
         let roles = names(client, AuthQuery::User(name.clone())).await?;
         records.extend(roles.iter().map(|role| (format!("grant {role}"), name.clone())));
         records.insert(format!("user {name}"), String::new());
     }
+
     for role in names(client, AuthQuery::Roles).await? {
         let (_, permissions) = client.query_auth(AuthQuery::Role(role.clone())).await?;
         records.insert(format!("role {role}"), format!("{permissions:?}"));
@@ -56,13 +60,14 @@ async fn names(client: &Client, query: AuthQuery) -> Result<Vec<String>, Error> 
     }
 }
 
-/// The users of [`replace`] whose password is rejected. This enables authentication, which a login
-/// needs.
+/// Returns the users created by [`replace`] whose password is rejected. This enables
+/// authentication, because a login needs it.
 pub async fn locked_out(client: &Client) -> Result<Vec<String>, Error> {
     let (users, root) = (names(client, AuthQuery::Users).await?, || "root".to_owned());
     client.change_auth(AuthChange::UserAdd { name: root(), password: None }).await?;
     client.change_auth(AuthChange::UserGrant { name: root(), role: root() }).await?;
     client.change_auth(AuthChange::enable()).await?;
+
     let mut rejected = Vec::new();
     for name in users {
         match client.authenticate(&name, &name).await {
@@ -74,8 +79,8 @@ pub async fn locked_out(client: &Client) -> Result<Vec<String>, Error> {
 }
 
 /// Revokes the clients, tokens, users and roles of earlier calls, creates new ones, and changes the
-/// quota. The first user and the first role stay, so that a restore which keeps the revocations has
-/// some. `round` is never the same.
+/// quota. The first user and the first role are kept, so that some remain after a restore that
+/// keeps the revocations. `round` must differ in each call.
 pub async fn replace(client: &Client, round: u64) -> Result<(), Error> {
     for node in client.ca_status().await?.nodes.iter().filter(|node| node.name == GUEST) {
         client.remove_node(node.id).await?;
@@ -89,6 +94,7 @@ pub async fn replace(client: &Client, round: u64) -> Result<(), Error> {
     for role in names(client, AuthQuery::Roles).await?.into_iter().skip(1) {
         client.change_auth(AuthChange::RoleDelete { role }).await?;
     }
+
     let request = NodeKey::generate().request().into();
     client.issue_certificate(GUEST, Role::Client, IssuedFor::Anyone, request).await?;
     client.create_token(Role::Client, IssuedFor::Anyone, GUEST, None, None).await?;

@@ -8,7 +8,7 @@ use super::{RecordingClient, Runner, Workload};
 use crate::checker::workloads::REGISTER;
 use crate::history::{Event, Function};
 
-/// See the module documentation.
+/// The `register` workload.
 pub static WORKLOAD: Workload = Workload {
     name: "register",
     about: "Reads, writes and compare-and-sets on few keys",
@@ -23,19 +23,20 @@ pub static WORKLOAD: Workload = Workload {
 
 /// Keys that all clients use at the same time.
 const KEYS: u32 = 3;
-/// Operations of the whole run after which the clients switch to new keys. This bounds the search
-/// for an order of the operations.
-const LIFE: u64 = 5000;
+/// The number of operations in the whole run after which the clients switch to new keys. This
+/// bounds the search for an order of the operations.
+const OPERATIONS_PER_GENERATION: u64 = 5000;
 
 /// Works until the run is over.
 async fn run(mut client: RecordingClient) {
     let (mut count, mut generation) = (0, 0);
     let mut last: [Option<String>; KEYS as usize] = Default::default();
     while !client.is_over() {
-        let now = client.state().recorder.operations() / LIFE;
+        let now = client.state().recorder.operations() / OPERATIONS_PER_GENERATION;
         if now != generation {
             (generation, last) = (now, Default::default());
         }
+
         if generation > 0 && client.rng().random_bool(0.02) {
             // Keys that are no longer written must keep their last value.
             let (before, number) =
@@ -43,6 +44,7 @@ async fn run(mut client: RecordingClient) {
             read(&mut client, format!("r/{before}/{number}")).await;
             continue;
         }
+
         let number = client.rng().random_range(0..KEYS);
         let known = last[number as usize].clone();
         let key = format!("r/{generation}/{number}");
@@ -53,6 +55,7 @@ async fn run(mut client: RecordingClient) {
             (1, Some(expected)) => compare_and_set(&mut client, key, expected, value).await,
             _ => read(&mut client, key).await,
         };
+
         if let Some(end) = end {
             last[number as usize] = end.value.map(|value| value.to_string());
         }

@@ -15,7 +15,7 @@ use crate::checker::workloads::END;
 use crate::history::{Detail, Event, Function};
 use crate::interning::SharedStr;
 
-/// See the module documentation.
+/// The `replicas` workload.
 pub static WORKLOAD: Workload = Workload {
     name: "replicas",
     about: "Each member's checksum of all keys (always included)",
@@ -29,7 +29,7 @@ pub static WORKLOAD: Workload = Workload {
 const PAUSE: Duration = Duration::from_secs(3);
 /// The pause after a round is at least this many times as long as the round, which reads all
 /// data.
-const PART: u32 = 10;
+const PAUSE_FACTOR: u32 = 10;
 /// Time limit of a final request.
 const LONGEST: Duration = Duration::from_secs(30);
 /// How often a member that has not reached the revision is asked again.
@@ -47,7 +47,8 @@ async fn run(state: RunState) {
                 sleep(Duration::from_millis(50)).await;
             }
         }
-        let until = Instant::now() + PAUSE.max(began.elapsed() * PART);
+
+        let until = Instant::now() + PAUSE.max(began.elapsed() * PAUSE_FACTOR);
         while !state.is_over() && Instant::now() < until {
             sleep(Duration::from_millis(50)).await;
         }
@@ -64,6 +65,7 @@ async fn ask(state: &RunState, member: usize, revision: i64, key: Option<&str>) 
         end.value = Some(format!("{:08x}", hash.hash).into());
         end.detail = Some(Detail::new(&(hash.revision, hash.compacted)));
     };
+
     let mut client = state.client(member, true);
     if key == Some(END) {
         client = client.with_timeout(LONGEST);

@@ -16,7 +16,7 @@ use super::{RecordingClient, Runner, Workload};
 use crate::checker::workloads::RollbackDetail;
 use crate::history::{Detail, Event, Function};
 
-/// See the module documentation.
+/// The `rollback` workload.
 pub static WORKLOAD: Workload = Workload {
     name: "rollback",
     about: "Rollbacks and undos of a few keys",
@@ -29,8 +29,8 @@ pub static WORKLOAD: Workload = Workload {
     final_check: None,
 };
 
-/// Rollbacks and undos without a prefix. The checks of registers, lists, sets, ranges and accounts
-/// do not expect their keys to return.
+/// Rollbacks and undos without a prefix. This cannot be combined with the checks of registers,
+/// lists, sets, ranges and accounts, which do not expect their keys to go back.
 pub static OF_ALL_KEYS: Workload = Workload {
     name: "rollback-all",
     about: "Rollbacks and undos of all keys; not with register, append, set, ranges or bank",
@@ -49,8 +49,7 @@ const KEYS: u32 = 40;
 const WRITES: u32 = 30;
 /// A rollback that takes longer has an unknown outcome.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// Rollback points expire after this time, in case their client did not get a
-/// response.
+/// Rollback points expire after this time, in case their client did not receive a response.
 const LIFE: Duration = Duration::from_secs(60);
 /// TTL of the lease of a key.
 const TTL: Duration = Duration::from_secs(2);
@@ -58,7 +57,7 @@ const TTL: Duration = Duration::from_secs(2);
 /// before each. In that time locks change their holders, and tasks their states.
 const UNDOS: u32 = 8;
 const PAUSE: Duration = Duration::from_millis(150);
-/// An undo of all keys chooses one of this many revisions, the newest ones.
+/// An undo of all keys chooses among this many of the newest revisions.
 const RECENT: i64 = 10;
 
 async fn run(mut client: RecordingClient) {
@@ -66,7 +65,8 @@ async fn run(mut client: RecordingClient) {
     while !client.is_over() {
         count += 1;
         let point = format!("jepsen-{}-{count}", client.process());
-        let made = make(&mut client, &point).await;
+        let made = create_point(&mut client, &point).await;
+
         for write in 0..client.rng().random_range(1..WRITES) {
             if client.is_over() {
                 return;
@@ -78,14 +78,16 @@ async fn run(mut client: RecordingClient) {
                 undo(&mut client, revision, FEW).await;
             }
         }
+
         if !made {
             continue;
         }
-        let before = back(&mut client, &point, FEW).await;
+
+        let before = roll_back(&mut client, &point, FEW).await;
         if let Some(before) = before.filter(|_| client.rng().random_bool(0.5)) {
             let value = format!("{}-{count}-undone", client.process());
             draft(&mut client, value).await;
-            back(&mut client, &before, FEW).await;
+            roll_back(&mut client, &before, FEW).await;
         }
         remove(&mut client, &point).await;
     }
@@ -96,15 +98,17 @@ async fn run_on_all(mut client: RecordingClient) {
     while !client.is_over() {
         count += 1;
         let point = format!("jepsen-all-{count}");
-        let made = make(&mut client, &point).await;
+        let made = create_point(&mut client, &point).await;
+
         for _ in 0..UNDOS {
             sleep(PAUSE).await;
             let revision =
                 client.state().recorder.last_revision() - client.rng().random_range(0..RECENT);
             undo(&mut client, revision, "").await;
         }
+
         if made {
-            back(&mut client, &point, "").await;
+            roll_back(&mut client, &point, "").await;
             remove(&mut client, &point).await;
         }
     }
@@ -117,13 +121,13 @@ async fn remove(client: &mut RecordingClient, point: &str) {
     }
 }
 
-async fn make(client: &mut RecordingClient, point: &str) -> bool {
+async fn create_point(client: &mut RecordingClient, point: &str) -> bool {
     let Some(connection) = client.connection().await else { return false };
     let expires = Some(SystemTime::now() + LIFE);
     connection.create_point(point, NewPoint::default().expires(expires)).await.is_ok()
 }
 
-/// Returns the revision of the change.
+/// Writes or deletes a random key, and returns the revision of the change.
 async fn draft(client: &mut RecordingClient, value: String) -> Option<i64> {
     let key = format!("{FEW}{:02}", client.rng().random_range(0..KEYS));
     let (delete, leased) = (client.rng().random_bool(0.3), client.rng().random_bool(0.1));
@@ -149,8 +153,12 @@ async fn undo(client: &mut RecordingClient, revision: i64, prefix: &'static str)
     client.operate(invoke, async |connection: Client| connection.undo(request).await, answer).await;
 }
 
-/// Returns the rollback point that undoes it.
-async fn back(client: &mut RecordingClient, point: &str, prefix: &'static str) -> Option<String> {
+/// Rolls back to `point`, and returns the rollback point that undoes this rollback.
+async fn roll_back(
+    client: &mut RecordingClient,
+    point: &str,
+    prefix: &'static str,
+) -> Option<String> {
     let invoke = Event::new(Function::Rollback).with_key(prefix);
     let mut before = None;
     let operation = async |connection: Client| {

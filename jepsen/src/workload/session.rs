@@ -1,5 +1,5 @@
-//! A worker with a certificate of its own, and its session. Unlike the client in `raft-kv-grpc` it
-//! sends nothing by itself, and shows the result of each report.
+//! A worker with its own certificate and session. Unlike the client in `raft-kv-grpc`, it sends
+//! nothing automatically, and exposes the result of each report.
 
 use std::path::PathBuf;
 
@@ -24,7 +24,7 @@ use super::RecordingClient;
 use super::client::TIMEOUT;
 use crate::cluster::MemberDirectory;
 
-/// See the module documentation.
+/// A worker that the test drives message by message.
 pub struct Worker {
     /// The ID in its certificate.
     pub id: NodeId,
@@ -38,7 +38,7 @@ pub struct Worker {
 }
 
 impl Worker {
-    /// Gets the certificate of a new worker; `None` if the run is over before.
+    /// Enrolls a new worker, or returns `None` if the run ends first.
     pub async fn enroll(client: &mut RecordingClient) -> Option<Self> {
         let directory = client.state().directory.clone();
         let name = format!("worker-{}", client.process());
@@ -77,7 +77,7 @@ impl Worker {
             .await
     }
 
-    /// Closes the connection without a word, as a crash does.
+    /// Closes the connection without notice, as a crash does.
     pub fn disconnect(&mut self) {
         (self.session, self.member) = (None, (self.member + 1) % self.directory.len());
     }

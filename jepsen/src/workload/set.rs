@@ -10,7 +10,7 @@ use crate::checker::workloads::ELEMENT;
 use crate::history::{Event, Function};
 use crate::interning::SharedStr;
 
-/// See the module documentation.
+/// The `set` workload.
 pub static WORKLOAD: Workload = Workload {
     name: "set",
     about: "Adds elements, which must all exist at the end",
@@ -57,9 +57,11 @@ async fn read_all(connection: Client) -> Result<(Header, Vec<SharedStr>), Error>
         let at = first.get_or_insert(header).to_owned();
         elements
             .extend(page.kvs.iter().map(|kv| SharedStr::from(String::from_utf8_lossy(&kv.key))));
+
         let Some(last) = page.kvs.last().filter(|_| page.more) else {
             return Ok((at, elements));
         };
+
         let mut next = last.key.to_vec();
         next.push(0);
         request.range = KeyRange::span(next, whole.end.clone());

@@ -23,7 +23,7 @@ use super::session::Worker;
 use super::{RecordingClient, RunState, Runner, Workload};
 use crate::history::{Detail, Event, Function};
 
-/// See the module documentation.
+/// The `tasks` workload.
 pub static WORKLOAD: Workload = Workload {
     name: "tasks",
     about: "Orchestrator tasks: created, claimed by one node, and reported on until complete",
@@ -68,6 +68,7 @@ async fn run(mut client: RecordingClient) {
             count += 1;
             make(&mut client, format!("{}-{count}", worker.id)).await;
         }
+
         let foreign = open.iter().find(|task| task.node.is_some() && task.node != node);
         if let Some(task) = foreign.filter(|_| client.rng().random_bool(0.05)) {
             report(&mut client, &mut worker, &task.id, TaskState::Running).await;
@@ -91,6 +92,7 @@ async fn execute(client: &mut RecordingClient, worker: &mut Worker, task: &Task)
             look(client, &task.id).await;
         }
     }
+
     if let Some(channel) = client.channel().await {
         let (id, desired) = (task.id.clone(), messages::state(TaskState::Complete));
         let request = SetDesiredRequest { id, desired, ..Default::default() };
@@ -121,7 +123,7 @@ fn number(state: TaskState) -> usize {
     TaskState::ALL.iter().position(|known| *known == state).expect("every state is listed")
 }
 
-/// Another node may be faster.
+/// Tries to assign a task to `node`. Another node may be faster.
 async fn claim(client: &mut RecordingClient, id: &str, node: String) {
     let Some(channel) = client.channel().await else { return };
     let invoke = Event::new(Function::Claim).with_key(id).with_value(node.as_str());

@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 use super::{RunState, Runner, Workload};
 use crate::history::{Event, Function, Kind, text_of};
 
-/// See the module documentation.
+/// The `watch` workload.
 pub static WORKLOAD: Workload = Workload {
     name: "watch",
     about: "Watchers, which must receive every revision once (always included)",
@@ -59,6 +59,7 @@ impl Watcher {
             Ok(watch) => watch,
             Err(error) => return error.to_string(),
         };
+
         // The parts of a revision that is sent in several parts. If the watch breaks in between,
         // the revision is sent again from its first part.
         let mut parts: Vec<RevisionEvents> = Vec::new();
@@ -70,14 +71,14 @@ impl Watcher {
                 Ok(Ok(Some(WatchBatch::Changes(changes)))) => {
                     for change in parts.drain(..).chain(changes) {
                         self.next = change.revision + 1;
-                        tell(&self.state, event, &change);
+                        record_events(&self.state, event, &change);
                     }
                     self.state.record_received(self.process, self.next);
                 }
                 Ok(Ok(Some(WatchBatch::Part(change)))) => parts.push(change),
                 Ok(Ok(Some(WatchBatch::Progress(revision)))) => {
                     if parts.first().is_some_and(|part| part.revision <= revision) {
-                        parts.drain(..).for_each(|part| tell(&self.state, event, &part));
+                        parts.drain(..).for_each(|part| record_events(&self.state, event, &part));
                         self.next = revision + 1;
                         self.state.record_received(self.process, self.next);
                     }
@@ -102,6 +103,7 @@ async fn run(mut watcher: Watcher) {
         let node = Some(directory.name(member).into());
         let event =
             Event { process: watcher.process, f: Function::Watch, node, ..Event::default() };
+
         let connected = timeout(SILENCE, directory.connect(&[member])).await;
         if let Ok(Ok(connection)) = connected {
             let recorder = watcher.state.recorder.clone();
@@ -109,6 +111,7 @@ async fn run(mut watcher: Watcher) {
             let error = watcher.follow(&connection, &event).await;
             recorder.record(Event { kind: Kind::Info, error: Some(error), ..event });
         }
+
         if watcher.is_done() {
             return;
         }
@@ -116,7 +119,7 @@ async fn run(mut watcher: Watcher) {
     }
 }
 
-fn tell(state: &RunState, event: &Event, change: &RevisionEvents) {
+fn record_events(state: &RunState, event: &Event, change: &RevisionEvents) {
     for one in &change.events {
         state.recorder.record(Event {
             kind: Kind::Ok,

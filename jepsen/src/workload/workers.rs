@@ -14,7 +14,7 @@ use super::session::Worker;
 use super::{RecordingClient, Runner, Workload};
 use crate::history::{Event, Function};
 
-/// See the module documentation.
+/// The `workers` workload.
 pub static WORKLOAD: Workload = Workload {
     name: "workers",
     about: "Workers that fall silent, and must be reported as unreachable",
@@ -35,6 +35,7 @@ async fn run(mut client: RecordingClient) {
         if !is_back(&mut client, &mut worker).await {
             continue;
         }
+
         let operation = async |_| Ok((Header::default(), worker.heartbeat().await?));
         if client
             .operate(Event::new(Function::Silence).with_key(id.to_string()), operation, |_, ()| {})
@@ -43,6 +44,7 @@ async fn run(mut client: RecordingClient) {
         {
             continue;
         }
+
         worker.disconnect();
         while !is_late() && !is_reported(&mut client, id).await {
             sleep(PAUSE).await;
@@ -50,7 +52,7 @@ async fn run(mut client: RecordingClient) {
     }
 }
 
-/// Sends a heartbeat. Returns whether nothing is left of the worker's last silence.
+/// Sends a heartbeat, and returns whether the cluster no longer reports the worker's last silence.
 async fn is_back(client: &mut RecordingClient, worker: &mut Worker) -> bool {
     let Some(connection) = client.connection().await else { return false };
     worker.heartbeat().await.is_ok()
@@ -62,7 +64,7 @@ async fn is_back(client: &mut RecordingClient, worker: &mut Worker) -> bool {
 
 async fn is_reported(client: &mut RecordingClient, id: NodeId) -> bool {
     let operation = async |connection: Client| {
-        // Its header shows the checker that a leader serves.
+        // The header of this read shows the checker that a leader is serving.
         let (header, _) = connection.range(RangeRequest::key("presence")).await?;
         let state = state_of(connection, id).await?;
         Ok((header, matches!(state, WorkerState::Unreachable | WorkerState::Down)))

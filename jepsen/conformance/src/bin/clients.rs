@@ -54,6 +54,7 @@ async fn main() -> ExitCode {
         tools: arguments.tools,
         replica: arguments.replica,
     };
+
     let names =
         if arguments.names.is_empty() { ALL.map(str::to_owned).to_vec() } else { arguments.names };
     let (mut passed, mut failed) = (0, 0);
@@ -79,6 +80,7 @@ async fn main() -> ExitCode {
             "etcd-tests" => etcd_tests::run(&setting),
             other => Err(format!("unknown client {other:?}")),
         };
+
         let seconds = began.elapsed().as_secs_f64();
         match outcome {
             Ok(count) => {
@@ -91,6 +93,7 @@ async fn main() -> ExitCode {
             }
         }
     }
+
     let word = if failed == 0 { "ok" } else { "FAILED" };
     println!("test result: {word}. {passed} passed; {failed} failed; 0 ignored");
     if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }

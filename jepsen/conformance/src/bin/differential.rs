@@ -70,10 +70,12 @@ async fn main() -> ExitCode {
         falsify: arguments.falsify,
         request_count: Arc::clone(&request_count),
     };
+
     let began = Instant::now();
     let total = Arc::new(Mutex::new(Summary::default()));
     let sequences = arguments.requests.div_ceil(arguments.length) as u64;
     let seeds = Arc::new(Mutex::new(arguments.seed..arguments.seed + sequences));
+
     let mut tasks = Vec::new();
     for _ in 0..arguments.pairs.max(1) {
         let (config, total, seeds) = (config.clone(), Arc::clone(&total), Arc::clone(&seeds));
@@ -88,6 +90,7 @@ async fn main() -> ExitCode {
             }
         }));
     }
+
     let progress =
         tokio::spawn(print_progress(Arc::clone(&total), request_count, arguments.requests, began));
     for task in tasks {
@@ -145,6 +148,7 @@ async fn add_report(
             }
         }
     }
+
     for one in fresh.iter().filter(|_| limit > 0) {
         match shrink(&config.server, &report.steps, one, Duration::from_secs(limit)).await {
             Ok((steps, found)) => {
@@ -164,10 +168,12 @@ fn print_summary(total: &Summary, took: Duration, show_known: bool) -> ExitCode 
     for (name, (count, rejected)) in &total.all.calls {
         println!("  {name:22} {count:7} {rejected:7}");
     }
+
     println!("etcd's rejections:");
     for (text, count) in &total.all.rejections {
         println!("  {count:7} {text}");
     }
+
     for (name, count) in &total.all.known {
         println!("known difference: {name} {count}");
         let kinds = total.all.kinds.iter().filter(|((of, _), _)| show_known && of == name);
@@ -175,6 +181,7 @@ fn print_summary(total: &Summary, took: Duration, show_known: bool) -> ExitCode 
             println!("  {count:7} {kind}\n    {text}");
         }
     }
+
     for (phase, spent) in &total.all.spent {
         println!("time in all sequences: {phase} {:.0} s", spent.as_secs_f64());
     }
@@ -184,6 +191,7 @@ fn print_summary(total: &Summary, took: Duration, show_known: bool) -> ExitCode 
     for error in &total.errors {
         println!("ERROR {error}");
     }
+
     let seconds = took.as_secs_f64();
     println!(
         "{} requests in {} sequences, {:.0} s ({:.0}/s), {} known differences, {} unknown",

@@ -224,7 +224,7 @@ fn bounded(field: &str, given: &str, max: usize) -> Result<(), Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::session::tests::test_store::{TestClock, TestStore};
+    use crate::test_support::{TestClock, TestStore};
 
     fn ring() -> (TestStore, Alerts<TestStore, TestClock>) {
         let world = TestStore::new();

@@ -124,7 +124,7 @@ mod tests {
 
     use super::*;
     use crate::session::tests::run;
-    use crate::session::tests::test_store::{TestClock, TestStore};
+    use crate::test_support::{TestClock, TestStore};
 
     fn says(term: Term, ready: bool) -> Leadership {
         let role = if ready { RaftRole::Leader } else { RaftRole::Follower };

@@ -65,6 +65,8 @@ mod stored;
 mod task_records;
 mod tasks;
 #[cfg(test)]
+mod test_support;
+#[cfg(test)]
 mod tests;
 mod transaction;
 mod txn_builder;

@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use raft_kv_types::time::from_millis;
 
 use super::*;
-use crate::session::tests::test_store::{TestClock, TestStore};
+use crate::test_support::{TestClock, TestStore};
 use crate::{TaskState, TaskStatus};
 
 type Orch = Orchestrator<TestStore, TestClock>;

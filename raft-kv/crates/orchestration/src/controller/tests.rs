@@ -5,7 +5,7 @@ use tokio::time::{Instant, sleep};
 
 use super::*;
 use crate::session::tests::run;
-use crate::session::tests::test_store::{TestClock, TestStore};
+use crate::test_support::{TestClock, TestStore};
 use crate::tests::Service;
 use crate::{Change, Page, Task, TaskBy, TaskState, TaskStatus, WorkerState};
 

@@ -4,12 +4,12 @@ use raft_kv_store::Command;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::{NodeId, Revision, Txn, TxnOp};
 
-use super::machine_store::run;
 use super::{Orch, key, orchestrator, status, task};
 use crate::TaskState::{Complete, Running};
 use crate::fence::RestoreRecord;
 use crate::limits::{CLAIM_PERIOD, MAX_CLAIMS};
 use crate::store::KeyValueStore;
+use crate::test_support::run;
 use crate::{Change, Claim, Page, Task, TaskBy, TaskState, WorkerState, layout, spec_digest};
 
 /// A cluster whose backup had the workers 1 to 3, and in slot `n` the task `old<n>` on worker 1.

@@ -2,9 +2,9 @@
 
 use raft_kv_types::NodeId;
 
-use super::machine_store::run;
 use super::{Orch, key, orchestrator, status, task};
 use crate::TaskState::{Complete, Failed, Running};
+use crate::test_support::run;
 use crate::{Index, Object, Replicas, SlotFailures, TaskState, WorkerState};
 
 /// Creates a task, for which its worker then reports `state`.

@@ -8,17 +8,17 @@ use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{AlarmKind, AlarmRequest, KeyValue, NodeId};
 
 use super::invariants::read_state;
-use super::machine_store::{MachineStore, run};
 use super::{Orch, key, labels, object, orchestrator, status, task};
 use crate::limits::{MAX_LABELS, MAX_REFS, MAX_SPEC_BYTES, MAX_STATUS_TEXT_BYTES, TASK_ID_LEN};
 use crate::stored::{node_of, object_of, task_of};
+use crate::test_support::{TestStore, run};
 use crate::types::{Availability, Object, Task, TaskState, WorkerState};
 use crate::{Change, Changed, Fence, ObjectBy, Page, Reported, TaskBy, layout};
 
-fn calls<T>(world: &MachineStore, call: impl Future<Output = T>) -> (T, (usize, usize)) {
-    *world.calls.lock() = (0, 0);
+fn calls<T>(world: &TestStore, call: impl Future<Output = T>) -> (T, (usize, usize)) {
+    world.take_calls();
     let done = run(call);
-    (done, *world.calls.lock())
+    (done, world.take_calls())
 }
 
 #[test]
@@ -32,7 +32,7 @@ fn a_report_costs_one_read_and_one_transaction() {
     let before = world.revision();
     let (answers, cost) = calls(&world, orch.report(NodeId(5), reports.clone()));
     assert_eq!((answers.unwrap(), cost), (vec![Reported::Committed; 32], (1, 1)));
-    let changes = world.bench.lock().history(before + 1).unwrap();
+    let changes = world.bench().history(before + 1).unwrap();
     assert_eq!((changes.len(), changes[0].events.len()), (1, 32));
     let (answers, cost) = calls(&world, orch.report(NodeId(5), reports));
     assert_eq!((answers.unwrap(), cost), (vec![Reported::Committed; 32], (1, 0)));
@@ -122,7 +122,7 @@ fn all_pages_of_a_listing_show_one_revision() {
     assert!(world.revision() > first.revision);
     let other = run(orch.tasks(TaskBy::All, Page { after: first.next.clone(), limit: 9 }));
     assert!(matches!(other, Err(Error::Rejected(Rejection::Invalid { .. }))), "{other:?}");
-    world.ask(raft_kv_store::Command::Compact { revision: world.revision() });
+    world.compact();
     let late = run(orch.tasks(TaskBy::Service("web".into()), Page { after: first.next, limit: 9 }));
     assert!(matches!(late, Err(Error::Rejected(Rejection::Compacted { .. }))), "{late:?}");
     let none = run(orch.tasks(TaskBy::All, Page::first(0)));

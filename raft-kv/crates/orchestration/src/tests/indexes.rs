@@ -8,8 +8,8 @@ use raft_kv_store::Command;
 use raft_kv_types::PointChange;
 use raft_kv_types::error::{Error, Rejection};
 
-use super::machine_store::{interleave, run};
 use super::{Orch, Service, key, orchestrator};
+use crate::test_support::{interleave, run};
 use crate::{Index, Kind, Object, ObjectBy, Page};
 
 const PORTS: std::ops::Range<u16> = 0..4;
@@ -63,7 +63,7 @@ async fn make(orch: &Orch, call: Call) -> Result<(), Error> {
                 now: 1,
                 secrets: Default::default(),
             };
-            Ok(orch.store().bench.lock().ask(Command::Point(change)).map(drop)?)
+            Ok(orch.store().bench().ask(Command::Point(change)).map(drop)?)
         }
     }
 }

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use raft_kv_types::{KeyRange, KeyValue, NodeId, RangeRequest, readable};
 
-use super::machine_store::MachineStore;
 use crate::stored::{object_of, task_of};
+use crate::test_support::TestStore;
 use crate::types::{Object, ObjectKey, Task, TaskState};
 
 /// All stored objects, tasks and nodes.
@@ -28,11 +28,10 @@ fn key(parts: &[&str]) -> Bytes {
 }
 
 /// Reads the state and checks its indexes.
-pub fn read_state(world: &MachineStore) -> Result<StoredState, String> {
+pub fn read_state(world: &TestStore) -> Result<StoredState, String> {
     let request = RangeRequest { range: KeyRange::prefix("_rk/"), ..Default::default() };
     let all: BTreeMap<Bytes, KeyValue> = world
-        .bench
-        .lock()
+        .bench()
         .range(&request)
         .unwrap()
         .kvs

@@ -6,11 +6,10 @@ mod counts;
 mod guarantees;
 mod indexes;
 mod invariants;
-mod machine_store;
 mod random_calls;
 mod transactions;
 
-use machine_store::{CountingClock, MachineStore};
+use crate::test_support::{CountingClock, TestStore};
 use raft_kv_types::NodeId;
 use raft_kv_types::time::from_millis;
 
@@ -29,10 +28,10 @@ impl Kind for Service {
     const INDEXES: &[Index] = &[Index::new("team", "/team"), Index::unique("port", "/ports")];
 }
 
-type Orch = Orchestrator<MachineStore, CountingClock>;
+type Orch = Orchestrator<TestStore, CountingClock>;
 
-fn orchestrator() -> (MachineStore, Orch) {
-    let world = MachineStore::new();
+fn orchestrator() -> (TestStore, Orch) {
+    let world = TestStore::yielding();
     (world.clone(), Orchestrator::new(world, CountingClock::default()))
 }
 

@@ -13,8 +13,8 @@ use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{NodeId, PointChange};
 
 use super::invariants::{StoredState, check_changes, read_state};
-use super::machine_store::{MachineStore, interleave, run as alone};
 use super::{Orch, key, labels, object, orchestrator, status, task};
+use crate::test_support::{TestStore, interleave, run as alone};
 use crate::types::{Object, ObjectKey, Task, TaskState};
 use crate::{Change, ObjectBy, Page, Reported, TaskBy};
 
@@ -392,8 +392,8 @@ fn fits(task: &Task, by: &TaskBy) -> bool {
     }
 }
 
-fn point(world: &MachineStore, change: PointChange) -> Result<(), Rejection> {
-    world.bench.lock().ask(Command::Point(change)).map(drop)
+fn point(world: &TestStore, change: PointChange) -> Result<(), Rejection> {
+    world.bench().ask(Command::Point(change)).map(drop)
 }
 
 fn check(rounds: &[Round]) -> Result<(), TestCaseError> {

@@ -6,8 +6,8 @@ use std::pin::Pin;
 use raft_kv_types::NodeId;
 use raft_kv_types::error::{Error, Rejection, Unknown};
 
-use super::machine_store::{interleave, run};
 use super::{Orch, Service, object, orchestrator, status, task};
+use crate::test_support::{interleave, run};
 use crate::{
     Change, Clock, Fence, FollowTarget, KeyValueStore, ObjectBy, Orchestrator, Page, TaskBy,
     TaskState,
@@ -142,13 +142,13 @@ fn a_former_leader_cannot_write_plain_keys() {
 fn a_transaction_whose_response_is_lost_takes_effect_once() {
     let (world, orch) = orchestrator();
     let counts = [0, 3, 0].map(|lost| {
-        *world.lost_responses.lock() = lost;
+        world.lose_responses(lost);
         run(increment(&orch)).unwrap()
     });
     assert_eq!(counts, [1, 2, 3]);
 
     let (world, orch) = orchestrator();
-    *world.lost_responses.lock() = usize::MAX;
+    world.lose_responses(usize::MAX);
     assert_eq!(run(increment(&orch)), Err(Error::Unknown(Unknown::LeaderChanged)));
 }
 

@@ -4,17 +4,16 @@
 
 mod outages;
 mod reports;
-pub(crate) mod test_store;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use crate::test_support::{TestClock, TestStore};
 use bytes::Bytes;
 use proptest::prelude::*;
 use raft_kv_types::NodeId;
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::time::from_millis;
-use test_store::{TestClock, TestStore};
 
 use super::{
     AssignedTask, Dispatcher, RequiredObject, SessionSettings, SessionUpdate, WorkerSession,
@@ -556,15 +555,15 @@ async fn opening_a_session_reads_only_the_nodes_own_tasks() {
     let dispatcher = member(&orch);
     tokio::spawn(dispatcher.watch().await.unwrap());
     let mut session = dispatcher.open(SessionOpening::new(NODE, "worker")).await.unwrap();
-    world.read();
+    world.take_keys_read();
     assert_eq!(session.next().await.unwrap().tasks.len(), 10);
-    assert!(world.read() <= 40, "only the node's own tasks are read");
+    assert!(world.take_keys_read() <= 40, "only the node's own tasks are read");
     for id in ["a", "b", "c"] {
         give(&orch, id, NODE, &[]).await;
-        world.read();
+        world.take_keys_read();
         assert_eq!(session.next().await.unwrap().tasks.len(), 1);
     }
-    assert_eq!(world.read(), 2, "only the new task is read");
+    assert_eq!(world.take_keys_read(), 2, "only the new task is read");
 }
 
 #[tokio::test(start_paused = true)]

@@ -7,10 +7,10 @@ use std::time::Duration;
 use raft_kv_types::{DeleteRequest, NodeId, Txn, TxnOp};
 use tokio::task::JoinSet;
 
-use super::test_store::{TestClock, TestStore};
 use super::{Orch, orchestrator};
 use crate::session::{Dispatcher, NodeMonitor, SessionOpening, SessionSettings, monitor_nodes};
 use crate::store::KeyValueStore;
+use crate::test_support::{TestClock, TestStore};
 use crate::types::{Availability, Task, Worker, WorkerState};
 use crate::{Alerts, Page};
 

@@ -19,7 +19,7 @@ async fn sessions(count: u64) -> (TestStore, Orch, Vec<Opened>) {
         give(&orch, &format!("t{number:03}"), NodeId(number), &[]).await;
         opened.push(dispatcher.open(SessionOpening::new(NodeId(number), "worker")).await.unwrap());
     }
-    world.take_time(TIME);
+    world.set_latency(TIME);
     (world, orch, opened)
 }
 

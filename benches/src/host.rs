@@ -138,7 +138,7 @@ pub fn disk_written_bytes(path: &Path) -> Result<u64, String> {
 ///
 /// # Panics
 /// If the directory can't be created.
-pub fn bench_folder() -> TempDir {
+pub fn bench_dir() -> TempDir {
     let root = std::env::var_os("BENCH_DIR").map_or_else(std::env::temp_dir, PathBuf::from);
     tempfile::Builder::new()
         .prefix("bench-")
@@ -151,12 +151,12 @@ pub fn bench_folder() -> TempDir {
 ///
 /// # Errors
 /// The directory can't be read.
-pub fn folder_bytes(dir: &Path) -> std::io::Result<u64> {
+pub fn dir_bytes(dir: &Path) -> std::io::Result<u64> {
     let mut bytes = 0;
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         bytes += match entry.metadata() {
-            Ok(found) if found.is_dir() => folder_bytes(&entry.path()).unwrap_or(0),
+            Ok(found) if found.is_dir() => dir_bytes(&entry.path()).unwrap_or(0),
             Ok(found) => found.blocks() * 512,
             Err(_) => 0,
         };
@@ -217,6 +217,6 @@ mod tests {
         assert!(dir.path().read_dir().unwrap().next().is_none());
         let below = dir.path().join("below");
         fs::create_dir(&below).and_then(|()| fs::write(below.join("file"), [1; 100_000])).unwrap();
-        assert!(folder_bytes(dir.path()).unwrap() >= 100_000);
+        assert!(dir_bytes(dir.path()).unwrap() >= 100_000);
     }
 }

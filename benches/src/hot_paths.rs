@@ -4,7 +4,7 @@
 use std::hint::black_box;
 use std::path::Path;
 
-use raft_kv_consensus::files::FolderFiles;
+use raft_kv_consensus::files::DirFiles;
 use raft_kv_consensus::log::{LogIdentity, LogOptions, LogWriter, RaftLog};
 use raft_kv_consensus::raft::LogView;
 use raft_kv_rocks::state::{StateDb, StateOptions};
@@ -77,8 +77,8 @@ fn consensus(rounds: Rounds, _: &Path) {
 }
 
 /// An empty log that begins after the entry 1, and its writer.
-pub fn empty_log(dir: &Path) -> (RaftLog<FolderFiles>, LogWriter<FolderFiles>) {
-    let files = FolderFiles::open(dir).expect("the directory exists");
+pub fn empty_log(dir: &Path) -> (RaftLog<DirFiles>, LogWriter<DirFiles>) {
+    let files = DirFiles::open(dir).expect("the directory exists");
     let identity = LogIdentity { cluster: ClusterId(1), node: NodeId(1) };
     let boundary = SnapshotMeta { index: 1, term: 1, ..SnapshotMeta::default() };
     let hard = HardState { term: 1, commit: 1, ..HardState::default() };

@@ -23,7 +23,7 @@ impl DataArgs {
     ///
     /// # Errors
     /// The directory can't be created.
-    pub fn folder(&self, prefix: &str) -> Result<TempDir> {
+    pub fn temp_dir(&self, prefix: &str) -> Result<TempDir> {
         let dir = &self.dir;
         fs::create_dir_all(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
         Ok(tempfile::Builder::new().prefix(prefix).tempdir_in(dir)?)

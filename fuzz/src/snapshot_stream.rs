@@ -81,7 +81,7 @@ fn run(u: &mut Unstructured) -> Result<()> {
     let mut context = Context::new(&SHA256);
     context.update(PARTIAL_FILE.1);
     arriving.offer(PARTIAL_FILE.0.into(), PARTIAL_FILE.1.len() as u64, context);
-    let mut folder = BTreeMap::from([(PARTIAL_FILE.0.to_owned(), PARTIAL_FILE.1.to_vec())]);
+    let mut dir = BTreeMap::from([(PARTIAL_FILE.0.to_owned(), PARTIAL_FILE.1.to_vec())]);
     let (mut sender, mut open, mut digests) =
         (Sender { lens, ..Sender::default() }, None, BTreeMap::<String, Bytes>::new());
     for _ in 0..MAX_FRAMES {
@@ -91,7 +91,7 @@ fn run(u: &mut Unstructured) -> Result<()> {
                 digests.keys().all(|name| names.contains(name)),
                 "{names:?} does not include all of {digests:?}"
             );
-            let sum: usize = names.iter().map(|name| folder[name].len()).sum();
+            let sum: usize = names.iter().map(|name| dir[name].len()).sum();
             assert_eq!(
                 (names.len(), sum as u64),
                 (files as usize, bytes),
@@ -99,7 +99,7 @@ fn run(u: &mut Unstructured) -> Result<()> {
             );
             for (name, sum) in digests {
                 assert_eq!(
-                    digest(&SHA256, &folder[&name]).as_ref(),
+                    digest(&SHA256, &dir[&name]).as_ref(),
                     &sum[..],
                     "{name} is not what was sent"
                 );
@@ -114,15 +114,15 @@ fn run(u: &mut Unstructured) -> Result<()> {
                     !name.starts_with('.') && !name.contains('/') && !name.is_empty(),
                     "{name:?}"
                 );
-                let content = folder.entry(name.clone()).or_default();
+                let content = dir.entry(name.clone()).or_default();
                 assert!(from <= content.len() as u64, "a file continues after its end");
                 content.truncate(from as usize);
                 open = Some(name);
             }
             FileOperation::Write(data) => {
                 let name = open.as_ref().expect("a file is opened first");
-                folder.get_mut(name).expect("the file was opened").extend_from_slice(&data);
-                let sum: usize = folder.values().map(Vec::len).sum();
+                dir.get_mut(name).expect("the file was opened").extend_from_slice(&data);
+                let sum: usize = dir.values().map(Vec::len).sum();
                 assert!(
                     sum as u64 <= bytes + PARTIAL_FILE.1.len() as u64,
                     "more bytes than were announced"

@@ -106,9 +106,9 @@ mod tests {
         assert_eq!(limit.times_reached(), Ok(0));
         assert!(!child.wait().unwrap().success());
         assert!(limit.times_reached().unwrap() > 0);
-        let folder = limit.dir.clone();
+        let dir = limit.dir.clone();
         drop(limit);
-        assert!(!folder.exists());
+        assert!(!dir.exists());
     }
 
     #[test]

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Generates the package raftkvpb, into this module or into the folder $1. It needs protoc.
+# Generates the package raftkvpb, into this module or into the directory $1. It needs protoc.
 set -eu
 out=$(realpath "${1:-$(dirname "$0")}")
 cd "$(dirname "$0")"

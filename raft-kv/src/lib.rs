@@ -83,6 +83,7 @@ pub mod testing;
 mod tests;
 mod text;
 
+#[doc(no_inline)]
 pub use bytes::Bytes;
 pub use client::{Client, Events, LocalMember, Watch};
 pub use error::{DataDirError, StartError};
@@ -160,7 +161,7 @@ pub mod backups {
     pub use object_store;
     pub use raft_kv_formats::messages::{BackupInfo, KeyedContent};
     pub use raft_kv_pki::BackupKey;
-    pub use raft_kv_types::{BackupStatus, KeptCounts, KeptKey};
+    pub use raft_kv_types::BackupStatus;
 }
 
 /// Certificates and their files, join tokens, CA rotations and autolock.
@@ -192,7 +193,6 @@ pub mod certificates {
     pub use crate::client::NewRotation;
     pub use crate::member::disk::unlock::{is_locked, running_unlock_key, unlock};
     pub use crate::service::node::{credentials_of, credentials_unlocked};
-    pub use raft_kv_net::LiveTrust;
     pub use raft_kv_pki::renewal_status::RenewalStatus;
     pub use raft_kv_pki::{
         ClusterToken, Identity, MemberToken, NodeKey, PemFiles, UnlockKey, read_credentials,
@@ -273,9 +273,9 @@ pub mod history {
     pub use crate::client::NewPoint;
     pub use raft_kv_types::{
         Attribution, Author, AuthorKind, DiffCounts, DiffPage, DiffRequest, HistoryBytes,
-        HistoryPage, HistoryRequest, HistoryUsage, KeyChange, Moment, PointList, PointOrigin,
-        PointSchedule, Retention, RollbackPoint, RollbackProgress, RollbackResult, ScheduleStatus,
-        SecretRollback, StateClass, UndoPreview, UndoRequest,
+        HistoryPage, HistoryRequest, HistoryUsage, KeptCounts, KeptKey, KeyChange, Moment,
+        PointList, PointOrigin, PointSchedule, Retention, RollbackPoint, RollbackProgress,
+        RollbackResult, ScheduleStatus, SecretRollback, StateClass, UndoPreview, UndoRequest,
     };
 }
 
@@ -401,7 +401,7 @@ pub mod unix_time {
 #[cfg(any(test, feature = "serving"))]
 pub mod serving {
     pub use raft_kv_net::{
-        BudgetShare, ConnectionMemory, FairBudget, FairQueue, KnownSources, MemoryPool,
+        BudgetShare, ConnectionMemory, FairBudget, FairQueue, KnownSources, LiveTrust, MemoryPool,
         ResponseQueue, Turn, log_panic, run_handshake, source_of,
     };
     pub use raft_kv_net::{

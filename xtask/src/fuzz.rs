@@ -112,17 +112,13 @@ pub fn cores() -> u64 {
 
 /// The names of all targets. Each has an archive with its corpus.
 pub fn targets(root: &Path) -> Result<Vec<String>, String> {
-    let folder = root.join("fuzz/corpus");
-    let entries = fs::read_dir(&folder).map_err(files::at(&folder))?;
+    let dir = root.join("fuzz/corpus");
+    let entries = fs::read_dir(&dir).map_err(files::at(&dir))?;
     let name =
         |entry: fs::DirEntry| Some(entry.file_name().to_str()?.strip_suffix(".tar")?.to_owned());
     let mut names: Vec<String> = entries.flatten().filter_map(name).collect();
     names.sort();
-    if names.is_empty() {
-        Err(format!("{} contains no targets", folder.display()))
-    } else {
-        Ok(names)
-    }
+    if names.is_empty() { Err(format!("{} contains no targets", dir.display())) } else { Ok(names) }
 }
 
 fn choose(all: &[String], list: &str) -> Result<Vec<String>, String> {
@@ -192,10 +188,10 @@ impl Fuzzer {
         runs
     }
 
-    fn folder(&self, kind: &str, target: &str) -> Result<PathBuf, String> {
-        let folder = self.cache.join(kind).join(target);
-        files::create(&folder)?;
-        Ok(folder)
+    fn dir(&self, kind: &str, target: &str) -> Result<PathBuf, String> {
+        let dir = self.cache.join(kind).join(target);
+        files::create(&dir)?;
+        Ok(dir)
     }
 
     fn command(&self, target: &str) -> Command {
@@ -207,22 +203,22 @@ impl Fuzzer {
     }
 
     /// Runs `tar` with the committed archive of a target.
-    fn tar(&self, words: &[&str], target: &str, folder: &Path) -> Result<(), String> {
+    fn tar(&self, words: &[&str], target: &str, dir: &Path) -> Result<(), String> {
         let mut tar = Command::new("tar");
-        tar.arg("-f").arg(self.committed.join(format!("{target}.tar"))).arg("-C").arg(folder);
+        tar.arg("-f").arg(self.committed.join(format!("{target}.tar"))).arg("-C").arg(dir);
         run_or(tar.args(words), "tar failed; its output is above")
     }
 
     /// The directory with all known inputs of a target.
     fn corpus(&self, target: &str) -> Result<PathBuf, String> {
-        let folder = self.folder("corpus", target)?;
-        self.tar(&["-xm"], target, &folder).map(|()| folder)
+        let dir = self.dir("corpus", target)?;
+        self.tar(&["-xm"], target, &dir).map(|()| dir)
     }
 
     /// Runs one target with its output in a log file.
     fn run(&self, target: &str, seconds: u64) -> Result<Run, String> {
-        let (corpus, failed) = (self.corpus(target)?, self.folder("failed", target)?);
-        let log = self.folder("log", target)?.join("last");
+        let (corpus, failed) = (self.corpus(target)?, self.dir("failed", target)?);
+        let log = self.dir("log", target)?.join("last");
         let output = File::create(&log).map_err(files::at(&log))?;
         let mut command = self.command(target);
         command.arg(format!("-max_total_time={seconds}")).arg("-print_final_stats=1");
@@ -255,7 +251,7 @@ impl Fuzzer {
     /// Replaces the committed corpus with the smallest set of inputs that has the coverage of all
     /// known inputs.
     fn keep(&self, target: &str) -> Result<(), String> {
-        let (corpus, fresh) = (self.corpus(target)?, self.folder("kept", target)?);
+        let (corpus, fresh) = (self.corpus(target)?, self.dir("kept", target)?);
         run_or(
             self.command(target).arg("-merge=1").args([&fresh, &corpus]),
             "merging the inputs failed",

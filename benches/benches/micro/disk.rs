@@ -7,7 +7,7 @@ use std::path::Path;
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput, criterion_group};
 use raft_kv::{KeyRange, RangeRequest};
 use raft_kv_benches::data;
-use raft_kv_benches::host::bench_folder;
+use raft_kv_benches::host::bench_dir;
 use raft_kv_benches::hot_paths::{empty_log, machine};
 use raft_kv_consensus::raft::LogView;
 use raft_kv_store::{StateMachine, StateStore, read};
@@ -25,7 +25,7 @@ fn log(criterion: &mut Criterion) {
     for batch in [1, 16, 128] {
         group.throughput(Throughput::Elements(batch));
         group.bench_function(BenchmarkId::from_parameter(batch), |bencher| {
-            let dir = bench_folder();
+            let dir = bench_dir();
             let (mut log, mut writer) = empty_log(dir.path());
             let (mut number, mut cut) = (0, 1);
             let mut next = || {
@@ -73,7 +73,7 @@ fn apply_on<S: StateStore>(
     for puts in [1, 64, 256] {
         group.throughput(Throughput::Elements(puts));
         group.bench_function(BenchmarkId::from_parameter(puts), |bencher| {
-            let dir = bench_folder();
+            let dir = bench_dir();
             let mut machine = open(dir.path());
             let mut index = 1;
             let entry = || {
@@ -91,7 +91,7 @@ fn apply_on<S: StateStore>(
 }
 
 fn range(criterion: &mut Criterion) {
-    let dir = bench_folder();
+    let dir = bench_dir();
     let mut machine = machine(dir.path(), 0);
     for index in 0..KEYS / 100 {
         machine.apply(vec![data::committed(index + 2, index * 100, 100)]).unwrap();

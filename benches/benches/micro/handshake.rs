@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use criterion::{Criterion, criterion_group};
-use raft_kv::certificates::LiveTrust;
+use raft_kv::serving::LiveTrust;
 use raft_kv::{ClusterId, Credentials, NodeId, Role};
 use raft_kv_pki::{LEAF_VALIDITY, RootKey, Subject};
 use rustls::client::Resumption;

@@ -70,7 +70,7 @@ pub async fn run(args: Args) -> Result {
     for round_trip in [Duration::ZERO, Duration::from_millis(50)] {
         for has_reader in [false, true] {
             let case = Case { round_trip, has_reader };
-            let dir = args.cluster.data.folder("catch-up-")?;
+            let dir = args.cluster.data.temp_dir("catch-up-")?;
 
             let etcd = Server::etcd_in_network(&dir.path().join("etcd"))?;
             let etcd = measure(&args, case, etcd).await?;

@@ -132,7 +132,7 @@ pub async fn run(args: Args) -> Result {
     if args.serve_noop {
         return serve_noop(&args.data.dir).await;
     }
-    let dir = args.data.folder("compare-")?;
+    let dir = args.data.temp_dir("compare-")?;
     let mut report = Report {
         about: json!({
             "host": host::describe(),
@@ -312,7 +312,7 @@ async fn on_new_clusters(
     measure: impl AsyncFn(&Server, &mut Metrics) -> Result,
 ) -> Result {
     for server in args.servers().into_iter().filter(|_| args.wants(part)) {
-        let dir = args.data.folder(part)?;
+        let dir = args.data.temp_dir(part)?;
         let cluster = args.start(server, dir.path())?;
         if let Err(why) = measure(&cluster, &mut report.metrics[server]).await {
             report.failed.push(format!("{part}: {}: {why}", cluster.name));

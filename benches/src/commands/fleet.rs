@@ -62,9 +62,9 @@ pub async fn run(args: Args) -> Result {
     print_json(&host::describe())?;
     let mut curves = Vec::new();
     for services in args.tasks.iter().map(|tasks| tasks / REPLICAS) {
-        let folder = args.cluster.data.folder("fleet")?;
+        let temp_dir = args.cluster.data.temp_dir("fleet")?;
         let tasks = services * REPLICAS;
-        let mut fleet = Fleet::start(folder.path(), tasks).await?;
+        let mut fleet = Fleet::start(temp_dir.path(), tasks).await?;
         print_json(&json!({ "tasks": tasks, "puts_per_second": fleet.plain_puts().await? }))?;
         print_json(&fleet.enroll().await?)?;
         let (placed, curve) = fleet.place(services).await?;

@@ -69,7 +69,7 @@ pub struct Args {
 }
 
 pub async fn run(args: Args) -> Result {
-    let dir = args.cluster.data.folder("kubernetes-")?;
+    let dir = args.cluster.data.temp_dir("kubernetes-")?;
     let of_etcd = dir.path().join("etcd");
     let etcd = match args.no_etcd {
         true => Vec::new(),
@@ -258,7 +258,7 @@ impl Clients {
                 server.processor_time().saturating_sub(before).as_secs_f64()
                     / SAMPLE_SECONDS as f64,
                 server.resident().iter().sum::<u64>() as f64 / 1e6,
-                host::folder_bytes(dir)? as f64 / 1e6,
+                host::dir_bytes(dir)? as f64 / 1e6,
             ];
             eprintln!("kubernetes: {}: {sample:.1?}", server.name);
             samples.push(sample);

@@ -56,7 +56,7 @@ impl Watchers {
 }
 
 pub async fn run(args: Args) -> Result {
-    let dir = args.cluster.data.folder("resume-")?;
+    let dir = args.cluster.data.temp_dir("resume-")?;
     let etcd = measure(&args, Server::etcd("etcd", &dir.path().join("etcd"))?).await?;
     let ours =
         measure(&args, Server::raft_kv(&args.cluster.bin, &dir.path().join("raft-kv"))?).await?;

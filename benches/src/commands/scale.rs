@@ -78,7 +78,7 @@ impl Args {
         let pids = server.pids();
         let memory = pids.iter().filter_map(|pid| host::peak_bytes(*pid)).max().unwrap_or(0) >> 20;
         pids.iter().for_each(|pid| host::forget_peak(*pid));
-        let disk = host::folder_bytes(dir)? >> 20;
+        let disk = host::dir_bytes(dir)? >> 20;
         let took = took.as_secs_f64();
         let rate = keys
             .map_or_else(|| "-".to_owned(), |keys| format!("{:.0}", keys as f64 / took.max(1e-9)));
@@ -98,8 +98,8 @@ fn key_at(number: u64, stride: u64, keys: u64) -> u64 {
 }
 
 pub async fn run(args: Args) -> Result {
-    let folder = args.cluster.data.folder("scale-")?;
-    let dir = folder.path();
+    let temp_dir = args.cluster.data.temp_dir("scale-")?;
+    let dir = temp_dir.path();
     let members = Cluster::start_with_etcd(&args.cluster.bin, dir, args.members as usize)?;
     members.run_json(0, &["quota", "set", "off"]).map_err(String::from)?;
     let mut cluster = Server::of_members(members)?;

@@ -67,7 +67,7 @@ pub async fn run(args: Args) -> Result {
     let mut rows = Vec::new();
     for fault in [Fault::HungDisk, Fault::SlowDisk, Fault::SlowFollowers] {
         eprintln!("slow-member: {fault:?}");
-        let dir = args.cluster.data.folder("slow-member-")?;
+        let dir = args.cluster.data.temp_dir("slow-member-")?;
         let etcd = measure(Server::etcd("etcd", &dir.path().join("etcd"))?, fault, time).await?;
         let ours =
             measure(Server::raft_kv(&args.cluster.bin, &dir.path().join("raft-kv"))?, fault, time)

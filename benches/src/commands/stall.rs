@@ -53,7 +53,7 @@ pub struct Args {
 }
 
 pub async fn run(args: Args) -> Result {
-    let dir = args.data.folder("stall-")?;
+    let dir = args.data.temp_dir("stall-")?;
     let before = host::describe();
     let nodes = start(dir.path(), 3).await?;
     let client = nodes[leader(&nodes).await?].client();

@@ -6,7 +6,7 @@ use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use raft_kv_consensus::files::FolderFiles;
+use raft_kv_consensus::files::DirFiles;
 use raft_kv_consensus::log::RaftLog;
 use rand::{Rng, RngCore};
 use rand_chacha::ChaCha8Rng;
@@ -47,7 +47,7 @@ fn restart_with_same_id(context: &mut FaultContext, index: usize) -> Result<(), 
 
 fn write_partially(log: &Path, rng: &mut ChaCha8Rng) -> Result<(), String> {
     let failed = |error: std::io::Error| format!("{}: {error}", log.display());
-    let files = FolderFiles::open(log).map_err(failed)?;
+    let files = DirFiles::open(log).map_err(failed)?;
     let end = RaftLog::end(&files).map_err(|error| error.to_string())?;
 
     let path = log.join(end.file);
@@ -89,7 +89,7 @@ mod tests {
     #[test]
     fn only_sectors_after_the_end_are_changed() {
         let dir = tempfile::tempdir().unwrap();
-        let files = || FolderFiles::open(dir.path()).unwrap();
+        let files = || DirFiles::open(dir.path()).unwrap();
         let options = LogOptions { segment_bytes: 100_000, ..LogOptions::default() };
         let identity = LogIdentity { cluster: ClusterId(1), node: NodeId(1) };
         let boundary = SnapshotMeta { index: 1, term: 1, ..SnapshotMeta::default() };

@@ -321,8 +321,8 @@ pub fn send_signal(pid: u32, signal: Signal) -> Result<(), String> {
 
 /// Whether a program exists, given its path or its name.
 pub fn is_installed(program: impl AsRef<Path>) -> bool {
-    let (program, folders) = (program.as_ref(), env::var_os("PATH").unwrap_or_default());
-    program.is_file() || env::split_paths(&folders).any(|folder| folder.join(program).is_file())
+    let (program, dirs) = (program.as_ref(), env::var_os("PATH").unwrap_or_default());
+    program.is_file() || env::split_paths(&dirs).any(|dir| dir.join(program).is_file())
 }
 
 /// The last lines of a log, to be added to an error message.

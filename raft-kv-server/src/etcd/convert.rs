@@ -306,15 +306,15 @@ fn within(
 
 /// Converts the counts of the keys that a rollback or an undo leaves unchanged.
 pub fn kept_counts(
-    counts: raft_kv::backups::KeptCounts,
+    counts: raft_kv::history::KeptCounts,
 ) -> Option<raft_kv_grpc::raftkv::KeptCounts> {
-    let raft_kv::backups::KeptCounts { leased, observed, control, .. } = counts;
+    let raft_kv::history::KeptCounts { leased, observed, control, .. } = counts;
     Some(raft_kv_grpc::raftkv::KeptCounts { leased, observed, control })
 }
 
 /// Converts the keys that a rollback or an undo leaves unchanged.
-pub fn kept_keys(keys: Vec<raft_kv::backups::KeptKey>) -> Vec<raft_kv_grpc::raftkv::KeptKey> {
-    let message = |raft_kv::backups::KeptKey { key, class }| raft_kv_grpc::raftkv::KeptKey {
+pub fn kept_keys(keys: Vec<raft_kv::history::KeptKey>) -> Vec<raft_kv_grpc::raftkv::KeptKey> {
+    let message = |raft_kv::history::KeptKey { key, class }| raft_kv_grpc::raftkv::KeptKey {
         key,
         class: class.name().into(),
     };

@@ -7,7 +7,7 @@ use std::thread;
 use std::time::{Duration, SystemTime};
 
 use futures_util::FutureExt;
-use raft_kv::certificates::LiveTrust;
+use raft_kv::serving::LiveTrust;
 use raft_kv::serving::{EtcdClientTls, NextRound, RoundResult, TaskError};
 use raft_kv::{Node, Rejection};
 use tokio::sync::mpsc;
@@ -223,8 +223,8 @@ mod tests {
 
     #[test]
     fn changed_files_are_used_if_they_are_valid() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("ca.crt");
+        let temp_dir = tempfile::tempdir().unwrap();
+        let file = temp_dir.path().join("ca.crt");
         let credentials = member(SystemTime::now());
         fs::write(&file, credentials.to_pem().cacert).unwrap();
         let trust = LiveTrust::new(credentials).unwrap();
@@ -245,8 +245,8 @@ mod tests {
 
     #[test]
     fn only_a_valid_server_certificate_replaces_another_one() {
-        let folder = tempfile::tempdir().unwrap();
-        let [cert, key] = ["tls.crt", "tls.key"].map(|name| folder.path().join(name));
+        let temp_dir = tempfile::tempdir().unwrap();
+        let [cert, key] = ["tls.crt", "tls.key"].map(|name| temp_dir.path().join(name));
         let write = |issued| {
             let files = member(issued).to_pem();
             fs::write(&cert, files.cert).unwrap();

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use raft_kv::certificates::{Identity, LiveTrust};
+use raft_kv::certificates::Identity;
+use raft_kv::serving::LiveTrust;
 use raft_kv::serving::{
     BudgetShare, ClientPolicy, ConnectionMemory, FairBudget, HandshakeError, KnownSources,
     MemoryPool,

@@ -36,8 +36,8 @@ use futures_util::FutureExt;
 use futures_util::future::join_all;
 use http::{Request, Response};
 use parking_lot::Mutex;
-use raft_kv::certificates::LiveTrust;
 use raft_kv::orchestration::session::SessionSettings;
+use raft_kv::serving::LiveTrust;
 use raft_kv::serving::{
     BackgroundTasks, ClientPolicy, FairBudget, KnownSources, NextRound, RoundResult,
 };

@@ -222,13 +222,13 @@ mod tests {
 
     #[tokio::test]
     async fn only_an_abandoned_unix_socket_is_replaced() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("socket");
+        let temp_dir = tempfile::tempdir().unwrap();
+        let path = temp_dir.path().join("socket");
         let first = bind_unix(&path).unwrap();
         bind_unix(&path).unwrap_err();
         drop(first);
         bind_unix(&path).unwrap();
-        let file = folder.path().join("file");
+        let file = temp_dir.path().join("file");
         fs::write(&file, "").unwrap();
         bind_unix(&file).unwrap_err();
     }

@@ -1,6 +1,6 @@
 //! Reads and checks the content of a backup: a tar archive with the files of a checkpoint, preceded
-//! by the data keys if the backup is encrypted. File names that lead out of the target folder are
-//! rejected as damage.
+//! by the data keys if the backup is encrypted. File names that lead out of the target directory
+//! are rejected as damage.
 
 use std::io::{self, Read};
 
@@ -19,7 +19,7 @@ use crate::error::BackupError;
 
 /// The name of the file with the data keys.
 pub(crate) const KEYS: &str = "keys";
-/// The folder with the files of the state.
+/// The directory with the files of the state.
 pub(crate) const STATE: &str = "state/";
 /// Maximum size of the data keys' file.
 const MAX_KEYS_BYTES: u64 = 64 * 1024;

@@ -25,7 +25,7 @@ use super::restore::{Rebuilt, RestorePlan, rebuild};
 use crate::ca::data_keys::password_of;
 use crate::error::BackupError;
 use crate::member::config::Tuning;
-use crate::member::disk::files::{make_folder, remove_folder};
+use crate::member::disk::files::{make_dir, remove_dir};
 
 /// The size of the keys and values that are sorted at once, in bytes.
 const BATCH_BYTES: usize = 256 * 1024;
@@ -90,14 +90,14 @@ pub async fn export_backup_with(
     blocking(move || {
         // The lock on the partial file also protects the scratch directory.
         let partial = PartialFile::create((&snapshot).into(), force)?;
-        let mut folder = snapshot.into_os_string();
-        folder.push(".part.d");
-        let folder = PathBuf::from(folder);
-        remove_folder(&folder)?;
-        make_folder(&folder)?;
+        let mut dir = snapshot.into_os_string();
+        dir.push(".part.d");
+        let dir = PathBuf::from(dir);
+        remove_dir(&dir)?;
+        make_dir(&dir)?;
 
-        let written = write_snapshot(&files, &plan, &folder, &partial, encode);
-        remove_folder(&folder)?;
+        let written = write_snapshot(&files, &plan, &dir, &partial, encode);
+        remove_dir(&dir)?;
         let summary = written?;
         partial.finish()?;
         Ok(summary)
@@ -108,20 +108,17 @@ pub async fn export_backup_with(
 fn write_snapshot(
     files: &SelectedFiles,
     plan: &RestorePlan,
-    folder: &Path,
+    dir: &Path,
     partial: &PartialFile,
     encode: impl FnOnce(&Export, &File) -> Result<(), BackupError>,
 ) -> Result<ExportSummary, BackupError> {
-    let Rebuilt { state, keys, .. } =
-        rebuild(&folder.join("state"), &Tuning::default(), files, plan)?;
+    let Rebuilt { state, keys, .. } = rebuild(&dir.join("state"), &Tuning::default(), files, plan)?;
     let keyring = keys.map(|keys| Keyring::from_keys(keys.keys, keys.active)).transpose()?;
 
     let file = partial.file().expect("it was created from a path");
     state.view(|view| {
         let export =
-            Export::prepare(view, keyring.as_ref(), &folder.join("sorted"), is_user_key, |_| {
-                Ok(())
-            })?;
+            Export::prepare(view, keyring.as_ref(), &dir.join("sorted"), is_user_key, |_| Ok(()))?;
         encode(&export, file)?;
         file.sync_all().map_err(export_write_failed)?;
         Ok(export.summary)
@@ -158,7 +155,7 @@ pub struct Export<'a> {
 }
 
 impl<'a> Export<'a> {
-    /// Sorts the keys that it `includes` in the new folder `scratch`. Between two batches,
+    /// Sorts the keys that it `includes` in the new directory `scratch`. Between two batches,
     /// `may_continue` receives the number of bytes sorted so far, and can cancel the export.
     pub(crate) fn prepare(
         view: &'a dyn StateView,

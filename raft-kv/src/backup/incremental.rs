@@ -53,13 +53,13 @@ wire_enum!(StoredChange {
     5 => Gap { previous, next },
 });
 
-/// Why the cluster has shut out an archiver. The archive lacks the revocations that accompanied
-/// this.
+/// Why the cluster no longer accepts an archiver. The archive does not contain the revocations that
+/// were made at the same time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum ArchiveEnd {
-    /// `ca rotate --stolen` has banned its backup key.
+    /// The response to a key compromise has banned the archiver's backup key.
     KeyCompromise,
     /// The archiver has lost its certificate or its permission. After a key compromise, this can
     /// happen first.

@@ -25,7 +25,7 @@ pub(crate) const ALIVE: &str = "alive.rkb";
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Location {
-    /// A file, or the folder of an archive.
+    /// A file, or the directory of an archive.
     Path(PathBuf),
     /// An object, or the prefix of an archive. Only encrypted backups are written there. Needs the
     /// feature `cloud-storage`.
@@ -84,11 +84,11 @@ impl fmt::Display for Location {
 }
 
 impl Location {
-    /// Whether this is a folder or a prefix, and so can only be an archive.
+    /// Whether this is a directory or a prefix, and so can only be an archive.
     ///
     /// # Errors
     /// The object storage can't be reached or denies access.
-    pub async fn is_folder(&self) -> Result<bool, BackupError> {
+    pub async fn is_dir(&self) -> Result<bool, BackupError> {
         match self.clone() {
             Self::Path(path) => Ok(path.is_dir()),
             #[cfg(feature = "cloud-storage")]
@@ -101,13 +101,13 @@ impl Location {
         !matches!(self, Self::Path(_) | Self::Stream(_))
     }
 
-    /// The file with this name in the folder.
+    /// The file with this name in the directory.
     pub(crate) fn join(&self, name: &str) -> Self {
         match self {
             Self::Path(path) => Self::Path(path.join(name)),
             #[cfg(feature = "cloud-storage")]
             Self::Object(object) => Self::Object(object.join(name)),
-            // Every operation on a folder then fails.
+            // Every operation on a directory then fails.
             Self::Stream(_) => self.clone(),
         }
     }
@@ -137,7 +137,7 @@ impl Location {
         }
     }
 
-    /// The names of the files in the folder, in any order.
+    /// The names of the files in the directory, in any order.
     pub(crate) fn list(&self) -> Result<Vec<String>, BackupError> {
         match self {
             Self::Path(path) => {
@@ -152,7 +152,7 @@ impl Location {
         }
     }
 
-    /// Durably removes these files from the folder.
+    /// Durably removes these files from the directory.
     pub(crate) fn remove(&self, names: &[String]) -> Result<(), BackupError> {
         match self {
             Self::Path(path) => {
@@ -160,7 +160,7 @@ impl Location {
                     fs::remove_file(&file).map_err(failed(&file, "removing it"))?;
                     raft_kv_types::crash_point!(ArchivePruning);
                 }
-                sync_folder(path)
+                sync_dir(path)
             }
             #[cfg(feature = "cloud-storage")]
             Self::Object(object) => object.remove(names),
@@ -184,15 +184,15 @@ pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send 
     tokio::task::spawn_blocking(work).await.expect("reading and writing backups does not panic")
 }
 
-/// Makes the name of a file or folder durable.
+/// Makes the name of a file or directory durable.
 pub(crate) fn sync_parent(path: &Path) -> Result<(), BackupError> {
-    sync_folder(
+    sync_dir(
         path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new(".")),
     )
 }
 
-fn sync_folder(folder: &Path) -> Result<(), BackupError> {
-    File::open(folder).and_then(|folder| folder.sync_all()).map_err(failed(folder, "syncing it"))
+fn sync_dir(dir: &Path) -> Result<(), BackupError> {
+    File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed(dir, "syncing it"))
 }
 
 fn failed(path: &Path, action: &'static str) -> impl FnOnce(io::Error) -> BackupError {

@@ -152,14 +152,14 @@ impl PartialFile {
         }
     }
 
-    /// Changes the final name within its folder, for names that depend on the content. Must be
+    /// Changes the final name within its directory, for names that depend on the content. Must be
     /// called before [`write`](Self::write).
     pub(crate) fn named(mut self, file: Location) -> Self {
         match (&mut self.target, file) {
             (Target::File(path, _), Location::Path(new)) => *path = new,
             #[cfg(feature = "cloud-storage")]
             (Target::Object(object, _), Location::Object(new)) => *object = new,
-            _ => unreachable!("the new name is in the same folder"),
+            _ => unreachable!("the new name is in the same directory"),
         }
         self
     }

@@ -49,7 +49,7 @@ use crate::member::clock::now_millis;
 use crate::member::config::{Config, Tuning};
 use crate::member::context::random;
 use crate::member::disk::data_dir::{DataDir, stage_member};
-use crate::member::disk::files::{make_folder, remove_folder};
+use crate::member::disk::files::{make_dir, remove_dir};
 use crate::member::disk::staging::{Staging, StagingPurpose};
 use crate::member::numbering::{unused_revision, unused_term};
 
@@ -437,14 +437,14 @@ pub(super) fn rebuild(
     // Read the newest state first and remove it again, so that the disk needs room for only one
     // state.
     if let Some((full, changes)) = files.newest.as_ref().filter(|(full, _)| *full != files.full) {
-        make_folder(root)?;
+        make_dir(root)?;
         let records = extract_state(&root.join("newest"), tuning, full, key).and_then(
             |(backup, keys, state)| {
                 data_keys.extend(keys.into_iter().flat_map(|keys| keys.keys));
                 Ok((backup.info, state.view(Records::of)?))
             },
         );
-        remove_folder(root)?;
+        remove_dir(root)?;
         later = LaterState::read(records, changes, key)?;
     }
 
@@ -510,15 +510,15 @@ pub(super) fn rebuild(
     Ok(Rebuilt { backup, state, keys, object_keys, time, records_time, revocations, end })
 }
 
-/// Extracts the state from the backup into the folder `root` and checks all of it.
+/// Extracts the state from the backup into the directory `root` and checks all of it.
 fn extract_state(
     root: &Path,
     tuning: &Tuning,
     file: &Location,
     key: Option<&BackupKey>,
 ) -> Result<(BackupSummary, Option<SealingKeys>, StateDb), BackupError> {
-    let folder = StateDb::empty_generation(root)?;
-    let extract = |name: &str, _: u64, content: &mut dyn Read| write(&folder.join(name), content);
+    let dir = StateDb::empty_generation(root)?;
+    let extract = |name: &str, _: u64, content: &mut dyn Read| write(&dir.join(name), content);
     let (summary, keys) = read_all(file, key, extract)?;
 
     let state = StateDb::open(root, tuning.memory.state_options())?;

@@ -21,7 +21,8 @@ use crate::error::BackupError;
 const PAGE_KEYS: usize = 1000;
 const PAGE_BYTES: usize = 4 * 1024 * 1024;
 
-/// Whether a backup is encrypted. Only then can it restore secret objects, passwords and the root.
+/// Whether a backup is encrypted. Only an encrypted backup can restore secret objects, passwords
+/// and the root CA. An `Option<&BackupKey>` converts into this type.
 #[derive(Clone, Copy, Debug)]
 pub enum Encryption<'a> {
     /// The backup is encrypted with this key.

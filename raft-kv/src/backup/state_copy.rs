@@ -30,32 +30,28 @@ use crate::limits::MAX_STATE_COPIES;
 use crate::member::clock::now_millis;
 use crate::member::context::MemberContext;
 use crate::member::disk::disk_monitor::{DiskMonitor, DiskStatus};
-use crate::member::disk::files::{failed, make_folder, unless_missing};
+use crate::member::disk::files::{failed, make_dir, unless_missing};
 
 /// Block size of the tar format. Headers have this size, and files are padded to a multiple of it.
 const TAR_UNIT: u64 = 512;
 /// Size of the end marker of a tar archive.
 const TAR_END: u64 = 2 * TAR_UNIT;
 
-/// The folder for copies that are being sent.
+/// The directory for copies that are being sent.
 pub(crate) struct StateCopies {
-    folder: PathBuf,
+    dir: PathBuf,
     /// The copies of each node. Each one keeps files from being deleted.
     shares: Arc<FairBudget<Option<NodeId>>>,
     counter: AtomicU64,
 }
 
 impl StateCopies {
-    /// Creates the folder, after removing files that a previous process has left there.
-    pub(crate) fn new(folder: PathBuf) -> Result<Self, StorageFailure> {
-        unless_missing(fs::remove_dir_all(&folder))
-            .map_err(failed(&folder, "removing left-over files"))?;
-        make_folder(&folder)?;
-        Ok(Self {
-            folder,
-            shares: FairBudget::new(MAX_STATE_COPIES, 0),
-            counter: AtomicU64::new(0),
-        })
+    /// Creates the directory, after removing files that a previous process has left there.
+    pub(crate) fn new(dir: PathBuf) -> Result<Self, StorageFailure> {
+        unless_missing(fs::remove_dir_all(&dir))
+            .map_err(failed(&dir, "removing left-over files"))?;
+        make_dir(&dir)?;
+        Ok(Self { dir, shares: FairBudget::new(MAX_STATE_COPIES, 0), counter: AtomicU64::new(0) })
     }
 
     /// Makes the files of a copy for a node, with the data keys if `keys` is set.
@@ -79,15 +75,15 @@ impl StateCopies {
         };
 
         let number = self.counter.fetch_add(1, Ordering::Relaxed);
-        let folder = CopyFolder { path: self.folder.join(number.to_string()), _share: share };
+        let dir = CopyDir { path: self.dir.join(number.to_string()), _share: share };
         let state = of.runtime.state().clone();
         let cluster = of.cluster;
         let member = of.me;
         let before = of.keyring.handed();
 
-        // The task owns the folder and the share, so that a cancelled caller frees neither
+        // The task owns the directory and the share, so that a cancelled caller frees neither
         // while files are being written.
-        let made = tokio::task::spawn_blocking(move || make(folder, &state, cluster, member)).await;
+        let made = tokio::task::spawn_blocking(move || make(dir, &state, cluster, member)).await;
         let mut copy = made
             .expect("making a checkpoint does not panic")
             .map_err(|failed| Error::Stopped(failed.to_string()))?;
@@ -99,16 +95,20 @@ impl StateCopies {
     }
 }
 
-/// The folder of one copy, which is removed on drop.
-struct CopyFolder {
+/// The directory of one copy, which is removed on drop.
+struct CopyDir {
     path: PathBuf,
     _share: BudgetShare<Option<NodeId>>,
 }
 
-impl Drop for CopyFolder {
+impl Drop for CopyDir {
     fn drop(&mut self) {
         if let Err(error) = fs::remove_dir_all(&self.path) {
-            tracing::warn!(folder = %self.path.display(), %error, "failed to remove the files of a snapshot");
+            tracing::warn!(
+                dir = %self.path.display(),
+                %error,
+                "failed to remove the files of a snapshot"
+            );
         }
     }
 }
@@ -117,7 +117,7 @@ impl Drop for CopyFolder {
 pub(crate) struct StateCopy {
     /// Its description.
     pub(crate) info: BackupInfo,
-    folder: CopyFolder,
+    dir: CopyDir,
     /// The state that has the same data files.
     state: StateDb,
     /// The data keys, if requested.
@@ -128,12 +128,12 @@ pub(crate) struct StateCopy {
 
 /// Makes the files of a copy. They may contain an unfinished job, which a restore discards.
 fn make(
-    folder: CopyFolder,
+    dir: CopyDir,
     state: &StateDb,
     cluster: ClusterId,
     member: NodeId,
 ) -> Result<StateCopy, StorageFailure> {
-    state.checkpoint(&folder.path)?;
+    state.checkpoint(&dir.path)?;
 
     let look = |view: &dyn raft_kv_store::StateView| {
         let applied = raft_kv_store::read::applied(view)?;
@@ -145,9 +145,9 @@ fn make(
         ))
     };
     let (index, term, revision, needs_key) =
-        inspect_checkpoint(&folder.path, look).and_then(|looked| looked)?;
+        inspect_checkpoint(&dir.path, look).and_then(|looked| looked)?;
 
-    let files = files(&folder.path).map_err(failed(&folder.path, "reading"))?;
+    let files = files(&dir.path).map_err(failed(&dir.path, "reading"))?;
     let size: u64 = files.iter().map(|(_, len)| tar_size(*len)).sum();
     let version = env!("CARGO_PKG_VERSION").to_owned();
     let bytes = size + TAR_END;
@@ -171,7 +171,7 @@ fn make(
         keys: false,
         follows: bytes::Bytes::new(),
     };
-    Ok(StateCopy { info, folder, state: state.clone(), keys: None, files })
+    Ok(StateCopy { info, dir, state: state.clone(), keys: None, files })
 }
 
 /// The size of a file in a tar archive.
@@ -180,9 +180,9 @@ fn tar_size(len: u64) -> u64 {
 }
 
 /// The files of a checkpoint and their lengths, by name.
-fn files(folder: &Path) -> io::Result<Vec<(String, u64)>> {
+fn files(dir: &Path) -> io::Result<Vec<(String, u64)>> {
     let mut files = Vec::new();
-    for entry in fs::read_dir(folder)? {
+    for entry in fs::read_dir(dir)? {
         let entry = entry?;
         if entry.file_type()?.is_file() {
             files.push((entry.file_name().to_string_lossy().into_owned(), entry.metadata()?.len()));
@@ -202,9 +202,9 @@ pub(crate) fn all_keys(before: SealingKeys, after: SealingKeys) -> SealingKeys {
 }
 
 impl StateCopy {
-    /// The folder of its checkpoint.
-    pub(crate) fn folder(&self) -> &Path {
-        &self.folder.path
+    /// The directory of its checkpoint.
+    pub(crate) fn dir(&self) -> &Path {
+        &self.dir.path
     }
 
     /// Sends the blocks that `produce` makes of this copy to a reader, followed by the error if there
@@ -293,7 +293,7 @@ impl StateCopy {
     /// Verifies a data file. A damaged backup could not be restored, and might replace an intact
     /// backup. The member uses the same file, so damage in it also stops the member.
     fn verify(&self, name: &str) -> Result<(), StorageFailure> {
-        let Err(mut failure) = verify_files(&[self.folder.path.join(name)]) else { return Ok(()) };
+        let Err(mut failure) = verify_files(&[self.dir.path.join(name)]) else { return Ok(()) };
 
         failure.file = self.state.data_files()?.0.join(name).display().to_string();
         if failure.is_damage {
@@ -318,7 +318,7 @@ impl StateCopy {
         }
 
         for (name, len) in &self.files {
-            let path = self.folder.path.join(name);
+            let path = self.dir.path.join(name);
             if is_data_file(&path) {
                 self.verify(name).map_err(io::Error::other)?;
             }

@@ -29,9 +29,7 @@ use super::backup_reports::ArchiverReporter;
 use super::client::Client;
 use super::watch::Watch;
 use crate::backup::archive::catalog::{ArchiveFile, Catalog};
-use crate::backup::archive::folder::{
-    ArchiveFolder, ArchiveTail, WrittenFull, create_partial_file,
-};
+use crate::backup::archive::dir::{ArchiveDir, ArchiveTail, WrittenFull, create_partial_file};
 use crate::backup::archive::plan::{ArchiveEvent, ArchivePlan, ArchiveStatus, FullReason};
 use crate::backup::clocks::{agreed_time, misdated};
 use crate::backup::incremental::{
@@ -110,7 +108,7 @@ enum StopReason {
 }
 
 impl Client {
-    /// Continuously archives the cluster to `folder` until `stop` completes. A new archive begins
+    /// Continuously archives the cluster to `dir` until `stop` completes. A new archive begins
     /// with a full backup, which is followed by files that contain the changes. If the archive
     /// already exists, the archiver continues where its files end. The directory is created if
     /// necessary.
@@ -156,7 +154,7 @@ impl Client {
     /// If the future is dropped, the next archiver continues after the last complete file.
     pub async fn archive(
         &self,
-        folder: impl Into<Location>,
+        dir: impl Into<Location>,
         plan: &ArchivePlan,
         stop: impl Future<Output = ()>,
         mut on_event: impl FnMut(&ArchiveEvent),
@@ -171,7 +169,7 @@ impl Client {
             on_event(event);
         };
 
-        let archiving = self.archive_with_retries(folder.into(), plan, stop, &reporter, on_event);
+        let archiving = self.archive_with_retries(dir.into(), plan, stop, &reporter, on_event);
         let result = tokio::select! {
             result = archiving => result,
             never = reporter.run(self) => never,
@@ -188,16 +186,16 @@ impl Client {
     /// resolve.
     async fn archive_with_retries(
         &self,
-        folder: Location,
+        dir: Location,
         plan: &ArchivePlan,
         stop: impl Future<Output = ()>,
         reporter: &ArchiverReporter,
         mut on_event: impl FnMut(&ArchiveEvent),
     ) -> Result<(), BackupError> {
         let mut stop = std::pin::pin!(stop);
-        self.check_archive_plan(&folder, plan).await?;
+        self.check_archive_plan(&dir, plan).await?;
 
-        let mut archive = ArchiveFolder::open(folder)?;
+        let mut archive = ArchiveDir::open(dir)?;
         let mut backoff = Backoff::new(PAUSE, LONGEST_PAUSE);
         let mut progress = ArchiveProgress {
             has_begun: false,
@@ -223,7 +221,7 @@ impl Client {
             if progress.has_begun {
                 record_if_shut_out(&archive, plan, &error, &mut on_event).await;
             }
-            let why = retry_or_give_up(error, &archive.folder, plan, progress.has_begun)?;
+            let why = retry_or_give_up(error, &archive.dir, plan, progress.has_begun)?;
             on_event(&ArchiveEvent::Failed { why });
             on_event(&progress.status());
 
@@ -241,13 +239,13 @@ impl Client {
     /// Rejects a location that is not an archive, and a plan that lacks a required key.
     async fn check_archive_plan(
         &self,
-        folder: &Location,
+        dir: &Location,
         plan: &ArchivePlan,
     ) -> Result<(), BackupError> {
-        check_encrypted(folder, plan.key.as_ref())?;
-        if folder.is_in_object_storage() && !folder.is_folder().await? {
+        check_encrypted(dir, plan.key.as_ref())?;
+        if dir.is_in_object_storage() && !dir.is_dir().await? {
             let why = "it is a single backup; choose another prefix for the archive";
-            return Err(invalid_backup(folder, why));
+            return Err(invalid_backup(dir, why));
         }
 
         if plan.key.is_none() {
@@ -259,7 +257,7 @@ impl Client {
     /// Archives until it is stopped or a failure occurs.
     async fn archive_until_failure<S: Future<Output = ()>>(
         &self,
-        archive: &mut ArchiveFolder,
+        archive: &mut ArchiveDir,
         plan: &ArchivePlan,
         progress: &mut ArchiveProgress<'_>,
         mut stop: Pin<&mut S>,
@@ -329,21 +327,21 @@ impl Client {
     /// Makes a full backup, from which the next incremental backup can continue.
     async fn full(
         &self,
-        archive: &mut ArchiveFolder,
+        archive: &mut ArchiveDir,
         plan: &ArchivePlan,
         reason: FullReason,
         on_event: &mut impl FnMut(&ArchiveEvent),
     ) -> Result<ArchiveTail, BackupError> {
-        let written = self.write_full(&archive.folder, plan.key.as_ref()).await?;
+        let written = self.write_full(&archive.dir, plan.key.as_ref()).await?;
         archive.name_full(written, (reason, plan.key.as_ref()), on_event).await
     }
 
     async fn write_full(
         &self,
-        folder: &Location,
+        dir: &Location,
         key: Option<&BackupKey>,
     ) -> Result<WrittenFull, BackupError> {
-        let part = create_partial_file(folder, "full")?;
+        let part = create_partial_file(dir, "full")?;
 
         let before = now_millis();
         let mut content = self.backup_stream(key).await?;
@@ -352,9 +350,9 @@ impl Client {
         let made = agreed_time(before..=now_millis(), to_millis(content.info.made))?;
         content.info.made = from_seconds(made / 1000 + 1);
 
-        let entry = ArchiveFile::new_in(folder, &content.info);
+        let entry = ArchiveFile::new_in(dir, &content.info);
         let (part, backup) =
-            write_full(part.named(Catalog::file(folder, entry)), content, key).await?;
+            write_full(part.named(Catalog::file(dir, entry)), content, key).await?;
         raft_kv_types::crash_point!(ArchiveFullWritten);
         Ok(WrittenFull { part, entry, backup })
     }
@@ -362,7 +360,7 @@ impl Client {
     /// Archives the changes after `tail`.
     async fn follow<S: Future<Output = ()>>(
         &self,
-        archive: &mut ArchiveFolder,
+        archive: &mut ArchiveDir,
         plan: &ArchivePlan,
         (cluster, tail): (ClusterId, &mut ArchiveTail),
         progress: &mut ArchiveProgress<'_>,
@@ -379,7 +377,7 @@ impl Client {
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
         // Full backups and the check for removed files run while changes are archived.
-        let folder = archive.folder.clone();
+        let dir = archive.dir.clone();
         let mut full_backup: Option<Task<'_, WrittenFull>> = None;
         let mut earliest_full = Instant::now();
         let check_pause = every.saturating_mul(CHECK_FACTOR).min(LONGEST_CHECK_PAUSE);
@@ -443,7 +441,7 @@ impl Client {
                     let is_making_full = full_backup.is_some() || session.full.is_some();
                     let may_begin_full = !is_making_full && Instant::now() >= earliest_full;
                     if may_begin_full && session.archive.full_is_due(plan, written).await? {
-                        full_backup = Some(Box::pin(self.write_full(&folder, plan.key.as_ref())));
+                        full_backup = Some(Box::pin(self.write_full(&dir, plan.key.as_ref())));
                     }
                 }
             }
@@ -457,7 +455,7 @@ impl Client {
 /// Records the end of the archive if `error` means that the cluster has revoked the archiver's
 /// access.
 async fn record_if_shut_out(
-    archive: &ArchiveFolder,
+    archive: &ArchiveDir,
     plan: &ArchivePlan,
     error: &BackupError,
     on_event: &mut impl FnMut(&ArchiveEvent),
@@ -475,11 +473,11 @@ async fn record_if_shut_out(
 /// and the final error if it does not.
 fn retry_or_give_up(
     error: BackupError,
-    folder: &Location,
+    dir: &Location,
     plan: &ArchivePlan,
     has_begun: bool,
 ) -> Result<String, BackupError> {
-    let is_local = matches!(folder, Location::Path(_));
+    let is_local = matches!(dir, Location::Path(_));
 
     match error {
         BackupError::Rejected(Rejection::BackupKeyOutdated) => Err(error),
@@ -508,7 +506,7 @@ fn retry_or_give_up(
 struct ArchiveSession<'a, 'r, F> {
     client: &'a Client,
     cluster: ClusterId,
-    archive: &'a mut ArchiveFolder,
+    archive: &'a mut ArchiveDir,
     plan: &'a ArchivePlan,
     tail: &'a mut ArchiveTail,
     progress: &'a mut ArchiveProgress<'r>,

@@ -134,7 +134,7 @@ fn limits_below(root: &Path) -> Vec<u64> {
 
     let mut limits = Vec::from_iter(machine.map(|kib| kib << 10));
     for line in read("proc/self/cgroup".as_ref()).lines() {
-        let (folder, group, file) = match line.split_once(":/") {
+        let (dir, group, file) = match line.split_once(":/") {
             Some(("0:", group)) => ("sys/fs/cgroup", group, "memory.max"),
             Some((kind, group)) if kind.ends_with(":memory") => {
                 ("sys/fs/cgroup/memory", group, "memory.limit_in_bytes")
@@ -142,8 +142,7 @@ fn limits_below(root: &Path) -> Vec<u64> {
             _ => continue,
         };
 
-        let limit =
-            |group| read(&Path::new(folder).join(group).join(file)).trim().parse::<u64>().ok();
+        let limit = |group| read(&Path::new(dir).join(group).join(file)).trim().parse::<u64>().ok();
         limits.extend(Path::new(group).ancestors().filter_map(limit));
     }
     limits

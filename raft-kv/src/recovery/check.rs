@@ -15,7 +15,7 @@ use raft_kv_types::error::StorageFailure;
 use super::{damage, old_epochs};
 use crate::error::DataDirError;
 use crate::member::disk::data_dir::{
-    DAMAGE_FILE, DAMAGED_FOLDER, DataDir, FIRST_MINUTE_FILE, SECOND_CLUSTER_FILE, UNLOCK_SOCKET,
+    DAMAGE_FILE, DAMAGED_DIR, DataDir, FIRST_MINUTE_FILE, SECOND_CLUSTER_FILE, UNLOCK_SOCKET,
 };
 use crate::member::disk::etcd_guard::{ETCD_DIR, MEMBERS_FILE};
 use crate::member::disk::keyring_file::KEYRING_FILE;
@@ -46,7 +46,7 @@ const KNOWN_NAMES: [&str; 14] = [
 /// The message for a directory in which a new member was committed, but not completely installed.
 const INTERRUPTED_INSTALLATION: &str = "the process was interrupted while it moved a new member's files into place; the next start \
      moves the rest";
-const TEMPORARY_FOLDERS: [&str; 3] = ["checkpoints", "incoming", "copies"];
+const TEMPORARY_DIRS: [&str; 3] = ["checkpoints", "incoming", "copies"];
 
 /// The result of [`check_data_dir`].
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -178,12 +178,12 @@ fn check_names(dir: &Path, report: &mut CheckReport) {
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         let has_entries = || fs::read_dir(&path).is_ok_and(|mut entries| entries.next().is_some());
 
-        if name == DAMAGED_FOLDER {
+        if name == DAMAGED_DIR {
             report.problems.push(Problem::note(
                 &path,
                 "files replaced by a repair; remove them when they are no longer needed",
             ));
-        } else if TEMPORARY_FOLDERS.contains(&name) {
+        } else if TEMPORARY_DIRS.contains(&name) {
             if has_entries() {
                 report
                     .problems

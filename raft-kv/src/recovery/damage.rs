@@ -23,11 +23,11 @@ use raft_kv_types::error::{Error, Rejection, StorageFailure};
 
 use crate::error::StartError;
 use crate::member::context::MemberContext;
-use crate::member::disk::data_dir::{DAMAGE_FILE, DAMAGED_FOLDER, DataDir};
-use crate::member::disk::files::{failed, make_folder, remove_folder, unless_missing};
+use crate::member::disk::data_dir::{DAMAGE_FILE, DAMAGED_DIR, DataDir};
+use crate::member::disk::files::{failed, make_dir, remove_dir, unless_missing};
 
 /// The directories of a damaged member that are kept for inspection.
-const KEPT_FOLDERS: [&str; 2] = ["log", "state"];
+const KEPT_DIRS: [&str; 2] = ["log", "state"];
 /// The timeout for a rejoin request. It is long because the request cannot be repeated if its
 /// response is lost.
 pub(crate) const REJOIN_TIMEOUT: Duration = Duration::from_secs(60);
@@ -134,11 +134,11 @@ where
 /// Moves the damaged log and state to a separate directory for inspection, replacing any files from
 /// an earlier repair.
 pub(crate) fn keep_damaged_files(dir: &DataDir, damage: &StorageFailure) -> Result<(), StartError> {
-    let aside = dir.join(DAMAGED_FOLDER);
-    remove_folder(&aside)?;
-    make_folder(&aside)?;
+    let aside = dir.join(DAMAGED_DIR);
+    remove_dir(&aside)?;
+    make_dir(&aside)?;
 
-    for name in KEPT_FOLDERS {
+    for name in KEPT_DIRS {
         let moved = fs::rename(dir.join(name), aside.join(name));
         unless_missing(moved).map_err(failed(&aside, "moving damaged files to it"))?;
     }

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::SystemTime;
 
-use raft_kv_consensus::files::FolderFiles;
+use raft_kv_consensus::files::DirFiles;
 use raft_kv_consensus::log;
 use raft_kv_consensus::log::{LogInspection, RaftLog};
 use raft_kv_formats::node_config::NodeConfig;
@@ -36,7 +36,7 @@ use crate::limits::MAX_RAISED_REVISION;
 use crate::member::config::log_options;
 use crate::member::context::random;
 use crate::member::disk::data_dir::{DataDir, create_log, log_files, write_config_in};
-use crate::member::disk::files::{failed, make_folder};
+use crate::member::disk::files::{failed, make_dir};
 use crate::member::disk::keyring_file::KEYRING_FILE;
 use crate::member::disk::keystore::Keystore;
 use crate::member::disk::staging::{Staging, StagingPurpose};
@@ -160,7 +160,7 @@ fn read_summary(view: &dyn StateView) -> Result<Option<StateSummary>, StorageFai
 struct StoppedMember {
     node_config: NodeConfig,
     keystore: Keystore,
-    log: LogInspection<FolderFiles>,
+    log: LogInspection<DirFiles>,
     /// Whether this member forms a quorum on its own and has its complete log.
     alone: bool,
     /// Whether the key that signs certificates is external, according to the state.
@@ -235,7 +235,7 @@ fn look_at_log(
     node_config: &NodeConfig,
     state: &SnapshotMeta,
     options: &RecoverOptions,
-) -> Result<LogInspection<FolderFiles>, DataDirError> {
+) -> Result<LogInspection<DirFiles>, DataDirError> {
     let advice = format!(
         "recover another member, or restore a backup; if neither is possible, {} continues with \
          the state alone",
@@ -272,7 +272,7 @@ fn look_at_log(
 /// Returns the configuration and the members as of the end of the log. Later changes to an existing
 /// member's record are not taken into account.
 fn follow(
-    log: &LogInspection<FolderFiles>,
+    log: &LogInspection<DirFiles>,
     state: &SnapshotMeta,
     members: Vec<Member>,
 ) -> Result<(ConfState, Vec<Member>), StorageFailure> {
@@ -448,7 +448,7 @@ fn write_member(
     let keyring = std::fs::read(&old).map_err(failed(&old, "reading it"))?;
     write_private(&fresh.join(KEYRING_FILE), &keyring)?;
 
-    make_folder(&fresh.join("cert"))?;
+    make_dir(&fresh.join("cert"))?;
     Keystore::open(fresh, options.unlock.as_ref())?.save(credentials)?;
 
     let identity = log::LogIdentity { cluster: found.node_config.cluster, node: me.id };

@@ -383,9 +383,9 @@ impl ApplyStage {
 
     /// Replaces the state with a snapshot that has arrived (thesis, §5.2).
     fn install(&mut self, meta: &SnapshotMeta) -> Result<(), StorageFailure> {
-        let folder = self.incoming.take(meta)?;
+        let dir = self.incoming.take(meta)?;
         tracing::info!(index = meta.index, "installing a snapshot");
-        self.state.replace(&folder)?;
+        self.state.replace(&dir)?;
         let report = self.applier.installed(meta)?;
         tracing::info!(index = meta.index, revision = report.revision, "installed a snapshot");
 

@@ -10,7 +10,7 @@ use std::sync::mpsc::{Receiver, Sender};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use raft_kv_consensus::files::FolderFiles;
+use raft_kv_consensus::files::DirFiles;
 use raft_kv_consensus::log::{Durable, LogStats, LogWrite, LogWriter};
 use raft_kv_engine::engine::EngineInput;
 use raft_kv_types::error::StorageFailure;
@@ -31,7 +31,7 @@ const MAX_DIRECT_SYNC: Duration = Duration::from_millis(2);
 
 /// The log's writer, for the log thread and the Raft thread.
 pub(super) struct SharedLog {
-    writer: Mutex<LogWriter<FolderFiles>>,
+    writer: Mutex<LogWriter<DirFiles>>,
     /// The groups that the log thread has not written yet.
     queued: AtomicUsize,
     /// Whether the last sync took longer than [`MAX_DIRECT_SYNC`].
@@ -44,7 +44,7 @@ pub(super) struct SharedLog {
 
 impl SharedLog {
     pub(super) fn new(
-        writer: LogWriter<FolderFiles>,
+        writer: LogWriter<DirFiles>,
         stats: Arc<Mutex<LogStats>>,
         durations: Histogram,
     ) -> Arc<Self> {
@@ -60,7 +60,7 @@ impl SharedLog {
 
     fn write(
         &self,
-        writer: &mut LogWriter<FolderFiles>,
+        writer: &mut LogWriter<DirFiles>,
         writes: Vec<LogWrite>,
     ) -> Result<Durable, StorageFailure> {
         let syncs = writes.iter().any(|write| write.bytes() > 0);
@@ -188,7 +188,7 @@ mod tests {
     #[test]
     fn the_raft_thread_writes_only_little_and_never_before_earlier_writes() {
         let dir = tempfile::tempdir().unwrap();
-        let files = FolderFiles::open(dir.path()).unwrap();
+        let files = DirFiles::open(dir.path()).unwrap();
         let identity = LogIdentity { cluster: ClusterId(1), node: NodeId(1) };
         let boundary = SnapshotMeta { index: 1, term: 1, ..SnapshotMeta::default() };
         let hard = HardState { term: 1, commit: 1, ..HardState::default() };

@@ -39,7 +39,7 @@ pub(crate) use history_searcher::OnFound;
 use own_kind::OwnKind;
 use parking_lot::Mutex;
 pub use peer_runtime::PeerRuntime;
-use raft_kv_consensus::files::FolderFiles;
+use raft_kv_consensus::files::DirFiles;
 use raft_kv_consensus::log::{LogStats, LogWriter, RaftLog};
 use raft_kv_consensus::raft::{PeerMessage, RaftStatus};
 use raft_kv_engine::apply::Applier;
@@ -74,13 +74,13 @@ pub struct RuntimeParts {
     /// The identity and the seed of the engine.
     pub identity: EngineIdentity,
     /// The opened log.
-    pub log: RaftLog<FolderFiles>,
+    pub log: RaftLog<DirFiles>,
     /// The log's writer.
-    pub writer: LogWriter<FolderFiles>,
+    pub writer: LogWriter<DirFiles>,
     /// The opened state.
     pub state: StateDb,
     /// The member's data directory. Checkpoints and incoming snapshots are below it.
-    pub folder: PathBuf,
+    pub dir: PathBuf,
     /// The first measurement of the disk, which limits the replay of the log.
     pub disk: Option<DiskMeasurement>,
     /// When the state is flushed and how much of the log is kept.
@@ -116,7 +116,7 @@ pub struct NodeRuntime {
     own_kind: Arc<OwnKind>,
     stale: Arc<OnceLock<StaleDirectory>>,
     has_found_damage: Arc<AtomicBool>,
-    folder: PathBuf,
+    dir: PathBuf,
     incoming: Arc<IncomingSnapshot>,
     checkpoints: snapshots::CheckpointStore,
     /// `None` once the threads have been joined.
@@ -159,15 +159,15 @@ impl NodeRuntime {
             log,
             writer,
             state,
-            folder,
+            dir,
             disk,
             log_retention,
             watches,
             max_leases,
         } = parts;
 
-        let incoming = Arc::new(IncomingSnapshot::new(&folder)?);
-        let checkpoints = snapshots::CheckpointStore::new(&folder)?;
+        let incoming = Arc::new(IncomingSnapshot::new(&dir)?);
+        let checkpoints = snapshots::CheckpointStore::new(&dir)?;
         let applier = Applier::open(state.clone(), identity.me, identity.boot)?;
         let start = applier.start()?;
         let journal = applier.journal().clone();
@@ -214,7 +214,7 @@ impl NodeRuntime {
 
         let apply_stage = Arc::new(Mutex::new(apply_thread::ApplyStage {
             applier,
-            audit: audit_lines::AuditLines::new(&folder, identity.me, engine.last_index()),
+            audit: audit_lines::AuditLines::new(&dir, identity.me, engine.last_index()),
             state: state.clone(),
             watches: watches.clone(),
             checkpoints: checkpoints.clone(),
@@ -299,7 +299,7 @@ impl NodeRuntime {
             own_kind,
             stale,
             has_found_damage,
-            folder,
+            dir,
             incoming,
             checkpoints,
             threads: Mutex::new(Some(RunningThreads { raft, others })),
@@ -483,7 +483,7 @@ impl NodeRuntime {
     /// members have reported any. In that case, the loop has already exited.
     pub fn stale_directory(&self) -> Option<StorageFailure> {
         let stale = self.stale.get()?;
-        Some(StorageFailure::damaged(self.folder.display().to_string(), stale.to_string()))
+        Some(StorageFailure::damaged(self.dir.display().to_string(), stale.to_string()))
     }
 
     /// Whether the loop has ended because it has read damaged data.
@@ -540,14 +540,14 @@ impl NodeRuntime {
         let _ = self.to_raft.send(RaftThreadMessage::Frame(from, frame, bytes));
     }
 
-    /// Reports that a complete snapshot has arrived in `folder`, which [`IncomingSnapshot::start`]
+    /// Reports that a complete snapshot has arrived in `dir`, which [`IncomingSnapshot::start`]
     /// returned.
-    pub fn snapshot_arrived(&self, from: NodeId, message: PeerMessage, folder: PathBuf) {
+    pub fn snapshot_arrived(&self, from: NodeId, message: PeerMessage, dir: PathBuf) {
         let Some(meta) = message.snapshot_meta() else {
             self.incoming.broken(false);
             return;
         };
-        self.incoming.complete(meta, folder);
+        self.incoming.complete(meta, dir);
         let _ = self.to_raft.send(RaftThreadMessage::Frame(from, PeerFrame::Raft(message), 0));
     }
 

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
 
-use raft_kv_consensus::files::FolderFiles;
+use raft_kv_consensus::files::DirFiles;
 use raft_kv_consensus::log::{Durable, LogWrite, RaftLog};
 use raft_kv_consensus::raft::PeerMessage;
 use raft_kv_engine::apply::ApplyWork;
@@ -44,9 +44,9 @@ pub trait PeerTransport: Send + Sync + 'static {
     /// Sends frames. If a frame cannot be queued, it is dropped, and its recipient is reported as
     /// unreachable.
     fn send(&self, frames: Vec<(NodeId, PeerFrame)>);
-    /// Sends the checkpoint in `folder` with Raft's message. Calls
+    /// Sends the checkpoint in `dir` with Raft's message. Calls
     /// [`NodeRuntime::snapshot_sent`](super::NodeRuntime::snapshot_sent) afterwards.
-    fn send_snapshot(&self, to: NodeId, message: PeerMessage, folder: PathBuf);
+    fn send_snapshot(&self, to: NodeId, message: PeerMessage, dir: PathBuf);
     /// The log now begins after `index`, so older snapshots are no longer worth sending.
     fn log_truncated(&self, index: Index);
     /// Checks whether the process of a silent member has exited, and calls
@@ -76,7 +76,7 @@ impl Callers {
 }
 
 pub(super) struct RaftThread {
-    pub(super) engine: Engine<RaftLog<FolderFiles>>,
+    pub(super) engine: Engine<RaftLog<DirFiles>>,
     pub(super) clock: Instant,
     /// The timeout of the reads that share a request.
     pub(super) read_timeout: Duration,
@@ -360,8 +360,8 @@ impl RaftThread {
         }
         for (to, message) in effects.snapshots {
             let index = message.snapshot_meta().map_or(0, |meta| meta.index);
-            let folder = self.checkpoints.take(index);
-            self.transport.send_snapshot(to, message, folder);
+            let dir = self.checkpoints.take(index);
+            self.transport.send_snapshot(to, message, dir);
         }
         if let Some(index) = effects.truncated_to {
             self.checkpoints.forget_before(index);

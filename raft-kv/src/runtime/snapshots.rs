@@ -30,20 +30,20 @@ struct CheckpointDirs {
 /// The checkpoints of this member's state.
 #[derive(Clone)]
 pub(super) struct CheckpointStore {
-    folder: PathBuf,
+    dir: PathBuf,
     made: Arc<Mutex<CheckpointDirs>>,
 }
 
 /// Creates a directory, and removes everything in it except `keep`.
-fn clean_directory(folder: &Path, keep: &str) -> Result<(), StorageFailure> {
+fn clean_directory(dir: &Path, keep: &str) -> Result<(), StorageFailure> {
     let fail = |action: &'static str| {
-        move |error| StorageFailure::io(folder.display().to_string(), action, &error)
+        move |error| StorageFailure::io(dir.display().to_string(), action, &error)
     };
 
-    let made = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(folder);
+    let made = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
     made.map_err(fail("creating the directory"))?;
 
-    for entry in std::fs::read_dir(folder).map_err(fail("listing the directory"))? {
+    for entry in std::fs::read_dir(dir).map_err(fail("listing the directory"))? {
         let entry = entry.map_err(fail("listing the directory"))?;
         if entry.file_name() != keep {
             std::fs::remove_dir_all(entry.path()).map_err(fail("removing left-over files"))?;
@@ -54,9 +54,9 @@ fn clean_directory(folder: &Path, keep: &str) -> Result<(), StorageFailure> {
 
 impl CheckpointStore {
     pub(super) fn new(member: &Path) -> Result<Self, StorageFailure> {
-        let folder = member.join("checkpoints");
-        clean_directory(&folder, "")?;
-        Ok(Self { folder, made: Arc::default() })
+        let dir = member.join("checkpoints");
+        clean_directory(&dir, "")?;
+        Ok(Self { dir, made: Arc::default() })
     }
 
     /// The number of checkpoints made since the start.
@@ -79,7 +79,7 @@ impl CheckpointStore {
             return Ok(());
         }
 
-        let path = self.folder.join(format!("{index:020}"));
+        let path = self.dir.join(format!("{index:020}"));
         // Reuse a checkpoint at this index if it is still waiting to be removed.
         let existing = |made: &mut CheckpointDirs| {
             let at = made.older.iter().position(|(older, _)| *older == index)?;
@@ -108,7 +108,7 @@ impl CheckpointStore {
 
         let mut all = made.newest.iter().chain(&made.older);
         all.find(|(at, _)| *at == index)
-            .map_or_else(|| self.folder.join("none"), |(_, path)| path.clone())
+            .map_or_else(|| self.dir.join("none"), |(_, path)| path.clone())
     }
 
     pub(super) fn release(&self) {
@@ -145,7 +145,7 @@ struct ReceiveState {
 
 /// The snapshot being received. There is at most one, always in the same directory.
 pub struct IncomingSnapshot {
-    folder: PathBuf,
+    dir: PathBuf,
     receiving: Mutex<ReceiveState>,
 }
 
@@ -155,9 +155,9 @@ const PARTIAL: &str = "partial";
 
 impl IncomingSnapshot {
     pub(super) fn new(member: &Path) -> Result<Self, StorageFailure> {
-        let folder = member.join("incoming");
-        clean_directory(&folder, PARTIAL)?;
-        Ok(Self { folder, receiving: Mutex::default() })
+        let dir = member.join("incoming");
+        clean_directory(&dir, PARTIAL)?;
+        Ok(Self { dir, receiving: Mutex::default() })
     }
 
     /// Returns the directory into which a snapshot is received. It may contain files from an
@@ -169,7 +169,7 @@ impl IncomingSnapshot {
         }
         receiving.busy = true;
         receiving.counter += 1;
-        Some(self.folder.join(PARTIAL))
+        Some(self.dir.join(PARTIAL))
     }
 
     /// Whether a snapshot is being received or installed.
@@ -181,7 +181,7 @@ impl IncomingSnapshot {
     /// until [`forget`](Self::forget) is called with the number that this returns.
     pub fn broken(&self, keep: bool) -> u64 {
         if !keep {
-            remove_in_background(self.folder.join(PARTIAL));
+            remove_in_background(self.dir.join(PARTIAL));
         }
         let mut receiving = self.receiving.lock();
         receiving.busy = false;
@@ -193,7 +193,7 @@ impl IncomingSnapshot {
     pub fn forget(&self, counter: u64) {
         let receiving = self.receiving.lock();
         if !receiving.busy && receiving.counter == counter {
-            remove_in_background(self.folder.join(PARTIAL));
+            remove_in_background(self.dir.join(PARTIAL));
         }
     }
 
@@ -205,22 +205,22 @@ impl IncomingSnapshot {
     }
 
     /// Records that all files have arrived. Raft then decides whether to install them.
-    pub(super) fn complete(&self, meta: SnapshotMeta, folder: PathBuf) {
-        self.receiving.lock().complete = Some((meta, folder));
+    pub(super) fn complete(&self, meta: SnapshotMeta, dir: PathBuf) {
+        self.receiving.lock().complete = Some((meta, dir));
     }
 
     /// Records whether Raft has accepted or ignored the received snapshot.
     pub(super) fn settle(&self, accepted: bool) {
         let mut receiving = self.receiving.lock();
-        let Some((meta, folder)) = receiving.complete.take() else {
+        let Some((meta, dir)) = receiving.complete.take() else {
             return;
         };
 
         if accepted {
-            receiving.accepted = Some((meta, folder));
+            receiving.accepted = Some((meta, dir));
         } else {
             receiving.busy = false;
-            remove_in_background(folder);
+            remove_in_background(dir);
         }
     }
 
@@ -234,7 +234,7 @@ impl IncomingSnapshot {
         match self.receiving.lock().accepted.take() {
             Some((at, path)) if at.index == meta.index && at.term == meta.term => Ok(path),
             _ => Err(StorageFailure::damaged(
-                self.folder.display().to_string(),
+                self.dir.display().to_string(),
                 format!("the snapshot up to entry {} that raft accepted is missing", meta.index),
             )),
         }
@@ -244,20 +244,24 @@ impl IncomingSnapshot {
 /// Removes a directory on a separate thread, because it may contain many large files. The directory
 /// is renamed first, so its name can be reused immediately. Anything that cannot be removed now is
 /// removed at the next start.
-fn remove_in_background(folder: PathBuf) {
+fn remove_in_background(dir: PathBuf) {
     // A directory of that name may still be in the process of being removed.
     static COUNTER: AtomicU64 = AtomicU64::new(0);
-    let aside = folder.with_extension(format!("gone{}", COUNTER.fetch_add(1, Ordering::Relaxed)));
-    if let Err(error) = std::fs::rename(&folder, &aside) {
+    let aside = dir.with_extension(format!("gone{}", COUNTER.fetch_add(1, Ordering::Relaxed)));
+    if let Err(error) = std::fs::rename(&dir, &aside) {
         if error.kind() != std::io::ErrorKind::NotFound {
-            tracing::warn!(%error, folder = %folder.display(), "failed to rename a directory before removing it");
+            tracing::warn!(
+                %error,
+                dir = %dir.display(),
+                "failed to rename a directory before removing it"
+            );
         }
         return;
     }
 
     super::threads::spawn("raft-kv remove", move || {
         if let Err(error) = std::fs::remove_dir_all(&aside) {
-            tracing::warn!(%error, folder = %aside.display(), "failed to remove a directory");
+            tracing::warn!(%error, dir = %aside.display(), "failed to remove a directory");
         }
     });
 }
@@ -342,27 +346,27 @@ mod tests {
     fn a_partial_snapshot_is_removed_unless_another_transfer_uses_it() {
         let dir = tempfile::tempdir().unwrap();
         let incoming = IncomingSnapshot::new(dir.path()).unwrap();
-        let folder = incoming.start().unwrap();
-        std::fs::create_dir(&folder).unwrap();
+        let partial_dir = incoming.start().unwrap();
+        std::fs::create_dir(&partial_dir).unwrap();
         let first = incoming.broken(true);
         assert_eq!(
             incoming.start().as_ref(),
-            Some(&folder),
+            Some(&partial_dir),
             "the same directory as for the first transfer"
         );
         incoming.forget(first);
-        assert!(folder.exists(), "it is being received");
+        assert!(partial_dir.exists(), "it is being received");
         let second = incoming.broken(true);
         incoming.forget(first);
-        assert!(folder.exists(), "there was another transfer since");
+        assert!(partial_dir.exists(), "there was another transfer since");
         incoming.forget(second);
-        assert!(!folder.exists());
+        assert!(!partial_dir.exists());
         std::fs::create_dir(incoming.start().unwrap()).unwrap();
         incoming.forget_broken();
-        assert!(folder.exists(), "it is being received");
+        assert!(partial_dir.exists(), "it is being received");
         incoming.broken(true);
         incoming.forget_broken();
-        assert!(!folder.exists());
+        assert!(!partial_dir.exists());
     }
 
     #[test]
@@ -370,31 +374,31 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let incoming = IncomingSnapshot::new(dir.path()).unwrap();
         let begin = || {
-            let folder = incoming.start().unwrap();
-            std::fs::create_dir(&folder).unwrap();
-            folder
+            let partial_dir = incoming.start().unwrap();
+            std::fs::create_dir(&partial_dir).unwrap();
+            partial_dir
         };
         let busy = || assert_eq!(incoming.start(), None);
         // The transfer breaks.
-        let folder = begin();
+        let partial_dir = begin();
         busy();
         incoming.broken(false);
-        assert!(!folder.exists());
+        assert!(!partial_dir.exists());
         // Complete, and ignored by raft.
-        let folder = begin();
-        incoming.complete(meta(3), folder.clone());
+        let partial_dir = begin();
+        incoming.complete(meta(3), partial_dir.clone());
         busy();
         incoming.settle(false);
-        assert!(!folder.exists());
+        assert!(!partial_dir.exists());
         // Complete and accepted: the directory stays until the snapshot is installed.
-        let folder = begin();
-        incoming.complete(meta(4), folder.clone());
+        let partial_dir = begin();
+        incoming.complete(meta(4), partial_dir.clone());
         incoming.settle(true);
         busy();
-        assert_eq!(incoming.take(&meta(4)).unwrap(), folder);
+        assert_eq!(incoming.take(&meta(4)).unwrap(), partial_dir);
         busy();
         // The installation moves the directory.
-        std::fs::remove_dir(&folder).unwrap();
+        std::fs::remove_dir(&partial_dir).unwrap();
         incoming.installed();
         begin();
     }

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use raft_kv_consensus::log;
 use raft_kv_formats::info::ScrubStatus;
 use raft_kv_formats::node_config::NodeConfig;
-use raft_kv_net::{Endpoint, LiveTrust};
+use raft_kv_net::Endpoint;
 use raft_kv_pki::{Credentials, UnlockKey};
 use raft_kv_rocks::state::StateDb;
 use raft_kv_store::StateStore;
@@ -87,7 +87,8 @@ impl Node {
 
     /// This member's current certificate and the roots it trusts. Both are updated while the member
     /// runs.
-    pub fn trust(&self) -> LiveTrust {
+    #[cfg(any(test, feature = "serving"))]
+    pub fn trust(&self) -> raft_kv_net::LiveTrust {
         self.service.member.trust.clone()
     }
 

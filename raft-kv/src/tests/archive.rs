@@ -39,8 +39,8 @@ pub(super) struct Archiver {
 }
 
 impl Archiver {
-    pub(super) fn start(client: &Client, folder: &Path, plan: ArchivePlan) -> Self {
-        let (client, folder) = (client.clone(), folder.to_owned());
+    pub(super) fn start(client: &Client, dir: &Path, plan: ArchivePlan) -> Self {
+        let (client, dir) = (client.clone(), dir.to_owned());
         let (stop, stopped) = oneshot::channel::<()>();
         let (say, events) = mpsc::unbounded_channel();
         let task = tokio::spawn(async move {
@@ -48,7 +48,7 @@ impl Archiver {
                 let _ = stopped.await;
             };
             let report = |event: &ArchiveEvent| drop(say.send(event.clone()));
-            client.archive(&folder, &plan, stopped, report).await
+            client.archive(&dir, &plan, stopped, report).await
         });
         Self { stop, events, task }
     }
@@ -123,13 +123,13 @@ async fn last_millisecond() -> SystemTime {
 async fn restored(
     dir: &Path,
     name: &str,
-    folder: &Path,
+    archive_dir: &Path,
     to: RestoreTo,
     key: Option<&BackupKey>,
 ) -> Result<(RestoredCluster, PathBuf), RestoreError> {
     let place = config(dir, name);
     let plan = RestorePlan::default().key(key.cloned()).to(to);
-    Ok((restore_backup(place.clone(), folder, &plan).await?, place.data_dir))
+    Ok((restore_backup(place.clone(), archive_dir, &plan).await?, place.data_dir))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -137,7 +137,7 @@ async fn restored(
 async fn every_revision_of_an_archive_can_be_restored() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a", "b", "c"]).await;
-    let (folder, key) = (dir.path().join("archive"), BackupKey::generate());
+    let (archive_dir, key) = (dir.path().join("archive"), BackupKey::generate());
     let plan = plan(Some(&key)).every_bytes(4096).full_every(Duration::from_secs(1));
     let stop = Arc::new(AtomicBool::new(false));
     let writers: Vec<_> = (0..3u64)
@@ -146,7 +146,7 @@ async fn every_revision_of_an_archive_can_be_restored() {
     // The members archive one after the other. Each continues where the previous one was
     // interrupted.
     for node in [&nodes[0], &nodes[1], &nodes[2], &nodes[0]] {
-        let mut archiver = Archiver::start(&node.client(), &folder, plan.clone());
+        let mut archiver = Archiver::start(&node.client(), &archive_dir, plan.clone());
         let mut changes = 0;
         archiver
             .until("the archiver writes", |event| {
@@ -156,7 +156,7 @@ async fn every_revision_of_an_archive_can_be_restored() {
             .await;
         archiver.abort().await;
     }
-    let mut archiver = Archiver::start(&nodes[1].client(), &folder, plan.clone());
+    let mut archiver = Archiver::start(&nodes[1].client(), &archive_dir, plan.clone());
     archiver.full(FullReason::Due).await;
     stop.store(true, Ordering::Relaxed);
     for writer in writers {
@@ -166,7 +166,7 @@ async fn every_revision_of_an_archive_can_be_restored() {
     let last = client.put("last", "1").await.unwrap();
     archiver.archived(last).await;
     archiver.stop().await;
-    let found = verify_archive(&folder, Some(&key)).unwrap();
+    let found = verify_archive(&archive_dir, Some(&key)).unwrap();
     assert_eq!((found.to, found.cluster), (last, nodes[0].cluster()));
     assert!(found.gaps.is_empty() && found.fulls >= 2 && found.changes >= 20, "{found:?}");
     let span = last - found.from;
@@ -175,16 +175,19 @@ async fn every_revision_of_an_archive_can_be_restored() {
     {
         let name = format!("at-{at}");
         let to = RestoreTo::Revision(at);
-        let (made, data_dir) = restored(dir.path(), &name, &folder, to, Some(&key)).await.unwrap();
+        let (made, data_dir) =
+            restored(dir.path(), &name, &archive_dir, to, Some(&key)).await.unwrap();
         assert!(made.from == at && made.revision > last, "{made:?}");
         let node = open(&data_dir).await;
         assert_eq!(all(&node.client()).await, replayed(&client, at).await, "revision {at}");
         node.shutdown().await.unwrap();
     }
-    let out = restored(dir.path(), "out", &folder, RestoreTo::Revision(last + 1), Some(&key)).await;
+    let out =
+        restored(dir.path(), "out", &archive_dir, RestoreTo::Revision(last + 1), Some(&key)).await;
     assert!(out.unwrap_err().to_string().contains(&format!("ends at revision {last}")));
     let old =
-        restored(dir.path(), "old", &folder, RestoreTo::Revision(found.from - 1), Some(&key)).await;
+        restored(dir.path(), "old", &archive_dir, RestoreTo::Revision(found.from - 1), Some(&key))
+            .await;
     assert!(old.unwrap_err().to_string().contains("older"));
 }
 
@@ -193,10 +196,10 @@ async fn every_revision_of_an_archive_can_be_restored() {
 async fn restoring_to_a_time_selects_the_right_revision() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a"]).await;
-    let (client, folder) = (nodes[0].client(), dir.path().join("archive"));
+    let (client, archive_dir) = (nodes[0].client(), dir.path().join("archive"));
     // All changes are in one file, so that only the times in it can distinguish them.
     let plan = plan(None).every(Duration::from_secs(1));
-    let mut archiver = Archiver::start(&client, &folder, plan.clone());
+    let mut archiver = Archiver::start(&client, &archive_dir, plan.clone());
     let first = archiver
         .until("the archiver starts", |event| match event {
             ArchiveEvent::Full { backup, .. } => Some(backup.info.clone()),
@@ -215,18 +218,18 @@ async fn restoring_to_a_time_selects_the_right_revision() {
         let revision = client.put("k", number.to_string()).await.unwrap();
         moments.push((last_millisecond().await, revision));
     }
-    let mut archiver = Archiver::start(&client, &folder, plan);
+    let mut archiver = Archiver::start(&client, &archive_dir, plan);
     archiver.archived(moments.last().unwrap().1).await;
     archiver.stop().await;
     for (at, revision) in moments.into_iter().filter(|(at, _)| *at >= first.made) {
         let name = format!("at-{revision}");
         let (made, _) =
-            restored(dir.path(), &name, &folder, RestoreTo::Time(at), None).await.unwrap();
+            restored(dir.path(), &name, &archive_dir, RestoreTo::Time(at), None).await.unwrap();
         assert_eq!(made.from, revision);
     }
     let early = RestoreTo::Time(first.made - MILLISECOND);
     let refused =
-        restored(dir.path(), "early", &folder, early, None).await.unwrap_err().to_string();
+        restored(dir.path(), "early", &archive_dir, early, None).await.unwrap_err().to_string();
     assert!(refused.contains("older"), "{refused}");
 }
 
@@ -235,18 +238,18 @@ async fn restoring_to_a_time_selects_the_right_revision() {
 async fn changes_without_a_revision_are_restored_and_later_revocations_are_kept() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a"]).await;
-    let (client, folder, key) =
+    let (client, archive_dir, key) =
         (nodes[0].client(), dir.path().join("archive"), BackupKey::generate());
-    let mut archiver = Archiver::start(&client, &folder, plan(Some(&key)));
+    let mut archiver = Archiver::start(&client, &archive_dir, plan(Some(&key)));
     archiver.full(FullReason::First).await;
-    let begins = verify_archive(&folder, Some(&key)).unwrap().begins;
+    let begins = verify_archive(&archive_dir, Some(&key)).unwrap().begins;
     client.change_auth(AuthChange::UserAdd { name: "early".into(), password: None }).await.unwrap();
     client.set_quota(Some(1 << 20)).await.unwrap();
     let node = issued(&nodes[0], "stolen", IssuedFor::Anyone).await.identity().unwrap().node;
     // Only the record that the archiver is alive makes the archive grow in time.
     let idle = SystemTime::now().max(begins);
     until("the archive covers an idle time", async || {
-        verify_archive(&folder, Some(&key)).unwrap().ends > idle
+        verify_archive(&archive_dir, Some(&key)).unwrap().ends > idle
     })
     .await;
     let moment = last_millisecond().await;
@@ -256,11 +259,13 @@ async fn changes_without_a_revision_are_restored_and_later_revocations_are_kept(
     archiver.stop().await;
     // These revocations are then known only from a later full backup.
     let mut archiver =
-        Archiver::start(&client, &folder, plan(Some(&key)).full_every(Duration::ZERO));
+        Archiver::start(&client, &archive_dir, plan(Some(&key)).full_every(Duration::ZERO));
     archiver.full(FullReason::Due).await;
     archiver.stop().await;
     let (made, data_dir) =
-        restored(dir.path(), "then", &folder, RestoreTo::Time(moment), Some(&key)).await.unwrap();
+        restored(dir.path(), "then", &archive_dir, RestoreTo::Time(moment), Some(&key))
+            .await
+            .unwrap();
     let revoked =
         [format!("client \"stolen\" ({node}) was removed"), "user \"early\" was deleted".into()];
     assert_eq!(made.kept_revocations, revoked);
@@ -268,7 +273,8 @@ async fn changes_without_a_revision_are_restored_and_later_revocations_are_kept(
     assert_eq!(then.client().quota().await.unwrap().1.quota, Some(1 << 20));
     assert!(then.client().remove_node(node).await.is_err(), "it is removed already");
     then.shutdown().await.unwrap();
-    let (made, _) = restored(dir.path(), "end", &folder, RestoreTo::End, Some(&key)).await.unwrap();
+    let (made, _) =
+        restored(dir.path(), "end", &archive_dir, RestoreTo::End, Some(&key)).await.unwrap();
     assert!(made.kept_revocations.is_empty());
 }
 
@@ -314,9 +320,9 @@ async fn a_rotation_continues_after_a_restore_from_a_backup_and_from_an_archive(
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a"]).await;
     let (client, key) = (nodes[0].client(), BackupKey::generate());
-    let (file, folder) = (dir.path().join("backup"), dir.path().join("archive"));
+    let (file, archive_dir) = (dir.path().join("backup"), dir.path().join("archive"));
     let behind = issued(&nodes[0], "behind", IssuedFor::Anyone).await;
-    let mut archiver = Archiver::start(&client, &folder, plan(Some(&key)));
+    let mut archiver = Archiver::start(&client, &archive_dir, plan(Some(&key)));
     archiver.full(FullReason::First).await;
     client.rotate_ca(NewRotation::default().deadline(Duration::from_secs(3600))).await.unwrap();
     let target = eventually("the rotation waits only for the client", async || {
@@ -328,7 +334,7 @@ async fn a_rotation_continues_after_a_restore_from_a_backup_and_from_an_archive(
     client.backup(&file, Some(&key), false).await.unwrap();
     archiver.stop().await;
     end(nodes).await;
-    for (name, source) in [("from-backup", &file), ("from-archive", &folder)] {
+    for (name, source) in [("from-backup", &file), ("from-archive", &archive_dir)] {
         let node =
             open(&restored(dir.path(), name, source, RestoreTo::End, Some(&key)).await.unwrap().1)
                 .await;
@@ -349,9 +355,9 @@ async fn a_rotation_continues_after_a_restore_from_a_backup_and_from_an_archive(
 async fn history_compacted_before_archiving_is_reported_as_a_gap() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a"]).await;
-    let (client, folder) = (nodes[0].client(), dir.path().join("archive"));
+    let (client, archive_dir) = (nodes[0].client(), dir.path().join("archive"));
     let write = async |value: &str| client.put("k", value).await.unwrap();
-    let mut archiver = Archiver::start(&client, &folder, plan(None));
+    let mut archiver = Archiver::start(&client, &archive_dir, plan(None));
     let before = write("1").await;
     archiver.archived(before).await;
     archiver.stop().await;
@@ -360,7 +366,7 @@ async fn history_compacted_before_archiving_is_reported_as_a_gap() {
     }
     let compacted = write("4").await;
     client.compact(compacted, true).await.unwrap();
-    let mut archiver = Archiver::start(&client, &folder, plan(None));
+    let mut archiver = Archiver::start(&client, &archive_dir, plan(None));
     let after = archiver
         .until("the gap is reported", |event| match event {
             ArchiveEvent::Gap { after, .. } => Some(*after),
@@ -372,7 +378,7 @@ async fn history_compacted_before_archiving_is_reported_as_a_gap() {
     let last = write("5").await;
     archiver.archived(last).await;
     archiver.stop().await;
-    let found = verify_archive(&folder, None).unwrap();
+    let found = verify_archive(&archive_dir, None).unwrap();
     assert_eq!(
         (found.gaps.len(), found.gaps[0].after, found.gaps[0].before),
         (1, before, compacted)
@@ -380,18 +386,18 @@ async fn history_compacted_before_archiving_is_reported_as_a_gap() {
     for at in [before, compacted, last] {
         let name = format!("at-{at}");
         let (made, _) =
-            restored(dir.path(), &name, &folder, RestoreTo::Revision(at), None).await.unwrap();
+            restored(dir.path(), &name, &archive_dir, RestoreTo::Revision(at), None).await.unwrap();
         assert_eq!(made.from, at);
     }
     let within =
-        restored(dir.path(), "within", &folder, RestoreTo::Revision(before + 1), None).await;
+        restored(dir.path(), "within", &archive_dir, RestoreTo::Revision(before + 1), None).await;
     assert!(within.unwrap_err().to_string().contains("continues with revision"));
     // A new archiver continues after the gap without another full backup.
-    let mut archiver = Archiver::start(&client, &folder, plan(None));
+    let mut archiver = Archiver::start(&client, &archive_dir, plan(None));
     let next = write("6").await;
     archiver.archived(next).await;
     archiver.stop().await;
-    assert_eq!(verify_archive(&folder, None).unwrap().fulls, 2);
+    assert_eq!(verify_archive(&archive_dir, None).unwrap().fulls, 2);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -399,8 +405,8 @@ async fn history_compacted_before_archiving_is_reported_as_a_gap() {
 async fn an_archiver_that_falls_behind_the_retention_starts_again() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a"]).await;
-    let (client, folder) = (nodes[0].client(), dir.path().join("archive"));
-    let mut archiver = Archiver::start(&client, &folder, plan(None));
+    let (client, archive_dir) = (nodes[0].client(), dir.path().join("archive"));
+    let mut archiver = Archiver::start(&client, &archive_dir, plan(None));
     archiver.archived(client.put("first", "v").await.unwrap()).await;
     archiver.stop().await;
     for key in ["a", "b", "c", "d"] {
@@ -408,12 +414,12 @@ async fn an_archiver_that_falls_behind_the_retention_starts_again() {
     }
     let retention = crate::history::Retention::UNLIMITED.revisions(1);
     let last = client.set_retention(retention).await.unwrap().0.revision;
-    let mut archiver = Archiver::start(&client, &folder, plan(None));
+    let mut archiver = Archiver::start(&client, &archive_dir, plan(None));
     archiver.full(FullReason::Gap).await;
     archiver.stop().await;
 
     let (_, data_dir) =
-        restored(dir.path(), "new", &folder, RestoreTo::Revision(last), None).await.unwrap();
+        restored(dir.path(), "new", &archive_dir, RestoreTo::Revision(last), None).await.unwrap();
     let node = open(&data_dir).await;
     assert_eq!(node.client().retention().await.unwrap().1.retention, retention);
     assert_eq!(all(&node.client()).await, all(&client).await);
@@ -425,11 +431,11 @@ async fn an_archiver_that_falls_behind_the_retention_starts_again() {
 async fn damaged_archives_are_detected_and_not_continued() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a", "b"]).await;
-    let (client, folder) = (nodes[0].client(), dir.path().join("archive"));
-    let mut archiver = Archiver::start(&client, &folder, plan(None));
+    let (client, archive_dir) = (nodes[0].client(), dir.path().join("archive"));
+    let mut archiver = Archiver::start(&client, &archive_dir, plan(None));
     archiver.full(FullReason::First).await;
     // Two archivers in one directory would overwrite each other's files.
-    let second = Archiver::start(&nodes[1].client(), &folder, plan(None)).refused().await;
+    let second = Archiver::start(&nodes[1].client(), &archive_dir, plan(None)).refused().await;
     assert!(second.contains("another archiver"), "{second}");
     let mut files = Vec::new();
     for number in 0..4 {
@@ -443,11 +449,11 @@ async fn damaged_archives_are_detected_and_not_continued() {
         files.push(file.await);
     }
     archiver.stop().await;
-    let found = verify_archive(&folder, None).unwrap();
+    let found = verify_archive(&archive_dir, None).unwrap();
     assert!(found.begins <= found.ends, "a new archive ends before it begins: {found:?}");
     let whole = fs::read(&files[1].0).unwrap();
     let check = |part: &str| {
-        let found = verify_archive(&folder, None).unwrap_err();
+        let found = verify_archive(&archive_dir, None).unwrap_err();
         assert!(
             matches!(found, BackupError::Damaged(_)) && found.to_string().contains(part),
             "{part}: {found}"
@@ -459,19 +465,21 @@ async fn damaged_archives_are_detected_and_not_continued() {
     fs::write(&files[1].0, &bent).unwrap();
     check("at byte");
     let to = RestoreTo::Revision(files[1].1);
-    let refused = restored(dir.path(), "bent", &folder, to, None).await.unwrap_err().to_string();
+    let refused =
+        restored(dir.path(), "bent", &archive_dir, to, None).await.unwrap_err().to_string();
     assert!(refused.contains("damaged"), "{refused}");
     // Earlier files can still be used, but the damaged one may have had a revocation.
     let to = RestoreTo::Revision(files[0].1);
-    let refused = restored(dir.path(), "before", &folder, to, None).await.unwrap_err().to_string();
+    let refused =
+        restored(dir.path(), "before", &archive_dir, to, None).await.unwrap_err().to_string();
     assert!(refused.contains("RestorePlan::undo_revocations"), "{refused}");
     let anyway = RestorePlan::default().to(to).undo_revocations(true);
     assert_eq!(
-        restore_backup(config(dir.path(), "before"), &folder, &anyway).await.unwrap().from,
+        restore_backup(config(dir.path(), "before"), &archive_dir, &anyway).await.unwrap().from,
         files[0].1
     );
     let is_shortened = async || {
-        let refused = restored(dir.path(), "short", &folder, RestoreTo::End, None)
+        let refused = restored(dir.path(), "short", &archive_dir, RestoreTo::End, None)
             .await
             .unwrap_err()
             .to_string();
@@ -483,7 +491,7 @@ async fn damaged_archives_are_detected_and_not_continued() {
         [RestoreTo::Revision(files[3].1), RestoreTo::Time(found.ends + Duration::from_secs(1))]
     {
         let refused =
-            restored(dir.path(), "after", &folder, to, None).await.unwrap_err().to_string();
+            restored(dir.path(), "after", &archive_dir, to, None).await.unwrap_err().to_string();
         assert!(
             refused.contains(&format!("a file is missing: changes-*-{:020}_", files[1].1)),
             "{refused}"
@@ -495,13 +503,13 @@ async fn damaged_archives_are_detected_and_not_continued() {
     fs::write(&files[1].0, fs::read(&files[2].0).unwrap()).unwrap();
     check("does not match its name");
     fs::write(&files[1].0, &whole).unwrap();
-    verify_archive(&folder, None).unwrap();
-    let names = fs::read_dir(&folder).unwrap().map(|file| file.unwrap().path());
+    verify_archive(&archive_dir, None).unwrap();
+    let names = fs::read_dir(&archive_dir).unwrap().map(|file| file.unwrap().path());
     let newest = names
         .filter(|file| file.file_name().unwrap().to_string_lossy().starts_with("changes-"))
         .max()
         .unwrap();
-    for file in [&newest, &folder.join("alive.rkb")] {
+    for file in [&newest, &archive_dir.join("alive.rkb")] {
         let content = fs::read(file).unwrap();
         fs::remove_file(file).unwrap();
         check("was shortened");
@@ -511,28 +519,28 @@ async fn damaged_archives_are_detected_and_not_continued() {
             fs::write(file, no_backup).unwrap();
             check(name);
         }
-        restore_backup(config(dir.path(), &name[..5]), &folder, &anyway).await.unwrap();
+        restore_backup(config(dir.path(), &name[..5]), &archive_dir, &anyway).await.unwrap();
         fs::write(file, content).unwrap();
     }
     // If the last file is damaged, a new chain starts after it.
     let last = fs::read(&newest).unwrap();
     fs::write(&newest, &last[..last.len() - 1]).unwrap();
-    let mut archiver = Archiver::start(&client, &folder, plan(None));
+    let mut archiver = Archiver::start(&client, &archive_dir, plan(None));
     archiver.full(FullReason::Gap).await;
     archiver.stop().await;
     check("at byte");
     fs::write(&newest, &last).unwrap();
-    verify_archive(&folder, None).unwrap();
+    verify_archive(&archive_dir, None).unwrap();
     // An archive of another cluster, and an archive with another key.
     let other = tempfile::tempdir().unwrap();
     let foreign = cluster(other.path(), &["x"]).await;
-    let refused = Archiver::start(&foreign[0].client(), &folder, plan(None)).refused().await;
+    let refused = Archiver::start(&foreign[0].client(), &archive_dir, plan(None)).refused().await;
     assert!(refused.contains("to cluster"), "{refused}");
     let plain = other.path().join("plain");
     let mut archiver = Archiver::start(&foreign[0].client(), &plain, plan(None));
     archiver.full(FullReason::First).await;
     archiver.stop().await;
-    fs::copy(plain.join("alive.rkb"), folder.join("alive.rkb")).unwrap();
+    fs::copy(plain.join("alive.rkb"), archive_dir.join("alive.rkb")).unwrap();
     check("belongs to another cluster");
     is_shortened().await;
     let secret = other.path().join("secret");
@@ -555,9 +563,9 @@ async fn damaged_archives_are_detected_and_not_continued() {
 async fn an_archiver_reports_and_replaces_removed_files() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a"]).await;
-    let (client, folder) = (nodes[0].client(), dir.path().join("archive"));
+    let (client, archive_dir) = (nodes[0].client(), dir.path().join("archive"));
     let mut archiver =
-        Archiver::start(&client, &folder, plan(None).every(Duration::from_millis(20)));
+        Archiver::start(&client, &archive_dir, plan(None).every(Duration::from_millis(20)));
     archiver.full(FullReason::First).await;
     let write = async |archiver: &mut Archiver| {
         let revision = client.put("k", "v").await.unwrap();
@@ -586,7 +594,7 @@ async fn an_archiver_reports_and_replaces_removed_files() {
     remove(&mut archiver, &last).await;
     archiver.archived(revision).await;
     let end = async |name: &str| {
-        restored(dir.path(), name, &folder, RestoreTo::End, None).await.unwrap().0.from
+        restored(dir.path(), name, &archive_dir, RestoreTo::End, None).await.unwrap().0.from
     };
     assert_eq!(end("first").await, revision);
     let (mut removed, _) = write(&mut archiver).await;
@@ -604,7 +612,7 @@ async fn an_archiver_reports_and_replaces_removed_files() {
     archiver.stop().await;
     assert_eq!(end("second").await, revision);
     // The loss is reported, but does not hide damage after it.
-    let failure = || verify_archive(&folder, None).unwrap_err().to_string();
+    let failure = || verify_archive(&archive_dir, None).unwrap_err().to_string();
     let lost = failure();
     assert!(
         lost.contains("a file is missing") && lost.contains("nothing can be restored between"),
@@ -617,12 +625,12 @@ async fn an_archiver_reports_and_replaces_removed_files() {
     // The advice works.
     let kept = Path::new(&removed).file_name().unwrap().to_str().unwrap();
     assert!(lost.contains(&format!("remove the full backups before {kept}")), "{lost}");
-    for file in fs::read_dir(&folder).unwrap().map(Result::unwrap) {
+    for file in fs::read_dir(&archive_dir).unwrap().map(Result::unwrap) {
         if ("full-"..kept).contains(&file.file_name().to_str().unwrap()) {
             fs::remove_file(file.path()).unwrap();
         }
     }
-    assert_eq!(verify_archive(&folder, None).unwrap().to, revision);
+    assert_eq!(verify_archive(&archive_dir, None).unwrap().to, revision);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -630,9 +638,9 @@ async fn an_archiver_reports_and_replaces_removed_files() {
 async fn expired_backups_are_removed_in_complete_chains() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a"]).await;
-    let (client, folder) = (nodes[0].client(), dir.path().join("archive"));
+    let (client, archive_dir) = (nodes[0].client(), dir.path().join("archive"));
     let plan = plan(None).full_every(Duration::from_secs(1)).keep(Duration::from_secs(1));
-    let mut archiver = Archiver::start(&client, &folder, plan);
+    let mut archiver = Archiver::start(&client, &archive_dir, plan);
     let stop = Arc::new(AtomicBool::new(false));
     let writing = writer(client.clone(), 0, stop.clone());
     let mut removed = 0;
@@ -651,12 +659,12 @@ async fn expired_backups_are_removed_in_complete_chains() {
     let last = client.put("last", "1").await.unwrap();
     archiver.archived(last).await;
     archiver.stop().await;
-    let found = verify_archive(&folder, None).unwrap();
+    let found = verify_archive(&archive_dir, None).unwrap();
     assert!(found.from >= from && found.to == last && found.gaps.is_empty(), "{found:?}");
     for at in [found.from, (found.from + last) / 2, last] {
         let name = format!("at-{at}");
         let (made, data_dir) =
-            restored(dir.path(), &name, &folder, RestoreTo::Revision(at), None).await.unwrap();
+            restored(dir.path(), &name, &archive_dir, RestoreTo::Revision(at), None).await.unwrap();
         assert_eq!(made.from, at);
         let node = open(&data_dir).await;
         assert_eq!(all(&node.client()).await, replayed(&client, at).await, "revision {at}");

@@ -91,20 +91,20 @@ async fn a_member_with_a_truncated_log_rejoins_with_a_new_id() {
     let dir = tempfile::tempdir().unwrap();
     let mut nodes = cluster(dir.path(), &["a", "b", "c"]).await;
     let old = nodes.pop().unwrap();
-    let (old_id, folder, image) = (old.id(), dir.path().join("c"), dir.path().join("image"));
+    let (old_id, data_dir, image) = (old.id(), dir.path().join("c"), dir.path().join("image"));
     old.shutdown().await.unwrap();
-    copy(&folder, &image);
-    let back = open(&folder).await;
+    copy(&data_dir, &image);
+    let back = open(&data_dir).await;
     for number in 0..50 {
         back.client().put(format!("k{number}"), "v").await.unwrap();
     }
     back.shutdown().await.unwrap();
     // Restore everything except the marker to an earlier state, so that acknowledged log entries
     // are missing.
-    fs::copy(folder.join("log/marker"), image.join("log/marker")).unwrap();
-    fs::remove_dir_all(&folder).unwrap();
-    fs::rename(&image, &folder).unwrap();
-    let new = open(&folder).await;
+    fs::copy(data_dir.join("log/marker"), image.join("log/marker")).unwrap();
+    fs::remove_dir_all(&data_dir).unwrap();
+    fs::rename(&image, &data_dir).unwrap();
+    let new = open(&data_dir).await;
     assert_ne!(new.id(), old_id, "it must not vote or acknowledge under its old id");
     wait_for_voters(&nodes[0].client(), 3).await;
     assert_eq!(value(&new.client(), "k49").await.as_deref(), Some("v"));

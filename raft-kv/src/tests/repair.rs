@@ -68,10 +68,10 @@ async fn fill(node: &Node) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn a_flipped_bit_is_found_in_every_file_that_is_read() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::create(config(folder.path(), "a")).await.unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
+    let node = Node::create(config(temp_dir.path(), "a")).await.unwrap();
     fill(&node).await;
-    let dir = folder.path().join("a");
+    let dir = temp_dir.path().join("a");
     let in_use = check_data_dir(&dir, None).unwrap_err().to_string();
     assert!(in_use.contains("another process uses it"), "{in_use}");
     node.shutdown().await.unwrap();
@@ -150,12 +150,12 @@ const DAMAGES: [Damage; 11] = [
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn a_damaged_member_repairs_itself() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut nodes = cluster(folder.path(), &["a", "b", "c"]).await;
+    let temp_dir = tempfile::tempdir().unwrap();
+    let mut nodes = cluster(temp_dir.path(), &["a", "b", "c"]).await;
     fill(&nodes[0]).await;
     // This member created the cluster and has learned about the others only since.
     let mut member = nodes.remove(0);
-    let dir = folder.path().join("a");
+    let dir = temp_dir.path().join("a");
     for (what, damage, keeps_id) in DAMAGES {
         nodes[0].client().put("last", what).await.unwrap();
         let id = member.id();
@@ -187,11 +187,11 @@ async fn a_damaged_member_repairs_itself() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn the_data_of_a_single_member_is_never_deleted() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::create(config(folder.path(), "a")).await.unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
+    let node = Node::create(config(temp_dir.path(), "a")).await.unwrap();
     fill(&node).await;
     node.shutdown().await.unwrap();
-    let dir = folder.path().join("a");
+    let dir = temp_dir.path().join("a");
     let current = named(&dir, "CURRENT");
     let whole = fs::read(&current).unwrap();
     fs::write(&current, "nonsense").unwrap();
@@ -215,12 +215,12 @@ async fn the_data_of_a_single_member_is_never_deleted() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn a_damaged_majority_waits_and_deletes_nothing() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut nodes = cluster(folder.path(), &["a", "b", "c"]).await;
+    let temp_dir = tempfile::tempdir().unwrap();
+    let mut nodes = cluster(temp_dir.path(), &["a", "b", "c"]).await;
     fill(&nodes[0]).await;
     let ids: Vec<_> = nodes.iter().map(Node::id).collect();
     shut_down(nodes.drain(1..)).await;
-    let (b, c) = (folder.path().join("b"), folder.path().join("c"));
+    let (b, c) = (temp_dir.path().join("b"), temp_dir.path().join("c"));
     let (broken, whole) = (named(&b, "CURRENT"), fs::read(named(&b, "CURRENT")).unwrap());
     fs::write(&broken, "nonsense").unwrap();
     fs::write(named(&c, "CURRENT"), "nonsense").unwrap();
@@ -273,11 +273,11 @@ const ROTS: [Rot; 3] = [
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn damage_in_a_running_member_is_detected_and_never_served() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut nodes = cluster(folder.path(), &["a", "b", "c"]).await;
+    let temp_dir = tempfile::tempdir().unwrap();
+    let mut nodes = cluster(temp_dir.path(), &["a", "b", "c"]).await;
     fill(&nodes[0]).await;
     let quick = tuning().scrub_every(Duration::from_millis(300));
-    let dir = folder.path().join("c");
+    let dir = temp_dir.path().join("c");
     nodes.pop().unwrap().shutdown().await.unwrap();
     let mut member = Node::open(&dir, Overrides::default(), quick.clone()).await.unwrap();
     for (what, rot) in ROTS {
@@ -313,16 +313,16 @@ async fn damage_in_a_running_member_is_detected_and_never_served() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn a_backup_of_damaged_data_fails_and_stops_the_member() {
-    let folder = tempfile::tempdir().unwrap();
-    let dir = folder.path().join("a");
-    let node = Node::create(config(folder.path(), "a")).await.unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
+    let dir = temp_dir.path().join("a");
+    let node = Node::create(config(temp_dir.path(), "a")).await.unwrap();
     fill(&node).await;
     node.shutdown().await.unwrap();
     let node = open(&dir).await;
     wait_for_leader(&node).await;
 
     // The second block contains values, which nothing else reads.
-    let (table, backup) = (named(&dir, ".sst"), folder.path().join("backup"));
+    let (table, backup) = (named(&dir, ".sst"), temp_dir.path().join("backup"));
     flip(&table, 5000, 4);
     node.client().backup(&backup, None, false).await.unwrap_err();
     assert!(!backup.exists());
@@ -346,11 +346,11 @@ async fn a_backup_of_damaged_data_fails_and_stops_the_member() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn a_member_recovers_while_clients_use_its_certificate() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut nodes = cluster(folder.path(), &["a", "b", "c"]).await;
+    let temp_dir = tempfile::tempdir().unwrap();
+    let mut nodes = cluster(temp_dir.path(), &["a", "b", "c"]).await;
     fill(&nodes[0]).await;
     let member = nodes.pop().unwrap();
-    let (dir, id) = (folder.path().join("c"), member.id());
+    let (dir, id) = (temp_dir.path().join("c"), member.id());
     member.shutdown().await.unwrap();
     let (own, _) = credentials_of(&dir).unwrap();
     let asking: Vec<_> = nodes

@@ -140,8 +140,8 @@ async fn keys_that_come_and_go_fill_nothing_under_a_point_and_an_archive() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_later_watcher_gets_previous_values_that_nobody_wanted() {
-    let folder = tempfile::tempdir().unwrap();
-    let nodes = super::support::cluster(folder.path(), &["a"]).await;
+    let temp_dir = tempfile::tempdir().unwrap();
+    let nodes = super::support::cluster(temp_dir.path(), &["a"]).await;
     let client = nodes[0].client();
     client.put("k", vec![1; 2000]).await.unwrap();
     let start_revision = client.put("k", "new").await.unwrap();

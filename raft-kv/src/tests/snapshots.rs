@@ -43,8 +43,8 @@ async fn fill(client: &Client, count: usize) {
 }
 
 /// Starts a member again.
-async fn again(folder: &Path, tuning: &Tuning) -> Node {
-    retried(|| Node::open(folder, Overrides::default(), tuning.clone())).await
+async fn again(dir: &Path, tuning: &Tuning) -> Node {
+    retried(|| Node::open(dir, Overrides::default(), tuning.clone())).await
 }
 
 async fn sending(leader: &Node, to: NodeId) -> Option<TransferStatus> {

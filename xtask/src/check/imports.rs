@@ -303,7 +303,7 @@ mod tests {
             &[a, ("node/b.rs", "use super::a::Y as Z;\nfn f(z: Z) {}")],
             &[("node/a.rs", 2, "Y")],
         );
-        // A module that is a file beside its folder.
+        // A module that is a file beside its directory.
         check(
             &[("node/a.rs", "use b::X;"), ("node/a/b.rs", "use super::Y;")],
             &[("node/a.rs", 1, "Y")],

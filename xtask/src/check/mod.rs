@@ -84,18 +84,18 @@ pub fn files(root: &Path) -> Result<Vec<String>, String> {
     let ignored: Vec<&str> = ignored.lines().chain(["/.git"]).collect();
 
     let mut files = Vec::new();
-    let mut folders = vec![String::new()];
-    while let Some(folder) = folders.pop() {
-        let full_path = root.join(&folder);
+    let mut dirs = vec![String::new()];
+    while let Some(dir) = dirs.pop() {
+        let full_path = root.join(&dir);
         for entry in fs::read_dir(&full_path).map_err(crate::files::at(&full_path))? {
             let entry = entry.map_err(crate::files::at(&full_path))?;
-            let path = format!("{folder}{}", entry.file_name().to_string_lossy());
+            let path = format!("{dir}{}", entry.file_name().to_string_lossy());
             if ignored.iter().any(|pattern| matches_pattern(pattern, &path)) {
                 continue;
             }
 
             if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-                folders.push(path + "/");
+                dirs.push(path + "/");
             } else {
                 files.push(path);
             }

@@ -65,7 +65,7 @@ pub fn rust(path: &str, text: &str, code: &str) -> Vec<Finding> {
         let line = text.lines().nth(line - 1).unwrap_or_default();
         line.contains("= \"needs ") || line.contains("= \"slow\"")
     };
-    let timeless = TIMELESS.iter().any(|folder| path.starts_with(folder));
+    let timeless = TIMELESS.iter().any(|dir| path.starts_with(dir));
     for (at, window) in tokens.windows(3).enumerate() {
         let [first, second, third] = [window[0].text, window[1].text, window[2].text];
         let line = window[0].line;

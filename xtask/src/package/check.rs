@@ -184,12 +184,12 @@ fn is_reported(notify: &UnixDatagram, state: &str) -> bool {
 
 /// Runs containers of the image.
 fn check_image(image: &Path, scratch: &Path) -> Result<(), String> {
-    let folder = scratch.join("containers");
-    create(&folder)?;
+    let dir = scratch.join("containers");
+    create(&dir)?;
     let mut script = Command::new("unshare");
     script.args(["--net", "--pid", "--fork", "--kill-child", "--mount-proc"]);
     script.args(["bash", "-c", include_str!("containers.sh"), "containers.sh"]);
-    let containers = Process::start(script.arg(image).arg(folder))?;
+    let containers = Process::start(script.arg(image).arg(dir))?;
     containers.finish_within(10 * LIMIT)?.success()?;
     Ok(())
 }

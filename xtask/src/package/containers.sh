@@ -1,7 +1,7 @@
 #!/bin/bash
 # Runs both tags of the image with containerd and runc, always with a read-only root file system.
 # `check.rs` starts it in namespaces of its own, with which all its processes end.
-#   containers.sh IMAGE_FILE EMPTY_FOLDER
+#   containers.sh IMAGE_FILE EMPTY_DIRECTORY
 set -euo pipefail
 archive=$1
 cd "$2"

@@ -112,8 +112,8 @@ fn fill(root: &Path, contents: &Path) -> Result<(), String> {
     for (path, text) in SETTINGS {
         write(&root.join(path), text)?;
     }
-    for folder in [DATA, ETCD_DATA, "var/etcd"] {
-        create(&root.join(folder))?;
+    for dir in [DATA, ETCD_DATA, "var/etcd"] {
+        create(&root.join(dir))?;
     }
     publish(root)
 }

@@ -150,8 +150,8 @@ pub async fn ask_members(
 /// automatically. A member renews its own certificate.
 pub async fn connect_for_long(args: &ConnectArgs) -> Result<Client, Failure> {
     let plan = plan(args)?;
-    let connect = async || match plan.identity.folder() {
-        Some(folder) => Ok(Client::connect_renewing(&plan.endpoints, &folder).await?),
+    let connect = async || match plan.identity.dir() {
+        Some(dir) => Ok(Client::connect_renewing(&plan.endpoints, &dir).await?),
         None => connect_with(&plan).await,
     };
 
@@ -166,8 +166,8 @@ pub async fn connect_for_long(args: &ConnectArgs) -> Result<Client, Failure> {
 /// The endpoints, and the directory with the client certificate to renew.
 pub fn renewal_target(args: &ConnectArgs) -> Result<(Vec<String>, PathBuf), Failure> {
     let plan = plan(args)?;
-    match plan.identity.folder() {
-        Some(folder) => Ok((plan.endpoints, folder)),
+    match plan.identity.dir() {
+        Some(dir) => Ok((plan.endpoints, dir)),
         None => Err(Failure::usage(
             "only the client files cacert.pem, cert.pem and key.pem in one directory can be \
              renewed; specify the directory with --cert-dir (a member renews its own certificate)",
@@ -177,13 +177,13 @@ pub fn renewal_target(args: &ConnectArgs) -> Result<(Vec<String>, PathBuf), Fail
 
 impl ClientIdentity {
     /// The directory that contains the three files under their usual names.
-    fn folder(&self) -> Option<PathBuf> {
+    fn dir(&self) -> Option<PathBuf> {
         let Self::Files { cacert, cert, key } = self else { return None };
-        let folder = cert.parent()?;
-        let usual = |(path, name): (&&PathBuf, &&str)| ***path == folder.join(name);
+        let dir = cert.parent()?;
+        let usual = |(path, name): (&&PathBuf, &&str)| ***path == dir.join(name);
         let all = [cacert, cert, key];
-        let folder = if folder.as_os_str().is_empty() { Path::new(".") } else { folder };
-        all.iter().zip(&CERT_FILES).all(usual).then(|| folder.to_owned())
+        let dir = if dir.as_os_str().is_empty() { Path::new(".") } else { dir };
+        all.iter().zip(&CERT_FILES).all(usual).then(|| dir.to_owned())
     }
 }
 
@@ -428,12 +428,12 @@ fn plan_from(
     }
 
     let set = |name: &str| environment(name).filter(|value| !value.is_empty());
-    let folder = set("RAFT_KV_CERT_DIR").map(PathBuf::from);
+    let env_cert_dir = set("RAFT_KV_CERT_DIR").map(PathBuf::from);
     let within =
         |dir: &Option<PathBuf>, at: usize| dir.as_ref().map(|dir| dir.join(CERT_FILES[at]));
     let file = |given: &Option<PathBuf>, at: usize, name: &str| {
         let given = given.clone().or_else(|| within(cert_dir, at));
-        given.or_else(|| set(name).map(PathBuf::from)).or_else(|| within(&folder, at))
+        given.or_else(|| set(name).map(PathBuf::from)).or_else(|| within(&env_cert_dir, at))
     };
 
     let endpoints = given_endpoints(endpoints.as_deref(), &environment)?;
@@ -574,10 +574,10 @@ mod tests {
             files(&["a:1", "b:2"], "ea", "b", "ec"),
         );
         check_plan(&[("endpoints", " , ")], &environment, Err("is empty"));
-        let folder = ("RAFT_KV_CERT_DIR", "f");
+        let dir = ("RAFT_KV_CERT_DIR", "f");
         check_plan(
             &[],
-            &[environment[0], folder],
+            &[environment[0], dir],
             files(&["e:1"], "f/cacert.pem", "f/cert.pem", "f/key.pem"),
         );
         check_plan(
@@ -587,10 +587,10 @@ mod tests {
         );
         check_plan(
             &[("cert_dir", "g"), ("key", "k")],
-            &[environment[0], folder],
+            &[environment[0], dir],
             files(&["e:1"], "g/cacert.pem", "g/cert.pem", "k"),
         );
-        check_plan(&[], &[&environment[..], &[folder]].concat(), files(&["e:1"], "ea", "eb", "ec"));
+        check_plan(&[], &[&environment[..], &[dir]].concat(), files(&["e:1"], "ea", "eb", "ec"));
         check_plan(
             &[],
             &[],

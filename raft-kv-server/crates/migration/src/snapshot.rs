@@ -204,15 +204,15 @@ pub(crate) fn members_of(database: &Path, end: &WalEnd) -> Result<Vec<EtcdMember
 
 /// Lists the files named `NUMBER-INDEX.EXTENSION` in a directory of etcd, oldest first, with their
 /// indexes.
-fn numbered_files(folder: &Path, extension: &str) -> Result<Vec<(PathBuf, u64)>, String> {
+fn numbered_files(dir: &Path, extension: &str) -> Result<Vec<(PathBuf, u64)>, String> {
     let index_of = |path: &Path| {
         let stem = path.file_name()?.to_str()?.strip_suffix(extension)?;
         u64::from_str_radix(stem.split_once('-')?.1, 16).ok()
     };
-    let unreadable = |error| format!("{} can't be listed: {error}", folder.display());
+    let unreadable = |error| format!("{} can't be listed: {error}", dir.display());
 
     let mut files = Vec::new();
-    for entry in fs::read_dir(folder).map_err(unreadable)? {
+    for entry in fs::read_dir(dir).map_err(unreadable)? {
         let path = entry.map_err(unreadable)?.path();
         files.extend(index_of(&path).map(|index| (path, index)));
     }

@@ -119,11 +119,11 @@ func (d Dir) Write(name string, content []byte) error {
 }
 
 func (d Dir) sync() error {
-	folder, err := os.Open(string(d))
+	dir, err := os.Open(string(d))
 	if err != nil {
 		return err
 	}
-	return errors.Join(folder.Sync(), folder.Close())
+	return errors.Join(dir.Sync(), dir.Close())
 }
 
 func (d Dir) writePEM(name, kind string, blocks ...[]byte) error {

@@ -54,6 +54,7 @@ pub struct Problem {
 
 impl Problem {
     /// Creates a problem that has caused data loss.
+    #[doc(hidden)] // for the other crates of raft-kv
     pub fn damage(
         file: &Path,
         offset: impl Into<Option<u64>>,
@@ -69,11 +70,13 @@ impl Problem {
     }
 
     /// Creates a harmless problem.
+    #[doc(hidden)] // for the other crates of raft-kv
     pub fn note(file: &Path, description: impl Into<String>) -> Self {
         Self { severity: Severity::Note, ..Self::damage(file, None, description) }
     }
 
     /// Creates a problem that can be repaired from another copy on the same disk.
+    #[doc(hidden)] // for the other crates of raft-kv
     pub fn spare(
         file: &Path,
         offset: impl Into<Option<u64>>,
@@ -84,6 +87,7 @@ impl Problem {
 
     /// Creates a problem for a file that cannot be read. Its severity depends on whether `error`
     /// points to the disk or to this process.
+    #[doc(hidden)] // for the other crates of raft-kv
     pub fn unreadable(file: &Path, error: &io::Error) -> Self {
         let description = match error.kind() {
             io::ErrorKind::NotFound => "it is missing".to_owned(),

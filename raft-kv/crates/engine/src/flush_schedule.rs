@@ -8,8 +8,8 @@ use raft_kv_types::{Index, SnapshotMeta, setters};
 /// The interval between two attempts to erase data sealed with a retired key.
 const ERASE_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// When the state is flushed, and how many log entries are kept after that. Tests and the simulator
-/// use small values; production uses the default.
+/// When the state is flushed, and how many log entries are kept after that. The defaults suit
+/// production. Smaller values make a test reach flushes and snapshots sooner.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LogRetention {
     /// Bytes of unflushed log entries that trigger a flush.

@@ -53,7 +53,7 @@ pub enum AddrSource {
     /// The address was a setting of the last start. It is kept only if the member is restarted
     /// without any settings for its addresses.
     Setting,
-    /// An operator has assigned the address with `member update` or during a restore. It is kept
+    /// An operator has assigned the address by updating the member, or during a restore. It is kept
     /// until the listen address changes.
     Assigned,
 }
@@ -79,6 +79,7 @@ impl NodeConfig {
 
     /// Replaces the member list. If the cluster has recorded a different address for this member,
     /// the member advertises that address from now on.
+    #[doc(hidden)] // for the other crates of raft-kv
     pub fn set_members(&mut self, members: Vec<(NodeId, String)>) {
         let before = self.recorded_addr().cloned();
         self.members = members;
@@ -92,6 +93,7 @@ impl NodeConfig {
 
     /// Whether the member keeps its advertised address if it is restarted without one. `listen` is the
     /// listen address that it is restarted with, if any.
+    #[doc(hidden)] // for the other crates of raft-kv
     pub fn remembers_addr(&self, listen: Option<SocketAddr>) -> bool {
         match self.addr_source {
             AddrSource::Detected => false,
@@ -101,6 +103,7 @@ impl NodeConfig {
     }
 
     /// Returns the `given` addresses, followed by the known addresses of the other members.
+    #[doc(hidden)] // for the other crates of raft-kv
     pub fn others(&self, given: &[String]) -> Vec<String> {
         let is_other =
             |(id, addr): &&(NodeId, String)| *id != self.node && *addr != self.advertise_addr;

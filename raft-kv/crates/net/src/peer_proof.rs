@@ -31,7 +31,9 @@ use crate::etcd_client_tls::{certificate_authorities, certified_key, unusable_le
 #[derive(Clone, Debug)]
 #[allow(missing_docs)]
 pub struct KeyPairFiles {
+    /// The file with the certificate chain, leaf first.
     pub cert: PathBuf,
+    /// The file with the private key.
     pub key: PathBuf,
 }
 
@@ -304,10 +306,10 @@ mod tests {
     }
 
     fn peer_at(hosts: &[&str], change: impl FnOnce(&mut PeerCertificates)) -> PeerProver {
-        let folder = tempfile::tempdir().unwrap();
+        let temp_dir = tempfile::tempdir().unwrap();
         let write = |name: &str, pem: String| {
-            std::fs::write(folder.path().join(name), pem).unwrap();
-            folder.path().join(name)
+            std::fs::write(temp_dir.path().join(name), pem).unwrap();
+            temp_dir.path().join(name)
         };
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);

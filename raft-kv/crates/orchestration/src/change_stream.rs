@@ -41,7 +41,7 @@ pub struct ChangeStep {
     pub removed_workers: Vec<NodeId>,
 }
 
-/// What to follow.
+/// The items whose changes a stream reports.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum FollowTarget {
     /// Objects of one kind. A change of the status alone is not reported; the status is current

@@ -43,8 +43,8 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     }
 
     /// Builds the indexes whose entries a rollback has removed, and returns the conflicts of each
-    /// kind that has any. The leader does this by itself. It reads a few keys, unless an index was
-    /// built since the last call or there are conflicts.
+    /// kind that has any. The leader does this automatically. It reads a few keys, unless an index
+    /// was built since the last call or there are conflicts.
     ///
     /// # Errors
     /// Errors of the store.

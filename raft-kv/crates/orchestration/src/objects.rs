@@ -2,7 +2,10 @@
 
 use bytes::Bytes;
 use raft_kv_types::error::Error;
-#[cfg(doc)]
+#[allow(
+    unused_imports,
+    reason = "`cfg(doc)` would break the links where `raft-kv` inlines them"
+)]
 use raft_kv_types::error::Rejection;
 use raft_kv_types::{KeyRange, RangeRequest, Revision, SealedSecret};
 

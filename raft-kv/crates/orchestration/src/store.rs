@@ -13,8 +13,8 @@ use raft_kv_types::{
 /// The key-value store that holds the objects and tasks: a `Client`, or the store of
 /// a simulated member. Implement it to change or count the requests, or for tests.
 ///
-/// The methods behave like those of the client, including their errors. Clones are cheap and use
-/// the same store.
+/// The methods behave like the client's methods, and return the same errors. Clones are cheap and
+/// use the same store.
 pub trait KeyValueStore: Clone + Send + Sync + 'static {
     /// What [`watch`](Self::watch) returns.
     type Watch: WatchStream;
@@ -81,7 +81,8 @@ pub trait WatchStream: Send + 'static {
     fn next(&mut self) -> impl Future<Output = Result<Option<WatchBatch>, Error>> + Send;
 }
 
-/// Time and randomness: a `SystemClock`, or those of a simulated machine.
+/// A source of time and random numbers. Managers use `SystemClock`, and the simulator provides its
+/// own.
 pub trait Clock: Clone + Send + Sync + 'static {
     /// The current time. It is stored in whole milliseconds.
     fn now(&self) -> SystemTime;

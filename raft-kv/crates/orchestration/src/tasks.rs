@@ -6,7 +6,10 @@ use std::time::SystemTime;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use raft_kv_types::NodeId;
-#[cfg(doc)]
+#[allow(
+    unused_imports,
+    reason = "`cfg(doc)` would break the links where `raft-kv` inlines them"
+)]
 use raft_kv_types::error::Rejection;
 use raft_kv_types::error::{Error, NotDone};
 

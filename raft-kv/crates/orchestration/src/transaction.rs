@@ -23,11 +23,11 @@ use crate::{ObjectBy, TaskBy, layout, object_records, rules, task_records};
 /// before the closure returns. If a change is rejected, the transaction fails even if the closure
 /// ignores the error.
 ///
-/// A transaction that changes something can have [96
-/// conditions](crate::limits::MAX_BATCH_COMPARES). Each key, object or worker that it reads or
-/// changes needs one, each task two, and each list, kind, new name, reference and unique value one
-/// more. A new task with a generated ID needs none. The status of an object has no version, so its
-/// change is no conflict.
+/// A transaction that changes something is limited to [96
+/// conditions](crate::limits::MAX_BATCH_COMPARES). It needs one condition for each key, object or
+/// worker that it reads or changes, and two for each task. It also needs one for each list, kind,
+/// new name, reference and unique value. A new task with a generated ID needs no condition. The
+/// status of an object has no version, so a concurrent change of the status is not a conflict.
 pub struct Transaction<'a, S, C> {
     pub(crate) orchestrator: &'a Orchestrator<S, C>,
     pub(crate) builder: TxnBuilder<'a, S>,

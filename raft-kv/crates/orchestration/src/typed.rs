@@ -147,7 +147,7 @@ impl<S: KeyValueStore, C: Clock> Transaction<'_, S, C> {
     ///
     /// # Errors
     /// [`Rejection::InUse`] if another object has one of its unique values, [`Rejection::Invalid`]
-    /// if a field can't be kept, and those of [`Orchestrator::create`].
+    /// if a field can't be kept, and the errors of [`Orchestrator::create`].
     pub async fn save<K: Kind>(&mut self, name: &str, spec: &K) -> Result<String, Error> {
         let saved = self.plan_save(name, spec).await;
         self.record(saved)

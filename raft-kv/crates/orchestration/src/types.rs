@@ -105,8 +105,8 @@ impl Object {
     }
 }
 
-/// The observed or desired state of a task. The numbers are those of SwarmKit. A task's observed
-/// state never goes back.
+/// The observed or desired state of a task. Each state has the same number as in SwarmKit. A task's
+/// observed state never goes back.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum TaskState {
     /// Created.

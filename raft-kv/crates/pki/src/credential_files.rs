@@ -325,8 +325,8 @@ mod tests {
     ) -> Result<(), String> {
         let (old, new) = (credentials(), credentials());
         for done in 0.. {
-            let folder = tempfile::tempdir().unwrap();
-            let dir = folder.path();
+            let temp_dir = tempfile::tempdir().unwrap();
+            let dir = temp_dir.path();
             before(dir, &old);
             let steps = replacement_steps(dir, &new).unwrap();
             steps.iter().take(done).for_each(|step| step.apply(dir).unwrap());
@@ -367,18 +367,18 @@ mod tests {
     fn a_crash_between_files_written_one_by_one_leaves_a_certificate_with_its_key() {
         let (old, new) = (credentials(), credentials());
         for done in 0..=4 {
-            let folder = tempfile::tempdir().unwrap();
-            plain(folder.path(), &old);
-            let writes = planned_writes(folder.path(), &new);
+            let temp_dir = tempfile::tempdir().unwrap();
+            plain(temp_dir.path(), &old);
+            let writes = planned_writes(temp_dir.path(), &new);
             assert_eq!(writes.len(), 4);
             for (name, content) in &writes[..done] {
-                write_private(&folder.path().join(name), content.as_bytes()).unwrap();
+                write_private(&temp_dir.path().join(name), content.as_bytes()).unwrap();
             }
-            let read = read_credentials_in(folder.path()).unwrap();
+            let read = read_credentials_in(temp_dir.path()).unwrap();
             let expect = if done < 3 { &old } else { &new };
             assert_eq!((&read.chain, &read.key), (&expect.chain, &expect.key), "after {done}");
-            write_credentials(folder.path(), &new).unwrap();
-            assert_eq!(read_credentials_in(folder.path()).unwrap(), new);
+            write_credentials(temp_dir.path(), &new).unwrap();
+            assert_eq!(read_credentials_in(temp_dir.path()).unwrap(), new);
         }
     }
 
@@ -388,8 +388,8 @@ mod tests {
     #[test]
     fn credentials_renewed_by_another_process_are_kept() {
         let stays = |new: fn(&Credentials) -> Credentials| {
-            let folder = tempfile::tempdir().unwrap();
-            let (dir, old, newer) = (folder.path(), credentials(), credentials());
+            let temp_dir = tempfile::tempdir().unwrap();
+            let (dir, old, newer) = (temp_dir.path(), credentials(), credentials());
             plain(dir, &old);
             let ours = update_credentials(dir, &old, new(&old)).unwrap();
             assert_eq!(read_credentials_in(dir).unwrap(), ours);
@@ -407,8 +407,8 @@ mod tests {
     #[test]
     fn sets_are_private_and_old_ones_are_removed() {
         use std::os::unix::fs::PermissionsExt;
-        let folder = tempfile::tempdir().unwrap();
-        let dir = folder.path();
+        let temp_dir = tempfile::tempdir().unwrap();
+        let dir = temp_dir.path();
         plain(dir, &credentials());
         let newest = credentials();
         (0..5).for_each(|_| replace_credentials(dir, &credentials()).unwrap());
@@ -431,8 +431,8 @@ mod tests {
 
     #[test]
     fn concurrent_readers_get_a_consistent_set() {
-        let folder = tempfile::tempdir().unwrap();
-        let dir = folder.path().to_owned();
+        let temp_dir = tempfile::tempdir().unwrap();
+        let dir = temp_dir.path().to_owned();
         let sets = [credentials(), credentials()];
         plain(&dir, &sets[0]);
         let writer = {

@@ -33,6 +33,7 @@ pub struct RenewalStatus {
 
 impl RenewalStatus {
     /// The status of `credentials` after this number of renewals.
+    #[doc(hidden)] // for the other crates of raft-kv
     pub fn of(credentials: &Credentials, renewed: u64) -> Result<Self, Rejection> {
         let leaf = credentials.chain.first().map(Vec::as_slice).unwrap_or_default();
         let expires = certificate_validity(leaf)?.1;

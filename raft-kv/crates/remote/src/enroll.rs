@@ -15,7 +15,10 @@ use raft_kv_pki::{
     Credentials, MemberToken, NodeKey, TlsSessionId, UnlockKey, read_credentials_in,
     sign_possession_proof,
 };
-#[cfg(doc)]
+#[allow(
+    unused_imports,
+    reason = "`cfg(doc)` would break the links where `raft-kv` inlines them"
+)]
 use raft_kv_types::error::Rejection;
 use raft_kv_types::error::{Error, NotDone};
 use raft_kv_types::{EnrollRequest, ReadmitRequest};

@@ -265,9 +265,9 @@ impl ClientRenewer {
             return Ok(false);
         }
 
-        let (folder, old_chain) = (self.dir.clone(), old.chain.clone());
+        let (cert_dir, old_chain) = (self.dir.clone(), old.chain.clone());
         let new = Credentials { roots, ..old.clone() };
-        let stored = on_disk(move || update_credentials(&folder, &old, new)).await?;
+        let stored = on_disk(move || update_credentials(&cert_dir, &old, new)).await?;
 
         let is_renewed = stored.chain != old_chain;
         self.switch_to(remote, stored, is_renewed).await?;

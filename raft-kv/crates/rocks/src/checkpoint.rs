@@ -15,28 +15,28 @@ use raft_kv_types::error::StorageFailure;
 
 use crate::database::{DatabaseSetup, StateOptions, failed};
 use crate::generations::{
-    Database, generation_folder, generations, install, io_failed, make_private_dir, sync, sync_tree,
+    Database, generation_dir, generations, install, io_failed, make_private_dir, sync, sync_tree,
 };
 use crate::shared_snapshot::SharedSnapshot;
 use crate::state::{StateDb, StateDbView};
 use crate::state_version::StateVersion;
 
 impl StateDb {
-    /// Writes a copy of the state to `folder` as a flat directory of files. `folder` must not exist
+    /// Writes a copy of the state to `dir` as a flat directory of files. `dir` must not exist
     /// yet, and must be on the same file system as the data directory.
     ///
     /// The copy contains everything that was written before the call. Its files never change, and
     /// they survive a crash. It costs one flush, and one hard link per file.
-    pub fn checkpoint(&self, folder: &Path) -> Result<(), StorageFailure> {
+    pub fn checkpoint(&self, dir: &Path) -> Result<(), StorageFailure> {
         let database = self.shared.flush()?;
         let made = rocksdb::checkpoint::Checkpoint::new(database.db())
-            .and_then(|checkpoint| checkpoint.create_checkpoint(folder));
-        made.map_err(|error| failed(folder, "creating a checkpoint", &error))?;
+            .and_then(|checkpoint| checkpoint.create_checkpoint(dir));
+        made.map_err(|error| failed(dir, "creating a checkpoint", &error))?;
 
-        self.shared.checkpoints.lock().push(folder.to_owned());
-        make_private_dir(folder)?;
-        sync_tree(folder)?;
-        folder.parent().map_or(Ok(()), sync)
+        self.shared.checkpoints.lock().push(dir.to_owned());
+        make_private_dir(dir)?;
+        sync_tree(dir)?;
+        dir.parent().map_or(Ok(()), sync)
     }
 
     /// Whether a checkpoint of this store still exists. Its hard links keep the files on the disk,
@@ -51,7 +51,7 @@ impl StateDb {
     /// [`open`](Self::open) can open it. It costs the same as [`checkpoint`](Self::checkpoint).
     pub fn copy_to(&self, dir: &Path) -> Result<(), StorageFailure> {
         make_private_dir(dir)?;
-        self.checkpoint(&generation_folder(dir, 1))?;
+        self.checkpoint(&generation_dir(dir, 1))?;
         dir.parent().map_or(Ok(()), sync)
     }
 
@@ -74,9 +74,9 @@ impl StateDb {
         let generation = old.generation + 1;
         // If a step fails from here on, either of the two states may be found at the next start, so
         // the store must be marked as failed.
-        let installed = install(with, &shared.dir, generation).and_then(|folder| {
-            let db = shared.setup.open(&folder, false)?;
-            Ok(Database::new(db, folder, generation))
+        let installed = install(with, &shared.dir, generation).and_then(|db_dir| {
+            let db = shared.setup.open(&db_dir, false)?;
+            Ok(Database::new(db, db_dir, generation))
         });
         let new = installed.map_err(|failure| shared.fail(failure))?;
 
@@ -87,16 +87,16 @@ impl StateDb {
     }
 }
 
-/// Runs `read` on the checkpoint in `folder` without changing it, to inspect it before it is
+/// Runs `read` on the checkpoint in `db_dir` without changing it, to inspect it before it is
 /// installed.
 pub fn inspect_checkpoint<R>(
-    folder: &Path,
+    dir: &Path,
     read: impl FnOnce(&dyn StateView) -> R,
 ) -> Result<R, StorageFailure> {
-    fs::metadata(folder).map_err(|error| io_failed(folder, "opening", &error))?;
+    fs::metadata(dir).map_err(|error| io_failed(dir, "opening", &error))?;
     let options = StateOptions { block_cache_bytes: 8 << 20, ..StateOptions::default() };
-    let db = DatabaseSetup::new(options).open_to_read(folder)?;
-    let report = |error| failed(folder, "reading", &error);
+    let db = DatabaseSetup::new(options).open_to_read(dir)?;
+    let report = |error| failed(dir, "reading", &error);
     let snapshot = db.snapshot();
 
     Ok(read(&StateDbView {
@@ -120,7 +120,7 @@ pub fn inspect<R>(
         return Ok(None);
     }
     let newest = generations(dir)?.pop();
-    newest.map(|newest| inspect_checkpoint(&generation_folder(dir, newest), read)).transpose()
+    newest.map(|newest| inspect_checkpoint(&generation_dir(dir, newest), read)).transpose()
 }
 
 #[cfg(test)]

@@ -44,7 +44,7 @@ impl StateDb {
     pub fn compaction_space(&self) -> Result<[CompactionSpace; Table::ALL.len()], StorageFailure> {
         let database = self.shared.database();
         let db = database.db();
-        let measuring_failed = |error| failed(&database.folder, "measuring", &error);
+        let measuring_failed = |error| failed(&database.dir, "measuring", &error);
 
         let mut estimates = [CompactionSpace::default(); Table::ALL.len()];
         for table in Table::ALL {

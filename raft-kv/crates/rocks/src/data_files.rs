@@ -10,22 +10,19 @@ use rocksdb::{DB, properties};
 use crate::check::BLOB_FRAME_BYTES;
 use crate::database::{DatabaseSetup, StateOptions, failed, family};
 
-/// The SST files and blob files of the database in `folder`, and their lengths. Opens it read-only.
-pub(crate) fn live_data_files(folder: &Path) -> Result<BTreeMap<String, u64>, StorageFailure> {
+/// The SST files and blob files of the database in `dir`, and their lengths. Opens it read-only.
+pub(crate) fn live_data_files(dir: &Path) -> Result<BTreeMap<String, u64>, StorageFailure> {
     let options = StateOptions { block_cache_bytes: 1 << 20, ..StateOptions::default() };
-    let db = DatabaseSetup::new(options).open_to_read(folder)?;
-    data_files_of(&db, folder)
+    let db = DatabaseSetup::new(options).open_to_read(dir)?;
+    data_files_of(&db, dir)
 }
 
 /// Like [`live_data_files`], for a database that is already open.
-pub(crate) fn data_files_of(
-    db: &DB,
-    folder: &Path,
-) -> Result<BTreeMap<String, u64>, StorageFailure> {
-    let files = db.live_files().map_err(|error| failed(folder, "listing its files", &error))?;
+pub(crate) fn data_files_of(db: &DB, dir: &Path) -> Result<BTreeMap<String, u64>, StorageFailure> {
+    let files = db.live_files().map_err(|error| failed(dir, "listing its files", &error))?;
     let name = |name: &str| name.trim_start_matches('/').to_owned();
     let tables = files.iter().map(|file| (name(&file.name), file.size as u64));
-    let values = value_files(db, folder)?.into_iter().map(|file| (file.name, file.bytes));
+    let values = value_files(db, dir)?.into_iter().map(|file| (file.name, file.bytes));
     Ok(tables.chain(values).collect())
 }
 
@@ -41,9 +38,9 @@ pub(crate) struct ValueFile {
 
 /// Returns the blob files of a database, oldest first. The `rocksdb` crate has no function for
 /// this, so they are parsed from the property `rocksdb.sstables`.
-pub(crate) fn value_files(db: &DB, folder: &Path) -> Result<Vec<ValueFile>, StorageFailure> {
+pub(crate) fn value_files(db: &DB, dir: &Path) -> Result<Vec<ValueFile>, StorageFailure> {
     let description = db.property_value_cf(family(db, Table::Values), properties::SSTABLES);
-    let description = description.map_err(|error| failed(folder, "listing its files", &error))?;
+    let description = description.map_err(|error| failed(dir, "listing its files", &error))?;
 
     let parse = |line: &str| {
         let field = |name| -> u64 {

@@ -148,23 +148,23 @@ impl DatabaseSetup {
         Self { options, cache: Cache::new_hyper_clock_cache(options.block_cache_bytes, 0) }
     }
 
-    /// Opens the database in `folder`. Creates one only if `create` is set.
-    pub(crate) fn open(&self, folder: &Path, create: bool) -> Result<DB, StorageFailure> {
+    /// Opens the database in `dir`. Creates one only if `create` is set.
+    pub(crate) fn open(&self, dir: &Path, create: bool) -> Result<DB, StorageFailure> {
         let mut options = self.database();
         options.create_if_missing(create);
         if !create {
-            reject_unknown_tables(&options, folder)?;
+            reject_unknown_tables(&options, dir)?;
         }
-        DB::open_cf_descriptors(&options, folder, self.tables())
-            .map_err(|error| open_failed(folder, &error))
+        DB::open_cf_descriptors(&options, dir, self.tables())
+            .map_err(|error| open_failed(dir, &error))
     }
 
-    /// Opens the database in `folder` read-only.
-    pub(crate) fn open_to_read(&self, folder: &Path) -> Result<DB, StorageFailure> {
+    /// Opens the database in `dir` read-only.
+    pub(crate) fn open_to_read(&self, dir: &Path) -> Result<DB, StorageFailure> {
         let options = self.database();
-        reject_unknown_tables(&options, folder)?;
-        DB::open_cf_descriptors_read_only(&options, folder, self.tables(), false)
-            .map_err(|error| open_failed(folder, &error))
+        reject_unknown_tables(&options, dir)?;
+        DB::open_cf_descriptors_read_only(&options, dir, self.tables(), false)
+            .map_err(|error| open_failed(dir, &error))
     }
 
     fn database(&self) -> Options {
@@ -285,14 +285,14 @@ impl DatabaseSetup {
 
 /// Fails if the directory has a table that this version does not know, because it must not be
 /// dropped silently.
-fn reject_unknown_tables(options: &Options, folder: &Path) -> Result<(), StorageFailure> {
-    let names = DB::list_cf(options, folder).map_err(|error| open_failed(folder, &error))?;
+fn reject_unknown_tables(options: &Options, dir: &Path) -> Result<(), StorageFailure> {
+    let names = DB::list_cf(options, dir).map_err(|error| open_failed(dir, &error))?;
     let known =
         |name: &String| name == "default" || Table::ALL.iter().any(|table| table.name() == name);
     match names.iter().find(|name| !known(name)) {
         None => Ok(()),
         Some(name) => Err(StorageFailure::new(
-            folder.display().to_string(),
+            dir.display().to_string(),
             format!("it holds a table {name:?} that this version does not know"),
             "it was written by a newer version: start that version, or a later one",
         )),
@@ -312,14 +312,14 @@ pub(crate) fn location_in(why: &str) -> Option<(String, Option<u64>)> {
 }
 
 /// Translates an error from opening a database.
-fn open_failed(folder: &Path, error: &RocksError) -> StorageFailure {
+fn open_failed(dir: &Path, error: &RocksError) -> StorageFailure {
     let text = error.to_string();
     if error.kind() == ErrorKind::IOError
         && text.contains("LOCK")
         && !text.contains("ermission denied")
     {
         return StorageFailure::new(
-            folder.join("LOCK").display().to_string(),
+            dir.join("LOCK").display().to_string(),
             "the data directory is in use: another process holds this lock",
             "stop the other process, or give this one a data directory of its own",
         );
@@ -328,16 +328,16 @@ fn open_failed(folder: &Path, error: &RocksError) -> StorageFailure {
     let missing_part = error.kind() == ErrorKind::IOError && text.contains("No such file");
     if missing_part {
         return StorageFailure::damaged(
-            folder.display().to_string(),
+            dir.display().to_string(),
             format!("a file is missing: {text}"),
         );
     }
-    failed(folder, "opening", error)
+    failed(dir, "opening", error)
 }
 
 /// Translates an error during `action`.
-pub(crate) fn failed(folder: &Path, action: &str, error: &RocksError) -> StorageFailure {
-    let file = folder.display().to_string();
+pub(crate) fn failed(dir: &Path, action: &str, error: &RocksError) -> StorageFailure {
+    let file = dir.display().to_string();
     match error.kind() {
         ErrorKind::Corruption
         | ErrorKind::NotFound

@@ -13,14 +13,14 @@ use rocksdb::DB;
 pub(crate) struct Database {
     /// This is an `Option` so that `drop` can close the database before removing its directory.
     db: Option<DB>,
-    pub(crate) folder: PathBuf,
+    pub(crate) dir: PathBuf,
     pub(crate) generation: u64,
     pub(crate) replaced: AtomicBool,
 }
 
 impl Database {
-    pub(crate) fn new(db: DB, folder: PathBuf, generation: u64) -> Self {
-        Self { db: Some(db), folder, generation, replaced: AtomicBool::new(false) }
+    pub(crate) fn new(db: DB, dir: PathBuf, generation: u64) -> Self {
+        Self { db: Some(db), dir, generation, replaced: AtomicBool::new(false) }
     }
 
     pub(crate) fn db(&self) -> &DB {
@@ -33,12 +33,12 @@ impl Drop for Database {
         self.db = None;
         if self.replaced.load(Ordering::Acquire) {
             // If this fails, the next start removes what is left.
-            let _ = fs::remove_dir_all(&self.folder);
+            let _ = fs::remove_dir_all(&self.dir);
         }
     }
 }
 
-pub(crate) fn generation_folder(dir: &Path, generation: u64) -> PathBuf {
+pub(crate) fn generation_dir(dir: &Path, generation: u64) -> PathBuf {
     dir.join(format!("db-{generation:08}"))
 }
 
@@ -59,21 +59,21 @@ pub(crate) fn generations(dir: &Path) -> Result<Vec<u64>, StorageFailure> {
 /// which state the next start finds.
 pub(crate) fn install(from: &Path, dir: &Path, generation: u64) -> Result<PathBuf, StorageFailure> {
     sync_tree(from)?;
-    let folder = generation_folder(dir, generation);
-    fs::rename(from, &folder)
+    let db_dir = generation_dir(dir, generation);
+    fs::rename(from, &db_dir)
         .map_err(|error| io_failed(from, "moving into the data directory", &error))?;
     sync(dir)?;
-    Ok(folder)
+    Ok(db_dir)
 }
 
-/// Syncs the files in `folder` and the directory itself, so that their names and contents survive a
+/// Syncs the files in `db_dir` and the directory itself, so that their names and contents survive a
 /// crash.
-pub(crate) fn sync_tree(folder: &Path) -> Result<(), StorageFailure> {
-    let failed = |error: io::Error| io_failed(folder, "listing", &error);
-    for entry in fs::read_dir(folder).map_err(failed)? {
+pub(crate) fn sync_tree(dir: &Path) -> Result<(), StorageFailure> {
+    let failed = |error: io::Error| io_failed(dir, "listing", &error);
+    for entry in fs::read_dir(dir).map_err(failed)? {
         sync(&entry.map_err(failed)?.path())?;
     }
-    sync(folder)
+    sync(dir)
 }
 
 /// Syncs one file or directory.

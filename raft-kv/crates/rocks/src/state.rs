@@ -37,7 +37,7 @@ use crate::data_files::data_files_of;
 pub use crate::database::StateOptions;
 use crate::database::{DatabaseSetup, failed, family, write_delay};
 use crate::generations::{
-    Database, generation_folder, generations, install, io_failed, make_private_dir,
+    Database, generation_dir, generations, install, io_failed, make_private_dir,
 };
 use crate::shared_snapshot::SharedSnapshot;
 use crate::sorted_runs::{Record, Run};
@@ -105,18 +105,18 @@ impl StateDb {
             Some(newest) => *newest,
             None => create_first(dir, &setup)?,
         };
-        let folder = generation_folder(dir, generation);
-        let db = setup.open(&folder, false)?;
-        reject_incomplete_files(&db, &folder)?;
+        let db_dir = generation_dir(dir, generation);
+        let db = setup.open(&db_dir, false)?;
+        reject_incomplete_files(&db, &db_dir)?;
 
         // Only now that RocksDB holds its lock is it certain that no other process is using the
         // directory.
         for older in generations.into_iter().filter(|other| *other != generation) {
-            let folder = generation_folder(dir, older);
-            fs::remove_dir_all(&folder).map_err(|error| io_failed(&folder, "removing", &error))?;
+            let db_dir = generation_dir(dir, older);
+            fs::remove_dir_all(&db_dir).map_err(|error| io_failed(&db_dir, "removing", &error))?;
         }
 
-        let stored = SharedSnapshot::new(Arc::new(Database::new(db, folder, generation)));
+        let stored = SharedSnapshot::new(Arc::new(Database::new(db, db_dir, generation)));
         let shared = StateShared {
             dir: dir.into(),
             setup,
@@ -160,18 +160,18 @@ impl StateDb {
     /// The directory of the current database, and its SST files and blob files.
     pub fn data_files(&self) -> Result<(PathBuf, Vec<PathBuf>), StorageFailure> {
         let database = self.shared.database();
-        let files = data_files_of(database.db(), &database.folder)?;
-        let files = files.keys().map(|name| database.folder.join(name)).collect();
-        Ok((database.folder.clone(), files))
+        let files = data_files_of(database.db(), &database.dir)?;
+        let files = files.keys().map(|name| database.dir.join(name)).collect();
+        Ok((database.dir.clone(), files))
     }
 
     /// Creates the directory of the first generation in `dir`, which has no store yet, for files
     /// from another source. Once the files are there, [`open`](Self::open) finds the store.
     pub fn empty_generation(dir: &Path) -> Result<PathBuf, StorageFailure> {
-        let folder = generation_folder(dir, 1);
+        let db_dir = generation_dir(dir, 1);
         make_private_dir(dir)?;
-        make_private_dir(&folder)?;
-        Ok(folder)
+        make_private_dir(&db_dir)?;
+        Ok(db_dir)
     }
 
     /// How long changes have taken.
@@ -236,7 +236,7 @@ impl StateDb {
         let database = self.shared.flush()?;
         let files = database.db().live_files();
         let mut files =
-            files.map_err(|error| failed(&database.folder, "listing its files", &error))?;
+            files.map_err(|error| failed(&database.dir, "listing its files", &error))?;
         files.sort_by_key(|file| file.level);
 
         let step = |file: rocksdb::LiveFile| {
@@ -320,7 +320,7 @@ impl StateDb {
             snapshot: stored.snapshot(),
             version: Some(&version),
             skipped: Cell::new(0),
-            report: &|error| self.shared.fail(failed(&database.folder, "reading", &error)),
+            report: &|error| self.shared.fail(failed(&database.dir, "reading", &error)),
             broken,
             is_too_long,
         };
@@ -433,7 +433,7 @@ impl StateShared {
         // The Raft log contains everything that a crash can lose.
         options.disable_wal(true);
         let written = database.db().write_opt(batch, &options);
-        written.map_err(|error| self.fail(failed(&database.folder, "writing", &error)))?;
+        written.map_err(|error| self.fail(failed(&database.dir, "writing", &error)))?;
 
         let stored = before.renewed();
         self.change(|version| version.end_flush(stored));
@@ -446,7 +446,7 @@ impl StateShared {
         let mut options = FlushOptions::default();
         options.set_wait(true);
         let flushed = database.db().flush_cfs_opt(&families, &options);
-        flushed.map_err(|error| self.fail(failed(&database.folder, "flushing", &error)))?;
+        flushed.map_err(|error| self.fail(failed(&database.dir, "flushing", &error)))?;
 
         self.durations.flush.record(begun.elapsed());
         self.update_delay();
@@ -478,11 +478,11 @@ impl StateShared {
         match database.db().property_int_value(properties::BACKGROUND_ERRORS) {
             Ok(Some(0)) => Ok(()),
             Ok(_) => {
-                let why = background_failed(&database.folder);
-                Err(self.fail(io_failed(&database.folder, "flushing or compacting", &why)))
+                let why = background_failed(&database.dir);
+                Err(self.fail(io_failed(&database.dir, "flushing or compacting", &why)))
             }
             Err(error) => {
-                Err(self.fail(failed(&database.folder, "checking for background errors", &error)))
+                Err(self.fail(failed(&database.dir, "checking for background errors", &error)))
             }
         }
     }
@@ -681,9 +681,9 @@ impl StateView for StateDbView<'_> {
 
 /// Checks that all data files exist and have intact footers. RocksDB itself checks a file only when
 /// it first reads it.
-fn reject_incomplete_files(db: &DB, folder: &Path) -> Result<(), StorageFailure> {
+fn reject_incomplete_files(db: &DB, dir: &Path) -> Result<(), StorageFailure> {
     let needed = || -> Result<Vec<PathBuf>, StorageFailure> {
-        Ok(data_files_of(db, folder)?.keys().map(|name| folder.join(name)).collect())
+        Ok(data_files_of(db, dir)?.keys().map(|name| dir.join(name)).collect())
     };
     let files = needed()?;
 
@@ -718,10 +718,9 @@ const LOW_SPACE_BYTES: u64 = 64 << 20;
 
 /// Guesses the cause of a background failure from the free disk space, because RocksDB does not
 /// report it.
-fn background_failed(folder: &Path) -> io::Error {
+fn background_failed(dir: &Path) -> io::Error {
     let why = "RocksDB reports that a background write failed";
-    let free =
-        rustix::fs::statvfs(folder).map(|found| found.f_bavail.saturating_mul(found.f_frsize));
+    let free = rustix::fs::statvfs(dir).map(|found| found.f_bavail.saturating_mul(found.f_frsize));
     match free {
         Ok(free) if free < LOW_SPACE_BYTES => {
             io::Error::new(io::ErrorKind::StorageFull, format!("{why}; {free} bytes are free"))

@@ -59,15 +59,15 @@ impl StateDb {
     /// `room` bytes. Returns whether a pass ran, in which case another pass may be worthwhile too.
     pub fn collect_values(&self, garbage_percent: u64, room: u64) -> Result<bool, StorageFailure> {
         let database = self.shared.database();
-        let (db, folder) = (database.db(), &database.folder);
+        let (db, dir) = (database.db(), &database.dir);
         let table = family(db, Table::Values);
 
         let keys = db.property_int_value_cf(table, properties::TOTAL_SST_FILES_SIZE);
-        let keys = keys.map_err(|error| failed(folder, "measuring", &error))?.unwrap_or(0);
+        let keys = keys.map_err(|error| failed(dir, "measuring", &error))?.unwrap_or(0);
         let usual = self.shared.setup.options.level_bytes.max(VALUES_PER_KEY_BYTE * keys);
         let room = usual.min(room.saturating_sub(keys));
         let file_bytes = self.shared.setup.options.blob_file_bytes();
-        if files_to_empty(&value_files(db, folder)?, garbage_percent, room, file_bytes) == 0 {
+        if files_to_empty(&value_files(db, dir)?, garbage_percent, room, file_bytes) == 0 {
             return Ok(false);
         }
 
@@ -75,7 +75,7 @@ impl StateDb {
         // level.
         let all = None::<&[u8]>;
         db.compact_range_cf(table, all, all);
-        let files = value_files(db, folder)?;
+        let files = value_files(db, dir)?;
         let count = files_to_empty(&files, garbage_percent, room, file_bytes);
 
         if count > 0 {
@@ -97,7 +97,7 @@ impl StateDb {
             let collected =
                 set_collection("true").map(|()| db.compact_range_cf_opt(table, all, all, &options));
             let ended = set_collection("false");
-            collected.and(ended).map_err(|error| failed(folder, "collecting values", &error))?;
+            collected.and(ended).map_err(|error| failed(dir, "collecting values", &error))?;
         }
         self.shared.check(&database).map(|()| true)
     }
@@ -149,7 +149,7 @@ mod tests {
             state.rewrite(Table::Values).unwrap();
 
             let database = state.shared.database();
-            value_files(database.db(), &database.folder).unwrap()
+            value_files(database.db(), &database.dir).unwrap()
         };
 
         let written = write(&mut (0..100), Some(&value));

@@ -211,7 +211,7 @@ pub enum AlarmKind {
     /// Activated by an operator, as in etcd. Writes that need space are rejected until an operator
     /// deactivates it.
     NoSpace,
-    /// The member's state differs from that of other members.
+    /// The member's state differs from the other members' state.
     Corrupt,
     /// The member's disk is nearly full. This alarm is activated and deactivated automatically. If
     /// the member is a voter, writes that need space are rejected.

@@ -63,6 +63,7 @@ impl BackupStatus {
 
     /// Returns the status after `report`.
     #[must_use]
+    #[doc(hidden)] // for the other crates of raft-kv
     pub fn after(mut self, report: &BackupReport) -> Self {
         match report {
             BackupReport::Completed { time, root, due } => {

@@ -38,6 +38,7 @@ wire_enum!(Error {
 impl Error {
     /// Returns a substitute for an encoded error whose reason only a newer version can decode. The
     /// first byte still shows whether the request may have changed anything.
+    #[doc(hidden)] // for the other crates of raft-kv
     pub fn of_newer_build(encoded: &[u8]) -> Self {
         let why = || "the member has given a reason that only a newer client can show".to_owned();
         match encoded {
@@ -60,6 +61,7 @@ impl Error {
     /// The same error as it is shown to a worker. Workers must not learn about members or about
     /// other clients' data, so such details are removed.
     #[must_use]
+    #[doc(hidden)] // for the other crates of raft-kv
     pub fn for_worker(self) -> Self {
         match self {
             Self::Rejected(rejection) => Self::Rejected(rejection.for_worker()),
@@ -191,6 +193,7 @@ wire_enum!(NotDone {
 
 impl NotDone {
     /// Creates a [`NotDone::LimitReached`] for `what`.
+    #[doc(hidden)] // for the other crates of raft-kv
     pub fn limit_reached(what: impl Into<String>) -> Self {
         Self::LimitReached { what: what.into() }
     }
@@ -1015,17 +1018,20 @@ impl Wire for IoSource {
 
 impl StorageFailure {
     /// Creates an error about `file`. `why` says what happened, and `next` says what to do.
+    #[doc(hidden)] // for the other crates of raft-kv
     pub fn new(file: impl Into<String>, why: impl Into<String>, next: impl Into<String>) -> Self {
         Self { file: file.into(), why: why.into(), next: next.into(), ..Self::default() }
     }
 
     /// Returns the same error with other advice on what to do.
     #[must_use]
+    #[doc(hidden)] // for the other crates of raft-kv
     pub fn with_advice(self, next: impl Into<String>) -> Self {
         Self { next: next.into(), ..self }
     }
 
     /// Creates an error for an I/O error on `file` during `action`.
+    #[doc(hidden)] // for the other crates of raft-kv
     pub fn io(file: impl Into<String>, action: &str, error: &std::io::Error) -> Self {
         let next = match error.kind() {
             std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded => DISK_FULL,
@@ -1054,6 +1060,7 @@ impl StorageFailure {
 
     /// Whether the error with this `message` was caused by a full disk. A failure reaches the program
     /// as text, because RocksDB reports its causes only in that form.
+    #[doc(hidden)] // for the other crates of raft-kv
     pub fn is_disk_full(message: &str) -> bool {
         // The other two are the operating system's words for ENOSPC and EDQUOT.
         [DISK_FULL, "No space left on device", "Disk quota exceeded"]
@@ -1063,11 +1070,13 @@ impl StorageFailure {
 
     /// Creates the error that aborts a read which has exceeded its limit. The view that set the
     /// limit handles it, so it never reaches a user.
+    #[doc(hidden)] // for the other crates of raft-kv
     pub fn read_abandoned() -> Self {
         Self::new("", "the read has exceeded its limit", "")
     }
 
     /// Creates an error for a `file` whose content is damaged.
+    #[doc(hidden)] // for the other crates of raft-kv
     pub fn damaged(file: impl Into<String>, why: impl Into<String>) -> Self {
         Self { is_damage: true, ..Self::new(file, why, DAMAGED) }
     }

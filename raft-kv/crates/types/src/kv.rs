@@ -28,6 +28,7 @@ wire_struct!(KeyValue { key, create_revision, mod_revision, version, value, leas
 
 impl KeyValue {
     /// Returns the memory that this key and its value take in a response or an event, in bytes.
+    #[doc(hidden)] // for the other crates of raft-kv
     pub fn footprint(&self) -> usize {
         Footprint::Read.of(self.key.len(), self.value.len())
     }
@@ -117,6 +118,7 @@ impl KeyRange {
 
     /// Returns a deep copy, which can be stored without keeping the original message's buffer
     /// alive.
+    #[doc(hidden)] // for the other crates of raft-kv
     pub fn with_own_memory(&self) -> Self {
         Self { key: Bytes::copy_from_slice(&self.key), end: Bytes::copy_from_slice(&self.end) }
     }
@@ -293,6 +295,7 @@ wire_struct!(RangeRequest {
 
 impl RangeRequest {
     /// Whether the request filters keys by their revisions.
+    #[doc(hidden)] // for the other crates of raft-kv
     pub fn has_filters(&self) -> bool {
         let bounds = [
             self.min_mod_revision,
@@ -304,12 +307,14 @@ impl RangeRequest {
     }
 
     /// Whether the response is sorted in the order in which keys are stored.
+    #[doc(hidden)] // for the other crates of raft-kv
     pub fn in_key_order(&self) -> bool {
         self.sort_target == SortTarget::Key && self.sort_order != SortOrder::Descend
     }
 
     /// Whether the response contains all keys of the range, in the order in which they are stored.
     /// Only such a range can be read in parts.
+    #[doc(hidden)] // for the other crates of raft-kv
     pub fn comes_in_order(&self) -> bool {
         self.in_key_order() && !self.has_filters()
     }

@@ -153,6 +153,7 @@ impl Role {
 
     /// Whether a node with this role may present a certificate with the role `shown`. That role
     /// must not have more rights than the node's own role.
+    #[doc(hidden)] // for the other crates of raft-kv
     pub fn covers(self, shown: Self) -> bool {
         self == shown || matches!((self, shown), (Self::Manager, _) | (Self::Client, Self::Worker))
     }

@@ -97,6 +97,7 @@ wire_enum!(SecretRollback { 1 => Check, 2 => Keep, 3 => Revert });
 impl SecretRollback {
     /// Whether a rollback with this setting leaves `key` unchanged, because the key stores a secret
     /// or one of the secret's index entries.
+    #[doc(hidden)] // for the other crates of raft-kv
     pub fn keeps(self, key: &[u8]) -> bool {
         self == Self::Keep
             && matches!(
@@ -182,6 +183,7 @@ impl RollbackPoint {
 
     /// Returns the prefix of the keys that are restored when the prefix `wanted` is rolled back to
     /// this point. Returns `None` if the point preserves none of those keys.
+    #[doc(hidden)] // for the other crates of raft-kv
     pub fn common_prefix(&self, wanted: Option<&Bytes>) -> Option<Bytes> {
         // A prefix sorts before every string that starts with it.
         let mut both = [self.prefix(), wanted.cloned().unwrap_or_default()];

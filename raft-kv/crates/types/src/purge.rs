@@ -59,6 +59,7 @@ wire_report!(ReportedNode { id, name, role, reason });
 
 impl ReportedNode {
     /// A node that a report lists for `reason`.
+    #[doc(hidden)] // for the other crates of raft-kv
     pub fn new(id: NodeId, name: &str, role: Role, reason: &str) -> Self {
         Self { id, name: name.into(), role, reason: reason.into() }
     }

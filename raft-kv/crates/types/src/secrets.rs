@@ -167,6 +167,7 @@ secrets! {
 
 impl Role {
     /// A human-readable description of the nodes that have this role.
+    #[doc(hidden)] // for the other crates of raft-kv
     pub fn holders(self) -> &'static str {
         match self {
             Self::Manager => "voter or read replica",
@@ -175,6 +176,7 @@ impl Role {
     }
 
     /// What an attacker who controls such a node can do until the node is removed.
+    #[doc(hidden)] // for the other crates of raft-kv
     pub fn attacker_can(self) -> &'static str {
         match self {
             Self::Manager => {

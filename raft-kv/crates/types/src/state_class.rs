@@ -152,6 +152,7 @@ impl StateClass {
     }
 
     /// What `operation` does with this class.
+    #[doc(hidden)] // for the other crates of raft-kv
     pub fn effect(self, operation: Operation) -> Effect {
         use Effect::*;
         #[rustfmt::skip]
@@ -329,6 +330,7 @@ impl KeptCounts {
     /// # Panics
     /// Panics unless `class` is `Leased`, `Observed` or `Control`, because no other keys are ever
     /// kept.
+    #[doc(hidden)] // for the other crates of raft-kv
     pub fn add(&mut self, class: StateClass) {
         match class {
             StateClass::Leased => self.leased += 1,

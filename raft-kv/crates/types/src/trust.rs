@@ -1013,6 +1013,7 @@ wire_struct!(ReadmitRequest { secret, request, old, proof });
 
 impl CertifiedNode {
     /// Creates a record with a certificate issued by `issuer`. All other fields are empty.
+    #[doc(hidden)] // for the other crates of raft-kv
     pub fn new(id: NodeId, role: Role, name: impl Into<String>, issuer: RootDigest) -> Self {
         Self {
             id,
@@ -1039,6 +1040,7 @@ impl CertifiedNode {
 
     /// Whether the node may connect at `now` with a certificate for `key`. The newest key is always
     /// accepted. The previous key is accepted until shortly after the newest key was first used.
+    #[doc(hidden)] // for the other crates of raft-kv
     pub fn accepts_key(&self, key: &KeyDigest, now: SystemTime) -> bool {
         // If the recorded time is in the future, a clock was wrong. Measuring the distance in both
         // directions keeps that from extending the grace period indefinitely.
@@ -1054,6 +1056,7 @@ impl CertifiedNode {
     /// The requested key alone proves nothing, because a signing request is not a secret and can be
     /// replayed by anyone who has seen it. Once the node has used its new key, the response is known
     /// to have arrived.
+    #[doc(hidden)] // for the other crates of raft-kv
     pub fn is_repeated_request(&self, shown: &KeyDigest, requested: &KeyDigest) -> bool {
         self.key == *requested && self.key != *shown && self.uses_key(shown)
     }
@@ -1061,6 +1064,7 @@ impl CertifiedNode {
     /// Whether the node may have received a certificate for `key`, valid from `valid_from`, after
     /// the backup from which this record was restored. If so, it may connect with that certificate
     /// too.
+    #[doc(hidden)] // for the other crates of raft-kv
     pub fn may_have_renewed_to(&self, key: &KeyDigest, valid_from: SystemTime) -> bool {
         let is_newer = valid_from > self.valid_from && self.previous_key != Some(*key);
         self.is_restored && is_newer
@@ -1068,6 +1072,7 @@ impl CertifiedNode {
 
     /// Whether the node may be using `key`. This is true for the newest key, and also for the
     /// previous key if the node may not have received its newest certificate.
+    #[doc(hidden)] // for the other crates of raft-kv
     pub fn uses_key(&self, key: &KeyDigest) -> bool {
         self.key == *key || self.is_unconfirmed() && self.previous_key == Some(*key)
     }
@@ -1081,12 +1086,14 @@ impl CertifiedNode {
     /// Whether `is_accepted` holds both for the root of the node's newest certificate and for the
     /// root of the certificate in use. Otherwise, the node is excluded, and a join token alone does
     /// not readmit it.
+    #[doc(hidden)] // for the other crates of raft-kv
     pub fn has_accepted_root(&self, is_accepted: impl Fn(RootDigest) -> bool) -> bool {
         is_accepted(self.issuer) && is_accepted(self.root_in_use())
     }
 
     /// Whether a use of `key` must be recorded, because other keys then stop being accepted: the
     /// previous key, or keys that the node may have received after a backup.
+    #[doc(hidden)] // for the other crates of raft-kv
     pub fn is_confirmed_by(&self, key: &KeyDigest) -> bool {
         self.key == *key && (self.is_unconfirmed() || self.is_restored)
     }

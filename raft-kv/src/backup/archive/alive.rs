@@ -73,9 +73,9 @@ pub(crate) struct Listing {
 }
 
 impl Listing {
-    pub(crate) fn read(folder: &Location, key: Option<&BackupKey>) -> Result<Self, BackupError> {
+    pub(crate) fn read(dir: &Location, key: Option<&BackupKey>) -> Result<Self, BackupError> {
         // Read this file first, because the archiver writes it last.
-        let file = folder.join(ALIVE);
+        let file = dir.join(ALIVE);
         let (recorded, ended) = match exists(&file)?.then(|| read(&file, key)) {
             None => (Err(format!("the file {ALIVE}, which records its end, is missing")), None),
             Some(Ok((info, ended))) => (Ok(info), ended),
@@ -85,9 +85,9 @@ impl Listing {
             Some(Err(error)) => return Err(error),
         };
 
-        let catalog = Catalog::read(folder)?;
+        let catalog = Catalog::read(dir)?;
         let end = match recorded {
-            Ok(info) if is_foreign(info.cluster, folder, &catalog, key)? => Err(format!(
+            Ok(info) if is_foreign(info.cluster, dir, &catalog, key)? => Err(format!(
                 "{ALIVE}, which records its end, belongs to another cluster, {}",
                 info.cluster
             )),
@@ -101,14 +101,14 @@ impl Listing {
 /// cluster's ID.
 fn is_foreign(
     cluster: ClusterId,
-    folder: &Location,
+    dir: &Location,
     catalog: &Catalog,
     key: Option<&BackupKey>,
 ) -> Result<bool, BackupError> {
     let mut has_other = false;
 
     for entry in catalog.changes.last().into_iter().chain(catalog.fulls.iter().rev()) {
-        match open_backup(&Catalog::file(folder, *entry), key) {
+        match open_backup(&Catalog::file(dir, *entry), key) {
             Ok(backup) if backup.info().cluster == cluster => return Ok(false),
             Ok(_) => has_other = true,
             // The error is reported when the file is actually needed.

@@ -44,9 +44,9 @@ impl ArchiveFile {
         Self { to: info.position(), since: info.start(), made: to_seconds(info.made), tag }
     }
 
-    /// A new file in `folder`.
-    pub(crate) fn new_in(folder: &Location, info: &BackupInfo) -> Self {
-        Self::of(info, folder.is_in_object_storage().then(rand::random))
+    /// A new file in `dir`.
+    pub(crate) fn new_in(dir: &Location, info: &BackupInfo) -> Self {
+        Self::of(info, dir.is_in_object_storage().then(rand::random))
     }
 
     pub(crate) fn is_full(self) -> bool {
@@ -172,9 +172,9 @@ impl Catalog {
         Self { fulls, changes }
     }
 
-    /// The files in `folder`. Other files are ignored.
-    pub(crate) fn read(folder: &Location) -> Result<Self, BackupError> {
-        Ok(Self::of(folder.list()?.iter().filter_map(|name| ArchiveFile::parse(name))))
+    /// The files in `dir`. Other files are ignored.
+    pub(crate) fn read(dir: &Location) -> Result<Self, BackupError> {
+        Ok(Self::of(dir.list()?.iter().filter_map(|name| ArchiveFile::parse(name))))
     }
 
     /// Whether any file in this catalog is missing from the later catalog `now`.
@@ -375,8 +375,8 @@ impl Catalog {
         (!obsolete.is_empty()).then_some((kept, obsolete))
     }
 
-    pub(crate) fn file(folder: &Location, entry: ArchiveFile) -> Location {
-        folder.join(&entry.name())
+    pub(crate) fn file(dir: &Location, entry: ArchiveFile) -> Location {
+        dir.join(&entry.name())
     }
 }
 

@@ -18,16 +18,18 @@ pub struct ArchivePlan {
     /// Otherwise, the archiver does not start if there are any. If they appear later, it continues,
     /// but reports failures.
     pub allow_loss: bool,
-    /// Maximum time until a change is written to a file. Also the interval at which the archiver
-    /// records that it is alive, and of [`ArchiveEvent::Status`].
+    /// The longest time until a change is written to a file. At the same interval, the archiver
+    /// records that it is alive, and reports an [`ArchiveEvent::Status`]. The default is 10
+    /// seconds.
     pub every: Duration,
-    /// Maximum size of a file in bytes before compression. It limits the memory use, and the loss
-    /// if the cluster is destroyed.
+    /// The largest size of a file before compression, in bytes. This limits the archiver's memory
+    /// use, and how much is lost if the cluster is destroyed. The default is 16 MiB.
     pub every_bytes: u64,
-    /// The interval between full backups. No full backup is made if nothing has changed.
+    /// The interval between full backups, which is one day by default. No full backup is made if
+    /// nothing has changed.
     pub full_every: Duration,
-    /// How long files are kept. Only a full backup with all its changes can be removed. `None`
-    /// keeps everything.
+    /// How long files are kept. A full backup is removed only together with all of its changes. The
+    /// default is `None`, which keeps everything.
     pub keep: Option<Duration>,
 }
 

@@ -53,7 +53,8 @@ pub struct ArchiveSummary {
     pub encrypted: bool,
     /// The content of its newest state that can only be restored from an encrypted archive.
     pub needs_key: KeyedContent,
-    /// Set if the cluster has shut out the archiver. A restore then needs a decision.
+    /// Set if the cluster no longer accepts the archiver. The archive then lacks later revocations,
+    /// so a restore is rejected until its plan says how to handle them.
     pub ended: Option<ArchiveEnd>,
 }
 
@@ -73,24 +74,24 @@ pub struct ArchiveGap {
     pub before_made: SystemTime,
 }
 
-fn refused(folder: &Location, why: impl Into<String>) -> BackupError {
-    Rejection::invalid(format!("archive {folder}"), why).into()
+fn refused(dir: &Location, why: impl Into<String>) -> BackupError {
+    Rejection::invalid(format!("archive {dir}"), why).into()
 }
 
-fn read(folder: &Location, key: Option<&BackupKey>) -> Result<Listing, BackupError> {
-    let listing = Listing::read(folder, key).map_err(|error| match error {
-        BackupError::Damaged(failed) | BackupError::Storage(failed) => refused(folder, failed.why),
+fn read(dir: &Location, key: Option<&BackupKey>) -> Result<Listing, BackupError> {
+    let listing = Listing::read(dir, key).map_err(|error| match error {
+        BackupError::Damaged(failed) | BackupError::Storage(failed) => refused(dir, failed.why),
         other => other,
     })?;
     if listing.catalog.is_empty() {
-        return Err(refused(folder, "no backup and no archive was found there"));
+        return Err(refused(dir, "no backup and no archive was found there"));
     }
     Ok(listing)
 }
 
 /// The failure for an archive whose files end too early, at `revision` and `time`.
 pub(crate) fn shortened(
-    folder: &Location,
+    dir: &Location,
     why: &str,
     (revision, time): (Revision, i64),
 ) -> BackupError {
@@ -101,20 +102,20 @@ pub(crate) fn shortened(
         time_text(time),
         restore_to = Advice::RestoreTo
     );
-    summary::damaged(folder, format!("the archive was shortened: {why}"), next)
+    summary::damaged(dir, format!("the archive was shortened: {why}"), next)
 }
 
-fn damaged(folder: &Location, entry: ArchiveFile, why: impl std::fmt::Display) -> BackupError {
+fn damaged(dir: &Location, entry: ArchiveFile, why: impl std::fmt::Display) -> BackupError {
     let next = "revisions before this file and after the next full backup can still be restored; \
                 if this is the last file, restart the archiver to make a full backup";
-    summary::damaged(&Catalog::file(folder, entry), format!("the archive is damaged: {why}"), next)
+    summary::damaged(&Catalog::file(dir, entry), format!("the archive is damaged: {why}"), next)
 }
 
 /// The error for an archive whose end can be restored, but whose files before `last` do not all
 /// continue each other. It persists as long as the archive has a full backup that promises these
 /// changes.
 fn interrupted(
-    folder: &Location,
+    dir: &Location,
     catalog: &Catalog,
     breaks: &[String],
     last: Position,
@@ -137,27 +138,27 @@ fn interrupted(
         "get the files from another copy; or, when you no longer need to restore earlier times, \
          remove the full backups before {full}"
     );
-    summary::damaged(folder, why, next)
+    summary::damaged(dir, why, next)
 }
 
-/// Reads and verifies every file of the archive in `folder`, and checks that none is missing
+/// Reads and verifies every file of the archive in `dir`, and checks that none is missing
 /// between them or at the end. Changes nothing. The archiver may run and remove files at the same
 /// time. It blocks, so async code must call it with `spawn_blocking`.
 ///
 /// # Errors
-/// [`BackupError::Rejected`] if the folder is not an archive, or if the key is missing or wrong.
+/// [`BackupError::Rejected`] if the directory is not an archive, or if the key is missing or wrong.
 /// [`BackupError::Damaged`] for the first file that is damaged, or else for the files that are
 /// missing or replaced. [`BackupError::ObjectStorage`] if the object storage fails.
 pub fn verify_archive(
-    folder: impl Into<Location>,
+    dir: impl Into<Location>,
     key: Option<&BackupKey>,
 ) -> Result<ArchiveSummary, BackupError> {
-    let folder = &folder.into();
+    let dir = &dir.into();
     loop {
-        let listing = read(folder, key)?;
-        let found = verified(folder, &listing, key);
+        let listing = read(dir, key)?;
+        let found = verified(dir, &listing, key);
         // Repeat if the archiver has removed files in the meantime.
-        if found.is_ok() || !listing.catalog.lacks(&Catalog::read(folder)?) {
+        if found.is_ok() || !listing.catalog.lacks(&Catalog::read(dir)?) {
             return found;
         }
     }
@@ -165,7 +166,7 @@ pub fn verify_archive(
 
 /// Verifies the files of an archive one by one, and collects what they have in common.
 struct FileVerifier<'a> {
-    folder: &'a Location,
+    dir: &'a Location,
     key: Option<&'a BackupKey>,
     /// The cluster of the first file.
     cluster: Option<ClusterId>,
@@ -176,9 +177,9 @@ struct FileVerifier<'a> {
 }
 
 impl<'a> FileVerifier<'a> {
-    fn new(folder: &'a Location, key: Option<&'a BackupKey>) -> Self {
+    fn new(dir: &'a Location, key: Option<&'a BackupKey>) -> Self {
         Self {
-            folder,
+            dir,
             key,
             cluster: None,
             file_bytes: 0,
@@ -188,15 +189,15 @@ impl<'a> FileVerifier<'a> {
     }
 
     fn verify(&mut self, entry: ArchiveFile) -> Result<BackupSummary, BackupError> {
-        let found = verify_backup(Catalog::file(self.folder, entry), self.key)?;
+        let found = verify_backup(Catalog::file(self.dir, entry), self.key)?;
         let info = &found.info;
         if ArchiveFile::of(info, entry.tag) != entry {
-            return Err(damaged(self.folder, entry, "its header does not match its name"));
+            return Err(damaged(self.dir, entry, "its header does not match its name"));
         }
         let cluster = *self.cluster.get_or_insert(info.cluster);
         if info.cluster != cluster {
             let why = format!("it belongs to another cluster, {}", info.cluster);
-            return Err(damaged(self.folder, entry, why));
+            return Err(damaged(self.dir, entry, why));
         }
 
         self.file_bytes += found.file_bytes;
@@ -225,16 +226,16 @@ fn break_before(entry: ArchiveFile, follows: &Bytes, earlier: &DigestsByEnd) -> 
 }
 
 fn verified(
-    folder: &Location,
+    dir: &Location,
     Listing { catalog, end, ended }: &Listing,
     key: Option<&BackupKey>,
 ) -> Result<ArchiveSummary, BackupError> {
     let Some(first) = catalog.fulls.first().copied() else {
         let why = "it contains no full backup, and incremental backups alone can't be restored";
-        return Err(refused(folder, why));
+        return Err(refused(dir, why));
     };
 
-    let mut files = FileVerifier::new(folder, key);
+    let mut files = FileVerifier::new(dir, key);
     let mut digests = DigestsByEnd::new();
     for &entry in &catalog.fulls {
         let found = files.verify(entry)?;
@@ -256,9 +257,9 @@ fn verified(
 
     // A missing end comes first, because the error for a break says that the end can be restored.
     let newest = catalog.newest_full().unwrap_or(first);
-    let alive = end.as_ref().map_err(|why| shortened(folder, why, catalog.reach(newest)))?;
+    let alive = end.as_ref().map_err(|why| shortened(dir, why, catalog.reach(newest)))?;
     if let Some(last) = last_break {
-        return Err(interrupted(folder, catalog, &breaks, last));
+        return Err(interrupted(dir, catalog, &breaks, last));
     }
 
     let last = catalog.changes.last().max(catalog.fulls.last()).copied().unwrap_or(first);
@@ -308,11 +309,11 @@ pub(crate) struct SelectedFiles {
     pub(crate) ended: Option<ArchiveEnd>,
 }
 
-/// Selects the files for a restore to `to`. If `file` is not the folder of an archive, it is the
+/// Selects the files for a restore to `to`. If `file` is not the directory of an archive, it is the
 /// only file.
 ///
 /// # Errors
-/// [`BackupError::Rejected`]: the folder is not an archive, or does not contain the requested
+/// [`BackupError::Rejected`]: the directory is not an archive, or does not contain the requested
 /// point. [`BackupError::Damaged`] if a file that leads to it is missing.
 pub(crate) async fn select_files(
     file: Location,
@@ -320,7 +321,7 @@ pub(crate) async fn select_files(
     key: Option<&BackupKey>,
 ) -> Result<SelectedFiles, BackupError> {
     let stops_early = to != RestoreTo::End;
-    if !file.is_folder().await? {
+    if !file.is_dir().await? {
         return Ok(SelectedFiles {
             newest: stops_early.then(|| (file.clone(), Vec::new())),
             named: file.clone(),
@@ -335,9 +336,9 @@ pub(crate) async fn select_files(
         });
     }
 
-    let folder = file.clone();
+    let dir = file.clone();
     let key = key.cloned();
-    let Listing { catalog, end, ended } = blocking(move || read(&folder, key.as_ref())).await?;
+    let Listing { catalog, end, ended } = blocking(move || read(&dir, key.as_ref())).await?;
 
     let missing = catalog.full_for(to).and_then(|full| match Some(full) == catalog.newest_full() {
         true => end.as_ref().err().cloned(),

@@ -6,7 +6,7 @@ use raft_kv_types::{ClusterId, NodeId};
 use super::*;
 
 struct SignerTest {
-    folder: tempfile::TempDir,
+    temp_dir: tempfile::TempDir,
     root: RootKey,
     authority: CertificateAuthority,
     subject: Subject,
@@ -27,14 +27,14 @@ impl SignerTest {
             name: String::new(),
             hosts: vec!["10.0.0.1".into(), "kv.example".into()],
         };
-        let folder = tempfile::tempdir().unwrap();
-        Self { folder, root, authority, subject, key: NodeKey::generate() }
+        let temp_dir = tempfile::tempdir().unwrap();
+        Self { temp_dir, root, authority, subject, key: NodeKey::generate() }
     }
 
     fn answer(&self, subject: &Subject, public_key: &[u8]) -> String {
         let now = SystemTime::now();
         let leaf = pki::issue(&self.root, subject, public_key, now, DAY, &mut rand::rng()).unwrap();
-        let path = self.folder.path().join("answer");
+        let path = self.temp_dir.path().join("answer");
         std::fs::write(&path, super::pem("CERTIFICATE", &leaf)).unwrap();
         format!("cat {}", path.display())
     }
@@ -126,7 +126,7 @@ async fn until(what: &str, mut look: impl FnMut() -> bool) {
 #[tokio::test]
 async fn hanging_commands_are_killed_with_their_children() {
     let bench = SignerTest::new();
-    let pids = bench.folder.path().join("pids");
+    let pids = bench.temp_dir.path().join("pids");
     let script = format!(
         "sleep 600 & echo $! >{0}.new; echo $$ >>{0}.new; mv {0}.new {0}; wait",
         pids.display()
@@ -144,7 +144,7 @@ async fn hanging_commands_are_killed_with_their_children() {
 #[tokio::test]
 async fn cancelled_requests_kill_the_command() {
     let bench = SignerTest::new();
-    let pids = bench.folder.path().join("pids");
+    let pids = bench.temp_dir.path().join("pids");
     let script = format!("echo $$ >{0}.new; mv {0}.new {0}; exec sleep 600", pids.display());
     let asking = bench.ask(&script, Duration::from_secs(600));
     let started = async { until("it has started", || pids.exists()).await };
@@ -159,7 +159,7 @@ async fn cancelled_requests_kill_the_command() {
 #[tokio::test]
 async fn request_contains_all_fields() {
     let bench = SignerTest::new();
-    let path = bench.folder.path().join("request");
+    let path = bench.temp_dir.path().join("request");
     bench.refused(&format!("cat >{}", path.display()), "does not contain").await;
     let request = std::fs::read_to_string(&path).unwrap();
     assert_eq!(request.lines().count(), 1);

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_kv_consensus::files::FolderFiles;
+use raft_kv_consensus::files::DirFiles;
 use raft_kv_consensus::log::{LogIdentity, RaftLog};
 use raft_kv_formats::node_config::{NODE_FILE, NodeConfig, format, parse};
 use raft_kv_pki::{Credentials, write_private};
@@ -17,7 +17,7 @@ use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{HardState, NodeId, SnapshotMeta};
 
 use super::etcd_guard::{ETCD_DIR, KEPT_ETCD_DIR, MEMBERS_FILE, keep_etcd_out};
-use super::files::{failed, make_folder, unless_missing};
+use super::files::{failed, make_dir, unless_missing};
 use super::keyring_file::KEYRING_FILE;
 use super::keystore::Keystore;
 use super::local_socket::MONITORING_SOCKET;
@@ -37,8 +37,8 @@ pub(crate) const UNLOCK_SOCKET: &str = "unlock";
 pub(crate) const LOCK_FILE: &str = "lock";
 /// Tells the next start about damage that was found while the member ran.
 pub(crate) const DAMAGE_FILE: &str = "damage";
-/// The folder for files that a repair has replaced.
-pub(crate) const DAMAGED_FOLDER: &str = "damaged";
+/// The directory for files that a repair has replaced.
+pub(crate) const DAMAGED_DIR: &str = "damaged";
 /// Exists until the first member has run for a minute at a time, or is no longer alone.
 pub(crate) const FIRST_MINUTE_FILE: &str = "first-minute";
 /// Says why that member has stopped: another cluster expects it.
@@ -65,7 +65,7 @@ const MEMBER_FILES: [&str; 12] = [
 const OTHER_FILES: [&str; 9] = [
     LOCK_FILE,
     ETCD_DIR,
-    DAMAGED_FOLDER,
+    DAMAGED_DIR,
     FIRST_MINUTE_FILE,
     SECOND_CLUSTER_FILE,
     MEMBERS_FILE,
@@ -187,7 +187,7 @@ impl DataDir {
         path.join(NODE_FILE).exists() || is_installing(path) || copied()
     }
 
-    /// The path of a file or folder in the directory.
+    /// The path of a file or directory in the directory.
     pub(crate) fn join(&self, name: &str) -> PathBuf {
         self.path.join(name)
     }
@@ -295,8 +295,8 @@ impl DataDir {
         self.make_private()
     }
 
-    /// The member's files and folders with permissions for other users, and their modes. Files
-    /// written by RocksDB are not among them, because they are in folders with mode 0700.
+    /// The member's files and directories with permissions for other users, and their modes. Files
+    /// written by RocksDB are not among them, because they are in directories with mode 0700.
     fn open_to_others(&self) -> Result<Vec<(PathBuf, u32)>, DataDirError> {
         let mut paths = Vec::new();
         for entry in self.entries(&self.path)?.into_iter().filter(|entry| is_own(entry)) {
@@ -312,14 +312,14 @@ impl DataDir {
         Ok(modes.filter(|(mode, _)| mode & 0o077 != 0).map(|(mode, path)| (path, mode)).collect())
     }
 
-    fn entries(&self, folder: &Path) -> Result<Vec<PathBuf>, DataDirError> {
-        let listed = fs::read_dir(folder)
-            .and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
-        listed.map_err(denied(&self.path, &format!("{} can't be read", folder.display())))
+    fn entries(&self, dir: &Path) -> Result<Vec<PathBuf>, DataDirError> {
+        let listed =
+            fs::read_dir(dir).and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
+        listed.map_err(denied(&self.path, &format!("{} can't be read", dir.display())))
     }
 
     fn too_open(&self, path: &Path, mode: u32) -> DataDirError {
-        let (what, wanted) = if path.is_dir() { ("folder", "700") } else { ("file", "600") };
+        let (what, wanted) = if path.is_dir() { ("directory", "700") } else { ("file", "600") };
         DataDirError::unusable(
             &self.path,
             format!(
@@ -359,7 +359,7 @@ impl DataDir {
 
 /// Returns an entry of `dir` that a new member would mistake for its own.
 pub fn name_in_the_way(dir: &Path) -> Option<&'static str> {
-    MEMBER_FILES.into_iter().chain([DAMAGED_FOLDER]).find(|name| dir.join(name).exists())
+    MEMBER_FILES.into_iter().chain([DAMAGED_DIR]).find(|name| dir.join(name).exists())
 }
 
 fn name_of(path: &Path) -> String {
@@ -406,9 +406,9 @@ pub(crate) fn read_config_from(dir: &Path) -> Result<NodeConfig, DataDirError> {
 }
 
 /// The files of the Raft log in `dir`.
-pub(crate) fn log_files(dir: &Path) -> Result<FolderFiles, StorageFailure> {
+pub(crate) fn log_files(dir: &Path) -> Result<DirFiles, StorageFailure> {
     let path = dir.join("log");
-    FolderFiles::open(&path).map_err(failed(&path, "opening the folder"))
+    DirFiles::open(&path).map_err(failed(&path, "opening the directory"))
 }
 
 /// Creates an empty Raft log in `dir`, for a state that has applied everything up to `applied`.
@@ -436,7 +436,7 @@ pub(crate) fn stage_member(
     create_log(dir, tuning, LogIdentity { cluster: node.cluster, node: node.node }, applied)?;
 
     let keystore = Keystore::create(dir, keys, &credentials.key)?;
-    make_folder(&dir.join("cert"))?;
+    make_dir(&dir.join("cert"))?;
     keystore.save(credentials)?;
 
     write_config_in(dir, node)?;
@@ -449,8 +449,8 @@ mod tests {
 
     #[test]
     fn files_of_others_are_never_removed() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("d");
+        let temp_dir = tempfile::tempdir().unwrap();
+        let path = temp_dir.path().join("d");
         fs::create_dir(&path).unwrap();
         let set_mode = |mode| fs::set_permissions(&path, fs::Permissions::from_mode(mode)).unwrap();
         let mode = || fs::metadata(&path).unwrap().permissions().mode() & 0o777;
@@ -459,7 +459,7 @@ mod tests {
             assert!(why.contains(part), "{why}");
         };
         set_mode(0o755);
-        for name in MEMBER_FILES.into_iter().chain([DAMAGED_FOLDER]) {
+        for name in MEMBER_FILES.into_iter().chain([DAMAGED_DIR]) {
             // A directory with `node` holds a member, even if the file is damaged.
             if name != NODE_FILE {
                 fs::create_dir(path.join(name)).unwrap();

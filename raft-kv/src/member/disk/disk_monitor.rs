@@ -22,7 +22,7 @@ const MIN_COMPACTION_BYTES: u64 = 8 << 20;
 /// The disk of a data directory.
 #[derive(Debug)]
 pub(crate) struct DiskMonitor {
-    pub(crate) folder: PathBuf,
+    pub(crate) dir: PathBuf,
     source: FreeSpace,
     reserve: u64,
     least: u64,
@@ -64,9 +64,9 @@ impl DiskStatus {
 }
 
 impl DiskMonitor {
-    pub(crate) fn new(folder: &Path, tuning: &Tuning) -> Self {
+    pub(crate) fn new(dir: &Path, tuning: &Tuning) -> Self {
         Self {
-            folder: folder.to_owned(),
+            dir: dir.to_owned(),
             source: tuning.free_space.clone(),
             reserve: tuning.disk_reserve_bytes,
             least: tuning.log_segment_bytes.saturating_mul(2),
@@ -122,7 +122,7 @@ impl DiskMonitor {
         let (free, total) = match &self.source {
             FreeSpace::Custom(free) => (free(), u64::MAX),
             FreeSpace::FileSystem => {
-                let found = rustix::fs::statvfs(&self.folder)?;
+                let found = rustix::fs::statvfs(&self.dir)?;
                 (
                     found.f_bavail.saturating_mul(found.f_frsize),
                     found.f_blocks.saturating_mul(found.f_frsize),
@@ -131,7 +131,7 @@ impl DiskMonitor {
         };
 
         // Files come and go while they are listed.
-        let log_files = std::fs::read_dir(self.folder.join("log")).into_iter().flatten();
+        let log_files = std::fs::read_dir(self.dir.join("log")).into_iter().flatten();
         let status = DiskStatus {
             free,
             reserve: reserve(self.reserve, total, self.least),

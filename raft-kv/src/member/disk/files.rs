@@ -1,4 +1,4 @@
-//! Folders in a data directory, with errors that name the path.
+//! Directories in a data directory, with errors that name the path.
 
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
@@ -16,17 +16,17 @@ pub(crate) fn unless_missing(done: io::Result<()>) -> io::Result<()> {
     done.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
 
-/// Creates a folder with mode 0700 if it does not exist.
-pub(crate) fn make_folder(path: &Path) -> Result<(), StorageFailure> {
+/// Creates a directory with mode 0700 if it does not exist.
+pub(crate) fn make_dir(path: &Path) -> Result<(), StorageFailure> {
     fs::DirBuilder::new()
         .recursive(true)
         .mode(0o700)
         .create(path)
-        .map_err(failed(path, "making the folder"))
+        .map_err(failed(path, "making the directory"))
 }
 
-/// Removes a folder if it exists.
-pub(crate) fn remove_folder(path: &Path) -> Result<(), StorageFailure> {
+/// Removes a directory if it exists.
+pub(crate) fn remove_dir(path: &Path) -> Result<(), StorageFailure> {
     unless_missing(fs::remove_dir_all(path)).map_err(failed(path, "removing it"))
 }
 

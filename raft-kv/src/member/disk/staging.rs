@@ -19,7 +19,7 @@ use raft_kv_pki::write_private;
 use raft_kv_types::error::StorageFailure;
 
 use super::etcd_guard::keep_etcd_out;
-use super::files::{failed, make_folder, remove_folder, sync_dir};
+use super::files::{failed, make_dir, remove_dir, sync_dir};
 use super::keyring_file::KEYRING_FILE;
 use super::metadata_copies::COPIES_FILE;
 
@@ -76,11 +76,11 @@ impl Staging {
         // An existing directory is emptied rather than recreated, so that there is no moment at
         // which an interrupted restore goes unnoticed.
         let staging = Self { data_dir: data_dir.into(), path: data_dir.join(purpose.dir_name()) };
-        make_folder(&staging.path)?;
+        make_dir(&staging.path)?;
         staging.empty()?;
 
         for other in StagingPurpose::ALL.into_iter().filter(|other| *other != purpose) {
-            remove_folder(&data_dir.join(other.dir_name()))?;
+            remove_dir(&data_dir.join(other.dir_name()))?;
         }
         sync_dir(data_dir)?;
         Ok(staging)
@@ -128,7 +128,7 @@ impl Staging {
     /// # Errors
     /// Fails if a file cannot be removed.
     pub fn discard(&self) -> Result<(), StorageFailure> {
-        remove_folder(&self.path)
+        remove_dir(&self.path)
     }
 
     /// Removes the staged files, but keeps the directory as evidence of the attempt.
@@ -174,7 +174,7 @@ pub(crate) fn finish_installation(data_dir: &Path) -> Result<(), StorageFailure>
     while move_next_part(data_dir)? {}
 
     keep_etcd_out(data_dir)?;
-    remove_folder(&data_dir.join(COMMITTED_DIR))?;
+    remove_dir(&data_dir.join(COMMITTED_DIR))?;
     sync_dir(data_dir)
 }
 
@@ -195,7 +195,7 @@ fn move_next_part(data_dir: &Path) -> Result<bool, StorageFailure> {
         })?;
 
         let aside = data_dir.join(name);
-        make_folder(&aside)?;
+        make_dir(&aside)?;
         move_durably(&target, &aside.join(part))?;
     } else {
         move_durably(&committed.join(part), &target)?;

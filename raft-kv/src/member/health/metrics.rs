@@ -12,10 +12,11 @@ use raft_kv_types::error::Error;
 use tokio::task::spawn_blocking;
 
 use crate::member::context::MemberContext;
-use crate::member::disk::data_dir::DAMAGED_FOLDER;
+use crate::member::disk::data_dir::DAMAGED_DIR;
 use crate::runtime::{EventCounts, StageDurations};
 
-/// What a member has measured since its start. The histograms are those that it records into.
+/// What a member has measured since its start. The histograms are shared with the member, so they
+/// keep counting.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct MemberMetrics {
@@ -49,7 +50,7 @@ impl MemberContext {
     /// What this member has measured.
     pub(crate) async fn metrics(&self) -> Result<MemberMetrics, Error> {
         let (_, proposals) = self.runtime.status().await?;
-        let damaged = self.disk.folder.join(DAMAGED_FOLDER);
+        let damaged = self.disk.dir.join(DAMAGED_DIR);
         let damaged_data = spawn_blocking(move || damaged.exists()).await.unwrap_or_default();
 
         let (ca_expires, points) =

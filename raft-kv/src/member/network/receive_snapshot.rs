@@ -35,11 +35,11 @@ pub(crate) async fn receive_snapshot(member: Arc<MemberContext>, connection: Bul
         return incoming.refuse(rejection.into()).await;
     };
 
-    let Some(folder) = member.runtime.incoming().start() else {
+    let Some(dir) = member.runtime.incoming().start() else {
         return incoming.refuse(Error::NotDone(NotDone::Busy)).await;
     };
     let index = message.snapshot_meta().map_or(0, |meta| meta.index);
-    if let Err(rejection) = check_disk_space(&member, incoming.bytes, folder.clone()).await {
+    if let Err(rejection) = check_disk_space(&member, incoming.bytes, dir.clone()).await {
         tracing::warn!(%from, index, bytes = incoming.bytes, %rejection, "rejected a snapshot");
         // Files of an earlier attempt are kept, so that the next one transfers less.
         let cleanup = end_broken_transfer(&member, true);
@@ -50,7 +50,7 @@ pub(crate) async fn receive_snapshot(member: Arc<MemberContext>, connection: Bul
 
     // Each file is verified while the next one is transferred.
     let mut checks = SstChecks::default();
-    if let Err(error) = receive_files(&member, incoming, index, &folder, &mut checks).await {
+    if let Err(error) = receive_files(&member, incoming, index, &dir, &mut checks).await {
         let cleanup = end_broken_transfer(&member, error.is_resumable());
         drop(member);
         return cleanup.await;
@@ -66,7 +66,7 @@ pub(crate) async fn receive_snapshot(member: Arc<MemberContext>, connection: Bul
         member.runtime.incoming().broken(false);
         return;
     }
-    member.runtime.snapshot_arrived(from, message, folder);
+    member.runtime.snapshot_arrived(from, message, dir);
 }
 
 /// Receives the files of the snapshot that ends at `index`, starts their checks, and logs the
@@ -75,7 +75,7 @@ async fn receive_files(
     member: &MemberContext,
     incoming: BulkIncoming,
     index: Index,
-    folder: &Path,
+    dir: &Path,
     checks: &mut SstChecks,
 ) -> Result<(), BulkError> {
     let from = incoming.from;
@@ -84,7 +84,7 @@ async fn receive_files(
     let transfer = member.transfers.receive(from);
     let mut ended = member.runtime.ended();
     let mut check_file = |file: &Path| checks.at(file);
-    let receive = incoming.receive_into(folder, MAX_SNAPSHOT_BYTES, &transfer, &mut check_file);
+    let receive = incoming.receive_into(dir, MAX_SNAPSHOT_BYTES, &transfer, &mut check_file);
     let received = tokio::select! {
         received = receive => received,
         // The member has ended and can't install the snapshot. Dropping the connection stops the
@@ -120,15 +120,15 @@ fn end_broken_transfer(
 }
 
 /// Whether a snapshot of `bytes` fits on the disk, given the part that an earlier attempt has left
-/// in `folder`.
+/// in `dir`.
 async fn check_disk_space(
     member: &Arc<MemberContext>,
     bytes: u64,
-    folder: PathBuf,
+    dir: PathBuf,
 ) -> Result<(), Rejection> {
     let disk = member.disk.clone();
     let look = move || {
-        let files = std::fs::read_dir(folder).into_iter().flatten().flatten();
+        let files = std::fs::read_dir(dir).into_iter().flatten().flatten();
         let received: u64 = files.filter_map(|file| Some(file.metadata().ok()?.len())).sum();
         disk.check_space(bytes.saturating_sub(received))
     };
@@ -187,11 +187,11 @@ pub(crate) fn remove_partial_snapshot_later(
 mod tests {
     use super::*;
 
-    /// The problem found in a folder with these files.
+    /// The problem found in a directory with these files.
     async fn found(files: &[(&str, &[u8])]) -> Option<Problem> {
-        let (folder, mut checks) = (tempfile::tempdir().unwrap(), SstChecks::default());
+        let (temp_dir, mut checks) = (tempfile::tempdir().unwrap(), SstChecks::default());
         for (name, content) in files {
-            let file = folder.path().join(name);
+            let file = temp_dir.path().join(name);
             std::fs::write(&file, content).unwrap();
             checks.at(&file);
         }

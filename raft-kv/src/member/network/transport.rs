@@ -142,12 +142,12 @@ impl PeerTransport for MemberTransport {
         }
     }
 
-    fn send_snapshot(&self, to: NodeId, message: PeerMessage, folder: PathBuf) {
+    fn send_snapshot(&self, to: NodeId, message: PeerMessage, dir: PathBuf) {
         let snapshot = OutgoingSnapshot {
             to,
             addr: self.others.peers.addresses().remove(&to),
             message,
-            folder,
+            dir,
             endpoint: self.others.endpoint.clone(),
             pace: self.pace.clone(),
             transfers: self.transfers.clone(),
@@ -203,7 +203,7 @@ struct OutgoingSnapshot {
     addr: Option<String>,
     message: PeerMessage,
     /// The checkpoint of the state.
-    folder: PathBuf,
+    dir: PathBuf,
     endpoint: Endpoint,
     pace: Arc<TransferRateLimit>,
     transfers: Arc<SnapshotTransfers>,
@@ -264,9 +264,7 @@ impl OutgoingSnapshot {
         };
 
         let message = self.message.to_bytes();
-        self.endpoint
-            .send_snapshot(self.to, addr, message, &self.folder, (&self.pace, transfer))
-            .await
+        self.endpoint.send_snapshot(self.to, addr, message, &self.dir, (&self.pace, transfer)).await
     }
 
     /// Reports the progress of the transfer, so that the log after `index` is kept. Returns if that

@@ -45,15 +45,15 @@ async fn serves_everything(dir: &Path, recovery: &Recovery) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_recovery_keeps_the_old_member_and_never_reuses_a_revision() {
-    let folder = tempfile::tempdir().unwrap();
-    let image = survivor(folder.path()).await;
+    let temp_dir = tempfile::tempdir().unwrap();
+    let image = survivor(temp_dir.path()).await;
     let survey = survey_recovery(&image, &options()).unwrap();
     let RecoverStatus::Possible(before) = survey else { panic!("{survey:?}") };
     assert_eq!((before.others.len(), before.epoch, before.role), (1, 1, Some(MemberRole::Voter)));
 
     let mut highest = 0;
     for name in ["first-copy", "second-copy"] {
-        let dir = folder.path().join(name);
+        let dir = temp_dir.path().join(name);
         copy(&image, &dir);
         let status = recover_from_quorum_loss(&dir, &options()).await.unwrap();
         let RecoverStatus::Done(recovery) = status else { panic!("{status:?}") };
@@ -69,9 +69,9 @@ async fn a_recovery_keeps_the_old_member_and_never_reuses_a_revision() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn running_and_single_members_are_not_recovered() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::create(config(folder.path(), "a")).await.unwrap();
-    let dir = folder.path().join("a");
+    let temp_dir = tempfile::tempdir().unwrap();
+    let node = Node::create(config(temp_dir.path(), "a")).await.unwrap();
+    let dir = temp_dir.path().join("a");
     let busy = recover_from_quorum_loss(&dir, &options()).await.unwrap_err();
     assert!(busy.to_string().contains("another process uses it"), "{busy}");
     node.shutdown().await.unwrap();
@@ -80,19 +80,19 @@ async fn running_and_single_members_are_not_recovered() {
         panic!()
     };
     assert_eq!((alone.epoch, alone.others.len(), alone.uncertain()), (1, 0, 0));
-    let nothing = recover_from_quorum_loss(folder.path(), &options()).await.unwrap_err();
+    let nothing = recover_from_quorum_loss(temp_dir.path(), &options()).await.unwrap_err();
     assert!(nothing.to_string().contains("holds no member"), "{nothing}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_with_a_damaged_value_is_not_recovered() {
-    let folder = tempfile::tempdir().unwrap();
-    let nodes = cluster(folder.path(), &["a", "b"]).await;
+    let temp_dir = tempfile::tempdir().unwrap();
+    let nodes = cluster(temp_dir.path(), &["a", "b"]).await;
     nodes[0].client().put("large", "v".repeat(5000)).await.unwrap();
     end(nodes).await;
 
-    let dir = folder.path().join("a");
-    let list = |folder: &Path| fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
+    let dir = temp_dir.path().join("a");
+    let list = |temp_dir: &Path| fs::read_dir(temp_dir).unwrap().map(|entry| entry.unwrap().path());
     let mut files = list(&dir.join("state")).flat_map(|database| list(&database));
     let values = files.find(|file| file.extension().is_some_and(|kind| kind == "blob")).unwrap();
     let mut bytes = fs::read(&values).unwrap();
@@ -108,8 +108,8 @@ async fn a_member_with_a_damaged_value_is_not_recovered() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn damaged_log_is_discarded_only_on_request() {
-    let folder = tempfile::tempdir().unwrap();
-    let dir = survivor(folder.path()).await;
+    let temp_dir = tempfile::tempdir().unwrap();
+    let dir = survivor(temp_dir.path()).await;
     let given_up = RecoverOptions { without_log: true, ..options() };
     let whole = recover_from_quorum_loss(&dir, &given_up).await.unwrap_err();
     assert!(whole.to_string().contains("the log is intact"), "{whole}");

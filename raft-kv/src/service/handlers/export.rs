@@ -147,8 +147,8 @@ fn export_copy(
     may_continue: impl Fn(u64) -> Result<(), Error>,
     encode: impl FnOnce(&Export) -> Result<(), BackupError>,
 ) -> Result<(), BackupError> {
-    inspect_checkpoint(copy.folder(), |view| {
-        let scratch = copy.folder().join("sorted");
+    inspect_checkpoint(copy.dir(), |view| {
+        let scratch = copy.dir().join("sorted");
         let export =
             Export::prepare(view, Some(keyring), &scratch, outlives_cluster, may_continue)?;
         encode(&export)

@@ -304,8 +304,8 @@ fn open_disk(
         OpenedLog::Ready { log, writer, .. } => (log, writer),
         // The disk has lost entries that this member has acknowledged.
         OpenedLog::Incomplete { marker, end } => {
-            let folder = dir.join("log").display().to_string();
-            return Err(StorageFailure::damaged(folder, log::describe_loss(marker, end)).into());
+            let dir_path = dir.join("log").display().to_string();
+            return Err(StorageFailure::damaged(dir_path, log::describe_loss(marker, end)).into());
         }
     };
 
@@ -316,7 +316,7 @@ fn open_disk(
         seed: random(),
         election_timeout: tuning.election_timeout,
     };
-    let folder = dir.path().to_path_buf();
+    let dir_path = dir.path().to_path_buf();
     let watches = tuning.memory.watch_capacity();
     let max_leases = tuning.memory.max_leases();
     let disk = monitor.measure_for(&state).ok();
@@ -325,7 +325,7 @@ fn open_disk(
         log,
         writer,
         state,
-        folder,
+        dir: dir_path,
         disk,
         log_retention,
         watches,

@@ -67,15 +67,15 @@ pub(crate) struct Gate {
 impl Gate {
     /// Performs the checks that must happen before the member's threads start.
     pub(crate) fn enter(
-        RuntimeParts { state, log, folder, .. }: &RuntimeParts,
+        RuntimeParts { state, log, dir, .. }: &RuntimeParts,
         node: &NodeConfig,
         keyring: &Keyring,
         token: Option<&str>,
         peers: Option<&Peers>,
         list: MemberList,
     ) -> Result<Self, StartError> {
-        if let Ok(why) = fs::read_to_string(folder.join(SECOND_CLUSTER_FILE)) {
-            return Err(StartError::data_dir(folder, why));
+        if let Ok(why) = fs::read_to_string(dir.join(SECOND_CLUSTER_FILE)) {
+            return Err(StartError::data_dir(dir, why));
         }
 
         let mut gate = Self { list, rivals: Arc::default(), heeds_callers: false };
@@ -86,12 +86,12 @@ impl Gate {
 
         // A member of an established cluster no longer needs a peer certificate, so do not read
         // one.
-        if is_forming || log.is_first_incarnation() || folder.join(FIRST_MINUTE_FILE).exists() {
+        if is_forming || log.is_first_incarnation() || dir.join(FIRST_MINUTE_FILE).exists() {
             gate.rivals = Arc::new(Rivals::new(valid_token.as_ref(), peers)?);
         }
 
         if !is_alone {
-            remove_file(&folder.join(FIRST_MINUTE_FILE))?;
+            remove_file(&dir.join(FIRST_MINUTE_FILE))?;
             return Ok(gate);
         }
 
@@ -117,7 +117,7 @@ impl Gate {
         if others > 0
             && state.view(|view| is_started_too_early(view, keyring, valid_token.as_ref()))?
         {
-            let error = started_too_early(folder);
+            let error = started_too_early(dir);
             // Without a token, nothing proves that the others belong to another cluster.
             if valid_token.is_some() {
                 return Err(error);
@@ -128,9 +128,9 @@ impl Gate {
         let follows_compromise = node.distrusts_token || state.view(read::sealing)?.stolen > 0;
         if !follows_compromise && state.view(read::forming)?.is_none() {
             if log.is_first_incarnation() {
-                write_private(&folder.join(FIRST_MINUTE_FILE), b"")?;
+                write_private(&dir.join(FIRST_MINUTE_FILE), b"")?;
             }
-            gate.heeds_callers = folder.join(FIRST_MINUTE_FILE).exists();
+            gate.heeds_callers = dir.join(FIRST_MINUTE_FILE).exists();
         }
 
         Ok(gate)

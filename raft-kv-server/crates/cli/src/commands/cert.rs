@@ -57,7 +57,7 @@ async fn issue(
 
     // Check the destination before the certificate is issued, because a certificate is useless if
     // its files cannot be written.
-    let folder = match is_standard_stream(out) {
+    let dir = match is_standard_stream(out) {
         true if io::stdout().is_terminal() => {
             return Err(Failure::usage("`--out -` prints a tar archive; add `| tar -x -C DIR`"));
         }
@@ -71,9 +71,9 @@ async fn issue(
     let credentials = Credentials::new(&key, &chain, &roots);
     credentials.check()?;
 
-    let Some(folder) = folder else { return output.write_bytes(&archive(&credentials)) };
-    write_credentials(&folder, &credentials)?;
-    output.print_data(|| files_json(&folder), || environment(&folder, &endpoints))
+    let Some(dir) = dir else { return output.write_bytes(&archive(&credentials)) };
+    write_credentials(&dir, &credentials)?;
+    output.print_data(|| files_json(&dir), || environment(&dir, &endpoints))
 }
 
 /// The three files as a tar archive.
@@ -217,13 +217,13 @@ pub(super) fn create_directory(out: &Path) -> Result<PathBuf, Failure> {
 }
 
 /// The paths of the three files in a directory.
-pub(super) fn files_json(folder: &Path) -> Summary<'static> {
-    let [cacert, cert, key] = CERT_FILES.map(|name| folder.join(name));
+pub(super) fn files_json(dir: &Path) -> Summary<'static> {
+    let [cacert, cert, key] = CERT_FILES.map(|name| dir.join(name));
     Summary::Files { cacert, cert, key }
 }
 
 /// Returns shell commands that let subsequent commands find the certificate files and the cluster.
-pub(super) fn environment(folder: &Path, endpoints: &[String]) -> String {
+pub(super) fn environment(dir: &Path, endpoints: &[String]) -> String {
     let mut single_files = ["RAFT_KV_CACERT", "RAFT_KV_CERT", "RAFT_KV_KEY"].to_vec();
     single_files.retain(|name| std::env::var_os(name).is_some());
 
@@ -235,7 +235,7 @@ pub(super) fn environment(folder: &Path, endpoints: &[String]) -> String {
     };
 
     let mut lines =
-        format!("{unset}export RAFT_KV_CERT_DIR={}\n", shell_word(&folder.to_string_lossy()));
+        format!("{unset}export RAFT_KV_CERT_DIR={}\n", shell_word(&dir.to_string_lossy()));
     if !endpoints.is_empty() {
         lines += &format!("export RAFT_KV_ENDPOINTS={}\n", shell_word(&endpoints.join(",")));
     }
@@ -249,21 +249,21 @@ mod tests {
 
     #[test]
     fn output_contains_the_file_names() {
-        let folder = Path::new("/a b");
+        let dir = Path::new("/a b");
         assert_eq!(
-            to_json(files_json(folder)).to_string(),
+            to_json(files_json(dir)).to_string(),
             r#"{"cacert":"/a b/cacert.pem","cert":"/a b/cert.pem","key":"/a b/key.pem"}"#
         );
         assert_eq!(
-            environment(folder, &["a:1".into(), "b:1".into()]),
+            environment(dir, &["a:1".into(), "b:1".into()]),
             "export RAFT_KV_CERT_DIR='/a b'\nexport RAFT_KV_ENDPOINTS=a:1,b:1\n"
         );
     }
 
     #[test]
     fn file_instead_of_directory_is_reported() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("file");
+        let temp_dir = tempfile::tempdir().unwrap();
+        let file = temp_dir.path().join("file");
         fs::write(&file, "").unwrap();
         let failure = create_directory(&file).unwrap_err();
         assert_eq!(failure.kind, Kind::Rejected);
@@ -272,6 +272,6 @@ mod tests {
                 && failure.message.contains("--out"),
             "{failure}"
         );
-        assert!(create_directory(&folder.path().join("a/b")).unwrap().ends_with("a/b"));
+        assert!(create_directory(&temp_dir.path().join("a/b")).unwrap().ends_with("a/b"));
     }
 }

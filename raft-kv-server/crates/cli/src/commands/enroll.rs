@@ -28,7 +28,7 @@ pub async fn run(args: &EnrollArgs, output: &mut Output) -> Result<(), Failure> 
 
     // Check the directory before the token is used, because a certificate is useless if its files
     // cannot be written.
-    let folder = create_directory(&args.out)?;
+    let dir = create_directory(&args.out)?;
     let request = Enrollment {
         token: &token,
         unlock: unlock.as_ref(),
@@ -36,10 +36,10 @@ pub async fn run(args: &EnrollArgs, output: &mut Output) -> Result<(), Failure> 
         name: &args.name,
     };
     let (credentials, protocol) = request.send().await?;
-    if folder.join("key.pem").exists() {
-        replace_credentials(&folder, &credentials)?;
+    if dir.join("key.pem").exists() {
+        replace_credentials(&dir, &credentials)?;
     } else {
-        write_credentials(&folder, &credentials)?;
+        write_credentials(&dir, &credentials)?;
     }
 
     // A client can enroll on either port, but its commands work only over QUIC.
@@ -48,9 +48,9 @@ pub async fn run(args: &EnrollArgs, output: &mut Output) -> Result<(), Failure> 
             "to use this certificate with `raft-kv` commands, set RAFT_KV_ENDPOINTS to the members' \
              UDP addresses (port 2380 by default)",
         );
-        return output.print_data(|| files_json(&folder), || environment(&folder, &[]));
+        return output.print_data(|| files_json(&dir), || environment(&dir, &[]));
     }
-    output.print_data(|| files_json(&folder), || environment(&folder, &endpoints))
+    output.print_data(|| files_json(&dir), || environment(&dir, &endpoints))
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -4,7 +4,7 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::time::SystemTime;
 
-use raft_kv::backups::KeptCounts;
+use raft_kv::history::KeptCounts;
 use raft_kv::history::{
     Attribution, Author, AuthorKind, DiffCounts, DiffRequest, HistoryRequest, KeyChange,
     UndoPreview, UndoRequest,

@@ -6,7 +6,7 @@ use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD as PAGE_ENCODING;
 use bytes::Bytes;
 use maud::{Markup, html};
-use raft_kv::backups::KeptCounts;
+use raft_kv::history::KeptCounts;
 use raft_kv::history::{
     DiffRequest, HistoryPage, HistoryRequest, Moment, SecretRollback, UndoRequest,
 };

@@ -130,7 +130,7 @@ pub enum Summary<'a> {
         undone: Revision,
         keys: u64,
         revision: Revision,
-        kept_keys: raft_kv::backups::KeptCounts,
+        kept_keys: raft_kv::history::KeptCounts,
     },
     Unscheduled {
         name: &'a str,

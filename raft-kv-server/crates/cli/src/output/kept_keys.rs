@@ -1,6 +1,6 @@
 //! Output for the keys that a rollback or an undo leaves unchanged.
 
-use raft_kv::backups::{KeptCounts, KeptKey};
+use raft_kv::history::{KeptCounts, KeptKey};
 use serde::Serialize;
 
 use super::json::{self, BytesField};

@@ -189,15 +189,15 @@ mod tests {
 
     #[test]
     fn reads_of_this_process_are_counted() {
-        let folder = tempfile::tempdir().unwrap();
-        fs::create_dir(folder.path().join("below")).unwrap();
+        let temp_dir = tempfile::tempdir().unwrap();
+        fs::create_dir(temp_dir.path().join("below")).unwrap();
         for name in ["one", "below/two"] {
-            fs::write(folder.path().join(name), [0; 5000]).unwrap();
+            fs::write(temp_dir.path().join(name), [0; 5000]).unwrap();
         }
-        let measure = Measure::reading(folder.path());
+        let measure = Measure::reading(temp_dir.path());
         assert_eq!(measure.total(), Some(10_000));
         let before = measure.bytes();
-        fs::read(folder.path().join("one")).unwrap();
+        fs::read(temp_dir.path().join("one")).unwrap();
         assert!(measure.bytes() >= before + 5000);
     }
 }

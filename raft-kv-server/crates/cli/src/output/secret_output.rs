@@ -154,12 +154,12 @@ mod tests {
 
     #[test]
     fn secret_file_is_private_from_the_start_and_replaces_an_existing_one_only_on_request() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("token");
+        let temp_dir = tempfile::tempdir().unwrap();
+        let path = temp_dir.path().join("token");
         fs::write(&path, "old").unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).unwrap();
         let reader = File::open(&path).unwrap();
-        let names = || fs::read_dir(folder.path()).unwrap().count();
+        let names = || fs::read_dir(temp_dir.path()).unwrap().count();
 
         let refusal = SecretOutput::open(Some(&path), Overwrite::Refuse).err().unwrap();
         assert!(refusal.message.contains("--force"), "{refusal}");
@@ -185,11 +185,11 @@ mod tests {
 
     #[test]
     fn unusable_names_are_rejected() {
-        let folder = tempfile::tempdir().unwrap();
-        let link = folder.path().join("link");
+        let temp_dir = tempfile::tempdir().unwrap();
+        let link = temp_dir.path().join("link");
         std::os::unix::fs::symlink("/dev/null", &link).unwrap();
         for path in
-            [folder.path(), &link, Path::new("/dev/null"), &folder.path().join("missing/token")]
+            [temp_dir.path(), &link, Path::new("/dev/null"), &temp_dir.path().join("missing/token")]
         {
             let failure = SecretOutput::open(Some(path), Overwrite::Allow).err().unwrap();
             assert!(failure.message.contains(path.to_str().unwrap()), "{failure}");

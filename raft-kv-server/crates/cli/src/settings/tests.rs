@@ -4,8 +4,8 @@ use super::*;
 
 /// Loads the settings of a command line, an environment and a configuration file.
 fn load(words: &[&str], environment: &[(&str, &str)], file: &str) -> LoadedSettings {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("raft-kv.toml");
+    let temp_dir = tempfile::tempdir().unwrap();
+    let path = temp_dir.path().join("raft-kv.toml");
     std::fs::write(&path, file).unwrap();
     let words: Vec<OsString> =
         std::iter::once(&"raft-kv").chain(words).map(OsString::from).collect();

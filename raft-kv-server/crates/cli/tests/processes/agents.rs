@@ -136,7 +136,7 @@ async fn a_worker_outlives_the_manager_that_it_was_given() {
     work_until("the new manager is known", &mut agent, |_| learned().contains(second.etcd_addr()))
         .await;
     second.cli(&["member", "rm", "first-member", "--force"]).assert_success();
-    let _folder = first.stop();
+    let _dir = first.stop();
     let has_moved = |agent: &Agent| {
         agent.manager() == Some(second.etcd_addr()) && learned().lines().count() == 1
     };

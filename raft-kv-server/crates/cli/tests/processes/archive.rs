@@ -18,10 +18,10 @@ use crate::process::{
 };
 
 /// The command `backup archive`, connected through `member`.
-pub fn archive(folder: &Path, member: &Member, more: &[&str]) -> Command {
+pub fn archive(dir: &Path, member: &Member, more: &[&str]) -> Command {
     command_on(
         &member.data_dir,
-        &[&["backup", "archive", path_str(folder), "--every", "1s"], more].concat(),
+        &[&["backup", "archive", path_str(dir), "--every", "1s"], more].concat(),
     )
 }
 
@@ -46,14 +46,14 @@ pub fn wait_until_archived(running: &mut Process, revision: i64) {
     });
 }
 
-fn verify(folder: &Path) -> Value {
-    raft_kv(&["backup", "verify", path_str(folder), "--json"]).json()
+fn verify(dir: &Path) -> Value {
+    raft_kv(&["backup", "verify", path_str(dir), "--json"]).json()
 }
 
-pub fn restore(folder: &Path, dir: &Path, more: &[&str]) -> CommandOutput {
+pub fn restore(archive_dir: &Path, dir: &Path, more: &[&str]) -> CommandOutput {
     let listen = free_address();
     let place = ["--name", "new", "--listen-addr", &listen, "--etcd-addr", &free_address()];
-    cli_on(dir, &[&["backup", "restore", path_str(folder)], &place[..], more].concat())
+    cli_on(dir, &[&["backup", "restore", path_str(archive_dir)], &place[..], more].concat())
 }
 
 /// All keys of a member with their values.
@@ -82,9 +82,9 @@ impl ExpectedKeys {
 
 /// Restores the archive at `revision` and compares the keys of the new cluster with the expected
 /// ones.
-fn check_restore(folder: &Path, at: &Path, revision: i64, written: &ExpectedKeys) {
+fn check_restore(dir: &Path, at: &Path, revision: i64, written: &ExpectedKeys) {
     let _ = fs::remove_dir_all(at);
-    let made = restore(folder, at, &["--to", &revision.to_string()]).json();
+    let made = restore(dir, at, &["--to", &revision.to_string()]).json();
     assert_eq!(made["from_revision"], revision);
     assert_eq!(keys(&Member::restart(at)), written.at(revision), "revision {revision}");
 }
@@ -92,8 +92,8 @@ fn check_restore(folder: &Path, at: &Path, revision: i64, written: &ExpectedKeys
 #[test]
 #[ignore = "slow"]
 fn long_commands_use_the_renewed_certificate_of_their_member() {
-    let (folder, member) = one_member();
-    let mut archiver = spawn(archive(&folder.path().join("archive"), &member, &[]));
+    let (temp_dir, member) = one_member();
+    let mut archiver = spawn(archive(&temp_dir.path().join("archive"), &member, &[]));
     wait_for_event(&mut archiver, |event| event["event"] == "full");
     let lease = text_field(&member.cli(&["lease", "grant", "20s"]).json(), "id");
     let mut renewing = spawn(command_on(&member.data_dir, &["lease", "keep-alive", &lease]));
@@ -109,8 +109,8 @@ fn long_commands_use_the_renewed_certificate_of_their_member() {
 #[test]
 #[ignore = "slow"]
 fn a_restored_lock_has_its_lease_and_no_time_after_the_end_is_restored() {
-    let (folder, member) = one_member();
-    let (dir, new) = (folder.path().join("archive"), folder.path().join("new"));
+    let (temp_dir, member) = one_member();
+    let (dir, new) = (temp_dir.path().join("archive"), temp_dir.path().join("new"));
     let mut archiver = spawn(archive(&dir, &member, &[]));
     wait_for_event(&mut archiver, |event| event["event"] == "full");
     let lease = text_field(&member.cli(&["lease", "grant", "10m"]).json(), "id");
@@ -128,9 +128,9 @@ fn a_restored_lock_has_its_lease_and_no_time_after_the_end_is_restored() {
 #[test]
 #[ignore = "slow"]
 fn a_replaced_root_returns_only_on_request() {
-    let (folder, member) = one_member();
+    let (temp_dir, member) = one_member();
     let [dir, key, new, old] =
-        ["archive", "key", "new", "old"].map(|name| folder.path().join(name));
+        ["archive", "key", "new", "old"].map(|name| temp_dir.path().join(name));
     raft_kv(&["backup", "key", path_str(&key)]).assert_success();
     let with_key = ["--key-file", path_str(&key)];
     let mut archiver = spawn(archive(&dir, &member, &with_key));
@@ -138,7 +138,7 @@ fn a_replaced_root_returns_only_on_request() {
     let before = member.put("k", "1").to_string();
     member.put("k", "2");
     member.cli(&["ca", "rotate"]).assert_success();
-    let client = ClientFiles::issue(&member, "late", folder.path(), &[]);
+    let client = ClientFiles::issue(&member, "late", temp_dir.path(), &[]);
     wait_until_archived(&mut archiver, member.put("k", "3"));
     archiver.kill();
     restore(&dir, &new, &with_key).assert_success();
@@ -154,11 +154,11 @@ fn a_replaced_root_returns_only_on_request() {
 #[test]
 #[ignore = "slow"]
 fn archive_survives_killed_members_and_archiver() {
-    let folder = tempfile::tempdir().unwrap();
-    let (dir, new) = (folder.path().join("archive"), folder.path().join("new"));
-    let first = Member::init(folder.path());
-    let second = first.add_member("two", folder.path());
-    let mut third = first.add_member("three", folder.path());
+    let temp_dir = tempfile::tempdir().unwrap();
+    let (dir, new) = (temp_dir.path().join("archive"), temp_dir.path().join("new"));
+    let first = Member::init(temp_dir.path());
+    let second = first.add_member("two", temp_dir.path());
+    let mut third = first.add_member("three", temp_dir.path());
     let mut written = ExpectedKeys(Vec::new());
     written.put(&first, "a", "0");
     // The archiver's own member is killed later, so it has to find the others.
@@ -189,16 +189,17 @@ fn archive_survives_killed_members_and_archiver() {
     for revision in [from, one, two, three, four] {
         check_restore(&dir, &new, revision, &written);
     }
-    restore(&dir, &folder.path().join("none"), &["--to", "1999-01-01"]).assert_fails(1, &["older"]);
-    restore(&dir, &folder.path().join("none"), &["--to", "999"])
+    restore(&dir, &temp_dir.path().join("none"), &["--to", "1999-01-01"])
+        .assert_fails(1, &["older"]);
+    restore(&dir, &temp_dir.path().join("none"), &["--to", "999"])
         .assert_fails(1, &["does not contain revision 999"]);
-    restore(&dir, &folder.path().join("none"), &["--to", "2999-01-01"])
+    restore(&dir, &temp_dir.path().join("none"), &["--to", "2999-01-01"])
         .assert_fails(1, &["ends at"]);
-    restore(&dir, &folder.path().join("none"), &["--to", "tomorrow"])
+    restore(&dir, &temp_dir.path().join("none"), &["--to", "tomorrow"])
         .assert_fails(2, &["2026-11-22T10:00Z"]);
-    restore(&dir.join("alive.rkb"), &folder.path().join("none"), &[])
+    restore(&dir.join("alive.rkb"), &temp_dir.path().join("none"), &[])
         .assert_fails(1, &["name the archive's directory"]);
-    let empty = folder.path().join("empty");
+    let empty = temp_dir.path().join("empty");
     fs::create_dir(&empty).unwrap();
     raft_kv(&["backup", "verify", path_str(&empty)]).assert_fails(1, &["no archive was found"]);
     let mut again = spawn(archive(&dir, &second, &[]));
@@ -210,9 +211,9 @@ fn archive_survives_killed_members_and_archiver() {
 #[test]
 #[ignore = "slow"]
 fn archiving_continues_after_a_crash_at_any_point() {
-    let folder = tempfile::tempdir().unwrap();
-    let (dir, new) = (folder.path().join("archive"), folder.path().join("new"));
-    let first = Member::init(folder.path());
+    let temp_dir = tempfile::tempdir().unwrap();
+    let (dir, new) = (temp_dir.path().join("archive"), temp_dir.path().join("new"));
+    let first = Member::init(temp_dir.path());
     let mut written = ExpectedKeys(Vec::new());
     let mut last = written.put(&first, "a", "0");
     let often = ["--full-every", "1s", "--keep", "1s"];
@@ -263,9 +264,9 @@ fn archiving_continues_after_a_full_disk() {
 }
 
 fn check_full_disk(disk: &Path) {
-    let folder = tempfile::tempdir().unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
     let dir = disk.join("archive");
-    let first = Member::init(folder.path());
+    let first = Member::init(temp_dir.path());
     let mut written = ExpectedKeys(Vec::new());
     let one = written.put(&first, "a", "1");
     let mut running = spawn(archive(&dir, &first, &[]));
@@ -285,7 +286,7 @@ fn check_full_disk(disk: &Path) {
     let found = verify(&dir);
     assert_eq!((&found["revision"], &found["gaps"]), (&three.into(), &json!([])));
     for revision in [one, two, three] {
-        check_restore(&dir, &folder.path().join("new"), revision, &written);
+        check_restore(&dir, &temp_dir.path().join("new"), revision, &written);
     }
 }
 
@@ -294,8 +295,8 @@ fn check_full_disk(disk: &Path) {
 fn an_archive_that_a_compromise_has_ended_is_restored_only_with_a_decision() {
     use crate::process::{command_on, one_member, path_str, raft_kv, spawn};
 
-    let (folder, member) = one_member();
-    let [key, archive] = ["key", "archive"].map(|name| folder.path().join(name));
+    let (temp_dir, member) = one_member();
+    let [key, archive] = ["key", "archive"].map(|name| temp_dir.path().join(name));
     let [key, archive] = [&key, &archive].map(|path| path_str(path));
     raft_kv(&["backup", "key", key]).assert_success();
     let words = ["backup", "archive", archive, "--key-file", key, "--every", "1s"];
@@ -309,7 +310,7 @@ fn an_archive_that_a_compromise_has_ended_is_restored_only_with_a_decision() {
     assert!(verify()["ended"].is_string());
 
     let restore = |name: &str, decision: &[&str]| {
-        let dir = folder.path().join(name);
+        let dir = temp_dir.path().join(name);
         raft_kv(
             &[
                 &["backup", "restore", archive, "--key-file", key, "--data-dir", path_str(&dir)],

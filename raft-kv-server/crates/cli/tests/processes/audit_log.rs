@@ -6,9 +6,9 @@ use crate::process::{cluster_of, path_str, wait_until};
 #[test]
 #[ignore = "slow"]
 fn every_member_logs_a_change_with_its_author() {
-    let (folder, mut members) = cluster_of(3);
-    let laptop = ClientFiles::issue(&members[0], "laptop", folder.path(), &["--admin"]);
-    let (addr, out) = (members[0].addr.clone(), folder.path().join("backdoor"));
+    let (temp_dir, mut members) = cluster_of(3);
+    let laptop = ClientFiles::issue(&members[0], "laptop", temp_dir.path(), &["--admin"]);
+    let (addr, out) = (members[0].addr.clone(), temp_dir.path().join("backdoor"));
     let revision = members[0].put("k", "v").to_string();
     for (words, action) in [
         (&["cert", "issue", "backdoor", "--admin", "--out", path_str(&out)][..], "cert-issue"),

@@ -15,11 +15,11 @@ use raft_kv_server::api::EtcdApi;
 use raft_kv_server::etcd::auth::AuthService;
 use tonic::{Code, Request};
 
-async fn member(folder: &std::path::Path) -> Node {
+async fn member(dir: &std::path::Path) -> Node {
     let listen_addr = test_kit::free_addr().unwrap();
     let tuning = Tuning::default().log_segment_bytes(1024 * 1024);
     let node =
-        Node::create(Config::new(folder.join("a"), "a", listen_addr).tuning(tuning)).await.unwrap();
+        Node::create(Config::new(dir.join("a"), "a", listen_addr).tuning(tuning)).await.unwrap();
     node.leadership().wait_for(|leadership| leadership.ready).await.unwrap();
     node
 }
@@ -65,8 +65,8 @@ fn grant_role(user: &str, role: &str) -> AuthUserGrantRoleRequest {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn users_roles_and_logins() {
     use authpb::permission::Type::{Read, Readwrite, Write};
-    let folder = tempfile::tempdir().unwrap();
-    let node = member(folder.path()).await;
+    let temp_dir = tempfile::tempdir().unwrap();
+    let node = member(temp_dir.path()).await;
     let (header, info) = node.client().info().await.unwrap();
     let etcd = EtcdApi::new(node.local(), header.cluster, info.member);
     let service = AuthService::new(etcd.clone());
@@ -196,8 +196,8 @@ async fn a_watch_of_objects_ends_only_when_its_own_user_loses_access() {
     use raft_kv_grpc::raftkv::state_service_server::StateService;
     use raft_kv_grpc::raftkv::{CreateObjectRequest, StateObject, StateRef, WatchObjectsRequest};
 
-    let folder = tempfile::tempdir().unwrap();
-    let node = member(folder.path()).await;
+    let temp_dir = tempfile::tempdir().unwrap();
+    let node = member(temp_dir.path()).await;
     let etcd = EtcdApi::new(node.local(), node.cluster(), node.id());
     let service = AuthService::new(etcd.clone());
     let admin = certificate(&node, IssuedFor::Administrator).await;
@@ -235,8 +235,8 @@ async fn a_watch_of_objects_ends_only_when_its_own_user_loses_access() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_name_that_a_manager_claims_is_no_login() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = member(folder.path()).await;
+    let temp_dir = tempfile::tempdir().unwrap();
+    let node = member(temp_dir.path()).await;
     node.local().on_behalf_of("root").put("k", "v").await.unwrap();
 
     let history = crate::process::cli_on(node.data_dir(), &["history", "k"]).success().unwrap();

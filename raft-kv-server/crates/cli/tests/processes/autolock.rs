@@ -112,7 +112,7 @@ fn decrypted_secrets(view: &dyn StateView, ring: &Keyring) -> Vec<(String, Vec<u
 #[test]
 #[ignore = "slow"]
 fn no_secret_is_stored_unencrypted() {
-    let (_folder, members) = cluster_of(3);
+    let (_dir, members) = cluster_of(3);
     let plain = "this is no secret: it shows that the search finds what is there";
     members[0].cli(&["put", "k", plain]).json();
     let created =
@@ -230,8 +230,8 @@ fn no_secret_is_stored_unencrypted() {
 #[test]
 #[ignore = "slow"]
 fn unlock_key_is_written_to_a_private_file() {
-    let (folder, one) = one_member();
-    let file = folder.path().join("unlock-key");
+    let (temp_dir, one) = one_member();
+    let file = temp_dir.path().join("unlock-key");
     let out = ["--out", file.to_str().unwrap()];
     one.cli(&[&["autolock", "off"], &out[..]].concat()).assert_fails(2, &["--out"]);
     one.cli(&[&["autolock", "show-key"], &out[..]].concat()).assert_fails(1, &["autolock is off"]);
@@ -249,7 +249,7 @@ fn unlock_key_is_written_to_a_private_file() {
 #[test]
 #[ignore = "slow"]
 fn locked_member_waits_for_its_unlock_key() {
-    let (_folder, one) = one_member();
+    let (_dir, one) = one_member();
     one.cli(&["put", "k", "v"]).json();
     assert_eq!(one.cli(&["autolock", "status"]).json()["autolock"], false);
     one.cli(&["autolock", "rotate-key"]).assert_fails(1, &["autolock is off", "autolock on"]);
@@ -303,7 +303,7 @@ fn locked_member_waits_for_its_unlock_key() {
 #[test]
 #[ignore = "slow"]
 fn offline_member_receives_rotated_keys() {
-    let (folder, mut members) = cluster_of(3);
+    let (temp_dir, mut members) = cluster_of(3);
     let away = members.pop().unwrap().stop();
     let first = text_field(&members[0].cli(&["autolock", "on"]).json(), "unlock_key");
     // The change does not wait for the offline member.
@@ -344,7 +344,7 @@ fn offline_member_receives_rotated_keys() {
     let token = wait_for_result("a quorum of two", &third, &second, &["token", "create", "worker"]);
     assert!(text_field(&token, "token").starts_with("RAFTKV-1-"));
     // A member that joins now is locked from the start.
-    let dir = folder.path().join("four");
+    let dir = temp_dir.path().join("four");
     let manager =
         text_field(&cli(&third, &second, &["token", "create", "manager"]).json(), "token");
     let first_member = start(&gone, &second).unwrap();
@@ -363,7 +363,7 @@ fn offline_member_receives_rotated_keys() {
 #[test]
 #[ignore = "slow"]
 fn key_rotation_survives_killed_members() {
-    let (_folder, mut members) = cluster_of(3);
+    let (_dir, mut members) = cluster_of(3);
     let hash = hash_password("a password").unwrap();
     let users = raft_kv::limits::MAX_RESEALED_SECRETS_PER_CHANGE + 20;
     with_client(&members[0].data_dir, None, async |client| {
@@ -430,8 +430,8 @@ fn key_rotation_survives_killed_members() {
 #[test]
 #[ignore = "slow"]
 fn files_readable_by_other_users_are_made_private() {
-    let folder = tempfile::tempdir().unwrap();
-    let data_dir = Member::init(folder.path()).stop();
+    let temp_dir = tempfile::tempdir().unwrap();
+    let data_dir = Member::init(temp_dir.path()).stop();
     let modes = [
         ("node", 0o600),
         ("keyring", 0o600),

@@ -7,12 +7,12 @@ use crate::process::{Member, one_member, path_str, wait_for, wait_until};
 #[test]
 #[ignore = "slow"]
 fn failing_task_of_a_follower_is_reported_until_it_works_again() {
-    let (folder, leader) = one_member();
-    let file = folder.path().join("client-ca.pem");
+    let (temp_dir, leader) = one_member();
+    let file = temp_dir.path().join("client-ca.pem");
     let root = raft_kv::certificates::credentials_of(&leader.data_dir).unwrap().0.to_pem().cacert;
     std::fs::write(&file, &root).unwrap();
     let mut follower =
-        leader.add_member_with("two", folder.path(), &["--client-ca", path_str(&file)]);
+        leader.add_member_with("two", temp_dir.path(), &["--client-ca", path_str(&file)]);
     leader.wait_for_voters(2);
     let alerts =
         || leader.cli(&["alert", "ls"]).json()["alerts"].as_array().cloned().unwrap_or_default();

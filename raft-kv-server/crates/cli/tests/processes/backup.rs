@@ -10,9 +10,9 @@ use crate::process::{
     raft_kv, wait_for_success,
 };
 
-/// Creates a backup key in `folder`.
-fn key_in(folder: &Path) -> PathBuf {
-    let key = folder.join("backup.key");
+/// Creates a backup key in `dir`.
+fn key_in(dir: &Path) -> PathBuf {
+    let key = dir.join("backup.key");
     raft_kv(&["backup", "key", path_str(&key)]).assert_success();
     key
 }
@@ -41,17 +41,17 @@ fn fill(member: &Member, many: usize) {
 
 #[test]
 fn lost_cluster_is_restored_from_its_backup() {
-    let folder = tempfile::tempdir().unwrap();
-    let (file, key) = (folder.path().join("nightly"), key_in(folder.path()));
+    let temp_dir = tempfile::tempdir().unwrap();
+    let (file, key) = (temp_dir.path().join("nightly"), key_in(temp_dir.path()));
     let mode = std::os::unix::fs::PermissionsExt::mode(&fs::metadata(&key).unwrap().permissions());
     assert_eq!(mode & 0o777, 0o600);
     raft_kv(&["backup", "key", path_str(&key)]).assert_fails(1, &["exists"]);
-    let mut first = Member::init(folder.path());
-    let mut second = first.add_member("two", folder.path());
+    let mut first = Member::init(temp_dir.path());
+    let mut second = first.add_member("two", temp_dir.path());
     for (key, value) in [("a", "1"), ("b", "2")] {
         first.cli(&["put", key, value]).assert_success();
     }
-    let kept = ClientFiles::issue(&first, "kept", folder.path(), &[]);
+    let kept = ClientFiles::issue(&first, "kept", temp_dir.path(), &[]);
     let old_token = first.token();
     // Any member can create a backup.
     let made =
@@ -68,16 +68,16 @@ fn lost_cluster_is_restored_from_its_backup() {
     checked["member"] = made["member"].clone();
     assert_eq!(checked, made);
     verify(&file, &[]).assert_fails(1, &["encrypted", "key"]);
-    let other = folder.path().join("other.key");
+    let other = temp_dir.path().join("other.key");
     raft_kv(&["backup", "key", path_str(&other)]).assert_success();
     verify(&file, &["--key-file", path_str(&other)]).assert_fails(1, &["another key"]);
     verify(&key, &[]).assert_fails(1, &["backup", "raft-kv"]);
-    verify(&folder.path().join("none"), &[]).assert_fails(1, &["can't be opened"]);
+    verify(&temp_dir.path().join("none"), &[]).assert_fails(1, &["can't be opened"]);
 
     // All members are lost.
     first.running.kill();
     second.running.kill();
-    let (dir, listen) = (folder.path().join("new"), free_address());
+    let (dir, listen) = (temp_dir.path().join("new"), free_address());
     let mut words = restore_args(&file, &dir, &listen);
     words.extend(["--key-file", path_str(&key), "--raise-revision", "1000"]);
     let restored = raft_kv(&words).json();
@@ -102,8 +102,8 @@ fn lost_cluster_is_restored_from_its_backup() {
     // New members join with a new token. The old token and the certificates of the old members are
     // not valid in the new cluster.
     let late = new.join_command("late", &old_token, &["--etcd-addr", "off"]);
-    Member::start_command(late, &folder.path().join("late")).unwrap_err().assert_fails(1, &[]);
-    let third = new.add_member("three", folder.path());
+    Member::start_command(late, &temp_dir.path().join("late")).unwrap_err().assert_fails(1, &[]);
+    let third = new.add_member("three", temp_dir.path());
     wait_for_success("the member has the state", || third.cli(&["get", "after"]));
     assert_eq!(new.members().len(), 2);
 }
@@ -111,25 +111,25 @@ fn lost_cluster_is_restored_from_its_backup() {
 #[test]
 #[ignore = "slow"]
 fn backup_without_a_key_contains_no_secrets() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("plain");
-    let first = Member::init(folder.path());
+    let temp_dir = tempfile::tempdir().unwrap();
+    let file = temp_dir.path().join("plain");
+    let first = Member::init(temp_dir.path());
     first.cli(&["put", "a", "1"]).assert_success();
-    let admin = ClientFiles::issue(&first, "admin", folder.path(), &["--admin"]);
-    let other = ClientFiles::issue(&first, "client", folder.path(), &[]);
+    let admin = ClientFiles::issue(&first, "admin", temp_dir.path(), &["--admin"]);
+    let other = ClientFiles::issue(&first, "client", temp_dir.path(), &[]);
     // Over the network, only an administrator can create a backup.
     let create = |client: &ClientFiles, more: &[&str]| {
         let reach = ["--endpoints", &first.addr, "--cert-dir", path_str(&client.0)];
         raft_kv(&[&["backup", "create", path_str(&file)], more, &reach].concat())
     };
-    let key = key_in(folder.path());
+    let key = key_in(temp_dir.path());
     create(&other, &[]).assert_fails(1, &["--admin"]);
     create(&other, &["--key-file", path_str(&key)]).assert_fails(1, &["--admin"]);
     assert!(!file.exists());
     create(&admin, &[]).assert_success();
     let made = verify(&file, &[]).json();
     assert_eq!((&made["encrypted"], &made["keys"]), (&false.into(), &false.into()));
-    let (dir, listen) = (folder.path().join("new"), free_address());
+    let (dir, listen) = (temp_dir.path().join("new"), free_address());
     let people: Vec<&str> =
         restore_args(&file, &dir, &listen).into_iter().filter(|word| *word != "--json").collect();
     let said = raft_kv(&people);
@@ -145,12 +145,12 @@ fn backup_without_a_key_contains_no_secrets() {
 #[test]
 #[ignore = "slow"]
 fn damaged_backups_are_detected() {
-    let (folder, first) = one_member();
+    let (temp_dir, first) = one_member();
     fill(&first, 4);
-    let key = key_in(folder.path());
-    let damaged_file = folder.path().join("damaged_file");
+    let key = key_in(temp_dir.path());
+    let damaged_file = temp_dir.path().join("damaged_file");
     for more in [&[][..], &["--key-file", path_str(&key)]] {
-        let file = folder.path().join("backup");
+        let file = temp_dir.path().join("backup");
         first
             .cli(&[&["backup", "create", path_str(&file), "--force"], more].concat())
             .assert_success();
@@ -161,7 +161,7 @@ fn damaged_backups_are_detected() {
             for damaged in [&bytes[..], &whole[..at]] {
                 fs::write(&damaged_file, damaged).unwrap();
                 verify(&damaged_file, more).assert_fails(5, &["damaged at byte"]);
-                let (dir, listen) = (folder.path().join("new"), free_address());
+                let (dir, listen) = (temp_dir.path().join("new"), free_address());
                 let words = [&restore_args(&damaged_file, &dir, &listen)[..], more].concat();
                 raft_kv(&words).assert_fails(5, &["damaged at byte"]);
                 assert!(!dir.join("node").exists() && !dir.join("state").exists());
@@ -176,9 +176,9 @@ fn damaged_backups_are_detected() {
 #[test]
 #[ignore = "slow"]
 fn killed_backup_leaves_no_valid_file() {
-    let (folder, first) = one_member();
+    let (temp_dir, first) = one_member();
     fill(&first, 8);
-    let (file, part) = (folder.path().join("backup"), folder.path().join("backup.part"));
+    let (file, part) = (temp_dir.path().join("backup"), temp_dir.path().join("backup.part"));
     let words = ["backup", "create", path_str(&file), "--data-dir", path_str(&first.data_dir)];
     // Kills the process before the first bytes arrive, and in the middle.
     for bytes in [0, 1, 0, 300_000] {
@@ -202,9 +202,9 @@ fn killed_backup_leaves_no_valid_file() {
 #[test]
 #[ignore = "slow"]
 fn killed_restore_can_be_repeated() {
-    let (folder, first) = one_member();
+    let (temp_dir, first) = one_member();
     fill(&first, 3);
-    let (file, key) = (folder.path().join("backup"), key_in(folder.path()));
+    let (file, key) = (temp_dir.path().join("backup"), key_in(temp_dir.path()));
     first
         .cli(&["backup", "create", path_str(&file), "--key-file", path_str(&key)])
         .assert_success();
@@ -219,7 +219,7 @@ fn killed_restore_can_be_repeated() {
     ];
     let mut highest = first.revision();
     for point in points {
-        let (dir, listen) = (folder.path().join("new"), free_address());
+        let (dir, listen) = (temp_dir.path().join("new"), free_address());
         let mut words = restore_args(&file, &dir, &listen);
         words.extend(["--key-file", path_str(&key)]);
         kill_when(command(&words), || dir.join(point).exists());
@@ -241,13 +241,13 @@ fn killed_restore_can_be_repeated() {
 #[test]
 #[ignore = "slow"]
 fn with_a_key_an_unencrypted_backup_is_rejected() {
-    let (folder, one) = one_member();
-    let (file, key) = (folder.path().join("forged"), key_in(folder.path()));
+    let (temp_dir, one) = one_member();
+    let (file, key) = (temp_dir.path().join("forged"), key_in(temp_dir.path()));
     one.cli(&["backup", "create", path_str(&file)]).assert_success();
     verify(&file, &[]).assert_success();
     let with_key = ["--key-file", path_str(&key)];
     verify(&file, &with_key).assert_fails(1, &["not encrypted", "without --key-file"]);
-    let (dir, listen) = (folder.path().join("new"), free_address());
+    let (dir, listen) = (temp_dir.path().join("new"), free_address());
     raft_kv(&[&restore_args(&file, &dir, &listen)[..], &with_key].concat())
         .assert_fails(1, &["not encrypted"]);
 }

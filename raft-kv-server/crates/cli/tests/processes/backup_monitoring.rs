@@ -17,8 +17,8 @@ const LAST_BACKUP: &str = "raft_kv_last_backup_timestamp_seconds";
 #[test]
 #[ignore = "slow"]
 fn an_archiver_that_stops_is_reported() {
-    let (folder, member) = one_member();
-    let key_file = folder.path().join("key");
+    let (temp_dir, member) = one_member();
+    let key_file = temp_dir.path().join("key");
     raft_kv(&["backup", "key", path_str(&key_file)]).assert_success();
 
     // Unlike the test, the archiver is not given the unlock key.
@@ -29,7 +29,7 @@ fn an_archiver_that_stops_is_reported() {
         run(command, &[])
     };
     let options = ["--key-file", path_str(&key_file)];
-    let mut archiver = spawn(archive(&folder.path().join("archive"), &member, &options));
+    let mut archiver = spawn(archive(&temp_dir.path().join("archive"), &member, &options));
     wait_for_event(&mut archiver, |event| event["event"] == "status");
 
     // The archive follows a rotation without a new full backup.
@@ -56,7 +56,7 @@ fn an_archiver_that_stops_is_reported() {
 #[test]
 #[ignore = "slow"]
 fn backups_pass_through_standard_streams_and_count_once_they_are_written() {
-    let (folder, member) = one_member();
+    let (temp_dir, member) = one_member();
     member.put("greeting", "hello");
     let create = |output: &std::path::Path| {
         let mut create = command_on(&member.data_dir, &["backup", "create", "-"]);
@@ -66,7 +66,7 @@ fn backups_pass_through_standard_streams_and_count_once_they_are_written() {
     assert_eq!(create("/dev/full".as_ref()).status.code(), Some(5));
     assert_eq!(metric::<i64>(&member.metrics(), LAST_BACKUP), 0);
 
-    let file = folder.path().join("backup");
+    let file = temp_dir.path().join("backup");
     assert!(create(&file).status.success());
     assert!(metric::<i64>(&member.metrics(), LAST_BACKUP) > 0);
 
@@ -76,7 +76,7 @@ fn backups_pass_through_standard_streams_and_count_once_they_are_written() {
         .assert_fails(5, &["standard input"]);
     raft_kv(&["backup", "verify", "-", "--key-file", "-"]).assert_fails(2, &["both"]);
 
-    let (new, addr) = (folder.path().join("new"), free_address());
+    let (new, addr) = (temp_dir.path().join("new"), free_address());
     let restore = ["backup", "restore", "-", "--data-dir", path_str(&new)];
     run(command(&restore), &backup).assert_success();
     let start = ["start", "--listen-addr", &addr, "--etcd-addr", &free_address()];

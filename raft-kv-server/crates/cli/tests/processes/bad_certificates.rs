@@ -10,8 +10,8 @@ use raft_kv_pki::{RootKey, Subject};
 use crate::client_files::ClientFiles;
 use crate::process::{CommandOutput, Member, raft_kv};
 
-fn cli(folder: &Path, endpoint: &str) -> CommandOutput {
-    let file = |name: &str| folder.join(name).to_str().unwrap().to_owned();
+fn cli(dir: &Path, endpoint: &str) -> CommandOutput {
+    let file = |name: &str| dir.join(name).to_str().unwrap().to_owned();
     let (cacert, cert, key) = (file("cacert.pem"), file("cert.pem"), file("key.pem"));
     let at =
         ["--json", "--endpoints", endpoint, "--cacert", &cacert, "--cert", &cert, "--key", &key];
@@ -21,14 +21,14 @@ fn cli(folder: &Path, endpoint: &str) -> CommandOutput {
 #[test]
 #[ignore = "slow"]
 fn invalid_certificates_are_rejected() {
-    let folder = tempfile::tempdir().unwrap();
-    let ours = Member::init(&folder.path().join("ours"));
+    let temp_dir = tempfile::tempdir().unwrap();
+    let ours = Member::init(&temp_dir.path().join("ours"));
     ours.cli(&["put", "k", "kept"]).json();
     let before = ours.revision();
-    let ClientFiles(good) = ClientFiles::issue(&ours, "tester", folder.path(), &[]);
+    let ClientFiles(good) = ClientFiles::issue(&ours, "tester", temp_dir.path(), &[]);
 
     // Expired: issued a year ago for one day.
-    let expired = folder.path().join("expired");
+    let expired = temp_dir.path().join("expired");
     std::fs::create_dir(&expired).unwrap();
     let then = SystemTime::now() - Duration::from_secs(365 * 24 * 3600);
     let cluster: ClusterId = ours.cluster.parse().unwrap();
@@ -41,16 +41,16 @@ fn invalid_certificates_are_rejected() {
     cli(&expired, &ours.addr).assert_fails(1, &["certificate", "expired"]);
 
     // A certificate of another cluster.
-    let theirs = Member::init(&folder.path().join("theirs"));
+    let theirs = Member::init(&temp_dir.path().join("theirs"));
     let ClientFiles(foreign) =
-        ClientFiles::issue(&theirs, "tester", &folder.path().join("theirs"), &[]);
+        ClientFiles::issue(&theirs, "tester", &temp_dir.path().join("theirs"), &[]);
     let ended = cli(&foreign, &ours.addr);
     assert!(matches!(ended.code, Some(1 | 3)), "{ended:?}");
     assert!(ended.stderr.contains("certificate") || ended.stderr.contains("root"), "{ended:?}");
 
     // A key that belongs to another certificate, a file that is not a certificate, and a missing
     // file.
-    let mixed = folder.path().join("mixed");
+    let mixed = temp_dir.path().join("mixed");
     std::fs::create_dir(&mixed).unwrap();
     for (from, name) in [(&good, "cacert.pem"), (&good, "cert.pem"), (&foreign, "key.pem")] {
         std::fs::copy(from.join(name), mixed.join(name)).unwrap();

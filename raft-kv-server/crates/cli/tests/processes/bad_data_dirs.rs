@@ -17,7 +17,7 @@ fn start(options: &[&str], data_dir: &Path) -> CommandOutput {
 #[test]
 #[ignore = "slow"]
 fn directory_in_use_is_rejected() {
-    let (_folder, one) = one_member();
+    let (_dir, one) = one_member();
     start(&[], &one.data_dir).assert_fails(1, &["another process uses it", "stop that process"]);
     one.cli(&["put", "k", "v"]).json();
 }
@@ -25,11 +25,11 @@ fn directory_in_use_is_rejected() {
 #[test]
 #[ignore = "slow"]
 fn directory_of_another_member_is_rejected() {
-    let folder = tempfile::tempdir().unwrap();
-    let ours = Member::init(&folder.path().join("ours"));
-    let theirs = Member::init(&folder.path().join("theirs"));
+    let temp_dir = tempfile::tempdir().unwrap();
+    let ours = Member::init(&temp_dir.path().join("ours"));
+    let theirs = Member::init(&temp_dir.path().join("theirs"));
     let (cluster, data_dir) = (theirs.cluster.clone(), theirs.stop());
-    let (token, listen) = (token_file(folder.path(), &ours.token()), free_address());
+    let (token, listen) = (token_file(temp_dir.path(), &ours.token()), free_address());
     let join =
         ["--name", "two", "--listen-addr", &listen, "--token-file", &token, "--join", &ours.addr];
     start(&join, &data_dir)
@@ -42,9 +42,9 @@ fn directory_of_another_member_is_rejected() {
 #[test]
 #[ignore = "slow"]
 fn state_of_another_cluster_is_rejected() {
-    let folder = tempfile::tempdir().unwrap();
-    let ours = Member::init(&folder.path().join("ours"));
-    let theirs = Member::init(&folder.path().join("theirs"));
+    let temp_dir = tempfile::tempdir().unwrap();
+    let ours = Member::init(&temp_dir.path().join("ours"));
+    let theirs = Member::init(&temp_dir.path().join("theirs"));
     let (ours_at, theirs_at) = (ours.stop(), theirs.stop());
     for part in ["log", "state"] {
         fs::remove_dir_all(ours_at.join(part)).unwrap();
@@ -59,8 +59,8 @@ fn state_of_another_cluster_is_rejected() {
 #[test]
 #[ignore = "slow"]
 fn newer_format_and_damage_are_reported() {
-    let folder = tempfile::tempdir().unwrap();
-    let data_dir = Member::init(folder.path()).stop();
+    let temp_dir = tempfile::tempdir().unwrap();
+    let data_dir = Member::init(temp_dir.path()).stop();
     let file = data_dir.join(NODE_FILE);
     let good = fs::read_to_string(&file).unwrap();
     let body = &good[..good.rfind("checksum").unwrap()];
@@ -79,10 +79,10 @@ fn newer_format_and_damage_are_reported() {
 #[test]
 #[ignore = "slow"]
 fn damaged_directory_is_not_taken_for_an_empty_one() {
-    let (folder, one) = one_member();
+    let (temp_dir, one) = one_member();
     one.cli(&["put", "k", "v"]).json();
     let data_dir = one.stop();
-    let files = [NODE_FILE, "spare"].map(|name| (data_dir.join(name), folder.path().join(name)));
+    let files = [NODE_FILE, "spare"].map(|name| (data_dir.join(name), temp_dir.path().join(name)));
     files.iter().for_each(|(file, kept)| fs::rename(file, kept).unwrap());
     let new = ["--listen-addr", &free_address(), "--etcd-addr", "127.0.0.1:0"];
     start(&new, &data_dir)
@@ -94,14 +94,14 @@ fn damaged_directory_is_not_taken_for_an_empty_one() {
 #[test]
 #[ignore = "slow"]
 fn unusable_directories_are_reported() {
-    let folder = tempfile::tempdir().unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
     let new = ["--listen-addr", &free_address(), "--etcd-addr", "127.0.0.1:0"];
     // A file in place of the directory can't be read by any user, not even by root.
-    let file = folder.path().join("file");
+    let file = temp_dir.path().join("file");
     fs::write(&file, "").unwrap();
     start(&new, &file.join("below")).assert_fails(1, &["can't be created"]);
     // The identity file is unreadable because a directory has its name.
-    let data_dir = Member::init(folder.path()).stop();
+    let data_dir = Member::init(temp_dir.path()).stop();
     fs::rename(data_dir.join(NODE_FILE), data_dir.join("kept")).unwrap();
     fs::create_dir(data_dir.join(NODE_FILE)).unwrap();
     start(&[], &data_dir).assert_fails(1, &["can't be read", "check its owner and mode"]);
@@ -113,17 +113,17 @@ fn unusable_directories_are_reported() {
 #[test]
 #[ignore = "slow"]
 fn address_in_use_is_reported() {
-    let (folder, one) = one_member();
+    let (temp_dir, one) = one_member();
     // The first attempt leaves nothing behind that prevents a second one.
     for _ in 0..2 {
         let ended = start(
             &["--listen-addr", &one.addr, "--etcd-addr", "127.0.0.1:0"],
-            &folder.path().join("two"),
+            &temp_dir.path().join("two"),
         );
         ended.assert_fails(1, &[&one.addr, "in use"]);
     }
     // The data directory of a member that was never started can't be used to reach the cluster.
-    let nowhere = folder.path().join("nowhere");
+    let nowhere = temp_dir.path().join("nowhere");
     let ended = raft_kv(&["get", "k", "--data-dir", nowhere.to_str().unwrap()]);
     ended.assert_fails(1, &["nowhere"]);
 }

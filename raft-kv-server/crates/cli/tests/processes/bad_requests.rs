@@ -8,7 +8,7 @@ use crate::process::one_member;
 #[test]
 #[ignore = "slow"]
 fn requests_beyond_a_limit_are_rejected() {
-    let (_folder, one) = one_member();
+    let (_dir, one) = one_member();
     one.cli(&["put", "k", "v"]).json();
     let before = one.revision();
 

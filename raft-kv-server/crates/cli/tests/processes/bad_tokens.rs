@@ -14,12 +14,12 @@ fn join(token: &str, endpoint: &str, data_dir: &Path) -> CommandOutput {
 #[test]
 #[ignore = "slow"]
 fn invalid_join_tokens_are_reported() {
-    let folder = tempfile::tempdir().unwrap();
-    let (a, b) = (folder.path().join("a"), folder.path().join("b"));
+    let temp_dir = tempfile::tempdir().unwrap();
+    let (a, b) = (temp_dir.path().join("a"), temp_dir.path().join("b"));
     let ours = Member::init(&a);
     let theirs = Member::init(&b);
     let good = ours.token();
-    let data_dir = folder.path().join("two");
+    let data_dir = temp_dir.path().join("two");
 
     for not_a_token in ["", "hello", "SWMTKN-1-a-b", &good[..good.len() - 7], &format!("{good}a")] {
         join(not_a_token, &ours.addr, &data_dir).assert_fails(1, &["invalid join token"]);
@@ -34,6 +34,6 @@ fn invalid_join_tokens_are_reported() {
     assert!(foreign.stderr.contains("root") || foreign.stderr.contains("token"), "{foreign:?}");
 
     assert_eq!(ours.members().len(), 1, "a rejected node became a member");
-    let joined = ours.add_member("two", folder.path());
+    let joined = ours.add_member("two", temp_dir.path());
     assert_eq!(joined.cluster, ours.cluster);
 }

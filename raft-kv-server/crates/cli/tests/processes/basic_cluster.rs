@@ -9,7 +9,7 @@ use crate::process::{
 #[test]
 #[ignore = "slow"]
 fn last_member_says_that_it_has_no_quorum() {
-    let (_folder, members) = cluster_of(3);
+    let (_dir, members) = cluster_of(3);
     members[0].put("after", "the start");
     // Binary keys and values are returned unchanged by every member.
     let revision = members[0].cli(&["put", "--escaped", "k\\xff", "\\x00\\xfe"]).json()["revision"]
@@ -55,7 +55,7 @@ fn last_member_says_that_it_has_no_quorum() {
 
 #[test]
 fn every_command_works_on_one_member() {
-    let (folder, one) = one_member();
+    let (temp_dir, one) = one_member();
     let empty = one.revision();
     assert_eq!(one.cli(&["put", "a", "1"]).json()["revision"], empty + 1);
     one.cli_with_input(&["put", "b", "-"], b"line\n").json();
@@ -105,7 +105,7 @@ fn every_command_works_on_one_member() {
     one.cli(&["member", "add", "one", "--addr", "127.0.0.1:9"])
         .assert_fails(1, &["one", "is used by member"]);
     let (files, archive) =
-        (folder.path().join("files"), one.cli(&["cert", "issue", "away", "--out", "-"]));
+        (temp_dir.path().join("files"), one.cli(&["cert", "issue", "away", "--out", "-"]));
     tar::Archive::new(archive.stdout.as_bytes()).unpack(&files).unwrap();
     raft_kv(&["get", "b", "--endpoints", &one.addr, "--cert-dir", path_str(&files)])
         .assert_success();
@@ -116,7 +116,7 @@ fn every_command_works_on_one_member() {
 #[test]
 #[ignore = "slow"]
 fn command_with_a_timeout_waits_for_the_cluster() {
-    let (_folder, one) = one_member();
+    let (_dir, one) = one_member();
     one.cli(&["put", "k", "v"]).json();
     let data_dir = one.stop();
     let get = ["--data-dir", path_str(&data_dir), "--json", "get", "k"];

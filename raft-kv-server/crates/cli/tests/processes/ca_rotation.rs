@@ -32,13 +32,13 @@ struct Load {
 }
 
 impl Load {
-    async fn start(folder: &Path, members: &[Member]) -> Self {
+    async fn start(dir: &Path, members: &[Member]) -> Self {
         let end = Arc::new(AtomicBool::new(false));
         let written = Arc::new(AtomicU64::new(0));
         let (mut handles, mut writers, mut watchers) = (Vec::new(), Vec::new(), Vec::new());
         for number in 0..CLIENTS {
             let ClientFiles(out) =
-                ClientFiles::issue(&members[0], &format!("client-{number}"), folder, &[]);
+                ClientFiles::issue(&members[0], &format!("client-{number}"), dir, &[]);
             let mut endpoints = endpoints_of(members);
             endpoints.rotate_left(number % members.len());
             let client = Client::connect_renewing(&endpoints, &out).await.unwrap();
@@ -116,10 +116,10 @@ impl Load {
 
 /// Runs several rotations under load. Returns the duration of the longest one.
 async fn check_rotations(size: usize, rounds: usize) -> Duration {
-    let (folder, members) = cluster_of(size);
-    let load = Load::start(folder.path(), &members).await;
+    let (temp_dir, members) = cluster_of(size);
+    let load = Load::start(temp_dir.path(), &members).await;
     load.wait_for_writes(100).await;
-    let old = read_credentials_in(&folder.path().join("client-0")).unwrap();
+    let old = read_credentials_in(&temp_dir.path().join("client-0")).unwrap();
     let mut longest = Duration::ZERO;
     for round in 0..rounds {
         let before = status(&members[0])["roots"].clone();
@@ -156,7 +156,7 @@ async fn five_members_rotate_their_root() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn rotation_does_not_wait_long_for_an_offline_member() {
-    let (_folder, mut members) = cluster_of(3);
+    let (_dir, mut members) = cluster_of(3);
     members[0].cli(&["put", "before", "x"]).json();
     let mut off = members.pop().unwrap();
     off.running.kill();

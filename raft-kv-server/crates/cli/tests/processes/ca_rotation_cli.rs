@@ -16,11 +16,11 @@ fn root(member: &Member) -> String {
 #[test]
 #[ignore = "slow"]
 fn renewing_client_is_not_interrupted_by_a_rotation() {
-    let (folder, members) = cluster_of(3);
-    let client = ClientFiles::issue(&members[0], "kept", folder.path(), &[]);
+    let (temp_dir, members) = cluster_of(3);
+    let client = ClientFiles::issue(&members[0], "kept", temp_dir.path(), &[]);
     let all = endpoints_of(&members).join(",");
     // This client keeps the certificate that was issued first.
-    let outdated = ClientFiles(folder.path().join("outdated"));
+    let outdated = ClientFiles(temp_dir.path().join("outdated"));
     std::fs::create_dir(&outdated.0).unwrap();
     raft_kv::certificates::write_credentials(&outdated.0, &client.credentials()).unwrap();
     let old = root(&members[0]);
@@ -80,8 +80,8 @@ fn renewing_client_is_not_interrupted_by_a_rotation() {
 #[test]
 #[ignore = "slow"]
 fn pending_nodes_are_reported_and_a_rotation_can_be_aborted() {
-    let (folder, members) = cluster_of(3);
-    let offline = ClientFiles::issue(&members[0], "sleeper", folder.path(), &[]);
+    let (temp_dir, members) = cluster_of(3);
+    let offline = ClientFiles::issue(&members[0], "sleeper", temp_dir.path(), &[]);
     let all = endpoints_of(&members).join(",");
     let old = root(&members[0]);
 

@@ -15,8 +15,8 @@ use crate::process::{Member, block_on, cluster_of, one_member, raft_kv, wait_for
 #[test]
 #[ignore = "slow"]
 fn objects_are_created_listed_changed_and_removed() {
-    let (folder, member) = one_member();
-    let spec = folder.path().join("web.yaml");
+    let (temp_dir, member) = one_member();
+    let spec = temp_dir.path().join("web.yaml");
     std::fs::write(&spec, "image: web:1\n").unwrap();
     let spec = spec.to_str().unwrap();
     let made = member
@@ -52,10 +52,10 @@ fn objects_are_created_listed_changed_and_removed() {
 #[test]
 #[ignore = "slow"]
 fn task_and_alert_commands_follow_the_rules() {
-    let (folder, member) = one_member();
+    let (temp_dir, member) = one_member();
     let id = block_on(async {
-        let channel =
-            ClientFiles::issue(&member, "client", folder.path(), &["--admin"]).channel(&[&member]);
+        let channel = ClientFiles::issue(&member, "client", temp_dir.path(), &["--admin"])
+            .channel(&[&member]);
         let task =
             TaskRecord { service: "web".into(), slot: 3, desired: 512, ..TaskRecord::default() };
         let create = CreateTaskRequest { task: Some(task), ..Default::default() };
@@ -100,7 +100,7 @@ fn task_and_alert_commands_follow_the_rules() {
 #[test]
 #[ignore = "slow"]
 fn info_depends_on_the_role() {
-    let (folder, one) = one_member();
+    let (temp_dir, one) = one_member();
     for (kind, name) in [("service", "web"), ("service", "db"), ("secret", "key")] {
         one.cli(&["state", "create", kind, name]).json();
     }
@@ -109,10 +109,10 @@ fn info_depends_on_the_role() {
         let task =
             TaskRecord { service: "web".into(), slot: 1, desired: 512, ..TaskRecord::default() };
         let create = CreateTaskRequest { task: Some(task), ..Default::default() };
-        let admin = ClientFiles::issue(&one, "client", folder.path(), &["--admin"]);
+        let admin = ClientFiles::issue(&one, "client", temp_dir.path(), &["--admin"]);
         TaskServiceClient::new(admin.channel(&[&one])).create_task(create).await.unwrap();
     });
-    let mut two = one.add_member("two", folder.path());
+    let mut two = one.add_member("two", temp_dir.path());
     let seen =
         wait_for("both members are voters, and the leader knows the other's progress", || {
             let seen = one.cli(&["status"]).json();
@@ -138,7 +138,7 @@ fn info_depends_on_the_role() {
 #[test]
 #[ignore = "slow"]
 fn cluster_without_workers_has_alerts_but_stores_none() {
-    let (_folder, mut members) = cluster_of(3);
+    let (_dir, mut members) = cluster_of(3);
     let before = members[0].revision();
     let missing = members.pop().unwrap();
     let (id, data_dir) = (missing.id.clone(), missing.kill());
@@ -176,9 +176,9 @@ fn cluster_without_workers_has_alerts_but_stores_none() {
 #[test]
 #[ignore = "slow"]
 fn leader_raises_an_alert_for_a_silent_node() {
-    let folder = tempfile::tempdir().unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
     let member = Member::init_with(
-        folder.path(),
+        temp_dir.path(),
         &["--worker-heartbeat", "1s", "--worker-down-after", "1h"],
     );
     for wrong in ["1h", "0s", "x"] {
@@ -237,7 +237,7 @@ fn leader_raises_an_alert_for_a_silent_node() {
 #[test]
 #[ignore = "slow"]
 fn keys_of_tasks_and_state_are_shown_as_fields() {
-    let (_folder, member) = one_member();
+    let (_dir, member) = one_member();
     let deploy = |verb: &str, spec: &str| {
         member
             .cli_with_input(&["state", verb, "service", "web", "--spec", "-"], spec.as_bytes())
@@ -304,7 +304,7 @@ async fn services_and_workers_are_named() {
 #[test]
 #[ignore = "slow"]
 fn one_object_is_rolled_back_and_the_others_stay() {
-    let (_folder, member) = crate::process::one_member();
+    let (_dir, member) = crate::process::one_member();
     let write = |verb, name, spec: &str| {
         member
             .cli_with_input(&["state", verb, "service", name, "--spec", "-"], spec.as_bytes())
@@ -334,8 +334,8 @@ fn commands_verify_a_member_that_hides_its_addresses_or_serves_plain_http() {
     let url = format!("http://{}", crate::process::free_address());
     let plain = ["--compat-listen-client-urls", &url, "--compat-advertise-client-urls", &url];
     for options in [&["--hide-addresses"][..], &plain] {
-        let folder = tempfile::tempdir().unwrap();
-        let member = crate::process::Member::init_with(folder.path(), options);
+        let temp_dir = tempfile::tempdir().unwrap();
+        let member = crate::process::Member::init_with(temp_dir.path(), options);
 
         member
             .cli_with_input(&["state", "create", "service", "web", "--spec", "-"], b"1")

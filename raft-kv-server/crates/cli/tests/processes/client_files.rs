@@ -14,9 +14,9 @@ use crate::process::{CommandOutput, Member, command, path_str, raft_kv_with_inpu
 pub struct ClientFiles(pub PathBuf);
 
 impl ClientFiles {
-    /// Runs `cert issue` with these options. The files are in `folder`, below `name`.
-    pub fn issue(member: &Member, name: &str, folder: &Path, options: &[&str]) -> Self {
-        let dir = folder.join(name);
+    /// Runs `cert issue` with these options. The files are in `dir`, below `name`.
+    pub fn issue(member: &Member, name: &str, parent_dir: &Path, options: &[&str]) -> Self {
+        let dir = parent_dir.join(name);
         member.cli(&[&["cert", "issue", name, "--out", path_str(&dir)], options].concat()).json();
         Self(dir)
     }

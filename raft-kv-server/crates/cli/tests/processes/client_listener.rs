@@ -15,7 +15,8 @@ use http_body_util::{BodyExt, Full};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use proptest::prelude::*;
 use proptest::test_runner::TestRunner;
-use raft_kv::certificates::{LiveTrust, credentials_of};
+use raft_kv::certificates::credentials_of;
+use raft_kv::serving::LiveTrust;
 use raft_kv::{ClusterId, Config, Credentials, Memory, Node, NodeId, Role, Tuning, limits};
 use raft_kv_pki::{LEAF_VALIDITY, RootKey, Subject, TLS_NAME};
 use raft_kv_server::api::EtcdApi;
@@ -73,15 +74,16 @@ struct ListenerFixture {
     listener: ClientListener,
     budget: ResponseBudget,
     node: Node,
-    folder: tempfile::TempDir,
+    temp_dir: tempfile::TempDir,
 }
 
 impl ListenerFixture {
     async fn new(tuning: Tuning) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let config = Config::new(folder.path().join("one"), "one", free_address().parse().unwrap())
-            .client_addr(SocketAddr::from(([127, 0, 0, 1], 0)))
-            .tuning(tuning.log_segment_bytes(1024 * 1024));
+        let temp_dir = tempfile::tempdir().unwrap();
+        let config =
+            Config::new(temp_dir.path().join("one"), "one", free_address().parse().unwrap())
+                .client_addr(SocketAddr::from(([127, 0, 0, 1], 0)))
+                .tuning(tuning.log_segment_bytes(1024 * 1024));
         let node = Node::create(config).await.unwrap();
         let authority = TestAuthority::new();
         let trust = LiveTrust::new(authority.node(1, Role::Manager)).unwrap();
@@ -98,7 +100,7 @@ impl ListenerFixture {
             .unwrap();
         assert_eq!(node.client_url(), format!("https://{}", listener.addr()));
         node.leadership().wait_for(|leadership| leadership.ready).await.unwrap();
-        Self { authority, trust, listener, budget, node, folder }
+        Self { authority, trust, listener, budget, node, temp_dir }
     }
 
     fn client(&self) -> Credentials {
@@ -120,7 +122,7 @@ impl ListenerFixture {
     async fn end(self) {
         self.listener.close().await;
         self.node.shutdown().await.unwrap();
-        drop(self.folder);
+        drop(self.temp_dir);
     }
 }
 
@@ -324,7 +326,7 @@ fn stalled_clients_do_not_keep_others_waiting() {
 #[ignore = "slow"]
 fn idle_connections_leave_enough_files_for_the_store() {
     const MAX_FILES: usize = 256;
-    let folder = tempfile::tempdir().unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
     let mut command = Command::new("sh");
     command.args([
         "-c",
@@ -334,7 +336,7 @@ fn idle_connections_leave_enough_files_for_the_store() {
     ]);
     command.args(["start", "--name", "one", "--listen-addr", &free_address()]);
     command.args(["--etcd-addr", "127.0.0.1:0"]);
-    let one = Member::start_command(command, &folder.path().join("one")).unwrap();
+    let one = Member::start_command(command, &temp_dir.path().join("one")).unwrap();
     let addr = one.etcd_addr().parse().unwrap();
     let own = credentials_of(&one.data_dir).unwrap().0;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -342,7 +344,7 @@ fn idle_connections_leave_enough_files_for_the_store() {
         runtime.block_on(join_all((0..MAX_FILES).map(|_| connect_tls(addr, Some(&own), &["h2"]))));
     // A backup flushes the state and opens the files of the copy.
     one.cli(&["put", "k", "v"]).json();
-    one.cli(&["backup", "create", path_str(&folder.path().join("backup"))]).assert_success();
+    one.cli(&["backup", "create", path_str(&temp_dir.path().join("backup"))]).assert_success();
     // Idle connections are closed for new clients.
     wait_until("a new client is served", || one.metrics().contains("# EOF"));
     drop(idle);
@@ -569,8 +571,8 @@ fn listener_survives_arbitrary_input() {
 fn port_in_use_is_reported_before_data_is_created() {
     let busy = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let addr = busy.local_addr().unwrap().to_string();
-    let folder = tempfile::tempdir().unwrap();
-    let data = folder.path().join("one");
+    let temp_dir = tempfile::tempdir().unwrap();
+    let data = temp_dir.path().join("one");
     cli_on(&data, &["start", "--listen-addr", &free_address(), "--etcd-addr", &addr])
         .assert_fails(1, &[&format!("--etcd-addr {addr}"), "in use"]);
     assert!(!data.exists());
@@ -579,10 +581,10 @@ fn port_in_use_is_reported_before_data_is_created() {
 #[test]
 #[ignore = "slow"]
 fn listener_address_is_stored_changed_and_disabled() {
-    let (folder, one) = one_member();
+    let (temp_dir, one) = one_member();
     let url = one.etcd_url.clone();
     assert!(url.starts_with("https://127.0.0.1:"), "{url}");
-    let own = ClientFiles::issue(&one, "tester", folder.path(), &[]).credentials();
+    let own = ClientFiles::issue(&one, "tester", temp_dir.path(), &[]).credentials();
     let addr = one.etcd_addr().parse().unwrap();
     let version = async || {
         let stream = connect_tls(addr, Some(&own), &["h2"]).await.unwrap();
@@ -603,7 +605,7 @@ fn listener_address_is_stored_changed_and_disabled() {
     let words = ["start", "--advertise-etcd-addr", "kv.example:2379"];
     let moved = Member::start(&words, &data_dir).unwrap();
     assert_eq!(moved.etcd_url, "https://kv.example:2379");
-    let two = moved.add_member("two", folder.path());
+    let two = moved.add_member("two", temp_dir.path());
     let response = wait_for("both members' addresses are known", || {
         let urls: BTreeSet<_> =
             two.members().iter().map(|member| text_field(member, "etcd_url")).collect();
@@ -625,10 +627,10 @@ fn listener_address_is_stored_changed_and_disabled() {
 #[test]
 #[ignore = "slow"]
 fn removal_of_a_member_through_itself_is_answered() {
-    let (folder, one) = one_member();
-    let own = ClientFiles::issue(&one, "tester", folder.path(), &["--admin"]).credentials();
+    let (temp_dir, one) = one_member();
+    let own = ClientFiles::issue(&one, "tester", temp_dir.path(), &["--admin"]).credentials();
     for name in ["two", "three", "four"] {
-        let member = one.add_member(name, folder.path());
+        let member = one.add_member(name, temp_dir.path());
         let id = wait_for("the member is a voter", || {
             let found = one.members().into_iter().find(|member| member["name"] == name)?;
             (found["role"] == "voter").then(|| found["id"].as_str().unwrap().to_owned())

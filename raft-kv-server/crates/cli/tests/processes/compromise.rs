@@ -83,7 +83,7 @@ struct Loot {
 
 impl Loot {
     /// Uses the copy `disk` of a member's directory.
-    async fn take(disk: &Path, through: &Member, folder: &Path, cluster_token: String) -> Self {
+    async fn take(disk: &Path, through: &Member, dir: &Path, cluster_token: String) -> Self {
         let member = credentials_of(disk).unwrap().0;
         let client =
             Client::connect(std::slice::from_ref(&through.addr), member.clone()).await.unwrap();
@@ -95,14 +95,14 @@ impl Loot {
             .open("ca key", &root.key.unwrap())
             .unwrap();
         let join = through.join_command("rogue", &cluster_token, &["--replica"]);
-        let administrator = ClientFiles(folder.join("intruder"));
+        let administrator = ClientFiles(dir.join("intruder"));
         administrator.enroll(&through.addr, &cluster_token, "intruder").assert_success();
         add_user(&client, "backdoor", "root").await;
         Self {
             root: RootKey::from_parts(&root.root, &key).unwrap(),
             join_token: client.join_token(Role::Client).await.unwrap(),
             login: client.authenticate("root", "password").await.unwrap().1,
-            replica: Member::start_command(join, &folder.join("rogue")).unwrap(),
+            replica: Member::start_command(join, &dir.join("rogue")).unwrap(),
             member,
             data_keys,
             cluster_token,
@@ -158,8 +158,8 @@ async fn reads_as_root(member: &Member, files: &ClientFiles, token: &str) -> boo
 }
 
 /// Whether a new unencrypted backup has secrets that are sealed with this data key.
-fn backup_uses_key(member: &Member, folder: &Path, key: &DataKey) -> bool {
-    let file = tempfile::tempdir_in(folder).unwrap().keep().join("backup");
+fn backup_uses_key(member: &Member, dir: &Path, key: &DataKey) -> bool {
+    let file = tempfile::tempdir_in(dir).unwrap().keep().join("backup");
     member.cli(&["backup", "create", "--allow-loss", path_str(&file)]).assert_success();
     let mut content = Vec::new();
     BackupReader::new(std::fs::File::open(file).unwrap(), None)
@@ -183,25 +183,25 @@ fn backup_uses_key(member: &Member, folder: &Path, key: &DataKey) -> bool {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn one_command_takes_the_cluster_back() {
-    let (folder, mut members) = cluster_of(3);
-    let folder = folder.path();
+    let (temp_dir, mut members) = cluster_of(3);
+    let temp_dir = temp_dir.path();
     let own = client_of(&members[0].data_dir).await;
     let cluster_token = ClusterToken::generate();
     own.add_token(&cluster_token).await.unwrap();
     enable_authentication(&own).await;
-    let app = ClientFiles::issue(&members[0], "app", folder, &["--user", "app"]);
-    let laptop = ClientFiles::issue(&members[0], "laptop", folder, &["--admin"]);
+    let app = ClientFiles::issue(&members[0], "app", temp_dir, &["--user", "app"]);
+    let laptop = ClientFiles::issue(&members[0], "laptop", temp_dir, &["--admin"]);
 
     let sealed_before = own.seal_secret("s", "text".into()).await.unwrap();
-    let (since, disk, three) = (now(), folder.join("disk"), members.pop().unwrap().stop());
+    let (since, disk, three) = (now(), temp_dir.join("disk"), members.pop().unwrap().stop());
     copy(&three, &disk);
     let mut three = Member::restart(&three);
-    let mut loot = Loot::take(&disk, &members[0], folder, cluster_token.to_string()).await;
+    let mut loot = Loot::take(&disk, &members[0], temp_dir, cluster_token.to_string()).await;
     let _renewing =
         spawn(loot.administrator.command(&members[0].addr, &["cert", "renew", "--watch"]));
     assert!(is_served(&members, &loot.administrator.credentials()).await, "control");
     assert!(reads_as_root(&members[1], &app, &loot.login).await, "control");
-    assert!(backup_uses_key(&members[0], folder, &loot.data_keys[0]), "control");
+    assert!(backup_uses_key(&members[0], temp_dir, &loot.data_keys[0]), "control");
     members[0].cli(&["move-leader", "three"]).assert_success();
 
     let writer = LegitimateClient::start(&members, &app.0).await;
@@ -237,9 +237,12 @@ async fn one_command_takes_the_cluster_back() {
             Secret::DataKey => {
                 let old = &loot.data_keys[0];
                 wait_until("the old ciphertext is gone", || {
-                    !backup_uses_key(&members[0], folder, old)
+                    !backup_uses_key(&members[0], temp_dir, old)
                 });
-                assert!(backup_uses_key(&members[0], folder, new_keys.last().unwrap()), "control");
+                assert!(
+                    backup_uses_key(&members[0], temp_dir, new_keys.last().unwrap()),
+                    "control"
+                );
                 new_keys.iter().any(|new| new.key == old.key)
             }
             // It opens the keyring of a removed member.
@@ -292,12 +295,12 @@ async fn one_command_takes_the_cluster_back() {
 #[test]
 #[ignore = "slow"]
 fn the_unlock_key_is_replaced_and_an_added_voter_is_removed() {
-    let (folder, one) = one_member();
+    let (temp_dir, one) = one_member();
     let since = now();
-    let _rogue = one.add_member("rogue", folder.path());
+    let _rogue = one.add_member("rogue", temp_dir.path());
     one.wait_for_voters(2);
     let old = text_field(&one.cli(&["autolock", "on"]).json(), "unlock_key");
-    let file = folder.path().join("unlock-key");
+    let file = temp_dir.path().join("unlock-key");
     let words = ["ca", "rotate", "--stolen", "--since", &since, "--yes", "--out", path_str(&file)];
     let mut command = command_on(&one.data_dir, &words);
     command.env("RAFT_KV_UNLOCK_KEY", &old);
@@ -311,13 +314,14 @@ fn the_unlock_key_is_replaced_and_an_added_voter_is_removed() {
 #[test]
 #[ignore = "slow"]
 fn one_trusted_member_is_recovered_after_a_compromise() {
-    let (folder, one) = one_member();
+    let (temp_dir, one) = one_member();
     one.put("k", "v");
     let (token, since) = (ClusterToken::generate().to_string(), now());
-    one.cli(&["token", "add", "--token-file", &token_file(folder.path(), &token)]).assert_success();
-    let intruder = ClientFiles::issue(&one, "intruder", folder.path(), &[]);
+    one.cli(&["token", "add", "--token-file", &token_file(temp_dir.path(), &token)])
+        .assert_success();
+    let intruder = ClientFiles::issue(&one, "intruder", temp_dir.path(), &[]);
     let root = one.cli(&["ca", "status"]).json()["roots"].clone();
-    let mut members = one.grow(3, folder.path(), &[]);
+    let mut members = one.grow(3, temp_dir.path(), &[]);
     let data_dir = members.remove(0).stop();
     drop(members);
 

@@ -62,11 +62,12 @@ fn first_member(as_etcd: bool, data_dir: PathBuf, variables: Vec<(&str, String)>
 fn take_back(setting: &[Feature]) {
     eprintln!("{setting:?}");
     let has = |feature| setting.contains(&feature);
-    let folder = tempfile::tempdir().unwrap();
-    let folder = folder.path();
-    let path = |name: &str| path_str(&folder.join(name)).to_owned();
+    let temp_dir = tempfile::tempdir().unwrap();
+    let temp_dir = temp_dir.path();
+    let path = |name: &str| path_str(&temp_dir.join(name)).to_owned();
     let mut variables = Vec::new();
-    let root = has(Signer).then(|| CustomRoot::new(folder.join("root"), &[&example("signer.sh")]));
+    let root =
+        has(Signer).then(|| CustomRoot::new(temp_dir.join("root"), &[&example("signer.sh")]));
     let options = root.as_ref().map_or(Vec::new(), |root| root.with_signer(&[]));
     if let Some(root) = &root {
         let words = Vec::from_iter(options.iter().copied().skip(1).step_by(2));
@@ -75,16 +76,16 @@ fn take_back(setting: &[Feature]) {
         variables.push(("RAFT_KV_EXTERNAL_SIGNER", "/bin/sh".into()));
         variables.push(("RAFT_KV_EXTERNAL_SIGNER_ARG", path("signer")));
     }
-    let one = first_member(has(AsEtcd), folder.join("one"), variables);
-    let members = one.grow(if has(ThreeMembers) { 3 } else { 1 }, folder, &options);
+    let one = first_member(has(AsEtcd), temp_dir.join("one"), variables);
+    let members = one.grow(if has(ThreeMembers) { 3 } else { 1 }, temp_dir, &options);
     let one = &members[0];
-    let stolen = ClientFiles::issue(one, "stolen", folder, &["--admin"]);
-    let scheduler = ClientFiles::issue(one, "scheduler", folder, &["--orchestrator"]);
+    let stolen = ClientFiles::issue(one, "stolen", temp_dir, &["--admin"]);
+    let scheduler = ClientFiles::issue(one, "scheduler", temp_dir, &["--orchestrator"]);
     let mut renewing = spawn(scheduler.command(&one.addr, &["cert", "renew", "--watch"]));
     renewing.next_json().unwrap();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let mut agent = has(Worker).then(|| {
-        let config = Config::new(folder.join("worker"), "worker").manager(one.etcd_addr());
+        let config = Config::new(temp_dir.join("worker"), "worker").manager(one.etcd_addr());
         runtime.block_on(Agent::start(config.token(one.token_for("worker")))).unwrap()
     });
     one.cli_with_input(&["state", "create", "secret", "db", "--spec", "-"], b"old")

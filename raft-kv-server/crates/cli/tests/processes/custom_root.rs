@@ -17,28 +17,28 @@ pub fn example(name: &str) -> String {
 
 /// A root and an intermediate certificate from the example script, and a signer that has their key.
 pub struct CustomRoot {
-    pub folder: PathBuf,
+    pub dir: PathBuf,
     signer_options: Vec<String>,
 }
 
 impl CustomRoot {
     /// `signer` is a program with the arguments that precede the certificate and the key.
-    pub fn new(folder: PathBuf, signer: &[&str]) -> Self {
-        fs::create_dir_all(&folder).unwrap();
+    pub fn new(dir: PathBuf, signer: &[&str]) -> Self {
+        fs::create_dir_all(&dir).unwrap();
         let made =
-            Command::new(example("own-root.sh")).arg(&folder).output().expect("the example runs");
+            Command::new(example("own-root.sh")).arg(&dir).output().expect("the example runs");
         assert!(made.status.success(), "{made:?}");
-        let (cert, key) = (folder.join("signing.pem"), folder.join("signing.key"));
+        let (cert, key) = (dir.join("signing.pem"), dir.join("signing.key"));
         let mut options = vec!["--external-signer", signer[0]];
         for word in [&signer[1..], &[path_str(&cert), path_str(&key)]].concat() {
             options.extend(["--external-signer-arg", word]);
         }
-        Self { signer_options: options.into_iter().map(String::from).collect(), folder }
+        Self { signer_options: options.into_iter().map(String::from).collect(), dir }
     }
 
     /// The path of one of its files, as a command line argument.
     pub fn file(&self, name: &str) -> String {
-        path_str(&self.folder.join(name)).to_owned()
+        path_str(&self.dir.join(name)).to_owned()
     }
 
     /// `words`, followed by the options that configure the signer.
@@ -49,13 +49,13 @@ impl CustomRoot {
 
 /// Creates a root whose key the test knows. Returns it, and the files for `--ca-cert` and
 /// `--ca-key`.
-pub fn known_root(folder: &Path) -> (RootKey, [String; 2]) {
+pub fn known_root(dir: &Path) -> (RootKey, [String; 2]) {
     let root = RootKey::generate(ClusterId(0xc1), SystemTime::now());
     let (chain, key) = (vec![root.cert_der().to_vec()], root.key_der().to_vec());
     let pem = Credentials { chain, key, ..Credentials::default() }.to_pem();
     let files = [("root.pem", pem.cert), ("root.key", pem.key)].map(|(name, text)| {
-        fs::write(folder.join(name), text).unwrap();
-        path_str(&folder.join(name)).to_owned()
+        fs::write(dir.join(name), text).unwrap();
+        path_str(&dir.join(name)).to_owned()
     });
     (root, files)
 }

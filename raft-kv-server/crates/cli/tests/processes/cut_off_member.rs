@@ -41,7 +41,7 @@ struct Cluster {
     /// Never read.
     sink: UdpSocket,
     capture: Capture,
-    folder: TempDir,
+    temp_dir: TempDir,
 }
 
 impl Cluster {
@@ -62,20 +62,20 @@ impl Cluster {
     }
 
     fn start_members() -> Self {
-        let (folder, one) = one_member();
-        let two = one.add_member("two", folder.path());
+        let (temp_dir, one) = one_member();
+        let two = one.add_member("two", temp_dir.path());
         let (capture, listen_addr) = (Capture::new(), free_address());
         let last_addr = listen_addr.parse().unwrap();
         let relay = capture.relay(Protocol::Udp, "last", last_addr);
         let mut start = command(&["start", "--name", "last", "--listen-addr", &listen_addr]);
         start.args(["--advertise-addr", &relay.addr.to_string(), "--etcd-addr", &free_address()]);
         start.args(["--join", &one.addr]).env(TOKEN, one.token());
-        let last = Member::start_command(start, &folder.path().join("last")).unwrap();
+        let last = Member::start_command(start, &temp_dir.path().join("last")).unwrap();
         one.wait_for_voters(3);
-        let admin = ClientFiles::issue(&one, "admin", folder.path(), &["--admin"]);
+        let admin = ClientFiles::issue(&one, "admin", temp_dir.path(), &["--admin"]);
         last.wait_until_caught_up(&one);
         let sink = UdpSocket::bind("127.0.0.1:0").unwrap();
-        Self { healthy: [one, two], last, last_addr, admin, relay, sink, capture, folder }
+        Self { healthy: [one, two], last, last_addr, admin, relay, sink, capture, temp_dir }
     }
 
     fn cut_off(&self) {
@@ -117,7 +117,7 @@ async fn end_of<T>(mut responses: tonic::Streaming<T>) -> Status {
 #[ignore = "slow"]
 fn grpc_clients_are_sent_elsewhere() {
     let cluster = Cluster::start();
-    let worker = ClientFiles(cluster.folder.path().join("worker"));
+    let worker = ClientFiles(cluster.temp_dir.path().join("worker"));
     worker
         .enroll(cluster.healthy[0].etcd_addr(), &cluster.healthy[0].token_for("worker"), "w")
         .assert_success();
@@ -207,7 +207,7 @@ fn clients_of_the_crate_continue_elsewhere() {
         let (archiver, (status, mut statuses)) =
             (cluster.client_of_last().await, watch::channel(None));
         let plan = ArchivePlan::default().every(Duration::from_millis(200));
-        let archive = cluster.folder.path().join("archive");
+        let archive = cluster.temp_dir.path().join("archive");
         let longest_lag = std::cell::Cell::new(Duration::ZERO);
         let note = |event: &ArchiveEvent| {
             if let ArchiveEvent::Status(now) = event {

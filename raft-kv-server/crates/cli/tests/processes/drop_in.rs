@@ -19,7 +19,7 @@ use crate::process::{
 struct EtcdCa {
     params: CertificateParams,
     key: KeyPair,
-    folder: PathBuf,
+    dir: PathBuf,
 }
 
 fn named(common_name: &str, hosts: &[&str]) -> CertificateParams {
@@ -35,12 +35,12 @@ fn rsa_key() -> KeyPair {
 }
 
 impl EtcdCa {
-    fn new(folder: &Path) -> Self {
+    fn new(dir: &Path) -> Self {
         let (key, mut params) = (rsa_key(), named("etcd-ca", &[]));
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-        std::fs::write(folder.join("ca.crt"), params.self_signed(&key).unwrap().pem()).unwrap();
-        Self { params, key, folder: folder.to_owned() }
+        std::fs::write(dir.join("ca.crt"), params.self_signed(&key).unwrap().pem()).unwrap();
+        Self { params, key, dir: dir.to_owned() }
     }
 
     /// Writes the files `NAME.crt` and `NAME.key`.
@@ -49,12 +49,12 @@ impl EtcdCa {
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ClientAuth, ExtendedKeyUsagePurpose::ServerAuth];
         let cert = params.signed_by(&key, &Issuer::from_params(&self.params, &self.key)).unwrap();
-        std::fs::write(self.folder.join(format!("{name}.crt")), cert.pem()).unwrap();
-        std::fs::write(self.folder.join(format!("{name}.key")), key.serialize_pem()).unwrap();
+        std::fs::write(self.dir.join(format!("{name}.crt")), cert.pem()).unwrap();
+        std::fs::write(self.dir.join(format!("{name}.key")), key.serialize_pem()).unwrap();
     }
 
     fn file(&self, name: &str) -> String {
-        path_str(&self.folder.join(name)).to_owned()
+        path_str(&self.dir.join(name)).to_owned()
     }
 
     /// Runs `etcdctl` as kube-apiserver connects to etcd.
@@ -74,37 +74,37 @@ impl EtcdCa {
 /// The line that etcd prints when it serves.
 pub const READY: &str = "ready to serve client requests";
 
-/// `raft-kv etcd` with these options, in `folder`.
-fn etcd_command(folder: &Path, options: &str) -> Command {
+/// `raft-kv etcd` with these options, in `dir`.
+fn etcd_command(dir: &Path, options: &str) -> Command {
     let mut command = command(&["etcd"]);
-    command.current_dir(folder).args(options.split_whitespace());
+    command.current_dir(dir).args(options.split_whitespace());
     command
 }
 
 /// Starts a member that is alone.
-fn start_alone(folder: &Path, options: &str) -> Process {
+fn start_alone(dir: &Path, options: &str) -> Process {
     let mut running =
-        spawn(etcd_command(folder, &format!("--listen-peer-urls=http://localhost:0 {options}")));
+        spawn(etcd_command(dir, &format!("--listen-peer-urls=http://localhost:0 {options}")));
     running.next_message(READY).unwrap();
     running
 }
 
-/// Runs `etcdctl` in `folder`.
-fn etcdctl(folder: &Path, words: &str) -> CommandOutput {
-    etcdctl_with_input(folder, words, "")
+/// Runs `etcdctl` in `dir`.
+fn etcdctl(dir: &Path, words: &str) -> CommandOutput {
+    etcdctl_with_input(dir, words, "")
 }
 
-fn etcdctl_with_input(folder: &Path, words: &str, input: &str) -> CommandOutput {
+fn etcdctl_with_input(dir: &Path, words: &str, input: &str) -> CommandOutput {
     let mut command = test_kit::etcdctl().expect("etcdctl is built");
-    command.current_dir(folder).arg("--command-timeout=10s").args(words.split_whitespace());
+    command.current_dir(dir).arg("--command-timeout=10s").args(words.split_whitespace());
     run(command, input.as_bytes())
 }
 
 #[test]
 #[ignore = "needs etcd and openssl"]
 fn manifest_of_kubeadm_runs_a_member() {
-    let folder = tempfile::tempdir().unwrap();
-    let ca = EtcdCa::new(folder.path());
+    let temp_dir = tempfile::tempdir().unwrap();
+    let ca = EtcdCa::new(temp_dir.path());
     ca.issue("server", "node1", &["node1", "localhost", "127.0.0.1"]);
     ca.issue("client", "kube-apiserver-etcd-client", &[]);
     let [clients, peers, metrics] = [(); 3].map(|()| free_address());
@@ -159,7 +159,7 @@ fn manifest_of_kubeadm_runs_a_member() {
     let [client_url, peer_url] = [&clients, &peers].map(|addr| format!("http://{addr}"));
     let etcd = test_kit::etcd(
         "n",
-        &folder.path().join("data"),
+        &temp_dir.path().join("data"),
         &client_url,
         &peer_url,
         &format!("n={peer_url}"),
@@ -167,7 +167,7 @@ fn manifest_of_kubeadm_runs_a_member() {
     run(etcd.unwrap(), &[]).assert_fails(1, &["member"]);
 
     // The image has a link with the name of etcd.
-    let link = folder.path().join("etcd");
+    let link = temp_dir.path().join("etcd");
     symlink(env!("CARGO_BIN_EXE_raft-kv"), &link).unwrap();
     let running = start(Command::new(link));
     let read = wait_for_success("the member serves its data again", || {
@@ -180,8 +180,8 @@ fn manifest_of_kubeadm_runs_a_member() {
 #[test]
 #[ignore = "slow"]
 fn options_that_can_not_be_replaced_are_named() {
-    let folder = tempfile::tempdir().unwrap();
-    let data_dir = folder.path().join("data");
+    let temp_dir = tempfile::tempdir().unwrap();
+    let data_dir = temp_dir.path().join("data");
     let with = |words: &[&str]| {
         raft_kv(&[&["etcd", "--data-dir", path_str(&data_dir)][..], words].concat())
     };
@@ -198,8 +198,8 @@ fn options_that_can_not_be_replaced_are_named() {
 #[test]
 #[ignore = "needs etcd and openssl"]
 fn a_common_name_is_a_user_only_with_client_cert_auth() {
-    let folder = tempfile::tempdir().unwrap();
-    let ca = EtcdCa::new(folder.path());
+    let temp_dir = tempfile::tempdir().unwrap();
+    let ca = EtcdCa::new(temp_dir.path());
     ca.issue("server", "node1", &["127.0.0.1"]);
     ca.issue("client", "root", &[]);
     let addr = free_address();
@@ -207,7 +207,7 @@ fn a_common_name_is_a_user_only_with_client_cert_auth() {
         "--listen-client-urls=https://{addr} --cert-file=server.crt --key-file=server.key --trusted-ca-file=ca.crt \
          --tls-max-version=TLS1.2"
     );
-    let mut running = start_alone(folder.path(), &options);
+    let mut running = start_alone(temp_dir.path(), &options);
     for words in [
         &["user", "add", "root:pw"][..],
         &["user", "grant-role", "root", "root"],
@@ -218,30 +218,30 @@ fn a_common_name_is_a_user_only_with_client_cert_auth() {
     ca.etcdctl(&addr, &["get", "k"]).assert_fails(1, &["user name is empty"]);
     ca.etcdctl(&addr, &["--user=root:pw", "get", "k"]).assert_success();
     etcdctl(
-        folder.path(),
+        temp_dir.path(),
         &format!("--endpoints=https://{addr} --cacert=ca.crt --command-timeout=2s get k"),
     )
     .assert_fails(1, &[]);
     running.next_message("presented no certificate").unwrap();
     drop(running);
 
-    let _running = start_alone(folder.path(), &format!("{options} --client-cert-auth"));
+    let _running = start_alone(temp_dir.path(), &format!("{options} --client-cert-auth"));
     wait_for_success("root is known by its certificate", || ca.etcdctl(&addr, &["user", "list"]));
 }
 
 #[test]
 #[ignore = "needs etcd and openssl"]
 fn transports_and_limits_are_those_of_the_options() {
-    let folder = tempfile::tempdir().unwrap();
-    let folder = folder.path();
-    EtcdCa::new(folder).issue("stranger", "root", &[]);
+    let temp_dir = tempfile::tempdir().unwrap();
+    let temp_dir = temp_dir.path();
+    EtcdCa::new(temp_dir).issue("stranger", "root", &[]);
     let [plain, tls, pages] = [(); 3].map(|()| free_address());
     let options = format!(
         "--listen-client-urls=http://{plain},https://{tls},unix://a:1,unixs://b:1 --auto-tls \
          --listen-client-http-urls=http://{pages} --enable-grpc-gateway=false \
          --quota-backend-bytes=17179869184 --max-txn-ops=200 --max-request-bytes=10000"
     );
-    let _running = start_alone(folder, &options);
+    let _running = start_alone(temp_dir, &options);
     let unverified = "--insecure-transport=false --insecure-skip-tls-verify";
     for endpoint in [
         format!("http://{plain}"),
@@ -250,37 +250,37 @@ fn transports_and_limits_are_those_of_the_options() {
         "unix://a:1".to_owned(),
         format!("unixs://b:1 {unverified}"),
     ] {
-        etcdctl(folder, &format!("--endpoints={endpoint} put k v")).assert_success();
+        etcdctl(temp_dir, &format!("--endpoints={endpoint} put k v")).assert_success();
     }
     assert_eq!(get(&pages, "/version").0, 200);
     assert_eq!(get(&pages, "/v3/kv/range").0, 404);
-    etcdctl(folder, &format!("--endpoints={pages} put k v")).assert_fails(1, &["404"]);
+    etcdctl(temp_dir, &format!("--endpoints={pages} put k v")).assert_fails(1, &["404"]);
 
     wait_until("the quota is set", || {
-        etcdctl(folder, &format!("--endpoints={plain} endpoint status -w json"))
+        etcdctl(temp_dir, &format!("--endpoints={plain} endpoint status -w json"))
             .stdout
             .contains("17179869184")
     });
     let txn = |ops: usize| {
         let puts: String = (0..ops).map(|key| format!("put {key} v\n")).collect();
-        etcdctl_with_input(folder, &format!("--endpoints={plain} txn"), &format!("\n{puts}\n\n"))
+        etcdctl_with_input(temp_dir, &format!("--endpoints={plain} txn"), &format!("\n{puts}\n\n"))
     };
     txn(200).assert_success();
     txn(201).assert_fails(1, &["too many operations"]);
-    etcdctl(folder, &format!("--endpoints={plain} put k {}", "v".repeat(10_000)))
+    etcdctl(temp_dir, &format!("--endpoints={plain} put k {}", "v".repeat(10_000)))
         .assert_fails(1, &["too large"]);
 }
 
 #[test]
 #[ignore = "slow"]
 fn force_new_cluster_continues_with_one_member() {
-    let (folder, mut members) = cluster_of(2);
+    let (temp_dir, mut members) = cluster_of(2);
     members[0].put("key", "value");
     let data_dir = members.remove(0).kill();
     drop(members);
     let options =
         format!("--name=one --data-dir={} --listen-client-urls=unix://a:1", path_str(&data_dir));
-    let _running = start_alone(folder.path(), &format!("{options} --force-new-cluster"));
+    let _running = start_alone(temp_dir.path(), &format!("{options} --force-new-cluster"));
     assert!(
         wait_for_success("it has a quorum", || cli_on(&data_dir, &["get", "key"]))
             .stdout
@@ -291,29 +291,30 @@ fn force_new_cluster_continues_with_one_member() {
 #[test]
 #[ignore = "needs etcd and openssl"]
 fn a_ca_of_version_1_works_and_such_a_client_learns_the_cure() {
-    let folder = tempfile::tempdir().unwrap();
-    let folder = folder.path();
+    let temp_dir = tempfile::tempdir().unwrap();
+    let temp_dir = temp_dir.path();
     let certificates = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/etcd/version-1");
-    crate::process::copy(&certificates, &folder.join("tls"));
+    crate::process::copy(&certificates, &temp_dir.join("tls"));
     let addr = free_address();
     let options =
         format!("--listen-client-urls=https://{addr} --auto-tls --trusted-ca-file=tls/ca.crt");
-    let mut running = start_alone(folder, &options);
+    let mut running = start_alone(temp_dir, &options);
     let put = format!(
         "--endpoints=https://{addr} --insecure-skip-tls-verify --key=tls/client.key put k v"
     );
-    etcdctl(folder, &format!("{put} --cert=tls/v3.crt")).assert_success();
-    etcdctl(folder, &format!("{put} --cert=tls/v1.crt --command-timeout=2s")).assert_fails(1, &[]);
+    etcdctl(temp_dir, &format!("{put} --cert=tls/v3.crt")).assert_success();
+    etcdctl(temp_dir, &format!("{put} --cert=tls/v1.crt --command-timeout=2s"))
+        .assert_fails(1, &[]);
     running.next_message("-extfile").unwrap();
     let options = format!("{options} --cert-file=tls/v1.crt --key-file=tls/client.key");
-    run(etcd_command(folder, &options), &[]).assert_fails(2, &["version 1", "-extfile"]);
+    run(etcd_command(temp_dir, &options), &[]).assert_fails(2, &["version 1", "-extfile"]);
 }
 
 /// Starts `server` with a configuration in a network of its own, and returns the sockets that it
 /// listens on.
 fn listening(server: &str, configuration: &Path, certificates: &Path) -> Vec<String> {
-    let folder = tempfile::tempdir().unwrap();
-    symlink(certificates, folder.path().join("tls")).unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
+    symlink(certificates, temp_dir.path().join("tls")).unwrap();
     let start = match configuration.extension().unwrap().to_str().unwrap() {
         "yaml" => format!("exec {server} --config-file $0"),
         "env" => format!("set -a; . $0; exec {server}"),
@@ -321,7 +322,7 @@ fn listening(server: &str, configuration: &Path, certificates: &Path) -> Vec<Str
     };
     let script = format!("ip link set lo up; ip addr add 10.0.0.1/32 dev lo; {start}");
     let mut command = Command::new("unshare");
-    command.current_dir(folder.path()).args(["--net", "sh", "-efc", &script]).arg(configuration);
+    command.current_dir(temp_dir.path()).args(["--net", "sh", "-efc", &script]).arg(configuration);
     let mut running = spawn(command);
     running.next_message(READY).unwrap_or_else(|why| panic!("{}: {why}", configuration.display()));
     let mut list = Command::new("nsenter");
@@ -362,9 +363,9 @@ fn real_configurations_listen_where_etcd_does() {
 #[test]
 #[ignore = "needs etcd and openssl"]
 fn a_control_plane_node_joins_as_kubeadm_adds_it() {
-    let folder = tempfile::tempdir().unwrap();
-    let folder = folder.path();
-    let ca = EtcdCa::new(folder);
+    let temp_dir = tempfile::tempdir().unwrap();
+    let temp_dir = temp_dir.path();
+    let ca = EtcdCa::new(temp_dir);
     ca.issue("peer", "node", &["127.0.0.1"]);
     ca.issue("client", "client", &[]);
     let [one, two] = [(); 2].map(|()| format!("https://{}", free_address()));
@@ -374,7 +375,7 @@ fn a_control_plane_node_joins_as_kubeadm_adds_it() {
              --peer-cert-file={cert}.crt --peer-key-file={cert}.key --peer-trusted-ca-file=ca.crt \
              --peer-cert-allowed-cn=node {more}"
         );
-        spawn(etcd_command(folder, &options))
+        spawn(etcd_command(temp_dir, &options))
     };
     let mut first = start("one", &one, "peer", "");
     first.next_message(READY).unwrap();
@@ -383,7 +384,7 @@ fn a_control_plane_node_joins_as_kubeadm_adds_it() {
     start("two", &two, "peer", &existing).next_message("run `etcdctl member add`").unwrap();
 
     let added = etcdctl(
-        folder,
+        temp_dir,
         &format!("--endpoints=unix://one:1 member add two --learner --peer-urls={two} -w json"),
     );
     let id = added.json()["member"]["ID"].as_u64().unwrap();
@@ -393,7 +394,7 @@ fn a_control_plane_node_joins_as_kubeadm_adds_it() {
     let mut second = start("two", &two, "peer", &existing);
     second.next_message(READY).unwrap();
     wait_for_success("it is promoted", || {
-        etcdctl(folder, &format!("--endpoints=unix://one:1 member promote {id:x}"))
+        etcdctl(temp_dir, &format!("--endpoints=unix://one:1 member promote {id:x}"))
     });
-    wait_for_success("it serves", || etcdctl(folder, "--endpoints=unix://two:1 put k v"));
+    wait_for_success("it serves", || etcdctl(temp_dir, "--endpoints=unix://two:1 put k v"));
 }

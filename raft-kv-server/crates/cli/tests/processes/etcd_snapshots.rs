@@ -17,8 +17,8 @@ const ROOT: &str = "--user=root:secret";
 struct Etcdctl(Vec<String>);
 
 impl Etcdctl {
-    fn for_member(member: &Member, folder: &Path) -> Self {
-        let ClientFiles(certs) = ClientFiles::issue(member, "app", folder, &[]);
+    fn for_member(member: &Member, dir: &Path) -> Self {
+        let ClientFiles(certs) = ClientFiles::issue(member, "app", dir, &[]);
         let mut options = vec![format!("--endpoints={}", member.etcd_url)];
         for name in ["cacert", "cert", "key"] {
             options.push(format!("--{name}={}.pem", certs.join(name).display()));
@@ -103,10 +103,10 @@ fn restore(file: &Path, data_dir: &Path) -> CommandOutput {
 }
 
 /// Exports the member's data, and returns the snapshot.
-fn export(member: &Member, folder: &Path) -> PathBuf {
-    let key = folder.join("backup.key");
-    let backup = folder.join("backup.rkb");
-    let snapshot = folder.join("export.db");
+fn export(member: &Member, dir: &Path) -> PathBuf {
+    let key = dir.join("backup.key");
+    let backup = dir.join("backup.rkb");
+    let snapshot = dir.join("export.db");
     raft_kv(&["backup", "key", path_str(&key)]).assert_success();
     member
         .cli(&["backup", "create", path_str(&backup), "--key-file", path_str(&key)])
@@ -115,7 +115,7 @@ fn export(member: &Member, folder: &Path) -> PathBuf {
         ["backup", "export", path_str(&backup), path_str(&snapshot), "--key-file", path_str(&key)];
     raft_kv(&words).assert_success();
     raft_kv(&words).assert_fails(1, &["exists already"]);
-    assert!(!folder.join("export.db.part.d").exists());
+    assert!(!dir.join("export.db.part.d").exists());
     // Nobody without the key can forge a backup.
     raft_kv(&["backup", "verify", path_str(&snapshot), "--key-file", path_str(&key)])
         .assert_fails(1, &["was not made with the key"]);
@@ -125,8 +125,8 @@ fn export(member: &Member, folder: &Path) -> PathBuf {
 #[test]
 #[ignore = "needs etcd"]
 fn data_moves_from_etcd_and_back() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = |name: &str| folder.path().join(name);
+    let temp_dir = tempfile::tempdir().unwrap();
+    let path = |name: &str| temp_dir.path().join(name);
     let old = Etcd::start(&path("old"), &[]);
     let granted = old.client.text("lease grant 600");
     let lease = granted.split(' ').nth(1).unwrap();
@@ -168,9 +168,9 @@ fn data_moves_from_etcd_and_back() {
     assert_eq!(verified["revision"], expected["header"]["revision"]);
     restore(&path("etcd.db"), &path("new")).assert_success();
     let member = Member::restart(&path("new"));
-    check(&Etcdctl::for_member(&member, folder.path()));
+    check(&Etcdctl::for_member(&member, temp_dir.path()));
 
-    let snapshot = export(&member, folder.path());
+    let snapshot = export(&member, temp_dir.path());
     let status = etcdutl(&["snapshot", "status", path_str(&snapshot), "-w", "json"]).json();
     assert_eq!(status["totalKey"], expected["count"]);
     assert_eq!(status["revision"], member.revision());
@@ -187,8 +187,8 @@ fn data_moves_from_etcd_and_back() {
 #[test]
 #[ignore = "needs etcd"]
 fn directory_of_one_stopped_etcd_is_converted() {
-    let folder = tempfile::tempdir().unwrap();
-    let dir = folder.path().join("data");
+    let temp_dir = tempfile::tempdir().unwrap();
+    let dir = temp_dir.path().join("data");
     let start = || Member::start_command(new_member("default", &[]), &dir);
     let refuse = |parts: &[&str]| {
         start().unwrap_err().assert_fails(1, parts);
@@ -218,7 +218,7 @@ fn directory_of_one_stopped_etcd_is_converted() {
     let member = start().unwrap();
     assert_eq!(expected["header"]["revision"], member.revision());
     assert!(
-        Etcdctl::for_member(&member, folder.path()).all()["kvs"] == expected["kvs"],
+        Etcdctl::for_member(&member, temp_dir.path()).all()["kvs"] == expected["kvs"],
         "the keys differ"
     );
     assert!(fs::read(dir.join("member.etcd/snap/db")).unwrap() == original);
@@ -236,15 +236,15 @@ fn directory_of_one_stopped_etcd_is_converted() {
 #[test]
 #[ignore = "needs etcd"]
 fn a_check_beside_etcd_names_all_problems_and_changes_nothing() {
-    let folder = tempfile::tempdir().unwrap();
-    let (dir, snapshot) = (folder.path().join("data"), folder.path().join("etcd.db"));
+    let temp_dir = tempfile::tempdir().unwrap();
+    let (dir, snapshot) = (temp_dir.path().join("data"), temp_dir.path().join("etcd.db"));
     let etcd = Etcd::start(&dir, &[]);
     let check = |options: &[&str]| {
         etcd.client.text(&format!("snapshot save {}", path_str(&snapshot)));
         let peer = format!("--listen-peer-urls=http://{}", free_address());
         let words = ["etcd", "--check", path_str(&snapshot), "--data-dir", path_str(&dir), &peer];
         let output = raft_kv(&[&words, options].concat());
-        assert_eq!(fs::read_dir(&folder).unwrap().count(), 2, "the trial conversion is removed");
+        assert_eq!(fs::read_dir(&temp_dir).unwrap().count(), 2, "the trial conversion is removed");
         output
     };
 
@@ -271,13 +271,13 @@ fn a_check_beside_etcd_names_all_problems_and_changes_nothing() {
 fn directories_of_all_releases_are_converted_whether_they_ran_or_were_restored() {
     let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/etcd/directories");
     for release in ["3.4", "3.5", "3.6", "3.7"] {
-        let folder = tempfile::tempdir().unwrap();
+        let temp_dir = tempfile::tempdir().unwrap();
         let mut tar = std::process::Command::new("tar");
-        tar.arg("-xf").arg(fixtures.join(format!("{release}.tar.gz"))).current_dir(&folder);
+        tar.arg("-xf").arg(fixtures.join(format!("{release}.tar.gz"))).current_dir(&temp_dir);
         run(tar, &[]).assert_success();
 
         for name in ["ran", "restored"] {
-            let dir = folder.path().join(name);
+            let dir = temp_dir.path().join(name);
             let member = Member::start_command(new_member("default", &[]), &dir).unwrap();
             assert_eq!(member.value("colour"), "green", "{release} {name}");
 
@@ -293,8 +293,8 @@ fn directories_of_all_releases_are_converted_whether_they_ran_or_were_restored()
 #[test]
 #[ignore = "needs etcd"]
 fn directories_of_three_members_become_one_cluster() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = |name: &str| folder.path().join(name);
+    let temp_dir = tempfile::tempdir().unwrap();
+    let path = |name: &str| temp_dir.path().join(name);
     let [urls, peers] = [(); 2].map(|()| [(); 3].map(|()| format!("http://{}", free_address())));
     let names = ["a", "b", "c"];
     let list = |last: usize| {

@@ -13,8 +13,8 @@ pub struct Etcdctl {
 }
 
 impl Etcdctl {
-    pub fn of(member: &Member, folder: &Path) -> Self {
-        let ClientFiles(files) = ClientFiles::issue(member, "client", folder, &["--admin"]);
+    pub fn of(member: &Member, dir: &Path) -> Self {
+        let ClientFiles(files) = ClientFiles::issue(member, "client", dir, &["--admin"]);
         assert!(fs::exists(files.join("cert.pem")).unwrap());
         Self { files, url: member.etcd_url.clone() }
     }

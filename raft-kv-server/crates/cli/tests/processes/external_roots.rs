@@ -21,10 +21,10 @@ use crate::process::{LIMIT, Member, block_on, cli_on, command, path_str, run, tl
 /// only from a later second than that of the request.
 const DELAYED_CROSS_SIGNING: &str = r#"request=$(cat); case $request in *'"kind":"cross"'*) sleep 1.1;; esac; printf '%s\n' "$request" | "$0" "$@""#;
 
-/// A root in `folder`, below `name`, with the example's signer.
-fn custom_root(folder: &Path, name: &str) -> CustomRoot {
+/// A root in `dir`, below `name`, with the example's signer.
+fn custom_root(dir: &Path, name: &str) -> CustomRoot {
     CustomRoot::new(
-        folder.join(name),
+        dir.join(name),
         &["/bin/sh", "-c", DELAYED_CROSS_SIGNING, &example("signer.sh")],
     )
 }
@@ -67,7 +67,7 @@ fn wait_until_settled(one: &Member, two: &Member, settled: impl Fn(&CaStatus) ->
 /// root.
 fn check_tls_handshake(member: &Member, root: &CustomRoot) {
     let roots =
-        vec![read_custom_root(&root.folder.join("root.pem"), None, None).unwrap().root.to_vec()];
+        vec![read_custom_root(&root.dir.join("root.pem"), None, None).unwrap().root.to_vec()];
     let config =
         tls_config_for(&Credentials { roots, ..credentials_of(&member.data_dir).unwrap().0 });
     block_on(async {
@@ -80,16 +80,16 @@ fn check_tls_handshake(member: &Member, root: &CustomRoot) {
 #[test]
 #[ignore = "needs openssl"]
 fn cluster_with_custom_root_and_internal_key() {
-    let folder = tempfile::tempdir().unwrap();
-    let root = custom_root(folder.path(), "ca");
+    let temp_dir = tempfile::tempdir().unwrap();
+    let root = custom_root(temp_dir.path(), "ca");
     let options = ["--ca-cert", &root.file("chain.pem"), "--ca-key", &root.file("signing.key")];
-    let one = Member::init_with(folder.path(), &options);
-    let two = one.add_member("two", folder.path());
+    let one = Member::init_with(temp_dir.path(), &options);
+    let two = one.add_member("two", temp_dir.path());
     one.cli(&["put", "k", "v"]).json();
     check_tls_handshake(&one, &root);
     check_tls_handshake(&two, &root);
     let shown = status(&one).unwrap();
-    let chain = read_custom_root(&root.folder.join("chain.pem"), None, None).unwrap();
+    let chain = read_custom_root(&root.dir.join("chain.pem"), None, None).unwrap();
     assert_eq!(
         (shown.digests.as_slice(), shown.external),
         (&[RootDigest::of(&chain.via[0])][..], false)
@@ -118,22 +118,22 @@ fn cluster_with_custom_root_and_internal_key() {
 #[test]
 #[ignore = "needs openssl"]
 fn cluster_with_external_key_changes_its_root() {
-    let folder = tempfile::tempdir().unwrap();
-    let root = custom_root(folder.path(), "ca");
+    let temp_dir = tempfile::tempdir().unwrap();
+    let root = custom_root(temp_dir.path(), "ca");
     let one = Member::init_with(
-        folder.path(),
+        temp_dir.path(),
         &root.with_signer(&["--ca-cert", &root.file("chain.pem")]),
     );
-    let two = one.add_member_with("two", folder.path(), &root.with_signer(&[]));
+    let two = one.add_member_with("two", temp_dir.path(), &root.with_signer(&[]));
     check_tls_handshake(&two, &root);
     assert!(status(&one).unwrap().external);
     // Client certificates work as well. The cluster decides what is signed, the external signer
     // whether it signs.
-    let files = folder.path().join("client");
+    let files = temp_dir.path().join("client");
     one.cli(&["cert", "issue", "alice", "--out", path_str(&files)]).json();
 
     // No member stores the signing key.
-    let key = std::fs::read_to_string(root.folder.join("signing.key")).unwrap();
+    let key = std::fs::read_to_string(root.dir.join("signing.key")).unwrap();
     let key = key.lines().nth(2).unwrap().to_owned();
     for member in [&one, &two] {
         let found =
@@ -150,13 +150,13 @@ fn cluster_with_external_key_changes_its_root() {
     wait_until_settled(&one, &two, |it| it.digests != old && !it.external);
 
     // A custom root with an external key needs a cross certificate.
-    let next = read_custom_root(&root.folder.join("chain.pem"), None, None).unwrap();
+    let next = read_custom_root(&root.dir.join("chain.pem"), None, None).unwrap();
     let refused = trust(&one, rotate(Some(next))).unwrap_err();
     assert!(refused.contains("cross certificate"), "{refused}");
 
     // A custom root whose key is stored in the cluster: the members renew under it on their own.
-    let other = custom_root(folder.path(), "other");
-    let (chain, key) = (other.folder.join("chain.pem"), other.folder.join("signing.key"));
+    let other = custom_root(temp_dir.path(), "other");
+    let (chain, key) = (other.dir.join("chain.pem"), other.dir.join("signing.key"));
     let mine = read_custom_root(&chain, Some(&key), None).unwrap();
     let digest = RootDigest::of(&mine.via[0]);
     trust(&two, rotate(Some(mine.clone()))).unwrap();
@@ -172,12 +172,12 @@ fn cluster_with_external_key_changes_its_root() {
 #[test]
 #[ignore = "needs openssl"]
 fn invalid_roots_are_rejected() {
-    let folder = tempfile::tempdir().unwrap();
-    let root = custom_root(folder.path(), "ca");
+    let temp_dir = tempfile::tempdir().unwrap();
+    let root = custom_root(temp_dir.path(), "ca");
     let file = |name: &str| root.file(name);
     let init = |words: &[&str]| {
         cli_on(
-            &folder.path().join("none"),
+            &temp_dir.path().join("none"),
             &[&["start", "--listen-addr", "127.0.0.1:0"], words].concat(),
         )
     };
@@ -196,18 +196,18 @@ fn invalid_roots_are_rejected() {
     init(&["--ca-cert", &weak, "--external-signer", "/bin/true"])
         .assert_fails(1, &["weak or unknown"]);
     init(&["--external-signer", "/bin/true"]).assert_fails(1, &["--ca-cert"]);
-    assert!(!folder.path().join("none/node").exists());
+    assert!(!temp_dir.path().join("none/node").exists());
 }
 
 #[test]
 #[ignore = "needs openssl"]
 fn faulty_signers_are_rejected() {
-    let folder = tempfile::tempdir().unwrap();
-    let root = custom_root(folder.path(), "ca");
-    let stranger = custom_root(folder.path(), "stranger");
+    let temp_dir = tempfile::tempdir().unwrap();
+    let root = custom_root(temp_dir.path(), "ca");
+    let stranger = custom_root(temp_dir.path(), "stranger");
     let good = std::fs::read_to_string(example("signer.sh")).unwrap();
     let check = |name: &str, content: &str, keys: &CustomRoot, part: &str| {
-        let (script, data_dir) = (folder.path().join(name), folder.path().join("none"));
+        let (script, data_dir) = (temp_dir.path().join(name), temp_dir.path().join("none"));
         std::fs::write(&script, content).unwrap();
         std::fs::set_permissions(&script, std::fs::Permissions::from_mode(0o700)).unwrap();
         let mut start = command(&["start", "--listen-addr", "127.0.0.1:0", "--etcd-addr", "off"]);
@@ -250,16 +250,16 @@ fn faulty_signers_are_rejected() {
 #[test]
 #[ignore = "needs openssl"]
 fn member_serves_without_its_signer() {
-    let folder = tempfile::tempdir().unwrap();
-    let root = custom_root(folder.path(), "ca");
+    let temp_dir = tempfile::tempdir().unwrap();
+    let root = custom_root(temp_dir.path(), "ca");
     let data_dir = Member::init_with(
-        folder.path(),
+        temp_dir.path(),
         &root.with_signer(&["--ca-cert", &root.file("chain.pem")]),
     )
     .kill();
     let one = Member::restart(&data_dir);
     one.cli(&["put", "k", "v"]).json();
-    let files = folder.path().join("client");
+    let files = temp_dir.path().join("client");
     one.cli(&["cert", "issue", "alice", "--out", path_str(&files)])
         .assert_fails(1, &["--external-signer"]);
     drop(one);
@@ -284,20 +284,20 @@ fn members_learn_of_a_ca_that_only_the_companys_root_has_cross_signed() {
 /// Rotates to a CA that the old certificate called `certifier` has cross-signed. Returns the time
 /// that the rotation has taken.
 fn rotate_to_an_external_key(certifier: &str) -> Duration {
-    let folder = tempfile::tempdir().unwrap();
-    let (old, new) = (custom_root(folder.path(), "old"), custom_root(folder.path(), "new"));
+    let temp_dir = tempfile::tempdir().unwrap();
+    let (old, new) = (custom_root(temp_dir.path(), "old"), custom_root(temp_dir.path(), "new"));
     let file = |name: &str| old.file(name);
     let options = ["--ca-cert", &file("chain.pem"), "--ca-key", &file("signing.key")];
-    let data_dir = Member::init_with(folder.path(), &options).kill();
+    let data_dir = Member::init_with(temp_dir.path(), &options).kill();
     let one = Member::start(&new.with_signer(&["start"]), &data_dir).unwrap();
-    let two = one.add_member_with("two", folder.path(), &new.with_signer(&[]));
+    let two = one.add_member_with("two", temp_dir.path(), &new.with_signer(&[]));
 
     // The new signing key, certified manually by the old CA.
     let [cert, key] = ["pem", "key"].map(|kind| file(&format!("{certifier}.{kind}")));
-    std::fs::write(new.folder.join("cross.conf"), "basicConstraints=critical,CA:true,pathlen:0\n")
+    std::fs::write(new.dir.join("cross.conf"), "basicConstraints=critical,CA:true,pathlen:0\n")
         .unwrap();
     let cross = |days: &str| {
-        let path = new.folder.join(format!("cross-{days}.pem"));
+        let path = new.dir.join(format!("cross-{days}.pem"));
         let made = Command::new("openssl")
             .args(["x509", "-req", "-in", &new.file("signing.csr"), "-CA", &cert])
             .args(["-CAkey", &key, "-sha256", "-days", days])
@@ -307,7 +307,7 @@ fn rotate_to_an_external_key(certifier: &str) -> Duration {
         assert!(made.status.success(), "{made:?}");
         path
     };
-    let chain = new.folder.join("chain.pem");
+    let chain = new.dir.join("chain.pem");
     let read = |cross: &Path| read_custom_root(&chain, None, Some(cross)).unwrap();
     let rotate = |own| CaRequest::Rotate { new: Some(own), deadline: 5, stolen: false };
     let refused = trust(&one, rotate(read(&cross("367")))).unwrap_err();

@@ -24,7 +24,7 @@ fn start_limited(data_dir: &std::path::Path) -> Process {
 #[test]
 #[ignore = "slow"]
 fn member_stops_at_the_first_failed_write() {
-    let (_folder, one) = one_member();
+    let (_dir, one) = one_member();
     one.cli(&["put", "before", "v"]).json();
     let data_dir = one.stop();
 

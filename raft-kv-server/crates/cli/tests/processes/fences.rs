@@ -17,8 +17,8 @@ use crate::process::{Member, block_on, free_address, one_member, path_str, raft_
 pub struct Manager(ClientFiles);
 
 impl Manager {
-    pub fn new(member: &Member, folder: &Path) -> Self {
-        Self(ClientFiles::issue(member, "manager", folder, &["--admin"]))
+    pub fn new(member: &Member, dir: &Path) -> Self {
+        Self(ClientFiles::issue(member, "manager", dir, &["--admin"]))
     }
 
     /// Creates a task under a fence.
@@ -52,13 +52,13 @@ fn assert_aborted(result: Result<(), Status>, part: &str) {
 #[test]
 #[ignore = "slow"]
 fn the_fences_of_managers_and_of_the_store_are_independent() {
-    let folder = tempfile::tempdir().unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
     let start = ["start", "--worker-heartbeat", "1s"];
-    let member = Member::init_with(folder.path(), &start[1..]);
-    let manager = Manager::new(&member, folder.path());
+    let member = Member::init_with(temp_dir.path(), &start[1..]);
+    let manager = Manager::new(&member, temp_dir.path());
     manager.acquire(&member, "", 500).unwrap();
     manager.acquire(&member, "low", 1).unwrap();
-    let files = ClientFiles(folder.path().join("worker"));
+    let files = ClientFiles(temp_dir.path().join("worker"));
     files.enroll(member.etcd_addr(), &member.token_for("worker"), "worker").assert_success();
     // The store's loops acquire their fence for a higher term of Raft.
     let member = Member::start(&start, &member.stop()).unwrap();
@@ -84,9 +84,9 @@ fn the_fences_of_managers_and_of_the_store_are_independent() {
 #[test]
 #[ignore = "slow"]
 fn a_fence_never_falls_and_is_invalid_after_a_restore() {
-    let (folder, member) = one_member();
-    let manager = Manager::new(&member, folder.path());
-    let path = |name: &str| path_str(&folder.path().join(name)).to_owned();
+    let (temp_dir, member) = one_member();
+    let manager = Manager::new(&member, temp_dir.path());
+    let path = |name: &str| path_str(&temp_dir.path().join(name)).to_owned();
     // What fails after a restore fails from the first day.
     assert_aborted(manager.write(&member, "", 5), "fence/acquire");
     manager.acquire(&member, "", 5).unwrap();
@@ -123,7 +123,7 @@ fn a_fence_never_falls_and_is_invalid_after_a_restore() {
         "--json",
     ];
     assert_eq!(raft_kv(&[&restore[..], &place].concat()).json()["closed_fences"], 1);
-    let member = Member::restart(&folder.path().join("new"));
+    let member = Member::restart(&temp_dir.path().join("new"));
     for (name, term) in [("", 6), ("", 7), ("later", 1)] {
         assert_aborted(manager.write(&member, name, term), "restored or recovered");
     }

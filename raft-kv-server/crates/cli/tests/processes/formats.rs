@@ -21,24 +21,24 @@ fn check(open: impl Fn(&Path) -> Member) {
     fixtures.retain(|file| file.extension().is_some_and(|extension| extension == "gz"));
     assert!(!fixtures.is_empty());
     for fixture in fixtures {
-        let folder = tempfile::tempdir().unwrap();
+        let temp_dir = tempfile::tempdir().unwrap();
         let mut unpack = Command::new("tar");
-        unpack.arg("--no-same-owner").arg("-xzf").arg(&fixture).arg("-C").arg(folder.path());
+        unpack.arg("--no-same-owner").arg("-xzf").arg(&fixture).arg("-C").arg(temp_dir.path());
         run(unpack, b"").assert_success();
-        let member = open(folder.path());
+        let member = open(temp_dir.path());
         member.put("new", "value");
-        for line in fs::read_to_string(folder.path().join("expected")).unwrap().lines() {
+        for line in fs::read_to_string(temp_dir.path().join("expected")).unwrap().lines() {
             let (command, expected) = line.split_once(" => ").unwrap();
             let output = member.cli_text(&Vec::from_iter(command.split(' '))).success().unwrap();
             assert!(output.contains(expected), "{fixture:?}: {line}, but it prints {output}");
         }
-        check_secrets(&member, folder.path());
+        check_secrets(&member, temp_dir.path());
     }
 }
 
 /// No command prints the content of a secret, or checks a password.
-fn check_secrets(member: &Member, folder: &Path) {
-    let admin = ClientFiles::issue(member, "admin", folder, &["--admin"]);
+fn check_secrets(member: &Member, dir: &Path) {
+    let admin = ClientFiles::issue(member, "admin", dir, &["--admin"]);
     with_client(&member.data_dir, None, async |client| {
         let secret = Orchestrator::new(client, SystemClock)
             .object_named("secret", "password")
@@ -62,8 +62,8 @@ fn check_secrets(member: &Member, folder: &Path) {
     });
 }
 
-fn restore(folder: &Path, source: &str) -> Member {
-    let [source, key, data_dir] = [source, "backup.key", "restored"].map(|name| folder.join(name));
+fn restore(dir: &Path, source: &str) -> Member {
+    let [source, key, data_dir] = [source, "backup.key", "restored"].map(|name| dir.join(name));
     let restore = ["backup", "restore", path_str(&source), "--key-file", path_str(&key)];
     let place = ["--name", "new", "--listen-addr", &free_address(), "--etcd-addr", &free_address()];
     cli_on(&data_dir, &[&restore[..], &place].concat()).assert_success();
@@ -72,7 +72,7 @@ fn restore(folder: &Path, source: &str) -> Member {
 
 #[test]
 fn data_directories_of_earlier_builds_are_opened() {
-    check(|folder| {
+    check(|dir| {
         let addr = free_address();
         let words = [
             "start",
@@ -83,7 +83,7 @@ fn data_directories_of_earlier_builds_are_opened() {
             "--etcd-addr",
             &free_address(),
         ];
-        let member = Member::start(&words, &folder.join("data")).unwrap();
+        let member = Member::start(&words, &dir.join("data")).unwrap();
         assert_eq!(member.value("app/unflushed"), "logged");
         // A restore drops the history, but a restart does not.
         assert!(member.cli_text(&["diff", "first"]).success().unwrap().contains("app/changed"));
@@ -93,10 +93,10 @@ fn data_directories_of_earlier_builds_are_opened() {
 
 #[test]
 fn backups_of_earlier_builds_are_restored() {
-    check(|folder| restore(folder, "backup"));
+    check(|dir| restore(dir, "backup"));
 }
 
 #[test]
 fn archives_of_earlier_builds_are_restored() {
-    check(|folder| restore(folder, "archive"));
+    check(|dir| restore(dir, "archive"));
 }

@@ -25,9 +25,9 @@ fn revision(response: &CommandOutput) -> String {
 #[test]
 #[ignore = "slow"]
 fn a_bad_change_is_found_and_undone() {
-    let (folder, members) = cluster_of(2);
+    let (temp_dir, members) = cluster_of(2);
     let (one, two) = (&members[0], &members[1]);
-    let deploy = ClientFiles::issue(one, "deploy", folder.path(), &[]);
+    let deploy = ClientFiles::issue(one, "deploy", temp_dir.path(), &[]);
     let as_deploy = |words: &[&str]| deploy.cli(&two.addr, words);
     let good = revision(&one.cli(&["put", "app/web", r#"{"image":"v1","replicas":3}"#]));
     one.cli(&["put", "app/db", "on"]).json();
@@ -107,7 +107,7 @@ fn a_bad_change_is_found_and_undone() {
 #[test]
 #[ignore = "slow"]
 fn rollback_points_keep_authors_and_expired_leases_are_authors() {
-    let (_folder, member) = one_member();
+    let (_dir, member) = one_member();
     member.cli(&["put", "a", "1", "--reason", "first"]).json();
     member.cli(&["rollback", "point", "create", "evening"]).json();
     let lost = revision(&member.cli(&["put", "a", "2"]));
@@ -132,7 +132,7 @@ fn rollback_points_keep_authors_and_expired_leases_are_authors() {
 #[test]
 #[ignore = "slow"]
 fn the_gateway_records_reasons_and_undoes() {
-    let (_folder, member) = one_member();
+    let (_dir, member) = one_member();
     let config = Arc::new(tls_config_for(
         &raft_kv::certificates::credentials_of(&member.data_dir).unwrap().0,
     ));

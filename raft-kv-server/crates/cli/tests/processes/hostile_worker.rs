@@ -235,9 +235,9 @@ async fn uniform_response<'a>(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn handshakes_reveal_no_names_of_members() {
-    let folder = tempfile::tempdir().unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
     let listen: SocketAddr = free_address().parse().unwrap();
-    let config = Config::new(folder.path().join("one"), "first-member", listen)
+    let config = Config::new(temp_dir.path().join("one"), "first-member", listen)
         .advertise_addr(format!("peer-one.internal:{}", listen.port()))
         .client_addr(SocketAddr::from(([127, 0, 0, 1], 0)))
         .advertise_client_addr("entry-one.internal:2379".to_owned());

@@ -33,7 +33,7 @@ fn invalid_datagrams() -> Vec<Vec<u8>> {
 #[test]
 #[ignore = "slow"]
 fn member_ignores_invalid_datagrams() {
-    let (_folder, mut one) = one_member();
+    let (_dir, mut one) = one_member();
     one.cli(&["put", "k", "v"]).json();
     let before = one.revision();
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
@@ -53,8 +53,8 @@ fn member_ignores_invalid_datagrams() {
 #[test]
 #[ignore = "slow"]
 fn client_reports_invalid_datagrams_as_no_response() {
-    let (folder, one) = one_member();
-    let files = ClientFiles::issue(&one, "tester", folder.path(), &[]);
+    let (temp_dir, one) = one_member();
+    let files = ClientFiles::issue(&one, "tester", temp_dir.path(), &[]);
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     let place = socket.local_addr().unwrap().to_string();
     socket.set_read_timeout(Some(Duration::from_millis(100))).unwrap();

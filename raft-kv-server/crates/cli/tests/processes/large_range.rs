@@ -19,8 +19,8 @@ const VALUE_BYTES: usize = 900 * 1024;
 const KEYS: usize = 90;
 
 /// A member with more data under `large/` than one response may hold in memory.
-async fn member(folder: &std::path::Path) -> Node {
-    let config = Config::new(folder.join("a"), "a", free_addr().unwrap());
+async fn member(dir: &std::path::Path) -> Node {
+    let config = Config::new(dir.join("a"), "a", free_addr().unwrap());
     let node = Node::create(config).await.unwrap();
     node.leadership().wait_for(|leadership| leadership.ready).await.unwrap();
     for at in 0..KEYS {
@@ -49,8 +49,8 @@ fn all() -> RangeRequest {
 #[tokio::test]
 #[ignore = "slow"]
 async fn large_responses_are_one_message() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = member(folder.path()).await;
+    let temp_dir = tempfile::tempdir().unwrap();
+    let node = member(temp_dir.path()).await;
     let mut client = KvClient::new(router(&node)).max_decoding_message_size(usize::MAX);
     let mut check = async |request: RangeRequest, keys: usize, more: bool| {
         let found = client.range(request).await.unwrap().into_inner();
@@ -85,8 +85,8 @@ async fn large_responses_are_one_message() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn compaction_ends_a_response_in_progress() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = member(folder.path()).await;
+    let temp_dir = tempfile::tempdir().unwrap();
+    let node = member(temp_dir.path()).await;
     let request = http::Request::post("/etcdserverpb.KV/Range")
         .header("content-type", "application/grpc")
         .header("te", "trailers")

@@ -66,8 +66,8 @@ fn values(page: &str, name: &str, labels: &str) -> Vec<f64> {
 #[test]
 #[ignore = "needs etcd"]
 fn all_metrics_of_etcds_dashboard_and_alerts_are_served() {
-    let (folder, members) = cluster_of(3);
-    let etcdctl = Etcdctl::of(&members[0], folder.path());
+    let (temp_dir, members) = cluster_of(3);
+    let etcdctl = Etcdctl::of(&members[0], temp_dir.path());
     etcdctl.run(&["put", "key", "value"]).assert_success();
     let page = members[0].metrics();
     for (name, kind, labels) in MIXIN {

@@ -29,9 +29,9 @@ fn addr_for<'a>(member: &'a Member, role: &str) -> &'a str {
 }
 
 impl OfflineNode {
-    fn enroll(member: &Member, role: &'static str, name: &str, folder: &Path) -> Self {
+    fn enroll(member: &Member, role: &'static str, name: &str, dir: &Path) -> Self {
         let token = text_field(&member.cli(&["token", "create", role]).json(), "token");
-        let files = ClientFiles(folder.join(name));
+        let files = ClientFiles(dir.join(name));
         files.enroll(addr_for(member, role), &token, name).assert_success();
         let id = wait_for("the node is listed", || {
             let nodes = member.cli(&["node", "ls"]).json();
@@ -84,8 +84,8 @@ fn follow_instructions(offline: &OfflineNode, member: &Member, role: &str) {
 #[test]
 #[ignore = "slow"]
 fn offline_nodes_are_readmitted_after_a_compromise() {
-    let (folder, mut members) = cluster_of(3);
-    let offline = |role, name: &str| OfflineNode::enroll(&members[0], role, name, folder.path());
+    let (temp_dir, mut members) = cluster_of(3);
+    let offline = |role, name: &str| OfflineNode::enroll(&members[0], role, name, temp_dir.path());
     let (alice, client) = (offline("client", "alice"), offline("client", "client"));
     let worker = offline("worker", "worker");
     members[0].cli(&["put", "k", "v"]).json();
@@ -147,7 +147,7 @@ fn offline_nodes_are_readmitted_after_a_compromise() {
         ["this member rejects the peer's", "root was replaced", "raft-kv start --token-file FILE"];
     expect_message(&mut woken, &parts);
     drop(woken);
-    let token = token_file(folder.path(), &members[0].token());
+    let token = token_file(temp_dir.path(), &members[0].token());
     let mut again = Member::start(&["start", "--token-file", &token], &dir).unwrap();
     expect_message(&mut again.running, &[&format!("raft-kv node readmit {}", third.id)]);
     members[1].cli(&["node", "readmit", "three"]).json();
@@ -161,11 +161,11 @@ fn offline_nodes_are_readmitted_after_a_compromise() {
 #[test]
 #[ignore = "slow"]
 fn a_running_member_returns_when_its_token_file_is_replaced() {
-    let (folder, members) = cluster_of(2);
-    let file = token_file(folder.path(), &members[0].token());
+    let (temp_dir, members) = cluster_of(2);
+    let file = token_file(temp_dir.path(), &members[0].token());
     let mut start = new_member("three", &["--join", &members[0].addr]);
     start.args(["--token-file", &file]);
-    let mut third = Member::start_command(start, &folder.path().join("three")).unwrap();
+    let mut third = Member::start_command(start, &temp_dir.path().join("three")).unwrap();
     members[0].wait_for_voters(3);
 
     third.running.pause().unwrap();
@@ -189,8 +189,8 @@ fn a_running_member_returns_when_its_token_file_is_replaced() {
 #[test]
 #[ignore = "slow"]
 fn a_rotation_does_not_wait_for_nodes_that_are_known_to_be_stopped() {
-    let (folder, member) = one_member();
-    OfflineNode::enroll(&member, "client", "laptop", folder.path());
+    let (temp_dir, member) = one_member();
+    OfflineNode::enroll(&member, "client", "laptop", temp_dir.path());
 
     let rotated = member.cli_text(&["ca", "rotate", "--yes"]);
     rotated.assert_success();
@@ -204,15 +204,15 @@ fn a_rotation_does_not_wait_for_nodes_that_are_known_to_be_stopped() {
 #[test]
 #[ignore = "slow"]
 fn certificate_expiry_is_reported() {
-    let folder = tempfile::tempdir().unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
     let validity = 30;
-    let member = Member::init_with(folder.path(), &["--cert-validity", &format!("{validity}s")]);
+    let member = Member::init_with(temp_dir.path(), &["--cert-validity", &format!("{validity}s")]);
     let now = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() as i64;
 
     // A member renews its own certificate in time, so the expiry in metrics and info increases.
     let first = metric::<i64>(&member.metrics(), "raft_kv_certificate_expiry_timestamp_seconds");
     assert!((now() - 5..=now() + validity + 5).contains(&first), "{first}");
-    let files = ClientFiles::issue(&member, "client", folder.path(), &[]);
+    let files = ClientFiles::issue(&member, "client", temp_dir.path(), &[]);
     let id = text_field(&member.cli(&["node", "show", "client"]).json(), "id");
     let unattended = OfflineNode { role: "client", files, id };
     member.cli(&["put", "k", "v"]).json();
@@ -240,10 +240,10 @@ fn certificate_expiry_is_reported() {
         + Duration::from_secs(2);
     wait_until("the last second of the certificate has passed", || SystemTime::now() > ended);
     let token = text_field(&member.cli(&["token", "create", "client"]).json(), "token");
-    let token = token_file(folder.path(), &token);
+    let token = token_file(temp_dir.path(), &token);
     let refused = unattended.cli(&member, &["cert", "renew", "--token-file", &token]);
     refused.assert_fails(1, &["does not know this node", "raft-kv enroll"]);
-    let again = OfflineNode::enroll(&member, "client", "client", &folder.path().join("again"));
+    let again = OfflineNode::enroll(&member, "client", "client", &temp_dir.path().join("again"));
     assert_ne!(again.id, unattended.id);
     again.cli(&member, &["get", "k"]).json();
 }
@@ -297,13 +297,13 @@ fn certificate_expiry(data_dir: &Path) -> SystemTime {
 #[test]
 #[ignore = "needs openssl"]
 fn cluster_with_expired_certificates_recovers_with_its_signer() {
-    let folder = tempfile::tempdir().unwrap();
-    let script = folder.path().join("signer.sh");
+    let temp_dir = tempfile::tempdir().unwrap();
+    let script = temp_dir.path().join("signer.sh");
     std::fs::write(&script, SIGNER).unwrap();
     std::fs::set_permissions(&script, std::fs::Permissions::from_mode(0o700)).unwrap();
-    let root = CustomRoot::new(folder.path().join("ca"), &[path_str(&script)]);
+    let root = CustomRoot::new(temp_dir.path().join("ca"), &[path_str(&script)]);
     let signer = root.with_signer(&[]);
-    let (listen, one) = (free_address(), folder.path().join("one"));
+    let (listen, one) = (free_address(), temp_dir.path().join("one"));
     let etcd_addr = free_address();
     let place = [
         "--name",
@@ -321,8 +321,8 @@ fn cluster_with_expired_certificates_recovers_with_its_signer() {
     let mut first = spawn(init);
     wait_for_success("the member serves requests", || cli_on(&one, &["put", "k", "v"]));
     let token = text_field(&cli_on(&one, &["token", "create", "manager"]).json(), "token");
-    let token = token_file(folder.path(), &token);
-    let two = folder.path().join("two");
+    let token = token_file(temp_dir.path(), &token);
+    let two = temp_dir.path().join("two");
     let options =
         ["--etcd-addr", "off", "--cert-validity", "40s", "--token-file", &token, "--join", &listen];
     let mut second =
@@ -372,9 +372,9 @@ fn cluster_with_expired_certificates_recovers_with_its_signer() {
 #[test]
 #[ignore = "slow"]
 fn cert_renew_keeps_a_worker_in_the_cluster_over_grpc() {
-    let (folder, members) = cluster_of(1);
+    let (temp_dir, members) = cluster_of(1);
     let member = &members[0];
-    let worker = OfflineNode::enroll(member, "worker", "worker", folder.path());
+    let worker = OfflineNode::enroll(member, "worker", "worker", temp_dir.path());
     let rotate = || member.cli(&["ca", "rotate", "--stolen", "--yes"]);
     let is_excluded = || member.cli(&["node", "show", &worker.id]).json()["excluded"] == true;
 

@@ -20,9 +20,9 @@ fn with_roots_of(data_dir: &Path) -> ClientConfig {
     tls_config_for(&credentials_of(data_dir).unwrap().0)
 }
 
-fn start(folder: &Path, metrics_addr: &str, more: &[&str]) -> Member {
+fn start(dir: &Path, metrics_addr: &str, more: &[&str]) -> Member {
     let options = [&["--metrics-addr", metrics_addr], more].concat();
-    Member::start_command(new_member("first-name", &options), &folder.join("one")).unwrap()
+    Member::start_command(new_member("first-name", &options), &dir.join("one")).unwrap()
 }
 
 fn ready(data_dir: &Path) -> CommandOutput {
@@ -32,16 +32,17 @@ fn ready(data_dir: &Path) -> CommandOutput {
 #[test]
 #[ignore = "slow"]
 fn public_pages_contain_nothing_secret() {
-    let (folder, addr) = (tempfile::tempdir().unwrap(), free_address());
-    let one = start(folder.path(), &addr, &[]);
-    let mut two = one.add_member("second-name", folder.path());
+    let (temp_dir, addr) = (tempfile::tempdir().unwrap(), free_address());
+    let one = start(temp_dir.path(), &addr, &[]);
+    let mut two = one.add_member("second-name", temp_dir.path());
     one.wait_for_voters(2);
     one.cli(&["put", "secret-key", "secret-value"]).assert_success();
     let check = |path: &str, expect: u16, part: &str| {
         let (code, response) = get(&addr, path);
         assert_eq!(code, expect, "{path}: {response}");
         assert!(response.contains(part), "no {part} in {response}");
-        for secret in ["first-name", "second-name", "secret", "127.0.0.1", path_str(folder.path())]
+        for secret in
+            ["first-name", "second-name", "secret", "127.0.0.1", path_str(temp_dir.path())]
         {
             assert!(!response.contains(secret), "{path} contains {secret}: {response}");
         }
@@ -75,7 +76,7 @@ fn public_pages_contain_nothing_secret() {
 #[test]
 #[ignore = "slow"]
 fn member_that_waits_for_its_unlock_key_is_live_but_not_ready() {
-    let (_folder, one) = one_member();
+    let (_dir, one) = one_member();
     let key = text_field(&one.cli(&["autolock", "on"]).json(), "unlock_key");
     wait_until("the member is locked", || {
         one.cli(&["autolock", "status"]).stderr.contains("is locked")
@@ -110,8 +111,8 @@ fn member_that_waits_for_its_unlock_key_is_live_but_not_ready() {
 #[test]
 #[ignore = "slow"]
 fn certificate_of_the_metrics_follows_a_ca_rotation() {
-    let (folder, addr) = (tempfile::tempdir().unwrap(), free_address());
-    let one = start(folder.path(), &addr, &["--metrics-tls"]);
+    let (temp_dir, addr) = (tempfile::tempdir().unwrap(), free_address());
+    let one = start(temp_dir.path(), &addr, &["--metrics-tls"]);
     let before = credentials_of(&one.data_dir).unwrap().0.roots;
     assert_eq!(get_with_tls(&addr, "/livez", with_roots_of(&one.data_dir)).0, 200);
     one.cli(&["ca", "rotate", "--yes"]).assert_success();
@@ -127,8 +128,8 @@ fn certificate_of_the_metrics_follows_a_ca_rotation() {
 #[test]
 #[ignore = "slow"]
 fn silent_clients_do_not_lock_out_probes() {
-    let (folder, addr) = (tempfile::tempdir().unwrap(), free_address());
-    let one = start(folder.path(), &addr, &["--etcd-addr", "off"]);
+    let (temp_dir, addr) = (tempfile::tempdir().unwrap(), free_address());
+    let one = start(temp_dir.path(), &addr, &["--etcd-addr", "off"]);
     let _silent: Vec<TcpStream> = (0..MAX_PROBE_CONNECTIONS + 20).map(|_| connect(&addr)).collect();
     for _ in 0..3 {
         assert_eq!(get(&addr, "/livez").0, 200);

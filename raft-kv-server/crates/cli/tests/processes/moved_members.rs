@@ -26,7 +26,7 @@ fn moved(member: Member, other: &Member) -> Member {
 #[test]
 #[ignore = "slow"]
 fn members_get_new_addresses() {
-    let (_folder, mut members) = cluster_of(3);
+    let (_dir, mut members) = cluster_of(3);
     let (three, two) = (members.remove(2), members.remove(1));
     // While the second one moves, the first one is needed for a quorum.
     let two = moved(two, &members[0]);
@@ -51,8 +51,8 @@ fn members_get_new_addresses() {
 #[test]
 #[ignore = "slow"]
 fn address_that_is_removed_from_the_file_has_its_default_again() {
-    let (folder, one) = one_member();
-    let (file, right) = (folder.path().join("raft-kv.toml"), one.addr.clone());
+    let (temp_dir, one) = one_member();
+    let (file, right) = (temp_dir.path().join("raft-kv.toml"), one.addr.clone());
     let data_dir = one.stop();
     let start = |more: &str| {
         let addresses = format!("listen-addr = \"{right}\"\netcd-addr = \"off\"\n");
@@ -84,8 +84,8 @@ fn a_detected_address_is_detected_again_and_a_missing_one_is_temporary() {
             command.args(words.split(' '));
             run(command, &[]).assert_success();
         };
-        let folder = tempfile::tempdir().unwrap();
-        let start = |words: &[&str]| Member::start(&[&["start"], words].concat(), folder.path());
+        let temp_dir = tempfile::tempdir().unwrap();
+        let start = |words: &[&str]| Member::start(&[&["start"], words].concat(), temp_dir.path());
         ip("link set lo up");
 
         // Exit code 3 makes systemd try again.

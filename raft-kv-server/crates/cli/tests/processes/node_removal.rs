@@ -124,9 +124,9 @@ fn assert_rejected_by(member: &Member, gone: &ClientFiles) {
 fn removed_nodes_are_rejected_by_every_member() {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-    let (folder, mut members) = cluster_of(3);
+    let (temp_dir, mut members) = cluster_of(3);
     let [gone, stays] =
-        ["gone", "stays"].map(|name| ClientFiles::issue(&members[0], name, folder.path(), &[]));
+        ["gone", "stays"].map(|name| ClientFiles::issue(&members[0], name, temp_dir.path(), &[]));
     let id = text_field(&members[1].cli(&["node", "show", "gone"]).json(), "id");
     let nodes = members[2].cli(&["node", "ls"]).json();
     assert_eq!(nodes["nodes"].as_array().unwrap().len(), 5, "{nodes}");
@@ -163,11 +163,11 @@ fn removed_nodes_are_rejected_by_every_member() {
     drop(kept);
 
     // The members remember the removal after a restart, however they were stopped.
-    let folders: Vec<PathBuf> = members.drain(..).map(Member::kill).collect();
+    let dirs: Vec<PathBuf> = members.drain(..).map(Member::kill).collect();
     // This member has not contacted the others yet.
-    let alone = Member::restart(&folders[1]);
+    let alone = Member::restart(&dirs[1]);
     assert_rejected_by(&alone, &gone);
-    members = vec![Member::restart(&folders[0]), alone, Member::restart(&folders[2])];
+    members = vec![Member::restart(&dirs[0]), alone, Member::restart(&dirs[2])];
     for member in &members {
         wait_for_success("the member serves other clients", || {
             stays.cli(&member.addr, &["get", "k"])
@@ -181,7 +181,7 @@ fn removed_nodes_are_rejected_by_every_member() {
     let ended = out.running.finish().unwrap();
     assert!(ended.code == Some(5) && ended.stderr.contains("removed"), "{ended:?}");
     for member in &members {
-        cli_on(&folders[2], &["get", "k", "--endpoints", &member.addr])
+        cli_on(&dirs[2], &["get", "k", "--endpoints", &member.addr])
             .assert_fails(1, &["certificate", "removed"]);
     }
     members[1].cli(&["node", "readmit", &out.id]).assert_fails(6, &["node ls"]);

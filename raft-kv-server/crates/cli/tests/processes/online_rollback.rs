@@ -56,7 +56,7 @@ async fn put_after_waiting(client: &Client, key: &'static str) -> Revision {
 #[test]
 #[ignore = "slow"]
 fn only_conflicting_writes_wait_and_a_new_leader_continues() {
-    let (_folder, mut members) = cluster_of(3);
+    let (_dir, mut members) = cluster_of(3);
     let leader = members.remove(0);
     let follower = &members[0];
     damage(&leader);
@@ -86,10 +86,10 @@ fn only_conflicting_writes_wait_and_a_new_leader_continues() {
 #[test]
 #[ignore = "slow"]
 fn a_rollback_survives_a_crash_and_its_gap_can_be_restored() {
-    let (folder, member) = one_member();
+    let (temp_dir, member) = one_member();
     damage(&member);
     let before = member.revision();
-    let archive_dir = folder.path().join("archive");
+    let archive_dir = temp_dir.path().join("archive");
     let mut archiver = spawn(archive(&archive_dir, &member, &[]));
     wait_for_event(&mut archiver, |event| event["event"] == "full");
 
@@ -104,7 +104,7 @@ fn a_rollback_survives_a_crash_and_its_gap_can_be_restored() {
 
     assert!(after > before + 1, "there is a gap");
     for (revision, expected) in [(after - 1, "bad"), (after, "good")] {
-        let restored = folder.path().join(expected);
+        let restored = temp_dir.path().join(expected);
         restore(&archive_dir, &restored, &["--to", &revision.to_string()]).assert_success();
         assert_eq!(Member::restart(&restored).value("app/0"), expected);
     }

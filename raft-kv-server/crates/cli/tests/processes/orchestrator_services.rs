@@ -30,8 +30,8 @@ fn run(test: impl Future<Output = ()>) {
     runtime.block_on(async { tokio::time::timeout(LIMIT * 2, test).await.expect("in time") });
 }
 
-fn administrator(member: &Member, folder: &Path) -> ClientFiles {
-    ClientFiles::issue(member, "manager", folder, &["--admin"])
+fn administrator(member: &Member, dir: &Path) -> ClientFiles {
+    ClientFiles::issue(member, "manager", dir, &["--admin"])
 }
 
 fn create_task(id: &str, slot: u64) -> CreateTaskRequest {
@@ -71,10 +71,10 @@ fn assert_code<T: std::fmt::Debug>(answer: Result<T, Status>, expect: Code, part
 
 #[test]
 fn objects_have_versions_and_atomic_batches() {
-    let (folder, member) = one_member();
+    let (temp_dir, member) = one_member();
     run(async {
         let mut state =
-            StateServiceClient::new(administrator(&member, folder.path()).channel(&[&member]));
+            StateServiceClient::new(administrator(&member, temp_dir.path()).channel(&[&member]));
         let create = |object| CreateObjectRequest { object: Some(object), ..Default::default() };
         let made = state
             .create_object(create(object("1", "web")))
@@ -156,9 +156,9 @@ fn objects_have_versions_and_atomic_batches() {
 
 #[test]
 fn tasks_follow_their_rules_over_grpc() {
-    let (folder, member) = one_member();
+    let (temp_dir, member) = one_member();
     run(async {
-        let channel = administrator(&member, folder.path()).channel(&[&member]);
+        let channel = administrator(&member, temp_dir.path()).channel(&[&member]);
         let mut state = StateServiceClient::new(channel.clone());
         let (mut tasks, mut alerts) =
             (TaskServiceClient::new(channel.clone()), AlertServiceClient::new(channel));
@@ -309,9 +309,9 @@ async fn follow_tasks(
 
 #[test]
 fn watches_are_complete_after_leader_death() {
-    let (folder, mut members) = cluster_of(3);
+    let (temp_dir, mut members) = cluster_of(3);
     run(async {
-        let manager = administrator(&members[0], folder.path());
+        let manager = administrator(&members[0], temp_dir.path());
         let all = manager.channel(&[&members[0], &members[1], &members[2]]);
         let left = manager.channel(&[&members[1], &members[2]]);
         let (mut tasks, mut state) =

@@ -84,16 +84,16 @@ pub fn kill_when(command: Command, now: impl Fn() -> bool) {
 
 /// A temporary directory, and a cluster with one member in it.
 pub fn one_member() -> (TempDir, Member) {
-    let folder = tempfile::tempdir().unwrap();
-    let member = Member::init(folder.path());
-    (folder, member)
+    let temp_dir = tempfile::tempdir().unwrap();
+    let member = Member::init(temp_dir.path());
+    (temp_dir, member)
 }
 
 /// A temporary directory, and a cluster with `size` voters in it.
 pub fn cluster_of(size: usize) -> (TempDir, Vec<Member>) {
-    let (folder, one) = one_member();
-    let members = one.grow(size, folder.path(), &[]);
-    (folder, members)
+    let (temp_dir, one) = one_member();
+    let members = one.grow(size, temp_dir.path(), &[]);
+    (temp_dir, members)
 }
 
 /// The addresses of these members, for `--endpoints`.
@@ -131,24 +131,24 @@ impl Member {
         Ok(Self { running, data_dir: data_dir.to_owned(), id, addr, etcd_url, cluster })
     }
 
-    /// Creates a cluster with one member in `folder`.
-    pub fn init(folder: &Path) -> Self {
-        Self::init_with(folder, &[])
+    /// Creates a cluster with one member in `dir`.
+    pub fn init(dir: &Path) -> Self {
+        Self::init_with(dir, &[])
     }
 
     /// The same with more options.
-    pub fn init_with(folder: &Path, options: &[&str]) -> Self {
-        Self::start_command(new_member("one", options), &folder.join("one")).unwrap()
+    pub fn init_with(dir: &Path, options: &[&str]) -> Self {
+        Self::start_command(new_member("one", options), &dir.join("one")).unwrap()
     }
 
     /// Starts a new member that joins this member's cluster.
-    pub fn add_member(&self, name: &str, folder: &Path) -> Self {
-        self.add_member_with(name, folder, &[])
+    pub fn add_member(&self, name: &str, dir: &Path) -> Self {
+        self.add_member_with(name, dir, &[])
     }
 
     /// The same with more options.
-    pub fn add_member_with(&self, name: &str, folder: &Path, options: &[&str]) -> Self {
-        Self::start_command(self.join_command(name, &self.token(), options), &folder.join(name))
+    pub fn add_member_with(&self, name: &str, dir: &Path, options: &[&str]) -> Self {
+        Self::start_command(self.join_command(name, &self.token(), options), &dir.join(name))
             .unwrap()
     }
 
@@ -160,10 +160,10 @@ impl Member {
     }
 
     /// Adds members with these options until the cluster has `size` voters. This one is the first.
-    pub fn grow(self, size: usize, folder: &Path, options: &[&str]) -> Vec<Self> {
+    pub fn grow(self, size: usize, dir: &Path, options: &[&str]) -> Vec<Self> {
         let names = &["two", "three", "four", "five"][..size - 1];
         let others: Vec<Self> =
-            names.iter().map(|name| self.add_member_with(name, folder, options)).collect();
+            names.iter().map(|name| self.add_member_with(name, dir, options)).collect();
         self.wait_for_voters(size);
         [self].into_iter().chain(others).collect()
     }
@@ -346,10 +346,10 @@ pub fn json_lines(ended: &CommandOutput) -> Vec<Value> {
     ended.stdout.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
-/// All files below `folder`.
-pub fn files_below(folder: &Path) -> Vec<PathBuf> {
+/// All files below `dir`.
+pub fn files_below(dir: &Path) -> Vec<PathBuf> {
     // A running member creates and removes directories.
-    let paths = std::fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
+    let paths = std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
     paths.flat_map(|path| if path.is_dir() { files_below(&path) } else { vec![path] }).collect()
 }
 
@@ -358,10 +358,10 @@ pub fn path_str(path: &Path) -> &str {
     path.to_str().unwrap()
 }
 
-/// Writes a join token to a new file in `folder`. Returns the path as a command line argument.
-pub fn token_file(folder: &Path, token: &str) -> String {
+/// Writes a join token to a new file in `dir`. Returns the path as a command line argument.
+pub fn token_file(dir: &Path, token: &str) -> String {
     static WRITTEN: AtomicU32 = AtomicU32::new(0);
-    let file = folder.join(format!("token-{}", WRITTEN.fetch_add(1, Ordering::Relaxed)));
+    let file = dir.join(format!("token-{}", WRITTEN.fetch_add(1, Ordering::Relaxed)));
     std::fs::write(&file, token).unwrap();
     path_str(&file).to_owned()
 }

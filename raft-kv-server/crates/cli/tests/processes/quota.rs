@@ -12,7 +12,7 @@ use crate::process::{Member, one_member, run, wait_until};
 #[test]
 #[ignore = "needs etcd"]
 fn quota_is_reported_and_enforced() {
-    let (folder, member) = one_member();
+    let (temp_dir, member) = one_member();
     let shown = member.cli(&["status"]).json();
     assert_eq!(
         (&shown["live_bytes"], &shown["quota"]),
@@ -27,7 +27,7 @@ fn quota_is_reported_and_enforced() {
     );
     let refused = member.cli(&["put", "other", "value"]);
     refused.assert_fails(1, &["8 bytes", "the quota of 10", "Delete keys", "raft-kv quota set"]);
-    let etcdctl = Etcdctl::of(&member, folder.path());
+    let etcdctl = Etcdctl::of(&member, temp_dir.path());
     let full = "etcdserver: mvcc: database space exceeded";
     etcdctl.run(&["put", "other", "value"]).assert_fails(1, &[full]);
     etcdctl.run(&["put", "key", "abcde"]).assert_success();
@@ -62,7 +62,7 @@ fn quota_is_reported_and_enforced() {
 #[test]
 #[ignore = "slow"]
 fn a_dry_run_is_rejected_like_the_real_command() {
-    let (_folder, member) = one_member();
+    let (_dir, member) = one_member();
     member.put("key", "a long value");
     member.cli(&["rollback", "point", "create", "p"]).assert_success();
     let shortened = member.put("key", "short").to_string();
@@ -77,7 +77,7 @@ fn a_dry_run_is_rejected_like_the_real_command() {
 #[test]
 #[ignore = "slow"]
 fn limits_on_the_history_belong_to_the_cluster() {
-    let (_folder, mut member) = one_member();
+    let (_dir, mut member) = one_member();
     let limits = |member: &Member, options: &[&str]| {
         let shown = member.cli(&[&["quota", "history"], options].concat()).json();
         ["max_age", "max_revisions", "max_bytes"].map(|limit| shown[limit].as_u64())
@@ -207,8 +207,8 @@ fn check_full_disk(disk: &Path) {
         .cli(&["put", "k", "v"])
         .assert_fails(1, &["disk", "nearly full", "free some space", "automatically"]);
     assert!(member.metrics().lines().any(|line| line == "raft_kv_disk_low 1"));
-    let folder = tempfile::tempdir().unwrap();
-    let etcdctl = Etcdctl::of(&member, folder.path());
+    let temp_dir = tempfile::tempdir().unwrap();
+    let etcdctl = Etcdctl::of(&member, temp_dir.path());
     etcdctl.run(&["put", "k", "v"]).assert_fails(1, &["etcdserver: mvcc: database space exceeded"]);
     // The alarm can be cleared manually, but is raised again while disk space is low.
     let alarm = "alarm:NOSPACE";

@@ -21,8 +21,8 @@ const KEYS: usize = 20;
 
 /// Creates three members and kills all of them. Returns the data directory of the first member and
 /// those of the others.
-fn lost_cluster(folder: &Path) -> (PathBuf, [PathBuf; 2]) {
-    let mut members = Member::init(folder).grow(3, folder, &[]);
+fn lost_cluster(dir: &Path) -> (PathBuf, [PathBuf; 2]) {
+    let mut members = Member::init(dir).grow(3, dir, &[]);
     for number in 0..KEYS {
         members[0].cli(&["put", &format!("k{number}"), "v"]).json();
     }
@@ -45,8 +45,8 @@ fn restart_and_check(data_dir: &Path, id: &Value) -> Member {
 #[test]
 #[ignore = "slow"]
 fn recovery_reports_its_result_and_excludes_old_members() {
-    let folder = tempfile::tempdir().unwrap();
-    let (dir, others) = lost_cluster(folder.path());
+    let temp_dir = tempfile::tempdir().unwrap();
+    let (dir, others) = lost_cluster(temp_dir.path());
     let before = fs::read(dir.join("node")).unwrap();
     let possible = recover(&dir, &["--dry-run"]).json();
     assert_eq!(status(&possible), "possible");
@@ -75,7 +75,7 @@ fn recovery_reports_its_result_and_excludes_old_members() {
         recover(&dir, &[mode, "--margin", "0"]).assert_fails(1, &["at least 1"]);
     }
     recover(&dir, &["--yes", "--dry-run"]).assert_fails(2, &["cannot be used with"]);
-    recover(folder.path(), &["--yes"]).assert_fails(1, &["it holds no member"]);
+    recover(temp_dir.path(), &["--yes"]).assert_fails(1, &["it holds no member"]);
 
     let done = recover(&dir, &["--yes"]).json();
     assert_eq!((status(&done), &done["new"]["epoch"]), ("done", &Value::from(2)));
@@ -105,13 +105,13 @@ fn recovery_reports_its_result_and_excludes_old_members() {
     until_exit(&["start"])
         .assert_fails(5, &["was removed", "move or empty its data directory", "to join again"]);
     // It can't return with its old data, neither with its ID nor with a token.
-    let token = token_file(folder.path(), &member.token());
+    let token = token_file(temp_dir.path(), &member.token());
     let words = ["start", "--token-file", &token, "--join", &member.addr];
     until_exit(&words).assert_fails(5, &["was removed", "to join again"]);
     // Its directory is moved away, and the member joins again with an empty one.
     let kept = others[0].with_extension("epoch-1");
     fs::rename(&others[0], &kept).unwrap();
-    let two = member.add_member("two", folder.path());
+    let two = member.add_member("two", temp_dir.path());
     member.wait_for_voters(2);
     assert_eq!(two.value("k0"), "v");
     assert!(kept.join("node").exists());
@@ -120,10 +120,10 @@ fn recovery_reports_its_result_and_excludes_old_members() {
 #[test]
 #[ignore = "slow"]
 fn killed_recovery_can_be_repeated() {
-    let folder = tempfile::tempdir().unwrap();
-    let (image, _) = lost_cluster(folder.path());
+    let temp_dir = tempfile::tempdir().unwrap();
+    let (image, _) = lost_cluster(temp_dir.path());
     // Measures how long an uninterrupted recovery takes.
-    let whole = folder.path().join("whole");
+    let whole = temp_dir.path().join("whole");
     copy(&image, &whole);
     let began = Instant::now();
     assert_eq!(status(&recover(&whole, &["--yes"]).json()), "done");
@@ -138,7 +138,7 @@ fn killed_recovery_can_be_repeated() {
     ];
     let waits = (0..8).map(|part| KillTime::Elapsed(takes * part / 8));
     for (number, moment) in paths.into_iter().map(KillTime::PathExists).chain(waits).enumerate() {
-        let dir = folder.path().join(format!("killed-{number}"));
+        let dir = temp_dir.path().join(format!("killed-{number}"));
         copy(&image, &dir);
         kill_during_recovery(&dir, &moment);
         // After the commit point, the command only finishes the installation of the new member.
@@ -175,8 +175,8 @@ fn kill_during_recovery(dir: &Path, moment: &KillTime) {
 #[test]
 #[ignore = "slow"]
 fn recovery_of_a_locked_directory_needs_its_key() {
-    let (folder, mut one) = one_member();
-    let mut two = one.add_member("two", folder.path());
+    let (temp_dir, mut one) = one_member();
+    let mut two = one.add_member("two", temp_dir.path());
     one.wait_for_voters(2);
     let key = one.cli(&["autolock", "on"]).json()["unlock_key"].as_str().unwrap().to_owned();
     wait_until("both members are locked", || {
@@ -209,13 +209,13 @@ fn recovery_of_a_locked_directory_needs_its_key() {
 #[test]
 #[ignore = "needs openssl"]
 fn recovery_with_an_external_key_needs_the_signer() {
-    let folder = tempfile::tempdir().unwrap();
-    let root = CustomRoot::new(folder.path().join("ca"), &[&example("signer.sh")]);
+    let temp_dir = tempfile::tempdir().unwrap();
+    let root = CustomRoot::new(temp_dir.path().join("ca"), &[&example("signer.sh")]);
     let one = Member::init_with(
-        folder.path(),
+        temp_dir.path(),
         &root.with_signer(&["--ca-cert", &root.file("chain.pem")]),
     );
-    let two = one.add_member_with("two", folder.path(), &root.with_signer(&[]));
+    let two = one.add_member_with("two", temp_dir.path(), &root.with_signer(&[]));
     one.wait_for_voters(2);
     two.kill();
     let dir = one.kill();

@@ -301,7 +301,7 @@ fn rows(lines: &str) -> Vec<[String; 2]> {
 #[test]
 fn metrics() {
     // Metrics with labels are only shown with a value, and some have the other members as labels.
-    let (_folder, members) = cluster_of(2);
+    let (_dir, members) = cluster_of(2);
     let listener = Metrics::new();
     listener.handshake_rejected("reason");
     listener.connection_closed("reason");

@@ -32,10 +32,10 @@ fn check(data_dir: &Path) -> (Option<i32>, Value) {
 }
 
 /// Three members with the same data. The third one is stopped and has all data in its files.
-fn three_members(folder: &Path) -> (Member, Member, PathBuf) {
-    let one = Member::init(folder);
-    let two = one.add_member("two", folder);
-    let third = one.add_member("three", folder);
+fn three_members(dir: &Path) -> (Member, Member, PathBuf) {
+    let one = Member::init(dir);
+    let two = one.add_member("two", dir);
+    let third = one.add_member("three", dir);
     for number in 0..40 {
         one.cli(&["put", &format!("key-{number}"), &"v".repeat(500)]).assert_success();
     }
@@ -47,8 +47,8 @@ fn three_members(folder: &Path) -> (Member, Member, PathBuf) {
 #[test]
 #[ignore = "slow"]
 fn damaged_member_recovers_at_start() {
-    let folder = tempfile::tempdir().unwrap();
-    let (one, _two, data_dir) = three_members(folder.path());
+    let temp_dir = tempfile::tempdir().unwrap();
+    let (one, _two, data_dir) = three_members(temp_dir.path());
     let (code, clean) = check(&data_dir);
     assert_eq!((code, &clean["damaged"]), (Some(0), &Value::Bool(false)), "{clean}");
     assert_eq!(check(&one.data_dir).0, Some(1), "the member is running");
@@ -91,8 +91,8 @@ fn damaged_member_recovers_at_start() {
 #[test]
 #[ignore = "slow"]
 fn damaged_member_recovers_while_running() {
-    let folder = tempfile::tempdir().unwrap();
-    let (one, _two, data_dir) = three_members(folder.path());
+    let temp_dir = tempfile::tempdir().unwrap();
+    let (one, _two, data_dir) = three_members(temp_dir.path());
     let mut running = spawn(command_on(&data_dir, &["start", "--scrub-interval", "1s"]));
     let serving = running.next_json().expect("the member serves requests");
     let (pid, old) = (running.id(), serving["id"].clone());

@@ -13,10 +13,10 @@ fn listed(asked: &Member, name: &str) -> Value {
 #[test]
 #[ignore = "needs etcd"]
 fn a_replica_serves_etcd_clients_and_stays_a_replica() {
-    let (folder, one) = one_member();
+    let (temp_dir, one) = one_member();
     let options = ["--replica", "--max-lag", "2s"];
-    let replica = one.add_member_with("replica", folder.path(), &options);
-    let etcdctl = Etcdctl::of(&replica, folder.path());
+    let replica = one.add_member_with("replica", temp_dir.path(), &options);
+    let etcdctl = Etcdctl::of(&replica, temp_dir.path());
     etcdctl.run(&["put", "key", "value"]).assert_success();
     assert_eq!(etcdctl.run(&["get", "key", "--print-value-only"]).stdout, "value\n");
     let read_locally = || etcdctl.run(&["get", "key", "--consistency=s"]);
@@ -34,8 +34,8 @@ fn a_replica_serves_etcd_clients_and_stays_a_replica() {
 #[test]
 #[ignore = "slow"]
 fn settings_that_do_not_fit_are_rejected() {
-    let folder = tempfile::tempdir().unwrap();
-    let data_dir = folder.path().join("new");
+    let temp_dir = tempfile::tempdir().unwrap();
+    let data_dir = temp_dir.path().join("new");
     for (options, code, expected) in
         [(&["--replica"][..], 2, "--join"), (&["--max-lag", "1ms"], 2, "at least 100ms")]
     {

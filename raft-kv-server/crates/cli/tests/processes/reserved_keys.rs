@@ -7,8 +7,8 @@ use crate::process::one_member;
 #[test]
 #[ignore = "needs etcd"]
 fn raw_requests_cannot_write_reserved_keys() {
-    let (folder, member) = one_member();
-    let etcdctl = Etcdctl::of(&member, folder.path());
+    let (temp_dir, member) = one_member();
+    let etcdctl = Etcdctl::of(&member, temp_dir.path());
     let said = ["_rk/", "typed API"];
     member.cli(&["put", "_rk/t/x", "v"]).assert_fails(1, &said);
     member.cli(&["put", "_rk", "v"]).assert_success();

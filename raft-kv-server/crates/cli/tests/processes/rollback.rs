@@ -17,7 +17,7 @@ fn names(member: &Member) -> Vec<String> {
 
 #[test]
 fn rollback_and_its_undo_restore_keys() {
-    let (_folder, member) = one_member();
+    let (_dir, member) = one_member();
     for (key, text) in [("app/a", "1"), ("app/b", "1"), ("other", "1")] {
         member.cli(&["put", key, text]).json();
     }
@@ -72,7 +72,7 @@ fn rollback_and_its_undo_restore_keys() {
 /// One client has held a lock at the point, and another one holds it now.
 #[test]
 fn a_rollback_keeps_locks_and_says_so() {
-    let (_folder, member) = one_member();
+    let (_dir, member) = one_member();
     let lock = |key: &str| {
         let lease = text_field(&member.cli(&["lease", "grant", "600"]).json(), "id");
         member.cli(&["put", key, "", "--lease", &lease]).assert_success();
@@ -95,7 +95,7 @@ fn a_rollback_keeps_locks_and_says_so() {
 
 #[test]
 fn schedules_create_points_and_invalid_arguments_are_rejected() {
-    let (_folder, member) = one_member();
+    let (_dir, member) = one_member();
     member.cli(&["put", "k", "v"]).json();
     let set = member.cli(&["rollback", "point", "schedule", "hourly", "--keep", "24"]).json();
     assert_eq!((&set["every"], &set["keep"]), (&3600.into(), &24.into()));
@@ -132,7 +132,7 @@ fn schedules_create_points_and_invalid_arguments_are_rejected() {
 
 #[test]
 fn every_command_takes_a_moment_in_any_form() {
-    let (_folder, member) = crate::process::one_member();
+    let (_dir, member) = crate::process::one_member();
     let first = member.put("k", "old");
     member.cli(&["rollback", "point", "create", "p"]).assert_success();
     member.put("k", "new");
@@ -158,7 +158,7 @@ fn every_command_takes_a_moment_in_any_form() {
 
 #[test]
 fn a_rollback_accepts_a_revision_or_a_time() {
-    let (_folder, member) = one_member();
+    let (_dir, member) = one_member();
     let first = member.put("k", "first").to_string();
     let second = member.put("k", "second").to_string();
 
@@ -177,7 +177,7 @@ fn a_rollback_accepts_a_revision_or_a_time() {
 
 #[test]
 fn a_rollback_asks_for_confirmation_in_a_terminal() {
-    let (_folder, member) = one_member();
+    let (_dir, member) = one_member();
     let old = member.put("k", "old");
 
     for (option, answer, expected) in [("", "n\n", "new"), ("", "y\n", "old"), ("--yes", "", "old")]

@@ -13,9 +13,9 @@ fn is_leader(member: &Member, asked: &Member) -> bool {
 #[test]
 #[ignore = "needs root and strace"]
 fn a_leader_whose_disk_hangs_hands_over_and_leases_live() {
-    let (folder, one) = one_member();
-    let two = one.add_member("two", folder.path());
-    let three = one.add_member("three", folder.path());
+    let (temp_dir, one) = one_member();
+    let two = one.add_member("two", temp_dir.path());
+    let three = one.add_member("three", temp_dir.path());
     one.wait_for_voters(3);
     wait_for_success("the first member leads", || one.cli(&["move-leader", &one.id]));
     two.cli(&["lease", "grant", "5", "--id", "7"]).json();
@@ -38,8 +38,8 @@ fn a_leader_whose_disk_hangs_hands_over_and_leases_live() {
 #[test]
 #[ignore = "needs root and strace"]
 fn with_a_longer_election_timeout_slow_disks_cost_no_election() {
-    let (folder, options) = (tempfile::tempdir().unwrap(), ["--election-timeout", "5s"]);
-    let members = Member::init_with(folder.path(), &options).grow(3, folder.path(), &options);
+    let (temp_dir, options) = (tempfile::tempdir().unwrap(), ["--election-timeout", "5s"]);
+    let members = Member::init_with(temp_dir.path(), &options).grow(3, temp_dir.path(), &options);
     let term = || members[0].cli(&["status"]).json()["term"].as_u64().unwrap();
     let before = term();
     let slow_down =

@@ -22,8 +22,8 @@ fn wait_for_percent(sender: &Member, name: &str, percent: u64) {
     });
 }
 
-fn join_command(first: &Member, name: &str, folder: &Path) -> Command {
-    let data_dir = folder.join(name);
+fn join_command(first: &Member, name: &str, dir: &Path) -> Command {
+    let data_dir = dir.join(name);
     first.join_command(
         name,
         &first.token(),
@@ -54,17 +54,17 @@ fn fill(member: &Member) {
 #[ignore = "slow"]
 fn snapshot_transfer_survives_kills_at_every_step() {
     let dir = tempfile::tempdir().unwrap();
-    let folder = dir.path();
-    let mut one = Member::init_with(folder, &["--snapshot-rate", "128KiB"]);
+    let root_dir = dir.path();
+    let mut one = Member::init_with(root_dir, &["--snapshot-rate", "128KiB"]);
     fill(&one);
     let wanted = all_keys(&one).unwrap();
     assert_eq!(wanted.as_array().unwrap().len(), VALUE_COUNT);
 
     // The sender is killed. After its restart it has the same files and sends only what is missing.
-    let mut two = spawn(join_command(&one, "two", folder));
+    let mut two = spawn(join_command(&one, "two", root_dir));
     wait_for_percent(&one, "two", 35);
     one.running.kill();
-    one = Member::start(&["start", "--snapshot-rate", "524288"], &folder.join("one")).unwrap();
+    one = Member::start(&["start", "--snapshot-rate", "524288"], &root_dir.join("one")).unwrap();
     two.next_message("installed a snapshot").unwrap();
     let reused =
         |one: &Member| one.cli(&["status"]).json()["snapshots"]["reused_bytes"].as_u64().unwrap();
@@ -73,7 +73,7 @@ fn snapshot_transfer_survives_kills_at_every_step() {
     assert!(page.contains("raft_kv_snapshot_sent_bytes_total"), "{page}");
     drop(two);
     // The member may be a voter by now, so it is removed from the cluster before its process ends.
-    let again = restart_and_compare(folder, "two", &wanted);
+    let again = restart_and_compare(root_dir, "two", &wanted);
     one.cli(&["member", "rm", "two", "--force"]).assert_success();
     drop(again);
 
@@ -86,13 +86,13 @@ fn snapshot_transfer_survives_kills_at_every_step() {
         ("eight", Err("installed a snapshot")),
     ] {
         let before = reused(&one);
-        let mut doomed = spawn(join_command(&one, name, folder));
+        let mut doomed = spawn(join_command(&one, name, root_dir));
         match at {
             Ok(percent) => wait_for_percent(&one, name, percent),
             Err(message) => drop(doomed.next_message(message).unwrap()),
         }
         drop(doomed);
-        let again = restart_and_compare(folder, name, &wanted);
+        let again = restart_and_compare(root_dir, name, &wanted);
         if at == Ok(40) {
             assert!(reused(&one) > before, "{name}: received data was sent again");
         }
@@ -102,7 +102,7 @@ fn snapshot_transfer_survives_kills_at_every_step() {
     let refused = raft_kv(&[
         "start",
         "--data-dir",
-        folder.join("one").to_str().unwrap(),
+        root_dir.join("one").to_str().unwrap(),
         "--snapshot-rate",
         "9",
     ]);
@@ -110,8 +110,8 @@ fn snapshot_transfer_survives_kills_at_every_step() {
 }
 
 /// Starts the member again and waits until it has the same keys as the first one.
-fn restart_and_compare(folder: &Path, name: &str, wanted: &Value) -> Member {
-    let member = Member::restart(&folder.join(name));
+fn restart_and_compare(dir: &Path, name: &str, wanted: &Value) -> Member {
+    let member = Member::restart(&dir.join(name));
     let held = wait_for(&format!("{name} has caught up"), || all_keys(&member));
     assert!(held == *wanted, "{name} has different keys");
     member

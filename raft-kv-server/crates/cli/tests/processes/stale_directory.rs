@@ -17,14 +17,14 @@ fn write_keys(to: &Member, value: &str) {
 /// Copies the data directory of a stopped or running member, lets the member continue, and starts
 /// it again from the copy.
 fn check_old_copy(copy_while_running: bool) {
-    let (folder, one) = one_member();
-    let _two = one.add_member("two", folder.path());
-    let mut third = one.add_member("three", folder.path());
+    let (temp_dir, one) = one_member();
+    let _two = one.add_member("two", temp_dir.path());
+    let mut third = one.add_member("three", temp_dir.path());
     one.wait_for_voters(3);
     write_keys(&one, "early");
     third.wait_until_caught_up(&one);
     let (data_dir, old, image) =
-        (third.data_dir.clone(), third.id.clone(), folder.path().join("image"));
+        (third.data_dir.clone(), third.id.clone(), temp_dir.path().join("image"));
     let third = if copy_while_running {
         // The member is paused, so that the copy is consistent like a disk snapshot.
         third.running.pause().unwrap();

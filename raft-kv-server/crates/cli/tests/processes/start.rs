@@ -14,9 +14,9 @@ use crate::process::{
 #[test]
 #[ignore = "slow"]
 fn same_settings_start_a_member_again() {
-    let (folder, one) = one_member();
-    let (token, listen) = (token_file(folder.path(), &one.token()), free_address());
-    let config = folder.path().join("raft-kv.toml");
+    let (temp_dir, one) = one_member();
+    let (token, listen) = (token_file(temp_dir.path(), &one.token()), free_address());
+    let config = temp_dir.path().join("raft-kv.toml");
     let text = format!(
         "name = \"two\"\njoin = [\"{}\"]\ntoken-file = \"{token}\"\nlisten-addr = \"127.0.0.1:1\"\n\
          etcd-addr = \"{}\"\nscrub-rate = \"8MiB\"\n",
@@ -24,7 +24,7 @@ fn same_settings_start_a_member_again() {
         free_address()
     );
     fs::write(&config, text).unwrap();
-    let data_dir = folder.path().join("two");
+    let data_dir = temp_dir.path().join("two");
     // The environment replaces the address in the file.
     let with_settings = |words: &[&str]| {
         let mut command = command(words);
@@ -74,11 +74,11 @@ fn same_settings_start_a_member_again() {
 #[test]
 #[ignore = "slow"]
 fn member_that_was_started_too_early_does_not_serve_a_cluster_of_its_own() {
-    let (folder, one) = one_member();
+    let (temp_dir, one) = one_member();
     one.cli(&["put", "k", "v"]).assert_success();
     let data_dir = one.stop();
     let start = |token: &str| {
-        let token = token_file(folder.path(), token);
+        let token = token_file(temp_dir.path(), token);
         Member::start(&["start", "--join", "127.0.0.1:1", "--token-file", &token], &data_dir)
     };
     let move_data = format!("`mv {0} {0}.old`", data_dir.display());
@@ -96,7 +96,7 @@ fn member_that_was_started_too_early_does_not_serve_a_cluster_of_its_own() {
     assert_eq!(one.cli(&["get", "k"]).json()["count"], 1);
 
     // The rest of a larger cluster serves, even if its token was replaced.
-    let two = one.add_member("two", folder.path());
+    let two = one.add_member("two", temp_dir.path());
     one.wait_for_voters(2);
     one.cli(&["member", "rm", "two", "--force"]).assert_success();
     drop(two);
@@ -107,14 +107,15 @@ fn member_that_was_started_too_early_does_not_serve_a_cluster_of_its_own() {
 #[test]
 #[ignore = "slow"]
 fn joining_member_is_live_and_becomes_ready_with_its_data() {
-    let folder = tempfile::tempdir().unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
     // The snapshot takes several seconds.
-    let one = Member::init_with(folder.path(), &["--snapshot-rate", "64KiB", "--etcd-addr", "off"]);
+    let one =
+        Member::init_with(temp_dir.path(), &["--snapshot-rate", "64KiB", "--etcd-addr", "off"]);
     for key in ["a", "b"] {
         let value: Vec<u8> = (0..300_000).map(|_| rand::random()).collect();
         one.cli_with_input(&["put", key, "-"], &value).assert_success();
     }
-    let (data_dir, probes) = (folder.path().join("two"), free_address());
+    let (data_dir, probes) = (temp_dir.path().join("two"), free_address());
     let options = [
         "--json",
         "--etcd-addr",
@@ -158,9 +159,9 @@ fn ignore_hangup(running: &mut Process) {
 #[test]
 #[ignore = "slow"]
 fn commands_use_the_member_on_this_machine() {
-    let folder = tempfile::tempdir().unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
     let mut start = new_member("one", &["--json"]);
-    let data_dir = folder.path().join("one");
+    let data_dir = temp_dir.path().join("one");
     let on_this_machine = |words: &[&str]| {
         let mut command = command(words);
         command.env("RAFT_KV_DATA_DIR", &data_dir);
@@ -209,8 +210,8 @@ fn commands_use_the_member_on_this_machine() {
 #[test]
 #[ignore = "slow"]
 fn settings_that_can_not_work_are_reported() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("token");
+    let temp_dir = tempfile::tempdir().unwrap();
+    let file = temp_dir.path().join("token");
     raft_kv(&["token", "generate", "--out", path_str(&file)]).assert_success();
     let join = ["config", "check", "--data-dir", "d", "--token-file", path_str(&file), "--join"];
     raft_kv(&[&join[..], &["a:1,b:1"]].concat()).assert_success();
@@ -220,7 +221,7 @@ fn settings_that_can_not_work_are_reported() {
     raft_kv(&[&join[..], &["a:1,b:1"]].concat()).assert_fails(2, &["invalid join token"]);
     raft_kv(&["config", "check", "--data-dir", path_str(&file)])
         .assert_fails(2, &["is not a directory"]);
-    let (data_dir, addr) = (folder.path().join("one"), free_address());
+    let (data_dir, addr) = (temp_dir.path().join("one"), free_address());
     let start =
         ["start", "--data-dir", path_str(&data_dir), "--etcd-addr", &addr, "--metrics-addr", &addr];
     raft_kv(&start).assert_fails(2, &["metrics-addr and etcd-addr have the same address"]);
@@ -229,7 +230,7 @@ fn settings_that_can_not_work_are_reported() {
 #[test]
 #[ignore = "slow"]
 fn a_replay_repeats_no_audit_line() {
-    let (_folder, mut member) = crate::process::one_member();
+    let (_dir, mut member) = crate::process::one_member();
     let compact = |member: &mut Member| {
         let revision = member.put("k", "v");
         crate::process::with_client(&member.data_dir, None, async |client| {

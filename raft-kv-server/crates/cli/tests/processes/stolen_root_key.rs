@@ -49,10 +49,9 @@ impl Attacker {
 }
 
 /// Creates a cluster with three members whose root key the attacker has.
-fn cluster(folder: &Path) -> (Vec<Member>, Attacker) {
-    let (root, [cert, key]) = known_root(folder);
-    let members =
-        Member::init_with(folder, &["--ca-cert", &cert, "--ca-key", &key]).grow(3, folder, &[]);
+fn cluster(dir: &Path) -> (Vec<Member>, Attacker) {
+    let (root, [cert, key]) = known_root(dir);
+    let members = Member::init_with(dir, &["--ca-cert", &cert, "--ca-key", &key]).grow(3, dir, &[]);
     let cluster = members[0].cluster.parse().unwrap();
     (members, Attacker { root, cluster })
 }
@@ -137,9 +136,10 @@ async fn assert_no_access(members: &[Member], own: &Credentials, attacker: &Atta
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn stolen_root_key_gives_no_access() {
-    let folder = tempfile::tempdir().unwrap();
-    let (mut members, attacker) = cluster(folder.path());
-    let ClientFiles(files) = ClientFiles::issue(&members[0], "alice", folder.path(), &["--admin"]);
+    let temp_dir = tempfile::tempdir().unwrap();
+    let (mut members, attacker) = cluster(temp_dir.path());
+    let ClientFiles(files) =
+        ClientFiles::issue(&members[0], "alice", temp_dir.path(), &["--admin"]);
     let alice = Identity::from_cert(&read_credentials_in(&files).unwrap().chain[0]).unwrap().node;
     let old_token = members[0].token();
     let legitimate = LegitimateClient::start(&members, &files).await;
@@ -189,7 +189,7 @@ async fn stolen_root_key_gives_no_access() {
     members[2] = Member::restart(&data_dir);
     assert_no_access(&members[2..], &as_member, &attacker, "root").await;
     let join = members[0].join_command("four", &old_token, &[]);
-    Member::start_command(join, &folder.path().join("four")).unwrap_err().assert_fails(1, &[]);
+    Member::start_command(join, &temp_dir.path().join("four")).unwrap_err().assert_fails(1, &[]);
 
     ClientFiles(files).cli(&members[1].addr, &["get", "k"]).json();
 }
@@ -234,22 +234,22 @@ async fn dial(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn stolen_root_key_is_replaced_while_a_member_is_offline() {
-    let folder = tempfile::tempdir().unwrap();
-    let (mut members, attacker) = cluster(folder.path());
+    let temp_dir = tempfile::tempdir().unwrap();
+    let (mut members, attacker) = cluster(temp_dir.path());
     let endpoints = endpoints_of(&members);
     let mut legitimate = Vec::new();
     for name in ["alice", "bob", "carol"] {
-        let ClientFiles(files) = ClientFiles::issue(&members[0], name, folder.path(), &[]);
+        let ClientFiles(files) = ClientFiles::issue(&members[0], name, temp_dir.path(), &[]);
         legitimate.push(LegitimateClient::start(&members, &files).await);
     }
-    let alice = read_credentials_in(&folder.path().join("alice")).unwrap();
+    let alice = read_credentials_in(&temp_dir.path().join("alice")).unwrap();
     let token =
         members[0].cli(&["token", "create", "client"]).json()["token"].as_str().unwrap().to_owned();
     let mut off = members.pop().unwrap();
     off.running.kill();
 
     let written = |name: &str, own: &Credentials| {
-        let dir = folder.path().join(name);
+        let dir = temp_dir.path().join(name);
         fs::create_dir(&dir).unwrap();
         write_credentials(&dir, own).unwrap();
         dir
@@ -307,7 +307,7 @@ async fn stolen_root_key_is_replaced_while_a_member_is_offline() {
     }
     let status = members[0].cli(&["ca", "status"]).json();
     assert!(status["rotation"].is_null(), "{status}");
-    ClientFiles(folder.path().join("alice"))
+    ClientFiles(temp_dir.path().join("alice"))
         .cli(&members[1].addr, &["put", "k", "v"])
         .assert_success();
 }

@@ -36,9 +36,9 @@ fn join(member: &Member, token: &str, data_dir: &Path) -> Result<Member, Command
     Member::start_command(member.join_command("two", token, &["--etcd-addr", "off"]), data_dir)
 }
 
-/// Runs a command with the three certificate files in `folder`.
-fn cli_with_files(member: &Member, folder: &Path, words: &[&str]) -> CommandOutput {
-    ClientFiles(folder.to_owned()).cli(&member.addr, words)
+/// Runs a command with the three certificate files in `dir`.
+fn cli_with_files(member: &Member, dir: &Path, words: &[&str]) -> CommandOutput {
+    ClientFiles(dir.to_owned()).cli(&member.addr, words)
 }
 
 fn find_token(member: &Member, id: &str) -> Option<Value> {
@@ -70,7 +70,7 @@ fn stop_and_check_output(member: Member, tokens: &[String]) {
 #[test]
 #[ignore = "slow"]
 fn token_commands_print_usable_command_lines() {
-    let (folder, one) = one_member();
+    let (temp_dir, one) = one_member();
     assert_eq!(
         one.cli(&["token", "ls"]).json(),
         json!({ "tokens": [] }),
@@ -101,7 +101,7 @@ fn token_commands_print_usable_command_lines() {
 
     // The file contains the token alone. The printed command for managers starts a member, the one
     // for clients enrolls a client.
-    let (file, two) = (folder.path().join("token"), folder.path().join("two"));
+    let (file, two) = (temp_dir.path().join("token"), temp_dir.path().join("two"));
     let at = ["--data-dir", path_str(&one.data_dir), "--out", path_str(&file)];
     let created = raft_kv(&[&["token", "create", "manager"], &at[..]].concat());
     assert_eq!((created.code, created.stdout.as_str()), (Some(0), ""), "{created:?}");
@@ -118,7 +118,7 @@ fn token_commands_print_usable_command_lines() {
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
     let two = Member::start(&words, &two).unwrap();
     assert_eq!(two.cluster, one.cluster);
-    let (file, out) = (token_file(folder.path(), &seen[3]), folder.path().join("client"));
+    let (file, out) = (token_file(temp_dir.path(), &seen[3]), temp_dir.path().join("client"));
     let replaced = [("token", file.as_str()), ("./raft-kv-cert", path_str(&out))];
     let words = parse_command_line(&text_field(&made, "command"), &replaced);
     assert_eq!(raft_kv(&words).code, Some(0), "{words:?}");
@@ -145,10 +145,10 @@ fn token_commands_print_usable_command_lines() {
 #[test]
 #[ignore = "slow"]
 fn secrets_are_not_printed_to_files_that_others_can_read() {
-    let (folder, one) = one_member();
+    let (temp_dir, one) = one_member();
     let id = text_field(&one.cli(&["token", "create", "worker"]).json(), "id");
     let before = one.cli(&["token", "ls"]).json();
-    let file = folder.path().join("redirected");
+    let file = temp_dir.path().join("redirected");
     let run_with_output = |words: &[&str], stdout: Stdio| {
         let mut command = command(words);
         command.arg("--data-dir").arg(&one.data_dir).stdout(stdout).output().unwrap()
@@ -190,8 +190,8 @@ fn secrets_are_not_printed_to_files_that_others_can_read() {
 #[test]
 #[ignore = "slow"]
 fn invalid_tokens_are_rejected() {
-    let (folder, one) = one_member();
-    let (two, out) = (folder.path().join("two"), folder.path().join("out"));
+    let (temp_dir, one) = one_member();
+    let (two, out) = (temp_dir.path().join("two"), temp_dir.path().join("out"));
     let token = |words: &[&str]| text_field(&one.cli(words).json(), "token");
     let joined = |token: &str| join(&one, token, &two).unwrap_err();
     let manager = token(&["token", "create", "manager"]);
@@ -209,7 +209,7 @@ fn invalid_tokens_are_rejected() {
     enroll(&one, &client, "d", &out).assert_fails(1, &["no uses left"]);
     let short = token(&["token", "create", "client", "--expires", "1s"]);
     let late = wait_for_failure("the token expires", || {
-        enroll(&one, &short, "w", &folder.path().join("w"))
+        enroll(&one, &short, "w", &temp_dir.path().join("w"))
     });
     late.assert_fails(1, &["has expired"]);
     // A rotated token is invalid at once. The error message reveals nothing else.
@@ -217,7 +217,7 @@ fn invalid_tokens_are_rejected() {
     enroll(&one, &worker, "w", &out).assert_fails(1, &["unknown or was replaced"]);
     // Workers use only the client port.
     enroll(&one, &new, "w", &out).assert_fails(1, &["client port"]);
-    let files = ClientFiles(folder.path().join("worker"));
+    let files = ClientFiles(temp_dir.path().join("worker"));
     assert!(text_field(&made, "command").contains(one.etcd_addr()), "{made}");
     files.enroll(one.etcd_addr(), &new, "w").json();
     files.cli(one.etcd_addr(), &["cert", "renew"]).assert_success();
@@ -230,8 +230,8 @@ fn invalid_tokens_are_rejected() {
 #[test]
 #[ignore = "slow"]
 fn wrong_tokens_are_rate_limited() {
-    let (folder, one) = one_member();
-    let out = folder.path().join("out");
+    let (temp_dir, one) = one_member();
+    let out = temp_dir.path().join("out");
     let made = one.cli(&["token", "create", "client"]).json();
     let old = text_field(&made, "token");
     let good = text_field(&one.cli(&["token", "rotate", &text_field(&made, "id")]).json(), "token");
@@ -256,9 +256,9 @@ fn wrong_tokens_are_rate_limited() {
 }
 
 /// Starts three members whose certificates are valid for `validity`.
-fn three_members(folder: &Path, validity: &str) -> Vec<Member> {
+fn three_members(dir: &Path, validity: &str) -> Vec<Member> {
     let options = ["--cert-validity", validity];
-    Member::init_with(folder, &options).grow(3, folder, &options)
+    Member::init_with(dir, &options).grow(3, dir, &options)
 }
 
 /// Starts a member again with a token to readmit it.
@@ -271,8 +271,8 @@ fn readmit_member(dir: &Path, token: &str, more: &[&str]) -> Result<Member, Comm
 #[test]
 #[ignore = "slow"]
 fn member_with_expired_certificate_returns() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut members = three_members(folder.path(), "15s");
+    let temp_dir = tempfile::tempdir().unwrap();
+    let mut members = three_members(temp_dir.path(), "15s");
     let dir = members[2].data_dir.clone();
     members[0].cli(&["put", "before", "1"]).json();
     let mut third = members.pop().unwrap();
@@ -303,8 +303,8 @@ fn member_with_expired_certificate_returns() {
 #[test]
 #[ignore = "slow"]
 fn member_excluded_from_a_rotation_is_readmitted() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut members = three_members(folder.path(), "1h");
+    let temp_dir = tempfile::tempdir().unwrap();
+    let mut members = three_members(temp_dir.path(), "1h");
     let dir = members[2].data_dir.clone();
     members[0].cli(&["put", "before", "1"]).json();
     let mut third = members.pop().unwrap();
@@ -343,9 +343,9 @@ fn member_excluded_from_a_rotation_is_readmitted() {
 #[test]
 #[ignore = "slow"]
 fn old_certificates_are_renewed_only_with_their_key() {
-    let (folder, one) = one_member();
+    let (temp_dir, one) = one_member();
     let token = text_field(&one.cli(&["token", "create", "client"]).json(), "token");
-    let (own, other) = (folder.path().join("own"), folder.path().join("other"));
+    let (own, other) = (temp_dir.path().join("own"), temp_dir.path().join("other"));
     enroll(&one, &token, "own", &own).json();
     enroll(&one, &token, "other", &other).json();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -358,7 +358,7 @@ fn old_certificates_are_renewed_only_with_their_key() {
     let after = one.cli(&["node", "show", "own"]).json();
     assert_eq!(before["id"], after["id"]);
     assert_ne!(before["serial"], after["serial"]);
-    let file = token_file(folder.path(), &token);
+    let file = token_file(temp_dir.path(), &token);
     let words = ["cert", "renew", "--token-file", &file];
     assert_eq!(cli_with_files(&one, &own, &words).json()["renewed"], 1);
     let last = one.cli(&["node", "show", "own"]).json();
@@ -382,8 +382,8 @@ fn old_certificates_are_renewed_only_with_their_key() {
 #[test]
 #[ignore = "slow"]
 fn cluster_tokens_are_generated_offline() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("token");
+    let temp_dir = tempfile::tempdir().unwrap();
+    let file = temp_dir.path().join("token");
     let printed = raft_kv(&["token", "generate"]);
     assert_eq!(printed.code, Some(0), "{printed:?}");
     let token: ClusterToken = printed.stdout.parse().unwrap();
@@ -397,7 +397,7 @@ fn cluster_tokens_are_generated_offline() {
 #[test]
 #[ignore = "slow"]
 fn running_cluster_gets_new_cluster_tokens() {
-    let (folder, one) = one_member();
+    let (temp_dir, one) = one_member();
     let add = || {
         let token = ClusterToken::generate().to_string();
         let added = one.cli_with_input(&["token", "add", "--token-file", "-"], token.as_bytes());
@@ -405,7 +405,7 @@ fn running_cluster_gets_new_cluster_tokens() {
         token
     };
     let (first, second) = (add(), add());
-    let (two, out) = (folder.path().join("two"), folder.path().join("out"));
+    let (two, out) = (temp_dir.path().join("two"), temp_dir.path().join("out"));
     let refused = join(&one, &first, &two).unwrap_err();
     refused.assert_fails(1, &["unknown or was replaced"]);
     let two = join(&one, &second, &two).unwrap();

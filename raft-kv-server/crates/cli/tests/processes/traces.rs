@@ -62,9 +62,9 @@ async fn next_trace(traces: &mut UnboundedReceiver<Vec<Span>>) -> Vec<Span> {
     timeout(LIMIT, traces.recv()).await.expect("a trace arrives").unwrap()
 }
 
-fn config(folder: &Path, name: &str) -> Config {
+fn config(dir: &Path, name: &str) -> Config {
     let tuning = Tuning::default().log_segment_bytes(1024 * 1024);
-    Config::new(folder.join(name), name, free_address().parse().unwrap()).tuning(tuning)
+    Config::new(dir.join(name), name, free_address().parse().unwrap()).tuning(tuning)
 }
 
 /// Serves the clients of `node`, and traces this share of their requests.
@@ -121,10 +121,10 @@ fn check_trace(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn a_trace_has_the_stages_of_its_request() {
-    let folder = tempfile::tempdir().unwrap();
-    let one = Node::start(config(folder.path(), "one")).await.unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
+    let one = Node::start(config(temp_dir.path(), "one")).await.unwrap();
     let token = one.client().join_token(Role::Manager).await.unwrap();
-    let two = Node::start(config(folder.path(), "two").join(token, [one.addr()])).await.unwrap();
+    let two = Node::start(config(temp_dir.path(), "two").join(token, [one.addr()])).await.unwrap();
     let votes = |now: &Leadership| now.role == RaftRole::Follower && now.leader.is_some();
     two.leadership().wait_for(votes).await.unwrap();
     let (url, mut traces) = collector().await;
@@ -154,8 +154,8 @@ async fn a_trace_has_the_stages_of_its_request() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn clients_can_continue_their_own_traces() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::start(config(folder.path(), "one")).await.unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
+    let node = Node::start(config(temp_dir.path(), "one")).await.unwrap();
     let (url, mut traces) = collector().await;
     let listener = listen(&node, &url, 0.0);
     let mut kv = client(&node, listener.addr()).await;
@@ -188,8 +188,8 @@ async fn clients_can_continue_their_own_traces() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn a_silent_collector_delays_no_request() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::start(config(folder.path(), "one")).await.unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
+    let node = Node::start(config(temp_dir.path(), "one")).await.unwrap();
     // Clients can connect, but get no response.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let listener = listen(&node, &format!("http://{}", silent.local_addr().unwrap()), 1.0);

@@ -32,8 +32,8 @@ fn change_with_log(mut member: Member, log: &Path) -> Member {
 #[test]
 #[ignore = "slow"]
 fn full_file_loses_lines_but_no_changes() {
-    let (folder, member) = one_member();
-    let path = folder.path().join("log");
+    let (temp_dir, member) = one_member();
+    let path = temp_dir.path().join("log");
     let log = File::create(&path).unwrap();
     log.set_len(MAX_FILE_BYTES).unwrap();
     let member = change_with_log(member, &path);
@@ -52,8 +52,8 @@ fn full_file_loses_lines_but_no_changes() {
 #[test]
 #[ignore = "slow"]
 fn pipe_that_nobody_reads_delays_nothing() {
-    let (folder, member) = one_member();
-    let path = folder.path().join("log");
+    let (temp_dir, member) = one_member();
+    let path = temp_dir.path().join("log");
     mkfifoat(CWD, &path, Mode::RWXU).unwrap();
     let flags = OFlags::NONBLOCK.bits().cast_signed();
     let mut pipe =

@@ -36,25 +36,28 @@ pub struct FirstMember {
     pub node: Node,
     listener: ClientListener,
     pub orch: Orch,
-    folder: tempfile::TempDir,
+    temp_dir: tempfile::TempDir,
 }
 
 impl FirstMember {
-    /// Returns the folder, which also has the data of other members.
+    /// Returns the directory, which also has the data of other members.
     pub fn stop(self) -> tempfile::TempDir {
-        self.folder
+        self.temp_dir
     }
 
     pub async fn new(settings: SessionSettings) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let config =
-            Config::new(folder.path().join("one"), "first-member", free_address().parse().unwrap());
+        let temp_dir = tempfile::tempdir().unwrap();
+        let config = Config::new(
+            temp_dir.path().join("one"),
+            "first-member",
+            free_address().parse().unwrap(),
+        );
         let config = config.client_addr(SocketAddr::from(([127, 0, 0, 1], 0)));
         let node = Node::create(config).await.unwrap();
         let listener = ClientListener::builder(&node).workers(settings).open().unwrap();
         node.leadership().wait_for(|leadership| leadership.ready).await.unwrap();
         let orch = Orchestrator::new(node.client(), SystemClock);
-        Self { node, listener, orch, folder }
+        Self { node, listener, orch, temp_dir }
     }
 
     pub fn entry(&self) -> String {
@@ -64,7 +67,7 @@ impl FirstMember {
     /// Enrolls a worker. Returns its certificate and its ID.
     pub async fn worker(&self, name: &str) -> (Credentials, NodeId) {
         let token = self.node.client().join_token(Role::Worker).await.unwrap();
-        let files = ClientFiles(self.folder.path().join(name));
+        let files = ClientFiles(self.temp_dir.path().join(name));
         let (addr, name) = (self.entry(), name.to_owned());
         let enroll = move || {
             files.enroll(&addr, &token, &name).assert_success();
@@ -85,7 +88,7 @@ impl FirstMember {
         drop(self.orch);
         self.listener.close().await;
         self.node.shutdown().await.unwrap();
-        drop(self.folder);
+        drop(self.temp_dir);
     }
 }
 
@@ -125,9 +128,9 @@ async fn poll_until(what: &str, holds: impl AsyncFn() -> bool) {
 
 pub async fn add_member_to(first: &FirstMember, name: &str) -> Member {
     let token = first.node.client().join_token(Role::Manager).await.unwrap();
-    let token = token_file(first.folder.path(), &token);
+    let token = token_file(first.temp_dir.path(), &token);
     let join = new_member(name, &["--token-file", &token, "--join", first.node.addr()]);
-    let data_dir = first.folder.path().join(name);
+    let data_dir = first.temp_dir.path().join(name);
     tokio::task::spawn_blocking(move || Member::start_command(join, &data_dir).unwrap())
         .await
         .unwrap()
@@ -254,8 +257,8 @@ async fn tasks_of_a_failed_node_are_orphaned() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn a_worker_learns_once_that_its_session_is_lost_before_it_can_be_down() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut member = Member::init_with(folder.path(), &["--worker-heartbeat", "1s"]);
+    let temp_dir = tempfile::tempdir().unwrap();
+    let mut member = Member::init_with(temp_dir.path(), &["--worker-heartbeat", "1s"]);
     let token = member.token_for("worker");
     let own = raft_kv_worker::certificate::enroll(&token, &[member.etcd_addr().to_owned()], "w")
         .await

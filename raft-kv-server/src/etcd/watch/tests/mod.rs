@@ -36,7 +36,7 @@ pub(crate) struct TestMember {
     pub(crate) node: Option<Node>,
     pub(crate) kv: LocalMember,
     pub(crate) service: EtcdApi,
-    folder: tempfile::TempDir,
+    temp_dir: tempfile::TempDir,
 }
 
 fn tuning() -> Tuning {
@@ -47,9 +47,9 @@ pub(crate) fn etcd(node: &Node) -> EtcdApi {
     EtcdApi::new(node.local(), node.cluster(), node.id())
 }
 
-pub(crate) fn config(folder: &Path) -> Config {
+pub(crate) fn config(dir: &Path) -> Config {
     let listen_addr = test_kit::free_addr().unwrap();
-    Config::new(folder.join("one"), "one", listen_addr).tuning(tuning())
+    Config::new(dir.join("one"), "one", listen_addr).tuning(tuning())
 }
 
 impl TestMember {
@@ -58,10 +58,10 @@ impl TestMember {
     }
 
     async fn with_tuning(tuning: Tuning) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let node = Node::create(config(folder.path()).tuning(tuning)).await.unwrap();
+        let temp_dir = tempfile::tempdir().unwrap();
+        let node = Node::create(config(temp_dir.path()).tuning(tuning)).await.unwrap();
         let service = etcd(&node);
-        let member = Self { kv: node.local(), node: Some(node), service, folder };
+        let member = Self { kv: node.local(), node: Some(node), service, temp_dir };
         // The first write waits for the first leader.
         member.delete("nothing").await;
         member
@@ -69,10 +69,10 @@ impl TestMember {
 
     /// Restarts the member. Nothing is left in memory, so the history is read from disk.
     async fn restarted(self) -> Self {
-        let Self { node, folder, kv, service } = self;
+        let Self { node, temp_dir, kv, service } = self;
         drop((kv, service));
         node.unwrap().shutdown().await.unwrap();
-        let dir = folder.path().join("one");
+        let dir = temp_dir.path().join("one");
         let deadline = tokio::time::Instant::now() + TIMEOUT;
         let node = loop {
             // The tasks of its streams may hold the data directory a moment longer.
@@ -83,7 +83,7 @@ impl TestMember {
             tokio::task::yield_now().await;
         };
         let (kv, service) = (node.local(), etcd(&node));
-        let member = Self { node: Some(node), kv, service, folder };
+        let member = Self { node: Some(node), kv, service, temp_dir };
         member.delete("nothing").await;
         member
     }

@@ -35,7 +35,7 @@ fn created_files_are_zeros<F: Files>(files: &F) {
         assert_eq!(content(&file), vec![0; len as usize]);
         file.sync().expect("syncs");
     }
-    files.sync_folder().expect("syncs");
+    files.sync_dir().expect("syncs");
     assert_eq!(names(files), ["none", "one", "some"]);
     assert!(!files.describe().is_empty());
 }
@@ -80,7 +80,7 @@ fn names_follow_renames_and_removes<F: Files>(files: &F) {
     assert_eq!(names(files), ["b"]);
     assert_eq!(content(&files.open("b").expect("opens"))[0], b'a');
     files.remove("b").expect("removes");
-    files.sync_folder().expect("syncs");
+    files.sync_dir().expect("syncs");
     assert!(names(files).is_empty());
 }
 

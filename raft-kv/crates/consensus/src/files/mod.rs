@@ -1,18 +1,18 @@
 //! The file system interface of the Raft log. It has two implementations: a real directory
-//! ([`FolderFiles`]), and the simulator's disk, which loses unsynced data, tears writes, fails,
+//! ([`DirFiles`]), and the simulator's disk, which loses unsynced data, tears writes, fails,
 //! fills up and flips bits. Both pass [`files_conformance`].
 
 use std::io;
 
 #[cfg(any(test, feature = "test-hooks"))]
 mod conformance;
-mod folder;
+mod dir;
 #[cfg(any(test, feature = "test-hooks"))]
 pub mod sim_disk;
 
 #[cfg(any(test, feature = "test-hooks"))]
 pub use conformance::files_conformance;
-pub use folder::{FolderFile, FolderFiles};
+pub use dir::{DirFile, DirFiles};
 
 /// A flat directory of files.
 pub trait Files: Send + Sync + 'static {
@@ -25,14 +25,14 @@ pub trait Files: Send + Sync + 'static {
     fn open(&self, name: &str) -> io::Result<Self::File>;
     /// Creates a file that consists of `len` zero bytes and is not sparse. Fails if the file
     /// exists. The content is durable after [`File::sync`], and the name after
-    /// [`sync_folder`](Self::sync_folder).
+    /// [`sync_dir`](Self::sync_dir).
     fn create(&self, name: &str, len: u64) -> io::Result<Self::File>;
     /// Renames a file, replacing the target.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
     /// Removes a file.
     fn remove(&self, name: &str) -> io::Result<()>;
     /// Makes earlier calls of `create`, `rename` and `remove` survive a crash.
-    fn sync_folder(&self) -> io::Result<()>;
+    fn sync_dir(&self) -> io::Result<()>;
     /// Returns the directory's name, for use in error messages.
     fn describe(&self) -> String;
 }

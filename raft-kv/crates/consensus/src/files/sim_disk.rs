@@ -550,7 +550,7 @@ impl Files for SimDisk {
         })
     }
 
-    fn sync_folder(&self) -> io::Result<()> {
+    fn sync_dir(&self) -> io::Result<()> {
         self.change(|disk| {
             if disk.fail_syncs > 0 {
                 disk.fail_syncs -= 1;
@@ -658,7 +658,7 @@ mod tests {
         let disk = disk(seed);
         let file = disk.create("a", 4096).expect("creates");
         file.sync().expect("syncs");
-        disk.sync_folder().expect("syncs");
+        disk.sync_dir().expect("syncs");
         (disk, file)
     }
 

@@ -124,7 +124,7 @@ impl<F: Files> RaftLog<F> {
         }
         // The directory is synced before the names are reused. Otherwise, a crash could bring back
         // a removed file in place of the new one.
-        shared.files.sync_folder().map_err(|e| shared.failed("", "syncing the directory", &e))?;
+        shared.files.sync_dir().map_err(|e| shared.failed("", "syncing the directory", &e))?;
 
         let failed = |action: &str, e: &std::io::Error| shared.failed(MARKER_NEW, action, e);
         let marker =
@@ -139,7 +139,7 @@ impl<F: Files> RaftLog<F> {
 
         // The marker's name makes the directory a log, so it comes last.
         shared.files.rename(MARKER_NEW, MARKER).map_err(|e| failed("renaming it", &e))?;
-        shared.files.sync_folder().map_err(|e| shared.failed("", "syncing the directory", &e))?;
+        shared.files.sync_dir().map_err(|e| shared.failed("", "syncing the directory", &e))?;
         Ok((log, writer))
     }
 

@@ -124,7 +124,7 @@ impl<F: Files> SegmentPool<F> {
 
         let name = segment_name(sequence);
         files.rename(temporary_name, &name).map_err(|e| failed("renaming it", &e))?;
-        self.sync_folder()?;
+        self.sync_dir()?;
         Ok(OpenSegment { sequence, length, end })
     }
 
@@ -169,7 +169,7 @@ impl<F: Files> SegmentPool<F> {
 
         // The directory is synced before a spare file is overwritten. Otherwise, a crash could
         // bring back the file's old name together with its new header.
-        if changed { self.sync_folder() } else { Ok(()) }
+        if changed { self.sync_dir() } else { Ok(()) }
     }
 
     /// Removes these obsolete segments and all spare files, so that none of their content remains
@@ -180,14 +180,14 @@ impl<F: Files> SegmentPool<F> {
         {
             self.remove(&name)?;
         }
-        self.sync_folder()
+        self.sync_dir()
     }
 
-    /// See [`Files::sync_folder`].
-    pub fn sync_folder(&self) -> Result<(), StorageFailure> {
+    /// See [`Files::sync_dir`].
+    pub fn sync_dir(&self) -> Result<(), StorageFailure> {
         self.shared
             .files
-            .sync_folder()
+            .sync_dir()
             .map_err(|e| self.shared.failed("", "syncing the directory", &e))
     }
 

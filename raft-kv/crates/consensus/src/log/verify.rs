@@ -344,7 +344,7 @@ impl Files for ReadOnly {
         refused()
     }
 
-    fn sync_folder(&self) -> io::Result<()> {
+    fn sync_dir(&self) -> io::Result<()> {
         refused()
     }
 
@@ -378,7 +378,7 @@ mod tests {
     use super::super::segments::segment_name;
     use super::super::{OpenedLog, RaftLog};
     use super::*;
-    use crate::files::FolderFiles;
+    use crate::files::DirFiles;
     use crate::raft::LogView;
 
     const OPTIONS: LogOptions =
@@ -392,7 +392,7 @@ mod tests {
     /// A closed log with several segments, which was opened twice.
     fn log() -> tempfile::TempDir {
         let dir = tempfile::tempdir().unwrap();
-        let files = || FolderFiles::open(dir.path().join("log")).unwrap();
+        let files = || DirFiles::open(dir.path().join("log")).unwrap();
         let hard = HardState { term: 1, vote: NodeId(0), commit: 1 };
         let (mut log, mut writer) =
             RaftLog::create(files(), OPTIONS, IDENTITY, begin(), hard).unwrap();
@@ -434,12 +434,12 @@ mod tests {
     #[test]
     fn damage_to_every_acknowledged_byte_is_found() {
         let dir = log();
-        let folder = dir.path().join("log");
-        let marker = marker(&folder, true, &mut Vec::new()).unwrap().unwrap();
+        let log_dir = dir.path().join("log");
+        let marker = marker(&log_dir, true, &mut Vec::new()).unwrap().unwrap();
         assert!(marker.sequence > 1, "several segments");
         let mut changed = 0;
         for sequence in 1..=marker.sequence {
-            let path = folder.join(segment_name(sequence));
+            let path = log_dir.join(segment_name(sequence));
             let whole = bytes_of(&path);
             let salt = SegmentHeader::decode(&whole).unwrap().salt;
             let records = sectors::open(BytesMut::from(&whole[..])).0.freeze();

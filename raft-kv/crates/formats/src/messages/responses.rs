@@ -262,11 +262,13 @@ wire_struct!(BackupInfo + Default {
 
 impl BackupInfo {
     /// Returns the position at which the backup ends.
+    #[doc(hidden)] // for the other crates of raft-kv
     pub fn position(&self) -> Position {
         Position { revision: self.revision, index: self.index }
     }
 
     /// Returns the position after which an incremental backup starts.
+    #[doc(hidden)] // for the other crates of raft-kv
     pub fn start(&self) -> Position {
         Position { revision: self.since, index: self.since_index }
     }

@@ -262,7 +262,7 @@ fn a_too_large_transfer_is_rejected_on_both_sides() {
 fn a_directory_with_subdirectories_is_not_sent() {
     run(async {
         let from = tempfile::tempdir().unwrap();
-        fs::create_dir(from.path().join("folder")).unwrap();
+        fs::create_dir(from.path().join("directory")).unwrap();
         let ours = TestCa::new(CLUSTER);
         let one = ours.manager(1);
         let (transfers, pace) = (Arc::new(SnapshotTransfers::default()), TransferRateLimit::new(0));

@@ -20,8 +20,8 @@ const COLLECTING_PER_KEY: Duration = Duration::from_millis(4);
 pub enum Next {
     /// Whenever it changes.
     Idle,
-    /// Whenever it changes, but it is not waiting for a worker, so only workers that run its tasks
-    /// wake it.
+    /// Like `Idle`, for a key that is not waiting for a worker. A change to a worker queues the key
+    /// only if that worker runs one of the key's tasks.
     Settled,
     /// When it changes, and after this time at the latest.
     After(Duration),

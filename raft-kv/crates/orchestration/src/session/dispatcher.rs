@@ -5,7 +5,10 @@ use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
-#[cfg(doc)]
+#[allow(
+    unused_imports,
+    reason = "`cfg(doc)` would break the links where `raft-kv` inlines them"
+)]
 use raft_kv_types::error::Rejection;
 use raft_kv_types::error::{Error, NotDone};
 use raft_kv_types::{EventKind, KeyValue, NodeId, RangeRequest, WatchBatch, WatchRequest};

@@ -9,6 +9,19 @@
 //! nodes get the same response.
 //!
 //! The crate `raft-kv-worker` is the other end of a session.
+//!
+//! Most managers need only [`SessionSettings`] from this module, which they pass to the listener
+//! from the crate `raft-kv-server`:
+//!
+//! ```
+//! # mod raft_kv { pub use raft_kv_orchestration as orchestration; }
+//! use std::time::Duration;
+//!
+//! use raft_kv::orchestration::session::SessionSettings;
+//!
+//! // Wait five minutes before the tasks of an unreachable worker are replaced.
+//! let settings = SessionSettings::default().down_after(Duration::from_secs(300));
+//! ```
 
 mod dispatcher;
 mod dispatcher_state;

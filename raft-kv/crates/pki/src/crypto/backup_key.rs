@@ -26,9 +26,9 @@ pub const BACKUP_SALT_BYTES: usize = 32;
 /// Length of the check value that distinguishes a wrong key from a damaged file.
 pub const BACKUP_CHECK_BYTES: usize = 16;
 
-/// The key for encrypted backups: the time of its creation and 208 random bits. After a key
-/// compromise, a cluster rejects all older keys. The text form is `RAFTKV-BACKUP-1-` and lowercase
-/// base32.
+/// The key for encrypted backups. It consists of the time of its creation and 208 random bits.
+/// After a key compromise, a cluster rejects all older keys. Its text form is `RAFTKV-BACKUP-1-`
+/// followed by lowercase base32, which [`str::parse`] reads back.
 #[derive(Clone, PartialEq, Eq)]
 pub struct BackupKey(Zeroizing<[u8; 32]>);
 

@@ -181,11 +181,13 @@ impl UnlockKey {
     }
 
     /// Restores a key from its bytes, which the cluster state stores encrypted.
+    #[doc(hidden)] // for the other crates of raft-kv
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         bytes.try_into().ok().map(|bytes| Self(Zeroizing::new(bytes)))
     }
 
     /// The key as bytes. They must be encrypted before they are stored.
+    #[doc(hidden)] // for the other crates of raft-kv
     pub fn as_bytes(&self) -> &[u8] {
         self.0.as_ref()
     }
@@ -196,11 +198,13 @@ impl UnlockKey {
     }
 
     /// Encrypts a member's key.
+    #[doc(hidden)] // for the other crates of raft-kv
     pub fn wrap(&self, member_key: &DataKey) -> SealedSecret {
         DataKey { id: 0, key: self.0.clone() }.seal(WRAPPED, member_key.key.as_ref())
     }
 
     /// Decrypts a member's key; `None` if it was encrypted with another unlock key.
+    #[doc(hidden)] // for the other crates of raft-kv
     pub fn unwrap(&self, wrapped: &SealedSecret) -> Option<DataKey> {
         let key = DataKey { id: 0, key: self.0.clone() }.open(WRAPPED, wrapped)?;
         Some(DataKey { id: 0, key: Zeroizing::new(key.as_slice().try_into().ok()?) })

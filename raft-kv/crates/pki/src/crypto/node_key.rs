@@ -15,7 +15,7 @@ impl NodeKey {
         )
     }
 
-    /// Restores a key from the value of [`der`](Self::der).
+    /// Restores a key from the result of [`der`](Self::der).
     ///
     /// # Errors
     /// [`Rejection::CertificateRejected`] if it can't be read.

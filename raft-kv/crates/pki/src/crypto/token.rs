@@ -158,7 +158,8 @@ impl FromStr for JoinToken {
 /// are started. [`Display`](fmt::Display) prints its text.
 ///
 /// ```
-/// use raft_kv_pki::ClusterToken;
+/// # mod raft_kv { pub use raft_kv_pki as certificates; }
+/// use raft_kv::certificates::ClusterToken;
 ///
 /// let token = ClusterToken::generate();
 /// assert_eq!(token.to_string().parse::<ClusterToken>()?, token);
@@ -237,6 +238,7 @@ pub enum MemberToken {
 
 impl MemberToken {
     /// The secret that authorizes the member.
+    #[doc(hidden)] // for the other crates of raft-kv
     pub fn secret(&self) -> JoinSecret {
         match self {
             Self::Join(token) => token.secret.clone(),

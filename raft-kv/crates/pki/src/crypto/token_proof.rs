@@ -136,6 +136,7 @@ impl Prover for JoinSecret {
 impl UnlockKey {
     /// Proves on the connection with this ID that the connecting node knows this key. The key
     /// itself is never sent, because an attacker with the token can pose as the server.
+    #[doc(hidden)] // for the other crates of raft-kv
     pub fn prove(&self, session: &TlsSessionId) -> Bytes {
         Bytes::copy_from_slice(
             hmac::sign(&self.proof_key(), &proven(TokenClaim::Node, session)).as_ref(),
@@ -143,6 +144,7 @@ impl UnlockKey {
     }
 
     /// Whether `proof` was created with this key and on the connection with this ID.
+    #[doc(hidden)] // for the other crates of raft-kv
     pub fn verify(&self, session: &TlsSessionId, proof: &[u8]) -> bool {
         hmac::verify(&self.proof_key(), &proven(TokenClaim::Node, session), proof).is_ok()
     }

@@ -20,8 +20,8 @@ const HEADER: u64 = 7;
 const LAST_KIND: u8 = 4;
 
 /// Returns the manifest that the file `CURRENT` names.
-pub fn current(folder: &Path) -> Result<PathBuf, Problem> {
-    let file = folder.join("CURRENT");
+pub fn current(dir: &Path) -> Result<PathBuf, Problem> {
+    let file = dir.join("CURRENT");
     let text = fs::read(&file).map_err(|error| Problem::unreadable(&file, &error))?;
 
     let name = std::str::from_utf8(&text).ok().and_then(|text| text.strip_suffix('\n'));
@@ -30,7 +30,7 @@ pub fn current(folder: &Path) -> Result<PathBuf, Problem> {
         return Err(Problem::damage(&file, 0, "it does not name a manifest"));
     }
 
-    let manifest = folder.join(format!("MANIFEST-{number}"));
+    let manifest = dir.join(format!("MANIFEST-{number}"));
     if !manifest.exists() {
         let description = format!("it names MANIFEST-{number}, which is missing");
         return Err(Problem::damage(&file, 0, description));

@@ -37,17 +37,17 @@ pub fn check_state(
     mut pace: ReadThrottle<'_>,
 ) -> Result<(Vec<Problem>, Option<StateSummary>), CheckAborted> {
     let mut problems = Vec::new();
-    let Some(folder) = newest(dir, &mut problems)? else {
+    let Some(db_dir) = newest(dir, &mut problems)? else {
         problems.push(Problem::damage(dir, None, "it holds no state"));
         return Ok((problems, None));
     };
 
-    let manifest = check_manifest(&folder, &mut pace)?;
+    let manifest = check_manifest(&db_dir, &mut pace)?;
     let is_manifest_intact = manifest.is_none();
     problems.extend(manifest);
 
     // The file list that RocksDB reads from a damaged manifest cannot be trusted.
-    let live = if is_manifest_intact { Some(live_data_files(&folder)) } else { None };
+    let live = if is_manifest_intact { Some(live_data_files(&db_dir)) } else { None };
     let (live, failed) = match live {
         Some(Ok(live)) => (Some(live), None),
         Some(Err(failed)) => (None, Some(failed)),
@@ -55,8 +55,8 @@ pub fn check_state(
     };
 
     let files = match live {
-        Some(live) => check_presence(&folder, live, &mut problems)?,
-        None => data_files_in(&folder)?,
+        Some(live) => check_presence(&db_dir, live, &mut problems)?,
+        None => data_files_in(&db_dir)?,
     };
     problems.extend(check_files(&files, &mut pace)?);
 
@@ -69,7 +69,7 @@ pub fn check_state(
         return Ok((problems, None));
     }
 
-    let found = inspect_checkpoint(&folder, read).and_then(|found| found);
+    let found = inspect_checkpoint(&db_dir, read).and_then(|found| found);
     match found {
         Ok(found) => Ok((problems, found)),
         Err(failed) => {
@@ -85,9 +85,9 @@ pub fn check_state(
 /// The first file that is missing, damaged or unreadable.
 pub fn verify_state(dir: &Path) -> Result<(), StorageFailure> {
     // A directory that can't be listed can't be opened either.
-    let Ok(Some(folder)) = newest(dir, &mut Vec::new()) else { return Ok(()) };
-    let names = live_data_files(&folder)?.into_keys();
-    let files = Vec::from_iter(names.map(|name| folder.join(name)));
+    let Ok(Some(db_dir)) = newest(dir, &mut Vec::new()) else { return Ok(()) };
+    let names = live_data_files(&db_dir)?.into_keys();
+    let files = Vec::from_iter(names.map(|name| db_dir.join(name)));
 
     match files.iter().find(|file| !file.exists()) {
         Some(file) => Err(missing(file).into()),
@@ -98,20 +98,20 @@ pub fn verify_state(dir: &Path) -> Result<(), StorageFailure> {
 /// Locates damage in a state that can't be opened, as far as possible without reading all of it.
 pub fn locate(dir: &Path) -> Vec<Problem> {
     let mut problems = Vec::new();
-    let Ok(Some(folder)) = newest(dir, &mut Vec::new()) else { return problems };
-    if let Ok(problem) = check_manifest(&folder, &mut |_| true) {
+    let Ok(Some(db_dir)) = newest(dir, &mut Vec::new()) else { return problems };
+    if let Ok(problem) = check_manifest(&db_dir, &mut |_| true) {
         problems.extend(problem);
     }
-    problems.extend(check_ends(&data_files_in(&folder).unwrap_or_default()));
+    problems.extend(check_ends(&data_files_in(&db_dir).unwrap_or_default()));
     problems
 }
 
-/// Returns the first problem in the files that list the data files in `folder`.
+/// Returns the first problem in the files that list the data files in `db_dir`.
 pub(crate) fn check_manifest(
-    folder: &Path,
+    dir: &Path,
     mut pace: ReadThrottle<'_>,
 ) -> Result<Option<Problem>, CheckAborted> {
-    let path = match manifest::current(folder) {
+    let path = match manifest::current(dir) {
         Ok(path) => path,
         Err(problem) => return Ok(Some(problem)),
     };
@@ -142,7 +142,7 @@ fn read(view: &dyn StateView) -> Result<Option<StateSummary>, StorageFailure> {
 
 /// Returns the directory of the newest generation, and reports everything else as left over.
 fn newest(dir: &Path, problems: &mut Vec<Problem>) -> Result<Option<PathBuf>, CheckAborted> {
-    let mut folders = Vec::new();
+    let mut dirs = Vec::new();
     let entries = match fs::read_dir(dir) {
         Ok(entries) => entries,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
@@ -153,22 +153,22 @@ fn newest(dir: &Path, problems: &mut Vec<Problem>) -> Result<Option<PathBuf>, Ch
         let path = entry?.path();
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         match name.strip_prefix("db-").and_then(|number| number.parse::<u64>().ok()) {
-            Some(number) => folders.push((number, path)),
+            Some(number) => dirs.push((number, path)),
             None => problems.push(Problem::note(&path, "left over; it is not read")),
         }
     }
 
-    folders.sort();
-    let newest = folders.pop();
+    dirs.sort();
+    let newest = dirs.pop();
     let older =
-        folders.iter().map(|(_, path)| Problem::note(path, "left over; the next start removes it"));
+        dirs.iter().map(|(_, path)| Problem::note(path, "left over; the next start removes it"));
     problems.extend(older);
     Ok(newest.map(|(_, path)| path))
 }
 
-fn data_files_in(folder: &Path) -> Result<Vec<PathBuf>, CheckAborted> {
+fn data_files_in(dir: &Path) -> Result<Vec<PathBuf>, CheckAborted> {
     let mut files = Vec::new();
-    for entry in fs::read_dir(folder)? {
+    for entry in fs::read_dir(dir)? {
         let path = entry?.path();
         if is_data_file(&path) {
             files.push(path);
@@ -181,12 +181,12 @@ fn data_files_in(folder: &Path) -> Result<Vec<PathBuf>, CheckAborted> {
 /// Returns the required data files that are present with the right length. Reports files that are
 /// missing, have the wrong length, or are left over.
 fn check_presence(
-    folder: &Path,
+    dir: &Path,
     mut live: BTreeMap<String, u64>,
     problems: &mut Vec<Problem>,
 ) -> Result<Vec<PathBuf>, CheckAborted> {
     let mut files = Vec::new();
-    for path in data_files_in(folder)? {
+    for path in data_files_in(dir)? {
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         let Some(length) = live.remove(name) else {
             problems.push(Problem::note(&path, "left over; the next start removes it"));
@@ -202,6 +202,6 @@ fn check_presence(
         }
     }
 
-    problems.extend(live.keys().map(|name| missing(&folder.join(name))));
+    problems.extend(live.keys().map(|name| missing(&dir.join(name))));
     Ok(files)
 }

@@ -12,7 +12,7 @@ use rand::{RngCore, SeedableRng};
 use tempfile::TempDir;
 
 use super::*;
-use crate::generations::generation_folder;
+use crate::generations::generation_dir;
 use crate::state::tests::new_state;
 use crate::state::{StateDb, StateOptions};
 
@@ -40,20 +40,20 @@ fn state(values: usize) -> TempDir {
     dir
 }
 
-fn folder(dir: &TempDir) -> PathBuf {
-    generation_folder(dir.path(), 1)
+fn db_dir(dir: &TempDir) -> PathBuf {
+    generation_dir(dir.path(), 1)
 }
 
-fn files(folder: &Path, with: &str) -> Vec<PathBuf> {
-    let paths = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
+fn files(dir: &Path, with: &str) -> Vec<PathBuf> {
+    let paths = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
     let mut found: Vec<_> = paths.filter(|path| path.to_string_lossy().contains(with)).collect();
     found.sort();
-    assert!(!found.is_empty(), "no {with} in {}", folder.display());
+    assert!(!found.is_empty(), "no {with} in {}", dir.display());
     found
 }
 
 fn data_files(dir: &TempDir) -> Vec<PathBuf> {
-    [".sst", ".blob"].map(|ending| files(&folder(dir), ending)).concat()
+    [".sst", ".blob"].map(|ending| files(&db_dir(dir), ending)).concat()
 }
 
 /// Changes the byte at `at` of `path` while `run` runs.
@@ -108,7 +108,7 @@ fn damage_to_every_byte_of_a_table_is_found() {
 #[test]
 fn a_damaged_block_is_reported_with_its_offset() {
     let dir = state(3000);
-    let table = files(&folder(&dir), ".sst")
+    let table = files(&db_dir(&dir), ".sst")
         .into_iter()
         .max_by_key(|path| fs::metadata(path).unwrap().len());
     let table = table.unwrap();
@@ -126,7 +126,7 @@ fn a_damaged_block_is_reported_with_its_offset() {
 #[test]
 fn a_misplaced_block_is_detected() {
     let dir = state(3000);
-    let tables = files(&folder(&dir), ".sst");
+    let tables = files(&db_dir(&dir), ".sst");
     let [one, other] = [&tables[0], &tables[1]].map(|path| fs::read(path).unwrap());
     assert_ne!(one, other);
     // The first block of another file, with its own valid checksum.
@@ -138,10 +138,10 @@ fn a_misplaced_block_is_detected() {
 #[test]
 fn damage_to_every_byte_of_the_manifest_is_found() {
     let dir = state(10);
-    let manifest = &files(&folder(&dir), "MANIFEST")[0];
+    let manifest = &files(&db_dir(&dir), "MANIFEST")[0];
     for at in 0..fs::metadata(manifest).unwrap().len() as usize {
         let found = flipped(manifest, at, (at % 8) as u8, || {
-            super::state::check_manifest(&folder(&dir), &mut all).unwrap()
+            super::state::check_manifest(&db_dir(&dir), &mut all).unwrap()
         });
         let problem = found.unwrap_or_else(|| panic!("byte {at}"));
         assert!(
@@ -156,7 +156,7 @@ fn damage_to_every_byte_of_the_manifest_is_found() {
 #[test]
 fn damage_to_every_byte_of_current_is_found() {
     let dir = state(1);
-    let current = folder(&dir).join("CURRENT");
+    let current = db_dir(&dir).join("CURRENT");
     for at in 0..fs::metadata(&current).unwrap().len() as usize {
         let found = flipped(&current, at, (at % 7) as u8, || problems(dir.path()));
         assert!(found[0].file.ends_with("CURRENT"), "byte {at}: {found:?}");
@@ -166,7 +166,7 @@ fn damage_to_every_byte_of_current_is_found() {
 #[test]
 fn missing_truncated_and_left_over_files_are_reported() {
     let dir = state(10);
-    let table = files(&folder(&dir), ".sst")[0].clone();
+    let table = files(&db_dir(&dir), ".sst")[0].clone();
     let whole = fs::read(&table).unwrap();
     let check = |severity: Severity, part: &str| {
         let found = problems(dir.path());
@@ -184,7 +184,7 @@ fn missing_truncated_and_left_over_files_are_reported() {
     fs::write(table.with_file_name("999999.sst"), b"").unwrap();
     fs::create_dir(dir.path().join("db-00000000")).unwrap();
     check(Severity::Note, "next start removes it");
-    fs::remove_dir_all(folder(&dir)).unwrap();
+    fs::remove_dir_all(db_dir(&dir)).unwrap();
     fs::remove_dir_all(dir.path().join("db-00000000")).unwrap();
     check(Severity::Damage, "holds no state");
 }
@@ -192,7 +192,7 @@ fn missing_truncated_and_left_over_files_are_reported() {
 #[test]
 fn a_missing_or_truncated_blob_file_is_reported_and_prevents_the_start() {
     let dir = state(10);
-    let blob = files(&folder(&dir), ".blob").remove(0);
+    let blob = files(&db_dir(&dir), ".blob").remove(0);
     let check = || {
         let is_named = |problem: &Problem| Path::new(&problem.file) == blob;
         assert!(problems(dir.path()).iter().any(is_named), "{:?}", problems(dir.path()));

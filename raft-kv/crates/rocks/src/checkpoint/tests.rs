@@ -38,7 +38,7 @@ fn expect(value: &str, applied: &str) -> (Option<String>, Option<String>) {
     (Some(value.into()), Some(applied.into()))
 }
 
-fn folders(dir: &Path) -> Vec<String> {
+fn dirs(dir: &Path) -> Vec<String> {
     let names =
         fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
     let mut names: Vec<String> = names.collect();
@@ -49,11 +49,11 @@ fn folders(dir: &Path) -> Vec<String> {
 #[test]
 fn a_checkpoint_can_be_inspected() {
     let members = members();
-    let before = folders(&members.received);
+    let before = dirs(&members.received);
     let applied =
         inspect_checkpoint(&members.received, |read| read.get(Table::Meta, b"applied")).unwrap();
     assert_eq!(applied.unwrap().unwrap(), "9");
-    assert_eq!(before, folders(&members.received));
+    assert_eq!(before, dirs(&members.received));
     let failure = inspect_checkpoint(&members.dir.path().join("none"), |_| ()).unwrap_err();
     assert!(failure.file.ends_with("none"), "{failure}");
 }
@@ -65,7 +65,7 @@ fn a_checkpoint_replaces_the_state() {
     members.ours.replace(&members.received).unwrap();
     assert_eq!(contents(&handle), expect("new", "9"));
     assert!(!members.received.exists());
-    assert_eq!(folders(&members.dir.path().join("ours")), ["db-00000002"]);
+    assert_eq!(dirs(&members.dir.path().join("ours")), ["db-00000002"]);
     // Writes and flushes go to the new state, and the next open finds it.
     write(&handle, vec![put(Table::Meta, "applied", "11")]);
     handle.flush().unwrap();
@@ -80,7 +80,7 @@ fn an_open_view_continues_on_the_old_state() {
     for number in 0..1000 {
         write(&members.ours, vec![put(Table::Past, &format!("{number:04}"), "old")]);
     }
-    let old = generation_folder(&members.dir.path().join("ours"), 1);
+    let old = generation_dir(&members.dir.path().join("ours"), 1);
     members.ours.view(|read| {
         let mut pairs = read.scan(Table::Past, b"", None);
         assert!(pairs.next().is_some());
@@ -133,7 +133,7 @@ fn check_cut(step: impl FnOnce(&Path, &Path), expect: (Option<String>, Option<St
         let state = open(&ours);
         assert_eq!(contents(&state), expect);
         drop(state);
-        assert_eq!(folders(&ours).len(), 1, "{:?}", folders(&ours));
+        assert_eq!(dirs(&ours).len(), 1, "{:?}", dirs(&ours));
     }
 }
 
@@ -151,7 +151,7 @@ fn an_interrupted_replacement_leaves_the_old_or_the_new_state() {
     check_cut(
         |ours, received| {
             moved(ours, received);
-            fs::remove_file(generation_folder(ours, 1).join("CURRENT")).unwrap();
+            fs::remove_file(generation_dir(ours, 1).join("CURRENT")).unwrap();
         },
         expect("new", "9"),
     );
@@ -173,5 +173,5 @@ fn an_interrupted_first_start_is_repeated() {
     fs::remove_file(unfinished.join("CURRENT")).unwrap();
     let state = open(dir.path());
     assert_eq!(get(&state, Table::Live, "a"), None);
-    assert_eq!(folders(dir.path()), ["db-00000001"]);
+    assert_eq!(dirs(dir.path()), ["db-00000001"]);
 }

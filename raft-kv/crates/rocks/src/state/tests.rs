@@ -216,7 +216,7 @@ fn directories_are_private() {
     let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
     assert_eq!(mode(&data), 0o700);
     assert_eq!(mode(&dir.path().join("data")), 0o700);
-    assert_eq!(mode(&generation_folder(&data, 1)), 0o700);
+    assert_eq!(mode(&generation_dir(&data, 1)), 0o700);
 }
 
 /// Async code reads only what is in memory, and does not skip many removed records.
@@ -252,7 +252,7 @@ fn check_damage(damage: impl FnOnce(&Path), expect: &str) {
         );
     }
     drop(state);
-    damage(&generation_folder(dir.path(), 1));
+    damage(&generation_dir(dir.path(), 1));
     let read = StateDb::open(dir.path(), small()).and_then(|state| {
         let first =
             state.view(|read| read.scan(Table::Live, b"", None).collect::<Result<Vec<_>, _>>());
@@ -272,14 +272,14 @@ fn check_damage(damage: impl FnOnce(&Path), expect: &str) {
     assert!(failure.file.contains("db-00000001"), "{failure}");
 }
 
-fn files(folder: &Path, like: &str) -> Vec<PathBuf> {
-    let all = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
+fn files(dir: &Path, like: &str) -> Vec<PathBuf> {
+    let all = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
     all.filter(|path| path.file_name().unwrap().to_str().unwrap().contains(like)).collect()
 }
 
 fn tables(state: &StateDb) -> Vec<PathBuf> {
-    let (folder, tables) = state.data_files().unwrap();
-    tables.into_iter().map(|table| folder.join(table)).collect()
+    let (temp_dir, tables) = state.data_files().unwrap();
+    tables.into_iter().map(|table| temp_dir.join(table)).collect()
 }
 
 fn flip(path: &Path, at: usize) {
@@ -294,7 +294,7 @@ fn read_a_changed_value() -> Result<Option<Bytes>, StorageFailure> {
     write(&state, vec![put(Table::Live, "a", "a value that nothing compresses")]);
     state.flush().unwrap();
     drop(state);
-    for path in files(&generation_folder(dir.path(), 1), ".sst") {
+    for path in files(&generation_dir(dir.path(), 1), ".sst") {
         let bytes = fs::read(&path).unwrap();
         if let Some(at) = bytes.windows(7).position(|part| part == b"a value") {
             flip(&path, at);
@@ -429,21 +429,21 @@ fn a_flush_is_due_before_writes_have_to_wait_for_it() {
 #[test]
 fn damage_is_detected() {
     let check = |damage: fn(&Path)| check_damage(damage, "the data of this member is damaged");
-    check(|folder| files(folder, ".sst").iter().for_each(|path| flip(path, 20)));
-    check(|folder| files(folder, ".sst").iter().for_each(|path| fs::remove_file(path).unwrap()));
-    check(|folder| files(folder, ".sst").iter().for_each(|path| fs::write(path, b"").unwrap()));
-    check(|folder| fs::remove_file(folder.join("CURRENT")).unwrap());
-    check(|folder| files(folder, "MANIFEST").iter().for_each(|path| flip(path, 20)));
-    check(|folder| fs::remove_dir_all(folder).and_then(|()| fs::create_dir(folder)).unwrap());
+    check(|dir| files(dir, ".sst").iter().for_each(|path| flip(path, 20)));
+    check(|dir| files(dir, ".sst").iter().for_each(|path| fs::remove_file(path).unwrap()));
+    check(|dir| files(dir, ".sst").iter().for_each(|path| fs::write(path, b"").unwrap()));
+    check(|dir| fs::remove_file(dir.join("CURRENT")).unwrap());
+    check(|dir| files(dir, "MANIFEST").iter().for_each(|path| flip(path, 20)));
+    check(|dir| fs::remove_dir_all(dir).and_then(|()| fs::create_dir(dir)).unwrap());
 }
 
 #[test]
 fn the_directory_of_a_newer_version_is_rejected() {
-    let newer = |folder: &Path| {
+    let newer = |dir: &Path| {
         let mut options = rocksdb::Options::default();
         options.create_missing_column_families(true);
         let names = Table::ALL.map(Table::name).into_iter().chain(["frobs"]);
-        drop(DB::open_cf(&options, folder, names).unwrap());
+        drop(DB::open_cf(&options, dir, names).unwrap());
     };
     check_damage(newer, "written by a newer version");
 }
@@ -453,10 +453,10 @@ fn a_disk_failure_is_final() {
     let (dir, state) = new_state();
     write(&state, vec![put(Table::Live, "a", "1")]);
     // No new file can be created any more.
-    fs::rename(generation_folder(dir.path(), 1), dir.path().join("elsewhere")).unwrap();
-    let failure = state.flush().expect_err("the folder is gone");
+    fs::rename(generation_dir(dir.path(), 1), dir.path().join("elsewhere")).unwrap();
+    let failure = state.flush().expect_err("the directory is gone");
     assert!(failure.why.contains("flushing"), "{failure}");
-    fs::rename(dir.path().join("elsewhere"), generation_folder(dir.path(), 1)).unwrap();
+    fs::rename(dir.path().join("elsewhere"), generation_dir(dir.path(), 1)).unwrap();
     assert_eq!(state.flush(), Err(failure.clone()));
     assert_eq!(
         state.write(StateBatch { writes: vec![put(Table::Live, "a", "1")] }),
@@ -468,7 +468,7 @@ fn a_disk_failure_is_final() {
 #[test]
 fn a_background_failure_is_reported() {
     let (dir, state) = new_state();
-    fs::rename(generation_folder(dir.path(), 1), dir.path().join("elsewhere")).unwrap();
+    fs::rename(generation_dir(dir.path(), 1), dir.path().join("elsewhere")).unwrap();
     let filler = "x".repeat(64 * 1024);
     let writes =
         |number: u32| StateBatch { writes: vec![put(Table::Live, &number.to_string(), &filler)] };

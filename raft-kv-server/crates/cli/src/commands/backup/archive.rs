@@ -27,7 +27,7 @@ const LAG_WARNING_FACTOR: u32 = 6;
 pub async fn run(args: &BackupArchiveArgs, output: &mut Output) -> Result<(), Failure> {
     let plan = &plan(&args.schedule, read_backup_key(args.key_file.as_deref())?)
         .allow_loss(args.allow_loss);
-    let folder = location(&args.dir)?;
+    let archive_location = location(&args.dir)?;
     let mut signals = Signals::new()?;
 
     let member_dir = member_dir(&args.connect);
@@ -43,7 +43,7 @@ pub async fn run(args: &BackupArchiveArgs, output: &mut Output) -> Result<(), Fa
         log(event, plan);
         output.print(|| event_json(event), || event_text(event)).expect("it only adds to a queue");
     };
-    let archive = client.archive(folder, plan, signals.next(), report);
+    let archive = client.archive(archive_location, plan, signals.next(), report);
 
     let Some(dir) = &member_dir else { return Ok(archive.await?) };
     tokio::select! {
@@ -146,20 +146,20 @@ fn event_text(event: &ArchiveEvent) -> String {
 
 /// `raft-kv backup verify` of an archive.
 pub async fn verify(
-    folder: Location,
+    dir: Location,
     measure: Measure,
     key: Option<BackupKey>,
     output: &mut Output,
 ) -> Result<(), Failure> {
     let progress = Progress::new(output.json());
-    let shown = folder.clone();
-    let verify = spawn_blocking(move || verify_archive(folder, key.as_ref()));
+    let shown = dir.clone();
+    let verify = spawn_blocking(move || verify_archive(dir, key.as_ref()));
     let verified = progress.during("verify", measure, verify).await;
     let found = verified.expect("verifying an archive does not panic")?;
     output.print(|| &found, || archive_text(&shown, &found))
 }
 
-fn archive_text(folder: &Location, found: &ArchiveSummary) -> Text {
+fn archive_text(dir: &Location, found: &ArchiveSummary) -> Text {
     let begins = timestamp(found.begins);
     let ends = timestamp(found.ends);
     let fulls = found.fulls;
@@ -181,6 +181,6 @@ fn archive_text(folder: &Location, found: &ArchiveSummary) -> Text {
     let ended = found
         .ended
         .map(|why| ("ENDED", format!("{why}; see `raft-kv backup restore --new-secrets`")));
-    verdict(folder, found.encrypted, found.needs_key)
+    verdict(dir, found.encrypted, found.needs_key)
         + fields(rows.into_iter().chain(gaps).chain(ended))
 }

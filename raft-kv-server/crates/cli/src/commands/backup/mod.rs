@@ -106,7 +106,7 @@ async fn verify(args: BackupVerifyArgs, output: &mut Output) -> Result<(), Failu
     }
 
     let measure = Measure::reading(&args.file);
-    if file.is_folder().await? {
+    if file.is_dir().await? {
         return archive::verify(file, measure, key, output).await;
     }
 

@@ -1,7 +1,7 @@
 #!/bin/bash
 # Makes RELEASE.tar.gz beside this script, with two data directories of one member of etcd: `ran` was stopped after a
 # health check and a compaction, and `restored` has never run. Run it in a network namespace of its own:
-#   unshare --net create.sh FOLDER_WITH_ETCD_AND_ITS_TOOLS
+#   unshare --net create.sh DIRECTORY_WITH_ETCD_AND_ITS_TOOLS
 set -euo pipefail
 PATH=$(realpath "$1"):$PATH
 release=$(etcd --version | sed -n 's/^etcd Version: \([0-9]*\.[0-9]*\).*/\1/p')

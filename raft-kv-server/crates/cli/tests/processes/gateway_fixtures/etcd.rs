@@ -17,18 +17,23 @@ pub struct RealEtcd {
     process: Process,
     url: String,
     client: Client<HttpConnector, Body>,
-    _folder: TempDir,
+    _dir: TempDir,
 }
 
 impl RealEtcd {
     pub async fn start() -> Self {
-        let folder = tempfile::tempdir().expect("a folder");
+        let temp_dir = tempfile::tempdir().expect("a directory");
         let [url, peer] = [(), ()].map(|()| format!("http://{}", free_address()));
-        let command =
-            test_kit::etcd("one", &folder.path().join("data"), &url, &peer, &format!("one={peer}"))
-                .expect("etcd is built");
+        let command = test_kit::etcd(
+            "one",
+            &temp_dir.path().join("data"),
+            &url,
+            &peer,
+            &format!("one={peer}"),
+        )
+        .expect("etcd is built");
         let client = Client::builder(TokioExecutor::new()).build_http();
-        let mut etcd = Self { process: spawn(command), url, client, _folder: folder };
+        let mut etcd = Self { process: spawn(command), url, client, _dir: temp_dir };
         let begun = Instant::now();
         while begun.elapsed() < LIMIT {
             etcd.process.check_running().unwrap();

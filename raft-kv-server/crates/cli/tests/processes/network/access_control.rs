@@ -8,7 +8,8 @@ use std::net::{Shutdown, SocketAddr, TcpStream, UdpSocket};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use raft_kv::certificates::{Identity, LiveTrust, NodeKey};
+use raft_kv::certificates::{Identity, NodeKey};
+use raft_kv::serving::LiveTrust;
 use raft_kv::{ClusterId, Credentials, NodeId, Role};
 use raft_kv_net::{Endpoint, MemberConnection};
 use raft_kv_pki::{ConnectionPurpose, LEAF_VALIDITY, RootKey, Subject, issue};
@@ -514,7 +515,7 @@ fn check_impostor(recorded: &mut RecordedCluster) {
     // Clients, and nodes that join with a token.
     let mut token_of = |role: &str| {
         let token = text_field(&recorded.cli(0, &["token", "create", role], true), "token");
-        token_file(recorded.folder.path(), &token)
+        token_file(recorded.temp_dir.path(), &token)
     };
     let (token, worker) = (token_of("manager"), token_of("worker"));
     let [files, out] = ["tester", "none"].map(|name| path_str(&recorded.path(name)).to_owned());

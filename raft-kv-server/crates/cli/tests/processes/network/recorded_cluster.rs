@@ -43,7 +43,7 @@ pub type RecordedTexts = Vec<(String, String)>;
 
 /// A cluster behind relays, with all recorded output and all secrets.
 pub struct RecordedCluster {
-    pub folder: tempfile::TempDir,
+    pub temp_dir: tempfile::TempDir,
     pub capture: Capture,
     pub members: Vec<RelayedMember>,
     pub unlock: Option<String>,
@@ -64,11 +64,11 @@ impl RecordedCluster {
         for password in PASSWORDS {
             secrets.add("a password", password);
         }
-        let folder = tempfile::tempdir().unwrap();
-        let (root, [cert, key]) = known_root(folder.path());
+        let temp_dir = tempfile::tempdir().unwrap();
+        let (root, [cert, key]) = known_root(temp_dir.path());
         secrets.add_key("the first root's key", root.key_der());
         let mut recorded = Self {
-            folder,
+            temp_dir,
             capture: Capture::new(),
             members: Vec::new(),
             unlock: None,
@@ -84,7 +84,7 @@ impl RecordedCluster {
     }
 
     pub fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.temp_dir.path().join(name)
     }
 
     /// Starts a member behind relays, with all log levels enabled.
@@ -141,11 +141,11 @@ impl RecordedCluster {
     pub fn with_files(
         &mut self,
         member: usize,
-        folder: &str,
+        dir_name: &str,
         words: &[&str],
         input: &[u8],
     ) -> Value {
-        let (addr, dir) = (self.addr_for(member, folder), self.path(folder));
+        let (addr, dir) = (self.addr_for(member, dir_name), self.path(dir_name));
         self.run(words, &["--endpoints", &addr, "--cert-dir", path_str(&dir)], false, input).json()
     }
 
@@ -166,8 +166,8 @@ impl RecordedCluster {
             let key = self.credentials(member).key;
             self.secrets.add_key("a member's private key", &key);
         }
-        for folder in ["tester", "worker"] {
-            let own = raft_kv::certificates::read_credentials_in(&self.path(folder)).unwrap();
+        for dir in ["tester", "worker"] {
+            let own = raft_kv::certificates::read_credentials_in(&self.path(dir)).unwrap();
             self.secrets.add_key("a client's private key", &own.key);
         }
     }
@@ -189,7 +189,7 @@ impl RecordedCluster {
 fn add_nodes(recorded: &mut RecordedCluster) {
     let token = text_field(&recorded.cli(0, &["token", "create", "manager"], true), "token");
     let addr = recorded.members[0].quic.addr.to_string();
-    let file = token_file(recorded.folder.path(), &token);
+    let file = token_file(recorded.temp_dir.path(), &token);
     let words = ["--token-file", &file, "--join", &addr];
     recorded.start("two", "quic of two", "client listener of two", &words);
     recorded.secrets.add_token("a manager's token", &token);

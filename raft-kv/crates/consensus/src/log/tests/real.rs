@@ -4,14 +4,14 @@ use raft_kv_types::*;
 
 use super::super::*;
 use super::model::{IDENTITY, boundary, entry_with, view};
-use crate::files::FolderFiles;
+use crate::files::DirFiles;
 use crate::raft::LogView;
 
 #[test]
 fn a_log_in_a_real_directory_is_read_back() {
     let scratch = tempfile::tempdir().expect("a scratch directory");
     let options = LogOptions { segment_bytes: 64 * 1024, spare_segments: 2, cache_bytes: 10_000 };
-    let files = || FolderFiles::open(scratch.path().join("log")).expect("opens");
+    let files = || DirFiles::open(scratch.path().join("log")).expect("opens");
     let hard = HardState { term: 1, vote: NodeId(0), commit: 0 };
     let (mut log, mut writer) =
         RaftLog::create(files(), options, IDENTITY, boundary(0, 0), hard).expect("makes");
@@ -39,16 +39,16 @@ fn a_log_in_a_real_directory_is_read_back() {
 #[test]
 fn erased_entries_leave_the_disk() {
     let scratch = tempfile::tempdir().expect("a scratch directory");
-    let folder = scratch.path().join("log");
+    let dir = scratch.path().join("log");
     let options = LogOptions { segment_bytes: 64 * 1024, spare_segments: 2, cache_bytes: 10_000 };
-    let files = || FolderFiles::open(folder.clone()).expect("opens");
+    let files = || DirFiles::open(dir.clone()).expect("opens");
     let hard = HardState { term: 1, vote: NodeId(0), commit: 0 };
     let (mut log, mut writer) =
         RaftLog::create(files(), options, IDENTITY, boundary(0, 0), hard).expect("makes");
     let entry = |index, text: &'static str| entry_with(index, 1, text);
     let lies = |text: &str| {
         let mut all =
-            std::fs::read_dir(&folder).expect("lists").map(|file| file.expect("lists").path());
+            std::fs::read_dir(&dir).expect("lists").map(|file| file.expect("lists").path());
         all.any(|file| {
             let bytes = std::fs::read(file).expect("reads");
             bytes.windows(text.len()).any(|part| part == text.as_bytes())
@@ -75,8 +75,7 @@ fn erased_entries_leave_the_disk() {
         let text = if index % 10 == 0 { "sealed with another old key" } else { long };
         writer.write(log.stage(index + 3, commit(index), &[entry(index, text)])).expect("writes");
     }
-    let files_now =
-        std::fs::read_dir(&folder).expect("lists").map(|file| file.expect("lists").path());
+    let files_now = std::fs::read_dir(&dir).expect("lists").map(|file| file.expect("lists").path());
     let oldest = files_now
         .filter(|file| file.to_string_lossy().contains("segment-"))
         .min()

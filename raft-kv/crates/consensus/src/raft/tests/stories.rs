@@ -212,13 +212,13 @@ fn play(text: &str) -> String {
     played
 }
 
-fn folder() -> PathBuf {
+fn dir() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("src/raft/testdata")
 }
 
 /// Runs the story in the file `name` and panics if anything else happens.
 pub(super) fn check(name: &str) {
-    let text = std::fs::read_to_string(folder().join(name)).expect("the story exists");
+    let text = std::fs::read_to_string(dir().join(name)).expect("the story exists");
     let played = play(&text);
     let same =
         text.lines().zip(played.lines()).take_while(|(expected, found)| expected == found).count();
@@ -234,7 +234,7 @@ pub(super) fn check(name: &str) {
 fn stories_happen_as_written() {
     let update = std::env::var_os("UPDATE_EXPECTED").is_some();
     let mut count = 0;
-    for file in std::fs::read_dir(folder()).expect("the folder exists") {
+    for file in std::fs::read_dir(dir()).expect("the directory exists") {
         let path = file.expect("it can be listed").path();
         if update {
             let text = std::fs::read_to_string(&path).expect("it can be read");

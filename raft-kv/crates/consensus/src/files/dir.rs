@@ -17,13 +17,13 @@ static ZEROS: [u8; 64 * 1024] = [0; 64 * 1024];
 
 /// A flat directory on a real disk.
 #[derive(Debug)]
-pub struct FolderFiles {
+pub struct DirFiles {
     path: PathBuf,
-    folder: fs::File,
+    dir: fs::File,
     _lock: Option<Arc<fs::File>>,
 }
 
-impl FolderFiles {
+impl DirFiles {
     /// Opens the directory at `path`. If the directory is missing, it is created with mode 0700,
     /// and its parent is synced.
     pub fn open(path: impl Into<PathBuf>) -> io::Result<Self> {
@@ -37,11 +37,11 @@ impl FolderFiles {
             fs::File::open(parent)?.sync_all()?;
         }
 
-        let folder = fs::File::open(&path)?;
-        if !folder.metadata()?.is_dir() {
+        let dir = fs::File::open(&path)?;
+        if !dir.metadata()?.is_dir() {
             return Err(io::Error::new(io::ErrorKind::NotADirectory, "it is not a directory"));
         }
-        Ok(Self { path, folder, _lock: None })
+        Ok(Self { path, dir, _lock: None })
     }
 
     /// Keeps the file `lock` open for as long as this value exists.
@@ -58,8 +58,8 @@ impl FolderFiles {
     }
 }
 
-impl Files for FolderFiles {
-    type File = FolderFile;
+impl Files for DirFiles {
+    type File = DirFile;
 
     fn list(&self) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
@@ -74,12 +74,12 @@ impl Files for FolderFiles {
         Ok(names)
     }
 
-    fn open(&self, name: &str) -> io::Result<FolderFile> {
+    fn open(&self, name: &str) -> io::Result<DirFile> {
         let file = fs::OpenOptions::new().read(true).write(true).open(self.path_of(name))?;
-        Ok(FolderFile { file })
+        Ok(DirFile { file })
     }
 
-    fn create(&self, name: &str, len: u64) -> io::Result<FolderFile> {
+    fn create(&self, name: &str, len: u64) -> io::Result<DirFile> {
         let file = fs::OpenOptions::new()
             .read(true)
             .write(true)
@@ -95,7 +95,7 @@ impl Files for FolderFiles {
             file.write_all_at(&ZEROS[..step as usize], at)?;
             at += step;
         }
-        Ok(FolderFile { file })
+        Ok(DirFile { file })
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -106,8 +106,8 @@ impl Files for FolderFiles {
         fs::remove_file(self.path_of(name))
     }
 
-    fn sync_folder(&self) -> io::Result<()> {
-        self.folder.sync_all()
+    fn sync_dir(&self) -> io::Result<()> {
+        self.dir.sync_all()
     }
 
     fn describe(&self) -> String {
@@ -115,13 +115,13 @@ impl Files for FolderFiles {
     }
 }
 
-/// An open file of [`FolderFiles`].
+/// An open file of [`DirFiles`].
 #[derive(Debug)]
-pub struct FolderFile {
+pub struct DirFile {
     file: fs::File,
 }
 
-impl File for FolderFile {
+impl File for DirFile {
     fn len(&self) -> io::Result<u64> {
         Ok(self.file.metadata()?.len())
     }
@@ -149,9 +149,9 @@ mod tests {
     fn conforms() {
         let mut kept = Vec::new();
         super::super::files_conformance(|| {
-            let folder = tempfile::tempdir().expect("a scratch directory");
-            let files = FolderFiles::open(folder.path().join("log")).expect("opens");
-            kept.push(folder);
+            let dir = tempfile::tempdir().expect("a scratch directory");
+            let files = DirFiles::open(dir.path().join("log")).expect("opens");
+            kept.push(dir);
             files
         });
     }
@@ -160,7 +160,7 @@ mod tests {
     fn files_and_directory_are_private() {
         let scratch = tempfile::tempdir().expect("a scratch directory");
         let path = scratch.path().join("log");
-        let files = FolderFiles::open(&path).expect("opens");
+        let files = DirFiles::open(&path).expect("opens");
         files.create("one", 10).expect("creates");
         let mode = |path: &Path| fs::metadata(path).expect("exists").permissions().mode() & 0o777;
         assert_eq!(mode(&path), 0o700);
@@ -172,6 +172,6 @@ mod tests {
         let scratch = tempfile::tempdir().expect("a scratch directory");
         let path = scratch.path().join("log");
         fs::write(&path, b"x").expect("writes");
-        assert!(FolderFiles::open(&path).is_err());
+        assert!(DirFiles::open(&path).is_err());
     }
 }

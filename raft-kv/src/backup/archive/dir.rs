@@ -1,4 +1,4 @@
-//! The folder or prefix of an archive, as the archiver uses it: lists, writes and removes files.
+//! The directory or prefix of an archive, as the archiver uses it: lists, writes and removes files.
 //!
 //! A file gets its final name only after it is complete and durable. Files are removed only after
 //! the file that replaces them was read and verified.
@@ -57,8 +57,8 @@ pub(crate) struct WrittenFull {
 }
 
 /// An archive that this process writes to.
-pub(crate) struct ArchiveFolder {
-    pub(crate) folder: Location,
+pub(crate) struct ArchiveDir {
+    pub(crate) dir: Location,
     pub(crate) catalog: Catalog,
     /// The time up to which the archive contains all changes, in milliseconds since 1970. No later
     /// change gets an earlier time, even if the clocks go back.
@@ -72,14 +72,14 @@ pub(crate) struct ArchiveFolder {
     damaged: Option<ArchiveFile>,
     /// No files are removed before this time.
     prune_after: Instant,
-    /// For a folder, the locked file, which is taken when this value is dropped. A thread that
-    /// changes the folder holds the mutex.
+    /// For a directory, the locked file, which is taken when this value is dropped. A thread that
+    /// changes the directory holds the mutex.
     lock: Option<Arc<Mutex<Option<File>>>>,
 }
 
 /// Waits for a write in progress, and cancels a write that has not begun. Otherwise, the next
 /// archiver would not know about that file, and would archive the same revisions again.
-impl Drop for ArchiveFolder {
+impl Drop for ArchiveDir {
     fn drop(&mut self) {
         if let Some(lock) = &self.lock {
             *lock.lock() = None;
@@ -87,36 +87,36 @@ impl Drop for ArchiveFolder {
     }
 }
 
-fn refused(folder: impl Into<Location>, why: impl Into<String>) -> BackupError {
-    Rejection::invalid(format!("archive {}", folder.into()), why).into()
+fn refused(dir: impl Into<Location>, why: impl Into<String>) -> BackupError {
+    Rejection::invalid(format!("archive {}", dir.into()), why).into()
 }
 
-/// Creates the folder if it is missing, and locks it.
-fn lock_folder(folder: &Path) -> Result<File, BackupError> {
-    if !folder.exists() {
+/// Creates the directory if it is missing, and locks it.
+fn lock_dir(dir: &Path) -> Result<File, BackupError> {
+    if !dir.exists() {
         DirBuilder::new()
             .mode(0o700)
-            .create(folder)
-            .map_err(|error| refused(folder, format!("the directory can't be created: {error}")))?;
-        sync_parent(folder)?;
+            .create(dir)
+            .map_err(|error| refused(dir, format!("the directory can't be created: {error}")))?;
+        sync_parent(dir)?;
     }
 
-    let path = folder.join(LOCK);
+    let path = dir.join(LOCK);
     let lock = File::options().create(true).truncate(false).write(true).mode(0o600).open(&path);
-    let lock = lock.map_err(|error| refused(folder, format!("{LOCK} can't be opened: {error}")))?;
+    let lock = lock.map_err(|error| refused(dir, format!("{LOCK} can't be opened: {error}")))?;
     match lock.try_lock() {
         Ok(()) => Ok(lock),
-        Err(TryLockError::WouldBlock) => Err(refused(folder, "another archiver is using it")),
+        Err(TryLockError::WouldBlock) => Err(refused(dir, "another archiver is using it")),
         Err(TryLockError::Error(error)) => {
-            Err(refused(folder, format!("it can't be locked: {error}")))
+            Err(refused(dir, format!("it can't be locked: {error}")))
         }
     }
 }
 
-/// Fails if `folder` no longer leads to the directory in which `lock` was taken. After its file system
+/// Fails if `dir` no longer leads to the directory in which `lock` was taken. After its file system
 /// has been unmounted, for example, the path leads to the empty directory below the mount point.
-fn check_lock(folder: &Location, lock: &File) -> Result<(), BackupError> {
-    let Location::Path(path) = folder else { return Ok(()) };
+fn check_lock(dir: &Location, lock: &File) -> Result<(), BackupError> {
+    let Location::Path(path) = dir else { return Ok(()) };
     let identity = |file: std::fs::Metadata| (file.dev(), file.ino());
 
     let is_replaced = match (path.join(LOCK).metadata(), lock.metadata()) {
@@ -130,22 +130,22 @@ fn check_lock(folder: &Location, lock: &File) -> Result<(), BackupError> {
             "{LOCK} has disappeared, so the directory may have been unmounted or replaced; check \
              the directory, then start the archiver again"
         );
-        return Err(refused(folder, why));
+        return Err(refused(dir, why));
     }
     Ok(())
 }
 
-impl ArchiveFolder {
+impl ArchiveDir {
     /// Opens the archive for writing. Call [`reload`](Self::reload) next.
-    pub(crate) fn open(folder: Location) -> Result<Self, BackupError> {
-        let lock = match &folder {
-            Location::Path(path) => Some(Arc::new(Mutex::new(Some(lock_folder(path)?)))),
+    pub(crate) fn open(dir: Location) -> Result<Self, BackupError> {
+        let lock = match &dir {
+            Location::Path(path) => Some(Arc::new(Mutex::new(Some(lock_dir(path)?)))),
             #[cfg(feature = "cloud-storage")]
             Location::Object(_) => None,
-            Location::Stream(_) => return Err(folder.not_an_archive()),
+            Location::Stream(_) => return Err(dir.not_an_archive()),
         };
         Ok(Self {
-            folder,
+            dir,
             catalog: Catalog::default(),
             dated: 0,
             clock_start: 0,
@@ -162,16 +162,16 @@ impl ArchiveFolder {
         &self,
         access: impl FnOnce(&Location) -> Result<T, BackupError> + Send + 'static,
     ) -> Result<T, BackupError> {
-        let folder = self.folder.clone();
+        let dir = self.dir.clone();
         let lock = self.lock.clone();
         blocking(move || {
             let guard = lock.as_ref().map(|lock| lock.lock());
             match guard.as_deref() {
-                Some(Some(file)) => check_lock(&folder, file)?,
-                Some(None) => return Err(refused(folder, "the archiver has stopped")),
+                Some(Some(file)) => check_lock(&dir, file)?,
+                Some(None) => return Err(refused(dir, "the archiver has stopped")),
                 None => {}
             }
-            access(&folder)
+            access(&dir)
         })
         .await
     }
@@ -181,7 +181,7 @@ impl ArchiveFolder {
         entry: ArchiveFile,
         key: Option<&BackupKey>,
     ) -> impl Future<Output = Result<BackupSummary, BackupError>> + use<> {
-        let file = Catalog::file(&self.folder, entry);
+        let file = Catalog::file(&self.dir, entry);
         let key = key.cloned();
         blocking(move || verify_backup(file, key.as_ref()))
     }
@@ -207,10 +207,10 @@ impl ArchiveFolder {
         &self,
         written: Position,
     ) -> impl Future<Output = Result<(), BackupError>> + use<> {
-        let folder = self.folder.clone();
+        let dir = self.dir.clone();
         let full = self.catalog.newest_full();
         blocking(move || {
-            let listed = Catalog::read(&folder)?;
+            let listed = Catalog::read(&dir)?;
             let why = match listed.broken_after(written) {
                 _ if listed.newest_full() < full => "its newest full backup was removed".into(),
                 Some(after) => {
@@ -221,7 +221,7 @@ impl ArchiveFolder {
 
             let next = "find out what removes them; the archiver writes them again, or makes a full \
                  backup";
-            Err(StorageFailure::new(folder.to_string(), why, next).into())
+            Err(StorageFailure::new(dir.to_string(), why, next).into())
         })
     }
 
@@ -249,10 +249,10 @@ impl ArchiveFolder {
         &self,
         key: Option<&BackupKey>,
     ) -> Result<Option<String>, BackupError> {
-        let folder = self.folder.clone();
+        let dir = self.dir.clone();
         let key = key.cloned();
         let Listing { catalog, end, .. } =
-            blocking(move || Listing::read(&folder, key.as_ref())).await?;
+            blocking(move || Listing::read(&dir, key.as_ref())).await?;
         Ok(end.err().filter(|_| !catalog.is_empty()))
     }
 
@@ -265,8 +265,8 @@ impl ArchiveFolder {
     ) -> Result<(), BackupError> {
         self.dated = self.dated.max(to_millis(last.made));
         let key = key.cloned();
-        self.with_lock(move |folder| {
-            alive::write(create_partial_file(folder, ALIVE)?, last, None, key.as_ref())
+        self.with_lock(move |dir| {
+            alive::write(create_partial_file(dir, ALIVE)?, last, None, key.as_ref())
         })
         .await
     }
@@ -279,16 +279,16 @@ impl ArchiveFolder {
         key: Option<&BackupKey>,
     ) -> Result<(), BackupError> {
         let key = key.cloned();
-        self.with_lock(move |folder| {
+        self.with_lock(move |dir| {
             // Without a recorded end, the archive is empty, or a restore needs a decision anyway.
-            let Listing { end: Ok(last), ended, .. } = Listing::read(folder, key.as_ref())? else {
+            let Listing { end: Ok(last), ended, .. } = Listing::read(dir, key.as_ref())? else {
                 return Ok(());
             };
 
             if ended == Some(why) || ended == Some(ArchiveEnd::KeyCompromise) {
                 return Ok(());
             }
-            alive::write(create_partial_file(folder, ALIVE)?, last, Some(why), key.as_ref())
+            alive::write(create_partial_file(dir, ALIVE)?, last, Some(why), key.as_ref())
         })
         .await
     }
@@ -306,7 +306,7 @@ impl ArchiveFolder {
                 "it belongs to cluster {}, not to {cluster}; choose another location",
                 found.info.cluster
             );
-            return Err(refused(&self.folder, why));
+            return Err(refused(&self.dir, why));
         }
 
         if ArchiveFile::of(&found.info, entry.tag) != entry {
@@ -326,15 +326,14 @@ impl ArchiveFolder {
     ) -> Result<(), BackupError> {
         let info = BackupInfo { follows: tail.digest.clone(), ..info };
         let owned = key.cloned();
-        let (entry, backup) = self
-            .with_lock(move |folder| write_changes(folder, info, owned.as_ref(), blocks))
-            .await?;
+        let (entry, backup) =
+            self.with_lock(move |dir| write_changes(dir, info, owned.as_ref(), blocks)).await?;
 
         self.catalog.add(entry);
         *tail = ArchiveTail { entry, digest: backup.digest.clone() };
         self.record_alive(BackupInfo { follows: tail.digest.clone(), ..backup.info.clone() }, key)
             .await?;
-        on_event(&ArchiveEvent::Changes { file: Catalog::file(&self.folder, entry), backup });
+        on_event(&ArchiveEvent::Changes { file: Catalog::file(&self.dir, entry), backup });
         Ok(())
     }
 
@@ -396,7 +395,7 @@ impl ArchiveFolder {
 
     async fn remove(&mut self, entries: Vec<ArchiveFile>) -> Result<(), BackupError> {
         let names: Vec<String> = entries.iter().map(|entry| entry.name()).collect();
-        self.with_lock(move |folder| folder.remove(&names)).await?;
+        self.with_lock(move |dir| dir.remove(&names)).await?;
         entries.into_iter().for_each(|entry| self.catalog.remove(entry));
         Ok(())
     }
@@ -443,7 +442,7 @@ impl ArchiveFolder {
         }
 
         let digest = backup.digest.clone();
-        on_event(&ArchiveEvent::Full { file: Catalog::file(&self.folder, entry), backup, reason });
+        on_event(&ArchiveEvent::Full { file: Catalog::file(&self.dir, entry), backup, reason });
         Ok(ArchiveTail { entry, digest })
     }
 
@@ -471,15 +470,12 @@ impl ArchiveFolder {
 
 /// Creates a file under a temporary name. Errors are reported as storage errors, so that they are
 /// retried.
-pub(crate) fn create_partial_file(
-    folder: &Location,
-    name: &str,
-) -> Result<PartialFile, BackupError> {
-    PartialFile::create(folder.join(name), true).map_err(|error| match error {
+pub(crate) fn create_partial_file(dir: &Location, name: &str) -> Result<PartialFile, BackupError> {
+    PartialFile::create(dir.join(name), true).map_err(|error| match error {
         BackupError::Rejected(rejection) => {
             let next = "check the directory's permissions and free space; the archiver retries \
                         automatically";
-            StorageFailure::new(folder.to_string(), rejection.to_string(), next).into()
+            StorageFailure::new(dir.to_string(), rejection.to_string(), next).into()
         }
         other => other,
     })
@@ -487,13 +483,13 @@ pub(crate) fn create_partial_file(
 
 /// Writes an incremental backup. It gets its final name after it is complete and durable.
 fn write_changes(
-    folder: &Location,
+    dir: &Location,
     info: BackupInfo,
     key: Option<&BackupKey>,
     blocks: impl IntoIterator<Item = Bytes>,
 ) -> Result<(ArchiveFile, BackupSummary), BackupError> {
-    let entry = ArchiveFile::new_in(folder, &info);
-    let part = create_partial_file(folder, "changes")?.named(Catalog::file(folder, entry));
+    let entry = ArchiveFile::new_in(dir, &info);
+    let part = create_partial_file(dir, "changes")?.named(Catalog::file(dir, entry));
     raft_kv_types::crash_point!(ArchiveChangesBegun);
     let (part, backup) = part.write(info, key, blocks.into_iter().chain([Bytes::new()]))?;
     raft_kv_types::crash_point!(ArchiveChangesWritten);
@@ -511,24 +507,24 @@ mod tests {
     /// Whether an interrupted write leaves no file that looks complete.
     #[test]
     fn incomplete_files_have_no_final_name() {
-        let folder = tempfile::tempdir().unwrap();
+        let temp_dir = tempfile::tempdir().unwrap();
         let info = BackupInfo { since: 1, revision: 2, ..Default::default() };
         let blocks = (0..2).map(|number| {
             assert!(number == 0, "the write is interrupted here");
             Bytes::from(vec![0; 1 << 20])
         });
         let ended = catch_unwind(AssertUnwindSafe(|| {
-            write_changes(&folder.path().into(), info, None, blocks)
+            write_changes(&temp_dir.path().into(), info, None, blocks)
         }));
         assert!(ended.is_err());
-        assert!(Catalog::read(&folder.path().into()).unwrap().is_empty());
+        assert!(Catalog::read(&temp_dir.path().into()).unwrap().is_empty());
     }
 
     #[tokio::test]
     async fn an_archiver_does_not_write_to_a_directory_that_has_replaced_its_own() {
         let parent = tempfile::tempdir().unwrap();
         let path = parent.path().join("archive");
-        let mut archive = ArchiveFolder::open(path.as_path().into()).unwrap();
+        let mut archive = ArchiveDir::open(path.as_path().into()).unwrap();
 
         // To the archiver, this looks like an unmounted file system.
         std::fs::rename(&path, parent.path().join("elsewhere")).unwrap();
@@ -543,13 +539,13 @@ mod tests {
     /// Whether a write that still waits for a thread is cancelled when the archiver is dropped.
     #[test]
     fn a_dropped_archiver_writes_no_file() {
-        let folder = tempfile::tempdir().unwrap();
+        let temp_dir = tempfile::tempdir().unwrap();
         let runtime =
             tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).build().unwrap();
         runtime.block_on(async {
             let (release, released) = std::sync::mpsc::channel::<()>();
             tokio::task::spawn_blocking(move || released.recv());
-            let mut archive = ArchiveFolder::open(folder.path().into()).unwrap();
+            let mut archive = ArchiveDir::open(temp_dir.path().into()).unwrap();
             let entry = ArchiveFile::of(&BackupInfo { revision: 1, ..Default::default() }, None);
             let mut tail = ArchiveTail { entry, digest: Bytes::new() };
             let mut on_event = |_: &ArchiveEvent| ();
@@ -566,7 +562,7 @@ mod tests {
             // The only thread runs its tasks in order.
             tokio::task::spawn_blocking(|| ()).await.unwrap();
         });
-        assert!(Catalog::read(&folder.path().into()).unwrap().is_empty());
+        assert!(Catalog::read(&temp_dir.path().into()).unwrap().is_empty());
     }
 }
 

@@ -1,6 +1,6 @@
-//! Generates random requests from a seed. There are few keys, with common prefixes, so that
-//! requests affect each other. Some requests are unusual or invalid on purpose. The same seed and
-//! the same responses give the same requests.
+//! Generates random requests from a seed. The requests use a small set of keys with common
+//! prefixes, so that they affect each other. Some of them are deliberately unusual or invalid. The
+//! same seed and the same responses always produce the same requests.
 
 mod auth;
 mod txn;
@@ -52,7 +52,7 @@ pub struct KnownRevisions {
     pub compacted: i64,
 }
 
-/// Generates one sequence.
+/// Generates one sequence of requests.
 #[derive(Debug)]
 pub struct Generator {
     random: ChaCha8Rng,
@@ -69,7 +69,8 @@ pub struct Generator {
 }
 
 impl Generator {
-    /// Creates the sequence of `seed`. With `auth` it tests users, roles and permissions.
+    /// Creates the sequence for `seed`. If `auth` is set, the sequence tests users, roles and
+    /// permissions.
     pub fn new(seed: u64, auth: bool) -> Self {
         let random = ChaCha8Rng::seed_from_u64(seed);
         let (known, granted) = Default::default();
@@ -84,16 +85,18 @@ impl Generator {
         }
     }
 
-    /// The next step, based on what etcd has reported.
+    /// Returns the next step, given the revisions that etcd has reported so far.
     pub fn next(&mut self, known: KnownRevisions) -> SequenceStep {
         self.known = known;
         if self.auth.is_some() {
             return self.auth_step();
         }
+
         let alarm = self.alarm;
         let request = match alarm {
             Some((alarm, 0)) => {
                 self.alarm = None;
+                // In etcd's API, the alarm actions are 0 (list), 1 (activate) and 2 (deactivate).
                 ApiRequest::Alarm(AlarmRequest { action: 2, member_id: 1, alarm })
             }
             Some((alarm, left)) => {
@@ -113,11 +116,13 @@ impl Generator {
             let request = ApiRequest::Alarm(AlarmRequest { action: 2, member_id: 1, alarm });
             steps.push(SequenceStep::Request { user: None, request });
         }
+
         if self.auth.is_some() {
             steps.extend(self.auth_end());
         } else {
             steps.push(SequenceStep::OpenWatches { user: None, requests: self.watch_requests(8) });
         }
+
         steps.push(SequenceStep::CompareWatches);
         steps
     }
@@ -171,7 +176,8 @@ impl Generator {
         }
     }
 
-    /// A revision. Most of them can be read.
+    /// Returns a revision. Most results are readable, but some are compacted, in the future or
+    /// invalid.
     fn revision(&mut self) -> i64 {
         let KnownRevisions { revision, compacted } = self.known;
         match self.number(16) {
@@ -192,6 +198,7 @@ impl Generator {
         let (key, range_end) = self.range();
         let mut request =
             RangeRequest { key: key.into(), range_end: range_end.into(), ..Default::default() };
+
         if self.one_in(3) {
             request.limit = self.pick(&[1, 2, 3, 5, 10, 1000, -1, i64::MAX, i64::MIN]);
         }
@@ -202,6 +209,7 @@ impl Generator {
             request.sort_order = self.pick(&[0, 1, 2, 1, 2, 0, 1, 2, 3, -1]);
             request.sort_target = self.pick(&[0, 1, 2, 3, 4, 1, 2, 3, 4, 5, -1, 99]);
         }
+
         request.serializable = self.one_in(4);
         request.keys_only = self.one_in(6);
         request.count_only = self.one_in(8);
@@ -229,10 +237,12 @@ impl Generator {
     fn put_request(&mut self) -> PutRequest {
         let mut request =
             PutRequest { key: self.key().into(), value: self.value().into(), ..Default::default() };
+
         if self.one_in(3) {
             request.lease = self.pick(LEASES);
         }
         request.prev_kv = self.one_in(3);
+
         if self.one_in(8) {
             request.ignore_value = true;
             if !self.one_in(4) {
@@ -245,7 +255,9 @@ impl Generator {
                 request.lease = 0;
             }
         }
+
         if self.one_in(1500) {
+            // These sizes lie on both sides of etcd's limit of 1.5 MiB.
             let bytes = self.pick(&[1_570_000, 1_573_000, 1_700_000, 3_000_000]);
             request.value = vec![b'b'; bytes].into();
         }
@@ -272,8 +284,7 @@ impl Generator {
                 } else {
                     self.revision()
                 };
-                // Compaction at the newest revision is rare, because no history would remain to be
-                // read.
+                // Rarely compact at the newest revision, because that leaves no history to read.
                 let revision = if revision == i64::MAX || !self.one_in(6) {
                     revision
                 } else {
@@ -349,8 +360,10 @@ impl Generator {
             self.alarm = Some((alarm, 15));
             return ApiRequest::Alarm(AlarmRequest { action, member_id: 1, alarm });
         }
-        // While an alarm is raised, it is only disarmed as clients do it: by its member and kind.
-        // raft-kv also disarms the alarms of all members or kinds, which etcd ignores.
+
+        // Clear an active alarm only in the way that clients do, by naming its member and its kind.
+        // raft-kv also accepts a request to clear the alarms of all members or kinds, which etcd
+        // ignores.
         let action = if action == 1 || action == 2 && self.alarm.is_some() { 0 } else { action };
         ApiRequest::Alarm(AlarmRequest { action, member_id: self.pick(&[0, 1, 99]), alarm })
     }

@@ -1,6 +1,9 @@
-//! Compatibility tests against etcd. Two programs: `differential` sends the same random requests to
-//! etcd and to raft-kv and compares every response; `clients` runs unmodified etcd clients
-//! against real members.
+//! Compatibility tests against etcd. The program `differential` sends the same random requests to
+//! etcd and to raft-kv, and compares every response. The program `clients` runs unmodified etcd
+//! clients against real members.
+//!
+//! This crate starts servers as child processes, and stops no other process. The server must never
+//! link it.
 //!
 //! The crate starts servers as child processes and stops only those. The server must never link it.
 

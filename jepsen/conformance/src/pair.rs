@@ -1,6 +1,6 @@
-//! Two servers that are both empty at first. Each step goes to both at once, and their responses
-//! are compared. A request that only raft-kv may receive has to fail with an error that follows
-//! from the request.
+//! Sends each step to two servers that started out empty, and compares their responses. Some
+//! requests are sent only to raft-kv, which must then fail with an error that can be predicted from
+//! the request.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -54,7 +54,7 @@ pub struct ServerPair {
     known: KnownRevisions,
     alarms: Alarms,
     auth: bool,
-    dead: bool,
+    has_lost_server: bool,
     request_count: Arc<AtomicUsize>,
 }
 
@@ -75,6 +75,7 @@ impl ServerPair {
             }
         };
         let mut servers = [Server::Etcd(left), right];
+
         let (left, right) = tokio::join!(
             EndpointClient::connect(servers[0].address(), 0),
             EndpointClient::connect(servers[1].address(), 0)
@@ -82,6 +83,7 @@ impl ServerPair {
         if let Some(reason) = servers.iter_mut().find_map(Server::exit_reason) {
             return Err(reason);
         }
+
         Ok(Self {
             servers,
             endpoints: [left?, right?],
@@ -89,7 +91,7 @@ impl ServerPair {
             known: KnownRevisions::default(),
             alarms: Alarms::default(),
             auth: false,
-            dead: false,
+            has_lost_server: false,
             request_count: Arc::clone(&config.request_count),
         })
     }
@@ -121,6 +123,7 @@ impl ServerPair {
                 "watches"
             }
         };
+
         *report.spent.entry(phase).or_default() += began.elapsed();
         self.request_count.fetch_add(report.requests - before, Ordering::Relaxed);
         report.steps.push(step.clone());
@@ -133,6 +136,7 @@ impl ServerPair {
         report: &mut SequenceReport,
     ) {
         let mut pair = self.open(user, requests).await;
+
         // On a busy machine, etcd sometimes omits past events of a watch. A difference with a real
         // cause appears on every attempt.
         let mut tries = 0;
@@ -140,6 +144,7 @@ impl ServerPair {
             tries += 1;
             pair = self.open(user, requests).await;
         }
+
         if tries > 0 && self.is_settled(&pair) {
             report.add(Some(LOST_EVENT), format!("after {tries} more"), format!("{requests:?}"));
         }
@@ -147,7 +152,7 @@ impl ServerPair {
     }
 
     async fn open(&self, user: Option<&str>, requests: &[WatchRequest]) -> StreamPair {
-        let one = [StreamPair {
+        let streams = [StreamPair {
             pair: (
                 WatchStream::open(&self.endpoints[0], user),
                 WatchStream::open(&self.endpoints[1], user),
@@ -156,18 +161,20 @@ impl ServerPair {
             requests: requests.to_vec(),
             known: self.known,
         }];
+
         for request in requests {
-            // A watch that is canceled before it has caught up receives an arbitrary part of its
-            // history. A watch that is not caught up reports no progress.
+            // Let the watches catch up first. Otherwise, a cancelled watch would have received an
+            // arbitrary part of its history, and no watch would report progress.
             if !matches!(request.request_union, Some(RequestUnion::CreateRequest(_))) {
-                self.settle(&one).await;
+                self.settle(&streams).await;
             }
-            let (left, right) = &one[0].pair;
+            let (left, right) = &streams[0].pair;
             tokio::join!(left.send(request.clone()), right.send(request.clone()));
         }
-        self.settle(&one).await;
-        let [one] = one;
-        one
+
+        self.settle(&streams).await;
+        let [streams] = streams;
+        streams
     }
 
     /// Sends a request to raft-kv only. It has to fail with one of the errors in `expected`.
@@ -185,9 +192,11 @@ impl ServerPair {
         if self.may_be_denied(user) {
             expected.extend([raft_kv_only::DENIED, raft_kv_only::INVALID_TOKEN]);
         }
+
         report.requests += 1;
         let ours = self.endpoints[1].send(request, user).await;
         let asked = format!("as {user:?}: {}", abbreviate(&format!("{request:?}"), 1500));
+
         if expected.iter().any(|one| raft_kv_only::matches_error(&ours, *one)) {
             return report.add(
                 Some(name),
@@ -195,6 +204,7 @@ impl ServerPair {
                 asked,
             );
         }
+
         let kind = format!("{}: unexpected result: {}", request.name(), error_text(&ours));
         report.add(
             None,
@@ -203,35 +213,40 @@ impl ServerPair {
         );
     }
 
-    /// Whether permissions restrict this user. Without a user the certificate applies, which is
-    /// that of an administrator for raft-kv and of the user `root` for etcd.
+    /// Whether permissions restrict this user. A request without a user is identified by its
+    /// certificate, which belongs to an administrator on raft-kv and to the user `root` on etcd.
     fn may_be_denied(&self, user: Option<&str>) -> bool {
         self.auth && user.is_some_and(|user| user != "root")
     }
 
-    /// Returns the responses of both servers. If one server rejects a request that the other would
-    /// carry out, the other does not receive it, because their keys would differ afterwards. The
-    /// error is then the known difference and the text of the rejection.
+    /// Returns the responses of both servers.
+    ///
+    /// If one server rejects a request that the other server would execute, the request is not sent
+    /// to the other server, because their keys would differ afterwards. The error then contains the
+    /// name of the known difference and the text of the rejection.
     async fn send_to_both(
         &mut self,
         user: Option<&str>,
         request: &ApiRequest,
     ) -> Result<(ApiResponse, ApiResponse), (&'static str, String)> {
-        let denied = self.may_be_denied(user);
+        let may_be_denied = self.may_be_denied(user);
         let [left, right] = &mut self.endpoints;
         let ApiRequest::Txn(txn) = request else {
             return Ok(tokio::join!(left.send(request, user), right.send(request, user)));
         };
-        if denied && contains_empty_range(txn) {
+
+        if may_be_denied && contains_empty_range(txn) {
             let etcd = left.send(request, user).await;
             if raft_kv_only::matches_error(&etcd, raft_kv_only::DENIED) {
                 return Err((EMPTY_RANGE, format!("Txn: etcd [{}]", error_text(&etcd))));
             }
             return Ok((etcd, right.send(request, user).await));
         }
+
         if !hides_duplicate_key(txn) {
             return Ok(tokio::join!(left.send(request, user), right.send(request, user)));
         }
+
         let ours = right.send(request, user).await;
         if raft_kv_only::matches_error(&ours, raft_kv_only::DUPLICATE) {
             return Err((HIDDEN_DUPLICATE, error_text(&ours)));
@@ -252,6 +267,7 @@ impl ServerPair {
         if let Some(expected) = raft_kv_only::too_large(request) {
             return self.send_to_raft_kv(LARGEST_VALUE, user, request, expected, report).await;
         }
+
         // Each server would reject such a transaction for a reason that the other does not check.
         if let ApiRequest::Txn(txn) = request
             && self.may_be_denied(user)
@@ -260,12 +276,14 @@ impl ServerPair {
         {
             return;
         }
-        // Both must compact, and etcd allows only root to do it.
+
+        // Both servers have to compact, and etcd allows only `root` to do that.
         let user = if self.auth && matches!(request, ApiRequest::Compact(_)) {
             Some("root")
         } else {
             user
         };
+
         let (etcd, mut ours) = match self.send_to_both(user, request).await {
             Ok(both) => both,
             Err((name, kind)) => {
@@ -280,6 +298,7 @@ impl ServerPair {
         if falsify {
             ours = falsified(ours);
         }
+
         let calls = report.calls.entry(request.name()).or_default();
         calls.0 += 1;
         calls.1 += usize::from(matches!(etcd, ApiResponse::Error { .. }));
@@ -287,14 +306,16 @@ impl ServerPair {
         if let ApiResponse::Error { text, .. } = &etcd {
             *report.rejections.entry(abbreviate(text, 70)).or_default() += 1;
         }
+
         if !etcd.is_from_server() || !ours.is_from_server() {
             let asked = abbreviate(&format!("{request:?}"), 3000);
             let text = format!("as {user:?}: {asked}\n    etcd: {etcd:?}\n    ours: {ours:?}");
             let kind = format!("{}: a server exited or did not respond", request.name());
             report.add(None, kind, text);
-            self.dead = true;
+            self.has_lost_server = true;
             return;
         }
+
         self.learn(request, &etcd);
         self.auth |=
             matches!((request, &etcd), (ApiRequest::AuthEnable(_), ApiResponse::AuthEnable(_)));
@@ -312,6 +333,7 @@ impl ServerPair {
         let Some(shown) = difference(etcd, ours) else { return };
         let case =
             Comparison { request: Some(request), user, answers: Some((etcd, ours)), ..self.case() };
+
         let kind = format!("{}: {}", request.name(), difference_kind(etcd, ours, &shown));
         let asked = abbreviate(&format!("{request:?}"), 1500);
         let text = format!("as {user:?} (compacted {}): {asked}\n{shown}", self.known.compacted);
@@ -323,10 +345,12 @@ impl ServerPair {
         Comparison { auth, revision: revision.max(1), compacted, alarms, ..Comparison::default() }
     }
 
+    /// Records the revisions and the alarms that etcd's response reveals.
     fn learn(&mut self, request: &ApiRequest, etcd: &ApiResponse) {
         if let (ApiRequest::Compact(sent), ApiResponse::Compact(_)) = (request, etcd) {
             self.known.compacted = sent.revision;
         }
+
         if let (ApiRequest::Alarm(sent), ApiResponse::Alarm(got)) = (request, etcd) {
             for alarm in got.alarms.iter().filter(|_| sent.action != 0) {
                 match alarm.alarm {
@@ -335,6 +359,7 @@ impl ServerPair {
                 }
             }
         }
+
         let mut copy = etcd.clone();
         if let Some(header) = header_of(&mut copy) {
             self.known.revision = self.known.revision.max(header.revision);
@@ -346,10 +371,12 @@ impl ServerPair {
     fn stream_difference(&self, one: &StreamPair) -> Option<(Option<&'static str>, String)> {
         let (left, right) = &one.pair;
         let ((etcd, etcd_end), (ours, our_end)) = (left.lines(), right.lines());
+
         // A revision split over two responses is never a known difference.
         if let Some(shown) = right.split().filter(|_| left.split().is_none()) {
             return Some((None, shown));
         }
+
         let shown = difference(&etcd_end, &our_end).or_else(|| watch_difference(&etcd, &ours))?;
         let case = Comparison {
             user: one.user.as_deref(),
@@ -390,7 +417,7 @@ impl ServerPair {
     pub async fn stop_reason(&mut self, report: &SequenceReport) -> Option<String> {
         let [left, right] = &mut self.endpoints;
         let (etcd, ours) = tokio::join!(left.is_alive(), right.is_alive());
-        if !etcd || !ours || self.dead {
+        if !etcd || !ours || self.has_lost_server {
             let log = self.servers[usize::from(etcd)].log();
             let lines: Vec<&str> = log.lines().collect();
             let tail = lines[lines.len().saturating_sub(25)..].join("\n");
@@ -402,7 +429,7 @@ impl ServerPair {
     }
 }
 
-/// Replaces a response by a wrong one.
+/// Returns a deliberately wrong version of a response, to prove that the comparison notices it.
 fn falsified(mut answer: ApiResponse) -> ApiResponse {
     match &mut answer {
         ApiResponse::Range(range) => range.count += 1,

@@ -31,8 +31,8 @@ pub fn matches_error(answer: &ApiResponse, rejection: ExpectedError) -> bool {
     matches!(answer, ApiResponse::Error { code, text } if (*code, text.as_str()) == rejection)
 }
 
-/// For a put that etcd accepts and raft-kv rejects as too large: the errors of which raft-kv has to
-/// return one.
+/// If `request` is a put that etcd accepts but that is too large for raft-kv, returns the errors
+/// with which raft-kv may reject it.
 pub fn too_large(request: &ApiRequest) -> Option<Vec<ExpectedError>> {
     let ApiRequest::Put(put) = request else { return None };
     if !(MAX_VALUE_BYTES + 1..MAX_REQUEST_BYTES).contains(&put.value.len()) {
@@ -57,7 +57,7 @@ fn put_faults(put: &PutRequest) -> Vec<ExpectedError> {
         (put.ignore_value && !put.value.is_empty(), VALUE_PROVIDED),
         (put.ignore_lease && put.lease != 0, LEASE_PROVIDED),
     ];
-    wrong.into_iter().filter(|(is, _)| *is).map(|(_, rejection)| rejection).collect()
+    wrong.into_iter().filter(|(applies, _)| *applies).map(|(_, rejection)| rejection).collect()
 }
 
 #[cfg(test)]

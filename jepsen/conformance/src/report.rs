@@ -1,4 +1,4 @@
-//! What a sequence of requests is run against, and what it reports.
+//! The configuration of a differential test, and the report that it produces.
 
 use std::collections::BTreeMap;
 use std::ops::AddAssign;
@@ -63,7 +63,7 @@ pub struct SequenceReport {
 }
 
 impl SequenceReport {
-    /// Adds the counts of another sequence to those of this one.
+    /// Adds the counts from another sequence's report to this report.
     pub fn add_counts(&mut self, other: &Self) {
         self.requests += other.requests;
         for (name, (count, rejected)) in &other.calls {

@@ -222,9 +222,9 @@ impl RaftKv {
     /// The command fails.
     pub fn issue(&self, name: &str, options: &[&str]) -> Result<TlsFiles, String> {
         let out = self.dir.path().join(format!("cert-{name}"));
-        let folder = out.to_string_lossy();
+        let out_dir = out.to_string_lossy();
         self.cluster
-            .run_json(0, &[&["cert", "issue", name, "--out", &folder], options].concat())?;
+            .run_json(0, &[&["cert", "issue", name, "--out", &out_dir], options].concat())?;
         Ok(TlsFiles::in_dir(&out))
     }
 }

@@ -64,10 +64,10 @@ def running(command, log):
         process.wait()
 
 
-def start_server(processes, folder):
+def start_server(processes, work_dir):
     address = os.environ["AWS_ENDPOINT"].removeprefix("http://")
-    command = [os.environ["MINIO"], "server", folder / "minio", "--address", address, "--certs-dir", folder / "certs"]
-    server = processes.enter_context(running(command, folder / "minio.log"))
+    command = [os.environ["MINIO"], "server", work_dir / "minio", "--address", address, "--certs-dir", work_dir / "certs"]
+    server = processes.enter_context(running(command, work_dir / "minio.log"))
 
     def is_ready():
         with suppress(OSError):
@@ -83,29 +83,29 @@ def put(count):
     return [raft_kv(*write)["revision"] for write in writes][-1]
 
 
-def check_restore(folder, revision, *words):
+def check_restore(work_dir, revision, *words):
     """Restores a cluster, and compares its keys with those that the old one had at the revision."""
-    data_dir = Path(tempfile.mkdtemp(dir=folder))
+    data_dir = Path(tempfile.mkdtemp(dir=work_dir))
     place = ["--data-dir", data_dir, "--listen-addr", free_address(), "--etcd-addr", "127.0.0.1:0"]
     restored = raft_kv("backup", "restore", *words, "--name", "new", *place)
     assert restored["from_revision"] == revision, (revision, restored)
     get = ["get", "key/", "--prefix"]
     # Only the member gets none of the settings of this script.
     start = ["env", "-i", os.environ["RAFT_KV"], "start", "--data-dir", data_dir]
-    with running(start, folder / "restored.log"):
+    with running(start, work_dir / "restored.log"):
         until("the member starts", lambda: run(*get, "--data-dir", data_dir).returncode == 0)
         assert raft_kv(*get, "--data-dir", data_dir)["kvs"] == raft_kv(*get, "--rev", revision)["kvs"]
 
 
-def check_archive(processes, folder, server):
+def check_archive(processes, work_dir, server):
     url = f"{BUCKET}/archive"
 
     def start(name, *options):
         command = [os.environ["RAFT_KV"], "backup", "archive", url, "--json", "--every", "1s", *options]
-        return processes.enter_context(running(command, folder / f"{name}.log"))
+        return processes.enter_context(running(command, work_dir / f"{name}.log"))
 
     def wait_for(name, text):
-        until(f"{name} reports {text}", lambda: text in (folder / f"{name}.log").read_text())
+        until(f"{name} reports {text}", lambda: text in (work_dir / f"{name}.log").read_text())
 
     def archive(*names):
         revision = put(3)
@@ -132,16 +132,16 @@ def check_archive(processes, folder, server):
     server.wait()
     put(2)
     wait_for("one", '"failed"')
-    start_server(processes, folder)
+    start_server(processes, work_dir)
     start("three")
     last = archive("one", "three")
 
     found = raft_kv("backup", "verify", url)
     assert (found["revision"], found["gaps"]) == (last, []), found
-    assert '"gap"' not in (folder / "one.log").read_text(), "an outage was mistaken for damage"
-    check_restore(folder, first, url, "--to", moment)
-    check_restore(folder, second - 1, url, "--to", second - 1)
-    check_restore(folder, last, url)
+    assert '"gap"' not in (work_dir / "one.log").read_text(), "an outage was mistaken for damage"
+    check_restore(work_dir, first, url, "--to", moment)
+    check_restore(work_dir, second - 1, url, "--to", second - 1)
+    check_restore(work_dir, last, url)
 
     # One archiver removes the old files of all of them.
     four = start("four", "--full-every", "1s", "--keep", "1s")
@@ -151,10 +151,10 @@ def check_archive(processes, folder, server):
     last = archive("one", "three")
     found = raft_kv("backup", "verify", url)
     assert (found["revision"], found["gaps"]) == (last, []), found
-    check_restore(folder, last, url)
+    check_restore(work_dir, last, url)
 
 
-def check_backups(folder):
+def check_backups(work_dir):
     # Enough for an upload and a download in several parts.
     for number in range(10):
         raft_kv("put", f"large/{number}", "-", data=os.urandom(1_000_000))
@@ -164,7 +164,7 @@ def check_backups(folder):
     fails(1, "--force", "backup", "create", full)
     last = put(3)
     raft_kv("backup", "create", full, "--force")
-    check_restore(folder, last, full)
+    check_restore(work_dir, last, full)
 
     for command in ["create", "archive"]:
         fails(1, "must be encrypted", "backup", command, f"{BUCKET}/plain", RAFT_KV_BACKUP_KEY_FILE="")
@@ -179,18 +179,18 @@ def check_backups(folder):
 
 def main():
     with tempfile.TemporaryDirectory() as name, ExitStack() as processes:
-        folder, password = Path(name), os.urandom(16).hex()
+        work_dir, password = Path(name), os.urandom(16).hex()
         for variable in [name for name in os.environ if name.startswith("AWS_")]:
             del os.environ[variable]
         os.environ.update(MINIO_ROOT_USER="tester", MINIO_ROOT_PASSWORD=password, MINIO_BROWSER="off")
         os.environ.update(MINIO_UPDATE="off", MINIO_CI_CD="on", AWS_ALLOW_HTTP="true")
         os.environ.update(AWS_ACCESS_KEY_ID="tester", AWS_SECRET_ACCESS_KEY=password)
-        os.environ.update(AWS_ENDPOINT=f"http://{free_address()}", RAFT_KV_BACKUP_KEY_FILE=str(folder / "key"))
-        raft_kv("backup", "key", folder / "key")
-        (folder / "minio/backups").mkdir(parents=True)
-        check_archive(processes, folder, start_server(processes, folder))
-        check_backups(folder)
-        for file in (folder / "minio/backups").rglob("*"):
+        os.environ.update(AWS_ENDPOINT=f"http://{free_address()}", RAFT_KV_BACKUP_KEY_FILE=str(work_dir / "key"))
+        raft_kv("backup", "key", work_dir / "key")
+        (work_dir / "minio/backups").mkdir(parents=True)
+        check_archive(processes, work_dir, start_server(processes, work_dir))
+        check_backups(work_dir)
+        for file in (work_dir / "minio/backups").rglob("*"):
             with suppress(IsADirectoryError, FileNotFoundError):
                 assert SECRET.encode() not in file.read_bytes(), file
 

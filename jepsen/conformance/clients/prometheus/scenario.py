@@ -61,9 +61,9 @@ def use_cluster(done):
 
 
 @contextmanager
-def prometheus(folder):
+def prometheus(work_dir):
     """Runs the server. Returns a function that asks its API."""
-    config, log = folder / "prometheus.yml", folder / "log"
+    config, log = work_dir / "prometheus.yml", work_dir / "log"
     # etcd's alerts are for jobs with this name.
     job = {"job_name": "etcd", "static_configs": [{"targets": ENDPOINTS}]}
     tls = {"scheme": "https", "tls_config": {"ca_file": CA, "cert_file": CERT, "key_file": KEY}}
@@ -74,7 +74,7 @@ def prometheus(folder):
         "scrape_configs": [job | tls],
     }))
     command = ["setpriv", "--pdeathsig", "KILL", "--", "prometheus", "--web.listen-address=127.0.0.1:0"]
-    command += [f"--config.file={config}", f"--storage.tsdb.path={folder}/data"]
+    command += [f"--config.file={config}", f"--storage.tsdb.path={work_dir}/data"]
     with log.open("w") as output, subprocess.Popen(command, stderr=output) as process:
         try:
             until("the start of Prometheus",

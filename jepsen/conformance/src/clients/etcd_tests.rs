@@ -43,15 +43,16 @@ const NO_JWT: &str = "tokens are not JWTs";
 /// They can't be built, one has failed that is no exception, or an exception has passed.
 pub fn run(setting: &ClientTestConfig) -> Result<usize, String> {
     let Some(binary) = &setting.binary else { return Ok(0) };
-    let folder = tempfile::tempdir().map_err(|error| error.to_string())?;
-    let folder = folder.path();
-    prepare(binary, folder)?;
-    let names =
-        test_kit::run(suite(folder).arg("-test.list=^Test"), &[])?.success()?.replace(SKIPPED, "");
+    let temp_dir = tempfile::tempdir().map_err(|error| error.to_string())?;
+    let temp_dir = temp_dir.path();
+    prepare(binary, temp_dir)?;
+    let names = test_kit::run(suite(temp_dir).arg("-test.list=^Test"), &[])?
+        .success()?
+        .replace(SKIPPED, "");
     let waiting = Mutex::new(names.lines());
     let next = || waiting.lock().expect("no thread panics").next();
     let work = || {
-        std::iter::from_fn(next).filter_map(|name| check(folder, name).err()).collect::<Vec<_>>()
+        std::iter::from_fn(next).filter_map(|name| check(temp_dir, name).err()).collect::<Vec<_>>()
     };
     let failures: Vec<String> = std::thread::scope(|scope| {
         let threads = [(); AT_ONCE].map(|()| scope.spawn(work));
@@ -64,10 +65,10 @@ pub fn run(setting: &ClientTestConfig) -> Result<usize, String> {
     }
 }
 
-/// Fills `folder` with the programs and the certificates, where the tests look for them.
-fn prepare(binary: &Path, folder: &Path) -> Result<(), String> {
+/// Fills `temp_dir` with the programs and the certificates, where the tests look for them.
+fn prepare(binary: &Path, dir: &Path) -> Result<(), String> {
     let module = scripts_dir().join("etcd-tests");
-    let program = folder.join("common/suite");
+    let program = dir.join("common/suite");
     run_go(
         &module,
         &[
@@ -83,15 +84,15 @@ fn prepare(binary: &Path, folder: &Path) -> Result<(), String> {
     let sources = run_go(&module, &["list", "-m", "-f={{.Dir}}", MODULE])?;
     let etcdctl = test_kit::etcdctl()?;
     let link = || {
-        symlink(std::path::absolute(binary)?, folder.join("etcd"))?;
-        symlink(etcdctl.get_program(), folder.join("etcdctl"))?;
-        symlink(Path::new(sources.trim()).join("fixtures"), folder.join("fixtures"))
+        symlink(std::path::absolute(binary)?, dir.join("etcd"))?;
+        symlink(etcdctl.get_program(), dir.join("etcdctl"))?;
+        symlink(Path::new(sources.trim()).join("fixtures"), dir.join("fixtures"))
     };
-    link().map_err(|error| format!("{}: {error}", folder.display()))
+    link().map_err(|error| format!("{}: {error}", dir.display()))
 }
 
 /// With a namespace for processes, too, so that the members of a failed test end with it.
-fn suite(folder: &Path) -> Command {
+fn suite(dir: &Path) -> Command {
     let mut command = Command::new("unshare");
     command.args([
         "--net",
@@ -102,12 +103,12 @@ fn suite(folder: &Path) -> Command {
         r#"ip link set lo up; ./suite "$@""#,
         "sh",
     ]);
-    command.current_dir(folder.join("common")).arg("-bin-dir").arg(folder);
+    command.current_dir(dir.join("common")).arg("-bin-dir").arg(dir);
     command
 }
 
-fn check(folder: &Path, name: &str) -> Result<(), String> {
-    let mut command = suite(folder);
+fn check(dir: &Path, name: &str) -> Result<(), String> {
+    let mut command = suite(dir);
     command.args(["-test.failfast", &format!("-test.run=^{name}$")]);
     let ended = Process::start(&command)?.finish_within(TEST_LIMIT)?;
     let has_passed = ended.code == Some(0);

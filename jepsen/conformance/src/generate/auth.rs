@@ -1,6 +1,7 @@
-//! Sequences about authentication. They begin with changes before authentication is enabled. Then
-//! different users send requests, mixed with changes of users, roles and permissions.
-//! Authentication is disabled at the end.
+//! Generates sequences that test authentication. A sequence begins with changes while
+//! authentication is still disabled. After it has been enabled, different users send requests,
+//! interleaved with changes to users, roles and permissions. The last steps disable authentication
+//! again.
 
 use raft_kv_grpc::authpb::{Permission, UserAddOptions};
 use raft_kv_grpc::etcdserverpb::*;
@@ -38,15 +39,18 @@ impl Generator {
         let steps = self.auth.as_mut().expect("the sequence is about users");
         *steps += 1;
         let at = *steps;
+
         let enable = ApiRequest::AuthEnable(AuthEnableRequest {});
         match at {
             1..=50 => self.setup_step(),
+            // The first two attempts must fail, because the user `root` or its role is still
+            // missing.
             51 | 53 | 56 => step(None, enable),
             52 => step(None, add(ROOT)),
             54 => step(None, add_role(ROOT)),
             55 => step(None, grant(ROOT.into(), ROOT.into())),
             57 => step(None, login(ROOT, "p-root")),
-            // Users, roles and permissions, so that some requests are allowed.
+            // Create users, roles and permissions, so that some of the later requests are allowed.
             58..=61 => step(Some(ROOT), add(USERS[at - 58])),
             62..=64 => step(Some(ROOT), add_role(ROLES[at - 62])),
             65..=72 => step(Some(ROOT), self.grant_permission()),
@@ -61,6 +65,7 @@ impl Generator {
             let user = self.user();
             return self.watch_step(user);
         }
+
         match self.number(20) {
             0..=2 => {
                 let user = if self.one_in(5) { self.user() } else { Some(ROOT.to_owned()) };
@@ -139,9 +144,9 @@ impl Generator {
         }
     }
 
-    /// Avoids a second permission for the same key and range. etcd recognizes an existing
-    /// permission only if it is the first one for its key, so it would store the same permission
-    /// twice.
+    /// Grants a random permission, but avoids granting one for the same key and range twice. etcd
+    /// recognizes an existing permission only if it is the first one for its key, so it would store
+    /// a duplicate.
     fn grant_permission(&mut self) -> ApiRequest {
         let role = self.role();
         let (key, range_end) = loop {
@@ -151,6 +156,7 @@ impl Generator {
                 break (key, range_end);
             }
         };
+
         let perm_type = self.pick(&[0, 1, 2, 2, 0, 1, 2, 2]);
         let perm = Permission { perm_type, key: key.into(), range_end: range_end.into() };
         let perm = if self.one_in(25) { None } else { Some(perm) };

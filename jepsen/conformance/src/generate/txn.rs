@@ -7,7 +7,7 @@ use raft_kv_grpc::etcdserverpb::{Compare, RequestOp, TxnRequest};
 
 use super::Generator;
 
-const DEPTH: usize = 3;
+const MAX_DEPTH: usize = 3;
 
 impl Generator {
     /// Generates a transaction.
@@ -36,7 +36,7 @@ impl Generator {
             1 => txn.success = (0..count).map(|n| self.distinct_put(n)).collect(),
             2 => txn.failure = (0..count).map(|n| self.distinct_put(n)).collect(),
             _ => {
-                // A nested transaction may use the operations that its parent has left.
+                // The operations of a nested transaction count towards its parent's limit.
                 let inner = TxnRequest {
                     success: (0..count - 10).map(|n| self.distinct_put(n)).collect(),
                     ..Default::default()
@@ -45,6 +45,7 @@ impl Generator {
                 txn.success.push(RequestOp { request: Some(Request::RequestTxn(inner)) });
             }
         }
+
         txn
     }
 
@@ -66,7 +67,7 @@ impl Generator {
                 Some(Request::RequestPut(put))
             }
             14..=16 => Some(Request::RequestDeleteRange(self.delete_request())),
-            _ if depth < DEPTH => Some(Request::RequestTxn(self.txn_at(depth + 1))),
+            _ if depth < MAX_DEPTH => Some(Request::RequestTxn(self.txn_at(depth + 1))),
             _ => Some(Request::RequestRange(self.inner_range())),
         };
         RequestOp { request }
@@ -90,12 +91,14 @@ impl Generator {
             result: self.pick(&[0, 1, 2, 3, 0, 1, 2, 3, 0, 1, 2, 3, 0, 0, 0, 9]),
             ..Default::default()
         };
+
         let value = match self.number(4) {
             0 => 0,
             1 => self.number(4),
             _ => self.revision(),
         };
-        // The numbers of the targets in etcd's API.
+
+        // The numbers below are the values of `CompareTarget` in etcd's API.
         compare.target = self.number(5) as i32;
         let union = match compare.target {
             0 => TargetUnion::Version(self.number(4)),
@@ -104,11 +107,13 @@ impl Generator {
             3 => TargetUnion::Value(self.value().into()),
             _ => TargetUnion::Lease(if self.one_in(2) { 0 } else { self.number(8) }),
         };
+
         if self.one_in(25) {
             // The target does not match the value.
             compare.target = self.pick(&[0, 1, 2, 3, 4, 8]);
         }
         compare.target_union = if self.one_in(12) { None } else { Some(union) };
+
         if self.one_in(4) {
             let (_, end) = self.range();
             compare.range_end = end.into();

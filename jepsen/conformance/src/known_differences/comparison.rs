@@ -1,4 +1,5 @@
-//! What a matcher sees of a difference, and the names of the differences that matchers share.
+//! The information that a matcher receives about a difference, and the names that several matchers
+//! share.
 
 use raft_kv_grpc::etcdserverpb::WatchRequest;
 
@@ -38,17 +39,17 @@ pub struct Comparison<'a> {
     pub alarms: Alarms,
     /// The requests sent on a stream.
     pub requests: &'a [WatchRequest],
-    /// The responses to a request: etcd's and that of the server under test.
+    /// The responses to a request, first from etcd and then from the server under test.
     pub answers: Option<(&'a ApiResponse, &'a ApiResponse)>,
-    /// The received items of a stream: etcd's and those of the server under test.
+    /// The items that a stream has received, first from etcd and then from the server under test.
     pub lines: Option<(&'a WatchItems, &'a WatchItems)>,
-    /// How a stream has ended: etcd's and that of the server under test.
+    /// How a stream has ended, first on etcd and then on the server under test.
     pub ends: (StreamEnd, StreamEnd),
 }
 
 impl Comparison<'_> {
-    /// Whether permissions restrict this user. Without a user the certificate's name applies, which
-    /// is `root`.
+    /// Whether permissions restrict this user. A request without a user is identified by its
+    /// certificate, whose name is `root`.
     pub(super) fn may_be_denied(&self) -> bool {
         self.auth && self.user.is_some_and(|user| user != "root")
     }

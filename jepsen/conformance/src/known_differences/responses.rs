@@ -1,5 +1,6 @@
-//! Matchers for two responses to one request. Each accepts a pair that differs as its entry says
-//! and in nothing else. It looks at the request and at every field of both responses.
+//! Matchers for the two responses to a request. Each matcher accepts a pair only if it differs in
+//! the documented way and in no other way, so it checks the request and every field of both
+//! responses.
 
 use std::collections::BTreeSet;
 
@@ -63,9 +64,9 @@ pub(super) fn alarm_first(case: &Comparison<'_>) -> bool {
     else {
         return false;
     };
-    let named = case.alarms.no_space && matches_error(etcd, NO_SPACE)
+    let reports_alarm = case.alarms.no_space && matches_error(etcd, NO_SPACE)
         || case.alarms.corrupt && matches_error(etcd, CORRUPT);
-    message.ttl > MAX_TTL && named && matches_error(ours, LONG_TTL)
+    message.ttl > MAX_TTL && reports_alarm && matches_error(ours, LONG_TTL)
 }
 
 pub(super) fn corrupt_reads(case: &Comparison<'_>) -> bool {
@@ -75,6 +76,7 @@ pub(super) fn corrupt_reads(case: &Comparison<'_>) -> bool {
         ApiRequest::Txn(message) => reads_only(message),
         _ => false,
     };
+
     let served = match (request, etcd) {
         (ApiRequest::Range(_), ApiResponse::Range(range))
         | (ApiRequest::RangeStream(_), ApiResponse::RangeStream(range)) => {
@@ -83,6 +85,7 @@ pub(super) fn corrupt_reads(case: &Comparison<'_>) -> bool {
         (ApiRequest::Txn(_), ApiResponse::Txn(txn)) => is_complete(&txn.header, case.revision),
         (_, error) => matches_error(error, COMPACTED) || matches_error(error, FUTURE),
     };
+
     case.alarms.corrupt && linearizable && served && matches_error(ours, CORRUPT)
 }
 
@@ -100,8 +103,8 @@ fn reads_only(txn: &TxnRequest) -> bool {
 /// value.
 pub(super) fn keys_only_lease(case: &Comparison<'_>) -> bool {
     let (Some(request), Some((etcd, ours))) = (case.request, case.answers) else { return false };
-    let mut without = ours.clone();
-    match (request, &mut without) {
+    let mut without_leases = ours.clone();
+    match (request, &mut without_leases) {
         (ApiRequest::Range(message), ApiResponse::Range(range))
         | (ApiRequest::RangeStream(message), ApiResponse::RangeStream(range)) => {
             remove_leases(message, range)
@@ -109,8 +112,9 @@ pub(super) fn keys_only_lease(case: &Comparison<'_>) -> bool {
         (ApiRequest::Txn(message), ApiResponse::Txn(txn)) => remove_leases_in_txn(message, txn),
         _ => return false,
     }
-    let rest = Comparison { answers: Some((etcd, &without)), ..case.clone() };
-    without != *ours && (without == *etcd || ties(&rest))
+
+    let rest = Comparison { answers: Some((etcd, &without_leases)), ..case.clone() };
+    without_leases != *ours && (without_leases == *etcd || ties(&rest))
 }
 
 fn remove_leases(message: &RangeRequest, range: &mut RangeResponse) {
@@ -150,10 +154,11 @@ pub(super) fn ties(case: &Comparison<'_>) -> bool {
 
 fn txn_equal_except_ties(message: &TxnRequest, etcd: &TxnResponse, ours: &TxnResponse) -> bool {
     let ops = if etcd.succeeded { &message.success } else { &message.failure };
-    let shell = |one: &TxnResponse| (one.header, one.succeeded, one.responses.len());
-    if shell(etcd) != shell(ours) || ops.len() != etcd.responses.len() {
+    let summary = |one: &TxnResponse| (one.header, one.succeeded, one.responses.len());
+    if summary(etcd) != summary(ours) || ops.len() != etcd.responses.len() {
         return false;
     }
+
     ops.iter().zip(etcd.responses.iter().zip(&ours.responses)).all(|(op, (etcd, ours))| {
         match (&op.request, &etcd.response, &ours.response) {
             _ if etcd == ours => true,
@@ -172,25 +177,32 @@ fn txn_equal_except_ties(message: &TxnRequest, etcd: &TxnResponse, ours: &TxnRes
     })
 }
 
-/// Whether the responses are equal except for the order of keys with equal sort values. A limit may
-/// cut through a group of such keys. Only the number of keys in that last group has to agree then.
+/// Whether the responses are equal except for the order of keys that have the same sort value. A
+/// limit can truncate a group of such keys, in which case only the size of that last group has to
+/// agree.
 fn equal_except_ties(message: &RangeRequest, etcd: &RangeResponse, ours: &RangeResponse) -> bool {
-    let shell = |one: &RangeResponse| (one.header, one.count, one.more, one.kvs.len());
-    if message.sort_target == 0 || shell(etcd) != shell(ours) {
+    let summary = |one: &RangeResponse| (one.header, one.count, one.more, one.kvs.len());
+    if message.sort_target == 0 || summary(etcd) != summary(ours) {
         return false;
     }
-    let by = |kv: &KeyValue| match message.sort_target {
+
+    let sort_value = |kv: &KeyValue| match message.sort_target {
         1 => (kv.version, Default::default()),
         2 => (kv.create_revision, Default::default()),
         3 => (kv.mod_revision, Default::default()),
         // The value is empty if only keys were requested.
         _ => (0, kv.value.clone()),
     };
-    let order = |one: &RangeResponse| one.kvs.iter().map(by).collect::<Vec<_>>();
-    let cut = etcd.kvs.last().map(by).filter(|_| etcd.more);
-    let sets = |one: &RangeResponse| {
-        let mut kept: Vec<KeyValue> =
-            one.kvs.iter().filter(|kv| cut.as_ref() != Some(&by(kv))).cloned().collect();
+
+    let order = |one: &RangeResponse| one.kvs.iter().map(sort_value).collect::<Vec<_>>();
+    let truncated_group = etcd.kvs.last().map(sort_value).filter(|_| etcd.more);
+    let complete_groups = |one: &RangeResponse| {
+        let mut kept: Vec<KeyValue> = one
+            .kvs
+            .iter()
+            .filter(|kv| truncated_group.as_ref() != Some(&sort_value(kv)))
+            .cloned()
+            .collect();
         kept.sort_by(|a, b| a.key.cmp(&b.key));
         kept
     };
@@ -199,12 +211,16 @@ fn equal_except_ties(message: &RangeRequest, etcd: &RangeResponse, ours: &RangeR
         keys.len() == one.kvs.len()
             && keys.iter().all(|key| contains(&message.key, &message.range_end, key))
     };
-    order(etcd) == order(ours) && sets(etcd) == sets(ours) && distinct(etcd) && distinct(ours)
+
+    order(etcd) == order(ours)
+        && complete_groups(etcd) == complete_groups(ours)
+        && distinct(etcd)
+        && distinct(ours)
 }
 
 pub(super) fn no_key(case: &Comparison<'_>) -> bool {
     let Some((etcd, ours)) = case.answers else { return false };
-    let nothing = match (case.request, ours) {
+    let is_empty_result = match (case.request, ours) {
         (Some(ApiRequest::Range(message) | ApiRequest::RangeStream(message)), answer)
             if is_empty(&message.key, &message.range_end) =>
         {
@@ -224,7 +240,8 @@ pub(super) fn no_key(case: &Comparison<'_>) -> bool {
         }
         _ => false,
     };
-    nothing && case.may_be_denied() && matches_error(etcd, DENIED)
+
+    is_empty_result && case.may_be_denied() && matches_error(etcd, DENIED)
 }
 
 pub(super) fn permission_order(case: &Comparison<'_>) -> bool {
@@ -237,6 +254,7 @@ pub(super) fn permission_order(case: &Comparison<'_>) -> bool {
         perms.sort_by_key(|one| (one.key.clone(), one.range_end.clone(), one.perm_type));
         perms
     };
+
     etcd.header == ours.header
         && keys(&etcd.perm) == keys(&ours.perm)
         && sorted(&etcd.perm) == sorted(&ours.perm)

@@ -1,4 +1,4 @@
-//! Matchers for two watch streams. Every item that differs must match a known difference.
+//! Matchers for two watch streams. Every item that differs must be explained by a known difference.
 
 use std::collections::BTreeSet;
 
@@ -37,9 +37,11 @@ fn differences(case: &Comparison<'_>) -> Option<BTreeSet<&'static str>> {
     let of = |lines: &WatchItems, id: &i64| lines.get(id).cloned().unwrap_or_default();
     let ids: BTreeSet<i64> = etcd.keys().chain(ours.keys()).copied().collect();
     let mut names = BTreeSet::new();
+
     if case.ends.0 != case.ends.1 {
         names.insert(ends_without_login(case, ours).then_some(NO_LOGIN)?);
     }
+
     for id in ids {
         let (left, right) = (of(etcd, &id), of(ours, &id));
         if left == right {
@@ -52,15 +54,16 @@ fn differences(case: &Comparison<'_>) -> Option<BTreeSet<&'static str>> {
             watch(case, id, &left, &right)?
         });
     }
+
     Some(names)
 }
 
-/// Whether only our stream has ended, for a missing login, and had no watch left.
+/// Whether only raft-kv has ended the stream, because it had no valid login and no remaining watch.
 fn ends_without_login(case: &Comparison<'_>, ours: &WatchItems) -> bool {
     let expected = (None, Some((Code::Unavailable as i32, LOG_IN_FIRST.to_owned())));
     let is_over = |items: &Vec<WatchItem>| matches!(items.last(), Some(WatchItem::Canceled { .. }));
 
-    // The IDs below 0 also have the progress of the whole stream.
+    // Skip the negative IDs, which also receive the progress of the whole stream.
     let has_no_watch = ours.range(0..).all(|(_, items)| is_over(items));
     case.may_be_denied() && case.ends == expected && has_no_watch
 }
@@ -96,8 +99,10 @@ fn watch(
     if case.may_be_denied() && ends_by_permission(etcd, ours) {
         return Some(PERMISSION_REVOKED);
     }
-    let from = case.compacted > 0 && creates(case).any(|one| one.start_revision == case.compacted);
-    (from && has_previous_values(etcd, ours, case.compacted)).then_some(PREVIOUS_VALUE)
+    let starts_at_compaction =
+        case.compacted > 0 && creates(case).any(|one| one.start_revision == case.compacted);
+    (starts_at_compaction && has_previous_values(etcd, ours, case.compacted))
+        .then_some(PREVIOUS_VALUE)
 }
 
 /// Whether `ours` ended by compaction, and `etcd` reports a cancellation by the client after that.
@@ -123,17 +128,18 @@ fn ends_by_permission(etcd: &[WatchItem], ours: &[WatchItem]) -> bool {
 /// Whether `ours` equals `etcd` except for previous values of keys that changed at the compacted
 /// revision.
 fn has_previous_values(etcd: &[WatchItem], ours: &[WatchItem], compacted: i64) -> bool {
-    let is_there = |line: &WatchItem| match line {
+    let is_at_compaction = |line: &WatchItem| match line {
         WatchItem::Event(event) => event.kv.as_ref().is_some_and(|kv| kv.mod_revision == compacted),
         _ => false,
     };
     etcd.len() == ours.len()
         && etcd.iter().zip(ours).all(|(etcd, ours)| {
-            etcd == ours || is_there(ours) && without_previous(ours).as_ref() == Some(etcd)
+            etcd == ours || is_at_compaction(ours) && without_previous(ours).as_ref() == Some(etcd)
         })
 }
 
-/// The event without its previous value, if that belongs to the same key and is older.
+/// Returns the event without its previous value, provided that the value belongs to the same key
+/// and is older.
 fn without_previous(line: &WatchItem) -> Option<WatchItem> {
     let WatchItem::Event(event) = line else { return None };
     let (kv, prev) = (event.kv.as_ref()?, event.prev_kv.as_ref()?);

@@ -18,8 +18,8 @@ use serde_yaml_ng::Value as Yaml;
 
 use crate::variables::Variables;
 
-/// The maximum number of replicas of a service. It limits the work that one line of a file can
-/// cause.
+/// The maximum number of replicas of a service. This limits how much work a single line of a file
+/// can cause.
 const MAX_REPLICAS: u64 = 10_000;
 
 /// A Compose file.
@@ -27,7 +27,7 @@ const MAX_REPLICAS: u64 = 10_000;
 pub struct Project {
     pub name: String,
     pub services: BTreeMap<String, Service>,
-    /// What a user should know before the deployment.
+    /// The warnings that the user should see before the deployment.
     #[serde(skip)]
     pub warnings: Vec<String>,
 }
@@ -36,7 +36,7 @@ pub struct Project {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Service {
     pub project: String,
-    /// The program of each task. Tasks with another spec are replaced.
+    /// The program that each task runs. Tasks that run a different program are replaced.
     pub run: Run,
     pub deploy: Deploy,
     /// The rollback point that was created before the last deployment that changed the service.
@@ -57,7 +57,7 @@ struct Options {
     entrypoint: Vec<String>,
     #[serde(default, deserialize_with = "words")]
     command: Vec<String>,
-    /// Variables without a value get it from the environment in which the file is read.
+    /// A variable without a value takes its value from the environment in which the file is read.
     #[serde(default, deserialize_with = "environment")]
     environment: BTreeMap<String, Option<String>>,
     #[serde(default)]
@@ -87,7 +87,7 @@ enum Mode {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Placement {
-    /// The node must match all of them.
+    /// A node must satisfy all of these constraints.
     pub constraints: Vec<Constraint>,
 }
 
@@ -190,6 +190,7 @@ pub fn read(path: &str) -> Result<Project, String> {
     let mut variables = Variables::read(absolute.parent().unwrap_or(&absolute))?;
     let text = fs::read_to_string(path).map_err(|error| error.to_string())?;
     let mut project = parse(&text, &mut variables)?;
+
     if project.name.is_empty() {
         project.name = default_name(&absolute);
     }
@@ -197,7 +198,7 @@ pub fn read(path: &str) -> Result<Project, String> {
     Ok(project)
 }
 
-/// Parses a Compose file. Its project has no name if the file does not contain one.
+/// Parses a Compose file. If the file does not name its project, the project's name is empty.
 pub fn parse(text: &str, variables: &mut Variables) -> Result<Project, String> {
     #[derive(Deserialize)]
     struct File {
@@ -205,9 +206,11 @@ pub fn parse(text: &str, variables: &mut Variables) -> Result<Project, String> {
         name: String,
         services: BTreeMap<String, Options>,
     }
+
     let mut yaml = serde_yaml_ng::from_str(text).map_err(|error| error.to_string())?;
     merge(&mut yaml).map_err(|error| error.to_string())?;
     variables.replace_all(&mut yaml)?;
+
     let mut warnings = Vec::new();
     let mut ignored = |path: serde_ignored::Path<'_>| match &path {
         // Extensions are meant to be ignored.
@@ -216,22 +219,26 @@ pub fn parse(text: &str, variables: &mut Variables) -> Result<Project, String> {
     };
     let known = serde_ignored::Deserializer::new(yaml, &mut ignored);
     let file: File = serde_path_to_error::deserialize(known).map_err(|error| error.to_string())?;
+
     if !file.name.is_empty() {
         project_name(&file.name)?;
     }
+
     let service = |(name, options): (String, Options)| match options.into_service(variables) {
         Ok(service) => Ok((name, service)),
         Err(why) => Err(format!("services.{name}: {why}")),
     };
     let services = file.services.into_iter().map(service).collect::<Result<_, _>>()?;
+
     let unset =
         variables.missing.iter().map(|name| format!("the variable {name} is not set; it is empty"));
     warnings.extend(unset);
+
     Ok(Project { name: file.name, services, warnings })
 }
 
-/// Merges the mappings of `<<` keys into those around them, the innermost first, because a merged
-/// mapping can have such a key too.
+/// Resolves YAML's merge keys (`<<`). The innermost mappings are resolved first, because a merged
+/// mapping can contain a merge key of its own.
 fn merge(yaml: &mut Yaml) -> Result<(), serde_yaml_ng::Error> {
     match yaml {
         Yaml::Sequence(items) => items.iter_mut().try_for_each(merge)?,
@@ -243,20 +250,20 @@ fn merge(yaml: &mut Yaml) -> Result<(), serde_yaml_ng::Error> {
 
 /// Checks the name of a project by the rules of Compose.
 pub fn project_name(name: &str) -> Result<String, String> {
-    match name.starts_with(|first: char| first.is_ascii_alphanumeric())
-        && name.chars().all(is_in_names)
-    {
-        true => Ok(name.to_owned()),
-        false => Err(format!("{name:?} is not a valid project name; use a-z, 0-9, _ and -")),
+    let starts_correctly = name.starts_with(|first: char| first.is_ascii_alphanumeric());
+    if !starts_correctly || !name.chars().all(is_allowed_in_names) {
+        return Err(format!("{name:?} is not a valid project name; use a-z, 0-9, _ and -"));
     }
+    Ok(name.to_owned())
 }
 
-fn is_in_names(symbol: char) -> bool {
+fn is_allowed_in_names(symbol: char) -> bool {
     matches!(symbol, 'a'..='z' | '0'..='9' | '_' | '-')
 }
 
-/// The name of the directory. Files other than `compose.yaml` add their own, because several of
-/// them can be in a directory.
+/// Derives a project's name from the directory of its file. Unless the file has a standard name
+/// such as `compose.yaml`, the file's name is appended, because a directory can contain several
+/// files.
 fn default_name(path: &Path) -> String {
     let text = |part: Option<&OsStr>| part.unwrap_or_default().to_string_lossy().to_lowercase();
     let dir = text(path.parent().and_then(Path::file_name));
@@ -266,7 +273,8 @@ fn default_name(path: &Path) -> String {
     } else {
         format!("{dir}-{file}")
     };
-    let name: String = name.chars().filter(|symbol| is_in_names(*symbol)).collect();
+
+    let name: String = name.chars().filter(|symbol| is_allowed_in_names(*symbol)).collect();
     match name.trim_start_matches(['_', '-']) {
         "" => "default".to_owned(),
         name => name.to_owned(),
@@ -279,12 +287,14 @@ impl Options {
         if command.is_empty() {
             return Err("command or entrypoint is required, because there are no images".to_owned());
         }
+
         let value = |(name, value): (String, Option<String>)| {
             let value = value.or_else(|| variables.values.get(&name).cloned())?;
             Some((name, value))
         };
         let run =
             Run { command, environment: self.environment.into_iter().filter_map(value).collect() };
+
         let replicas = if self.deploy.mode == Mode::Global { 0 } else { self.deploy.replicas };
         Service { project: String::new(), run, deploy: self.deploy, point: String::new() }
             .scaled(replicas)
@@ -302,7 +312,7 @@ impl Service {
         if self.is_global() { slot == 0 } else { (1..=self.deploy.replicas).contains(&slot) }
     }
 
-    /// The service with another number of tasks.
+    /// Returns the service with a different number of tasks.
     pub fn scaled(mut self, replicas: u64) -> Result<Self, String> {
         if self.is_global() && replicas > 0 {
             return Err("a global service has one task on each node, and cannot be scaled".into());
@@ -323,6 +333,7 @@ fn words<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<String>, D::Error> {
         List(Vec<String>),
         Line(String),
     }
+
     match Words::deserialize(from)? {
         Words::List(words) => Ok(words),
         Words::Line(line) => {
@@ -331,7 +342,7 @@ fn words<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<String>, D::Error> {
     }
 }
 
-/// Reads a number, also from a string, because a replaced variable is one.
+/// Reads a number. A string is accepted too, because replacing a variable always yields a string.
 fn number<'de, D: Deserializer<'de>, T: TryFrom<u64, Error: Display>>(
     from: D,
 ) -> Result<T, D::Error> {
@@ -341,6 +352,7 @@ fn number<'de, D: Deserializer<'de>, T: TryFrom<u64, Error: Display>>(
         Plain(u64),
         Text(String),
     }
+
     let number = match Number::deserialize(from)? {
         Number::Plain(number) => number,
         Number::Text(text) => text.parse().map_err(D::Error::custom)?,
@@ -348,6 +360,7 @@ fn number<'de, D: Deserializer<'de>, T: TryFrom<u64, Error: Display>>(
     T::try_from(number).map_err(Error::custom)
 }
 
+/// Reads environment variables, which Compose accepts as either a mapping or a list.
 fn environment<'de, D: Deserializer<'de>>(
     from: D,
 ) -> Result<BTreeMap<String, Option<String>>, D::Error> {
@@ -357,6 +370,7 @@ fn environment<'de, D: Deserializer<'de>>(
         Map(BTreeMap<String, Value>),
         List(Vec<String>),
     }
+
     let text = |value| match value {
         Value::Null => None,
         Value::String(text) => Some(text),
@@ -366,6 +380,7 @@ fn environment<'de, D: Deserializer<'de>>(
         Some((name, value)) => (name.to_owned(), Some(value.to_owned())),
         None => (line, None),
     };
+
     Ok(match Pairs::deserialize(from)? {
         Pairs::Map(map) => map.into_iter().map(|(name, value)| (name, text(value))).collect(),
         Pairs::List(lines) => lines.into_iter().map(pair).collect(),
@@ -376,15 +391,16 @@ impl TryFrom<String> for Constraint {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
-        let known = |subject: &str| {
+        let is_known = |subject: &str| {
             ["node.role", "node.hostname", "node.id"].contains(&subject)
                 || subject.starts_with("node.labels.")
         };
         let pair =
             |sign| text.split_once(sign).map(|(subject, value)| (subject.trim(), value.trim()));
+
         match (pair("=="), pair("!=")) {
             (Some((subject, value)), _) | (None, Some((subject, value)))
-                if known(subject) && !value.is_empty() =>
+                if is_known(subject) && !value.is_empty() =>
             {
                 let equal = pair("==").is_some();
                 Ok(Self { subject: subject.to_owned(), equal, value: value.to_owned() })

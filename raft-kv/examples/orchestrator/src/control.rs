@@ -1,9 +1,9 @@
-//! The commands with which users control a manager. Shows how to reach a program that links the
-//! crate: each command and its response are one line of JSON on a Unix socket in the manager's
-//! directory, which only the owner can open.
+//! The commands with which users control a manager. This module shows one way to reach a program
+//! that links the crate. Each command and each response is one line of JSON on a Unix socket in the
+//! manager's directory, which only its owner can open.
 //!
-//! Writes go through the manager's process, where the typed layer checks them. Keys below `_rk/`
-//! can't be written from outside.
+//! Writes go through the manager's process, where the typed layer checks them, because clients
+//! cannot write directly to the keys below `_rk/`.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -27,7 +27,7 @@ use crate::compose::{self, Project, Service};
 use crate::state::{self, Store};
 
 /// The maximum length of a command in bytes.
-const MAX_COMMAND: u64 = 4 * 1024 * 1024;
+const MAX_COMMAND_BYTES: u64 = 4 * 1024 * 1024;
 
 /// The commands, as arguments on the command line and as messages on the socket.
 #[derive(Subcommand, Debug, Serialize, Deserialize)]
@@ -96,8 +96,9 @@ fn pair<T: std::str::FromStr>(text: &str) -> Result<(String, T), String> {
 
 /// Opens the socket of a manager. A socket file left by an earlier process is replaced.
 pub fn listen(dir: &Path) -> io::Result<tokio::net::UnixListener> {
-    let (_folder, path) = socket_path(dir)?;
+    let (_dir, path) = socket_path(dir)?;
     let _ = fs::remove_file(&path);
+
     let listener = UnixListener::bind(&path)?;
     fs::set_permissions(&path, fs::Permissions::from_mode(0o600))?;
     listener.set_nonblocking(true)?;
@@ -118,17 +119,19 @@ pub async fn serve(listener: tokio::net::UnixListener, member: LocalMember) -> i
 }
 
 async fn handle_connection(stream: tokio::net::UnixStream, member: &LocalMember) -> io::Result<()> {
-    let (reads, mut writes) = stream.into_split();
+    let (reader, mut writer) = stream.into_split();
     let mut line = String::new();
-    tokio::io::BufReader::new(reads.take(MAX_COMMAND)).read_line(&mut line).await?;
-    let answer = match serde_json::from_str::<(String, _)>(&line) {
+    tokio::io::BufReader::new(reader.take(MAX_COMMAND_BYTES)).read_line(&mut line).await?;
+
+    let response = match serde_json::from_str::<(String, _)>(&line) {
         Ok((user, command)) => {
             let store = Store::new(member.on_behalf_of(user), SystemClock);
             execute(&store, command).await.map_err(|error| error.to_string())
         }
         Err(error) => Err(error.to_string()),
     };
-    writes.write_all(format!("{}\n", json!(answer)).as_bytes()).await
+
+    writer.write_all(format!("{}\n", json!(response)).as_bytes()).await
 }
 
 async fn execute(store: &Store, command: ManagerCommand) -> Result<Value, Error> {
@@ -139,8 +142,9 @@ async fn execute(store: &Store, command: ManagerCommand) -> Result<Value, Error>
             Ok(json!({ "project": project, "point": point }))
         }
         ManagerCommand::Rm { project } => {
-            let none = || Rejection::invalid("project", format!("{project:?} does not exist"));
-            let point = state::deploy(store, &project, BTreeMap::new()).await?.ok_or_else(none)?;
+            let not_found = || Rejection::invalid("project", format!("{project:?} does not exist"));
+            let point =
+                state::deploy(store, &project, BTreeMap::new()).await?.ok_or_else(not_found)?;
             Ok(json!({ "project": project, "point": point }))
         }
         ManagerCommand::Services => services(store).await,
@@ -165,6 +169,7 @@ async fn execute(store: &Store, command: ManagerCommand) -> Result<Value, Error>
                 )
                 .into());
             };
+
             let mut node = node.clone();
             node.labels.retain(|(name, _)| label.iter().all(|(new, _)| new != name));
             node.labels.extend(label);
@@ -174,6 +179,7 @@ async fn execute(store: &Store, command: ManagerCommand) -> Result<Value, Error>
                 Some("drain") => Availability::Drain,
                 Some(_) => Availability::Active,
             };
+
             Ok(node_value(&store.update_worker(node).await?))
         }
         ManagerCommand::Alerts => {
@@ -196,18 +202,19 @@ async fn execute(store: &Store, command: ManagerCommand) -> Result<Value, Error>
 async fn services(store: &Store) -> Result<Value, Error> {
     let tasks = store.tasks(TaskBy::All, Page::all()).await?.items;
     let row = |Typed { id, name, spec: service, .. }: Typed<Service>| {
-        let runs = |task: &&Task| {
+        let is_running = |task: &&Task| {
             task.service == id
                 && (task.desired, task.status.state) == (TaskState::Running, TaskState::Running)
         };
         json!({
             "service": name,
             "project": service.project,
-            "running": tasks.iter().filter(runs).count(),
+            "running": tasks.iter().filter(is_running).count(),
             "replicas": if service.is_global() { json!("global") } else { json!(service.deploy.replicas) },
             "command": service.run.command.join(" "),
         })
     };
+
     let mut services = store.list::<Service>(ObjectBy::All).await?;
     services.valid.sort_by_key(|service| service.name.clone());
     let invalid = services
@@ -221,21 +228,25 @@ async fn ps(store: &Store) -> Result<Value, Error> {
     let now = store.clock().now();
     let nodes = store.workers(Page::all()).await?.items;
     let mut tasks = store.tasks(TaskBy::All, Page::all()).await?.items;
+
     // The tasks of a deleted service show its ID.
     for service in store.list::<Service>(ObjectBy::All).await? {
         let own = tasks.iter_mut().filter(|task| task.service == service.id);
         own.for_each(|task| task.service.clone_from(&service.name));
     }
     tasks.sort_by_key(|task| (task.service.clone(), task.slot, task.status.state, task.created));
+
     let row = |task: &Task| {
         let node = nodes.iter().find(|node| Some(node.id) == task.node);
         let run: Value = serde_json::from_slice(&task.spec).unwrap_or_default();
         let age =
             Duration::from_secs(now.duration_since(task.status.at).unwrap_or_default().as_secs());
-        // The description of a worker is the directory of its logs.
+
+        // Each worker reports the directory of its logs as its description.
         let log = |node: &Worker| {
             format!("{}/{}.log", String::from_utf8_lossy(&node.description), task.id)
         };
+
         json!({
             "id": task.id,
             "service": task.service,
@@ -256,11 +267,7 @@ async fn ps(store: &Store) -> Result<Value, Error> {
 
 fn node_value(node: &Worker) -> Value {
     let state = node.state.as_str();
-    let availability = match node.availability {
-        Availability::Active => "active",
-        Availability::Pause => "pause",
-        Availability::Drain => "drain",
-    };
+    let availability = node.availability.as_str();
     let labels: BTreeMap<&String, &String> =
         node.labels.iter().map(|(name, value)| (name, value)).collect();
     json!({
@@ -271,23 +278,27 @@ fn node_value(node: &Worker) -> Value {
 
 /// Sends a command to the manager with the data directory `dir`.
 pub fn send(dir: &Path, command: &ManagerCommand) -> Result<Value, String> {
-    let asked = || {
-        let (_folder, path) = socket_path(dir)?;
+    let exchange = || {
+        let (_dir, path) = socket_path(dir)?;
         let mut stream = UnixStream::connect(path)?;
+
         let user =
             std::env::var("SUDO_USER").or_else(|_| std::env::var("USER")).unwrap_or_default();
         writeln!(stream, "{}", serde_json::to_string(&(user, command))?)?;
+
         let mut line = String::new();
         BufReader::new(stream).read_line(&mut line)?;
         Ok::<Result<Value, String>, io::Error>(serde_json::from_str(&line)?)
     };
-    asked().map_err(|error| format!("no manager responds in {}: {error}", dir.display()))?
+
+    exchange().map_err(|error| format!("no manager responds in {}: {error}", dir.display()))?
 }
 
-/// The path of the socket, relative to its open directory. The length of a socket path is limited,
-/// that of a directory is not.
+/// Returns a short path to the socket, which stays valid while the returned directory is open. The
+/// path goes through the directory's file descriptor, because a socket's path is limited to about
+/// 100 bytes, while the directory's own path can be much longer.
 fn socket_path(dir: &Path) -> io::Result<(File, PathBuf)> {
-    let folder = File::open(dir)?;
-    let path = format!("/proc/self/fd/{}/orchestrator.sock", folder.as_raw_fd());
-    Ok((folder, path.into()))
+    let open_dir = File::open(dir)?;
+    let path = format!("/proc/self/fd/{}/orchestrator.sock", open_dir.as_raw_fd());
+    Ok((open_dir, path.into()))
 }

@@ -17,9 +17,9 @@ use crate::program::BoxError;
 
 /// The interval at which `--follow` looks for new output and new tasks.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The characters of a task's ID that are shown. Fewer would too often be the name of a service,
-/// such as `db`.
-const SHORT_ID: usize = 6;
+/// The number of characters of a task's ID that are shown. A shorter prefix would too often be
+/// mistaken for the name of a service, such as `db`.
+const SHORT_ID_LEN: usize = 6;
 
 #[derive(clap::Args, Debug)]
 pub struct LogsArgs {
@@ -34,8 +34,9 @@ pub struct LogsArgs {
     tail: Option<usize>,
 }
 
-/// Writes the output of a task to its log until the task has ended. A log that reaches the limit
-/// replaces the previous one, so that there are at most two.
+/// Writes the output of a task to its log until the task has ended. When the log reaches `limit`
+/// bytes, it replaces the previous log and a new file is started, so each task has at most two
+/// files.
 pub fn write(output: &PipeReader, log: &Path, limit: u64) -> io::Result<()> {
     while io::copy(&mut output.take(limit), &mut File::create(log)?)? == limit {
         fs::rename(log, previous(log))?;
@@ -57,21 +58,25 @@ pub fn run(args: &LogsArgs, data_dir: &Path) -> Result<(), BoxError> {
         node: Option<String>,
         log: Option<PathBuf>,
     }
+
     let mut logs: BTreeMap<String, Option<LogReader>> = BTreeMap::new();
     loop {
         let tasks: Vec<Task> =
             serde_json::from_value(control::send(data_dir, &ManagerCommand::Ps)?)?;
+
         for Task { id, service, slot, node, log } in tasks {
-            let is_this_task = args.name.len() >= SHORT_ID && id.starts_with(&args.name);
+            let is_this_task = args.name.len() >= SHORT_ID_LEN && id.starts_with(&args.name);
             let Some(path) = log.filter(|_| service == args.name || is_this_task) else {
                 continue;
             };
-            let name = format!("{service}.{slot}.{id:.SHORT_ID$}@{}", node.unwrap_or_default());
+
+            let name = format!("{service}.{slot}.{id:.SHORT_ID_LEN$}@{}", node.unwrap_or_default());
             let log = logs.entry(id).or_insert_with(|| {
                 let log = LogReader::open(path, args.tail.unwrap_or(usize::MAX));
                 log.inspect_err(|error| eprintln!("{name} has no log on this machine: {error}"))
                     .ok()
             });
+
             let Some(log) = log else { continue };
             for line in log.lines(args.follow)? {
                 writeln!(
@@ -81,12 +86,14 @@ pub fn run(args: &LogsArgs, data_dir: &Path) -> Result<(), BoxError> {
                 )?;
             }
         }
+
         if logs.is_empty() {
             return Err(format!("no task of {:?} has started", args.name).into());
         }
         if !args.follow {
             return Ok(());
         }
+
         thread::sleep(POLL_INTERVAL);
     }
 }
@@ -107,18 +114,20 @@ impl LogReader {
         Ok(Self { path, file: BufReader::new(file), line: Vec::new(), tail })
     }
 
-    /// The lines since the last call. With `follow`, an incomplete line is returned once it is
-    /// complete.
+    /// Returns the lines that were written since the last call. With `follow`, an incomplete last
+    /// line is held back until it is complete.
     fn lines(&mut self, follow: bool) -> io::Result<Vec<Vec<u8>>> {
         let mut lines = Vec::new();
         loop {
-            // Opened first: if it is another file, the one before it is complete.
+            // Open the newest file before reading the current one. If they turn out to differ, the
+            // writer had already finished the current file, so nothing is skipped.
             let newest = File::open(&self.path);
             while self.file.read_until(b'\n', &mut self.line)? > 0 {
                 if self.line.ends_with(b"\n") {
                     lines.push(mem::take(&mut self.line));
                 }
             }
+
             match newest {
                 Ok(newest) if newest.metadata()?.ino() != self.file.get_ref().metadata()?.ino() => {
                     self.file = BufReader::new(newest);
@@ -126,9 +135,11 @@ impl LogReader {
                 _ => break,
             }
         }
+
         if !follow && !self.line.is_empty() {
             lines.push(mem::take(&mut self.line));
         }
+
         let tail = mem::replace(&mut self.tail, usize::MAX);
         Ok(lines.split_off(lines.len().saturating_sub(tail)))
     }

@@ -44,17 +44,20 @@ pub struct ManagerArgs {
 pub async fn run(args: ManagerArgs, data_dir: PathBuf) -> Result<(), BoxError> {
     let workers = SessionSettings::default().heartbeat(Duration::from_millis(args.heartbeat));
     let stop = shutdown_signal()?;
+
     let name = args.name.unwrap_or_else(|| name_of(&data_dir));
     let mut config = Config::new(&data_dir, name, args.listen).client_addr(args.etcd);
     if let Some((addr, file)) = args.join.zip(args.token_file) {
         config = config.join(fs::read_to_string(file)?, [addr]);
     }
+
     let node = Node::start(config).await?;
     let listener = ClientListener::builder(&node).workers(workers).open()?;
     let commands = tokio::spawn(control::serve(control::listen(&data_dir)?, node.local()));
     node.controller("scheduler").objects::<Service>().tasks().workers().spawn(reconcile);
-    // The same line that `raft-kv start --json` prints, because programs that start members read
-    // it.
+
+    // Print the same line as `raft-kv start --json`, so that tools which start members can also
+    // start this program.
     let line = json!({
         "event": "serving",
         "id": node.id().to_string(),
@@ -65,10 +68,12 @@ pub async fn run(args: ManagerArgs, data_dir: PathBuf) -> Result<(), BoxError> {
         "data_dir": data_dir,
     });
     raft_kv::logging::print(format!("{line}\n"));
+
     tokio::select! {
         error = node.stopped() => return Err(error.into()),
         () = stop => {}
     }
+
     commands.abort();
     listener.close().await;
     Ok(node.shutdown().await?)
@@ -80,7 +85,7 @@ async fn reconcile(leader: Leader, id: String) -> Result<Next, Error> {
     let service = leader.state().get::<Service>(&id)?;
     let spec = service.as_ref().map(|service| service.spec.clone());
 
-    // After a restore, the tasks that workers have named come first.
+    // After a restore, adopt the tasks that workers have claimed before deciding anything else.
     let claims = leader.state().resolve_claims(&leader.state().tasks_of(&id), |slot, worker| {
         wanted_task(&id, spec.as_ref()?, slot, worker)
     });
@@ -88,20 +93,23 @@ async fn reconcile(leader: Leader, id: String) -> Result<Next, Error> {
         return leader.apply_all(claims).await.map(|_| Next::Idle);
     }
 
-    let mut known = ClusterState::of(leader.state(), &id, spec);
-    let mut decision = known.decide(leader.clock().now());
-    if let Some(failed) = decision.roll_back.as_ref().and_then(|id| known.services.get_mut(id))
+    let mut cluster = ClusterState::of(leader.state(), &id, spec);
+    let mut decision = cluster.decide(leader.clock().now());
+    if let Some(failed) = decision.roll_back.as_ref().and_then(|id| cluster.services.get_mut(id))
         && !state::points(&leader).await?.iter().any(|point| point.name == failed.point)
     {
         // The deployment is too old to be rolled back.
         failed.deploy.update_config.failure_action = FailureAction::Pause;
-        decision = known.decide(leader.clock().now());
+        decision = cluster.decide(leader.clock().now());
     }
     leader.apply_all(decision.changes).await?;
+
     let Some(service) = service else {
         return leader.alerts().end(AlertKind::NoCapacity, &id).await.map(|()| Next::Idle);
     };
-    // A newer deployment, which the cache may not show yet, must not be rolled back.
+
+    // Read the service again, because the cache may not show a newer deployment yet, and that
+    // deployment must not be rolled back.
     if decision.roll_back.is_some() && leader.named(&service.name).await?.as_ref() == Some(&service)
     {
         tracing::warn!(
@@ -117,12 +125,14 @@ async fn reconcile(leader: Leader, id: String) -> Result<Next, Error> {
         )
         .await?;
     }
+
     if decision.no_room.is_empty() {
         leader.alerts().end(AlertKind::NoCapacity, &id).await?;
     } else {
         let text = format!("a task of {} does not fit on any node", service.name);
         leader.alerts().keep_active(AlertKind::NoCapacity, &id, &text).await?;
     }
+
     // A global service is never settled, because each new worker needs one of its tasks.
     let is_settled = decision.no_room.is_empty() && !service.spec.is_global();
     let otherwise = if is_settled { Next::Settled } else { Next::Idle };

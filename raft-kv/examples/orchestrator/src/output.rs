@@ -5,8 +5,8 @@ use std::io::{self, Write};
 use serde_json::Value;
 use tabwriter::TabWriter;
 
-/// Prints a response as text: a list as a table with these columns, and an object as one line for
-/// each field. Without columns, it is printed as JSON.
+/// Prints a response as text. A list becomes a table with the given columns, and an object becomes
+/// one line for each field. If `columns` is `None`, the response is printed as JSON.
 pub fn print(response: &Value, columns: Option<&[&str]>, out: impl Write) -> io::Result<()> {
     let mut out = TabWriter::new(out);
     match (response, columns) {
@@ -29,8 +29,8 @@ pub fn print(response: &Value, columns: Option<&[&str]>, out: impl Write) -> io:
     out.flush()
 }
 
-/// A value as text in one line. Values can come from other machines, and must not control the
-/// terminal.
+/// Formats a value as a single line. Control characters are removed, because values can come from
+/// other machines and must not be able to control the terminal.
 fn text(value: &Value) -> String {
     let text = match value {
         Value::Null => String::new(),

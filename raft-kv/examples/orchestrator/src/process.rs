@@ -1,5 +1,5 @@
-//! The processes of a worker's tasks. The exit status of each is written to disk before it is
-//! reported.
+//! Runs the processes of a worker's tasks. Each process's exit status is written to disk before it
+//! is reported.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -22,11 +22,11 @@ use crate::logs;
 const WORKER_VARIABLE: &str = "ORCHESTRATOR_WORKER";
 /// The time between SIGTERM and SIGKILL.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
-/// Kills its own process group when its standard input ends. It outlives the SIGTERM that stops a
-/// task.
+/// A shell script that kills its own process group when its standard input is closed. It ignores
+/// the SIGTERM that stops a task.
 const GUARD: &str = "trap '' TERM; read -r _; kill -s KILL 0";
-/// The maximum size of a log in bytes. Each task has up to two.
-const MAX_LOG: u64 = 10 * 1024 * 1024;
+/// The maximum size of a log file, in bytes. Each task has up to two such files.
+const MAX_LOG_BYTES: u64 = 10 * 1024 * 1024;
 /// The interval at which a process is checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -43,8 +43,8 @@ struct FinalState {
 
 /// The processes of one task: a group that also contains their child processes.
 struct ProcessGroup {
-    /// The leader of the group. It kills all of it when the worker ends, even if the worker was
-    /// killed, because the kernel then closes the pipe between them.
+    /// The leader of the group, which runs [`GUARD`]. When the worker exits, even by being killed,
+    /// the kernel closes the pipe to this process, and the process kills the whole group.
     guard: Child,
     command: Child,
 }
@@ -78,14 +78,16 @@ impl TaskProcesses {
         }
     }
 
-    /// Stops a task. If an earlier worker has started it, reports how it has ended.
+    /// Stops a task. If the task was started by an earlier worker process, this reports how it
+    /// ended.
     pub fn stop(&mut self, id: &str) {
         if self.running.remove(id).is_none() {
             self.report(id, self.final_state(id));
         }
     }
 
-    /// The final state of a task that was started. Without a recorded end, its worker was killed.
+    /// Returns the final state of a task that was started. If no state was recorded, the worker
+    /// must have been killed while the task was running.
     fn final_state(&self, id: &str) -> FinalState {
         let stored =
             fs::read(self.file(id)).ok().and_then(|text| serde_json::from_slice(&text).ok());
@@ -94,25 +96,28 @@ impl TaskProcesses {
 
     /// Starts a task, and reports its states from then on.
     pub fn start(&mut self, id: &str, slot: u64, spec: &[u8]) {
-        match self.spawn(id, slot, spec) {
-            Ok(group) => {
-                let (stop, stopped) = channel();
-                self.running.insert(id.to_owned(), stop);
-                self.report(id, FinalState::new(TaskState::Running, ""));
-                let file = self.file(id);
-                let id = id.to_owned();
-                let reports = self.reports.clone();
-                thread::spawn(move || {
-                    let end = watch(group, &stopped);
-                    let kept = serde_json::to_vec(&end).map_err(io::Error::other);
-                    if let Err(error) = kept.and_then(|text| fs::write(&file, text)) {
-                        tracing::warn!(%error, task = id, "failed to store the final state of a task");
-                    }
-                    let _ = reports.send((id, end.status()));
-                });
+        let group = match self.spawn(id, slot, spec) {
+            Ok(group) => group,
+            Err(error) => {
+                return self.report(id, FinalState::new(TaskState::Rejected, &error.to_string()));
             }
-            Err(error) => self.report(id, FinalState::new(TaskState::Rejected, &error.to_string())),
-        }
+        };
+
+        let (stop, stopped) = channel();
+        self.running.insert(id.to_owned(), stop);
+        self.report(id, FinalState::new(TaskState::Running, ""));
+
+        let file = self.file(id);
+        let id = id.to_owned();
+        let reports = self.reports.clone();
+        thread::spawn(move || {
+            let final_state = watch(group, &stopped);
+            let encoded = serde_json::to_vec(&final_state).map_err(io::Error::other);
+            if let Err(error) = encoded.and_then(|text| fs::write(&file, text)) {
+                tracing::warn!(%error, task = id, "failed to store the final state of a task");
+            }
+            let _ = reports.send((id, final_state.status()));
+        });
     }
 
     fn spawn(&self, id: &str, slot: u64, spec: &[u8]) -> io::Result<ProcessGroup> {
@@ -121,6 +126,7 @@ impl TaskProcesses {
         File::create(&log)?;
         let (output, input) = io::pipe()?;
         let (program, arguments) = run.command.split_first().ok_or(io::ErrorKind::InvalidInput)?;
+
         let mut guard = Command::new("sh")
             .args(["-c", GUARD])
             .stdin(Stdio::piped())
@@ -141,13 +147,15 @@ impl TaskProcesses {
             guard.kill()?;
             guard.wait()?;
         }
+
         thread::spawn(move || {
-            if let Err(error) = logs::write(&output, &log, MAX_LOG) {
+            if let Err(error) = logs::write(&output, &log, MAX_LOG_BYTES) {
                 tracing::warn!(%error, log = %log.display(), "the output of a task is lost");
-                // The rest is discarded, because a task waits until its output is read.
+                // Discard the rest, because the task would block if nobody read its output.
                 let _ = io::copy(&mut &output, &mut io::sink());
             }
         });
+
         Ok(ProcessGroup { command: command?, guard })
     }
 
@@ -184,18 +192,19 @@ impl FinalState {
 fn watch(processes: ProcessGroup, stopped: &Receiver<()>) -> FinalState {
     let ProcessGroup { mut guard, mut command } = processes;
     let group = Pid::from_child(&guard);
-    let mut asked: Option<std::time::Instant> = None;
+    let mut stop_requested: Option<std::time::Instant> = None;
+
     let status = loop {
         if let Some(status) = command.try_wait().transpose() {
             break status;
         }
-        match asked {
+        match stop_requested {
             None => {
                 if let Err(RecvTimeoutError::Disconnected) | Ok(()) =
                     stopped.recv_timeout(POLL_INTERVAL)
                 {
                     let _ = kill_process_group(group, Signal::TERM);
-                    asked = Some(std::time::Instant::now());
+                    stop_requested = Some(std::time::Instant::now());
                 }
             }
             Some(since) => {
@@ -206,17 +215,18 @@ fn watch(processes: ProcessGroup, stopped: &Receiver<()>) -> FinalState {
             }
         }
     };
+
     // Child processes that are still running are killed too.
     let _ = kill_process_group(group, Signal::KILL);
     let _ = guard.wait();
-    final_state_of(status, asked.is_some())
+    final_state_of(status, stop_requested.is_some())
 }
 
-fn final_state_of(status: io::Result<ExitStatus>, asked: bool) -> FinalState {
+fn final_state_of(status: io::Result<ExitStatus>, was_stopped: bool) -> FinalState {
     let code =
         status.as_ref().ok().and_then(ExitStatus::code).and_then(|code| u32::try_from(code).ok());
     let (state, error) = match status {
-        _ if asked => (TaskState::Shutdown, String::new()),
+        _ if was_stopped => (TaskState::Shutdown, String::new()),
         Ok(status) if status.success() => (TaskState::Complete, String::new()),
         Ok(status) => match status.signal() {
             Some(signal) => (TaskState::Failed, format!("ended by signal {signal}")),
@@ -227,7 +237,7 @@ fn final_state_of(status: io::Result<ExitStatus>, asked: bool) -> FinalState {
     FinalState { exit_code: code, ..FinalState::new(state, &error) }
 }
 
-/// Kills all processes with this directory's mark. Returns whether there were any.
+/// Kills all processes whose [`WORKER_VARIABLE`] names `dir`. Returns whether there were any.
 fn kill_remaining(dir: &Path) -> io::Result<bool> {
     let found = remaining(dir)?;
     for pid in &found {
@@ -236,7 +246,7 @@ fn kill_remaining(dir: &Path) -> io::Result<bool> {
     Ok(!found.is_empty())
 }
 
-/// All processes with this directory's mark.
+/// Returns all processes whose [`WORKER_VARIABLE`] names `dir`.
 fn remaining(dir: &Path) -> io::Result<Vec<Pid>> {
     let mark = format!("{WORKER_VARIABLE}={}", dir.display()).into_bytes();
     let mut found = Vec::new();
@@ -246,6 +256,7 @@ fn remaining(dir: &Path) -> io::Result<Vec<Pid>> {
         else {
             continue;
         };
+
         let environment =
             fs::read(format!("/proc/{}/environ", pid.as_raw_nonzero())).unwrap_or_default();
         if environment.split(|byte| *byte == 0).any(|pair| pair == mark) {

@@ -1,4 +1,4 @@
-//! What the commands share: their error, their name, and the signals that stop them.
+//! The error type, the default name and the signal handling that managers and workers share.
 
 use std::io;
 use std::path::Path;

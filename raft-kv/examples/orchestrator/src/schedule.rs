@@ -20,7 +20,8 @@ use crate::compose::{
 
 /// The number of finished tasks kept for each slot, for users and to count restarts.
 const HISTORY: usize = 8;
-/// The most that are kept. With a larger `max_attempts`, restarts never end.
+/// The upper limit on the finished tasks in a slot. Restarts are counted from these tasks, so a
+/// `max_attempts` above this limit never stops them.
 const MAX_HISTORY: usize = 128;
 
 /// The part of the stored state on which a decision is based.
@@ -34,13 +35,13 @@ pub struct ClusterState {
     pub loads: BTreeMap<NodeId, usize>,
 }
 
-/// The necessary actions.
+/// The actions that the orchestrator has to take.
 #[derive(Default)]
 pub struct Decision {
     /// Changes that bring the actual state closer to the desired state.
     pub changes: Vec<Change>,
-    /// A service whose deployment has failed. All services are restored from the rollback point
-    /// before it.
+    /// The ID of a service whose deployment has failed. Its whole project is restored from the
+    /// rollback point that was created before that deployment.
     pub roll_back: Option<String>,
     /// Services with a task that does not fit on any node.
     pub no_room: BTreeSet<String>,
@@ -49,6 +50,7 @@ pub struct Decision {
 }
 
 impl Decision {
+    /// Asks for `task` to be stopped or removed, unless that has been requested already.
     fn end(&mut self, task: &Task, desired: TaskState) {
         if task.desired < desired {
             self.changes.push(Change::SetDesired { id: task.id.clone(), desired });
@@ -57,15 +59,18 @@ impl Decision {
 }
 
 impl ClusterState {
-    /// What matters for the service `id`, which has no spec if it was deleted.
+    /// Extracts the state that is relevant to the service `id`. `service` is `None` if the service
+    /// was deleted.
     pub fn of(state: &CachedState, id: &str, service: Option<Service>) -> Self {
         let tasks = state.tasks_of(id);
         let needs_all_nodes = service.as_ref().is_some_and(Service::is_global)
             || tasks.iter().any(|task| is_wanted(task) && task.node.is_none());
-        let nodes: Vec<_> = match needs_all_nodes {
-            true => state.workers().collect(),
-            false => tasks.iter().filter_map(|task| state.worker(task.node?)).collect(),
+        let nodes: Vec<_> = if needs_all_nodes {
+            state.workers().collect()
+        } else {
+            tasks.iter().filter_map(|task| state.worker(task.node?)).collect()
         };
+
         Self {
             services: service.map(|service| (id.to_owned(), service)).into_iter().collect(),
             tasks: tasks.into_iter().map(|task| (task.id.clone(), task.clone())).collect(),
@@ -77,6 +82,8 @@ impl ClusterState {
     /// Returns all actions that are due at `now`.
     pub fn decide(&self, now: SystemTime) -> Decision {
         let mut decision = Decision::default();
+
+        // Group the tasks by position, and remove the tasks whose position no longer exists.
         let mut slots: BTreeMap<(&str, Position), Vec<&Task>> = BTreeMap::new();
         for task in self.tasks.values() {
             let service = self.services.get(&task.service);
@@ -84,19 +91,20 @@ impl ClusterState {
                 (_, Some(position)) => {
                     slots.entry((&task.service, position)).or_default().push(task);
                 }
-                // The slot does not exist any more. A task that may still be running must be
-                // stopped first.
+                // A task that may still be running has to be stopped before it is deleted.
                 _ if task.status.state.is_final() || task.node.is_none() => {
                     decision.changes.push(Change::DeleteTask(task.id.clone()));
                 }
-                // Its service may be newer than the backup from which the cluster was restored.
+                // Keep a claimed task, because its service may be newer than the backup from which
+                // the cluster was restored.
                 (None, _) if task.is_claimed() => {}
                 _ => decision.end(task, TaskState::Remove),
             }
         }
+
         for (name, service) in &self.services {
             let run = task_spec(service);
-            let rows = self.positions(service).into_iter().map(|position| {
+            let service_slots = self.positions(service).into_iter().map(|position| {
                 let tasks = slots.remove(&(name, position)).unwrap_or_default();
                 if service.is_global() {
                     trim_history(&tasks, kept_tasks(service), &mut decision);
@@ -109,10 +117,11 @@ impl ClusterState {
                 };
                 Slot { is_fillable, ..Slot::of(position, tasks, &run, &self.nodes) }
             });
-            let rows = rows.collect();
-            update_service((name, service, &run), rows, now, &mut decision);
+            let service_slots = service_slots.collect();
+            update_service((name, service, &run), service_slots, now, &mut decision);
             self.place(name, service, &mut decision);
         }
+
         decision
     }
 
@@ -136,17 +145,18 @@ impl ClusterState {
         Some(Position::Replica(task.slot))
     }
 
-    /// Assigns each task without a node to a matching node. It chooses the node with the fewest
-    /// tasks of the same service, and then with the fewest tasks in total. A retry avoids the nodes
-    /// on which the tasks in the history of its slot have failed, if there is another one.
+    /// Assigns each unassigned task to a matching node. It prefers the node with the fewest tasks
+    /// of the same service, and then the node with the fewest tasks in total. A retry avoids the
+    /// nodes on which its slot has already failed, unless it has failed on all of them.
     fn place(&self, id: &str, service: &Service, decision: &mut Decision) {
         let tasks = self.tasks.values().filter(|task| task.service == id && is_wanted(task));
-        let mut same = BTreeMap::<NodeId, usize>::new();
+        let mut service_tasks = BTreeMap::<NodeId, usize>::new();
         for node in tasks.clone().filter_map(|task| task.node) {
-            *same.entry(node).or_default() += 1;
+            *service_tasks.entry(node).or_default() += 1;
         }
+
         let weight = |Worker { id, .. }: &Worker| {
-            (*same.get(id).unwrap_or(&0), *self.loads.get(id).unwrap_or(&0), *id)
+            (*service_tasks.get(id).unwrap_or(&0), *self.loads.get(id).unwrap_or(&0), *id)
         };
         let eligible = self.nodes.values().filter(|node| fits(service, node));
         let mut nodes = BTreeSet::from_iter(eligible.map(weight));
@@ -164,11 +174,12 @@ impl ClusterState {
                 |(.., node): &&(_, _, NodeId)| last_failures.get(&(task.slot, Some(*node)));
             let untried = nodes.iter().find(|node| last_failure(node).is_none());
             let chosen = untried.or_else(|| nodes.iter().min_by_key(last_failure));
-            let Some(&(same, load, node)) = chosen else {
+            let Some(&(service_tasks, load, node)) = chosen else {
                 return decision.no_room.extend([id.to_owned()]);
             };
-            nodes.remove(&(same, load, node));
-            nodes.insert((same + 1, load + 1, node));
+
+            nodes.remove(&(service_tasks, load, node));
+            nodes.insert((service_tasks + 1, load + 1, node));
             decision.changes.push(Change::Assign { id: task.id.clone(), node });
         }
     }
@@ -195,18 +206,18 @@ struct Slot<'a> {
     position: Position,
     /// Whether a new task could run here.
     is_fillable: bool,
-    /// Active tasks with the current spec; those in the most advanced state first.
+    /// The active tasks with the current spec, ordered so that the most advanced task comes first.
     current: Vec<&'a Task>,
     /// Active tasks with an old spec.
     old: Vec<&'a Task>,
     /// Tasks on a node that is down or drained.
     lost: Vec<&'a Task>,
-    /// Finished tasks with the current spec; the latest one last.
+    /// The finished tasks with the current spec, oldest first.
     ended: Vec<&'a Task>,
     /// Whether a node still has to stop a task.
-    ending: bool,
+    is_stopping: bool,
     /// Whether the slot had another spec before.
-    changed: bool,
+    had_other_spec: bool,
 }
 
 impl<'a> Slot<'a> {
@@ -217,27 +228,30 @@ impl<'a> Slot<'a> {
         nodes: &BTreeMap<NodeId, Worker>,
     ) -> Self {
         let mut slot = Self { position, ..Self::default() };
+
         for task in tasks {
             let node =
                 task.node.map(|id| nodes.get(&id).filter(|node| node.state != WorkerState::Down));
-            let there = node.is_none_or(|node| node.is_some());
-            let drained =
+            let is_reachable = node.is_none_or(|node| node.is_some());
+            let is_drained =
                 node.flatten().is_some_and(|node| node.availability == Availability::Drain);
-            let ours = task.spec == *run;
+            let has_current_spec = task.spec == *run;
             let ended = task.has_ended();
-            slot.changed |= !ours;
+
+            slot.had_other_spec |= !has_current_spec;
             match () {
-                () if ended && ours && task.node.is_some() => slot.ended.push(task),
+                () if ended && has_current_spec && task.node.is_some() => slot.ended.push(task),
                 () if ended => {}
-                () if task.desired > TaskState::Running => slot.ending |= there,
-                () if !there || drained => {
+                () if task.desired > TaskState::Running => slot.is_stopping |= is_reachable,
+                () if !is_reachable || is_drained => {
                     slot.lost.push(task);
-                    slot.ending |= there;
+                    slot.is_stopping |= is_reachable;
                 }
-                () if ours => slot.current.push(task),
+                () if has_current_spec => slot.current.push(task),
                 () => slot.old.push(task),
             }
         }
+
         // After a restore, a slot can have two running tasks. The later one has replaced the other.
         slot.current.sort_by_key(|task| Reverse((task.status.state, task.created)));
         slot.ended.sort_by_key(|task| (task.created, task.status.at));
@@ -256,13 +270,13 @@ impl<'a> Slot<'a> {
 
     /// Whether the slot was updated and a task with the new spec failed within the monitoring time.
     fn update_failed(&self, update: &UpdateConfig) -> bool {
-        let soon = |task: &&Task| between(task.created, task.status.at) <= update.monitor;
-        self.changed && self.failed().any(soon)
+        let failed_early = |task: &&Task| between(task.created, task.status.at) <= update.monitor;
+        self.had_other_spec && self.failed().any(failed_early)
     }
 
     /// Whether the slot is being updated. This includes a slot whose update keeps failing, so that
     /// a bad update does not spread.
-    fn under_way(&self, update: &UpdateConfig, now: SystemTime) -> bool {
+    fn is_updating(&self, update: &UpdateConfig, now: SystemTime) -> bool {
         let failed = self.failed().next().is_some();
         self.is_fillable
             && !self.runs_for(update.monitor.saturating_add(update.delay), now)
@@ -273,17 +287,19 @@ impl<'a> Slot<'a> {
     /// Whether a new task may be started in the empty slot.
     fn may_start(&self, restart: &RestartPolicy, now: SystemTime) -> bool {
         let Some(last) = self.ended.last() else { return true };
-        let due = between(last.status.at, now) >= restart.delay;
-        let tries_left =
-            restart.max_attempts.is_none_or(|most| self.failed().count() as u64 <= most);
+        let is_due = between(last.status.at, now) >= restart.delay;
+        let has_attempts_left = restart
+            .max_attempts
+            .is_none_or(|max_attempts| self.failed().count() as u64 <= max_attempts);
+
         match (last.status.state, restart.condition) {
-            // It has ended between a backup and its restore, and may have done its work.
+            // The task ended between a backup and its restore, and may already have done its work.
             (TaskState::Orphaned, Condition::None) if last.desired == TaskState::Running => false,
             // A task that was stopped by a manager, or lost with its node, has not failed.
             (TaskState::Shutdown | TaskState::Orphaned, _) => true,
             (_, Condition::None) | (TaskState::Complete, Condition::OnFailure) => false,
-            (TaskState::Complete, Condition::Any) => due,
-            (_, Condition::OnFailure | Condition::Any) => due && tries_left,
+            (TaskState::Complete, Condition::Any) => is_due,
+            (_, Condition::OnFailure | Condition::Any) => is_due && has_attempts_left,
         }
     }
 }
@@ -292,7 +308,8 @@ fn is_wanted(task: &Task) -> bool {
     !task.status.state.is_final() && task.desired <= TaskState::Running
 }
 
-/// The time from `first` to `last`. Their clocks may differ, so it can be zero.
+/// Returns the time from `first` to `last`. The two times can come from different clocks, so the
+/// result is zero if `last` is earlier.
 fn between(first: SystemTime, last: SystemTime) -> Duration {
     last.duration_since(first).unwrap_or_default()
 }
@@ -312,6 +329,7 @@ fn update_service(
         decision.roll_back = Some(name.to_owned());
         return;
     }
+
     let create = |position| match position {
         Position::Replica(slot) => {
             Change::CreateTask(new_task(name, slot, run, now), Some(kept_tasks(service)))
@@ -321,33 +339,42 @@ fn update_service(
             Change::CreateTask(Task::new(name, 0, run.clone()).assigned(node), None)
         }
     };
+
+    // Find out when the next delay ends, because nothing else would wake the service then.
     let delays = slots.iter().flat_map(|slot| {
         let running = slot.current.first().filter(|task| task.status.state == TaskState::Running);
         let delayed = update.monitor.saturating_add(update.delay);
         [(running, update.monitor), (running, delayed), (slot.ended.last(), restart.delay)]
     });
-    let left = delays.filter_map(|(task, delay)| delay.checked_sub(between(task?.status.at, now)));
-    decision.next_delay = left.filter(|left| !left.is_zero()).chain(decision.next_delay).min();
-    let mut changing = slots.iter().filter(|slot| slot.under_way(update, now)).count();
+    let remaining =
+        delays.filter_map(|(task, delay)| delay.checked_sub(between(task?.status.at, now)));
+    decision.next_delay =
+        remaining.filter(|remaining| !remaining.is_zero()).chain(decision.next_delay).min();
+
+    let mut updating_slots = slots.iter().filter(|slot| slot.is_updating(update, now)).count();
     for mut slot in slots {
         // If two tasks have the current spec, one of them is stopped.
         let spare = slot.current.iter().skip(1);
         slot.lost.iter().chain(spare).for_each(|task| decision.end(task, TaskState::Shutdown));
-        let empty = slot.current.is_empty() && slot.is_fillable && slot.may_start(restart, now);
-        // A task that has never had a node serves nobody, so it is not replaced step by step.
+        let needs_task =
+            slot.current.is_empty() && slot.is_fillable && slot.may_start(restart, now);
+
+        // A task that was never assigned serves nobody, so it can be replaced right away.
         let unplaced = slot.old.extract_if(.., |task| task.node.is_none());
         unplaced.for_each(|task| decision.end(task, TaskState::Shutdown));
-        let counted = usize::from(slot.under_way(update, now));
+
+        // A slot that is already being updated must not count against its own turn.
+        let counted = usize::from(slot.is_updating(update, now));
         if slot.runs_for(update.monitor, now) {
             // The update of the slot is complete, so the old tasks can be stopped.
             slot.old.iter().for_each(|task| decision.end(task, TaskState::Shutdown));
-        } else if empty && slot.old.is_empty() && !slot.ending {
+        } else if needs_task && slot.old.is_empty() && !slot.is_stopping {
             decision.changes.push(create(slot.position));
-        } else if empty
+        } else if needs_task
             && !slot.old.is_empty()
-            && (update.parallelism == 0 || changing - counted < update.parallelism)
+            && (update.parallelism == 0 || updating_slots - counted < update.parallelism)
         {
-            changing += 1 - counted;
+            updating_slots += 1 - counted;
             match update.order {
                 Order::StopFirst => {
                     slot.old.iter().for_each(|task| decision.end(task, TaskState::Shutdown))
@@ -367,11 +394,11 @@ pub fn wanted_task(id: &str, service: &Service, slot: u64, node: &Worker) -> Opt
 /// The number of finished tasks that are kept in each position of a service.
 fn kept_tasks(service: &Service) -> usize {
     let attempts = service.deploy.restart_policy.max_attempts;
-    let needed = attempts.map_or(0, |most| most.saturating_add(2) as usize);
+    let needed = attempts.map_or(0, |max_attempts| max_attempts.saturating_add(2) as usize);
     needed.clamp(HISTORY, MAX_HISTORY)
 }
 
-/// Deletes the finished ones among `tasks`, except for the newest `kept`.
+/// Deletes all finished tasks except for the newest `kept`.
 fn trim_history(tasks: &[&Task], kept: usize, decision: &mut Decision) {
     let mut ended = Vec::from_iter(tasks.iter().filter(|task| task.has_ended()));
     ended.sort_by_key(|task| Reverse(task.created));
@@ -393,7 +420,7 @@ fn may_run_on(service: &Service, node: &Worker) -> bool {
 
 fn matches_constraint(constraint: &Constraint, node: &Worker) -> bool {
     let id = node.id.to_string();
-    let is = match constraint.subject.as_str() {
+    let actual = match constraint.subject.as_str() {
         "node.role" => Some("worker"),
         "node.hostname" => Some(node.name.as_str()),
         "node.id" => Some(id.as_str()),
@@ -402,7 +429,7 @@ fn matches_constraint(constraint: &Constraint, node: &Worker) -> bool {
             node.labels.iter().find(|(given, _)| given == name).map(|(_, value)| value.as_str())
         }
     };
-    (is == Some(constraint.value.as_str())) == constraint.equal
+    (actual == Some(constraint.value.as_str())) == constraint.equal
 }
 
 /// The spec of a service's tasks in its stored form.

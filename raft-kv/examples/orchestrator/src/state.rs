@@ -1,5 +1,5 @@
-//! How services are stored. A deployment is one rollback point, and a transaction for every few
-//! changed services. If it is interrupted, the same command completes it.
+//! Stores services. A deployment creates one rollback point, and then changes the services in small
+//! transactions. If a deployment is interrupted, running the same command again completes it.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
@@ -11,7 +11,7 @@ use raft_kv::{Client, Error, Rejection};
 use crate::compose::Service;
 
 /// The maximum number of changes in one transaction.
-const BATCH: usize = 32;
+const MAX_CHANGES_PER_TXN: usize = 32;
 /// A rollback point keeps the history since its revision, so it must not stay forever.
 const POINT_LIFETIME: Duration = Duration::from_secs(7 * 24 * 3600);
 /// The number of deployments, of all projects together, that can be rolled back.
@@ -27,8 +27,8 @@ impl Kind for Service {
         &[Index::new("project", "/project"), Index::replicas("/deploy/replicas")];
 }
 
-/// Replaces the services of a project, after it has created a rollback point. Returns the name of
-/// the point, or `None` if there was nothing to change.
+/// Creates a rollback point, and then replaces the services of a project. Returns the name of the
+/// point, or `None` if there was nothing to change.
 pub async fn deploy(
     store: &Store,
     project: &str,
@@ -38,9 +38,11 @@ pub async fn deploy(
         store.clock().now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis();
     let point =
         format!("{}{now:013}-{:04x}", point_prefix(project), store.clock().random() & 0xffff);
+
     let listed = store.list(ObjectBy::index("project", project)).await?;
     let is_valid = listed.invalid.is_empty();
     let before = by_name(listed);
+
     let mut wanted = BTreeMap::new();
     for (name, service) in services {
         let name = format!("{project}_{name}");
@@ -51,10 +53,12 @@ pub async fn deploy(
             .filter(|old| Service { point: point.clone(), ..(*old).clone() } == new);
         wanted.insert(name, unchanged.cloned().unwrap_or(new));
     }
+
     if is_valid && wanted == before {
         return Ok(None);
     }
-    let new = NewPoint::default().comment("before a deployment of the example orchestrator");
+
+    // Remove the oldest points, to make room for the new one.
     for old in points(store).await?.iter().rev().skip(KEPT_POINTS - 1) {
         match store.store().remove_point(&old.name).await {
             // Another deployment has removed it first.
@@ -62,13 +66,20 @@ pub async fn deploy(
             Err(error) => return Err(error),
         }
     }
-    store.store().create_point(&point, new.expires(store.clock().now() + POINT_LIFETIME)).await?;
+
+    let options = NewPoint::default()
+        .comment("before a deployment of the example orchestrator")
+        .expires(store.clock().now() + POINT_LIFETIME);
+    store.store().create_point(&point, options).await?;
     replace(store, project, &wanted, None).await?;
     Ok(Some(point))
 }
 
 /// Restores the services of a project from a rollback point. The default is the point before the
 /// latest deployment. Returns the name of the point and the number of changed services.
+///
+/// The `failed` service is restored last. If the leader changes halfway through, the next leader
+/// therefore still sees the failure, and completes the rollback.
 ///
 /// The `failed` service is restored last. Until then, it makes the next leader continue.
 pub async fn roll_back(
@@ -81,17 +92,19 @@ pub async fn roll_back(
         Some(point) => found.name == *point,
         None => found.name.starts_with(&point_prefix(project)),
     };
-    let none =
+    let not_found =
         || Rejection::invalid("rollback", format!("there is no rollback point for {project:?}"));
+
     // The points are sorted by name, so the latest one is the last.
     let point =
-        store.store().points().await?.1.points.into_iter().rfind(matches).ok_or_else(none)?;
-    let mut then = store.list_at(ObjectBy::index("project", project), point.revision).await?;
-    if let Some((_, error)) = then.invalid.pop() {
+        store.store().points().await?.1.points.into_iter().rfind(matches).ok_or_else(not_found)?;
+
+    let mut earlier = store.list_at(ObjectBy::index("project", project), point.revision).await?;
+    if let Some((_, error)) = earlier.invalid.pop() {
         return Err(error);
     }
-    let then = by_name(then);
-    Ok((point.name, replace(store, project, &then, failed).await?))
+    let earlier = by_name(earlier);
+    Ok((point.name, replace(store, project, &earlier, failed).await?))
 }
 
 /// The rollback points of deployments, the oldest first.
@@ -105,8 +118,8 @@ pub async fn points(store: &Store) -> Result<Vec<RollbackPoint>, Error> {
 /// Changes the number of tasks of a service.
 pub async fn scale(store: &Store, name: &str, replicas: u64) -> Result<(), Error> {
     let scale = store.transact(async |tx| {
-        let none = || Rejection::invalid("service", format!("{name:?} does not exist"));
-        let service = tx.named::<Service>(name).await?.ok_or_else(none)?;
+        let not_found = || Rejection::invalid("service", format!("{name:?} does not exist"));
+        let service = tx.named::<Service>(name).await?.ok_or_else(not_found)?;
         let scaled =
             service.spec.scaled(replicas).map_err(|why| Rejection::invalid("replicas", why))?;
         tx.save(name, &scaled).await
@@ -114,7 +127,8 @@ pub async fn scale(store: &Store, name: &str, replicas: u64) -> Result<(), Error
     scale.await.map(drop)
 }
 
-/// Gives a project exactly these services. Returns the number of changed ones.
+/// Makes `wanted` the project's only services, and returns how many services were changed. The
+/// service named `last` is changed after all others.
 async fn replace(
     store: &Store,
     project: &str,
@@ -124,12 +138,14 @@ async fn replace(
     let listed = store.list(ObjectBy::index("project", project)).await?;
     let invalid = Vec::from_iter(listed.invalid.iter().map(|(object, _)| object.name.clone()));
     let before = by_name(listed);
+
     let mut changed: Vec<&String> = wanted.keys().chain(before.keys()).collect();
     changed.retain(|name| before.get(*name) != wanted.get(*name));
     changed.extend(&invalid);
     changed.sort_by_key(|name| (Some(name.as_str()) == last, *name));
     changed.dedup();
-    for names in changed.chunks(BATCH) {
+
+    for names in changed.chunks(MAX_CHANGES_PER_TXN) {
         let change = store.transact(async |tx| {
             for name in names {
                 match wanted.get(*name) {
@@ -148,8 +164,8 @@ fn by_name(services: Listing<Service>) -> BTreeMap<String, Service> {
     services.into_iter().map(|service| (service.name, service.spec)).collect()
 }
 
-/// The beginning of the names of all rollback points of a project. Names of projects contain no
-/// dot.
+/// Returns the prefix that the names of a project's rollback points share. It is unambiguous,
+/// because a project's name cannot contain a dot.
 fn point_prefix(project: &str) -> String {
     format!("{POINT_PREFIX}{project}.")
 }

@@ -12,12 +12,13 @@ use serde_yaml_ng::Value;
 #[derive(Default)]
 pub struct Variables {
     pub values: BTreeMap<String, String>,
-    /// Names that were used without being set. They were replaced with an empty text.
+    /// The variables that were used without being set. Each was replaced with an empty string.
     pub missing: BTreeSet<String>,
 }
 
 impl Variables {
-    /// The variables of the environment, and those of the file `.env` in this directory.
+    /// Reads the variables from the environment and from the file `.env` in `dir`. The environment
+    /// takes precedence.
     pub fn read(dir: &Path) -> Result<Self, String> {
         let mut values = match dotenvy::from_path_iter(dir.join(".env")) {
             Ok(pairs) => {
@@ -26,6 +27,7 @@ impl Variables {
             // The file is optional.
             Err(_) => BTreeMap::new(),
         };
+
         let text = |word: OsString| word.into_string().ok();
         values.extend(env::vars_os().filter_map(|(name, value)| Some((text(name)?, text(value)?))));
         Ok(Self { values, missing: BTreeSet::new() })
@@ -49,6 +51,7 @@ impl Variables {
     fn replace(&mut self, text: &str) -> Result<String, String> {
         let mut out = String::new();
         let mut rest = text;
+
         while let Some((before, after)) = rest.split_once('$') {
             out.push_str(before);
             rest = if let Some(after) = after.strip_prefix('$') {
@@ -67,6 +70,7 @@ impl Variables {
                 after
             };
         }
+
         out.push_str(rest);
         Ok(out)
     }
@@ -82,6 +86,7 @@ impl Variables {
             }
             _ => (value, operation),
         };
+
         match (value, operation.chars().next()) {
             _ if name.is_empty() => Err(invalid(expression)),
             (_, None) => Ok(self.value(name)),
@@ -114,14 +119,14 @@ fn split_name(text: &str) -> (&str, &str) {
     text.split_at(if text.starts_with(|first: char| first.is_ascii_digit()) { 0 } else { end })
 }
 
-/// The position of the brace that ends an expression, which can contain others.
+/// Returns the position of the brace that closes an expression. Expressions can be nested.
 fn closing_brace(text: &str) -> Option<usize> {
-    let mut open = 0;
+    let mut depth = 0;
     for (at, symbol) in text.char_indices() {
         match symbol {
-            '}' if open == 0 => return Some(at),
-            '}' => open -= 1,
-            '{' if text[..at].ends_with('$') => open += 1,
+            '}' if depth == 0 => return Some(at),
+            '}' => depth -= 1,
+            '{' if text[..at].ends_with('$') => depth += 1,
             _ => {}
         }
     }

@@ -1,5 +1,5 @@
-//! A worker: it has its own certificate, a session with any available manager, and the tasks
-//! assigned to it. It knows the managers' addresses and its tasks, and nothing else of the cluster.
+//! A worker, which has its own certificate and a session with any available manager. It knows the
+//! managers' addresses and its own tasks, but nothing else about the cluster.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -30,6 +30,7 @@ pub async fn run(args: WorkerArgs, data_dir: PathBuf) -> Result<(), BoxError> {
     let mut stop = pin!(shutdown_signal()?);
     let name = args.name.unwrap_or_else(|| name_of(&data_dir));
     let tasks = std::path::absolute(data_dir.join("tasks"))?;
+
     // The description tells users where the logs are.
     let mut config =
         Config::new(data_dir.join("certificate"), &name).description(tasks.display().to_string());
@@ -38,19 +39,23 @@ pub async fn run(args: WorkerArgs, data_dir: PathBuf) -> Result<(), BoxError> {
         config = config.token(fs::read_to_string(file)?);
     }
 
-    // This comes first, because it fails if another worker uses the directory.
+    // Start the agent before touching any process, because this fails if another worker is using
+    // the directory.
     let mut agent = tokio::select! {
         started = Agent::start(config) => started?,
         () = &mut stop => return Ok(()),
     };
+
     let (reports, mut pending_reports) = unbounded_channel();
     let mut processes = TaskProcesses::open(&tasks, reports)?;
     let reporter = agent.reporter();
     let mut running = BTreeSet::new();
+
     raft_kv::logging::print(format!(
         "{}\n",
         serde_json::json!({ "event": "working", "name": name })
     ));
+
     loop {
         tokio::select! {
             changes = agent.next() => match changes {
@@ -81,15 +86,17 @@ pub async fn run(args: WorkerArgs, data_dir: PathBuf) -> Result<(), BoxError> {
     Ok(())
 }
 
-/// Carries out the managers' orders.
+/// Starts, stops and forgets processes as the managers have requested.
 fn apply_changes(processes: &mut TaskProcesses, agent: &Agent, changes: &Changes) {
     // No process outlives its worker, so an inherited task has ended.
     for id in changes.stop.iter().chain(&changes.inherited) {
         processes.stop(id);
     }
+
     for id in &changes.removed {
         processes.forget(id);
     }
+
     for id in &changes.start {
         let task = &agent.tasks()[id];
         processes.start(id, task.slot, &task.spec);

@@ -136,7 +136,10 @@ pub mod auth {
 /// // Store the key in a safe place. Without it, the backup cannot be restored.
 /// let key = BackupKey::generate();
 /// client.backup("nightly.rkb", Some(&key), false).await?;
-/// verify_backup("nightly.rkb", Some(&key))?;
+///
+/// // Verifying reads the whole file, so keep it off the runtime's threads.
+/// let key_copy = key.clone();
+/// tokio::task::spawn_blocking(move || verify_backup("nightly.rkb", Some(&key_copy))).await??;
 ///
 /// // Later, on a new machine:
 /// let config = Config::new("data/restored", "manager-1", "192.0.2.1:2380".parse()?);

@@ -7,7 +7,8 @@
 //! assert!(key.len() <= raft_kv::limits::MAX_KEY_BYTES);
 //! ```
 //!
-//! The manual's page *Limits* is generated from these files: a `//` line is a heading there.
+//! `rustdoc` does not show the values of durations. The page *Limits* in the manual lists the value
+//! of every constant.
 
 use std::time::Duration;
 
@@ -127,8 +128,8 @@ pub const WRONG_PASSWORD_DECAY: Duration = Duration::from_millis(100);
 /// Free space that a member reserves on its disk, in bytes. The log, the part of the state that is
 /// still in memory, and deletions need it while disk space is low.
 pub const DISK_RESERVE_BYTES: u64 = 1024 * 1024 * 1024;
-/// The Raft log may take one of this many parts of the disk. So may the history, unless its size is
-/// chosen.
+/// Dividing the size of the disk by this number gives the most space that the Raft log may use. The
+/// same limit applies to the history, unless its size has been set.
 pub const DISK_SHARES: u64 = 8;
 /// While a member catches up from a snapshot, the leader's log keeps at most one entry for every so
 /// many bytes of the leader's memory.
@@ -239,8 +240,8 @@ pub const MAX_JSON_VALUES: usize = 64 * 1024;
 pub const MAX_REQUEST_ITEMS: usize = 32 * 1024;
 /// Memory that each of them needs besides its content, in bytes.
 pub const REQUEST_ITEM_BYTES: usize = 512;
-/// The items of one request are charged at most one of this many parts of the memory for requests,
-/// so that the largest request fits into one caller's share.
+/// Dividing the memory for requests by this number gives the most that a request is charged for its
+/// items. This lets the largest request fit into a single caller's share.
 pub const MAX_ITEM_PARTS: usize = 6;
 /// Capacity that a page of tasks, objects or history takes before it is read, in bytes.
 pub const RESERVED_PAGE_BYTES: usize = 2 * 1024 * 1024;

@@ -163,9 +163,10 @@ pub struct RestoredCluster {
     pub locked: bool,
 }
 
-/// Restores a backup as the first member of a new cluster in `config.data_dir`, which must be empty
-/// or missing. `file` is either a single backup, or an archive from which the necessary files are
-/// selected. No existing member is contacted.
+/// Restores a backup as the first member of a new cluster in `config.data_dir`, which must not
+/// contain a member or any file that the new member would overwrite. `file` is either a single
+/// backup, or an archive from which the necessary files are selected. No existing member is
+/// contacted.
 ///
 /// The restore does not start the member. Its name, its addresses and the cluster token are set
 /// when you first call [`Node::start`](crate::Node::start). The values in `config` and `plan` are
@@ -178,11 +179,12 @@ pub struct RestoredCluster {
 /// is replaced by [`RestorePlan::cluster_token`].
 ///
 /// # Errors
-/// - [`RestoreError::Rejected`] if the file is not a backup, the key is wrong, the archive does not
-///   reach the requested point, or the restore would undo a revocation or lose a secret object.
+/// - [`RestoreError::Rejected`] if the file is missing or is not a backup, the key is wrong, the
+///   archive does not reach the requested point, or the restore would undo a revocation or lose a
+///   secret object.
 /// - [`RestoreError::Backup`] if the backup is damaged, or the object storage fails.
-/// - [`RestoreError::DataDir`] if the directory is not empty, or is in use.
-/// - [`RestoreError::Storage`] if a file cannot be read or written.
+/// - [`RestoreError::DataDir`] if the directory is occupied or in use.
+/// - [`RestoreError::Storage`] if reading or writing an open file fails.
 pub async fn restore_backup(
     config: Config,
     file: impl Into<Location>,

@@ -37,14 +37,14 @@ pub fn backup_error(error: FormatError, file: &Location) -> BackupError {
         FormatError::Damaged { offset, why } => damaged(
             file,
             format!("the backup is damaged at byte {offset}: {why}"),
-            "nothing was restored from it; use another copy of the file, or another backup",
+            "use another copy of the file, or another backup",
         ),
         FormatError::Io(failure) if file.is_in_object_storage() => {
             BackupError::ObjectStorage { why: format!("backup {file}: {}", failure.why) }
         }
         FormatError::Io(mut failure) => {
             failure.file = file.to_string();
-            failure.with_advice("nothing was restored from it; check the disk and try again").into()
+            failure.with_advice("check the path and the disk, and try again").into()
         }
     }
 }

@@ -15,9 +15,9 @@ use crate::error::BackupError;
 /// async code must call it with `spawn_blocking`.
 ///
 /// # Errors
-/// [`BackupError::Rejected`] if the file is not a backup, or if the key is missing or wrong.
-/// [`BackupError::Damaged`] for damage, with its offset. [`BackupError::ObjectStorage`] if the object
-/// storage fails.
+/// [`BackupError::Rejected`] if the file is missing or is not a backup, or if the key is missing or
+/// wrong. [`BackupError::Damaged`] for damage, with its offset. [`BackupError::Storage`] if reading
+/// the file fails. [`BackupError::ObjectStorage`] if the object storage fails.
 pub fn verify_backup(
     file: impl Into<Location>,
     key: Option<&BackupKey>,

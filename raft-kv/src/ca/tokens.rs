@@ -85,10 +85,12 @@ fn invalid_token(why: impl Into<String>) -> Error {
 
 /// The error for any unknown secret. It is always the same, so that it reveals nothing.
 fn unknown() -> Error {
-    invalid_token(
-        "it is unknown or was replaced; create a new token on a member with `raft-kv token \
-         create`, or with `raft-kv token rotate cluster` for a cluster token",
-    )
+    invalid_token(format!(
+        "it is unknown or was replaced; create a new token on a member with {}, or with {} for a \
+         cluster token",
+        Advice::NewJoinToken,
+        Advice::ReplaceClusterToken
+    ))
 }
 
 /// Why a token with a correct secret can't be used.

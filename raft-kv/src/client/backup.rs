@@ -47,11 +47,12 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// - [`BackupError::Rejected`] if the caller lacks permission, the file already exists, or a
-    ///   key is missing. A key is required for object storage, and for [secrets](Encryption::None).
+    /// - [`BackupError::Rejected`] if the caller lacks permission, the file already exists or
+    ///   cannot be created, or a key is missing. A key is required for object storage, and for
+    ///   [secrets](Encryption::None).
     /// - [`BackupError::Cluster`] if no member could send the complete backup.
     /// - [`BackupError::ObjectStorage`] if the upload fails.
-    /// - [`BackupError::Storage`] if the file cannot be written.
+    /// - [`BackupError::Storage`] if writing the file fails, for example because the disk is full.
     ///
     /// A failed backup leaves no file behind. If the future is dropped, the backup is either
     /// complete or missing.

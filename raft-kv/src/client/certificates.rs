@@ -64,7 +64,10 @@ impl Client {
     /// Starts to replace the cluster's root CA, and returns without waiting for the rotation to
     /// complete. The cluster keeps serving requests, and nodes renew their certificates
     /// automatically. The rotation is complete when [`ca_status`](Self::ca_status) no longer
-    /// reports it.
+    /// reports it. A second call replaces a rotation that is still in progress with a new one.
+    ///
+    /// The text of a join token identifies the root, so it stops working after a rotation. Get the
+    /// token's new text with [`token_text`](Self::token_text).
     ///
     /// ```no_run
     /// # async fn example(client: raft_kv::Client) -> Result<(), raft_kv::Error> {
@@ -165,7 +168,8 @@ impl Client {
     }
 
     /// Creates a token with which any number of nodes of this role can join within
-    /// [`JOIN_TOKEN_VALIDITY`]. [`create_token`](Self::create_token) sets other limits.
+    /// [`JOIN_TOKEN_VALIDITY`]. [`create_token`](Self::create_token) sets other limits. The token
+    /// stops working when the root CA is rotated.
     ///
     /// # Errors
     /// The same errors as [`create_token`](Self::create_token). If cancelled, it may still take

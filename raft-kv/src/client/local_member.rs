@@ -246,7 +246,9 @@ impl std::fmt::Debug for LocalMember {
 
 impl Node {
     /// Returns a client that sends its requests through this member, with all of the member's
-    /// permissions.
+    /// permissions. Unlike an external client, it can write the keys below `_rk/`, which hold tasks
+    /// and state. Do not write those keys directly, because an invalid value makes its object
+    /// unreadable; use [`orchestrator`](Self::orchestrator) instead.
     pub fn client(&self) -> Client {
         self.local().into()
     }

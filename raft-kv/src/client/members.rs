@@ -57,7 +57,8 @@ impl Client {
         self.send(call::MemberAdd { addr: addr.into(), is_learner }).await
     }
 
-    /// Makes a learner a voter. Learners that have caught up become voters automatically.
+    /// Makes a learner a voter. This is needed only for a member that was explicitly added as a
+    /// learner, because other new members become voters as soon as they have caught up.
     ///
     /// # Errors
     /// Returns [`Rejection::MemberNotFound`] or [`Rejection::InvalidMemberChange`]. The [common

@@ -28,7 +28,7 @@ pub enum RestoreError {
     /// The backup is damaged, or could not be downloaded from object storage.
     #[error(transparent)]
     Backup(BackupError),
-    /// The data directory is not empty, is in use, or cannot be accessed.
+    /// The data directory is occupied, is in use, or cannot be accessed.
     #[error(transparent)]
     DataDir(DataDirError),
     /// A local file could not be read or written, for example because the disk is full.

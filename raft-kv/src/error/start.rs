@@ -32,7 +32,9 @@ pub enum StartError {
     /// The disk failed, or the data on it is damaged.
     #[error(transparent)]
     Storage(#[from] StorageFailure),
-    /// The cluster could not be reached, or could not add the member at the moment.
+    /// The cluster could not be reached, or could not add the member at the moment. This variant
+    /// also reports a listen address that the machine does not have, because the network may still
+    /// be starting.
     #[error(transparent)]
     Cluster(Error),
 }

@@ -45,7 +45,8 @@ pub struct Config {
     /// A human-readable name of at most [`limits::MAX_NAME_BYTES`], which must be unique in the
     /// cluster.
     pub name: String,
-    /// The UDP address to listen on, for members, joining nodes and clients.
+    /// The UDP address to listen on, for members, joining nodes and clients. Port 0 is rejected,
+    /// because the cluster records the address.
     pub listen_addr: SocketAddr,
     /// The address (`host:port`) that other nodes connect to. It is required if the listen address
     /// is unspecified, such as `0.0.0.0`, and the machine has several addresses.
@@ -183,20 +184,22 @@ pub struct Tuning {
     pub log_segment_bytes: u64,
     /// The member's memory limit, which is divided among all of its caches and buffers.
     pub memory: Memory,
-    /// How long the certificates that this member issues are valid. It must be at least one second.
+    /// How long the certificates that this member issues are valid. The default is 90 days, and the
+    /// minimum is one second.
     pub leaf_validity: Duration,
     /// The disk space that is reserved for essential writes, in bytes. If less space is free, the
     /// member rejects writes that need more space. The effective reserve is at most a tenth of the
-    /// disk, and at least two log segments.
+    /// disk, and at least two log segments. The default is [`limits::DISK_RESERVE_BYTES`].
     pub disk_reserve_bytes: u64,
     /// How the member finds out how much disk space is free.
     pub free_space: FreeSpace,
     /// How fast the scrub rereads the disk to detect corruption, in bytes per second. The rate is
-    /// raised if a round would otherwise take longer than `scrub_every`. 0 disables the scrub.
+    /// raised if a round would otherwise take longer than `scrub_every`. 0 disables the scrub. The
+    /// default is [`limits::SCRUB_BYTES_PER_SECOND`].
     pub scrub_bytes_per_second: u64,
-    /// How often the scrub rereads all of the member's data.
+    /// How often the scrub rereads all of the member's data. The default is once a day.
     pub scrub_every: Duration,
-    /// How often the leader compares the keys of all members.
+    /// How often the leader compares the keys of all members. The default is once an hour.
     pub compare_every: Duration,
     /// The limit on the total rate of outgoing snapshots, in bytes per second. It must be either 0,
     /// which means no limit, or at least [`limits::MIN_SNAPSHOT_RATE`].

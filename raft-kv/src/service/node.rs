@@ -7,7 +7,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use raft_kv_consensus::log;
 use raft_kv_formats::info::ScrubStatus;
 use raft_kv_formats::node_config::NodeConfig;
 use raft_kv_net::Endpoint;
@@ -108,12 +107,6 @@ impl Node {
     /// term.
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.service.member.runtime.leadership()
-    }
-
-    /// The numbers of syncs, bytes and batches that the Raft log has written since the member
-    /// started.
-    pub fn log_stats(&self) -> log::LogStats {
-        self.service.member.runtime.log_stats()
     }
 
     /// Waits until the member has stopped unexpectedly, and returns the reason. This happens if its

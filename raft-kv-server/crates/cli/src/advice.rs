@@ -11,6 +11,8 @@ pub(crate) fn option_name(advice: Advice) -> &'static str {
         Advice::ClientAddr => "--etcd-addr",
         Advice::NoCreate => "--no-create",
         Advice::Token => "RAFT_KV_TOKEN",
+        Advice::NewJoinToken => "`raft-kv token create`",
+        Advice::ReplaceClusterToken => "`raft-kv token rotate cluster`",
         Advice::Readmission => "`raft-kv start --token-file FILE`",
         Advice::UnlockKey => "RAFT_KV_UNLOCK_KEY",
         Advice::RootCertificate => "--ca-cert",

@@ -53,6 +53,7 @@ func (t Token) TLS() *tls.Config {
 			}
 		}
 		return errors.New("the server does not belong to the token's cluster, or the cluster's root " +
-			"was replaced since the token was created; nothing was sent to it")
+			"was replaced since the token was created; nothing was sent to it. " +
+			"Check the address, or ask the cluster for a new token")
 	})
 }

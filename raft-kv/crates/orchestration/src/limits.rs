@@ -87,7 +87,7 @@ pub const MAX_OBJECTS_PER_WATCH_STEP: usize = 200;
 pub const ORCHESTRATION_WATCH_RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// Maximum number of attempts for a change that conflicts with concurrent changes.
 pub const MAX_ORCHESTRATION_ATTEMPTS: usize = 32;
-/// Longest pause between two such attempts.
+/// Longest pause before a change that conflicts with concurrent changes is attempted again.
 pub const MAX_CONFLICT_PAUSE: Duration = Duration::from_millis(200);
 /// How long a transaction with an unknown outcome is sent again to learn the outcome.
 pub const UNKNOWN_OUTCOME_TIMEOUT: Duration = Duration::from_secs(30);

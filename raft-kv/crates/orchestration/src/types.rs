@@ -19,7 +19,8 @@ pub type Labels = Vec<(String, String)>;
 pub struct ObjectKey {
     /// A kind defined by the orchestrator.
     pub kind: String,
-    /// Unique within the kind and never reused.
+    /// Unique within the kind, and not empty. Do not reuse the ID of a deleted object, because the
+    /// store does not prevent that, and tasks may still refer to the ID.
     pub id: String,
 }
 wire_struct!(ObjectKey { kind, id });

@@ -198,8 +198,8 @@ pub const MAX_POINT_TIME: i64 = 16_725_225_600_000;
 /// All members must use the same steps to write the same records, so changing this value changes
 /// the meaning of the log.
 pub const APPLY_STEP_KEYS: usize = 1024;
-/// Size of the keys and values that one such step processes, in bytes. A single larger key
-/// has its own step. Changing this value also changes the meaning of the log.
+/// Size of the keys and values that one step of a large change processes, in bytes. A single larger
+/// key gets a step of its own. Changing this value also changes the meaning of the log.
 pub const APPLY_STEP_BYTES: usize = 4 * 1024 * 1024;
 /// Number of keys that a rollback restores in each step if it needs several. These steps are smaller
 /// than others, because requests are served between them. Changing this value also changes the

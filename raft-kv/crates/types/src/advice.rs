@@ -32,6 +32,10 @@ pub enum Advice {
     NoCreate,
     /// The token with which a member joins.
     Token,
+    /// Creates a join token.
+    NewJoinToken,
+    /// Replaces the cluster token.
+    ReplaceClusterToken,
     /// Gives a token to a member whose certificate is no longer valid.
     Readmission,
     /// The unlock key of a cluster with autolock.
@@ -86,6 +90,8 @@ impl Advice {
             Self::ClientAddr => "`Config::client_addr`",
             Self::NoCreate => "`Config::no_create`",
             Self::Token => "the token in `Config::join`",
+            Self::NewJoinToken => "`Client::create_token`",
+            Self::ReplaceClusterToken => "`Client::add_token`",
             Self::Readmission => "`Config::readmission`",
             Self::UnlockKey => "`Config::unlock_key`",
             Self::RootCertificate => "`Config::custom_root`",
@@ -94,7 +100,7 @@ impl Advice {
             Self::PeerRoots => "the roots in `PeerCertificates`",
             Self::Enroll => "`raft_kv::enroll`",
             Self::Force => "the argument `force`",
-            Self::BackupKey => "the argument `key`",
+            Self::BackupKey => "the argument or field `key`",
             Self::NewBackupKey => "`BackupKey::generate`",
             Self::BackupWithoutSecrets => "`Encryption::AllowLoss`",
             Self::Restore => "`restore_backup`",

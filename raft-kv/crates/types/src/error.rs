@@ -105,7 +105,7 @@ pub enum NotDone {
     /// A request queue is full.
     #[error("too many requests; try again later")]
     Busy,
-    /// The node is shutting down.
+    /// The node is shutting down, or has shut down. Retry through another member.
     #[error("this node is shutting down; connect to another member")]
     ShuttingDown,
     /// The deadline passed before the request was proposed.
@@ -445,7 +445,8 @@ pub enum Rejection {
     },
     /// The TLS handshake failed, and no authenticated manager has given a reason. Either side's
     /// certificate may be wrong, but anyone who controls the server's address can also cause this
-    /// error. A long-running program should therefore retry.
+    /// error. A long-running program should therefore retry. The error is permanent if a join token
+    /// belongs to another cluster, or is older than the last CA rotation.
     #[error("certificate rejected: {why}")]
     HandshakeFailed {
         /// Why, and what to do.
@@ -512,7 +513,8 @@ pub enum Rejection {
         /// Largest allowed response, in bytes.
         max: u64,
     },
-    /// The request writes directly to a key under the prefix that is reserved for tasks and state.
+    /// An external client tried to write directly to a key under the prefix that is reserved for
+    /// tasks and state.
     #[error(
         "keys with the prefix \"_rk/\" are reserved for tasks and state; use the typed API \
         (raft_kv::orchestration) in a manager's process"

@@ -923,7 +923,7 @@ pub struct CaStatus {
     pub rotation: Option<CaRotation>,
     /// Whether a purge has requested a rotation that has not begun yet.
     pub rotation_requested: bool,
-    /// All nodes that have a certificate, ordered by ID. Members are listed by the membership.
+    /// All nodes that have a certificate, including the members, ordered by ID.
     pub nodes: Vec<CertifiedNode>,
     /// Nodes that must still migrate before the rotation settles.
     pub pending: Vec<NodeId>,

@@ -9,10 +9,24 @@ use raft_kv_types::error::{Error, NotDone, Rejection};
 
 /// The address for other members: the advertised one, or else the detected one.
 pub(crate) fn advertised(listen: SocketAddr, advertise: Option<&str>) -> Result<String, Error> {
+    check_listen_port(listen)?;
     match advertise {
         Some(addr) => Ok(check_advertised(addr)?),
         None => detect_addr(listen),
     }
+}
+
+/// Rejects port 0. The cluster records a member's address, so the port must not change at each
+/// start.
+pub(crate) fn check_listen_port(listen: SocketAddr) -> Result<(), Rejection> {
+    if listen.port() == 0 {
+        let why = format!(
+            "{listen} would use another port at each start, so other members could not find this \
+             member; choose a fixed port, such as 2380"
+        );
+        return Err(Rejection::invalid("listen address", why));
+    }
+    Ok(())
 }
 
 /// The address at which others reach a member that listens on `listen`: that address itself, or the
@@ -172,6 +186,8 @@ mod tests {
         };
         check("127.0.0.1:5", None, Ok("127.0.0.1:5"));
         check("0.0.0.0:5", Some("a.example:9"), Ok("a.example:9"));
+        check("127.0.0.1:0", None, Err("choose a fixed port"));
+        check("127.0.0.1:0", Some("a.example:9"), Err("choose a fixed port"));
         check("127.0.0.1:5", Some("nohost"), Err("HOST:PORT"));
         check("127.0.0.1:5", Some("h:0"), Err("HOST:PORT"));
         check("127.0.0.1:5", Some(":80"), Err("HOST:PORT"));

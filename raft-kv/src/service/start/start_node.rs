@@ -47,7 +47,9 @@ use crate::member::health::background_tasks::{
 use crate::member::health::freshness::Freshness;
 use crate::member::health::leader_log::LeaderLogger;
 use crate::member::health::task_health::TaskError;
-use crate::member::network::addresses::{check_advertised, detect_addr, is_still_own};
+use crate::member::network::addresses::{
+    check_advertised, check_listen_port, detect_addr, is_still_own,
+};
 use crate::member::network::compare_data::{CompareTask, HASH_TIMEOUT};
 use crate::member::network::find_members::find_members;
 use crate::member::network::membership::AddressUpdater;
@@ -140,7 +142,8 @@ impl Node {
     ///
     /// # Errors
     /// The same as for [`open`](Self::open), [`join`](Self::join) and [`create`](Self::create), and
-    /// [`StartError::DataDir`] if the directory contains a member with a different name.
+    /// [`StartError::DataDir`] if the directory contains a member with a different name. Unlike
+    /// `join`, this function does not fail if no endpoint responds.
     pub async fn start(mut config: Config) -> Result<Self, StartError> {
         if holds_member(&config.data_dir) {
             return Self::restart(config).await;
@@ -162,7 +165,10 @@ impl Node {
             && stored.name != config.name
             && !stored.is_provisional
         {
-            let why = format!("it holds the member {}, not {}", stored.name, config.name);
+            let why = format!(
+                "it holds the member {}, not {}; correct the name or the directory",
+                stored.name, config.name
+            );
             return Err(StartError::data_dir(&config.data_dir, why));
         }
 
@@ -278,8 +284,9 @@ impl Node {
     /// provided that it does not respond.
     ///
     /// # Errors
-    /// [`StartError`] if the token is damaged or belongs to another cluster, if another member has
-    /// the same name or address, or if no endpoint responds.
+    /// Returns [`StartError::Rejected`] if the token is invalid, belongs to another cluster or is
+    /// older than the last CA rotation, or if another member has the same name or address. Returns
+    /// [`StartError::Cluster`] if no endpoint responds.
     pub async fn join(
         config: Config,
         token: &str,
@@ -526,6 +533,7 @@ async fn update_addresses(node: &mut NodeConfig, overrides: &Overrides) -> Resul
     let remembers_addr = node.remembers_addr(overrides.listen_addr);
     let listen_before = node.listen_addr;
     node.listen_addr = overrides.listen_addr.unwrap_or(listen_before);
+    check_listen_port(node.listen_addr)?;
 
     if let Some(addr) = &overrides.advertise_addr {
         announce(node, check_advertised(addr)?, AddrSource::Setting);

@@ -15,7 +15,9 @@ use raft_kv_types::time::to_seconds;
 use raft_kv_types::{CaRequest, CaResponse};
 
 use crate::custom_root::{CustomRoot, example};
-use crate::process::{LIMIT, Member, block_on, cli_on, command, path_str, run, tls_config_for};
+use crate::process::{
+    LIMIT, Member, block_on, cli_on, command, free_address, path_str, run, tls_config_for,
+};
 
 /// Delays the cross certification of a root until the next second. The certificate is then valid
 /// only from a later second than that of the request.
@@ -178,7 +180,7 @@ fn invalid_roots_are_rejected() {
     let init = |words: &[&str]| {
         cli_on(
             &temp_dir.path().join("none"),
-            &[&["start", "--listen-addr", "127.0.0.1:0"], words].concat(),
+            &[&["start", "--listen-addr", &free_address()], words].concat(),
         )
     };
     init(&["--ca-cert", &file("chain.pem")]).assert_fails(1, &["--ca-key", "--external-signer"]);
@@ -210,7 +212,7 @@ fn faulty_signers_are_rejected() {
         let (script, data_dir) = (temp_dir.path().join(name), temp_dir.path().join("none"));
         std::fs::write(&script, content).unwrap();
         std::fs::set_permissions(&script, std::fs::Permissions::from_mode(0o700)).unwrap();
-        let mut start = command(&["start", "--listen-addr", "127.0.0.1:0", "--etcd-addr", "off"]);
+        let mut start = command(&["start", "--listen-addr", &free_address(), "--etcd-addr", "off"]);
         start.args(["--data-dir", path_str(&data_dir), "--ca-cert", &root.file("chain.pem")]);
         start.args(["--external-signer", path_str(&script)]);
         for name in ["signing.pem", "signing.key"] {

@@ -325,7 +325,7 @@ fn cipher_of(
 
     let cipher = key.cipher(&salt);
     if cipher.check() != check {
-        return Err(rejected("the backup was made with another key"));
+        return Err(rejected("the backup was made with another key; use the key from that time"));
     }
     Ok(cipher)
 }

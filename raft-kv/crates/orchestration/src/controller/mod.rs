@@ -196,6 +196,7 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
     }
 
     /// Returns a function that tells what the controller has measured, or `None` once it has ended.
+    #[doc(hidden)] // for the other crates of raft-kv
     pub fn observer(&self) -> impl Fn() -> Option<ControllerStatus> + Send + Sync + use<S, C> {
         let status = Arc::downgrade(&self.status);
         move || Some(status.upgrade()?.lock().clone())

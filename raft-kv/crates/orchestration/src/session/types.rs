@@ -143,14 +143,15 @@ impl SessionUpdate {
 /// Limits and intervals of worker sessions.
 #[derive(Clone, Debug)]
 pub struct SessionSettings {
-    /// Average interval between a worker's heartbeats. With more than [`MAX_SMALL_FLEET_WORKERS`],
-    /// it grows together with `down_after` and `refresh`.
+    /// The average interval between a worker's heartbeats, which is 5 seconds by default. With more
+    /// than [`MAX_SMALL_FLEET_WORKERS`], it grows together with `down_after` and `refresh`.
     pub heartbeat: Duration,
-    /// Changes within this time are sent in one update. While many workers have changes, it grows
-    /// up to two heartbeats.
+    /// Changes within this time are sent in one update. The default is 50 ms. While many workers
+    /// have changes, it grows up to two heartbeats.
     pub batch_delay: Duration,
     /// An idle session gets a new token after this time, because the history of an old token may be
-    /// compacted. Must be much shorter than the interval between compactions.
+    /// compacted. It must be much shorter than the interval between compactions. The default is one
+    /// minute.
     pub refresh: Duration,
     /// Delay after a failed read.
     pub retry_delay: Duration,
@@ -163,9 +164,9 @@ pub struct SessionSettings {
     /// The time after which an unreachable worker is down. It is at least
     /// [`MIN_DOWN_AFTER_HEARTBEATS`] intervals, which is also the default.
     pub down_after: Option<Duration>,
-    /// Tasks on a node that is down for longer than this are given up.
+    /// Tasks on a node that is down for longer than this are given up. The default is one day.
     pub orphan_after: Duration,
-    /// How often the leader checks these two times.
+    /// How often the leader checks `down_after` and `orphan_after`. The default is once a second.
     pub tick: Duration,
 }
 

@@ -114,7 +114,10 @@ impl FromStr for JoinToken {
         let text = text.trim();
 
         let Some(rest) = text.strip_prefix(PREFIX).and_then(|rest| rest.strip_prefix('-')) else {
-            return Err(bad("it does not start with RAFTKV-; `raft-kv token create` creates one"));
+            return Err(bad(&format!(
+                "it does not start with RAFTKV-; {} creates one",
+                Advice::NewJoinToken
+            )));
         };
         if text.starts_with(CLUSTER_PREFIX) {
             return Err(bad(&format!(

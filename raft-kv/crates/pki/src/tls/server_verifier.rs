@@ -94,7 +94,7 @@ impl DialVerifier {
                 let root = pinned_root(others.iter().map(AsRef::as_ref), digest).ok_or_else(|| {
                     let why = "the server does not belong to the token's cluster, or the cluster's \
                                root was replaced since the token was created; nothing was sent \
-                               to it";
+                               to it. Check the address, or ask the cluster for a new token";
                     bad_certificate(why)
                 })?;
                 let roots = vec![root.to_vec()];

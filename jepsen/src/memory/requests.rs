@@ -317,8 +317,13 @@ impl Requests {
 
     /// Waits until a member has applied all that is committed now.
     pub async fn await_member(&self, member: usize) -> Result<(), String> {
-        let client = self.directory.connect(&[member]).await?;
-        patiently(async || client.get("beat").await.map(drop).map_err(text)).await
+        // Connecting is retried too. Right after an overload, the member may not have noticed yet
+        // that the callers have closed their connections, and still refuse new ones.
+        patiently(async || {
+            let client = self.directory.connect(&[member]).await?;
+            client.get("beat").await.map(drop).map_err(text)
+        })
+        .await
     }
 
     pub async fn revision(&self) -> Result<Revision, String> {

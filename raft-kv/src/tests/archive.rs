@@ -496,7 +496,8 @@ async fn damaged_archives_are_detected_and_not_continued() {
             refused.contains(&format!("a file is missing: changes-*-{:020}_", files[1].1)),
             "{refused}"
         );
-        assert!(refused.contains(&format!("at most --to {} or --to 2", files[0].1)), "{refused}");
+        let advice = format!("at most `RestorePlan::to` {} or `RestorePlan::to` 2", files[0].1);
+        assert!(refused.contains(&advice), "{refused}");
     }
     is_shortened().await;
     // A copy of another file under this name.

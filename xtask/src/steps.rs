@@ -199,6 +199,10 @@ const ALL: &[Step] = &[
     Step("the programs in the documentation, built from packaged crates", &[], |run| {
         succeeds(&mut docs::linked_program(run.workspace)?)
     }),
+    // In every other build, the server enables the feature `serving`.
+    Step("the library compiles without any feature", &[], |run| {
+        succeeds(run.workspace.cargo().args(["check", "--locked", "-p", "raft-kv"]))
+    }),
     Step("documentation without warnings", &[], |run| {
         let mut command = run.workspace.cargo();
         command.args([

@@ -236,6 +236,12 @@ impl LocalMember {
             change(&mut service.member.unstored_alerts.lock());
         }
     }
+
+    /// The objects, tasks and workers that this member has counted last, if it leads.
+    #[doc(hidden)] // for the metrics of raft-kv-server
+    pub fn last_counts(&self) -> Option<raft_kv_orchestration::ObjectCounts> {
+        self.here.service().ok()?.member.fleet_counts.lock().clone()
+    }
 }
 
 impl std::fmt::Debug for LocalMember {

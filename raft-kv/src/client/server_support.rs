@@ -322,11 +322,6 @@ impl LocalMember {
         self.here.service().map(|service| service.member.alerts_in_memory()).unwrap_or_default()
     }
 
-    /// The objects, tasks and workers that this member has counted last, if it leads.
-    pub fn last_counts(&self) -> Option<raft_kv_orchestration::ObjectCounts> {
-        self.here.service().ok()?.member.fleet_counts.lock().clone()
-    }
-
     /// The number of failed joins at this member since it started, by reason.
     pub fn join_failures(&self) -> Vec<(&'static str, u64)> {
         self.here.service().map_or_else(|_| Vec::new(), |service| service.ca.join_limiter.counts())

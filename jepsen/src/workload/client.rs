@@ -222,7 +222,7 @@ impl RecordingClient {
         self.channel.clone()
     }
 
-    /// Returns a random member among those that the client may use.
+    /// Returns a random member, or the home member if the client is restricted to it.
     pub fn any_member(&mut self) -> usize {
         if self.only { self.home } else { self.rng.random_range(0..self.state.directory.len()) }
     }

@@ -310,8 +310,8 @@ pub(super) fn resident_bytes() -> Option<u64> {
     Some(line.trim().trim_end_matches(" kB").parse::<u64>().ok()? * 1024)
 }
 
-/// Adds the metrics that exist from startup: whether there is a leader, and those of Prometheus's
-/// standard process metrics that `/proc` provides.
+/// Adds the metrics that exist from startup: whether there is a leader, and the standard
+/// Prometheus process metrics that can be read from `/proc`.
 fn process(registry: &mut Registry, has_leader: bool) {
     gauge(registry, "etcd_server_has_leader", "Whether a leader is known", i64::from(has_leader));
     let help = "Number of log lines that were lost, because standard error failed or was too slow";

@@ -125,8 +125,8 @@ pub struct Host {
     pub(crate) id: NodeId,
     pub(crate) disk: SimDisk,
     pub(crate) store: MemoryStore,
-    /// Whether the next build is installed, and whether it is the one that is running. See
-    /// `builds`.
+    /// Whether the next build is installed, and whether the member is already running that build.
+    /// See `builds`.
     pub(crate) installed: bool,
     pub(crate) next: bool,
     /// Seconds by which its wall clock is ahead of the correct time.

@@ -183,8 +183,8 @@ impl Fleet {
 
 struct NoResponse;
 
-/// Waits for the response to a request. Returns `None` without sending it if it is not `possible`,
-/// and also if it is rejected.
+/// Waits for the response to a request. Returns `None` if the request is rejected. If `possible` is
+/// false, the request is not sent, and the result is `None` too.
 async fn optional<T>(
     possible: bool,
     request: impl Future<Output = Result<T, Error>>,

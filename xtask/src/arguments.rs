@@ -10,20 +10,21 @@ pub struct Arguments {
 }
 
 impl Arguments {
-    /// Parses `words`. Rejects everything that is neither in `flags` nor in `options`, and repeated
+    /// Parses `args`. Rejects everything that is neither in `flags` nor in `options`, and repeated
     /// options.
-    pub fn parse(words: &[String], flags: &[&str], options: &[&str]) -> Result<Self, String> {
+    pub fn parse(args: &[String], flags: &[&str], options: &[&str]) -> Result<Self, String> {
         let mut parsed = Self::default();
-        let mut words = words.iter();
-        while let Some(word) = words.next() {
+        let mut args = args.iter();
+        while let Some(word) = args.next() {
             let (name, inline) = match word.split_once('=') {
                 Some((name, value)) => (name, Some(value.to_owned())),
                 None => (word.as_str(), None),
             };
+
             if flags.contains(&name) && inline.is_none() {
                 parsed.flags.push(name.to_owned());
             } else if options.contains(&name) {
-                let value = inline.or_else(|| words.next().cloned());
+                let value = inline.or_else(|| args.next().cloned());
                 let value = value
                     .filter(|value| !value.is_empty())
                     .ok_or(format!("{name} needs a value"))?;
@@ -34,6 +35,7 @@ impl Arguments {
                 return Err(format!("unknown argument {word:?}; see `cargo xtask help`"));
             }
         }
+
         Ok(parsed)
     }
 
@@ -61,14 +63,15 @@ mod tests {
     use super::*;
 
     fn check(line: &str, expect: Result<(bool, Option<&str>), &str>) {
-        let words: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
-        let got = Arguments::parse(&words, &["--check"], &["--dir"]);
+        let args: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
+        let result = Arguments::parse(&args, &["--check"], &["--dir"]);
         match expect {
             Ok((flag, value)) => {
-                let got = got.unwrap();
-                assert_eq!((got.flag("--check"), got.value("--dir")), (flag, value), "{line}");
+                let parsed = result.unwrap();
+                assert_eq!(parsed.flag("--check"), flag, "{line}");
+                assert_eq!(parsed.value("--dir"), value, "{line}");
             }
-            Err(part) => assert!(got.unwrap_err().contains(part), "{line}"),
+            Err(part) => assert!(result.unwrap_err().contains(part), "{line}"),
         }
     }
 
@@ -87,9 +90,9 @@ mod tests {
 
     #[test]
     fn numbers_are_checked() {
-        let words = ["--seeds".to_owned(), "many".to_owned()];
-        let got = Arguments::parse(&words, &[], &["--seeds"]).unwrap();
-        assert!(got.number("--seeds", 1).unwrap_err().contains("takes a number"));
-        assert_eq!(got.number("--start", 7), Ok(7));
+        let args = ["--seeds".to_owned(), "many".to_owned()];
+        let parsed = Arguments::parse(&args, &[], &["--seeds"]).unwrap();
+        assert!(parsed.number("--seeds", 1).unwrap_err().contains("takes a number"));
+        assert_eq!(parsed.number("--start", 7), Ok(7));
     }
 }

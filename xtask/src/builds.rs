@@ -1,5 +1,7 @@
-//! The builds of the workspace. Tests and the tour use two, both unoptimized: one with test hooks,
-//! and one as shipped. They share all third-party crates (see `xtask/features`).
+//! The builds of the workspace.
+//!
+//! The tests and the tour use two unoptimized builds: one with test hooks, and one without them, as
+//! users get it. Both share the same third-party crates (see `xtask/features`).
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -21,9 +23,9 @@ pub const BENCHES: &str = "raft-kv-benches";
 /// Whether `raft-kv` is built with cloud storage and OTLP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Integrations {
-    /// For the first two commands, which would compile 40 more crates.
+    /// Saves 40 crates in the builds of the README's two commands.
     Without,
-    /// As in the packages.
+    /// The same features as in the released packages.
     With,
 }
 
@@ -39,23 +41,26 @@ pub struct TestBuild {
 impl TestBuild {
     /// Builds all tests, examples and programs of a tier.
     ///
-    /// Both builds write the file that the process tests start as `raft-kv`. Therefore call this
-    /// again after [`shipped`]; cargo then only restores the file.
+    /// Both builds write the same `raft-kv` file, which the process tests start. Call this function
+    /// again after [`shipped`] to get the test hooks back. Nothing is recompiled then.
     pub fn new(workspace: &Workspace, tier: Tier) -> Result<Self, String> {
         prepare(workspace, Optimize::Little)?;
+
         let mut command = cargo_test(workspace, tier);
         command.args(["--no-run", "--message-format", "json"]).stdout(Stdio::piped());
         let mut cargo = command.spawn().map_err(|error| format!("cargo: {error}"))?;
+
         let mut built = Self::default();
         let lines = BufReader::new(cargo.stdout.take().expect("stdout is piped")).lines();
         lines.map_while(Result::ok).for_each(|line| built.read(&line));
+
         match cargo.wait() {
             Ok(status) if status.success() => Ok(built),
             _ => Err(FAILED.to_owned()),
         }
     }
 
-    /// Takes note of one of cargo's messages, and prints it if it is an error.
+    /// Records one line of cargo's JSON output. Errors are printed immediately.
     fn read(&mut self, line: &str) {
         let message: Value = serde_json::from_str(line).unwrap_or_default();
         if let Some(rendered) = message["message"]["rendered"].as_str() {
@@ -74,15 +79,15 @@ impl TestBuild {
         }
     }
 
-    /// The path of a program. Cargo builds the programs of each package that has a directory
-    /// `tests`.
+    /// Returns the path of a program. `cargo test` builds a package's programs only if the package
+    /// has a `tests` directory.
     pub fn program(&self, name: &str) -> Result<&Path, String> {
         let path = self.programs.get(name).map(PathBuf::as_path);
         path.ok_or(format!("cargo has not built the program {name}"))
     }
 }
 
-/// Cargo for the two unoptimized builds.
+/// Returns the cargo command that both unoptimized builds start from.
 fn unoptimized(workspace: &Workspace, subcommand: &str, integrations: Integrations) -> Command {
     let mut command = workspace.cargo();
     // Without jemalloc, which takes minutes to compile.
@@ -90,6 +95,7 @@ fn unoptimized(workspace: &Workspace, subcommand: &str, integrations: Integratio
     if integrations == Integrations::With {
         command.arg(format!("--features={CLI}/integrations"));
     }
+
     // The checkout of an earlier commit may not have the script.
     let wrapper = workspace.root.join("xtask/rustc-wrapper.sh");
     if std::env::var_os("RUSTC_WRAPPER").is_none() && wrapper.exists() {
@@ -98,8 +104,8 @@ fn unoptimized(workspace: &Workspace, subcommand: &str, integrations: Integratio
     command
 }
 
-/// `cargo test` for the build with test hooks, which dev-dependencies turn on. Clippy is the
-/// compiler of the workspace's own crates, so that the lints need no build of their own.
+/// Returns the `cargo test` command for the build with test hooks, which the dev-dependencies
+/// enable. Clippy compiles the workspace's own crates, so the lints need no separate build.
 pub fn cargo_test(workspace: &Workspace, tier: Tier) -> Command {
     let integrations = if tier == Tier::Test { Integrations::Without } else { Integrations::With };
     let mut command = unoptimized(workspace, "test", integrations);
@@ -109,37 +115,44 @@ pub fn cargo_test(workspace: &Workspace, tier: Tier) -> Command {
     command
 }
 
-/// Builds `raft-kv` and the example `orchestrator` without test hooks. Returns the path of
-/// `raft-kv` in a directory that contains both, and that the build with test hooks does not change.
+/// Builds `raft-kv` and the example `orchestrator` without test hooks, and returns the path of
+/// `raft-kv`. Both programs are linked into a separate directory, where the build with test hooks
+/// does not overwrite them.
 pub fn shipped(workspace: &Workspace, integrations: Integrations) -> Result<PathBuf, String> {
     const PROGRAMS: [&str; 2] = ["raft-kv", "orchestrator"];
+
     prepare(workspace, Optimize::Little)?;
     let mut command = unoptimized(workspace, "build", integrations);
     command.args(["-p", CLI, "-p", "raft-kv-orchestrator-example", "-p", "raft-kv-features"]);
+
     build(command.args(PROGRAMS.iter().flat_map(|program| ["--bin", program])))?;
-    let directory = workspace.target.join("shipped");
+
+    let dir = workspace.target.join("shipped");
     let link = |program: &str| {
-        fs::create_dir_all(&directory)?;
-        let link = directory.join(program);
+        fs::create_dir_all(&dir)?;
+        let link = dir.join(program);
         if link.exists() {
             fs::remove_file(&link)?;
         }
         fs::hard_link(workspace.target.join("debug").join(program), link)
     };
+
     PROGRAMS
         .into_iter()
         .try_for_each(link)
-        .map_err(|error| format!("{}: {error}", directory.display()))?;
-    Ok(directory.join("raft-kv"))
+        .map_err(|error| format!("{}: {error}", dir.display()))?;
+    Ok(dir.join("raft-kv"))
 }
 
-/// How long [`shipped`] will take, from the times of two cores.
+/// Estimates how long [`shipped`] will take, based on times that were measured on two cores.
 pub fn shipped_estimate(workspace: &Workspace) -> String {
     const ROCKSDB_CORE_MINUTES: usize = 7;
     const CRATES_CORE_MINUTES: usize = 14;
+
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let minutes = |core_minutes: usize| core_minutes.div_ceil(cores).max(2);
     let crates = minutes(CRATES_CORE_MINUTES);
+
     if !workspace.rocksdb(Optimize::Little).exists() {
         let rocksdb = minutes(ROCKSDB_CORE_MINUTES);
         format!(
@@ -153,25 +166,30 @@ pub fn shipped_estimate(workspace: &Workspace) -> String {
     }
 }
 
-/// Builds `raft-kv` from the commit that made the newest fixture. Returns its path.
+/// Builds `raft-kv` from the commit that added the newest fixture, and returns its path.
 pub fn of_newest_fixture(workspace: &Workspace) -> Result<PathBuf, String> {
     const FIXTURES: &str = "raft-kv-server/crates/cli/tests/formats/*.tar.gz";
-    let git = |words: &[&str]| run(Command::new("git").current_dir(&workspace.root).args(words));
+    let git = |args: &[&str]| run(Command::new("git").current_dir(&workspace.root).args(args));
+
     if git(&["rev-parse", "--is-shallow-repository"])? == "true" {
         return Err("this clone lacks earlier commits; run `git fetch --unshallow`".to_owned());
     }
+
     let commit = git(&["log", "-1", "--diff-filter=AM", "--format=%H", "--", FIXTURES])?;
     if commit.is_empty() {
         return Err(format!("no commit adds {FIXTURES}; commit the fixture first"));
     }
-    let directory = workspace.cache.join("earlier").join(&commit);
-    let program = directory.join("raft-kv");
+
+    let dir = workspace.cache.join("earlier").join(&commit);
+    let program = dir.join("raft-kv");
     if !program.exists() {
-        // With a target directory of its own: cargo would take its builds for newer ones.
-        let root = directory.join("checkout");
+        // This build needs a separate target directory. Otherwise, cargo would mistake its results
+        // for builds of the current sources.
+        let root = dir.join("checkout");
         let earlier =
             Workspace { target: root.join("target"), root, cache: workspace.cache.clone() };
         files::create(&earlier.root)?;
+
         git(&[
             "archive",
             "--output",
@@ -179,6 +197,7 @@ pub fn of_newest_fixture(workspace: &Workspace) -> Result<PathBuf, String> {
             &commit,
         ])?;
         run(Command::new("tar").current_dir(&earlier.root).args(["-xf", "sources.tar"]))?;
+
         fs::rename(shipped(&earlier, Integrations::Without)?, &program)
             .map_err(files::at(&program))?;
         files::remove(&earlier.root)?;
@@ -186,11 +205,11 @@ pub fn of_newest_fixture(workspace: &Workspace) -> Result<PathBuf, String> {
     Ok(program)
 }
 
-/// Whether a program contains the name of the variable that selects a crash point. One feature
-/// turns on crash points and mutations.
+/// Returns whether a program was built with test hooks. It looks for the name of the variable that
+/// selects a crash point, because the same feature enables all hooks.
 pub fn has_test_hooks(program: &Path) -> Result<bool, String> {
-    let found = Command::new("grep").args(["-qaF", "RAFT_KV_CRASH_AT"]).arg(program).status();
-    match found.map_err(|error| format!("grep: {error}"))?.code() {
+    let status = Command::new("grep").args(["-qaF", "RAFT_KV_CRASH_AT"]).arg(program).status();
+    match status.map_err(|error| format!("grep: {error}"))?.code() {
         Some(0) => Ok(true),
         Some(1) => Ok(false),
         _ => Err(format!("{} can't be read", program.display())),

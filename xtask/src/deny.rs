@@ -7,19 +7,19 @@ use crate::workspace::{Workspace, run_or};
 const CARGO_DENY: Tool =
     Tool { name: "cargo-deny", version: "0.20.2", version_args: &["--version"], options: &[] };
 
-/// Whether the dependencies were compared with the database of known vulnerabilities.
+/// Whether the dependencies were checked against the database of known vulnerabilities.
 pub enum Advisories {
     Checked,
     /// The database could not be downloaded.
     Unavailable,
 }
 
-/// Runs the checks. The error says which of them has failed.
+/// Runs the checks. The error names the check that failed.
 pub fn check(workspace: &Workspace) -> Result<Advisories, String> {
     CARGO_DENY.install(workspace)?;
-    let run = |words: &[&str]| {
-        let failure = format!("`cargo deny {}` failed", words.join(" "));
-        run_or(CARGO_DENY.command(workspace).args(words), &failure)
+    let run = |args: &[&str]| {
+        let failure = format!("`cargo deny {}` failed", args.join(" "));
+        run_or(CARGO_DENY.command(workspace).args(args), &failure)
     };
 
     run(&["check", "licenses", "bans", "sources"])?;

@@ -5,13 +5,12 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use pulldown_cmark::{CodeBlockKind, Event, Parser, Tag};
-use serde_json::Value;
 
 use crate::tool::Tool;
 use crate::workspace::{Workspace, run, run_or};
 use crate::{check, files};
 
-/// Without the web server and the file watcher.
+/// mdBook is built without its web server and file watcher, which saves time.
 const MDBOOK: Tool = Tool {
     name: "mdbook",
     version: "0.5.4",
@@ -19,7 +18,7 @@ const MDBOOK: Tool = Tool {
     options: &["--no-default-features", "--features", "search"],
 };
 
-/// A newer version of a crate can compile and still behave differently.
+/// A test that starts a cluster, because a newer dependency can compile but behave differently.
 const CLUSTER_TEST: &str = r#"#[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_serves() {
     let cluster = raft_kv::testing::cluster(3).await.unwrap();
@@ -31,6 +30,7 @@ async fn a_cluster_serves() {
 pub fn build(workspace: &Workspace) -> Result<PathBuf, String> {
     check::links(workspace)?;
     MDBOOK.install(workspace)?;
+
     let site = workspace.target.join("book");
     let mut mdbook = MDBOOK.command(workspace);
     run_or(
@@ -50,11 +50,12 @@ pub fn linked_program(workspace: &Workspace) -> Result<Command, String> {
     let block = |page: &str, language: &str, part: &str| {
         let page =
             if page == "README" { "README.md".into() } else { format!("docs/src/{page}.md") };
-        let found = code_blocks(&read(&page)?)
+        let block = code_blocks(&read(&page)?)
             .into_iter()
             .find(|(info, code)| info.starts_with(language) && code.contains(part));
-        found.map(|(_, code)| code).ok_or(format!("{page} has no {language} block with {part:?}"))
+        block.map(|(_, code)| code).ok_or(format!("{page} has no {language} block with {part:?}"))
     };
+
     let dependencies = [
         block("get-started/link", "toml", "[dependencies]")?,
         block("orchestrate/workers", "toml", "raft-kv-worker")?,
@@ -105,16 +106,11 @@ fn without_path(line: &str) -> String {
 /// Packages every crate that would be published, and unpacks the packages into `dir`. Returns the
 /// lines of a `[patch]` table that substitutes them for the registry's crates.
 fn unpack_packages(workspace: &Workspace, dir: &Path) -> Result<String, String> {
-    let is_published =
-        |package: &&Value| package["source"].is_null() && package["publish"].is_null();
-    let packages = workspace.packages()?;
-    let crates: Vec<(&str, &str)> = (packages.iter().filter(is_published))
-        .filter_map(|package| package["name"].as_str().zip(package["version"].as_str()))
-        .collect();
+    let crates = workspace.published_crates()?;
 
     let mut cargo = workspace.cargo();
     cargo.args(["package", "--no-verify", "--allow-dirty", "--quiet"]);
-    cargo.args(crates.iter().flat_map(|(name, _)| ["--package", name]));
+    cargo.args(crates.iter().flat_map(|(name, _)| ["--package", name.as_str()]));
     run_or(&mut cargo, "cargo package failed; its output is above")?;
 
     files::create(dir)?;

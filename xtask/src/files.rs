@@ -1,10 +1,10 @@
-//! Operations on files, with errors that name the path.
+//! File operations whose errors include the path.
 
 use std::fmt::Display;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Puts a path before the text of an error.
+/// Returns a function that prefixes an error message with `path`.
 pub fn at<E: Display>(path: &Path) -> impl Fn(E) -> String {
     move |error| format!("{}: {error}", path.display())
 }
@@ -17,14 +17,14 @@ pub fn write(path: &Path, text: &str) -> Result<(), String> {
     fs::write(path, text).map_err(at(path))
 }
 
-/// Creates a directory and those above it.
-pub fn create(directory: &Path) -> Result<(), String> {
-    fs::create_dir_all(directory).map_err(at(directory))
+/// Creates a directory and any missing parents.
+pub fn create(dir: &Path) -> Result<(), String> {
+    fs::create_dir_all(dir).map_err(at(dir))
 }
 
 /// Removes a directory with its contents, if it exists.
-pub fn remove(directory: &Path) -> Result<(), String> {
-    if directory.exists() { fs::remove_dir_all(directory).map_err(at(directory)) } else { Ok(()) }
+pub fn remove(dir: &Path) -> Result<(), String> {
+    if dir.exists() { fs::remove_dir_all(dir).map_err(at(dir)) } else { Ok(()) }
 }
 
 pub fn absolute(path: impl AsRef<Path>) -> Result<PathBuf, String> {

@@ -14,14 +14,14 @@ use crate::arguments::Arguments;
 use crate::workspace::{Workspace, run, run_or};
 use crate::{files, setup};
 
-/// Memory limit of a target in megabytes.
-const MEMORY: u32 = 512;
-/// Time limit of one input in seconds.
-const TIMEOUT: u32 = 20;
-/// Maximum size of an input in bytes.
-const LONGEST: u32 = 4096;
-/// Default duration for each target in seconds.
-const SECONDS: u64 = 20;
+/// The memory limit of a target.
+const MEMORY_LIMIT_MB: u32 = 512;
+/// The time limit for one input.
+const INPUT_TIMEOUT_SECONDS: u32 = 20;
+/// The size limit for one input.
+const MAX_INPUT_BYTES: u32 = 4096;
+/// How long each target runs by default.
+const DEFAULT_SECONDS: u64 = 20;
 
 /// The stable compiler flags that `cargo fuzz` uses.
 const FLAGS: &[&str] = &[
@@ -44,7 +44,7 @@ pub struct Run {
     pub coverage: u64,
     /// Number of inputs in the corpus.
     pub corpus: u64,
-    /// The failing input, or why the target did not run.
+    /// The failing input, or the reason why the target did not run.
     pub failure: Option<String>,
 }
 
@@ -64,21 +64,24 @@ impl Run {
 }
 
 /// Runs `cargo xtask fuzz`.
-pub fn fuzz(workspace: &Workspace, words: &[String]) -> Result<(), String> {
+pub fn fuzz(workspace: &Workspace, args: &[String]) -> Result<(), String> {
     let arguments = Arguments::parse(
-        words,
+        args,
         &["--list", "--keep"],
         &["--seconds", "--target", "--replay", "--jobs"],
     )?;
+
     let all = targets(&workspace.root)?;
     if arguments.flag("--list") {
         all.iter().for_each(|name| println!("{name}"));
         return Ok(());
     }
+
     let chosen = match arguments.value("--target") {
         None => all,
         Some(list) => choose(&all, list)?,
     };
+
     let fuzzer = Fuzzer::build(workspace)?;
     if let Some(input) = arguments.value("--replay") {
         let [target] = &chosen[..] else {
@@ -89,8 +92,9 @@ pub fn fuzz(workspace: &Workspace, words: &[String]) -> Result<(), String> {
     if arguments.flag("--keep") {
         return chosen.iter().try_for_each(|target| fuzzer.keep(target));
     }
+
     let jobs = arguments.number("--jobs", cores())?;
-    let runs = fuzzer.run_all(&chosen, arguments.number("--seconds", SECONDS)?, jobs);
+    let runs = fuzzer.run_all(&chosen, arguments.number("--seconds", DEFAULT_SECONDS)?, jobs);
     report(&runs)
 }
 
@@ -110,7 +114,7 @@ pub fn cores() -> u64 {
     thread::available_parallelism().map_or(1, |cores| cores.get() as u64)
 }
 
-/// The names of all targets. Each has an archive with its corpus.
+/// Returns the names of all targets, which are taken from the archives of their corpora.
 pub fn targets(root: &Path) -> Result<Vec<String>, String> {
     let dir = root.join("fuzz/corpus");
     let entries = fs::read_dir(&dir).map_err(files::at(&dir))?;
@@ -121,12 +125,13 @@ pub fn targets(root: &Path) -> Result<Vec<String>, String> {
     if names.is_empty() { Err(format!("{} contains no targets", dir.display())) } else { Ok(names) }
 }
 
+/// Returns the targets in the comma-separated `list`, or an error if one of them is unknown.
 fn choose(all: &[String], list: &str) -> Result<Vec<String>, String> {
-    let known = |name: &str| {
+    let find_target = |name: &str| {
         let found = all.iter().find(|known| *known == name).cloned();
         found.ok_or_else(|| format!("unknown target {name:?}; available: {}", all.join(", ")))
     };
-    list.split(',').map(known).collect()
+    list.split(',').map(find_target).collect()
 }
 
 /// The program that runs any target, and the directories of the inputs.
@@ -142,6 +147,7 @@ impl Fuzzer {
     pub fn build(workspace: &Workspace) -> Result<Self, String> {
         setup::install(&[&setup::COMPILER])?;
         let host = run(Command::new("rustc").args(["--print", "host-tuple"]))?;
+
         // With an explicit target, cargo does not apply the flags to build scripts and macros.
         let flags = FLAGS.iter().map(|flag| format!("{flag:?}")).collect::<Vec<_>>().join(",");
         let mut command = workspace.cargo();
@@ -158,6 +164,7 @@ impl Fuzzer {
         command.args(["--profile", "fuzz", "--target", &host, "--config"]);
         command.arg(format!("target.'cfg(all())'.rustflags=[{flags}]"));
         run_or(&mut command, "building the fuzz targets failed; cargo's output is above")?;
+
         Ok(Self {
             program: workspace.target.join("fuzz").join(host).join("fuzz/fuzzer"),
             committed: workspace.root.join("fuzz/corpus"),
@@ -177,6 +184,7 @@ impl Fuzzer {
         let worker = || -> Vec<Run> {
             iter::from_fn(next).map(run).inspect(|run| eprintln!("{}", run.line())).collect()
         };
+
         let mut runs: Vec<Run> = thread::scope(|scope| {
             let workers: Vec<_> = (0..jobs.max(1)).map(|_| scope.spawn(worker)).collect();
             workers
@@ -184,10 +192,12 @@ impl Fuzzer {
                 .flat_map(|worker| worker.join().expect("a worker does not panic"))
                 .collect()
         });
+
         runs.sort_by(|one, other| one.target.cmp(&other.target));
         runs
     }
 
+    /// Creates and returns the cache directory for one `kind` of a target's files.
     fn dir(&self, kind: &str, target: &str) -> Result<PathBuf, String> {
         let dir = self.cache.join(kind).join(target);
         files::create(&dir)?;
@@ -197,35 +207,39 @@ impl Fuzzer {
     fn command(&self, target: &str) -> Command {
         let mut command = Command::new(&self.program);
         command.env("RAFT_KV_FUZZ_TARGET", target);
-        command.arg(format!("-rss_limit_mb={MEMORY}")).arg(format!("-timeout={TIMEOUT}"));
-        command.arg(format!("-max_len={LONGEST}"));
+        command
+            .arg(format!("-rss_limit_mb={MEMORY_LIMIT_MB}"))
+            .arg(format!("-timeout={INPUT_TIMEOUT_SECONDS}"));
+        command.arg(format!("-max_len={MAX_INPUT_BYTES}"));
         command
     }
 
     /// Runs `tar` with the committed archive of a target.
-    fn tar(&self, words: &[&str], target: &str, dir: &Path) -> Result<(), String> {
+    fn tar(&self, args: &[&str], target: &str, dir: &Path) -> Result<(), String> {
         let mut tar = Command::new("tar");
         tar.arg("-f").arg(self.committed.join(format!("{target}.tar"))).arg("-C").arg(dir);
-        run_or(tar.args(words), "tar failed; its output is above")
+        run_or(tar.args(args), "tar failed; its output is above")
     }
 
-    /// The directory with all known inputs of a target.
+    /// Adds the committed inputs of a target to its cached corpus, and returns that directory.
     fn corpus(&self, target: &str) -> Result<PathBuf, String> {
         let dir = self.dir("corpus", target)?;
         self.tar(&["-xm"], target, &dir).map(|()| dir)
     }
 
-    /// Runs one target with its output in a log file.
+    /// Runs one target, and writes its output to a log file.
     fn run(&self, target: &str, seconds: u64) -> Result<Run, String> {
         let (corpus, failed) = (self.corpus(target)?, self.dir("failed", target)?);
         let log = self.dir("log", target)?.join("last");
         let output = File::create(&log).map_err(files::at(&log))?;
+
         let mut command = self.command(target);
         command.arg(format!("-max_total_time={seconds}")).arg("-print_final_stats=1");
         command.arg(format!("-artifact_prefix={}/", failed.display()));
         command.arg(&corpus).stdin(Stdio::null()).stdout(Stdio::null());
         let status =
             command.stderr(output).status().map_err(|error| format!("{target}: {error}"))?;
+
         let bytes = fs::read(&log).map_err(files::at(&log))?;
         let mut run = read_log(target, &String::from_utf8_lossy(&bytes));
         if !status.success() {
@@ -256,6 +270,7 @@ impl Fuzzer {
             self.command(target).arg("-merge=1").args([&fresh, &corpus]),
             "merging the inputs failed",
         )?;
+
         self.tar(
             &["-c", "--sort=name", "--mtime=@0", "--owner=0", "--group=0", "--numeric-owner", "."],
             target,
@@ -269,15 +284,15 @@ impl Fuzzer {
 fn read_log(target: &str, text: &str) -> Run {
     let mut run = Run { target: target.to_owned(), ..Run::default() };
     for line in text.lines() {
-        let mut words = line.split_whitespace();
+        let mut args = line.split_whitespace();
         if let Some(count) = line.strip_prefix("stat::number_of_executed_units:") {
             run.executions = count.trim().parse().unwrap_or(0);
         } else if line.starts_with('#') {
-            while let Some(word) = words.next() {
+            while let Some(word) = args.next() {
                 let number = |word: Option<&str>| word?.split('/').next()?.parse().ok();
                 match word {
-                    "cov:" => run.coverage = number(words.next()).unwrap_or(run.coverage),
-                    "corp:" => run.corpus = number(words.next()).unwrap_or(run.corpus),
+                    "cov:" => run.coverage = number(args.next()).unwrap_or(run.coverage),
+                    "corp:" => run.corpus = number(args.next()).unwrap_or(run.corpus),
                     _ => {}
                 }
             }
@@ -285,6 +300,7 @@ fn read_log(target: &str, text: &str) -> Run {
             run.failure = Some(path.trim().to_owned());
         }
     }
+
     run
 }
 

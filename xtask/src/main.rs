@@ -44,7 +44,7 @@ Checks and tests
   fix                      format the code
   test                     format, source rules, lints, tests, the simulator, and real processes that are
                            killed; the last line counts the steps: `N passed, N failed, N skipped`
-     --ci                  also the slow tests, those that need root or etcd, partitions, power cuts, and the
+     --ci                  also the slow tests, tests that need root or etcd, partitions, power cuts, and the
                            comparison with etcd's responses
      --all                 also other clients, packages, every jepsen suite, every mutation, fuzzing and
                            more; fails if a step is skipped
@@ -99,12 +99,14 @@ fn main() -> ExitCode {
 }
 
 /// Runs one command. An empty error means that the details were already printed.
-fn run(words: Vec<String>) -> Result<(), String> {
-    let Some((command, rest)) = words.split_first() else {
+fn run(args: Vec<String>) -> Result<(), String> {
+    let Some((command, rest)) = args.split_first() else {
         print!("{HELP}");
         return Ok(());
     };
+
     let workspace = Workspace::find()?;
+
     match command.as_str() {
         "help" | "--help" | "-h" => {
             print!("{HELP}");

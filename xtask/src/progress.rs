@@ -1,5 +1,4 @@
-//! Shows that a long step is still running, also while the program that it waits for prints
-//! nothing.
+//! Shows that a long step is still running, even if the program that it waits for prints nothing.
 
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
@@ -7,7 +6,7 @@ use std::time::{Duration, Instant};
 
 const INTERVAL: Duration = Duration::from_secs(20);
 
-/// Runs `work`, and prints `activity` with the time so far at every [`INTERVAL`].
+/// Runs `work`, and prints `activity` and the elapsed time once per [`INTERVAL`].
 pub fn showing<T>(activity: &str, work: impl FnOnce() -> T) -> T {
     let began = Instant::now();
     thread::scope(|scope| {

@@ -1,6 +1,8 @@
-//! Builds RocksDB from the sources in the crate `librocksdb-sys`, which then links the library
-//! instead of compiling it. Compiling the source files in large groups takes a fraction of the time
-//! that the crate itself needs, because most of it goes into the headers that they share.
+//! Builds RocksDB from the sources in the crate `librocksdb-sys`, so that the crate can link the
+//! library instead of compiling it.
+//!
+//! This is a unity build, which compiles the source files in large groups. It takes a fraction of
+//! the crate's own build time, most of which is spent on parsing the same headers again and again.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -13,15 +15,15 @@ use crate::workspace::{Optimize, Workspace, run};
 
 /// The most memory that the compiler needs for a group, in KiB.
 const GROUP_KIB: usize = 2 * 1024 * 1024;
-/// The least number of groups.
+/// The minimum number of groups.
 const MIN_GROUPS: usize = 4;
-/// The number of groups with full optimization. It decides what is inlined, so it is the same on
-/// every machine.
+/// The number of groups in a fully optimized build. The grouping affects inlining, so it must be
+/// the same on every machine.
 const MAX_GROUPS: usize = 25;
 
-/// The parts of RocksDB's directory `utilities` that a database refers to. The others, a fifth of
-/// the compile time, are only used by functions that nothing here calls and the linker drops. If it
-/// reports an undefined symbol, the part is missing here.
+/// The parts of RocksDB's `utilities` directory that we need. The other parts would take a fifth of
+/// the compile time, only to be dropped by the linker. If the linker reports an undefined symbol,
+/// add the part that defines it here.
 const UTILITIES: &[&str] = &[
     "checkpoint",
     "compaction_filters",
@@ -64,66 +66,61 @@ const OPTIONS: &[&str] = &[
     "-DROCKSDB_RANGESYNC_PRESENT",
 ];
 
-/// Builds the library, unless the cache has it or the user has given one.
+/// Builds the library, unless it is already cached or the user has provided one.
 pub fn ensure(workspace: &Workspace, optimize: Optimize) -> Result<(), String> {
     if let Some(given) = workspace.given_rocksdb() {
         return check_given(&given);
     }
-    let directory = workspace.rocksdb(optimize);
-    if !directory.join("librocksdb.a").exists() {
-        build(workspace, &directory, optimize)?;
+
+    let dir = workspace.rocksdb(optimize);
+    if !dir.join("librocksdb.a").exists() {
+        build(workspace, &dir, optimize)?;
     }
-    link_runtime_statically(&directory)
+    link_runtime_statically(&dir)
 }
 
-fn check_given(directory: &Path) -> Result<(), String> {
-    if ["librocksdb.a", "librocksdb.so"].iter().any(|name| directory.join(name).exists()) {
+fn check_given(dir: &Path) -> Result<(), String> {
+    if ["librocksdb.a", "librocksdb.so"].iter().any(|name| dir.join(name).exists()) {
         return Ok(());
     }
     Err(format!(
         "ROCKSDB_LIB_DIR is {}, which has neither librocksdb.a nor librocksdb.so; correct it, or \
          unset it to build RocksDB",
-        directory.display()
+        dir.display()
     ))
 }
 
-/// Makes the linker find the static versions of the C++ library and of the unwinder before the
-/// shared ones, which may be older or missing on the machine that runs the program.
-fn link_runtime_statically(directory: &Path) -> Result<(), String> {
+/// Makes the linker prefer the static C++ library and unwinder. The shared versions may be older or
+/// missing on the machine that runs the program.
+fn link_runtime_statically(dir: &Path) -> Result<(), String> {
     let library = run(Command::new("g++").arg("-print-file-name=libstdc++.a"))?;
     if !Path::new(&library).is_absolute() {
         // This system has no static version.
         return Ok(());
     }
+
     let source = include_str!("old_glibc.c");
-    let archive = directory.join("libold_glibc.a");
-    if fs::read_to_string(directory.join("old_glibc.c")).ok().as_deref() != Some(source)
+    let archive = dir.join("libold_glibc.a");
+    if fs::read_to_string(dir.join("old_glibc.c")).ok().as_deref() != Some(source)
         || !archive.exists()
     {
-        // After an error of the compiler, the next run must not take the old one for the new one.
+        // Remove the old archive first, so that it is not mistaken for the new one if the compiler
+        // fails.
         if archive.exists() {
             fs::remove_file(&archive).map_err(files::at(&archive))?;
         }
-        files::write(&directory.join("old_glibc.c"), source)?;
-        run(Command::new("gcc").current_dir(directory).args([
-            "-O2",
-            "-fPIC",
-            "-c",
-            "old_glibc.c",
-        ]))?;
-        run(Command::new("ar").current_dir(directory).args([
-            "crs",
-            "libold_glibc.a",
-            "old_glibc.o",
-        ]))?;
+        files::write(&dir.join("old_glibc.c"), source)?;
+        run(Command::new("gcc").current_dir(dir).args(["-O2", "-fPIC", "-c", "old_glibc.c"]))?;
+        run(Command::new("ar").current_dir(dir).args(["crs", "libold_glibc.a", "old_glibc.o"]))?;
     }
-    // The linker follows these texts like a library.
+
+    // These files are linker scripts, which the linker accepts in place of a library.
     let texts = [
         ("libstdc++.a", format!("GROUP ( {library} -lold_glibc )\n")),
         ("libgcc_s.a", "GROUP ( -lgcc_eh -lgcc -lold_glibc )\n".into()),
     ];
     for (name, text) in texts {
-        let path = directory.join(name);
+        let path = dir.join(name);
         if fs::read_to_string(&path).ok().as_ref() != Some(&text) {
             files::write(&path, &text)?;
         }
@@ -131,24 +128,23 @@ fn link_runtime_statically(directory: &Path) -> Result<(), String> {
     Ok(())
 }
 
-fn build(workspace: &Workspace, directory: &Path, optimize: Optimize) -> Result<(), String> {
+fn build(workspace: &Workspace, dir: &Path, optimize: Optimize) -> Result<(), String> {
     eprintln!("building RocksDB ({}); this happens once", optimize.flag());
     let started = Instant::now();
+
     let sources = Sources::find(workspace)?;
     let scratch = workspace.cache.join("rocksdb").join(format!("building-{}", std::process::id()));
     files::create(&scratch)?;
+
     let built = sources.compile(&scratch, optimize).and_then(|()| {
-        // Another build may have been quicker; its library is as good.
-        fs::rename(&scratch, directory).or_else(|error| {
-            if directory.exists() {
-                Ok(())
-            } else {
-                Err(format!("{}: {error}", directory.display()))
-            }
+        // A concurrent build may have finished first, in which case its library is used.
+        fs::rename(&scratch, dir).or_else(|error| {
+            if dir.exists() { Ok(()) } else { Err(format!("{}: {error}", dir.display())) }
         })
     });
     files::remove(&scratch)?;
     built?;
+
     eprintln!("built RocksDB in {:.0} s", started.elapsed().as_secs_f64());
     Ok(())
 }
@@ -166,10 +162,8 @@ impl Sources {
         let source = |name: &str| {
             let package = packages.iter().find(|package| package["name"] == name);
             let manifest = package.and_then(|package| package["manifest_path"].as_str());
-            let directory = manifest.and_then(|manifest| Path::new(manifest).parent());
-            directory
-                .map(Path::to_owned)
-                .ok_or(format!("cargo metadata does not list the crate {name}"))
+            let dir = manifest.and_then(|manifest| Path::new(manifest).parent());
+            dir.map(Path::to_owned).ok_or(format!("cargo metadata does not list the crate {name}"))
         };
         Ok(Self { rocksdb: source("librocksdb-sys")?, zstd: source("zstd-sys")? })
     }
@@ -184,6 +178,7 @@ impl Sources {
         for (number, group) in groups.iter().enumerate() {
             files::write(&scratch.join(format!("{number}.cc")), group)?;
         }
+
         let waiting = Mutex::new(0..groups.len());
         let next = || waiting.lock().ok()?.next();
         let compile = |at| {
@@ -197,6 +192,7 @@ impl Sources {
                 .into_iter()
                 .try_for_each(|worker| worker.join().expect("a compile thread does not panic"))
         })?;
+
         let objects = (0..groups.len()).map(|number| format!("{number}.o"));
         run(Command::new("ar").current_dir(scratch).args(["crs", "librocksdb.a"]).args(objects))?;
         let built =
@@ -214,16 +210,18 @@ impl Sources {
     ) -> Result<(), String> {
         let mut compiler = Command::new("g++");
         compiler.current_dir(scratch).args(OPTIONS).arg(optimize.flag());
-        // The instructions that .cargo/config.toml allows: RocksDB's checksums need them to be
-        // fast.
+
+        // Enable the same instructions as `.cargo/config.toml`, because RocksDB's checksums are
+        // slow without them.
         if cfg!(target_arch = "x86_64") {
             compiler.args(["-msse4.2", "-mpclmul"]);
         } else if cfg!(target_arch = "aarch64") {
-            // Here, RocksDB asks the processor before it uses them.
+            // On ARM, RocksDB detects at run time whether the CPU has these instructions.
             compiler.arg("-march=armv8-a+crc+crypto");
         }
-        for directory in [".", "rocksdb/include", "rocksdb"] {
-            compiler.arg("-I").arg(self.rocksdb.join(directory));
+
+        for dir in [".", "rocksdb/include", "rocksdb"] {
+            compiler.arg("-I").arg(self.rocksdb.join(dir));
         }
         compiler.arg("-I").arg(self.zstd.join("zstd/lib"));
         run(compiler.arg("-c").arg(format!("{number}.cc")).arg("-o").arg(format!("{number}.o")))
@@ -231,7 +229,7 @@ impl Sources {
     }
 }
 
-/// The number of compilers for which this machine has processors and memory.
+/// Returns how many compilers can run in parallel, given this machine's cores and free memory.
 fn usable_cores() -> usize {
     let cores = thread::available_parallelism().map_or(1, usize::from);
     let memory = fs::read_to_string("/proc/meminfo").unwrap_or_default();
@@ -241,13 +239,14 @@ fn usable_cores() -> usize {
         .map_or(cores, |kib| (kib / GROUP_KIB).clamp(1, cores))
 }
 
-/// At most `count` source files that together include those in RocksDB's list, and one for its
-/// version.
+/// Returns the text of up to `count` source files that together include all needed files in `list`,
+/// plus one more source file for RocksDB's version.
 fn groups(list: &str, count: usize) -> Vec<String> {
     let needed = |file: &&str| match file.strip_prefix("utilities/") {
         Some(utility) => UTILITIES.iter().any(|part| utility.starts_with(part)),
         None => !["util/build_version.cc", "tools/dump/db_dump_tool.cc"].contains(file),
     };
+
     let files: Vec<&str> = list.split_whitespace().filter(needed).collect();
     let include = |file: &&str| format!("#include \"rocksdb/{file}\"\n");
     let mut groups: Vec<String> = files
@@ -276,9 +275,9 @@ mod tests {
 
     #[test]
     fn a_given_directory_must_have_the_library() {
-        let given = tempfile::tempdir().unwrap();
-        assert!(check_given(given.path()).unwrap_err().contains("ROCKSDB_LIB_DIR"));
-        fs::write(given.path().join("librocksdb.so"), "").unwrap();
-        assert_eq!(check_given(given.path()), Ok(()));
+        let library_dir = tempfile::tempdir().unwrap();
+        assert!(check_given(library_dir.path()).unwrap_err().contains("ROCKSDB_LIB_DIR"));
+        fs::write(library_dir.path().join("librocksdb.so"), "").unwrap();
+        assert_eq!(check_given(library_dir.path()), Ok(()));
     }
 }

@@ -1,5 +1,7 @@
-//! The system packages that commands and steps need. Each command installs only those that it uses,
-//! and lists them first. If it can't install them, its error contains the exact command.
+//! The system packages that commands and steps need.
+//!
+//! Each command lists and installs only the packages that it uses. If it cannot install them, its
+//! error shows the command to run manually.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -13,8 +15,8 @@ pub struct Need {
     what: &'static str,
     why: &'static str,
     found: fn() -> bool,
-    /// The Debian packages; `{llvm}` is replaced with the version of LLVM. Without any, it can't be
-    /// installed.
+    /// The Debian packages that provide it, in which `{llvm}` stands for the version of LLVM. If
+    /// the list is empty, it cannot be installed automatically.
     packages: &'static [&'static str],
 }
 
@@ -34,13 +36,13 @@ pub const COMPILER: Need = Need {
 const LIBCLANG: Need = Need {
     what: "libclang with its headers",
     why: "RocksDB's bindings are generated with it",
-    found: libclang,
+    found: has_libclang,
     packages: &["libclang1-{llvm}", "libclang-common-{llvm}-dev"],
 };
 pub const PROTOC: Need = Need {
     what: "protoc with its include files",
     why: "the crate etcd-client, which tests the server, generates code with it",
-    found: || is_installed("protoc") && protobuf_files(),
+    found: || is_installed("protoc") && has_protobuf_includes(),
     packages: &["protobuf-compiler", "libprotobuf-dev"],
 };
 pub const GO: Need = Need {
@@ -82,7 +84,7 @@ pub const STRACE: Need = Need {
 pub const PYTHON: Need = Need {
     what: "Python with venv",
     why: "scenarios with other clients are written in it",
-    found: venv,
+    found: has_venv,
     packages: &["python3", "python3-venv"],
 };
 pub const NODE: Need = Need {
@@ -151,17 +153,18 @@ const HEADER_DIRS: &[&str] = &["/usr/lib/llvm-*/lib/clang/*/include", "/usr/lib/
 /// Supported versions of LLVM for generating the bindings, oldest first.
 const LLVM: std::ops::RangeInclusive<u32> = 14..=21;
 
-/// The first of `needs` that is missing and can't be installed, with its purpose.
+/// Describes the first of `needs` that is missing and cannot be installed, if there is one.
 pub fn unavailable(needs: &[&Need]) -> Option<String> {
     let need = needs.iter().find(|need| need.packages.is_empty() && !(need.found)())?;
     Some(format!("{} ({})", need.what, need.why))
 }
 
-/// Installs those of `needs` that are missing.
+/// Installs whichever of `needs` are missing.
 pub fn install(needs: &[&Need]) -> Result<(), String> {
     if let Some(what) = unavailable(needs) {
         return Err(format!("this command needs {what}"));
     }
+
     let mut missing = needs.to_vec();
     missing.sort_by_key(|need| need.what);
     missing.dedup_by_key(|need| need.what);
@@ -169,9 +172,11 @@ pub fn install(needs: &[&Need]) -> Result<(), String> {
     if missing.is_empty() {
         return Ok(());
     }
+
     for need in &missing {
         eprintln!("setup: this command needs {} ({})", need.what, need.why);
     }
+
     if !is_installed("apt-get") {
         let names = missing.iter().map(|need| need.what).collect::<Vec<_>>().join(", ");
         return Err(format!(
@@ -179,17 +184,20 @@ pub fn install(needs: &[&Need]) -> Result<(), String> {
              again: {names}"
         ));
     }
+
     let Some(prefix) = privilege() else {
         return Err(format!(
             "installing packages requires root. Run the following, and then the command again:\n\n    {}\n",
             by_hand(&packages(&missing, llvm_version()))
         ));
     };
+
     apt(&prefix, &["update", "-q"])?;
     let packages = packages(&missing, llvm_version());
     let mut arguments = vec!["install", "-y", "-q", "--no-install-recommends"];
     arguments.extend(packages.iter().map(String::as_str));
     apt(&prefix, &arguments)?;
+
     match needs.iter().find(|need| !(need.found)()) {
         None => Ok(()),
         Some(need) => Err(format!(
@@ -230,23 +238,25 @@ fn apt(prefix: &[&str], arguments: &[&str]) -> Result<(), String> {
         .copied()
         .chain(["env", "DEBIAN_FRONTEND=noninteractive", "apt-get"])
         .collect();
-    let shown = format!("apt-get {}", arguments.join(" "));
+    let shown_command = format!("apt-get {}", arguments.join(" "));
+
     let started = Instant::now();
-    eprintln!("setup: {shown}");
+    eprintln!("setup: {shown_command}");
     let output = Command::new(line[0])
         .args(&line[1..])
         .args(arguments)
         .stdin(Stdio::null())
         .output()
-        .map_err(|error| format!("{shown}: {error}"))?;
+        .map_err(|error| format!("{shown_command}: {error}"))?;
     if !output.status.success() {
         eprintln!(
             "{}{}",
             String::from_utf8_lossy(&output.stdout),
             String::from_utf8_lossy(&output.stderr)
         );
-        return Err(format!("{shown} failed; its output is above"));
+        return Err(format!("{shown_command} failed; its output is above"));
     }
+
     eprintln!("setup: done in {:.0} s", started.elapsed().as_secs_f64());
     Ok(())
 }
@@ -260,25 +270,29 @@ fn by_hand(packages: &[String]) -> String {
     format!("sudo apt-get update && sudo apt-get install -y {}", packages.join(" "))
 }
 
-/// The oldest LLVM in this system's package lists, or that of Debian 12 if they contain none.
+/// Returns the oldest LLVM version in this system's package lists, or Debian 12's version if the
+/// lists contain none.
 fn llvm_version() -> u32 {
     let offered = |version: &u32| {
         let name = format!("libclang-common-{version}-dev");
-        let answer = Command::new("apt-cache").args(["policy", &name]).output();
-        answer.is_ok_and(|output| {
+        let response = Command::new("apt-cache").args(["policy", &name]).output();
+        response.is_ok_and(|output| {
             let text = String::from_utf8_lossy(&output.stdout).into_owned();
             text.contains("Candidate:") && !text.contains("Candidate: (none)")
         })
     };
+
     LLVM.into_iter().find(offered).unwrap_or(*LLVM.start())
 }
 
-fn venv() -> bool {
+fn has_venv() -> bool {
     let asked = Command::new("python3").args(["-c", "import venv, ensurepip"]).output();
     asked.is_ok_and(|output| output.status.success())
 }
 
-fn found_below(dirs: &[&str], start: &str, part: &str) -> bool {
+/// Returns whether one of `dirs` contains a library whose name begins with `start` and contains
+/// `part`. `libclang-cpp` is a different library, so it does not count.
+fn has_library(dirs: &[&str], start: &str, part: &str) -> bool {
     dirs.iter().flat_map(|pattern| expand(Path::new("/"), pattern)).any(|dir| {
         names_in(&dir).iter().any(|name| {
             name.strip_prefix(start).is_some_and(|rest| {
@@ -288,17 +302,17 @@ fn found_below(dirs: &[&str], start: &str, part: &str) -> bool {
     })
 }
 
-/// protoc searches next to its own directory; builds also use the directory in PROTOC_INCLUDE.
-fn protobuf_files() -> bool {
+/// Looks where protoc does: next to its own directory, and in `PROTOC_INCLUDE`.
+fn has_protobuf_includes() -> bool {
     let path = env::var_os("PATH").unwrap_or_default();
     let beside = env::split_paths(&path).filter_map(|dir| Some(dir.parent()?.join("include")));
-    let given = env::var_os("PROTOC_INCLUDE").map(PathBuf::from);
-    beside.chain(given).any(|dir| dir.join("google/protobuf/descriptor.proto").is_file())
+    let include_dir = env::var_os("PROTOC_INCLUDE").map(PathBuf::from);
+    beside.chain(include_dir).any(|dir| dir.join("google/protobuf/descriptor.proto").is_file())
 }
 
-fn libclang() -> bool {
+fn has_libclang() -> bool {
     let mut headers = HEADER_DIRS.iter().flat_map(|pattern| expand(Path::new("/"), pattern));
-    (env::var_os("LIBCLANG_PATH").is_some() || found_below(LIBRARY_DIRS, "libclang", ".so"))
+    (env::var_os("LIBCLANG_PATH").is_some() || has_library(LIBRARY_DIRS, "libclang", ".so"))
         && (env::var_os("BINDGEN_EXTRA_CLANG_ARGS").is_some()
             || headers.any(|dir| dir.join("stdbool.h").is_file()))
 }
@@ -312,9 +326,9 @@ fn expand(top: &Path, pattern: &str) -> Vec<PathBuf> {
             .flat_map(|dir| match part.strip_suffix('*') {
                 None => vec![dir.join(part)],
                 Some(start) => {
-                    let mut found = names_in(&dir);
-                    found.retain(|name| name.starts_with(start));
-                    found.into_iter().map(|name| dir.join(name)).collect()
+                    let mut entries = names_in(&dir);
+                    entries.retain(|name| name.starts_with(start));
+                    entries.into_iter().map(|name| dir.join(name)).collect()
                 }
             })
             .filter(|dir| dir.is_dir())

@@ -9,10 +9,10 @@ use crate::workspace::Workspace;
 pub const PACKAGE: &str = "raft-kv-sim";
 
 /// The command that runs the simulator with these arguments.
-pub fn command(workspace: &Workspace, words: &[impl AsRef<str>]) -> Result<Command, String> {
+pub fn command(workspace: &Workspace, args: &[impl AsRef<str>]) -> Result<Command, String> {
     setup::install(&[&setup::COMPILER])?;
-    let words = words.iter().map(AsRef::as_ref);
+    let args = args.iter().map(AsRef::as_ref);
     let mut command = workspace.cargo();
-    command.args(["run", "--release", "-p", PACKAGE, "--bin", "sim", "--"]).args(words);
+    command.args(["run", "--release", "-p", PACKAGE, "--bin", "sim", "--"]).args(args);
     Ok(command)
 }

@@ -16,7 +16,8 @@ use crate::suites::Suites;
 use crate::workspace::{Workspace, now};
 use crate::{files, sim};
 
-/// Simulator seeds in a round, enough for the simulator's check that all relevant events occurred.
+/// The number of simulator seeds in a round. The simulator checks that every relevant event
+/// occurred in a run, which takes this many seeds.
 const SEEDS: u64 = 400;
 /// Fuzz targets in a round, and seconds for each.
 const TARGETS: usize = 4;
@@ -43,21 +44,25 @@ struct Soak<'a> {
 }
 
 /// Runs `cargo xtask soak`.
-pub fn soak(workspace: &Workspace, words: &[String]) -> Result<(), String> {
-    let arguments = Arguments::parse(words, &[], &["--hours", "--dir"])?;
+pub fn soak(workspace: &Workspace, args: &[String]) -> Result<(), String> {
+    let arguments = Arguments::parse(args, &[], &["--hours", "--dir"])?;
     let hours = hours(arguments.value("--hours"))?;
+
     let dir = arguments
         .value("--dir")
         .map_or_else(|| workspace.cache.join("soak").join(now().to_string()), PathBuf::from);
     files::create(&dir)?;
+
     let suites =
         Suites::build(workspace, crate::tiers::Tier::Ci, crate::builds::release(workspace)?)?;
     let targets = fuzz::targets(&workspace.root)?;
     let fuzzer = Fuzzer::build(workspace)?;
+
     let mut soak =
         Soak { workspace, dir, began: Instant::now(), totals: BTreeMap::new(), round: 0 };
     println!("soak: {:.2} h, results in {}", hours.as_secs_f64() / 3600.0, soak.dir.display());
     let is_over = |soak: &Soak| soak.began.elapsed() >= hours;
+
     while !is_over(&soak) {
         soak.simulate()?;
         if !is_over(&soak) {
@@ -69,6 +74,7 @@ pub fn soak(workspace: &Workspace, words: &[String]) -> Result<(), String> {
         soak.round += 1;
         soak.save_summary()?;
     }
+
     if soak.totals.values().all(|total| total.failed.is_empty()) {
         Ok(())
     } else {
@@ -94,6 +100,7 @@ impl Soak<'_> {
         for line in &failed {
             println!("FAILED {what}: {line}");
         }
+
         let total = self.totals.entry(what).or_default();
         total.rounds += 1;
         total.seconds += began.elapsed().as_secs_f64();
@@ -103,14 +110,15 @@ impl Soak<'_> {
         total.failed.extend(failed);
     }
 
-    /// Seeds are derived from the current time. No machine runs a thousand seeds in a second, so
-    /// none is repeated.
+    /// Runs the simulator with seeds that are derived from the current time. No machine runs a
+    /// thousand seeds per second, so no seed is repeated.
     fn simulate(&mut self) -> Result<(), String> {
         let (began, start) = (Instant::now(), now() * 1000);
         let log = self.dir.join(format!("sim-{start}.log"));
         let failed = |error: std::io::Error| format!("{}: {error}", log.display());
         let output = File::create(&log).map_err(failed)?;
-        let words = [
+
+        let args = [
             "--keep-going",
             "--json",
             "--seeds",
@@ -118,8 +126,9 @@ impl Soak<'_> {
             "--start",
             &start.to_string(),
         ];
-        let status = sim::command(self.workspace, &words)?.stdout(output).status();
+        let status = sim::command(self.workspace, &args)?.stdout(output).status();
         let status = status.map_err(|error| format!("cargo: {error}"))?;
+
         let text = fs::read_to_string(&log).map_err(failed)?;
         let (counts, mut lines) = read_simulation(&text);
         if status.success() {
@@ -127,6 +136,7 @@ impl Soak<'_> {
         } else if lines.is_empty() {
             lines.push(format!("{status}; its output is in {}", log.display()));
         }
+
         let counts: Vec<(&str, u64)> =
             counts.iter().map(|(name, count)| (name.as_str(), *count)).collect();
         self.add("simulator", began, &counts, lines);
@@ -138,10 +148,12 @@ impl Soak<'_> {
         let name = &suites.names[self.round % suites.names.len()];
         let dir = self.dir.join(format!("{name}-{seed}"));
         let log = self.dir.join(format!("{name}-{seed}.log"));
+
         let (activity, ended) = suites.run(name, seed, &dir, Some(&log));
         if ended.is_ok() {
             let _ = fs::remove_file(log);
         }
+
         let counts = [
             ("operations", activity.operations),
             ("faults", activity.faults),
@@ -155,6 +167,7 @@ impl Soak<'_> {
         let from = self.round * TARGETS;
         let chosen: Vec<String> =
             (from..from + TARGETS).map(|at| targets[at % targets.len()].clone()).collect();
+
         let runs = fuzzer.run_all(&chosen, FUZZ_SECONDS, 2);
         let executions = runs.iter().map(|run| run.executions).sum();
         let failed = runs.iter().filter(|run| run.failure.is_some()).map(fuzz::Run::line).collect();
@@ -178,17 +191,18 @@ impl Soak<'_> {
 
 /// Reads the counters from the simulator's JSON, and the commands that replay failures.
 fn read_simulation(text: &str) -> (BTreeMap<String, u64>, Vec<String>) {
-    let found: Option<Value> = text
+    let summary: Option<Value> = text
         .lines()
         .filter(|line| line.starts_with('{'))
         .find_map(|line| serde_json::from_str(line).ok());
     let mut counts = BTreeMap::new();
     for name in ["seeds", "simulated_seconds", "ok"] {
-        let count = found.as_ref().and_then(|found| found.get(name)?.as_u64());
+        let count = summary.as_ref().and_then(|summary| summary.get(name)?.as_u64());
         counts.extend(
             count.map(|count| (name.replace('_', " ").replace("ok", "requests done"), count)),
         );
     }
+
     let replay = |line: &str| line.trim().strip_prefix("replay: ").map(str::to_owned);
     let vacuous = |line: &str| line.strip_prefix("FAILED: ").map(str::to_owned);
     (counts, text.lines().filter_map(|line| replay(line).or_else(|| vacuous(line))).collect())
@@ -214,7 +228,10 @@ fn table(totals: &BTreeMap<&'static str, Total>, took: Duration) -> String {
 }
 
 fn as_json(totals: &BTreeMap<&'static str, Total>) -> Value {
-    let one = |total: &Total| json!({ "rounds": total.rounds, "seconds": total.seconds, "counts": total.counts, "failed": total.failed });
+    let one = |total: &Total| {
+        let Total { rounds, seconds, counts, failed } = total;
+        json!({ "rounds": rounds, "seconds": seconds, "counts": counts, "failed": failed })
+    };
     Value::Object(totals.iter().map(|(what, total)| ((*what).to_owned(), one(total))).collect())
 }
 
@@ -230,10 +247,9 @@ mod tests {
                     replay: cargo xtask sim --seed 7\n\
                     FAILED: in 400 seeds too little happened: elections\n";
         let (counts, failed) = read_simulation(text);
-        assert_eq!(
-            (counts["seeds"], counts["simulated seconds"], counts["requests done"]),
-            (400, 9000, 77)
-        );
+        assert_eq!(counts["seeds"], 400);
+        assert_eq!(counts["simulated seconds"], 9000);
+        assert_eq!(counts["requests done"], 77);
         assert_eq!(
             failed,
             ["cargo xtask sim --seed 7", "in 400 seeds too little happened: elections"]

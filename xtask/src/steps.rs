@@ -20,7 +20,7 @@ use crate::tiers::Tier;
 use crate::workspace::{Workspace, run as output, run_or};
 use crate::{bench, check, deny, docs, files, package, progress, sim, up};
 
-/// How a step has ended, unless it has failed.
+/// The result of a step that did not fail.
 #[derive(Debug)]
 enum Verdict {
     Passed,
@@ -31,7 +31,7 @@ enum Verdict {
 /// The result of a step. The error says why it has failed.
 type Outcome = Result<Verdict, String>;
 
-/// The numbers of steps with each result.
+/// How many steps passed, failed and were skipped.
 #[derive(Clone, Copy, Default)]
 struct StepCounts {
     passed: usize,
@@ -48,7 +48,7 @@ impl StepCounts {
 /// A step: its name, what it needs besides the compilers, and what it does.
 struct Step(&'static str, &'static [&'static Need], fn(&Run) -> Outcome);
 
-/// The names of the steps without which the following ones can't run begin with this word.
+/// If a step whose name begins with this word fails, the remaining steps are skipped.
 const BUILD: &str = "build";
 /// The name of the step that `--filter` selects.
 const TESTS: &str = "tests of the workspace";
@@ -66,7 +66,8 @@ const TEST: &[Step] = &[
     Step("lints", &[], |run| run.lints()),
     Step(TESTS, &[], |run| match run.filter {
         "" => {
-            // Without a cache, a test that needs etcd fails even on a machine that has Go.
+            // Make the cache unusable, so that a test that needs etcd fails even if Go is
+            // installed.
             let no_cache = "/dev/null/a test that needs etcd must be marked as ignored";
             succeeds(run.cargo_test()?.env("RAFT_KV_CACHE", no_cache))
         }
@@ -75,12 +76,13 @@ const TEST: &[Step] = &[
 ];
 
 const CI: &[Step] = &[
-    // Only these tests have a file in their name. `--doc` would also compile `raft-kv-features`.
+    // Only doc tests have a file name in their name. `--doc` would select them too, but would also
+    // compile `raft-kv-features`.
     Step("examples in doc comments", &[], |run| {
         let mut command = builds::cargo_test(run.workspace, run.tier);
         succeeds(command.args(["--no-fail-fast", "--quiet", "--", ".rs"]))
     }),
-    // The tests of the simulator have run the seeds below 12.
+    // The simulator's own tests already cover the seeds below 12.
     Step("simulator, 24 seeds", &[], |run| {
         succeeds(run.program("sim")?.args(["--start=12", "--seeds=24"]))
     }),
@@ -174,7 +176,7 @@ const ALL: &[Step] = &[
         let server = run.binary.clone().map_or_else(|| builds::release(run.workspace), Ok)?;
         passed(Suites::build(run.workspace, run.tier, server)?.run_all())
     }),
-    Step("Porcupine accepts a history, and rejects that of a mutation", &[&GO], |run| {
+    Step("Porcupine accepts a history, and rejects a mutation's history", &[&GO], |run| {
         run.porcupine(&run.shipped()?, "", "Ok")?;
         run.porcupine(run.build()?.program("raft-kv")?, stringify!(ReadBeforeApplied), "Illegal")
     }),
@@ -199,9 +201,12 @@ const ALL: &[Step] = &[
     Step("the programs in the documentation, built from packaged crates", &[], |run| {
         succeeds(&mut docs::linked_program(run.workspace)?)
     }),
-    // In every other build, the server enables the feature `serving`.
-    Step("the library compiles without any feature", &[], |run| {
-        succeeds(run.workspace.cargo().args(["check", "--locked", "-p", "raft-kv"]))
+    // When the workspace is built together, one crate can enable a feature that another lacks.
+    Step("each published crate compiles on its own", &[], |run| {
+        for (name, _) in run.workspace.published_crates()? {
+            succeeds(run.workspace.cargo().args(["check", "--locked", "-p", &name]))?;
+        }
+        Ok(Verdict::Passed)
     }),
     Step("documentation without warnings", &[], |run| {
         let mut command = run.workspace.cargo();
@@ -216,7 +221,8 @@ const ALL: &[Step] = &[
     }),
     Step("documentation site", &[], |run| passed(docs::build(run.workspace))),
     Step("simulator, 500 seeds", &[], |run| {
-        // It has test hooks, but is optimized. If it read this variable, seeds would fail.
+        // An optimized build must ignore this variable, even with test hooks. Otherwise, seeds
+        // fail.
         succeeds(
             sim::command(run.workspace, &["--seeds", "500"])?.env("RAFT_KV_MUTATION", "SkipFsync"),
         )
@@ -267,9 +273,9 @@ const ALL: &[Step] = &[
 ];
 
 /// Runs `cargo xtask test`.
-pub fn test(workspace: &Workspace, words: &[String]) -> Result<(), String> {
+pub fn test(workspace: &Workspace, args: &[String]) -> Result<(), String> {
     let began = Instant::now();
-    let arguments = Arguments::parse(words, &["--ci", "--all"], &["--only", "--filter", "--bin"])?;
+    let arguments = Arguments::parse(args, &["--ci", "--all"], &["--only", "--filter", "--bin"])?;
     let binary = arguments
         .value("--bin")
         .map(|path| std::fs::canonicalize(path).map_err(files::at(path.as_ref())))
@@ -277,6 +283,7 @@ pub fn test(workspace: &Workspace, words: &[String]) -> Result<(), String> {
     let (tier, steps) = select(&arguments)?;
     let run =
         Run { workspace, tier, binary, filter: arguments.value("--filter").unwrap_or_default() };
+
     let mut needs = setup::BUILD.to_vec();
     needs.extend((tier == Tier::All).then_some(&PROTOC));
     needs.extend(
@@ -309,7 +316,7 @@ pub fn test(workspace: &Workspace, words: &[String]) -> Result<(), String> {
 
     println!("\nsteps, {:.0} s in total:", began.elapsed().as_secs_f64());
     lines.iter().for_each(|line| println!("  {line}"));
-    if words.is_empty() {
+    if args.is_empty() {
         println!(
             "`cargo xtask test --ci` adds the ignored tests, and faults of disks and networks"
         );
@@ -318,24 +325,27 @@ pub fn test(workspace: &Workspace, words: &[String]) -> Result<(), String> {
     if counts.is_success(tier) { Ok(()) } else { Err(String::new()) }
 }
 
-/// The steps that the arguments ask for, and the tier that contains them all.
+/// Returns the steps that the arguments select, and the lowest tier that contains them all.
 fn select(arguments: &Arguments) -> Result<(Tier, Vec<&'static Step>), String> {
     let mut tier = match (arguments.flag("--all"), arguments.flag("--ci")) {
         (true, _) => Tier::All,
         (_, true) => Tier::Ci,
         _ => Tier::Test,
     };
+
     let only = arguments.value("--only").or(arguments.value("--filter").and(Some(TESTS)));
     let only =
         only.or(arguments.value("--bin").filter(|_| tier == Tier::Test).and(Some(FOR_BINARY)));
+
     let tiers = [(Tier::Test, TEST), (Tier::Ci, CI), (Tier::All, ALL)];
     let mut selected = vec![];
     for (own, step) in tiers.iter().flat_map(|(own, steps)| steps.iter().map(|step| (*own, step))) {
-        if only.map_or(own <= tier, |words| words.split(',').any(|word| step.0.contains(word))) {
+        if only.map_or(own <= tier, |args| args.split(',').any(|word| step.0.contains(word))) {
             selected.push(step);
             tier = tier.max(own);
         }
     }
+
     if selected.is_empty() {
         let names: Vec<&str> =
             tiers.iter().flat_map(|(_, steps)| steps.iter().map(|step| step.0)).collect();
@@ -348,7 +358,7 @@ fn select(arguments: &Arguments) -> Result<(Tier, Vec<&'static Step>), String> {
 struct Run<'a> {
     workspace: &'a Workspace,
     tier: Tier,
-    /// The program to test in place of the one that is built as shipped.
+    /// The binary to test instead of the shipped build.
     binary: Option<PathBuf>,
     /// Only tests with this in their name are run.
     filter: &'a str,
@@ -359,7 +369,8 @@ impl Run<'_> {
         progress::showing("building", || TestBuild::new(self.workspace, self.tier))
     }
 
-    /// The program without hooks. In CI, it is that of `up`, which saves a build.
+    /// Returns the binary without test hooks. In CI, it is the same binary that `up` uses, which
+    /// saves a build.
     fn shipped(&self) -> Result<PathBuf, String> {
         let integrations =
             if self.tier == Tier::All { Integrations::With } else { Integrations::Without };
@@ -376,7 +387,8 @@ impl Run<'_> {
         }
     }
 
-    /// `cargo test` for all tests but those in doc comments. Further arguments go to the tests.
+    /// Returns a `cargo test` command for all tests except doc tests. Any arguments that the caller
+    /// adds are passed to the test programs.
     fn cargo_test(&self) -> Result<Command, String> {
         // This also prepares RocksDB, in case the step for the build was not selected.
         self.build()?;
@@ -402,7 +414,8 @@ impl Run<'_> {
         succeeds(self.cargo_test()?.args(["--include-ignored", filter]))
     }
 
-    /// Also searches the program that has hooks, which shows that the search can find them.
+    /// Checks that the shipped binary has no test hooks. As a control, the same search must find
+    /// them in the test build.
     fn hooks(&self) -> Outcome {
         builds::reject_test_hooks(&self.shipped()?)?;
         if builds::has_test_hooks(self.build()?.program("raft-kv")?)? {
@@ -418,9 +431,9 @@ impl Run<'_> {
     }
 
     /// Runs a program that tests `raft-kv` as it is shipped.
-    fn against_shipped(&self, program: &str, words: &[&str]) -> Outcome {
+    fn against_shipped(&self, program: &str, args: &[&str]) -> Outcome {
         let shipped = self.shipped()?;
-        succeeds(self.program(program)?.arg("--bin").arg(shipped).args(words))
+        succeeds(self.program(program)?.arg("--bin").arg(shipped).args(args))
     }
 
     /// Records a history of registers, and compares Porcupine's verdict with the expected one.
@@ -429,11 +442,12 @@ impl Run<'_> {
             self.workspace.target.join(format!("porcupine-{}-{expected}", std::process::id()));
         let mut jepsen = self.program("jepsen")?;
         jepsen.arg("--bin").arg(server).arg("--dir").arg(&dir).env("RAFT_KV_MUTATION", mutation);
-        // Its own verdict does not count here.
+        // Only the history is needed, so jepsen's own verdict is ignored.
         jepsen
             .args(["--workload=register", "--nemesis=kill,pause"])
             .output()
             .map_err(files::at(&dir))?;
+
         let checker = dir.join("porcupine");
         test_kit::build_go(&self.workspace.root.join("jepsen/porcupine"), ".", &checker)?;
         let output = Command::new(&checker)
@@ -454,9 +468,9 @@ impl Run<'_> {
     }
 
     /// Runs other projects' clients. The packages that they install are kept in the build cache.
-    fn clients(&self, words: &[&str]) -> Outcome {
+    fn clients(&self, args: &[&str]) -> Outcome {
         let tools = self.workspace.target.join("clients");
-        self.against_shipped("clients", &[&["--tools", &tools.to_string_lossy()], words].concat())
+        self.against_shipped("clients", &[&["--tools", &tools.to_string_lossy()], args].concat())
     }
 }
 
@@ -475,9 +489,9 @@ mod tests {
     use super::*;
 
     fn selected(line: &str) -> Result<(Tier, usize), String> {
-        let words: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
+        let args: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
         let arguments =
-            Arguments::parse(&words, &["--ci", "--all"], &["--only", "--filter", "--bin"])?;
+            Arguments::parse(&args, &["--ci", "--all"], &["--only", "--filter", "--bin"])?;
         select(&arguments).map(|(tier, steps)| (tier, steps.len()))
     }
 

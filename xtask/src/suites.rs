@@ -24,7 +24,7 @@ pub struct Suites {
 pub struct SuiteActivity {
     /// Completed client operations, which were all checked.
     pub operations: u64,
-    /// Faults.
+    /// The number of injected faults.
     pub faults: u64,
     /// Number of members whose power was cut.
     pub power_cuts: u64,
@@ -35,12 +35,14 @@ impl Suites {
     pub fn build(workspace: &Workspace, tier: Tier, server: PathBuf) -> Result<Self, String> {
         setup::install(setup::SUITES)?;
         let program = TestBuild::new(workspace, tier)?.program("jepsen")?.to_owned();
+
         let text = run(Command::new(&program).arg("--list-suites"))?;
         let names: Vec<String> = text
             .lines()
             .filter_map(|line| line.split_whitespace().next())
             .map(str::to_owned)
             .collect();
+
         if names.is_empty() {
             Err("jepsen has no suites".to_owned())
         } else {
@@ -62,6 +64,7 @@ impl Suites {
                 failed.push(name.as_str());
             }
         }
+
         if failed.is_empty() { Ok(()) } else { Err(format!("failed: {}", failed.join(", "))) }
     }
 
@@ -77,6 +80,7 @@ impl Suites {
         let mut command = Command::new(&self.program);
         command.arg("--bin").arg(&self.server).args(["--suite", name, "--seed", &seed.to_string()]);
         command.arg("--dir").arg(dir).stdin(Stdio::null());
+
         let mut attempt = || {
             if let Some(log) = log {
                 let file = File::create(log).map_err(files::at(log))?;
@@ -86,14 +90,15 @@ impl Suites {
             let line = format!("{program} --bin {server} --suite {name} --seed {seed}");
             run_or(&mut command, &format!("{line}; its files are in {}", dir.display()))
         };
-        let ended = attempt();
+
+        let result = attempt();
         let activity = File::open(dir.join("history.jsonl"))
             .map_or_else(|_| SuiteActivity::default(), |file| count(BufReader::new(file)));
-        (activity, ended.and_then(|()| files::remove(dir)))
+        (activity, result.and_then(|()| files::remove(dir)))
     }
 }
 
-/// Counts the events of a history, which has one on each line.
+/// Counts the events in a history, which contains one event per line.
 fn count(history: impl BufRead) -> SuiteActivity {
     let mut activity = SuiteActivity::default();
     for line in history.lines().map_while(Result::ok) {
@@ -104,9 +109,9 @@ fn count(history: impl BufRead) -> SuiteActivity {
             ("ok", _) => activity.operations += 1,
             (_, "break") => {
                 activity.faults += 1;
-                let met = event["elements"].as_array().map_or(0, Vec::len);
+                let affected = event["elements"].as_array().map_or(0, Vec::len);
                 activity.power_cuts +=
-                    if word("value").starts_with("power-cut") { met as u64 } else { 0 };
+                    if word("value").starts_with("power-cut") { affected as u64 } else { 0 };
             }
             _ => {}
         }

@@ -14,9 +14,10 @@ pub enum Tier {
     All,
 }
 
-/// The packages that the first tier does not build, each with the first one that does. All packages
-/// of `up` must stay: without one, cargo compiles some shared crates differently, and so all that
-/// depends on them again.
+/// The packages that the first tier skips, each with the lowest tier that builds it.
+///
+/// Do not list a package that `up` builds. Without it, cargo would select different features for
+/// some shared crates, and recompile everything that depends on them.
 const LATER_PACKAGES: &[(&str, Tier)] = &[
     ("raft-kv-benches", Tier::All),
     ("raft-kv-checker", Tier::Ci),
@@ -27,7 +28,7 @@ const LATER_PACKAGES: &[(&str, Tier)] = &[
 ];
 
 impl Tier {
-    /// The packages that it neither builds nor tests.
+    /// Returns the packages that this tier neither builds nor tests.
     pub fn excluded(self) -> impl Iterator<Item = &'static str> {
         LATER_PACKAGES.iter().filter(move |(_, first)| self < *first).map(|(package, _)| *package)
     }

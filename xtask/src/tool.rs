@@ -38,14 +38,17 @@ impl Tool {
         if self.is_installed(workspace) {
             return Ok(());
         }
+
         let Self { name, version, options, .. } = self;
         eprintln!("setup: building {name} {version}; this happens once");
+
         let mut command = workspace.cargo();
         command.args(["install", "--locked", "--force", "--version", version, name]).args(*options);
         // A tool runs for seconds, and optimizing it would take minutes.
         command.arg("--debug").env("CARGO_PROFILE_DEV_DEBUG", "false");
         command.arg("--root").arg(workspace.cache.join("tools"));
         command.env("CARGO_TARGET_DIR", workspace.cache.join("tools/target"));
+
         run_or(
             &mut command,
             &format!("{name} {version} can't be installed; cargo's output is above"),

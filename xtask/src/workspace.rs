@@ -1,5 +1,5 @@
-//! The project's directories, and the environment of every `cargo` command. It must always be the
-//! same, because a difference would recompile many crates.
+//! The project's directories, and the environment of every `cargo` command. The environment must
+//! never vary, because cargo would then recompile many crates.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -72,21 +72,20 @@ impl Workspace {
 
     /// The variables with which cargo links RocksDB instead of compiling it.
     pub fn rocksdb_variables(&self, optimize: Optimize) -> Vec<(&'static str, OsString)> {
-        let directory = self.rocksdb(optimize);
-        let is_static =
-            directory.join("librocksdb.a").exists() || !directory.join("librocksdb.so").exists();
-        let mut variables = vec![("ROCKSDB_LIB_DIR", directory.into())];
+        let dir = self.rocksdb(optimize);
+        let is_static = dir.join("librocksdb.a").exists() || !dir.join("librocksdb.so").exists();
+        let mut variables = vec![("ROCKSDB_LIB_DIR", dir.into())];
         variables.extend(is_static.then(|| ("ROCKSDB_STATIC", "1".into())));
         variables
     }
 
-    /// The directory of the user's own RocksDB. One in the cache does not count: it may be of
-    /// another version, or less optimized.
+    /// Returns the directory of the user's own RocksDB. A directory inside our cache does not
+    /// count, because it may hold another version or a less optimized build.
     pub fn given_rocksdb(&self) -> Option<PathBuf> {
-        let given =
+        let library_dir =
             files::absolute(env::var_os("ROCKSDB_LIB_DIR").filter(|value| !value.is_empty())?)
                 .ok()?;
-        (!given.starts_with(self.cache.join("rocksdb"))).then_some(given)
+        (!library_dir.starts_with(self.cache.join("rocksdb"))).then_some(library_dir)
     }
 
     /// The directory of the RocksDB library, whether it has been built or not.
@@ -110,14 +109,24 @@ impl Workspace {
         }
     }
 
+    /// Returns the name and the version of each crate that would be published.
+    pub fn published_crates(&self) -> Result<Vec<(String, String)>, String> {
+        let is_published =
+            |package: &&Value| package["source"].is_null() && package["publish"].is_null();
+        let name_and_version = |package: &Value| {
+            Some((package["name"].as_str()?.to_owned(), package["version"].as_str()?.to_owned()))
+        };
+        Ok(self.packages()?.iter().filter(is_published).filter_map(name_and_version).collect())
+    }
+
     /// A command for a built program, in the repository's directory. It does not inherit the
     /// variables that `cargo run` sets for this process.
     pub fn program(&self, path: &Path) -> Command {
         let mut command = Command::new(path);
         command.current_dir(&self.root);
         for (name, _) in env::vars_os() {
-            let shown = name.to_string_lossy();
-            if shown.starts_with("CARGO_PKG_") || shown.starts_with("CARGO_MANIFEST_") {
+            let name_text = name.to_string_lossy();
+            if name_text.starts_with("CARGO_PKG_") || name_text.starts_with("CARGO_MANIFEST_") {
                 command.env_remove(&name);
             }
         }
@@ -125,7 +134,7 @@ impl Workspace {
     }
 }
 
-/// Runs a program to its end. Returns what it printed, without the last line break.
+/// Runs a program to completion, and returns its output without trailing whitespace.
 pub fn run(command: &mut Command) -> Result<String, String> {
     let program = command.get_program().display().to_string();
     let output = command.output().map_err(|error| format!("{program}: {error}"))?;

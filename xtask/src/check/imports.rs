@@ -1,16 +1,16 @@
-//! Rules for the imports inside a crate: no files import each other in a circle, and the modules of
-//! `raft-kv` import only those below them. Tests are not checked.
+//! Rules for the imports within a crate: files must not form import cycles, and each module of
+//! `raft-kv` may import only the modules below it. Tests are not checked.
 //!
-//! An import belongs to the file that defines the item, even if the path leads through a re-export.
-//! A module therefore does not import its submodules by declaring or re-exporting them.
+//! An import is attributed to the file that defines the item, even if the path goes through a
+//! re-export. Declaring or re-exporting a submodule therefore does not count as importing it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::finding::Finding;
 use super::source::{Token, is_test_file, production, strip};
 
-/// The top-level modules of the crate `raft-kv`, the lowest first. Other modules are below all of
-/// them.
+/// The top-level modules of `raft-kv`, from lowest to highest. Modules that are not listed are
+/// below all of these.
 const LAYERS: &[&str] = &[
     "runtime",
     "member",
@@ -23,49 +23,53 @@ const LAYERS: &[&str] = &[
     "testing",
 ];
 
-/// The number of re-exports that are followed. More than a few mean that a name leads to itself.
+/// The longest chain of re-exports that is followed. A longer chain must be a loop.
 const MAX_REEXPORTS: usize = 8;
 
-/// The path of a module or an item, beginning below the crate.
+/// The path of a module or an item, relative to the crate root.
 type Path<'a> = Vec<&'a str>;
 
-/// What one file refers to.
+/// The names and paths that one file refers to.
 struct Module<'a> {
     file: &'a str,
-    /// The names that `use` declares, with what they stand for.
+    /// The names that `use` declarations introduce, and the paths that they stand for.
     names: BTreeMap<&'a str, Path<'a>>,
     /// The paths in the code, with their lines.
     used: Vec<(usize, Path<'a>)>,
 }
 
-/// The files that each file imports, with the line of the first import and the name of its item.
+/// For each file, the files that it imports, with the line and the item of the first such import.
 type Imports<'a> = BTreeMap<&'a str, BTreeMap<&'a str, (usize, &'a str)>>;
 
-/// Checks the imports of `sources`, each a path and its text.
+/// Checks the imports in `sources`, which are pairs of a file's path and its text.
 pub fn check(sources: &[(String, String)]) -> Vec<Finding> {
     let mut crates: BTreeMap<&str, Vec<(&str, Path, String)>> = BTreeMap::new();
     for (file, text) in sources.iter().filter(|(file, _)| !is_test_file(file)) {
         let Some((package, inner)) = file.split_once("/src/") else { continue };
-        // The programs beside a library are crates of their own.
+
+        // A binary in the same package as a library is a separate crate.
         let has_library =
             || sources.iter().any(|(other, _)| *other == format!("{package}/src/lib.rs"));
         if inner.starts_with("bin/") || (inner == "main.rs" && has_library()) {
             continue;
         }
+
         let path = inner.trim_end_matches(".rs").split('/').filter(|part| *part != "mod");
         let path = if matches!(inner, "lib.rs" | "main.rs") { vec![] } else { path.collect() };
         crates.entry(package).or_default().push((file, path, strip(text)));
     }
+
     let graphs = crates.values().map(|files| imports(files));
-    graphs.flat_map(|imports| [circles(&imports), upward(&imports)]).flatten().collect()
+    graphs.flat_map(|imports| [cycles(&imports), upward(&imports)]).flatten().collect()
 }
 
-/// Finds the imports from a higher module of `raft-kv`.
+/// Finds imports from a higher layer of `raft-kv`.
 fn upward(imports: &Imports) -> Vec<Finding> {
     let layer = |file: &str| {
         let module = file.strip_prefix("raft-kv/src/")?.split(['/', '.']).next()?;
         LAYERS.iter().position(|layer| *layer == module)
     };
+
     let mut findings = vec![];
     for (from, imported) in imports.iter().filter(|(from, _)| !from.ends_with("/lib.rs")) {
         for (to, (line, item)) in imported.iter().filter(|(to, _)| layer(to) > layer(from)) {
@@ -78,56 +82,61 @@ fn upward(imports: &Imports) -> Vec<Finding> {
     findings
 }
 
-/// Finds the circles in one crate. Every file is in one finding at most.
-fn circles(imports: &Imports) -> Vec<Finding> {
-    let mut found: Vec<Vec<&str>> =
-        imports.keys().filter_map(|file| shortest(imports, file)).collect();
-    found.sort_by_key(Vec::len);
+/// Finds the import cycles in one crate, shortest first. No file is reported twice.
+fn cycles(imports: &Imports) -> Vec<Finding> {
+    let mut import_cycles: Vec<Vec<&str>> =
+        imports.keys().filter_map(|file| shortest_cycle(imports, file)).collect();
+    import_cycles.sort_by_key(Vec::len);
+
     let mut reported: BTreeSet<&str> = BTreeSet::new();
-    found.retain(|circle| {
-        let new = circle.iter().all(|file| !reported.contains(file));
-        if new {
-            reported.extend(circle);
+    import_cycles.retain(|cycle| {
+        let is_new = cycle.iter().all(|file| !reported.contains(file));
+        if is_new {
+            reported.extend(cycle);
         }
-        new
+        is_new
     });
-    found.iter().map(|circle| finding(imports, circle)).collect()
+
+    import_cycles.iter().map(|cycle| describe_cycle(imports, cycle)).collect()
 }
 
-fn finding(imports: &Imports, circle: &[&str]) -> Finding {
-    let steps: Vec<String> = circle
+fn describe_cycle(imports: &Imports, cycle: &[&str]) -> Finding {
+    let steps: Vec<String> = cycle
         .iter()
-        .zip(circle.iter().cycle().skip(1))
+        .zip(cycle.iter().cycle().skip(1))
         .map(|(from, to)| {
             let (line, item) = imports[from][to];
             format!("{from}:{line} imports {item} from {to}")
         })
         .collect();
-    let line = imports[circle[0]][circle[1]].0;
+
+    let line = imports[cycle[0]][cycle[1]].0;
     Finding::new(
-        circle[0],
+        cycle[0],
         line,
         format!(
-            "circle of imports: {}; move what both need into the lower file or a new one",
+            "import cycle: {}; move the shared items into the lower file or a new one",
             steps.join(", ")
         ),
     )
 }
 
-/// The shortest circle of imports through `start`.
-fn shortest<'a>(imports: &Imports<'a>, start: &'a str) -> Option<Vec<&'a str>> {
+/// Finds the shortest import cycle through `start`, with a breadth-first search.
+fn shortest_cycle<'a>(imports: &Imports<'a>, start: &'a str) -> Option<Vec<&'a str>> {
     let mut reached_from: BTreeMap<&str, &str> = BTreeMap::new();
     let mut queue = VecDeque::from([start]);
+
     while let Some(file) = queue.pop_front() {
         for next in imports.get(file).into_iter().flat_map(BTreeMap::keys) {
             if *next == start {
-                let mut circle = vec![file];
-                while let Some(before) = reached_from.get(circle[circle.len() - 1]) {
-                    circle.push(before);
+                let mut cycle = vec![file];
+                while let Some(before) = reached_from.get(cycle[cycle.len() - 1]) {
+                    cycle.push(before);
                 }
-                circle.reverse();
-                return Some(circle);
+                cycle.reverse();
+                return Some(cycle);
             }
+
             if !reached_from.contains_key(next) {
                 reached_from.insert(next, file);
                 queue.push_back(next);
@@ -137,13 +146,16 @@ fn shortest<'a>(imports: &Imports<'a>, start: &'a str) -> Option<Vec<&'a str>> {
     None
 }
 
+/// Builds the import graph of one crate from its files, their module paths and their code.
 fn imports<'a>(sources: &'a [(&'a str, Path<'a>, String)]) -> Imports<'a> {
     let modules: BTreeMap<Path, Module> =
         sources.iter().map(|(file, path, code)| (path.clone(), read(file, path, code))).collect();
+
     // An exported macro has a path in the root of the crate, wherever it is defined.
     let is_macro = |name: &str| {
         sources.iter().any(|(.., code)| code.contains(&format!("macro_rules! {name} ")))
     };
+
     let mut imports = Imports::new();
     for module in modules.values() {
         for (line, path) in &module.used {
@@ -157,7 +169,8 @@ fn imports<'a>(sources: &'a [(&'a str, Path<'a>, String)]) -> Imports<'a> {
     imports
 }
 
-/// The file that defines the item at `path`; `None` if that is a module or not in this crate.
+/// Returns the file that defines the item at `path`, or `None` if the path names a module or
+/// belongs to another crate.
 fn defining_file<'a>(
     modules: &BTreeMap<Path<'a>, Module<'a>>,
     path: &[&'a str],
@@ -174,11 +187,12 @@ fn defining_file<'a>(
     }
 }
 
-/// Collects what the file of the module at `path` refers to.
+/// Collects the names and paths that `code` refers to. `path` is the module that `file` defines.
 fn read<'a>(file: &'a str, path: &[&'a str], code: &'a str) -> Module<'a> {
     let mut module = Module { file, names: BTreeMap::new(), used: vec![] };
     let tokens = production(code);
     let text = |at: usize| tokens.get(at).map_or("", |token| token.text);
+
     let mut at = 0;
     while at < tokens.len() {
         let before = if at == 0 { "" } else { text(at - 1) };
@@ -209,11 +223,12 @@ fn read<'a>(file: &'a str, path: &[&'a str], code: &'a str) -> Module<'a> {
             at += 1;
         }
     }
+
     module
 }
 
-/// Collects the names that the tree of a `use` at `at` declares, with their paths. Returns the
-/// position after it.
+/// Parses the `use` tree that starts at token `at`, and adds each name that it declares to `items`.
+/// Returns the position after the tree.
 fn use_tree<'a>(
     tokens: &[Token<'a>],
     mut at: usize,
@@ -248,8 +263,8 @@ fn use_tree<'a>(
     }
 }
 
-/// `item` as a path below the crate, if it is written in the module `own` inside of `inline`
-/// modules.
+/// Resolves `item` to a path from the crate root. The item appears in the file of the module `own`,
+/// nested in `inline` levels of inline modules.
 fn absolute<'a>(own: &[&'a str], item: &[&'a str], inline: usize) -> Path<'a> {
     let ups = item.iter().take_while(|part| **part == "super").count();
     let base = match item[0] {
@@ -267,23 +282,25 @@ fn is_word(text: &str) -> bool {
 #[cfg(test)]
 mod tests {
 
-    /// Compares the circles between files of one module, each given by its name and code, with the
+    /// Compares the cycles between files of one module, each given by its name and code, with the
     /// expected findings: file, line, and a part of the text.
     #[track_caller]
     fn check(files: &[(&str, &str)], expect: &[(&str, usize, &str)]) {
         let path = |name: &str| format!("raft-kv/src/{name}");
         let sources: Vec<_> =
             files.iter().map(|(name, code)| (path(name), (*code).to_owned())).collect();
-        let found = super::check(&sources);
-        let fits = found.len() == expect.len()
-            && found.iter().zip(expect).all(|(found, (name, line, part))| {
-                found.path == path(name) && found.line == *line && found.text.contains(part)
+        let findings = super::check(&sources);
+        let fits = findings.len() == expect.len()
+            && findings.iter().zip(expect).all(|(findings, (name, line, part))| {
+                findings.path == path(name)
+                    && findings.line == *line
+                    && findings.text.contains(part)
             });
-        assert!(fits, "got {found:#?}\nexpected {expect:?}");
+        assert!(fits, "got {findings:#?}\nexpected {expect:?}");
     }
 
     #[test]
-    fn circles_are_found_in_every_form() {
+    fn cycles_are_found_in_every_form() {
         let a = ("node/a.rs", "\nuse super::b::X;");
         check(&[a, ("node/b.rs", "use crate::node::a::Y;")], &[("node/a.rs", 2, "imports Y from")]);
         check(
@@ -303,6 +320,7 @@ mod tests {
             &[a, ("node/b.rs", "use super::a::Y as Z;\nfn f(z: Z) {}")],
             &[("node/a.rs", 2, "Y")],
         );
+
         // A module that is a file beside its directory.
         check(
             &[("node/a.rs", "use b::X;"), ("node/a/b.rs", "use super::Y;")],
@@ -330,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn the_shortest_circle_is_reported() {
+    fn the_shortest_cycle_is_reported() {
         let files = [
             ("node/a.rs", "use super::b::B;"),
             ("node/b.rs", "use super::c::C;"),

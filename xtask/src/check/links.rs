@@ -1,4 +1,4 @@
-//! Checks the relative links in Markdown files and in the alerts for Prometheus: the file must
+//! Checks the relative links in Markdown files and in the Prometheus alerts. The target file must
 //! exist, and so must the heading that an anchor refers to. Links to other hosts are not followed.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,10 +11,10 @@ use super::finding::Finding;
 
 /// The sources of the documentation site. Other files are not on the site.
 const SITE: &str = "docs/src/";
-/// The alerts for Prometheus. Each one names the page that says what to do.
+/// The Prometheus alerts. Each alert links to its runbook.
 const ALERTS: &str = "raft-kv-server/deploy/monitoring/alerts.yml";
 
-/// What matters of a Markdown file.
+/// The anchors and links in a Markdown file.
 #[derive(Default)]
 struct Page {
     /// The anchors of its headings, as mdBook and GitHub create them.
@@ -28,6 +28,7 @@ impl Page {
         let mut page = Self::default();
         let mut heading = None;
         let options = Options::ENABLE_TABLES | Options::ENABLE_HEADING_ATTRIBUTES;
+
         for (event, range) in Parser::new_ext(text, options).into_offset_iter() {
             match event {
                 Event::Start(Tag::Link { dest_url, .. } | Tag::Image { dest_url, .. }) => {
@@ -47,10 +48,11 @@ impl Page {
                 _ => {}
             }
         }
+
         page
     }
 
-    /// The pages in alerts are relative to the repository.
+    /// Collects the runbook links of the alerts, which are relative to the repository's root.
     fn parse_alerts(text: &str) -> Self {
         let link = |(number, line): (usize, &str)| {
             Some((number + 1, format!("../../../{}", line.trim().strip_prefix("runbook: ")?)))
@@ -58,7 +60,7 @@ impl Page {
         Self { links: text.lines().enumerate().filter_map(link).collect(), ..Self::default() }
     }
 
-    /// A repeated anchor gets a number.
+    /// Adds an anchor. If the page already has it, a number is appended, as mdBook does.
     fn add_anchor(&mut self, anchor: &str) {
         let numbered = (1..).map(|number| format!("{anchor}-{number}"));
         let free = std::iter::once(anchor.to_owned())
@@ -68,6 +70,7 @@ impl Page {
     }
 }
 
+/// Converts the title of a heading to its anchor.
 fn anchor(title: &str) -> String {
     let kept = title.trim().chars().filter(|c| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_'));
     kept.map(|c| if c == ' ' { '-' } else { c }).collect::<String>().to_lowercase()
@@ -83,7 +86,9 @@ pub fn broken(root: &Path, files: &[String]) -> Vec<Finding> {
         };
         Some((path.clone(), parse(&fs::read_to_string(root.join(path)).ok()?)))
     };
+
     let pages: BTreeMap<String, Page> = files.iter().filter_map(read).collect();
+
     let mut findings = vec![];
     for (path, page) in &pages {
         for (line, link) in &page.links {
@@ -99,6 +104,7 @@ pub fn broken(root: &Path, files: &[String]) -> Vec<Finding> {
     findings
 }
 
+/// Returns why `link`, which appears in the file `path`, is broken, or `None` if it works.
 fn problem(
     path: &str,
     link: &str,
@@ -108,22 +114,25 @@ fn problem(
     if link.contains("://") || link.starts_with("mailto:") {
         return None;
     }
+
     let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
     let target = if file.is_empty() { path.to_owned() } else { resolve(path, file) };
     if !exists(&target) {
         return Some(format!("{target} does not exist"));
     }
+
     if path.starts_with(SITE) && !target.starts_with(SITE) {
         return Some(format!(
             "{target} is not on the documentation site; write its path without a link"
         ));
     }
+
     let page = pages.get(&target)?;
     (!anchor.is_empty() && !page.anchors.contains(anchor))
         .then(|| format!("{target} has no such heading"))
 }
 
-/// The path of `link` relative to the repository, if it is in the file `path`.
+/// Resolves `link`, which appears in the file `path`, to a path from the repository's root.
 fn resolve(path: &str, link: &str) -> String {
     let mut parts: Vec<&str> = path.split('/').collect();
     parts.pop();
@@ -156,6 +165,7 @@ mod tests {
         let text = "# Top\n[a](b.md#two) [b](#top) [c](../../x.rs) `[d](gone.md)`\n\n\
                     | t |\n|---|\n| [e](gone.md) |\n\n[f](b.md#one) [g](https://example.com/x)\n";
         let alerts = "runbook: docs/src/b.md#two\n  runbook: docs/src/b.md#one\n";
+
         for (path, text) in [
             ("docs/src/a.md", text),
             ("docs/src/b.md", "# Two\n"),
@@ -167,11 +177,12 @@ mod tests {
             fs::write(top.path().join(path), text).unwrap();
         }
         let files = ["docs/src/a.md", "docs/src/b.md", "x.rs", "c.md", ALERTS].map(str::to_owned);
+
         let found = broken(top.path(), &files);
-        let found: Vec<(usize, &str)> =
+        let findings: Vec<(usize, &str)> =
             found.iter().map(|one| (one.line, one.text.split(' ').nth(2).unwrap())).collect();
         let expect =
             [(2, "../../x.rs"), (6, "gone.md"), (8, "b.md#one"), (2, "../../../docs/src/b.md#one")];
-        assert_eq!(found, expect);
+        assert_eq!(findings, expect);
     }
 }

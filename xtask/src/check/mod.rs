@@ -20,11 +20,13 @@ use crate::workspace::{Workspace, run as output};
 pub fn run(workspace: &Workspace) -> Result<(), String> {
     let files = files(&workspace.root)?;
     let mut findings = links::broken(&workspace.root, &files);
+
     let mut sources = vec![];
     for path in &files {
         let full_path = workspace.root.join(path);
         let bytes = fs::read(&full_path).map_err(crate::files::at(&full_path))?;
         let Ok(text) = String::from_utf8(bytes) else { continue };
+
         if path.ends_with(".rs") || path.ends_with(".md") {
             findings.extend(paths::missing(path, &text, &files));
         }
@@ -33,10 +35,13 @@ pub fn run(workspace: &Workspace) -> Result<(), String> {
             sources.push((path.clone(), text));
         }
     }
+
     findings.extend(imports::check(&sources));
     findings.extend(mutations::undetected(&sources));
     let page = crate::files::read(&workspace.root.join(properties::PAGE))?;
     findings.extend(properties::missing_tests(&page, &sources));
+
+    // Workers run on every machine of a fleet, so they must stay small.
     let worker =
         ["tree", "--package", "raft-kv-worker", "--edges", "normal,build", "--prefix", "none"];
     let dependencies = output(workspace.cargo().args(worker))?;
@@ -46,6 +51,7 @@ pub fn run(workspace: &Workspace) -> Result<(), String> {
             findings.push(Finding::new("raft-kv-server/crates/worker/Cargo.toml", 1, text));
         }
     }
+
     report(&findings)?;
     println!("check: {} files, {} of them Rust: no problems", files.len(), sources.len());
     Ok(())
@@ -77,8 +83,8 @@ fn check_file(path: &str, text: &str) -> Vec<Finding> {
     findings
 }
 
-/// The project's files, relative to `root`. They are not asked of git: an unpacked archive has
-/// none.
+/// Lists the project's files, relative to `root`. This does not use git, so that it also works in
+/// an unpacked source archive.
 pub fn files(root: &Path) -> Result<Vec<String>, String> {
     let ignored = crate::files::read(&root.join(".gitignore"))?;
     let ignored: Vec<&str> = ignored.lines().chain(["/.git"]).collect();
@@ -101,11 +107,12 @@ pub fn files(root: &Path) -> Result<Vec<String>, String> {
             }
         }
     }
+
     files.sort();
     Ok(files)
 }
 
-/// Knows the two forms that `.gitignore` uses: `/NAME` in the root, and `*ENDING` anywhere.
+/// Supports the two forms that our `.gitignore` uses: `/NAME` in the root, and `*SUFFIX` anywhere.
 fn matches_pattern(pattern: &str, path: &str) -> bool {
     match pattern.strip_prefix('*') {
         Some(ending) => path.ends_with(ending),
@@ -121,13 +128,13 @@ mod tests {
     /// of its text.
     #[track_caller]
     fn check(path: &str, text: &str, expect: &[(usize, &str)]) {
-        let got = check_file(path, text);
-        let fits = got.len() == expect.len()
-            && got
+        let actual = check_file(path, text);
+        let fits = actual.len() == expect.len()
+            && actual
                 .iter()
                 .zip(expect)
-                .all(|(got, (line, part))| got.line == *line && got.text.contains(part));
-        assert!(fits, "{path}\n{text}\ngot {got:#?}\nexpected {expect:?}");
+                .all(|(actual, (line, part))| actual.line == *line && actual.text.contains(part));
+        assert!(fits, "{path}\n{text}\ngot {actual:#?}\nexpected {expect:?}");
     }
 
     #[test]
@@ -165,6 +172,7 @@ mod tests {
                      raft-kv-net = 1\n";
         check("raft-kv-server/Cargo.toml", inner, &[(3, "public API")]);
         check("raft-kv-server/crates/cli/Cargo.toml", inner, &[(3, "public API")]);
+
         // Forbidden text.
         check("raft-kv/src/node/a.rs", "use std::fmt;\n", &[(1, "//!")]);
         check("xtask/src/a.rs", "//! x\nfn f() { todo!() }\n", &[(2, "todo!")]);

@@ -1,4 +1,5 @@
-//! Finds mutations that no test enables, and that are not in the simulator's list.
+//! Finds mutations that nothing would detect, because no test enables them and they are not in the
+//! simulator's list.
 
 use std::collections::BTreeSet;
 
@@ -7,12 +8,13 @@ use super::source::{Token, is_test_file, production, strip, tokens};
 
 /// The mutations that `sim --mutation` must detect.
 const SIMULATED: &str = "raft-kv/crates/sim/src/mutations.rs";
-/// Its steps enable mutations in real processes.
+/// The steps of `cargo xtask test`, some of which enable mutations in real processes.
 const STEPS: &str = "xtask/src/steps.rs";
 
-/// Checks the mutations that `sources`, each a path and its text, declare with `mutations!`.
+/// Checks the mutations that are declared with `mutations!` in `sources`, which are pairs of a
+/// file's path and its text.
 pub fn undetected(sources: &[(String, String)]) -> Vec<Finding> {
-    let (mut declared, mut named) = (vec![], BTreeSet::new());
+    let (mut declared, mut enabled) = (vec![], BTreeSet::new());
     for (path, text) in sources {
         let code = strip(text);
         let shipped = if is_test_file(path) || [SIMULATED, STEPS].contains(&path.as_str()) {
@@ -21,14 +23,18 @@ pub fn undetected(sources: &[(String, String)]) -> Vec<Finding> {
             production(&code)
         };
         declared.extend(declared_in(&shipped).map(|name| (path, name.line, name.text.to_owned())));
+
+        // A mutation counts as enabled if its name appears outside the shipped code.
         let lines: BTreeSet<usize> = shipped.iter().map(|token| token.line).collect();
         let in_tests = tokens(&code).into_iter().filter(|token| !lines.contains(&token.line));
-        named.extend(in_tests.map(|token| token.text).filter(is_name).map(str::to_owned));
+        enabled.extend(in_tests.map(|token| token.text).filter(is_name).map(str::to_owned));
     }
+
     if declared.is_empty() {
         return vec![Finding::new("Cargo.toml", 0, "no file declares mutations with `mutations!`")];
     }
-    declared.retain(|(.., name)| !named.contains(name));
+
+    declared.retain(|(.., name)| !enabled.contains(name));
     let text = |name| {
         format!(
             "nothing detects the mutation {name}; enable it in a test, or add it to {SIMULATED}"
@@ -37,7 +43,7 @@ pub fn undetected(sources: &[(String, String)]) -> Vec<Finding> {
     declared.into_iter().map(|(path, line, name)| Finding::new(path, line, text(name))).collect()
 }
 
-/// The names in `mutations! { … }`.
+/// Returns the names that are listed in `mutations! { … }`.
 fn declared_in<'a>(tokens: &'a [Token<'a>]) -> impl Iterator<Item = &'a Token<'a>> {
     let start = tokens
         .windows(3)
@@ -59,8 +65,8 @@ mod tests {
         let declaration = "mutations! {\n/// One.\nSkipA,\nSkipB,\n}";
         let sources =
             [("src/mutation.rs", declaration), ("tests/a.rs", "Mutation::SkipA"), (path, text)];
-        let found = undetected(&sources.map(|(path, text)| (path.to_owned(), text.to_owned())));
-        assert_eq!(found.iter().map(|one| one.line).collect::<Vec<_>>(), expect, "{text}");
+        let findings = undetected(&sources.map(|(path, text)| (path.to_owned(), text.to_owned())));
+        assert_eq!(findings.iter().map(|one| one.line).collect::<Vec<_>>(), expect, "{text}");
     }
 
     #[test]

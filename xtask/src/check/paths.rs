@@ -1,21 +1,23 @@
-//! Finds names of source files that do not exist, in comments and Markdown files.
+//! Finds references to source files that do not exist, in comments and Markdown files.
 
 use super::finding::Finding;
 
-/// Checks the names between backticks in a Rust or Markdown file: those that end in `.rs`, and in
-/// comments also paths without an ending. `files` are all files of the repository.
+/// Checks the names in backticks in a Rust or Markdown file. A name is checked if it ends in `.rs`,
+/// or if it appears in a comment and contains a slash. `files` lists all files in the repository.
 pub fn missing(path: &str, text: &str, files: &[String]) -> Vec<Finding> {
     let in_comments = path.ends_with(".rs");
     let mut findings = vec![];
+
     for (number, line) in text.lines().enumerate() {
         let prose = if in_comments {
             line.split_once("//").map_or("", |(_, comment)| comment)
         } else {
             line
         };
+
         for name in prose.split('`').skip(1).step_by(2) {
             let is_checked = name.ends_with(".rs") || (in_comments && name.contains('/'));
-            if is_checked && is_path(name) && !files.iter().any(|file| holds(file, name)) {
+            if is_checked && is_path(name) && !files.iter().any(|file| refers_to(file, name)) {
                 findings.push(Finding::new(
                     path,
                     number + 1,
@@ -24,6 +26,7 @@ pub fn missing(path: &str, text: &str, files: &[String]) -> Vec<Finding> {
             }
         }
     }
+
     findings
 }
 
@@ -34,9 +37,9 @@ fn is_path(name: &str) -> bool {
         && !name.contains(|c: char| !(c.is_ascii_alphanumeric() || "/_-.".contains(c)))
 }
 
-/// Whether `name` is the end of the path of `file` or of a directory above it. A module needs no
-/// ending.
-fn holds(file: &str, name: &str) -> bool {
+/// Returns whether `name` refers to `file` or to one of its parent directories. Leading directories
+/// and the `.rs` extension may be left out.
+fn refers_to(file: &str, name: &str) -> bool {
     file.match_indices(name).any(|(at, _)| {
         let end = &file[at + name.len()..];
         (at == 0 || file[..at].ends_with('/'))

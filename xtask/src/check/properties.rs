@@ -1,13 +1,13 @@
-//! Finds tests that the list of properties names, and that do not exist.
+//! Checks that every test in the list of properties exists.
 
 use std::collections::BTreeSet;
 
 use super::finding::Finding;
 
-/// The list. The last column of its tables has the tests.
+/// The list of properties. The last column of each table names the tests.
 pub const PAGE: &str = "docs/src/internals/properties.md";
 
-/// Checks the text of [`PAGE`] against `sources`, each a path and its text.
+/// Checks the text of [`PAGE`] against `sources`, which are pairs of a file's path and its text.
 pub fn missing_tests(page: &str, sources: &[(String, String)]) -> Vec<Finding> {
     let after_fn = sources.iter().flat_map(|(_, text)| text.split("fn ").skip(1));
     let functions: BTreeSet<&str> = after_fn.filter_map(|rest| rest.split('(').next()).collect();
@@ -31,7 +31,8 @@ mod tests {
     #[test]
     fn a_renamed_test_is_found() {
         let sources = [("a.rs".to_owned(), "fn kept() {}".to_owned())];
-        let found = missing_tests("`text`\n| `a` | `kept` |\n| b | `kept`, `renamed` |", &sources);
-        assert_eq!(Vec::from_iter(found.iter().map(|finding| finding.line)), [3]);
+        let findings =
+            missing_tests("`text`\n| `a` | `kept` |\n| b | `kept`, `renamed` |", &sources);
+        assert_eq!(Vec::from_iter(findings.iter().map(|finding| finding.line)), [3]);
     }
 }

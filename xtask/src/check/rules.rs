@@ -5,8 +5,8 @@ use super::source::tokens;
 
 /// Macros that stand for missing code.
 const UNWRITTEN: &[&str] = &["todo", "unimplemented"];
-/// Directories whose code, including tests, must not read the clock or sleep; time is an argument
-/// there.
+/// Directories whose code must not read the clock or sleep, even in tests, because it receives the
+/// time as an argument.
 const TIMELESS: &[&str] = &[
     "raft-kv/crates/types/",
     "raft-kv/crates/consensus/src/raft/",
@@ -15,7 +15,8 @@ const TIMELESS: &[&str] = &[
     "raft-kv/crates/engine/",
     "raft-kv/crates/sim/",
 ];
-/// Prefixes of paths that only exist on one machine.
+/// Prefixes of paths that exist on only one machine. They are split so that this file passes its
+/// own check.
 const MACHINE_PATHS: &[&str] = &[
     concat!("/ro", "ot/"),
     concat!("/ho", "me/"),
@@ -28,7 +29,8 @@ const MACHINE_PATHS: &[&str] = &[
 pub fn text(path: &str, text: &str) -> Vec<Finding> {
     let mut findings = vec![];
     for (number, line) in text.lines().enumerate() {
-        if let Some(start) = MACHINE_PATHS.iter().find(|start| holds_path(line, start)) {
+        if let Some(start) = MACHINE_PATHS.iter().find(|start| contains_absolute_path(line, start))
+        {
             findings.push(Finding::new(
                 path,
                 number + 1,
@@ -39,9 +41,9 @@ pub fn text(path: &str, text: &str) -> Vec<Finding> {
     findings
 }
 
-/// Whether `line` contains an absolute path that begins with `start`, not just a longer path that
-/// contains it.
-fn holds_path(line: &str, start: &str) -> bool {
+/// Returns whether `line` contains an absolute path that begins with `start`. A match in the middle
+/// of a longer path does not count.
+fn contains_absolute_path(line: &str, start: &str) -> bool {
     line.match_indices(start).any(|(at, _)| {
         let before = line[..at].chars().next_back();
         !before.is_some_and(|c| {
@@ -60,18 +62,22 @@ pub fn rust(path: &str, text: &str, code: &str) -> Vec<Finding> {
             "a file must begin with a //! comment that states its purpose",
         ));
     }
+
     let tokens = tokens(code);
     let says_why = |line: usize| {
         let line = text.lines().nth(line - 1).unwrap_or_default();
         line.contains("= \"needs ") || line.contains("= \"slow\"")
     };
     let timeless = TIMELESS.iter().any(|dir| path.starts_with(dir));
+
     for (at, window) in tokens.windows(3).enumerate() {
         let [first, second, third] = [window[0].text, window[1].text, window[2].text];
         let line = window[0].line;
+
         if UNWRITTEN.contains(&first) && second == "!" {
             findings.push(Finding::new(path, line, format!("{first}! marks missing code")));
         }
+
         if first == "#" && second == "[" && third == "ignore" && !says_why(line) {
             findings.push(Finding::new(
                 path,
@@ -79,6 +85,7 @@ pub fn rust(path: &str, text: &str, code: &str) -> Vec<Finding> {
                 "a test may only be ignored because it is \"slow\" or \"needs …\"",
             ));
         }
+
         if first == "#" && second == "[" && third == "path" {
             findings.push(Finding::new(
                 path,
@@ -86,6 +93,7 @@ pub fn rust(path: &str, text: &str, code: &str) -> Vec<Finding> {
                 "#[path] hides where a module is; move the file instead",
             ));
         }
+
         if [first, second, third] == ["doc", "(", "hidden"] {
             let item = tokens[at..]
                 .iter()
@@ -99,6 +107,7 @@ pub fn rust(path: &str, text: &str, code: &str) -> Vec<Finding> {
                 ));
             }
         }
+
         if timeless && first == "thread" && second == "::" && third == "sleep" {
             findings.push(Finding::new(
                 path,
@@ -107,14 +116,16 @@ pub fn rust(path: &str, text: &str, code: &str) -> Vec<Finding> {
             ));
         }
     }
+
     findings
 }
 
-/// The server and the command line depend on no inner crate of the library, except in tests.
+/// Checks that the server and the command line use the library's inner crates only in tests.
 pub fn manifest(path: &str, text: &str) -> Vec<Finding> {
     if !["raft-kv-server/Cargo.toml", "raft-kv-server/crates/cli/Cargo.toml"].contains(&path) {
         return vec![];
     }
+
     let (mut findings, mut section) = (vec![], "");
     for (number, line) in text.lines().enumerate() {
         section = if line.starts_with('[') { line } else { section };
@@ -129,6 +140,7 @@ pub fn manifest(path: &str, text: &str) -> Vec<Finding> {
             ));
         }
     }
+
     findings
 }
 
@@ -139,8 +151,8 @@ mod tests {
     #[test]
     fn a_path_inside_another_is_ignored() {
         let start = concat!("/ho", "me/");
-        assert!(holds_path(&format!("cd {start}me"), start));
-        assert!(!holds_path(&format!("$XDG{start}me"), start));
-        assert!(!holds_path(&format!("docs{start}page"), start));
+        assert!(contains_absolute_path(&format!("cd {start}me"), start));
+        assert!(!contains_absolute_path(&format!("$XDG{start}me"), start));
+        assert!(!contains_absolute_path(&format!("docs{start}page"), start));
     }
 }

@@ -7,6 +7,7 @@ pub fn strip(text: &str) -> String {
     let mut out = bytes.to_vec();
     let mut at = 0;
     while at < bytes.len() {
+        // Find the end of the comment or literal that starts here, if there is one.
         let rest = &bytes[at..];
         let end = if rest.starts_with(b"//") {
             at + rest.iter().position(|byte| *byte == b'\n').unwrap_or(rest.len())
@@ -25,6 +26,7 @@ pub fn strip(text: &str) -> String {
             at += 1;
             continue;
         };
+
         for byte in &mut out[at..end] {
             if *byte != b'\n' {
                 *byte = b' ';
@@ -32,12 +34,15 @@ pub fn strip(text: &str) -> String {
         }
         at = end;
     }
-    // What remains consists of complete characters.
+
+    // Only whole characters were replaced, so the conversion loses nothing.
     String::from_utf8_lossy(&out).into_owned()
 }
 
+/// Returns the end of the block comment that starts at `start`. Block comments can be nested.
 fn block_comment(bytes: &[u8], start: usize) -> usize {
     let mut depth = 0;
+
     let mut at = start;
     while at < bytes.len() {
         if bytes[at..].starts_with(b"/*") {
@@ -56,17 +61,18 @@ fn block_comment(bytes: &[u8], start: usize) -> usize {
     bytes.len()
 }
 
-/// If a raw string begins at `at`: where its content begins, and how many `#` end it.
+/// If a raw string starts at `at`, returns the position of its content and its number of `#` signs.
 fn raw_string(bytes: &[u8], at: usize) -> Option<(usize, usize)> {
     let inside_word = at > 0 && (bytes[at - 1].is_ascii_alphanumeric() || bytes[at - 1] == b'_');
     if bytes[at] != b'r' || (inside_word && !matches!(bytes[at - 1], b'b' | b'c')) {
         return None;
     }
+
     let hashes = bytes[at + 1..].iter().take_while(|byte| **byte == b'#').count();
     (bytes.get(at + 1 + hashes) == Some(&b'"')).then_some((at + 2 + hashes, hashes))
 }
 
-/// The end of the string or character literal that begins at `at`.
+/// Returns the end of the string or character literal that starts at `at`.
 fn quoted(bytes: &[u8], at: usize, quote: u8) -> usize {
     let mut at = at + 1;
     while at < bytes.len() {
@@ -96,7 +102,7 @@ pub struct Token<'a> {
     pub line: usize,
     /// Its text.
     pub text: &'a str,
-    /// The number of inline modules that it is in; only [`production`] counts them.
+    /// The number of inline modules that enclose the token. Only [`production`] sets this field.
     pub modules: usize,
 }
 
@@ -113,6 +119,7 @@ pub fn tokens(code: &str) -> Vec<Token<'_>> {
                 0 => first.len_utf8(),
                 length => length,
             };
+
             if !first.is_whitespace() {
                 found.push(Token { line: number + 1, text: &rest[..length], modules: 0 });
             }
@@ -127,27 +134,31 @@ pub fn is_test_file(path: &str) -> bool {
     path.trim_end_matches(".rs").split('/').any(|part| part == "tests" || part.ends_with("_tests"))
 }
 
-/// The tokens of `code` without those under `#[cfg(test)]`.
+/// Returns the tokens of `code`, except for items that are marked `#[cfg(test)]`.
 pub fn production(code: &str) -> Vec<Token<'_>> {
     let all = tokens(code);
     let mut found = vec![];
+
     // For each open brace: whether it belongs to an inline module, and whether its code is only for
     // tests.
     let mut braces: Vec<(bool, bool)> = vec![];
     let (mut test_next, mut module_next) = (false, false);
+
     for (at, token) in all.iter().enumerate() {
         test_next |= is_cfg_test(&all[at..]);
         if !test_next && !braces.last().is_some_and(|(_, test)| *test) {
             let modules = braces.iter().filter(|(module, _)| *module).count();
             found.push(Token { modules, ..*token });
         }
+
         match token.text {
             "mod" => module_next = true,
             ";" => (module_next, test_next) = (false, false),
             "{" => {
                 let in_test = test_next || braces.last().is_some_and(|(_, test)| *test);
                 braces.push((module_next, in_test));
-                (module_next, test_next) = (false, false);
+                module_next = false;
+                test_next = false;
             }
             "}" => {
                 braces.pop();
@@ -171,9 +182,9 @@ mod tests {
     use super::*;
 
     fn check(text: &str, expect: &str) {
-        let got = strip(text);
-        assert_eq!(got.len(), text.len(), "{text}");
-        assert_eq!(got.split_whitespace().collect::<Vec<_>>().join(" "), expect, "{text}");
+        let stripped = strip(text);
+        assert_eq!(stripped.len(), text.len(), "{text}");
+        assert_eq!(stripped.split_whitespace().collect::<Vec<_>>().join(" "), expect, "{text}");
     }
 
     #[test]
@@ -189,10 +200,10 @@ mod tests {
 
     #[test]
     fn tokens_have_line_numbers() {
-        let got: Vec<(usize, &str)> =
+        let tokens_with_lines: Vec<(usize, &str)> =
             tokens("use a::b_1;\n mod x {").iter().map(|token| (token.line, token.text)).collect();
         assert_eq!(
-            got,
+            tokens_with_lines,
             [(1, "use"), (1, "a"), (1, "::"), (1, "b_1"), (1, ";"), (2, "mod"), (2, "x"), (2, "{")]
         );
     }

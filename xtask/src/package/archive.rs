@@ -1,4 +1,4 @@
-//! The archive for any distribution, and the same files as packages install them.
+//! The archive that works on any distribution, and the layout in which packages install its files.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -33,17 +33,20 @@ pub fn collect(
     components: &[Component],
     scratch: &Path,
 ) -> Result<PathBuf, String> {
-    let directory = scratch.join(format!("raft-kv-{}-linux-{}", release.version, release.arch));
-    let (man, completions) = (directory.join("man"), directory.join("completions"));
+    let dir = scratch.join(format!("raft-kv-{}-linux-{}", release.version, release.arch));
+    let (man, completions) = (dir.join("man"), dir.join("completions"));
     create(&man)?;
     create(&completions)?;
-    let binary = directory.join("raft-kv");
+
+    let binary = dir.join("raft-kv");
     run(Command::new("strip").arg("-o").arg(&binary).arg(program))?;
+
     run(release.workspace.program(&binary).args(["man", "--out"]).arg(&man))?;
     for (shell, name) in [("bash", "raft-kv.bash"), ("zsh", "_raft-kv"), ("fish", "raft-kv.fish")] {
         let script = run(release.workspace.program(&binary).args(["completion", shell]))?;
         write(&completions.join(name), &format!("{script}\n"))?;
     }
+
     for source in [
         "LICENSE",
         "docs",
@@ -52,19 +55,22 @@ pub fn collect(
         "raft-kv-server/deploy/packaging/raft-kv-archive.service",
         "raft-kv-server/deploy/packaging/raft-kv.toml",
     ] {
-        copy(&release.workspace.root.join(source), &directory)?;
+        copy(&release.workspace.root.join(source), &dir)?;
     }
-    write(&directory.join("THIRD-PARTY-LICENSES"), &licenses(components))?;
-    publish(&directory)?;
-    Ok(directory)
+    write(&dir.join("THIRD-PARTY-LICENSES"), &licenses(components))?;
+
+    publish(&dir)?;
+    Ok(dir)
 }
 
-/// Copies the files to where packages install them. Returns the directory that stands for `/`.
+/// Copies the files into the layout that packages install. Returns the directory that represents
+/// `/`.
 pub fn install(contents: &Path, scratch: &Path) -> Result<PathBuf, String> {
     let installed = scratch.join("installed");
     for (name, path) in FILES {
         copy(&contents.join(name), &installed.join(path))?;
     }
+
     run(Command::new("gzip")
         .args(["-9", "--no-name", "--recursive"])
         .arg(installed.join(MAN_PAGES)))?;
@@ -74,11 +80,12 @@ pub fn install(contents: &Path, scratch: &Path) -> Result<PathBuf, String> {
 
 /// Packs the files. Returns the name of the archive.
 pub fn archive(release: &Release, contents: &Path, out: &Path) -> Result<String, String> {
-    let directory = contents.file_name().unwrap_or_default().to_string_lossy();
-    let name = format!("{directory}.tar.gz");
+    let dir = contents.file_name().unwrap_or_default().to_string_lossy();
+    let name = format!("{dir}.tar.gz");
     let scratch = contents.parent().unwrap_or(contents);
+
     let mut tar = release.tar("--create", &out.join(&name), scratch);
     tar.arg(format!("--use-compress-program=gzip --no-name -{}", release.level));
-    run(tar.args(["--owner=0", "--group=0"]).arg(&*directory))?;
+    run(tar.args(["--owner=0", "--group=0"]).arg(&*dir))?;
     Ok(name)
 }

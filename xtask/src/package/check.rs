@@ -1,5 +1,5 @@
-//! Tests the packages: installs the `.deb` and the `.rpm` in copies of this system, and runs their
-//! member as systemd would, and the container image with containerd.
+//! Tests the packages. The `.deb` and the `.rpm` are installed in throwaway copies of this system,
+//! where their service is run as systemd would run it. The container image is run with containerd.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -14,9 +14,10 @@ use crate::builds;
 use crate::files::{self, create};
 use crate::workspace::{Workspace, run};
 
-/// Makes the root directory of this process a copy of the system's: changes stay in memory and
-/// disappear with the last process that uses them. `$1` is an empty directory, `$2` is `/mnt`
-/// there.
+/// A script that moves its process into a copy-on-write overlay of the root file system. Changes
+/// stay in memory, and disappear when the last process in the overlay exits.
+///
+/// `$1` is an empty directory for the overlay, and `$2` is mounted inside it as `/mnt`.
 const COPY_SYSTEM: &str = r#"
 set -e
 mount -t tmpfs none "$1"
@@ -28,8 +29,11 @@ mount --bind "$2" "$1/root/mnt"
 exec chroot "$1/root" sh -c 'echo ready >&2; exec sleep infinity'
 "#;
 
-/// How to install, upgrade and remove a package in `/mnt/packages`. The upgrade of the `.deb` has a
-/// new setting, and nobody can answer questions. The removal keeps the data and the configuration.
+/// For each package type, the commands that install, upgrade and remove the package in
+/// `/mnt/packages`.
+///
+/// The upgrade of the `.deb` adds a setting to the configuration file, and must succeed without
+/// prompting. Removing a package must keep the data and the configuration.
 const PACKAGES: &[(&str, &str, &str, &str)] = &[
     (
         ".deb",
@@ -65,22 +69,26 @@ fn check_packages(names: &[String], scratch: &Path) -> Result<(), String> {
     let packages = scratch.join("packages");
     let path =
         |end: &str| names.iter().find(|name| name.ends_with(end)).map(|name| packages.join(name));
+
     run(Command::new("sha256sum").current_dir(&packages).args(["--check", CHECKSUMS]))?;
     check_archive(&path(".tar.gz").ok_or("there is no archive")?, scratch)?;
+
     for (kind, install, upgrade, remove) in PACKAGES {
         eprintln!("-- {kind}");
         check_package(scratch, install, upgrade, remove)
             .map_err(|error| format!("{kind}: {error}"))?;
     }
+
     eprintln!("-- container image");
     check_image(&path(".tar").ok_or("there is no image")?, scratch)
 }
 
-/// Unpacks the archive, and checks what the binary has generated.
+/// Unpacks the archive, and checks the binary and the files that it has generated.
 fn check_archive(archive: &Path, scratch: &Path) -> Result<(), String> {
     unpack(archive, scratch)?;
     let name = archive.file_name().unwrap_or_default().to_string_lossy();
     let contents = scratch.join(name.trim_end_matches(".tar.gz"));
+
     builds::reject_test_hooks(&contents.join("raft-kv"))?;
     run(Command::new("bash").arg("-n").arg(contents.join("completions/raft-kv.bash")))?;
     run(Command::new("test").arg("-s").arg(contents.join("man/raft-kv-put.1"))).map(drop)
@@ -95,28 +103,31 @@ fn check_package(scratch: &Path, install: &str, upgrade: &str, remove: &str) -> 
     let mut holder = Process::start(&copy)?;
     holder.next_message("ready")?;
     let system = System { holder };
+
     system.shell(install)?;
     run_service(&system, scratch)?;
+
     system.shell(upgrade)?;
     system.shell("grep '^listen-addr' /etc/raft-kv/raft-kv.toml")?;
+
     system.shell(remove)?;
     system.shell("test -e /var/lib/raft-kv/node").map(drop)
 }
 
 /// A copy of this system.
 struct System {
-    /// The process that keeps it.
+    /// The process that keeps the copy's mount namespace alive.
     holder: Process,
 }
 
 impl System {
     /// A command that runs in the copy.
-    fn command(&self, words: &[&str]) -> Command {
+    fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new("nsenter");
         command
             .args(["--mount", "--root", "--wd"])
             .arg(format!("--target={}", self.holder.id()))
-            .args(words);
+            .args(args);
         command
     }
 
@@ -125,16 +136,16 @@ impl System {
     }
 }
 
-/// Runs the service of the installed unit as systemd does, until it has stopped.
+/// Runs the installed unit's service as systemd would, uses it, and stops it.
 fn run_service(system: &System, scratch: &Path) -> Result<(), String> {
     let unit = system.shell("cat /usr/lib/systemd/system/raft-kv.service")?;
     let setting = |name: &str| {
         let value = unit.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
         value.ok_or_else(|| format!("the unit does not set {name}"))
     };
-    let (user, directory) = (setting("User")?, setting("StateDirectory")?);
-    system
-        .shell(&format!("install --directory --owner={user} --mode=0700 /var/lib/{directory}"))?;
+    let (user, dir) = (setting("User")?, setting("StateDirectory")?);
+    system.shell(&format!("install --directory --owner={user} --mode=0700 /var/lib/{dir}"))?;
+
     let (addr, etcd_addr) = (free_addr()?, free_addr()?);
     system.shell(&format!(
         "printf 'listen-addr = \"{addr}\"\\n\
@@ -149,29 +160,34 @@ fn run_service(system: &System, scratch: &Path) -> Result<(), String> {
         Ok(socket)
     });
     let notify = notify.map_err(files::at(&path))?;
-    // The kernel forgets the signal for the end of the parent when the user changes.
-    let mut words = vec!["setpriv", "--reuid", user, "--regid", user, "--clear-groups"];
-    words.extend(["setpriv", "--pdeathsig", "KILL"]);
-    words.extend(setting("ExecStart")?.split_whitespace());
-    let mut command = system.command(&words);
+
+    // The kernel clears the parent-death signal when the user changes, so it is set again.
+    let mut args = vec!["setpriv", "--reuid", user, "--regid", user, "--clear-groups"];
+    args.extend(["setpriv", "--pdeathsig", "KILL"]);
+    args.extend(setting("ExecStart")?.split_whitespace());
+    let mut command = system.command(&args);
     let mut member = Process::start(command.env("NOTIFY_SOCKET", "/mnt/notify"))?;
+
     wait_for("READY=1", LIMIT, || {
         let ready = is_reported(&notify, "READY=1");
         member.check_running()?;
         Ok(ready.then_some(()))
     })?;
+
     system.shell("raft-kv put greeting hello && raft-kv get greeting | grep hello")?;
     system.shell("setpriv --reuid 65534 --clear-groups raft-kv status 2>&1 | grep 'use `sudo`'")?;
+
     member.stop()?.success()?;
     system.shell("raft-kv config check | grep /etc/raft-kv/raft-kv.toml")?;
     system.shell("timeout 20 raft-kv start 2>&1 | grep 'sudo -u raft-kv'")?;
+
     if !is_reported(&notify, "STOPPING=1") {
-        return Err("the member did not report that it stops".to_owned());
+        return Err("the member did not report that it was stopping".to_owned());
     }
     fs::remove_file(&path).map_err(files::at(&path))
 }
 
-/// Whether one of the waiting messages for the service manager contains `state`.
+/// Returns whether any queued notification for the service manager contains `state`.
 fn is_reported(notify: &UnixDatagram, state: &str) -> bool {
     let mut message = [0; 256];
     while let Ok(length) = notify.recv(&mut message) {
@@ -189,6 +205,7 @@ fn check_image(image: &Path, scratch: &Path) -> Result<(), String> {
     let mut script = Command::new("unshare");
     script.args(["--net", "--pid", "--fork", "--kill-child", "--mount-proc"]);
     script.args(["bash", "-c", include_str!("containers.sh"), "containers.sh"]);
+
     let containers = Process::start(script.arg(image).arg(dir))?;
     containers.finish_within(10 * LIMIT)?.success()?;
     Ok(())
@@ -198,7 +215,7 @@ fn succeed(command: &Command) -> Result<String, String> {
     Ok(test_kit::run(command, &[])?.success()?)
 }
 
-fn unpack(archive: &Path, directory: &Path) -> Result<(), String> {
+fn unpack(archive: &Path, dir: &Path) -> Result<(), String> {
     let mut tar = Command::new("tar");
-    run(tar.arg("--extract").arg("--file").arg(archive).arg("--directory").arg(directory)).map(drop)
+    run(tar.arg("--extract").arg("--file").arg(archive).arg("--directory").arg(dir)).map(drop)
 }

@@ -1,8 +1,9 @@
-//! The container image: the binary and glibc, without a shell or other programs. It is written as
-//! an OCI layout in a tar file, which also contains what `docker load` needs, so no container
-//! engine is needed.
+//! The container image, which contains the binary and glibc, but no shell or other programs. It is
+//! written as an OCI layout in a tar file, together with the manifest that `docker load` needs.
+//! Building it requires no container engine.
 //!
-//! It has two tags with the same files. The second one starts as etcd's image does.
+//! The image has two tags with the same files. The second tag starts in the same way as etcd's
+//! image.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -15,9 +16,9 @@ use super::release::{Release, copy, publish};
 use crate::files::{self, create, write};
 use crate::workspace::run;
 
-/// The data directory of the member, below `/`.
+/// The member's data directory, relative to `/`.
 const DATA: &str = "var/lib/raft-kv";
-/// The user and the group of the member. Kubernetes can check that a number is not root.
+/// The member's user and group. It is numeric so that Kubernetes can verify that it is not root.
 const USER: &str = "65532";
 
 /// The program of etcd's image, and its working directory.
@@ -58,7 +59,7 @@ impl Flavor {
     }
 }
 
-/// Files that glibc reads: the names of users, and how to find hosts.
+/// The files in which glibc looks up users, and how to resolve host names.
 const SETTINGS: &[(&str, &str)] = &[
     (
         "etc/passwd",
@@ -78,28 +79,32 @@ pub fn image(
     let root = scratch.join("root");
     fill(&root, contents)?;
     let layer = pack(release, &root, scratch)?;
+
     let name = format!("raft-kv-{}-image-{}.tar", release.version, release.arch);
     let layout = scratch.join("image");
     write_layout(release, &layer, &layout)?;
+
     let mut tar = release.tar("--create", &out.join(&name), &layout);
     tar.args(["--owner=0", "--group=0", "blobs", "index.json", "manifest.json", "oci-layout"]);
     run(&mut tar)?;
     Ok(name)
 }
 
-/// Creates the file system.
+/// Creates the image's file system in `root`.
 fn fill(root: &Path, contents: &Path) -> Result<(), String> {
     let binary = contents.join("raft-kv");
     copy(&binary, &root.join("usr/bin/raft-kv"))?;
     create(&root.join("usr/local/bin"))?;
     symlink("../../bin/raft-kv", root.join(ETCD_PROGRAM))
         .map_err(|error| format!("{ETCD_PROGRAM}: {error}"))?;
+
     for license in ["LICENSE", "THIRD-PARTY-LICENSES"] {
         copy(&contents.join(license), &root.join("usr/share/doc/raft-kv").join(license))?;
     }
+
     let libraries = run(Command::new("ldd").arg(&binary))?;
     let libraries = libraries.split_whitespace().filter(|word| word.starts_with('/'));
-    // Scanners for known vulnerabilities look for the system and for the packages in it.
+    // Vulnerability scanners need to find out the distribution and its installed packages.
     for file in libraries.chain(["/usr/share/doc/libc6/copyright", "/etc/os-release"]) {
         copy(Path::new(file), &root.join(file.trim_start_matches('/')))?;
     }
@@ -109,6 +114,7 @@ fn fill(root: &Path, contents: &Path) -> Result<(), String> {
         &packages.join("libc6"),
         &(run(Command::new("dpkg-query").args(["--status", "libc6"]))? + "\n"),
     )?;
+
     for (path, text) in SETTINGS {
         write(&root.join(path), text)?;
     }
@@ -118,11 +124,12 @@ fn fill(root: &Path, contents: &Path) -> Result<(), String> {
     publish(root)
 }
 
-/// Packs the file system. Only the data directory belongs to the member.
+/// Packs the file system into a layer, in which only the data directory belongs to the member.
 fn pack(release: &Release, root: &Path, scratch: &Path) -> Result<PathBuf, String> {
     let layer = scratch.join("layer.tar");
     let mut system = release.tar("--create", &layer, root);
     run(system.args(["--owner=0", "--group=0"]).arg(format!("--exclude=./{DATA}")).arg("."))?;
+
     let mut data = release.tar("--append", &layer, root);
     data.args([format!("--owner={USER}"), format!("--group={USER}")]);
     run(data.arg("--mode=0700").arg(format!("./{DATA}")))?;
@@ -138,6 +145,7 @@ fn write_layout(release: &Release, layer: &Path, layout: &Path) -> Result<(), St
         write(&document, &value.to_string())?;
         add(&document, kind, &blobs)
     };
+
     let unpacked = digest(layer)?;
     run(Command::new("gzip").arg("--no-name").arg(format!("-{}", release.level)).arg(layer))?;
     let layer = add(&layer.with_extension("tar.gz"), "layer.v1.tar+gzip", &blobs)?;
@@ -156,7 +164,7 @@ fn write_layout(release: &Release, layer: &Path, layout: &Path) -> Result<(), St
         });
         let mut manifest = add_document("manifest.v1+json", &manifest)?;
 
-        // With this name, no engine takes the image for one that it could download.
+        // The `localhost` prefix stops container engines from trying to download the image.
         let tag = flavor.tag(release);
         let name = format!("localhost/raft-kv:{tag}");
         manifest["platform"] = json!({ "os": "linux", "architecture": release.arch });
@@ -172,12 +180,13 @@ fn write_layout(release: &Release, layer: &Path, layout: &Path) -> Result<(), St
         "mediaType": media_type("index.v1+json"),
         "manifests": manifests,
     });
+
     write(&layout.join("oci-layout"), &json!({ "imageLayoutVersion": "1.0.0" }).to_string())?;
     write(&layout.join("index.json"), &index.to_string())?;
     write(&layout.join("manifest.json"), &json!(for_docker).to_string())
 }
 
-/// How containers of the image run.
+/// Returns the image configuration, which determines how its containers run.
 fn config(release: &Release, flavor: Flavor, unpacked: &str) -> Result<Value, String> {
     let time = format!("--date=@{}", release.time);
     let created = run(Command::new("date").args(["--utc", &time, "+%Y-%m-%dT%H:%M:%SZ"]))?;
@@ -201,7 +210,7 @@ fn config(release: &Release, flavor: Flavor, unpacked: &str) -> Result<Value, St
     }))
 }
 
-/// Moves a file to the blobs. Returns the description with which others refer to it.
+/// Moves a file into the blob store, and returns its OCI descriptor.
 fn add(file: &Path, kind: &str, blobs: &Path) -> Result<Value, String> {
     let digest = digest(file)?;
     let size = fs::metadata(file).map_err(files::at(file))?.len();

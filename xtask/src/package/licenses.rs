@@ -19,12 +19,13 @@ pub struct Component {
     source: PathBuf,
 }
 
-/// The crates that are linked into the server, without those of this repository.
+/// Returns the third-party crates that are linked into the server.
 pub fn linked(workspace: &Workspace) -> Result<Vec<Component>, String> {
     let mut cargo = workspace.cargo();
     cargo.args(["tree", "--locked", "--package", CLI, "--edges", "normal,no-proc-macro"]);
     let tree = run(cargo.args(["--prefix", "none", "--format", "{p}"]))?;
     let linked: BTreeSet<&str> = tree.lines().map(|line| line.trim_end_matches(" (*)")).collect();
+
     let packages = workspace.packages()?;
     let packages = packages.iter().filter(|package| package["source"].is_string());
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
@@ -37,16 +38,18 @@ pub fn linked(workspace: &Workspace) -> Result<Vec<Component>, String> {
     Ok(components.filter(|it| linked.contains(&*format!("{} v{}", it.name, it.version))).collect())
 }
 
-/// The licenses of all components: a list, then each text once.
+/// Returns a list of all components, followed by the text of each distinct license.
 pub fn licenses(components: &[Component]) -> String {
     let mut list = String::from("raft-kv contains these libraries:\n\n");
     let mut texts: BTreeMap<String, BTreeSet<&str>> = BTreeMap::new();
+
     for component in components {
         list += &format!("{} {}: {}\n", component.name, component.version, component.license);
         for text in license_texts(&component.source) {
             texts.entry(text.trim().to_owned()).or_default().insert(&component.name);
         }
     }
+
     for (text, names) in texts {
         let names = names.into_iter().collect::<Vec<_>>().join(", ");
         list += &format!("\n{}\n{names}\n\n{text}\n", "=".repeat(100));
@@ -54,20 +57,26 @@ pub fn licenses(components: &[Component]) -> String {
     list
 }
 
-/// The license files of a crate, which are in its directory and in those of the libraries in it.
+/// Reads a crate's license files. Its subdirectories are searched too, because they may contain
+/// bundled libraries.
 fn license_texts(source: &Path) -> Vec<String> {
     let below =
         names_in(source).into_iter().map(|name| source.join(name)).filter(|path| path.is_dir());
     let mut texts = vec![];
-    for directory in std::iter::once(source.to_owned()).chain(below) {
+    for dir in std::iter::once(source.to_owned()).chain(below) {
         let named = |starts: &[&str]| -> Vec<String> {
             let is_license =
                 |name: &String| starts.iter().any(|start| name.to_uppercase().starts_with(start));
-            let names = names_in(&directory).into_iter().filter(is_license);
-            names.filter_map(|name| fs::read_to_string(directory.join(name)).ok()).collect()
+            let names = names_in(&dir).into_iter().filter(is_license);
+            names.filter_map(|name| fs::read_to_string(dir.join(name)).ok()).collect()
         };
-        let found = named(&["LICENSE", "LICENCE", "UNLICENSE", "NOTICE"]);
-        texts.extend(if found.is_empty() { named(&["COPYING", "COPYRIGHT"]) } else { found });
+
+        let license_files = named(&["LICENSE", "LICENCE", "UNLICENSE", "NOTICE"]);
+        texts.extend(if license_files.is_empty() {
+            named(&["COPYING", "COPYRIGHT"])
+        } else {
+            license_files
+        });
     }
     texts
 }

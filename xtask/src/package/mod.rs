@@ -1,5 +1,5 @@
-//! `cargo xtask package`: builds the server once and packs it for every way to install it. The
-//! sources of the packages are in `packaging`. The same binary always gives the same packages.
+//! `cargo xtask package`: builds the server once, and packs it in every supported format. The
+//! sources of the packages are in `packaging`. The same binary always produces the same packages.
 
 mod archive;
 mod check;
@@ -25,11 +25,12 @@ use crate::{builds, setup};
 const CHECKSUMS: &str = "SHA256SUMS";
 
 /// Builds all packages and lists them.
-pub fn package(workspace: &Workspace, words: &[String]) -> Result<(), String> {
-    let arguments = Arguments::parse(words, &[], &["--out"])?;
+pub fn package(workspace: &Workspace, args: &[String]) -> Result<(), String> {
+    let arguments = Arguments::parse(args, &[], &["--out"])?;
     let out =
         arguments.value("--out").map_or_else(|| workspace.target.join("package"), PathBuf::from);
     let out = files::absolute(out)?;
+
     let names = build(workspace, builds::release, 9, &out)?;
     for name in names {
         let path = out.join(name);
@@ -50,9 +51,11 @@ fn build(
         return Err("packages must not depend on a library of this machine; unset ROCKSDB_LIB_DIR"
             .to_owned());
     }
+
     setup::install(&[&setup::PACKAGERS])?;
     let program = build_program(workspace)?;
     let release = Release::new(workspace, &program, compression)?;
+
     let scratch = workspace.target.join(format!("packaging-{}", std::process::id()));
     create(&scratch)?;
     create(out)?;
@@ -71,6 +74,7 @@ fn pack(
     let components = licenses::linked(release.workspace)?;
     let contents = archive::collect(release, program, &components, scratch)?;
     let installed = archive::install(&contents, scratch)?;
+
     let mut names = vec![
         archive::archive(release, &contents, out)?,
         system_packages::rpm(release, &installed, scratch, out)?,
@@ -78,6 +82,7 @@ fn pack(
         image::image(release, &contents, scratch, out)?,
         sbom::write(release, scratch, out)?,
     ];
+
     let checksums = run(Command::new("sha256sum").current_dir(out).args(&names))?;
     write(&out.join(CHECKSUMS), &format!("{checksums}\n"))?;
     names.push(CHECKSUMS.to_owned());

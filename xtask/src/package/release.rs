@@ -1,4 +1,4 @@
-//! What the writers of all packages share: the facts of a release, and operations on files.
+//! The facts about a release, and the file operations, that all package formats need.
 
 use std::env::consts::ARCH;
 use std::path::Path;
@@ -31,11 +31,13 @@ impl<'a> Release<'a> {
             format!("packages name their commit, so they need a git clone: {why}")
         })?;
         let (commit, time) = commit.split_once(' ').ok_or("git log prints no commit")?;
+
         let arch = match ARCH {
             "x86_64" => "amd64",
             "aarch64" => "arm64",
             other => return Err(format!("packages for {other} are not supported")),
         };
+
         Ok(Self {
             workspace,
             version: version.trim_start_matches("raft-kv ").to_owned(),
@@ -47,22 +49,22 @@ impl<'a> Release<'a> {
     }
 
     /// A `tar` command whose result depends only on the names and contents of the files.
-    pub fn tar(&self, action: &str, archive: &Path, directory: &Path) -> Command {
+    pub fn tar(&self, action: &str, archive: &Path, dir: &Path) -> Command {
         let mut tar = Command::new("tar");
         tar.args([action, "--format=gnu", "--sort=name", "--numeric-owner"]);
         tar.arg(format!("--mtime=@{}", self.time));
-        tar.arg("--file").arg(archive).arg("--directory").arg(directory);
+        tar.arg("--file").arg(archive).arg("--directory").arg(dir);
         tar
     }
 }
 
-/// Copies a file or a directory, and creates the directories above the copy.
+/// Copies a file or a directory, and creates any missing parents of the copy.
 pub fn copy(from: &Path, to: &Path) -> Result<(), String> {
     create(to.parent().unwrap_or(to))?;
     run(Command::new("cp").args(["--recursive", "--dereference"]).arg(from).arg(to)).map(drop)
 }
 
 /// Makes everything in a directory readable for all users, whatever the umask is.
-pub fn publish(directory: &Path) -> Result<(), String> {
-    run(Command::new("chmod").args(["--recursive", "u=rwX,go=rX"]).arg(directory)).map(drop)
+pub fn publish(dir: &Path) -> Result<(), String> {
+    run(Command::new("chmod").args(["--recursive", "u=rwX,go=rX"]).arg(dir)).map(drop)
 }

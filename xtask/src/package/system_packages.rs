@@ -9,28 +9,30 @@ use super::release::{Release, copy, publish};
 use crate::files::{self, create, write};
 use crate::workspace::run;
 
-/// The version 2.x of glibc that `install.md` promises.
+/// The minor version of the oldest glibc that `install.md` promises to support.
 const PROMISED_GLIBC: u32 = 34;
 /// Libraries that every distribution has, because they are parts of glibc.
 const GLIBC: [&str; 4] = ["libc.so.", "libm.so.", "ld-linux-x86-64.so.", "ld-linux-aarch64.so."];
 
-/// Packs the installed files as a `.deb`, to which it adds Debian's control files. Returns its
-/// name.
+/// Packs the installed files and Debian's control files as a `.deb`, and returns its name.
 pub fn deb(release: &Release, installed: &Path, glibc: &str, out: &Path) -> Result<String, String> {
     let sources = release.workspace.root.join("raft-kv-server/deploy/packaging");
     let template = files::read(&sources.join("control"))?;
+
     let version = package_version(release);
     let sizes = run(Command::new("find").arg(installed).args(["-type", "f", "-printf", "%s\n"]))?;
     let size: u64 = sizes.lines().filter_map(|size| size.parse::<u64>().ok()).sum();
     let control = template.replace("{version}", &version).replace("{arch}", release.arch);
     let control = control.replace("{kilobytes}", &size.div_ceil(1024).to_string());
-    let directory = installed.join("DEBIAN");
-    create(&directory)?;
-    write(&directory.join("control"), &control.replace("{glibc}", glibc))?;
+
+    let dir = installed.join("DEBIAN");
+    create(&dir)?;
+    write(&dir.join("control"), &control.replace("{glibc}", glibc))?;
     for script in ["postinst", "prerm", "postrm"] {
-        copy(&sources.join(script), &directory)?;
+        copy(&sources.join(script), &dir)?;
     }
-    publish(&directory)?;
+    publish(&dir)?;
+
     let name = format!("raft-kv_{version}_{}.deb", release.arch);
     let mut dpkg = Command::new("dpkg-deb");
     dpkg.env("SOURCE_DATE_EPOCH", &release.time).args(["--root-owner-group", "-Zxz"]);
@@ -52,6 +54,7 @@ pub fn rpm(
     let sources = release.workspace.root.join("raft-kv-server/deploy/packaging");
     let version = package_version(release);
     let name = format!("raft-kv-{version}-1.{ARCH}.rpm");
+
     let mut rpmbuild = Command::new("rpmbuild");
     rpmbuild.env("SOURCE_DATE_EPOCH", &release.time).args(["-bb", "--quiet"]);
     for (name, value) in [
@@ -69,18 +72,19 @@ pub fn rpm(
     Ok(name)
 }
 
-/// The version as packages write it. A preview such as 1.0.0-rc.1 is then older than 1.0.0.
+/// Returns the version in the notation of package managers, in which a prerelease such as
+/// `1.0.0~rc.1` sorts before `1.0.0`.
 fn package_version(release: &Release) -> String {
     release.version.replace('-', "~")
 }
 
-/// The oldest version of glibc with which a program runs. Fails if it is newer than the promised
-/// one.
+/// Returns the oldest version of glibc with which a program runs. Fails if that version is newer
+/// than the promised version.
 pub fn needed_glibc(program: &Path) -> Result<String, String> {
     oldest_glibc(&run(Command::new("objdump").arg("-p").arg(program))?)
 }
 
-/// The same, from the output of `objdump -p`.
+/// Implements [`needed_glibc`] on the output of `objdump -p`.
 fn oldest_glibc(headers: &str) -> Result<String, String> {
     let needed = headers.lines().filter_map(|line| line.trim().strip_prefix("NEEDED"));
     if let Some(other) =
@@ -90,6 +94,7 @@ fn oldest_glibc(headers: &str) -> Result<String, String> {
             "the binary needs {other}, which other systems may not have; link it statically"
         ));
     }
+
     let versions = headers.split_whitespace().filter_map(|word| word.strip_prefix("GLIBC_2."));
     let newest =
         versions.filter_map(|version| version.split('.').next()?.parse::<u32>().ok()).max();

@@ -11,13 +11,13 @@ use super::identity::Identity;
 use super::record::{MemberRecord, Record};
 use crate::files;
 
-/// A member that has not stopped after this time is killed.
+/// A member that is still running this long after SIGTERM is killed.
 pub const STOP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Heartbeat interval of workers. A worker counts as down after eight missed heartbeats. The value
-/// is short enough for a tour and long enough for a busy machine.
+/// The workers' heartbeat interval. A worker is considered down after eight missed heartbeats, so
+/// this value is short enough for a tour and long enough for a busy machine.
 const HEARTBEAT_MS: &str = "1000";
 
-/// The cluster and its processes. Dropping it ends them.
+/// The cluster and its processes. Dropping it kills the processes.
 pub struct Cluster {
     /// The binary that all members run.
     pub binary: PathBuf,
@@ -30,11 +30,13 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Uses a directory: absent or empty for a new cluster, or created by `up` and not in use.
+    /// Prepares a cluster in `dir`. The directory must be missing or empty, or else contain a
+    /// stopped cluster that `up` has created.
     pub fn prepare(binary: &Path, dir: &Path, detached: bool) -> Result<Self, String> {
         if !binary.is_file() {
             return Err(format!("no binary at {}", binary.display()));
         }
+
         let record = Record::read(dir)?.unwrap_or_default();
         if let Some(process) = record.processes().iter().find(|process| process.is_running()) {
             return Err(format!(
@@ -44,6 +46,7 @@ impl Cluster {
                 process.pid
             ));
         }
+
         files::create(dir)?;
         record.write(dir)?;
         let running = record.members.iter().map(|_| None).collect();
@@ -68,13 +71,16 @@ impl Cluster {
                     self.dir.display()
                 ));
             }
-            // All are started before waiting, because none serves without a quorum.
+
+            // Start every member before waiting for any, because none serves without a quorum.
             (0..count).try_for_each(|index| self.spawn_existing(index))?;
             (0..count).try_for_each(|index| self.await_serving(index))?;
             return self.await_voters();
         }
+
         eprintln!("up: n1 creates the cluster");
         self.spawn_new(&[])?;
+
         if nodes > 1 {
             let token = self.dir.join("manager.token").display().to_string();
             self.call_as_member(&["token", "create", "manager", "--out", &token])?;
@@ -84,6 +90,7 @@ impl Cluster {
                 eprintln!("up: {name} has joined");
             }
         }
+
         self.await_voters()?;
         let out = self.client_dir().display().to_string();
         self.call_as_member(&["cert", "issue", "admin", "--admin", "--out", &out]).map(drop)
@@ -99,8 +106,8 @@ impl Cluster {
         await_voters(self.record.members.len(), || self.call_as_member(&["member", "ls"]))
     }
 
-    /// The files of an administrator: the cluster's root certificate, its own certificate, and its
-    /// key.
+    /// Returns the paths of the cluster's root certificate, and of the administrator's certificate
+    /// and key.
     pub fn credentials(&self) -> [PathBuf; 3] {
         ["cacert.pem", "cert.pem", "key.pem"].map(|name| self.client_dir().join(name))
     }
@@ -133,27 +140,27 @@ impl Cluster {
     }
 
     /// A client command for the given endpoints.
-    pub fn client_command(&self, endpoints: &str, words: &[&str]) -> Command {
+    pub fn client_command(&self, endpoints: &str, args: &[&str]) -> Command {
         let mut command = Command::new(&self.binary);
-        command.args(words).arg("--json").arg("--endpoints").arg(endpoints);
+        command.args(args).arg("--json").arg("--endpoints").arg(endpoints);
         command.arg("--cert-dir").arg(self.client_dir());
         command
     }
 
     /// Runs a client command against the given endpoints.
-    pub fn call(&self, endpoints: &str, words: &[&str]) -> Result<Value, String> {
-        Ok(run(&self.client_command(endpoints, words), &[])?.result()?)
+    pub fn call(&self, endpoints: &str, args: &[&str]) -> Result<Value, String> {
+        Ok(run(&self.client_command(endpoints, args), &[])?.result()?)
     }
 
     /// Runs a command that has its own options for the connection.
-    pub fn call_with(&self, words: &[&str]) -> Result<Value, String> {
-        Ok(run(Command::new(&self.binary).args(words).arg("--json"), &[])?.result()?)
+    pub fn call_with(&self, args: &[&str]) -> Result<Value, String> {
+        Ok(run(Command::new(&self.binary).args(args).arg("--json"), &[])?.result()?)
     }
 
     /// Runs a command with the certificate of the first member.
-    pub fn call_as_member(&self, words: &[&str]) -> Result<Value, String> {
+    pub fn call_as_member(&self, args: &[&str]) -> Result<Value, String> {
         let mut command = Command::new(&self.binary);
-        command.args(words).arg("--json").arg("--data-dir").arg(&self.record.members[0].data_dir);
+        command.args(args).arg("--json").arg("--data-dir").arg(&self.record.members[0].data_dir);
         Ok(run(&command, &[])?.result()?)
     }
 
@@ -179,27 +186,30 @@ impl Cluster {
             .collect()
     }
 
-    /// Stops all members. The error names those that did not stop cleanly.
+    /// Stops all members. The error names the members that did not stop cleanly.
     pub fn stop(&mut self) -> Result<(), String> {
-        let mut wrong = vec![];
+        let mut problems = vec![];
+
         for running in self.running.iter_mut().flatten() {
-            // The exit status shows whether it had already exited.
+            // If the member has already exited, its exit status shows that below.
             let _ = running.signal(Signal::TERM);
         }
+
         for (member, running) in self.record.members.iter_mut().zip(&mut self.running) {
             let Some(mut running) = running.take() else { continue };
             match running.wait(STOP_TIMEOUT) {
                 Ok(status) if status.success() => {}
-                Ok(status) => wrong.push(format!("{}: {status}", member.name)),
-                Err(why) => wrong.push(format!("{}: {why}", member.name)),
+                Ok(status) => problems.push(format!("{}: {status}", member.name)),
+                Err(why) => problems.push(format!("{}: {why}", member.name)),
             }
             member.process = None;
         }
+
         self.record.write(&self.dir)?;
-        if wrong.is_empty() { Ok(()) } else { Err(wrong.join("; ")) }
+        if problems.is_empty() { Ok(()) } else { Err(problems.join("; ")) }
     }
 
-    /// Lets the processes continue after this one has exited.
+    /// Leaves the members running after this process exits.
     pub fn leave(self) {
         self.running.into_iter().flatten().for_each(Process::leave);
     }
@@ -219,6 +229,7 @@ impl Cluster {
         let name = format!("n{}", self.record.members.len() + 1);
         let addr = free_addr()?.to_string();
         let data_dir = self.dir.join(&name);
+
         let mut command = self.member_command();
         command.args(["--name", &name]);
         match self.managers {
@@ -228,6 +239,7 @@ impl Cluster {
             Some(_) => command.args(["--listen", &addr, "--etcd", &free_addr()?.to_string()]),
         };
         command.args(options);
+
         self.record.members.push(MemberRecord {
             name: name.clone(),
             addr,
@@ -235,6 +247,7 @@ impl Cluster {
             ..Default::default()
         });
         self.running.push(None);
+
         let index = self.running.len() - 1;
         self.launch(index, command)?;
         self.await_serving(index)?;
@@ -244,7 +257,7 @@ impl Cluster {
     fn spawn_existing(&mut self, index: usize) -> Result<(), String> {
         let mut command = self.member_command();
         if self.managers.is_some() {
-            // Unlike `raft-kv start`, a manager takes its addresses at each start.
+            // Unlike `raft-kv start`, a manager needs its addresses at every start.
             let MemberRecord { addr, etcd_url, .. } = &self.record.members[index];
             command.args(["--listen", addr, "--etcd", etcd_url.trim_start_matches("https://")]);
         }

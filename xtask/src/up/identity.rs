@@ -49,23 +49,25 @@ fn state_and_start(stat: &str) -> Option<(char, u64)> {
     Some((fields.first()?.chars().next()?, fields.get(19)?.parse().ok()?))
 }
 
-/// Sends SIGTERM to all processes, waits, and kills those that remain. Returns how many were
-/// running.
+/// Sends SIGTERM to all processes, and kills any that are still running after `timeout`. Returns
+/// how many were running at first.
 pub fn end_all(processes: &[Identity], timeout: Duration) -> Result<usize, String> {
-    let living: Vec<Identity> = processes.iter().copied().filter(Identity::is_running).collect();
-    for process in &living {
+    let running: Vec<Identity> = processes.iter().copied().filter(Identity::is_running).collect();
+    for process in &running {
         process.signal(Signal::TERM)?;
     }
+
     let began = Instant::now();
-    while living.iter().any(Identity::is_running) && began.elapsed() < timeout {
+    while running.iter().any(Identity::is_running) && began.elapsed() < timeout {
         thread::sleep(POLL_INTERVAL);
     }
-    for process in living.iter().filter(|process| process.is_running()) {
+
+    for process in running.iter().filter(|process| process.is_running()) {
         eprintln!("process {} did not stop in {} s; killing it", process.pid, timeout.as_secs());
         process.signal(Signal::KILL)?;
     }
     let began = Instant::now();
-    while living.iter().any(Identity::is_running) {
+    while running.iter().any(Identity::is_running) {
         if began.elapsed() > timeout {
             return Err(
                 "a process is still running after SIGKILL; its disk may be blocked".to_owned()
@@ -73,7 +75,7 @@ pub fn end_all(processes: &[Identity], timeout: Duration) -> Result<usize, Strin
         }
         thread::sleep(POLL_INTERVAL);
     }
-    Ok(living.len())
+    Ok(running.len())
 }
 
 #[cfg(test)]

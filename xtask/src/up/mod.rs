@@ -22,11 +22,12 @@ use crate::{builds, progress};
 const NODES: std::ops::RangeInclusive<u64> = 1..=9;
 
 /// Runs `up`, in one of its three forms.
-pub fn up(workspace: &Workspace, words: &[String]) -> Result<(), String> {
+pub fn up(workspace: &Workspace, args: &[String]) -> Result<(), String> {
     let arguments =
-        Arguments::parse(words, &["--check", "--detach"], &["--dir", "--nodes", "--bin"])?;
+        Arguments::parse(args, &["--check", "--detach"], &["--dir", "--nodes", "--bin"])?;
     let (check, detach) = (arguments.flag("--check"), arguments.flag("--detach"));
     let nodes = arguments.number("--nodes", 3)?;
+
     if check && detach {
         return Err("--check and --detach can't be combined".to_owned());
     }
@@ -41,6 +42,7 @@ pub fn up(workspace: &Workspace, words: &[String]) -> Result<(), String> {
     if !detach && nodes != 3 {
         return Err("the tour needs three members; --nodes requires --detach".to_owned());
     }
+
     catch_interrupts()?;
     let binary = match arguments.value("--bin") {
         Some(path) => absolute(path)?,
@@ -54,16 +56,19 @@ pub fn up(workspace: &Workspace, words: &[String]) -> Result<(), String> {
             })?
         }
     };
+
     let dir = match arguments.value("--dir") {
         Some(dir) => absolute(dir)?,
         None => fresh_dir(workspace, check),
     };
+
     if detach {
         return start_and_leave(&binary, &dir, nodes);
     }
+
     let verdict = tour::run(&binary, &dir, check);
-    let kept = arguments.value("--dir").is_some() || !check || verdict.is_err();
-    if kept {
+    let is_kept = arguments.value("--dir").is_some() || !check || verdict.is_err();
+    if is_kept {
         println!("the data is in {}", dir.display());
         println!(
             "  start it again:  cargo xtask up --dir {0}\n  remove it:       cargo xtask down --dir {0} --wipe",
@@ -75,19 +80,21 @@ pub fn up(workspace: &Workspace, words: &[String]) -> Result<(), String> {
     verdict
 }
 
-/// Runs `down`: ends the processes recorded in the directory, and no others.
-pub fn down(words: &[String]) -> Result<(), String> {
-    let arguments = Arguments::parse(words, &["--wipe"], &["--dir"])?;
+/// Runs `down`, which stops exactly the processes that are recorded in the directory.
+pub fn down(args: &[String]) -> Result<(), String> {
+    let arguments = Arguments::parse(args, &["--wipe"], &["--dir"])?;
     let dir = absolute(arguments.value("--dir").ok_or("--dir D is required")?)?;
     if !dir.exists() {
         println!("down: {} does not exist; nothing to stop", dir.display());
         return Ok(());
     }
-    let ended = match Record::read(&dir)? {
+
+    let stopped_count = match Record::read(&dir)? {
         Some(record) => identity::end_all(&record.processes(), STOP_TIMEOUT)?,
         None => 0,
     };
-    println!("down: {ended} processes stopped");
+    println!("down: {stopped_count} processes stopped");
+
     if arguments.flag("--wipe") {
         record::wipe(&dir)?;
         println!("down: {} removed", dir.display());
@@ -98,9 +105,9 @@ pub fn down(words: &[String]) -> Result<(), String> {
 fn start_and_leave(binary: &Path, dir: &Path, nodes: u64) -> Result<(), String> {
     let mut cluster = Cluster::prepare(binary, dir, true)?;
     cluster.start(nodes)?;
-    let answer = cluster.describe();
+    let description = cluster.describe();
     cluster.leave();
-    println!("{answer}");
+    println!("{description}");
     Ok(())
 }
 
@@ -115,8 +122,8 @@ mod tests {
 
     fn refused(line: &str, part: &str) {
         let workspace = Workspace { root: "r".into(), cache: "c".into(), target: "t".into() };
-        let words: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
-        let why = up(&workspace, &words).unwrap_err();
+        let args: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
+        let why = up(&workspace, &args).unwrap_err();
         assert!(why.contains(part), "{line}: {why}");
     }
 

@@ -1,5 +1,5 @@
-//! The file that `up` writes next to the data: the members and their processes. `down` only uses
-//! this file, and a directory without it is never removed.
+//! The file in which `up` records the members and their processes. `down` relies on this file
+//! alone, and never removes a directory that does not contain it.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -50,6 +50,7 @@ impl Record {
                 _ => Ok(None),
             };
         }
+
         let foreign = || format!("{} is not a record written by `{MAKER}`", path.display());
         Self::parse(&files::read(&path)?).map(Some).ok_or_else(foreign)
     }

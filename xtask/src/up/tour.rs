@@ -19,11 +19,11 @@ use crate::workspace::now;
 const WRITES: usize = 30;
 /// Maximum time without a leader. The target is much lower (see benches/README.md); this limit
 /// allows for a busy machine.
-const FAILOVER_LIMIT: Duration = Duration::from_secs(5);
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum time for a restarted member to catch up.
-const CATCH_UP_LIMIT: Duration = Duration::from_secs(30);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time for watch events to arrive.
-const WATCH_LIMIT: Duration = Duration::from_secs(10);
+const WATCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The state of the tour.
 struct Tour {
@@ -54,10 +54,10 @@ const STEPS: &[TourStep] = &[
     ("watch a prefix on a follower", Tour::watch),
     ("write more keys, each synced to disk by a quorum", Tour::write_more),
     ("kill the leader; the others elect a new one", Tour::kill_leader),
-    ("compare the keys with the acknowledged writes", Tour::nothing_lost),
-    ("restart the killed member; it catches up", Tour::bring_back),
+    ("compare the keys with the acknowledged writes", Tour::check_nothing_lost),
+    ("restart the killed member; it catches up", Tour::restart_killed_member),
     ("use an etcd client with the etcd API", Tour::etcd_client),
-    ("check that the watcher received every change once, in order", Tour::watch_is_whole),
+    ("check that the watcher received every change once, in order", Tour::check_watch),
 ];
 
 /// Additional steps with the example orchestrator, on the same members.
@@ -93,24 +93,29 @@ pub fn run(binary: &Path, dir: &Path, check: bool) -> Result<(), String> {
         leader: 0,
         first: 0,
     };
-    let known = tour.cluster.existed();
-    tour.cluster.managers = program.filter(|_| !known);
+
+    let existed = tour.cluster.existed();
+    tour.cluster.managers = program.filter(|_| !existed);
     let steps: Vec<&TourStep> = match tour.cluster.managers {
         Some(_) => STEPS.iter().chain(WORKER_STEPS).collect(),
         None => STEPS.iter().collect(),
     };
+
     println!("up: a tour of three raft-kv processes on this machine, data in {}", dir.display());
     let passed = tour.run_steps(&steps);
-    let whole = passed == steps.len();
-    // The watcher is stopped first, because it would only lose its member.
+    let all_passed = passed == steps.len();
+
+    // Stop the watcher first, because it would fail as soon as its member stops.
     tour.watch = None;
     if !check && !interrupted() {
-        tour.stay(whole);
+        tour.stay(all_passed);
     }
+
     tour.workers.stop();
     let stopped = run_step("stop all members cleanly", || {
         tour.cluster.stop().map(|()| "all exited successfully".to_owned())
     });
+
     let total = steps.len() + 1;
     let passed = passed + usize::from(stopped);
     let name = if check { "up --check" } else { "up" };
@@ -135,8 +140,8 @@ fn run_step(name: &str, action: impl FnOnce() -> Result<String, String>) -> bool
 }
 
 impl Tour {
-    /// Runs the steps until one fails, because each depends on those before it. Returns how many
-    /// passed.
+    /// Runs the steps until one fails, because each step depends on the earlier steps. Returns how
+    /// many passed.
     fn run_steps(&mut self, steps: &[&TourStep]) -> usize {
         steps.iter().take_while(|(name, action)| run_step(name, || action(self))).count()
     }
@@ -157,33 +162,34 @@ impl Tour {
     }
 
     fn write(&mut self) -> Result<String, String> {
-        let answer = self.put(&self.url(0), "first", "written through n1")?;
+        let response = self.put(&self.url(0), "first", "written through n1")?;
         self.first =
-            answer["revision"].as_u64().ok_or_else(|| format!("no revision in {answer}"))?;
+            response["revision"].as_u64().ok_or_else(|| format!("no revision in {response}"))?;
         Ok(format!("put through n1: revision {}", self.first))
     }
 
     fn read_elsewhere(&mut self) -> Result<String, String> {
         let key = format!("{}first", self.prefix);
-        let mut seen = vec![];
+        let mut replies = vec![];
         for index in 1..self.cluster.members().len() {
-            let answer = self.cluster.call(&self.url(index), &["get", &key])?;
-            let value = string_field(&answer["kvs"][0], "value")?;
+            let response = self.cluster.call(&self.url(index), &["get", &key])?;
+            let value = string_field(&response["kvs"][0], "value")?;
             if value != self.written[&key] {
                 return Err(format!("{} returned {value:?}", self.name(index)));
             }
-            seen.push(format!("{} returned {value:?}", self.name(index)));
+            replies.push(format!("{} returned {value:?}", self.name(index)));
         }
-        Ok(seen.join(", "))
+        Ok(replies.join(", "))
     }
 
     fn watch(&mut self) -> Result<String, String> {
         self.leader = self.find_leader()?;
         let follower = (self.leader + 1) % self.cluster.members().len();
+
         // The watch begins with the first write, which is already in the past.
         let first = self.first.to_string();
-        let words = ["watch", &self.prefix, "--prefix", "--rev", &first];
-        let command = self.cluster.client_command(&self.url(follower), &words);
+        let args = ["watch", &self.prefix, "--prefix", "--rev", &first];
+        let command = self.cluster.client_command(&self.url(follower), &args);
         self.watch = Some(Process::start_in(&self.dir, "watch", &command)?);
         let count = self.await_events(1)?;
         Ok(format!(
@@ -199,6 +205,7 @@ impl Tour {
             let endpoint = self.url(number % self.cluster.members().len());
             self.put(&endpoint, &format!("key-{number:03}"), &format!("value {number}"))?;
         }
+
         let each = started.elapsed().as_secs_f64() * 1000.0 / WRITES as f64;
         let count = self.await_events(1 + WRITES)?;
         Ok(format!(
@@ -212,9 +219,10 @@ impl Tour {
         let leader = self.leader;
         let others = self.cluster.endpoints(Some(leader));
         self.cluster.kill(leader)?;
+
         let killed = Instant::now();
         let mut number = 0;
-        let served = wait_for("a write without the old leader", FAILOVER_LIMIT, || {
+        let served = wait_for("a write without the old leader", FAILOVER_TIMEOUT, || {
             number += 1;
             Ok(self
                 .put(&others, &format!("after-{number:03}"), "written without the old leader")
@@ -222,48 +230,51 @@ impl Tour {
         });
         let gap = killed.elapsed();
         served?;
-        if gap > FAILOVER_LIMIT {
+
+        if gap > FAILOVER_TIMEOUT {
             return Err(format!("the next write succeeded only after {:.2} s", gap.as_secs_f64()));
         }
-        let new = self.find_leader()?;
+
+        let new_leader = self.find_leader()?;
         Ok(format!(
-            "{} was killed; a write succeeded {:.0} ms later (attempt {number}), the new leader is \
+            "{} was killed; a write succeeded {:.0} ms later (attempt {number}), the new_leader leader is \
              {}",
             self.name(leader),
             gap.as_secs_f64() * 1000.0,
-            self.name(new)
+            self.name(new_leader)
         ))
     }
 
-    fn nothing_lost(&mut self) -> Result<String, String> {
-        let mut asked = vec![];
+    fn check_nothing_lost(&mut self) -> Result<String, String> {
+        let mut checked_members = vec![];
         for index in (0..self.cluster.members().len()).filter(|index| *index != self.leader) {
             self.compare(index)?;
-            asked.push(self.name(index));
+            checked_members.push(self.name(index));
         }
         Ok(format!(
             "{} keys on {} match the acknowledged writes",
             self.written.len(),
-            asked.join(" and ")
+            checked_members.join(" and ")
         ))
     }
 
-    fn bring_back(&mut self) -> Result<String, String> {
+    fn restart_killed_member(&mut self) -> Result<String, String> {
         let started = Instant::now();
         let (back, other) = (self.leader, (self.leader + 1) % self.cluster.members().len());
         self.cluster.restart(back)?;
         let served = started.elapsed();
+
         let target = self.revision(other)?;
-        wait_for("the member has caught up", CATCH_UP_LIMIT, || {
+        wait_for("the member has caught up", CATCH_UP_TIMEOUT, || {
             Ok(self.revision(back).ok().filter(|revision| *revision >= target))
         })?;
-        let level = started.elapsed();
+        let caught_up = started.elapsed();
         self.compare(back)?;
         Ok(format!(
             "{} served after {:.0} ms and had caught up (revision {target}) after {:.0} ms",
             self.name(back),
             served.as_secs_f64() * 1000.0,
-            level.as_secs_f64() * 1000.0
+            caught_up.as_secs_f64() * 1000.0
         ))
     }
 
@@ -272,38 +283,41 @@ impl Tour {
         let endpoints = self.cluster.etcd_endpoints();
         let ([cacert, cert, key], probe) =
             (self.cluster.credentials(), &self.cluster.members()[0].etcd_url);
-        let ask = |program: &str, words: &[&str]| {
+        let ask = |program: &str, args: &[&str]| {
             let mut command = Command::new(program);
-            command.args(words);
+            command.args(args);
             command.arg("--cacert").arg(&cacert).arg("--cert").arg(&cert).arg("--key").arg(&key);
             run_command(&command, &[])?.success().map_err(String::from)
         };
+
         if is_installed("etcdctl") {
             // This key is outside the prefix that the watcher checks.
             let (key, value) = (format!("etcdctl/{}", self.prefix), "through etcdctl");
             let put = ask("etcdctl", &["put", &key, value, "--endpoints", &endpoints])?;
-            let got =
+            let output =
                 ask("etcdctl", &["get", &key, "--print-value-only", "--endpoints", &endpoints])?;
-            return match got.trim() == value {
+            return match output.trim() == value {
                 true => Ok(format!("etcdctl put: {}, etcdctl get: {value:?}", put.trim())),
-                false => Err(format!("etcdctl returned {:?}, expected {value:?}", got.trim())),
+                false => Err(format!("etcdctl returned {:?}, expected {value:?}", output.trim())),
             };
         }
+
         if is_installed("curl") {
             let url = format!("{probe}/version");
-            let answer = ask("curl", &["--silent", "--show-error", "--fail", &url])?;
-            return Ok(format!("etcdctl is not installed; curl {url} returned {}", answer.trim()));
+            let version = ask("curl", &["--silent", "--show-error", "--fail", &url])?;
+            return Ok(format!("etcdctl is not installed; curl {url} returned {}", version.trim()));
         }
         Ok("skipped: neither etcdctl nor curl is installed".to_owned())
     }
 
-    fn watch_is_whole(&mut self) -> Result<String, String> {
+    fn check_watch(&mut self) -> Result<String, String> {
         self.put(&self.url(self.leader), "last", "the end")?;
         let last = format!("{}last", self.prefix);
-        wait_for("the last event", WATCH_LIMIT, || {
+        wait_for("the last event", WATCH_TIMEOUT, || {
             self.read_events()?;
             Ok(self.events.iter().any(|event| event.key == last).then_some(()))
         })?;
+
         let events = &self.events;
         check_events(events, &self.written, &self.attempted)?;
         let (first, last) = (events[0].revision, events[events.len() - 1].revision);
@@ -311,10 +325,11 @@ impl Tour {
     }
 
     /// Keeps the cluster running until Ctrl-C, and prints how to use it.
-    fn stay(&mut self, whole: bool) {
-        if !whole && self.cluster.members().is_empty() {
+    fn stay(&mut self, all_passed: bool) {
+        if !all_passed && self.cluster.members().is_empty() {
             return;
         }
+
         println!("\nThe cluster is running. To use it, paste this into another terminal:\n");
         println!("  export RAFT_KV_ENDPOINTS={}", self.cluster.endpoints(None));
         println!("  export RAFT_KV_CERT_DIR={}", self.cluster.client_dir().display());
@@ -322,6 +337,7 @@ impl Tour {
         println!("  export ETCDCTL_ENDPOINTS={}", self.cluster.etcd_endpoints());
         let [cacert, cert, key] = self.cluster.credentials().map(|path| path.display().to_string());
         println!("  export ETCDCTL_CACERT={cacert} ETCDCTL_CERT={cert} ETCDCTL_KEY={key}");
+
         let mut examples =
             vec!["raft-kv put greeting hello", "etcdctl get greeting", "raft-kv member ls"];
         if let Some(program) =
@@ -339,8 +355,10 @@ impl Tour {
                 "orchestrator rollback tour",
             ]);
         }
+
         println!("\nThen try one of these:\n\n  {}\n", examples.join("\n  "));
         println!("Press Ctrl-C to stop it.");
+
         let mut reported = BTreeSet::new();
         while !interrupted() {
             for exited in self.cluster.exited() {
@@ -356,29 +374,30 @@ impl Tour {
     fn put(&mut self, endpoints: &str, name: &str, value: &str) -> Result<Value, String> {
         let key = format!("{}{name}", self.prefix);
         self.attempted.insert(key.clone());
-        let answer = self.cluster.call(endpoints, &["put", &key, value])?;
+        let response = self.cluster.call(endpoints, &["put", &key, value])?;
         self.written.insert(key, value.to_owned());
-        Ok(answer)
+        Ok(response)
     }
 
     /// Compares all keys of the tour on one member with the acknowledged writes.
     fn compare(&self, index: usize) -> Result<(), String> {
-        let answer = self.cluster.call(&self.url(index), &["get", &self.prefix, "--prefix"])?;
-        let kvs = answer["kvs"].as_array().ok_or("no kvs in the response")?;
-        let got: BTreeMap<&str, &str> = kvs
+        let response = self.cluster.call(&self.url(index), &["get", &self.prefix, "--prefix"])?;
+        let kvs = response["kvs"].as_array().ok_or("no kvs in the response")?;
+        let stored: BTreeMap<&str, &str> = kvs
             .iter()
             .filter_map(|kv| Some((kv["key"].as_str()?, kv["value"].as_str()?)))
             .collect();
+
         match self
             .written
             .iter()
-            .find(|(key, value)| got.get(key.as_str()) != Some(&value.as_str()))
+            .find(|(key, value)| stored.get(key.as_str()) != Some(&value.as_str()))
         {
             None => Ok(()),
             Some((key, value)) => Err(format!(
                 "{} lost {key}: expected {value:?}, found {:?}",
                 self.name(index),
-                got.get(key.as_str())
+                stored.get(key.as_str())
             )),
         }
     }
@@ -392,7 +411,7 @@ impl Tour {
             let info = self.cluster.call(url, &["status"]).ok()?;
             running().find(|(_, member)| info["leader"] == member.id).map(|(index, _)| index)
         };
-        wait_for("a leader", FAILOVER_LIMIT, || {
+        wait_for("a leader", FAILOVER_TIMEOUT, || {
             Ok(running().find_map(|(_, member)| leader_of(&member.url)))
         })
     }
@@ -403,7 +422,7 @@ impl Tour {
     }
 
     fn await_events(&mut self, count: usize) -> Result<usize, String> {
-        wait_for(&format!("{count} events"), WATCH_LIMIT, || {
+        wait_for(&format!("{count} events"), WATCH_TIMEOUT, || {
             self.read_events()?;
             Ok(Some(self.events.len()).filter(|seen| *seen >= count))
         })
@@ -454,12 +473,14 @@ fn check_events(
     if let Some(pair) = events.windows(2).find(|pair| pair[0].revision >= pair[1].revision) {
         return Err(format!("revision {} came after {}", pair[1].revision, pair[0].revision));
     }
+
     if let Some(event) = events.iter().find(|event| !attempted.contains(&event.key)) {
         return Err(format!("an event of {}, which was never written", event.key));
     }
+
     for (key, value) in written {
-        let seen: Vec<&Event> = events.iter().filter(|event| event.key == *key).collect();
-        match seen.as_slice() {
+        let events: Vec<&Event> = events.iter().filter(|event| event.key == *key).collect();
+        match events.as_slice() {
             [one] if one.value == *value => {}
             [one] => {
                 return Err(format!(
@@ -493,10 +514,12 @@ mod tests {
                 }
             })
             .collect();
+
         let attempted =
             keys.split_whitespace().map(|key| key.trim_start_matches('?').to_owned()).collect();
         let written = keys.split_whitespace().filter(|key| !key.starts_with('?'));
         let written = written.map(|key| (key.to_owned(), "v".to_owned())).collect();
+
         match (check_events(&events, &written, &attempted), expect) {
             (Ok(()), Ok(())) => {}
             (Err(why), Err(part)) => assert!(why.contains(part), "{why}"),

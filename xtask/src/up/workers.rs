@@ -34,7 +34,7 @@ pub struct Workers {
     workers: Vec<Option<Process>>,
 }
 
-/// A task that should run and does.
+/// A task that is running, and is supposed to be.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Task {
     id: String,
@@ -43,20 +43,22 @@ struct Task {
 }
 
 impl Workers {
-    /// Creates it without any workers.
+    /// Creates the handle without starting any workers.
     pub fn new(program: Option<PathBuf>, dir: PathBuf) -> Self {
         Self { program, dir, workers: vec![] }
     }
 
     /// Starts three workers, which join with a token.
     pub fn begin(&mut self, cluster: &Cluster) -> Result<String, String> {
-        let answer = self.run_command(cluster, 0, &["token", "worker"])?;
-        let token = answer[0].as_str().ok_or("no token")?;
+        let response = self.run_command(cluster, 0, &["token", "worker"])?;
+        let token = response[0].as_str().ok_or("no token")?;
         let token = write_token(&self.dir.join("worker.token"), token)?;
+
         for number in 0..WORKERS {
             self.workers.push(None);
             self.start(cluster, number, &token)?;
         }
+
         let names = wait_for("all workers are ready", LIMIT, || {
             let nodes = self.run_command(cluster, 0, &["nodes"]).unwrap_or_default();
             let ready = nodes.iter().filter(|node| node["state"] == "ready");
@@ -93,6 +95,7 @@ impl Workers {
         let after =
             self.running(cluster, 0, 9, |tasks| tasks.iter().all(|task| task.node != "w1"))?;
         let same = before.intersection(&after).count();
+
         self.start(cluster, 0, "")?;
         Ok(format!(
             "w1 was killed; {same} tasks unaffected, {} replaced: {}",
@@ -106,11 +109,13 @@ impl Workers {
         let other = (leader + 1) % cluster.members().len();
         let before = self.running(cluster, other, 9, |_| true)?;
         let name = cluster.members()[leader].name.clone();
+
         cluster.kill(leader)?;
         wait_for("the other managers accept a command", LIMIT, || {
             Ok(self.run_command(cluster, other, &["scale", "tour_web=10"]).ok().map(drop))
         })?;
         let after = self.running(cluster, other, 10, |tasks| before.is_subset(tasks))?;
+
         cluster.restart(leader)?;
         Ok(format!(
             "{name} was killed and {} accepts commands; 9 tasks unaffected, 1 added: {}",
@@ -140,13 +145,13 @@ impl Workers {
     /// Rolls all services back to their state before that deployment.
     pub fn roll_back(&mut self, cluster: &Cluster) -> Result<String, String> {
         let before = self.running(cluster, 0, 9, |_| true)?;
-        let answer = self.run_command(cluster, 1, &["rollback", "tour"])?;
+        let response = self.run_command(cluster, 1, &["rollback", "tour"])?;
         let tasks = self.running(cluster, 0, 10, |tasks| before.is_subset(tasks))?;
         Ok(format!(
             "rollback point {} restored {} service; 9 tasks unaffected, the failed one runs the \
              previous release: {}",
-            answer[0]["point"],
-            answer[0]["changed"],
+            response[0]["point"],
+            response[0]["changed"],
             spread(&tasks)
         ))
     }
@@ -158,22 +163,26 @@ impl Workers {
         let (token, attacker) = (self.dir.join("stolen-token"), self.dir.join("attacker"));
         let (token, attacker) = (token.display().to_string(), attacker.display().to_string());
         cluster.call_as_member(&["token", "create", "client", "--admin", "--out", &token])?;
-        let as_attacker = |words: &[&str]| {
-            cluster.call_with(&[words, &["--endpoints", &cluster.endpoints(None)]].concat())
+
+        let as_attacker = |args: &[&str]| {
+            cluster.call_with(&[args, &["--endpoints", &cluster.endpoints(None)]].concat())
         };
         as_attacker(&["enroll", "--token-file", &token, "--name", "attacker", "--out", &attacker])?;
         as_attacker(&["member", "ls", "--cert-dir", &attacker])?;
 
-        // The tour's own client runs the command, so it is the only administrator that stays.
+        // The tour's own client runs the command, so it is the only administrator that keeps
+        // access.
         let command = cluster
             .client_command(&cluster.endpoints(None), &["ca", "rotate", "--stolen", "--yes"]);
-        let ended = test_kit::run(&command, &[])?;
-        if ended.code != Some(0) {
-            return Err(format!("`ca rotate --stolen` has failed: {}", ended.stderr));
+        let output = test_kit::run(&command, &[])?;
+        if output.code != Some(0) {
+            return Err(format!("`ca rotate --stolen` has failed: {}", output.stderr));
         }
+
         if as_attacker(&["member", "ls", "--cert-dir", &attacker]).is_ok() {
             return Err("the attacker still has access".into());
         }
+
         self.run_command(cluster, 2, &["scale", "tour_web=11"])?;
         let tasks = self.running(cluster, 1, 11, |tasks| before.is_subset(tasks))?;
         Ok(format!(
@@ -185,7 +194,7 @@ impl Workers {
 
     /// Ends the workers and their tasks.
     pub fn stop(&mut self) {
-        // A worker ends its tasks if it is not killed.
+        // Stop the workers gracefully, so that they stop their tasks.
         self.workers.drain(..).flatten().for_each(|worker| drop(worker.stop()));
     }
 
@@ -197,9 +206,10 @@ impl Workers {
              restart_policy: {{condition: any, delay: 500ms}}\n      \
              update_config: {{order: stop-first, parallelism: 1, monitor: 2s, failure_action: pause}}\n"
         );
+
         files::write(&file, &yaml)?;
-        let answer = self.run_command(cluster, 0, &["deploy", &file.display().to_string()])?;
-        Ok(answer[0]["point"].as_str().unwrap_or_default().to_owned())
+        let response = self.run_command(cluster, 0, &["deploy", &file.display().to_string()])?;
+        Ok(response[0]["point"].as_str().unwrap_or_default().to_owned())
     }
 
     /// Waits until exactly `count` tasks are running and `fits` accepts them.
@@ -211,29 +221,29 @@ impl Workers {
         fits: impl Fn(&BTreeSet<Task>) -> bool,
     ) -> Result<BTreeSet<Task>, String> {
         let mut last = String::new();
-        let found = wait_for(&format!("{count} running tasks"), LIMIT, || {
+        let result = wait_for(&format!("{count} running tasks"), LIMIT, || {
             let rows = self.run_command(cluster, manager, &["ps"]);
             last = format!("{rows:?}");
             let Ok(rows) = rows else { return Ok(None) };
-            let tasks: BTreeSet<Task> = rows.iter().filter_map(running).collect();
+            let tasks: BTreeSet<Task> = rows.iter().filter_map(running_task).collect();
             Ok((tasks.len() == count && fits(&tasks)).then_some(tasks))
         });
-        found.map_err(|why| format!("{why}; last seen: {last}"))
+        result.map_err(|why| format!("{why}; last seen: {last}"))
     }
 
     fn run_command(
         &self,
         cluster: &Cluster,
         manager: usize,
-        words: &[&str],
+        args: &[&str],
     ) -> Result<Vec<Value>, String> {
         let mut command = Command::new(self.program.as_ref().ok_or("there is no orchestrator")?);
         command
-            .args(words)
+            .args(args)
             .arg("--json")
             .arg("--data-dir")
             .arg(&cluster.members()[manager].data_dir);
-        let wrong = |error| format!("{words:?}: {error}");
+        let wrong = |error| format!("{args:?}: {error}");
         run(&command, &[])?
             .success()?
             .lines()
@@ -245,6 +255,7 @@ impl Workers {
         let name = format!("w{}", number + 1);
         let members = cluster.members();
         let entries = members.iter().map(|member| member.etcd_url.trim_start_matches("https://"));
+
         let mut command = Command::new(self.program.as_ref().ok_or("there is no orchestrator")?);
         command.arg("worker").arg("--data-dir").arg(self.dir.join(&name));
         command.arg("--entry").arg(entries.collect::<Vec<_>>().join(","));
@@ -256,7 +267,7 @@ impl Workers {
     }
 }
 
-fn running(row: &Value) -> Option<Task> {
+fn running_task(row: &Value) -> Option<Task> {
     let word = |name: &str| row[name].as_str().map(str::to_owned);
     (row["state"] == "running" && row["desired"] == "running").then_some(())?;
     Some(Task { id: word("id")?, node: word("node")?, command: row["command"].to_string() })
@@ -285,7 +296,7 @@ mod tests {
             row("d", "w1", "running", "running"),
             row("e", "w2", "running", "running"),
         ];
-        let tasks: BTreeSet<Task> = rows.iter().filter_map(running).collect();
+        let tasks: BTreeSet<Task> = rows.iter().filter_map(running_task).collect();
         assert_eq!(spread(&tasks), "w1 2, w2 1");
     }
 }

@@ -252,7 +252,7 @@ pub mod config {
     };
     pub use crate::member::disk::data_dir::holds_member;
     pub use crate::member::network::addresses::check_advertised;
-    pub use crate::service::node::stored_config;
+    pub use crate::service::node::{check_stored_name, stored_config};
     pub use raft_kv_engine::flush_schedule::LogRetention;
     pub use raft_kv_formats::node_config::{AddrSource, NodeConfig, check_addr, check_name};
     pub use raft_kv_net::{KeyPairFiles, PeerCertificates};
@@ -425,6 +425,7 @@ pub mod serving {
     pub use crate::member::disk::local_socket;
     pub use crate::member::health::background_tasks::{BackgroundTasks, NextRound, RoundResult};
     pub use crate::member::health::task_health::TaskError;
+    pub use crate::orchestration::leader_tasks::start_leader_tasks;
     pub use crate::runtime::stages::{Stage, StageRecorder};
     pub use crate::service::access::token_uses::TokenInUse;
     pub use crate::service::handlers::renewals::{ClusterTrust, TrustWatch};
@@ -440,7 +441,7 @@ pub mod serving {
         pub use crate::backup::summary::backup_error;
         pub use crate::member::disk::data_dir::name_in_the_way;
         pub use crate::member::disk::etcd_guard::{
-            ETCD_DIR, KEPT_ETCD_DIR, MEMBERS_FILE, keep_etcd_out,
+            ETCD_DIR, KEPT_ETCD_DIR, MEMBERS_FILE, write_etcd_guard_file,
         };
         pub use crate::member::disk::staging::{Staging, StagingPurpose};
         pub use crate::service::handlers::export::{ExportStream, SendBlock};

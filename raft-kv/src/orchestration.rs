@@ -67,14 +67,13 @@
 pub(crate) mod alert_reconciler;
 mod crash_loops;
 mod fleet_status;
-mod leader_tasks;
+pub(crate) mod leader_tasks;
 mod system_clock;
 
 use std::time::Duration;
 
 use bytes::Bytes;
 pub use fleet_status::{FleetStatus, KnownController};
-pub use leader_tasks::start_leader_tasks;
 use raft_kv_formats::messages::call;
 pub use raft_kv_orchestration::{
     Alert, AlertKind, Alerts, Availability, CLAIM_LABEL, Cache, CachedState, Change, ChangeStep,

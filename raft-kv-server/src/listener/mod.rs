@@ -288,7 +288,7 @@ pub fn start_leader_tasks(etcd: &EtcdApi, workers: SessionSettings) -> Backgroun
     let local = etcd.own_client();
     let mut tasks = etcd.own_client().background_tasks();
     tasks.serve("leader-count", count_leaders(etcd.metrics().clone(), local.leadership()));
-    raft_kv::orchestration::start_leader_tasks(&mut tasks, local, workers);
+    raft_kv::serving::start_leader_tasks(&mut tasks, local, workers);
     tasks
 }
 

@@ -7,12 +7,14 @@ use raft_kv_types::error::Rejection;
 use raft_kv_types::{ClusterId, MemberRecord, NodeId};
 
 use crate::member::config::Config;
+use crate::member::network::addresses::check_listen_port;
 
 /// Validates the name and the addresses, if they are given.
 pub(crate) fn check(config: &Config) -> Result<(), Rejection> {
     if !config.name.is_empty() {
         check_name(&config.name)?;
     }
+    check_listen_port(config.listen_addr)?;
     config
         .advertise_addr
         .iter()

@@ -26,6 +26,7 @@ use raft_kv_types::{
     CommittedPayload, ConfChange, ConfState, Member, MemberRecord, MemberRole, NodeId, Revision,
     SnapshotMeta,
 };
+use rustix::io::Errno;
 
 use super::old_epochs;
 use super::report::{RecoverOptions, RecoverStatus, Recovery};
@@ -46,30 +47,38 @@ use crate::member::numbering::{unused_revision, unused_term};
 /// Reports what [`recover_from_quorum_loss`] would do, without starting a recovery.
 ///
 /// # Errors
-/// [`DataDirError`] if the directory contains no member, or is in use, locked or damaged.
+/// [`DataDirError`] if the directory contains no member, or is in use, locked or damaged. It also
+/// fails if the options are invalid, or lack an external signer that the cluster needs.
 pub fn survey_recovery(
     data_dir: &Path,
     options: &RecoverOptions,
 ) -> Result<RecoverStatus, DataDirError> {
     let dir = DataDir::open(data_dir)?;
     reject_damaged_state(&dir)?;
-    let summary = checkpoint::inspect(&dir.join("state"), read_summary)?;
-    let member = StoppedMember::look(&dir, summary, options)?;
-    if member.alone {
+    let summary = checkpoint::inspect(&dir.join("state"), read_summary)?.unwrap_or(Ok(None))?;
+    let member = StoppedMember::inspect(&dir, summary, options)?;
+    if member.needs_no_recovery {
         return Ok(RecoverStatus::Alone(member.recovery));
     }
 
+    // The signer is not used yet, but a dry run must report that it is missing.
     external_signer(member.is_key_external, options)?;
+
     let mut recovery = member.recovery;
     if let Some(purge) = &options.purge {
         let others = recovery.others.iter().map(|member| member.record.id.to_string());
         let purge = purge.clone().remove(purge.remove.iter().cloned().chain(others).collect());
 
-        // The log has not been applied yet, so the state may not know a node that the purge names.
-        let planned = checkpoint::inspect(&dir.join("state"), |view| {
+        let plan = checkpoint::inspect(&dir.join("state"), |view| {
             read::plan_purge(view, &purge, recovery.old_id)
-        });
-        recovery.purged = planned?.transpose()?.and_then(Result::ok);
+        })?;
+        recovery.purged = match plan.transpose()? {
+            Some(Ok(report)) => Some(report),
+            // The log has not been applied, so the purge may name a node that the state database
+            // does not contain yet. In that case, report no plan instead of failing.
+            None | Some(Err(Rejection::ObjectNotFound { .. })) => None,
+            Some(Err(rejection)) => return Err(rejection.into()),
+        };
     }
 
     Ok(RecoverStatus::Possible(recovery))
@@ -110,14 +119,19 @@ pub async fn recover_from_quorum_loss(
         true => Some(StateDb::open(&path, options.tuning.memory.state_options())?),
         false => None,
     };
-    let member =
-        StoppedMember::look(&dir, state.as_ref().map(|state| state.view(read_summary)), options)?;
-    let Some(state) = state.filter(|_| !member.alone) else {
-        return Ok(RecoverStatus::Alone(member.recovery));
+    let summary = match &state {
+        Some(state) => state.view(read_summary)?,
+        None => None,
     };
 
+    let member = StoppedMember::inspect(&dir, summary, options)?;
+    if member.needs_no_recovery {
+        return Ok(RecoverStatus::Alone(member.recovery));
+    }
+    let state = state.expect("`inspect` rejects a member without a state");
+
     let staging = Staging::begin(dir.path(), StagingPurpose::Recover)?;
-    let recovery = build(&dir, staging.path(), member, state, options).await?;
+    let recovery = stage_new_member(&dir, staging.path(), member, state, options).await?;
     staging.set_old_member_aside(&recovery.set_aside)?;
     staging.install()?;
     Ok(RecoverStatus::Done(recovery))
@@ -162,30 +176,24 @@ struct StoppedMember {
     keystore: Keystore,
     log: LogInspection<DirFiles>,
     /// Whether this member forms a quorum on its own and has its complete log.
-    alone: bool,
+    needs_no_recovery: bool,
     /// Whether the key that signs certificates is external, according to the state.
     is_key_external: bool,
     recovery: Recovery,
 }
 
 impl StoppedMember {
-    fn look(
+    fn inspect(
         dir: &DataDir,
-        summary: Option<Result<Option<StateSummary>, StorageFailure>>,
+        summary: Option<StateSummary>,
         options: &RecoverOptions,
     ) -> Result<Self, DataDirError> {
         let node_config = dir.read_config()?;
         let keystore = Keystore::open(dir.path(), options.unlock.as_ref())?;
 
         let unusable = |why: &str| DataDirError::unusable(dir.path(), why);
-        let Some(StateSummary {
-            applied: state,
-            members,
-            revision,
-            epoch,
-            is_key_external,
-            fences,
-        }) = summary.transpose()?.flatten()
+        let Some(StateSummary { applied, members, revision, epoch, is_key_external, fences }) =
+            summary
         else {
             return Err(unusable(
                 "this member has no state yet; recover another member, or restore a backup",
@@ -193,12 +201,12 @@ impl StoppedMember {
         };
 
         // Validate the revision option now, so that a dry run reports it too.
-        raised(revision, options)?;
-        let log = look_at_log(dir, &node_config, &state, options)?;
-        let (conf, members) = follow(&log, &state, members)?;
+        first_revision(revision, options)?;
+        let log = inspect_log(dir, &node_config, &applied, options)?;
+        let (conf, members) = membership_at_end_of_log(&log, &applied, members)?;
         let is_sole_voter = conf.voters == [node_config.node];
         let removes_others = options.remove_learners && !conf.learners.is_empty();
-        let alone =
+        let needs_no_recovery =
             is_sole_voter && !removes_others && !options.without_log && options.purge.is_none();
 
         let (own, others): (Vec<_>, Vec<_>) =
@@ -217,7 +225,7 @@ impl StoppedMember {
             last_index: log.last.index,
             last_term: log.last.term,
             committed: log.hard.commit,
-            applied: state.index,
+            applied: applied.index,
             revision,
             kept_revision: 0,
             new_revision: 0,
@@ -225,12 +233,12 @@ impl StoppedMember {
             set_aside: String::new(),
             purged: None,
         };
-        Ok(Self { node_config, keystore, log, alone, is_key_external, recovery })
+        Ok(Self { node_config, keystore, log, needs_no_recovery, is_key_external, recovery })
     }
 }
 
 /// Inspects the log. If it is damaged and the options ask to discard it, returns an empty stand-in.
-fn look_at_log(
+fn inspect_log(
     dir: &DataDir,
     node_config: &NodeConfig,
     state: &SnapshotMeta,
@@ -264,14 +272,25 @@ fn look_at_log(
             let why = "the log is intact, and discarding it would lose entries; omit this option";
             Err(Rejection::invalid("without-log", why).into())
         }
-        Err(_) if options.without_log => Ok(LogInspection::given_up(state)),
-        complete => Ok(complete.map_err(|failed| failed.with_advice(advice))?),
+        Ok(log) => Ok(log),
+        // After an error such as a missing permission, the log may still be intact. Discarding it
+        // would lose acknowledged writes, so keep the error's own advice.
+        Err(failure) if !is_data_loss(&failure) => Err(failure.into()),
+        Err(_) if options.without_log => Ok(LogInspection::discarded(state)),
+        Err(failure) => Err(failure.with_advice(advice).into()),
     }
+}
+
+/// Returns whether `failure` means that a file's content is lost, because it is damaged or because
+/// the disk cannot read it.
+fn is_data_loss(failure: &StorageFailure) -> bool {
+    let io_error = std::error::Error::source(failure).and_then(|source| source.downcast_ref());
+    failure.is_damage || io_error.and_then(Errno::from_io_error) == Some(Errno::IO)
 }
 
 /// Returns the configuration and the members as of the end of the log. Later changes to an existing
 /// member's record are not taken into account.
-fn follow(
+fn membership_at_end_of_log(
     log: &LogInspection<DirFiles>,
     state: &SnapshotMeta,
     members: Vec<Member>,
@@ -307,45 +326,53 @@ fn follow(
     Ok((conf, members))
 }
 
-/// Writes the new epoch's member to the directory `fresh`.
-async fn build(
+/// Writes the new epoch's member to the directory `staging_dir`.
+async fn stage_new_member(
     dir: &DataDir,
-    fresh: &Path,
-    found: StoppedMember,
-    old: StateDb,
+    staging_dir: &Path,
+    old_member: StoppedMember,
+    old_state: StateDb,
     options: &RecoverOptions,
 ) -> Result<Recovery, DataDirError> {
-    let state_dir = fresh.join("state");
-    old.copy_to(&state_dir)?;
-    drop(old);
+    let state_dir = staging_dir.join("state");
+    old_state.copy_to(&state_dir)?;
+    drop(old_state);
 
     let state = StateDb::open(&state_dir, options.tuning.memory.state_options())?;
-    let mut machine = StateMachine::open(state.clone())?.expect("the state was looked at");
-    let last_known_commit = raft_kv_engine::replay::apply_log(&found.log, &mut machine)?;
-    if !found.keystore.keyring().holds(state.view(read::sealing)?.active) {
+    let mut machine = StateMachine::open(state.clone())?.expect("`inspect` has found a state");
+    let last_known_commit = raft_kv_engine::replay::apply_log(&old_member.log, &mut machine)?;
+    if !old_member.keystore.keyring().holds(state.view(read::sealing)?.active) {
         let why = "this member has not received the newest data key; recover another member, or \
                    restore a backup";
         return Err(DataDirError::unusable(dir.path(), why));
     }
 
-    let me = MemberRecord {
+    let new_member = MemberRecord {
         id: NodeId(random()),
-        name: found.node_config.name.clone(),
-        addr: found.node_config.advertise_addr.clone(),
-        client_url: client_url(found.node_config.client.as_ref()),
+        name: old_member.node_config.name.clone(),
+        addr: old_member.node_config.advertise_addr.clone(),
+        client_url: client_url(old_member.node_config.client.as_ref()),
     };
-    let (credentials, node) = certify(&found, &state, &me, options).await?;
+    let (credentials, node) = certify(&old_member, &state, &new_member, options).await?;
 
     let kept_revision = machine.revision();
-    let revision = raised(kept_revision, options)?;
-    let term = unused_term(found.log.hard.term.max(found.log.last.term), SystemTime::now());
-    let epoch =
-        NewEpoch { member: me.clone(), node, term, revision, last_committed: last_known_commit };
+    let revision = first_revision(kept_revision, options)?;
+    let term =
+        unused_term(old_member.log.hard.term.max(old_member.log.last.term), SystemTime::now());
+    let epoch = NewEpoch {
+        member: new_member.clone(),
+        node,
+        term,
+        revision,
+        last_committed: last_known_commit,
+    };
 
     let purged = match &options.purge {
-        Some(purge) => {
-            Some(machine.begin_epoch_after_compromise(&epoch, purge, found.node_config.node)??)
-        }
+        Some(purge) => Some(machine.begin_epoch_after_compromise(
+            &epoch,
+            purge,
+            old_member.node_config.node,
+        )??),
         None => machine.begin_epoch(&epoch).map(|_| None)?,
     };
     let boundary = machine.applied();
@@ -353,31 +380,33 @@ async fn build(
     let closed_fences = state.view(read::fence_count)?;
     drop((machine, state));
 
-    write_member(dir, fresh, &found, (&credentials, &me), boundary, options)?;
+    write_member(dir, staging_dir, &old_member, (&credentials, &new_member), boundary, options)?;
 
     Ok(Recovery {
-        new_id: me.id,
+        new_id: new_member.id,
         kept_revision,
         new_revision: revision,
         closed_fences,
         purged,
-        set_aside: old_epochs::free_name(dir, found.recovery.epoch),
-        ..found.recovery
+        set_aside: old_epochs::free_name(dir, old_member.recovery.epoch),
+        ..old_member.recovery
     })
 }
 
 /// Returns the first revision of the new epoch, given that `kept` is the last revision of the old
 /// epoch.
-fn raised(kept: Revision, options: &RecoverOptions) -> Result<Revision, Rejection> {
+fn first_revision(kept: Revision, options: &RecoverOptions) -> Result<Revision, Rejection> {
     let revision = match options.revisions {
         None => unused_revision(kept, SystemTime::now()),
         Some(raise) if raise >= 1 => kept.saturating_add(raise),
         Some(_) => return Err(Rejection::invalid("revisions", "it must be at least 1")),
     };
 
-    Some(revision).filter(|to| *to <= MAX_RAISED_REVISION).ok_or_else(|| {
-        Rejection::invalid("revisions", format!("the revision {kept} can't be raised by this much"))
-    })
+    if revision > MAX_RAISED_REVISION {
+        let why = format!("the revision {kept} can't be raised by this much");
+        return Err(Rejection::invalid("revisions", why));
+    }
+    Ok(revision)
 }
 
 /// Returns the external signer from the options. Fails if the cluster needs a signer and none is
@@ -398,23 +427,23 @@ fn external_signer(
 
 /// Issues a certificate for the member's new ID.
 async fn certify(
-    found: &StoppedMember,
+    old_member: &StoppedMember,
     state: &StateDb,
-    me: &MemberRecord,
+    new_member: &MemberRecord,
     options: &RecoverOptions,
 ) -> Result<(Credentials, raft_kv_types::CertifiedNode), DataDirError> {
     let trusted = state.view(read::trusted)?;
     let authority = trusted.issuing_root();
     let signer = external_signer(authority.key.is_none(), options)?;
 
-    let keyring = found.keystore.keyring();
+    let keyring = old_member.keystore.keyring();
     let leaf_signer = LeafSigner {
         keyring: &keyring,
         external: signer.as_ref(),
         validity: options.tuning.leaf_validity,
     };
     let roots = roots_of(&trusted);
-    let cluster = found.node_config.cluster;
+    let cluster = old_member.node_config.cluster;
     let predecessors = state.view(read::predecessors)?;
 
     let signed = leaf_signer
@@ -422,7 +451,7 @@ async fn certify(
             authority,
             &roots,
             (cluster, &predecessors),
-            me,
+            new_member,
             raft_kv_pki::NodeKey::generate(),
         )
         .await;
@@ -438,25 +467,26 @@ async fn certify(
 /// Writes all of the new member's files except the state.
 fn write_member(
     dir: &DataDir,
-    fresh: &Path,
-    found: &StoppedMember,
-    (credentials, me): (&Credentials, &MemberRecord),
+    staging_dir: &Path,
+    old_member: &StoppedMember,
+    (credentials, new_member): (&Credentials, &MemberRecord),
     boundary: SnapshotMeta,
     options: &RecoverOptions,
 ) -> Result<(), DataDirError> {
     let old = dir.join(KEYRING_FILE);
     let keyring = std::fs::read(&old).map_err(failed(&old, "reading it"))?;
-    write_private(&fresh.join(KEYRING_FILE), &keyring)?;
+    write_private(&staging_dir.join(KEYRING_FILE), &keyring)?;
 
-    make_dir(&fresh.join("cert"))?;
-    Keystore::open(fresh, options.unlock.as_ref())?.save(credentials)?;
+    make_dir(&staging_dir.join("cert"))?;
+    Keystore::open(staging_dir, options.unlock.as_ref())?.save(credentials)?;
 
-    let identity = log::LogIdentity { cluster: found.node_config.cluster, node: me.id };
-    create_log(fresh, &options.tuning, identity, boundary)?;
+    let identity =
+        log::LogIdentity { cluster: old_member.node_config.cluster, node: new_member.id };
+    create_log(staging_dir, &options.tuning, identity, boundary)?;
 
-    let members = vec![(me.id, me.addr.clone())];
-    let node_config = NodeConfig { node: me.id, members, ..found.node_config.clone() };
-    Ok(write_config_in(fresh, &node_config)?)
+    let members = vec![(new_member.id, new_member.addr.clone())];
+    let node_config = NodeConfig { node: new_member.id, members, ..old_member.node_config.clone() };
+    Ok(write_config_in(staging_dir, &node_config)?)
 }
 
 #[cfg(test)]

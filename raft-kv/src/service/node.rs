@@ -113,8 +113,9 @@ impl Node {
     /// disk fails, if it is removed from the cluster, or if [its cluster no longer
     /// exists](Self::leave_lost_cluster).
     pub async fn stopped(&self) -> Error {
-        let mut ended = self.service.member.runtime.ended();
-        let error = ended.wait_for(Option::is_some).await.ok().and_then(|error| error.clone());
+        let mut runtime_ended = self.service.member.runtime.ended();
+        let error =
+            runtime_ended.wait_for(Option::is_some).await.ok().and_then(|error| error.clone());
 
         if let Some(damage) = damage::find_damage(&self.service.member).await {
             damage::record_damage(self.dir.path(), &damage);
@@ -233,6 +234,27 @@ impl std::fmt::Debug for Node {
 /// Fails if the directory contains no member, or cannot be read.
 pub fn stored_config(data_dir: &Path) -> Result<NodeConfig, DataDirError> {
     read_config_from(data_dir)
+}
+
+/// Checks that the member in `data_dir` is called `name`. [`Node::start`] makes the same check.
+///
+/// Any name is accepted for a restored member that has never been started. A directory that cannot
+/// be read also passes, because opening it reports or repairs the problem.
+///
+/// # Errors
+/// Fails if the member has a different name, because either the name or the directory must then be
+/// wrong.
+pub fn check_stored_name(data_dir: &Path, name: &str) -> Result<(), DataDirError> {
+    match stored_config(data_dir) {
+        Ok(stored) if stored.name != name && !stored.is_provisional => {
+            let why = format!(
+                "it holds the member {}, not {name}; correct the name or the directory",
+                stored.name
+            );
+            Err(DataDirError::Unusable { dir: data_dir.to_owned(), why })
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Reads a member's credentials from its data directory. Also returns the address at which other

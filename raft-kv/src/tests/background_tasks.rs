@@ -10,8 +10,9 @@ use tokio::sync::Notify;
 use super::support::{cluster, eventually, new_client, shut_down, until};
 use crate::certificates::IssuedFor;
 use crate::member::health::alerts::ALERTS_TASK;
+use crate::orchestration::AlertKind;
+use crate::orchestration::leader_tasks::start_leader_tasks;
 use crate::orchestration::session::SessionSettings;
-use crate::orchestration::{AlertKind, start_leader_tasks};
 use crate::serving::{BackgroundTasks, NextRound, TaskError};
 use crate::{Error, Node, Rejection};
 
@@ -47,7 +48,7 @@ async fn tasks_that_fail_or_hang_are_reported_until_they_work() {
     let mut tasks = node.local().background_tasks();
     let release = hang(&mut tasks, "hangs");
     tasks.repeat("fails", (), |()| async { Err(TaskError::Other("a reason".into())) }.boxed());
-    // Its rounds succeed, like those that only open a watch.
+    // Its rounds succeed, like rounds that only open a watch.
     tasks.repeat("idles", (), |()| {
         ready(Ok(NextRound::when(ready(Err(Rejection::EmptyKey.into()))))).boxed()
     });

@@ -41,6 +41,7 @@ pub async fn all(client: &Client) -> BTreeMap<Bytes, KeyValue> {
 pub async fn replayed(client: &Client, to: Revision) -> BTreeMap<Bytes, KeyValue> {
     let request = WatchRequest { start_revision: 1, ..WatchRequest::new(KeyRange::all()) };
     let mut watch = client.watch(request).await.unwrap();
+
     let (mut keys, mut at) = (BTreeMap::new(), 1);
     while at < to {
         let changes = match watch.next().await.unwrap().unwrap() {
@@ -58,6 +59,7 @@ pub async fn replayed(client: &Client, to: Revision) -> BTreeMap<Bytes, KeyValue
             }
         }
     }
+
     keys
 }
 
@@ -68,16 +70,19 @@ async fn a_second_restore_reuses_no_revision_and_no_term() {
     let node = Node::create(config(dir.path(), "old")).await.unwrap();
     let file = dir.path().join("backup");
     node.client().backup(&file, None, false).await.unwrap();
+
     let (mut seen, _) = node.client().put_with(put("k", "v")).await.unwrap();
     node.shutdown().await.unwrap();
+
     for name in ["first", "second"] {
-        let place = config(dir.path(), name);
-        let restored = restore_backup(place.clone(), &file, &plan(None)).await.unwrap();
+        let member_config = config(dir.path(), name);
+        let restored = restore_backup(member_config.clone(), &file, &plan(None)).await.unwrap();
         assert!(
             seen.revision < restored.revision && restored.revision < 1 << 53,
             "{name}: {restored:?}"
         );
-        let node = open(&place.data_dir).await;
+
+        let node = open(&member_config.data_dir).await;
         let (header, _) = node.client().put_with(put("k", name)).await.unwrap();
         assert!(header.term > seen.term, "{name}: {header:?} after {seen:?}");
         seen = header;
@@ -88,18 +93,18 @@ async fn a_second_restore_reuses_no_revision_and_no_term() {
 /// Writes and deletes keys until `stop` is set.
 pub fn writer(client: Client, number: u64, stop: Arc<AtomicBool>) -> tokio::task::JoinHandle<u64> {
     tokio::spawn(async move {
-        let mut done = 0u64;
+        let mut completed = 0u64;
         while !stop.load(Ordering::Relaxed) {
-            let key = format!("{number}/{}", done * 7919 % 61);
-            if done % 5 == 4 {
+            let key = format!("{number}/{}", completed * 7919 % 61);
+            if completed % 5 == 4 {
                 client.delete_with(DeleteRequest::key(key)).await.unwrap();
             } else {
-                let text = format!("{done} ").repeat(usize::try_from(done % 40).unwrap());
+                let text = format!("{completed} ").repeat(usize::try_from(completed % 40).unwrap());
                 client.put(&key, &text).await.unwrap();
             }
-            done += 1;
+            completed += 1;
         }
-        done
+        completed
     })
 }
 
@@ -108,11 +113,13 @@ pub fn writer(client: Client, number: u64, stop: Arc<AtomicBool>) -> tokio::task
 async fn a_backup_under_load_is_consistent() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a", "b", "c"]).await;
+
     let stop = Arc::new(AtomicBool::new(false));
     let writers: Vec<_> = (0..3u64)
         .map(|number| writer(nodes[number as usize].client(), number, stop.clone()))
         .collect();
     let asking = issued(&nodes[1], "backup", IssuedFor::Administrator).await;
+
     let mut made = Vec::new();
     // Backups through members in this process, and one over QUIC.
     for (at, node) in nodes.iter().enumerate() {
@@ -124,20 +131,25 @@ async fn a_backup_under_load_is_consistent() {
         assert_eq!(verify_backup(&file, None).unwrap(), summary);
         made.push((file, summary));
     }
+
     stop.store(true, Ordering::Relaxed);
     for writer in writers {
         assert!(writer.await.unwrap() > 0);
     }
+
     for (at, (file, summary)) in made.into_iter().enumerate() {
         let expect = replayed(&nodes[0].client(), summary.info.revision).await;
-        let place = config(dir.path(), &format!("new-{at}"));
-        let restored = restore_backup(place.clone(), &file, &plan(None)).await.unwrap();
+        let member_config = config(dir.path(), &format!("new-{at}"));
+        let restored = restore_backup(member_config.clone(), &file, &plan(None)).await.unwrap();
         assert_eq!(restored.from, summary.info.revision);
         assert!(restored.cluster != nodes[0].cluster() && !restored.kept_root);
-        let node = open(&place.data_dir).await;
-        assert_eq!((node.id(), node.cluster()), (restored.node, restored.cluster));
+
+        let node = open(&member_config.data_dir).await;
+        assert_eq!(node.id(), restored.node);
+        assert_eq!(node.cluster(), restored.cluster);
         let found = all(&node.client()).await;
         assert_eq!(found, expect);
+
         let (header, _) = node.client().put_with(put("after", "it")).await.unwrap();
         assert_eq!(
             header.revision,
@@ -145,6 +157,7 @@ async fn a_backup_under_load_is_consistent() {
             "higher than all revisions of the old cluster"
         );
         assert!(header.term > 1 << 20, "the term is a fencing token too");
+
         // Watches that start at an earlier revision are told that it was compacted.
         for start_revision in [1, summary.info.revision, restored.revision - 1] {
             let request = WatchRequest { start_revision, ..WatchRequest::new(KeyRange::all()) };
@@ -152,6 +165,7 @@ async fn a_backup_under_load_is_consistent() {
             let batch = watch.next().await.unwrap().unwrap();
             assert_eq!(batch, WatchBatch::Compacted(restored.revision), "from {start_revision}");
         }
+
         node.shutdown().await.unwrap();
     }
 }
@@ -175,8 +189,8 @@ async fn an_encrypted_backup_keeps_the_root_and_known_clients() {
     // A client needs an administrator's certificate for a backup, with or without the keys.
     let asking = connect(&nodes[0], &kept).await.unwrap();
     for key in [Some(&key), None] {
-        let refused = asking.backup(&file, key, false).await.unwrap_err();
-        assert!(matches!(refused, BackupError::Rejected(_)), "{refused}");
+        let rejection = asking.backup(&file, key, false).await.unwrap_err();
+        assert!(matches!(rejection, BackupError::Rejected(_)), "{rejection}");
     }
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2, "no partial file is left");
     let summary = own.backup(&file, Some(&key), false).await.unwrap();
@@ -184,35 +198,35 @@ async fn an_encrypted_backup_keeps_the_root_and_known_clients() {
     let unknown = issued(&nodes[0], "unknown", IssuedFor::Anyone).await;
     let old_member = crate::certificates::credentials_of(nodes[1].data_dir()).unwrap().0;
 
-    let place = config(dir.path(), "new");
-    let wrong = restore_backup(place.clone(), &file, &plan(Some(&BackupKey::generate())))
+    let member_config = config(dir.path(), "new");
+    let wrong = restore_backup(member_config.clone(), &file, &plan(Some(&BackupKey::generate())))
         .await
         .unwrap_err();
     assert!(wrong.to_string().contains("another key"), "{wrong}");
     let without = plan(Some(&key)).without(vec![id(&unknown).to_string()]);
-    let wrong = restore_backup(place.clone(), &file, &without).await.unwrap_err();
+    let wrong = restore_backup(member_config.clone(), &file, &without).await.unwrap_err();
     assert!(wrong.to_string().contains("matches no node"), "{wrong}");
     let without =
         plan(Some(&key)).without(vec![id(&late).to_string()[..8].into(), id(&removed).to_string()]);
-    let restored = restore_backup(place.clone(), &file, &without).await.unwrap();
+    let restored = restore_backup(member_config.clone(), &file, &without).await.unwrap();
     assert!(
         restored.removed_nodes.contains(&format!("client \"late\" ({})", id(&late))),
         "{restored:?}"
     );
     assert!(restored.kept_root && !restored.locked);
     // The old cluster is still running. Neither cluster admits members of the other.
-    let node = open(&place.data_dir).await;
+    let node = open(&member_config.data_dir).await;
     let again = connect(&node, &kept).await.unwrap();
     assert_eq!(value(&again, "k").await.as_deref(), Some("v"));
     again.put("k", "w").await.unwrap();
     for (who, credentials) in
         [("removed", &removed), ("late", &late), ("unknown", &unknown), ("member", &old_member)]
     {
-        let found = match connect(&node, credentials).await {
+        let result = match connect(&node, credentials).await {
             Ok(own) => own.get("k").await.map(drop),
             Err(error) => Err(error),
         };
-        assert!(matches!(found, Err(Error::Rejected(_))), "{who}: {found:?}");
+        assert!(matches!(result, Err(Error::Rejected(_))), "{who}: {result:?}");
     }
     assert_eq!(
         value(&nodes[0].client(), "k").await.as_deref(),
@@ -238,7 +252,8 @@ async fn an_encrypted_backup_keeps_the_root_and_known_clients() {
     crate::certificates::renew_once(&endpoints, &files).await.unwrap();
     let renewed = crate::certificates::read_credentials_in(&files).unwrap();
     let (old, new) = (kept.identity().unwrap(), renewed.identity().unwrap());
-    assert_eq!((new.cluster, new.node), (restored.cluster, old.node));
+    assert_eq!(new.cluster, restored.cluster);
+    assert_eq!(new.node, old.node);
     connect(&second, &renewed).await.unwrap();
     end(nodes.drain(..).chain([second, node])).await;
 }
@@ -259,38 +274,47 @@ async fn damaged_backups_are_rejected_and_existing_data_is_kept() {
     let there = client.backup(&file, None, false).await.unwrap_err().to_string();
     assert!(there.contains("`force`"), "{there}");
     client.backup(&file, None, true).await.unwrap();
-    let whole = fs::read(&file).unwrap();
+    let original = fs::read(&file).unwrap();
     let bent = dir.path().join("bent");
-    for at in [40, whole.len() / 3, whole.len() - 1] {
-        let mut bytes = whole.clone();
+    for at in [40, original.len() / 3, original.len() - 1] {
+        let mut bytes = original.clone();
         bytes[at] ^= 16;
-        for bytes in [&bytes[..], &whole[..at]] {
+        for bytes in [&bytes[..], &original[..at]] {
             fs::write(&bent, bytes).unwrap();
             let found = verify_backup(&bent, None).unwrap_err();
             assert!(
                 matches!(&found, BackupError::Damaged(failed) if failed.why.contains("at byte")),
                 "{found}"
             );
-            let place = config(dir.path(), "new");
-            let refused = restore_backup(place.clone(), &bent, &plan(None)).await.unwrap_err();
-            assert_eq!(refused.to_string(), found.to_string());
-            let left: Vec<_> =
-                fs::read_dir(&place.data_dir).unwrap().map(|it| it.unwrap().file_name()).collect();
+            let member_config = config(dir.path(), "new");
+            let error =
+                restore_backup(member_config.clone(), &bent, &plan(None)).await.unwrap_err();
+            assert_eq!(error.to_string(), found.to_string());
+            let left: Vec<_> = fs::read_dir(&member_config.data_dir)
+                .unwrap()
+                .map(|it| it.unwrap().file_name())
+                .collect();
             assert_eq!(left, ["lock"]);
         }
     }
+    // The first start would reject port 0, so the restore already does.
+    let mut any_port = config(dir.path(), "new");
+    any_port.listen_addr.set_port(0);
+    let error = restore_backup(any_port, &file, &plan(None)).await.unwrap_err().to_string();
+    assert!(error.contains("choose a fixed port"), "{error}");
+
     // A directory that contains a member is never overwritten.
     let taken =
         restore_backup(config(dir.path(), "a"), &file, &plan(None)).await.unwrap_err().to_string();
     assert!(taken.contains("another process uses it"), "{taken}");
-    let place = config(dir.path(), "new");
-    restore_backup(place.clone(), &file, &plan(None)).await.unwrap();
-    let taken = restore_backup(place, &file, &plan(None)).await.unwrap_err().to_string();
+    let member_config = config(dir.path(), "new");
+    restore_backup(member_config.clone(), &file, &plan(None)).await.unwrap();
+    let taken = restore_backup(member_config, &file, &plan(None)).await.unwrap_err().to_string();
     assert!(taken.contains("holds member"), "{taken}");
     let raise = plan(None).raise(0);
-    let refused =
+    let error =
         restore_backup(config(dir.path(), "other"), &file, &raise).await.unwrap_err().to_string();
-    assert!(refused.contains("revision increase"), "{refused}");
+    assert!(error.contains("revision increase"), "{error}");
 }
 
 /// A file can be damaged between the member's check and its copy. The checksums of the backup are
@@ -313,8 +337,8 @@ async fn a_backup_with_a_damaged_data_file_is_not_restored() {
     writer.write_all(&content).unwrap();
     fs::write(&file, writer.finish().unwrap().0).unwrap();
 
-    let refused = restore_backup(config(dir.path(), "new"), &file, &plan(None)).await.unwrap_err();
-    assert!(refused.to_string().contains(".blob"), "{refused}");
+    let error = restore_backup(config(dir.path(), "new"), &file, &plan(None)).await.unwrap_err();
+    assert!(error.to_string().contains(".blob"), "{error}");
     end(nodes).await;
 }
 
@@ -325,9 +349,11 @@ async fn a_backup_with_a_damaged_data_file_is_not_restored() {
 async fn a_locked_cluster_stays_locked_and_users_keep_their_passwords() {
     use crate::auth::{AuthChange, hash_password};
     use crate::config::UnlockMode;
+
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a"]).await;
     let client = nodes[0].client();
+
     let hash = hash_password("secret").unwrap();
     for (name, role) in [("root", "root")] {
         let add = AuthChange::UserAdd { name: name.into(), password: Some(hash.clone().into()) };
@@ -338,8 +364,10 @@ async fn a_locked_cluster_stays_locked_and_users_keep_their_passwords() {
             .await
             .unwrap();
     }
+
     client.change_auth(AuthChange::enable()).await.unwrap();
     let (_, old_token) = client.authenticate("root", "secret").await.unwrap();
+
     let unlock = client.autolock(true).await.unwrap().key.unwrap();
     let unlock: crate::certificates::UnlockKey = unlock.0.parse().unwrap();
     eventually("the keys are replaced", async || {
@@ -347,31 +375,41 @@ async fn a_locked_cluster_stays_locked_and_users_keep_their_passwords() {
         (status.settled && status.locked).then_some(())
     })
     .await;
+
     let key = BackupKey::generate();
     let files = [dir.path().join("encrypted"), dir.path().join("plain")];
     client.backup(&files[0], Some(&key), false).await.unwrap();
     client.backup(&files[1], crate::backups::Encryption::AllowLoss, false).await.unwrap();
+
     for (file, key) in [(&files[0], Some(&key)), (&files[1], None)] {
-        let place = config(dir.path(), if key.is_some() { "locked" } else { "open" });
-        let restored = restore_backup(place.clone(), file, &plan(key)).await.unwrap();
-        assert_eq!((restored.locked, restored.kept_root), (key.is_some(), key.is_some()));
+        let member_config = config(dir.path(), if key.is_some() { "locked" } else { "open" });
+        let restored = restore_backup(member_config.clone(), file, &plan(key)).await.unwrap();
+        assert_eq!(restored.locked, key.is_some());
+        assert_eq!(restored.kept_root, key.is_some());
+
         if key.is_some() {
-            let locked = Node::open(&place.data_dir, Overrides::default(), tuning()).await;
+            let locked = Node::open(&member_config.data_dir, Overrides::default(), tuning()).await;
             assert!(matches!(locked, Err(StartError::DataDir(crate::DataDirError::Locked { .. }))));
         }
+
         let overrides = Overrides::default().unlocking(UnlockMode::Key(unlock.clone()));
-        let node = Node::open(&place.data_dir, overrides, tuning()).await.unwrap();
+        let node = Node::open(&member_config.data_dir, overrides, tuning()).await.unwrap();
         let client = node.client();
         eventually("the member leads", async || client.put("k", "v").await.ok()).await;
         assert_eq!(client.authenticate("root", "secret").await.is_ok(), key.is_some());
+
         let local = node.local();
         let asked = local.caller(Some(&old_token), None);
         let acting = asked.map(|caller| local.clone().acting_as(caller));
-        let found = match acting {
+        let result = match acting {
             Ok(acting) => acting.get("k").await.map(drop),
             Err(error) => Err(error),
         };
-        assert!(matches!(found, Err(Error::Rejected(_))), "a token of the old cluster: {found:?}");
+        assert!(
+            matches!(result, Err(Error::Rejected(_))),
+            "a token of the old cluster: {result:?}"
+        );
+
         node.shutdown().await.unwrap();
     }
     tokio::time::timeout(Duration::from_secs(30), nodes.into_iter().next().unwrap().shutdown())
@@ -405,10 +443,12 @@ async fn an_archive_has_the_data_keys_and_changes_without_a_revision() {
     archiver.archived(client.put("k", "after").await.unwrap()).await;
     archiver.stop().await;
 
-    let place = config(dir.path(), "new");
-    assert!(restore_backup(place.clone(), &archive, &plan(Some(&key))).await.unwrap().locked);
+    let member_config = config(dir.path(), "new");
+    assert!(
+        restore_backup(member_config.clone(), &archive, &plan(Some(&key))).await.unwrap().locked
+    );
     let overrides = Overrides::default().unlocking(UnlockMode::Key(unlock));
-    let node = Node::open(&place.data_dir, overrides, tuning()).await.unwrap();
+    let node = Node::open(&member_config.data_dir, overrides, tuning()).await.unwrap();
     eventually("the member leads", async || node.client().put("k", "v").await.ok()).await;
     node.client().authenticate("root", "secret").await.unwrap();
     end(nodes.into_iter().chain([node])).await;

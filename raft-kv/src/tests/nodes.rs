@@ -133,12 +133,12 @@ async fn previous_certificate_gets_nothing_that_lasts() {
     for request in lasting_requests() {
         let answered = client.call(request.clone()).await;
         // Shortly after a renewal, the request is to be repeated with the newest certificate.
-        let refused = matches!(
+        let error = matches!(
             answered,
             Err(Error::NotDone(NotDone::Busy)
                 | Error::Rejected(Rejection::CertificateRejected { .. }))
         );
-        assert!(refused, "{request:?}: {answered:?}");
+        assert!(error, "{request:?}: {answered:?}");
     }
     end([node]).await;
 }
@@ -151,10 +151,10 @@ async fn only_the_newest_certificate_gets_the_unlock_key() {
     let node = Node::create(config(dir.path(), "manager-alpha")).await.unwrap();
     let client = connect(&node, &renew_member(&node).await).await.unwrap();
     let client = client.with_timeout(Duration::from_millis(300));
-    let given = client.unlock_key().await.map(drop);
+    let result = client.unlock_key().await.map(drop);
     end([node]).await;
     // The member's newest certificate is new, so a request with another one is asked to retry.
-    assert!(matches!(given, Err(Error::NotDone(_))));
+    assert!(matches!(result, Err(Error::NotDone(_))));
 }
 
 /// Renews the certificate of a client.
@@ -208,10 +208,12 @@ async fn member_accepts_certificates_that_were_renewed_while_it_was_off() {
         }
     }
     nodes[0].client().put("k", "v").await.unwrap();
-    let back = open(&dir.path().join("manager-charlie")).await;
-    eventually("the member has caught up", async || back.client().get("k").await.ok().flatten())
-        .await;
-    nodes.push(back);
+    let restarted = open(&dir.path().join("manager-charlie")).await;
+    eventually("the member has caught up", async || {
+        restarted.client().get("k").await.ok().flatten()
+    })
+    .await;
+    nodes.push(restarted);
     end(nodes).await;
 }
 
@@ -221,8 +223,10 @@ async fn future_certificates_are_replaced(names: &[&str]) -> bool {
     let dir = tempfile::tempdir().unwrap();
     let ahead = SystemTime::now() + Duration::from_secs(100 * 86_400);
     let nodes = support::cluster(dir.path(), names).await;
+
     let issued: Vec<Credentials> = nodes.iter().map(|node| credentials_from(node, ahead)).collect();
     end(nodes).await;
+
     let mut nodes = Vec::new();
     for (name, credentials) in names.iter().zip(&issued) {
         let dir = dir.path().join(name);
@@ -232,14 +236,18 @@ async fn future_certificates_are_replaced(names: &[&str]) -> bool {
         let Ok(node) = Node::open(&dir, Overrides::default(), tuning()).await else { return false };
         nodes.push(node);
     }
+
     let own = nodes[0].client();
     eventually("the cluster accepts writes", async || own.put("k", "v").await.ok()).await;
+
     let is_valid =
         |node: &Node| node.trust().credentials().check_date(SystemTime::now(), "").is_ok();
     let all_valid = nodes.iter().all(is_valid);
+
     // The same while a member runs.
     nodes[0].trust().swap(credentials_from(&nodes[0], ahead)).unwrap();
     until("the certificate is replaced", async || is_valid(&nodes[0])).await;
+
     end(nodes).await;
     all_valid
 }
@@ -353,6 +361,7 @@ async fn removed_client_is_rejected_by_all_members() {
     let mut nodes = cluster(dir.path()).await;
     let gone = recorded_credentials(&nodes[0], Role::Client, "gone").await;
     let stays = recorded_credentials(&nodes[0], Role::Client, "stays").await;
+
     let mut open = Vec::new();
     for node in &nodes {
         let client = connect(node, &gone).await.unwrap();
@@ -362,8 +371,10 @@ async fn removed_client_is_rejected_by_all_members() {
         let other = dial(node, &stays, ConnectionPurpose::Client).await.unwrap();
         open.push((watch, idle, other));
     }
+
     let began = Instant::now();
     nodes[1].client().remove_node(id_of(&gone)).await.unwrap();
+
     for (watch, idle, other) in &mut open {
         let ended = async { while watch.next().await.is_ok_and(|batch| batch.is_some()) {} };
         tokio::time::timeout(SHORT_TIME, ended).await.expect("its streams end");
@@ -371,20 +382,24 @@ async fn removed_client_is_rejected_by_all_members() {
         assert!(!other.is_closed(), "other clients keep their connections");
     }
     eprintln!("a removed client's streams ended on all members after {:?}", began.elapsed());
+
     for node in &nodes {
         assert_rejected(dial(node, &gone, ConnectionPurpose::Client).await, "was removed");
         assert_rejected(dial(node, &gone, ConnectionPurpose::Peer).await, "does not allow");
     }
     assert_rejected(nodes[2].client().remove_node(id_of(&gone)).await, "was removed");
+
     // The certificate is also rejected after a restart.
     let (node, data) = (nodes.remove(0), dir.path().join("manager-alpha"));
     node.shutdown().await.unwrap();
     let again = support::open(&data).await;
     assert_rejected(dial(&again, &gone, ConnectionPurpose::Client).await, "was removed");
+
     eventually("the other client can connect", async || {
         dial(&again, &stays, ConnectionPurpose::Client).await.ok()
     })
     .await;
+
     nodes.insert(0, again);
     end(nodes).await;
 }
@@ -396,13 +411,16 @@ async fn removed_member_is_rejected_by_all_others() {
     let mut nodes = cluster(dir.path()).await;
     let (out, id) = (nodes[2].service().member.trust.credentials(), nodes[2].id());
     let client = recorded_credentials(&nodes[0], Role::Client, "tool").await;
+
     let own = nodes[0].client();
     assert_rejected(own.readmit_node(NodeId(77)).await, "there is no node");
     own.readmit_node(id_of(&client)).await.unwrap();
+
     let status = own.ca_status().await.unwrap();
     let record = status.nodes.iter().find(|node| node.id == id_of(&client)).unwrap();
     let left = record.readmit.unwrap().duration_since(status.now).unwrap().as_secs();
     assert!((86_000..87_000).contains(&left), "{record:?}");
+
     let streams = [
         dial(&nodes[0], &out, ConnectionPurpose::Client).await.unwrap(),
         dial(&nodes[1], &out, ConnectionPurpose::Client).await.unwrap(),
@@ -410,11 +428,13 @@ async fn removed_member_is_rejected_by_all_others() {
     assert_rejected(own.remove_node(id).await, "`raft-kv member rm`");
     assert_rejected(own.remove_member(id, false).await, "`force`");
     own.remove_member(id, true).await.unwrap();
+
     for stream in streams {
         assert_closes(&stream).await;
     }
     let stopped = tokio::time::timeout(Duration::from_secs(30), nodes[2].stopped()).await.unwrap();
     assert!(stopped.to_string().contains("removed"), "{stopped}");
+
     for node in &nodes[..2] {
         for purpose in [ConnectionPurpose::Peer, ConnectionPurpose::Bulk, ConnectionPurpose::Client]
         {
@@ -422,6 +442,7 @@ async fn removed_member_is_rejected_by_all_others() {
         }
     }
     assert_rejected(own.readmit_node(id).await, "must join again");
+
     drop(nodes.pop());
     end(nodes).await;
 }
@@ -431,6 +452,7 @@ async fn removed_member_is_rejected_by_all_others() {
 async fn forged_certificates_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path()).await;
+
     let mut tries = tokio::task::JoinSet::new();
     for (number, node) in nodes.iter().enumerate() {
         for (role, purposes) in [
@@ -449,9 +471,11 @@ async fn forged_certificates_are_rejected() {
             }
         }
     }
+
     while let Some(tried) = tries.join_next().await {
         assert_rejected(tried.unwrap(), "does not know this node");
     }
+
     // The ID of a recorded node is useless without its key.
     let client = recorded_credentials(&nodes[0], Role::Client, "climber").await;
     for (role, id, purpose) in [
@@ -462,11 +486,13 @@ async fn forged_certificates_are_rejected() {
         let attacker = forged_credentials(&nodes[0], role, id).await;
         assert_rejected(dial(&nodes[0], &attacker, purpose).await, "newer certificate");
     }
+
     // A recorded node can't use a role other than its own.
     let climbed = forged_credentials(&nodes[0], Role::Manager, id_of(&client)).await;
     for purpose in [ConnectionPurpose::Peer, ConnectionPurpose::Bulk, ConnectionPurpose::Client] {
         assert_rejected(dial(&nodes[1], &climbed, purpose).await, "was not given that role");
     }
+
     end(nodes).await;
 }
 
@@ -522,11 +548,13 @@ async fn all_bytes(dialer: &MemberConnection, call: &Request, received: &mut Vec
             &Err::<(Header, raft_kv_formats::messages::Response), _>(error.clone()).to_bytes(),
         );
     };
+
     let mut stream = match dialer.open_stream(call.to_bytes()).await {
         Ok(stream) => stream,
         Err(error) => return note(&error),
     };
     stream.finish();
+
     let mut frames = Vec::new();
     // Streams that never end are read for a limited time.
     while let Ok(next) = tokio::time::timeout(Duration::from_millis(1500), stream.next()).await {
@@ -539,6 +567,7 @@ async fn all_bytes(dialer: &MemberConnection, call: &Request, received: &mut Vec
             }
         }
     }
+
     for frame in frames {
         received.extend_from_slice(
             format!("{:?}", ServiceResult::from_bytes(frame.clone())).as_bytes(),
@@ -579,12 +608,12 @@ async fn workers_learn_nothing_about_managers() {
     let mut received = Vec::new();
     // The certificates in the handshake, which joining nodes can see as well.
     let credentials = nodes[0].service().member.trust.credentials();
-    let shown = credentials.split_chain().0.iter().chain(&credentials.roots);
-    let shown: Vec<u8> = shown.flatten().copied().collect();
+    let certificates = credentials.split_chain().0.iter().chain(&credentials.roots);
+    let public_bytes: Vec<u8> = certificates.flatten().copied().collect();
     let calls = sample_requests(nodes[1].id(), &token.secret.to_text());
     for purpose in [ConnectionPurpose::Peer, ConnectionPurpose::Bulk, ConnectionPurpose::Client] {
-        let refused = dial(&nodes[0], &worker, purpose).await.unwrap_err();
-        received.extend_from_slice(format!("{refused} {refused:?}").as_bytes());
+        let error = dial(&nodes[0], &worker, purpose).await.unwrap_err();
+        received.extend_from_slice(format!("{error} {error:?}").as_bytes());
     }
     for call in &calls {
         let joiner = MemberConnection::join(&[nodes[0].addr().to_owned()], &token).await.unwrap();
@@ -612,17 +641,17 @@ async fn workers_learn_nothing_about_managers() {
     // certificate.
     let is_in =
         |secret: &Vec<u8>, all: &Vec<u8>| all.windows(secret.len()).any(|part| part == secret);
-    assert!(dialled.iter().any(|secret| is_in(secret, &shown)), "the search finds the ID");
+    assert!(dialled.iter().any(|secret| is_in(secret, &public_bytes)), "the search finds the ID");
     assert!(
-        !dialled[..3].iter().any(|secret| is_in(secret, &shown)),
+        !dialled[..3].iter().any(|secret| is_in(secret, &public_bytes)),
         "address or name in a certificate"
     );
     let learned = dialled[2..].iter().find(|secret| is_in(secret, &received));
     assert_eq!(learned, None, "a response contains the name or the ID of the manager");
-    received.extend_from_slice(&shown);
+    received.extend_from_slice(&public_bytes);
     for (name, secret) in &hidden {
-        let found = received.windows(secret.len()).position(|part| part == secret);
-        let around = found.map(|at| {
+        let leak = received.windows(secret.len()).position(|part| part == secret);
+        let around = leak.map(|at| {
             String::from_utf8_lossy(
                 &received[at.saturating_sub(200)..][..400.min(received.len() - at)],
             )
@@ -701,13 +730,29 @@ async fn open_watch_keeps_the_data_directory_locked() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::create(config(dir.path(), "manager-alpha")).await.unwrap();
     let watch = node.client().watch(WatchRequest::new(KeyRange::all())).await.unwrap();
-    let place = dir.path().join("manager-alpha");
+    let data_dir = dir.path().join("manager-alpha");
     drop(node);
-    let busy = DataDir::open(&place).unwrap_err().to_string();
+    let busy = DataDir::open(&data_dir).unwrap_err().to_string();
     assert!(busy.contains("another process uses it"), "{busy}");
     drop(watch);
-    eventually("the directory is free", async || DataDir::open(&place).ok()).await;
-    open(&place).await.shutdown().await.unwrap();
+    eventually("the directory is free", async || DataDir::open(&data_dir).ok()).await;
+    open(&data_dir).await.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restart_rejects_port_0_and_a_different_name() {
+    let dir = tempfile::tempdir().unwrap();
+    let original = config(dir.path(), "a");
+    Node::start(original.clone()).await.unwrap().shutdown().await.unwrap();
+
+    let mut any_port = original.clone();
+    any_port.listen_addr.set_port(0);
+    let renamed = crate::Config { name: "b".into(), ..original };
+
+    for (config, expected) in [(any_port, "choose a fixed port"), (renamed, "member a, not b")] {
+        let error = Node::start(config).await.map(drop).unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+    }
 }
 
 /// RocksDB aborts a process that exits while a database is open.
@@ -729,8 +774,8 @@ fn a_dropped_member_leaves_no_open_database() {
                 });
             }
         });
-        let taken = DataDir::open(&dir.path().join(name));
-        assert!(taken.is_ok(), "{taken:?}");
+        let result = DataDir::open(&dir.path().join(name));
+        assert!(result.is_ok(), "{result:?}");
     }
 }
 
@@ -739,17 +784,17 @@ fn a_dropped_member_leaves_no_open_database() {
 async fn shutdown_releases_the_data_directory() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::create(config(dir.path(), "manager-alpha")).await.unwrap();
-    let place = dir.path().join("manager-alpha");
+    let data_dir = dir.path().join("manager-alpha");
     for _ in 0..3 {
         let client = node.client();
         client.put("key", "value").await.unwrap();
         node.shutdown().await.unwrap();
         let asked = client.get("key").await;
         assert!(matches!(asked, Err(Error::NotDone(NotDone::ShuttingDown))), "{asked:?}");
-        let taken = DataDir::open(&place);
-        assert!(taken.is_ok(), "{taken:?}");
-        drop(taken);
-        node = open(&place).await;
+        let result = DataDir::open(&data_dir);
+        assert!(result.is_ok(), "{result:?}");
+        drop(result);
+        node = open(&data_dir).await;
     }
     node.shutdown().await.unwrap();
 }

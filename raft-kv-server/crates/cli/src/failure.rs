@@ -237,10 +237,10 @@ mod tests {
     #[test]
     fn errors_have_exit_code_text_and_json() {
         check(
-            Error::Rejected(Rejection::NegativeLimit { limit: -1 }).into(),
+            Error::Rejected(Rejection::NegativeRevision { revision: -1 }).into(),
             1,
-            "raft-kv: rejected: invalid limit -1; use 0 for no limit, or a positive number",
-            r#"{"error":{"kind":"rejected","message":"rejected: invalid limit -1; use 0 for no limit, or a positive number","retry":false}}"#,
+            "raft-kv: rejected: invalid revision -1; use 0 or a positive number",
+            r#"{"error":{"kind":"rejected","message":"rejected: invalid revision -1; use 0 or a positive number","retry":false}}"#,
         );
         check(
             Failure::usage("no"),

@@ -44,7 +44,6 @@ fn table() -> Vec<(Error, Code, &'static str)> {
             "etcdserver: duplicate key given in txn request",
         ),
         (Rejection::EmptyRange, InvalidArgument, "mvcc: watcher range is empty"),
-        (Rejection::NegativeLimit { limit: -1 }, InvalidArgument, "[invalid limit -1"),
         (Rejection::NegativeRevision { revision: -1 }, InvalidArgument, "[invalid revision -1"),
         (
             Rejection::Compacted { requested: 1, compacted: 2 },
@@ -207,6 +206,7 @@ fn table() -> Vec<(Error, Code, &'static str)> {
             "etcdserver: corrupt cluster",
         ),
     ];
+
     let auth = [
         (AuthRejection::Denied, PermissionDenied, "etcdserver: permission denied"),
         (AuthRejection::NoUser, InvalidArgument, "etcdserver: user name is empty"),
@@ -259,6 +259,7 @@ fn table() -> Vec<(Error, Code, &'static str)> {
         (AuthRejection::ReservedKeys, PermissionDenied, "[this request also covers the keys"),
         (AuthRejection::NotOrchestrator, PermissionDenied, "[only managers can change tasks"),
     ];
+
     let not_done = [
         (NotDone::NoLeader, Unavailable, "etcdserver: no leader"),
         (NotDone::NotLeader, Unavailable, "etcdserver: leader changed"),
@@ -296,6 +297,7 @@ fn table() -> Vec<(Error, Code, &'static str)> {
             "[too many wrong passwords",
         ),
     ];
+
     let lost = "etcdserver: request timed out, possibly due to connection lost";
     let failed = "etcdserver: request timed out, possibly due to previous leader failure";
     use raft_kv::Unknown as U;
@@ -310,6 +312,7 @@ fn table() -> Vec<(Error, Code, &'static str)> {
     ];
     let stopped =
         (Error::Stopped("/data: no space".into()), Unavailable, "etcdserver: server stopped");
+
     rejections
         .into_iter()
         .chain(auth.map(|(why, code, text)| (why.into(), code, text)))
@@ -323,13 +326,15 @@ fn table() -> Vec<(Error, Code, &'static str)> {
 #[test]
 fn errors_have_the_code_and_text_of_etcd() {
     for (error, code, expect) in table() {
-        let got = status(error.clone());
-        assert_eq!(got.code(), code, "{error:?}");
+        let result = status(error.clone());
+        assert_eq!(result.code(), code, "{error:?}");
         match expect.strip_prefix('[') {
-            Some(own) => assert!(got.message().starts_with(own), "{error:?}: {}", got.message()),
-            None => assert_eq!(got.message(), expect, "{error:?}"),
+            Some(own) => {
+                assert!(result.message().starts_with(own), "{error:?}: {}", result.message())
+            }
+            None => assert_eq!(result.message(), expect, "{error:?}"),
         }
-        assert!(!got.message().contains(ADDRESS), "{error:?} names an address");
+        assert!(!result.message().contains(ADDRESS), "{error:?} names an address");
     }
 }
 
@@ -347,11 +352,16 @@ fn table_contains_every_error() {
             error.to_bytes()[..depth].to_vec()
         })
         .collect();
+
     // This check finds variants without a row above. A new variant without an arm in `status` does
     // not compile.
     let auth = 31;
-    let rejections =
-        (1..=33).chain(40..=42).chain(45..=63).filter(|tag| *tag != auth).map(|tag| vec![1, tag]);
+    let rejections = (1..=8)
+        .chain(10..=33)
+        .chain(40..=42)
+        .chain(45..=63)
+        .filter(|tag| *tag != auth)
+        .map(|tag| vec![1, tag]);
     let all = rejections
         .chain((1..=22).map(|tag| vec![1, auth, tag]))
         .chain((1..=9).chain(20..=25).map(|tag| vec![2, tag]))

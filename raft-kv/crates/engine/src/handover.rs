@@ -134,7 +134,7 @@ impl<L: LogView> Engine<L> {
                     ?apply_delay,
                     ?client_delay,
                     omitted,
-                    "this leader has stalled, and no other member does better"
+                    "this leader has stalled, but remains the leader because no other member is faster"
                 );
             }
             return Ok(());

@@ -297,12 +297,6 @@ pub enum Rejection {
     /// The end of a range is not greater than its start.
     #[error("invalid range: the end must be greater than the start")]
     EmptyRange,
-    /// The limit is negative.
-    #[error("invalid limit {limit}; use 0 for no limit, or a positive number")]
-    NegativeLimit {
-        /// The given limit.
-        limit: i64,
-    },
     /// The revision is negative where only 0 or a positive number is valid.
     #[error("invalid revision {revision}; use 0 or a positive number")]
     NegativeRevision {
@@ -676,7 +670,6 @@ wire_enum!(Rejection {
     6 => NestedTooDeep { max },
     7 => DuplicateKey { key },
     8 => EmptyRange,
-    9 => NegativeLimit { limit },
     10 => NegativeRevision { revision },
     11 => Compacted { requested, compacted },
     12 => FutureRevision { requested, current },
@@ -769,7 +762,6 @@ impl Rejection {
             | Self::RequestTooLarge { .. }
             | Self::NestedTooDeep { .. }
             | Self::EmptyRange
-            | Self::NegativeLimit { .. }
             | Self::NegativeRevision { .. }
             | Self::Compacted { .. }
             | Self::FutureRevision { .. }

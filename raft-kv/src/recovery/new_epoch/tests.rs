@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use raft_kv_types::RangeRequest;
+use raft_kv_types::{Purge, RangeRequest};
 use test_kit::copy;
 
 use super::*;
@@ -49,7 +49,9 @@ async fn a_recovery_keeps_the_old_member_and_never_reuses_a_revision() {
     let image = survivor(temp_dir.path()).await;
     let survey = survey_recovery(&image, &options()).unwrap();
     let RecoverStatus::Possible(before) = survey else { panic!("{survey:?}") };
-    assert_eq!((before.others.len(), before.epoch, before.role), (1, 1, Some(MemberRole::Voter)));
+    assert_eq!(before.others.len(), 1);
+    assert_eq!(before.epoch, 1);
+    assert_eq!(before.role, Some(MemberRole::Voter));
 
     let mut highest = 0;
     for name in ["first-copy", "second-copy"] {
@@ -79,7 +81,9 @@ async fn running_and_single_members_are_not_recovered() {
     else {
         panic!()
     };
-    assert_eq!((alone.epoch, alone.others.len(), alone.uncertain()), (1, 0, 0));
+    assert_eq!(alone.epoch, 1);
+    assert_eq!(alone.others.len(), 0);
+    assert_eq!(alone.uncertain(), 0);
     let nothing = recover_from_quorum_loss(temp_dir.path(), &options()).await.unwrap_err();
     assert!(nothing.to_string().contains("holds no member"), "{nothing}");
 }
@@ -100,19 +104,50 @@ async fn a_member_with_a_damaged_value_is_not_recovered() {
     fs::write(&values, bytes).unwrap();
 
     let survey = survey_recovery(&dir, &options());
-    for refused in [survey, recover_from_quorum_loss(&dir, &options()).await] {
-        let refused = refused.unwrap_err().to_string();
-        assert!(refused.contains(".blob") && refused.contains("another member"), "{refused}");
+    for error in [survey, recover_from_quorum_loss(&dir, &options()).await] {
+        let error = error.unwrap_err().to_string();
+        assert!(error.contains(".blob") && error.contains("another member"), "{error}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn log_that_may_be_intact_is_never_discarded() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let dir = survivor(temp_dir.path()).await;
+
+    // A symbolic link to itself cannot be opened. Unlike a missing permission, this also stops root.
+    let marker = dir.join("log/marker");
+    fs::remove_file(&marker).unwrap();
+    std::os::unix::fs::symlink("marker", &marker).unwrap();
+
+    for without_log in [false, true] {
+        let options = RecoverOptions { without_log, ..options() };
+        let error = recover_from_quorum_loss(&dir, &options).await.unwrap_err().to_string();
+        assert!(error.contains("opening it failed") && !error.contains("without_log"), "{error}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn survey_reports_a_purge_that_would_be_rejected() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let dir = survivor(temp_dir.path()).await;
+
+    let remove_survivor = Purge::default().remove(vec!["a".into()]);
+    let options = RecoverOptions { purge: Some(remove_survivor), ..options() };
+
+    let error = survey_recovery(&dir, &options).unwrap_err().to_string();
+    assert!(error.contains("node to remove"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn damaged_log_is_discarded_only_on_request() {
     let temp_dir = tempfile::tempdir().unwrap();
     let dir = survivor(temp_dir.path()).await;
+
     let given_up = RecoverOptions { without_log: true, ..options() };
-    let whole = recover_from_quorum_loss(&dir, &given_up).await.unwrap_err();
-    assert!(whole.to_string().contains("the log is intact"), "{whole}");
+    let error = recover_from_quorum_loss(&dir, &given_up).await.unwrap_err();
+    assert!(error.to_string().contains("the log is intact"), "{error}");
+
     for damage in [
         |log: &Path| fs::write(log.join("marker"), [0; 8192]),
         |log: &Path| fs::remove_dir_all(log),
@@ -123,15 +158,17 @@ async fn damaged_log_is_discarded_only_on_request() {
         assert!(failed.next.contains("RecoverOptions::without_log"), "{failed}");
         assert!(survey_recovery(&dir, &options()).is_err());
     }
+
     assert!(!dir.join("log").exists(), "a survey creates nothing");
+
     let RecoverStatus::Done(recovery) = recover_from_quorum_loss(&dir, &given_up).await.unwrap()
     else {
         panic!()
     };
-    assert_eq!(
-        (recovery.without_log, recovery.last_index, recovery.uncertain()),
-        (true, recovery.applied, 0)
-    );
+    assert!(recovery.without_log);
+    assert_eq!(recovery.last_index, recovery.applied);
+    assert_eq!(recovery.uncertain(), 0);
+
     let node = open(&dir).await;
     let (header, _) = node.client().put_with(put("new", "v")).await.unwrap();
     assert!(header.revision > recovery.new_revision);

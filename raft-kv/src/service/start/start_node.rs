@@ -35,7 +35,7 @@ use crate::member::client_endpoint::ClientEndpoint;
 use crate::member::config::{Config, Overrides, Peers, Readmission, Tuning, UnlockMode};
 use crate::member::context::MemberContext;
 use crate::member::direct_gets::DirectGets;
-use crate::member::disk::data_dir::{DataDir, holds_member, read_config_from};
+use crate::member::disk::data_dir::{DataDir, holds_member};
 use crate::member::disk::disk_monitor::DiskMonitor;
 use crate::member::disk::keystore::Keystore;
 use crate::member::disk::metadata_copies;
@@ -71,7 +71,7 @@ use crate::service::exit_guard::ExitGuard;
 use crate::service::handlers::point_space::PointSpaceTask;
 use crate::service::handlers::retention::RetentionTask;
 use crate::service::handlers::{quota, rollback_points};
-use crate::service::node::Node;
+use crate::service::node::{Node, check_stored_name};
 use crate::service::requests_in_progress::RequestsInProgress;
 use crate::service::server;
 
@@ -160,17 +160,7 @@ impl Node {
 
     /// Opens the member in the data directory, with the addresses of `config`.
     async fn restart(config: Config) -> Result<Self, StartError> {
-        // A restored member has no name yet, so any name is accepted for it.
-        if let Ok(stored) = read_config_from(&config.data_dir)
-            && stored.name != config.name
-            && !stored.is_provisional
-        {
-            let why = format!(
-                "it holds the member {}, not {}; correct the name or the directory",
-                stored.name, config.name
-            );
-            return Err(StartError::data_dir(&config.data_dir, why));
-        }
+        check_stored_name(&config.data_dir, &config.name)?;
 
         let (token, endpoints) = config.join.map(|join| (join.token, join.endpoints)).unzip();
         let overrides = Overrides {
@@ -422,8 +412,8 @@ impl Node {
             token.is_some(),
         )
         .await?;
-        let known = parts.state.view(raft_kv_store::read::trusted).unwrap_or_default();
-        let replaced_roots = replaced_roots(&known, &credentials);
+        let trusted = parts.state.view(raft_kv_store::read::trusted).unwrap_or_default();
+        let replaced_roots = replaced_roots(&trusted, &credentials);
         let trust = LiveTrust::new(Credentials { replaced_roots, ..credentials })?;
         if hide_addresses {
             trust.hide_addresses();

@@ -22,8 +22,8 @@ pub enum BackupCommand {
     /// Continuously archive the cluster as full backups and the changes between them, until
     /// interrupted
     Archive(BackupArchiveArgs),
-    /// Tell the cluster that you have stopped its archiver permanently, which ends the alert
-    /// backup-overdue
+    /// Tell the cluster that you have stopped its archiver permanently, which clears the
+    /// backup-overdue alert
     RetireArchiver(ConnectArgs),
     /// Verify a backup or an archive offline, and show what it contains
     Verify(BackupVerifyArgs),
@@ -190,15 +190,18 @@ fn parse_file_size(text: &str) -> Result<u64, String> {
     }
 }
 
-/// Parses an RFC 3339 time, in which the seconds and the time of day are optional.
+/// Parses an RFC 3339 time. The seconds, the time zone and the time of day are optional, and a time
+/// without a zone is in UTC.
 pub fn parse_time(text: &str) -> Result<SystemTime, String> {
     use time::format_description::well_known::Rfc3339;
-    let bare = text.strip_suffix('Z').unwrap_or(text);
-    let full = match bare.len() {
-        10 => format!("{bare}T00:00:00Z"),
-        16 => format!("{bare}:00Z"),
-        _ => text.to_owned(),
-    };
+
+    let (date, rest) = text.split_once(['T', 't', ' ']).unwrap_or((text, "00:00"));
+    let zone_start = rest.find(['Z', 'z', '+', '-']).unwrap_or(rest.len());
+    let (time_of_day, zone) = rest.split_at(zone_start);
+    let seconds = if time_of_day.len() == "HH:MM".len() { ":00" } else { "" };
+    let zone = if zone.is_empty() { "Z" } else { zone };
+
+    let full = format!("{}T{time_of_day}{seconds}{zone}", date.trim_end_matches('Z'));
     time::OffsetDateTime::parse(&full, &Rfc3339).map(SystemTime::from).map_err(|_| {
         "expected a time such as 2026-11-22T10:00Z or 2026-11-22T11:00:00+01:00".into()
     })
@@ -218,6 +221,9 @@ mod tests {
             ("1970-01-01T00:01:05Z", Some(65_000)),
             ("1970-01-01T00:01:05.25Z", Some(65_250)),
             ("1970-01-01T01:00:05+01:00", Some(5000)),
+            ("1970-01-01T01:01+01:00", Some(60_000)),
+            ("1970-01-01T00:01", Some(60_000)),
+            ("1970-01-01T00:01:05", Some(65_000)),
             ("yesterday", None),
             ("2026-13-01", None),
             ("", None),

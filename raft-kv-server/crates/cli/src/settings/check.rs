@@ -8,7 +8,7 @@ use std::path::Path;
 use raft_kv::DataDirError;
 use raft_kv::certificates::{CustomRoot, MemberToken, is_locked, read_custom_root};
 use raft_kv::cluster::MemberKind;
-use raft_kv::config::{ExternalSigner, check_advertised, stored_config};
+use raft_kv::config::{ExternalSigner, check_advertised, check_stored_name};
 use raft_kv::limits::MIN_DOWN_AFTER_HEARTBEATS;
 use raft_kv_server::listener::client_tls::ClientTlsFiles;
 
@@ -143,16 +143,9 @@ fn unusable_token(settings: &Settings) -> Option<String> {
 /// Rejects a data directory whose member has a different name from the configured one, because
 /// either the name or the directory must be wrong.
 pub fn member_name(settings: &Settings) -> Result<(), DataDirError> {
-    // A file that can't be read is reported, or repaired, when the directory is opened.
-    match (&settings.listen.name, stored_config(&settings.data_dir)) {
-        (Some(name), Ok(stored)) if stored.name != *name && !stored.is_provisional => {
-            let why = format!(
-                "it holds the member {}, not {name}; correct the name or the directory",
-                stored.name
-            );
-            Err(DataDirError::Unusable { dir: settings.data_dir.clone(), why })
-        }
-        _ => Ok(()),
+    match &settings.listen.name {
+        Some(name) => check_stored_name(&settings.data_dir, name),
+        None => Ok(()),
     }
 }
 
